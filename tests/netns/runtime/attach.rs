@@ -31,15 +31,17 @@ fn who_is_attached_has_the_streams_of_a_container() {
 fn a_daemon_that_starts_again_attaches_to_what_runs_and_to_what_is_made() {
     let mut bed = Testbed::oci();
     let line = "read line; echo got $line";
+    let waits = interactive(line);
     let (runs, made) = bed.block_on(async {
         let (runs, runs_before) = attached(&bed, &interactive(line)).await;
         bed.runtime.start(&runs).await.unwrap();
-        let (made, made_before) = attached(&bed, &interactive(line)).await;
+        let (made, made_before) = attached(&bed, &waits).await;
         drop((runs_before, made_before));
         (runs, made)
     });
     bed.restart();
     bed.block_on(async {
+        assert_eq!(bed.runtime.prepare(&waits).await.unwrap(), made);
         for id in [&runs, &made] {
             let mut client = bed.runtime.attach(id).await.unwrap();
             bed.runtime.start(id).await.unwrap();
