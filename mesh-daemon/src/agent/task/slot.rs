@@ -34,8 +34,9 @@ impl TaskRunner {
         let stopped = async {
             let Some(container) = &self.container else { return Ok(()) };
             match self.shared.runtime.inspect(container).await?.state {
-                State::Running { .. } => self.shared.runtime.shutdown(container, None).await.map(drop),
-                State::Created | State::Exited(_) => Ok(()),
+                // A created container may be starting, if the previous daemon has begun that.
+                State::Created | State::Running { .. } => self.shared.runtime.shutdown(container, None).await.map(drop),
+                State::Exited(_) => Ok(()),
             }
         };
         match stopped.await {
