@@ -12,6 +12,7 @@ use super::error::Error;
 use super::query::Params;
 use super::swarm::{already_member, check_address, listen_addr};
 use super::{LocalNodeState, Restore, Shared, body};
+use crate::report::chain;
 use crate::cluster::backup;
 
 /// Maximum size of a backup. Five thousand nodes with fifty thousand tasks take about 110 MB.
@@ -26,7 +27,7 @@ pub(super) async fn save(State(api): Api) -> Result<Response, Error> {
     let view = api.view().await?;
     let written = tokio::task::spawn_blocking(move || backup::write(&view)).await;
     let written = written.map_err(|_| Error::internal("this node is shutting down"))?;
-    let file = written.map_err(|error| Error::internal(error.to_string()))?;
+    let file = written.map_err(|error| Error::internal(chain(&error)))?;
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], file).into_response())
 }
 

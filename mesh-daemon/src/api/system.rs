@@ -14,6 +14,7 @@ use super::convert::{self, Tokens};
 use super::error::Error;
 use super::router::is_stale;
 use super::{LocalNodeState, RuntimeFacts, Shared, containers, images, types, version};
+use crate::report::chain;
 use crate::runtime::images::ARCHITECTURE;
 
 type Api = State<Arc<Shared>>;
@@ -111,7 +112,7 @@ pub(super) async fn version(State(api): Api) -> Json<types::VersionResponse> {
 /// Counts running containers, stopped containers and images. Counts zero if the runtime fails.
 async fn counted(api: &Shared) -> (u64, u64, u64) {
     let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
-    let warn = |error: &crate::runtime::RuntimeError| tracing::warn!(%error, "failed to query the container runtime");
+    let warn = |error: &crate::runtime::RuntimeError| tracing::warn!(error = chain(error), "failed to query the container runtime");
     let all = api.runtime().list().await.inspect_err(warn).unwrap_or_default();
     let images = api.runtime().images().await.inspect_err(warn).unwrap_or_default();
     let running = all.iter().filter(|one| matches!(one.state, crate::runtime::State::Running { .. })).count();

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
+use crate::report::chain;
 use crate::api::{self, LogLine, LogOptions};
 use crate::cluster::rpc::{Code, MAX_MESSAGE, RpcError, Stream};
 use crate::model::id::TaskId;
@@ -64,7 +65,7 @@ async fn lines(runtime: &dyn Runtime, wanted: LogRequest) -> Result<runtime::Log
 }
 
 fn rpc_error(error: &runtime::RuntimeError) -> RpcError {
-    RpcError::new(Code::Internal, error.to_string())
+    RpcError::new(Code::Internal, chain(error))
 }
 
 fn encode(line: &runtime::LogLine) -> Bytes {

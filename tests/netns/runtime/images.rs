@@ -275,7 +275,7 @@ fn a_full_disk_says_so_and_keeps_nothing_half() {
         umount2(&small, MntFlags::MNT_DETACH).unwrap();
         let said = unpacked.unwrap_err();
         assert!(matches!(said, ImageError::Full { .. }), "{room}: {said}");
-        assert!(said.to_string().starts_with("no space is left for "), "{said}");
+        assert!(said.to_string().ends_with(": No space left on device"), "{said}");
         assert_eq!((came, half, blobs > 0, layers), (comes, 0, comes, 0), "{room}");
     }
 }

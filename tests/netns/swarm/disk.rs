@@ -44,7 +44,7 @@ fn a_leader_whose_disk_is_full_steps_down_says_so_and_comes_back() {
     let refused = (0..ENOUGH).map(|number| create(full, number)).find(|created| !created.status.success());
     let refused = refused.expect("the full manager takes everything");
     println!("the full manager says: {}", refused.stderr.trim());
-    nodes.until("it says why", |_| Ok(create(full, ENOUGH).stderr.contains("no space is left to write"))).unwrap();
+    nodes.until("it says why", |_| Ok(create(full, ENOUGH).stderr.contains("No space left on device"))).unwrap();
     let begun = Instant::now();
     nodes
         .until("another leads", |nodes| {

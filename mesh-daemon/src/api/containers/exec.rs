@@ -22,6 +22,7 @@ use super::detach::Keys;
 use super::hijacked::copy_streams;
 use super::logs::output_of;
 use super::{Api, find_running, hijack};
+use crate::report::chain;
 use crate::api::error::Error;
 use crate::api::query::Params;
 use crate::api::stdcopy as framing;
@@ -211,7 +212,7 @@ fn output_stream(
 
 fn end(api: &Shared, id: &str, exit: Result<i32, RuntimeError>) {
     let code = exit.unwrap_or_else(|error| {
-        debug!(%error, "exec: failed to start the process");
+        debug!(error = chain(&error), "exec: failed to start the process");
         NOT_STARTED
     });
     if let Some(one) = api.execs.end(id, code) {

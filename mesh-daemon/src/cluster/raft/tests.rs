@@ -160,7 +160,7 @@ async fn a_full_disk_is_reported_in_plain_words() {
         }
         assert!(index < 100_000, "the disk never filled");
     };
-    let plain = format!("no space is left to write {}: free some disk space", name.display());
+    let plain = format!("write {}: No space left on device", name.display());
     assert_eq!(error.to_string(), plain);
     assert_eq!(disk.failure(), Some(plain));
 }

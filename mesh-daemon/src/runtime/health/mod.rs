@@ -82,6 +82,10 @@ impl<'a> HealthTracker<'a> {
                 self.health = Health::Unhealthy { output: probe.output.clone() };
             }
         }
+        self.log(probe);
+    }
+
+    fn log(&mut self, probe: Probe) {
         let last = &mut self.probes.last;
         last.drain(..(last.len() + 1).saturating_sub(MAX_LOG_ENTRIES));
         last.push(probe);
@@ -94,7 +98,7 @@ impl<'a> HealthTracker<'a> {
 }
 
 /// Probes periodically and publishes the health status, then the log. Returns when the status has no receivers. `age` is the
-/// container's uptime.
+/// container's uptime. A probe that the node could not run is an `Err`: it is logged, but says nothing about the container.
 pub(super) async fn watch<F>(
     check: Check,
     age: Duration,
@@ -102,18 +106,32 @@ pub(super) async fn watch<F>(
     log: watch::Sender<Probes>,
     mut probe: impl FnMut() -> F,
 ) where
-    F: Future<Output = Probe>,
+    F: Future<Output = Result<Probe, Probe>>,
 {
     let begun = Instant::now();
     let since_start = || age + begun.elapsed();
     let mut tracker = HealthTracker { check: &check, probes: log.borrow().clone(), health: status.borrow().clone() };
+    // A full disk may have kept the previous daemon from saving a success, so an overdue first probe runs at once.
+    let waited = if tracker.health == Health::Starting { age } else { Duration::ZERO };
+    let (mut pause, mut is_skipping) = (tracker.pause(age).saturating_sub(waited), false);
     loop {
         tokio::select! {
-            () = tokio::time::sleep(tracker.pause(since_start())) => {}
+            () = tokio::time::sleep(pause) => {}
             () = status.closed() => return,
         }
         let asked = since_start();
-        tracker.record(probe().await, asked);
+        let probed = probe().await;
+        let was_skipping = std::mem::replace(&mut is_skipping, probed.is_err());
+        match probed {
+            Ok(probe) => tracker.record(probe, asked),
+            Err(skipped) => {
+                if !was_skipping {
+                    tracing::warn!(error = skipped.output, "failed to run a health check; the container keeps its status");
+                }
+                tracker.log(skipped);
+            }
+        }
+        pause = tracker.pause(since_start());
         status.send_if_modified(|health| {
             let changed = *health != tracker.health;
             health.clone_from(&tracker.health);

@@ -95,7 +95,7 @@ async fn probes_run_at_the_interval_and_changes_are_published() {
     let mut answers = [0, 1, 1, 1].into_iter();
     let probe = move || {
         let code = answers.next().unwrap_or(0);
-        async move { probe(code, "no") }
+        async move { Ok(probe(code, "no")) }
     };
     let watching = watch(check, Duration::ZERO, sender, watch::Sender::default(), probe);
     let reading = async move {
@@ -109,5 +109,24 @@ async fn probes_run_at_the_interval_and_changes_are_published() {
         drop(health);
     };
     // The watch ends when its receiver is dropped.
+    tokio::join!(watching, reading);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overdue_first_probe_runs_at_once_and_one_that_cannot_run_changes_no_status() {
+    let (sender, health) = watch::channel(Health::Starting);
+    let (log, mut probes) = watch::channel(Probes::default());
+    let mut first = Some(probe(0, "well"));
+    let probe = move || std::future::ready(first.take().ok_or_else(|| probe(NOT_ENDED, "no space")));
+    let watching = watch(check(&["CMD", "a"]).unwrap(), seconds(3600), sender, log, probe);
+    let reading = async move {
+        let begun = Instant::now();
+        probes.changed().await.unwrap();
+        assert_eq!(begun.elapsed(), Duration::ZERO);
+        let all_skipped = |probes: &Probes| probes.last.iter().all(|probe| probe.output == "no space");
+        assert_eq!(probes.wait_for(all_skipped).await.unwrap().failing, 0);
+        assert_eq!(*health.borrow(), Health::Healthy);
+        drop(health);
+    };
     tokio::join!(watching, reading);
 }

@@ -44,7 +44,7 @@ pub enum ImageError {
         reference: String,
     },
     /// The disk is full.
-    #[error("no space is left for {}: free some, or lower the image store limit", path.display())]
+    #[error("write {}: No space left on device", path.display())]
     Full {
         /// The file being written.
         path: PathBuf,

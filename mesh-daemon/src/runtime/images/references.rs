@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::ImageError;
 use super::digest::Digest;
 use super::manifest::malformed;
+use crate::report::chain;
 use crate::atomic_file::{self, ReadError};
 
 /// Maximum number of references on a node.
@@ -88,7 +89,7 @@ impl References {
                 let aside = file.with_extension("unread");
                 fs::rename(&file, &aside).map_err(ImageError::file("set aside", &file))?;
                 let aside = aside.display();
-                tracing::error!(%error, %aside, "image store: failed to read the references file");
+                tracing::error!(error = chain(&error), %aside, "image store: failed to read the references file");
                 None
             }
         };
@@ -187,7 +188,7 @@ impl References {
         match self.save() {
             Ok(()) => self.is_dirty = false,
             // The next change saves again. A leftover reference without content can still be removed.
-            Err(error) => tracing::warn!(%error, "image store: failed to save the references file"),
+            Err(error) => tracing::warn!(error = chain(&error), "image store: failed to save the references file"),
         }
     }
 

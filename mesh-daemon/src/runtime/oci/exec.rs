@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::process::Stdio;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -22,10 +23,13 @@ use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 
-use super::runtime_cli::{RuntimeCli, code_of, error_message};
+use super::exec_files::ExecFiles;
+use super::runtime_cli::{RuntimeCli, code_of, error_message, is_node_fault};
 use super::terminal::{console_socket, terminal_of, window};
+use super::{Inner, bundle, details, rootfs, state_dir};
+use crate::report::chain;
 use crate::runtime::health::{NOT_ENDED, OUTPUT_BYTES};
-use crate::runtime::{ContainerId, ExecSession, Input, Output, RuntimeError, Size, Stream};
+use crate::runtime::{ContainerId, Exec, ExecSession, Input, Output, RuntimeError, Size, Stream};
 
 /// Maximum number of pending terminal resizes.
 const RESIZE_QUEUE: usize = 8;
@@ -35,24 +39,48 @@ const LINGER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// An exec, ready to start: the process file is written.
 pub(super) struct Ready {
-    pub(super) control: RuntimeCli,
-    pub(super) id: ContainerId,
-    /// The process spec file. Removed after the exit.
-    pub(super) process: PathBuf,
-    pub(super) pid_file: PathBuf,
-    /// The OCI runtime's log file.
-    pub(super) runtime_log: PathBuf,
+    control: RuntimeCli,
+    id: ContainerId,
+    files: ExecFiles,
     /// Unique among the execs of this daemon.
-    pub(super) number: u64,
+    number: u64,
     /// meshd itself.
-    pub(super) shim: PathBuf,
+    shim: PathBuf,
+}
+
+impl Inner {
+    /// Prepares an exec, based on the container's own process spec.
+    pub(super) fn exec(&self, id: &ContainerId, exec: &Exec) -> Result<Ready, RuntimeError> {
+        let (directory, _) = self.record(id)?;
+        let configuration: Value = state_dir::read(&directory.configuration())?.unwrap_or_default();
+        let (accounts, groups) = (rootfs::accounts(&directory)?, details::groups(&directory));
+        let process = bundle::exec_process(&configuration["process"], exec, &accounts, &groups)?;
+        let number = self.execs.fetch_add(1, Ordering::Relaxed);
+        let files = ExecFiles::create(&self.control.state, number)?;
+        state_dir::write_volatile(&files.process(), &process)?;
+        Ok(Ready { control: self.control.clone(), id: id.clone(), files, number, shim: self.options.shim.clone() })
+    }
+}
+
+/// Runs a health probe and returns its exit code and output. An error means that the node could not run it.
+pub(super) async fn probe(ready: Result<Ready, RuntimeError>, limit: Duration) -> Result<(i32, String), String> {
+    let probed = match ready {
+        Ok(ready) => ready.probe(limit).await,
+        Err(error) => Err(error),
+    };
+    match probed {
+        // The container's own faults, such as a user that it has deleted, or its limit of processes.
+        Err(error @ RuntimeError::Spec { .. }) => Ok((NOT_ENDED, chain(&error))),
+        Err(RuntimeError::Refused { reason, .. }) if !is_node_fault(&reason) => Ok((NOT_ENDED, reason)),
+        other => other.map_err(|error| chain(&error)),
+    }
 }
 
 impl Ready {
     /// The OCI runtime's arguments, without the container id.
     fn arguments(&self) -> Vec<OsString> {
         let [root, state] = self.control.prefix();
-        let files = [("--log", &self.runtime_log), ("--process", &self.process), ("--pid-file", &self.pid_file)];
+        let files = [("--log", self.files.log()), ("--process", self.files.process()), ("--pid-file", self.files.pid())];
         let [log, process, pid_file] = files.map(|(name, file)| [name.into(), file.into()]);
         [&[root, state][..], &log, &["exec".into()], &process, &pid_file].concat()
     }
@@ -66,11 +94,8 @@ impl Ready {
         use std::os::unix::process::ExitStatusExt as _;
         let status = child.wait().await.map_err(|source| self.failed(source))?;
         let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(255);
-        let started = self.pid_file.exists();
-        let runtime_log = tokio::fs::read_to_string(&self.runtime_log).await.unwrap_or_default();
-        for file in [&self.process, &self.pid_file, &self.runtime_log] {
-            let _ = tokio::fs::remove_file(file).await;
-        }
+        let started = self.files.pid().exists();
+        let runtime_log = tokio::fs::read_to_string(self.files.log()).await.unwrap_or_default();
         if code == 0 {
             return Ok(code);
         }
@@ -109,7 +134,7 @@ impl Ready {
         let socket = console_socket(&self.control.state, self.number).map_err(|source| self.failed(source))?;
         let listener = UnixListener::bind(&socket).map_err(|source| self.failed(source))?;
         let mut command = Command::new(&self.shim);
-        command.arg("attend").arg(&self.pid_file).arg("--").arg(&self.control.program).args(self.arguments());
+        command.arg("attend").arg(self.files.pid()).arg("--").arg(&self.control.program).args(self.arguments());
         command.arg("--detach").arg("--console-socket").arg(&socket).arg(&self.id.0);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let spawned = command.spawn();
@@ -154,13 +179,10 @@ impl Ready {
         Ok(ExecSession { input: Some(Box::pin(writer)), output, resize, exit: exit.boxed() })
     }
 
-    /// Runs a health probe and returns its exit code and output. Kills it on timeout.
-    pub(super) async fn probe(self, limit: Duration) -> (i32, String) {
-        let pid_file = self.pid_file.clone();
-        let mut session = match self.on_pipes(false) {
-            Ok(session) => session,
-            Err(error) => return (NOT_ENDED, error.to_string()),
-        };
+    /// Returns the exit code and output. Kills the process on timeout.
+    async fn probe(self, limit: Duration) -> Result<(i32, String), RuntimeError> {
+        let pid_file = self.files.pid();
+        let mut session = self.on_pipes(false)?;
         let mut output = BytesMut::new();
         let run = async {
             while let Some(chunk) = session.output.next().await {
@@ -168,29 +190,23 @@ impl Ready {
                 let bytes = chunk.map(|chunk| chunk.bytes).unwrap_or_default();
                 output.extend_from_slice(&bytes[..bytes.len().min(room)]);
             }
-            session.exit.await
+            session.exit.as_mut().await
         };
         let ended = tokio::time::timeout(limit, run).await;
         let text = String::from_utf8_lossy(&output).into_owned();
         match ended {
-            Ok(Ok(code)) => (code, text),
-            Ok(Err(error)) => (NOT_ENDED, error.to_string()),
+            Ok(code) => Ok((code?, text)),
             Err(_) => {
+                // The session still holds the files.
                 let pid = std::fs::read_to_string(&pid_file).ok().and_then(|pid| pid.trim().parse().ok());
                 if let Some(pid) = pid {
                     // The probe may have just exited.
                     let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
                 }
-                let _ = std::fs::remove_file(&pid_file);
-                (NOT_ENDED, format!("Health check exceeded timeout ({} s): {text}", limit.as_secs_f64()))
+                Ok((NOT_ENDED, format!("Health check exceeded timeout ({} s): {text}", limit.as_secs_f64())))
             }
         }
     }
-}
-
-/// The container's process spec, on which execs are based.
-pub(super) fn process_of(configuration: &Value) -> &Value {
-    &configuration["process"]
 }
 
 /// Receives the PTY master from the OCI runtime.

@@ -54,7 +54,7 @@ fn container_output() {
         [b"a line with \"quotes\"\r\n\n\x1b[1m\0\\ and no end", b"caf\xc3\xa9 \xff\xf0\x9f\x95\xb8\n"];
     Target::new(seeds).mutations(150).run(move |input| {
         let log = directory.path().join("log");
-        let writer = Writer::open(log.clone(), Limits::default()).unwrap();
+        let writer = Writer::new(log.clone(), Limits::default());
         let mut lines = Lines::new(Some(writer), || Timestamp::UNIX_EPOCH);
         let start = vec![b'x'; LINE_BYTES - 8];
         lines.add(Stream::Stdout, &start);

@@ -21,7 +21,7 @@ use super::runtime_cli::{find, is_not_running, knows_recursive_read_only};
 use super::shim::ShimConfig;
 use super::state_dir::{self, Phase, Record, StateDir};
 use super::volumes::Mounted;
-use super::{Inner, blocking, details, docker_layout, mounting, rootfs};
+use super::{Inner, blocking, details, docker_layout, exec, mounting, rootfs};
 use crate::atomic_file;
 use crate::model::id::TaskId;
 use crate::model::signal;
@@ -385,20 +385,22 @@ impl Inner {
             let ready = weak.upgrade().map(|inner| inner.exec(&id, &command));
             async move {
                 let begun = clock();
-                let (code, output) = match ready {
-                    Some(Ok(ready)) => ready.probe(limit).await,
-                    Some(Err(error)) => (health::NOT_ENDED, error.to_string()),
-                    None => (health::NOT_ENDED, "the daemon is shutting down".to_owned()),
+                let probed = match ready {
+                    Some(ready) => exec::probe(ready, limit).await,
+                    None => Err("the daemon is shutting down".to_owned()),
                 };
-                Probe { begun, ended: clock(), code, output }
+                let probe = |code, output| Probe { begun, ended: clock(), code, output };
+                probed.map(|(code, output)| probe(code, output)).map_err(|why| probe(health::NOT_ENDED, why))
             }
         };
         let keep = async move {
+            let mut has_failed = false;
             // The status is published before the log, so it is current here.
             while probes.changed().await.is_ok() {
                 let kept = state_dir::write_volatile(&probes_file, &*probes.borrow_and_update());
-                if let Err(error) = kept.and_then(|()| state_dir::write_volatile(&health_file, &*receiver.borrow())) {
-                    tracing::warn!(%error, "failed to save the container's health");
+                let kept = kept.and(state_dir::write_volatile(&health_file, &*receiver.borrow()));
+                if let (false, Err(error)) = (std::mem::replace(&mut has_failed, kept.is_err()), kept) {
+                    tracing::warn!(error = chain(&error), "failed to save the container's health");
                 }
             }
         };

@@ -13,6 +13,7 @@ mod copy_mounts;
 mod details;
 mod docker_layout;
 mod exec;
+mod exec_files;
 mod exit_cache;
 #[cfg(test)]
 mod fuzz;
@@ -37,7 +38,7 @@ mod volumes;
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -156,6 +157,7 @@ impl OciRuntime {
         for made in [&options.root, &containers, &options.root.join("volumes"), &options.state] {
             lifecycle::make_private(made)?;
         }
+        exec_files::ExecFiles::remove_all(&options.state);
         let control = RuntimeCli { program, state: options.state.clone() };
         let version = control.version()?;
         let hierarchies = Hierarchies::detect();
@@ -299,26 +301,6 @@ impl Inner {
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         while tasks.try_join_next().is_some() {}
         tasks.spawn(work);
-    }
-
-    fn exec(&self, id: &ContainerId, exec: &Exec) -> Result<exec::Ready, RuntimeError> {
-        let (directory, _) = self.record(id)?;
-        let configuration: serde_json::Value = state_dir::read(&directory.configuration())?.unwrap_or_default();
-        let accounts = rootfs::accounts(&directory)?;
-        let process =
-            bundle::exec_process(exec::process_of(&configuration), exec, &accounts, &details::groups(&directory))?;
-        let number = self.execs.fetch_add(1, Ordering::Relaxed);
-        let file = |kind: &str| directory.path.join(format!("exec-{number}.{kind}"));
-        state_dir::write_volatile(&file("json"), &process)?;
-        Ok(exec::Ready {
-            control: self.control.clone(),
-            id: id.clone(),
-            process: file("json"),
-            pid_file: file("pid"),
-            runtime_log: file("log"),
-            number,
-            shim: self.options.shim.clone(),
-        })
     }
 }
 

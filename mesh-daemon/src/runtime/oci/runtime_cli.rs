@@ -12,6 +12,8 @@ use crate::runtime::{ContainerId, RuntimeError};
 
 /// No command takes this long on a healthy node.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// Stands for a message that the OCI runtime has not written.
+const NO_MESSAGE: &str = "the OCI runtime failed without an error message";
 
 /// The OCI runtime's binary and state directory.
 #[derive(Clone, Debug)]
@@ -100,10 +102,16 @@ pub(super) fn is_not_running(reason: &str) -> bool {
     is_unknown(reason) || reason.contains("not running") || reason.contains("process already finished")
 }
 
+/// Whether the message blames the node and not the container. A runtime without space cannot write its message either.
+pub(super) fn is_node_fault(reason: &str) -> bool {
+    let causes = ["no space left on device", "quota exceeded", "too many open files in system"];
+    reason == NO_MESSAGE || causes.iter().any(|cause| reason.to_lowercase().contains(cause))
+}
+
 /// Extracts the error from the last line of a runtime's stderr, in plain or logrus format.
 pub(super) fn error_message(stderr: &str) -> String {
     let Some(line) = stderr.lines().map(str::trim).rfind(|line| !line.is_empty()) else {
-        return "the OCI runtime failed without an error message".to_owned();
+        return NO_MESSAGE.to_owned();
     };
     let message = match line.split_once("msg=\"") {
         // logrus: time=".." level=error msg=".."

@@ -59,7 +59,7 @@ pub(super) struct ShimConfig {
 /// The files of the container cannot be read or written.
 pub fn run(directory: &Path, clock: fn() -> Timestamp) -> Result<(), RuntimeError> {
     let shim = Shim { directory: StateDir { path: directory.to_owned() }, clock };
-    shim.run()
+    shim.run().inspect_err(|error| notify(&crate::report::chain(error)))
 }
 
 /// Runs a command that detaches a process and writes its PID to `pid_file`, then reaps that process. Returns the process's
@@ -143,9 +143,7 @@ impl Shim {
         let pid_file = self.directory.path.join("pid");
         let missing = |_| format!("the OCI runtime wrote no PID to {}", pid_file.display());
         let pid = read_pid(&pid_file).map_err(missing)?;
-        let writer = config.log.map(|limits| Writer::open(self.directory.logs(), limits)).transpose();
-        // A log that cannot be written is no reason to stop a container.
-        let log = Lines::new(writer.ok().flatten(), self.clock);
+        let log = Lines::new(config.log.map(|limits| Writer::new(self.directory.logs(), limits)), self.clock);
         Ok((pid, Streams::new(ends, log, attach_socket).map_err(|error| error.to_string())?))
     }
 

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::report::chain;
 use crate::atomic_file::{self, ReadError};
 use crate::model::id::TaskId;
 use crate::model::meta::Labels;
@@ -191,7 +192,7 @@ impl StateDir {
             Err(RuntimeError::Stored(error @ (ReadError::Damaged { .. } | ReadError::Version { .. }))) => {
                 let at = fs::metadata(self.exit()).and_then(|of| of.modified()).ok();
                 let at = at.and_then(|at| at.try_into().ok()).unwrap_or_default();
-                let error = Some(format!("exit status unknown: {error}"));
+                let error = Some(format!("exit status unknown: {}", chain(&error)));
                 Ok(Some(Exit { error, ..lost(at) }))
             }
             Err(other) => Err(other),

@@ -78,7 +78,7 @@ pub enum StorageError {
         what: String,
     },
     /// The disk is full.
-    #[error("no space is left to write {}: free some disk space", path.display())]
+    #[error("write {}: No space left on device", path.display())]
     Full {
         /// The file.
         path: PathBuf,

@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 
 use super::response::{read_body, unreachable};
 use super::session::Session;
+use crate::report::chain;
 use crate::runtime::images::content::{Content, DOCUMENT_BYTES};
 use crate::runtime::images::manifest::{self, Document};
 use crate::runtime::images::{Digest, ImageError, blocking};
@@ -178,7 +179,7 @@ async fn fetch_blob(session: &Session, digest: &Digest, chunks: mpsc::Sender<Byt
     for _ in 1..MAX_ATTEMPTS {
         match resume(session, digest, &mut have, &chunks).await {
             Err(error) if is_transient(&error) => {
-                tracing::debug!(%digest, have, %error, "blob download interrupted; resuming")
+                tracing::debug!(%digest, have, error = chain(&error), "blob download interrupted; resuming")
             }
             done => return done,
         }

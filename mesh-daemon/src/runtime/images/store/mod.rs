@@ -22,6 +22,7 @@ use super::references::{self, Named, Origin, References};
 use super::registry::{RegistryClient, RegistryOptions};
 use super::unpacker::Unpacker;
 use super::{ImageError, blocking};
+use crate::report::chain;
 use crate::runtime::locker::Locker;
 use crate::runtime::pull_policy::TagChecks;
 
@@ -155,7 +156,7 @@ impl ImageStore {
         match self.find(lease, reference) {
             Ok(found) => Ok(found.filter(|image| image.layers.iter().all(has))),
             Err(error @ (ImageError::File { .. } | ImageError::Mismatch { .. } | ImageError::Malformed { .. })) => {
-                tracing::warn!(%error, reference, "image is corrupt; pulling it again");
+                tracing::warn!(error = chain(&error), reference, "image is corrupt; pulling it again");
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -306,7 +307,7 @@ impl ImageStore {
     async fn sweep_if_idle(&self) {
         let Ok(_exclusive) = self.0.gc_lock.try_write() else { return };
         if let Err(error) = self.sweep((self.0.used)()).await {
-            tracing::warn!(%error, "image store: failed to clean up after a failed import");
+            tracing::warn!(error = chain(&error), "image store: failed to clean up after a failed import");
         }
     }
 
@@ -339,7 +340,7 @@ impl ImageStore {
         let name = if references::repository(&name) == references::repository(&whole) { name } else { whole };
         named.used = (self.0.clock)();
         if let Err(error) = references.put(name, named) {
-            tracing::warn!(%error, reference, "image store: failed to record the last use of an image");
+            tracing::warn!(error = chain(&error), reference, "image store: failed to record the last use of an image");
         }
     }
 

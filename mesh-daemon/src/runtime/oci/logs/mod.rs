@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::lines::Lines;
-use self::open_files::OpenFiles;
+use self::open_files::{OpenFiles, if_present};
 pub(super) use self::reader::LogReaders;
 use crate::model::task::LogDriver;
 use crate::runtime::{LogLine, LogQuery, RuntimeError, Stream};
@@ -93,41 +93,58 @@ struct JsonLine<'a> {
     time: Timestamp,
 }
 
-/// Appends lines.
+/// Appends lines. A failure, as on a full disk, loses one line and leaves the log intact.
 #[derive(Debug)]
 pub(super) struct Writer {
     directory: PathBuf,
     limits: Limits,
+    /// None while it cannot be opened.
+    newest: Option<NewestFile>,
+}
+
+#[derive(Debug)]
+struct NewestFile {
     number: u64,
     file: File,
     written: u64,
 }
 
+impl NewestFile {
+    fn find(directory: &Path) -> io::Result<Self> {
+        fs::create_dir_all(directory)?;
+        Self::open(directory, numbers(directory)?.last().copied().unwrap_or(1))
+    }
+
+    fn open(directory: &Path, number: u64) -> io::Result<Self> {
+        let file = OpenOptions::new().create(true).append(true).open(file_path(directory, number))?;
+        Ok(Self { number, written: file.metadata()?.len(), file })
+    }
+}
+
 impl Writer {
-    pub(super) fn open(directory: PathBuf, limits: Limits) -> io::Result<Self> {
-        fs::create_dir_all(&directory)?;
-        let number = numbers(&directory)?.last().copied().unwrap_or(1);
-        let file = OpenOptions::new().create(true).append(true).open(file_path(&directory, number))?;
-        let written = file.metadata()?.len();
-        Ok(Self { directory, limits, number, file, written })
+    pub(super) fn new(directory: PathBuf, limits: Limits) -> Self {
+        Self { newest: NewestFile::find(&directory).ok(), directory, limits }
     }
 
     /// Appends one line, with its line feed if it has one.
     pub(super) fn write(&mut self, at: Timestamp, stream: Stream, text: &[u8]) -> io::Result<()> {
         let mut line = serde_json::to_vec(&JsonLine { log: String::from_utf8_lossy(text), stream, time: at })?;
         line.push(b'\n');
-        if self.written > 0 && self.written + line.len() as u64 > self.limits.bytes {
-            self.file = File::create(file_path(&self.directory, self.number + 1))?;
-            self.number += 1;
-            self.written = 0;
+        let newest = match &mut self.newest {
+            Some(newest) => newest,
+            none @ None => none.insert(NewestFile::find(&self.directory)?),
+        };
+        if newest.written > 0 && newest.written + line.len() as u64 > self.limits.bytes {
+            *newest = NewestFile::open(&self.directory, newest.number + 1)?;
             let all = numbers(&self.directory)?;
             let keep = usize::try_from(self.limits.files).unwrap_or(usize::MAX);
             for old in &all[..all.len().saturating_sub(keep)] {
-                fs::remove_file(file_path(&self.directory, *old))?;
+                if_present(fs::remove_file(file_path(&self.directory, *old)))?;
             }
         }
-        self.file.write_all(&line)?;
-        self.written += line.len() as u64;
+        // A partial line would spoil the next one.
+        newest.file.write_all(&line).inspect_err(|_| drop(newest.file.set_len(newest.written)))?;
+        newest.written += line.len() as u64;
         Ok(())
     }
 }

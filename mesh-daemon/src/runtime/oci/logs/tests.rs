@@ -10,7 +10,7 @@ fn at(second: i64) -> Timestamp {
 
 /// Writes lines `0..count` to standard output, odd ones to standard error, one a second.
 fn written(directory: &Path, limits: Limits, lines: std::ops::Range<i64>) {
-    let mut writer = Writer::open(directory.to_owned(), limits).unwrap();
+    let mut writer = Writer::new(directory.to_owned(), limits);
     for number in lines {
         let stream = if number % 2 == 0 { Stream::Stdout } else { Stream::Stderr };
         writer.write(at(number), stream, format!("{number}\n").as_bytes()).unwrap();
