@@ -125,6 +125,11 @@ pub(super) async fn forward(
     let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
     *request.uri_mut() = format!("{prefix}{path}{query}").parse::<Uri>().map_err(|_| Error::NoPage)?;
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("docker"));
+    // The node must not close the connection: the relay would end before it has delivered the response.
+    *request.version_mut() = axum::http::Version::HTTP_11;
+    if !request.headers().contains_key(header::UPGRADE) {
+        request.headers_mut().remove(header::CONNECTION);
+    }
     let makes_exec = request.method() == Method::POST && path.starts_with("/containers/") && path.ends_with("/exec");
     let connection = api.cluster.reach(node).await?;
     let failed = |error| Error::unavailable(format!("node {node} is unreachable: {error}"));
