@@ -3,7 +3,6 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -41,14 +40,14 @@ impl Supervisor {
     pub async fn supervise<F, E>(&self, name: &str, stop: &CancellationToken, mut begin: impl FnMut() -> F)
     where
         F: Future<Output = Result<(), E>>,
-        E: Display,
+        E: Into<Box<dyn std::error::Error>>,
     {
         let mut component = self.component(name);
         loop {
             component.begins();
             let cause = match AssertUnwindSafe(async { begin().await }).catch_unwind().await {
                 Ok(Ok(())) => return,
-                Ok(Err(error)) => error.to_string(),
+                Ok(Err(error)) => crate::report::chain(&*error.into()),
                 Err(panic) => panicked(panic.as_ref()),
             };
             let backoff = component.record_failure(cause);

@@ -39,7 +39,7 @@ const TABLE: &[Edges] = &[
     edges("model", &[]),
     edges("malloc", &[]),
     edges("report", &[]),
-    edges("supervisor", &[]),
+    edges("supervisor", &["report"]),
     edges("atomic_file", &[]),
 ];
 
