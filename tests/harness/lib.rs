@@ -11,6 +11,7 @@ pub mod capture;
 pub mod cli_output;
 pub mod clients;
 pub mod consistency;
+pub mod disk;
 pub mod dockerd;
 pub mod image;
 pub mod load_generator;

@@ -64,6 +64,8 @@ pub struct NodeOptions {
     pub arguments: Vec<String>,
     /// The size in MiB of a separate disk for its swarm state.
     pub disk: Option<u32>,
+    /// The size in MiB of a separate ext4 for all that it stores: swarm state, images, containers and volumes.
+    pub root_disk: Option<u32>,
     /// Whether it has a wall clock of its own, which [`Node::set_clock`] moves.
     pub own_clock: bool,
     /// The program of its daemon, where that is of an earlier version.
@@ -107,6 +109,9 @@ impl Nodes {
                 past: String::new(),
                 runs: runs(number),
             };
+            if let Some(mib) = node.runs.root_disk {
+                crate::disk::mount_new(&node.root(), mib)?;
+            }
             let is_ours = node.runs.engine.is_none() && node.runs.meshd.is_none();
             if is_ours {
                 node.load(&archive)?;
@@ -231,7 +236,8 @@ impl Node {
         mount(Some("tmpfs"), &dir, Some("tmpfs"), MsFlags::empty(), Some(size.as_str())).context("a disk of its own")
     }
 
-    fn root(&self) -> PathBuf {
+    /// The directory of all that it stores.
+    pub fn root(&self) -> PathBuf {
         self.folder.join("lib")
     }
 

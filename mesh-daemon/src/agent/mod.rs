@@ -85,7 +85,7 @@ pub use self::veth::{VethError, remove_links};
 /// Capacity of the queues for session messages and agent events.
 const SESSION_QUEUE: usize = 256;
 /// Interval of image garbage collection.
-const IMAGE_GC_INTERVAL: Duration = Duration::from_mins(10);
+const IMAGE_GC_INTERVAL: Duration = Duration::from_mins(1);
 /// Link changes within this time are applied together.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 
@@ -361,14 +361,14 @@ async fn shared(
     })
 }
 
-/// Periodically removes unused images that exceed the runtime's size limit.
+/// Periodically removes unused images that exceed the runtime's limits.
 async fn collect_images(runtime: Arc<dyn Runtime>) {
     loop {
         tokio::time::sleep(IMAGE_GC_INTERVAL).await;
         match runtime.collect_images().await {
             Ok(removed) if removed.is_empty() => {}
             Ok(removed) => {
-                tracing::info!(images = removed.join(", "), "removed unused images to stay within the size limit")
+                tracing::info!(images = removed.join(", "), "removed unused images to free disk space")
             }
             Err(error) => tracing::warn!(error = chain(&error), "image garbage collection failed"),
         }

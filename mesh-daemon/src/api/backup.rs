@@ -12,8 +12,8 @@ use super::error::Error;
 use super::query::Params;
 use super::swarm::{already_member, check_address, listen_addr};
 use super::{LocalNodeState, Restore, Shared, body};
-use crate::report::chain;
 use crate::cluster::backup;
+use crate::report::chain;
 
 /// Maximum size of a backup. Five thousand nodes with fifty thousand tasks take about 110 MB.
 const MAX_BYTES: usize = 1 << 30;

@@ -62,6 +62,8 @@ struct MetricsSnapshot {
     packets: Counts,
     /// Local containers by state.
     containers: BTreeMap<&'static str, u64>,
+    /// None if an engine keeps the logs.
+    logs: Option<crate::runtime::LogUsage>,
     /// Number of warnings on this node.
     warnings: u64,
     /// Lost entries of the audit log, by log.
@@ -158,6 +160,15 @@ const METRICS: &[Metric] = &[
     gauge("mesh_containers", &["state"], "Containers on this node, by `docker ps` state", |values| {
         values.containers.iter().map(|(state, count)| (vec![*state], *count)).collect()
     }),
+    gauge("mesh_container_log_bytes", &[], "Size of all container logs (embedded runtime only)", |values| {
+        values.logs.iter().map(|logs| (vec![], logs.bytes)).collect()
+    }),
+    counter(
+        "mesh_container_log_trimmed_bytes",
+        &[],
+        "Bytes of container logs removed for `--log-limit` since the daemon started",
+        |values| values.logs.iter().map(|logs| (vec![], logs.trimmed_bytes)).collect(),
+    ),
     gauge("mesh_warnings", &[], "Warnings about this node in `docker info`", |values| vec![(vec![], values.warnings)]),
     counter("mesh_audit_entries_lost", &["log"], "Entries that the audit log could not write", |values| {
         values.audit_lost.iter().map(|(log, count)| (vec![*log], *count)).collect()
@@ -262,6 +273,7 @@ async fn collect(api: &Shared) -> Result<MetricsSnapshot, Error> {
     Ok(MetricsSnapshot {
         packets: api.cluster.counts().await?,
         containers,
+        logs: api.runtime().log_usage(),
         warnings,
         audit_lost,
         certificate_end,

@@ -35,6 +35,7 @@ mod json_cache;
 mod logs;
 pub mod metrics;
 mod networks;
+mod node_volumes;
 mod nodes;
 mod problems;
 mod proxy;
@@ -425,7 +426,7 @@ impl Api {
         access::answer(&self.shared, caller, request, |request| router::answer(self, request)).await
     }
 
-    /// Serves requests proxied by a manager until it disconnects. Only container and exec endpoints are allowed.
+    /// Serves requests proxied by a manager until it disconnects. Only container, exec and some volume endpoints are allowed.
     pub async fn serve_manager(self: Arc<Self>, connection: impl Connection) {
         server::serve_http(connection, move |request| {
             let api = Arc::clone(&self);

@@ -15,7 +15,7 @@ use super::remote_containers::{self, ProxyTarget};
 use super::version::{self, Version};
 use super::{
     Api, LocalNodeState, Shared, audit, auth, backup, containers, doctor, engine, events, firewall, images, logs,
-    metrics, networks, nodes, secrets_configs, services, swarm, system, tasks, usage, volumes,
+    metrics, networks, node_volumes, nodes, secrets_configs, services, swarm, system, tasks, usage, volumes,
 };
 
 tokio::task_local! {
@@ -86,6 +86,8 @@ fn swarm_routes() -> Router<Arc<Shared>> {
         .route("/mesh/validate/secret", post(secrets_configs::dry_run_secret))
         .route("/mesh/validate/config", post(secrets_configs::dry_run_config))
         .route("/mesh/usage", get(usage::list))
+        .route("/mesh/volumes", get(node_volumes::list))
+        .route("/mesh/nodes/{id}/volumes/{name}", delete(node_volumes::remove))
         .route("/mesh/firewall", get(firewall::list).post(firewall::change))
         .route("/mesh/drain", post(nodes::drain).delete(nodes::undrain))
 }
@@ -98,6 +100,7 @@ fn node_routes() -> Router<Arc<Shared>> {
         .route("/events", get(events::stream))
         .route("/metrics", get(metrics::text))
         .route("/mesh/audit", get(audit::list))
+        .route("/mesh/node/volumes", get(node_volumes::own))
         .route("/auth", post(auth::login))
         .route("/system/df", get(system::disk_usage))
         .route("/distribution/{*rest}", get(system::distribution))
@@ -163,11 +166,14 @@ pub(super) async fn answer(api: &Api, mut request: Request<Body>) -> Response<Bo
     response
 }
 
-/// Handles a container request proxied by a manager. Never proxies it to another node.
+/// Handles a container or volume request proxied by a manager. Never proxies it to another node.
 pub(super) async fn answer_manager(api: &Api, mut request: Request<Body>) -> Response<Body> {
     let mut response = match cut_version(&mut request) {
         Err(error) => error.into_response(),
         Ok(()) if remote_containers::is_of_containers(request.uri().path()) => handle_locally(api, request).await,
+        Ok(()) if node_volumes::is_relayed(request.method(), request.uri().path()) => {
+            handle_locally(api, request).await
+        }
         Ok(()) => Error::NoPage.into_response(),
     };
     set_common_headers(&api.shared, &mut response);
@@ -217,7 +223,7 @@ fn cut_version(request: &mut Request<Body>) -> Result<(), Error> {
 }
 
 /// Sets the path of a request, and leaves its query.
-fn set_path(request: &mut Request<Body>, path: &str) -> Result<(), Error> {
+pub(super) fn set_path(request: &mut Request<Body>, path: &str) -> Result<(), Error> {
     let target = match request.uri().query() {
         Some(query) => format!("{path}?{query}"),
         None => path.to_owned(),

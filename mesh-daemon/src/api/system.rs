@@ -13,7 +13,7 @@ use oci_spec::distribution::{ParseError, Reference};
 use super::convert::{self, Tokens};
 use super::error::Error;
 use super::router::is_stale;
-use super::{LocalNodeState, RuntimeFacts, Shared, containers, images, types, version};
+use super::{LocalNodeState, RuntimeFacts, Shared, containers, images, types, version, volumes};
 use crate::report::chain;
 use crate::runtime::images::ARCHITECTURE;
 
@@ -66,6 +66,11 @@ impl Host {
     }
 }
 
+/// This node's host name.
+pub(super) fn hostname() -> String {
+    Host::read().name
+}
+
 pub(super) async fn version(State(api): Api) -> Json<types::VersionResponse> {
     let host = Host::read();
     let runtime = api.cluster.runtime();
@@ -112,7 +117,9 @@ pub(super) async fn version(State(api): Api) -> Json<types::VersionResponse> {
 /// Counts running containers, stopped containers and images. Counts zero if the runtime fails.
 async fn counted(api: &Shared) -> (u64, u64, u64) {
     let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
-    let warn = |error: &crate::runtime::RuntimeError| tracing::warn!(error = chain(error), "failed to query the container runtime");
+    let warn = |error: &crate::runtime::RuntimeError| {
+        tracing::warn!(error = chain(error), "failed to query the container runtime")
+    };
     let all = api.runtime().list().await.inspect_err(warn).unwrap_or_default();
     let images = api.runtime().images().await.inspect_err(warn).unwrap_or_default();
     let running = all.iter().filter(|one| matches!(one.state, crate::runtime::State::Running { .. })).count();
@@ -258,11 +265,12 @@ fn warnings(managers: usize, answering: usize) -> Vec<String> {
     }
 }
 
-/// Disk usage of this node's images and containers. Writable layers and volumes are not counted.
+/// Disk usage of this node's images, containers and volumes.
 pub(super) async fn disk_usage(State(api): State<Arc<Shared>>) -> Result<Json<types::DiskUsage>, Error> {
-    let ((images, bytes), containers) = (images::used(&api).await?, containers::all(&api).await?);
+    let ((images, bytes), containers, volumes) =
+        tokio::try_join!(images::used(&api), containers::all(&api), volumes::with_usage(&api))?;
     let layers_size = i64::try_from(bytes).unwrap_or(i64::MAX);
-    Ok(Json(types::DiskUsage { layers_size, images, containers, ..types::DiskUsage::default() }))
+    Ok(Json(types::DiskUsage { layers_size, images, containers, volumes, ..types::DiskUsage::default() }))
 }
 
 /// `/distribution/NAME/json`: names have slashes.

@@ -11,7 +11,7 @@ use super::error::Error;
 use super::query::Params;
 use super::version::{PRUNE_SPARES_NAMED, Version};
 use super::{Shared, body, events, runtime_error, types};
-use crate::runtime::{RuntimeError, Volume, VolumeSpec};
+use crate::runtime::{RuntimeError, Volume, VolumeSpec, VolumeUsage};
 
 type Api = State<Arc<Shared>>;
 
@@ -32,16 +32,44 @@ async fn all(api: &Shared) -> Result<Vec<Volume>, Error> {
     api.runtime().volumes().await.map_err(|error| runtime_error(&error))
 }
 
-pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Value>, Error> {
+/// This node's volumes, with their sizes and last users.
+pub(super) async fn with_usage(api: &Shared) -> Result<Vec<types::Volume>, Error> {
+    let described = |VolumeUsage { volume, size, last_user }| types::Volume {
+        usage_data: Some(types::VolumeUsageData {
+            size: size.map_or(-1, |size| i64::try_from(size.bytes).unwrap_or(i64::MAX)),
+            ref_count: i64::try_from(volume.containers.len()).unwrap_or(i64::MAX),
+            partial: size.is_some_and(|size| size.is_partial),
+            ..types::VolumeUsageData::default()
+        }),
+        last_user: last_user.map(|user| types::VolumeUser {
+            container_id: user.id.0,
+            name: user.name,
+            running: user.until.is_none(),
+            until: user.until.map(super::convert::time).unwrap_or_default(),
+            ..types::VolumeUser::default()
+        }),
+        ..to_api(&volume)
+    };
+    let all = api.runtime().volume_usage().await.map_err(|error| runtime_error(&error))?;
+    Ok(all.into_iter().map(described).collect())
+}
+
+/// The filters of a list, as a test of a volume and whether it is dangling.
+pub(super) fn filter(params: &Params) -> Result<impl Fn(&types::Volume, bool) -> bool + use<>, Error> {
     let filters = params.filters(&["name", "dangling", "driver", "label"])?;
     let (dangling, is_named) = (filters.truth("dangling")?, filters.pattern("name")?);
-    let fits = |volume: &&Volume| {
+    Ok(move |volume: &types::Volume, is_dangling| {
         is_named(&volume.name)
-            && filters.any("driver", |driver| driver == "local")
-            && filters.labels("label", &volume.spec.labels)
-            && dangling.is_none_or(|dangling| dangling == volume.containers.is_empty())
-    };
-    let volumes: Vec<_> = all(&api).await?.iter().filter(fits).map(to_api).collect();
+            && filters.any("driver", |driver| driver == volume.driver)
+            && filters.labels("label", &volume.labels)
+            && dangling.is_none_or(|dangling| dangling == is_dangling)
+    })
+}
+
+pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Value>, Error> {
+    let fits = filter(&params)?;
+    let listed = |volume: &Volume| Some(to_api(volume)).filter(|it| fits(it, volume.containers.is_empty()));
+    let volumes: Vec<_> = all(&api).await?.iter().filter_map(listed).collect();
     Ok(Json(json!({"Volumes": volumes, "Warnings": null})))
 }
 

@@ -94,9 +94,16 @@ struct NodeArgs {
     /// Directory with the CAs and client certificates of registries, in one subdirectory per HOST:PORT.
     #[arg(long, value_name = "DIRECTORY", default_value = "/etc/docker/certs.d")]
     registry_certs: PathBuf,
-    /// Image disk usage above which unused images are removed, least recently used first (default: 50 GiB).
+    /// Image disk usage above which unused pulled images are removed, least recently used first (default: 50 GiB).
     #[arg(long, value_name = "BYTES")]
     image_limit: Option<u64>,
+    /// Free disk space below which unused pulled images are removed (default: a tenth of the file system, at most 10 GiB).
+    #[arg(long, value_name = "BYTES")]
+    image_min_free: Option<u64>,
+    /// Size of all container logs above which the oldest are removed, first those of ended containers (default: a tenth of
+    /// the file system).
+    #[arg(long, value_name = "BYTES")]
+    log_limit: Option<u64>,
     /// Advertise user-defined resource, as KIND=NUMBER or KIND=NAME (repeatable).
     #[arg(long, value_name = "KIND=VALUE")]
     node_generic_resource: Vec<node::GenericResource>,
@@ -353,6 +360,8 @@ impl NodeArgs {
                 program: self.oci_runtime,
                 state: Some(self.run.join("oci")),
                 image_limit: self.image_limit,
+                image_min_free: self.image_min_free,
+                log_limit: self.log_limit,
                 selinux: self.selinux_labels,
                 registries: RegistryOptions {
                     insecure: self.insecure_registry,

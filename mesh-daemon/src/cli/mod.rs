@@ -40,6 +40,7 @@ mod task;
 mod terminal;
 mod top;
 mod units;
+mod volume;
 
 use std::process::ExitCode;
 
@@ -88,6 +89,9 @@ enum Command {
     /// Manage images.
     #[command(subcommand)]
     Image(image::Command),
+    /// Manage the volumes of all nodes.
+    #[command(subcommand)]
+    Volume(volume::Command),
     /// Manage firewall rules for published ports.
     #[command(subcommand)]
     Firewall(firewall::Command),
@@ -166,6 +170,7 @@ pub fn main() -> Result<()> {
         Command::Secret(command) => payload::run(&client()?, PayloadKind::Secret, command),
         Command::Config(command) => payload::run(&client()?, PayloadKind::Config, command),
         Command::Image(command) => image::run(&client()?, command),
+        Command::Volume(command) => volume::run(&client()?, command),
         Command::Firewall(command) => firewall::run(&client()?, command),
         Command::Ps(args) => container::run(&client()?, &args),
         Command::Stop(stop) => container::stop(&client()?, &stop),
@@ -193,8 +198,8 @@ fn every_query_command_has_json_output() {
     const ACTIONS: &str = "swarm init, swarm join, swarm leave, swarm update, swarm unlock, swarm backup, swarm restore, \
         node update, node promote, node demote, node drain, node rm, service create, service update, service scale, \
         service rollback, service rm, stack deploy, stack rm, network create, network rm, secret create, secret rm, \
-        config create, config rm, image load, image pull, image tag, image rm, firewall ban, firewall admit, firewall rm, \
-        stop, kill, rm, exec, sysdump, datapath capture, completion";
+        config create, config rm, image load, image pull, image tag, image rm, volume rm, firewall ban, \
+        firewall admit, firewall rm, stop, kill, rm, exec, sysdump, datapath capture, completion";
     fn leaves(command: &clap::Command, path: &str, found: &mut Vec<String>) {
         for below in command.get_subcommands() {
             let path = format!("{path}{}", below.get_name());

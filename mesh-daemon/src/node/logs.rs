@@ -7,10 +7,10 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use crate::report::chain;
 use crate::api::{self, LogLine, LogOptions};
 use crate::cluster::rpc::{Code, MAX_MESSAGE, RpcError, Stream};
 use crate::model::id::TaskId;
+use crate::report::chain;
 use crate::runtime::{self, LogQuery, Runtime};
 
 /// A manager's request for task logs.

@@ -34,6 +34,10 @@ pub struct RuntimeChoice {
     pub state: Option<PathBuf>,
     /// Total image size in bytes above which unused images are removed. None: the default.
     pub image_limit: Option<u64>,
+    /// Free space in bytes below which unused images are removed. None: the default.
+    pub image_min_free: Option<u64>,
+    /// The limit for the logs of all containers, in bytes. None: the default.
+    pub log_limit: Option<u64>,
     /// How the embedded runtime reaches registries.
     pub registries: RegistryOptions,
     /// Whether the embedded runtime gives containers SELinux labels.
@@ -61,6 +65,8 @@ pub(super) async fn open(
             options.selinux = choice.selinux;
             options.program.clone_from(&choice.program);
             options.images.registries.clone_from(&choice.registries);
+            options.images.min_free = choice.image_min_free;
+            options.log_limit = choice.log_limit;
             if let Some(limit) = choice.image_limit {
                 options.images.limit = limit;
             }

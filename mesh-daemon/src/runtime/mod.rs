@@ -6,6 +6,7 @@
 
 mod anonymous_volumes;
 mod container;
+mod disk_usage;
 pub mod docker;
 mod error;
 mod events;
@@ -36,6 +37,7 @@ pub use container::{
     Input, LogLine, LogQuery, LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, SecurityLabels, Size, State,
     Status, Stream, Volume, VolumeSpec,
 };
+pub use disk_usage::{LogUsage, TreeSize, VolumeUsage, VolumeUser};
 pub use error::{ENGINE_HINT, RuntimeError};
 pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
 use images::{Credentials, Described, Export, ImageDetails, ImageSummary, RegistryOptions};
@@ -249,6 +251,21 @@ pub trait Runtime: Send + Sync {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
+    /// As [`Runtime::volumes`], with sizes and last users. Takes a bounded time, after which sizes are partial.
+    fn volume_usage(&self) -> RuntimeFuture<'_, Vec<VolumeUsage>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
+    /// The bytes in each container's writable layer and logs. Bounded like [`Runtime::volume_usage`].
+    fn container_sizes<'a>(&'a self, ids: &'a [ContainerId]) -> RuntimeFuture<'a, Vec<u64>> {
+        Box::pin(std::future::ready(Ok(vec![0; ids.len()])))
+    }
+
+    /// The sum of all containers' logs. None if an engine keeps them.
+    fn log_usage(&self) -> Option<LogUsage> {
+        None
+    }
+
     /// Creates an empty volume, unless it exists.
     fn make_volume<'a>(&'a self, _: &'a str, _: VolumeSpec) -> RuntimeFuture<'a, ()> {
         unsupported(self, "creating volumes")
@@ -262,6 +279,6 @@ pub trait Runtime: Send + Sync {
     /// Removes all of mesh's containers and their shared state when the node leaves the swarm. Keeps images and volumes.
     fn leave(&self) -> RuntimeFuture<'_, ()>;
 
-    /// Removes unused images above the node's size limit, and returns their names.
+    /// Removes unused images that a registry can give back, as far as the node's limits require, and returns their names.
     fn collect_images(&self) -> RuntimeFuture<'_, Vec<String>>;
 }

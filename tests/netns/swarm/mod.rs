@@ -2,6 +2,7 @@
 
 mod clients;
 mod disk;
+mod disk_space;
 mod dns;
 mod docker_runtime;
 mod doctor;

@@ -136,6 +136,10 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("POST /volumes/create", "volume.create", AuditedWithBody),
     ("POST /volumes/prune", "volume.prune", Audited),
     ("DELETE /volumes/*", "volume.remove", Audited),
+    // It makes every node measure its volumes.
+    ("GET /mesh/volumes", "volume.list", Closed),
+    ("GET /mesh/node/volumes", "volume.list", Closed),
+    ("DELETE /mesh/nodes/*/volumes/*", "volume.remove", Audited),
     // The settings of a plugin may hold credentials.
     ("GET /plugins", "plugin.list", Closed),
     ("GET /plugins/**", "plugin.inspect", Closed),

@@ -138,16 +138,18 @@ pub(in crate::api) async fn kill(
 pub(in crate::api) async fn prune(AxumState(api): Api, params: Params) -> Result<Json<Value>, Error> {
     let filters = params.filters(crate::api::filters::PRUNE)?;
     let until = filters.until(api.cluster.now())?;
-    let mut removed = Vec::new();
+    let (mut removed, mut bytes) = (Vec::new(), 0);
     for one in api.runtime().list().await.map_err(|error| runtime_error(&error))? {
         // A created container of a service is about to start.
         let is_stopped = matches!(one.state, State::Exited(_)) || (one.state == State::Created && !is_service(&one));
         if is_stopped && one.created <= until && filters.prunes(&one.labels) && !is_active(&api, &one).await {
+            let sizes = api.runtime().container_sizes(std::slice::from_ref(&one.id)).await;
             remove_container(&api, &one).await?;
+            bytes += sizes.into_iter().flatten().sum::<u64>();
             removed.push(one.id.to_string());
         }
     }
-    Ok(Json(json!({"ContainersDeleted": removed, "SpaceReclaimed": 0})))
+    Ok(Json(json!({"ContainersDeleted": removed, "SpaceReclaimed": bytes})))
 }
 
 pub(in crate::api) async fn remove(

@@ -22,12 +22,12 @@ use super::detach::Keys;
 use super::hijacked::copy_streams;
 use super::logs::output_of;
 use super::{Api, find_running, hijack};
-use crate::report::chain;
 use crate::api::error::Error;
 use crate::api::query::Params;
 use crate::api::stdcopy as framing;
 use crate::api::version::Version;
 use crate::api::{Shared, body, events, runtime_error, types};
+use crate::report::chain;
 use crate::runtime::{ContainerId, Exec, ExecSession, Output, RuntimeError, Size, Status};
 
 /// Maximum number of exec instances kept.

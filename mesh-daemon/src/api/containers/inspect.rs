@@ -4,8 +4,9 @@ use axum::Json;
 use axum::extract::{Path, State as AxumState};
 use jiff::Timestamp;
 
-use super::{Api, endpoints, find, summary, task_and_details};
+use super::{Api, endpoints, find, size, summary, task_and_details};
 use crate::api::error::Error;
+use crate::api::query::Params;
 use crate::api::{Shared, convert, runtime_error, types};
 use crate::model::task::Task;
 use crate::runtime::{Health, Probe, Probes, State, Status};
@@ -16,6 +17,7 @@ pub(super) const NEVER: &str = "0001-01-01T00:00:00Z";
 pub(in crate::api) async fn inspect(
     AxumState(api): Api,
     Path(name): Path<String>,
+    params: Params,
 ) -> Result<Json<types::ContainerDetails>, Error> {
     let one = find(&api, &name).await?;
     let (task, details) = task_and_details(&api, &one).await?;
@@ -56,6 +58,10 @@ pub(in crate::api) async fn inspect(
         ..types::ContainerDetails::default()
     };
     super::restart_report::in_details(&api, &one, task.as_ref(), &mut details);
+    if params.flag("size") {
+        (details.size_rw, details.size_root_fs) =
+            size::measure(&api, &[(&one.id.0, &one.image_id)]).await?.pop().unzip();
+    }
     Ok(Json(details))
 }
 

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use axum::Json;
 use axum::extract::State as AxumState;
 
-use super::{Api, endpoints, find, is_service, restart_report, runs, summary, task_and_details};
+use super::{Api, endpoints, find, is_service, restart_report, runs, size, summary, task_and_details};
 use crate::api::convert::details;
 use crate::api::error::Error;
 use crate::api::filters::Filters;
@@ -34,9 +34,11 @@ const FILTERS: &[&str] = &[
 ];
 const STATES: &[&str] = &["created", "restarting", "running", "removing", "paused", "exited", "dead"];
 
-/// All containers, newest first.
+/// All containers with their sizes, newest first.
 pub(in crate::api) async fn all(api: &Shared) -> Result<Vec<ContainerSummary>, Error> {
-    summaries(api, &select(api, &Filters::default()).await?).await
+    let mut listed = summaries(api, &select(api, &Filters::default()).await?).await?;
+    size::add(api, &mut listed).await?;
+    Ok(listed)
 }
 
 pub(in crate::api) async fn list(AxumState(api): Api, params: Params) -> Result<Json<Vec<ContainerSummary>>, Error> {
@@ -55,6 +57,9 @@ pub(in crate::api) async fn list(AxumState(api): Api, params: Params) -> Result<
     let mut listed = summaries(&api, &found).await?;
     listed.retain(|one| matches_summary(one, &filters));
     listed.truncate(limit.unwrap_or(usize::MAX));
+    if params.flag("size") {
+        size::add(&api, &mut listed).await?;
+    }
     Ok(Json(listed))
 }
 

@@ -3,13 +3,13 @@
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use crate::report::chain;
 use crate::api::{Shared, convert, engine, types};
 use crate::model::assignment::PeerNode;
 use crate::model::cidr::Cidr;
 use crate::model::id::{NetworkId, TaskId};
 use crate::model::local_network::{LocalLink, LocalNetworks};
 use crate::model::network::{HOST, HOST_ID, Network};
+use crate::report::chain;
 use crate::runtime::images::Digest;
 use crate::runtime::{State, Status};
 
@@ -94,7 +94,11 @@ pub(super) async fn add_members(api: &Shared, here: &LocalNetworks, network: &mu
     let overlay = id.filter(|id| *id != HOST_ID);
     network.peers = overlay.into_iter().flat_map(|id| api.cluster.network_peers(id)).map(peer).collect();
     // `service create` inspects its networks, and must work while this node's runtime does not.
-    let all = api.runtime().list().await.inspect_err(|error| tracing::warn!(error = chain(error), "failed to list containers"));
+    let all = api
+        .runtime()
+        .list()
+        .await
+        .inspect_err(|error| tracing::warn!(error = chain(error), "failed to list containers"));
     let running = all.iter().flatten().filter(|one| matches!(one.state, State::Running { .. }));
     network.containers =
         Some(running.filter_map(|one| Some((one.id.0.clone(), member(api, here, id, one)?))).collect());

@@ -150,6 +150,8 @@ wire! {
         process_label "ProcessLabel": String,
         app_armor_profile "AppArmorProfile": String,
         graph_driver "GraphDriver": ContainerStorage,
+        size_rw "SizeRw"?: Option<i64>,
+        size_root_fs "SizeRootFs"?: Option<i64>,
         host_config "HostConfig": HostConfig,
         mounts "Mounts": Vec<MountPoint>,
         config "Config": ContainerConfig,

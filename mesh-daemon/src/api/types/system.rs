@@ -123,7 +123,7 @@ wire! {
         layers_size "LayersSize": i64,
         images "Images": Vec<ImageSummary>,
         containers "Containers": Vec<ContainerSummary>,
-        volumes "Volumes": Vec<serde_json::Value>,
+        volumes "Volumes": Vec<Volume>,
         build_cache "BuildCache": Vec<serde_json::Value>,
     }
     Volume {
@@ -134,6 +134,8 @@ wire! {
         labels "Labels": Labels,
         scope "Scope": String,
         options "Options": Labels,
+        usage_data "UsageData"?: Option<super::VolumeUsageData>,
+        last_user "LastUser"?: Option<super::VolumeUser>,
     }
     VolumeCreateRequest {
         name "Name"?: String,

@@ -382,6 +382,18 @@ impl Runtime for RuntimeWithEvents {
         self.inner.volumes()
     }
 
+    fn volume_usage(&self) -> RuntimeFuture<'_, Vec<super::VolumeUsage>> {
+        self.inner.volume_usage()
+    }
+
+    fn container_sizes<'a>(&'a self, ids: &'a [ContainerId]) -> RuntimeFuture<'a, Vec<u64>> {
+        self.inner.container_sizes(ids)
+    }
+
+    fn log_usage(&self) -> Option<super::LogUsage> {
+        self.inner.log_usage()
+    }
+
     fn make_volume<'a>(&'a self, name: &'a str, spec: VolumeSpec) -> RuntimeFuture<'a, ()> {
         self.inner.make_volume(name, spec)
     }

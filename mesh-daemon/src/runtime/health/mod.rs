@@ -126,7 +126,10 @@ pub(super) async fn watch<F>(
             Ok(probe) => tracker.record(probe, asked),
             Err(skipped) => {
                 if !was_skipping {
-                    tracing::warn!(error = skipped.output, "failed to run a health check; the container keeps its status");
+                    tracing::warn!(
+                        error = skipped.output,
+                        "failed to run a health check; the container keeps its status"
+                    );
                 }
                 tracker.log(skipped);
             }

@@ -12,8 +12,8 @@ use serde_json::Value;
 use super::ImageError;
 use super::digest::Digest;
 use super::manifest::malformed;
-use crate::report::chain;
 use crate::atomic_file::{self, ReadError};
+use crate::report::chain;
 
 /// Maximum number of references on a node.
 const MAX_REFERENCES: usize = 10_000;
@@ -58,6 +58,12 @@ impl Named {
     /// An entry without an origin counts as pulled if it has an index, which archives rarely contain.
     pub(super) fn origin(&self) -> Origin {
         self.origin.unwrap_or(if self.index.is_some() { Origin::Registry } else { Origin::Local })
+    }
+
+    /// Whether a registry can give the image back. Unlike [`Named::origin`] it does not guess, because the image may be the
+    /// only copy.
+    pub(super) fn is_pulled(&self) -> bool {
+        self.origin == Some(Origin::Registry)
     }
 
     /// The name under which the image is stored while it has no other.

@@ -79,27 +79,44 @@ fn a_digest_is_sha256_and_64_digits() {
 struct Fixture {
     files: TempDir,
     store: ImageStore,
+    options: ImageOptions,
     used: Arc<Mutex<BTreeMap<Digest, String>>>,
 }
 
 impl Fixture {
     fn new(limit: u64) -> Self {
+        Self::with_min_free(limit, 0)
+    }
+
+    fn with_min_free(limit: u64, min_free: u64) -> Self {
+        let (files, used) = (tempfile::tempdir().unwrap(), Arc::default());
+        let options = ImageOptions { limit, min_free: Some(min_free), ..ImageOptions::new(files.path().join("store")) };
+        Self { store: Self::open(&options, &used), files, options, used }
+    }
+
+    fn open(options: &ImageOptions, used: &Arc<Mutex<BTreeMap<Digest, String>>>) -> ImageStore {
         fn clock() -> Timestamp {
             use std::sync::atomic::{AtomicI64, Ordering};
             static NOW: AtomicI64 = AtomicI64::new(0);
-            Timestamp::from_second(NOW.fetch_add(1, Ordering::Relaxed)).unwrap()
+            Timestamp::from_second(NOW.fetch_add(3600, Ordering::Relaxed)).unwrap()
         }
-        let files = tempfile::tempdir().unwrap();
-        let used: Arc<Mutex<BTreeMap<Digest, String>>> = Arc::default();
         let in_use = used.clone();
-        let options = ImageOptions { limit, ..ImageOptions::new(files.path().join("store")) };
-        let store = ImageStore::open(
-            options,
+        ImageStore::open(
+            options.clone(),
             clock,
             Box::new(move || InUse { manifests: in_use.lock().unwrap().clone(), has_unknown: false }),
         )
-        .unwrap();
-        Self { files, store, used }
+        .unwrap()
+    }
+
+    /// Opens the store again with another origin for a reference. The first release stored none, and may have an index.
+    fn set_origin(&mut self, name: &str, origin: Option<&str>) {
+        let file = self.options.root.join("images.json");
+        let mut all: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+        let named = &mut all[format!("docker.io/library/{name}")];
+        (named["origin"], named["index"]) = (json!(origin), named["manifest"].clone());
+        fs::write(file, all.to_string()).unwrap();
+        self.store = Self::open(&self.options, &self.used);
     }
 
     fn blobs(&self) -> usize {
@@ -219,9 +236,10 @@ async fn what_is_damaged_is_refused_and_leaves_nothing() {
 
 #[tokio::test]
 async fn beyond_the_limit_what_was_used_longest_ago_goes_and_what_is_in_use_stays() {
-    let bed = Fixture::new(1);
+    let mut bed = Fixture::new(1);
     for (name, content) in [("a:1", "a"), ("b:1", "b"), ("c:1", "c")] {
         bed.import(&layout(name, content)).await.unwrap();
+        bed.set_origin(name, Some("Registry"));
     }
     let lease = bed.store.lease().await;
     let b = bed.store.find(&lease, "b:1").unwrap().unwrap().manifest;
@@ -238,6 +256,27 @@ async fn beyond_the_limit_what_was_used_longest_ago_goes_and_what_is_in_use_stay
     bed.store.remove("b:1").await.unwrap();
     assert_eq!(bed.blobs(), 0);
     assert!(matches!(bed.store.remove("b:1").await, Err(ImageError::Unknown { .. })));
+}
+
+#[tokio::test]
+async fn for_the_limit_or_for_free_space_only_what_a_registry_can_give_back_goes() {
+    for (limit, min_free, gone) in [(1, 0, 1), (u64::MAX, u64::MAX, 1), (u64::MAX, 0, 0)] {
+        let mut bed = Fixture::with_min_free(limit, min_free);
+        let pulled = Some("Registry");
+        for (name, origin) in [("loaded:1", Some("Local")), ("old:1", None), ("tagged:1", pulled), ("pulled:1", pulled)]
+        {
+            bed.import(&layout(name, name)).await.unwrap();
+            bed.set_origin(name, origin);
+        }
+        bed.store.tag("tagged:1", "mine:1").await.unwrap();
+        // A pull has just ended, by the clock of the next daemon.
+        let (options, clock) = (bed.options.clone(), || Timestamp::from_second(1 << 35).unwrap());
+        let later = ImageStore::open(options, clock, Box::new(InUse::default)).unwrap();
+        later.ensure(&later.lease().await, "pulled:1", &Credentials::Anonymous).await.unwrap();
+        assert_eq!(later.collect().await.unwrap(), [""; 0]);
+        assert_eq!(bed.store.collect().await.unwrap(), ["docker.io/library/pulled:1"][..gone], "{limit} {min_free}");
+        assert_eq!(bed.blobs(), 3 * (4 - gone));
+    }
 }
 
 #[tokio::test]

@@ -80,7 +80,8 @@ impl Ready {
     /// The OCI runtime's arguments, without the container id.
     fn arguments(&self) -> Vec<OsString> {
         let [root, state] = self.control.prefix();
-        let files = [("--log", self.files.log()), ("--process", self.files.process()), ("--pid-file", self.files.pid())];
+        let files =
+            [("--log", self.files.log()), ("--process", self.files.process()), ("--pid-file", self.files.pid())];
         let [log, process, pid_file] = files.map(|(name, file)| [name.into(), file.into()]);
         [&[root, state][..], &log, &["exec".into()], &process, &pid_file].concat()
     }

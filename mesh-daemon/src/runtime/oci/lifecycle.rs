@@ -320,6 +320,7 @@ impl Inner {
                 own_volumes.retain(|name| shared.iter().all(|volume| volume.name != *name));
             }
             inner.volumes.remove(&own_volumes)?;
+            let _unsaved = inner.save_volume_use(&directory);
             // Delete the record first, so that leftovers of a crash are cleaned up at the next start.
             let path = directory.record();
             fs::remove_file(&path).map_err(RuntimeError::file("remove", &path))?;

@@ -33,6 +33,8 @@ mod start;
 mod state_dir;
 mod stdio;
 mod terminal;
+mod tree_size;
+mod usage;
 mod volumes;
 
 use std::collections::HashMap;
@@ -64,8 +66,8 @@ use super::locker::Locker;
 use super::secret_files::PendingFiles;
 use super::{
     Attached, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, FileStream, Health, LogQuery,
-    LogStream, NetworkOrder, PathStat, Probes, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats,
-    Status, Volume, VolumeSpec,
+    LogStream, LogUsage, NetworkOrder, PathStat, Probes, Runtime, RuntimeError, RuntimeFuture, Size, Started, State,
+    Stats, Status, Volume, VolumeSpec, VolumeUsage,
 };
 use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
@@ -89,6 +91,8 @@ pub struct OciOptions {
     pub init: Option<PathBuf>,
     /// Settings of the image store. Its unpacker defaults to `shim`.
     pub images: ImageOptions,
+    /// The limit for the logs of all containers, in bytes. None: a tenth of the file system.
+    pub log_limit: Option<u64>,
     /// This node's API socket. It is substituted when a container mounts Docker's socket and the host has none.
     pub api: Option<PathBuf>,
     /// Whether containers get SELinux labels.
@@ -109,6 +113,7 @@ impl OciOptions {
             shim: "/proc/self/exe".into(),
             cgroup_parent: "/mesh".to_owned(),
             init: None,
+            log_limit: None,
             api: None,
             selinux: SelinuxLabelling::default(),
             start_timeout: Duration::from_secs(60),
@@ -134,9 +139,11 @@ struct Inner {
     locker: Locker,
     attach_sockets: AttachSockets,
     log_readers: LogReaders,
+    log_usage: watch::Sender<LogUsage>,
+    tree_sizes: tree_size::TreeSizes,
     removed: ExitCache,
     health: Mutex<HashMap<ContainerId, watch::Receiver<Health>>>,
-    /// Shims to reap and health checks; they end with the runtime.
+    /// Shims to reap, health checks and the log limit; they end with the runtime.
     tasks: Mutex<JoinSet<()>>,
     execs: AtomicU64,
     clock: fn() -> Timestamp,
@@ -181,6 +188,8 @@ impl OciRuntime {
             locker: Locker::default(),
             attach_sockets: AttachSockets::default(),
             log_readers: LogReaders::default(),
+            log_usage: watch::Sender::default(),
+            tree_sizes: tree_size::TreeSizes::default(),
             removed: ExitCache::default(),
             health: Mutex::default(),
             tasks: Mutex::default(),
@@ -190,6 +199,7 @@ impl OciRuntime {
         }));
         runtime.0.adopt().await?;
         docker_layout::link_all(&runtime.0.options.root, &runtime.0.directories()?);
+        runtime.0.spawn(logs::enforce_node_limit(Arc::downgrade(&runtime.0)));
         Ok(runtime)
     }
 
@@ -526,6 +536,18 @@ impl Runtime for OciRuntime {
     fn volumes(&self) -> RuntimeFuture<'_, Vec<Volume>> {
         let inner = Arc::clone(&self.0);
         Box::pin(blocking(move || inner.volumes.list(&inner.directories()?)))
+    }
+
+    fn volume_usage(&self) -> RuntimeFuture<'_, Vec<VolumeUsage>> {
+        Box::pin(self.0.volume_usage())
+    }
+
+    fn container_sizes<'a>(&'a self, ids: &'a [ContainerId]) -> RuntimeFuture<'a, Vec<u64>> {
+        Box::pin(self.0.container_sizes(ids))
+    }
+
+    fn log_usage(&self) -> Option<LogUsage> {
+        Some(*self.0.log_usage.borrow())
     }
 
     fn make_volume<'a>(&'a self, name: &'a str, spec: VolumeSpec) -> RuntimeFuture<'a, ()> {

@@ -8,10 +8,10 @@ use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::report::chain;
 use crate::atomic_file::{self, ReadError};
 use crate::model::id::TaskId;
 use crate::model::meta::Labels;
+use crate::report::chain;
 use crate::runtime::health::Check;
 use crate::runtime::images::Digest;
 use crate::runtime::secret_files::MemoryFiles;

@@ -1,5 +1,6 @@
 //! A node's image store: blobs, references, unpacked layers, and their garbage collection.
 
+mod collect;
 mod export;
 mod list;
 mod pull;
@@ -40,6 +41,8 @@ pub struct ImageOptions {
     pub root: PathBuf,
     /// Disk usage in bytes above which unused images are removed, least recently used first.
     pub limit: u64,
+    /// Free space in bytes below which unused images are removed too. None: a tenth of the file system, at most 10 GiB.
+    pub min_free: Option<u64>,
     /// Maximum unpacked size of a layer in bytes.
     pub layer_limit: u64,
     /// The helper process that unpacks layers. None: a thread of this process, without a memory limit.
@@ -52,7 +55,14 @@ impl ImageOptions {
     /// The defaults: 50 GB of images, 32 GB for a layer.
     #[must_use]
     pub fn new(root: PathBuf) -> Self {
-        Self { root, limit: 50 << 30, layer_limit: 32 << 30, unpacker: None, registries: RegistryOptions::default() }
+        Self {
+            root,
+            limit: 50 << 30,
+            min_free: None,
+            layer_limit: 32 << 30,
+            unpacker: None,
+            registries: RegistryOptions::default(),
+        }
     }
 }
 
@@ -273,33 +283,6 @@ impl ImageStore {
         self.references().remove(&name)?;
         tracing::debug!(name, %manifest, "image removed");
         self.sweep(used).await
-    }
-
-    /// Removes images, least recently used first, until the rest is within the limit; and all content that no
-    /// image needs. Returns the names removed.
-    ///
-    /// # Errors
-    /// A file cannot be read or removed.
-    pub async fn collect(&self) -> Result<Vec<String>, ImageError> {
-        // Do not wait for a slow pull; the next collection tries again.
-        let Some(_exclusive) = self.try_gc_lock().await else { return Ok(Vec::new()) };
-        let used = (self.0.used)();
-        let sizes = self.0.sizes()?;
-        let mut removed = Vec::new();
-        loop {
-            let needed = self.0.needed(&used)?;
-            let total: u64 = needed.parts.iter().filter_map(|part| sizes.get(part)).sum();
-            let oldest = || {
-                let references = self.references();
-                let idle = references.iter().filter(|(_, named)| !used.manifests.contains_key(&named.manifest));
-                idle.min_by_key(|(_, named)| named.used).map(|(name, _)| name.to_owned())
-            };
-            let Some(name) = (total > self.0.options.limit).then(oldest).flatten() else { break };
-            self.references().remove(&name)?;
-            removed.push(name);
-        }
-        self.sweep(used).await?;
-        Ok(removed)
     }
 
     /// Removes the content of a failed import. If a lease is held, leaves it to the next collection, because the holder's

@@ -1,15 +1,16 @@
 //! Container logs: numbered files of JSON lines, in Docker's `json-file` format.
 //!
 //! The writer appends to the highest number, rotates when that file is full, and deletes the oldest beyond the limit. Files
-//! are never renamed, so a reader's position (number and offset) stays valid.
+//! are never renamed, so a reader's position (number and offset) stays valid. `node_limit` bounds the sum of all containers.
 
 mod lines;
+mod node_limit;
 mod open_files;
 mod reader;
 mod tail;
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::lines::Lines;
+pub(super) use self::node_limit::enforce_node_limit;
 use self::open_files::{OpenFiles, if_present};
 pub(super) use self::reader::LogReaders;
 use crate::model::task::LogDriver;
@@ -166,6 +168,11 @@ fn numbers(directory: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
+/// The offset behind the hole that the node's limit may have left at the start of a file. Moves the file's position.
+fn first_byte(file: &File) -> u64 {
+    rustix::fs::seek(file, rustix::fs::SeekFrom::Data(0)).unwrap_or(0)
+}
+
 /// A reader's position in the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct LogPosition {
@@ -199,17 +206,18 @@ fn read(
     };
     // If the reader's file was rotated away, continue with the oldest.
     let mut position = if number == at.number { at } else { LogPosition { number, offset: 0 } };
+    position.offset = position.offset.max(first_byte(file));
     file.seek(SeekFrom::Start(position.offset)).map_err(error)?;
     let (mut reader, mut lines, begun) = (BufReader::new(file), Vec::new(), position.offset);
     let mut text = Vec::new();
     while position.offset - begun < BATCH_BYTES && position < end {
         text.clear();
-        let length = reader.read_until(b'\n', &mut text).map_err(error)?;
-        // A line without a line feed is still being written.
-        if length == 0 || text.last() != Some(&b'\n') {
+        let length = (&mut reader).take(BATCH_BYTES).read_until(b'\n', &mut text).map_err(error)?;
+        // A line without a line feed is still being written, unless it is too long: then it is a hole that has just grown.
+        if text.last() != Some(&b'\n') && (length as u64) < BATCH_BYTES {
             break;
         }
-        // Skip a corrupt line, which a full disk may leave.
+        // Skip a corrupt line, which a full disk or the end of a hole may leave.
         lines.extend(parse(&text).filter(|line| matches_query(query, line)));
         position.offset += length as u64;
     }

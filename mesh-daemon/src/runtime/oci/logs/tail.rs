@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use super::open_files::if_present;
-use super::{BATCH_BYTES, LogPosition, file_path, matches_query, parse};
+use super::{BATCH_BYTES, LogPosition, file_path, first_byte, matches_query, parse};
 use crate::runtime::LogQuery;
 
 /// A search for `--tail`.
@@ -27,12 +27,13 @@ impl Tail {
             return Ok(Self { position: LogPosition::default(), missing: 0 });
         };
         let mut offset = offset.min(file.metadata()?.len());
-        let start = offset.saturating_sub(BATCH_BYTES);
+        let first = first_byte(&file).min(offset);
+        let start = offset.saturating_sub(BATCH_BYTES).max(first);
         let mut batch = vec![0; usize::try_from(offset - start).map_err(io::Error::other)?];
         file.read_exact_at(&mut batch, start)?;
         let mut lines = batch.split_inclusive(|byte| *byte == b'\n');
         // The first line may begin in the batch before, which then takes it. If it fills this one, it is corrupt.
-        if start > 0 && lines.clone().nth(1).is_some() {
+        if start > first && lines.clone().nth(1).is_some() {
             lines.next();
         }
         for line in lines.rev() {
@@ -42,10 +43,8 @@ impl Tail {
                 return Ok(Self { position: LogPosition { number, offset }, missing });
             }
         }
-        let position = match offset {
-            0 => LogPosition { number: number.saturating_sub(1), offset: u64::MAX },
-            _ => LogPosition { number, offset },
-        };
+        let before = LogPosition { number: number.saturating_sub(1), offset: u64::MAX };
+        let position = if offset == first { before } else { LogPosition { number, offset } };
         Ok(Self { position, missing })
     }
 }

@@ -1,0 +1,156 @@
+//! `/mesh/volumes`: the volumes of all nodes, for `meshctl volume`. A manager asks each node through the leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::{Method, Request, Response, StatusCode};
+use axum::response::IntoResponse as _;
+use futures_util::{StreamExt as _, stream};
+use tokio::time::{Instant, timeout_at};
+
+use super::error::Error;
+use super::find_object::find;
+use super::query::Params;
+use super::{Shared, body, engine, problems, remote_containers, types, volumes};
+use crate::model::id::NodeId;
+use crate::model::node::{Node, NodeState};
+
+type Api = State<Arc<Shared>>;
+
+/// Where a node serves its own volumes.
+const OWN_PATH: &str = "/mesh/node/volumes";
+/// The time for one node, which measures for up to five seconds, and for all nodes. A node that is late gets an error.
+const NODE_TIMEOUT: Duration = Duration::from_secs(15);
+const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Nodes that are asked at a time.
+const MAX_IN_FLIGHT: usize = 64;
+/// Size limit of a node's response: about 30,000 volumes.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+
+/// Whether a manager may send this request to a node.
+pub(super) fn is_relayed(method: &Method, path: &str) -> bool {
+    path == OWN_PATH || (method == Method::DELETE && path.starts_with("/volumes/"))
+}
+
+/// Lists the volumes of all nodes, or of the one in the parameter `node`. Only `self` works without a manager.
+pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<types::NodeVolumes>>, Error> {
+    let fits = volumes::filter(&params)?;
+    let mut all = match params.get("node") {
+        Some("self") => {
+            let node_id = api.cluster.local().node_id.map(|id| id.to_string()).unwrap_or_default();
+            let (node, volumes) = (super::system::hostname(), own_volumes(&api).await?);
+            vec![types::NodeVolumes { node_id, node, volumes, ..types::NodeVolumes::default() }]
+        }
+        Some(name) => of_nodes(&api, vec![find::<Node>(&*api.view().await?, name)?]).await,
+        None => {
+            let nodes = api.view().await?.nodes().iter().map(Arc::clone).collect();
+            of_nodes(&api, nodes).await
+        }
+    };
+    for node in &mut all {
+        node.volumes.retain(|one| fits(one, one.usage_data.as_ref().is_none_or(|usage| usage.ref_count == 0)));
+    }
+    all.sort_by(|a, b| (&a.node, &a.node_id).cmp(&(&b.node, &b.node_id)));
+    Ok(Json(all))
+}
+
+async fn of_nodes(api: &Shared, nodes: Vec<Arc<Node>>) -> Vec<types::NodeVolumes> {
+    let end = Instant::now() + LIST_TIMEOUT;
+    let asked = stream::iter(nodes).map(|node| async move {
+        let answered = timeout_at(end.min(Instant::now() + NODE_TIMEOUT), of_node(api, &node)).await;
+        let (volumes, error) = match answered {
+            Ok(Ok(volumes)) => (volumes, String::new()),
+            Ok(Err(error)) => (Vec::new(), error.to_string()),
+            Err(_) => (Vec::new(), "the node did not respond in time".to_owned()),
+        };
+        let (node_id, node) = (node.id.to_string(), problems::name(&node));
+        types::NodeVolumes { node_id, node, error, volumes, ..types::NodeVolumes::default() }
+    });
+    asked.buffer_unordered(MAX_IN_FLIGHT).collect().await
+}
+
+async fn of_node(api: &Shared, node: &Node) -> Result<Vec<types::Volume>, Error> {
+    let Some(other) = other_node(api, node)? else { return own_volumes(api).await };
+    let answer = relay(api, other, OWN_PATH, Request::new(Body::empty())).await?;
+    let status = answer.status();
+    let bytes = body::read_up_to(answer.into_body(), MAX_RESPONSE_BYTES).await?;
+    if status.is_success() { body::parse(&bytes) } else { Err(refusal(status, &bytes)) }
+}
+
+/// The volumes of this node.
+pub(super) async fn own(State(api): Api) -> Result<Json<Vec<types::Volume>>, Error> {
+    own_volumes(&api).await.map(Json)
+}
+
+async fn own_volumes(api: &Shared) -> Result<Vec<types::Volume>, Error> {
+    if api.cluster.engine().is_none() {
+        return volumes::with_usage(api).await;
+    }
+    let usage = engine::read::<types::DiskUsage>(api, "/system/df?type=volume");
+    let containers = engine::read::<Vec<types::ContainerSummary>>(api, "/containers/json?all=1");
+    let (Some(mut usage), Some(containers)) = tokio::join!(usage, containers) else {
+        return Err(Error::internal("failed to query the container engine"));
+    };
+    // An engine knows only the containers that it still has.
+    for volume in &mut usage.volumes {
+        let users = containers.iter().filter(|one| one.mounts.iter().any(|mount| mount.name == volume.name));
+        let last = users.filter(|one| one.state != "created").max_by_key(|one| (one.state == "running", one.created));
+        volume.last_user = last.map(|one| types::VolumeUser {
+            container_id: one.id.clone(),
+            name: one.names.first().map_or("", |name| name.trim_start_matches('/')).to_owned(),
+            running: one.state == "running",
+            ..types::VolumeUser::default()
+        });
+    }
+    Ok(usage.volumes)
+}
+
+/// Removes a volume of one node.
+pub(super) async fn remove(
+    State(api): Api,
+    Path((node, name)): Path<(String, String)>,
+    params: Params,
+    mut request: Request<Body>,
+) -> Result<Response<Body>, Error> {
+    let other = if node == "self" { None } else { other_node(&api, &*find::<Node>(&*api.view().await?, &node)?)? };
+    // The name as the client has escaped it.
+    let path = format!("/volumes/{}", request.uri().path().rsplit('/').next().unwrap_or_default());
+    match (other, api.cluster.engine()) {
+        (Some(other), _) => relay(&api, other, &path, request).await,
+        (None, Some(socket)) => {
+            super::router::set_path(&mut request, &path)?;
+            engine::forward(&api, &socket, request).await
+        }
+        (None, None) => Ok(volumes::remove(State(api), Path(name), params).await?.into_response()),
+    }
+}
+
+/// The id of a node that can be asked, or None for this node.
+fn other_node(api: &Shared, node: &Node) -> Result<Option<NodeId>, Error> {
+    match node.status.state {
+        _ if api.cluster.local().node_id == Some(node.id) => Ok(None),
+        NodeState::Down => Err(Error::unavailable("the node is down")),
+        NodeState::Unknown | NodeState::Ready | NodeState::Disconnected => Ok(Some(node.id)),
+    }
+}
+
+async fn relay(api: &Shared, node: NodeId, path: &str, request: Request<Body>) -> Result<Response<Body>, Error> {
+    let answer = remote_containers::forward(api, node, path, request).await?;
+    if answer.status() != StatusCode::NOT_FOUND {
+        return Ok(answer);
+    }
+    Err(refusal(StatusCode::NOT_FOUND, &body::read(answer.into_body()).await?))
+}
+
+/// The error in a node's response.
+fn refusal(status: StatusCode, body: &[u8]) -> Error {
+    let message = body::parse::<types::ErrorBody>(body).map_or_else(|_| status.to_string(), |error| error.message);
+    if message == Error::NoPage.to_string() {
+        let message = "the node runs an older meshd: upgrade it, or use `docker volume` there".to_owned();
+        return Error::Refused { status: StatusCode::NOT_IMPLEMENTED, message };
+    }
+    Error::Refused { status, message }
+}

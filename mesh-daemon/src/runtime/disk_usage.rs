@@ -1,0 +1,61 @@
+//! What containers and volumes take of a node's disk, as runtimes report it.
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::{ContainerId, Volume};
+
+/// The size of the files below a directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TreeSize {
+    /// The bytes that were counted.
+    pub bytes: u64,
+    /// Whether files were left out, so that `bytes` is a lower bound.
+    pub is_partial: bool,
+}
+
+/// A volume with its size and last user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VolumeUsage {
+    /// The volume.
+    pub volume: Volume,
+    /// None if its data is on another file system.
+    pub size: Option<TreeSize>,
+    /// None if no container is known to have run with it.
+    pub last_user: Option<VolumeUser>,
+}
+
+/// A container that has run with a volume. It may have been removed since.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeUser {
+    /// The container id.
+    pub id: ContainerId,
+    /// The container name, which for a service is that of the task.
+    pub name: String,
+    /// When it ended. None while it runs.
+    pub until: Option<Timestamp>,
+}
+
+/// The logs of all containers of a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogUsage {
+    /// Their size at the last check.
+    pub bytes: u64,
+    /// The bytes removed for the node's limit since the daemon started.
+    pub trimmed_bytes: u64,
+}
+
+/// The size and the free space of a file system, in bytes.
+pub(super) struct DiskSpace {
+    pub(super) total: u64,
+    /// Without the blocks reserved for root, which most containers cannot use.
+    pub(super) free: u64,
+}
+
+impl DiskSpace {
+    pub(super) fn of(path: &std::path::Path) -> std::io::Result<Self> {
+        let stat = rustix::fs::statvfs(path)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
+        Ok(Self { total: bytes(stat.f_blocks), free: bytes(stat.f_bavail) })
+    }
+}
