@@ -131,3 +131,22 @@ fn many_ports(name: &str) -> [&str; 11] {
     let ports = "30000-32100:30000-32100";
     ["service", "create", "-d", "-q", "--replicas", "0", "--name", name, "--publish", ports, IMAGE]
 }
+
+#[test]
+#[ignore = "needs an earlier version: cargo xtask test upgrade"]
+fn a_node_that_is_too_old_to_list_its_volumes_is_named() {
+    let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
+    assert!(released.is_some(), "cargo xtask test upgrade says which version");
+    let _turn = turn();
+    let options = |at: usize| NodeOptions { meshd: released.clone().filter(|_| at == 1), ..NodeOptions::default() };
+    let mut nodes = super::swarm_on(Testbed::new(&plan(2)).unwrap(), 1, options);
+    for (at, name) in [(0, "new"), (1, "old")] {
+        nodes.docker(at, &["volume", "create", name]).unwrap();
+    }
+    let listed = nodes.nodes[0].meshctl_command(&["volume", "ls", "-q"]).unwrap().run().unwrap();
+    let is_named = listed.stderr.contains("node2 are unknown: the node runs an older meshd");
+    assert_eq!(listed.stdout, if is_named { "new\n" } else { "new\nold\n" }, "{listed}");
+    nodes.nodes[1].install(None).unwrap();
+    let lists_both = |nodes: &Nodes| Ok(nodes.nodes[0].meshctl(&["volume", "ls", "-q"])? == "new\nold");
+    nodes.until("both nodes are listed", lists_both).unwrap();
+}
