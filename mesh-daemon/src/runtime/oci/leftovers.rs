@@ -9,6 +9,7 @@ use nix::unistd::Pid;
 
 use super::state_dir::{self, Phase, StateDir};
 use super::{Inner, blocking, mounting, shim_session};
+use crate::report::chain;
 use crate::runtime::{ContainerId, RuntimeError};
 
 /// How long a process may take to exit after SIGKILL.
@@ -38,7 +39,7 @@ impl Inner {
         kill_all(&id, move || inner.hierarchies.processes(&group)).await?;
         self.hierarchies.remove_empty(&self.group(&id));
         if let Err(error) = deleted {
-            tracing::warn!(container = %id, %error, "failed to delete the state of an ended container");
+            tracing::warn!(container = %id, error = chain(&error), "failed to delete the state of an ended container");
         }
         let directory = directory.clone();
         blocking(move || {

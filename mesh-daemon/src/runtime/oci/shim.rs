@@ -59,7 +59,7 @@ pub(super) struct ShimConfig {
 /// The files of the container cannot be read or written.
 pub fn run(directory: &Path, clock: fn() -> Timestamp) -> Result<(), RuntimeError> {
     let shim = Shim { directory: StateDir { path: directory.to_owned() }, clock };
-    shim.run().inspect_err(|error| notify(&crate::report::chain(error)))
+    shim.run().inspect_err(|error| notify(&chain(error)))
 }
 
 /// Runs a command that detaches a process and writes its PID to `pid_file`, then reaps that process. Returns the process's
