@@ -256,6 +256,11 @@ impl AssignmentSet {
         self.feed.put(key, node.map(Topic::Node).as_slice(), Some(Item::Task(Box::new(stops))));
     }
 
+    /// Forgets removed items once all nodes have `applied` their removal.
+    pub(super) fn compact(&mut self, applied: u64) {
+        self.feed.compact(applied);
+    }
+
     pub(super) fn version(&self) -> u64 {
         self.feed.version
     }

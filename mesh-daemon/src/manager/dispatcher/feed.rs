@@ -12,6 +12,8 @@ use crate::model::id::{NetworkId, NodeId, ServiceId};
 
 /// Tombstones kept before compaction. A node that is further behind gets a complete set.
 const MAX_TOMBSTONES: usize = 65_536;
+/// Fewer tombstones are not worth a compaction.
+const MIN_TOMBSTONES: usize = 256;
 /// Sorts before every other key.
 const FIRST: ItemKey = ItemKey::Network(NetworkId::from_u128(0));
 
@@ -178,6 +180,13 @@ impl Feed {
             if before == 0 || subscription.tasks == 0 {
                 (subscription.version, subscriber.version) = (self.version, self.version);
             }
+        }
+    }
+
+    /// Compacts a feed that is half tombstones, if no node needs them: `applied` is the version that all have.
+    pub(super) fn compact(&mut self, applied: u64) {
+        if applied >= self.version && self.tombstones >= MIN_TOMBSTONES.max(self.entries.len() / 2) {
+            self.forget_tombstones();
         }
     }
 

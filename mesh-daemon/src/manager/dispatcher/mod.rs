@@ -53,6 +53,8 @@ const MAX_DRAIN: Duration = Duration::from_secs(10);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks of node liveness and drains.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between attempts to forget removed assignments.
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
 /// A timer this late means that the manager was stalled and could not receive heartbeats.
 const STALL_THRESHOLD: Duration = Duration::from_millis(500);
 /// A slower quorum read suggests that this manager was partitioned.
@@ -203,7 +205,7 @@ impl Dispatcher {
         let (view, mut watch) = inner.store.watch();
         inner.assignment_set().rebuild(&view);
         inner.publish();
-        let mut poll = tokio::time::interval(POLL_INTERVAL);
+        let [mut poll, mut compaction] = [POLL_INTERVAL, COMPACTION_INTERVAL].map(tokio::time::interval);
         loop {
             tokio::select! {
                 watch_event = watch.next() => match watch_event {
@@ -218,6 +220,10 @@ impl Dispatcher {
                     }
                 },
                 _ = poll.tick() => inner.end_drains(),
+                _ = compaction.tick() => {
+                    let applied = inner.applied_everywhere(&inner.sessions());
+                    inner.assignment_set().compact(applied);
+                }
             }
             inner.publish();
         }

@@ -64,6 +64,26 @@ fn a_node_receives_its_own_networks_and_the_published_services() {
     assert_eq!(world.reaches(2), (vec![1], vec![10, 11]));
 }
 
+#[test]
+fn removed_tasks_are_forgotten_once_all_nodes_know_of_their_removal() {
+    let mut world = Fixture::new();
+    world.task(1, 1, TaskState::Running);
+    let (before, behind) = (world.assignments(2), world.assignment_set.version());
+    for number in 2..200 {
+        world.task(number, 1, TaskState::Running);
+        world.write(|tx| tx.remove::<Task>(TaskId::from_u128(number)));
+    }
+    let latest = world.assignment_set.version();
+    // Columns: the version that all ready nodes have; removals that a node at `behind` is sent.
+    for (applied, removals) in [(latest - 1, 198), (latest, 0)] {
+        world.assignment_set.compact(applied);
+        let changes = world.assignment_set.changes_since(node_id(2), behind);
+        assert_eq!((changes.gone.len(), changes.complete), (removals, removals == 0));
+    }
+    assert!(!world.assignment_set.changes_since(node_id(1), latest).complete);
+    assert_eq!(world.assignments(2).backends, before.backends);
+}
+
 proptest! {
     #[test]
     fn a_node_that_enters_and_leaves_networks_knows_what_a_new_leader_would_send_it(
