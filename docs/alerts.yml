@@ -4,11 +4,11 @@ groups:
   - name: mesh
     rules:
       - alert: MeshNoLeader
-        expr: max(mesh_has_leader) == 0
+        expr: max(mesh_has_leader) == 0 or absent(mesh_has_leader)
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The swarm has no leader and accepts no changes; tasks keep running
+          summary: No manager reports a leader, so the swarm accepts no changes; tasks keep running
           action: Start the missing managers; `meshctl doctor` lists them
       - alert: MeshManagerSilent
         expr: max by (reachability) (mesh_managers{reachability="unreachable"}) > 0
@@ -39,21 +39,22 @@ groups:
           summary: A node reports a warning, such as a full disk or a crashed component
           action: Run `docker info` and `meshctl doctor` on that node
       - alert: MeshNodeProblem
-        expr: max by (node, problem) (mesh_node_problem) > 0
+        expr: max by (node, problem) (mesh_node_problem{problem!="certificate"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.node }}: {{ $labels.problem }}"
           action: Run `docker info` and `meshctl doctor` on a manager
       - alert: MeshCertificateEnds
-        expr: mesh_certificate_end_seconds - time() < 7 * 86400
-        for: 1h
+        expr: max by (node) (mesh_node_problem{problem="certificate"}) > 0
+        for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A node's certificate expires within a week and has not been renewed
+          summary: "The certificate of {{ $labels.node }} expires soon and has not been renewed"
           action: Check the daemon's log on that node
       - alert: MeshMapFull
-        expr: mesh_map_entries / mesh_map_limit > 0.9
+        # NODE holds its one element, and FLOWS keeps closed connections until new ones need the room.
+        expr: mesh_map_entries{map!~"NODE|FLOWS"} / mesh_map_limit > 0.9
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -205,7 +205,12 @@ const METRICS: &[Metric] = &[
     gauge("mesh_service_tasks_running", &["service"], "Running tasks of a service (managers only)", |values| {
         of_swarm(values, |(running, _)| running)
     }),
-    gauge("mesh_service_tasks_desired", &["service"], "Desired tasks of a service (managers only)", desired_tasks),
+    gauge(
+        "mesh_service_tasks_desired",
+        &["service"],
+        "Tasks of a service that should run, without those that have completed for good (managers only)",
+        desired_tasks,
+    ),
     gauge("mesh_service_tasks_wanted", &["service"], "Alias of `mesh_service_tasks_desired`", desired_tasks),
 ];
 
@@ -301,7 +306,8 @@ fn swarm(api: &Shared, view: &View) -> Swarm {
     }
     for service in view.services().iter() {
         let tasks = task_count::tasks(view, service);
-        swarm.services.insert(service.spec.annotations.name.clone(), (tasks.running_tasks, tasks.desired_tasks));
+        let counts = (tasks.running_tasks, task_count::expected(view, service, &tasks));
+        swarm.services.insert(service.spec.annotations.name.clone(), counts);
     }
     swarm
 }

@@ -1,5 +1,6 @@
 //! The cluster as its user sees it: real nodes, the real docker CLI, real containers, a client outside.
 
+mod alerts;
 mod clients;
 mod disk;
 mod disk_space;
@@ -15,6 +16,7 @@ mod hosts;
 mod images;
 mod listen_addr;
 mod membership;
+mod memory;
 mod meshctl;
 mod multihoming;
 mod problems;

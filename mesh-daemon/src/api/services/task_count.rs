@@ -1,13 +1,16 @@
 //! Running and desired task counts of a service: `2/2` in `docker service ls`.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::api::types::ServiceStatus;
 use crate::model::node::NodeState;
 use crate::model::service::{Service, ServiceMode};
 use crate::model::state::TaskState;
+use crate::model::task::RestartCondition;
 use crate::store::{Key, Tables};
 
 pub(in crate::api) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus {
-    let (mut status, mut nodes) = (ServiceStatus::default(), std::collections::BTreeSet::new());
+    let (mut status, mut nodes) = (ServiceStatus::default(), BTreeSet::new());
     let iteration = service.job_status.map(|job| job.iteration);
     for task in tables.tasks().by_key(Key::Service(service.id)) {
         let is_down = |id| tables.nodes().get(id).is_some_and(|node| node.status.state == NodeState::Down);
@@ -34,4 +37,20 @@ pub(in crate::api) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus
         ServiceMode::Global | ServiceMode::GlobalJob => {}
     }
     status
+}
+
+/// The tasks that should run now. Unlike the desired tasks of `status`, they exclude those whose work is done.
+pub(in crate::api) fn expected(tables: &Tables, service: &Service, status: &ServiceStatus) -> u64 {
+    match service.spec.mode {
+        ServiceMode::ReplicatedJob { max_concurrent, total_completions } => {
+            max_concurrent.min(total_completions.saturating_sub(status.completed_tasks))
+        }
+        ServiceMode::Replicated { replicas } if service.spec.task.restart.condition != RestartCondition::Any => {
+            let mut tasks: Vec<_> = tables.tasks().by_key(Key::Service(service.id)).collect();
+            tasks.sort_by_key(|task| task.meta.created_at);
+            let last: BTreeMap<_, _> = tasks.iter().map(|task| (task.slot, task.status.state)).collect();
+            replicas.saturating_sub(last.values().filter(|state| **state == TaskState::Complete).count() as u64)
+        }
+        ServiceMode::Replicated { .. } | ServiceMode::Global | ServiceMode::GlobalJob => status.desired_tasks,
+    }
 }
