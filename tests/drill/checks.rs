@@ -8,8 +8,9 @@ use harness::Transport;
 use harness::clients::ask;
 use harness::nodes::{Node, Nodes};
 
-use crate::cluster::{Cluster, NODES, PORT};
-use crate::steps::Step;
+use crate::cluster::{Cluster, NODES, PORT, Task};
+use crate::steps::{Kind, Step};
+use crate::{data, data_checks};
 
 /// Time for the data paths to converge on a busy machine.
 pub(crate) const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -18,12 +19,16 @@ pub(crate) const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 type Check = (&'static str, fn(&mut Cluster, &Step) -> Result<()>);
 
 /// In the order in which a swarm converges.
-pub(crate) const CHECKS: [Check; 6] = [
+pub(crate) const CHECKS: [Check; 10] = [
     ("missing nodes, lagging managers", nodes_are_ready),
     ("slots with no task or two", slots_have_one_task),
+    ("directories with no writer or two", data_checks::directories_have_one_writer),
     ("inconsistent maps", tables_agree),
     ("writes lost", writes_stay),
+    ("rows lost", data_checks::rows_stay),
+    ("data left behind needlessly or silently", data_checks::moves_are_reported),
     ("tasks killed unexpectedly", tasks_stay),
+    ("mounts of ended containers", data_checks::ended_containers_hold_no_mount),
     ("leaked resources", nothing_is_left),
 ];
 
@@ -74,8 +79,12 @@ fn writes_stay(cluster: &mut Cluster, _: &Step) -> Result<()> {
 
 fn tasks_stay(cluster: &mut Cluster, step: &Step) -> Result<()> {
     let now = cluster.identities(NODES)?;
-    let killed: Vec<_> = cluster.tasks.difference(&now).filter(|(_, node)| !step.may_end_tasks_of(node)).collect();
-    let history = || cluster.nodes.docker(cluster.at(NODES), &["service", "ps", "--no-trunc", "web"]);
+    // PostgreSQL gives up by itself if the full disk has no room for its write-ahead log.
+    let has_given_up = step.kind == Kind::Disk && cluster.database_log_of_step()?.contains("PANIC");
+    let is_explained =
+        |task: &Task| step.may_end_tasks_of(&task.service, &task.node) || (task.service == "db" && has_given_up);
+    let killed: Vec<_> = cluster.tasks.difference(&now).filter(|task| !is_explained(task)).collect();
+    let history = || cluster.nodes.docker(cluster.at(NODES), &["service", "ps", "--no-trunc", "web", "db", "notes"]);
     ensure!(killed.is_empty(), "{killed:?}\n{}", history()?);
     cluster.tasks = now;
     Ok(())
@@ -86,12 +95,13 @@ fn nothing_is_left(cluster: &mut Cluster, _: &Step) -> Result<()> {
     let is_clean = |nodes: &Nodes| {
         for node in &nodes.nodes {
             let (name, spaces, holders) = (&node.host.name, node.spaces()?, node.holders()?);
-            let tasks = cluster.tasks.iter().filter(|(_, at)| at == name).count();
+            let here = || cluster.tasks.iter().filter(|task| task.node == *name);
+            let (tasks, web) = (here().count(), here().filter(|task| task.service == "web").count());
             ensure!(spaces.len() == tasks, "{name} has {tasks} tasks, and {spaces:?}");
             ensure!(holders.len() == 1, "{name} has the holders {holders:?}");
-            // A shim and a program for each.
-            let processes = node.processes()?;
-            ensure!(processes.len() == 2 * tasks, "{name} has {tasks} tasks, and the processes {processes:?}");
+            // A shim for each, and one program for those of `web`.
+            let processes: Vec<_> = node.processes()?.into_iter().filter(|pid| !data::is_writer(*pid)).collect();
+            ensure!(processes.len() == tasks + web, "{name} has {tasks} tasks, and the processes {processes:?}");
         }
         Ok(true)
     };

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use harness::nodes::{Direction, Node, NodeOptions, Nodes};
 use harness::process::Cmd;
 use harness::{Plan, Testbed, image};
 use nix::sys::signal::Signal;
 
 use crate::checks::CONVERGE_TIMEOUT;
+use crate::data::Data;
 use crate::inputs::WRONG;
 use crate::requests::Requests;
 use crate::steps::{Kind, Step};
@@ -21,12 +22,23 @@ pub(crate) const NODES: usize = 5;
 pub(crate) const PORT: u16 = 8080;
 const IMAGE: &str = "whoami:drill";
 /// The disk of each node, in MiB.
-const DISK: u32 = 256;
+const DISK: u32 = 1024;
+/// The least time that a disk is full: enough for a health check to use up its retries.
+const MIN_FULL_TIME: Duration = Duration::from_secs(4);
 /// How long requests may fail after a node failure.
 const NODE_FAILURE_GRACE: Duration = Duration::from_secs(8);
 /// How long requests may fail after tasks are killed on a healthy node.
 const TASK_FAILURE_GRACE: Duration = Duration::from_secs(3);
 const DAY: i64 = 24 * 3600;
+
+/// A task that should run.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Task {
+    id: String,
+    pub(crate) service: String,
+    /// Empty while it has none.
+    pub(crate) node: String,
+}
 
 /// The swarm.
 pub(crate) struct Cluster {
@@ -35,19 +47,24 @@ pub(crate) struct Cluster {
     pub(crate) managers: BTreeSet<usize>,
     pub(crate) requests: Requests,
     pub(crate) replicas: usize,
-    /// The service's tasks, each with its node.
-    pub(crate) tasks: BTreeSet<(String, String)>,
+    pub(crate) data: Data,
+    /// The tasks of all services after the last step.
+    pub(crate) tasks: BTreeSet<Task>,
+    /// When the current step began.
+    pub(crate) step_began: jiff::Timestamp,
+    /// The length of the database's log at that time.
+    logged_before: usize,
     /// Configs whose creation a manager acknowledged.
     pub(crate) written: Vec<String>,
     folder: tempfile::TempDir,
 }
 
 impl Cluster {
-    /// Creates the swarm; `meshd` is an earlier version to start with.
-    pub(crate) fn new(meshd: Option<&PathBuf>) -> Result<Self> {
+    /// Creates the swarm; `meshd` is an earlier version to start with, and `home` the node of the database.
+    pub(crate) fn new(meshd: Option<&PathBuf>, home: usize) -> Result<Self> {
         let plan = Plan { nodes: u8::try_from(NODES)?, clients: 1, ..Plan::default() };
         let runs =
-            |_| NodeOptions { own_clock: true, disk: Some(DISK), meshd: meshd.cloned(), ..NodeOptions::default() };
+            |_| NodeOptions { own_clock: true, root_disk: Some(DISK), meshd: meshd.cloned(), ..NodeOptions::default() };
         let nodes = Nodes::start_on(Testbed::new(&plan)?, &image::whoami(IMAGE)?, runs)?;
         nodes.form(3)?;
         let publish = format!("{PORT}:7000");
@@ -56,13 +73,23 @@ impl Cluster {
         nodes.docker(0, &["network", "create", "-d", "overlay", "net"])?;
         nodes.docker(0, &[&fixed[..], &["--replicas", &replicas.to_string(), IMAGE]].concat())?;
         nodes.until_running(0, "web", replicas)?;
+        let data = Data::start(&nodes, home)?;
         nodes.agree(0, CONVERGE_TIMEOUT)?;
         let entries: Vec<_> = nodes.nodes.iter().map(|node| node.host.ip4).collect();
         let client = nodes.bed.clients.first().context("no client")?;
         let requests = Requests::begin(&client.ns, &entries, PORT);
-        let (managers, folder) = ((0..3).collect(), tempfile::tempdir()?);
-        let mut cluster =
-            Self { nodes, managers, requests, replicas, tasks: BTreeSet::new(), written: Vec::new(), folder };
+        let mut cluster = Self {
+            nodes,
+            managers: (0..3).collect(),
+            requests,
+            replicas,
+            data,
+            tasks: BTreeSet::new(),
+            step_began: jiff::Timestamp::now(),
+            logged_before: 0,
+            written: Vec::new(),
+            folder: tempfile::tempdir()?,
+        };
         cluster.tasks = cluster.identities(NODES)?;
         Ok(cluster)
     }
@@ -76,21 +103,46 @@ impl Cluster {
         self.nodes.nodes.get_mut(at).context("no such node")
     }
 
-    fn name(&self, at: usize) -> String {
+    pub(crate) fn name(&self, at: usize) -> String {
         format!("node{}", at + 1)
     }
 
     /// Queries a manager other than this node.
-    pub(crate) fn identities(&self, but: usize) -> Result<BTreeSet<(String, String)>> {
-        let wanted = ["service", "ps", "web", "--format", "{{.ID}} {{.Node}}", "--filter", "desired-state=running"];
-        let tasks = self.nodes.docker(self.at(but), &wanted)?;
-        Ok(tasks.lines().filter_map(|line| line.split_once(' ')).map(|(id, node)| (id.into(), node.into())).collect())
+    pub(crate) fn identities(&self, but: usize) -> Result<BTreeSet<Task>> {
+        let wanted = ["service", "ps", "--format", "{{.Node}} {{.Name}} {{.ID}}", "--filter", "desired-state=running"];
+        let tasks = self.nodes.docker(self.at(but), &[&wanted[..], &["web", "db", "notes"]].concat())?;
+        let task = |line: &str| {
+            let (node, rest) = line.split_once(' ')?;
+            let (service, id) = (rest.split_once('.')?.0, rest.rsplit_once(' ')?.1);
+            Some(Task { id: id.into(), service: service.into(), node: node.into() })
+        };
+        tasks.lines().map(|line| task(line).with_context(|| format!("no task: {line:?}"))).collect()
+    }
+
+    /// The node on which `notes` ran after the last step.
+    pub(crate) fn notes_node(&self) -> Result<usize> {
+        let task = self.tasks.iter().find(|task| task.service == "notes").context("notes has no task")?;
+        (0..NODES).find(|at| self.name(*at) == task.node).context("notes has no node")
+    }
+
+    /// The errors that `service ps` shows for the tasks that should run.
+    pub(crate) fn errors(&self, at: usize, service: &str) -> Result<String> {
+        let wanted = ["service", "ps", "--no-trunc", "--format", "{{.Error}}", "--filter", "desired-state=running"];
+        self.nodes.docker(at, &[&wanted[..], &[service]].concat())
+    }
+
+    /// What the database has logged since the current step began.
+    pub(crate) fn database_log_of_step(&self) -> Result<String> {
+        Ok(self.data.log()?.split_off(self.logged_before))
     }
 
     /// Runs a step to completion: every machine is up afterwards.
     pub(crate) fn play(&mut self, step: &Step) -> Result<()> {
         let (node, other) = (step.node, self.at(step.node));
         let pause = Duration::from_secs(step.much);
+        (self.step_began, self.logged_before) = (jiff::Timestamp::now(), self.data.log()?.len());
+        // A node that comes back has much to do, and an early successor should still meet the old task.
+        self.data.set_stop_time(if matches!(step.kind, Kind::Cut | Kind::OneWay) { 6 + step.much } else { 2 })?;
         match step.kind {
             Kind::Crash => {
                 self.node(node)?.kill()?;
@@ -119,11 +171,8 @@ impl Cluster {
                 self.node(node)?.set_clock(0)
             }
             Kind::Disk => {
-                let ballast = self.node(node)?.state_dir().join("ballast");
-                let is_full = std::fs::write(&ballast, vec![0; (DISK as usize + 1) << 20]).is_err();
-                ensure!(is_full, "the disk is larger than it should be");
-                self.write_during(other, pause)?;
-                Ok(std::fs::remove_file(&ballast)?)
+                let root = self.node(node)?.root();
+                harness::disk::while_full(&root, || self.write_during(other, MIN_FULL_TIME + pause))
             }
             Kind::Promote | Kind::Demote | Kind::Rejoin | Kind::Drain => self.command(step),
             Kind::Scale => {
@@ -131,9 +180,52 @@ impl Cluster {
                 let wanted = format!("web={}", self.replicas);
                 self.nodes.docker(other, &["service", "scale", "-d", &wanted]).map(drop)
             }
-            Kind::Update => self.nodes.docker(other, &["service", "update", "-q", "--force", "web"]).map(drop),
+            Kind::Update => {
+                ["web", "db", "notes"].iter().try_for_each(|service| self.update(other, service))?;
+                self.until_replaced(node, |_| true)
+            }
+            Kind::Leader => {
+                self.update(other, "db")?;
+                // Before, during or after the slow stop of the old task.
+                std::thread::sleep(pause / 3);
+                self.node(node)?.kill()?;
+                self.nodes.until("another leads", |nodes| Ok(nodes.leader(other)? != node))?;
+                self.write_during(other, Duration::ZERO)?;
+                self.node(node)?.start()?;
+                self.until_replaced(node, |task| task.service == "db")
+            }
             Kind::Configs | Kind::Ports | Kind::Missing | Kind::Loop => self.visit(step),
         }
+    }
+
+    fn update(&self, at: usize, service: &str) -> Result<()> {
+        self.nodes.docker(at, &["service", "update", "-d", "--force", service]).map(drop)
+    }
+
+    /// Waits until a manager other than the node `but` has given up these tasks.
+    fn until_replaced(&self, but: usize, is_meant: impl Fn(&Task) -> bool) -> Result<()> {
+        let are_replaced = |_: &Nodes| Ok(!self.identities(but)?.intersection(&self.tasks).any(&is_meant));
+        self.nodes.until("the tasks are replaced", are_replaced).map(drop)
+    }
+
+    /// If the step has taken the database's node away, waits until `service ps` says that the database waits for it.
+    fn until_database_waits(&self, step: &Step) -> Result<()> {
+        if step.node == self.data.home && step.kind.takes_the_node_away() {
+            let says_so = |_: &Nodes| Ok(self.errors(self.at(step.node), "db")?.contains("waits for node"));
+            self.nodes.until("the database waits for its node", says_so)?;
+        }
+        Ok(())
+    }
+
+    /// Empties a node.
+    fn drain(&self, step: &Step) -> Result<()> {
+        let (other, name) = (self.at(step.node), self.name(step.node));
+        self.nodes.docker(other, &["node", "update", "--availability", "drain", &name])?;
+        let is_empty = |_: &Nodes| Ok(self.identities(step.node)?.iter().all(|task| task.node != name));
+        self.nodes.until("it is empty", is_empty)?;
+        // The node leaves or returns only after the slow stop.
+        self.nodes.until_running(other, "notes", 1)?;
+        self.until_database_waits(step)
     }
 
     /// The programs of a node's tasks are killed, with its daemon or without.
@@ -146,8 +238,8 @@ impl Cluster {
         }
         self.node(node)?.kill_tasks()?;
         self.write_during(other, Duration::from_secs(step.much))?;
-        let are_replaced = |_: &Nodes| Ok(self.identities(node)?.intersection(&self.tasks).all(|(_, at)| *at != name));
-        self.nodes.until("its tasks are replaced", are_replaced)?;
+        self.until_replaced(node, |task| task.node == name)?;
+        self.until_database_waits(step)?;
         if step.kind == Kind::OutOfMemory { self.node(node)?.start() } else { Ok(()) }
     }
 
@@ -189,6 +281,7 @@ impl Cluster {
         }
         let pause = if step.kind == Kind::Flap { step.much / 4 } else { 8 + step.much };
         self.write_during(other, Duration::from_secs(pause))?;
+        self.until_database_waits(step)?;
         let bed = &self.nodes.bed;
         let failing = self.nodes.nodes.get_mut(node).context("no such node")?;
         match step.kind {
@@ -216,15 +309,11 @@ impl Cluster {
                 self.nodes.until("it is a worker", is_worker)?;
             }
             Kind::Drain => {
-                docker(&["node", "update", "--availability", "drain", &name])?;
-                let is_empty = |nodes: &Nodes| Ok(!nodes.running(other, "web")?.iter().any(|(_, at)| *at == name));
-                self.nodes.until("it is empty", is_empty)?;
+                self.drain(step)?;
                 docker(&["node", "update", "--availability", "active", &name])?;
             }
             Kind::Rejoin => {
-                docker(&["node", "update", "--availability", "drain", &name])?;
-                let is_empty = |nodes: &Nodes| Ok(!nodes.running(other, "web")?.iter().any(|(_, at)| *at == name));
-                self.nodes.until("it is empty", is_empty)?;
+                self.drain(step)?;
                 // From then on nobody answers at its ports.
                 self.requests.allow_failures_at(node);
                 self.nodes.docker(node, &["swarm", "leave"])?;
@@ -298,13 +387,14 @@ impl Cluster {
         }
     }
 
-    /// Saves the daemons' logs.
+    /// Saves the logs of the daemons and the database.
     pub(crate) fn keep_logs(&self, seed: u64) -> Result<PathBuf> {
         let folder = std::env::temp_dir().join(format!("mesh-drill-{seed}"));
         std::fs::create_dir_all(&folder)?;
         for node in &self.nodes.nodes {
             std::fs::write(folder.join(format!("{}.log", node.host.name)), node.log()?)?;
         }
+        std::fs::write(folder.join("db.log"), self.data.log()?)?;
         Ok(folder)
     }
 }

@@ -1,24 +1,27 @@
 //! The drill, a chaos test: real daemons under load go through a year's faults and operations in minutes.
 //!
-//! `drill SEED SECONDS` draws one step after the other from the seed. After each step the swarm must be healthy: every
-//! node ready, each task once, no acknowledged write lost, the data paths of all nodes as the managers say. No
-//! request may fail but for a reason that the step names. With `MESH_RELEASED`, the swarm is made by that daemon and
-//! upgraded first.
+//! `drill SEED SECONDS [KIND..]` plays the named steps on the database's node, and then draws one step after the other
+//! from the seed. After each step the swarm must be healthy: every node ready, each task once, no acknowledged write or
+//! row lost, the data paths of all nodes as the managers say. No request may fail but for a reason that the step names.
+//! With `MESH_RELEASED`, the swarm is made by that daemon and upgraded first.
 
 #![expect(clippy::print_stdout, reason = "the drill prints to the terminal")]
 
 mod checks;
 mod cluster;
+mod data;
+mod data_checks;
 mod inputs;
 mod requests;
 mod steps;
 
+use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use checks::CHECKS;
-use cluster::Cluster;
+use cluster::{Cluster, NODES};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use steps::{Kind, STEPS, Step};
@@ -27,25 +30,31 @@ fn main() -> Result<()> {
     harness::require_root()?;
     let mut words = std::env::args().skip(1);
     let mut number = |what: &str| -> Result<u64> {
-        let word = words.next().with_context(|| format!("drill SEED SECONDS: no {what}"))?;
+        let word = words.next().with_context(|| format!("drill SEED SECONDS [KIND..]: no {what}"))?;
         word.parse().with_context(|| format!("{what} {word:?}"))
     };
-    let (seed, limit) = (number("seed")?, Duration::from_secs(number("seconds")?));
-    let mut chance = StdRng::seed_from_u64(seed);
-    println!("seed {seed}: five nodes, three of them managers, for {} s", limit.as_secs());
+    let (seed, seconds) = (number("seed")?, number("seconds")?);
+    let mut first: VecDeque<Kind> = words.map(|word| Kind::named(&word)).collect::<Result<_>>()?;
+    let (mut chance, home) = (StdRng::seed_from_u64(seed), usize::try_from(seed)? % NODES);
+    println!("seed {seed}: five nodes, three of them managers, the database on node{}, for {seconds} s", home + 1);
     let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
-    let mut cluster = Cluster::new(released.as_ref())?;
-    let mut first = released.map(|_| Step { kind: Kind::Upgrade, node: 0, much: 0 });
+    let mut cluster = Cluster::new(released.as_ref(), home)?;
+    if released.is_some() {
+        first.push_front(Kind::Upgrade);
+    }
     let (begun, mut played, mut kinds, mut outcome) = (Instant::now(), 0, Vec::new(), Ok(()));
-    while outcome.is_ok() && begun.elapsed() < limit {
-        let step = first.take().map_or_else(|| steps::draw(&mut chance, &cluster), Ok)?;
+    while outcome.is_ok() && (begun.elapsed().as_secs() < seconds || !first.is_empty()) {
+        let step = match first.pop_front() {
+            Some(kind) => Step { kind, node: home, much: 0 }.aimed(&cluster)?,
+            None => steps::draw(&mut chance, &cluster)?,
+        };
         played += 1;
         if !kinds.contains(&step.kind) {
             kinds.push(step.kind);
         }
         // Logs of daemons have the time of day.
         let now = jiff::Timestamp::now().strftime("%T");
-        println!("{played:>4}  {now}  {:>6.1} s  {step}", begun.elapsed().as_secs_f64());
+        println!("seed {seed} {played:>4}  {now}  {:>6.1} s  {step}", begun.elapsed().as_secs_f64());
         outcome = cluster
             .play(&step)
             .and_then(|()| CHECKS.iter().try_for_each(|(what, check)| check(&mut cluster, &step).context(*what)));
@@ -53,6 +62,7 @@ fn main() -> Result<()> {
     let (logs, asked) = (cluster.keep_logs(seed)?, cluster.requests.end());
     println!("seed {seed}: {played} steps in {} s, {} of {STEPS} kinds", begun.elapsed().as_secs(), kinds.len());
     println!("  writes acknowledged: {}\n  requests: {}", cluster.written.len(), asked.asked);
+    println!("  rows acknowledged: {}", cluster.data.acknowledged()?.len());
     println!("  requests failed at a node or in a task that was killed or cut off: {}", asked.expected);
     println!("  requests failed otherwise: {}", asked.failed.len());
     asked.failed.iter().for_each(|failed| println!("    {failed}"));

@@ -52,8 +52,10 @@ pub(crate) enum Kind {
     Drain,
     /// The service gets another number of tasks.
     Scale,
-    /// All tasks of the service are replaced, one after the other.
+    /// All tasks of all services are replaced, one after the other.
     Update,
+    /// The leader's daemon is killed while the database is updated.
+    Leader,
     /// A service with megabytes of configs comes and goes.
     Configs,
     /// A service with thousands of ports comes and goes.
@@ -64,7 +66,7 @@ pub(crate) enum Kind {
     Loop,
 }
 
-const KINDS: [Kind; 24] = [
+const KINDS: [Kind; 25] = [
     Kind::Tasks,
     Kind::OutOfMemory,
     Kind::Upgrade,
@@ -85,11 +87,25 @@ const KINDS: [Kind; 24] = [
     Kind::Drain,
     Kind::Scale,
     Kind::Update,
+    Kind::Leader,
     Kind::Configs,
     Kind::Ports,
     Kind::Missing,
     Kind::Loop,
 ];
+
+impl Kind {
+    /// The kind of this name, in any case.
+    pub(crate) fn named(name: &str) -> Result<Self> {
+        let found = KINDS.into_iter().find(|kind| format!("{kind:?}").eq_ignore_ascii_case(name));
+        found.with_context(|| format!("no kind of step {name:?}; there are {KINDS:?}"))
+    }
+
+    /// Whether the node cannot take tasks for a while.
+    pub(crate) fn takes_the_node_away(self) -> bool {
+        [Self::Machine, Self::OutOfMemory, Self::Cut, Self::OneWay, Self::Rejoin, Self::Drain].contains(&self)
+    }
+}
 
 /// One step.
 #[derive(Clone, Copy, Debug)]
@@ -102,10 +118,22 @@ pub(crate) struct Step {
 }
 
 impl Step {
-    /// Whether it is a reason for tasks of this node to end.
-    pub(crate) fn may_end_tasks_of(&self, node: &str) -> bool {
+    /// Settles what depends on the state of the swarm.
+    pub(crate) fn aimed(self, cluster: &Cluster) -> Result<Self> {
+        Ok(match self.kind {
+            Kind::Leader => Self { node: cluster.nodes.leader(cluster.at(NODES))?, ..self },
+            // A node that joins again is a new one, which the database does not wait for.
+            Kind::Rejoin if self.node == cluster.data.home => Self { kind: Kind::Drain, ..self },
+            _ => self,
+        })
+    }
+
+    /// Whether it is a reason for tasks of this service to end on this node.
+    pub(crate) fn may_end_tasks_of(&self, service: &str, node: &str) -> bool {
         match self.kind {
-            Kind::Scale | Kind::Update => true,
+            Kind::Update => true,
+            Kind::Scale => service == "web",
+            Kind::Leader => service == "db",
             Kind::Machine | Kind::Tasks | Kind::OutOfMemory | Kind::Cut | Kind::OneWay | Kind::Rejoin | Kind::Drain => {
                 node == format!("node{}", self.node + 1)
             }
@@ -153,5 +181,13 @@ pub(crate) fn draw(chance: &mut StdRng, cluster: &Cluster) -> Result<Step> {
         let kind = KINDS.choose(chance).copied().unwrap_or(Kind::Restart);
         Step { kind, node: chance.random_range(0..NODES), much: chance.random_range(0..10) }
     });
-    steps.take(10_000).find(can_be).context("no step can be done")
+    let mut step = steps.take(10_000).find(can_be).context("no step can be done")?;
+    // Half of the faults go where the data is.
+    match chance.random_range(0..6) {
+        _ if [Kind::Promote, Kind::Demote, Kind::Rejoin].contains(&step.kind) => {}
+        0 | 1 => step.node = cluster.data.home,
+        2 => step.node = cluster.notes_node()?,
+        _ => {}
+    }
+    step.aimed(cluster)
 }

@@ -1,13 +1,20 @@
-//! Small real file systems, and files that fill them.
+//! Small real file systems, and how to fill them.
 
 use std::fs::File;
-use std::io::{ErrorKind, Write as _};
 use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 
 use crate::process::Cmd;
+
+/// A file system with more free space is taken for the machine's own, and is not filled.
+const MAX_FREE_BYTES: u64 = 4 << 30;
+/// How soon freed space is taken again.
+const REFILL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Mounts a new ext4 from a sparse file beside the directory. Its loop device goes with the mount.
 pub(crate) fn mount_new(at: &Path, mib: u32) -> Result<()> {
@@ -18,18 +25,38 @@ pub(crate) fn mount_new(at: &Path, mib: u32) -> Result<()> {
     Cmd::new(None, ["sh".as_ref(), "-c".as_ref(), script.as_ref(), file.as_os_str(), at.as_os_str()]).run().map(drop)
 }
 
-/// Creates a file that takes all free space of its file system.
+/// Creates or extends a file until it takes all free space of its file system.
 pub fn fill(ballast: &Path) -> Result<()> {
-    let mut file = File::options().append(true).create_new(true).open(ballast).context("creating the ballast")?;
+    let file = File::options().append(true).create(true).open(ballast).context("creating the ballast")?;
     let stat = nix::sys::statvfs::fstatvfs(&file)?;
-    let free = stat.blocks_available() * stat.fragment_size();
-    ensure!(free < 4 << 30, "{} is not on a small file system", ballast.display());
-    // Faster than writing. It may fail for the last blocks, which the writes then take.
-    let _ = fallocate(&file, FallocateFlags::empty(), 0, i64::try_from(free)?);
+    let mut bytes = stat.blocks_available() * stat.fragment_size();
+    ensure!(bytes < MAX_FREE_BYTES, "{} is not on a small file system", ballast.display());
+    // All at once, which may fail for the last blocks, and then block by block.
     loop {
-        match file.write_all(&[0; 4096]) {
-            Err(error) if error.kind() == ErrorKind::StorageFull => return Ok(()),
-            written => written?,
+        let (end, length) = (i64::try_from(file.metadata()?.len())?, i64::try_from(bytes.max(4096))?);
+        match fallocate(&file, FallocateFlags::empty(), end, length) {
+            Err(Errno::ENOSPC) if bytes == 0 => return Ok(()),
+            Ok(()) | Err(Errno::ENOSPC) => bytes = 0,
+            Err(error) => return Err(error).context("filling the disk"),
         }
     }
+}
+
+/// Keeps the file system of a directory full during an action, as a runaway log does. To fill it once is not enough:
+/// ext4 takes back what it had reserved, and programs delete files.
+pub fn while_full<T>(directory: &Path, action: impl FnOnce() -> Result<T>) -> Result<T> {
+    let file = tempfile::NamedTempFile::new_in(directory).context("creating the ballast")?;
+    let (ballast, (busy, ended)) = (file.path(), mpsc::channel::<()>());
+    fill(ballast)?;
+    std::thread::scope(|scope| {
+        let filler = scope.spawn(move || {
+            while ended.recv_timeout(REFILL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                fill(ballast)?;
+            }
+            anyhow::Ok(())
+        });
+        let outcome = action();
+        drop(busy);
+        filler.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(outcome)
+    })
 }

@@ -2,16 +2,20 @@
 
 use crate::test::released;
 use crate::{bpffs, command, setup, workspace};
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::Args;
 use nix::unistd::Uid;
+use std::panic::resume_unwind;
 
 /// Arguments of `cargo xtask drill`.
 #[derive(Args)]
 pub(crate) struct Drill {
-    /// Random seed; the same seed gives the same steps.
-    #[arg(default_value_t = 1)]
-    seed: u64,
+    /// Random seeds, each with a swarm of its own, all at once. The same seed gives the same steps.
+    #[arg(default_values_t = [1])]
+    seeds: Vec<u64>,
+    /// Kinds of steps to begin with, on the database's node.
+    #[arg(long, value_name = "KIND", value_delimiter = ',')]
+    first: Vec<String>,
     /// Duration in minutes.
     #[arg(long, default_value_t = 10)]
     minutes: u64,
@@ -35,16 +39,23 @@ impl Drill {
         command::run(&mut build)?;
         let _bpffs = bpffs::ensure()?;
         let programs = workspace::target().join("debug");
-        let mut drill = command::program(programs.join("drill"));
-        drill.env("MESH_BIN_DIR", &programs);
         if self.release {
             command::run(command::cargo().args(["build", "--release"]))?;
-            drill.env("MESH_BIN_DIR", workspace::target().join("release"));
         }
-        if let Some(revision) = &self.from {
-            drill.env("MESH_RELEASED", released::meshd(revision)?);
-        }
-        drill.args([self.seed, 60 * self.minutes].map(|number| number.to_string()));
-        command::run(&mut drill)
+        let daemons = if self.release { workspace::target().join("release") } else { programs.clone() };
+        let released = self.from.as_deref().map(released::meshd).transpose()?;
+        let play = |seed: u64| {
+            let mut drill = command::program(programs.join("drill"));
+            drill.env("MESH_BIN_DIR", &daemons).envs(released.iter().map(|meshd| ("MESH_RELEASED", meshd)));
+            drill.args([seed, 60 * self.minutes].map(|number| number.to_string())).args(&self.first);
+            command::run(&mut drill)
+        };
+        let failed: Vec<String> = std::thread::scope(|scope| {
+            let drills: Vec<_> = self.seeds.iter().map(|seed| scope.spawn(move || play(*seed))).collect();
+            let ended = drills.into_iter().map(|drill| drill.join().unwrap_or_else(|panic| resume_unwind(panic)));
+            ended.filter_map(|outcome| Some(format!("{:#}", outcome.err()?))).collect()
+        });
+        ensure!(failed.is_empty(), "{}", failed.join("\n"));
+        Ok(())
     }
 }

@@ -73,7 +73,7 @@ fn healthy_swarm() -> Result<Nodes> {
     }
     until_ready(&nodes, 3);
     let create = |name: &str, options: &[&str], script: &str| {
-        let fixed = ["service", "create", "-d", "--entrypoint", "sh", "--name", name];
+        let fixed = ["service", "create", "-d", "--no-resolve-image", "--entrypoint", "sh", "--name", name];
         nodes.docker(0, &[&fixed[..], options, &[IMAGE, "-c", script]].concat())
     };
     create("pinned", &["--constraint", "node.hostname==node3", "-p", "8080:7000"], "exec /whoami")?;

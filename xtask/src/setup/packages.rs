@@ -118,7 +118,14 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
                 "/usr/bin/python3",
                 "tests drive a manager by docker-py, in an environment of its own",
             ),
-            with_service(package("prometheus", "/usr/bin/prometheus", "tests check service discovery"), "prometheus"),
+            with_service(
+                package("prometheus", "/usr/bin/prometheus", "tests check service discovery and alerts"),
+                "prometheus",
+            ),
+            package("postgresql-15", "/usr/lib/postgresql/15/bin/postgres", "the drill runs a real database"),
+            // Listed by itself, so that the service of a PostgreSQL that was there before is left alone.
+            with_service(package("postgresql-common", "/usr/bin/pg_lsclusters", "the server needs it"), "postgresql"),
+            package("e2fsprogs", "/usr/sbin/mkfs.ext4", "the drill gives each node a file system that it can fill"),
         ],
     ),
     (
