@@ -26,9 +26,21 @@ pub(crate) struct Registry {
 impl Registry {
     /// On this machine, for this machine.
     pub(crate) fn start(files: &Path) -> Self {
+        Self::on_loopback(files, "")
+    }
+
+    /// The same with HTTPS.
+    pub(crate) fn start_with_tls(files: &Path) -> Self {
+        let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let pem = files.join("registry.pem");
+        fs::write(&pem, own.cert.pem() + &own.signing_key.serialize_pem()).unwrap();
+        Self::on_loopback(files, &format!("  tls: {{certificate: {0}, key: {0}}}\n", pem.display()))
+    }
+
+    fn on_loopback(files: &Path, http: &str) -> Self {
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let address = format!("127.0.0.1:{port}");
-        let registry = Self::run(files, address, Vec::new());
+        let registry = Self::run(files, address, http, Vec::new());
         registry.wait(|| TcpStream::connect(&registry.address).is_ok());
         registry
     }
@@ -36,18 +48,19 @@ impl Registry {
     /// On a machine of a bed, for all of them.
     pub(crate) fn start_on(host: &Host, files: &Path) -> Self {
         let inside = vec!["nsenter".to_owned(), format!("--net={}", host.ns.path().display())];
-        let registry = Self::run(files, format!("{}:5000", host.ip4), inside);
+        let registry = Self::run(files, format!("{}:5000", host.ip4), "", inside);
         registry.wait(|| host.ns.enter(|| TcpStream::connect(&registry.address).is_ok()).unwrap_or(false));
         registry
     }
 
-    fn run(files: &Path, address: String, inside: Vec<String>) -> Self {
+    /// `http` has further lines for that section of its configuration.
+    fn run(files: &Path, address: String, http: &str, inside: Vec<String>) -> Self {
         let users = files.join("users");
         // bcrypt of "secret", as `htpasswd -B` writes it.
         fs::write(&users, "app:$2y$05$QUd212ecEVqHXSKTssQW9O/f0JJ.mway5310kLm.xU3axC37uqfUm\n").unwrap();
         let config = files.join("registry.yml");
         let text = format!(
-            "version: 0.1\nlog:\n  level: error\nstorage:\n  filesystem:\n    rootdirectory: {}\nhttp:\n  addr: {address}\n{}",
+            "version: 0.1\nlog:\n  level: error\nstorage:\n  filesystem:\n    rootdirectory: {}\nhttp:\n  addr: {address}\n{http}{}",
             files.join("registry").display(),
             format_args!("auth:\n  htpasswd:\n    realm: test\n    path: {}\n", users.display()),
         );
@@ -69,6 +82,26 @@ impl Registry {
             assert!(Instant::now() < deadline, "the registry does not start");
             std::thread::sleep(Duration::from_millis(20));
         }
+    }
+
+    /// Another address of it, at which each connection is answered only after `delay`.
+    pub(crate) fn far_away(&self, delay: Duration) -> String {
+        let (listener, near) = (TcpListener::bind("127.0.0.1:0").unwrap(), self.address.clone());
+        let address = listener.local_addr().unwrap().to_string();
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let server = TcpStream::connect(&near).unwrap();
+                for (mut from, mut to) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)]
+                {
+                    std::thread::spawn(move || {
+                        std::thread::sleep(delay);
+                        let _ = std::io::copy(&mut from, &mut to);
+                        let _ = to.shutdown(std::net::Shutdown::Write);
+                    });
+                }
+            }
+        });
+        address
     }
 
     /// Puts an image there, from an OCI layout.

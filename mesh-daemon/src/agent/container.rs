@@ -7,12 +7,13 @@ use std::path::PathBuf;
 use super::payloads::{Content, Contents};
 use crate::model::assignment::AssignedTask;
 use crate::model::cidr::Cidr;
-use crate::model::container::{ContainerSpec, FileTarget};
+use crate::model::container::ContainerSpec;
+use crate::model::expansion::{expand_payload, expand_spec};
 use crate::model::meta::Labels;
-use crate::model::payload::{Payload, PayloadId};
+use crate::model::payload::PayloadId;
 use crate::model::resources::GenericResource;
 use crate::model::standalone::Bridge;
-use crate::model::template::{Lookup, NO_LOOKUP, TemplateContext, fill};
+use crate::model::template::TemplateContext;
 use crate::runtime::images::Credentials;
 use crate::runtime::{Container, FileContent, HostNames, PullPolicy};
 
@@ -42,33 +43,21 @@ pub(super) fn container(
     let task = &assigned.task;
     let mut spec = task.spec.container.clone();
     // Templates are not expanded for standalone containers.
-    let is_template = task.service_id.is_some();
-    let filled = |text: &str| match is_template {
-        true => fill(text, facts, NO_LOOKUP).map_err(SpecError::Template),
-        false => Ok(text.to_owned()),
-    };
-    spec.hostname = filled(&spec.hostname)?;
-    for env in &mut spec.env {
-        *env = filled(env)?;
+    if task.service_id.is_some() {
+        expand_spec(&mut spec, facts).map_err(SpecError::Template)?;
     }
     spec.env.extend(generic_resource_env(&task.generic_resources));
-    for mount in &mut spec.mounts {
-        mount.source = filled(&mount.source)?;
-        mount.target = filled(&mount.target)?;
-        if let Some(volume) = &mut mount.volume {
-            for value in volume.labels.values_mut().chain(volume.driver_options.values_mut()) {
-                *value = filled(value)?;
-            }
-        }
-    }
-    let lookup = |function: &str, name: &str| named(contents, &spec, function, name);
+    let payload = |content: &Content| match content.is_template {
+        true => expand_payload(&content.data, &spec, facts, |id| contents.get(&id).map(|other| &other.data)),
+        false => Ok(content.data.clone()),
+    };
     let secrets = spec
         .secrets
         .iter()
         .map(|reference| {
             let content = contents.get(&PayloadId::Secret(reference.secret_id));
             let content = content.ok_or_else(|| SpecError::Secret(reference.secret_name.clone()))?;
-            let data = payload(content, facts, &lookup)?;
+            let data = payload(content).map_err(SpecError::Template)?;
             Ok(FileContent { target: reference.file.clone(), data })
         })
         .collect::<Result<_, _>>()?;
@@ -79,7 +68,7 @@ pub(super) fn container(
         .map(|(reference, target)| {
             let content = contents.get(&PayloadId::Config(reference.config_id));
             let content = content.ok_or_else(|| SpecError::Config(reference.config_name.clone()))?;
-            let data = payload(content, facts, &lookup)?;
+            let data = payload(content).map_err(SpecError::Template)?;
             Ok(FileContent { target, data })
         })
         .collect::<Result<_, _>>()?;
@@ -107,40 +96,6 @@ pub(super) fn container(
         credentials: credentials(assigned),
         pull: if task.service_id.is_some() { PullPolicy::Newer } else { PullPolicy::Missing },
     })
-}
-
-fn payload(content: &Content, facts: &TemplateContext, lookup: Lookup<'_>) -> Result<Payload, SpecError> {
-    if !content.is_template {
-        return Ok(content.data.clone());
-    }
-    let text = text_of(&content.data).map_err(SpecError::Template)?;
-    Ok(Payload(fill(text, facts, lookup).map_err(SpecError::Template)?.into_bytes()))
-}
-
-fn text_of(data: &Payload) -> Result<&str, String> {
-    std::str::from_utf8(&data.0).map_err(|error| error.to_string())
-}
-
-/// Evaluates the template functions `env`, `secret` and `config`. Files are looked up by target name.
-fn named(contents: &Contents, spec: &ContainerSpec, function: &str, name: &str) -> Result<String, String> {
-    let id = match function {
-        "env" => {
-            let value = |variable: &String| Some(variable.strip_prefix(name)?.strip_prefix('=')?.to_owned());
-            return Ok(spec.env.iter().find_map(value).unwrap_or_default());
-        }
-        "secret" => {
-            let reference = spec.secrets.iter().find(|reference| reference.file.name == name);
-            reference.map(|reference| PayloadId::Secret(reference.secret_id))
-        }
-        _ => {
-            let is_it = |file: &FileTarget| file.name == name;
-            let reference = spec.configs.iter().find(|reference| reference.file.as_ref().is_some_and(is_it));
-            reference.map(|reference| PayloadId::Config(reference.config_id))
-        }
-    };
-    let content = id.and_then(|id| contents.get(&id));
-    let content = content.ok_or_else(|| format!("the task has no {function} with the target \"{name}\""))?;
-    text_of(&content.data).map(str::to_owned)
 }
 
 /// Docker's `DOCKER_RESOURCE_*` variables: the count or the names of each kind of generic resource.

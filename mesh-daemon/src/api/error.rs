@@ -192,7 +192,7 @@ impl IntoResponse for Error {
 }
 
 /// Converts a runtime error and its causes to the HTTP status that Docker clients expect.
-pub(super) fn runtime_error(error: &RuntimeError) -> Error {
+pub(crate) fn runtime_error(error: &RuntimeError) -> Error {
     let status = match error {
         RuntimeError::Unknown { id } => return Error::NoContainer(id.to_string()),
         RuntimeError::NoFile { .. } | RuntimeError::NoVolume { .. } => StatusCode::NOT_FOUND,

@@ -75,7 +75,7 @@ use tokio_util::task::TaskTracker;
 pub use access::Access;
 use access::Caller;
 pub use audit::AuditLog;
-use error::runtime_error;
+pub(crate) use error::runtime_error;
 pub use error::{Code, Error};
 pub use server::{Listener, ServeError, check_unused, listen, listen_metrics, listen_remote, serve};
 pub use stdcopy::Output;
@@ -169,9 +169,8 @@ pub trait Cluster: Send + Sync + 'static {
         Restarts::default()
     }
 
-    /// Resolves an image in its registry; None if there is no prompt result. The CLI waits for this before each create, so
-    /// it must be fast.
-    fn image(&self, reference: String, credentials: Credentials) -> ApiFuture<'_, Option<types::Distribution>>;
+    /// Resolves an image in its registry. The error has the status 404 or 403 only if that is the registry's answer.
+    fn image(&self, reference: String, credentials: Credentials) -> ApiFuture<'_, types::Distribution>;
 
     /// Drains this node before a host shutdown, and returns the tasks that remain after `timeout`. A `timeout` of None
     /// cancels the drain.
@@ -426,7 +425,7 @@ impl Api {
         access::answer(&self.shared, caller, request, |request| router::answer(self, request)).await
     }
 
-    /// Serves requests proxied by a manager until it disconnects. Only container, exec and some volume endpoints are allowed.
+    /// Serves requests proxied by a manager until it disconnects. Only the endpoints in `router::answer_manager` are allowed.
     pub async fn serve_manager(self: Arc<Self>, connection: impl Connection) {
         server::serve_http(connection, move |request| {
             let api = Arc::clone(&self);

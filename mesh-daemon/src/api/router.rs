@@ -82,6 +82,7 @@ fn swarm_routes() -> Router<Arc<Shared>> {
         .route("/networks/{id}/connect", post(containers::connect))
         .route("/networks/{id}/disconnect", post(containers::disconnect))
         .route("/mesh/validate/service", post(services::dry_run))
+        .route("/mesh/validate/image", post(services::image::dry_run))
         .route("/mesh/validate/network", post(networks::dry_run))
         .route("/mesh/validate/secret", post(secrets_configs::dry_run_secret))
         .route("/mesh/validate/config", post(secrets_configs::dry_run_config))
@@ -174,6 +175,7 @@ pub(super) async fn answer_manager(api: &Api, mut request: Request<Body>) -> Res
         Ok(()) if node_volumes::is_relayed(request.method(), request.uri().path()) => {
             handle_locally(api, request).await
         }
+        Ok(()) if images::is_inspection(&request) => handle_locally(api, request).await,
         Ok(()) => Error::NoPage.into_response(),
     };
     set_common_headers(&api.shared, &mut response);

@@ -9,12 +9,13 @@ use axum::http::StatusCode;
 
 use super::error::Error;
 use super::query::Params;
+use super::services::previous;
 use super::{Shared, body, convert, find_object, types};
 use crate::model::id::{ConfigId, SecretId};
 use crate::model::meta::Annotations;
 use crate::model::payload::{CONFIG_BYTES, Config, PayloadSpec, SECRET_BYTES, Secret};
 use crate::model::problem::DISK_FULL;
-use crate::model::service::Service;
+use crate::model::service::{Service, ServiceSpec};
 use crate::store::{Key, Tables};
 
 type Api = State<Arc<Shared>>;
@@ -204,6 +205,8 @@ pub(super) async fn remove_secret(State(api): Api, Path(name): Path<String>) -> 
     api.update(|tx| {
         let secret = find_object::find::<Secret>(tx, &name)?;
         check_unused(tx, "secret", &secret.spec, Key::Secret(secret.id))?;
+        let uses = |spec: &ServiceSpec| spec.task.container.secrets.iter().any(|it| it.secret_id == secret.id);
+        previous::check_unneeded(tx, "secret", &secret.spec.annotations.name, uses)?;
         Ok(tx.remove::<Secret>(secret.id)?)
     })
     .await?;
@@ -214,6 +217,8 @@ pub(super) async fn remove_config(State(api): Api, Path(name): Path<String>) -> 
     api.update(|tx| {
         let config = find_object::find::<Config>(tx, &name)?;
         check_unused(tx, "config", &config.spec, Key::Config(config.id))?;
+        let uses = |spec: &ServiceSpec| spec.task.container.configs.iter().any(|it| it.config_id == config.id);
+        previous::check_unneeded(tx, "config", &config.spec.annotations.name, uses)?;
         Ok(tx.remove::<Config>(config.id)?)
     })
     .await?;

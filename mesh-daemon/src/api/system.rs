@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use oci_spec::distribution::{ParseError, Reference};
 
@@ -288,11 +288,7 @@ pub(super) async fn distribution(
         Err(_) => return Err(Error::bad("invalid reference format")),
     }
     let credentials = super::images::credentials(&headers)?;
-    let found = api.cluster.image(name.to_owned(), credentials).await?;
-    found.map(Json).ok_or_else(|| Error::Refused {
-        status: StatusCode::NOT_FOUND,
-        message: format!("image {name} was not found, or its registry did not respond in time"),
-    })
+    Ok(Json(api.cluster.image(name.to_owned(), credentials).await?))
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use mesh_daemon::datapath::attach::TcMode;
 use mesh_daemon::datapath::features::{self, Feature};
 use mesh_daemon::datapath::{Pins, file_driver, pins, reconcile};
 use mesh_daemon::node::{self, Remote};
+use mesh_daemon::runtime::MountedSocket;
 use mesh_daemon::runtime::images::{Mirror, RegistryOptions, unpacker};
 use mesh_daemon::runtime::oci::{SelinuxLabelling, container_fs, shim};
 use mesh_daemon::{cli, config, malloc};
@@ -81,6 +82,9 @@ struct NodeArgs {
     /// Give containers of the built-in runtime SELinux labels.
     #[arg(long, value_enum, value_name = "WHEN", default_value_t)]
     selinux_labels: SelinuxLabelling,
+    /// Socket that a container gets when it mounts /var/run/docker.sock.
+    #[arg(long, value_enum, value_name = "WHOSE", default_value_t)]
+    mounted_socket: MountedSocket,
     /// Docker Engine socket to connect to.
     #[arg(long, default_value = "unix:///var/run/docker.sock")]
     docker_host: String,
@@ -363,6 +367,7 @@ impl NodeArgs {
                 image_min_free: self.image_min_free,
                 log_limit: self.log_limit,
                 selinux: self.selinux_labels,
+                mounted_socket: self.mounted_socket,
                 registries: RegistryOptions {
                     insecure: self.insecure_registry,
                     mirrors: self.registry_mirror,

@@ -140,8 +140,13 @@ impl Client {
 
     /// Posts JSON and discards the response body.
     pub(super) fn post_empty(&self, path: &str, body: &impl Serialize) -> Result<()> {
+        self.post_empty_with(path, body, &[])
+    }
+
+    /// As [`Client::post_empty`], with headers.
+    pub(super) fn post_empty_with(&self, path: &str, body: &impl Serialize, headers: &[(&str, String)]) -> Result<()> {
         let body = serde_json::to_vec(body).context("encode the request")?;
-        self.exchange(Method::POST, path, body.into(), &[]).map(drop)
+        self.exchange(Method::POST, path, body.into(), headers).map(drop)
     }
 
     /// Sends a POST without a body and returns the raw response body.

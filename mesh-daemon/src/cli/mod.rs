@@ -10,6 +10,7 @@ mod columns;
 mod container;
 mod container_spec;
 mod datapath;
+mod digests;
 mod doctor;
 mod env_file;
 mod exec;

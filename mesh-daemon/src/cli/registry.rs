@@ -1,6 +1,5 @@
-//! Registry credentials stored by `docker login`, and resolution of image tags to digests.
+//! Registry credentials stored by `docker login`, and the names of images.
 
-use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -8,7 +7,6 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
-use super::client::Client;
 use crate::api::types;
 
 /// The header that carries registry credentials.
@@ -119,49 +117,6 @@ pub(super) fn tagged(image: &str) -> String {
     } else {
         format!("{image}:latest")
     }
-}
-
-/// Cache of digest lookups, so that an image shared by several services is resolved once.
-#[derive(Default)]
-pub(super) struct Digests(BTreeMap<(String, Option<String>), Option<types::Distribution>>);
-
-impl Digests {
-    /// Pins the image to its current digest, so that all nodes run the same image, and sets the supported platforms. If
-    /// the lookup fails the tag stays, and the first such call returns the image name for a warning.
-    pub(super) fn pin(&mut self, client: &Client, task: &mut types::TaskSpec, auth: Option<&str>) -> Option<String> {
-        let container = task.container_spec.as_mut()?;
-        container.image = tagged(&container.image);
-        if container.image.contains('@') || container.image.is_empty() {
-            return None;
-        }
-        let key = (container.image.clone(), auth.map(str::to_owned));
-        let is_known = self.0.contains_key(&key);
-        let found = self.0.entry(key).or_insert_with(|| distribution(client, &container.image, auth).ok());
-        let Some(found) = found else { return (!is_known).then(|| container.image.clone()) };
-        container.image = format!("{}@{}", container.image, found.descriptor.digest);
-        if !found.platforms.is_empty() {
-            let placement = task.placement.get_or_insert_with(types::Placement::default);
-            placement.platforms = found.platforms.iter().map(platform).collect();
-        }
-        None
-    }
-}
-
-fn distribution(client: &Client, image: &str, auth: Option<&str>) -> Result<types::Distribution> {
-    client.get_with(&format!("/distribution/{image}/json"), &headers(auth))
-}
-
-/// Omits the architecture `arm`, as the docker CLI does: an image for one ARM variant may run on others.
-fn platform(platform: &types::ImagePlatform) -> types::Platform {
-    let architecture = if platform.architecture == "arm" { String::new() } else { platform.architecture.clone() };
-    types::Platform { architecture, os: platform.os.clone(), ..types::Platform::default() }
-}
-
-#[expect(clippy::print_stderr, reason = "a warning beside the output that scripts read")]
-pub(super) fn warn_of_tag(image: &str) {
-    eprintln!(
-        "image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} independently,\npossibly leading to different nodes running different\nversions of the image.\n"
-    );
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ pub mod clock;
 pub mod cluster;
 pub mod constraint;
 pub mod container;
+pub(crate) mod expansion;
 pub mod firewall;
 pub mod format;
 #[cfg(test)]

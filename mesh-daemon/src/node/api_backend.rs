@@ -220,10 +220,10 @@ impl Cluster for ApiBackend {
         self.context.snapshot.runners.restarts(task)
     }
 
-    fn image(&self, reference: String, credentials: Credentials) -> ApiFuture<'_, Option<types::Distribution>> {
+    fn image(&self, reference: String, credentials: Credentials) -> ApiFuture<'_, types::Distribution> {
         Box::pin(async move {
             let asked = self.context.runtime.describe(&reference, &credentials);
-            Ok(self.registries.describe(&reference, asked).await.map(distribution))
+            self.registries.describe(&reference, asked).await.map(distribution)
         })
     }
 

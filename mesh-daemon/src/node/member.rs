@@ -460,6 +460,7 @@ fn doctor(context: &NodeContext, parts: ManagerConfig) -> doctor::Doctor {
         supervisor: context.supervisor.clone(),
         snapshot: context.snapshot.clone(),
         published_at: context.published_at,
+        socket_mounts: context.socket_mounts.clone(),
     }
 }
 

@@ -40,6 +40,7 @@ mod runtime;
 mod settings;
 #[cfg(test)]
 mod simulation;
+mod socket_mounts;
 mod storage_fault;
 mod swarm;
 mod unregistered;
@@ -185,6 +186,7 @@ struct NodeContext {
     published_at: Option<PublishedAt>,
     runtime: Arc<dyn Runtime>,
     engine: Option<PathBuf>,
+    socket_mounts: socket_mounts::SocketMounts,
     /// The same runtime, wrapped to publish events.
     runtime_with_events: Arc<RuntimeWithEvents>,
     description: NodeDescription,
@@ -222,29 +224,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
     let paths = Paths::make(&config)?;
     let _lock = preflight::lock(&config.root).await?;
     format::claim(&config.root)?;
-    let runtime::Opened { runtime, engine } =
-        runtime::open(&config.root, &config.listeners.socket, &config.runtime, now).await?;
-    let context = Arc::new(NodeContext {
-        description: swarm::description(runtime.as_ref(), config.generic_resources),
-        paths,
-        gossip_port: config.gossip_port,
-        firewall: firewall::Firewall::open(config.root.join("firewall.json")),
-        clock: Clock::new(config.clock),
-        packets: config.packets,
-        runtime_with_events: Arc::new(RuntimeWithEvents::new(Arc::clone(&runtime))),
-        absence: config.absence,
-        published_at: config.published_at,
-        runtime,
-        engine,
-        stores: watch::Sender::new(None),
-        leaving: watch::Sender::new(false),
-        swarm_leave: tokio::sync::Mutex::default(),
-        doctor: watch::Sender::new(None),
-        snapshot: agent::AgentSnapshot::default(),
-        supervisor: Supervisor::default(),
-        remotes: watch::Sender::new(None),
-        api: OnceLock::new(),
-    });
+    let context = open_context(&config, paths).await?;
     let (commands, mut commanded) = mpsc::channel(COMMAND_QUEUE);
     let (local, node_state) = watch::channel(LocalNode::default());
     let (sends, node_streams) = watch::channel(None);
@@ -255,6 +235,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
     // Bind now and serve after `resume`, so that early clients wait instead of seeing a node without a swarm.
     let listeners = config.listeners.bind().await?;
     let mut serving = JoinSet::new();
+    serving.spawn(context.socket_mounts.clone().renew());
     serving.spawn(follow(context.supervisor.clone(), Arc::clone(&api)));
     let mut part = context.supervisor.component("the swarm node");
     let mut node = Node { context, state: State::Outside };
@@ -289,6 +270,34 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
     }
     serving.shutdown().await;
     Ok(())
+}
+
+/// Opens the runtime, and builds the state that the components share.
+async fn open_context(config: &Config, paths: Paths) -> Result<Arc<NodeContext>, NodeError> {
+    let runtime::Opened { runtime, engine } =
+        runtime::open(&config.root, &config.listeners.socket, &config.runtime, now).await?;
+    Ok(Arc::new(NodeContext {
+        socket_mounts: socket_mounts::SocketMounts::new(config, Arc::clone(&runtime)),
+        description: swarm::description(runtime.as_ref(), config.generic_resources.clone()),
+        paths,
+        gossip_port: config.gossip_port,
+        firewall: firewall::Firewall::open(config.root.join("firewall.json")),
+        clock: Clock::new(config.clock),
+        packets: config.packets.clone(),
+        runtime_with_events: Arc::new(RuntimeWithEvents::new(Arc::clone(&runtime))),
+        absence: config.absence,
+        published_at: config.published_at,
+        runtime,
+        engine,
+        stores: watch::Sender::new(None),
+        leaving: watch::Sender::new(false),
+        swarm_leave: tokio::sync::Mutex::default(),
+        doctor: watch::Sender::new(None),
+        snapshot: agent::AgentSnapshot::default(),
+        supervisor: Supervisor::default(),
+        remotes: watch::Sender::new(None),
+        api: OnceLock::new(),
+    }))
 }
 
 /// Starts the audit log, unless its size is zero.

@@ -5,16 +5,18 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use axum::http::StatusCode;
 use oci_spec::distribution::Reference;
 use tokio::time::{Instant, timeout};
 
+use crate::api::{Error, runtime_error};
 use crate::runtime::RuntimeError;
 use crate::runtime::images::Described;
 
-/// Overall timeout of one resolution.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Faster failures delay no caller and cause no backoff.
-const FAST_FAILURE_THRESHOLD: Duration = Duration::from_millis(200);
+/// Overall timeout of one resolution. It must not cut off a slow registry: the client would not see that a tag has moved.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Faster failures cause no backoff. The brief attempt for a local build is among them, and says nothing about other images.
+const FAST_FAILURE_THRESHOLD: Duration = Duration::from_secs(2);
 /// How long an unreachable registry is skipped.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(30);
 /// Maximum number of registries in backoff.
@@ -27,33 +29,34 @@ pub(super) struct Registries {
 }
 
 impl Registries {
-    /// Awaits the registry request `asked`. None on failure, timeout or backoff.
+    /// Awaits the registry request `asked`, unless the registry is in backoff.
     pub(super) async fn describe(
         &self,
         image: &str,
         asked: impl Future<Output = Result<Described, RuntimeError>>,
-    ) -> Option<Described> {
-        let registry = image.parse::<Reference>().ok()?.resolve_registry().to_owned();
-        if self.is_backing_off(&registry) {
-            tracing::debug!(image, registry, "skipping image resolution: the registry was recently unreachable");
-            return None;
+    ) -> Result<Described, Error> {
+        let reference = image.parse::<Reference>().map_err(|_| Error::bad("invalid reference format"))?;
+        let registry = reference.resolve_registry();
+        let silence = |why: String| Error::Refused {
+            status: StatusCode::INTERNAL_SERVER_ERROR,
+            message: format!("registry {registry} {why}"),
+        };
+        if self.is_backing_off(registry) {
+            return Err(silence(format!("was unreachable less than {UNREACHABLE_BACKOFF:?} ago")));
         }
         let begun = Instant::now();
-        let is_silent = match timeout(RESOLVE_TIMEOUT, asked).await {
-            Ok(Ok(described)) => return Some(described),
+        let (error, is_silent) = match timeout(RESOLVE_TIMEOUT, asked).await {
+            Ok(Ok(described)) => return Ok(described),
             Ok(Err(error)) => {
-                tracing::info!(image, error = &error as &dyn std::error::Error, "failed to resolve the image");
-                error.is_registry_unreachable() && begun.elapsed() > FAST_FAILURE_THRESHOLD
+                (runtime_error(&error), error.is_registry_unreachable() && begun.elapsed() > FAST_FAILURE_THRESHOLD)
             }
-            Err(_) => {
-                tracing::info!(image, "timed out resolving the image");
-                true
-            }
+            Err(_) => (silence(format!("did not answer within {RESOLVE_TIMEOUT:?}")), true),
         };
+        tracing::info!(image, %error, "failed to resolve the image");
         if is_silent {
-            self.back_off(registry);
+            self.back_off(registry.to_owned());
         }
-        None
+        Err(error)
     }
 
     fn is_backing_off(&self, registry: &str) -> bool {
@@ -82,7 +85,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(after_ms)).await;
             Err(error.into())
         };
-        assert_eq!(registries.describe(image, asked).await, None);
+        assert!(registries.describe(image, asked).await.is_err());
         begun.elapsed().as_millis()
     }
 
@@ -94,18 +97,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_silent_registry_is_waited_for_once_in_a_while() {
         let registries = Registries::default();
-        assert_eq!(ask(&registries, "a.test/web:1", 1500, silence()).await, 1500);
-        assert_eq!(ask(&registries, "a.test/other:1", 1500, silence()).await, 0);
+        assert_eq!(ask(&registries, "a.test/web:1", 9000, silence()).await, 9000);
+        assert_eq!(ask(&registries, "a.test/other:1", 9000, silence()).await, 0);
         assert_eq!(ask(&registries, "b.test/web:1", 60_000, silence()).await, RESOLVE_TIMEOUT.as_millis());
         tokio::time::sleep(UNREACHABLE_BACKOFF).await;
-        assert_eq!(ask(&registries, "a.test/web:1", 1500, silence()).await, 1500);
+        assert_eq!(ask(&registries, "a.test/web:1", 9000, silence()).await, 9000);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_registry_that_answers_or_fails_at_once_is_asked_again() {
         let registries = Registries::default();
         let rpc_error = || ImageError::NotFound { registry: String::new(), reference: String::new() };
-        for (after_ms, error) in [(900, rpc_error()), (900, rpc_error()), (10, silence()), (10, silence())] {
+        for (after_ms, error) in [(9000, rpc_error()), (9000, rpc_error()), (400, silence()), (400, silence())] {
             assert_eq!(ask(&registries, "a.test/web:1", after_ms, error).await, u128::from(after_ms));
         }
     }

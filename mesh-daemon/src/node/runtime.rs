@@ -6,10 +6,10 @@ use std::sync::Arc;
 use jiff::Timestamp;
 
 use super::NodeError;
-use crate::runtime::Runtime;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::images::RegistryOptions;
 use crate::runtime::oci::{OciOptions, OciRuntime, SelinuxLabelling};
+use crate::runtime::{ApiSocket, MountedSocket, Runtime};
 
 /// Who runs containers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -42,6 +42,8 @@ pub struct RuntimeChoice {
     pub registries: RegistryOptions,
     /// Whether the embedded runtime gives containers SELinux labels.
     pub selinux: SelinuxLabelling,
+    /// Whose socket a container gets when it mounts Docker's.
+    pub mounted_socket: MountedSocket,
 }
 
 /// An open runtime.
@@ -58,10 +60,11 @@ pub(super) async fn open(
     choice: &RuntimeChoice,
     clock: fn() -> Timestamp,
 ) -> Result<Opened, NodeError> {
+    let api = ApiSocket { path: api.to_owned(), mounted: choice.mounted_socket };
     match choice.kind {
         RuntimeKind::Oci => {
             let mut options = OciOptions::new(root.join("containers"));
-            options.api = Some(api.to_owned());
+            options.api = Some(api);
             options.selinux = choice.selinux;
             options.program.clone_from(&choice.program);
             options.images.registries.clone_from(&choice.registries);
@@ -82,7 +85,7 @@ pub(super) async fn open(
             let host = &choice.docker_host;
             let socket = host.strip_prefix("unix://").ok_or_else(|| NodeError::DockerHost(host.clone()))?;
             let socket = PathBuf::from(socket);
-            let runtime = DockerRuntime::open(&socket, &root.join("containers")).await?;
+            let runtime = DockerRuntime::open(&socket, &root.join("containers")).await?.with_api(api);
             Ok(Opened { runtime: Arc::new(runtime), engine: Some(socket) })
         }
     }

@@ -5,6 +5,7 @@
 //! knows nothing of services, networks or the cluster: callers pass fully resolved containers.
 
 mod anonymous_volumes;
+mod api_socket;
 mod container;
 mod disk_usage;
 pub mod docker;
@@ -32,6 +33,8 @@ use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
 
 pub use anonymous_volumes::SERVICE_TASK_LABEL;
+pub(crate) use api_socket::DOCKER_SOCKETS;
+pub use api_socket::{ApiSocket, MountedSocket};
 pub use container::{
     Attached, Container, ContainerId, Details, Exec, ExecSession, Exit, FileContent, FileStream, Health, HostPaths,
     Input, LogLine, LogQuery, LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, SecurityLabels, Size, State,

@@ -5,6 +5,9 @@ pub(super) fn reason(name: &str) -> Option<&'static str> {
     EXPLAINED.iter().find(|(of, _)| *of == name).map(|(_, reason)| *reason)
 }
 
+/// The recordings with `start-first` and a writable volume. They are the same after a first line that warns of it.
+pub(super) const WARNED: &[&str] = &["service-create-full", "stack-deploy-full-again"];
+
 /// In the order of the page.
 pub(super) const EXPLAINED: &[(&str, &str)] = &[
     ("accepts-service-bad-constraint-key", "no node could ever meet it, so it is refused"),

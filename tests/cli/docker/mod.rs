@@ -92,6 +92,11 @@ fn the_docker_cli_sees_what_it_saw_before_the_real_swarm() {
     let mut compared = session::run(Client { program: "docker".as_ref(), api_version: RECORDED_API }, &cases);
     let mut wrong = Vec::new();
     for (name, (recorded, ours)) in &mut compared {
+        if known_differences::WARNED.contains(&name.as_str()) {
+            let (warning, rest) = ours.err.split_once('\n').unwrap_or_default();
+            assert!(warning.starts_with("WARNING: ") && warning.contains("start-first"), "{name}: {}", ours.err);
+            ours.err = rest.to_owned();
+        }
         let reason = known_differences::reason(name);
         match (comparable(name, recorded) == comparable(name, ours), reason) {
             (true, None) | (false, Some(_)) => {}

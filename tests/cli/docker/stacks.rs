@@ -202,8 +202,8 @@ fn all_that_the_daemon_would_refuse_is_reported_before_any_change() {
     for ((number, line), (_, error)) in (2..).zip(refused.err.lines()).zip(lines) {
         assert!(line.starts_with(&format!("stdin:{number}:")) && line.contains(error), "{line}");
     }
-    let stored = docker(&served, folder.path(), &words("service create -d --no-resolve-image --cap-add NO web"), None);
-    assert!(stored.code == 0 && stored.err.contains("will be rejected"), "{}", stored.err);
+    let refused = docker(&served, folder.path(), &words("service create -d --no-resolve-image --cap-add NO web"), None);
+    assert!(refused.code == 1 && refused.err.contains("unknown capability"), "{}", refused.err);
     for name in ["a", "new"] {
         let file = format!("services: {{{name}: {{image: web, healthcheck: {{test: [ready]}}}}}}");
         let refused = docker(&served, folder.path(), &words("stack deploy --resolve-image=never -c - s"), Some(&file));

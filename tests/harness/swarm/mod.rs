@@ -333,11 +333,12 @@ impl Cluster for FakeCluster {
         async { Err(api::Error::internal("not supported by the fake cluster")) }.boxed()
     }
 
-    fn image(&self, reference: String, _who: Credentials) -> ApiFuture<'_, Option<types::Distribution>> {
+    fn image(&self, reference: String, _who: Credentials) -> ApiFuture<'_, types::Distribution> {
         async move {
             let images = self.images.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             let digest = images.iter().find(|(name, _)| *name == reference).map(|(_, digest)| digest.clone());
-            Ok(digest.map(|digest| types::Distribution {
+            let digest = digest.ok_or_else(|| api::Error::not_found("image", reference))?;
+            Ok(types::Distribution {
                 descriptor: types::ImageDescriptor {
                     media_type: "application/vnd.docker.distribution.manifest.v2+json".to_owned(),
                     digest,
@@ -350,7 +351,7 @@ impl Cluster for FakeCluster {
                     ..types::ImagePlatform::default()
                 }],
                 ..types::Distribution::default()
-            }))
+            })
         }
         .boxed()
     }

@@ -281,6 +281,21 @@ fn a_full_disk_says_so_and_keeps_nothing_half() {
 }
 
 #[test]
+fn a_slow_registry_is_waited_for_although_its_tag_is_on_the_node() {
+    let Store { files, store, tokio } = Store::new();
+    let (registry, layout) = (Registry::start_with_tls(files.path()), files.path().join("layout"));
+    shell().write_dir(&layout).unwrap();
+    registry.push(&layout, "shell:1");
+    let name = format!("{}/shell:1", registry.far_away(std::time::Duration::from_millis(600)));
+    let user = Credentials::Basic { user: "app".to_owned(), password: "secret".to_owned() };
+    tokio.block_on(async { store.pull(&store.lease().await, &name, &user).await.map(drop) }).unwrap();
+    // Without the connections of the pull.
+    drop(store);
+    let described = tokio.block_on(Store::open(&files.path().join("store")).describe(&name, &user));
+    assert!(described.is_ok(), "{described:?}");
+}
+
+#[test]
 fn an_image_is_pulled_from_a_registry_by_whoever_may() {
     let bed = Testbed::oci();
     let registry = Registry::start(bed.files.path());

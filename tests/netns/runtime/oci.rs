@@ -205,7 +205,7 @@ fn the_driver_local_mounts_what_its_options_say_and_nothing_is_removed_through_i
 #[test]
 fn who_mounts_dockers_socket_gets_the_nodes_own() {
     let bed = Testbed::oci();
-    let _listener = std::os::unix::net::UnixListener::bind(options(&bed.files).api.unwrap()).unwrap();
+    let _listener = std::os::unix::net::UnixListener::bind(options(&bed.files).api.unwrap().path).unwrap();
     let mut wanted = container("test -S /var/run/docker.sock && echo there");
     let source = "/var/run/docker.sock".to_owned();
     wanted.spec.mounts = vec![Mount { kind: MountKind::Bind, target: source.clone(), source, ..Mount::default() }];

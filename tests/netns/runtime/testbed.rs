@@ -13,7 +13,8 @@ use mesh_daemon::model::id::TaskId;
 use mesh_daemon::runtime::fake::{FakeRuntime, Script};
 use mesh_daemon::runtime::oci::{OciOptions, OciRuntime};
 use mesh_daemon::runtime::{
-    Container, ContainerId, Exec, Exit, LogQuery, Runtime, RuntimeError, State, Status, Stream,
+    ApiSocket, Container, ContainerId, Exec, Exit, LogQuery, MountedSocket, Runtime, RuntimeError, State, Status,
+    Stream,
 };
 use tempfile::TempDir;
 
@@ -148,7 +149,7 @@ pub(super) fn threads() -> tokio::runtime::Runtime {
 pub(super) fn options(files: &TempDir) -> OciOptions {
     OciOptions {
         program: std::env::var_os("MESH_OCI_RUNTIME").map(PathBuf::from),
-        api: Some(files.path().join("api.sock")),
+        api: Some(ApiSocket { path: files.path().join("api.sock"), mounted: MountedSocket::Auto }),
         state: files.path().join("state"),
         shim: harness::program("meshd").unwrap(),
         cgroup_parent: format!("/{}", files.path().file_name().unwrap().to_str().unwrap()),

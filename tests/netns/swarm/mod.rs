@@ -1,6 +1,8 @@
 //! The cluster as its user sees it: real nodes, the real docker CLI, real containers, a client outside.
 
 mod alerts;
+mod api_socket;
+mod changes;
 mod clients;
 mod disk;
 mod disk_space;

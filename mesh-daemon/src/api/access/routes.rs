@@ -80,6 +80,7 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("POST /networks/*/disconnect", "network.disconnect", AuditedWithBody),
     ("DELETE /networks/*", "network.remove", Audited),
     ("POST /mesh/validate/service", "service.validate", Closed),
+    ("POST /mesh/validate/image", "image.validate", Closed),
     ("POST /mesh/validate/network", "network.validate", Closed),
     ("POST /mesh/validate/secret", "secret.validate", Closed),
     ("POST /mesh/validate/config", "config.validate", Closed),

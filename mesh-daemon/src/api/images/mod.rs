@@ -38,6 +38,12 @@ pub(super) use save::save;
 
 type Api = State<Arc<Shared>>;
 
+/// Whether a request only inspects an image, which managers may do on every node.
+pub(super) fn is_inspection<B>(request: &axum::http::Request<B>) -> bool {
+    let name = request.uri().path().strip_prefix("/images/").and_then(|rest| rest.strip_suffix("/json"));
+    request.method() == axum::http::Method::GET && name.and_then(normalize).is_some()
+}
+
 /// Returns the fully qualified reference, or None if `name` is invalid.
 fn normalize(name: &str) -> Option<String> {
     name.parse::<Reference>().ok().map(|reference| reference.whole())

@@ -334,6 +334,9 @@ fn check_unused(tables: &Tables, network: &Network) -> Result<(), Error> {
     if let Some(service) = tables.services().by_key(Key::Network(id)).next() {
         return Err(Error::precondition(format!("network {id} is in use by service {}", service.id)));
     }
+    super::services::previous::check_unneeded(tables, "network", &network.spec.annotations.name, |spec| {
+        spec.networks().iter().any(|attachment| attachment.network_id == id)
+    })?;
     let is_attached = |task: &&Arc<Task>| task.service_id.is_none() && !task.status.state.is_terminal();
     if let Some(task) = tables.tasks().by_key(Key::Network(id)).find(is_attached) {
         return Err(Error::precondition(format!("network {id} is in use by container {}", task.name())));

@@ -3,7 +3,9 @@
 mod auth;
 mod conflicts;
 mod defaults;
+pub(super) mod image;
 pub(super) mod name_generator;
+pub(super) mod previous;
 mod rejection;
 pub(super) mod task_count;
 mod validate;
@@ -21,13 +23,13 @@ use super::networks::is_host;
 use super::query::Params;
 use super::{Shared, body, convert, find_object, json_cache, problems, types};
 use crate::model::cluster::Cluster;
+use crate::model::container::MountKind;
 use crate::model::id::ServiceId;
 use crate::model::meta::Version;
 use crate::model::network::Network;
 use crate::model::service::{
-    JobStatus, PORT_LABEL, PublishMode, Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus,
+    JobStatus, PORT_LABEL, PublishMode, Service, ServiceMode, ServiceSpec, UpdateOrder, UpdateState, UpdateStatus,
 };
-use crate::runtime::oci::spec_check;
 use crate::store::{self, Tx};
 
 type Api = State<Arc<Shared>>;
@@ -91,6 +93,7 @@ pub(super) async fn create(
         validate::health_test(&spec, None)?;
         conflicts::check(tx, None, &spec)?;
         conflicts::check_ingress(tx, &spec)?;
+        rejection::check(tx, &spec, None)?;
         let mut service = Service::new(id, spec);
         service.homes = tx.cluster().map(|cluster| cluster.former_homes(&service.spec)).unwrap_or_default();
         if service.spec.mode.is_job() {
@@ -132,12 +135,25 @@ fn warnings(api: &Shared, name: &str) -> Vec<String> {
         .chain(is_closed.then(|| closed.to_owned()))
         .chain(problems::shadowed([&service].into_iter(), &view))
         .chain(rejection::warning(&service, &view))
+        .chain(two_writers(&service.spec))
         .collect()
 }
 
+/// Warns if an update or rollback runs a slot's old and new task on one volume.
+fn two_writers(spec: &ServiceSpec) -> Option<String> {
+    let orders = [("update", spec.update().order), ("rollback", spec.rollback().order)];
+    let (what, _) = orders.into_iter().find(|(_, order)| *order == UpdateOrder::StartFirst && !spec.mode.is_job())?;
+    let is_shared = |name: &str| !name.is_empty() && !name.contains(".Task.ID") && !name.contains(".Task.Name");
+    let mut mounts = spec.task.container.mounts.iter();
+    let mount = mounts.find(|mount| mount.kind == MountKind::Volume && !mount.read_only && is_shared(&mount.source))?;
+    Some(format!(
+        "WARNING: service {} has the {what} order start-first, so its old and new task write to volume {} at the same time, which corrupts a database: use stop-first, or mount the volume read-only",
+        spec.annotations.name, mount.source
+    ))
+}
+
 /// Checks a spec without storing it. The objects that it refers to need not exist, and other services may still hold its
-/// ports, because a client changes both before it submits the spec. Unknown capabilities and ulimits fail only here: Swarm
-/// stores them.
+/// ports, because a client changes both before it submits the spec.
 pub(super) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, Error> {
     let mut spec = body::parse::<types::ServiceSpec>(&body::read(body).await?)?.with_defaults();
     let view = api.store()?.view();
@@ -155,7 +171,7 @@ pub(super) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, E
     }
     let spec = convert::service_spec(&spec)?;
     validate::health_test(&spec, None)?;
-    spec_check::check_process(&spec.task.container).map_err(|error| Error::invalid(error.to_string()))?;
+    rejection::check(&view, &spec, view.services().by_name(&spec.annotations.name).next().map(Arc::as_ref))?;
     if needs_ingress {
         conflicts::check_ingress(&view, &spec)?;
     }
@@ -267,16 +283,16 @@ fn replace(
     validate::health_test(&spec, Some(&service))?;
     conflicts::check(tx, Some(service.id), &spec)?;
     conflicts::check_ingress(tx, &spec)?;
-    let before = std::mem::replace(&mut service.spec, spec);
-    restart_job(&mut service, now);
-    service.previous_spec_version = Some(service.spec_version);
-    service.previous_spec = Some(Box::new(before));
-    service.update_status = None;
+    rejection::check(tx, &spec, Some(&service))?;
+    if spec != service.spec {
+        restart_job(&mut service, now);
+    }
+    previous::set_spec(&mut service, spec);
     conflicts::check_size(&service)?;
     Ok(tx.update(service)?)
 }
 
-/// Every change of a job runs it again.
+/// Every change of a job runs it again, also one of its credentials.
 fn restart_job(service: &mut Service, now: jiff::Timestamp) {
     if let Some(job) = &mut service.job_status {
         *job = JobStatus { iteration: service.meta.version, last_execution: Some(now) };
@@ -290,6 +306,7 @@ fn roll_back(tx: &mut Tx, name: &str, version: Version, now: jiff::Timestamp) ->
     };
     conflicts::check(tx, Some(service.id), &previous)?;
     conflicts::check_ingress(tx, &previous)?;
+    rejection::check(tx, &previous, Some(&service))?;
     let before = std::mem::replace(&mut service.spec, *previous);
     restart_job(&mut service, now);
     service.previous_spec_version = Some(service.spec_version);

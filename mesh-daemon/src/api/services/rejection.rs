@@ -1,61 +1,132 @@
-//! Predicts that nodes will reject every task of a service. Swarm stores such specs, so this is only a warning.
+//! Refuses a spec whose tasks every node would reject: an update to it would stop the running tasks for nothing.
 
-use crate::model::id::{NodeId, TaskId};
+use crate::api::error::Error;
+use crate::model::container::ContainerSpec;
+use crate::model::expansion::{expand_payload, expand_spec};
+use crate::model::id::{NodeId, ServiceId, TaskId};
 use crate::model::node::NodeDescription;
-use crate::model::service::Service;
+use crate::model::payload::{PayloadId, PayloadSpec};
+use crate::model::service::{Service, ServiceSpec};
 use crate::model::task::Task;
-use crate::model::template::{NO_LOOKUP, TemplateContext, fill};
+use crate::model::template::TemplateContext;
 use crate::runtime::oci::spec_check;
-use crate::store::Tables;
+use crate::store::{Tables, node_matches};
 
-/// The warning for a service, if any. It is judged for one node, by preference one with a Docker Engine.
+/// A longer reason is cut: it may quote the rest of a config.
+const MAX_REASON_LEN: usize = 300;
+
+/// Checks the spec that replaces `current`. A fault that the service already has is no reason, so that it can still be scaled.
+pub(super) fn check(view: &Tables, spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
+    let is_new = |why: &String| current.is_none_or(|current| reason(view, &current.spec).as_ref() != Some(why));
+    reason(view, spec).filter(is_new).map_or(Ok(()), |why| Err(Error::invalid(why)))
+}
+
+/// The warning for a service that has kept such a fault.
 pub(super) fn warning(service: &Service, view: &Tables) -> Option<String> {
-    let node = view.nodes().iter().filter_map(|node| node.description.as_ref()).max_by_key(|node| has_engine(node))?;
-    let why = check(service, node).err()?;
-    Some(format!(
-        "WARNING: tasks of service {} will be rejected until its spec is corrected: {why}",
-        service.spec.annotations.name
-    ))
+    let (name, why) = (&service.spec.annotations.name, reason(view, &service.spec)?);
+    Some(format!("WARNING: tasks of service {name} will be rejected until its spec is corrected: {why}"))
+}
+
+/// Judges for one node that meets the constraints, by preference one with a Docker Engine, which accepts more. If there is no
+/// such node yet, it may come with an engine.
+fn reason(view: &Tables, spec: &ServiceSpec) -> Option<String> {
+    let nodes = view.nodes().iter().filter(|node| node_matches(node, &spec.task.placement.constraints));
+    let node = nodes.filter_map(|node| node.description.as_ref()).max_by_key(|node| has_engine(node));
+    let find = |id| match id {
+        PayloadId::Secret(id) => view.secrets().get(id).map(|secret| &secret.spec),
+        PayloadId::Config(id) => view.configs().get(id).map(|config| &config.spec),
+    };
+    try_task(spec, node, find).err().map(|why| why.chars().take(MAX_REASON_LEN).collect())
 }
 
 fn has_engine(node: &NodeDescription) -> bool {
     node.engine.labels.get("mesh.runtime").is_some_and(|runtime| runtime.to_lowercase().starts_with("docker"))
 }
 
-fn check(service: &Service, node: &NodeDescription) -> Result<(), String> {
-    let mut task = Task::new(TaskId::from_u128(1), Some(service.id), service.spec.task.clone());
+/// Does with a first task what its node would do before it creates the container.
+fn try_task<'a>(
+    spec: &ServiceSpec,
+    node: Option<&NodeDescription>,
+    find: impl Fn(PayloadId) -> Option<&'a PayloadSpec>,
+) -> Result<(), String> {
+    let mut task = Task::new(TaskId::from_u128(1), Some(ServiceId::from_u128(1)), spec.task.clone());
     task.node_id = Some(NodeId::from_u128(1));
-    task.service_name.clone_from(&service.spec.annotations.name);
-    task.service_labels.clone_from(&service.spec.annotations.labels);
-    let context = TemplateContext::new(&task, node);
-    let container = &mut task.spec.container;
-    let paths = container.mounts.iter_mut().flat_map(|mount| [&mut mount.source, &mut mount.target]);
-    for text in paths.chain(&mut container.env).chain([&mut container.hostname]) {
-        *text = fill(text, &context, NO_LOOKUP).map_err(|why| format!("template: {why}"))?;
-    }
-    let checked = if has_engine(node) { spec_check::check_process(container) } else { spec_check::check(&task.spec) };
+    task.slot = u64::from(!spec.mode.is_global());
+    task.service_name.clone_from(&spec.annotations.name);
+    task.service_labels.clone_from(&spec.annotations.labels);
+    let unknown = NodeDescription { hostname: "node".to_owned(), ..NodeDescription::default() };
+    let facts = TemplateContext::new(&task, node.unwrap_or(&unknown));
+    expand_spec(&mut task.spec.container, &facts).map_err(|why| format!("template: {why}"))?;
+    let container = &task.spec.container;
+    try_payloads(container, &facts, find)?;
+    let is_embedded = node.is_some_and(|node| !has_engine(node));
+    let checked = if is_embedded { spec_check::check(&task.spec) } else { spec_check::check_process(container) };
     checked.map_err(|error| error.to_string())
 }
 
-#[test]
-fn specs_that_no_node_runs_are_recognised() {
-    use serde_json::json;
+fn try_payloads<'a>(
+    container: &ContainerSpec,
+    facts: &TemplateContext,
+    find: impl Fn(PayloadId) -> Option<&'a PayloadSpec>,
+) -> Result<(), String> {
+    let expand = |id| match find(id).filter(|payload| payload.templating.is_some()) {
+        Some(payload) => expand_payload(&payload.data, container, facts, |id| Some(&find(id)?.data)).map(drop),
+        None => Ok(()),
+    };
+    for secret in &container.secrets {
+        // The reason would quote the secret.
+        let failed = |_| format!("template: secret {} cannot be expanded", secret.secret_name);
+        expand(PayloadId::Secret(secret.secret_id)).map_err(failed)?;
+    }
+    for config in container.configs.iter().filter(|config| config.file.is_some()) {
+        let failed = |why| format!("template: config {}: {why}", config.config_name);
+        expand(PayloadId::Config(config.config_id)).map_err(failed)?;
+    }
+    Ok(())
+}
 
-    use crate::model::id::ServiceId;
-    use crate::model::service::ServiceSpec;
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
 
-    for (container, expected) in [
-        (json!({"mounts": [{"source": "v-{{.Task.Slot}}", "target": "/a"}, {"target": "/b"}]}), ""),
-        (json!({"cap_drop": ["NETRAW"]}), "unknown capability"),
-        (json!({"ulimits": [{"name": "nofile", "soft": 9, "hard": 1}]}), "above the hard limit"),
-        (json!({"mounts": [{"target": "/"}]}), "Mounts.Target"),
-        (json!({"mounts": [{"source": "a b", "target": "/a"}]}), "not a valid volume name"),
-        (json!({"mounts": [{"target": "/a", "volume": {"driver": "rexray"}}]}), "volume driver"),
-        (json!({"env": ["F={{ .Name }}"]}), "template: \".Name\""),
-    ] {
-        let mut service = Service::new(ServiceId::from_u128(1), ServiceSpec::default());
-        service.spec.task.container = serde_json::from_value(container).unwrap();
-        let why = check(&service, &NodeDescription::default()).err().unwrap_or_default();
-        assert!(why.contains(expected) && why.is_empty() == expected.is_empty(), "{expected}: {why}");
+    use super::*;
+
+    fn spec(container: Value) -> ServiceSpec {
+        let mut spec = ServiceSpec::default();
+        spec.task.container = serde_json::from_value(container).unwrap();
+        spec
+    }
+
+    #[test]
+    fn specs_that_no_node_runs_are_recognised() {
+        for (container, expected) in [
+            (json!({"mounts": [{"source": "v-{{.Task.Slot}}", "target": "/a"}, {"target": "/b"}]}), ""),
+            (json!({"cap_drop": ["NETRAW"]}), "unknown capability"),
+            (json!({"ulimits": [{"name": "nofile", "soft": 9, "hard": 1}]}), "above the hard limit"),
+            (json!({"mounts": [{"target": "/"}]}), "Mounts.Target"),
+            (json!({"mounts": [{"source": "a b", "target": "/a"}]}), "not a valid volume name"),
+            (json!({"mounts": [{"target": "/a", "volume": {"driver": "rexray"}}]}), "volume driver"),
+            (json!({"mounts": [{"target": "/a", "volume": {"labels": {"a": "{{.B}}"}}}]}), "template: \".B\""),
+            (json!({"env": ["F={{ .Name }}"]}), "template: \".Name\""),
+        ] {
+            let why = try_task(&spec(container), Some(&NodeDescription::default()), |_| None).err().unwrap_or_default();
+            assert!(why.contains(expected) && why.is_empty() == expected.is_empty(), "{expected}: {why}");
+        }
+    }
+
+    #[test]
+    fn a_service_may_keep_its_fault_but_not_get_another() {
+        let view = Tables::default();
+        let stored = Service::new(ServiceId::from_u128(1), spec(json!({"env": ["F={{.A}}"]})));
+        assert!(check(&view, &stored.spec, None).is_err());
+        assert!(check(&view, &spec(json!({"env": ["F={{.A}}", "G=1"]})), Some(&stored)).is_ok());
+        assert!(check(&view, &spec(json!({"env": ["F={{.B}}"]})), Some(&stored)).is_err());
+        assert!(warning(&stored, &view).unwrap().contains("will be rejected"));
+    }
+
+    #[test]
+    fn a_node_that_has_not_joined_yet_may_have_a_volume_driver() {
+        let wanted = spec(json!({"mounts": [{"target": "/a", "volume": {"driver": "rexray"}}]}));
+        assert!(check(&Tables::default(), &wanted, None).is_ok());
     }
 }

@@ -13,6 +13,7 @@ use clap::Subcommand;
 use super::batch::{self, Batch};
 use super::client::{self, Client, escape, filters, is_not_found};
 use super::columns::{Listing, Style, line, warn};
+use super::digests::{Digests, Missing};
 use super::formatter::{image, short};
 use super::{registry, shlex, task};
 use crate::api::types;
@@ -169,10 +170,10 @@ fn create(client: &Client, create: Create) -> Result<()> {
     container.image = create.image;
     create.edits.put(client, &mut spec)?;
     let auth = create.how.auth(&spec)?;
-    let unresolved = create.how.resolve(client, &mut spec, auth.as_ref());
+    let digests = create.how.resolve(client, &mut spec, None, auth.as_deref())?;
     let created: types::Created = client.post_with("/services/create", &spec, &registry::headers(auth.as_deref()))?;
     created.warnings.iter().for_each(|line| warn(line));
-    unresolved.iter().for_each(|image| registry::warn_of_tag(image));
+    digests.warn();
     line(&created.id)?;
     create.how.waiting.wait(client, &created.id)
 }
@@ -184,14 +185,22 @@ impl ApplyOpts {
         container.filter(|_| self.with_registry_auth).map_or(Ok(None), |container| registry::auth(&container.image))
     }
 
-    /// Pins the image to a digest, or at least a tag. Returns the image name if the registry lookup fails.
-    fn resolve(&self, client: &Client, spec: &mut types::ServiceSpec, auth: Option<&String>) -> Option<String> {
-        if !self.no_resolve_image {
-            return registry::Digests::default().pin(client, &mut spec.task_template, auth.map(String::as_str));
+    /// Pins the image to a digest, or at least a tag. Fails if no node could get it.
+    fn resolve(
+        &self,
+        client: &Client,
+        spec: &mut types::ServiceSpec,
+        deployed: Option<&types::TaskSpec>,
+        auth: Option<&str>,
+    ) -> Result<Digests> {
+        let mut digests = Digests::default();
+        if self.no_resolve_image {
+            let container = spec.task_template.container_spec.get_or_insert_default();
+            container.image = registry::tagged(&container.image);
+        } else if let Some(Missing(why)) = digests.pin(client, spec, deployed, auth)? {
+            bail!("{why} (--no-resolve-image skips this check)");
         }
-        let container = spec.task_template.container_spec.as_mut()?;
-        container.image = registry::tagged(&container.image);
-        None
+        Ok(digests)
     }
 }
 
@@ -276,6 +285,7 @@ fn update(client: &Client, update: Update) -> Result<()> {
         return roll_back(client, &update.service, &update.how.waiting);
     }
     let mut service = get(client, &update.service)?;
+    let deployed = service.spec.task_template.clone();
     let spec = &mut service.spec;
     update.removals.put(client, spec)?;
     update.edits.put(client, spec)?;
@@ -287,15 +297,15 @@ fn update(client: &Client, update: Update) -> Result<()> {
     if let Some(args) = update.args {
         container.args = shlex::split(&args).map_err(|why| anyhow::anyhow!("args \"{args}\": {why}"))?;
     }
-    let mut unresolved = None;
+    let mut digests = Digests::default();
     if let Some(image) = update.image {
         container.image = image;
         let auth = update.how.auth(spec)?;
-        unresolved = update.how.resolve(client, spec, auth.as_ref());
+        digests = update.how.resolve(client, spec, Some(&deployed), auth.as_deref())?;
     }
     let auth = update.how.auth(&service.spec)?;
     put(client, &service, "", &registry::headers(auth.as_deref()))?;
-    unresolved.iter().for_each(|image| registry::warn_of_tag(image));
+    digests.warn();
     line(&update.service)?;
     update.how.waiting.wait(client, &service.id)
 }

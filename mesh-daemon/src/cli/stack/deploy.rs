@@ -8,14 +8,14 @@ use anyhow::{Context as _, Result};
 use super::super::batch;
 use super::super::client::{Client, filters};
 use super::super::columns::{line, warn};
-use super::super::registry::Digests;
 use super::super::service::progress;
 use super::compose::{ComposeError, Node, Stack};
 use super::desired::DesiredStack;
 use super::field_reader::Fields;
+use super::images::{self, RegistryOpts};
 use super::namespace::Namespace;
 use super::references::References;
-use super::service_change::{Planner, RegistryOpts};
+use super::service_change::Planner;
 use super::{Files, port_conflicts, preflight, rollout};
 use crate::api::types::Service;
 
@@ -44,7 +44,7 @@ pub(in crate::cli) struct Args {
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let stack = super::read(&args.files)?;
     let name = namespace(args, &stack)?;
-    let desired = DesiredStack::new(&stack, &name).map_err(batch::bare)?;
+    let mut desired = DesiredStack::new(&stack, &name).map_err(batch::bare)?;
     let query = filters(&[("label", &name.filter())]);
     let existing: Vec<Service> = client.get(&format!("/services{query}"))?;
     let keep: BTreeSet<_> = desired.services.keys().chain(&stack.inactive).map(|key| name.of(key)).collect();
@@ -57,11 +57,13 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     references.find_networks(client, &desired, &query, diagnostics)?;
     references.find_payloads(client, &desired, diagnostics)?;
     preflight::check(client, &desired, &references, &existing, diagnostics)?;
+    let images = images::resolve(client, &args.registry, &mut desired, &existing, &stack)?;
     let mut specs: Vec<_> = desired.services.values().map(|service| service.spec.clone()).collect();
     if let Some(conflict) = port_conflicts::find(client, &specs, &pruned)? {
         diagnostics.push(ComposeError::anywhere(conflict));
     }
     diagnostics.check().map_err(batch::bare)?;
+    images.digests.warn();
 
     for service in pruned {
         line(format!("Removing service {}", service.spec.name))?;
@@ -70,11 +72,9 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     references.create(client, &desired)?;
     specs.iter_mut().try_for_each(|spec| references.resolve(spec))?;
     let released = port_conflicts::release(client, &specs, &mut existing)?;
-    let is_ordered = stack.dependencies.values().flatten().any(|dependency| dependency.is_awaited);
-    let planner =
-        Planner { client, options: &args.registry, existing: &existing, digests: Digests::default(), is_ordered };
+    let planner = Planner { client, existing: &existing, auths: &images.auths, is_ordered: stack.is_ordered() };
     let specs = desired.services.into_keys().zip(specs).collect();
-    let submitted = rollout::run(planner, specs, &stack.dependencies, Duration::from_secs(args.wait_timeout));
+    let submitted = rollout::run(&planner, specs, &stack.dependencies, Duration::from_secs(args.wait_timeout));
     let wait = |id: &String| if args.detach { Ok(()) } else { progress::wait(client, id, args.quiet) };
     let deployed = submitted.and_then(|converging| converging.iter().try_for_each(wait));
     let taken = port_conflicts::check_taken(client, &released);

@@ -5,6 +5,7 @@ mod deploy;
 mod deploy_section;
 mod desired;
 mod field_reader;
+mod images;
 mod mounts;
 mod namespace;
 mod objects;

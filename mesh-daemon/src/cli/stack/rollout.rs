@@ -44,7 +44,7 @@ impl Wait {
 
 /// Submits `pending`, the specs by key. Returns the IDs of the services that it has not waited for.
 pub(super) fn run(
-    mut planner: Planner<'_>,
+    planner: &Planner<'_>,
     mut pending: BTreeMap<String, ServiceSpec>,
     dependencies: &Dependencies,
     timeout: Duration,

@@ -7,38 +7,17 @@ use anyhow::Result;
 use super::super::batch;
 use super::super::client::Client;
 use super::super::columns::{line, warn};
-use super::super::registry::{self, Digests};
-use super::namespace::IMAGE;
+use super::super::registry;
 use super::readiness::{self, Readiness};
 use crate::api::types::{Created, Service, ServiceSpec};
-
-/// Options for access to registries.
-#[derive(clap::Args)]
-pub(super) struct RegistryOpts {
-    /// Query the registry to resolve image digest and supported platforms.
-    #[arg(long, value_enum, default_value_t)]
-    resolve_image: Resolve,
-    /// Send registry authentication details to Swarm agents.
-    #[arg(long)]
-    with_registry_auth: bool,
-}
-
-/// When to resolve a tag to a digest. `Changed`: only if the file names another image than the deployed service.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-enum Resolve {
-    #[default]
-    Always,
-    Changed,
-    Never,
-}
 
 /// Compares specs with the deployed services.
 pub(super) struct Planner<'a> {
     pub(super) client: &'a Client,
-    pub(super) options: &'a RegistryOpts,
     /// The deployed services by name.
     pub(super) existing: &'a BTreeMap<String, Service>,
-    pub(super) digests: Digests,
+    /// The registry credentials to send, by service name.
+    pub(super) auths: &'a BTreeMap<String, String>,
     /// Whether some service waits for another, which no file of `docker stack` can ask for.
     pub(super) is_ordered: bool,
 }
@@ -64,13 +43,13 @@ pub(super) struct Submitted {
 
 impl<'a> Planner<'a> {
     /// Plans a change and prints it.
-    pub(super) fn plan(&mut self, spec: ServiceSpec) -> Result<ServiceChange<'a>> {
-        self.resolve(spec)?.announce()
+    pub(super) fn plan(&self, spec: ServiceSpec) -> Result<ServiceChange<'a>> {
+        self.change(spec)?.announce()
     }
 
     /// As [`Planner::plan`], for a job that runs again only if it has changed or failed.
-    pub(super) fn plan_once(&mut self, spec: ServiceSpec) -> Result<ServiceChange<'a>> {
-        let mut change = self.resolve(spec)?;
+    pub(super) fn plan_once(&self, spec: ServiceSpec) -> Result<ServiceChange<'a>> {
+        let mut change = self.change(spec)?;
         // Any update runs a job again: a new token is no reason.
         if let Some(before) = change.before.filter(|_| change.is_same_spec()) {
             match readiness::query(self.client, &before.id, before.version.index, &before.spec)? {
@@ -92,56 +71,16 @@ impl<'a> Planner<'a> {
         Ok(if now.spec.task_template == before.spec.task_template { now.version.index } else { before.version.index })
     }
 
-    /// Adds the credentials and the digest of the image.
-    fn resolve(&mut self, spec: ServiceSpec) -> Result<ServiceChange<'a>> {
+    /// Pairs a spec with its credentials and the deployed service.
+    fn change(&self, mut spec: ServiceSpec) -> Result<ServiceChange<'a>> {
         let before = self.existing.get(&spec.name);
         let version = before.map_or(Ok(0), |before| self.version(before))?;
-        let mut change = ServiceChange { before, version, spec, auth: None };
-        let task = &mut change.spec.task_template;
-        task.force_update = change.before.map_or(0, |before| before.spec.task_template.force_update);
-        let image = &mut task.container_spec.get_or_insert_default().image;
-        if self.options.with_registry_auth {
-            change.auth = registry::auth(image)?;
-        }
-        *image = registry::tagged(image);
-        let asks_registry = match self.options.resolve_image {
-            Resolve::Always => true,
-            Resolve::Changed => change.before_with_same_image().is_none(),
-            Resolve::Never => false,
-        };
-        if !asks_registry {
-            change.keep_digest();
-        } else if let Some(image) =
-            self.digests.pin(self.client, &mut change.spec.task_template, change.auth.as_deref())
-        {
-            registry::warn_of_tag(&image);
-        }
-        // An unreachable registry must neither rerun a job nor let its dependents move to a newer image without it.
-        let container = change.spec.task_template.container_spec.as_ref();
-        if self.is_ordered && container.is_some_and(|container| !container.image.contains('@')) {
-            change.keep_digest();
-        }
-        Ok(change)
+        spec.task_template.force_update = before.map_or(0, |before| before.spec.task_template.force_update);
+        Ok(ServiceChange { before, version, auth: self.auths.get(&spec.name).cloned(), spec })
     }
 }
 
-impl<'a> ServiceChange<'a> {
-    fn before_with_same_image(&self) -> Option<&'a Service> {
-        self.before.filter(|before| before.spec.labels.get(IMAGE) == self.spec.labels.get(IMAGE))
-    }
-
-    /// Keeps the deployed digest and platforms, if the file still names the same image.
-    fn keep_digest(&mut self) {
-        let Some(before) = self.before_with_same_image() else { return };
-        let (before, task) = (&before.spec.task_template, &mut self.spec.task_template);
-        if let (Some(before), Some(container)) = (&before.container_spec, &mut task.container_spec) {
-            container.image.clone_from(&before.image);
-        }
-        if let Some(before) = &before.placement {
-            task.placement.get_or_insert_default().platforms.clone_from(&before.platforms);
-        }
-    }
-
+impl ServiceChange<'_> {
     fn is_same_spec(&self) -> bool {
         self.before.is_some_and(|before| before.spec.clone().with_defaults() == self.spec.clone().with_defaults())
     }
@@ -152,9 +91,11 @@ impl<'a> ServiceChange<'a> {
 
     fn announce(self) -> Result<Self> {
         let name = &self.spec.name;
+        // The daemon stores credentials without an update, except that new ones run a job again.
+        let is_update = !self.is_same_spec() || (self.is_needed() && readiness::is_job(&self.spec));
         line(match self.before {
             None => format!("Creating service {name}"),
-            Some(before) if self.is_needed() => format!("Updating service {name} (id: {})", before.id),
+            Some(before) if is_update => format!("Updating service {name} (id: {})", before.id),
             Some(before) => format!("Unchanged service {name} (id: {})", before.id),
         })?;
         Ok(self)

@@ -25,6 +25,7 @@ use super::listen_addr;
 use super::relay::{NodeStreams, StreamRequest};
 use super::remotes::Remotes;
 use super::settings::PublishedAt;
+use super::socket_mounts::SocketMounts;
 use crate::agent;
 use crate::cluster::gossip::{Liveness, Members, NodeKey};
 use crate::cluster::rpc::{ManagerAddr, Peers, Stream};
@@ -65,6 +66,7 @@ pub(super) struct Doctor {
     pub(super) snapshot: agent::AgentSnapshot,
     /// The value of `--published-at`.
     pub(super) published_at: Option<PublishedAt>,
+    pub(super) socket_mounts: SocketMounts,
 }
 
 /// The results of one node.
@@ -235,14 +237,16 @@ impl Doctor {
             let tunnels = probe::exchange(pins, own, port, mtu, sent_to.clone());
             tokio::join!(tunnels, probe::exchange_esp(own, esp_udp_port, sent_to.clone()))
         };
-        let ports = async { tokio::join!(unbound(self.pins.clone()), self.netfilter(&uplink)) };
-        let (machine, (heard, esp), links, managers, members, (unbound, netfilter)) =
+        let ports =
+            async { tokio::join!(unbound(self.pins.clone()), self.netfilter(&uplink), self.socket_mounts.findings()) };
+        let (machine, (heard, esp), links, managers, members, (unbound, netfilter, sockets)) =
             tokio::join!(machine, heard, self.uplink(&uplink, card), self.managers(), self.members(), ports);
         let findings =
             [machine, parts(&self.supervisor, &self.snapshot), links, managers, members, vec![self.certificate()]]
                 .concat();
         let warnings = [self.unserved_addresses(&uplink), unbound, self.moved()];
-        let findings = findings.into_iter().chain(warnings.into_iter().flatten()).chain(netfilter).collect();
+        let findings =
+            findings.into_iter().chain(warnings.into_iter().flatten()).chain(netfilter).chain(sockets).collect();
         let now = self.clock.now();
         Report {
             hostname: self.hostname.clone(),

@@ -34,8 +34,8 @@ use super::images::{Credentials, Described, Digest, ImageSummary};
 use super::pull_policy::TagChecks;
 use super::secret_files::PendingFiles;
 use super::{
-    Container, ContainerId, Description, Exec, ExecSession, Exit, Health, LogQuery, LogStream, NetworkOrder, Output,
-    Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats, Status, Stream,
+    ApiSocket, Container, ContainerId, Description, Exec, ExecSession, Exit, Health, LogQuery, LogStream, NetworkOrder,
+    Output, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats, Status, Stream,
 };
 use crate::model::id::TaskId;
 
@@ -58,6 +58,7 @@ pub struct DockerRuntime {
     tasks: Mutex<JoinSet<()>>,
     tag_checks: TagChecks,
     released: ReleasedVolumes,
+    api: Option<ApiSocket>,
 }
 
 impl DockerRuntime {
@@ -80,9 +81,16 @@ impl DockerRuntime {
             tag_checks: TagChecks::default(),
             pending_files: PendingFiles::default(),
             released: ReleasedVolumes::default(),
+            api: None,
         };
         runtime.conceal_unused_files().await;
         Ok(runtime)
+    }
+
+    /// Sets the substitute for Docker's socket.
+    #[must_use]
+    pub fn with_api(self, api: ApiSocket) -> Self {
+        Self { api: Some(api), ..self }
     }
 
     async fn inspect_raw(&self, id: &ContainerId) -> Result<ContainerInspectResponse, RuntimeError> {
@@ -123,7 +131,7 @@ impl DockerRuntime {
     async fn create(&self, container: &Container) -> Result<ContainerId, RuntimeError> {
         let (memory, placed) = self.describe_files(container)?;
         files::create_placeholders(placed.iter().map(|file| &file.source))?;
-        let mut body = to_engine::create(container, &placed)?;
+        let mut body = to_engine::create(container, &placed, self.api.as_ref())?;
         body.image = Some(by_digest(&container.spec.image));
         let options =
             CreateContainerOptions { name: Some(container.name.clone()), ..CreateContainerOptions::default() };
@@ -501,7 +509,7 @@ impl Runtime for DockerRuntime {
     fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Described> {
         Box::pin(async move {
             let asked = self.docker.inspect_registry_image(reference, for_engine(credentials)).await;
-            from_engine::described(asked.map_err(failed(format!("query the registry for {reference}")))?)
+            from_engine::described(asked.map_err(|error| pull::lookup_error(reference, credentials, error))?)
         })
     }
 

@@ -1,11 +1,12 @@
 //! Pulls images through the engine.
 
+use bollard::errors::Error::DockerResponseServerError;
 use bollard::query_parameters::CreateImageOptions;
 use futures_util::StreamExt as _;
 use oci_spec::distribution::Reference;
 
 use super::{DockerRuntime, by_digest, failed, for_engine, has_tag, is};
-use crate::runtime::images::{Credentials, Origin, familiar, repository};
+use crate::runtime::images::{Credentials, ImageError, Origin, familiar, repository};
 use crate::runtime::pull_policy::{PullPolicy, is_local_build};
 use crate::runtime::{Container, Runtime as _, RuntimeError};
 
@@ -51,5 +52,18 @@ impl DockerRuntime {
             step.map_err(failed(format!("pull image {reference}")))?;
         }
         Ok(())
+    }
+}
+
+/// Tells the registry's answers, which the engine passes on, from other failures of a lookup.
+pub(super) fn lookup_error(image: &str, credentials: &Credentials, error: bollard::errors::Error) -> RuntimeError {
+    let registry = image.parse::<Reference>().map(|parsed| parsed.resolve_registry().to_owned()).unwrap_or_default();
+    let (reference, anonymous) = (image.to_owned(), *credentials == Credentials::Anonymous);
+    match error {
+        DockerResponseServerError { status_code: 404, .. } => ImageError::NotFound { registry, reference }.into(),
+        DockerResponseServerError { status_code: 401 | 403, message } => {
+            ImageError::Unauthorised { registry, reference, anonymous, reason: message }.into()
+        }
+        error => failed(format!("query the registry for {image}"))(error),
     }
 }

@@ -7,13 +7,17 @@ use serde_json::{Value, json};
 
 use crate::model::container::{Healthcheck, Mount, MountKind, Privileges, Seccomp};
 use crate::runtime::secret_files::MountedFile;
-use crate::runtime::{Container, RuntimeError, name_files};
+use crate::runtime::{ApiSocket, Container, RuntimeError, name_files};
 
 /// The label that marks mesh's containers on the engine.
 pub(crate) const TASK: &str = "mesh.task";
 
 /// Builds the body of a create request.
-pub(super) fn create(container: &Container, files: &[MountedFile]) -> Result<ContainerCreateBody, RuntimeError> {
+pub(super) fn create(
+    container: &Container,
+    files: &[MountedFile],
+    api: Option<&ApiSocket>,
+) -> Result<ContainerCreateBody, RuntimeError> {
     let spec = &container.spec;
     let mut labels = container.labels.clone();
     labels.insert(TASK.to_owned(), container.task.to_string());
@@ -29,7 +33,7 @@ pub(super) fn create(container: &Container, files: &[MountedFile]) -> Result<Con
         "StdinOnce": spec.stdin_once,
         // The engine counts whole seconds.
         "StopTimeout": spec.stop_grace().as_millis().div_ceil(1000),
-        "HostConfig": host_config(container, files)?,
+        "HostConfig": host_config(container, files, api)?,
     });
     for (field, list) in [("Entrypoint", &spec.command), ("Cmd", &spec.args)] {
         if !list.is_empty() {
@@ -46,9 +50,10 @@ pub(super) fn create(container: &Container, files: &[MountedFile]) -> Result<Con
         .map_err(|source| RuntimeError::Json { what: format!("the create request for {}", container.name), source })
 }
 
-fn host_config(container: &Container, files: &[MountedFile]) -> Result<Value, RuntimeError> {
+fn host_config(container: &Container, files: &[MountedFile], api: Option<&ApiSocket>) -> Result<Value, RuntimeError> {
     let (spec, resources) = (&container.spec, &container.resources);
-    let mut mounts = spec.mounts.iter().map(mount).collect::<Result<Vec<_>, _>>()?;
+    let substituted = |given| mount(api.and_then(|api| api.instead_of(given)).as_ref().unwrap_or(given));
+    let mut mounts = spec.mounts.iter().map(substituted).collect::<Result<Vec<_>, _>>()?;
     mounts.extend(
         files
             .iter()

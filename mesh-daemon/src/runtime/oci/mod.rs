@@ -93,8 +93,8 @@ pub struct OciOptions {
     pub images: ImageOptions,
     /// The limit for the logs of all containers, in bytes. None: a tenth of the file system.
     pub log_limit: Option<u64>,
-    /// This node's API socket. It is substituted when a container mounts Docker's socket and the host has none.
-    pub api: Option<PathBuf>,
+    /// This node's API socket. It may be substituted when a container mounts Docker's socket.
+    pub api: Option<super::ApiSocket>,
     /// Whether containers get SELinux labels.
     pub selinux: SelinuxLabelling,
     /// How long the OCI runtime may take to start a container. It needs tens of milliseconds, but a node may be busy.

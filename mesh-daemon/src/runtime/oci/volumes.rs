@@ -20,7 +20,7 @@ use crate::runtime::{Container, ContainerId, RuntimeError, Volume, VolumeSpec};
 pub(super) struct Volumes {
     pub(super) root: PathBuf,
     /// The substitute for Docker's socket.
-    pub(super) api: Option<PathBuf>,
+    pub(super) api: Option<crate::runtime::ApiSocket>,
     /// Serialises volume creation, because containers may share a volume.
     pub(super) making: Arc<Mutex<()>>,
 }
@@ -35,9 +35,6 @@ const GENERATED_NAME_LEN: usize = 64;
 const SPEC: &str = "spec.json";
 /// Marks a spec whose options came with a container and have never been mounted. The next options replace them.
 pub(super) const UNTRIED: &str = "untried";
-
-/// The usual paths of Docker's socket.
-const DOCKER: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
 /// The volumes and bind mounts of a container.
 #[derive(Debug, Default)]
@@ -90,11 +87,7 @@ impl Volumes {
     }
 
     fn bind(&self, mount: &Mount) -> Result<Bind, RuntimeError> {
-        let is_docker = DOCKER.contains(&mount.source.as_str()) && !Path::new(&mount.source).exists();
-        match self.api.as_ref().filter(|_| is_docker) {
-            Some(api) => bind(&Mount { source: api.display().to_string(), ..mount.clone() }),
-            None => bind(mount),
-        }
+        bind(self.api.as_ref().and_then(|api| api.instead_of(mount)).as_ref().unwrap_or(mount))
     }
 
     fn volume(

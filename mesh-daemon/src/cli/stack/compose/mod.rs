@@ -47,6 +47,13 @@ pub(super) struct Stack {
     pub(super) diagnostics: Diagnostics,
 }
 
+impl Stack {
+    /// Whether some service waits for another, which no file of `docker stack` can ask for.
+    pub(super) fn is_ordered(&self) -> bool {
+        self.dependencies.values().flatten().any(|dependency| dependency.is_awaited)
+    }
+}
+
 /// Deprecated options, each with its warning.
 const DEPRECATED: [(&str, &str); 2] = [
     ("container_name", "Setting the container name is not supported."),

@@ -37,13 +37,11 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a connection to a registry, from longest to shortest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ConnectTimeout {
-    /// A task needs the image.
+    /// A task needs the image, or a deployment its digest.
     Long,
     /// Another endpoint follows.
     Mirror,
-    /// A user waits for the lookup. Allows one SYN retransmission.
-    Short,
-    /// A user waits, and the image is already local, so it may not be in any registry.
+    /// A user waits, and the name was given on this node, so it is hardly in a registry.
     Least,
 }
 
@@ -52,7 +50,6 @@ impl ConnectTimeout {
         Duration::from_millis(match self {
             Self::Long => 10_000,
             Self::Mirror => 3000,
-            Self::Short => 1500,
             Self::Least => 400,
         })
     }

@@ -66,8 +66,9 @@ impl ImageStore {
     /// The registry cannot be reached, refuses, or does not have it.
     pub async fn describe(&self, reference: &str, credentials: &Credentials) -> Result<Described, ImageError> {
         let parsed = references::parse(reference)?;
-        let is_here = self.references().find(&parsed).is_some();
-        let timeout = if is_here { ConnectTimeout::Least } else { ConnectTimeout::Short };
+        let origin = self.references().find(&parsed).map(|(_, named)| named.origin());
+        let is_own = origin.is_some_and(|origin| is_local_build(&parsed, origin));
+        let timeout = if is_own { ConnectTimeout::Least } else { ConnectTimeout::Long };
         self.0.registries.describe(&parsed, credentials, timeout).await
     }
 

@@ -72,19 +72,17 @@ impl Limits {
     }
 }
 
-/// `10m`, `512k`, `1g`, `100`: powers of 1024.
+/// A size in Docker's notation, such as `100`, `512k`, `1.5m`, `10MiB` or `5 GB`. Units are powers of 1024.
 fn size_of(text: &str) -> Option<u64> {
     let text = text.trim().to_lowercase();
-    let text = text.strip_suffix('b').unwrap_or(&text);
-    let digits = text.trim_end_matches(['k', 'm', 'g']);
-    let shift = match &text[digits.len()..] {
-        "" => 0,
-        "k" => 10,
-        "m" => 20,
-        "g" => 30,
-        _ => return None,
-    };
-    digits.parse::<u64>().ok()?.checked_mul(1 << shift)
+    let (number, unit) = text.split_at(text.find(|it: char| !it.is_ascii_digit() && it != '.').unwrap_or(text.len()));
+    let unit = unit.strip_prefix(' ').unwrap_or(unit);
+    let unit = unit.strip_suffix("ib").filter(|unit| !unit.is_empty()).or(unit.strip_suffix('b')).unwrap_or(unit);
+    let power = ["", "k", "m", "g", "t", "p"].iter().position(|known| *known == unit)?;
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
+    let divisor = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
+    (digits.checked_mul(1 << (10 * power))? / divisor).try_into().ok()
 }
 
 #[derive(Serialize, Deserialize)]

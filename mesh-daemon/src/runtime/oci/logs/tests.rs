@@ -173,6 +173,9 @@ fn what_is_kept_follows_the_log_driver() {
     assert_eq!(of("none", &[]), Ok(None));
     assert_eq!(of("json-file", &[("max-size", "64k"), ("max-file", "5")]), Ok(Some(Limits { bytes: 65536, files: 5 })));
     assert_eq!(of("local", &[("max-size", "1GB")]).unwrap().unwrap().bytes, 1 << 30);
+    for (size, bytes) in [("1.5m", 3 << 19), ("10MiB", 10 << 20), ("5 MB", 5 << 20), ("100b", 100), ("1t", 1 << 40)] {
+        assert_eq!(of("", &[("max-size", size)]).map(|limits| limits.unwrap().bytes), Ok(bytes));
+    }
     for (name, options) in [("syslog", &[][..]), ("json-file", &[("max-size", "x")]), ("", &[("max-file", "0")])] {
         assert!(of(name, options).unwrap_err().starts_with("LogDriver: "), "{name}");
     }

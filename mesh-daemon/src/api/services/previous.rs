@@ -1,0 +1,62 @@
+//! The previous spec of a service: when an update replaces it, and how long it keeps what it refers to in use.
+
+use crate::api::error::Error;
+use crate::model::service::{Service, ServiceSpec, UpdateState};
+use crate::model::state::TaskState;
+use crate::model::task::TaskSpec;
+use crate::store::{Key, Tables, is_current};
+
+/// Gives a service its new spec. If that changes nothing but the credentials, the previous spec stays, so that a repeated
+/// deployment can still be rolled back, and an update in progress goes on.
+pub(super) fn set_spec(service: &mut Service, spec: ServiceSpec) {
+    let before = std::mem::replace(&mut service.spec, spec);
+    if settings(&before) != settings(&service.spec) {
+        service.previous_spec_version = Some(service.spec_version);
+        service.previous_spec = Some(Box::new(before));
+        service.update_status = None;
+    }
+    // Any update resumes a paused one, and clients would take the outcome of an earlier one for its own.
+    service
+        .update_status
+        .take_if(|status| !matches!(status.state, UpdateState::Updating | UpdateState::RollbackStarted));
+}
+
+/// A spec without its credentials and the client's spelling of it.
+fn settings(spec: &ServiceSpec) -> ServiceSpec {
+    let task = TaskSpec { registry_auth: None, docker: None, ..spec.task.clone() };
+    ServiceSpec { task, docker: None, ..spec.clone() }
+}
+
+/// Refuses to remove an object while an unfinished update may roll back to a spec that `uses` it.
+pub(in crate::api) fn check_unneeded(
+    view: &Tables,
+    kind: &str,
+    name: &str,
+    uses: impl Fn(&ServiceSpec) -> bool,
+) -> Result<(), Error> {
+    let mut users = view.services().iter().filter(|service| service.previous_spec.as_deref().is_some_and(&uses));
+    let Some(user) = users.find(|service| !service.spec.mode.is_job() && is_updating(view, service)) else {
+        return Ok(());
+    };
+    Err(Error::invalid(format!(
+        "{kind} '{name}' is in use by service {}, whose update may roll back to it: remove it once the update has completed",
+        user.spec.annotations.name
+    )))
+}
+
+fn is_updating(view: &Tables, service: &Service) -> bool {
+    match service.update_status.as_ref().map(|status| status.state) {
+        Some(UpdateState::Updating | UpdateState::Paused) => true,
+        Some(
+            UpdateState::Completed
+            | UpdateState::RollbackStarted
+            | UpdateState::RollbackPaused
+            | UpdateState::RollbackCompleted,
+        ) => false,
+        // The leader has not begun it yet.
+        None => {
+            let mut tasks = view.tasks().by_key(Key::Service(service.id));
+            tasks.any(|task| task.desired_state <= TaskState::Running && !is_current(view, service, task))
+        }
+    }
+}
