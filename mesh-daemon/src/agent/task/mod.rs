@@ -171,9 +171,12 @@ impl TaskRunner {
             Err(end) => end,
         };
         if let TaskOutcome::State(state, text, code) = end {
-            // The report lets a successor start on another node.
             let has_left = self.leave_slot().await;
             self.detach_networks().await;
+            // The report lets a successor start on another node, which may see the same files.
+            if !has_left && self.assigned().is_ok_and(|it| it.task.spec.container.writes_shared_files()) {
+                self.until_slot_left().await;
+            }
             // Keep the container for its logs; the namespace is no longer needed.
             self.remove_namespace();
             self.report_end(state, &text, code);
