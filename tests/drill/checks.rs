@@ -92,15 +92,18 @@ fn tasks_stay(cluster: &mut Cluster, step: &Step) -> Result<()> {
 
 /// Each node has the namespaces of its tasks and one holder, and no more.
 fn nothing_is_left(cluster: &mut Cluster, _: &Step) -> Result<()> {
+    // The processes of health checks come and go, so only those count that are there at every look.
+    let mut lasting = cluster.nodes.nodes.iter().map(Node::processes).collect::<Result<Vec<_>>>()?;
     let is_clean = |nodes: &Nodes| {
-        for node in &nodes.nodes {
+        for (node, processes) in nodes.nodes.iter().zip(&mut lasting) {
             let (name, spaces, holders) = (&node.host.name, node.spaces()?, node.holders()?);
             let here = || cluster.tasks.iter().filter(|task| task.node == *name);
             let (tasks, web) = (here().count(), here().filter(|task| task.service == "web").count());
             ensure!(spaces.len() == tasks, "{name} has {tasks} tasks, and {spaces:?}");
             ensure!(holders.len() == 1, "{name} has the holders {holders:?}");
             // A shim for each, and one program for those of `web`.
-            let processes: Vec<_> = node.processes()?.into_iter().filter(|pid| !data::is_writer(*pid)).collect();
+            let now = node.processes()?;
+            processes.retain(|pid| now.contains(pid) && !data::is_writer(*pid));
             ensure!(processes.len() == tasks + web, "{name} has {tasks} tasks, and the processes {processes:?}");
         }
         Ok(true)
