@@ -90,7 +90,6 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
             package("nftables", "/usr/sbin/nft", "tests cut links one way; the baseline that benchmarks compare with"),
             package("iperf3", "/usr/bin/iperf3", "tests and benchmarks generate bulk traffic"),
             package("crun", "/usr/bin/crun", "a second OCI runtime for tests"),
-            package("e2fsprogs", "/sbin/mkfs.ext4", "tests put volumes on a disk"),
             package("busybox-static", "/bin/busybox", "tests build shell images without a registry"),
             package("skopeo", "/usr/bin/skopeo", "tests push images to a registry of their own"),
             package("tini", "/usr/bin/tini-static", "the init process of containers run with --init"),
@@ -125,7 +124,7 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
             package("postgresql-15", "/usr/lib/postgresql/15/bin/postgres", "the drill runs a real database"),
             // Listed by itself, so that the service of a PostgreSQL that was there before is left alone.
             with_service(package("postgresql-common", "/usr/bin/pg_lsclusters", "the server needs it"), "postgresql"),
-            package("e2fsprogs", "/usr/sbin/mkfs.ext4", "the drill gives each node a file system that it can fill"),
+            package("e2fsprogs", "/usr/sbin/mkfs.ext4", "tests make disks for volumes, and disks to fill"),
         ],
     ),
     (

@@ -38,8 +38,8 @@ const TABLE: &[Edges] = &[
     edges("config", &[]),
     edges("model", &[]),
     edges("malloc", &[]),
-    edges("report", &[]),
     edges("supervisor", &["report"]),
+    edges("report", &[]),
     edges("atomic_file", &[]),
 ];
 
