@@ -152,7 +152,7 @@ pub enum Action {
         /// The notice that its slot's data is on another node.
         notice: Option<String>,
     },
-    /// Records why a task is pending.
+    /// Records why a task waits.
     SetMessage {
         /// The task.
         task: TaskId,

@@ -72,8 +72,12 @@ impl Home {
         if node == self.node {
             return self.moved.as_ref().filter(|(at, _)| *at == spec_version).map(|(_, notice)| notice.clone());
         }
-        let has = if self.older.contains(&node) { "has an older copy of it" } else { "started without it" };
-        Some(format!("data stayed on node {}: the volume here {has}", self.hostname))
+        // Only the user knows which of two volumes matters: a return may be meant to undo a move.
+        Some(if self.older.contains(&node) {
+            format!("back on its earlier volume: what it wrote in between stayed on node {}", self.hostname)
+        } else {
+            format!("data stayed on node {}: the volume here started without it", self.hostname)
+        })
     }
 }
 

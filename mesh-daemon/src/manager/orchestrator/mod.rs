@@ -31,7 +31,7 @@ use self::succession::Start;
 pub(super) use self::succession::later;
 use super::action::Action;
 use super::task_ids::{Ids, TaskIds};
-use crate::model::id::ServiceId;
+use crate::model::id::{ServiceId, TaskId};
 use crate::model::service::{FailureAction, Service, ServiceMode, UpdateOrder};
 use crate::model::state::TaskState;
 use crate::model::task::Task;
@@ -154,7 +154,7 @@ impl Orchestrator {
                 match context.start(service, slot, task) {
                     Start::Now => plan.actions.push(Action::SetDesiredState { task: task.id, state: goal(service) }),
                     Start::At(time) => plan.wake_at(time),
-                    Start::Later => {}
+                    Start::After(before) => plan.actions.extend(say_it_waits(task, before)),
                 }
             }
         }
@@ -171,6 +171,13 @@ impl Orchestrator {
 /// The desired state of a service's started tasks.
 fn goal(service: &Service) -> TaskState {
     if service.spec.mode.is_job() { TaskState::Complete } else { TaskState::Running }
+}
+
+/// Tells users why a prepared task does not start. The next report of its node replaces the text.
+fn say_it_waits(task: &Task, before: TaskId) -> Option<Action> {
+    let reason = format!("waits for task {before} to end");
+    let is_new = task.status.state == TaskState::Ready && task.status.err != reason;
+    is_new.then_some(Action::SetMessage { task: task.id, reason })
 }
 
 /// Whether a new task of the service may run beside its predecessor.

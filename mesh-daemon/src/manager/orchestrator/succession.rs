@@ -7,6 +7,7 @@ use jiff::Timestamp;
 
 use super::slot::{Slot, SlotId, is_finished};
 use super::{Context, is_lost};
+use crate::model::id::TaskId;
 use crate::model::node::NodeState;
 use crate::model::service::Service;
 use crate::model::state::TaskState;
@@ -23,8 +24,8 @@ pub(super) enum Start {
     Now,
     /// At this time, unless its slot changes first.
     At(Timestamp),
-    /// Once a predecessor has ended, or its node is lost.
-    Later,
+    /// Once this predecessor has ended, or its node is lost.
+    After(TaskId),
 }
 
 impl Context<'_> {
@@ -67,7 +68,7 @@ impl Context<'_> {
                 let told = asked.max(node.status.since.unwrap_or(asked));
                 Start::At(later(later(told, before.spec.container.stop_grace()), STOP_TIMEOUT))
             }
-            Some(_) | None => Start::Later,
+            Some(_) | None => Start::After(before.id),
         }
     }
 

@@ -77,7 +77,10 @@ fn a_slot_that_must_move_says_so_and_avoids_older_copies() {
     set(&mut world, 2, Availability::Drain);
     assert_eq!(place(&world).0, 4, "1 and 3 have older copies");
     set(&mut world, 4, Availability::Drain);
-    assert_eq!(place(&world), (1, "data stayed on node node4: the volume here has an older copy of it".to_owned()));
+    assert_eq!(
+        place(&world),
+        (1, "back on its earlier volume: what it wrote in between stayed on node node4".to_owned())
+    );
 }
 
 #[test]

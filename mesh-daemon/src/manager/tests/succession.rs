@@ -49,6 +49,7 @@ fn a_task_that_writes_files_is_awaited_however_its_slot_is_refilled() {
         skip(&mut world, 0);
         skip(&mut world, 3600);
         assert_eq!((processes(&world), world.running().len()), (1, 0), "{name}");
+        assert!(world.tasks().iter().any(|task| task.status.err == format!("waits for task {old} to end")), "{name}");
         world.end(old, TaskState::Shutdown);
         assert_eq!(world.running().len(), 1, "{name}");
     }

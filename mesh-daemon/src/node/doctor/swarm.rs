@@ -21,8 +21,8 @@ pub(super) fn left_behind(view: &Tables) -> impl Iterator<Item = Finding> {
     view.tasks().iter().filter(|task| task.desired_state <= TaskState::Running).filter_map(|task| {
         let (notice, name) = (task.notice.as_ref()?, &task.service_name);
         let fix = format!(
-            "return it to that node with a constraint, or accept the move with `meshctl service update --force {name}`; \
-             the label mesh.volumes=wait prevents such moves"
+            "compare the volumes with `meshctl volume ls`; keep this one with `meshctl service update --force {name}`, \
+             or take the other with a constraint; the label mesh.volumes=wait prevents moves"
         );
         let node = view.nodes().get(task.node_id?)?.name().to_owned();
         Some(Finding { node, ..Finding::warning("volumes", format!("{name}.{}: {notice}", task.slot), fix) })
