@@ -113,9 +113,7 @@ fn play(client: Client<'_>, scenario: &Scenario, cases: &BTreeMap<String, Case>)
         match step.split_once(' ') {
             Some(("=", name)) => {
                 let case = cases.get(name).unwrap_or_else(|| panic!("{name} was not recorded"));
-                let mut argv = of_this_swarm(&served, &case.argv);
-                // It is the default, for which an old CLI has no option.
-                argv.retain(|word| word != "--detach=true" || !client.api_version.is_empty());
+                let argv = of_this_swarm(&served, &case.argv);
                 let ours = client.run(&served, folder.path(), &argv, case.stdin.as_deref());
                 compared.insert(name.to_owned(), (case.outcome.clone(), ours));
             }

@@ -21,7 +21,8 @@ fn check(program: &Path, own: &[&str]) {
 
 #[test]
 fn each_recorded_command_ends_alike_with_the_cli_of_debian() {
-    check("/usr/bin/docker".as_ref(), &[]);
+    // It knows neither `stack deploy --detach` nor the version of that Compose file.
+    check("/usr/bin/docker".as_ref(), &["stack-deploy-full", "stack-deploy-full-again"]);
 }
 
 #[test]
