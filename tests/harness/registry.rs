@@ -155,9 +155,11 @@ fn id_of(name: &str) -> Option<&str> {
 fn remove_all_of(id: &str) -> Result<()> {
     let namespaces = paths_of(NETNS_DIR, id)?;
     let folders = paths_of(FILES, id)?;
+    // Daemons go first, or they could start containers after those were listed.
+    kill_inside(&namespaces)?;
     // Containers have namespaces of their own, which nodes mount below their folders.
     let mounts: Vec<_> = folders.iter().map(|folder| mounts_below(folder)).collect::<Result<Vec<_>>>()?.concat();
-    kill_inside(&[&namespaces[..], &mounts].concat())?;
+    kill_inside(&mounts)?;
     for dir in paths_of(BPFFS, id)? {
         fs::remove_dir_all(&dir).with_context(|| format!("removing {}", dir.display()))?;
     }
