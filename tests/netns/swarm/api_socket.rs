@@ -90,4 +90,9 @@ fn beside_docker_a_container_gets_the_chosen_socket() {
     assert!(is_mesh(&start(&nodes, 1, "aware", &mounts).join("api.sock")));
     let found = doctor(&nodes);
     assert!(matches!(&found[..], [it] if it.contains("unaware.1.") && it.contains("Docker's socket")), "{found:?}");
+    // The testbed finds containers by mounts, and does not see those of these daemons.
+    nodes.docker(0, &["service", "rm", "unaware", "aware"]).unwrap();
+    for node in [0, 1] {
+        nodes.until("no container is left", |nodes| Ok(nodes.docker(node, &["ps", "-aq"])?.is_empty())).unwrap();
+    }
 }
