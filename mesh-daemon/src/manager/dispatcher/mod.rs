@@ -221,7 +221,9 @@ impl Dispatcher {
                 },
                 _ = poll.tick() => inner.end_drains(),
                 _ = compaction.tick() => {
-                    let applied = inner.applied_everywhere(&inner.sessions());
+                    // No node reads the feed of a follower.
+                    let is_read = inner.leading.borrow().is_some();
+                    let applied = if is_read { inner.applied_everywhere(&inner.sessions()) } else { u64::MAX };
                     inner.assignment_set().compact(applied);
                 }
             }
