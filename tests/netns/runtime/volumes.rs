@@ -11,7 +11,7 @@ use harness::loop_disk::LoopDisk;
 use harness::mounts_below;
 use mesh_daemon::model::container::{BindOptions, FileTarget, Mount, MountKind, VolumeOptions};
 use mesh_daemon::model::payload::Payload;
-use mesh_daemon::runtime::{Container, ContainerId, FileContent, State};
+use mesh_daemon::runtime::{Container, ContainerId, FileContent, SERVICE_TASK_LABEL, State};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill};
 
@@ -26,6 +26,7 @@ const ALL: &[Behaviour] = &[
     ("a killed shim and a failed start leave no mount", |bed| Box::pin(failures_leave_no_mount(bed))),
     ("an exit that cannot be written anew leaves no mount", |bed| Box::pin(an_exit_needs_no_space(bed))),
     ("a copy mounts the volumes for its time", |bed| Box::pin(a_copy_mounts_for_its_time(bed))),
+    ("a copy never mounts the disk of an ended task", |bed| Box::pin(a_copy_leaves_the_disk_of_a_task(bed))),
     ("containers share a tmpfs volume until the last has ended", |bed| Box::pin(one_mount_is_shared(bed))),
     ("an empty volume is filled, whoever has it mounted", |bed| Box::pin(an_empty_volume_is_filled(bed))),
     ("a volume with options gets files, owner and mode", |bed| Box::pin(one_with_options_is_filled(bed))),
@@ -198,6 +199,20 @@ async fn a_copy_mounts_for_its_time(bed: &Testbed) {
     drop(unread);
     bed.until("an abandoned copy unmounts", async || !disk.is_mounted()).await;
     assert_eq!(bed.run(&on_disk("cat /data/in/file", &disk)).await.1, "written\n");
+}
+
+async fn a_copy_leaves_the_disk_of_a_task(bed: &Testbed) {
+    let disk = LoopDisk::new().unwrap();
+    let mut task = on_disk("echo dump >/core", &disk);
+    task.labels.insert(SERVICE_TASK_LABEL.to_owned(), String::new());
+    let id = bed.start(&task).await;
+    bed.runtime.wait(&id).await.unwrap();
+    for path in ["/", "data", "/data/lost+found"] {
+        let refusal = bed.runtime.read_files(&id, Path::new(path)).await.map(drop).unwrap_err().to_string();
+        assert!(refusal.contains(&format!("another node may have mounted {}", disk.device)), "{refusal}");
+    }
+    let (found, _unread) = bed.runtime.read_files(&id, Path::new("/core")).await.unwrap();
+    assert_eq!((found.size, disk.is_mounted()), (5, false));
 }
 
 async fn one_mount_is_shared(bed: &Testbed) {

@@ -12,11 +12,11 @@ use tokio::process::{Child, ChildStdout, Command};
 
 use super::container_fs::{CopyAction, CopyRequest, Reply, VolumeSource};
 use super::mounting::{self, Holds, VolumeMount};
-use super::state_dir::{self, Phase, StateDir};
+use super::state_dir::{self, Phase, Record, StateDir};
 use super::{Inner, blocking, details, rootfs};
 use crate::model::container::MountKind;
 use crate::report::chain;
-use crate::runtime::{ContainerId, FileStream, PathStat, RuntimeError, State};
+use crate::runtime::{ContainerId, FileStream, PathStat, RuntimeError, SERVICE_TASK_LABEL, State};
 
 /// Maximum size of the reply, which holds up to two paths.
 const MAX_REPLY_BYTES: u64 = 64 << 10;
@@ -43,7 +43,7 @@ impl Inner {
         id: &ContainerId,
         path: &Path,
     ) -> Result<(PathStat, FileStream), RuntimeError> {
-        let (directory, volumes) = self.mounted(id).await?;
+        let (directory, volumes) = self.mounted(id, path).await?;
         let mut inside = self.enter(&directory, volumes, path, CopyAction::Read)?;
         let found = inside.reply(id, path).await?;
         let next = |mut inside: CopyProcess| async move {
@@ -73,7 +73,7 @@ impl Inner {
         mut archive: FileStream,
         as_user: bool,
     ) -> Result<(), RuntimeError> {
-        let (directory, volumes) = self.mounted(id).await?;
+        let (directory, volumes) = self.mounted(id, path).await?;
         let owner = if as_user { Some(user(&directory)?) } else { None };
         let mut inside = self.enter(&directory, volumes, path, CopyAction::Write(owner))?;
         if let Some(mut input) = inside.child.stdin.take() {
@@ -93,10 +93,10 @@ impl Inner {
     }
 
     /// The container's directory, with its volumes mounted, and its root again after a reboot.
-    async fn mounted(self: &Arc<Self>, id: &ContainerId) -> Result<(StateDir, CopyVolumes), RuntimeError> {
+    async fn mounted(self: &Arc<Self>, id: &ContainerId, path: &Path) -> Result<(StateDir, CopyVolumes), RuntimeError> {
         let guard = self.locker.lock(&id.0).await;
         let (directory, record) = self.record(id)?;
-        let (inner, lease) = (Arc::clone(self), self.images.lease().await);
+        let (inner, lease, path) = (Arc::clone(self), self.images.lease().await, Path::new("/").join(path));
         blocking(move || {
             let _guard = guard;
             if !rootfs::is_mounted(&directory) {
@@ -105,18 +105,30 @@ impl Inner {
                 rootfs::mount_root(&directory, &inner.images, &image, &contexts.map(|of| of.file).unwrap_or_default())?;
             }
             drop(lease);
-            let volumes = inner.hold_volumes(&directory)?;
+            let volumes = inner.hold_volumes(&directory, &record, &path)?;
             Ok((directory, volumes))
         })
         .await
     }
 
-    fn hold_volumes(&self, directory: &StateDir) -> Result<CopyVolumes, RuntimeError> {
+    fn hold_volumes(&self, directory: &StateDir, record: &Record, path: &Path) -> Result<CopyVolumes, RuntimeError> {
         let (phase, mut list) = (directory.phase()?, mounting::volumes_of(directory)?);
         if list.is_empty() && !directory.has_mounts() {
             // A container of an earlier version has no list.
             let mounts = details::mounts(directory).into_iter().filter(|mount| mount.kind == MountKind::Volume);
             list = mounts.map(|mount| self.volumes.resolve(&directory.id().0, &mount)).collect::<Result<_, _>>()?;
+        }
+        if record.labels.contains_key(SERVICE_TASK_LABEL) && !matches!(phase, Phase::Is(State::Running { .. })) {
+            // The slot's running task may have the disk on another node, and a second mount corrupts the file system.
+            let is_copied =
+                |volume: &&VolumeMount| path.starts_with(&volume.target) || Path::new(&volume.target).starts_with(path);
+            if let Some(device) = list.iter().filter(is_copied).find_map(VolumeMount::disk) {
+                let reason = format!(
+                    "the task is not running, and another node may have mounted {device}: copy from or to the running task"
+                );
+                return Err(failed(&record.id, reason));
+            }
+            list.retain(|volume| volume.disk().is_none());
         }
         let mut volumes = CopyVolumes { list, holds: Holds::default() };
         volumes.holds.add(&volumes.list)?;

@@ -10,6 +10,7 @@ pub(super) mod table;
 
 use std::fs::{self, File};
 use std::os::fd::{AsFd, AsRawFd as _};
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
@@ -90,6 +91,15 @@ pub(super) fn unmount_unused(volumes: &[VolumeMount]) -> Result<(), RuntimeError
 impl VolumeMount {
     fn shared(&self) -> Option<SharedMount> {
         (!self.options.is_empty()).then(|| SharedMount::of(&self.volume, &self.options))
+    }
+
+    /// The block device that the options name, if any.
+    pub(super) fn disk(&self) -> Option<&String> {
+        self.options.get("device").filter(|device| {
+            // mount(8) resolves tags such as `UUID=` and `LABEL=`.
+            let is_tag = ["UUID=", "LABEL=", "PARTUUID=", "PARTLABEL="].iter().any(|tag| device.starts_with(tag));
+            is_tag || (device.starts_with('/') && fs::metadata(device).is_ok_and(|of| of.file_type().is_block_device()))
+        })
     }
 
     /// Where the volume's files are on the host.
