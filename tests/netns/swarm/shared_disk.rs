@@ -36,7 +36,7 @@ fn a_disk_moves_with_its_task_and_a_waiting_task_mounts_nothing() {
     docker(&nodes, "node update --availability drain node2");
     let mount =
         format!("src=disk,dst=/data,volume-driver=local,volume-opt=type=ext4,volume-opt=device={}", disk.device);
-    let create = format!("service create -d -q --name db --secret key --restart-delay 0s --mount {mount}");
+    let create = format!("service create -d -q --name db --secret key --restart-delay 10s --mount {mount}");
     let command = ["--entrypoint", "/bin/sh", IMAGE, "-c", PROGRAM];
     nodes.docker(0, &create.split(' ').chain(command).collect::<Vec<_>>()).unwrap();
     until_run(&nodes, 0, 1);
@@ -46,10 +46,6 @@ fn a_disk_moves_with_its_task_and_a_waiting_task_mounts_nothing() {
     assert_eq!(held(&nodes, 0), 0, "the ended task holds a mount");
 
     // The successor waits for its delay, during which its node reboots.
-    docker(&nodes, "service update -d --restart-delay 6s db");
-    nodes.until_running(0, "db", 1).unwrap();
-    let runs = if nodes.docker(1, &["ps", "-q"]).unwrap().trim() == container { 2 } else { 3 };
-    let container = until_run(&nodes, 1, runs);
     nodes.docker(1, &["kill", &container]).unwrap();
     let waiting = |nodes: &Nodes| nodes.docker(1, &["ps", "-aq", "--filter", "status=created"]);
     nodes.until("the successor is prepared", |nodes| Ok(!waiting(nodes)?.trim().is_empty())).unwrap();
@@ -61,5 +57,5 @@ fn a_disk_moves_with_its_task_and_a_waiting_task_mounts_nothing() {
         nix::mount::umount2(&mounted, nix::mount::MntFlags::MNT_DETACH).unwrap();
     }
     worker.start().unwrap();
-    assert_eq!(until_run(&nodes, 1, runs + 1), prepared.trim());
+    assert_eq!(until_run(&nodes, 1, 3), prepared.trim());
 }
