@@ -105,9 +105,7 @@ impl Service {
 impl ContainerSpec {
     /// The named volumes whose data stays on the node for the slot's next task.
     fn local_volumes(&self) -> impl Iterator<Item = &str> {
-        let is_of_one_task = |name: &str| name.contains(".Task.ID") || name.contains(".Task.Name");
-        let local = self.mounts.iter().filter(|mount| is_local_volume(mount));
-        local.map(|mount| mount.source.as_str()).filter(move |name| !is_of_one_task(name))
+        self.mounts.iter().filter(|mount| is_local_volume(mount)).map(|mount| mount.source.as_str())
     }
 
     /// Whether the container can write files that another task may see.
@@ -126,7 +124,16 @@ fn is_local_volume(mount: &Mount) -> bool {
     let is_bound =
         option("o").is_some_and(|flags| flags.split(',').any(|flag| matches!(flag.trim(), "bind" | "rbind")));
     let is_local = mount.volume.as_ref().is_none_or(|volume| matches!(volume.driver.as_str(), "" | "local"));
-    mount.kind == MountKind::Volume && !mount.source.is_empty() && is_local && (option("device").is_none() || is_bound)
+    mount.is_passed_on() && is_local && (option("device").is_none() || is_bound)
+}
+
+impl Mount {
+    /// Whether this is a volume that the slot's next task mounts too: it has a name, which is not that of one task.
+    #[must_use]
+    pub fn is_passed_on(&self) -> bool {
+        let is_of_one_task = self.source.contains(".Task.ID") || self.source.contains(".Task.Name");
+        self.kind == MountKind::Volume && !self.source.is_empty() && !is_of_one_task
+    }
 }
 
 impl Cluster {

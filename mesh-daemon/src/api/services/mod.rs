@@ -23,7 +23,6 @@ use super::networks::is_host;
 use super::query::Params;
 use super::{Shared, body, convert, find_object, json_cache, problems, types};
 use crate::model::cluster::Cluster;
-use crate::model::container::MountKind;
 use crate::model::id::ServiceId;
 use crate::model::meta::Version;
 use crate::model::network::Network;
@@ -143,9 +142,7 @@ fn warnings(api: &Shared, name: &str) -> Vec<String> {
 fn two_writers(spec: &ServiceSpec) -> Option<String> {
     let orders = [("update", spec.update().order), ("rollback", spec.rollback().order)];
     let (what, _) = orders.into_iter().find(|(_, order)| *order == UpdateOrder::StartFirst && !spec.mode.is_job())?;
-    let is_shared = |name: &str| !name.is_empty() && !name.contains(".Task.ID") && !name.contains(".Task.Name");
-    let mut mounts = spec.task.container.mounts.iter();
-    let mount = mounts.find(|mount| mount.kind == MountKind::Volume && !mount.read_only && is_shared(&mount.source))?;
+    let mount = spec.task.container.mounts.iter().find(|mount| mount.is_passed_on() && !mount.read_only)?;
     Some(format!(
         "WARNING: service {} has the {what} order start-first, so its old and new task write to volume {} at the same time, which corrupts a database: use stop-first, or mount the volume read-only",
         spec.annotations.name, mount.source
