@@ -159,13 +159,6 @@ pub enum Action {
         /// The reason.
         reason: String,
     },
-    /// Rejects a task that no longer fits its node.
-    Evict {
-        /// The task.
-        task: TaskId,
-        /// The reason.
-        reason: String,
-    },
     /// Orphans a task whose node is removed or has been down for too long.
     Orphan(TaskId),
 }
@@ -229,10 +222,6 @@ impl Action {
                 }
                 Some(_) | None => Ok(()),
             },
-            Self::Evict { task, reason } => move_task(tx, *task, Actor::Enforcer, TaskState::Rejected, now, |task| {
-                reason.clone_into(&mut task.status.err);
-                "task rejected by constraint enforcer".clone_into(&mut task.status.message);
-            }),
             Self::Orphan(task) => move_task(tx, *task, Actor::Dispatcher, TaskState::Orphaned, now, |task| {
                 "node is down or was removed".clone_into(&mut task.status.message);
             }),
@@ -278,7 +267,6 @@ impl Action {
             | Self::NetworkRefused { .. }
             | Self::ServiceRefused { .. }
             | Self::SetMessage { .. }
-            | Self::Evict { .. }
             | Self::Orphan(_) => None,
         }
     }

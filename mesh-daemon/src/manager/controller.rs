@@ -8,7 +8,6 @@ use jiff::Timestamp;
 
 use super::action::Action;
 use super::allocator::Allocator;
-use super::enforcer;
 use super::orchestrator::{Orchestrator, later};
 use super::scheduler::{Candidate, Decision, Failures, schedule, schedule_homes};
 use super::standalone;
@@ -161,7 +160,6 @@ impl Controllers {
         let due: Vec<_> = self.wakes.iter().filter(|(_, time)| **time <= now).map(|(service, _)| *service).collect();
         let services: BTreeSet<_> = dirty.services.iter().copied().chain(due).collect();
         for node in &dirty.nodes {
-            pass.actions.extend(enforcer::plan(view, *node));
             if view.nodes().get(*node).is_none() {
                 // A deleted node never reports its tasks again.
                 let tasks = view.tasks().by_key(Key::Node(*node)).filter(|task| task.status.state.is_on_node());

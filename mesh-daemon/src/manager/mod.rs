@@ -6,7 +6,6 @@
 //! - [`allocator`] allocates subnets, ports and addresses (`New` to `Pending`)
 //! - [`orchestrator`] creates, restarts, updates and deletes tasks
 //! - [`scheduler`] assigns tasks to nodes (`Pending` to `Assigned`)
-//! - `enforcer` evicts tasks from nodes that no longer fit
 //! - [`standalone`] handles standalone containers
 //!
 //! [`dispatcher`] sends the result to the nodes.
@@ -17,7 +16,6 @@ pub mod action;
 pub mod allocator;
 mod controller;
 pub mod dispatcher;
-mod enforcer;
 mod former_targets;
 pub mod orchestrator;
 pub mod scheduler;

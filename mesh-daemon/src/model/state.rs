@@ -112,16 +112,13 @@ pub enum Actor {
     Scheduler,
     /// Runs tasks and reports their status.
     Agent,
-    /// Evicts tasks from nodes that no longer fit.
-    Enforcer,
     /// Orphans the tasks of lost nodes.
     Dispatcher,
 }
 
 impl Actor {
     /// Every actor.
-    pub const ALL: [Self; 6] =
-        [Self::Orchestrator, Self::Allocator, Self::Scheduler, Self::Agent, Self::Enforcer, Self::Dispatcher];
+    pub const ALL: [Self; 5] = [Self::Orchestrator, Self::Allocator, Self::Scheduler, Self::Agent, Self::Dispatcher];
 
     /// Whether this actor may make this change of the observed state. An agent may skip states, since reports are
     /// batched. False if the states are equal.
@@ -133,7 +130,6 @@ impl Actor {
             Self::Allocator => (from, to) == (New, Pending),
             Self::Scheduler => (from, to) == (Pending, Assigned),
             Self::Agent => from.is_on_node() && from < to && to <= Rejected,
-            Self::Enforcer => from.is_on_node() && to == Rejected,
             Self::Dispatcher => from.is_on_node() && to == Orphaned,
         }
     }
@@ -144,7 +140,7 @@ impl Actor {
         use TaskState::{Complete, Ready, Remove, Running, Shutdown};
         match self {
             Self::Orchestrator => from < to && matches!(to, Ready | Running | Complete | Shutdown | Remove),
-            Self::Allocator | Self::Scheduler | Self::Agent | Self::Enforcer | Self::Dispatcher => false,
+            Self::Allocator | Self::Scheduler | Self::Agent | Self::Dispatcher => false,
         }
     }
 }

@@ -14,6 +14,7 @@ mod monitor;
 mod reaper;
 mod rebalance;
 mod replicated;
+mod reservations;
 mod restart;
 mod slot;
 mod succession;
@@ -26,13 +27,14 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
+use self::reservations::Reservations;
 use self::slot::{NodeFit, Slot, SlotId, node_fit};
 use self::succession::Start;
 pub(super) use self::succession::later;
 use super::action::Action;
 use super::task_ids::{Ids, TaskIds};
 use crate::model::id::{ServiceId, TaskId};
-use crate::model::service::{FailureAction, Service, ServiceMode, UpdateOrder};
+use crate::model::service::{Service, ServiceMode, UpdateOrder};
 use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Tables, template};
@@ -63,6 +65,7 @@ struct Context<'a> {
     slots: &'a BTreeMap<SlotId, Slot>,
     /// The tasks of removed services with the same name, once they are needed.
     namesakes: OnceCell<Vec<Arc<Task>>>,
+    reservations: Reservations,
     ids: &'a mut TaskIds,
     now: Timestamp,
 }
@@ -130,7 +133,8 @@ impl Orchestrator {
         let mut slots = slot::slots(view, service);
         homes::plan(view, service, &slots, &mut plan);
         surplus::plan(view, service, &mut slots, &mut plan);
-        let mut context = Context { view, slots: &slots, namesakes: OnceCell::new(), ids: &mut self.ids, now };
+        let (namesakes, reservations) = (OnceCell::new(), Reservations::default());
+        let mut context = Context { view, slots: &slots, namesakes, reservations, ids: &mut self.ids, now };
         let staying = match service.spec.mode {
             ServiceMode::Replicated { replicas } => {
                 replicated::plan(&mut context, service, &slots, replicas, &mut plan)
@@ -185,7 +189,7 @@ fn starts_first(service: &Service) -> bool {
     service.update_config().order == UpdateOrder::StartFirst && !service.spec.mode.is_job()
 }
 
-/// Replaces tasks that are terminal, or whose node is lost or drained.
+/// Replaces tasks that are terminal, or whose node is lost, drained or too small.
 fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan: &mut Plan) {
     let view = context.view;
     for task in slot.live() {
@@ -197,9 +201,9 @@ fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan
             continue;
         }
         match node_fit(view, task) {
-            NodeFit::Fine => {}
+            NodeFit::Fine if context.reservations.holds(view, task) => {}
             NodeFit::Lost => replace(context, service, slot, task, plan),
-            NodeFit::Left => leave(context, service, slot, task, plan),
+            NodeFit::Fine | NodeFit::Left => leave(context, service, slot, task, plan),
         }
     }
 }
@@ -209,10 +213,10 @@ fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Tas
     let has_other = slot.live().any(|other| other.id != task.id);
     let restarts = !has_other && restart::should_restart(service, task, context.now);
     let has_ended = task.status.state.is_terminal();
-    // Such an update would try the slot again at once, and for ever.
-    let is_retried = service.rollout.is_some() && service.update_config().failure_action == FailureAction::Continue;
+    // The update or drain that started it beside its predecessor would try again at once, and for ever.
+    let is_newest = slot.newest().is_some_and(|newest| newest.id == task.id);
     let retry = later(task.meta.updated_at, task.spec.restart.delay);
-    if has_other && has_ended && is_retried && task.spec_version == service.spec_version && retry > context.now {
+    if has_other && has_ended && is_newest && task.spec_version == service.spec_version && retry > context.now {
         plan.wake_at(retry);
         return;
     }

@@ -1,6 +1,6 @@
 //! The scheduler: assigns pending tasks to nodes.
 //!
-//! [`schedule`] is pure. A task is assigned once and never moves; `enforcer` evicts tasks that no longer fit.
+//! [`schedule`] is pure. A task is assigned once and never moves; the orchestrator replaces tasks that no longer fit.
 //!
 //! Tasks of the same service and spec version are scheduled as a group. Nodes are filtered once, and only the chosen
 //! node is checked again, since each placement changes its resources, ports and replica count.

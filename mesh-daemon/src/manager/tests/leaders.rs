@@ -185,7 +185,7 @@ fn play(world: &mut Fixture, step: &Step) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 48, max_shrink_time: 20_000, ..ProptestConfig::default() })]
 
     /// One cluster keeps its leader. The other gets a new one before every pass.
     #[test]

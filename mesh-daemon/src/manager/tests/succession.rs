@@ -1,6 +1,7 @@
 //! Tests of when a task follows its predecessor, and of what the predecessor keeps until then.
 
 use super::*;
+use crate::model::node::Availability;
 use crate::model::service::{FailureAction, Port, UpdateConfig, UpdateOrder};
 
 /// A cluster whose one task will not stop.
@@ -36,20 +37,32 @@ fn a_task_that_writes_files_is_awaited_however_its_slot_is_refilled() {
         world.write(|tx| tx.remove::<Service>(SERVICE));
         world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), spec.clone())));
     };
+    let shrink = |world: &mut Fixture| {
+        let node = world.running()[0].node_id.unwrap();
+        let shrink = |node: &mut Node| node.description.as_mut().unwrap().resources.memory_bytes = 1 << 20;
+        world.write(|tx| tx.modify(node, shrink));
+    };
     type Way<'a> = (&'a str, &'a dyn Fn(&mut Fixture));
-    let ways: [Way<'_>; 3] = [
+    let ways: [Way<'_>; 4] = [
         ("update", &|world| world.change(image("new"))),
         ("scale", &|world| [0, 1].into_iter().for_each(|count| world.change(replicas(count)))),
         ("remove and create", &again),
+        ("node too small", &shrink),
     ];
     for (name, way) in ways {
-        let mut world = hanging(volume);
+        let mut world = hanging(|spec| {
+            volume(spec);
+            spec.task.resources.reservations.memory_bytes = 1 << 30;
+        });
         let old = world.running()[0].id;
         way(&mut world);
         skip(&mut world, 0);
         skip(&mut world, 3600);
         assert_eq!((processes(&world), world.running().len()), (1, 0), "{name}");
-        assert!(world.tasks().iter().any(|task| task.status.err == format!("waits for task {old} to end")), "{name}");
+        let why =
+            if name == "node too small" { "a task there is stopping".to_owned() } else { format!("task {old} to end") };
+        let says_why = |task: &Arc<Task>| task.status.err.starts_with("waits for ") && task.status.err.ends_with(&why);
+        assert!(world.tasks().iter().any(says_why), "{name}");
         world.end(old, TaskState::Shutdown);
         assert_eq!(world.running().len(), 1, "{name}");
     }
@@ -119,4 +132,22 @@ fn a_start_first_update_that_continues_after_failures_keeps_the_restart_delay() 
     world.change(image(MISSING));
     world.pass_time(12.0);
     assert_eq!((world.running().len(), world.tasks().len()), (1, 4));
+}
+
+#[test]
+fn a_start_first_drain_whose_new_task_fails_tries_again_after_the_restart_delay() {
+    let mut world = Fixture::new(2);
+    world.with_service(|spec| {
+        spec.update = Some(UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::default() });
+        spec.task.restart.delay = Duration::from_secs(5);
+    });
+    let old = world.running().remove(0);
+    world.fails.lock().unwrap().insert(old.spec.container.image.clone());
+    world.write(|tx| tx.modify::<Node>(old.node_id.unwrap(), |node| node.spec.availability = Availability::Drain));
+    world.pass_time(12.0);
+    let failed = world.log.iter().filter(|(_, state)| *state == TaskState::Failed).map(|(task, _)| task);
+    assert_eq!((failed.collect::<BTreeSet<_>>().len(), world.running()[0].id), (3, old.id));
+    world.fails.lock().unwrap().clear();
+    world.pass_time(5.0);
+    assert_ne!(world.running()[0].node_id, old.node_id);
 }
