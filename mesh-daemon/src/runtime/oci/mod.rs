@@ -165,7 +165,7 @@ impl OciRuntime {
             lifecycle::make_private(made)?;
         }
         exec_files::ExecFiles::remove_all(&options.state);
-        let control = RuntimeCli { program, state: options.state.clone() };
+        let control = RuntimeCli::new(program, options.state.clone());
         let version = control.version()?;
         let hierarchies = Hierarchies::detect();
         let host = lifecycle::host(&hierarchies, &version, &options.cgroup_parent);

@@ -3,15 +3,21 @@
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::process::Command;
+use tokio::sync::Semaphore;
 
 use crate::model::signal::{self, InvalidSignal};
 use crate::runtime::{ContainerId, RuntimeError};
 
 /// No command takes this long on a healthy node.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// Commands that signal or delete at a time; the others wait. Hundreds at once starve the daemon until it counts as down.
+const MAX_COMMANDS: usize = 4;
+/// A command that takes longer no longer counts, so that containers that hang delay no other.
+const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stands for a message that the OCI runtime has not written.
 const NO_MESSAGE: &str = "the OCI runtime failed without an error message";
 
@@ -20,9 +26,14 @@ const NO_MESSAGE: &str = "the OCI runtime failed without an error message";
 pub(super) struct RuntimeCli {
     pub(super) program: PathBuf,
     pub(super) state: PathBuf,
+    turns: Arc<Semaphore>,
 }
 
 impl RuntimeCli {
+    pub(super) fn new(program: PathBuf, state: PathBuf) -> Self {
+        Self { program, state, turns: Arc::new(Semaphore::new(MAX_COMMANDS)) }
+    }
+
     /// The global options before the subcommand.
     pub(super) fn prefix(&self) -> [OsString; 2] {
         ["--root".into(), self.state.clone().into()]
@@ -65,9 +76,15 @@ impl RuntimeCli {
         id: &ContainerId,
         args: impl IntoIterator<Item = &'a OsStr>,
     ) -> Result<(), RuntimeError> {
-        let output = self.command(act).args(args).stdin(Stdio::null()).output();
+        let turn = self.turns.acquire().await;
+        let mut output = std::pin::pin!(self.command(act).args(args).stdin(Stdio::null()).output());
+        let early = tokio::time::timeout(TURN_TIMEOUT, &mut output).await;
+        drop(turn);
         let late = |_| RuntimeError::Timeout { act, id: id.clone(), seconds: COMMAND_TIMEOUT.as_secs() };
-        let output = tokio::time::timeout(COMMAND_TIMEOUT, output).await.map_err(late)?;
+        let output = match early {
+            Ok(output) => output,
+            Err(_) => tokio::time::timeout(COMMAND_TIMEOUT, output).await.map_err(late)?,
+        };
         let output = output.map_err(|source| RuntimeError::Program { program: self.program.clone(), source })?;
         if output.status.success() {
             return Ok(());
@@ -146,4 +163,33 @@ pub(super) fn run(program: &mut std::process::Command) -> Result<(), String> {
         return Ok(());
     }
     Err(String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn commands_take_turns_and_those_that_hang_give_way() {
+        const COMMANDS: usize = 2 * MAX_COMMANDS + 1;
+        let directory = tempfile::tempdir().unwrap();
+        let (program, log) = (directory.path().join("runc"), directory.path().join("log"));
+        let script = format!("#!/bin/sh\necho >>{}; exec sleep 60", log.display());
+        // By another process: a thread of this one could fork while the file is open for writing.
+        let write = ["-c", r#"printf %s "$0" >"$1" && chmod +x "$1""#, &script];
+        assert!(Command::new("sh").args(write).arg(&program).status().await.unwrap().success());
+        let (cli, id) = (RuntimeCli::new(program, PathBuf::new()), ContainerId("hangs".to_owned()));
+        let begun = tokio::time::Instant::now();
+        let all_run = async {
+            while std::fs::read(&log).unwrap_or_default().len() < COMMANDS {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::select! {
+            ended = join_all((0..COMMANDS).map(|_| cli.kill(&id, "TERM"))) => panic!("{ended:?}"),
+            () = all_run => assert!(begun.elapsed() >= 2 * TURN_TIMEOUT, "the last one has not waited for two turns"),
+        }
+    }
 }
