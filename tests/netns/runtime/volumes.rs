@@ -27,6 +27,7 @@ const ALL: &[Behaviour] = &[
     ("an exit that cannot be written anew leaves no mount", |bed| Box::pin(an_exit_needs_no_space(bed))),
     ("a copy mounts the volumes for its time", |bed| Box::pin(a_copy_mounts_for_its_time(bed))),
     ("a copy never mounts the disk of an ended task", |bed| Box::pin(a_copy_leaves_the_disk_of_a_task(bed))),
+    ("a copy from the disk of a task delays its exit", |bed| Box::pin(a_copy_delays_the_exit_of_a_task(bed))),
     ("containers share a tmpfs volume until the last has ended", |bed| Box::pin(one_mount_is_shared(bed))),
     ("an empty volume is filled, whoever has it mounted", |bed| Box::pin(an_empty_volume_is_filled(bed))),
     ("a volume with options gets files, owner and mode", |bed| Box::pin(one_with_options_is_filled(bed))),
@@ -213,6 +214,26 @@ async fn a_copy_leaves_the_disk_of_a_task(bed: &Testbed) {
     }
     let (found, _unread) = bed.runtime.read_files(&id, Path::new("/core")).await.unwrap();
     assert_eq!((found.size, disk.is_mounted()), (5, false));
+}
+
+async fn a_copy_delays_the_exit_of_a_task(bed: &Testbed) {
+    let disk = LoopDisk::new().unwrap();
+    let mut task = on_disk("cat /bin/sh >/data/large; exec sleep 99", &disk);
+    task.labels.insert(SERVICE_TASK_LABEL.to_owned(), String::new());
+    let id = bed.start(&task).await;
+    let large =
+        async || bed.runtime.read_files(&id, Path::new("/data/large")).await.ok().filter(|it| it.0.size > 1 << 20);
+    bed.until("the file is written", async || large().await.is_some()).await;
+    let unread = large().await.unwrap();
+    let mut stopped = std::pin::pin!(bed.runtime.shutdown(&id, Some(Duration::ZERO)));
+    assert!(
+        tokio::time::timeout(Duration::from_secs(2), &mut stopped).await.is_err(),
+        "mounted: {}",
+        disk.is_mounted()
+    );
+    drop(unread);
+    stopped.await.unwrap();
+    assert!(!disk.is_mounted());
 }
 
 async fn one_mount_is_shared(bed: &Testbed) {

@@ -34,6 +34,8 @@ struct CopyProcess {
 struct CopyVolumes {
     list: Vec<VolumeMount>,
     holds: Holds,
+    /// The process whose mounts the copy uses, if the container runs.
+    pid: Option<u32>,
 }
 
 impl Inner {
@@ -118,11 +120,16 @@ impl Inner {
             let mounts = details::mounts(directory).into_iter().filter(|mount| mount.kind == MountKind::Volume);
             list = mounts.map(|mount| self.volumes.resolve(&directory.id().0, &mount)).collect::<Result<_, _>>()?;
         }
-        if record.labels.contains_key(SERVICE_TASK_LABEL) && !matches!(phase, Phase::Is(State::Running { .. })) {
-            // The slot's running task may have the disk on another node, and a second mount corrupts the file system.
+        let pid = match phase {
+            Phase::Is(State::Running { pid, .. }) => Some(pid),
+            Phase::Is(State::Created | State::Exited(_)) | Phase::Lost => None,
+        };
+        // The slot's next task may get the disk on another node, and a second mount corrupts the file system. So a copy never holds it.
+        // One from a running task uses that task's mount, and delays the report of its exit as any other process does.
+        if record.labels.contains_key(SERVICE_TASK_LABEL) {
             let is_copied =
                 |volume: &&VolumeMount| path.starts_with(&volume.target) || Path::new(&volume.target).starts_with(path);
-            if let Some(device) = list.iter().filter(is_copied).find_map(VolumeMount::disk) {
+            if let Some(device) = list.iter().filter(is_copied).find_map(VolumeMount::disk).filter(|_| pid.is_none()) {
                 let reason = format!(
                     "the task is not running, and another node may have mounted {device}: copy from or to the running task"
                 );
@@ -130,7 +137,7 @@ impl Inner {
             }
             list.retain(|volume| volume.disk().is_none());
         }
-        let mut volumes = CopyVolumes { list, holds: Holds::default() };
+        let mut volumes = CopyVolumes { list, holds: Holds::default(), pid };
         volumes.holds.add(&volumes.list)?;
         if phase == Phase::Is(State::Created) {
             // The start would find a volume that is no longer empty.
@@ -146,17 +153,14 @@ impl Inner {
         path: &Path,
         act: CopyAction,
     ) -> Result<CopyProcess, RuntimeError> {
-        let pid = match directory.phase()? {
-            Phase::Is(State::Running { pid, .. }) => Some(pid),
-            Phase::Is(State::Created | State::Exited(_)) | Phase::Lost => None,
-        };
         let source = |of: &VolumeMount| VolumeSource {
             target: of.target.clone().into(),
             root: of.root(),
             subpath: of.subpath.clone().into(),
         };
         let sources = volumes.list.iter().map(source).collect();
-        let request = CopyRequest { root: directory.rootfs(), pid, volumes: sources, path: path.to_owned(), act };
+        let request =
+            CopyRequest { root: directory.rootfs(), pid: volumes.pid, volumes: sources, path: path.to_owned(), act };
         let json = |source| RuntimeError::Json { what: "the copy request".to_owned(), source };
         let program = &self.options.shim;
         let mut command = Command::new(program);
