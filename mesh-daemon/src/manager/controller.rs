@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use super::action::Action;
 use super::allocator::Allocator;
 use super::orchestrator::{Orchestrator, later};
-use super::scheduler::{Candidate, Decision, Failures, schedule, schedule_homes};
+use super::scheduler::{Decision, decide};
 use super::standalone;
 use super::task_ids::Ids;
 use crate::model::cluster::Cluster;
@@ -259,21 +259,8 @@ impl Controllers {
     }
 
     fn schedule(&mut self, view: &Tables, now: Timestamp, pass: &mut Pass) {
-        let mut waiting: Vec<_> = view
-            .tasks()
-            .iter()
-            .filter(|task| task.status.state == TaskState::Pending && is_desired(task))
-            .cloned()
-            .collect();
-        if waiting.is_empty() {
-            return;
-        }
-        let mut nodes = Candidate::all(view.nodes().iter(), view.tasks().iter());
-        nodes.iter_mut().for_each(|node| node.avoid_encrypted(view.networks().iter()));
-        let services: BTreeSet<_> = waiting.iter().filter_map(|task| task.service_id).collect();
-        let failures = Failures::of(services.iter().flat_map(|id| view.tasks().by_key(Key::Service(*id))), now);
-        let mut decisions = schedule_homes(view, &mut nodes, &mut waiting, &failures);
-        decisions.extend(schedule(&mut nodes, &waiting, &failures));
+        let waiting = view.tasks().iter().filter(|task| task.status.state == TaskState::Pending && is_desired(task));
+        let decisions = decide(view, waiting.cloned().collect(), now);
         for decision in decisions {
             match decision {
                 Decision::Assign { task, node, resources } => {
@@ -308,7 +295,7 @@ fn load(cluster: &Cluster, view: &Tables) -> Allocator {
 fn notice(view: &Tables, task: TaskId, node: NodeId) -> Option<String> {
     let task = view.tasks().get(task)?;
     let service = view.services().get(task.service_id?)?;
-    service.home(task.slot)?.0.notice(node, service.spec_version)
+    service.home(task.slot)?.0.notice(node, view.nodes().get(node)?.name(), service.spec_version)
 }
 
 /// Forgets the removed networks in which no task can run any more.

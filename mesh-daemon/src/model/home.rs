@@ -62,19 +62,22 @@ impl Home {
         let earlier = before.iter().flat_map(|before| before.older.iter().copied().chain([before.node]));
         let mut older: Vec<_> = earlier.filter(|earlier| *earlier != node).collect();
         older.drain(..older.len().saturating_sub(MAX_OLDER));
-        let moved = before.and_then(|before| before.notice(node, spec_version)).map(|notice| (spec_version, notice));
+        let moved =
+            before.and_then(|before| before.notice(node, hostname, spec_version)).map(|notice| (spec_version, notice));
         Self { node, hostname: hostname.to_owned(), older, moved }
     }
 
     /// What users must know of a task of the slot on this node. None if it has the slot's data.
     #[must_use]
-    pub fn notice(&self, node: NodeId, spec_version: Version) -> Option<String> {
+    pub fn notice(&self, node: NodeId, hostname: &str, spec_version: Version) -> Option<String> {
         if node == self.node {
             return self.moved.as_ref().filter(|(at, _)| *at == spec_version).map(|(_, notice)| notice.clone());
         }
         // Only the user knows which of two volumes matters: a return may be meant to undo a move.
         Some(if self.older.contains(&node) {
             format!("back on its earlier volume: what it wrote in between stayed on node {}", self.hostname)
+        } else if hostname == self.hostname {
+            format!("node {hostname} has joined anew: check that the volume there has the data")
         } else {
             format!("data stayed on node {}: the volume here started without it", self.hostname)
         })
@@ -82,15 +85,31 @@ impl Home {
 }
 
 impl ServiceSpec {
-    /// None if its slots have no homes: it has no local volume, the label says `ignore`, or a node is the slot.
+    /// None if its slots have no homes: it has no data on a node, the label says `ignore`, or a node is the slot.
     #[must_use]
     pub fn home_policy(&self) -> Option<Policy> {
-        self.task.container.local_volumes().next().filter(|_| !self.mode.is_global())?;
+        self.data_sources().next().filter(|_| !self.mode.is_global())?;
+        self.labelled_policy()
+    }
+
+    /// The policy that the label asks for.
+    #[must_use]
+    pub fn labelled_policy(&self) -> Option<Policy> {
         match self.annotations.labels.get(VOLUMES_LABEL).map(String::as_str) {
             Some("ignore") => None,
             Some("wait") => Some(Policy::Wait),
             Some(_) | None => Some(Policy::Move),
         }
+    }
+
+    /// The sources of the mounts that tie a slot to its node. With `wait` the user has said that all do: a bind mount may hold data, and
+    /// a node that is cut off may still write to a shared disk.
+    fn data_sources(&self) -> impl Iterator<Item = &str> {
+        let waits = self.labelled_policy() == Some(Policy::Wait);
+        let ties = move |mount: &&Mount| {
+            is_local_volume(mount) || (waits && (mount.is_passed_on() || mount.kind == MountKind::Bind))
+        };
+        self.task.container.mounts.iter().filter(ties).map(|mount| mount.source.as_str())
     }
 }
 
@@ -103,11 +122,6 @@ impl Service {
 }
 
 impl ContainerSpec {
-    /// The named volumes whose data stays on the node for the slot's next task.
-    fn local_volumes(&self) -> impl Iterator<Item = &str> {
-        self.mounts.iter().filter(|mount| is_local_volume(mount)).map(|mount| mount.source.as_str())
-    }
-
     /// Whether the container can write files that another task may see.
     #[must_use]
     pub fn writes_shared_files(&self) -> bool {
@@ -140,7 +154,7 @@ impl Cluster {
     /// Keeps the homes of a service that is being removed. Above [`MAX_HOMES`] the oldest services are forgotten.
     pub fn keep_homes(&mut self, removed: &Service) {
         let service = removed.spec.annotations.name.clone();
-        let volumes = removed.spec.task.container.local_volumes().map(str::to_owned).collect();
+        let volumes = removed.spec.data_sources().map(str::to_owned).collect();
         self.former_homes.retain(|former| former.service != service);
         self.former_homes.push(FormerHomes { service, volumes, homes: removed.homes.clone() });
         while self.former_homes.iter().map(|former| former.homes.len() as u64).sum::<u64>() > MAX_HOMES {
@@ -153,7 +167,7 @@ impl Cluster {
     pub fn former_homes(&self, spec: &ServiceSpec) -> BTreeMap<u64, Home> {
         let is_same = |former: &&FormerHomes| {
             former.service == spec.annotations.name
-                && spec.task.container.local_volumes().any(|name| former.volumes.iter().any(|had| had == name))
+                && spec.data_sources().any(|name| former.volumes.iter().any(|had| had == name))
         };
         self.former_homes.iter().find(is_same).map(|former| former.homes.clone()).unwrap_or_default()
     }

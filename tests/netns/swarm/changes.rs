@@ -91,6 +91,16 @@ fn a_spec_that_no_node_runs_and_the_removal_of_what_a_rollback_needs_are_refused
             assert_eq!(said.contains(&format!("{order} order start-first")), warns, "{line}: {said}");
         }
     }
+    for (more, warning) in [
+        ("--mount dst=/d", "mesh.volumes has no effect"),
+        ("--mount src=data,dst=/d", "name it data-{{.Task.Slot}}"),
+        ("--mount src=data,dst=/d --replicas-max-per-node 1", ""),
+        ("--mount src=data-{{.Task.Slot}},dst=/d", ""),
+    ] {
+        let line = format!("service create -d --no-resolve-image -l mesh.volumes=wait --replicas 2 {more} {IMAGE}");
+        let said = nodes.nodes[0].command(&words(&line)).run().unwrap().stderr;
+        assert!(said.contains(warning) && said.contains("WARNING") != warning.is_empty(), "{line}: {said}");
+    }
 }
 
 /// A swarm of two nodes, and a registry with `db:1` to which the manager's user is logged in.

@@ -23,6 +23,8 @@ use super::networks::is_host;
 use super::query::Params;
 use super::{Shared, body, convert, find_object, json_cache, problems, types};
 use crate::model::cluster::Cluster;
+use crate::model::container::Mount;
+use crate::model::home::{Policy, VOLUMES_LABEL};
 use crate::model::id::ServiceId;
 use crate::model::meta::Version;
 use crate::model::network::Network;
@@ -135,7 +137,26 @@ fn warnings(api: &Shared, name: &str) -> Vec<String> {
         .chain(problems::shadowed([&service].into_iter(), &view))
         .chain(rejection::warning(&service, &view))
         .chain(two_writers(&service.spec))
+        .chain(waits_in_vain(&service.spec))
         .collect()
+}
+
+/// Warns if `mesh.volumes=wait` does not give each slot data of its own.
+fn waits_in_vain(spec: &ServiceSpec) -> Option<String> {
+    let ServiceMode::Replicated { replicas } = spec.mode else { return None };
+    spec.labelled_policy().filter(|policy| *policy == Policy::Wait)?;
+    let name = &spec.annotations.name;
+    if spec.home_policy().is_none() {
+        return Some(format!(
+            "WARNING: label {VOLUMES_LABEL} has no effect: service {name} has no named volume and no bind mount"
+        ));
+    }
+    let may_share_node = replicas > 1 && spec.task.placement.max_replicas != 1;
+    let is_shared = |mount: &&Mount| mount.is_passed_on() && !mount.read_only && !mount.source.contains(".Task.Slot");
+    let volume = &spec.task.container.mounts.iter().find(is_shared).filter(|_| may_share_node)?.source;
+    Some(format!(
+        "WARNING: replicas of service {name} on one node write to the same volume {volume}, which corrupts a database: name it {volume}-{{{{.Task.Slot}}}}, or allow one replica per node"
+    ))
 }
 
 /// Warns if an update or rollback runs a slot's old and new task on one volume.

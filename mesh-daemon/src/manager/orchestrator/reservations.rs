@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::slot::is_live;
 use crate::model::id::{NodeId, TaskId};
+use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Key, Tables};
 
@@ -26,7 +27,9 @@ fn in_excess(view: &Tables, node: NodeId) -> BTreeSet<TaskId> {
     };
     let (mut cpus, mut memory) = (description.resources.nano_cpus, description.resources.memory_bytes);
     let on_node = view.tasks().by_key(Key::Node(node));
-    let mut tasks: Vec<_> = on_node.filter(|task| task.status.state.is_on_node() && is_live(task)).collect();
+    // A task that waits in `Ready` has been given the resources of its predecessor.
+    let uses = |task: &Task| task.status.state.is_on_node() && is_live(task) && task.desired_state > TaskState::Ready;
+    let mut tasks: Vec<_> = on_node.filter(|task| uses(task)).collect();
     tasks.sort_by_key(|task| (task.meta.created_at, task.id));
     let mut excess = BTreeSet::new();
     for task in tasks {

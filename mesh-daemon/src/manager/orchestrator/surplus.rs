@@ -1,6 +1,6 @@
 //! Stops duplicate tasks in a slot, keeping the best one.
 //!
-//! A slot has two live tasks on purpose during a start-first update, a drain or a rebalance. Then they differ in spec
+//! A slot has two live tasks on purpose during an update, a drain or a rebalance. Then they differ in spec
 //! or node eligibility, or the move is recorded. Any other duplicate, from a late write or an older version, is
 //! surplus.
 

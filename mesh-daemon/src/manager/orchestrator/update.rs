@@ -4,6 +4,7 @@ use jiff::Timestamp;
 
 use crate::model::service::{FailureAction, Service, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 use crate::model::state::TaskState;
+use crate::model::task::Task;
 use crate::store::{Tables, is_current};
 
 use super::super::action::Action;
@@ -132,12 +133,16 @@ fn begin(
     let room = width.saturating_sub(pending);
     for slot in dirty.iter().take(room) {
         let new = |context: &mut Context<'_>, desired| context.task(service, slot.slot_id, desired);
-        let old: Vec<_> = slot.live().collect();
+        let mut old: Vec<_> = slot.live().collect();
+        old.sort_by_key(|task| task.status.state != TaskState::Running);
         match (config.order, old.split_first()) {
             (_, None) => plan.actions.push(context.fill(service, slot.slot_id)),
             (UpdateOrder::StartFirst, Some(_)) => plan.actions.push(Action::Create(new(context, TaskState::Running))),
             (UpdateOrder::StopFirst, Some((first, others))) => {
-                plan.actions.push(Action::Replace { old: first.id, new: new(context, TaskState::Ready) });
+                // A task with data usually has no other replica. It stops only once its successor is placed and prepared.
+                let stays = first.status.state == TaskState::Running && first.spec.container.writes_shared_files();
+                let new = new(context, TaskState::Ready);
+                plan.actions.push(if stays { Action::Create(new) } else { Action::Replace { old: first.id, new } });
                 plan.actions.extend(
                     others.iter().map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }),
                 );
@@ -146,11 +151,13 @@ fn begin(
     }
 }
 
-/// Stops a slot's old tasks once the new one runs.
+/// Stops a slot's old tasks once the new one runs, or with `stop-first` once it is prepared.
 fn finish(view: &Tables, service: &Service, slot: &Slot, plan: &mut Plan) {
-    let new_runs = slot.live().any(|task| is_current(view, service, task) && task.status.state == TaskState::Running);
+    let takes_over = |task: &Task| {
+        task.status.state == TaskState::Running || (task.status.state == TaskState::Ready && !task.starts_first)
+    };
     let old = slot.live().filter(|task| !is_current(view, service, task));
-    if new_runs {
+    if slot.live().any(|task| is_current(view, service, task) && takes_over(task)) {
         plan.actions.extend(old.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }));
     }
 }

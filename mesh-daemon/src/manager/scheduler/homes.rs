@@ -12,7 +12,7 @@ use crate::store::{Key, Tables};
 
 /// Decides on the tasks whose slots have a home, and takes them out of `waiting`. They come first, so that no other
 /// task takes the room that their predecessors have left.
-pub fn schedule_homes(
+pub(super) fn schedule_homes(
     view: &Tables,
     nodes: &mut [Candidate],
     waiting: &mut Vec<Arc<Task>>,
@@ -28,6 +28,7 @@ pub fn schedule_homes(
         }
         false
     });
+    hold_homes(view, nodes);
     for (task, home) in moving {
         // An older copy would pass for the data, so its node is the last resort.
         let mut elsewhere = place(nodes, &[&task], failures, &home.older);
@@ -39,6 +40,20 @@ pub fn schedule_homes(
     decisions
 }
 
+/// Keeps the room of a slot that is between a task that has ended and a pending successor.
+fn hold_homes(view: &Tables, nodes: &mut [Candidate]) {
+    let is_between = |task: &&Arc<Task>| {
+        task.desired_state <= TaskState::Running
+            && (task.status.state.is_terminal() || task.status.state == TaskState::New)
+    };
+    for task in view.tasks().iter().filter(is_between) {
+        let home = task.service_id.and_then(|id| view.services().get(id)?.home(task.slot));
+        if let Some(candidate) = home.and_then(|(home, _)| nodes.iter_mut().find(|it| it.node.id == home.node)) {
+            candidate.place(task);
+        }
+    }
+}
+
 /// Assigns the task to its home or lets it wait. None if it must move.
 fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, home: &Home, policy: Policy) -> Option<Decision> {
     let wait = |why: &str| Decision::Wait {
@@ -46,8 +61,9 @@ fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, home: &Home, pol
         reason: format!("waits for node {}, which has its data: {why}", home.hostname),
     };
     let Some(candidate) = nodes.iter_mut().find(|candidate| candidate.node.id == home.node) else {
-        return (policy == Policy::Wait)
-            .then(|| wait("the node was removed; set the label mesh.volumes=move to go on"));
+        let advice =
+            "constrain the service to a node that has its volume, if any does, and set the label mesh.volumes=move";
+        return (policy == Policy::Wait).then(|| wait(&format!("the node was removed; {advice}")));
     };
     let Some(filter) = Filters::new(task).failed_filter(candidate) else {
         return Some(Decision::Assign { task: task.id, node: home.node, resources: candidate.place(task) });
@@ -65,8 +81,11 @@ fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, home: &Home, pol
     (policy == Policy::Wait).then(|| wait(&why))
 }
 
-/// Whether a task on the home node is stopping, such as the slot's last one.
+/// Whether a task on the home node is stopping, such as the slot's last one, or is prepared beside one that will.
 fn is_vacated(view: &Tables, home: &Home) -> bool {
     let mut tasks = view.tasks().by_key(Key::Node(home.node));
-    tasks.any(|task| task.desired_state > TaskState::Complete && task.status.state.is_on_node())
+    tasks.any(|task| {
+        (task.desired_state > TaskState::Complete || task.desired_state == TaskState::Ready)
+            && task.status.state.is_on_node()
+    })
 }

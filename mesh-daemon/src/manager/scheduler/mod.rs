@@ -9,6 +9,7 @@ mod candidate;
 mod failures;
 mod filter;
 mod homes;
+mod pass;
 mod resources;
 mod spread;
 #[cfg(test)]
@@ -26,7 +27,7 @@ use crate::model::task::Task;
 
 pub use self::candidate::Candidate;
 pub use self::failures::Failures;
-pub use self::homes::schedule_homes;
+pub use self::pass::decide;
 
 /// The scheduling decision for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Tests of slots with a local volume.
 
 use super::*;
-use crate::model::container::VolumeOptions;
+use crate::model::container::{MountKind, VolumeOptions};
 use crate::model::home::VOLUMES_LABEL;
 use crate::model::node::Availability;
 use crate::model::service::REBALANCE_LABEL;
@@ -43,7 +43,8 @@ fn a_slot_returns_to_its_node_after_an_update_a_crash_loop_and_a_scale_to_zero()
     let old = world.running()[0].id;
     world.stops_hang = true;
     world.change(image("new"));
-    assert_eq!(pending(&world), "waits for node node3, which has its data: a task there is stopping");
+    let new = world.tasks().into_iter().find(|task| task.id != old).unwrap();
+    assert_eq!((new.node_id, new.status.state), (Some(NodeId::from_u128(3)), TaskState::Ready));
     world.stops_hang = false;
     world.end(old, TaskState::Shutdown);
     world.pass_time(6.0);
@@ -57,6 +58,52 @@ fn a_slot_returns_to_its_node_after_an_update_a_crash_loop_and_a_scale_to_zero()
     world.new_leader();
     world.change(replicas(1));
     assert_eq!(place(&world), (3, String::new()));
+}
+
+#[test]
+fn an_update_that_cannot_be_placed_or_prepared_leaves_the_task_running() {
+    let changes: [&dyn Fn(&mut ServiceSpec); 3] =
+        [&image(MISSING), &|spec| spec.task.resources.reservations.memory_bytes = 900 << 30, &|spec| {
+            spec.task.placement.constraints = vec!["node.labels.none==1".to_owned()]
+        }];
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut world = database(|spec| spec.task.resources.reservations.memory_bytes = 6 << 30);
+        let (old, spec) = (world.running()[0].id, world.store.view().services().get(SERVICE).unwrap().spec.clone());
+        world.change(change);
+        world.pass_time(20.0);
+        assert_eq!(world.running().iter().map(|task| task.id).collect::<Vec<_>>(), [old], "{number}");
+        world.change(|next| {
+            *next = spec.clone();
+            image("new")(next);
+        });
+        world.pass_time(10.0);
+        assert_eq!((&*world.running()[0].spec.container.image, place(&world)), ("new", (3, String::new())), "{number}");
+        assert_eq!(world.update_state(), Some(UpdateState::Completed));
+    }
+}
+
+#[test]
+fn a_crash_does_not_give_the_room_of_a_slot_to_a_waiting_service() {
+    let mut world = database(|spec| spec.task.resources.reservations.memory_bytes = 6 << 30);
+    let mut hog = ServiceSpec { annotations: Annotations::named("hog"), ..ServiceSpec::default() };
+    hog.task.resources.reservations.memory_bytes = 6 << 30;
+    hog.task.placement.constraints = vec!["node.hostname==node3".to_owned()];
+    world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), hog.clone())));
+    world.settle();
+    world.end(world.running()[0].id, TaskState::Failed);
+    world.pass_time(6.0);
+    assert_eq!((world.running()[0].service_id, place(&world)), (Some(SERVICE), (3, String::new())));
+}
+
+#[test]
+fn the_label_also_keeps_a_slot_with_its_bind_mount() {
+    let mut world = database(|spec| {
+        policy("wait")(spec);
+        (spec.task.container.mounts[0].kind, spec.task.container.mounts[0].source) =
+            (MountKind::Bind, "/srv".to_owned());
+    });
+    set(&mut world, 3, Availability::Drain);
+    assert_eq!(pending(&world), "waits for node node3, which has its data: the node is drained or paused");
 }
 
 #[test]
@@ -131,7 +178,9 @@ fn only_data_on_a_node_ties_a_slot_to_it() {
         ("data", "", "ignore", false),
         ("", "", "wait", false),
         ("data-{{.Task.ID}}", "", "wait", false),
-        ("data", "type=nfs device=:/export o=addr=192.0.2.9", "wait", false),
+        ("data", "type=nfs device=:/export o=addr=192.0.2.9", "move", false),
+        ("data", "type=nfs device=:/export o=addr=192.0.2.9", "wait", true),
+        ("data", "type=ext4 device=/dev/sdb", "wait", true),
         ("data", "type=tmpfs device=tmpfs", "move", false),
     ] {
         let pairs = options.split(' ').filter_map(|option| option.split_once('='));
