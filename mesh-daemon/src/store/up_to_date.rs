@@ -20,13 +20,23 @@ pub fn is_current(view: &Tables, service: &Service, task: &Task) -> bool {
     if task.spec_version == service.spec_version {
         return true;
     }
-    let wanted = template(service);
-    let same = TaskSpec {
-        placement: wanted.placement.clone(),
-        registry_auth: wanted.registry_auth.clone(),
-        docker: None,
-        ..task.spec.clone()
-    } == TaskSpec { docker: None, ..wanted.clone() };
+    // Without copies: after a change of scale this runs for every task in every pass.
+    let TaskSpec {
+        container,
+        resources,
+        restart,
+        log_driver,
+        networks,
+        force_update,
+        runtime,
+        placement: _,
+        registry_auth: _,
+        docker: _,
+    } = &task.spec;
+    let (wanted, wanted_networks) = (&service.spec.task, service.spec.networks());
+    let same = (container, resources, restart, log_driver)
+        == (&wanted.container, &wanted.resources, &wanted.restart, &wanted.log_driver)
+        && (&networks[..], force_update, runtime) == (wanted_networks, &wanted.force_update, &wanted.runtime);
     let placed = task.spec.placement == wanted.placement
         || task
             .node_id
@@ -41,7 +51,7 @@ pub fn is_current(view: &Tables, service: &Service, task: &Task) -> bool {
     let has_egress = task.networks.iter().any(|network| leads_out(network.network_id));
     // Without ports, a service of internal networks loses the way out that the ingress network gave its tasks.
     let is_internal =
-        !wanted.networks.is_empty() && !wanted.networks.iter().any(|network| leads_out(network.network_id));
+        !wanted_networks.is_empty() && !wanted_networks.iter().any(|network| leads_out(network.network_id));
     let is_reached = if service.publishes() { has_egress } else { !(is_internal && has_egress) };
     same && placed && is_reached && has.is_none_or(|has| has == host_ports(&service.spec.endpoint.ports))
 }

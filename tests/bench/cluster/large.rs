@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use harness::image;
-use harness::nodes::{Node, Nodes};
+use harness::nodes::{Node, NodeOptions, Nodes};
+use harness::{Testbed, image};
 use serde_json::{Value, json};
 
 use super::client::{ask, list};
@@ -84,7 +84,10 @@ pub(super) fn run(effort: Effort) -> Result<String> {
 
 fn measure(case: &Case, size: usize) -> Result<Cost> {
     let count = (case.nodes)(size).max(MANAGERS);
-    let mut nodes = Nodes::start(&plan(u8::try_from(count)?), &image::shell(IMAGE)?)?;
+    // Each daemon gets a table of mounts of its own, as on a machine: runc reads the whole table several times per start.
+    let options = NodeOptions { resolv_conf: Some("/etc/resolv.conf".into()), ..NodeOptions::default() };
+    let bed = Testbed::new(&plan(u8::try_from(count)?))?;
+    let mut nodes = Nodes::start_on(bed, &image::shell(IMAGE)?, |_| options.clone())?;
     nodes.form(MANAGERS)?;
     nodes.docker(0, &["network", "create", "-d", "overlay", "--subnet", "10.8.0.0/16", "net"])?;
     // So that every node is told of everything in the network.
@@ -146,7 +149,14 @@ fn until_tasks(nodes: &Nodes, service: &str, state: &str, count: usize) -> Resul
 }
 
 fn deploy(nodes: &Nodes, spec: &Value, tasks: usize) -> Result<()> {
-    until_tasks(nodes, &create(nodes, "services", spec)?, "running", tasks)
+    let path = format!("/services?status=true&{}", harness::api::filters(&[("id", &create(nodes, "services", spec)?)]));
+    // Listing the tasks would itself take time in proportion to their number.
+    let running = || {
+        Ok::<_, anyhow::Error>(
+            list(&nodes.nodes[0].socket(), &path)?.first().and_then(|it| it["ServiceStatus"]["RunningTasks"].as_u64()),
+        )
+    };
+    until(&format!("{tasks} tasks run"), || Ok(running()? >= Some(tasks as u64)))
 }
 
 /// Waits until every node has so many entries for services in its data path.
