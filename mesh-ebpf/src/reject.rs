@@ -168,6 +168,7 @@ fn error_v4<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason, mt
     let quoted = dword(first) + dword(second) + dword(third) + dword(src) + dword(dst);
     icmp.checksum = finish(head + quoted + udp_sum(&udp));
     let len = size_of::<IcmpHeader>() + size_of::<Ipv4Header>() + EMBEDDED_L4_LEN;
+    end_checksum_offload(packet, headers);
     let at = write_ip_header(packet, headers, proto::ICMP, len as u16)?;
     packet.write(at, &icmp)?;
     let at = at + size_of::<IcmpHeader>();
@@ -177,6 +178,15 @@ fn error_v4<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason, mt
     packet.write(at + 12, &src)?;
     packet.write(at + 16, &dst)?;
     packet.write(at + size_of::<Ipv4Header>(), &udp)
+}
+
+/// Trims the transport header off, which clears `CHECKSUM_PARTIAL`. Otherwise the card would write the checksum of the original packet
+/// into the ICMP error. Older kernels refuse.
+#[inline(always)]
+fn end_checksum_offload<P: Packet>(packet: &mut P, headers: &Headers) {
+    if !P::IS_XDP {
+        let _refused = packet.resize(headers.ip.payload_at as u32);
+    }
 }
 
 #[inline(always)]
@@ -228,10 +238,11 @@ const NOT_EMBEDDED: u64 = u64::MAX;
 #[inline(never)]
 fn embed_v6<P: Packet>(packet: &mut P, headers: &Headers) -> u64 {
     const AT: usize = ETH_LEN + size_of::<Ipv6Header>() + size_of::<IcmpHeader>();
+    let Some(ports) = packet.read::<[u8; EMBEDDED_L4_LEN]>(headers.ip.payload_at) else { return NOT_EMBEDDED };
+    end_checksum_offload(packet, headers);
     if packet.resize(u32::from(ICMPV6_ERROR_LEN) + (ETH_LEN + size_of::<Ipv6Header>()) as u32).is_err() {
         return NOT_EMBEDDED;
     }
-    let Some(ports) = packet.read::<[u8; EMBEDDED_L4_LEN]>(headers.ip.payload_at) else { return NOT_EMBEDDED };
     let Some(head) = packet.read::<[u8; 8]>(ETH_LEN) else { return NOT_EMBEDDED };
     // The fragment header of a first fragment is left out.
     let head = u64::from_ne_bytes(head) & !(0xff << 48) | u64::from(headers.ip.proto) << 48;
