@@ -9,6 +9,11 @@ use crate::service::ServiceKey;
 /// after few idle ticks, so it must see them in each.
 pub const MAX_AGE: u32 = 3;
 
+/// New flows that a CPU caches in each tick before it begins to sample.
+pub const ADMITTED_PER_TICK: u32 = 256;
+/// It then caches the flow of one missing packet in two to the power of this.
+pub const SAMPLE_BITS: u32 = 4;
+
 const VERSIONS: usize = 8192;
 
 /// The one element of `CACHE_VERSIONS`, by [`Dependency::index`].

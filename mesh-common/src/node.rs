@@ -145,10 +145,12 @@ const RESERVED_GROUP: u32 = 8;
 pub mod node_flag {
     /// Another VXLAN device shares the port: packets for no local task are passed to it.
     pub const SHARED_PORT: u16 = 1;
-    /// There is one uplink: whatever XDP sees came by it, also where the kernel names a member of that bond.
+    /// The one uplink has members, as a bond does: whatever XDP sees came by it, although the kernel names the member.
     pub const SOLE_UPLINK: u16 = 2;
     /// ACL 0 in `GUESTS` applies to all published ports.
     pub const FIREWALL: u16 = 4;
+    /// Every task's link is a veth whose peer is in another namespace, as `bpf_redirect_peer` requires.
+    pub const PEER_LINKS: u16 = 8;
     /// ESP travels in UDP (RFC 3948).
     pub const ESP_IN_UDP: u16 = 0x100;
 }
@@ -162,6 +164,8 @@ pub mod helper {
     pub const DECAP_L4: u32 = 2;
     /// `bpf_l4_csum_replace` accepts `BPF_F_IPV6` (6.16).
     pub const CSUM_IPV6: u32 = 4;
+    /// `bpf_redirect_peer` counts and scrubs a packet as a veth does.
+    pub const REDIRECT_PEER: u32 = 8;
 
     /// `BPF_F_ADJ_ROOM_DECAP_L4_UDP`, which the bindings lack.
     pub const DECAP_L4_UDP_FLAG: u32 = 1 << 10;

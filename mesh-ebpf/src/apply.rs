@@ -123,7 +123,8 @@ pub(crate) fn output<P: Packet>(packet: &mut P, decision: &Decision, len: u32, h
 #[inline(always)]
 pub(crate) fn verdict<P: Packet>(action: &Action) -> Verdict {
     match action.output {
-        output::REDIRECT => Verdict::redirect(action.target),
+        output::TO_TASK if !P::IS_XDP => Verdict::to_task(action.target),
+        output::REDIRECT | output::TO_TASK => Verdict::redirect(action.target),
         output::ROUTE if !P::IS_XDP => Verdict::new(event::verdict::ROUTED, action.target),
         output::TO_HOST if !P::IS_XDP => Verdict::new(event::verdict::TO_HOST, action.target),
         _ => Verdict::PASS,

@@ -6,6 +6,7 @@ use core::arch::asm;
 use aya_ebpf::bindings::BPF_F_INGRESS;
 use aya_ebpf::helpers::generated::{
     bpf_get_prandom_u32, bpf_jiffies64, bpf_ktime_get_coarse_ns, bpf_ktime_get_ns, bpf_redirect, bpf_redirect_neigh,
+    bpf_redirect_peer,
 };
 use mesh_common::flow::TICK_SHIFT;
 
@@ -67,6 +68,13 @@ pub(crate) fn random() -> u32 {
 pub(crate) fn redirect(ifindex: u32) -> u32 {
     // SAFETY: the helper has no precondition.
     unsafe { bpf_redirect(ifindex, 0) as u32 }
+}
+
+/// Makes the peer of a veth receive the frame at once, without a turn through the backlog queue. TC ingress only.
+#[inline(always)]
+pub(crate) fn redirect_peer(ifindex: u32) -> u32 {
+    // SAFETY: the helper has no precondition.
+    unsafe { bpf_redirect_peer(ifindex, 0) as u32 }
 }
 
 /// Makes an interface receive the frame, without the skb's route and IPsec state. TC only.

@@ -72,6 +72,8 @@ pub(crate) mod output {
     pub(crate) const ROUTE: u8 = 3;
     /// To a process of this node, with the mark `target`. TC only.
     pub(crate) const TO_HOST: u8 = 4;
+    /// An IP packet, to the task behind the interface `target`.
+    pub(crate) const TO_TASK: u8 = 5;
 }
 
 /// Bits of [`Decision::flags`]. A decision is cached if only the first is set, with or without the last.
@@ -163,7 +165,7 @@ impl Decision {
     pub(crate) fn route_to_task(&mut self, ifindex: u32, mac: Mac) {
         self.set_mac(mac);
         self.action.ops |= op::FROM_ROUTER;
-        self.send(output::REDIRECT, ifindex);
+        self.send(output::TO_TASK, ifindex);
     }
 
     #[inline(always)]

@@ -145,8 +145,9 @@ fn native<P: Finish, I: Table>(mut packet: P, frame: &Frame<I>, source: u32, rem
         return Outcome::BYPASS;
     };
     let hash = flow_hash(&frame.ip.addr(remote), &frame.ports);
-    let Some((action, operands)) = flow_cache::lookup(frame, origin, hash) else {
-        return Outcome::miss(Miss::new::<I>(origin, hash));
+    let (action, operands) = match flow_cache::lookup(frame, origin, hash) {
+        Ok(found) => found,
+        Err(miss) => return Outcome::miss(miss),
     };
     if action.output != output::TUNNEL {
         return deliver::<P, I>(packet, action, &operands, source);
@@ -194,8 +195,9 @@ fn decap<P: Finish, O: IpHeader, I: Table>(mut packet: P, inner: &Frame<I>, vni:
         return Outcome::BYPASS;
     };
     let hash = flow_hash(&inner.ip.addr(remote), &inner.ports);
-    let Some((action, operands)) = flow_cache::lookup(inner, origin, hash) else {
-        return Outcome::miss(Miss::new::<I>(origin, hash));
+    let (action, operands) = match flow_cache::lookup(inner, origin, hash) {
+        Ok(found) => found,
+        Err(miss) => return Outcome::miss(miss),
     };
     // The outer source completes the key.
     let Some(node) = maps::node(operands.node.into()) else { return Outcome::BYPASS };

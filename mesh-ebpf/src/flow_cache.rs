@@ -19,6 +19,7 @@ use mesh_common::header::{Ipv4Header, Ipv6Header, Ports};
 use mesh_common::{limits, maglev};
 
 use crate::action_table::{self, origin};
+use crate::admission;
 use crate::bpf::{opaque, tick};
 use crate::decision::{Action, Decision, Operands, flag};
 use crate::frame::{Frame, IpHeader};
@@ -163,7 +164,12 @@ fn age(head: u64, now: u32) -> u32 {
 
 #[inline(always)]
 fn is_expired(head: u64, now: u32) -> bool {
-    age(head, now) > head as u32 >> 16 & 3
+    age(head, now) > max_age(head)
+}
+
+#[inline(always)]
+fn max_age(head: u64) -> u32 {
+    head as u32 >> 16 & 3
 }
 
 #[inline(always)]
@@ -176,27 +182,34 @@ fn current_version(dependencies: [Dependency; 2], origin: u32) -> u16 {
 
 /// The action of a frame, if the configuration that it was derived from still holds.
 #[inline(always)]
-pub(crate) fn lookup<I: Table>(frame: &Frame<I>, origin: u32, hash: u32) -> Option<(&'static Action, Operands)> {
-    let (now, set) = (tick(), I::set(hash)?);
+pub(crate) fn lookup<I: Table>(frame: &Frame<I>, origin: u32, hash: u32) -> Result<(&'static Action, Operands), Miss> {
+    let miss = || Miss::new::<I>(origin, hash);
+    let now = tick();
+    if !admission::may_have_entry(hash, now) {
+        return Err(miss());
+    }
+    let set = I::set(hash).ok_or_else(miss)?;
     let key = Key::new(frame, origin, now);
-    let (entry, head) = (0..WAYS).map(|way| set.entry::<I>(way)).map(|entry| (entry, entry.read(HEAD))).find(
+    let found = (0..WAYS).map(|way| set.entry::<I>(way)).map(|entry| (entry, entry.read(HEAD))).find(
         #[inline(always)]
         |&(entry, head)| entry.matches(head, &key),
-    )?;
+    );
+    let (entry, head) = found.ok_or_else(miss)?;
     let (next_hop, validity) = (entry.read(NEXT_HOP), entry.read(VALIDITY));
     if entry.read(HEAD) != head
         || is_expired(head, now)
         || (validity >> 32) as u16 != current_version(Dependency::unpack(validity), origin)
     {
-        return None;
+        let is_busy = age(head, now) <= 2 * max_age(head) + 1;
+        return Err(Miss(miss().0 | if is_busy { Miss::RENEWAL } else { 0 }));
     }
     let [bytes @ .., _, _] = next_hop.to_ne_bytes();
     let operands =
         Operands { mac: Mac { bytes }, node: (next_hop >> 48) as u16, port: ((validity >> 48) as u16).to_ne_bytes() };
-    Some((action_table::get(head as u16, &frame.eth, origin)?, operands))
+    Ok((action_table::get(head as u16, &frame.eth, origin).ok_or_else(miss)?, operands))
 }
 
-/// A failed lookup: `| 0 | table, 2 bits | hash, 29 bits | origin, 32 bits |`.
+/// A failed lookup: `| 0 | table, 2 bits | renewal | hash, 28 bits | origin, 32 bits |`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(transparent)]
 pub(crate) struct Miss(pub(crate) u64);
@@ -204,13 +217,20 @@ pub(crate) struct Miss(pub(crate) u64);
 impl Miss {
     /// The packet is not cached.
     pub(crate) const NONE: Self = Self(0);
+    const RENEWAL: u64 = 1 << 60;
     const IPV4: u64 = 1 << 61;
     const IPV6: u64 = 1 << 62;
 
     #[inline(always)]
-    pub(crate) fn new<I: Table>(origin: u32, hash: u32) -> Self {
+    fn new<I: Table>(origin: u32, hash: u32) -> Self {
         let table = if I::WORDS == 1 { Self::IPV4 } else { Self::IPV6 };
-        Self(table | u64::from(hash << 3) << 29 | u64::from(origin))
+        Self(table | u64::from(hash << 4) << 28 | u64::from(origin))
+    }
+
+    /// Whether the flow has an entry that is outdated, or expired no longer ago than it had lasted.
+    #[inline(always)]
+    pub(crate) fn is_renewal(self) -> bool {
+        self.0 & Self::RENEWAL != 0
     }
 
     /// Caches a decision from this `generation` of the tables, for the packet whose transport header is at `l4`. False if there is no room.
@@ -232,6 +252,7 @@ impl Miss {
         let validity = u64::from(load::<u32, _>(&decision.dependencies, 0))
             | u64::from(current_version(decision.dependencies, origin)) << 32
             | u64::from(u16::from_ne_bytes(decision.operands.port)) << 48;
+        admission::note_entry((self.0 >> 32) as u32, now);
         // After the versions were read: they must not be newer than the tables.
         if maps::generation() != generation {
             return None;
@@ -263,6 +284,9 @@ pub(crate) fn invalidate(remote: &Addr, ports: Ports) {
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn invalidate_set(hash: u32, ports: u32, ip_version: u32) -> u32 {
+    if !admission::may_have_entry(hash, tick()) {
+        return 0;
+    }
     if ip_version == 4 {
         invalidate_in::<Ipv4Header>(hash, ports);
     } else {

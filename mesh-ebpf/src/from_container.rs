@@ -251,7 +251,7 @@ fn to_endpoint(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropRea
         decision.set_mac(mac);
     }
     if node == Endpoint::LOCAL {
-        decision.send(output::REDIRECT, ifindex);
+        decision.send(output::TO_TASK, ifindex);
         decision.count_departure(Counter::Local);
         return Ok(());
     }

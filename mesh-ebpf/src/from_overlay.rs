@@ -72,6 +72,8 @@ pub(crate) fn decide<P: Packet>(
     match ctx.headers.parse(packet, outer_len) {
         Err(DropReason::UnknownProtocol) => {
             lookup_task::<P>(ctx)?;
+            // The skb keeps the protocol of the tunnel, until the veth reads that of the frame.
+            ctx.decision.action.output = output::REDIRECT;
             return if is_ingress { Err(DropReason::NotPublished) } else { packet.decap(black_box(outer_len)) };
         }
         parsed => parsed?,
@@ -138,7 +140,7 @@ fn lookup_task<P: Packet>(ctx: &mut PacketContext) -> Result<(), DropReason> {
     let addr = endpoint.addr_of_family(&ctx.headers.ip.dst);
     ctx.task = Task { ifindex: endpoint.ifindex, mac, addr, backend: endpoint.backend, stats_id: 0, port: [0; 2] };
     ctx.decision.count_arrival(if P::IS_XDP { Counter::DecapXdp } else { Counter::DecapTc });
-    ctx.decision.send(output::REDIRECT, endpoint.ifindex);
+    ctx.decision.send(output::TO_TASK, endpoint.ifindex);
     Ok(())
 }
 

@@ -9,6 +9,7 @@
 #![expect(internal_features, reason = "compare-and-swap: see `maps::compare_exchange`")]
 
 mod action_table;
+mod admission;
 mod apply;
 mod backend_selector;
 mod bpf;

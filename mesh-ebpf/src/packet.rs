@@ -62,10 +62,16 @@ pub(crate) const MARK: u32 = 0x6d65_7368;
 #[unsafe(no_mangle)]
 static HELPERS: Global<u32> = Global::new(0);
 
+/// Whether the kernel has a feature of [`helper`].
+#[inline(always)]
+pub(crate) fn is_supported(feature: u32) -> bool {
+    HELPERS.load() & feature != 0
+}
+
 /// `flag` if the kernel has the feature, otherwise 0.
 #[inline(always)]
 fn if_supported(feature: u32, flag: u32) -> u64 {
-    if HELPERS.load() & feature != 0 { u64::from(flag) } else { 0 }
+    if is_supported(feature) { u64::from(flag) } else { 0 }
 }
 
 /// A frame in kernel memory.
@@ -478,7 +484,7 @@ impl Packet for TcPacket {
         let mut flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO) | if_supported(helper::DECAP_L4, helper::DECAP_L4_UDP_FLAG);
         let mut room = -(outer as i32);
         // The kernel needs the inner IP version to route the packet.
-        if HELPERS.load() & helper::DECAP_L3 == 0 {
+        if !is_supported(helper::DECAP_L3) {
             room -= self.change_proto(inner.ether_type);
         } else if inner.ether_type == ether_type::IPV6 {
             flags |= u64::from(BPF_F_ADJ_ROOM_DECAP_L3_IPV6);

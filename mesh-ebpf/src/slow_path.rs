@@ -9,7 +9,7 @@ use crate::decision::{flag, op};
 use crate::flow_cache::{Miss, flow_hash};
 use crate::packet::Packet;
 use crate::verdict::{Finish, Verdict};
-use crate::{apply, events, l4_ports, lb, maps, reject};
+use crate::{admission, apply, events, l4_ports, lb, maps, reject};
 
 /// The deciding part of a program.
 pub(crate) trait Hook<P: Packet> {
@@ -97,6 +97,7 @@ fn cache<P: Packet>(packet: P, ctx: &PacketContext) {
         return;
     }
     let is_full = ctx.decision.flags & !flag::EVERY_TICK == flag::CACHEABLE
+        && (ctx.miss.is_renewal() || admission::admits())
         && !ctx.miss.fill(&packet, ctx.headers.ip.payload_at, &ctx.decision, ctx.lookups.valid_generation());
     maps::count(if is_full { Counter::CacheFull } else { Counter::CacheMiss });
 }

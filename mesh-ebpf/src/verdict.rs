@@ -4,9 +4,9 @@ use aya_ebpf::bindings::{TC_ACT_SHOT, xdp_action};
 use mesh_common::drop::DropReason;
 use mesh_common::event::verdict;
 use mesh_common::header::EthAddrs;
-use mesh_common::node::LOOPBACK;
+use mesh_common::node::{LOOPBACK, helper, node_flag};
 
-use crate::packet::{Packet, TcPacket, XdpPacket};
+use crate::packet::{self, Packet, TcPacket, XdpPacket};
 use crate::{bpf, maps};
 
 /// `TCX_NEXT`, which clsact calls `TC_ACT_UNSPEC`.
@@ -19,6 +19,8 @@ pub(crate) const TC_NEXT: i32 = -1;
 pub(crate) struct Verdict(u64);
 
 impl Verdict {
+    /// A flag above the argument.
+    const TO_TASK: u64 = 1 << 40;
     /// Not decided yet.
     pub(crate) const ARRIVED: Self = Self::new(verdict::ARRIVED, 0);
     /// To the next program or the host's stack.
@@ -32,6 +34,12 @@ impl Verdict {
     #[inline(always)]
     pub(crate) fn redirect(ifindex: u32) -> Self {
         Self::new(verdict::REDIRECTED, ifindex)
+    }
+
+    /// A redirect that may skip the host side of the task's veth.
+    #[inline(always)]
+    pub(crate) fn to_task(ifindex: u32) -> Self {
+        Self(Self::redirect(ifindex).0 | Self::TO_TASK)
     }
 
     #[inline(always)]
@@ -78,6 +86,11 @@ impl Finish for TcPacket {
         let argument = verdict.argument();
         match verdict.kind() {
             verdict::PASSED => TC_NEXT.cast_unsigned(),
+            verdict::REDIRECTED if verdict.0 & Verdict::TO_TASK != 0 && has_peer_links() => {
+                // As the veth would: the host's marks mean nothing to the task.
+                self.mark(0);
+                bpf::redirect_peer(argument)
+            }
             verdict::REDIRECTED => bpf::redirect(argument),
             verdict::ROUTED => bpf::redirect_neigh(argument),
             verdict::TO_HOST => {
@@ -95,4 +108,10 @@ impl Finish for TcPacket {
             }
         }
     }
+}
+
+#[inline(always)]
+fn has_peer_links() -> bool {
+    packet::is_supported(helper::REDIRECT_PEER)
+        && maps::node_config().is_ok_and(|config| config.flags & node_flag::PEER_LINKS != 0)
 }

@@ -31,15 +31,9 @@ const CHARTS: &[Chart] = &[
     Chart { part: "live", name: "rates", title: "Mpps on one processor: more is better", columns: &["Mpps"] },
     Chart {
         part: "net",
-        name: "throughput",
-        title: "TCP, Gbit/s: more is better",
-        columns: &["TCP, 1 flow, Gbit/s", "TCP, 8 flows, Gbit/s"],
-    },
-    Chart {
-        part: "net",
-        name: "connections",
-        title: "HTTP requests a second, on a connection each: more is better",
-        columns: &["HTTP connections/s"],
+        name: "swarm",
+        title: "mesh with its defaults, Swarm being 1: more is better, except for round trips",
+        columns: &["mesh, vm", "mesh, frames"],
     },
     Chart {
         part: "api",

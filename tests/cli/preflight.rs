@@ -64,7 +64,7 @@ fn a_foreign_program_on_the_uplink_is_named_and_left_alone() {
     let mut meshd = node.meshd(RIGHT);
     meshd.start().unwrap();
     let said = meshd.log().unwrap();
-    assert!(said.contains("no native XDP") && said.contains("it runs another XDP program"), "{said}");
+    assert!(said.contains("although XDP was asked for") && said.contains("it runs another XDP program"), "{said}");
     assert_eq!(id(), before);
     meshd.terminate().unwrap();
     drop(foreign);

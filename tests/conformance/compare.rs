@@ -95,11 +95,8 @@ pub(crate) fn play() -> Result<Report> {
         host: format!("unix://{}", nodes.nodes[0].socket().display()),
         folder: folder.path(),
     };
-    let theirs = Side {
-        ns: &dockerd.bed.nodes[0].ns,
-        host: format!("unix://{}", dockerd.socket().display()),
-        folder: folder.path(),
-    };
+    let theirs =
+        Side { ns: &dockerd.host.ns, host: format!("unix://{}", dockerd.socket().display()), folder: folder.path() };
     let mut report = Report::default();
     match script(&ours, &theirs, &mut report) {
         Ok(played) => println!("{played} commands, each on dockerd and on mesh"),

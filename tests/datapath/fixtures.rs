@@ -277,7 +277,9 @@ impl Topology {
             routes.insert(subnet.parse().unwrap(), way(ifindex, family));
         }
         let esp = self.salt.map(|salt| Device { ifindex: ESP, salt });
-        Facts { interfaces, paths, addresses, routes, esp, ..Facts::default() }
+        // The uplink is a bond.
+        let members = [(UPLINK, vec!["member".to_owned()])].into();
+        Facts { interfaces, paths, addresses, routes, esp, members, ..Facts::default() }
     }
 
     /// A frame as one node sends it to another.

@@ -3,6 +3,7 @@
 use harness::packet::{Checksum, tcp, udp};
 use harness::prog_test_run::{Action, Hook, Node};
 use harness::{Packet, describe};
+use mesh_common::cache::ADMITTED_PER_TICK;
 use mesh_common::event::{EventConfig, consumer, event_mask};
 use mesh_daemon::datapath::balancing::Balancing;
 use mesh_daemon::datapath::desired::{PortRange, ReturnPath, Subnet};
@@ -193,6 +194,29 @@ fn a_connection_outlasts_a_tick_in_the_cache_unless_its_idle_time_matters() {
         });
         assert!(is_seen, "{balancing:?}");
     }
+}
+
+#[test]
+fn among_many_flows_of_one_packet_few_are_cached_and_a_busy_one_soon_is() {
+    let site = Site::new(topology(BOTH[0], &[web(1, 22)]), 1);
+    let node = &site.nodes[0];
+    let segment = |port: u32| {
+        tcp(&*format!("198.51.100.7:{port}"), "192.0.2.1:8080").macs(CLIENT_MAC, uplink_mac(0)).ack(1).build()
+    };
+    // Each CPU has its own count.
+    let mut cpus = nix::sched::CpuSet::new();
+    cpus.set(nix::sched::sched_getcpu().unwrap()).unwrap();
+    nix::sched::sched_setaffinity(nix::unistd::Pid::from_raw(0), &cpus).unwrap();
+    // A tick may begin during one attempt, but not during all.
+    let is_seen = (1..=8).any(|attempt| {
+        let frames: Vec<_> = (0..ADMITTED_PER_TICK + 33).map(|flow| segment(attempt * 4000 + flow)).collect();
+        frames.iter().for_each(|frame| drop(node.once(XDP, frame).unwrap()));
+        let (busy, seldom) = frames[ADMITTED_PER_TICK as usize..].split_last().unwrap();
+        let cached = seldom.iter().filter(|frame| node.run(XDP, frame).unwrap().cache_misses == 0).count();
+        assert!(node.flood(XDP, busy, 200).unwrap().cache_misses < 40);
+        (1..=3).contains(&cached)
+    });
+    assert!(is_seen);
 }
 
 #[test]

@@ -51,15 +51,28 @@ fn state(draining: bool) -> State {
 
 fn build() -> Result<Cluster> {
     heading("Topology");
-    let cluster = Cluster::start(&Plan { nodes: 3, clients: 1, ..Plan::default() }, state(false), &[])?;
+    let mut cluster = Cluster::prepare(&Plan { nodes: 3, clients: 1, ..Plan::default() }, state(false), &[])?;
+    for (meshd, mode) in cluster.meshd.iter_mut().zip(["eth0=on", "auto", "eth0=on"]) {
+        meshd.arguments = vec![format!("--xdp={mode}")];
+        meshd.start()?;
+    }
+    cluster.meshd.iter().try_for_each(|meshd| meshd.wait_for_neighbours(2))?;
     for (host, runs) in cluster.bed.nodes.iter().zip(["no task", "task web1, 10.0.9.2", "task web2, 10.0.9.3"]) {
         println!("{:8} {:12} meshd; {runs}", host.name, host.ip4.to_string());
     }
     let client = client(&cluster)?;
     println!("{:8} {:12} outside the cluster", client.name, client.ip4.to_string());
     println!("Service web: VIP 10.0.9.100 in overlay network {VNI}, port {PUBLISHED} published on every node.");
-    println!("On each node: XDP program `underlay` and TC program `underlay_bulk` on eth0, TC program `container`");
-    println!("on each task's link. No netfilter rule, no bridge, no proxy; one idle vxlan device, for GRO.");
+    println!(
+        "On each node: TC program `underlay_bulk` on eth0, with XDP program `underlay` in front of it or not, and TC"
+    );
+    println!(
+        "program `container` on each task's link. No netfilter rule, no bridge, no proxy; one idle vxlan device, for GRO."
+    );
+    for (host, meshd) in cluster.bed.nodes.iter().zip(&cluster.meshd) {
+        let (hook, reason) = meshd.hook(host.uplink)?;
+        println!("  {:6} {hook:4} {reason}", host.name);
+    }
     Ok(cluster)
 }
 
@@ -77,6 +90,7 @@ fn connectivity(cluster: &Cluster) -> Result<()> {
         (1, "Encap", "TC `container`: encapsulated in VXLAN, sent to node3"),
         (2, "DecapXdp", "XDP `underlay`: decapsulated, redirected to web2"),
         (2, "Encap", "TC `container`: the replies, back"),
+        (1, "DecapTc", "TC `underlay_bulk`: decapsulated, delivered to web1"),
     ] {
         let count = cluster.meshd[node].counter(counter)?;
         ensure!(count > 0, "{counter} of node{} is zero", node + 1);

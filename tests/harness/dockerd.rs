@@ -1,4 +1,4 @@
-//! Debian's dockerd as the only node of a Swarm, on a machine of its own: a network namespace, and a host name and a
+//! Debian's dockerd on a machine of its own: a network namespace, and a host name and a
 //! resolv.conf of its own. Unknown names fail at once: else each create waits for DNS.
 
 use std::path::Path;
@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use nix::sys::signal::Signal;
 
 use crate::process::Proc;
-use crate::topology::{Plan, Testbed};
+use crate::topology::{Host, Plan, Testbed};
 
 /// Time for it to start, and to end.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(60);
@@ -18,7 +18,7 @@ pub struct Dockerd {
     process: Option<Proc>,
     folder: tempfile::TempDir,
     /// Its machine.
-    pub bed: Testbed,
+    pub host: Host,
 }
 
 impl Dockerd {
@@ -28,21 +28,30 @@ impl Dockerd {
     /// Debian's docker.io is not installed, or does not start.
     pub fn start() -> Result<Self> {
         let bed = Testbed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })?;
+        Self::start_on(&bed.nodes[0])
+    }
+
+    /// Starts it on a machine of a testbed.
+    ///
+    /// # Errors
+    /// As [`Dockerd::start`].
+    pub fn start_on(host: &Host) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("mesh-dockerd-").tempdir()?;
         let path = |name: &str| folder.path().join(name).display().to_string();
         std::fs::write(folder.path().join("resolv.conf"), "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n")?;
         let script = format!(
-            "hostname node1 && mount --bind {} /etc/resolv.conf && exec dockerd --data-root {} --exec-root {} --pidfile {} --host unix://{}",
+            "hostname {} && mount --bind {} /etc/resolv.conf && exec dockerd --data-root {} --exec-root {} --pidfile {} --host unix://{}",
+            host.name,
             path("resolv.conf"),
             path("root"),
             path("exec"),
             path("pid"),
             path("docker.sock")
         );
-        let command = bed.nodes[0].ns.command(["unshare", "--uts", "--mount", "sh", "-c", &script]);
+        let command = host.ns.command(["unshare", "--uts", "--mount", "sh", "-c", &script]);
         let mut process = command.spawn().context("docker.io is installed")?;
         process.wait_line("API listen on", DAEMON_TIMEOUT)?;
-        Ok(Self { process: Some(process), folder, bed })
+        Ok(Self { process: Some(process), folder, host: host.clone() })
     }
 
     /// Its process.
@@ -62,7 +71,7 @@ impl Dockerd {
     pub fn load(&self, archive: &Path) -> Result<()> {
         let host = format!("unix://{}", self.socket().display());
         let archive = archive.display().to_string();
-        self.bed.nodes[0].ns.command(["docker", "--host", &host, "load", "-q", "-i", &archive]).run().map(drop)
+        self.host.ns.command(["docker", "--host", &host, "load", "-q", "-i", &archive]).run().map(drop)
     }
 }
 

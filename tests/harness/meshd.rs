@@ -171,7 +171,7 @@ pub struct Meshd {
     pub pins: PathBuf,
     /// The file it follows.
     pub file: PathBuf,
-    /// Further arguments, e.g. `--tc clsact`.
+    /// Further arguments, e.g. `--tc clsact`. Without `--xdp`, eth0 has XDP.
     pub arguments: Vec<String>,
     process: Option<Proc>,
     /// The logs of earlier runs.
@@ -206,6 +206,10 @@ impl Meshd {
         let mut argv = vec![meshd.into_os_string(), "--pin-dir".into(), self.pins.clone().into()];
         argv.extend(["datapath".into(), "--desired".into(), self.file.clone().into()]);
         argv.extend(["--status".into(), self.status_file().into()]);
+        // A veth gets TC by default.
+        if !self.arguments.iter().any(|argument| argument.starts_with("--xdp")) {
+            argv.push("--xdp=eth0=on".into());
+        }
         argv.extend(self.arguments.iter().map(Into::into));
         self.ns.spawn(argv)
     }
@@ -293,6 +297,15 @@ impl Meshd {
             [&[meshctl.as_os_str(), "datapath".as_ref()], &arguments.iter().map(AsRef::as_ref).collect::<Vec<_>>()[..]]
                 .concat();
         Ok(self.ns.command(argv).env("MESH_PIN_DIR", &self.pins))
+    }
+
+    /// The hook of an interface and the reason for it, as `meshctl datapath status` gives them.
+    pub fn hook(&self, interface: &str) -> Result<(String, String)> {
+        let status = self.meshctl_datapath(&["status", "--interval-ms", "10", "-o", "json"])?.run()?;
+        let status: Value = serde_json::from_str(&status.stdout).context("reading meshctl's JSON")?;
+        let row = status["hooks"].as_array().into_iter().flatten().find(|row| row["interface"] == interface);
+        let text = |column: &str| Some(row?[column].as_str()?.to_owned());
+        text("hook").zip(text("reason")).with_context(|| format!("no hook of {interface}: {status}"))
     }
 
     /// The elements of a map, by `meshctl maps dump -o json`.

@@ -19,7 +19,7 @@ use crate::image::Image;
 use crate::meshd::files_below;
 use crate::process::{Cmd, Output, Proc};
 use crate::registry;
-use crate::topology::{Host, Plan, Testbed};
+use crate::topology::{Host, Plan, Testbed, Wire};
 use crate::{Netns, api, program};
 
 /// Time for a daemon to start and to end.
@@ -37,7 +37,7 @@ pub struct Nodes {
     pub nodes: Vec<Node>,
     /// The machines.
     pub bed: Testbed,
-    _ports: XdpPass,
+    _ports: Option<XdpPass>,
 }
 
 /// A machine with a meshd: running, or to be started again.
@@ -52,6 +52,8 @@ pub struct Node {
     process: Option<Proc>,
     /// The logs of earlier runs.
     past: String,
+    /// Whether its uplink has XDP. Every second node does, so that each test of a swarm runs both hooks.
+    has_xdp: bool,
     runs: NodeOptions,
 }
 
@@ -94,7 +96,8 @@ impl Nodes {
 
     /// Starts nodes on an existing testbed; `runs` gives each node's options by index.
     pub fn start_on(bed: Testbed, image: &Image, runs: impl Fn(usize) -> NodeOptions) -> Result<Self> {
-        let ports = XdpPass::on_wire(&bed)?;
+        let is_fit_for_xdp = bed.carries == Wire::Frames;
+        let ports = is_fit_for_xdp.then(|| XdpPass::on_wire(&bed)).transpose()?;
         let (pins, folder) = (bed.pin_dir("nodes")?, bed.folder("nodes")?);
         let archive = folder.join("image.tar");
         image.write_tar(std::fs::File::create(&archive)?)?;
@@ -107,6 +110,7 @@ impl Nodes {
                 folder: folder.join(&host.name),
                 process: None,
                 past: String::new(),
+                has_xdp: is_fit_for_xdp && number % 2 == 1,
                 runs: runs(number),
             };
             if let Some(mib) = node.runs.root_disk {
@@ -276,6 +280,7 @@ impl Node {
         argv.push(self.runs.meshd.clone().map_or_else(|| program("meshd"), Ok)?.into());
         argv.extend(["--pin-dir".into(), self.pins.clone().into(), "node".into()]);
         argv.extend(["--root".into(), self.root().into(), "--run".into(), self.run_dir().into()]);
+        argv.extend((self.has_xdp && self.runs.meshd.is_none()).then(|| "--xdp=eth0=on".into()));
         argv.extend(self.runs.arguments.iter().map(Into::into));
         if let Some(socket) = &self.runs.engine {
             let host = format!("unix://{}", socket.display());

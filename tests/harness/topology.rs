@@ -67,6 +67,8 @@ pub struct Testbed {
     pub wire: Netns,
     /// The network behind the public NICs, if any. It sends from [`PUBLIC_CLIENT`].
     pub outside: Netns,
+    /// What the wire carries.
+    pub carries: Wire,
     lease: Arc<Lease>,
 }
 
@@ -169,7 +171,8 @@ impl Testbed {
         let host = |kind: &str, number: u8, last: u8| Host::planned(plan, &lease, format!("{kind}{number}"), last);
         let nodes: Vec<_> = (1..=plan.nodes).map(|number| host("node", number, number)).collect();
         let clients: Vec<_> = (1..=plan.clients).map(|number| host("client", number, 100 + number)).collect();
-        let bed = Self { nodes, clients, wire, outside: Netns::named(lease.name("outside")), lease };
+        let bed =
+            Self { nodes, clients, wire, outside: Netns::named(lease.name("outside")), carries: plan.wire, lease };
         bed.make(plan).with_context(|| format!("making test bed {}", bed.id()))?;
         Ok(bed)
     }
@@ -304,6 +307,13 @@ impl Host {
                 ethtool(wire, &self.port, &[&FRAMES[..], &["gro", "off"]].concat())
             }
         }
+    }
+
+    /// Names the network namespace of a container on this machine, so that programs can be run in it.
+    pub fn adopt(&self, name: &str, pid: u32) -> Result<Netns> {
+        let ns = Netns::named(self.lease.name(&format!("{}-{name}", self.name)));
+        crate::netns::ip_in_root(&[format!("netns attach {} {pid}", ns.name())])?;
+        Ok(ns)
     }
 
     /// Puts a task on this machine.

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::snapshot::AgentSnapshot;
-use crate::datapath::attach::TcMode;
+use crate::datapath::attach::AttachOptions;
 use crate::datapath::reconcile::Datapath;
 use crate::datapath::{Desired, Pins};
 use crate::report::chain;
@@ -24,8 +24,8 @@ const MAX_FAILURES: u32 = 4;
 pub struct DatapathConfig {
     /// Where maps and programs are pinned.
     pub pins: Pins,
-    /// How programs are attached to task links.
-    pub tc: TcMode,
+    /// How programs are attached.
+    pub attach: AttachOptions,
     /// Unix time in seconds, for drain deadlines.
     pub clock: fn() -> u64,
 }
@@ -64,8 +64,13 @@ impl DatapathDriver {
                 let done = match &mut datapath {
                     Some(datapath) => datapath.reconcile(&desired).await,
                     None => {
-                        match Datapath::start(self.config.pins.clone(), self.config.tc, self.config.clock, &desired)
-                            .await
+                        match Datapath::start(
+                            self.config.pins.clone(),
+                            self.config.attach.clone(),
+                            self.config.clock,
+                            &desired,
+                        )
+                        .await
                         {
                             Ok(started) => {
                                 datapath = Some(started);

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, Result};
 use clap::{CommandFactory as _, Parser, Subcommand};
 use jiff::Timestamp;
-use mesh_daemon::datapath::attach::TcMode;
+use mesh_daemon::datapath::attach::AttachOptions;
 use mesh_daemon::datapath::features::{self, Feature};
 use mesh_daemon::datapath::{Pins, file_driver, pins, reconcile};
 use mesh_daemon::node::{self, Remote};
@@ -115,9 +115,8 @@ struct NodeArgs {
     /// `meshctl swarm update --published-at`).
     #[arg(long, value_enum, value_name = "WHERE")]
     published_at: Option<node::PublishedAt>,
-    /// Attach mode for TC programs.
-    #[arg(long, value_enum, default_value_t)]
-    tc: TcMode,
+    #[command(flatten)]
+    attach: AttachOptions,
     /// Disable the use of a kernel feature; without xdp, TC handles all traffic (repeatable).
     #[arg(long, value_enum, value_name = "FEATURE", value_delimiter = ',')]
     disable_feature: Vec<Feature>,
@@ -140,9 +139,8 @@ enum Command {
         /// Path to the desired state (TOML), reloaded on change.
         #[arg(long, required_unless_present = "remove")]
         desired: Option<PathBuf>,
-        /// Attach mode for TC programs.
-        #[arg(long, value_enum, default_value_t)]
-        tc: TcMode,
+        #[command(flatten)]
+        attach: AttachOptions,
         /// Disable the use of a kernel feature; without xdp, TC handles all traffic (repeatable).
         #[arg(long, value_enum, value_name = "FEATURE", value_delimiter = ',')]
         disable_feature: Vec<Feature>,
@@ -319,9 +317,9 @@ fn pages(folder: &Path) -> Result<()> {
 async fn run(args: Args) -> Result<()> {
     let pins = Pins::new(args.pin_dir);
     match args.command {
-        Command::Datapath { desired: Some(file), tc, status, disable_feature, remove: _ } => {
+        Command::Datapath { desired: Some(file), attach, status, disable_feature, remove: _ } => {
             features::disable(&disable_feature);
-            Ok(file_driver::run(file, pins, tc, seconds, status).await?)
+            Ok(file_driver::run(file, pins, attach, seconds, status).await?)
         }
         Command::Datapath { desired: None, .. } => Ok(reconcile::remove(&pins).await?),
         Command::Node(args) if args.validate => Ok(node::validate(&args.config(pins))?),
@@ -374,7 +372,7 @@ impl NodeArgs {
                     certs_dir: Some(self.registry_certs),
                 },
             },
-            packets: node::DatapathConfig { pins, tc: self.tc, clock: seconds },
+            packets: node::DatapathConfig { pins, attach: self.attach, clock: seconds },
             generic_resources: self.node_generic_resource,
             root: self.root,
             run: self.run,

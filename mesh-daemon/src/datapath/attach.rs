@@ -15,8 +15,9 @@ use aya::programs::xdp::{XdpError, XdpLink};
 use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType, Xdp, XdpMode, tc};
 use serde::Serialize;
 
+use super::Pins;
 use super::features::Feature;
-use super::{Pins, xdp_extack};
+use super::xdp::{XdpRule, extack};
 
 /// The XDP program of the uplinks.
 pub const UNDERLAY: &str = "underlay";
@@ -124,23 +125,37 @@ impl TcMode {
     }
 }
 
-/// How an uplink's frames reach the programs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum UplinkMode {
-    /// By native XDP, and by TC what XDP leaves to be coalesced.
-    Xdp,
-    /// By TC alone, with the reason why native XDP is unavailable. Slower, but generic XDP would cost more than it
-    /// saves.
-    Tc(String),
+/// How programs are attached: the options that `meshd node` and `meshd datapath` share.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct AttachOptions {
+    /// Attach mode for TC programs.
+    #[arg(long, value_enum, default_value_t)]
+    pub tc: TcMode,
+    /// Use XDP in front of TC: auto (where the host's own traffic loses nothing by it), on or off; INTERFACE=MODE sets one
+    /// interface (repeatable).
+    #[arg(long, value_name = "MODE", value_delimiter = ',', default_value = "auto")]
+    pub xdp: Vec<XdpRule>,
 }
 
-/// Loads every program. The verifier sees them all before any is attached.
+/// Loads every program.
 ///
 /// # Errors
 /// One is missing or refused.
 pub fn load(ebpf: &mut Ebpf) -> Result<(), AttachError> {
-    let xdp = Feature::Xdp.is_present().then_some(UNDERLAY);
-    xdp.into_iter().chain(TC_PROGRAMS).try_for_each(|program| load_one(ebpf, program))
+    if Feature::Xdp.is_present() {
+        load_xdp(ebpf)?;
+    }
+    load_tc(ebpf)
+}
+
+/// Loads the TC programs. The verifier sees them all before any is attached.
+pub(super) fn load_tc(ebpf: &mut Ebpf) -> Result<(), AttachError> {
+    TC_PROGRAMS.into_iter().try_for_each(|program| load_one(ebpf, program))
+}
+
+/// Loads the XDP program, unless it is loaded. A node without XDP never pays for that.
+pub(super) fn load_xdp(ebpf: &mut Ebpf) -> Result<(), AttachError> {
+    if xdp(ebpf)?.fd().is_ok() { Ok(()) } else { load_one(ebpf, UNDERLAY) }
 }
 
 /// Loads one program, which takes the verifier a quarter of a second.
@@ -198,11 +213,12 @@ pub struct Target<'a> {
     pub is_l3: bool,
 }
 
-/// Attaches the XDP program to an uplink, or replaces the one of an earlier daemon.
+/// Attaches the XDP program, or replaces the one of an earlier daemon. Returns the reason if the driver refuses.
 ///
 /// # Errors
 /// The kernel refuses before it asks the driver.
-pub fn uplink_xdp(ebpf: &mut Ebpf, pins: &Pins, target: Target<'_>) -> Result<UplinkMode, AttachError> {
+pub fn native_xdp(ebpf: &mut Ebpf, pins: &Pins, target: Target<'_>) -> Result<Option<String>, AttachError> {
+    load_xdp(ebpf)?;
     let pin = pins.link(UNDERLAY, target.ifindex);
     let attach = |source| attach_error(UNDERLAY, target.name, source);
     let adopt = |source| AttachError::Adopt { program: UNDERLAY, interface: target.name.to_owned(), source };
@@ -215,7 +231,7 @@ pub fn uplink_xdp(ebpf: &mut Ebpf, pins: &Pins, target: Target<'_>) -> Result<Up
             let id = program.attach_to_link(link).map_err(attach)?;
             // Dropping the link closes our descriptor; the pin keeps it attached.
             program.take_link(id).map_err(attach)?;
-            return Ok(UplinkMode::Xdp);
+            return Ok(None);
         }
         // Another interface has reused the index: this link is defunct.
         std::fs::remove_file(&pin).map_err(AttachError::Clear)?;
@@ -224,18 +240,18 @@ pub fn uplink_xdp(ebpf: &mut Ebpf, pins: &Pins, target: Target<'_>) -> Result<Up
     let id = match program.attach_to_if_index(target.ifindex, XdpMode::Driver) {
         Ok(id) => id,
         Err(error) if matches!(errno(&error), Some(nix::libc::EBUSY | nix::libc::EEXIST)) => {
-            return Ok(UplinkMode::Tc("it runs another XDP program".to_owned()));
+            return Ok(Some("it runs another XDP program".to_owned()));
         }
         Err(error) if is_driver_error(&error) => {
-            let said = xdp_extack::of_xdp(target.ifindex, program.fd().map_err(attach)?.as_fd());
-            return Ok(UplinkMode::Tc(said.unwrap_or_else(|| root(&error))));
+            let said = extack::of_xdp(target.ifindex, program.fd().map_err(attach)?.as_fd());
+            return Ok(Some(said.unwrap_or_else(|| root(&error))));
         }
         Err(error) => return Err(attach(error)),
     };
     let link = program.take_link(id).map_err(attach)?;
     let link = FdLink::try_from(link).map_err(adopt)?;
     link.pin(&pin).map_err(|source| pin_error(UNDERLAY, target.name, source))?;
-    Ok(UplinkMode::Xdp)
+    Ok(None)
 }
 
 /// Attaches a TC program first on an interface's ingress, or replaces that of an earlier daemon.

@@ -12,7 +12,13 @@ pub const GRO: &str = "rx-gro";
 /// The card takes VLAN tags out of frames.
 pub(super) const VLAN_STRIPPING: &str = "rx-vlan-hw-parse";
 
+/// The card coalesces segments, and forgets their size.
+pub(super) const LRO: &str = "rx-lro";
+/// The card coalesces segments as GRO would.
+pub(super) const HARDWARE_GRO: &str = "rx-gro-hw";
+
 /// Commands of linux/ethtool.h.
+const GDRVINFO: u32 = 0x03;
 const GSTRINGS: u32 = 0x1b;
 const GSSET_INFO: u32 = 0x37;
 const GFEATURES: u32 = 0x3a;
@@ -43,12 +49,34 @@ pub fn set_features(link: &str, on: &[&str], off: &[&str]) -> io::Result<()> {
 /// # Errors
 /// There is no such link, or it does not say.
 pub fn is_on(link: &str, feature: &str) -> io::Result<bool> {
+    has(link, feature, |[_available, _requested, active, _fixed]| active)
+}
+
+/// Whether a feature is on, or would be if the driver did not object.
+pub(super) fn is_requested(link: &str, feature: &str) -> io::Result<bool> {
+    has(link, feature, |[available, requested, active, _fixed]| available & requested | active)
+}
+
+fn has(link: &str, feature: &str, bits: fn([u32; 4]) -> u32) -> io::Result<bool> {
     let Some(bit) = names(link)?.iter().position(|name| name == feature) else { return Ok(false) };
     let blocks = bit / 32 + 1;
     let mut words = [vec![GFEATURES, blocks as u32], vec![0; 4 * blocks]].concat();
-    // SAFETY: four words for each block that is asked for: available, requested, active, fixed.
+    // SAFETY: four words for each block that is asked for.
     unsafe { ethtool(link, &mut words) }?;
-    Ok(words[4 * blocks] >> (bit % 32) & 1 == 1)
+    Ok(words.last_chunk().is_some_and(|block| bits(*block) >> (bit % 32) & 1 == 1))
+}
+
+/// The name of the link's driver.
+pub(super) fn driver(link: &str) -> io::Result<String> {
+    let mut info = [0; 49];
+    info[0] = GDRVINFO;
+    // SAFETY: the size of `struct ethtool_drvinfo`.
+    unsafe { ethtool(link, &mut info) }?;
+    Ok(text(&info[1..=NAME_WORDS]))
+}
+
+fn text(words: &[u32]) -> String {
+    words.iter().flat_map(|word| word.to_ne_bytes()).take_while(|byte| *byte != 0).map(char::from).collect()
 }
 
 /// The features of this kernel, in the order of their bits.
@@ -60,8 +88,6 @@ fn names(link: &str) -> io::Result<Vec<String>> {
     let mut words = [vec![GSTRINGS, FEATURE_NAMES, count], vec![0; NAME_WORDS * count as usize]].concat();
     // SAFETY: room for all names, whose number is a constant of the kernel.
     unsafe { ethtool(link, &mut words) }?;
-    let bytes = |name: &[u32]| name.iter().flat_map(|word| word.to_ne_bytes()).collect::<Vec<_>>();
-    let text = |name| bytes(name).into_iter().take_while(|byte| *byte != 0).map(char::from).collect();
     Ok(words[3..].chunks(NAME_WORDS).map(text).collect())
 }
 

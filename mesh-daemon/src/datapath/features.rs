@@ -5,9 +5,9 @@ use std::sync::OnceLock;
 
 use clap::ValueEnum;
 use mesh_common::node::helper;
-use netlink_sys::{Socket, protocols::NETLINK_GENERIC};
 
 use super::sys::{self, Instruction};
+use super::xdp;
 
 /// An optional kernel feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -27,6 +27,8 @@ pub enum Feature {
     DecapL4,
     /// IPv6 flag of the checksum helper (6.16).
     CsumIpv6,
+    /// Delivery straight into a task's namespace (6.16). Without it packets pass the host side of the veth.
+    RedirectPeer,
 }
 
 /// The features that this process uses.
@@ -45,6 +47,7 @@ pub(super) fn helpers() -> u32 {
         (Feature::DecapL3, helper::DECAP_L3),
         (Feature::DecapL4, helper::DECAP_L4),
         (Feature::CsumIpv6, helper::CSUM_IPV6),
+        (Feature::RedirectPeer, helper::REDIRECT_PEER),
     ];
     bits.into_iter().filter(|(feature, _)| feature.is_present()).map(|(_, bit)| bit).sum()
 }
@@ -92,11 +95,15 @@ impl Feature {
                 sys::load(PROG_TYPE_SCHED_CLS, 0, &program).map(|_| true)
             }
             Self::Xdp => sys::load(PROG_TYPE_XDP, XDP_HAS_FRAGS, &[set(0, 0), EXIT]).map(|_| true),
-            Self::XdpJumbo => has_netdev_family(),
+            // Probing a redirect would need two NICs. The family that reports XDP features came with it, and stands in.
+            Self::XdpJumbo => Ok(xdp::netdev_family()?.is_some()),
             Self::Tcx => sys::query_tcx().map(|()| true),
             Self::DecapL3 => shrinks_with(DECAP_L3_IPV4),
             Self::DecapL4 => shrinks_with(helper::DECAP_L4_UDP_FLAG),
             Self::CsumIpv6 => probe_helper(L4_CSUM_REPLACE, [40, 0, 0, helper::IPV6_FLAG.cast_signed()]),
+            // The helper is older. It counts the packet for the task's link since 6.7 and clears its IPsec state since 6.15,
+            // which no probe shows. Stable kernels got these fixes before the checksum flag.
+            Self::RedirectPeer => Ok(Self::Tcx.probe()? && Self::CsumIpv6.probe()?),
         }
     }
 }
@@ -107,16 +114,4 @@ fn probe_helper(helper: i32, [a, b, c, d]: [i32; 4]) -> io::Result<bool> {
     let mut frame = [0; 128];
     frame[12..15].copy_from_slice(&[0x08, 0x00, 0x45]);
     Ok(sys::run(&sys::load(PROG_TYPE_SCHED_CLS, 0, &program)?, &frame)? == 0)
-}
-
-/// Probing a redirect would need two NICs. The generic netlink family `netdev`, which reports XDP features, came with
-/// it and stands in.
-fn has_netdev_family() -> io::Result<bool> {
-    const CONTROLLER: u16 = 0x10;
-    // The header of a request, the command `GETFAMILY`, and the attribute `FAMILY_NAME`.
-    let words: [u16; 12] = [32, 0, CONTROLLER, 1, 0, 0, 0, 0, 3, 0, 11, 2];
-    let request = [words.map(u16::to_le_bytes).as_flattened(), b"netdev\0\0"].concat();
-    let socket = Socket::new(NETLINK_GENERIC)?;
-    socket.send(&request, 0)?;
-    Ok(socket.recv_from_full()?.0.get(4..6) == Some(&CONTROLLER.to_le_bytes()))
 }

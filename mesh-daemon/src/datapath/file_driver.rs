@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tracing::{error, info};
 
-use super::attach::TcMode;
+use super::attach::AttachOptions;
 use super::reconcile::{Clock, Datapath, DatapathError};
 use super::status::{self, Status, StatusError};
 use super::toml_file::{self, FileError};
@@ -43,7 +43,7 @@ pub enum FileDriverError {
 pub async fn run(
     path: PathBuf,
     pins: Pins,
-    tc: TcMode,
+    options: AttachOptions,
     clock: Clock,
     status: Option<PathBuf>,
 ) -> Result<(), FileDriverError> {
@@ -51,7 +51,7 @@ pub async fn run(
     let mut interrupt = signal(SignalKind::interrupt()).map_err(FileDriverError::Signal)?;
     let mut version = Version::of(&path);
     let mut desired = toml_file::read(&path)?;
-    let mut datapath = Datapath::start(pins, tc, clock, &desired).await?;
+    let mut datapath = Datapath::start(pins, options, clock, &desired).await?;
     let mut updates = datapath.watch();
     updates.mark_changed();
     info!(file = %path.display(), "ready");

@@ -22,6 +22,7 @@ mod gro_device;
 mod legacy;
 pub mod loader;
 mod loopback;
+mod lro;
 pub mod maglev;
 mod map_types;
 pub mod maps;
@@ -42,8 +43,7 @@ pub mod subnet;
 mod sys;
 pub mod tables;
 pub mod toml_file;
-mod xdp;
-mod xdp_extack;
+pub mod xdp;
 
 pub use desired::Desired;
 pub use mesh_common::addr::Mac;

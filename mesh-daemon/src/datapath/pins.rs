@@ -49,6 +49,16 @@ impl Pins {
         self.root.join("memory")
     }
 
+    /// Where the choice of each interface's hook is recorded. Not versioned.
+    pub fn hooks(&self) -> PathBuf {
+        self.root.join("hooks")
+    }
+
+    /// Where `meshctl datapath compare` asks for other hooks. Not versioned.
+    pub fn trial(&self) -> PathBuf {
+        self.root.join("trial")
+    }
+
     /// The pin of one map.
     pub fn map(&self, name: &str) -> PathBuf {
         self.maps().join(name)

@@ -8,7 +8,7 @@ use mesh_common::flow::{Flow, SERVICE_ENTRY, state};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use super::attach::{self, AttachError, Target, TcMode, UplinkMode};
+use super::attach::{self, AttachError, AttachOptions, Target, TcMode};
 use super::balancing::Balancing;
 use super::clsact;
 use super::desired::Desired;
@@ -18,6 +18,7 @@ use super::gro_device::{self, GroDevice};
 use super::legacy::Legacy;
 use super::loader::{self, LoadError};
 use super::loopback;
+use super::lro;
 use super::maps::{self, Maps, MapsError};
 use super::names;
 use super::netlink::NetlinkError;
@@ -28,7 +29,7 @@ use super::render::{Unresolved, render};
 use super::reserved::Reserved;
 use super::status::{self, Drains, Status};
 use super::tables::{Tables, plan};
-use super::xdp;
+use super::xdp::{Hooks, Named};
 use crate::malloc;
 use crate::report::chain;
 
@@ -86,9 +87,7 @@ pub struct Datapath {
     attached: BTreeMap<(&'static str, u32), u32>,
     /// The uplinks of the state in force.
     uplinks: Vec<String>,
-    /// Uplinks whose driver refused XDP, and why it is not tried on others.
-    xdp_refused: BTreeSet<u32>,
-    xdp_ruled_out: BTreeMap<u32, &'static str>,
+    hooks: Hooks,
     /// Interfaces on whose clsact qdisc our filters were seen.
     on_clsact: BTreeSet<u32>,
     gro_device: GroDevice,
@@ -114,13 +113,18 @@ impl Datapath {
     ///
     /// # Errors
     /// The host is unfit, an uplink is missing, or the kernel refuses something.
-    pub async fn start(pins: Pins, tc: TcMode, clock: Clock, desired: &Desired) -> Result<Self, DatapathError> {
+    pub async fn start(
+        pins: Pins,
+        options: AttachOptions,
+        clock: Clock,
+        desired: &Desired,
+    ) -> Result<Self, DatapathError> {
         Host::inspect(pins.root()).check(pins.root())?;
         let mut observer = Observer::open()?;
         let facts = observer.read(desired).await?;
         check_uplinks(desired, &facts)?;
         let fresh = !pins.root().exists();
-        let result = Self::load(pins.clone(), tc, clock, observer, desired, &facts).await;
+        let result = Self::load(pins.clone(), options, clock, observer, desired, &facts).await;
         if result.is_err() && fresh {
             remove(&pins).await?;
         }
@@ -129,7 +133,7 @@ impl Datapath {
 
     async fn load(
         pins: Pins,
-        tc: TcMode,
+        options: AttachOptions,
         clock: Clock,
         observer: Observer,
         desired: &Desired,
@@ -141,7 +145,7 @@ impl Datapath {
         let tables = maps.tables()?;
         let mut datapath = Self {
             pins,
-            tc,
+            tc: options.tc,
             clock,
             ebpf,
             maps,
@@ -153,8 +157,7 @@ impl Datapath {
             waiting: Vec::new(),
             attached: BTreeMap::new(),
             uplinks: desired.node.uplinks.clone(),
-            xdp_refused: BTreeSet::new(),
-            xdp_ruled_out: BTreeMap::new(),
+            hooks: Hooks::new(options.xdp),
             on_clsact: BTreeSet::new(),
             gro_device: GroDevice::default(),
             path_mtus: PathMtus::default(),
@@ -166,7 +169,7 @@ impl Datapath {
         };
         // The previous daemon's programs use these maps during the seconds that the verifier needs for the new ones.
         datapath.write(desired, facts, (datapath.clock)())?;
-        attach::load(&mut datapath.ebpf)?;
+        attach::load_tc(&mut datapath.ebpf)?;
         names::pin(&mut datapath.ebpf, &datapath.pins)?;
         loopback::open(&datapath.pins.memory());
         datapath.apply(desired, facts).await?;
@@ -282,32 +285,23 @@ impl Datapath {
         // Tunnels that end at an address of the loopback interface come in by the devices.
         let uplinks: Vec<_> =
             existing(&desired.node.uplinks, facts).filter(|(name, _)| *name != attach::LOOPBACK).collect();
-        let skip_reasons = xdp::skip_reasons(&uplinks, facts, &self.xdp_refused);
-        for (name, interface) in uplinks {
-            let cause = skip_reasons.get(&interface.ifindex);
-            if cause.is_some() && cause != self.xdp_ruled_out.get(&interface.ifindex) {
-                warn!(uplink = name, cause, "no native XDP; TC takes all its traffic");
-            }
-            // TC first: XDP leaves bulk traffic to it.
-            for program in tc_programs(interface).iter().copied().chain(cause.is_none().then_some(attach::UNDERLAY)) {
+        self.hooks.plan_uplinks(&self.pins, &uplinks, facts);
+        if uplinks.iter().any(|(_, uplink)| self.hooks.wants_xdp(uplink.ifindex)) {
+            // Before any attachment, so that the programs of two versions run together only for a moment.
+            attach::load_xdp(&mut self.ebpf)?;
+        }
+        for (name, interface) in &uplinks {
+            for program in self.programs(interface) {
                 wanted.insert((program, interface.ifindex));
                 self.attach_one(program, target(name, interface))?;
             }
         }
-        self.xdp_ruled_out = skip_reasons;
-        // By TC alone: what comes in here may have to leave by another interface, which XDP cannot do with all drivers.
-        for (name, interface) in facts.devices(&desired.node) {
-            for program in tc_programs(interface).iter().copied() {
-                wanted.insert((program, interface.ifindex));
-                if let Err(error) = self.attach_one(program, target(name, interface)) {
-                    warn!(
-                        interface = name,
-                        error = chain(&error),
-                        "failed to attach; published ports are unreachable on this interface"
-                    );
-                    // Recorded, so that the failure is not retried on every pass.
-                    self.attached.insert((program, interface.ifindex), interface.mtu);
-                }
+        let devices: Vec<_> = facts.devices(&desired.node).collect();
+        self.hooks.plan_devices(&uplinks, &devices, facts);
+        for device in &devices {
+            for program in self.programs(device.1) {
+                wanted.insert((program, device.1.ifindex));
+                self.attach_to_device(program, *device);
             }
         }
         for (name, interface) in existing(desired.endpoints.iter().filter_map(|endpoint| endpoint.link.as_ref()), facts)
@@ -325,7 +319,28 @@ impl Datapath {
             }
         }
         self.detect_lost_filters().await;
-        self.detach(facts, &wanted).await
+        self.detach(facts, &wanted).await?;
+        self.hooks.record(&self.pins, &[uplinks, devices].concat());
+        Ok(())
+    }
+
+    /// The programs of an interface by which clients or tunnels arrive, in reverse order: each is attached in front.
+    fn programs(&self, interface: &Interface) -> Vec<&'static str> {
+        let xdp = self.hooks.wants_xdp(interface.ifindex).then_some(attach::UNDERLAY);
+        [Some(attach::UNDERLAY_BULK), interface.is_l3.then_some(attach::FRAME), xdp].into_iter().flatten().collect()
+    }
+
+    /// A failure on an interface that is no uplink stops nothing else.
+    fn attach_to_device(&mut self, program: &'static str, (name, interface): Named<'_>) {
+        let Err(error) = self.attach_one(program, target(name, interface)) else { return };
+        // Recorded, so that the failure is not retried on every pass.
+        self.attached.insert((program, interface.ifindex), interface.mtu);
+        let error = chain(&error);
+        if program == attach::UNDERLAY {
+            self.hooks.set_refusal(interface.ifindex, Some(error));
+        } else {
+            warn!(interface = name, error, "failed to attach; published ports are unreachable on this interface");
+        }
     }
 
     /// Scripts that shape traffic begin by removing a card's qdiscs, and our filters go with them.
@@ -366,17 +381,12 @@ impl Datapath {
         if self.attached.insert((program, target.ifindex), target.mtu) == Some(target.mtu) {
             return Ok(());
         }
+        if program == attach::UNDERLAY_BULK {
+            lro::disable(&self.pins.memory(), target.name, target.ifindex);
+        }
         let result = match program {
-            attach::UNDERLAY => attach::uplink_xdp(&mut self.ebpf, &self.pins, target).map(|mode| match mode {
-                UplinkMode::Xdp => {
-                    self.xdp_refused.remove(&target.ifindex);
-                    info!(uplink = target.name, "native XDP");
-                }
-                UplinkMode::Tc(cause) => {
-                    self.xdp_refused.insert(target.ifindex);
-                    warn!(uplink = target.name, cause, "no native XDP; TC takes all its traffic");
-                }
-            }),
+            attach::UNDERLAY => attach::native_xdp(&mut self.ebpf, &self.pins, target)
+                .map(|refusal| self.hooks.set_refusal(target.ifindex, refusal)),
             _ => attach::ingress(&mut self.ebpf, &self.pins, self.tc, program, target),
         };
         let Err(error) = result else { return Ok(()) };
@@ -437,6 +447,7 @@ pub async fn remove(pins: &Pins) -> Result<(), DatapathError> {
     gro_device::remove(observer.handle(), &facts).await?;
     esp::remove(observer.handle(), &facts).await?;
     loopback::close(&pins.memory());
+    lro::restore(&pins.memory(), &facts);
     // Of another version's maps nothing is known.
     if let Ok(tables) = Maps::open(pins).and_then(|maps| maps.tables()) {
         Reserved::of(&tables).end();
@@ -447,11 +458,6 @@ pub async fn remove(pins: &Pins) -> Result<(), DatapathError> {
 fn target<'a>(name: &'a str, interface: &Interface) -> Target<'a> {
     let Interface { ifindex, mtu, xdp_program, is_l3, .. } = *interface;
     Target { name, ifindex, mtu, xdp_program, is_l3 }
-}
-
-/// The TC programs of an uplink, in reverse order: each is attached in front.
-fn tc_programs(interface: &Interface) -> &'static [&'static str] {
-    if interface.is_l3 { &[attach::UNDERLAY_BULK, attach::FRAME] } else { &[attach::UNDERLAY_BULK] }
 }
 
 /// The interfaces of these names that there are.

@@ -450,6 +450,7 @@ async fn announce_leaving(
 fn doctor(context: &NodeContext, parts: ManagerConfig) -> doctor::Doctor {
     doctor::Doctor {
         pins: context.packets.pins.clone(),
+        xdp: context.packets.attach.xdp.clone(),
         key_store: parts.key_store,
         remotes: parts.remotes,
         peers: parts.peers,

@@ -144,19 +144,6 @@ fn mac_swap(ctx: XdpContext) -> u32 {
     xdp_action::XDP_TX
 }
 
-/// Forwards IPv4 between the hosts of a testbed, whose MACs end in the last byte of their addresses.
-#[xdp(frags)]
-fn relay(ctx: XdpContext) -> u32 {
-    let Some(frame) = at::<[u8; 34]>(ctx.data(), ctx.data_end(), 0) else { return xdp_action::XDP_PASS };
-    // SAFETY: `at` checked the bounds.
-    let frame = unsafe { &mut *frame };
-    if frame[12..14] != [8, 0] {
-        return xdp_action::XDP_PASS;
-    }
-    (frame[11], frame[5]) = (frame[5], frame[33]);
-    xdp_action::XDP_TX
-}
-
 /// Counts and drops frames.
 #[xdp(frags)]
 fn sink(_: XdpContext) -> u32 {

@@ -135,9 +135,9 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
     let nodes = Nodes::start(&Plan { nodes: 1, clients: 0, ..Plan::default() }, &image)?;
     let dockerd = Dockerd::start()?;
     dockerd.load(&archive)?;
-    let theirs = Side { ns: dockerd.bed.nodes[0].ns.clone(), socket: dockerd.socket() };
+    let theirs = Side { ns: dockerd.host.ns.clone(), socket: dockerd.socket() };
     let ours = Side { ns: nodes.nodes[0].ns().clone(), socket: nodes.nodes[0].socket() };
-    theirs.docker(&["swarm", "init", "--advertise-addr", &dockerd.bed.nodes[0].ip4.to_string()])?;
+    theirs.docker(&["swarm", "init", "--advertise-addr", &dockerd.host.ip4.to_string()])?;
     nodes.form(1)?;
     for side in [&theirs, &ours] {
         side.fill()?;

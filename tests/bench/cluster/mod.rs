@@ -83,7 +83,7 @@ fn of_one(effort: Effort) -> Result<Vec<Row>> {
     nodes.form(1)?;
     let dockerd = Dockerd::start()?;
     dockerd.load(&archive)?;
-    let init = json!({ "ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": dockerd.bed.nodes[0].ip4.to_string() });
+    let init = json!({ "ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": dockerd.host.ip4.to_string() });
     ask(&dockerd.socket(), "POST", "/swarm/init", Some(&init))?;
     let (ours, theirs) = (nodes.nodes[0].socket(), dockerd.socket());
     let (mut own, mut beside) = (Times::default(), Times::default());

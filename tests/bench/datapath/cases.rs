@@ -32,6 +32,8 @@ pub(super) enum Mode {
     Parallel,
     /// One system call per packet.
     Single,
+    /// Driven with one system call per packet, and each flow has one packet in the whole row.
+    Seldom,
 }
 
 /// One row.
@@ -142,6 +144,8 @@ fn known_flows() -> Vec<Case> {
         datagrams("100,000 UDP flows, 10 changes/s of their service").with(Mode::Churn),
         published("200,000 flows, remote task", PORT_REMOTE, 2 * MANY),
         published("1,000,000 flows, remote task", PORT_REMOTE, 10 * MANY),
+        published("flows seen seldom, remote task", PORT_REMOTE, MANY).with(Mode::Seldom),
+        published("flows seen seldom, local task", PORT_B, MANY).with(Mode::Seldom),
         Case::new(
             "flow of the host: passed",
             "underlay",

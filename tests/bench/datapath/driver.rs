@@ -18,8 +18,8 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/be
 
 /// Bytes of every packet of the benchmark.
 pub(crate) const FRAME: usize = 128;
-const XDP_PROGRAMS: [&str; 8] =
-    ["drive_xdp", "drive_linear", "empty_xdp", "empty_linear", "mac_swap", "reference_balancer", "relay", "sink"];
+const XDP_PROGRAMS: [&str; 7] =
+    ["drive_xdp", "drive_linear", "empty_xdp", "empty_linear", "mac_swap", "reference_balancer", "sink"];
 const TC_PROGRAMS: [&str; 2] = ["drive_tc", "empty_tc"];
 
 /// `Script` of bench-ebpf: the packet, then six numbers.

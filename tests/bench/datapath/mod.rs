@@ -23,7 +23,7 @@ use crate::stats::{median, spread};
 
 /// Packets per system call: fewer new flows than a CPU records in a second.
 const SLICE: u32 = 100_000;
-/// Packets of [`Mode::Single`] in a round.
+/// Packets of [`Mode::Single`] and [`Mode::Seldom`] in a round.
 const SINGLE_PACKETS: u32 = 5_000;
 /// New flows that fill the tables.
 const FILL: u32 = 7 * SLICE;
@@ -63,7 +63,7 @@ fn table(testbed: &Testbed, effort: Effort, cases: Vec<Case>, mut katran: Option
             Some(katran) => katran.take_connections(drivers[0].object())?,
             None => reference::configure(drivers[0].object())?,
         }
-        let mut bench = Bench { drivers, fixture, katran: katran.as_mut(), fresh: 0 };
+        let mut bench = Bench { drivers, fixture, katran: katran.as_mut(), fresh: 0, seen: 0 };
         let _ = writeln!(text, "{}", bench.row(&case, rounds).context(case.name)?);
     }
     let _ = write!(text, "\nMedians of {rounds} rounds; ± is half the distance between the quartiles.\n");
@@ -78,6 +78,8 @@ struct Bench<'a> {
     katran: Option<&'a mut Katran>,
     /// The first flow that has not been used.
     fresh: u32,
+    /// The flows that [`Mode::Seldom`] has used.
+    seen: u32,
 }
 
 /// What runs the packets of a case.
@@ -127,7 +129,7 @@ impl Bench<'_> {
 
     /// Sends one packet of each known flow: the subject has been idle while the other ran.
     fn warm_up(&mut self, subject: Subject, case: &Case) -> Result<()> {
-        if (SLICE..=2 * SLICE).contains(&case.script.flows) {
+        if case.mode != Mode::Seldom && (SLICE..=2 * SLICE).contains(&case.script.flows) {
             self.drive(subject, case, case.script.flows / SLICE)?;
         }
         Ok(())
@@ -137,6 +139,7 @@ impl Bench<'_> {
     fn round(&mut self, subject: Subject, case: &Case) -> Result<f64> {
         let run = match case.mode {
             Mode::Single => driver::single(self.program(subject, case)?, &case.script, SINGLE_PACKETS)?,
+            Mode::Seldom => self.seldom(subject, case)?,
             _ => self.drive(subject, case, if subject == Subject::Empty { 3 } else { slices(case) })?,
         };
         ensure!(
@@ -146,6 +149,19 @@ impl Bench<'_> {
             case.action
         );
         Ok(run.ns)
+    }
+
+    /// The mean time for the next flows, which have had no packet since their first.
+    fn seldom(&mut self, subject: Subject, case: &Case) -> Result<Run> {
+        let program = driver::fd_of(self.program(subject, case)?)?;
+        // Each subject has its own tables, so both may take the same flows.
+        self.seen += if subject == Subject::Mesh { SINGLE_PACKETS } else { 0 };
+        let flows = self.seen - SINGLE_PACKETS..self.seen;
+        let runs =
+            flows.map(|first| self.drivers[0].drive(case.hook, &program, &Script { first, ..case.script.clone() }, 1));
+        let runs = runs.collect::<Result<Vec<_>>>()?;
+        let ns = runs.iter().map(|run| run.ns).sum::<f64>() / f64::from(SINGLE_PACKETS);
+        Ok(Run { ns, ..*runs.last().context("no packets")? })
     }
 
     fn program(&self, subject: Subject, case: &Case) -> Result<&aya::programs::Program> {
@@ -198,7 +214,7 @@ fn slices(case: &Case) -> u32 {
 /// Packets of a round.
 fn packets(case: &Case) -> u32 {
     match case.mode {
-        Mode::Single => SINGLE_PACKETS,
+        Mode::Single | Mode::Seldom => SINGLE_PACKETS,
         Mode::Parallel => 2 * slices(case) * SLICE,
         Mode::Driven | Mode::Churn | Mode::Flood => slices(case) * SLICE,
     }

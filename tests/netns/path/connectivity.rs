@@ -4,7 +4,7 @@ use harness::clients::{Ping, iperf3};
 use harness::meshd::{State, TaskSpec, VNI};
 use harness::{Capture, Plan, Transport, clients, describe, servers};
 
-use super::{assert_no_drops, assert_pings, cluster};
+use super::{TC, assert_no_drops, assert_pings, cluster};
 
 fn two_tasks(underlay_v6: bool) -> State {
     let tasks = vec![TaskSpec::new("one", 0, 2), TaskSpec::new("two", 1, 3)];
@@ -45,8 +45,9 @@ fn check(underlay_v6: bool, arguments: &[&str]) {
         assert!(!asks && !bare, "{text}");
         assert!(!text.contains("BAD"), "{text}");
     }
+    let datagrams = if arguments == TC { "DecapTc" } else { "DecapXdp" };
     for meshd in &cluster.meshd {
-        for (counter, least) in [("DecapXdp", 42), ("DecapTc", 10), ("Encap", 100), ("NeighbourAnswered", 2)] {
+        for (counter, least) in [(datagrams, 42), ("DecapTc", 10), ("Encap", 100), ("NeighbourAnswered", 2)] {
             let count = meshd.counter(counter).unwrap();
             assert!(count >= least, "{counter} is {count}");
         }
@@ -67,4 +68,9 @@ fn tasks_reach_each_other_over_an_ipv6_underlay() {
 #[test]
 fn tasks_reach_each_other_by_clsact() {
     check(false, &["--tc", "clsact"]);
+}
+
+#[test]
+fn tasks_reach_each_other_by_tc_alone() {
+    check(false, TC);
 }

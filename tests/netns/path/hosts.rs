@@ -176,7 +176,7 @@ fn datagrams_of_every_size_reach_a_task_and_come_back() {
 
 /// The addresses of the wire move to a device on top of eth0.
 fn check_stacked(make: &str) {
-    let mut cluster = prepare(&[]);
+    let mut cluster = prepare(&["--xdp=top=on"]);
     for Host { ns, ip4, ip6, .. } in cluster.bed.hosts() {
         ip(ns, &format!("addr flush dev eth0; link set eth0 down; {make}; link set eth0 up; link set top up"));
         ip(ns, &format!("addr add {ip4}/24 dev top; addr add {ip6}/64 dev top nodad"));

@@ -7,6 +7,7 @@ mod clsact;
 mod connectivity;
 mod drain;
 mod encrypted;
+mod hooks;
 mod hosts;
 mod interop;
 mod jumbo;
@@ -25,6 +26,9 @@ use std::net::IpAddr;
 use harness::clients::{Ping, ping};
 use harness::meshd::{Cluster, Meshd, State};
 use harness::{Host, Netns, Plan};
+
+/// The arguments of a daemon with its default hook, which on a veth is TC.
+const TC: &[&str] = &["--xdp=auto"];
 
 /// A cluster, or a failed test: never a skipped one.
 #[track_caller]

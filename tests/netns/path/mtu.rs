@@ -7,7 +7,7 @@ use harness::meshd::{Cluster, State, TaskSpec};
 use harness::process::Proc;
 use harness::{Plan, Task, TaskPlan, Transport, servers};
 
-use super::{addresses, assert_no_drops, assert_pings, cluster};
+use super::{TC, addresses, assert_no_drops, assert_pings, cluster};
 
 pub(super) const PORT: u16 = 5201;
 pub(super) const SERVICES: &str = r#"
@@ -95,6 +95,25 @@ fn long_datagrams_and_echoes_reach_a_service_in_fragments() {
     let long = Ping { size: 4000, ..Ping::default() };
     for vip in ["10.0.9.100".parse::<IpAddr>().unwrap(), "fd00:9::100".parse().unwrap()] {
         assert_pings(neighbour, vip, &long);
+    }
+}
+
+/// As between virtual machines of one hypervisor.
+#[test]
+fn a_client_whose_checksums_are_unfinished_learns_the_mtu_of_the_tunnel() {
+    let tasks = vec![TaskSpec::new("web1", 0, 2).of("web")];
+    let cluster = cluster(&Plan::default(), State { services: SERVICES.to_owned(), tasks, ..State::default() }, TC);
+    let (client, node) = (&cluster.bed.clients[0].ns, &cluster.bed.nodes[1]);
+    client.run(["ethtool", "-K", "eth0", "tx", "on"]).unwrap();
+    cluster.bed.wire.run(["ethtool", "-K", &node.port, "tx", "on"]).unwrap();
+    for address in addresses(node) {
+        let (own, payload) = if address.is_ipv4() { ("0.0.0.0:0", 1472) } else { ("[::]:0", 1452) };
+        let socket = client.enter(|| std::net::UdpSocket::bind(own)).unwrap().unwrap();
+        let has_learnt = (0..100).any(|_| {
+            socket.send_to(&vec![0; payload], (address, PORT)).unwrap();
+            client.run(["ip", "route", "get", &address.to_string()]).unwrap().stdout.contains("mtu 1450")
+        });
+        assert!(has_learnt, "{address}");
     }
 }
 

@@ -8,7 +8,7 @@ use harness::process::Proc;
 use harness::{Capture, Plan, Transport, describe, servers};
 
 use super::clients::{LongConnection, assert_reaches_all, assert_tcp_refused, assert_udp_refused, failed_requests};
-use super::{addresses, assert_no_drops, cluster, drops};
+use super::{TC, addresses, assert_no_drops, cluster, drops};
 
 /// What two services of two tasks each, and one of none, are published as.
 const TUNNEL: u16 = 8080;
@@ -96,6 +96,14 @@ fn every_node_answers_for_every_task_and_the_task_sees_the_client() {
             assert!(with_tasks.counter(counter).unwrap() > 500, "{counter}");
         }
     }
+}
+
+#[test]
+fn every_node_answers_by_tc_alone() {
+    let cluster = cluster(&Plan { clients: 1, ..plan() }, state(), TC);
+    let _servers = serve(&cluster);
+    check(&cluster, TUNNEL, ["tunnel1", "tunnel2"]);
+    check_return_path(&cluster, DIRECT, ["direct1", "direct2"], true);
 }
 
 /// One packet tells the return path: which cable the reply of the second node's task leaves by.

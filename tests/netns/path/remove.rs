@@ -27,6 +27,9 @@ fn objects(meshd: &Meshd) -> BTreeSet<(&'static str, u64)> {
     let mut objects = BTreeSet::new();
     for pin in files_below(&meshd.pins) {
         let is_in = |folder: &str| pin.parent().is_some_and(|parent| parent.ends_with(folder));
+        if is_in("hooks") {
+            continue;
+        }
         let kind = if is_in("links") {
             "link"
         } else if is_in("maps") {

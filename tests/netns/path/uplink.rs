@@ -25,7 +25,7 @@ fn where_the_driver_refuses_xdp_tc_takes_all_and_the_log_has_its_words() {
         assert_pings(&cluster.tasks[0].ns, address, &Ping::default());
     }
     let said = cluster.meshd[0].log().unwrap();
-    assert!(said.contains("no native XDP") && said.contains("number of rx queues"), "{said}");
+    assert!(said.contains("although XDP was asked for") && said.contains("number of rx queues"), "{said}");
     assert_eq!(cluster.meshd[0].counter("DecapXdp").unwrap(), 0);
     assert!(cluster.meshd[1].counter("DecapXdp").unwrap() > 0);
     assert_no_drops(&cluster);
@@ -43,7 +43,7 @@ fn an_uplink_that_is_given_longer_frames_carries_them_at_once() {
     }
     for (host, meshd) in cluster.bed.nodes.iter().zip(&cluster.meshd) {
         set(host, 9000);
-        let is_new = |meshd: &Meshd| Ok(meshd.log()?.matches("native XDP").count() == 2);
+        let is_new = |meshd: &Meshd| Ok(meshd.log()?.contains("mtu=9000"));
         meshd.wait_until("attach anew", is_new).unwrap();
     }
     let long = Ping { size: 8800, dont_fragment: true, count: 20, ..Ping::default() };

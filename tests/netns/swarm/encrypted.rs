@@ -101,7 +101,7 @@ fn esp_in_udp_carries_an_encrypted_ingress_network_through_a_nat_that_drops_prot
         nodes.until(&format!("{check} is {level}"), |nodes| Ok(found(nodes) == 2)).unwrap();
     };
     // In qemu, the programs take minutes to load, and longer beside `doctor`.
-    let are_attached = |_: &Nodes| Ok(first.log()?.contains("native XDP") && second.log()?.contains("native XDP"));
+    let are_attached = |_: &Nodes| Ok(first.log()?.contains("hook: ") && second.log()?.contains("hook: "));
     let wait = || nodes.until("the programs are attached", are_attached);
     (0..4).fold(wait(), |waited, _| waited.or_else(|_| wait())).unwrap();
     both_find("warning", "protocol 50");

@@ -127,16 +127,7 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
             package("e2fsprogs", "/usr/sbin/mkfs.ext4", "tests make disks for volumes, and disks to fill"),
         ],
     ),
-    (
-        Purpose::All,
-        &[
-            package("wrk", "/usr/bin/wrk", "benchmarks measure requests and their latency"),
-            with_service(
-                package("haproxy", "/usr/sbin/haproxy", "the baseline that benchmarks compare with"),
-                "haproxy",
-            ),
-        ],
-    ),
+    (Purpose::All, &[package("wrk", "/usr/bin/wrk", "benchmarks measure requests and their latency")]),
     (
         Purpose::Dist,
         &[

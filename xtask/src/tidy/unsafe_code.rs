@@ -19,6 +19,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("mesh-ebpf/src/maps.rs", "lookups give raw pointers into maps"),
     ("mesh-ebpf/src/packet.rs", "packet memory is raw pointers; helpers of the kernel are foreign functions"),
     ("mesh-ebpf/src/action_table.rs", "an action is a raw pointer that other processors write through too"),
+    ("mesh-ebpf/src/admission.rs", "the filter is a raw pointer that other processors write through too"),
     ("mesh-ebpf/src/bpf.rs", "helpers of the kernel are foreign functions"),
     ("mesh-ebpf/src/flow_cache.rs", "an entry is a raw pointer that other processors write through too"),
     ("mesh-ebpf/src/frame.rs", "a promise about layout"),

@@ -1,6 +1,7 @@
 //! `meshctl datapath`: status, tracing, capture and dry runs of the data path.
 
 mod capture;
+mod compare;
 mod explain;
 mod pcapng;
 mod status;
@@ -36,6 +37,8 @@ enum Command {
     Explain(explain::Args),
     /// Capture frames entering and leaving the eBPF programs to a pcapng file.
     Capture(capture::Args),
+    /// Run a command in turns with TC and with XDP on an interface, and compare throughput and CPU time.
+    Compare(compare::Args),
 }
 
 pub(super) fn run(args: Args) -> Result<()> {
@@ -45,6 +48,7 @@ pub(super) fn run(args: Args) -> Result<()> {
         Command::Trace(args) => trace::run(&args, &pins),
         Command::Explain(args) => explain::run(args, &pins),
         Command::Capture(args) => capture::run(&args, &pins),
+        Command::Compare(args) => compare::run(&args, &pins),
     }
 }
 

@@ -20,7 +20,7 @@ use crate::datapath::observability::dissect::ip;
 use crate::datapath::observability::programs;
 use crate::datapath::observability::stats::LabelledStats;
 use crate::datapath::tables::Tables;
-use crate::datapath::{Pins, attach, clsact};
+use crate::datapath::{Pins, attach, clsact, xdp};
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -43,6 +43,7 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
     let sections: Vec<(&str, Vec<Row>)> = vec![
         ("node", node(&tables)),
         ("interfaces", interfaces(pins, &tables)?),
+        ("hooks", hooks(pins)),
         ("programs", attachments(pins)?),
         ("maps", fill(&tables, flows.len())),
         ("drops", drops(&maps)?),
@@ -97,6 +98,14 @@ fn interfaces(pins: &Pins, tables: &Tables) -> Result<Vec<Row>> {
         }
         Ok(rows)
     })
+}
+
+/// Why the daemon chose each hook.
+fn hooks(pins: &Pins) -> Vec<Row> {
+    let row_of = |it: &xdp::Choice| {
+        row([("interface", json!(it.interface)), ("hook", json!(it.hook())), ("reason", json!(it.reason))])
+    };
+    xdp::choices(pins).values().map(row_of).collect()
 }
 
 fn attachments(pins: &Pins) -> Result<Vec<Row>> {

@@ -95,8 +95,10 @@ pub struct Facts {
     pub routed: BTreeSet<u32>,
     /// Interfaces that have VLANs.
     pub trunks: BTreeSet<u32>,
-    /// Interfaces that are bonds.
-    pub bonds: BTreeSet<u32>,
+    /// The members of bonds, bridges and their like, by the index of the master.
+    pub members: BTreeMap<u32, Vec<String>>,
+    /// Veths whose peer is in another namespace.
+    pub outward_veths: BTreeSet<u32>,
     /// Interfaces that are bridges.
     pub bridges: BTreeSet<u32>,
     /// Interfaces that only hold addresses: nothing comes in by them.
@@ -122,6 +124,7 @@ impl Facts {
         self.addresses = before.addresses.into_iter().chain(self.addresses).collect();
         self.routes = before.routes.into_iter().chain(self.routes).collect();
         self.routed.extend(before.routed);
+        self.outward_veths.extend(before.outward_veths);
         self.holders.extend(before.holders);
         self.gateways.extend(before.gateways);
         self.vxlan_ports.extend(before.vxlan_ports);
@@ -208,7 +211,11 @@ impl Observer {
             trunks: vlans
                 .filter_map(|it| if let LinkAttribute::Link(lower) = it { Some(*lower) } else { None })
                 .collect(),
-            bonds: of_kind(LinkInfo::Kind(InfoKind::Bond)).map(|link| link.header.index).collect(),
+            members: members(&links),
+            outward_veths: of_kind(LinkInfo::Kind(InfoKind::Veth))
+                .filter(|link| link.attributes.iter().any(|it| matches!(it, LinkAttribute::LinkNetNsId(_))))
+                .map(|link| link.header.index)
+                .collect(),
             dummies: of_kind(LinkInfo::Kind(InfoKind::Dummy)).map(|link| link.header.index).collect(),
             bridges: of_kind(LinkInfo::Kind(InfoKind::Bridge)).map(|link| link.header.index).collect(),
             gro_device_is_external: links.iter().any(|link| name(link) == Some(GRO_DEVICE) && vxlan::is_external(link)),
@@ -353,6 +360,18 @@ struct Neighbour {
 
 fn name(link: &LinkMessage) -> Option<&str> {
     link.attributes.iter().find_map(|it| if let LinkAttribute::IfName(name) = it { Some(name.as_str()) } else { None })
+}
+
+fn members(links: &[LinkMessage]) -> BTreeMap<u32, Vec<String>> {
+    let mut members: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for link in links {
+        for attribute in &link.attributes {
+            if let LinkAttribute::Controller(master) = attribute {
+                members.entry(*master).or_default().extend(name(link).map(str::to_owned));
+            }
+        }
+    }
+    members
 }
 
 fn infos(link: &LinkMessage) -> impl Iterator<Item = &LinkInfo> {

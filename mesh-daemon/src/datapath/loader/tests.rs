@@ -18,8 +18,17 @@ use crate::datapath::maps::{
 use crate::datapath::tables::{SHAPES, Shape};
 
 /// Maps that only the programs use: never pinned, never opened by the daemon.
-const PRIVATE: [&str; 7] =
-    ["ERRORS", "EVENT_SCRATCH", "FLOW_ACTIONS", "FLOW_CACHE4", "FLOW_CACHE6", NEW_FLOW_RATE, "PACKET_CTX"];
+const PRIVATE: [&str; 9] = [
+    "ADMISSIONS",
+    "ERRORS",
+    "EVENT_SCRATCH",
+    "FLOW_ACTIONS",
+    "FLOW_CACHE4",
+    "FLOW_CACHE6",
+    "FLOW_FILTER",
+    NEW_FLOW_RATE,
+    "PACKET_CTX",
+];
 
 fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     let counted = Shape { key: 4, value: 8, capacity: limits::COUNTED };

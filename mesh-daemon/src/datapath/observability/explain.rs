@@ -9,7 +9,7 @@ use mesh_common::addr::Mac;
 use mesh_common::esp::is_encrypted;
 use mesh_common::event::verdict;
 use mesh_common::header::{proto, tcp_flag};
-use mesh_common::node::{LOOPBACK, VtepKey, node_flag};
+use mesh_common::node::{LOOPBACK, VtepKey};
 
 use super::super::Pins;
 use super::super::attach::{CONTAINER, HOST, HOST_LEND, OUTWARD, UNDERLAY, UNDERLAY_BULK};
@@ -151,7 +151,7 @@ pub fn explain(
         Ingress::Link(_) => &[CONTAINER, OUTWARD],
         // XDP sees it encrypted, and passes it.
         Ingress::Node(..) if vni.is_some_and(is_encrypted) => &[UNDERLAY_BULK],
-        Ingress::Uplink(by) if by != config.uplink && config.flags & node_flag::SOLE_UPLINK != 0 => &[UNDERLAY_BULK],
+        Ingress::Uplink(by) | Ingress::Node(by, _) if !pins.link(UNDERLAY, by).exists() => &[UNDERLAY_BULK],
         Ingress::Uplink(_) | Ingress::Node(..) => &[UNDERLAY, UNDERLAY_BULK],
         Ingress::Loopback => &[HOST_LEND, HOST],
     };

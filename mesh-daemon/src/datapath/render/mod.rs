@@ -81,9 +81,11 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
     let own = |v4| desired.node.own_address(v4).map_or(Addr::ZERO, addr);
     let ports = desired.node.masquerade_ports;
     acl::render_firewall(&desired.node, &mut tables);
+    let uplink = desired.node.uplinks.first().and_then(|name| facts.interfaces.get(name)).map_or(0, |it| it.ifindex);
     let flags = [
         (node_flag::SHARED_PORT, facts.vxlan_ports.contains(&desired.node.vxlan_port)),
-        (node_flag::SOLE_UPLINK, desired.node.uplinks.len() == 1),
+        (node_flag::SOLE_UPLINK, desired.node.uplinks.len() == 1 && facts.members.contains_key(&uplink)),
+        (node_flag::PEER_LINKS, tables.links.keys().all(|link| facts.outward_veths.contains(link))),
         (node_flag::ESP_IN_UDP, desired.node.esp.udp_port.is_some()),
         (node_flag::FIREWALL, !desired.node.ban.is_empty()),
     ];
@@ -97,7 +99,7 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
             ingress_vni: desired.node.ingress_vni.unwrap_or(0),
             flow_mask: flow_sets - 1,
             next_backend: services::next_backend(before, &tables),
-            uplink: desired.node.uplinks.first().and_then(|name| facts.interfaces.get(name)).map_or(0, |i| i.ifindex),
+            uplink,
             snat4: own(true),
             snat6: own(false),
             snat_port_first: ports.first,

@@ -4,6 +4,7 @@
 //! port at the same time, so each pair is tested in both directions. A worker checks itself and its connectivity to
 //! managers and members.
 
+mod hooks;
 mod probe;
 mod swarm;
 
@@ -31,6 +32,7 @@ use crate::cluster::gossip::{Liveness, Members, NodeKey};
 use crate::cluster::rpc::{ManagerAddr, Peers, Stream};
 use crate::cluster::trust::KeyStore;
 use crate::datapath::maps::Maps;
+use crate::datapath::xdp::XdpRule;
 use crate::datapath::{Pins, ethtool, facts};
 use crate::doctor::{self, Finding, Level};
 use crate::model::clock::Clock;
@@ -54,6 +56,8 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(2);
 /// Examines this node.
 pub(super) struct Doctor {
     pub(super) pins: Pins,
+    /// The values of `--xdp`.
+    pub(super) xdp: Vec<XdpRule>,
     pub(super) key_store: Arc<KeyStore>,
     pub(super) remotes: Arc<Remotes>,
     pub(super) peers: Arc<Peers>,
@@ -229,7 +233,7 @@ impl Doctor {
         let mtu = listen_addr::mtu(&uplink).await.unwrap_or(0);
         let sent_to = self.others();
         let (own, esp_udp_port) = (settings.data_path, self.snapshot.esp_udp_port());
-        let (card, mtu) = (mtu, self.snapshot.path_mtu().unwrap_or(mtu));
+        let mtu = self.snapshot.path_mtu().unwrap_or(mtu);
         let heard = async {
             if !listens {
                 return (None, None);
@@ -239,8 +243,9 @@ impl Doctor {
         };
         let ports =
             async { tokio::join!(unbound(self.pins.clone()), self.netfilter(&uplink), self.socket_mounts.findings()) };
-        let (machine, (heard, esp), links, managers, members, (unbound, netfilter, sockets)) =
-            tokio::join!(machine, heard, self.uplink(&uplink, card), self.managers(), self.members(), ports);
+        let (machine, (heard, esp), managers, members, (unbound, netfilter, sockets)) =
+            tokio::join!(machine, heard, self.managers(), self.members(), ports);
+        let links = self.uplink(&uplink);
         let findings =
             [machine, parts(&self.supervisor, &self.snapshot), links, managers, members, vec![self.certificate()]]
                 .concat();
@@ -270,26 +275,12 @@ impl Doctor {
     }
 
     /// Checks XDP and GRO on the uplink.
-    async fn uplink(&self, uplink: &str, mtu: u32) -> Vec<Finding> {
+    fn uplink(&self, uplink: &str) -> Vec<Finding> {
         if uplink.is_empty() {
             let fix = "restore the address, or leave and rejoin with another `--data-path-addr`";
             return vec![Finding::broken("uplink", "no interface has this node's data path address", fix)];
         }
-        let mut findings = Vec::new();
-        findings.push(match facts::interface_named(uplink).await {
-            Some(interface) if interface.xdp_program.is_some() => {
-                Finding::ok("xdp", format!("native on {uplink} (MTU {mtu})"))
-            }
-            Some(interface) if interface.is_l3 => {
-                Finding::ok("xdp", format!("{uplink} is not Ethernet: TC handles its traffic"))
-            }
-            Some(_) => Finding::warning(
-                "xdp",
-                format!("no XDP program is attached to {uplink}: TC handles its traffic, which is slower"),
-                "see the daemon's log; bridges, VLANs and lo have no native XDP; on a NIC, a smaller MTU or fewer offloads may help",
-            ),
-            None => Finding::broken("xdp", format!("failed to query {uplink}"), "check that the interface is up"),
-        });
+        let mut findings = hooks::check(&self.pins, uplink, &self.xdp);
         findings.push(match ethtool::is_on(uplink, ethtool::GRO) {
             Ok(true) => Finding::ok("gro", format!("enabled on {uplink}")),
             Ok(false) => Finding::warning(

@@ -20,7 +20,7 @@ const NATIVE: u32 = 1 | 4;
 const NONE: i32 = -1;
 
 /// The driver's extended ACK message for this program, if any.
-pub(super) fn of_xdp(ifindex: u32, program: BorrowedFd<'_>) -> Option<String> {
+pub(in crate::datapath) fn of_xdp(ifindex: u32, program: BorrowedFd<'_>) -> Option<String> {
     let answer = request(ifindex, program.as_raw_fd()).ok()?;
     if answer.code.is_none() {
         // The driver accepted it this time. The next MTU change or start picks that up.

@@ -1,0 +1,89 @@
+//! Decides which interfaces get the XDP program. Pure.
+
+use std::collections::BTreeMap;
+
+use super::XdpMode;
+use super::driver::{Driver, XdpFeatures};
+use crate::datapath::facts::{Facts, Interface};
+
+/// Ethernet's MTU, up to which every driver uses single-buffer frames.
+const SINGLE_BUFFER_MTU: u32 = 1500;
+
+/// An interface by which clients or tunnels arrive.
+#[derive(Clone, Debug)]
+pub(super) struct Card<'a> {
+    pub(super) name: &'a str,
+    pub(super) interface: Interface,
+    pub(super) mode: XdpMode,
+    /// Its driver, and those of its members if it is a bond.
+    pub(super) drivers: Vec<Driver>,
+    pub(super) features: Option<XdpFeatures>,
+    /// Why it has refused the program.
+    pub(super) refusal: Option<String>,
+}
+
+/// What the kernel can do.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Kernel {
+    pub(super) has_xdp: bool,
+    pub(super) has_jumbo: bool,
+}
+
+/// The reason to use TC alone, by interface index, for the uplinks that have one.
+pub(super) fn uplinks(uplinks: &[Card<'_>], facts: &Facts, kernel: Kernel) -> BTreeMap<u32, String> {
+    let reason = |card: &Card<'_>| Some((card.interface.ifindex, own_reason(card, uplinks.len() == 1, facts, kernel)?));
+    let mut reasons: BTreeMap<_, _> = uplinks.iter().filter_map(reason).collect();
+    let able = uplinks.iter().filter(|card| card.refusal.is_none()).map(|card| card.interface.ifindex);
+    let able: Vec<_> = able.filter(|ifindex| !reasons.contains_key(ifindex)).collect();
+    // Most drivers take frames from XDP only while they run a program themselves.
+    if facts.paths.values().any(|path| !able.contains(&path.ifindex)) {
+        reasons.extend(able.into_iter().map(|it| (it, "a node is reached by an interface without XDP".to_owned())));
+    }
+    reasons
+}
+
+/// The reason to use TC alone on an interface that is no uplink. What arrives there may have to leave by any uplink, so these are
+/// described after their own attachment.
+pub(super) fn device(card: &Card<'_>, uplinks: &[(Card<'_>, bool)], facts: &Facts, kernel: Kernel) -> Option<String> {
+    let obstacle = |(uplink, has_xdp): &(Card<'_>, bool)| {
+        let is_jumbo = card.interface.mtu > SINGLE_BUFFER_MTU && uplink.interface.mtu > SINGLE_BUFFER_MTU;
+        let needed = XdpFeatures::NDO_XMIT | if is_jumbo { XdpFeatures::NDO_XMIT_SG } else { 0 };
+        let obstacle = match uplink.features {
+            _ if !has_xdp => "which has no XDP",
+            _ if facts.members.contains_key(&uplink.interface.ifindex) => "which has member interfaces",
+            None => "and a kernel before 6.3 does not say whether that takes frames from XDP",
+            Some(features) if !features.has(needed) => "whose driver takes no such frames from XDP",
+            Some(_) => return None,
+        };
+        Some(format!("tunnels leave by {}, {obstacle}", uplink.name))
+    };
+    let no_uplink = || uplinks.is_empty().then(|| "the data path address is not on a card".to_owned());
+    own_reason(card, false, facts, kernel).or_else(no_uplink).or_else(|| uplinks.iter().find_map(obstacle))
+}
+
+fn own_reason(card: &Card<'_>, is_sole_uplink: bool, facts: &Facts, kernel: Kernel) -> Option<String> {
+    let Interface { ifindex, mtu, is_l3, .. } = card.interface;
+    // A driver that declares nothing is asked by an attachment, which it refuses in its own words.
+    let lacks_redirect = |it: XdpFeatures| it.has(XdpFeatures::BASIC) && !it.has(XdpFeatures::REDIRECT);
+    let reason = if card.mode == XdpMode::Off {
+        "XDP is switched off"
+    } else if is_l3 {
+        "it has no link-layer headers"
+    } else if !kernel.has_xdp {
+        "the kernel feature xdp is missing or disabled"
+    } else if let Some(loss) = card.drivers.iter().find_map(Driver::loss).filter(|_| card.mode == XdpMode::Auto) {
+        return Some(loss);
+    } else if mtu > SINGLE_BUFFER_MTU && !kernel.has_jumbo {
+        "its MTU is above 1500, and the kernel feature xdp-jumbo is missing or disabled"
+    } else if !is_sole_uplink && facts.members.contains_key(&ifindex) {
+        // XDP names the member that a frame came by.
+        "it has member interfaces, and is not the only uplink"
+    } else if facts.trunks.contains(&ifindex) && card.drivers.first().is_none_or(|own| own.strips_vlans) {
+        "it has VLANs, whose tags its card hides from XDP until `ethtool -K .. rxvlan off`"
+    } else if card.features.is_some_and(lacks_redirect) {
+        "its driver cannot redirect frames from XDP"
+    } else {
+        return None;
+    };
+    Some(reason.to_owned())
+}

@@ -1,0 +1,29 @@
+//! Reports the hook of each interface, and why the daemon chose it.
+
+use crate::datapath::Pins;
+use crate::datapath::xdp::{self, Choice, XdpRule};
+use crate::doctor::Finding;
+
+const CHECK: &str = "xdp";
+
+/// One line for the uplink, and one for each other interface that has XDP or was to have it.
+pub(super) fn check(pins: &Pins, uplink: &str, rules: &[XdpRule]) -> Vec<Finding> {
+    let choices = xdp::choices(pins);
+    let is_named = |choice: &Choice| xdp::named_interfaces(rules).any(|name| name == choice.interface);
+    let finding = |choice: &Choice| {
+        let (Choice { interface, mtu, reason, .. }, is_asked) =
+            (choice, choice.interface == uplink || is_named(choice));
+        let on_tc = format!("TC on {interface}: {reason}");
+        match (choice.is_xdp, choice.is_forced) {
+            (true, _) => Some(Finding::ok(CHECK, format!("native on {interface} (MTU {mtu}): {reason}"))),
+            (false, true) if is_asked => Some(Finding::warning(CHECK, on_tc, "remove that cause, or use `--xdp auto`")),
+            (false, _) => is_asked.then(|| Finding::ok(CHECK, on_tc)),
+        }
+    };
+    let unknown = xdp::named_interfaces(rules).filter(|name| !choices.values().any(|it| it.interface == *name));
+    let unknown = unknown.filter(|_| !choices.is_empty()).map(|name| {
+        let found = format!("`--xdp` names {name}, by which no clients or tunnels arrive");
+        Finding::warning(CHECK, found, "`meshctl datapath status` lists the interfaces")
+    });
+    choices.values().filter_map(finding).chain(unknown).collect()
+}
