@@ -143,12 +143,22 @@ fn warnings(api: &Shared, name: &str) -> Vec<String> {
 
 /// Warns if `mesh.volumes=wait` does not give each slot data of its own.
 fn waits_in_vain(spec: &ServiceSpec) -> Option<String> {
-    let ServiceMode::Replicated { replicas } = spec.mode else { return None };
     spec.labelled_policy().filter(|policy| *policy == Policy::Wait)?;
     let name = &spec.annotations.name;
     if spec.home_policy().is_none() {
+        let why = if spec.mode.is_global() {
+            "is global, so its tasks follow its constraints"
+        } else {
+            "has no named volume and no bind mount"
+        };
+        return Some(format!("WARNING: label {VOLUMES_LABEL} has no effect: service {name} {why}"));
+    }
+    let ServiceMode::Replicated { replicas } = spec.mode else { return None };
+    let device = |mount: &Mount| mount.volume.as_ref()?.driver_options.get("device").cloned();
+    let mut devices = spec.task.container.mounts.iter().filter(|mount| !mount.read_only).filter_map(device);
+    if let Some(disk) = devices.find(|it| replicas > 1 && it.starts_with("/dev/") && !it.contains("{{")) {
         return Some(format!(
-            "WARNING: label {VOLUMES_LABEL} has no effect: service {name} has no named volume and no bind mount"
+            "WARNING: all replicas of service {name} mount {disk}, which corrupts it if their nodes share that disk"
         ));
     }
     let may_share_node = replicas > 1 && spec.task.placement.max_replicas != 1;

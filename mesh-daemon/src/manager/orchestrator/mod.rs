@@ -158,7 +158,7 @@ impl Orchestrator {
                 match context.start(service, slot, task) {
                     Start::Now => plan.actions.push(Action::SetDesiredState { task: task.id, state: goal(service) }),
                     Start::At(time) => plan.wake_at(time),
-                    Start::After(before) => plan.actions.extend(say_it_waits(task, before)),
+                    Start::After(before) => plan.actions.extend(say_it_waits(view, task, before)),
                 }
             }
         }
@@ -178,8 +178,13 @@ fn goal(service: &Service) -> TaskState {
 }
 
 /// Tells users why a prepared task does not start. The next report of its node replaces the text.
-fn say_it_waits(task: &Task, before: TaskId) -> Option<Action> {
-    let reason = format!("waits for task {before} to end");
+fn say_it_waits(view: &Tables, task: &Task, before: TaskId) -> Option<Action> {
+    let is_kept = slot::has_full_disk(view, task) && view.tasks().get(before).is_some_and(|it| slot::is_live(it));
+    let reason = if is_kept {
+        "waits for free space on the node's disk".to_owned()
+    } else {
+        format!("waits for task {before} to end")
+    };
     let is_new = task.status.state == TaskState::Ready && task.status.err != reason;
     is_new.then_some(Action::SetMessage { task: task.id, reason })
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::model::id::{NodeId, ServiceId};
 use crate::model::node::{Availability, NodeState};
+use crate::model::problem::DISK_FULL;
 use crate::model::service::Service;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
@@ -57,6 +58,12 @@ pub(super) fn is_live(task: &Task) -> bool {
 /// Whether the task holds no resources: it is terminal, or was cancelled before assignment and will never get a status.
 pub(super) fn is_finished(task: &Task) -> bool {
     task.status.state.is_terminal() || (!is_live(task) && task.status.state < TaskState::Assigned)
+}
+
+/// Whether the task's node says that its disk is full. A start may fail there although the preparation has worked.
+pub(super) fn has_full_disk(view: &Tables, task: &Task) -> bool {
+    let node = task.node_id.and_then(|node| view.nodes().get(node));
+    node.is_some_and(|node| node.reported_problems().any(|problem| problem.kind == DISK_FULL))
 }
 
 fn order(task: &Task) -> (crate::model::meta::Version, jiff::Timestamp, crate::model::id::TaskId) {

@@ -9,7 +9,7 @@ use crate::store::{Tables, is_current};
 
 use super::super::action::Action;
 use super::monitor::Progress;
-use super::slot::{Slot, is_finished, is_live};
+use super::slot::{Slot, has_full_disk, is_finished, is_live};
 use super::{Context, Plan, later};
 
 /// Advances the service's update, if there is one.
@@ -153,9 +153,9 @@ fn begin(
 
 /// Stops a slot's old tasks once the new one runs, or with `stop-first` once it is prepared.
 fn finish(view: &Tables, service: &Service, slot: &Slot, plan: &mut Plan) {
-    let takes_over = |task: &Task| {
-        task.status.state == TaskState::Running || (task.status.state == TaskState::Ready && !task.starts_first)
-    };
+    let is_prepared =
+        |task: &Task| task.status.state == TaskState::Ready && !task.starts_first && !has_full_disk(view, task);
+    let takes_over = |task: &Task| task.status.state == TaskState::Running || is_prepared(task);
     let old = slot.live().filter(|task| !is_current(view, service, task));
     if slot.live().any(|task| is_current(view, service, task) && takes_over(task)) {
         plan.actions.extend(old.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }));

@@ -4,6 +4,7 @@ use super::*;
 use crate::model::container::{MountKind, VolumeOptions};
 use crate::model::home::VOLUMES_LABEL;
 use crate::model::node::Availability;
+use crate::model::problem::{DISK_FULL, Problem};
 use crate::model::service::REBALANCE_LABEL;
 
 fn policy(value: &str) -> impl Fn(&mut ServiceSpec) + '_ {
@@ -80,6 +81,18 @@ fn an_update_that_cannot_be_placed_or_prepared_leaves_the_task_running() {
         assert_eq!((&*world.running()[0].spec.container.image, place(&world)), ("new", (3, String::new())), "{number}");
         assert_eq!(world.update_state(), Some(UpdateState::Completed));
     }
+}
+
+#[test]
+fn an_update_waits_while_the_disk_of_the_home_is_full() {
+    let mut world = database(|_| ());
+    let old = world.running()[0].id;
+    world.on_node(3, |node| node.description.as_mut().unwrap().problems = vec![Problem::new(DISK_FULL, "")]);
+    world.change(image("new"));
+    assert_eq!(world.running()[0].id, old);
+    assert!(world.tasks().iter().any(|task| task.status.err == "waits for free space on the node's disk"));
+    world.on_node(3, |node| node.description.as_mut().unwrap().problems.clear());
+    assert_eq!(world.running()[0].spec.container.image, "new");
 }
 
 #[test]
