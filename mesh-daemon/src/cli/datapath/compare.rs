@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::super::table::{self, Output, Row};
 use super::{interface_name, interface_number};
@@ -15,7 +15,7 @@ use crate::datapath::maps::Maps;
 use crate::datapath::xdp::{self, Trial};
 
 /// Time for the daemon to load and attach the program, and for a driver that resets its link.
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(30);
+const SWITCH_TIMEOUT: Duration = Duration::from_mins(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The columns of a [`Sample`].
 const COLUMNS: [&str; 4] = ["seconds", "rx_gbit_per_s", "tx_gbit_per_s", "busy_cpus"];
@@ -56,9 +56,8 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
             samples[usize::from(is_xdp)].push(measure(name, &args.command)?);
         }
     }
-    let [tc, xdp] = samples;
-    let ratios: Vec<_> = tc.iter().zip(&xdp).map(|(tc, xdp)| std::array::from_fn(|at| xdp[at] / tc[at])).collect();
-    let rows = [medians("tc", &tc), medians("xdp", &xdp), medians("xdp/tc", &ratios)];
+    let [tc, xdp] = samples.map(|samples| medians(&samples));
+    let rows = [row("tc", tc), row("xdp", xdp), row("xdp/tc", std::array::from_fn(|at| xdp[at] / tc[at]))];
     table::to_stdout(|out| match args.output {
         Output::Json => Ok(writeln!(out, "{:#}", json!(rows))?),
         Output::Table => table::write(out, &rows),
@@ -111,13 +110,21 @@ fn counters(interface: &str) -> Result<[f64; 3]> {
     Ok([sum(&link, &[0]), sum(&link, &[8]), sum(&cpu, &[0, 1, 2, 5, 6])])
 }
 
-/// A ratio to nothing is left empty.
-fn medians(hook: &str, samples: &[Sample]) -> Row {
-    let median = |at: usize| {
+fn medians(samples: &[Sample]) -> Sample {
+    std::array::from_fn(|at| {
         let mut values: Vec<_> = samples.iter().map(|sample| sample[at]).collect();
         values.sort_by(f64::total_cmp);
-        values.get(values.len() / 2).map_or(Value::Null, |value| json!((value * 1000.0).round() / 1000.0))
-    };
-    let cells = COLUMNS.iter().enumerate().map(|(at, column)| ((*column).to_owned(), median(at)));
+        values.get(values.len() / 2).map_or(0.0, |value| round(*value))
+    })
+}
+
+fn round(value: f64) -> f64 {
+    (value * 1000.0).round() / 1000.0
+}
+
+/// There is no ratio to nothing.
+fn row(hook: &str, sample: Sample) -> Row {
+    let cells = sample.map(|value| if value.is_finite() { json!(round(value)) } else { json!("-") });
+    let cells = COLUMNS.into_iter().map(str::to_owned).zip(cells);
     [("hook".to_owned(), json!(hook))].into_iter().chain(cells).collect()
 }

@@ -114,7 +114,9 @@ impl Hooks {
     fn choice(&self, (name, interface): Named<'_>) -> Choice {
         let (is_forced, for_tc) = (self.mode(name) == XdpMode::On, self.reason_for_tc(interface.ifindex));
         let for_xdp = if is_forced { "XDP is switched on" } else { "its driver gives up nothing for XDP" };
-        let reason = for_tc.map_or(for_xdp, String::as_str).to_owned();
+        let by_whom =
+            if policy::mode_of(&self.trial, name).is_some() { " (`datapath compare` is running)" } else { "" };
+        let reason = format!("{}{by_whom}", for_tc.map_or(for_xdp, String::as_str));
         Choice { interface: name.to_owned(), mtu: interface.mtu, is_xdp: for_tc.is_none(), is_forced, reason }
     }
 }
