@@ -145,14 +145,19 @@ fn a_node_that_is_too_old_to_list_its_volumes_is_named() {
     let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
     assert!(released.is_some(), "cargo xtask test upgrade says which version");
     let _turn = turn();
-    let options = |at: usize| NodeOptions { meshd: released.clone().filter(|_| at == 1), ..NodeOptions::default() };
+    let options = |_| NodeOptions { meshd: released.clone(), ..NodeOptions::default() };
     let mut nodes = super::swarm_on(Testbed::new(&plan(2)).unwrap(), 1, options);
+    nodes.nodes[0].install(None).unwrap();
+    super::until_ready(&nodes, 2);
     for (at, name) in [(0, "new"), (1, "old")] {
         nodes.docker(at, &["volume", "create", name]).unwrap();
     }
-    let listed = nodes.nodes[0].meshctl_command(&["volume", "ls", "-q"]).unwrap().run().unwrap();
-    let is_named = listed.stderr.contains("node2 are unknown: the node runs an older meshd");
-    assert_eq!(listed.stdout, if is_named { "new\n" } else { "new\nold\n" }, "{listed}");
+    // The worker may not have its session with the restarted manager yet.
+    let names_the_old_one = |nodes: &Nodes| {
+        let listed = nodes.nodes[0].meshctl_command(&["volume", "ls", "-q"])?.run()?;
+        Ok(listed.stdout == "new\n" && listed.stderr.contains("node2 are unknown: the node runs an older meshd"))
+    };
+    nodes.until("the old node is named", names_the_old_one).unwrap();
     nodes.nodes[1].install(None).unwrap();
     let lists_both = |nodes: &Nodes| Ok(nodes.nodes[0].meshctl(&["volume", "ls", "-q"])? == "new\nold");
     nodes.until("both nodes are listed", lists_both).unwrap();
