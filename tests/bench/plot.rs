@@ -78,7 +78,10 @@ fn rows<'a>(section: &'a str, columns: &[&str]) -> Option<Vec<Row<'a>>> {
 }
 
 fn image(file: &Path, chart: &Chart, rows: &[(&str, Vec<Option<f64>>)]) -> Result<()> {
-    let most = rows.iter().flat_map(|(_, figures)| figures).flatten().copied().fold(f64::MIN_POSITIVE, f64::max);
+    let all: Vec<_> = rows.iter().flat_map(|(_, figures)| figures).flatten().copied().collect();
+    // The bar of an outlier is cut, so that it does not flatten the others.
+    let outlier = 10.0 * crate::stats::median(&all);
+    let most = all.iter().copied().filter(|figure| *figure <= outlier).fold(f64::MIN_POSITIVE, f64::max);
     let step = BAR * i32::try_from(chart.columns.len())? + 10;
     let height = TOP + step * i32::try_from(rows.len())? + 10;
     let area = SVGBackend::new(file, (WIDTH, u32::try_from(height)?)).into_drawing_area();
@@ -98,7 +101,7 @@ fn image(file: &Path, chart: &Chart, rows: &[(&str, Vec<Option<f64>>)]) -> Resul
         for (place, (figure, colour)) in figures.iter().zip(COLOURS).enumerate() {
             let Some(figure) = figure else { continue };
             let top = top + BAR * i32::try_from(place)?;
-            let right = NAMES + (figure / most * f64::from(BARS)).round() as i32;
+            let right = NAMES + ((figure / most).min(1.0) * f64::from(BARS)).round() as i32;
             area.draw(&Rectangle::new([(NAMES, top), (right, top + BAR - 1)], colour.filled()))?;
             area.draw(&text(&figure.to_string(), (right + 4, top), 11))?;
         }
