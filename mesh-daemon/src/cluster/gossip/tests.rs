@@ -321,7 +321,7 @@ mod on_sockets {
             nodes.iter().map(|node| Peer { node: node.key, address: node.address, generation: Some(1) }).collect();
         nodes.iter().for_each(|node| node.handle.add_peers(&peers));
         let address = SocketAddr::from(([127, 46, 77, 99], PORT));
-        let (sleep, asleep) = std::sync::mpsc::channel::<Duration>();
+        let (sleep, asleep) = std::sync::mpsc::channel();
         let (tell, told) = tokio::sync::oneshot::channel();
         let stop = CancellationToken::new();
         let until = stop.clone();
@@ -339,8 +339,10 @@ mod on_sockets {
                 let mut work = JoinSet::new();
                 work.spawn(async move {
                     loop {
-                        if let Ok(time) = asleep.try_recv() {
-                            std::thread::sleep(time);
+                        // One message stops it, the next lets it go on.
+                        if asleep.try_recv().is_ok() {
+                            std::thread::sleep(Duration::from_secs(6));
+                            let _ = asleep.recv();
                         }
                         tokio::time::sleep(Duration::from_millis(10)).await;
                     }
@@ -349,15 +351,19 @@ mod on_sockets {
             })
         });
         let stopped = told.await.unwrap();
-        wait_for(&nodes[0], |members| is(members, NodeKey(99), Liveness::Alive)).await;
+        // Nobody misses a node that it has never met.
+        for node in &nodes {
+            wait_for(node, |members| is(members, NodeKey(99), Liveness::Alive)).await;
+        }
         let mut seen = stopped.members();
         let reached = seen.wait_for(|members| members.len() == 4);
         tokio::time::timeout(Duration::from_secs(10), reached).await.expect("in time").unwrap();
 
-        sleep.send(Duration::from_secs(6)).unwrap();
+        sleep.send(()).unwrap();
         for node in &nodes {
             wait_for(node, |members| is(members, NodeKey(99), Liveness::Away)).await;
         }
+        sleep.send(()).unwrap();
         let mut seen = stopped.members();
         let blamed = async {
             let down = |members: &Members| members.values().any(|member| member.liveness == Liveness::Down);
