@@ -39,6 +39,13 @@ impl UsedPorts {
         self
     }
 
+    /// The first of these ports that is in use.
+    pub(super) fn first_taken(&self, ports: &[Port]) -> Option<HostPortError> {
+        ports.iter().filter(|port| port.published_port != 0).find_map(|port| {
+            Some(HostPortError::Taken(port.protocol, port.published_port, self.by(port, port.published_port)?))
+        })
+    }
+
     /// The owner of a port, if it is in use.
     fn by(&self, port: &Port, number: u16) -> Option<Owner> {
         let protocol = port.protocol;

@@ -282,12 +282,14 @@ fn is_for_current_spec(tx: &Tx, task: &Task) -> bool {
 }
 
 fn replace(tx: &mut Tx, old: TaskId, new: &Task) -> Result<(), Error> {
+    // A slot with data may keep its spec.
+    let keeps_spec = |old: &Task| old.spec_version == new.spec_version && new.spec.container.writes_shared_files();
     // Without its successor the old task would stop for nothing, and the slot would forget its restarts.
-    if tx.tasks().get(old).is_none() || !is_for_current_spec(tx, new) {
+    if !tx.tasks().get(old).is_some_and(|old| keeps_spec(old) || is_for_current_spec(tx, new)) {
         return Ok(());
     }
     set_desired_state(tx, old, TaskState::Shutdown)?;
-    create(tx, new)
+    tx.create(new.clone())
 }
 
 fn give_up(tx: &mut Tx, task: TaskId, reason: &str) -> Result<(), Error> {

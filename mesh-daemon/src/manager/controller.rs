@@ -231,9 +231,9 @@ impl Controllers {
         let Some(allocator) = &mut self.allocator else { return };
         for task in tasks.filter(|task| task.status.state == TaskState::New && is_desired(task)) {
             let service = task.service_id.and_then(|service| view.services().get(service));
-            // A standalone container has its own endpoint.
-            let endpoint = service.map_or(&task.endpoint, |service| &service.endpoint);
-            let Some(endpoint) = endpoint.as_ref().map(Endpoint::of_task) else {
+            // A standalone container has its own endpoint, and so has a task that keeps an earlier spec.
+            let endpoint = task.endpoint.as_ref().or_else(|| service?.endpoint.as_ref());
+            let Some(endpoint) = endpoint.map(Endpoint::of_task) else {
                 let reason = service.map(|service| service.allocation_error.clone()).unwrap_or_default();
                 wait(task, reason, pass);
                 continue;

@@ -100,6 +100,11 @@ pub trait Runtime: Send + Sync {
     /// container that has not started must be prepared again: only the daemon's memory had its secrets.
     fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId>;
 
+    /// Fails if the start of a prepared container is known to fail. Changes nothing, so its predecessor may still run.
+    fn check_start<'a>(&'a self, _: &'a ContainerId, _: &'a Container) -> RuntimeFuture<'a, ()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Starts a container that was prepared. Fails if it has exited. After a failure it cannot start later.
     fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started>;
 

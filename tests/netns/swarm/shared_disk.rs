@@ -59,3 +59,36 @@ fn a_disk_moves_with_its_task_and_a_waiting_task_mounts_nothing() {
     worker.start().unwrap();
     assert_eq!(until_run(&nodes, 1, 3), prepared.trim());
 }
+
+#[test]
+fn an_update_whose_start_would_fail_stops_nothing_and_a_crash_meanwhile_keeps_the_spec() {
+    let _turn = turn();
+    let disk = LoopDisk::new().unwrap();
+    let nodes = swarm(1, 1);
+    let docker = |line: &str| nodes.docker(0, &line.split(' ').collect::<Vec<_>>()).unwrap();
+    let local = "volume-driver=local,volume-opt=type=ext4,volume-opt=device";
+    docker(&format!(
+        "service create -d -q --name db --restart-delay 1s --mount src=disk,dst=/data,{local}={} {IMAGE}",
+        disk.device
+    ));
+    nodes.until_running(0, "db", 1).unwrap();
+    let first = docker("ps -q");
+    let update = |change: &str, why: &str| {
+        docker(&format!("service update -d -q {change} db"));
+        nodes.until(why, |_| Ok(docker("service ps db --no-trunc --format {{.Error}}").contains(why))).unwrap();
+        nodes.until("it pauses", |_| Ok(docker("service inspect db -f {{.UpdateStatus.State}}") == "paused")).unwrap();
+        assert_eq!(docker("ps -q"), first, "{change}");
+    };
+    let _held = nodes.nodes[0].ns().enter(|| std::net::TcpListener::bind("0.0.0.0:7777")).unwrap().unwrap();
+    update("--publish-add mode=host,published=7777,target=80", "port 7777/tcp of this node is in use");
+    update(&format!("--mount-add src=new,dst=/new,{local}=/dev/missing"), "/dev/missing: No such file");
+
+    docker(&format!("kill {first}"));
+    nodes.until("it runs again", |_| Ok(![first.as_str(), ""].contains(&docker("ps -q").as_str()))).unwrap();
+    let second = docker("ps -q");
+    nodes.docker(0, &["exec", &second, "/bin/sh", "-c", "while cat /whoami; do :; done >/data/fill; true"]).unwrap();
+    docker("service update -d -q --mount-rm /new --publish-rm mode=host,target=80 --env-add A=1 db");
+    let why = "could not write to /data: No space left on device";
+    nodes.until(why, |_| Ok(docker("service ps db --no-trunc --format {{.Error}}").contains(why))).unwrap();
+    assert_eq!(docker("ps -q"), second);
+}

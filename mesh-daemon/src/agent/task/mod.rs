@@ -324,7 +324,7 @@ impl TaskRunner {
             end = self.until_shutdown_desired() => return Err(end),
         };
         self.container = Some(prepared.map_err(|error| rejected(chain(&error)))?);
-        Ok(())
+        self.check_succession(assigned, &container).await
     }
 
     async fn start(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {

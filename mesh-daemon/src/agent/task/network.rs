@@ -12,8 +12,24 @@ use crate::model::assignment::AssignedTask;
 use crate::model::cidr::Cidr;
 use crate::model::service::Port;
 use crate::model::state::TaskState;
+use crate::model::task::Task;
 use crate::report::chain;
 use crate::runtime::netns;
+
+/// Fails if a process of the host has one of the task's ports. Those of other tasks may be free by its start.
+pub(super) async fn check_ports(shared: &Shared, task: &Task) -> Result<(), String> {
+    let is_held = |port: &&Port| {
+        let links = shared.links.borrow();
+        let mut held = links.values().flat_map(|linked| &linked.ports);
+        held.any(|held| (held.protocol, held.published_port) == (port.protocol, port.published_port))
+    };
+    let wanted: Vec<_> = ports::requested(task).filter(|port| !is_held(port)).cloned().collect();
+    if wanted.is_empty() {
+        return Ok(());
+    }
+    let taken = move || UsedPorts::by_processes().first_taken(&wanted).map(|taken| taken.describe());
+    tokio::task::spawn_blocking(taken).await.ok().flatten().map_or(Ok(()), Err)
+}
 
 impl TaskRunner {
     pub(super) fn path(&self) -> PathBuf {

@@ -7,9 +7,29 @@ use crate::model::assignment::AssignedTask;
 use crate::model::state::TaskState;
 use crate::model::task::TaskStatus;
 use crate::report::chain;
-use crate::runtime::{RuntimeError, State};
+use crate::runtime::{Container, RuntimeError, State};
 
 impl TaskRunner {
+    /// Rejects a successor whose start is known to fail, because an update stops a task with data once it is prepared.
+    pub(super) async fn check_succession(
+        &mut self,
+        assigned: &AssignedTask,
+        container: &Container,
+    ) -> Result<(), TaskOutcome> {
+        let (shared, task) = (Arc::clone(&self.shared), &assigned.task);
+        let is_unprepared = task.desired_state == TaskState::Ready && task.status.state < TaskState::Ready;
+        let follows = is_unprepared && task.service_id.is_some() && task.history.restarts == 0;
+        let Some(id) = self.container.clone().filter(|_| follows) else { return Ok(()) };
+        let checked = async {
+            shared.runtime.check_start(&id, container).await.map_err(|error| chain(&error))?;
+            super::network::check_ports(&shared, task).await
+        };
+        tokio::select! {
+            checked = checked => checked.map_err(|why| TaskOutcome::State(TaskState::Rejected, why, 0)),
+            end = self.until_shutdown_desired() => Err(end),
+        }
+    }
+
     /// Waits until the slot's earlier tasks have no processes on this node.
     pub(super) async fn enter_slot(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
         let (shared, name) = (Arc::clone(&self.shared), assigned.task.name());

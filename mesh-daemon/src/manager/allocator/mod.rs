@@ -335,6 +335,7 @@ impl Allocator {
             return self.reallocate_task(task);
         }
         let mut wanted: Vec<NetworkAttachmentSpec> = if task.spec.networks.is_empty() {
+            let service = service.filter(|_| task.endpoint.is_none());
             service.map(|service| service.spec.networks().to_vec()).unwrap_or_default()
         } else {
             task.spec.networks.clone()

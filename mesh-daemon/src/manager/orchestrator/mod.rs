@@ -22,7 +22,7 @@ mod surplus;
 mod update;
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -37,7 +37,7 @@ use crate::model::id::{ServiceId, TaskId};
 use crate::model::service::{Service, ServiceMode, UpdateOrder};
 use crate::model::state::TaskState;
 use crate::model::task::Task;
-use crate::store::{Tables, template};
+use crate::store::{Tables, is_current, template};
 
 /// Decides which tasks there should be.
 pub struct Orchestrator {
@@ -66,6 +66,8 @@ struct Context<'a> {
     /// The tasks of removed services with the same name, once they are needed.
     namesakes: OnceCell<Vec<Arc<Task>>>,
     reservations: Reservations,
+    /// The slots that get a task in this plan.
+    refilled: BTreeSet<SlotId>,
     ids: &'a mut TaskIds,
     now: Timestamp,
 }
@@ -83,13 +85,24 @@ impl Context<'_> {
         task.job_iteration = service.spec.mode.is_job().then_some(service.spec_version);
         task.starts_first = starts_first(service);
         if let Some(before) = self.slots.get(&slot_id).and_then(Slot::newest) {
-            task.history = restart::inherit(service, before, self.now);
+            task.history = restart::inherit(service.spec_version, before, self.now);
         }
+        self.refilled.insert(slot_id);
         match slot_id {
             SlotId::Slot(number) => task.slot = number,
             SlotId::Node(node) => task.node_id = Some(node),
         }
         Box::new(task)
+    }
+
+    /// Builds the task that takes the place of `old`.
+    fn replacement(&mut self, service: &Service, slot_id: SlotId, old: &Task) -> Box<Task> {
+        let mut new = self.task(service, slot_id, TaskState::Ready);
+        if keeps_spec(self.view, service, old) {
+            (new.spec, new.spec_version, new.endpoint) = (old.spec.clone(), old.spec_version, old.endpoint.clone());
+            new.history = restart::inherit(old.spec_version, old, self.now);
+        }
+        new
     }
 
     /// Creates the task of a slot without a live one. It waits for the tasks that are still stopping there.
@@ -133,8 +146,8 @@ impl Orchestrator {
         let mut slots = slot::slots(view, service);
         homes::plan(view, service, &slots, &mut plan);
         surplus::plan(view, service, &mut slots, &mut plan);
-        let (namesakes, reservations) = (OnceCell::new(), Reservations::default());
-        let mut context = Context { view, slots: &slots, namesakes, reservations, ids: &mut self.ids, now };
+        let (namesakes, reservations, refilled) = Default::default();
+        let mut context = Context { view, slots: &slots, namesakes, reservations, refilled, ids: &mut self.ids, now };
         let staying = match service.spec.mode {
             ServiceMode::Replicated { replicas } => {
                 replicated::plan(&mut context, service, &slots, replicas, &mut plan)
@@ -194,6 +207,24 @@ fn starts_first(service: &Service) -> bool {
     service.update_config().order == UpdateOrder::StartFirst && !service.spec.mode.is_job()
 }
 
+/// Whether an outdated task passes its own spec on. A slot with data gets a new spec only from the update, which first
+/// prepares a successor: so a crash during an update that cannot work costs no more than any other.
+fn keeps_spec(view: &Tables, service: &Service, task: &Task) -> bool {
+    slot::guards_data(task) && !starts_first(service) && !service.spec.mode.is_job() && !is_current(view, service, task)
+}
+
+/// The slot's other live tasks, without the successors that `task` does not yet make way for.
+fn others<'a>(view: &'a Tables, service: &'a Service, slot: &'a Slot, task: &'a Task) -> Vec<&'a Arc<Task>> {
+    let keeps = keeps_spec(view, service, task);
+    let is_awaited = |other: &Task| {
+        keeps
+            && other.desired_state == TaskState::Ready
+            && is_current(view, service, other)
+            && !update::takes_over(view, other)
+    };
+    slot.live().filter(|other| other.id != task.id && !is_awaited(other)).collect()
+}
+
 /// Replaces tasks that are terminal, or whose node is lost, drained or too small.
 fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan: &mut Plan) {
     let view = context.view;
@@ -214,12 +245,13 @@ fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan
 }
 
 fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task, plan: &mut Plan) {
-    // A start-first update may have created the replacement already.
-    let has_other = slot.live().any(|other| other.id != task.id);
-    let restarts = !has_other && restart::should_restart(service, task, context.now);
+    // An update may have created the replacement already.
+    let has_other = !others(context.view, service, slot, task).is_empty();
+    let version = if keeps_spec(context.view, service, task) { task.spec_version } else { service.spec_version };
+    let restarts = !has_other && restart::should_restart(service, version, task, context.now);
     let has_ended = task.status.state.is_terminal();
     // The update or drain that started it beside its predecessor would try again at once, and for ever.
-    let is_newest = slot.newest().is_some_and(|newest| newest.id == task.id);
+    let is_newest = slot.live().last().is_some_and(|newest| newest.id == task.id);
     let retry = later(task.meta.updated_at, task.spec.restart.delay);
     if has_other && has_ended && is_newest && task.spec_version == service.spec_version && retry > context.now {
         plan.wake_at(retry);
@@ -241,26 +273,26 @@ fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Tas
         plan.wake_at(due);
         return;
     }
-    let mut new = context.task(service, slot.slot_id, TaskState::Ready);
-    new.history = restart::count(service, task, context.now);
+    let mut new = context.replacement(service, slot.slot_id, task);
+    new.history = restart::count(&new, task, context.now);
     plan.actions.push(Action::Replace { old: task.id, new });
 }
 
 /// Moves a task off an ineligible node in the service's update order. With `start-first` it stays until its replacement
 /// runs or proves unschedulable.
 fn leave(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task, plan: &mut Plan) {
-    let others = || slot.live().filter(|other| other.id != task.id);
+    let others = others(context.view, service, slot, task);
     let starts_first = starts_first(service);
     let has_no_node = |other: &Task| other.status.state == TaskState::Pending && !other.status.err.is_empty();
-    if others().any(|other| other.status.state == TaskState::Running || has_no_node(other))
-        || (others().next().is_some() && !starts_first)
+    if others.iter().any(|other| other.status.state == TaskState::Running || has_no_node(other))
+        || (!others.is_empty() && !starts_first)
     {
         plan.actions.push(Action::SetDesiredState { task: task.id, state: TaskState::Shutdown });
-    } else if others().next().is_none() {
+    } else if others.is_empty() {
         if starts_first {
             plan.actions.push(Action::Create(context.task(service, slot.slot_id, TaskState::Running)));
         } else {
-            let new = context.task(service, slot.slot_id, TaskState::Ready);
+            let new = context.replacement(service, slot.slot_id, task);
             plan.actions.push(Action::Replace { old: task.id, new });
         }
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::model::history::SlotHistory;
+use crate::model::meta::Version;
 use crate::model::service::Service;
 use crate::model::state::TaskState;
 use crate::model::task::{RestartCondition, Task};
@@ -16,17 +17,17 @@ const MAX_HISTORY: usize = 1024;
 /// Begins the reason of a task at the limit of attempts. Earlier versions recorded that decision by nothing else.
 const AT_LIMIT: &str = "not restarted: the limit of";
 
-/// The history that the successor of a task inherits. A new spec starts without one.
-pub(super) fn inherit(service: &Service, task: &Task, now: Timestamp) -> SlotHistory {
-    if task.spec_version != service.spec_version {
+/// The history that a successor of this spec version inherits from a task. A new spec starts without one.
+pub(super) fn inherit(version: Version, task: &Task, now: Timestamp) -> SlotHistory {
+    if task.spec_version != version {
         return SlotHistory::default();
     }
     SlotHistory { failures: Failures::after(task, now), ..task.history.clone() }
 }
 
 /// The history of a successor that is a restart of this task.
-pub(super) fn count(service: &Service, task: &Task, now: Timestamp) -> SlotHistory {
-    let (mut history, policy) = (inherit(service, task, now), &service.spec.task.restart);
+pub(super) fn count(successor: &Task, task: &Task, now: Timestamp) -> SlotHistory {
+    let (mut history, policy) = (inherit(successor.spec_version, task, now), &successor.spec.restart);
     history.restarts += 1;
     if !policy.window.is_zero() {
         let kept = usize::try_from(policy.max_attempts).map_or(MAX_HISTORY, |attempts| attempts.min(MAX_HISTORY));
@@ -36,11 +37,11 @@ pub(super) fn count(service: &Service, task: &Task, now: Timestamp) -> SlotHisto
     history
 }
 
-/// Whether a task that ended, or whose node is lost, is replaced.
-pub(super) fn should_restart(service: &Service, task: &Task, now: Timestamp) -> bool {
+/// Whether a task that ended, or whose node is lost, is replaced by one of this spec version.
+pub(super) fn should_restart(service: &Service, version: Version, task: &Task, now: Timestamp) -> bool {
     let policy = &task.spec.restart;
     let is_recent = |time: &&Timestamp| now.duration_since(**time).unsigned_abs() <= policy.window;
-    let history = inherit(service, task, now);
+    let history = inherit(version, task, now);
     let attempts = match policy.window {
         Duration::ZERO => history.restarts,
         _ => history.restarted_at.iter().filter(is_recent).count() as u64,

@@ -60,6 +60,12 @@ pub(super) fn is_finished(task: &Task) -> bool {
     task.status.state.is_terminal() || (!is_live(task) && task.status.state < TaskState::Assigned)
 }
 
+/// Whether the task writes files, and its spec has been prepared on a node. It usually has no other replica.
+pub(super) fn guards_data(task: &Task) -> bool {
+    let was_prepared = task.status.state >= TaskState::Ready || task.history.restarts > 0;
+    was_prepared && task.status.state != TaskState::Rejected && task.spec.container.writes_shared_files()
+}
+
 /// Whether the task's node says that its disk is full. A start may fail there although the preparation has worked.
 pub(super) fn has_full_disk(view: &Tables, task: &Task) -> bool {
     let node = task.node_id.and_then(|node| view.nodes().get(node));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::slot::{Slot, SlotId, is_finished};
+use super::slot::{Slot, SlotId, is_finished, is_live};
 use super::{Context, is_lost};
 use crate::model::id::TaskId;
 use crate::model::node::NodeState;
@@ -32,8 +32,12 @@ impl Context<'_> {
     /// A replacement starts once its predecessors have stopped, and after the restart delay if the last one exited by
     /// itself. There is no delay after the loss of a node.
     pub(super) fn start(&self, service: &Service, slot: &Slot, task: &Task) -> Start {
-        let before = slot.before(task).chain(self.namesakes(service, slot.slot_id));
-        let stopped = before.filter(|before| may_run(self.view, before)).map(|before| self.given_up(before, task));
+        // A task that has kept an earlier spec also follows the cancelled tasks of later ones.
+        let cancelled = slot.tasks.iter().filter(|other| !is_live(other));
+        let before = slot.before(task).chain(cancelled).chain(self.namesakes(service, slot.slot_id));
+        // A live one that has ended may be restarted.
+        let before = before.filter(|before| is_live(before) || may_run(self.view, before));
+        let stopped = before.map(|before| self.given_up(before, task));
         match stopped.chain([Start::At(self.delayed(slot, task))]).max() {
             Some(Start::At(time)) if time <= self.now => Start::Now,
             start => start.unwrap_or(Start::Now),

@@ -9,7 +9,7 @@ use crate::store::{Tables, is_current};
 
 use super::super::action::Action;
 use super::monitor::Progress;
-use super::slot::{Slot, has_full_disk, is_finished, is_live};
+use super::slot::{Slot, guards_data, has_full_disk, is_finished, is_live};
 use super::{Context, Plan, later};
 
 /// Advances the service's update, if there is one.
@@ -132,6 +132,9 @@ fn begin(
         if config.parallelism == 0 { usize::MAX } else { usize::try_from(config.parallelism).unwrap_or(usize::MAX) };
     let room = width.saturating_sub(pending);
     for slot in dirty.iter().take(room) {
+        if context.refilled.contains(&slot.slot_id) {
+            continue;
+        }
         let new = |context: &mut Context<'_>, desired| context.task(service, slot.slot_id, desired);
         let mut old: Vec<_> = slot.live().collect();
         old.sort_by_key(|task| task.status.state != TaskState::Running);
@@ -139,8 +142,8 @@ fn begin(
             (_, None) => plan.actions.push(context.fill(service, slot.slot_id)),
             (UpdateOrder::StartFirst, Some(_)) => plan.actions.push(Action::Create(new(context, TaskState::Running))),
             (UpdateOrder::StopFirst, Some((first, others))) => {
-                // A task with data usually has no other replica. It stops only once its successor is placed and prepared.
-                let stays = first.status.state == TaskState::Running && first.spec.container.writes_shared_files();
+                // It stops only once its successor is placed and prepared.
+                let stays = guards_data(first);
                 let new = new(context, TaskState::Ready);
                 plan.actions.push(if stays { Action::Create(new) } else { Action::Replace { old: first.id, new } });
                 plan.actions.extend(
@@ -151,13 +154,16 @@ fn begin(
     }
 }
 
-/// Stops a slot's old tasks once the new one runs, or with `stop-first` once it is prepared.
+/// Whether a slot's old tasks make way for this one: it runs, or with `stop-first` is prepared.
+pub(super) fn takes_over(view: &Tables, task: &Task) -> bool {
+    let is_prepared = task.status.state == TaskState::Ready && !task.starts_first && !has_full_disk(view, task);
+    task.status.state == TaskState::Running || is_prepared
+}
+
+/// Stops a slot's old tasks once the new one takes over.
 fn finish(view: &Tables, service: &Service, slot: &Slot, plan: &mut Plan) {
-    let is_prepared =
-        |task: &Task| task.status.state == TaskState::Ready && !task.starts_first && !has_full_disk(view, task);
-    let takes_over = |task: &Task| task.status.state == TaskState::Running || is_prepared(task);
     let old = slot.live().filter(|task| !is_current(view, service, task));
-    if slot.live().any(|task| is_current(view, service, task) && takes_over(task)) {
+    if slot.live().any(|task| is_current(view, service, task) && takes_over(view, task)) {
         plan.actions.extend(old.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }));
     }
 }

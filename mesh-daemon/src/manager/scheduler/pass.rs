@@ -12,17 +12,17 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Key, Tables};
 
-/// Decides on pending tasks. One that is prepared before its predecessor is stopped gets that one's resources and host ports, which no
-/// other task may have: so those come first, and the others follow in the next pass.
+/// Decides on pending tasks. The live tasks of a stop-first slot run in turn, so they share their resources and host
+/// ports, which no other task may have: those come first, and the others follow in the next pass.
 #[must_use]
 pub fn decide(view: &Tables, waiting: Vec<Arc<Task>>, now: Timestamp) -> Vec<Decision> {
     let follows = |task: &Task| task.desired_state == TaskState::Ready && !task.starts_first;
     let slots: BTreeSet<_> = waiting.iter().filter(|task| follows(task)).map(|task| slot(task)).collect();
     let services: BTreeSet<_> = slots.iter().filter_map(|(service, ..)| *service).collect();
-    let runs = |task: &Task| (task.desired_state, task.status.state) == (TaskState::Running, TaskState::Running);
+    let has_room = |task: &Task| task.desired_state <= TaskState::Running && task.status.state.is_on_node();
     let tasks = services.iter().flat_map(|service| view.tasks().by_key(Key::Service(*service)));
     let (predecessors, slots): (BTreeSet<_>, BTreeSet<_>) =
-        tasks.filter(|task| runs(task) && slots.contains(&slot(task))).map(|task| (task.id, slot(task))).unzip();
+        tasks.filter(|task| has_room(task) && slots.contains(&slot(task))).map(|task| (task.id, slot(task))).unzip();
     let (successors, others) = waiting.into_iter().partition(|task| follows(task) && slots.contains(&slot(task)));
     let mut decisions = without(view, &predecessors, successors, now);
     if !decisions.iter().any(|decision| matches!(decision, Decision::Assign { .. })) {

@@ -84,6 +84,49 @@ fn an_update_that_cannot_be_placed_or_prepared_leaves_the_task_running() {
 }
 
 #[test]
+fn a_task_that_ends_during_an_update_that_cannot_work_returns_with_its_spec() {
+    let changes: [&dyn Fn(&mut ServiceSpec); 2] =
+        [&image(MISSING), &|spec| spec.task.resources.reservations.memory_bytes = 900 << 30];
+    let ends: [&dyn Fn(&mut Fixture); 3] = [
+        &|world| world.end(world.running()[0].id, TaskState::Failed),
+        &|world| [Availability::Drain, Availability::Active].into_iter().for_each(|to| set(world, 3, to)),
+        &|world| {
+            [NodeState::Down, NodeState::Ready].into_iter().for_each(|to| world.on_node(3, |it| it.status.state = to))
+        },
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut world = database(|spec| {
+            policy("wait")(spec);
+            spec.task.resources.reservations.memory_bytes = 6 << 30;
+        });
+        let spec = world.running()[0].spec.clone();
+        world.change(change);
+        for (way, end) in ends.iter().cycle().take(6).enumerate() {
+            end(&mut world);
+            world.pass_time(6.0);
+            let running: Vec<_> = world.running().iter().map(|task| task.spec.clone()).collect();
+            assert!(running == [spec.clone()], "{number} {way}: {:?}", world.states());
+        }
+        world.change(|next| {
+            next.task = spec.clone();
+            image("new")(next);
+        });
+        assert_eq!((&*world.running()[0].spec.container.image, place(&world)), ("new", (3, String::new())));
+    }
+}
+
+#[test]
+fn an_update_that_cannot_work_keeps_the_prepared_task_of_the_one_before() {
+    let mut world = database(|_| ());
+    let old = world.running()[0].id;
+    world.stops_hang = true;
+    world.change(image("good"));
+    world.change(image(MISSING));
+    world.end(old, TaskState::Shutdown);
+    assert_eq!(world.running()[0].spec.container.image, "good");
+}
+
+#[test]
 fn an_update_waits_while_the_disk_of_the_home_is_full() {
     let mut world = database(|_| ());
     let old = world.running()[0].id;

@@ -184,6 +184,19 @@ fn play(world: &mut Fixture, step: &Step) {
     }
 }
 
+/// A node that is down is the limit of this rule.
+fn assert_one_writer(world: &Fixture) {
+    let view = world.store.view();
+    let is_up =
+        |task: &Task| task.node_id.is_some_and(|id| view.nodes().get(id).unwrap().status.state != NodeState::Down);
+    let writes = |task: &&Arc<Task>| task.spec.container.writes_shared_files() && !task.starts_first && is_up(task);
+    let wanted = |task: &&Arc<Task>| task.desired_state == TaskState::Running && !task.status.state.is_terminal();
+    let mut slots = BTreeSet::new();
+    for task in view.tasks().iter().filter(writes).filter(wanted) {
+        assert!(slots.insert((task.slot, task.node_id.filter(|_| task.slot == 0))), "{:?}", world.states());
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, max_shrink_time: 20_000, ..ProptestConfig::default() })]
 
@@ -204,6 +217,7 @@ proptest! {
         for step in &steps {
             let [kept, changed] = worlds.each_mut().map(|world| {
                 play(world, step);
+                assert_one_writer(world);
                 (world.tasks(), world.store.view().services().get(SERVICE).cloned())
             });
             prop_assert_eq!(kept, changed, "after {:?}", step);

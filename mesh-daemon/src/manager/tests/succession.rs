@@ -151,3 +151,15 @@ fn a_start_first_drain_whose_new_task_fails_tries_again_after_the_restart_delay(
     world.pass_time(5.0);
     assert_ne!(world.running()[0].node_id, old.node_id);
 }
+
+#[test]
+fn a_drain_during_a_failing_start_first_update_gets_one_task_per_restart_delay() {
+    let mut world = Fixture::new(2);
+    let (order, failure_action) = (UpdateOrder::StartFirst, FailureAction::Continue);
+    world.with_service(|spec| spec.update = Some(UpdateConfig { order, failure_action, ..Default::default() }));
+    let old = world.running().remove(0);
+    world.change(image(MISSING));
+    world.on_node(old.node_id.unwrap().to_u128(), |node| node.spec.availability = Availability::Drain);
+    world.pass_time(12.0);
+    assert_eq!((world.running()[0].id, world.tasks().len()), (old.id, 4));
+}

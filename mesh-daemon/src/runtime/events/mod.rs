@@ -222,6 +222,10 @@ impl Runtime for RuntimeWithEvents {
         Box::pin(self.make(container))
     }
 
+    fn check_start<'a>(&'a self, id: &'a ContainerId, container: &'a Container) -> RuntimeFuture<'a, ()> {
+        self.inner.check_start(id, container)
+    }
+
     fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started> {
         Box::pin(self.launch(id, self.inner.start(id)))
     }

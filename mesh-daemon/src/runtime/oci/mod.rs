@@ -353,6 +353,11 @@ impl Runtime for OciRuntime {
         Box::pin(self.0.prepare(container))
     }
 
+    fn check_start<'a>(&'a self, id: &'a ContainerId, container: &'a Container) -> RuntimeFuture<'a, ()> {
+        let (directory, mounts) = (self.0.directory(id), container.spec.mounts.clone());
+        Box::pin(blocking(move || mounting::check(&directory, &mounts)))
+    }
+
     fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started> {
         Box::pin(self.0.start(id))
     }

@@ -3,6 +3,7 @@
 //! [`super::volumes`] decides what a container mounts and stores that list. Its shim attaches the list before the start and
 //! releases it after the exit. The daemon releases what a shim has left.
 
+mod check;
 mod copy_tree;
 mod fill;
 mod shared;
@@ -18,6 +19,7 @@ use nix::mount::{MsFlags, mount};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::check::check;
 use self::fill::RootAttributes;
 pub(super) use self::shared::release_unused;
 use self::shared::{Hold, SharedMount};

@@ -115,7 +115,7 @@ impl SharedMount {
     }
 
     /// What is mounted on the mount point.
-    fn source(&self) -> Result<Option<PathBuf>, RuntimeError> {
+    pub(super) fn source(&self) -> Result<Option<PathBuf>, RuntimeError> {
         let find = || {
             // The mount point itself is not resolved: that blocks while the server of a share is away.
             let parent = fs::canonicalize(self.point.parent().unwrap_or(&self.point))?;

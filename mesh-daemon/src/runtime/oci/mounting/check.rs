@@ -1,0 +1,51 @@
+//! Finds what would fail a container's start, without mounting anything: its predecessor may be using the volumes.
+
+use std::fs;
+use std::path::Path;
+
+use nix::errno::Errno;
+use rustix::fs::{StatVfsMountFlags, statvfs};
+
+use super::{VolumeMount, volumes_of};
+use crate::model::container::{Mount, MountKind};
+use crate::runtime::RuntimeError;
+use crate::runtime::oci::state_dir::StateDir;
+
+/// A file system is full if it has less than this and less than a hundredth free.
+const MIN_FREE_BYTES: u64 = 16 << 20;
+
+/// Fails if the device or directory of a volume is missing, or a file system that the container writes to is full.
+pub(in crate::runtime::oci) fn check(directory: &StateDir, mounts: &[Mount]) -> Result<(), RuntimeError> {
+    let writable = || mounts.iter().filter(|mount| !mount.read_only);
+    for volume in volumes_of(directory)? {
+        check_device(&volume)?;
+        // The files of a tmpfs go with its last user. The node reports on the disk of the volumes without options.
+        let lasts = volume.options.get("type").is_none_or(|kind| kind != "tmpfs");
+        let Some(shared) = volume.shared().filter(|_| lasts) else { continue };
+        if writable().any(|mount| mount.target == volume.target) && matches!(shared.source(), Ok(Some(_))) {
+            check_space(&shared.point, &volume.target)?;
+        }
+    }
+    let mut binds = writable().filter(|mount| mount.kind == MountKind::Bind);
+    binds.try_for_each(|mount| check_space(Path::new(&mount.source), &mount.target))
+}
+
+fn check_device(volume: &VolumeMount) -> Result<(), RuntimeError> {
+    let [device, options] = ["device", "o"].map(|name| volume.options.get(name).map_or("", String::as_str));
+    let is_path = options.split(',').any(|option| matches!(option.trim(), "bind" | "rbind" | "loop"));
+    if is_path || device.starts_with("/dev/") {
+        fs::metadata(device).map_err(RuntimeError::file("find the volume's device", Path::new(device)))?;
+    }
+    Ok(())
+}
+
+fn check_space(path: &Path, target: &str) -> Result<(), RuntimeError> {
+    let is_full = statvfs(path).is_ok_and(|of| {
+        let is_short = of.f_bavail.saturating_mul(of.f_frsize) < MIN_FREE_BYTES && of.f_bavail < of.f_blocks / 100;
+        is_short && !of.f_flag.contains(StatVfsMountFlags::RDONLY)
+    });
+    if is_full {
+        return Err(RuntimeError::file("a new task could not write to", Path::new(target))(Errno::ENOSPC.into()));
+    }
+    Ok(())
+}
