@@ -102,9 +102,15 @@ impl ServiceSpec {
         }
     }
 
+    /// Whether a task, which may have an earlier spec, mounts any of the service's data.
+    #[must_use]
+    pub fn has_data_in(&self, task: &ContainerSpec) -> bool {
+        self.data_sources().any(|source| task.mounts.iter().any(|mount| mount.source == source))
+    }
+
     /// The sources of the mounts that tie a slot to its node. With `wait` the user has said that all do: a bind mount may hold data, and
     /// a node that is cut off may still write to a shared disk.
-    fn data_sources(&self) -> impl Iterator<Item = &str> {
+    pub fn data_sources(&self) -> impl Iterator<Item = &str> {
         let waits = self.labelled_policy() == Some(Policy::Wait);
         let ties = move |mount: &&Mount| {
             is_local_volume(mount) || (waits && (mount.is_passed_on() || mount.kind == MountKind::Bind))

@@ -83,6 +83,12 @@ fn an_update_whose_start_would_fail_stops_nothing_and_a_crash_meanwhile_keeps_th
     update("--publish-add mode=host,published=7777,target=80", "port 7777/tcp of this node is in use");
     update(&format!("--mount-add src=new,dst=/new,{local}=/dev/missing"), "/dev/missing: No such file");
 
+    let previous = docker("service inspect db -f {{.PreviousSpec.EndpointSpec.Ports}}");
+    assert_eq!(previous, "[]", "a rollback would lead to a spec that has never worked");
+    let twin = format!("service create -d --replicas 0 -l mesh.volumes=wait --mount src=disk,dst=/data {IMAGE}");
+    let said = nodes.nodes[0].command(&twin.split(' ').collect::<Vec<_>>()).run().unwrap().stderr;
+    assert!(said.contains("service db writes to disk too"), "{said}");
+
     docker(&format!("kill {first}"));
     nodes.until("it runs again", |_| Ok(![first.as_str(), ""].contains(&docker("ps -q").as_str()))).unwrap();
     let second = docker("ps -q");

@@ -2,6 +2,7 @@
 
 mod auth;
 mod conflicts;
+mod data;
 mod defaults;
 pub(super) mod image;
 pub(super) mod name_generator;
@@ -23,13 +24,11 @@ use super::networks::is_host;
 use super::query::Params;
 use super::{Shared, body, convert, find_object, json_cache, problems, types};
 use crate::model::cluster::Cluster;
-use crate::model::container::Mount;
-use crate::model::home::{Policy, VOLUMES_LABEL};
 use crate::model::id::ServiceId;
 use crate::model::meta::Version;
 use crate::model::network::Network;
 use crate::model::service::{
-    JobStatus, PORT_LABEL, PublishMode, Service, ServiceMode, ServiceSpec, UpdateOrder, UpdateState, UpdateStatus,
+    JobStatus, PORT_LABEL, PublishMode, Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus,
 };
 use crate::store::{self, Tx};
 
@@ -136,48 +135,8 @@ fn warnings(api: &Shared, name: &str) -> Vec<String> {
         .chain(is_closed.then(|| closed.to_owned()))
         .chain(problems::shadowed([&service].into_iter(), &view))
         .chain(rejection::warning(&service, &view))
-        .chain(two_writers(&service.spec))
-        .chain(waits_in_vain(&service.spec))
+        .chain(data::warnings(&view, &service))
         .collect()
-}
-
-/// Warns if `mesh.volumes=wait` does not give each slot data of its own.
-fn waits_in_vain(spec: &ServiceSpec) -> Option<String> {
-    spec.labelled_policy().filter(|policy| *policy == Policy::Wait)?;
-    let name = &spec.annotations.name;
-    if spec.home_policy().is_none() {
-        let why = if spec.mode.is_global() {
-            "is global, so its tasks follow its constraints"
-        } else {
-            "has no named volume and no bind mount"
-        };
-        return Some(format!("WARNING: label {VOLUMES_LABEL} has no effect: service {name} {why}"));
-    }
-    let ServiceMode::Replicated { replicas } = spec.mode else { return None };
-    let device = |mount: &Mount| mount.volume.as_ref()?.driver_options.get("device").cloned();
-    let mut devices = spec.task.container.mounts.iter().filter(|mount| !mount.read_only).filter_map(device);
-    if let Some(disk) = devices.find(|it| replicas > 1 && it.starts_with("/dev/") && !it.contains("{{")) {
-        return Some(format!(
-            "WARNING: all replicas of service {name} mount {disk}, which corrupts it if their nodes share that disk"
-        ));
-    }
-    let may_share_node = replicas > 1 && spec.task.placement.max_replicas != 1;
-    let is_shared = |mount: &&Mount| mount.is_passed_on() && !mount.read_only && !mount.source.contains(".Task.Slot");
-    let volume = &spec.task.container.mounts.iter().find(is_shared).filter(|_| may_share_node)?.source;
-    Some(format!(
-        "WARNING: replicas of service {name} on one node write to the same volume {volume}, which corrupts a database: name it {volume}-{{{{.Task.Slot}}}}, or allow one replica per node"
-    ))
-}
-
-/// Warns if an update or rollback runs a slot's old and new task on one volume.
-fn two_writers(spec: &ServiceSpec) -> Option<String> {
-    let orders = [("update", spec.update().order), ("rollback", spec.rollback().order)];
-    let (what, _) = orders.into_iter().find(|(_, order)| *order == UpdateOrder::StartFirst && !spec.mode.is_job())?;
-    let mount = spec.task.container.mounts.iter().find(|mount| mount.is_passed_on() && !mount.read_only)?;
-    Some(format!(
-        "WARNING: service {} has the {what} order start-first, so its old and new task write to volume {} at the same time, which corrupts a database: use stop-first, or mount the volume read-only",
-        spec.annotations.name, mount.source
-    ))
 }
 
 /// Checks a spec without storing it. The objects that it refers to need not exist, and other services may still hold its
@@ -315,7 +274,7 @@ fn replace(
     if spec != service.spec {
         restart_job(&mut service, now);
     }
-    previous::set_spec(&mut service, spec);
+    previous::set_spec(tx, &mut service, spec);
     conflicts::check_size(&service)?;
     Ok(tx.update(service)?)
 }

@@ -7,18 +7,34 @@ use crate::model::task::TaskSpec;
 use crate::store::{Key, Tables, is_current};
 
 /// Gives a service its new spec. If that changes nothing but the credentials, the previous spec stays, so that a repeated
-/// deployment can still be rolled back, and an update in progress goes on.
-pub(super) fn set_spec(service: &mut Service, spec: ServiceSpec) {
+/// deployment can still be rolled back, and an update in progress goes on. A service with data also keeps it in place of one that has
+/// not worked, so that a rollback leads to a running task.
+pub(super) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec) {
+    let keeps_previous = service.spec.task.container.writes_shared_files() && has_not_worked(view, service);
     let before = std::mem::replace(&mut service.spec, spec);
     if settings(&before) != settings(&service.spec) {
-        service.previous_spec_version = Some(service.spec_version);
-        service.previous_spec = Some(Box::new(before));
+        if !keeps_previous || service.previous_spec.is_none() {
+            service.previous_spec_version = Some(service.spec_version);
+            service.previous_spec = Some(Box::new(before));
+        }
         service.update_status = None;
     }
     // Any update resumes a paused one, and clients would take the outcome of an earlier one for its own.
     service
         .update_status
         .take_if(|status| !matches!(status.state, UpdateState::Updating | UpdateState::RollbackStarted));
+}
+
+/// Whether the update to the service's spec is paused, or has no running task yet.
+fn has_not_worked(view: &Tables, service: &Service) -> bool {
+    let mut tasks = view.tasks().by_key(Key::Service(service.id));
+    match service.update_status.as_ref().map(|status| status.state) {
+        Some(UpdateState::Paused) => true,
+        Some(UpdateState::Updating) => {
+            !tasks.any(|task| task.status.state == TaskState::Running && is_current(view, service, task))
+        }
+        _ => false,
+    }
 }
 
 /// A spec without its credentials and the client's spelling of it.

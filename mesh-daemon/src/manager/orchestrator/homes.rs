@@ -24,7 +24,7 @@ pub(super) fn plan(view: &Tables, service: &Service, slots: &BTreeMap<SlotId, Sl
             _ => false,
         };
         // Of two tasks in a start-first update the older one has the data.
-        let task = slot.live().find(|task| counts(task))?;
+        let task = slot.live().find(|task| counts(task) && service.spec.has_data_in(&task.spec.container))?;
         let node = view.nodes().get(task.node_id?).filter(|node| before.is_none_or(|home| home.node != node.id))?;
         Some((task.slot, Home::after(before, node.id, node.name(), service.spec_version)))
     });

@@ -11,6 +11,7 @@ use crate::model::state::TaskState;
 use crate::model::task::{RestartCondition, Task};
 
 use super::super::scheduler::Failures;
+use super::slot::guards_data;
 
 /// Restart times kept per slot; above any practical `max_attempts`.
 const MAX_HISTORY: usize = 1024;
@@ -22,7 +23,7 @@ pub(super) fn inherit(version: Version, task: &Task, now: Timestamp) -> SlotHist
     if task.spec_version != version {
         return SlotHistory::default();
     }
-    SlotHistory { failures: Failures::after(task, now), ..task.history.clone() }
+    SlotHistory { failures: Failures::after(task, now), was_prepared: guards_data(task), ..task.history.clone() }
 }
 
 /// The history of a successor that is a restart of this task.

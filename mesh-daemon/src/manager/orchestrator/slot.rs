@@ -62,7 +62,7 @@ pub(super) fn is_finished(task: &Task) -> bool {
 
 /// Whether the task writes files, and its spec has been prepared on a node. It usually has no other replica.
 pub(super) fn guards_data(task: &Task) -> bool {
-    let was_prepared = task.status.state >= TaskState::Ready || task.history.restarts > 0;
+    let was_prepared = task.status.state >= TaskState::Ready || task.history.was_prepared;
     was_prepared && task.status.state != TaskState::Rejected && task.spec.container.writes_shared_files()
 }
 

@@ -22,7 +22,9 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
         Some(UpdateState::Paused | UpdateState::RollbackPaused) => return,
         Some(UpdateState::Updating | UpdateState::RollbackStarted) => {}
         None | Some(UpdateState::Completed | UpdateState::RollbackCompleted) => {
-            if !dirty.is_empty() {
+            // A change that replaces no task also ends the status of an update that is half done.
+            let is_half_done = |slot: &&Slot| slot.live().any(|task| !is_current(view, service, task));
+            if !dirty.is_empty() || slots.iter().any(is_half_done) {
                 plan.actions.push(set_status(service, begun(context.now)));
             }
             return;

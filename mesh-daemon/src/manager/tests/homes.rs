@@ -116,6 +116,37 @@ fn a_task_that_ends_during_an_update_that_cannot_work_returns_with_its_spec() {
 }
 
 #[test]
+fn an_update_that_cannot_work_leaves_a_slot_that_waits_for_its_node_with_its_spec() {
+    let mut world = database(policy("wait"));
+    set(&mut world, 3, Availability::Drain);
+    world.change(image(MISSING));
+    set(&mut world, 3, Availability::Active);
+    world.pass_time(6.0);
+    assert_eq!((&*world.running()[0].spec.container.image, place(&world).0), ("", 3));
+}
+
+#[test]
+fn a_change_of_a_label_does_not_stall_an_update() {
+    let mut world = database(|_| ());
+    world.change(|spec| {
+        image("new")(spec);
+        spec.task.placement.constraints = vec!["node.labels.fast==y".to_owned()];
+    });
+    world.change(policy("move"));
+    world.on_node(3, |node| drop(node.spec.annotations.labels.insert("fast".to_owned(), "y".to_owned())));
+    assert_eq!(world.running()[0].spec.container.image, "new");
+}
+
+#[test]
+fn a_task_without_the_volume_moves_no_home() {
+    let mut world = database(policy("wait"));
+    world.change(|spec| spec.task.container.mounts.clear());
+    assert_eq!(place(&world).0, 1);
+    world.change(volume);
+    assert_eq!(place(&world), (3, String::new()));
+}
+
+#[test]
 fn an_update_that_cannot_work_keeps_the_prepared_task_of_the_one_before() {
     let mut world = database(|_| ());
     let old = world.running()[0].id;
