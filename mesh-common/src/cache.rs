@@ -10,9 +10,13 @@ use crate::service::ServiceKey;
 pub const MAX_AGE: u32 = 3;
 
 /// New flows that a CPU caches in each tick before it begins to sample.
-pub const ADMITTED_PER_TICK: u32 = 256;
+pub const ADMITTED_PER_TICK: u32 = 64;
 /// It then caches the flow of one missing packet in two to the power of this.
-pub const SAMPLE_BITS: u32 = 4;
+pub const SAMPLE_BITS: u32 = 5;
+/// The hits that save about what an entry costs, and so pay for one.
+pub const HITS_PER_ENTRY: u32 = 2;
+/// The hits that a CPU can save up.
+pub const MAX_HITS: u32 = 1 << 16;
 
 const VERSIONS: usize = 8192;
 
@@ -46,7 +50,7 @@ pub struct Dependency(u16);
 impl Dependency {
     /// The node's settings, addresses and ACLs. Every action depends on them, whether it says so or not.
     pub const NODE: Self = Self(0);
-    /// `ROUTES`.
+    /// `ROUTES`, `SCOPED_ROUTES` and `GATEWAYS`.
     pub const ROUTES: Self = Self(1);
 
     /// Consecutive slots that have versions of their own.

@@ -47,5 +47,7 @@ numbered_enum! {
         CacheFull = 39,
         /// New flows that were balanced by hash and not recorded: a CPU records 125,000 a second at most.
         FlowUnrecorded = 40,
+        /// Frames that XDP left to TC because the driver did not put their headers into the first buffer.
+        NotLinear = 41,
     }
 }

@@ -47,10 +47,10 @@ numbered_enum! {
         SpoofedReply = 19,
         /// A protocol that services do not carry: neither TCP, UDP nor an ICMP echo.
         UnsupportedTransport = 20,
-        /// No uplink has a route to the destination, or the node has no source address of that family there. The packet
-        /// was rejected.
+        /// No uplink has a route to the destination, or the node has no source address of that family there. A new flow
+        /// was rejected; a running one waits for the route.
         NoRoute = 21,
-        /// The packet exceeds the tunnel MTU to the backend's node. Unless it allowed fragmentation, the sender got an
+        /// The packet exceeds the tunnel MTU to the backend's node, or the MTU of a local task's link. The sender got an
         /// ICMP error with the MTU.
         TooBig = 22,
         /// The client already has two connections from this port to the same task, opened through other service
@@ -65,16 +65,21 @@ numbered_enum! {
         Banned = 26,
         /// A router marked the tunnel as congested, and the packet in it does not use ECN (RFC 6040 section 4.2).
         Congested = 27,
-        /// A packet in the ingress network is not for a port that the addressed task's service publishes.
+        /// A packet in the ingress network is not for a port that the addressed task's service publishes, or a task
+        /// sent from a port that it no longer has.
         NotPublished = 28,
         /// The network is internal: its tasks have no egress. The packet was rejected.
         Internal = 32,
         /// No source NAT port is free for this destination address and port. The packet was rejected.
         PortsExhausted = 33,
-        /// A task sent to an address in another overlay network. The packet was rejected.
+        /// A task sent to an address of its own network that no task or service has. The packet was rejected.
         OtherNetwork = 34,
         /// VXLAN of an encrypted network or published port arrived unencrypted, or would have left unencrypted because this node
         /// has no keys.
         NotEncrypted = 35,
+        /// A rule of `meshctl firewall --egress` bans the destination. The packet was rejected.
+        EgressBanned = 36,
+        /// The TTL or hop limit ran out between a task and the outside. The sender got an ICMP error.
+        TtlExceeded = 37,
     }
 }

@@ -57,8 +57,10 @@ shared! {
         pub mac: Mac,
         /// Index into `TALLIES` for a task of a service; else 0.
         pub stats_id: u16,
-        /// Zero.
-        pub pad: [u8; 4],
+        /// Number of the ACL in `GUESTS` that has its own rules for egress; 0 for none.
+        pub egress_acl: u16,
+        /// Largest IP packet that its link takes, bytes.
+        pub mtu: u16,
     }
 }
 

@@ -63,6 +63,8 @@ pub const LIMITS: &[Limit] = limits![
     LINKS,
     LOCALS,
     ROUTES,
+    SCOPED_ROUTES,
+    GATEWAYS,
     COUNTED,
     SERVICES,
     TARGET_PORTS,

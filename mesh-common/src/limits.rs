@@ -15,8 +15,12 @@ pub const ESP_SENDERS: u32 = ENDPOINTS + 2 * NODES;
 pub const LINKS: u32 = 8_192;
 /// Local addresses on all interfaces. Further ones are treated as remote.
 pub const LOCALS: u32 = 1_024;
-/// Overlay subnets and host routes. Above it the daemon omits the host routes with the longest prefixes, and reports that.
+/// Host routes. Above it the daemon omits those with the longest prefixes, and reports that.
 pub const ROUTES: u32 = 2 * NEIGHBOURS;
+/// Overlay subnets, and the host's routes by an interface or from an address. Above it the daemon omits routes likewise.
+pub const SCOPED_ROUTES: u32 = ROUTES;
+/// Gateways of the host's routes. Routes by further ones lead nowhere, which the daemon reports.
+pub const GATEWAYS: u32 = 8_192;
 /// Counters, and drop reasons. Includes spare elements, because a pinned map cannot grow.
 pub const COUNTED: u32 = 64;
 /// VIPs, and published ports times the addresses they are published on.

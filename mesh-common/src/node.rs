@@ -50,8 +50,10 @@ shared! {
         pub source_mac: Mac,
         /// Largest IP packet that reaches it, bytes.
         pub mtu: u32,
-        /// Zero.
-        pub pad: [u8; 4],
+        /// First UDP source port of tunnels.
+        pub source_port_first: u16,
+        /// Number of those ports.
+        pub source_ports: u16,
     }
 
     /// Key of `VTEPS`, whose value is a node number: identifies the sender of VXLAN, and the ingress node of a packet.
@@ -81,6 +83,17 @@ pub mod network_flag {
 
 /// The loopback interface: the same number in every network namespace (`LOOPBACK_IFINDEX`).
 pub const LOOPBACK: u32 = 1;
+
+/// Azure keeps this UDP source port for its hosts, and carries no packet from it.
+pub const UNUSABLE_PORT: u16 = 65_330;
+
+impl Node {
+    /// The source port of a flow's tunnel.
+    #[inline(always)]
+    pub const fn source_port(&self, hash: u32) -> [u8; 2] {
+        self.source_port_first.wrapping_add((((hash >> 16) * self.source_ports as u32) >> 16) as u16).to_be_bytes()
+    }
+}
 
 impl NodeConfig {
     /// The source NAT address of the family of `like`; zero if there is none.
@@ -151,6 +164,8 @@ pub mod node_flag {
     pub const FIREWALL: u16 = 4;
     /// Every task's link is a veth whose peer is in another namespace, as `bpf_redirect_peer` requires.
     pub const PEER_LINKS: u16 = 8;
+    /// [`crate::service::AclKey::EGRESS`] has rules.
+    pub const EGRESS_RULES: u16 = 16;
     /// ESP travels in UDP (RFC 3948).
     pub const ESP_IN_UDP: u16 = 0x100;
 }

@@ -1,6 +1,7 @@
 //! Egress routes, for packets that leave a task's network.
 
 use crate::addr::{Addr, PackedAddr};
+use crate::maglev;
 
 shared! {
     /// Key of `ROUTES`: an address prefix (`struct bpf_lpm_trie_key`).
@@ -11,14 +12,18 @@ shared! {
         pub addr: PackedAddr,
     }
 
-    /// Value of `ROUTES`, found by longest prefix match.
+    /// Value of `ROUTES` and `SCOPED_ROUTES`, found by longest prefix match.
     pub struct Route {
         /// The source address on this route; zero if the node has none of the family there.
-        pub source: Addr,
+        pub source: PackedAddr,
         /// The uplink that leads there; 0 if none does.
         pub ifindex: u32,
         /// Bits of [`route_flag`].
         pub flags: u32,
+        /// Index into `GATEWAYS`; 0 if the destination is on the link.
+        pub gateway: u16,
+        /// Zero.
+        pub pad: [u8; 2],
     }
 }
 
@@ -26,12 +31,33 @@ shared! {
 pub mod route_flag {
     /// The prefix belongs to an overlay network: packets for it must not leave the node unencapsulated.
     pub const OVERLAY: u32 = 1;
+}
 
-    /// This other interface leads there too, so a flow may keep it. Indexes that differ by a multiple of 31 share a bit.
+/// The lists of `SCOPED_ROUTES`. An interface index is that of the routes by this interface.
+pub mod scope {
+    use super::{Addr, maglev};
+
+    /// The addresses of a network.
     #[inline(always)]
-    pub const fn alternative(ifindex: u32) -> u32 {
-        2 << (ifindex % 31)
+    pub const fn network(vni: u32) -> u32 {
+        1 << 30 | 1 << 31 | vni
     }
+
+    /// The routes of packets from a local address.
+    #[inline(always)]
+    pub const fn source(addr: &Addr) -> u32 {
+        1 << 31 | maglev::finish(maglev::address(0, addr)) >> 2
+    }
+}
+
+/// A value of `LOCALS`: these bits, and the interface by which packets from the address prefer to leave, or 0.
+pub mod local_flag {
+    /// Policy rules give it routes of its own: see [`super::scope::source`].
+    pub const OWN_ROUTES: u32 = 1 << 31;
+    /// The node has lost it a moment ago. Its connections are kept, in case it returns.
+    pub const LOST: u32 = 1 << 30;
+    /// The interface index.
+    pub const INTERFACE: u32 = LOST - 1;
 }
 
 impl Prefix {

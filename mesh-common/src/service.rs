@@ -58,7 +58,8 @@ shared! {
     }
 
     /// Key of `GUESTS` (`struct bpf_lpm_trie_key`), whose value is 1 to allow a source and 0 to deny it. The longest
-    /// prefix wins, and each ACL has a default entry.
+    /// prefix wins, and each ACL has a default entry. Rules for egress have the values of [`egress_rule`]. Also the key
+    /// of `SCOPED_ROUTES`.
     pub struct AclKey {
         /// Prefix length, over the ACL number and the address.
         pub bits: u32,
@@ -152,6 +153,12 @@ pub struct SlotRange {
     pub len: u32,
 }
 
+/// The value of a rule for egress. Of the node's rule and the task's the greater wins: the longer prefix, then the task's. An odd one
+/// bans.
+pub const fn egress_rule(prefix: &Prefix, is_of_task: bool, bans: bool) -> u32 {
+    (prefix.bits + 1) << 2 | (is_of_task as u32) << 1 | bans as u32
+}
+
 impl AclKey {
     /// Bits of the ACL number.
     pub const ACL_ID_BITS: u32 = 32;
@@ -161,9 +168,17 @@ impl AclKey {
     /// Or'ed with an interface index: the ACL of that interface's addresses. See [`service_flag::STRONG_HOST`].
     pub const INTERFACE: u32 = 1 << 31;
 
+    /// The rules for the egress of all tasks.
+    pub const EGRESS: u32 = 1 << 16;
+
     /// The key of a prefix in an ACL.
     pub const fn new(list: u32, prefix: Prefix) -> Self {
         Self { bits: Self::ACL_ID_BITS + prefix.bits, acl_addr: AclAddr { list, addr: prefix.addr } }
+    }
+
+    /// Its prefix, without the list.
+    pub const fn prefix(&self) -> Prefix {
+        Prefix { bits: self.bits.saturating_sub(Self::ACL_ID_BITS), addr: self.acl_addr.addr }
     }
 }
 

@@ -1,21 +1,21 @@
 //! Decides which flows enter the flow cache. An entry costs more than it saves a flow that has few packets.
 //!
-//! A CPU admits its first misses of each tick, and a sample of the others. A busy flow is soon among those. Short connections and
-//! flows that are seldom seen mostly are not, and cost a bounded share of the work of an entry.
+//! A CPU admits its first misses of each tick, as many more as its hits have paid for, and a sample of the others. A busy flow is soon
+//! among those. Short connections and flows that are seldom seen earn nothing, and cost a bounded share of the work of an entry.
 //!
 //! A filter that fits the CPU's caches spares most of those flows the lookup too, which would wait for memory.
 #![expect(unsafe_code, reason = "the filter is a map element that other CPUs write")]
 
 use aya_ebpf::btf_maps::{Array, PerCpuArray};
 use aya_ebpf::macros::btf_map;
-use mesh_common::cache::{ADMITTED_PER_TICK, MAX_AGE, SAMPLE_BITS};
+use mesh_common::cache::{ADMITTED_PER_TICK, HITS_PER_ENTRY, MAX_AGE, MAX_HITS, SAMPLE_BITS};
 
 use crate::bpf::tick;
 use crate::maps;
 
-/// A tick, and the misses of this CPU in it.
+/// A tick, the misses of this CPU in it, and its hits that have not paid for an entry yet.
 #[btf_map]
-static ADMISSIONS: PerCpuArray<[u32; 2], 1> = PerCpuArray::new();
+static ADMISSIONS: PerCpuArray<[u32; 3], 1> = PerCpuArray::new();
 
 /// A power of two.
 const FILTER_LEN: usize = 1 << 14;
@@ -48,10 +48,21 @@ pub(crate) fn note_entry(hash: u32, now: u32) {
     }
 }
 
+#[inline(always)]
+pub(crate) fn count_hit() {
+    if let Some([.., hits]) = maps::scratch(&ADMISSIONS, 0) {
+        *hits = hits.wrapping_add(1);
+    }
+}
+
 /// Counts the miss of a flow that the cache does not know; true if it gets an entry.
 #[inline(always)]
 pub(crate) fn admits() -> bool {
-    let Some([counted, misses]) = maps::scratch(&ADMISSIONS, 0) else { return true };
+    let Some([counted, misses, hits]) = maps::scratch(&ADMISSIONS, 0) else { return true };
+    if *hits >= HITS_PER_ENTRY {
+        *hits = MAX_HITS.min(*hits) - HITS_PER_ENTRY;
+        return true;
+    }
     let now = tick();
     if *counted != now {
         (*counted, *misses) = (now, 0);

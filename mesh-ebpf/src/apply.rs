@@ -12,7 +12,7 @@ use crate::nat::{self, End};
 use crate::packet::Packet;
 use crate::verdict::Verdict;
 use crate::vxlan::TunnelRoute;
-use crate::{maps, mss};
+use crate::{hop, maps, mss};
 
 /// Counts a frame of `len` bytes.
 #[inline(always)]
@@ -49,6 +49,9 @@ pub(crate) fn rewrite<P: Packet>(packet: &mut P, headers: &Headers, decision: &D
     let action = &decision.action;
     if decision.mss_node != Endpoint::LOCAL {
         mss::clamp(packet, headers, decision.mss_node)?;
+    }
+    if action.ops & op::HOP != 0 {
+        hop::lower(packet, headers.ip.dst.is_v4())?;
     }
     if let Some(eth) = packet.view_mut(0) {
         set_macs(eth, action, &decision.operands);
@@ -125,7 +128,7 @@ pub(crate) fn verdict<P: Packet>(action: &Action) -> Verdict {
     match action.output {
         output::TO_TASK if !P::IS_XDP => Verdict::to_task(action.target),
         output::REDIRECT | output::TO_TASK => Verdict::redirect(action.target),
-        output::ROUTE if !P::IS_XDP => Verdict::new(event::verdict::ROUTED, action.target),
+        output::ROUTE if !P::IS_XDP => Verdict::routed(action.target, action.gateway),
         output::TO_HOST if !P::IS_XDP => Verdict::new(event::verdict::TO_HOST, action.target),
         _ => Verdict::PASS,
     }

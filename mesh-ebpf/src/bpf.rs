@@ -8,6 +8,7 @@ use aya_ebpf::helpers::generated::{
     bpf_get_prandom_u32, bpf_jiffies64, bpf_ktime_get_coarse_ns, bpf_ktime_get_ns, bpf_redirect, bpf_redirect_neigh,
     bpf_redirect_peer,
 };
+use mesh_common::addr::Addr;
 use mesh_common::flow::TICK_SHIFT;
 
 /// Hides a value from the optimiser, which would remove or move checks that the verifier needs. Unlike `black_box`, it stays in a
@@ -84,9 +85,18 @@ pub(crate) fn redirect_ingress(ifindex: u32) -> u32 {
     unsafe { bpf_redirect(ifindex, BPF_F_INGRESS.into()) as u32 }
 }
 
-/// As [`redirect`], with the Ethernet header of the next hop that the kernel's routes name. TC only.
+/// As [`redirect`], with the Ethernet header for a neighbour, which the kernel resolves. TC only.
 #[inline(always)]
-pub(crate) fn redirect_neigh(ifindex: u32) -> u32 {
-    // SAFETY: a null next hop of length 0 asks for a route lookup.
-    unsafe { bpf_redirect_neigh(ifindex, core::ptr::null_mut(), 0, 0) as u32 }
+pub(crate) fn redirect_neigh(ifindex: u32, next_hop: &Addr) -> u32 {
+    const AF_INET: u32 = 2;
+    const AF_INET6: u32 = 10;
+    /// `struct bpf_redir_neigh` behind a word that aligns its address.
+    #[repr(C)]
+    struct Neighbour(u32, u32, [u64; 2]);
+    let mut hop = Neighbour(0, AF_INET6, next_hop.halves);
+    if next_hop.is_v4() {
+        (hop.1, hop.2[0]) = (AF_INET, next_hop.halves[1] >> 32);
+    }
+    // SAFETY: the helper reads the family and the sixteen bytes behind it.
+    unsafe { bpf_redirect_neigh(ifindex, (&raw mut hop).byte_add(4).cast(), 20, 0) as u32 }
 }

@@ -25,8 +25,8 @@ pub(crate) struct Action {
     pub(crate) task_stats: u16,
     /// UDP port of VXLAN.
     pub(crate) tunnel_port: [u8; 2],
-    /// Zero.
-    pad: [u8; 2],
+    /// The next hop of [`output::ROUTE`], as [`mesh_common::route::Route::gateway`].
+    pub(crate) gateway: u16,
 }
 
 /// The arguments of an action that differ from flow to flow. Without them, all remote backends of a service share one action, as do
@@ -58,6 +58,8 @@ pub(crate) mod op {
     pub(crate) const COUNT_TASK: u8 = 32;
     /// Count a reply of the task.
     pub(crate) const COUNT_REPLY: u8 = 64;
+    /// Lower the TTL.
+    pub(crate) const HOP: u8 = 128;
 }
 
 /// Values of [`Action::output`].
@@ -68,7 +70,7 @@ pub(crate) mod output {
     pub(crate) const REDIRECT: u8 = 1;
     /// In VXLAN to `node`, with the VNI `target`.
     pub(crate) const TUNNEL: u8 = 2;
-    /// Out of the interface `target`, to the next hop that the kernel finds. TC only.
+    /// Out of the interface `target`, to the next hop `gateway`. TC only.
     pub(crate) const ROUTE: u8 = 3;
     /// To a process of this node, with the mark `target`. TC only.
     pub(crate) const TO_HOST: u8 = 4;
@@ -111,6 +113,9 @@ pub(crate) struct Decision {
     pub(crate) flags: u8,
     pub(crate) reject_via: RejectVia,
     pub(crate) reject_node: u32,
+    /// The source of an ICMP error, and the MTU that it reports. `reject` sets them.
+    pub(crate) error_source: Addr,
+    pub(crate) error_mtu: u32,
     /// A SYN has its MSS clamped to the tunnel to this node, unless that is the local one.
     pub(crate) mss_node: u32,
     /// The configuration that the action was derived from.
@@ -127,6 +132,7 @@ impl Decision {
     pub(crate) fn reset(&mut self) {
         (self.action, self.operands.node) = (Action::default(), 0);
         (self.flags, self.reject_via, self.mss_node) = (0, RejectVia::Nowhere, Endpoint::LOCAL);
+        self.dependencies[0] = Dependency::NODE;
     }
 
     /// Translates one end: [`op::DNAT`] or [`op::SNAT`].

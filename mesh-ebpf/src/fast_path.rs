@@ -1,7 +1,7 @@
 //! Repeats the cached action of a known TCP or UDP flow.
 //!
 //! It decides nothing. Whatever is unusual goes to the slow path unchanged: SYN, FIN and RST, fragments, IP options, VLAN tags,
-//! congestion marks on a tunnel, and packets above the path MTU.
+//! congestion marks on a tunnel, packets above the path MTU, and those whose TTL runs out.
 
 use core::mem::offset_of;
 
@@ -20,7 +20,7 @@ use crate::nat::End;
 use crate::packet::{ChecksumDiff, HEADERS_LEN, Packet, TUNNEL_HEADERS_LEN, TcPacket};
 use crate::verdict::{Finish, Verdict};
 use crate::vxlan::TunnelRoute;
-use crate::{apply, ecn, events, maps};
+use crate::{apply, ecn, events, hop, incident, maps};
 
 /// The program's return code, or a [`Miss`] for the slow path, in one register.
 #[derive(Clone, Copy)]
@@ -50,6 +50,7 @@ impl Outcome {
             0,
             Verdict::drop(reason),
         );
+        incident::dropped(reason as u32, packet.ifindex());
         Self::done(packet, Verdict::drop(reason))
     }
 
@@ -149,6 +150,10 @@ fn native<P: Finish, I: Table>(mut packet: P, frame: &Frame<I>, source: u32, rem
         Ok(found) => found,
         Err(miss) => return Outcome::miss(miss),
     };
+    // Rare, so a packet that is not routed goes that way too.
+    if frame.ip.ttl() <= 1 {
+        return Outcome::BYPASS;
+    }
     if action.output != output::TUNNEL {
         return deliver::<P, I>(packet, action, &operands, source);
     }
@@ -215,7 +220,7 @@ fn decap<P: Finish, O: IpHeader, I: Table>(mut packet: P, inner: &Frame<I>, vni:
 
 /// Applies an action whose output is not a tunnel.
 #[inline(always)]
-fn deliver<P: Finish, I: IpHeader>(mut packet: P, action: &Action, operands: &Operands, source: u32) -> Outcome {
+fn deliver<P: Finish, I: Table>(mut packet: P, action: &Action, operands: &Operands, source: u32) -> Outcome {
     match rewrite::<P, I>(&mut packet, action, operands) {
         Ok(()) => Outcome::done(packet, apply::verdict::<P>(action)),
         Err(reason) => Outcome::dropped(packet, source, reason),
@@ -224,7 +229,10 @@ fn deliver<P: Finish, I: IpHeader>(mut packet: P, action: &Action, operands: &Op
 
 /// Counts the frame and rewrites its headers: `apply::rewrite` for fixed offsets.
 #[inline(always)]
-fn rewrite<P: Packet, I: IpHeader>(packet: &mut P, action: &Action, operands: &Operands) -> Result<(), DropReason> {
+fn rewrite<P: Packet, I: Table>(packet: &mut P, action: &Action, operands: &Operands) -> Result<(), DropReason> {
+    if action.ops & op::HOP != 0 {
+        hop::lower(packet, I::WORDS == 1)?;
+    }
     let whole = *packet;
     let frame: &mut Frame<I> = packet.view_mut(0).ok_or(DropReason::Truncated)?;
     apply::count(action, whole.counted_len(frame.ip.frame_len()));

@@ -203,6 +203,7 @@ pub(crate) fn lookup<I: Table>(frame: &Frame<I>, origin: u32, hash: u32) -> Resu
         let is_busy = age(head, now) <= 2 * max_age(head) + 1;
         return Err(Miss(miss().0 | if is_busy { Miss::RENEWAL } else { 0 }));
     }
+    admission::count_hit();
     let [bytes @ .., _, _] = next_hop.to_ne_bytes();
     let operands =
         Operands { mac: Mac { bytes }, node: (next_hop >> 48) as u16, port: ((validity >> 48) as u16).to_ne_bytes() };

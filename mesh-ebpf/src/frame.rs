@@ -33,6 +33,9 @@ pub(crate) trait IpHeader: Header {
 
     fn proto(&self) -> u8;
 
+    /// The TTL or hop limit.
+    fn ttl(&self) -> u8;
+
     /// Length of the frame according to this header.
     fn frame_len(&self) -> u32;
 
@@ -53,6 +56,11 @@ impl IpHeader for Ipv4Header {
     #[inline(always)]
     fn proto(&self) -> u8 {
         self.proto
+    }
+
+    #[inline(always)]
+    fn ttl(&self) -> u8 {
+        self.ttl
     }
 
     #[inline(always)]
@@ -86,6 +94,11 @@ impl IpHeader for Ipv6Header {
     #[inline(always)]
     fn proto(&self) -> u8 {
         self.proto
+    }
+
+    #[inline(always)]
+    fn ttl(&self) -> u8 {
+        self.hop_limit
     }
 
     #[inline(always)]

@@ -2,26 +2,24 @@
 
 use core::mem::offset_of;
 
-use mesh_common::addr::{Addr, Mac};
+use mesh_common::addr::Mac;
 use mesh_common::cache::Dependency;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::Endpoint;
 use mesh_common::event::hook;
 use mesh_common::flow::{self, state};
-use mesh_common::header::EthHeader;
+use mesh_common::header::{EthHeader, proto};
 use mesh_common::node::{LOOPBACK, NodeConfig, network_flag};
 use mesh_common::parse::Bytes as _;
-use mesh_common::route::{Route, route_flag};
 use mesh_common::service::{ServiceKey, service_flag};
 
 use crate::conntrack::{self, Direction};
 use crate::context::{Next, PacketContext};
 use crate::decision::{RejectVia, op, output};
-use crate::flow_set::FlowEntry;
 use crate::packet::{HEADERS_LEN, MARK, Packet as _, TcPacket};
 use crate::slow_path::Hook;
-use crate::{l4_ports, lb, maps, masquerade, neighbour, vxlan};
+use crate::{l4_ports, lb, maps, masquerade, neighbour, routing, vxlan};
 
 /// The program `container`.
 pub(crate) struct Container;
@@ -61,10 +59,16 @@ impl Hook<TcPacket> for Container {
             }
             Destination::Endpoint => to_endpoint(packet, ctx),
             destination => {
-                let needs_port = matches!(destination, Destination::Outside)
-                    || ctx.flow.is(state::EGRESS)
-                        && !masquerade::owns_port(&ctx.headers, &ctx.flow, &ctx.headers.ip.dst);
-                if needs_port { Ok(()) } else { along_flow(packet, ctx) }
+                let (is_new, dst) = (matches!(destination, Destination::Outside), &ctx.headers.ip.dst);
+                if is_new || ctx.flow.is(state::EGRESS) {
+                    routing::check_egress(&ctx.link, dst)?;
+                    if is_new || !masquerade::owns_port(&ctx.headers, &ctx.flow, dst) {
+                        return Ok(());
+                    }
+                } else if ctx.headers.ip.proto == proto::UDP && ctx.flow.is(state::PUBLISHED) && !has_port(ctx) {
+                    return Err(DropReason::NotPublished);
+                }
+                along_flow(packet, ctx)
             }
         }
     }
@@ -132,7 +136,7 @@ fn classify(packet: &mut TcPacket, ctx: &mut PacketContext) -> Result<Destinatio
         return Ok(Destination::Flow);
     }
     if !to_router {
-        return Ok(Destination::Endpoint);
+        return Ok(if is_for_former_task(ctx) { to_service(ctx) } else { Destination::Endpoint });
     }
     // Masqueraded, a task's VXLAN would look like that of a node.
     if config.is_vxlan_port(headers.ip.proto, headers.transport.ports.dst) {
@@ -143,9 +147,44 @@ fn classify(packet: &mut TcPacket, ctx: &mut PacketContext) -> Result<Destinatio
         let is_task = maps::neighbour(ctx.link.vni, ctx.headers.ip.dst).is_some_and(|mac| mac != Mac::ROUTER);
         return Ok(if is_task { Destination::Endpoint } else { Destination::Outside });
     }
+    Ok(to_service(ctx))
+}
+
+#[inline(always)]
+fn to_service(ctx: &mut PacketContext) -> Destination {
     ctx.decision.count_arrival(Counter::Vip);
     (ctx.frontend.ingress, ctx.frontend.reply_to) = (state::LOCAL_INGRESS, ctx.link.vni);
-    Ok(Destination::Service)
+    Destination::Service
+}
+
+/// Whether the frame is for a VIP, which is looked up, and has the MAC of a task that is gone: the sender's neighbour cache keeps that
+/// of the address's former owner.
+#[inline(never)]
+fn is_for_former_task(ctx: &mut PacketContext) -> bool {
+    let vni = ctx.link.vni;
+    ctx.lookups.endpoint(vni, ctx.headers.eth.dst).is_none()
+        && lb::lookup_service(ctx, &ServiceKey::vip(vni, ctx.headers.ip.dst))
+}
+
+/// Whether the published port of `ctx.flow` still leads to the task. A sender of datagrams needs no answers, and would never notice.
+#[inline(never)]
+fn has_port(ctx: &mut PacketContext) -> bool {
+    let PacketContext { flow, link, lookups, decision, .. } = ctx;
+    let Ok(config) = maps::node_config() else { return false };
+    let key = if flow.is(state::LOCAL_INGRESS) {
+        ServiceKey::published(flow.orig_dst, proto::UDP, flow.orig_port)
+    } else {
+        ServiceKey::forwarded(config.ingress_vni, &flow.orig_dst, proto::UDP, flow.orig_port)
+    };
+    decision.depends_on(Dependency::service(&key), Dependency::NODE);
+    let found = lookups.service(&key).map(|it| (it.slots_at, it.slots, it.stats_id));
+    let Some((slots_at, slots, service)) = found else { return false };
+    // All slots of a port in host mode have its task.
+    if slots != 0 && maps::slot(slots_at).is_some_and(|slot| slot.current == flow.backend) {
+        return true;
+    }
+    let backend = lookups.endpoint(config.ingress_vni, link.mac).and_then(|endpoint| maps::backend(endpoint.backend));
+    backend.is_some_and(|backend| backend.service == 0 || backend.service == service)
 }
 
 /// Translates the source as `ctx.flow` says, and sends the packet to the flow's other end.
@@ -186,41 +225,29 @@ fn along_flow(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReas
 #[inline(always)]
 fn to_external(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReason> {
     let PacketContext { headers, flow, decision, .. } = ctx;
-    decision.depends_on(Dependency::NODE, Dependency::NODE);
-    if flow.is(state::LOCAL_INGRESS) {
-        if flow.reply_to == LOOPBACK {
-            // Egress to this node may be for a published port, so it is not marked as final.
-            decision.send(output::TO_HOST, if flow.is(state::EGRESS) { 0 } else { MARK });
-        } else {
-            decision.send(output::ROUTE, interface_to(&headers.ip.dst, flow));
-            decision.depends_on(Dependency::NODE, Dependency::ROUTES);
-        }
+    // `has_port` may have named the first.
+    decision.depends_on(decision.dependencies[0], Dependency::NODE);
+    if flow.is(state::LOCAL_INGRESS) && flow.reply_to == LOOPBACK {
+        // Egress to this node may be for a published port, so it is not marked as final.
+        decision.send(output::TO_HOST, if flow.is(state::EGRESS) { 0 } else { MARK });
         return Ok(());
+    }
+    // On the task's node, where an error can return to it.
+    decision.action.ops |= op::HOP;
+    if flow.is(state::LOCAL_INGRESS) {
+        decision.depends_on(decision.dependencies[0], Dependency::ROUTES);
+        return routing::to_peer(decision, &flow.orig_dst, &headers.ip.dst, flow.reply_to, flow.is(state::EGRESS));
     }
     // The client's packets come through a tunnel, also with DSR.
     let config = maps::node_config()?;
     select_reply_tunnel(config, ctx);
     let PacketContext { headers, flow, decision, .. } = ctx;
     if flow.is(state::DSR) && decision.mss_node & vxlan::ENCRYPT == 0 {
-        let ifindex = maps::reply_interface(&flow.orig_dst, &headers.ip.dst);
-        decision.send(output::ROUTE, if ifindex == 0 { config.uplink } else { ifindex });
         decision.depends_on(decision.dependencies[0], Dependency::ROUTES);
-        return Ok(());
+        return routing::to_peer(decision, &flow.orig_dst, &headers.ip.dst, 0, false);
     }
     decision.set_mac(Mac::ROUTER);
     vxlan::decide(packet, headers.ip.frame_len(), decision, decision.mss_node, config.ingress_vni)
-}
-
-/// The flow's own interface while that has a route to the peer, else that of the host's route. An egress flow also follows its
-/// source address to another interface, as when a VPN's device is made anew.
-#[inline(never)]
-fn interface_to(peer: &Addr, flow: &FlowEntry) -> u32 {
-    let is_followed = |route: &Route| {
-        route.flags & route_flag::alternative(flow.reply_to) == 0
-            || flow.is(state::EGRESS) && route.source == flow.orig_dst
-    };
-    let route = maps::route(*peer).filter(|route| route.ifindex != 0 && is_followed(route));
-    route.map_or(flow.reply_to, |route| route.ifindex)
 }
 
 /// Sets `mss_node` to the ingress node of `ctx.flow`, with encryption if its port has it now. For a port that is no longer published,

@@ -5,10 +5,11 @@ use mesh_common::drop::DropReason;
 use mesh_common::event::hook;
 use mesh_common::flow::state;
 use mesh_common::node::LOOPBACK;
+use mesh_common::parse::ETH_LEN;
 
 use crate::conntrack::{self, Direction};
 use crate::context::{Next, PacketContext};
-use crate::decision::{RejectVia, op};
+use crate::decision::{RejectVia, op, output};
 use crate::packet::{HEADERS_LEN, Packet as _, TcPacket};
 use crate::slow_path::Hook;
 use crate::{l4_ports, lb, maps, masquerade, sockets};
@@ -76,6 +77,18 @@ impl Hook<TcPacket> for Host {
             _ => Ok(()),
         }
     }
+
+    /// The host sends packets of any size on `lo`, and the kernel would drop them at the task's link without a word.
+    #[inline(always)]
+    fn check(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReason> {
+        let action = &ctx.decision.action;
+        if action.output != output::TO_TASK || packet.is_segmented() {
+            return Ok(());
+        }
+        let fits =
+            ctx.lookups.link(action.target).is_none_or(|link| packet.len() <= u32::from(link.mtu) + ETH_LEN as u32);
+        if fits { Ok(()) } else { Err(DropReason::TooBig) }
+    }
 }
 
 #[inline(always)]
@@ -92,6 +105,7 @@ fn classify_l4(ctx: &mut PacketContext) -> Class {
     let Ok(config) = maps::node_config() else { return Class::Other };
     let (ip, ports) = (&ctx.headers.ip, ctx.headers.transport.ports);
     if ip.src == ip.dst && config.is_snat_port(ports.dst) && masquerade::lookup_reply(&ctx.headers, &mut ctx.flow) {
+        ctx.decision.reject_via = RejectVia::Host;
         return Class::Reply;
     }
     if ip.dst.is_loopback() && ip.src != ip.dst {

@@ -18,7 +18,7 @@ use crate::context::{PacketContext, Task};
 use crate::decision::{RejectVia, output};
 use crate::headers::Headers;
 use crate::packet::{MARK, Packet};
-use crate::{ecn, l4_ports, lb, maps};
+use crate::{ecn, l4_ports, lb, maps, routing};
 
 /// Whether the packet is addressed to this node's VTEP.
 #[inline(always)]
@@ -221,9 +221,7 @@ fn to_client<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCon
     // Local clients use the frontend's address as their own.
     if ip.dst == ip.src {
         decision.send(output::TO_HOST, MARK);
-    } else {
-        let ifindex = maps::reply_interface(&ip.src, &ip.dst);
-        decision.send(output::ROUTE, if ifindex == 0 { packet.ifindex() } else { ifindex });
+        return Ok(());
     }
-    Ok(())
+    routing::to_peer(decision, &ip.src, &ip.dst, 0, false)
 }

@@ -9,8 +9,8 @@ use mesh_common::node::{NodeConfig, node_flag};
 use mesh_common::service::{AclKey, service_flag};
 
 use crate::context::{Next, PacketContext};
-use crate::decision::RejectVia;
-use crate::packet::Packet;
+use crate::decision::{Decision, RejectVia, op};
+use crate::packet::{HEADERS_LEN, Packet};
 use crate::slow_path::Hook;
 use crate::{from_overlay, l4_ports, lb, maps, masquerade, pmtu};
 
@@ -25,6 +25,9 @@ impl<P: Packet> Hook<P> for Underlay {
         let Ok(config) = maps::node_config() else { return Ok(()) };
         // A tagged frame belongs to its VLAN interface, and a malformed one is left to the host's stack.
         if packet.is_tagged() || ctx.headers.parse(packet, 0).is_err() {
+            if P::IS_XDP && packet.view::<[u8; 1]>(HEADERS_LEN).is_none() && packet.len() > HEADERS_LEN as u32 {
+                ctx.decision.count_arrival(Counter::NotLinear);
+            }
             return Ok(());
         }
         if from_overlay::is_vxlan(packet, config, &ctx.headers) {
@@ -63,6 +66,7 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut Packet
             && maps::is_local(headers.ip.dst)
             && masquerade::lookup_reply(headers, &mut ctx.flow)
         {
+            forward(&mut ctx.decision);
             return masquerade::reverse_snat(headers, &ctx.flow, &mut ctx.decision);
         }
     }
@@ -79,12 +83,19 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut Packet
     }
     ctx.headers.vni = config.ingress_vni;
     (ctx.frontend.ingress, ctx.frontend.reply_to) = (state::PUBLISHED | state::LOCAL_INGRESS, ifindex);
-    ctx.decision.reject_via = RejectVia::Ingress;
+    forward(&mut ctx.decision);
     if let Err(reason) = check_client(ctx, config) {
         return if lb::is_host_connection(packet, ctx) { Ok(()) } else { Err(reason) };
     }
     ctx.next = Next::Balance;
     Ok(())
+}
+
+/// The packet enters the cluster here.
+#[inline(always)]
+fn forward(decision: &mut Decision) {
+    decision.reject_via = RejectVia::Ingress;
+    decision.action.ops |= op::HOP;
 }
 
 /// Leaves the flow to the host until `dependency` changes.

@@ -18,7 +18,7 @@ use mesh_common::esp::SenderKey;
 use mesh_common::flow::FlowSet;
 use mesh_common::limits;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey, network_flag};
-use mesh_common::route::{Prefix, Route};
+use mesh_common::route::{Prefix, Route, local_flag};
 use mesh_common::service::{
     AclAddr, AclKey, Backend, MIN_SLOT_RANGE, SchedulerState, Service, ServiceKey, Slot, TargetKey,
 };
@@ -69,12 +69,16 @@ static LOCALS: HashMap<Addr, u32, { limits::LOCALS as usize }, NO_PREALLOC> = Ha
 #[btf_map]
 static ROUTES: LpmTrie<PackedAddr, Route, { limits::ROUTES as usize }> = LpmTrie::new();
 #[btf_map]
+static SCOPED_ROUTES: LpmTrie<AclAddr, Route, { limits::SCOPED_ROUTES as usize }> = LpmTrie::new();
+#[btf_map]
+static GATEWAYS: Array<Addr, { limits::GATEWAYS as usize }> = Array::new();
+#[btf_map]
 static FLOWS: Array<FlowSet, { limits::FLOW_SETS as usize }, PAGE_ALIGNED> = Array::new();
 #[btf_map]
 static PATH_MTUS: HashMap<Addr, u32, { limits::NODES as usize }, NO_PREALLOC> = HashMap::new();
-/// ICMP rate limiters for "unreachable" and "too big": the second in the high half, the count in the low half.
+/// Rate limiters for "too big", other ICMP errors and lines of the log: the second in the high half, the count in the low half.
 #[btf_map]
-static ERRORS: PerCpuArray<u64, 2> = PerCpuArray::new();
+static ERRORS: PerCpuArray<u64, 3> = PerCpuArray::new();
 #[btf_map]
 static TALLIES: PerCpuArray<TrafficStats, { limits::TALLIES as usize }> = PerCpuArray::new();
 /// Names for `TALLIES`. Only user space reads them.
@@ -174,9 +178,15 @@ pub(crate) fn former_target(mac: &Mac, proto: u8, port: [u8; 2]) -> u16 {
 }
 
 /// Whether an ACL allows the address.
-#[inline(never)]
+#[inline(always)]
 pub(crate) fn acl_allows(list: u32, addr: &Addr) -> bool {
-    GUESTS.get(&Key::new(AclKey::WHOLE, AclAddr { list, addr: PackedAddr::new(*addr) })).is_some_and(|may| *may != 0)
+    acl_value(list, addr) != 0
+}
+
+/// The value of an ACL's longest prefix for the address; 0 if it has none.
+#[inline(never)]
+pub(crate) fn acl_value(list: u32, addr: &Addr) -> u32 {
+    GUESTS.get(&Key::new(AclKey::WHOLE, AclAddr { list, addr: PackedAddr::new(*addr) })).map_or(0, |value| *value)
 }
 
 /// A slot of a service.
@@ -188,27 +198,39 @@ pub(crate) fn slot(index: u32) -> Option<Slot> {
 /// Whether the address belongs to this node.
 #[inline(always)]
 pub(crate) fn is_local(addr: Addr) -> bool {
-    LOCALS.get_ptr(addr).is_some()
+    local_flags(&addr).is_some_and(|flags| flags & local_flag::LOST == 0)
 }
 
-/// The interface for a reply from a local address to a client; 0 if there is no route.
-#[inline(never)]
-pub(crate) fn reply_interface(local: &Addr, client: &Addr) -> u32 {
-    // SAFETY: as in `vtep`.
-    match unsafe { LOCALS.get(local) }.copied().unwrap_or(0) {
-        0 => route(*client).map_or(0, |route| route.ifindex),
-        ifindex => ifindex,
-    }
-}
-
-/// The route to a remote address.
+/// The [`local_flag`]s of an address that this node has, or has just lost.
 #[inline(always)]
-pub(crate) fn route(addr: Addr) -> Option<Route> {
+pub(crate) fn local_flags(addr: &Addr) -> Option<u32> {
+    // SAFETY: as in `vtep`.
+    unsafe { LOCALS.get(addr) }.copied()
+}
+
+/// The host's route to a remote address.
+#[inline(always)]
+pub(crate) fn route(addr: &Addr) -> Option<&'static Route> {
     /// The compiler writes the address by eight bytes at a time, which the verifier wants aligned on the stack.
     #[repr(C, align(8))]
     struct Aligned<T>(u32, T);
-    let key = Aligned(0, Key::new(Prefix::WHOLE, PackedAddr::new(addr)));
-    ROUTES.get(&key.1).copied()
+    let key = Aligned(0, Key::new(Prefix::WHOLE, PackedAddr::new(*addr)));
+    ROUTES.get(&key.1)
+}
+
+/// The route in one of [`mesh_common::route::scope`].
+#[inline(always)]
+pub(crate) fn scoped_route(list: u32, addr: &Addr) -> Option<&'static Route> {
+    #[repr(C, align(8))]
+    struct Aligned<T>(T);
+    let key = Aligned(Key::new(AclKey::WHOLE, AclAddr { list, addr: PackedAddr::new(*addr) }));
+    SCOPED_ROUTES.get(&key.0)
+}
+
+/// A gateway by number.
+#[inline(always)]
+pub(crate) fn gateway(number: u32) -> Option<&'static Addr> {
+    GATEWAYS.get(number)
 }
 
 /// Whether the network has no egress.
@@ -259,7 +281,7 @@ pub(crate) fn is_rate_limited(slots_at: u32, new_flow_limit: u32, second: u32) -
     }
 }
 
-/// Counts an ICMP error; returns this CPU's count of that kind in this second.
+/// Counts an event; returns this CPU's count of that kind in this second.
 #[inline(always)]
 pub(crate) fn count_error(kind: u32, second: u32) -> u32 {
     let Some(word) = ERRORS.get_ptr_mut(kind) else { return 0 };
@@ -270,11 +292,10 @@ pub(crate) fn count_error(kind: u32, second: u32) -> u32 {
     }
 }
 
-/// Reports the path MTU to a node to the daemon.
+/// Reports the path MTU to a node to the daemon; false if the map is full.
 #[inline(always)]
-pub(crate) fn report_path_mtu(vtep: &Addr, mtu: u32) {
-    // After a failure, the next ICMP error repeats the report.
-    let _ = PATH_MTUS.insert(vtep, mtu, 0);
+pub(crate) fn report_path_mtu(vtep: &Addr, mtu: u32) -> bool {
+    PATH_MTUS.insert(vtep, mtu, 0).is_ok()
 }
 
 /// Open connections from this ingress node to a backend.

@@ -12,8 +12,8 @@ use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::flow::{self, Flow, FlowKey, state};
 use mesh_common::header::{proto, tcp_flag};
-use mesh_common::node::LOOPBACK;
-use mesh_common::route::{Route, route_flag};
+use mesh_common::node::{LOOPBACK, UNUSABLE_PORT};
+use mesh_common::route::{Route, scope};
 
 use crate::conntrack::{self, Direction};
 use crate::decision::{Decision, op};
@@ -41,14 +41,14 @@ pub(crate) fn egress_route(headers: &Headers, flow: &mut FlowEntry) -> Result<()
         (flow.orig_dst, flow.reply_to) = (dst, LOOPBACK);
         return Ok(());
     }
-    let route = maps::route(dst).ok_or(DropReason::NoRoute)?;
-    if route.flags & route_flag::OVERLAY != 0 {
+    if maps::scoped_route(scope::network(headers.vni), &dst).is_some() {
         return Err(DropReason::OtherNetwork);
     }
-    if route.ifindex == 0 || route.source == Addr::ZERO {
+    let route = maps::route(&dst).ok_or(DropReason::NoRoute)?;
+    if route.ifindex == 0 || route.source.addr() == Addr::ZERO {
         return Err(DropReason::NoRoute);
     }
-    (flow.orig_dst, flow.reply_to) = (route.source, route.ifindex);
+    (flow.orig_dst, flow.reply_to) = (route.source.addr(), route.ifindex);
     Ok(())
 }
 
@@ -132,6 +132,9 @@ fn find_port(skb: *mut c_void, headers: &Headers, flow: &mut FlowEntry, peer: &A
 #[expect(unsafe_code, reason = "a global function, which the verifier checks once and not at each call")]
 extern "C" fn is_port_free(high: u64, low: u64, rest: u64, proto: u32) -> usize {
     let key = FlowKey::from_words([high, low, rest], proto as u8);
+    if key.backend_port == UNUSABLE_PORT.to_be_bytes() {
+        return 0;
+    }
     let Some((set, way)) = conntrack::locate(&key) else { return 0 };
     let Flow { state, last_seen, reply_to: owner, .. } = *set.peek(way);
     let has_ended = way == 0 || flow::is_port_reusable(key.proto, state, last_seen, bpf::tick());
@@ -190,11 +193,17 @@ pub(crate) fn owns_port(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> boo
     !is_reopened && (!needs_refresh(headers, flow) || refresh_external(headers, flow, peer))
 }
 
-/// Datagrams follow a changed route. A connection cannot change its address.
+/// Datagrams follow a changed route. A connection cannot change its address, and ends when that is gone for good.
 #[inline(always)]
 fn is_route_current(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
-    let is_same = |route: Route| route.ifindex == flow.reply_to && route.source == flow.orig_dst;
-    headers.is_tcp() || flow.reply_to == LOOPBACK || maps::route(*peer).is_some_and(is_same)
+    if flow.reply_to == LOOPBACK {
+        return true;
+    }
+    if headers.is_tcp() {
+        return maps::local_flags(&flow.orig_dst).is_some();
+    }
+    let is_same = |route: &Route| route.ifindex == flow.reply_to && route.source.addr() == flow.orig_dst;
+    maps::route(peer).is_some_and(is_same) && !maps::is_local(*peer)
 }
 
 #[inline(never)]

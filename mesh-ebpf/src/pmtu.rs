@@ -6,8 +6,8 @@ use mesh_common::node::NodeConfig;
 
 use crate::bpf::opaque;
 use crate::headers::Headers;
-use crate::maps;
 use crate::packet::Packet;
+use crate::{incident, maps};
 
 /// Records the MTU of an ICMP error about one of this node's tunnels.
 #[inline(never)]
@@ -19,7 +19,7 @@ pub(crate) fn learn<P: Packet>(packet: &P, config: &NodeConfig, headers: &Header
     let Some(icmp) = packet.view::<IcmpHeader>(opaque(ip.embedded_at - size_of::<IcmpHeader>())) else { return };
     let is_too_big = if ip.dst.is_v4() { icmp.kind == 3 && icmp.code == 4 } else { icmp.kind == 2 };
     let mtu = u32::from(u16::from_be_bytes([icmp.rest[2], icmp.rest[3]]));
-    if is_too_big && maps::vtep(ip.src).is_some() {
-        maps::report_path_mtu(&ip.src, mtu);
+    if is_too_big && maps::vtep(ip.src).is_some() && !maps::report_path_mtu(&ip.src, mtu) {
+        incident::path_mtus_are_full();
     }
 }

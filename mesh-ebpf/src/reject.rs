@@ -3,18 +3,34 @@
 
 use core::mem::offset_of;
 
-use mesh_common::addr::Mac;
+use mesh_common::addr::{Addr, Mac};
 use mesh_common::checksum::{self, address, dword, finish, word};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::header::{EthHeader, IcmpHeader, Ipv4Header, Ipv6Header, TcpHeader, UdpHeader, proto, tcp_flag};
 use mesh_common::parse::ETH_LEN;
 
-use crate::decision::{Decision, RejectVia, output};
+use crate::decision::{Decision, RejectVia, op, output};
 use crate::headers::Headers;
 use crate::packet::{ChecksumDiff, MARK, Packet};
 use crate::vxlan::{self, TTL};
 use crate::{bpf, events, maps};
+
+/// The reasons that are answered with "administratively prohibited".
+const PROHIBITED: u64 =
+    bits(&[DropReason::Internal, DropReason::OtherNetwork, DropReason::PortsExhausted, DropReason::EgressBanned]);
+/// Those about one packet, which get an ICMP error in TCP too.
+const OF_PACKET: u64 = bits(&[DropReason::TooBig, DropReason::TtlExceeded]);
+const ANSWERED: u64 = PROHIBITED
+    | OF_PACKET
+    | bits(&[DropReason::NoBackend, DropReason::UnknownFlow, DropReason::PortTaken, DropReason::NoRoute]);
+
+const fn bits(reasons: &[DropReason]) -> u64 {
+    match reasons {
+        [] => 0,
+        [first, rest @ ..] => 1 << *first as u32 | bits(rest),
+    }
+}
 
 /// Replaces the packet by its rejection, and the decision's output by the way back.
 ///
@@ -28,18 +44,11 @@ pub(crate) fn reply<P: Packet>(
     reason: DropReason,
     hook: u8,
 ) -> Result<(), DropReason> {
-    use DropReason::{Internal, NoBackend, NoRoute, OtherNetwork, PortTaken, PortsExhausted, TooBig, UnknownFlow};
-    let is_answered = matches!(
-        reason,
-        NoBackend | UnknownFlow | PortTaken | TooBig | NoRoute | Internal | OtherNetwork | PortsExhausted
-    );
-    if !is_answered || decision.reject_via == RejectVia::Nowhere {
+    if ANSWERED >> (reason as u32) & 1 == 0 || decision.reject_via == RejectVia::Nowhere {
         return Err(reason);
     }
-    if reason == TooBig {
-        headers.vni = decision.action.target;
-    }
-    match replace(packet, headers, reason, decision.operands.node.into()) {
+    prepare(headers, decision, reason);
+    match replace(packet, headers, decision, reason) {
         // A short frame has no tailroom for an ICMP error at XDP. At TC it has.
         Err(DropReason::NoRoom) if P::IS_XDP && decision.reject_via == RejectVia::Ingress => {
             decision.send(output::PASS, 0);
@@ -63,25 +72,48 @@ pub(crate) fn reply<P: Packet>(
     Ok(())
 }
 
-/// Writes the reset or ICMP error. `mtu_node` is the node whose tunnel was too small.
+/// Sets the source of an ICMP error, and its MTU.
+#[inline(never)]
+fn prepare(headers: &mut Headers, decision: &mut Decision, reason: DropReason) {
+    let Decision { action, operands, error_source, error_mtu, .. } = decision;
+    // To a task the hop shows the address that it would have given the packet.
+    let is_outbound = reason == DropReason::TtlExceeded && action.ops & op::SNAT != 0;
+    *error_source = if is_outbound { action.addr } else { headers.ip.dst };
+    if reason != DropReason::TooBig {
+        return;
+    }
+    if action.output == output::TUNNEL {
+        headers.vni = action.target;
+        *error_mtu = vxlan::max_inner_len(operands.node.into(), action.target);
+    } else {
+        *error_mtu = maps::link(action.target).map_or(0, |link| link.mtu.into());
+    }
+}
+
+/// Writes the reset or ICMP error.
 #[inline(always)]
-fn replace<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason, mtu_node: u32) -> Result<(), DropReason> {
+fn replace<P: Packet>(
+    packet: &mut P,
+    headers: &Headers,
+    decision: &Decision,
+    reason: DropReason,
+) -> Result<(), DropReason> {
     // RFC 1122 section 3.2.2: ICMP errors and non-first fragments are not answered.
     if headers.ip.embedded_at != 0 || headers.ip.fragment {
         return Err(reason);
     }
-    let too_big = reason == DropReason::TooBig;
+    let resets = OF_PACKET >> (reason as u32) & 1 == 0;
     match (headers.ip.proto, headers.ip.dst.is_v4()) {
         // RFC 9293 section 3.10.7.1: a reset is never answered.
-        (proto::TCP, _) if !too_big && headers.transport.tcp_flags & tcp_flag::RST != 0 => return Err(reason),
-        (proto::TCP, _) if !too_big => reset(packet, headers)?,
+        (proto::TCP, _) if resets && headers.transport.tcp_flags & tcp_flag::RST != 0 => return Err(reason),
+        (proto::TCP, _) if resets => reset(packet, headers)?,
         // An echo request to a VIP without backends gets no reply.
         (protocol, _) if reason == DropReason::NoBackend && protocol != proto::UDP => return Err(reason),
-        _ if is_suppressed(u32::from(too_big)) => return Err(reason),
-        (_, true) => error_v4(packet, headers, reason, mtu_node)?,
+        _ if is_suppressed(u32::from(reason == DropReason::TooBig)) => return Err(reason),
+        (_, true) => error_v4(packet, headers, reason, decision)?,
         (_, false) => {
             let embedded_sum = embed_v6(packet, headers);
-            error_v6(packet, headers, embedded_sum, reason, mtu_node)?;
+            error_v6(packet, headers, embedded_sum, reason, decision)?;
         }
     }
     Ok(())
@@ -128,10 +160,14 @@ fn reset<P: Packet>(packet: &mut P, headers: &Headers) -> Result<(), DropReason>
         + dword(answer.seq)
         + dword(answer.ack)
         + word([answer.offset, answer.flags]);
-    let at = write_ip_header(packet, headers, proto::TCP, len)?;
+    let at = write_ip_header(packet, &headers.ip.dst, &headers.ip.src, proto::TCP, len)?;
     packet.write(at, &answer)?;
     // As an update from zero: the reset inherits checksum offload from a packet that GRO coalesced.
-    let change = ChecksumDiff { pseudo: pseudo_sum(headers, proto::TCP, len), segment, zero_is_none: false };
+    let change = ChecksumDiff {
+        pseudo: pseudo_sum(&headers.ip.dst, &headers.ip.src, proto::TCP, len),
+        segment,
+        zero_is_none: false,
+    };
     packet.fix_checksum(at + offset_of!(TcpHeader, checksum), &change)
 }
 
@@ -140,7 +176,12 @@ const EMBEDDED_L4_LEN: usize = size_of::<UdpHeader>();
 
 /// "Unreachable", or "fragmentation needed" with the size that fits (RFC 1191 section 4).
 #[inline(never)]
-fn error_v4<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason, mtu_node: u32) -> Result<(), DropReason> {
+fn error_v4<P: Packet>(
+    packet: &mut P,
+    headers: &Headers,
+    reason: DropReason,
+    decision: &Decision,
+) -> Result<(), DropReason> {
     let udp: UdpHeader = packet.read_or_truncated(headers.ip.payload_at)?;
     // The header in words, each in a register: on the stack the verifier would want it aligned.
     let word_of = |index: usize| packet.read_or_truncated::<[u8; 4]>(ETH_LEN + 4 * index);
@@ -155,21 +196,23 @@ fn error_v4<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason, mt
     // RFC 1812 section 5.2.7.1.
     let code = match reason {
         DropReason::NoRoute => 0,
-        DropReason::Internal | DropReason::OtherNetwork | DropReason::PortsExhausted => 13,
+        _ if PROHIBITED >> (reason as u32) & 1 != 0 => 13,
         _ => 3,
     };
     let mut icmp = IcmpHeader { kind: 3, code, ..IcmpHeader::ZERO };
     if reason == DropReason::TooBig {
         // Also without DF, where a router would fragment (RFC 792): hosts lower their path MTU all the same.
         icmp.code = 4;
-        icmp.rest = vxlan::max_inner_len(mtu_node, headers.vni).to_be_bytes();
+        icmp.rest = decision.error_mtu.to_be_bytes();
+    } else if reason == DropReason::TtlExceeded {
+        (icmp.kind, icmp.code) = (11, 0);
     }
     let head = word([icmp.kind, icmp.code]) + dword(icmp.rest);
     let quoted = dword(first) + dword(second) + dword(third) + dword(src) + dword(dst);
     icmp.checksum = finish(head + quoted + udp_sum(&udp));
     let len = size_of::<IcmpHeader>() + size_of::<Ipv4Header>() + EMBEDDED_L4_LEN;
     end_checksum_offload(packet, headers);
-    let at = write_ip_header(packet, headers, proto::ICMP, len as u16)?;
+    let at = write_ip_header(packet, &decision.error_source, &headers.ip.src, proto::ICMP, len as u16)?;
     packet.write(at, &icmp)?;
     let at = at + size_of::<IcmpHeader>();
     packet.write(at, &first)?;
@@ -201,7 +244,7 @@ fn error_v6<P: Packet>(
     headers: &Headers,
     quoted: u64,
     reason: DropReason,
-    mtu_node: u32,
+    decision: &Decision,
 ) -> Result<(), DropReason> {
     let len = ICMPV6_ERROR_LEN;
     if quoted == NOT_EMBEDDED {
@@ -210,21 +253,19 @@ fn error_v6<P: Packet>(
     // RFC 4443 section 3.1.
     let code = match reason {
         DropReason::NoRoute => 0,
-        DropReason::Internal | DropReason::OtherNetwork | DropReason::PortsExhausted => 1,
+        _ if PROHIBITED >> (reason as u32) & 1 != 0 => 1,
         _ => 4,
     };
     let mut icmp = IcmpHeader { kind: 1, code, ..IcmpHeader::ZERO };
     if reason == DropReason::TooBig {
-        icmp = IcmpHeader {
-            kind: 2,
-            code: 0,
-            rest: vxlan::max_inner_len(mtu_node, headers.vni).to_be_bytes(),
-            ..IcmpHeader::ZERO
-        };
+        icmp = IcmpHeader { kind: 2, code: 0, rest: decision.error_mtu.to_be_bytes(), ..IcmpHeader::ZERO };
+    } else if reason == DropReason::TtlExceeded {
+        (icmp.kind, icmp.code) = (3, 0);
     }
+    let (src, dst) = (&decision.error_source, &headers.ip.src);
     let head = word([icmp.kind, icmp.code]) + dword(icmp.rest);
-    icmp.checksum = finish(pseudo_sum(headers, proto::ICMPV6, len) + head + quoted);
-    let at = write_ip_header(packet, headers, proto::ICMPV6, len)?;
+    icmp.checksum = finish(pseudo_sum(src, dst, proto::ICMPV6, len) + head + quoted);
+    let at = write_ip_header(packet, src, dst, proto::ICMPV6, len)?;
     packet.write(at, &icmp)
 }
 
@@ -261,11 +302,12 @@ fn embed_v6<P: Packet>(packet: &mut P, headers: &Headers) -> u64 {
 #[inline(always)]
 fn write_ip_header<P: Packet>(
     packet: &mut P,
-    headers: &Headers,
+    src: &Addr,
+    dst: &Addr,
     protocol: u8,
     payload: u16,
 ) -> Result<usize, DropReason> {
-    let (src, dst) = (headers.ip.dst, headers.ip.src);
+    let (src, dst) = (*src, *dst);
     if dst.is_v4() {
         let total = payload + size_of::<Ipv4Header>() as u16;
         packet.resize(u32::from(total) + ETH_LEN as u32)?;
@@ -298,11 +340,7 @@ fn write_ip_header<P: Packet>(
 
 /// Sum of the pseudo-header (RFC 9293 section 3.1, RFC 8200 section 8.1), without the prefix of IPv4-mapped addresses.
 #[inline(always)]
-fn pseudo_sum(headers: &Headers, protocol: u8, len: u16) -> u64 {
+fn pseudo_sum(src: &Addr, dst: &Addr, protocol: u8, len: u16) -> u64 {
     let head = word([0, protocol]) + word(len.to_be_bytes());
-    if headers.ip.dst.is_v4() {
-        head + dword(headers.ip.src.low4()) + dword(headers.ip.dst.low4())
-    } else {
-        head + address(&headers.ip.src) + address(&headers.ip.dst)
-    }
+    if dst.is_v4() { head + dword(src.low4()) + dword(dst.low4()) } else { head + address(src) + address(dst) }
 }

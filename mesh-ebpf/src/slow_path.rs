@@ -2,14 +2,14 @@
 
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
-use mesh_common::event::hook;
+use mesh_common::event::{hook, verdict};
 
 use crate::context::{Next, PacketContext};
 use crate::decision::{flag, op};
 use crate::flow_cache::{Miss, flow_hash};
 use crate::packet::Packet;
 use crate::verdict::{Finish, Verdict};
-use crate::{admission, apply, events, l4_ports, lb, maps, reject};
+use crate::{admission, apply, events, hop, incident, l4_ports, lb, maps, reject};
 
 /// The deciding part of a program.
 pub(crate) trait Hook<P: Packet> {
@@ -20,6 +20,12 @@ pub(crate) trait Hook<P: Packet> {
 
     /// Parses the packet, decapsulates it, and fills `ctx.decision` or names the next step.
     fn decide(packet: &mut P, ctx: &mut PacketContext) -> Result<(), DropReason>;
+
+    /// Checks that the packet can go where the complete decision sends it.
+    #[inline(always)]
+    fn check(packet: &P, ctx: &mut PacketContext) -> Result<(), DropReason> {
+        hop::check(packet, ctx.headers.ip.dst.is_v4(), &mut ctx.decision.action)
+    }
 }
 
 /// Processes a packet; returns the program's code.
@@ -27,7 +33,11 @@ pub(crate) trait Hook<P: Packet> {
 pub(crate) fn run<H: Hook<P>, P: Finish>(packet: P, miss: Miss) -> u32 {
     let Some(ctx) = PacketContext::get() else { return packet.finish(Verdict::drop(DropReason::NotConfigured)) };
     ctx.miss = miss;
-    if let Err(reason) = decide::<H, P>(packet, ctx) {
+    let decided = decide::<H, P>(packet, ctx);
+    if let Err(reason) = decided.and_then(
+        #[inline(always)]
+        |()| H::check(&packet, ctx),
+    ) {
         core::hint::cold_path();
         return reject_or_drop::<H, P>(packet, ctx, reason);
     }
@@ -129,5 +139,8 @@ fn reject_or_drop<H: Hook<P>, P: Finish>(mut packet: P, ctx: &mut PacketContext,
 #[inline(always)]
 fn finish<H: Hook<P>, P: Finish>(packet: P, ctx: &PacketContext, verdict: Verdict) -> u32 {
     events::departure(&packet, H::ID, ctx.headers.vni, verdict);
+    if verdict.kind() == verdict::DROPPED {
+        incident::dropped(verdict.argument(), packet.ifindex());
+    }
     packet.finish(verdict)
 }

@@ -1,10 +1,12 @@
 //! Turns a verdict or a drop reason into the return code of a program.
 
 use aya_ebpf::bindings::{TC_ACT_SHOT, xdp_action};
+use mesh_common::addr::Addr;
 use mesh_common::drop::DropReason;
 use mesh_common::event::verdict;
-use mesh_common::header::EthAddrs;
+use mesh_common::header::{EthAddrs, Ipv4Header};
 use mesh_common::node::{LOOPBACK, helper, node_flag};
+use mesh_common::parse::{Bytes as _, ETH_LEN};
 
 use crate::packet::{self, Packet, TcPacket, XdpPacket};
 use crate::{bpf, maps};
@@ -21,6 +23,7 @@ pub(crate) struct Verdict(u64);
 impl Verdict {
     /// A flag above the argument.
     const TO_TASK: u64 = 1 << 40;
+    const GATEWAY_SHIFT: u32 = 48;
     /// Not decided yet.
     pub(crate) const ARRIVED: Self = Self::new(verdict::ARRIVED, 0);
     /// To the next program or the host's stack.
@@ -40,6 +43,12 @@ impl Verdict {
     #[inline(always)]
     pub(crate) fn to_task(ifindex: u32) -> Self {
         Self(Self::redirect(ifindex).0 | Self::TO_TASK)
+    }
+
+    /// Out of an interface, to a gateway.
+    #[inline(always)]
+    pub(crate) fn routed(ifindex: u32, gateway: u16) -> Self {
+        Self(Self::new(verdict::ROUTED, ifindex).0 | u64::from(gateway) << Self::GATEWAY_SHIFT)
     }
 
     #[inline(always)]
@@ -92,7 +101,7 @@ impl Finish for TcPacket {
                 bpf::redirect_peer(argument)
             }
             verdict::REDIRECTED => bpf::redirect(argument),
-            verdict::ROUTED => bpf::redirect_neigh(argument),
+            verdict::ROUTED => to_next_hop(self, argument, (verdict.0 >> Verdict::GATEWAY_SHIFT) as u32),
             verdict::TO_HOST => {
                 let is_decrypted = self.is_decrypted();
                 self.mark(argument);
@@ -108,6 +117,29 @@ impl Finish for TcPacket {
             }
         }
     }
+}
+
+#[inline(never)]
+fn to_next_hop(packet: TcPacket, ifindex: u32, gateway: u32) -> u32 {
+    let next_hop = match gateway {
+        0 => destination(packet),
+        number => maps::gateway(number).copied().unwrap_or(Addr::ZERO),
+    };
+    if next_hop == Addr::ZERO {
+        maps::count_drop(DropReason::NoRoute as u32);
+        return TC_ACT_SHOT.cast_unsigned();
+    }
+    bpf::redirect_neigh(ifindex, &next_hop)
+}
+
+#[inline(always)]
+fn destination(packet: TcPacket) -> Addr {
+    let Some(ip) = packet.view::<Ipv4Header>(ETH_LEN) else { return Addr::ZERO };
+    if ip.version_ihl >> 4 == 4 {
+        return Addr::v4(ip.dst);
+    }
+    let half = |at: usize| packet.read(ETH_LEN + at).map_or(0, u64::from_ne_bytes);
+    Addr { halves: [half(24), half(32)] }
 }
 
 #[inline(always)]

@@ -107,7 +107,7 @@ impl TunnelRoute {
         let eth = |ether_type| EthHeader { dst: node.next_hop, src: node.source_mac, ether_type };
         // The checksum is zero: RFC 7348 section 5, and RFC 6935 section 5 for IPv6.
         let udp = || UdpHeader {
-            src: ((hash >> 16) as u16 | 0xc000).to_be_bytes(),
+            src: node.source_port(hash),
             dst: action.tunnel_port,
             len: len.to_be_bytes(),
             checksum: [0; 2],

@@ -62,6 +62,7 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
             masquerade_ports: PortRange::default(),
             ban: Vec::new(),
             admit: Vec::new(),
+            egress: Vec::new(),
             salt: None,
             secrets: Vec::new(),
             esp: Default::default(),

@@ -7,7 +7,7 @@ use harness::{assert_packet_eq, describe};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 
-use crate::fixtures::BULK;
+use crate::fixtures::{BULK, ROUTER};
 
 /// What a row says must come out.
 #[derive(Clone, Debug)]
@@ -74,11 +74,25 @@ impl Expect {
     }
 }
 
-/// Runs the packet and compares all that comes out; hands on the frame.
+/// Runs the packet and compares all that comes out; hands on the frame. A packet between a task and the outside must have lost one hop,
+/// and any other none. Rows do not repeat that: the hop is given back.
 #[track_caller]
 pub(crate) fn check(node: &Node, hook: Hook, row: &str, packet: impl Into<Vec<u8>>, expect: &Expect) -> Vec<u8> {
     let frame = packet.into();
-    let outcome = node.run(hook, &frame).unwrap_or_else(|error| panic!("{row} at {hook:?}: {error:#}"));
+    let mut outcome = node.run(hook, &frame).unwrap_or_else(|error| panic!("{row} at {hook:?}: {error:#}"));
+    if matches!(outcome.action, Action::Redirect | Action::Tx) && outcome.drops.is_empty() {
+        let is_hop = match hook {
+            Hook::Container(_) | Hook::Outward(_) => {
+                outcome.frame[inner(&outcome.frame)..].starts_with(&ROUTER)
+                    && outcome.counters.contains_key(&Counter::Reply)
+            }
+            Hook::Host | Hook::HostLend => false,
+            _ => inner(&frame) == 0,
+        };
+        if is_hop {
+            outcome.frame = before_hop(outcome.frame);
+        }
+    }
     let seen = || {
         format!(
             "{row}, at {hook:?}\nin:\n{}\nout ({:?}, {:?}):\n{}",
@@ -107,6 +121,29 @@ pub(crate) fn check(node: &Node, hook: Hook, row: &str, packet: impl Into<Vec<u8
         }
     }
     outcome.frame
+}
+
+/// The offset of the frame in a tunnel; 0 if there is none.
+fn inner(frame: &[u8]) -> usize {
+    let (protocol, udp) = match frame.get(14) {
+        Some(first) if first >> 4 == 4 => (23, 14 + usize::from(first & 15) * 4),
+        _ => (20, 54),
+    };
+    let is_vxlan = frame.get(protocol) == Some(&17) && frame.get(udp + 2..udp + 4) == Some(&4789_u16.to_be_bytes()[..]);
+    if is_vxlan { udp + 16 } else { 0 }
+}
+
+/// The frame with a TTL or hop limit that is higher by one. A checksum that was wrong stays so.
+fn before_hop(mut frame: Vec<u8>) -> Vec<u8> {
+    let ip = inner(&frame) + 14;
+    if frame[ip] >> 4 == 6 {
+        frame[ip + 7] += 1;
+        return frame;
+    }
+    frame[ip + 8] += 1;
+    let sum = u32::from(!u16::from_be_bytes([frame[ip + 10], frame[ip + 11]])) + 0x100;
+    frame[ip + 10..ip + 12].copy_from_slice(&(!u16::try_from((sum & 0xffff) + (sum >> 16)).unwrap()).to_be_bytes());
+    frame
 }
 
 fn times<K: Copy + Ord>(named: &[K]) -> BTreeMap<K, u64> {

@@ -104,7 +104,7 @@ fn across_nodes_the_new_backend_hands_old_flows_back_to_the_old_one() {
         let ask = from_outside(family);
         let old = port_to(&site.nodes[0], &ask, 50, OLD);
         let open = site.nodes[0].run(XDP, &ask(old).syn().build()).unwrap().frame;
-        let opened = redirects(to_task(family, old, OLD).syn()).counting(&[DecapTc, FlowNew, Local]);
+        let opened = redirects(to_task(family, old, OLD).syn().ttl(63)).counting(&[DecapTc, FlowNew, Local]);
         check(&site.nodes[1], BULK, "opened at the old one", open, &opened);
         site.topology.tasks[0].draining = true;
         site.apply();

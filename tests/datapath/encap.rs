@@ -71,7 +71,7 @@ fn the_outer_source_port_stands_for_the_flow() {
             .collect();
         // 64 of 16384 values: two of them are equal once in ten runs or so, five never.
         assert!(ports.len() > 60, "64 flows have only {} source ports", ports.len());
-        assert!(ports.iter().all(|port| *port >= 49152), "{ports:?}");
+        assert!(ports.iter().all(|port| crate::fixtures::EPHEMERAL.contains(port)), "{ports:?}");
     }
 }
 

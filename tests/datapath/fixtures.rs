@@ -11,7 +11,7 @@ use harness::prog_test_run::{Hook, Node, TestNamespace};
 use mesh_common::addr::Mac;
 use mesh_daemon::datapath::Desired;
 use mesh_daemon::datapath::desired::{
-    Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Scope, Service, Subnet,
+    EgressRules, Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Scope, Service, Subnet,
 };
 use mesh_daemon::datapath::esp::{Device, EspConfig};
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
@@ -35,6 +35,9 @@ pub(crate) const INGRESS: u32 = 0x1000;
 pub(crate) const RED: u32 = 0x1001;
 /// The network "blue", of the same subnets.
 pub(crate) const BLUE: u32 = 0x1002;
+
+/// The source ports of the kernel's VXLAN.
+pub(crate) const EPHEMERAL: std::ops::Range<u16> = 32_768..60_999;
 
 /// Of "red" and of "blue".
 const SUBNETS: [&str; 2] = ["10.0.0.0/24", "fd00::/64"];
@@ -151,6 +154,7 @@ pub(crate) struct Topology {
     pub(crate) masquerade_ports: PortRange,
     pub(crate) ban: Vec<Subnet>,
     pub(crate) admit: Vec<Subnet>,
+    pub(crate) egress: Vec<EgressRules>,
     /// Bytes of the largest IP packet on the uplinks.
     pub(crate) mtu: u32,
     /// What nodes add to keys, if they can encrypt.
@@ -173,6 +177,7 @@ impl Topology {
             masquerade_ports: PortRange::default(),
             ban: Vec::new(),
             admit: Vec::new(),
+            egress: Vec::new(),
             mtu: 1500,
             salt: NonZeroU32::new(1),
             scope: Scope::Swarm,
@@ -223,6 +228,7 @@ impl Topology {
                 masquerade_ports: self.masquerade_ports,
                 ban: self.ban.clone(),
                 admit: self.admit.clone(),
+                egress: self.egress.clone(),
                 salt: self.salt,
                 secrets: Vec::new(),
                 esp: EspConfig { udp_port: self.esp_udp_port, ..EspConfig::default() },
@@ -266,7 +272,7 @@ impl Topology {
         let addresses = BOTH.iter().map(|family| (ip(&family.node(me)), UPLINK)).collect();
         // Both families leave by the uplink; documentation's last network by an interface that is none.
         let source = |family| (!self.without_source.contains(&family)).then(|| ip(&family.node(me)));
-        let way = |ifindex, family: Family| EgressRoute { ifindex, source: source(family), alternatives: 0 };
+        let way = |ifindex, family: Family| EgressRoute { ifindex, source: source(family), gateway: None };
         let mut routes = BTreeMap::new();
         for (subnet, ifindex, family) in [
             ("0.0.0.0/0", UPLINK, V4),
@@ -299,8 +305,7 @@ impl Topology {
         seen: &[u8],
     ) -> Vec<u8> {
         let port = self.source_port(seen);
-        // RFC 6335: the dynamic ports.
-        assert!(port >= 49152, "source port {port}");
+        assert!(EPHEMERAL.contains(&port), "source port {port}");
         let (src, dst) = (at(&self.underlay.node(from), port), at(&self.underlay.node(to), 4789));
         let inner: Vec<u8> = inner.into();
         let class = if inner[14] >> 4 == 4 { inner[15] } else { inner[14] << 4 | inner[15] >> 4 };

@@ -207,16 +207,18 @@ fn among_many_flows_of_one_packet_few_are_cached_and_a_busy_one_soon_is() {
     let mut cpus = nix::sched::CpuSet::new();
     cpus.set(nix::sched::sched_getcpu().unwrap()).unwrap();
     nix::sched::sched_setaffinity(nix::unistd::Pid::from_raw(0), &cpus).unwrap();
-    // A tick may begin during one attempt, but not during all.
-    let is_seen = (1..=8).any(|attempt| {
-        let frames: Vec<_> = (0..ADMITTED_PER_TICK + 33).map(|flow| segment(attempt * 4000 + flow)).collect();
-        frames.iter().for_each(|frame| drop(node.once(XDP, frame).unwrap()));
-        let (busy, seldom) = frames[ADMITTED_PER_TICK as usize..].split_last().unwrap();
-        let cached = seldom.iter().filter(|frame| node.run(XDP, frame).unwrap().cache_misses == 0).count();
-        assert!(node.flood(XDP, busy, 200).unwrap().cache_misses < 40);
-        (1..=3).contains(&cached)
-    });
-    assert!(is_seen);
+    let misses = |flows: &[Vec<u8>]| {
+        let before = node.counts().unwrap();
+        flows.iter().for_each(|frame| drop(node.once(XDP, frame).unwrap()));
+        node.counts().unwrap().since(&before).cache_misses
+    };
+    let flows: Vec<_> = (0..16 * ADMITTED_PER_TICK).map(|flow| segment(4000 + flow)).collect();
+    assert_eq!(misses(&flows), flows.len() as u64);
+    // A few ticks may have begun. The hits of those that are cached then pay for the others.
+    assert!(misses(&flows) > flows.len() as u64 / 2);
+    let passes = (1..=40).find(|_| misses(&flows) < flows.len() as u64 / 10);
+    assert!(passes.is_some());
+    assert!(node.flood(XDP, &segment(3999), 200).unwrap().cache_misses < 70);
 }
 
 #[test]

@@ -55,11 +55,11 @@ fn a_long_datagram_reaches_the_task_of_a_published_port_and_its_answer_the_clien
             let (client, here, task) = (family.client(7), family.node(0), family.host(TASK));
             let there = [(entry, BULK), (home, BULK)];
             let sent = exchange(false, &client, &here, 5353)[0].clone().macs(CLIENT_MAC, uplink_mac(0));
-            let arrives = exchange(false, &client, &task, 53)[0].clone().macs(ROUTER, mac(TASK));
+            let arrives = exchange(false, &client, &task, 53)[0].clone().macs(ROUTER, mac(TASK)).ttl(63);
             all_arrive(row, &there[..nodes], &sent, &arrives);
             let back = [(home, from_task(1)), (entry, BULK)];
             let sent = answer(false, &client, &task, 53).macs(mac(TASK), ROUTER);
-            let arrives = answer(false, &client, &here, 5353).macs(mac(TASK), ROUTER);
+            let arrives = answer(false, &client, &here, 5353).macs(mac(TASK), ROUTER).ttl(63);
             all_arrive(row, &back[..nodes], &sent, &arrives);
         }
     }

@@ -99,7 +99,7 @@ fn an_icmp_error_of_a_task_reaches_the_client_of_a_published_port() {
             }
             let (kind, code, rest) = kinds(family)[1];
             let got = ask(&client, &task);
-            assert_eq!(arrives, got.clone().macs(ROUTER, mac(TASK)).build());
+            assert_eq!(arrives, got.clone().macs(ROUTER, mac(TASK)).ttl(63).build());
             let quoted = quote(family, got.clone(), &got);
             let error = icmp_error(&*family.host(TASK), &*family.client(7), kind, code, rest, quoted);
             let report = icmp_error(&*family.node(0), &*family.client(7), kind, code, rest, quote(family, asked, &got));

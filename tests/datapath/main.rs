@@ -27,6 +27,7 @@ mod published;
 mod regressions;
 mod reject;
 mod retarget;
+mod routing;
 mod stats;
 mod tunnel;
 mod verifier_complexity;

@@ -6,15 +6,18 @@ use harness::Packet;
 use harness::packet::{icmp_echo, icmp_echo_reply, icmp_error, ip, tcp, udp};
 use harness::prog_test_run::Hook;
 use mesh_common::counter::Counter::{ErrorReturned, FlowNew, FromHost, Local, Masqueraded, Reply, Unmasqueraded};
-use mesh_common::drop::DropReason::{self, Fragment, Internal, NoRoute, OtherNetwork, PortsExhausted, UnknownFlow};
+use mesh_common::drop::DropReason::{
+    self, EgressBanned, Fragment, Internal, NoRoute, OtherNetwork, PortsExhausted, UnknownFlow,
+};
+use mesh_daemon::datapath::desired::PortRange;
 use mesh_daemon::datapath::desired::{Port, Protocol};
-use mesh_daemon::datapath::desired::{PortRange, Service};
 
 use crate::check::{check, drops, left_to_the_host, passes, redirects};
 use crate::fixtures::{
     BOTH, BULK, CLIENT_MAC, Family, GATEWAY, ROUTER, Site, Topology, V4, V6, XDP, at, blue, from_task, link, mac, red,
     uplink_mac, web,
 };
+use crate::routing::rules;
 
 const TASK: u8 = 21;
 const CLIENT: u8 = 7;
@@ -49,7 +52,7 @@ fn a_task_leaves_with_the_nodes_address_and_gets_its_answer() {
             let port = source_port(family, &seen.frame);
             assert!((61_000..=65_535).contains(&port), "{row}: {port}, {:?}", seen.drops);
             let snat = at(&own, port);
-            assert_eq!(seen.frame, ask(&snat, &outside).macs(mac(11), ROUTER).build(), "{row}");
+            assert_eq!(seen.frame, ask(&snat, &outside).ttl(63).macs(mac(11), ROUTER).build(), "{row}");
             assert_eq!(seen.counters, [(Reply, 1), (FlowNew, 2), (Masqueraded, 1)].into(), "{row}");
             // The flow is known now: `container` alone sends it, from the same port.
             let translated = redirects(ask(&snat, &outside).macs(mac(11), ROUTER)).counting(&[Reply]);
@@ -82,7 +85,7 @@ fn an_echo_leaves_with_an_identifier_of_its_own() {
         check(node, from_task(0), "echo", sent.clone(), &passes());
         let seen = node.run(Hook::Outward(link(0)), &sent.build()).unwrap().frame;
         let identifier = family_identifier(family, &seen);
-        let want = icmp_echo(own.as_str(), outside.as_str()).echo(identifier, 1).macs(mac(11), ROUTER);
+        let want = icmp_echo(own.as_str(), outside.as_str()).echo(identifier, 1).ttl(63).macs(mac(11), ROUTER);
         assert_eq!(seen, want.build());
         let back = icmp_echo_reply(outside.as_str(), own.as_str()).echo(identifier, 1).macs(CLIENT_MAC, uplink_mac(0));
         let delivered = icmp_echo_reply(outside.as_str(), task.as_str()).echo(77, 1).macs(ROUTER, mac(11));
@@ -106,9 +109,8 @@ fn refusals() -> Vec<(&'static str, usize, Family, String, DropReason)> {
         of("to where no uplink leads", 0, NoRoute, "203.0.113.9", "2001:db8:f::9"),
         of("to nobody in the own network", 0, OtherNetwork, "10.0.0.99", "fd00::99"),
         of("to the gateway", 0, OtherNetwork, &V4.host(GATEWAY), &V6.host(GATEWAY)),
-        of("to a task of another network", 0, OtherNetwork, "10.7.0.2", "fd07::2"),
-        of("to the gateway of another network", 0, OtherNetwork, "10.7.0.1", "fd07::1"),
-        of("to a VIP of another network", 0, OtherNetwork, "10.8.0.80", "fd08::50"),
+        of("to a banned subnet", 0, EgressBanned, "198.51.100.200", "2001:db8:b::1"),
+        of("to this node, which the task is banned from", 0, EgressBanned, &V4.node(0), &V6.node(0)),
     ];
     rows.into_iter().flatten().collect()
 }
@@ -116,14 +118,8 @@ fn refusals() -> Vec<(&'static str, usize, Family, String, DropReason)> {
 #[test]
 fn what_may_not_leave_is_rejected_with_the_reason() {
     let mut topology = Topology::new(V4, &[red(0, 11), blue(0, 12), web(0, TASK)]).with_web();
-    // Networks that the task has no part in: of one the subnets are known, of the other the VIPs.
-    topology.more_networks = vec![("green", 0x1003, &["10.7.0.0/16", "fd07::/64"]), ("grey", 0x1004, &[])];
-    topology.services.push(Service {
-        name: "grey".to_owned(),
-        network: "grey".to_owned(),
-        vips: ["10.8.0.80", "fd08::50"].map(|vip| vip.parse().unwrap()).to_vec(),
-        ..Service::default()
-    });
+    topology.egress =
+        vec![rules(None, "198.51.100.128/25 2001:db8:b::/48", ""), rules(Some(0), "192.0.2.1 2001:db8::1", "")];
     let site = Site::new(topology, 1);
     let node = &site.nodes[0];
     for (row, task, family, to, reason) in refusals() {
@@ -131,11 +127,13 @@ fn what_may_not_leave_is_rejected_with_the_reason() {
         let host = [11, 12][task];
         let from = family.host(host);
         let (src, dst) = (at(&from, 4000), at(&to, 53));
-        let hook = Hook::Outward(link(task));
+        let hook = if reason == EgressBanned { from_task(task) } else { Hook::Outward(link(task)) };
         let refused = |answer: Packet| redirects(answer.id(0).ttl(64).macs(ROUTER, mac(host))).refused(reason);
 
         let syn = tcp(&*src, &*dst).seq(1000).syn().macs(mac(host), ROUTER);
-        check(node, from_task(task), row, syn.clone(), &passes());
+        if reason != EgressBanned {
+            check(node, from_task(task), row, syn.clone(), &passes());
+        }
         let reset = tcp(&*dst, &*src).rst().window(0).seq(0).ack(1001);
         check(node, hook, row, syn, &refused(reset));
 
@@ -150,7 +148,6 @@ fn what_may_not_leave_is_rejected_with_the_reason() {
         let echo = icmp_echo(&*from, &*to).payload("hello");
         for packet in [datagram, echo] {
             let packet = packet.macs(mac(host), ROUTER);
-            check(node, from_task(task), row, packet.clone(), &passes());
             let quote = packet.clone().truncate(quoted);
             check(node, hook, row, packet, &refused(icmp_error(&*to, &*from, kind, code, [0; 4], quote)));
         }

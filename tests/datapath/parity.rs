@@ -51,7 +51,9 @@ fn leads_to(site: &Site, outcome: &Outcome) -> Mac {
 fn both_programs_of_every_node_choose_the_backend_that_user_space_names() {
     let tasks = [red(0, 11), web(0, 21), web(0, 22), web(1, 23), web(1, 24), web(1, 25), red(1, 11 + 1)];
     let site = Site::new(Topology::new(V4, &tasks).with_web(), 2);
-    let strategy = (family(), any::<u8>(), 1u16.., any::<bool>());
+    // An answer to the port of VXLAN would look like a tunnel, so such a client is refused.
+    let ports = (1u16..).prop_filter("VXLAN", |port| *port != 4789);
+    let strategy = (family(), any::<u8>(), ports, any::<bool>());
     runner(300)
         .run(&strategy, |(family, client, port, is_tcp)| {
             let (client, number, published) = (

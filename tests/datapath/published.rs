@@ -168,7 +168,7 @@ fn a_direct_return_leaves_with_the_original_destination_and_no_tunnel() {
             let Ends { client, orig_dst, task } = ends(family, exchange);
             let outer = entry.run(XDP, &from_outside((exchange.ask)(&client, &orig_dst)).build()).unwrap().frame;
             let (hook, decap) = if exchange.is_tcp { (BULK, DecapTc) } else { (XDP, DecapXdp) };
-            let arrives = redirects((exchange.ask)(&client, &task).macs(ROUTER, mac(TASK)));
+            let arrives = redirects((exchange.ask)(&client, &task).macs(ROUTER, mac(TASK)).ttl(63));
             check(home, hook, exchange.name, outer, &arrives.counting(&[decap, FlowNew, Local]));
             let answer = |from: &str| (exchange.answer)(from, &client).macs(mac(TASK), ROUTER);
             check(home, from_task(0), exchange.name, answer(&task), &redirects(answer(&orig_dst)).counting(&[Reply]));

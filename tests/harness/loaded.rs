@@ -84,7 +84,7 @@ impl Loaded {
         clear::<u64>(pins, maps::LIVE, backends)?;
         clear::<SchedulerState>(pins, maps::PACE, paces)?;
         set_per_cpu(pins, "ERRORS", 0_u64)?;
-        set_per_cpu(pins, "ADMISSIONS", 0_u64)?;
+        set_per_cpu(pins, "ADMISSIONS", [0_u32; 3])?;
         set_per_cpu(pins, maps::NEW_FLOW_RATE, NewFlowRate::ZERO)?;
         // The others are cleared when their numbers are allocated.
         set_per_cpu(pins, maps::TALLIES, TrafficStats::ZERO)

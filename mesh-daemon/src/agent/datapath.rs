@@ -94,7 +94,11 @@ impl DatapathDriver {
                             endpoint.link.clone().map(|link| (link, endpoint.service.is_some()))
                         });
                         self.snapshot.put_linked(links.collect());
-                        self.snapshot.firewall.send_replace(Some([desired.node.ban, desired.node.admit]));
+                        let egress =
+                            desired.node.egress.into_iter().find(|rules| rules.links.is_none()).unwrap_or_default();
+                        self.snapshot
+                            .firewall
+                            .send_replace(Some([[desired.node.ban, desired.node.admit], [egress.ban, egress.admit]]));
                         // Notify even if unchanged: a new session has not reported this version yet.
                         self.applied.send_replace(desired.version);
                     }

@@ -29,9 +29,7 @@ use crate::report::chain;
 use crate::runtime::netns;
 use crate::supervisor::Supervisor;
 
-/// Maximum wait for the data path to load.
-const DATAPATH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Poll interval during that wait.
+/// Poll interval while the data path loads.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The DNS record of a service or task in one network.
@@ -199,12 +197,9 @@ fn task_servers(servers: &[IpAddr], linked: &TaskNetwork) -> TaskServers {
 
 /// Waits for the data path to load. Without it no peer is reachable, and the resolver would occupy the task's port 53.
 async fn until_datapath_ready(pins: &Pins) {
-    let there = async {
-        while !datapath::names::is_pinned(pins) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    };
-    let _late = tokio::time::timeout(DATAPATH_TIMEOUT, there).await;
+    while !datapath::names::is_pinned(pins) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Binds a resolver's sockets in the task's network namespace.

@@ -11,12 +11,12 @@ mod container;
 mod datapath;
 mod desired;
 mod dns;
-mod egress_mtu;
 mod host_names;
 mod ipv6;
 mod linger;
 mod local_networks;
 mod loopback_proxy;
+mod mtu;
 mod payloads;
 mod ports;
 mod readiness;
@@ -66,7 +66,7 @@ use crate::dns::SocketStore;
 use crate::model::assignment::{Announcement, Assignments, ItemKey, NodeRecord};
 use crate::model::clock::Clock;
 use crate::model::cluster::{DATA_PATH_PORT, SharedKey};
-use crate::model::firewall::Rules;
+use crate::model::firewall::RuleSets;
 use crate::model::id::{NodeId, TaskId};
 use crate::model::service::Protocol;
 use crate::report::chain;
@@ -98,8 +98,8 @@ pub struct NodeAddresses {
     pub vtep: IpAddr,
     /// The host's interfaces and addresses.
     pub host: watch::Receiver<Host>,
-    /// Firewall rules for published ports.
-    pub firewall: watch::Receiver<Arc<Rules>>,
+    /// Firewall rules.
+    pub firewall: watch::Receiver<Arc<RuleSets>>,
     /// The VXLAN port. None until the managers send it; there are no tunnels before that.
     pub port: Option<u16>,
     /// Management and gossip ports, which services cannot publish.
@@ -219,8 +219,8 @@ impl Agent {
         let session = session(&config, reporter, applied, messages, leader);
         let (wanted, wants) = watch::channel(None);
         let ending = CancellationToken::new();
-        let mut components = supervise(&config, session, packets, wants, &ending);
-        components.spawn(egress_mtu::follow(host.clone(), links.subscribe()));
+        let mut components = supervise(&config, session, packets, wants.clone(), &ending);
+        components.spawn(mtu::follow(host.clone(), links.subscribe(), wants));
         let ending = ending.drop_guard();
         let (mut running, mut saver) = Running::begin(&config, payloads);
         let mut adoption = Adoption::new(worker.running_before());

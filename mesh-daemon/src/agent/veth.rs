@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteScope};
+use rtnetlink::packet_route::route::{
+    RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
+};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{Handle, IpVersion, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio::task::JoinSet;
@@ -293,51 +295,48 @@ pub(super) async fn reroute(netns: &Path, veth_specs: &[VethSpec], additions: &[
     Ok(())
 }
 
-/// Sets the MTU of the default routes, in all tables, to that of their link's subnet or to `outside_mtu`, whichever is less.
-pub(super) async fn set_outside_mtu(netns: &Path, outside_mtu: u32) -> Result<(), VethError> {
+/// The MTUs of a link, as [`VethSpec`] has them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Mtus {
+    pub(super) network: u32,
+    pub(super) outside: u32,
+    pub(super) link: u32,
+}
+
+/// Sets the MTUs of the routes by the link with this host side, in all tables. That of the link only grows.
+pub(super) async fn set_mtus(netns: &Path, name: &str, mtus: Mtus) -> Result<(), VethError> {
     use futures_util::TryStreamExt as _;
     let (inside, _driver) = connect_in(netns)?;
-    let failed = |source| VethError::Netlink { what: "change the MTU of a default route".to_owned(), source };
+    let failed = |source| VethError::Netlink { what: format!("change the MTUs of {name}"), source };
+    let own = task_name(name.rsplit_once('-').and_then(|(_, number)| number.parse().ok()).unwrap_or(0));
+    let Some(link) = inside.link().get().match_name(own).execute().try_next().await.map_err(failed)? else {
+        return Ok(());
+    };
+    let at = link.header.index;
+    if link.attributes.iter().any(|it| matches!(it, LinkAttribute::Mtu(mtu) if *mtu < mtus.link)) {
+        let (outside, _driver) = connect()?;
+        set(&outside, LinkUnspec::new_with_name(name).mtu(mtus.link).build(), "raise the MTU of the node's end")
+            .await?;
+        set(&inside, LinkUnspec::new_with_index(at).mtu(mtus.link).build(), "raise the MTU of the task's end").await?;
+    }
     let routes: Vec<_> = inside.route().get(RouteMessage::default()).execute().try_collect().await.map_err(failed)?;
-    let routes: Vec<_> = routes.iter().filter_map(RouteWithMtu::of).collect();
-    for route in routes.iter().filter(|route| route.is_default) {
-        let subnets = routes.iter().filter(|other| other.link == route.link && other.gateway.is_none());
-        // The widest, because the dump also has the path MTUs that the task has learnt for single peers.
-        let wanted = subnets.map(|subnet| subnet.mtu.min(outside_mtu)).max().filter(|mtu| *mtu != route.mtu);
-        let (Some(gateway), Some(mtu)) = (route.gateway, wanted) else { continue };
-        let mut changed = default_route(gateway, route.link, mtu);
-        changed.attributes.push(RouteAttribute::Table(route.table));
-        inside.route().add(changed).replace().execute().await.map_err(failed)?;
+    for mut route in routes.into_iter().filter(|route| route.attributes.contains(&RouteAttribute::Oif(at))) {
+        let wanted = if route.header.destination_prefix_length == 0 { mtus.outside } else { mtus.network };
+        if !is_outdated(&route, wanted) {
+            continue;
+        }
+        route.header.flags &= RouteFlags::Onlink;
+        route.attributes.retain(|it| !matches!(it, RouteAttribute::Metrics(_) | RouteAttribute::CacheInfo(_)));
+        inside.route().add(with_mtu(route, wanted)).replace().execute().await.map_err(failed)?;
     }
     Ok(())
 }
 
-/// A route that has an MTU, as all of this module's have.
-struct RouteWithMtu {
-    is_default: bool,
-    gateway: Option<IpAddr>,
-    link: u32,
-    table: u32,
-    mtu: u32,
-}
-
-impl RouteWithMtu {
-    fn of(route: &RouteMessage) -> Option<Self> {
-        let (mut gateway, mut link, mut table, mut mtu) = (None, None, route.header.table.into(), None);
-        for attribute in &route.attributes {
-            match attribute {
-                RouteAttribute::Gateway(RouteAddress::Inet(address)) => gateway = Some(IpAddr::V4(*address)),
-                RouteAttribute::Gateway(RouteAddress::Inet6(address)) => gateway = Some(IpAddr::V6(*address)),
-                RouteAttribute::Oif(index) => link = Some(*index),
-                RouteAttribute::Table(number) => table = *number,
-                RouteAttribute::Metrics(all) => {
-                    mtu = all.iter().find_map(|it| if let RouteMetric::Mtu(mtu) = it { Some(*mtu) } else { None });
-                }
-                _ => {}
-            }
-        }
-        Some(Self { is_default: route.header.destination_prefix_length == 0, gateway, link: link?, table, mtu: mtu? })
-    }
+/// Whether a route is one of this module's, and has another MTU. The dump also has the path MTUs that the task has learnt for single peers.
+fn is_outdated(route: &RouteMessage, wanted: u32) -> bool {
+    let differs = |metric: &RouteMetric| matches!(metric, RouteMetric::Mtu(mtu) if *mtu != wanted);
+    let is_own = route.header.protocol == RouteProtocol::Static && !route.header.flags.contains(RouteFlags::Cloned);
+    is_own && route.attributes.iter().any(|it| matches!(it, RouteAttribute::Metrics(all) if all.iter().any(differs)))
 }
 
 async fn add_address(inside: &Handle, link: u32, cidr: Cidr) -> Result<(), rtnetlink::Error> {

@@ -1,4 +1,4 @@
-//! `/mesh/firewall`: source address rules for all published ports, for `meshctl firewall`.
+//! `/mesh/firewall`: rules for the clients of published ports and, below `/egress`, the destinations of tasks, for `meshctl firewall`.
 
 use std::sync::Arc;
 
@@ -11,11 +11,19 @@ use super::error::Error;
 use super::{Shared, body, types};
 use crate::model::cidr::Cidr;
 use crate::model::cluster::Cluster;
-use crate::model::firewall::{Action, MAX_SWARM_RULES, RuleChange};
+use crate::model::firewall::{Action, Direction, MAX_SWARM_RULES, RuleChange, Rules};
 
-pub(super) async fn list(State(api): State<Arc<Shared>>) -> Json<Vec<types::FirewallRule>> {
-    let [node, received] = api.cluster.firewall();
-    let stored = api.view().await.ok().and_then(|view| Some(view.cluster()?.firewall.clone()));
+const fn direction(is_egress: bool) -> Direction {
+    if is_egress { Direction::Egress } else { Direction::Ingress }
+}
+
+fn of_swarm(cluster: &Cluster, is_egress: bool) -> &Rules {
+    if is_egress { &cluster.egress_firewall } else { &cluster.firewall }
+}
+
+pub(super) async fn list<const EGRESS: bool>(State(api): State<Arc<Shared>>) -> Json<Vec<types::FirewallRule>> {
+    let [node, received] = api.cluster.firewall(direction(EGRESS));
+    let stored = api.view().await.ok().and_then(|view| Some(of_swarm(view.cluster()?, EGRESS).clone()));
     let rules = [("swarm", stored.unwrap_or(received)), ("node", node)].into_iter().flat_map(|(scope, rules)| {
         rules.into_iter().map(move |(subnet, action)| types::FirewallRule {
             subnet: subnet.to_string(),
@@ -27,7 +35,10 @@ pub(super) async fn list(State(api): State<Arc<Shared>>) -> Json<Vec<types::Fire
     Json(rules.collect())
 }
 
-pub(super) async fn change(State(api): State<Arc<Shared>>, body: Body) -> Result<StatusCode, Error> {
+pub(super) async fn change<const EGRESS: bool>(
+    State(api): State<Arc<Shared>>,
+    body: Body,
+) -> Result<StatusCode, Error> {
     let asked: types::FirewallChange = body::parse(&body::read(body).await?)?;
     let action = match asked.action.as_str() {
         "ban" => Some(Action::Ban),
@@ -35,17 +46,23 @@ pub(super) async fn change(State(api): State<Arc<Shared>>, body: Body) -> Result
         "remove" => None,
         other => return Err(Error::bad(format!("Action must be ban, admit or remove, not {other:?}"))),
     };
-    let change =
-        RuleChange { subnets: asked.subnets.iter().map(|text| subnet(text)).collect::<Result<_, _>>()?, action };
+    let change = RuleChange {
+        direction: direction(EGRESS),
+        subnets: asked.subnets.iter().map(|text| subnet(text)).collect::<Result<_, _>>()?,
+        action,
+    };
     if asked.all_nodes {
         api.update(|tx| {
             let cluster = tx.cluster().ok_or(Error::NotInSwarm)?;
-            let (id, rules) = (cluster.id, change.applied_to(&cluster.firewall, MAX_SWARM_RULES).map_err(Error::bad)?);
-            Ok(tx.modify::<Cluster>(id, |cluster| cluster.firewall = rules)?)
+            let (id, rules) =
+                (cluster.id, change.applied_to(of_swarm(cluster, EGRESS), MAX_SWARM_RULES).map_err(Error::bad)?);
+            Ok(tx.modify::<Cluster>(id, |cluster| {
+                *if EGRESS { &mut cluster.egress_firewall } else { &mut cluster.firewall } = rules
+            })?)
         })
         .await?;
     } else {
-        let [node, swarm] = api.cluster.firewall();
+        let [node, swarm] = api.cluster.firewall(direction(EGRESS));
         let is_swarms = |subnet: &&Cidr| action.is_none() && swarm.contains_key(subnet) && !node.contains_key(subnet);
         if let Some(subnet) = change.subnets.iter().find(is_swarms) {
             return Err(Error::bad(format!("the rule for {subnet} is swarm-wide: remove it with --all-nodes")));

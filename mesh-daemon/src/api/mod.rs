@@ -86,7 +86,7 @@ use crate::doctor::Finding;
 use crate::model::assignment::PeerNode;
 use crate::model::cidr::Cidr;
 use crate::model::cluster::ClusterSpec;
-use crate::model::firewall::{RuleChange, Rules};
+use crate::model::firewall::{Direction, RuleChange, Rules};
 use crate::model::id::{NetworkId, NodeId, TaskId};
 use crate::model::local_network::LocalNetworks;
 use crate::model::node::Availability;
@@ -177,7 +177,7 @@ pub trait Cluster: Send + Sync + 'static {
     fn drain(&self, timeout: Option<Duration>) -> ApiFuture<'_, Vec<String>>;
 
     /// This node's firewall rules, and the swarm-wide rules that it last received.
-    fn firewall(&self) -> [Rules; 2];
+    fn firewall(&self, direction: Direction) -> [Rules; 2];
 
     /// Changes this node's firewall rules. They are in effect on return.
     fn change_firewall(&self, change: RuleChange) -> ApiFuture<'_, ()>;

@@ -89,7 +89,8 @@ fn swarm_routes() -> Router<Arc<Shared>> {
         .route("/mesh/usage", get(usage::list))
         .route("/mesh/volumes", get(node_volumes::list))
         .route("/mesh/nodes/{id}/volumes/{name}", delete(node_volumes::remove))
-        .route("/mesh/firewall", get(firewall::list).post(firewall::change))
+        .route("/mesh/firewall", get(firewall::list::<false>).post(firewall::change::<false>))
+        .route("/mesh/firewall/egress", get(firewall::list::<true>).post(firewall::change::<true>))
         .route("/mesh/drain", post(nodes::drain).delete(nodes::undrain))
 }
 

@@ -16,8 +16,9 @@ use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType, Xdp,
 use serde::Serialize;
 
 use super::Pins;
+use super::facts::Facts;
 use super::features::Feature;
-use super::xdp::{XdpRule, extack};
+use super::xdp::{XdpRule, extack, link};
 
 /// The XDP program of the uplinks.
 pub const UNDERLAY: &str = "underlay";
@@ -39,6 +40,9 @@ pub const NAMES: &str = "names";
 pub const LOOPBACK: &str = "lo";
 /// The TC programs.
 const TC_PROGRAMS: [&str; 7] = [UNDERLAY_BULK, FRAME, CONTAINER, OUTWARD, HOST_LEND, HOST, NAMES];
+
+/// The refusal of an interface that is taken.
+pub(super) const OTHER_PROGRAM: &str = "it runs another XDP program";
 
 /// The priority of our filter on a clsact qdisc.
 pub(super) const PRIORITY: u16 = 0x6d65;
@@ -225,22 +229,27 @@ pub fn native_xdp(ebpf: &mut Ebpf, pins: &Pins, target: Target<'_>) -> Result<Op
     if let Some(old) = pinned(&pin).map_err(adopt)? {
         let old = FdLink::from(old);
         let ours = old.info().map_err(adopt)?.program_id();
-        if target.xdp_program == Some(ours) {
-            let link = XdpLink::try_from(old).map_err(adopt)?;
-            let program = xdp(ebpf)?;
-            let id = program.attach_to_link(link).map_err(attach)?;
+        let program = xdp(ebpf)?;
+        // If the program is this daemon's, the MTU has changed.
+        let is_same = program.info().map_err(attach)?.id() == ours;
+        if target.xdp_program == Some(ours)
+            && (!is_same || link::empty(&pin).is_ok())
+            && let Ok(id) = program.attach_to_link(XdpLink::try_from(old).map_err(adopt)?)
+        {
             // Dropping the link closes our descriptor; the pin keeps it attached.
             program.take_link(id).map_err(attach)?;
             return Ok(None);
         }
-        // Another interface has reused the index: this link is defunct.
-        std::fs::remove_file(&pin).map_err(AttachError::Clear)?;
+        // The driver refuses, and gives its reason below. Or another interface has reused the index, and this link is defunct.
+        if let Err(error) = link::release(&pin, target.ifindex, target.mtu) {
+            return Ok(Some(error.to_string()));
+        }
     }
     let program = xdp(ebpf)?;
     let id = match program.attach_to_if_index(target.ifindex, XdpMode::Driver) {
         Ok(id) => id,
         Err(error) if matches!(errno(&error), Some(nix::libc::EBUSY | nix::libc::EEXIST)) => {
-            return Ok(Some("it runs another XDP program".to_owned()));
+            return Ok(Some(OTHER_PROGRAM.to_owned()));
         }
         Err(error) if is_driver_error(&error) => {
             let said = extack::of_xdp(target.ifindex, program.fd().map_err(attach)?.as_fd());
@@ -319,17 +328,29 @@ fn clsact(program: &mut SchedClassifier, name: &'static str, target: Target<'_>)
     Ok(())
 }
 
-/// Removes the pins of links that are not in `wanted`.
+/// Removes the pins of TC links that are not in `wanted`.
 ///
 /// # Errors
 /// A pin cannot be removed.
 pub fn clear(pins: &Pins, wanted: &BTreeSet<(&str, u32)>) -> Result<(), AttachError> {
     for (program, ifindex) in pins.attached().map_err(AttachError::Clear)? {
-        if !wanted.contains(&(program.as_str(), ifindex)) {
+        if program != UNDERLAY && !wanted.contains(&(program.as_str(), ifindex)) {
             std::fs::remove_file(pins.link(&program, ifindex)).map_err(AttachError::Clear)?;
         }
     }
     Ok(())
+}
+
+/// Takes the XDP program off the interfaces that `stays` does not name. Returns the errors of drivers that keep it.
+pub(super) fn clear_xdp(pins: &Pins, facts: &Facts, stays: impl Fn(u32) -> bool) -> Vec<(u32, io::Error)> {
+    let attached = pins.attached().unwrap_or_default().into_iter();
+    let stale =
+        attached.filter(|(program, ifindex)| program == UNDERLAY && !stays(*ifindex)).map(|(_, ifindex)| ifindex);
+    let release = |ifindex| {
+        let mtu = facts.interfaces.values().find(|it| it.ifindex == ifindex).map_or(0, |it| it.mtu);
+        Some((ifindex, link::release(&pins.link(UNDERLAY, ifindex), ifindex, mtu).err()?))
+    };
+    stale.filter_map(release).collect()
 }
 
 fn pinned(path: &std::path::Path) -> Result<Option<PinnedLink>, LinkError> {

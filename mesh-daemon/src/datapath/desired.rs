@@ -11,6 +11,7 @@ use serde::Deserialize;
 
 use super::balancing;
 pub use super::balancing::Balancing;
+pub use super::egress::EgressRules;
 use super::esp::{EspConfig, PublicKey, Secret};
 use super::maglev;
 pub use super::port::{Bind, Port, Protocol};
@@ -66,6 +67,9 @@ pub struct LocalNode {
     /// Exceptions to `ban`. The longest matching prefix wins.
     #[serde(default, deserialize_with = "super::port::subnets")]
     pub admit: Vec<Subnet>,
+    /// Where tasks may not send to.
+    #[serde(default)]
+    pub egress: Vec<EgressRules>,
     /// The node's input to key derivation: non-zero, and new after each boot. Without it the node cannot use encrypted
     /// networks.
     #[serde(default)]
@@ -158,7 +162,7 @@ pub struct Network {
     /// The default gateways of its tasks: at most one of each family.
     #[serde(default)]
     pub gateways: Vec<IpAddr>,
-    /// Its subnets; packets to them from other networks are rejected. If omitted, only the addresses in this state are
+    /// Its subnets; its tasks' packets to them never leave as egress. If omitted, only the addresses in this state are
     /// covered.
     #[serde(default)]
     pub subnets: Vec<Subnet>,
@@ -414,7 +418,8 @@ impl Desired {
         let all = self.services.iter().flat_map(|service| &service.ports);
         let all = all.chain(self.endpoints.iter().flat_map(|endpoint| &endpoint.ports));
         // The old and the new ACL coexist during an update.
-        let firewall = self.node.ban.len() + self.node.admit.len();
+        let egress: usize = self.node.egress.iter().map(EgressRules::acl_entries).sum();
+        let firewall = self.node.ban.len() + self.node.admit.len() + egress;
         limit("services", firewall + all.map(Port::acl_entries).sum::<usize>(), limits::GUESTS / 2)?;
         let keys = vips.len() + ports.len() * (self.node.published_on().len() + 2);
         limit("services", keys, limits::SERVICES)

@@ -65,8 +65,6 @@ fn probe_all(unwanted: &[Feature]) -> Vec<Feature> {
 
 /// Of linux/bpf.h.
 const PROG_TYPE_SCHED_CLS: u32 = 3;
-const PROG_TYPE_XDP: u32 = 6;
-const XDP_HAS_FRAGS: u32 = 1 << 5;
 const L4_CSUM_REPLACE: i32 = 11;
 const SKB_ADJUST_ROOM: i32 = 50;
 const ADJ_ROOM_MAC: i32 = 1;
@@ -94,7 +92,7 @@ impl Feature {
                 let program = [set(0, 0), set(1, 1), STORE_ON_STACK, CMPXCHG_ON_STACK, EXIT];
                 sys::load(PROG_TYPE_SCHED_CLS, 0, &program).map(|_| true)
             }
-            Self::Xdp => sys::load(PROG_TYPE_XDP, XDP_HAS_FRAGS, &[set(0, 0), EXIT]).map(|_| true),
+            Self::Xdp => sys::load_xdp_pass().map(|_| true),
             // Probing a redirect would need two NICs. The family that reports XDP features came with it, and stands in.
             Self::XdpJumbo => Ok(xdp::netdev_family()?.is_some()),
             Self::Tcx => sys::query_tcx().map(|()| true),

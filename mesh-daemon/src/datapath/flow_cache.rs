@@ -52,7 +52,7 @@ impl Outdated {
             }
             Change::Networks(edit) => Some(Dependency::network(*edit.key())),
             Change::Links(edit) => Some(Dependency::link(*edit.key())),
-            Change::Routes(_) => Some(Dependency::ROUTES),
+            Change::Routes(_) | Change::ScopedRoutes(_) | Change::Gateways(_) => Some(Dependency::ROUTES),
             // Each new task moves this number, which no program reads.
             Change::Config(Edit::Put(key, new))
                 if tables

@@ -11,10 +11,11 @@ use tracing::{info, warn};
 use super::ethtool::{self, LRO};
 use super::facts::Facts;
 
-/// A failure is only logged: it affects uploads to remote tasks alone.
-pub(super) fn disable(memory: &Path, interface: &str, ifindex: u32) {
-    if !ethtool::is_on(interface, LRO).unwrap_or(false) {
-        return;
+/// Returns whether it is off. A failure is only logged: it affects uploads to remote tasks alone.
+pub(super) fn disable(memory: &Path, interface: &str, ifindex: u32) -> bool {
+    let is_off = || !ethtool::is_on(interface, LRO).unwrap_or(false);
+    if is_off() {
+        return true;
     }
     match fs::create_dir_all(memory.join(format!("lro-{ifindex}")))
         .and_then(|()| ethtool::set_features(interface, &[], &[LRO]))
@@ -22,6 +23,7 @@ pub(super) fn disable(memory: &Path, interface: &str, ifindex: u32) {
         Ok(()) => info!(interface, "switched LRO off"),
         Err(error) => warn!(interface, %error, "failed to switch LRO off; uploads to tasks of other nodes may stall"),
     }
+    is_off()
 }
 
 /// Switches it on again, unless the host has become a router.

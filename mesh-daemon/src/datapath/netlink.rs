@@ -1,5 +1,6 @@
 //! The rtnetlink(7) connection and its error type, shared by the modules that read or change the host's network.
 
+use netlink_sys::AsyncSocket as _;
 use nix::errno::Errno;
 use rtnetlink::Handle;
 use tokio::task::JoinSet;
@@ -39,7 +40,17 @@ pub(super) struct Netlink {
 impl Netlink {
     /// Opens a socket in the current network namespace, driven by a task of the current runtime.
     pub(super) fn open() -> Result<Self, NetlinkError> {
-        let (connection, handle, _) = rtnetlink::new_connection().map_err(NetlinkError::Socket)?;
+        Self::with(false)
+    }
+
+    /// The same, for dumps that the kernel filters by the request's header.
+    pub(super) fn open_strict() -> Result<Self, NetlinkError> {
+        Self::with(true)
+    }
+
+    fn with(is_strict: bool) -> Result<Self, NetlinkError> {
+        let (mut connection, handle, _) = rtnetlink::new_connection().map_err(NetlinkError::Socket)?;
+        connection.socket_mut().socket_mut().set_netlink_get_strict_chk(is_strict).map_err(NetlinkError::Socket)?;
         let mut driver = JoinSet::new();
         driver.spawn(connection);
         Ok(Self { handle, _driver: driver })

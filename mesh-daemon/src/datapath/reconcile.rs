@@ -25,6 +25,7 @@ use super::netlink::NetlinkError;
 use super::pins::Pins;
 use super::pmtu::PathMtus;
 use super::preflight::{Host, PreflightError};
+use super::program_log::{self, ProgramLog};
 use super::render::{Unresolved, render};
 use super::reserved::Reserved;
 use super::status::{self, Drains, Status};
@@ -59,6 +60,9 @@ pub enum DatapathError {
     /// A map.
     #[error(transparent)]
     Maps(#[from] MapsError),
+    /// The programs' log.
+    #[error("open the log of the programs")]
+    Log(#[from] aya_log::Error),
     /// Encryption.
     #[error(transparent)]
     Esp(#[from] EspError),
@@ -73,6 +77,7 @@ pub struct Datapath {
     tc: TcMode,
     clock: Clock,
     ebpf: Ebpf,
+    log: ProgramLog,
     maps: Maps,
     /// Set while the maps of another version still exist.
     legacy: Option<Legacy>,
@@ -90,6 +95,8 @@ pub struct Datapath {
     hooks: Hooks,
     /// Interfaces on whose clsact qdisc our filters were seen.
     on_clsact: BTreeSet<u32>,
+    /// Interfaces that do not give up LRO.
+    keeps_lro: BTreeSet<u32>,
     gro_device: GroDevice,
     path_mtus: PathMtus,
     /// The desired attachments when stale ones were last removed.
@@ -140,7 +147,7 @@ impl Datapath {
         facts: &Facts,
     ) -> Result<Self, DatapathError> {
         let mut ebpf = loader::load(&pins)?;
-        let maps = Maps::take(&mut ebpf)?;
+        let (maps, log) = (Maps::take(&mut ebpf)?, program_log::take(&mut ebpf)?);
         let legacy = Legacy::take_over(&pins);
         let tables = maps.tables()?;
         let mut datapath = Self {
@@ -148,6 +155,7 @@ impl Datapath {
             tc: options.tc,
             clock,
             ebpf,
+            log,
             maps,
             legacy,
             observer,
@@ -159,6 +167,7 @@ impl Datapath {
             uplinks: desired.node.uplinks.clone(),
             hooks: Hooks::new(options.xdp),
             on_clsact: BTreeSet::new(),
+            keeps_lro: BTreeSet::new(),
             gro_device: GroDevice::default(),
             path_mtus: PathMtus::default(),
             in_force: BTreeSet::new(),
@@ -185,6 +194,7 @@ impl Datapath {
     /// # Errors
     /// The kernel refuses something. What was done until then stays; the next call goes on from it.
     pub async fn reconcile(&mut self, desired: &Desired) -> Result<(), DatapathError> {
+        self.log.flush();
         let mut facts = self.observer.read(desired).await?;
         if self.uplinks != desired.node.uplinks {
             check_uplinks(desired, &facts)?;
@@ -291,14 +301,16 @@ impl Datapath {
             attach::load_xdp(&mut self.ebpf)?;
         }
         for (name, interface) in &uplinks {
+            self.prepare(name, interface);
             for program in self.programs(interface) {
                 wanted.insert((program, interface.ifindex));
                 self.attach_one(program, target(name, interface))?;
             }
         }
-        let devices: Vec<_> = facts.devices(&desired.node).collect();
+        let devices: Vec<_> = facts.devices(desired).collect();
         self.hooks.plan_devices(&uplinks, &devices, facts);
         for device in &devices {
+            self.prepare(device.0, device.1);
             for program in self.programs(device.1) {
                 wanted.insert((program, device.1.ifindex));
                 self.attach_to_device(program, *device);
@@ -322,6 +334,17 @@ impl Datapath {
         self.detach(facts, &wanted).await?;
         self.hooks.record(&self.pins, &[uplinks, devices].concat());
         Ok(())
+    }
+
+    /// Follows what others have changed on an interface by which clients or tunnels arrive.
+    fn prepare(&mut self, name: &str, interface: &Interface) {
+        let ifindex = interface.ifindex;
+        if !self.keeps_lro.contains(&ifindex) && !lro::disable(&self.pins.memory(), name, ifindex) {
+            self.keeps_lro.insert(ifindex);
+        }
+        if self.hooks.is_free_again(interface) {
+            self.attached.remove(&(attach::UNDERLAY, ifindex));
+        }
     }
 
     /// The programs of an interface by which clients or tunnels arrive, in reverse order: each is attached in front.
@@ -366,6 +389,7 @@ impl Datapath {
         }
         let (pinned, on_clsact): (BTreeSet<_>, BTreeSet<_>) =
             wanted.iter().partition(|(program, _)| *program == attach::UNDERLAY || !self.tc.uses_clsact());
+        self.hooks.clear(&self.pins, facts, |ifindex| wanted.contains(&(attach::UNDERLAY, ifindex)));
         attach::clear(&self.pins, &pinned)?;
         // This asks each interface. With TCX only an earlier daemon can have left something there.
         if self.tc.uses_clsact() || self.in_force.is_empty() {
@@ -380,9 +404,6 @@ impl Datapath {
     fn attach_one(&mut self, program: &'static str, target: Target<'_>) -> Result<(), DatapathError> {
         if self.attached.insert((program, target.ifindex), target.mtu) == Some(target.mtu) {
             return Ok(());
-        }
-        if program == attach::UNDERLAY_BULK {
-            lro::disable(&self.pins.memory(), target.name, target.ifindex);
         }
         let result = match program {
             attach::UNDERLAY => attach::native_xdp(&mut self.ebpf, &self.pins, target)
@@ -443,6 +464,9 @@ impl Datapath {
 pub async fn remove(pins: &Pins) -> Result<(), DatapathError> {
     let observer = Observer::open()?;
     let facts = observer.read_interfaces().await?;
+    for (ifindex, error) in attach::clear_xdp(pins, &facts, |_| false) {
+        warn!(ifindex, %error, "failed to detach the XDP program; bind the card's driver anew, or reboot");
+    }
     clsact::remove(observer.handle(), &facts, &BTreeSet::new()).await?;
     gro_device::remove(observer.handle(), &facts).await?;
     esp::remove(observer.handle(), &facts).await?;

@@ -78,7 +78,7 @@ fn snat_overlap(snat: PortRange, ephemeral: PortRange) -> Option<PortRange> {
 }
 
 /// The ports that the kernel chooses from.
-fn ephemeral() -> Option<PortRange> {
+pub(super) fn ephemeral() -> Option<PortRange> {
     PortRange::read(&read("/proc/sys/net/ipv4/ip_local_port_range").trim().replace('\t', "-"))
 }
 

@@ -1,17 +1,22 @@
 //! Commands of bpf(2) that aya does not have.
 #![expect(unsafe_code, reason = "bpf(2) takes pointers to buffers whose sizes the map knows")]
 
+use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
+use std::path::Path;
 
 use aya::Pod;
 use aya::maps::MapData;
 use nix::libc;
 
 const PROG_LOAD: u32 = 5;
+const OBJ_GET: u32 = 7;
 const PROG_TEST_RUN: u32 = 10;
 const PROG_QUERY: u32 = 16;
 const LOOKUP_BATCH: u32 = 24;
+const LINK_UPDATE: u32 = 29;
+const LINK_DETACH: u32 = 34;
 
 /// Elements of an array that are read at once: half a MiB of flows.
 const BATCH: usize = 1024;
@@ -49,15 +54,46 @@ pub(super) fn each_of_array(map: &MapData, mut visit: impl FnMut(u32, &[u8])) ->
 /// Opcode, registers, offset and constant.
 pub(super) type Instruction = (u8, u8, i16, i32);
 
+const PROG_TYPE_XDP: u32 = 6;
+
+/// Loads an XDP program for multi-buffer frames that passes everything.
+pub(super) fn load_xdp_pass() -> io::Result<OwnedFd> {
+    const HAS_FRAGS: u32 = 1 << 5;
+    load(PROG_TYPE_XDP, HAS_FRAGS, &[(0xb7, 0, 0, 2), (0x95, 0, 0, 0)])
+}
+
+/// Opens a pinned object.
+pub(super) fn open(pin: &Path) -> io::Result<OwnedFd> {
+    let path = CString::new(pin.as_os_str().as_encoded_bytes())?;
+    // SAFETY: the path ends with a zero, and the answer is a file descriptor that is ours.
+    unsafe { bpf(OBJ_GET, &mut [path.as_ptr().expose_provenance() as u64, 0]).map(|fd| OwnedFd::from_raw_fd(fd)) }
+}
+
+/// Gives a link another program.
+pub(super) fn update_link(link: &OwnedFd, program: &OwnedFd) -> io::Result<()> {
+    let both = pair(link.as_raw_fd().cast_unsigned(), program.as_raw_fd().cast_unsigned());
+    // SAFETY: no buffer is named.
+    unsafe { bpf(LINK_UPDATE, &mut [both, 0]) }.map(drop)
+}
+
+/// Detaches a link at once. The kernel does it for a link without users only some time later.
+pub(super) fn detach_link(link: &OwnedFd) -> io::Result<()> {
+    // SAFETY: no buffer is named.
+    unsafe { bpf(LINK_DETACH, &mut [pair(link.as_raw_fd().cast_unsigned(), 0)]) }.map(drop)
+}
+
 /// Loads a program of a few instructions.
 pub(super) fn load(kind: u32, flags: u32, program: &[Instruction]) -> io::Result<OwnedFd> {
+    const ATTACH_XDP: u32 = 37;
+    let attach_type = if kind == PROG_TYPE_XDP { ATTACH_XDP } else { 0 };
     let encode = |(code, registers, offset, constant): &Instruction| {
         let [low, high] = offset.to_ne_bytes();
         pair(u32::from_ne_bytes([*code, *registers, low, high]), constant.cast_unsigned())
     };
     let code: Vec<u64> = program.iter().map(encode).collect();
     let [at, licence] = [code.as_ptr().expose_provenance(), c"Dual MIT/GPL".as_ptr().expose_provenance()];
-    let mut words = [pair(kind, code.len() as u32), at as u64, licence as u64, 0, 0, pair(0, flags)];
+    let mut words =
+        [pair(kind, code.len() as u32), at as u64, licence as u64, 0, 0, pair(0, flags), 0, 0, pair(0, attach_type)];
     // SAFETY: there are as many instructions as is said, and the answer is a file descriptor that is ours.
     let mut load = || unsafe { bpf(PROG_LOAD, &mut words).map(|fd| OwnedFd::from_raw_fd(fd)) };
     // The verifier stops for a signal.

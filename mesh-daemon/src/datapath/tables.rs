@@ -14,7 +14,7 @@ use mesh_common::addr::Addr;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
 use mesh_common::esp::SenderKey;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey};
-use mesh_common::route::{Prefix, Route};
+use mesh_common::route::{Prefix, Route, local_flag};
 use mesh_common::service::{AclKey, Backend, Service, ServiceKey, Slot, TargetKey};
 use mesh_common::stats::StatsLabel;
 
@@ -79,8 +79,10 @@ macro_rules! for_each_table {
             (Endpoints, endpoints, Hash<EndpointKey, Endpoint>, "ENDPOINTS", mesh_common::limits::ENDPOINTS),
             (Neighbours, neighbours, Hash<NeighbourKey, Neighbour>, "NEIGHBOURS", mesh_common::limits::NEIGHBOURS),
             (Links, links, Hash<u32, Link>, "LINKS", mesh_common::limits::LINKS),
-            (Locals, locals, Hash<Addr, u32>, "LOCALS", mesh_common::limits::LOCALS),
+            (Gateways, gateways, Array<u32, Addr>, "GATEWAYS", mesh_common::limits::GATEWAYS),
+            (ScopedRoutes, scoped_routes, Trie<AclKey, Route>, "SCOPED_ROUTES", mesh_common::limits::SCOPED_ROUTES),
             (Routes, routes, Trie<Prefix, Route>, "ROUTES", mesh_common::limits::ROUTES),
+            (Locals, locals, Hash<Addr, u32>, "LOCALS", mesh_common::limits::LOCALS),
             (Config, config, Array<u32, NodeConfig>, "NODE", 1),
         }
     };
@@ -149,6 +151,13 @@ macro_rules! define {
     };
 }
 for_each_table!(define);
+
+impl Tables {
+    /// Whether the node has this address.
+    pub fn is_local(&self, addr: &Addr) -> bool {
+        self.locals.get(addr).is_some_and(|flags| flags & local_flag::LOST == 0)
+    }
+}
 
 fn difference<K: Ord + Copy, V: PartialEq + Clone>(from: &BTreeMap<K, V>, to: &BTreeMap<K, V>) -> Vec<Edit<K, V>> {
     let puts = to

@@ -15,7 +15,7 @@ use super::task_ids::Ids;
 use crate::model::cluster::Cluster;
 use crate::model::id::{NodeId, ServiceId, TaskId};
 use crate::model::node::NodeState;
-use crate::model::service::Endpoint;
+use crate::model::service::{Endpoint, Service};
 use crate::model::standalone::{Bridge, Restart};
 use crate::model::state::TaskState;
 use crate::model::task::Task;
@@ -215,6 +215,7 @@ impl Controllers {
         };
         match allocator.allocate_service(service, has_tasks) {
             Ok(allocated) => {
+                let allocated = grown(view, service, allocated);
                 let next = super::former_targets::next_endpoint(view, service, allocated);
                 pass.actions.extend(next.map(|endpoint| Action::Endpoint { service: id, endpoint }));
             }
@@ -279,6 +280,18 @@ impl Controllers {
     pub fn refused(&mut self, view: &Tables, now: Timestamp) {
         self.allocator = view.cluster().map(|cluster| load(cluster, view));
         self.again = Some(later(now, RETRY_DELAY));
+    }
+}
+
+/// Raises the highest count of a global service's tasks, which no spec states. In powers of two, because every node gets each change.
+fn grown(view: &Tables, service: &Service, allocated: Option<Endpoint>) -> Option<Endpoint> {
+    let tasks = view.tasks().by_key(Key::Service(service.id)).filter(|task| is_desired(task));
+    let nodes: BTreeSet<_> = tasks.take_while(|_| service.spec.mode.is_global()).map(|task| task.node_id).collect();
+    match allocated.as_ref().or(service.endpoint.as_ref()) {
+        Some(endpoint) if endpoint.most_tasks < nodes.len() as u64 => {
+            Some(Endpoint { most_tasks: nodes.len().next_power_of_two() as u64, ..endpoint.clone() })
+        }
+        Some(_) | None => allocated,
     }
 }
 

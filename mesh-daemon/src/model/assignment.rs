@@ -169,6 +169,9 @@ pub struct NodeRecord {
     pub first_published_at: PublishedAt,
     /// The swarm-wide firewall rules.
     pub firewall: Rules,
+    /// Those for the destinations of tasks.
+    #[serde(skip_serializing_if = "Rules::is_empty")]
+    pub egress_firewall: Rules,
 }
 
 /// Identifies an assignment item.

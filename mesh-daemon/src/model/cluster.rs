@@ -353,6 +353,9 @@ pub struct Cluster {
     /// The swarm-wide firewall rules.
     #[serde(default, skip_serializing_if = "Rules::is_empty")]
     pub firewall: Rules,
+    /// Those for the destinations of tasks.
+    #[serde(default, skip_serializing_if = "Rules::is_empty")]
+    pub egress_firewall: Rules,
     /// The homes of removed services, the latest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_homes: Vec<FormerHomes>,
@@ -383,6 +386,7 @@ impl Cluster {
             former_homes: Vec::new(),
             retired_networks: Vec::new(),
             firewall: Rules::new(),
+            egress_firewall: Rules::new(),
         }
     }
 

@@ -22,7 +22,7 @@ use crate::cluster::rpc::Code;
 use crate::doctor::Finding;
 use crate::manager::standalone;
 use crate::model::assignment::PeerNode;
-use crate::model::firewall::{RuleChange, Rules};
+use crate::model::firewall::{Direction, RuleChange, Rules};
 use crate::model::id::{NetworkId, NodeId, TaskId};
 use crate::model::local_network::LocalNetworks;
 use crate::model::node::{Node, NodeState};
@@ -249,8 +249,8 @@ impl Cluster for ApiBackend {
         })
     }
 
-    fn firewall(&self) -> [Rules; 2] {
-        self.context.firewall.rules()
+    fn firewall(&self, direction: Direction) -> [Rules; 2] {
+        self.context.firewall.rules(direction)
     }
 
     fn change_firewall(&self, change: RuleChange) -> ApiFuture<'_, ()> {

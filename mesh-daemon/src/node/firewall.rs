@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 
 use crate::atomic_file;
-use crate::model::firewall::{MAX_NODE_RULES, RuleChange, Rules};
+use crate::model::firewall::{Direction, MAX_NODE_RULES, RuleChange, RuleSets, Rules};
 use crate::report::chain;
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -15,12 +15,18 @@ use crate::report::chain;
 struct Stored {
     node: Rules,
     swarm: Rules,
+    node_egress: Rules,
+    swarm_egress: Rules,
 }
 
 impl Stored {
     /// The node's rule overrides the swarm's for the same subnet.
-    fn merged(&self) -> Arc<Rules> {
-        Arc::new(self.swarm.clone().into_iter().chain(self.node.clone()).collect())
+    fn merged(&self) -> Arc<RuleSets> {
+        let merge = |swarm: &Rules, node: &Rules| swarm.clone().into_iter().chain(node.clone()).collect();
+        Arc::new(RuleSets {
+            ingress: merge(&self.swarm, &self.node),
+            egress: merge(&self.swarm_egress, &self.node_egress),
+        })
     }
 }
 
@@ -29,7 +35,7 @@ pub(super) struct Firewall {
     path: Mutex<PathBuf>,
     stored: watch::Sender<Stored>,
     /// The effective rules, for the data path.
-    pub(super) merged: watch::Sender<Arc<Rules>>,
+    pub(super) merged: watch::Sender<Arc<RuleSets>>,
 }
 
 impl Firewall {
@@ -42,19 +48,24 @@ impl Firewall {
     }
 
     /// The node's rules, and the last known rules of the swarm.
-    pub(super) fn rules(&self) -> [Rules; 2] {
-        let Stored { node, swarm } = self.stored.borrow().clone();
-        [node, swarm]
+    pub(super) fn rules(&self, direction: Direction) -> [Rules; 2] {
+        let Stored { node, swarm, node_egress, swarm_egress } = self.stored.borrow().clone();
+        if direction == Direction::Ingress { [node, swarm] } else { [node_egress, swarm_egress] }
     }
 
     /// Changes the node's rules.
     pub(super) async fn change(&self, change: &RuleChange) -> Result<(), String> {
-        self.update(|now| Ok(Stored { node: change.applied_to(&now.node, MAX_NODE_RULES)?, ..now })).await
+        let apply = |mut now: Stored| {
+            let rules = if change.direction == Direction::Ingress { &mut now.node } else { &mut now.node_egress };
+            *rules = change.applied_to(rules, MAX_NODE_RULES)?;
+            Ok(now)
+        };
+        self.update(apply).await
     }
 
     /// Replaces the swarm's rules.
-    pub(super) async fn follow(&self, swarm: Rules) {
-        if let Err(error) = self.update(|now| Ok(Stored { swarm, ..now })).await {
+    pub(super) async fn follow(&self, RuleSets { ingress: swarm, egress: swarm_egress }: RuleSets) {
+        if let Err(error) = self.update(|now| Ok(Stored { swarm, swarm_egress, ..now })).await {
             tracing::warn!(error, "failed to save the swarm's firewall rules");
         }
     }

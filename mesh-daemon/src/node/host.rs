@@ -52,12 +52,14 @@ pub(super) async fn read(
     for interface in interfaces {
         largest_mtu = largest_mtu.max(listen_addr::mtu(interface).await.unwrap_or(0));
     }
+    let mut addresses = listen_addr::published(own, uplink, at);
+    addresses.extend(listen_addr::published(&listen_addr::by_route().await, uplink, at));
     Host {
         uplink: uplink.to_owned(),
         mtu: listen_addr::mtu(uplink).await.unwrap_or(listen_addr::ETHERNET_MTU),
         largest_mtu,
         outside_mtu: listen_addr::outside_mtu().unwrap_or(u32::MAX),
-        addresses: listen_addr::published(own, uplink, at),
+        addresses,
         publishing,
     }
 }
@@ -96,7 +98,8 @@ pub(super) async fn follow(
             found.addresses.iter().chain([&settings.data_path]).filter(|ip| !ip.is_loopback()).map(|ip| (*ip, now)),
         );
         seen.retain(|_, at| now.duration_since(*at) < LOST_ADDRESS_GRACE);
-        found.addresses.extend(seen.keys().filter(|ip| own.iter().all(|own| own.address != **ip)));
+        let is_lost = |ip: &IpAddr| own.iter().all(|own| own.address != *ip) && !found.addresses.contains(ip);
+        found.addresses.extend(seen.keys().copied().filter(is_lost).collect::<Vec<_>>());
         let current = (found.addresses.clone(), listen_addr::subnets());
         announcement.send_if_modified(|announced| {
             let is_new = (&announced.addresses, &announced.subnets) != (&current.0, &current.1);

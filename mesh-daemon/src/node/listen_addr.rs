@@ -7,7 +7,7 @@ use nix::net::if_::InterfaceFlags;
 
 use super::settings::PublishedAt;
 use crate::datapath::attach::LOOPBACK;
-use crate::datapath::facts;
+use crate::datapath::{facts, routes};
 use crate::model::cidr::Cidr;
 use crate::model::cluster::{MANAGEMENT_PORT, MEMBERSHIP_PORT};
 
@@ -103,6 +103,21 @@ pub(super) fn all_addresses() -> Result<Vec<InterfaceAddr>, AddressError> {
         is_reachable.then(|| InterfaceAddr { interface: name.to_owned(), address, is_on_loopback, is_alone })
     });
     Ok(reachable.collect())
+}
+
+/// The addresses that are local by a route alone: no interface has them, not even one that is down.
+pub(super) async fn by_route() -> Vec<InterfaceAddr> {
+    let of_interface = |it: nix::ifaddrs::InterfaceAddress| {
+        let v4 = it.address?.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
+        v4.or_else(|| it.address?.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
+    };
+    let routed = routes::local_addresses().await.unwrap_or_default();
+    let own: Vec<_> = getifaddrs().into_iter().flatten().filter_map(of_interface).collect();
+    let describe = |(address, ifindex): (IpAddr, u32)| {
+        let interface = nix::net::if_::if_indextoname(ifindex).ok()?.into_string().ok()?;
+        Some(InterfaceAddr { is_on_loopback: interface == LOOPBACK, interface, address, is_alone: true })
+    };
+    routed.into_iter().filter(|(address, _)| !own.contains(address)).filter_map(describe).collect()
 }
 
 /// Resolves an address or interface name with an optional port. If it is empty, picks the host's only address.

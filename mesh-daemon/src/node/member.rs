@@ -22,6 +22,7 @@ use crate::cluster::trust::KeyStore;
 use crate::dns::SocketStore;
 use crate::model::assignment::Announcement;
 use crate::model::cluster::{DATA_PATH_PORT, SharedKey};
+use crate::model::firewall::RuleSets;
 use crate::model::service::Protocol;
 
 /// Maximum number of concurrent streams to managers.
@@ -320,7 +321,8 @@ impl Member {
     async fn handle_agent_event(&mut self, event: AgentEvent) -> Result<(), NodeError> {
         match event {
             AgentEvent::NodeRecord(own) => {
-                self.context.firewall.follow(own.firewall.clone()).await;
+                let rules = RuleSets { ingress: own.firewall.clone(), egress: own.egress_firewall.clone() };
+                self.context.firewall.follow(rules).await;
                 self.remotes.update(|settings| {
                     // The first record after joining.
                     if settings.data_path_port.replace(own.data_path_port).is_none() {

@@ -185,6 +185,7 @@ fn desired(size: Size) -> Result<Desired> {
             masquerade_ports: PortRange::default(),
             ban: Vec::new(),
             admit: Vec::new(),
+            egress: Vec::new(),
             salt: None,
             secrets: Vec::new(),
             esp: Default::default(),

@@ -306,7 +306,7 @@ impl Cluster for FakeCluster {
         .boxed()
     }
 
-    fn firewall(&self) -> [firewall::Rules; 2] {
+    fn firewall(&self, _: firewall::Direction) -> [firewall::Rules; 2] {
         Default::default()
     }
 

@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::{INGRESS_VNI, NodeFacts};
+use super::{INGRESS_VNI, NodeFacts, firewall};
 use crate::agent::ipv6;
-use crate::datapath::desired::{Bind, LocalNode, PortRange, Subnet};
+use crate::datapath::desired::{Bind, EgressRules, LocalNode, PortRange, Subnet};
 use crate::datapath::esp::EspConfig;
 use crate::datapath::{Desired, MAX_SERVICES};
 use crate::model::assignment::Assignments;
-use crate::model::firewall::{Action, Rules};
 
 /// The source that tasks see for local clients if the node has no IPv4 address: the dummy address of RFC 7600.
 const DUMMY_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));
@@ -45,16 +44,8 @@ pub enum Publishing {
     AsBeforeUpgrade,
 }
 
-/// Splits the rules into banned and admitted subnets.
-pub(in crate::agent) fn firewall(rules: &Rules) -> [Vec<Subnet>; 2] {
-    [Action::Ban, Action::Admit].map(|wanted| {
-        let subnets = rules.iter().filter(|(_, action)| **action == wanted);
-        subnets.map(|(subnet, _)| Subnet { address: subnet.address, bits: subnet.prefix }).collect()
-    })
-}
-
 pub(super) fn local_node(facts: &NodeFacts, assignments: &Assignments) -> LocalNode {
-    let [ban, admit] = firewall(&facts.firewall);
+    let [[ban, admit], [ban_egress, admit_egress]] = firewall(&facts.firewall);
     let mut addresses = facts.host.addresses.clone();
     // A task cannot reply to 127.0.0.1.
     if facts.vtep.is_loopback() && !addresses.iter().any(IpAddr::is_ipv4) {
@@ -70,6 +61,7 @@ pub(super) fn local_node(facts: &NodeFacts, assignments: &Assignments) -> LocalN
         masquerade_ports: PortRange::default(),
         ban,
         admit,
+        egress: vec![EgressRules { links: None, ban: ban_egress, admit: admit_egress }],
         salt: facts.salt,
         secrets: facts.secrets.clone(),
         esp: EspConfig { udp_port: assignments.esp_udp_port(), ..facts.esp.clone() },

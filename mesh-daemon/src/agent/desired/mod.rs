@@ -2,6 +2,7 @@
 //!
 //! Pure: the same assignments and facts give the same state, and the shared parts are identical on all nodes.
 
+mod firewall;
 mod former_targets;
 mod host;
 
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::de::value::StrDeserializer;
 
-pub(super) use self::host::firewall;
+pub(super) use self::firewall::firewall;
 pub use self::host::{Host, Publishing};
 use super::task::TaskNetwork;
 use super::veth::{VethSpec, host_name};
@@ -22,7 +23,7 @@ use crate::datapath::desired::{Bind, Endpoint, Member, Network, Port, Protocol, 
 use crate::datapath::esp::{self, EspConfig, PublicKey, Secret};
 use crate::datapath::{Desired, MAX_SERVICES, Mac, maglev};
 use crate::model::assignment::{AssignedTask, Assignments, Backend, PeerNode as Reached, ServiceEndpoint};
-use crate::model::firewall::Rules;
+use crate::model::firewall::RuleSets;
 use crate::model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::model::meta::Labels;
 use crate::model::network::{self, HOST_ID, Vni};
@@ -54,7 +55,7 @@ pub(super) struct NodeFacts {
     /// The tunnel endpoint.
     pub(super) vtep: IpAddr,
     pub(super) host: Host,
-    pub(super) firewall: Arc<Rules>,
+    pub(super) firewall: Arc<RuleSets>,
     /// The VXLAN port.
     pub(super) port: u16,
     /// Management and gossip ports.
@@ -151,6 +152,7 @@ pub(super) fn desired(
         }
     }
     add_host_ports(&mut desired, links, assignments);
+    desired.node.egress.extend(firewall::of_services(assignments, links));
     fit_ports(&mut desired, &mut omitted);
     host::publish(&mut desired, facts);
     for wrong in desired.remove_invalid() {

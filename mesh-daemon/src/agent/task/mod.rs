@@ -41,7 +41,7 @@ use crate::runtime::{Container, ContainerId, Exit, Health, NODE_NETNS, NetworkOr
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
 /// Maximum wait for a task to appear in the data path. A broken data path is reported elsewhere.
 const LINK_TIMEOUT: Duration = Duration::from_secs(60);
-/// After this a task starts even if it is not in the data path: it may not need the network.
+/// After this a task says that it waits for the data path.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum wait for a task to become a backend in the local data path.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -349,10 +349,17 @@ impl TaskRunner {
     async fn until_reachable(&mut self) -> Result<(), TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let names = shared.links.borrow().get(&self.id).map(|linked| linked.names.clone()).unwrap_or_default();
-        let found = tokio::time::timeout(START_TIMEOUT, shared.snapshot.until_linked(&names, false));
+        let (id, waits) = (self.id, self.status(TaskState::Starting, "starting", "waits for the node's data path", 0));
+        let is_of_service = self.assigned()?.task.service_id.is_some();
+        let found = async {
+            let linked = || shared.snapshot.until_linked(&names, false);
+            if tokio::time::timeout(START_TIMEOUT, linked()).await.is_err() && is_of_service {
+                shared.reporter.put(id, waits);
+            }
+            linked().await;
+        };
         tokio::select! {
-            // `until_linked` logs it if they stay missing.
-            _found = found => Ok(()),
+            () = found => Ok(()),
             end = self.until_shutdown_desired() => Err(end),
         }
     }

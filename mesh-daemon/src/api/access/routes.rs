@@ -88,6 +88,8 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("GET /mesh/audit", "audit.list", Closed),
     ("GET /mesh/firewall", "firewall.list", Open),
     ("POST /mesh/firewall", "firewall.change", AuditedWithBody),
+    ("GET /mesh/firewall/egress", "firewall.egress.list", Open),
+    ("POST /mesh/firewall/egress", "firewall.egress.change", AuditedWithBody),
     ("POST /mesh/drain", "node.drain", Audited),
     ("DELETE /mesh/drain", "node.undrain", Audited),
     ("GET /containers/json", "container.list", Redacted),

@@ -11,6 +11,7 @@ use crate::api::types::{
     TaskSpec, rules,
 };
 use crate::model::cidr::Cidr;
+use crate::model::firewall::{EGRESS_LABELS, MAX_SERVICE_RULES};
 use crate::model::home::{MAX_HOMES, POLICIES, VOLUMES_LABEL};
 use crate::model::service::{
     self, AFFINITY_LABEL, BALANCING_LABEL, BALANCINGS, NEW_FLOWS_LABEL, PORT_LABEL, REBALANCE_LABEL, RETURN_LABEL,
@@ -88,10 +89,25 @@ fn labels(labels: &Labels) -> Result<(), Error> {
             Some(_) => return Err(Error::invalid(format!("label {label} must be from 1 to {most}"))),
         }
     }
+    for (label, value) in labels.iter().filter(|(label, _)| label.starts_with("mesh.egress.")) {
+        egress_label(label, value).map_err(|problem| Error::invalid(format!("label {label} {problem}")))?;
+    }
     for (label, value) in labels.iter().filter(|(label, _)| label.starts_with(PORT_LABEL)) {
         port_label(labels, label, value).map_err(|problem| Error::invalid(format!("label {label} {problem}")))?;
     }
     Ok(())
+}
+
+/// Validates a `mesh.egress.*` label.
+fn egress_label(label: &str, value: &str) -> Result<(), String> {
+    if !EGRESS_LABELS.contains(&label) {
+        return Err(format!("is invalid: the labels for egress are {}", EGRESS_LABELS.join(" and ")));
+    }
+    if value.split(',').count() > MAX_SERVICE_RULES {
+        return Err(format!("can name at most {MAX_SERVICE_RULES} addresses and subnets"));
+    }
+    let wrong = value.split(',').map(str::trim).find(|part| Cidr::or_host(part).is_none());
+    wrong.map_or(Ok(()), |part| Err(format!("must name addresses and subnets like 10.0.9.0/24, not {part:?}")))
 }
 
 /// Validates a `mesh.port.*` label.

@@ -1,9 +1,10 @@
-//! Firewall rules for all published ports. A mesh extension.
+//! Firewall rules. A mesh extension.
 
 use super::wire;
+pub use crate::model::firewall::EGRESS_LABELS;
 
 wire! {
-    /// `Action` is `ban` or `admit`, `Scope` is `node` or `swarm`.
+    /// `Action` is `ban` or `admit`, `Scope` is `node`, `swarm` or `service`.
     FirewallRule {
         subnet "Subnet": String,
         action "Action": String,

@@ -158,7 +158,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
     }
 }
 
-fn get(client: &Client, name: &str) -> Result<types::Service> {
+pub(super) fn get(client: &Client, name: &str) -> Result<types::Service> {
     client.get(&format!("/services/{}", escape(name)))
 }
 
@@ -273,7 +273,7 @@ fn ps(client: &Client, names: &[String], style: &task::PsStyle) -> Result<()> {
 }
 
 /// Writes a changed spec back.
-fn put(client: &Client, service: &types::Service, query: &str, headers: &[(&str, String)]) -> Result<()> {
+pub(super) fn put(client: &Client, service: &types::Service, query: &str, headers: &[(&str, String)]) -> Result<()> {
     let path = format!("/services/{}/update?version={}{query}", service.id, service.version.index);
     let updated: types::Updated = client.post_with(&path, &service.spec, headers)?;
     updated.warnings.iter().flatten().for_each(|line| warn(line));

@@ -12,18 +12,19 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use mesh_common::addr::Mac;
-use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope};
+use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage, LinkXdp};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourState};
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteVia};
-use rtnetlink::{Handle, RouteMessageBuilder};
+use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric};
+use rtnetlink::Handle;
 use tokio::time::Instant;
 
 pub use self::changes::Changes;
 use self::esp_device::Device;
-use super::desired::{Desired, LocalNode};
+use super::desired::{Desired, Member, PortRange};
 use super::netlink::{Netlink, NetlinkError, request};
-use super::routes::{self, EgressRoute, InterfaceAddr};
+use super::reserved;
+use super::routes::{self, EgressRoute, Scope};
 use super::subnet::Subnet;
 
 /// Name of the idle VXLAN device that enables GRO for tunnels.
@@ -31,6 +32,9 @@ pub(super) const GRO_DEVICE: &str = "mesh-gro";
 
 /// Time between full dumps: some changes, such as those in other namespaces, send no notification.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long connections of tasks outlast their source address. A VPN's device is made anew within this time.
+const LOST_ADDRESS_GRACE: Duration = Duration::from_secs(60);
 
 /// An interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,15 +85,23 @@ pub struct Facts {
     pub interfaces: BTreeMap<String, Interface>,
     /// Paths to other nodes, by VTEP address. Those without a resolved next hop are absent.
     pub paths: BTreeMap<IpAddr, Path>,
+    /// The interfaces by which routes to other nodes lead, whether their next hops answer or not.
+    pub tunnel_links: BTreeSet<u32>,
+    /// The ports that the kernel chooses from, for sockets and for its own tunnels.
+    pub ephemeral_ports: Option<PortRange>,
+    /// Addresses that the node had a moment ago.
+    pub lost_addresses: BTreeSet<IpAddr>,
     /// UDP ports that VXLAN devices of others listen on.
     pub vxlan_ports: BTreeSet<u16>,
-    /// The node's addresses and their interfaces, without loopback addresses.
+    /// The node's addresses and their interfaces, without loopback addresses. A host route of the table `local` makes one too.
     pub addresses: BTreeMap<IpAddr, u32>,
     /// Every pair of address and interface: an unnumbered link repeats a NIC's address.
     pub holders: BTreeSet<(IpAddr, u32)>,
     /// The routing table, with policy rules applied.
     pub routes: BTreeMap<Subnet, EgressRoute>,
-    /// Interfaces with source-based routing: packets from their addresses leave by them, regardless of `routes`.
+    /// The same for packets that are to leave by an interface, and from addresses that policy rules name.
+    pub scoped_routes: BTreeMap<(Scope, Subnet), EgressRoute>,
+    /// Interfaces with a default route in a table of its own: packets from their addresses prefer them.
     pub gateways: BTreeSet<u32>,
     /// Interfaces by which a route leads.
     pub routed: BTreeSet<u32>,
@@ -123,6 +135,7 @@ impl Facts {
         self.interfaces = before.interfaces.into_iter().chain(self.interfaces).collect();
         self.addresses = before.addresses.into_iter().chain(self.addresses).collect();
         self.routes = before.routes.into_iter().chain(self.routes).collect();
+        self.scoped_routes = before.scoped_routes.into_iter().chain(self.scoped_routes).collect();
         self.routed.extend(before.routed);
         self.outward_veths.extend(before.outward_veths);
         self.holders.extend(before.holders);
@@ -131,14 +144,17 @@ impl Facts {
         self
     }
 
-    /// The interfaces beside the uplinks that have an address at which published ports answer, or a route.
-    pub(super) fn devices<'a>(&'a self, node: &'a LocalNode) -> impl Iterator<Item = (&'a str, &'a Interface)> {
+    /// The interfaces beside the uplinks that have an address at which published ports answer, or a route. A task's link is none,
+    /// even if a DHCP client has given it an address.
+    pub(super) fn devices<'a>(&'a self, desired: &'a Desired) -> impl Iterator<Item = (&'a str, &'a Interface)> {
+        let node = &desired.node;
         let numbers = node.published_on().iter().filter_map(|ip| self.addresses.get(ip));
         let numbers: BTreeSet<_> = numbers.chain(&self.routed).collect();
         let interfaces = self.interfaces.iter().map(|(name, interface)| (name.as_str(), interface));
         interfaces.filter(move |(name, interface)| {
+            let is_of_task = || desired.endpoints.iter().any(|endpoint| endpoint.link.as_deref() == Some(*name));
             let is_uplink = node.uplinks.iter().any(|uplink| uplink == name);
-            numbers.contains(&interface.ifindex) && interface.carries_frames() && !is_uplink
+            numbers.contains(&interface.ifindex) && interface.carries_frames() && !is_uplink && !is_of_task()
         })
     }
 }
@@ -151,6 +167,8 @@ pub struct Observer {
     listed: (Facts, Instant),
     /// Route lookups since that dump, by source and destination.
     hops: BTreeMap<(Option<IpAddr>, IpAddr), Option<Hop>>,
+    /// When each address was last seen.
+    seen: BTreeMap<IpAddr, Instant>,
 }
 
 /// The next hop of a route.
@@ -170,7 +188,13 @@ impl Observer {
     pub fn open() -> Result<Self, NetlinkError> {
         let netlink = Netlink::open()?;
         let changes = Changes::of_host().map_err(NetlinkError::Socket)?;
-        Ok(Self { netlink, changes, listed: (Facts::default(), Instant::now()), hops: BTreeMap::new() })
+        Ok(Self {
+            netlink,
+            changes,
+            listed: (Facts::default(), Instant::now()),
+            hops: BTreeMap::new(),
+            seen: BTreeMap::new(),
+        })
     }
 
     /// Reads everything that `desired` depends on.
@@ -191,6 +215,12 @@ impl Observer {
             }
         }
         facts.paths = self.paths(desired, &facts).await?;
+        let hop = |member: &Member| self.hops.get(&(source(desired, &facts), member.vtep)).copied().flatten();
+        facts.tunnel_links = desired.nodes.iter().filter_map(hop).map(|hop| hop.ifindex).collect();
+        facts.ephemeral_ports = reserved::ephemeral();
+        self.seen.retain(|_, at| now.duration_since(*at) < LOST_ADDRESS_GRACE);
+        self.seen.extend(facts.addresses.keys().map(|ip| (*ip, now)));
+        facts.lost_addresses = self.seen.keys().copied().filter(|ip| !facts.addresses.contains_key(ip)).collect();
         Ok(facts)
     }
 
@@ -200,7 +230,7 @@ impl Observer {
     /// A request failed.
     pub async fn list(&self, tasks: &BTreeSet<&str>) -> Result<Facts, NetlinkError> {
         let (links, own) = (self.links().await?, self.addresses().await?);
-        let addresses = own.iter().map(|own| (own.subnet.address, own.ifindex));
+        let addresses = own.iter().copied();
         let of_kind = |kind: LinkInfo| links.iter().filter(move |link| infos(link).any(|info| *info == kind));
         let vlans = of_kind(LinkInfo::Kind(InfoKind::Vlan)).flat_map(|link| &link.attributes);
         let mut facts = Facts {
@@ -222,14 +252,18 @@ impl Observer {
             esp: links.iter().find_map(esp_device::device),
             ..Facts::default()
         };
-        let host = routes::read_all(self.handle(), &own).await?;
-        (facts.routes, facts.gateways, facts.routed) = (host.routes, host.gateways, host.routed);
+        let host = routes::read_all(self.handle(), facts.addresses.keys().copied()).await?;
+        (facts.routes, facts.scoped_routes) = (host.routes, host.scoped_routes);
+        (facts.gateways, facts.routed) = (host.gateways, host.routed);
+        for (ip, ifindex) in host.local {
+            facts.addresses.entry(ip).or_insert(ifindex);
+        }
         Ok(facts)
     }
 
     async fn paths(&mut self, desired: &Desired, facts: &Facts) -> Result<BTreeMap<IpAddr, Path>, NetlinkError> {
         let (neighbours, mut paths, mut stale) = (self.neighbours().await?, BTreeMap::new(), BTreeSet::new());
-        let from = Some(desired.node.vtep).filter(|vtep| facts.addresses.contains_key(vtep));
+        let from = source(desired, facts);
         let interfaces: BTreeMap<_, _> = facts.interfaces.values().map(|it| (it.ifindex, it)).collect();
         for member in &desired.nodes {
             let Some(Hop { ifindex, address, mtu }) = self.hop(from, member.vtep).await? else { continue };
@@ -270,7 +304,7 @@ impl Observer {
         self.handle().link().get().execute().try_collect().await.map_err(request("list interfaces"))
     }
 
-    async fn addresses(&self) -> Result<Vec<InterfaceAddr>, NetlinkError> {
+    async fn addresses(&self) -> Result<Vec<(IpAddr, u32)>, NetlinkError> {
         let all: Vec<_> =
             self.handle().address().get().execute().try_collect().await.map_err(request("list addresses"))?;
         Ok(all.iter().filter_map(interface_addr).collect())
@@ -307,38 +341,16 @@ impl Observer {
         if let Some(known) = self.hops.get(&(from, to)) {
             return Ok(*known);
         }
-        let mut hop = self.route(from, to, RouteFlags::empty()).await?.and_then(|route| hop(&route, to));
+        let mut query = routes::query(from, to);
+        let mut hop = routes::look_up(self.handle(), query.clone()).await?.and_then(|route| hop(&route, to));
         if let Some(hop) = hop.as_mut().filter(|hop| hop.mtu.is_some()) {
             // Only the configured MTU counts. A learnt one may stem from a connection to a published port there, and
             // already exclude the tunnel overhead.
-            hop.mtu = self.route(from, to, RouteFlags::FibMatch).await?.as_ref().and_then(mtu);
+            query.header.flags = RouteFlags::FibMatch;
+            hop.mtu = routes::look_up(self.handle(), query).await?.as_ref().and_then(mtu);
         }
         self.hops.insert((from, to), hop);
         Ok(hop)
-    }
-
-    async fn route(
-        &self,
-        from: Option<IpAddr>,
-        to: IpAddr,
-        flags: RouteFlags,
-    ) -> Result<Option<RouteMessage>, NetlinkError> {
-        let mut message = match to {
-            IpAddr::V4(v4) => RouteMessageBuilder::<std::net::Ipv4Addr>::new().destination_prefix(v4, 32).build(),
-            IpAddr::V6(v6) => RouteMessageBuilder::<std::net::Ipv6Addr>::new().destination_prefix(v6, 128).build(),
-        };
-        message.header.flags = flags;
-        if let Some(from) = from {
-            message.header.source_prefix_length = message.header.destination_prefix_length;
-            message.attributes.push(RouteAttribute::Source(from.into()));
-        }
-        let answer: Result<Vec<RouteMessage>, _> = self.handle().route().get(message).execute().try_collect().await;
-        match answer {
-            Ok(routes) => Ok(routes.into_iter().next()),
-            // ENETUNREACH and its like: an answer, not a failure.
-            Err(rtnetlink::Error::NetlinkError(_)) => Ok(None),
-            Err(error) => Err(request("look up a route")(error)),
-        }
     }
 
     /// Makes the kernel ask for a link-layer address, as a packet to it would (`ip neigh ... use`).
@@ -351,6 +363,11 @@ impl Observer {
             .await
             .map_err(request("resolve the next hop"))
     }
+}
+
+/// The source address of tunnels, while the node has it.
+fn source(desired: &Desired, facts: &Facts) -> Option<IpAddr> {
+    Some(desired.node.vtep).filter(|vtep| facts.addresses.contains_key(vtep))
 }
 
 struct Neighbour {
@@ -407,40 +424,23 @@ fn has_no_header(kind: LinkLayerType) -> bool {
     matches!(kind, Kind::None | Kind::Ppp | Kind::Rawip) || tunnels.contains(&kind)
 }
 
-/// An address of this node.
-fn interface_addr(message: &AddressMessage) -> Option<InterfaceAddr> {
-    let (mut address, mut local, mut flags) = (None, None, AddressFlags::empty());
+/// An address of this node, and its interface.
+fn interface_addr(message: &AddressMessage) -> Option<(IpAddr, u32)> {
+    let (mut address, mut local) = (None, None);
     for attribute in &message.attributes {
         match attribute {
             AddressAttribute::Address(ip) => address = Some(*ip),
             // Ours where `Address` is the other end of a point-to-point link.
             AddressAttribute::Local(ip) => local = Some(*ip),
-            AddressAttribute::Flags(bits) => flags = *bits,
             _ => {}
         }
     }
-    let unfit = AddressFlags::Tentative | AddressFlags::Dadfailed | AddressFlags::Deprecated;
-    Some(InterfaceAddr {
-        ifindex: message.header.index,
-        subnet: Subnet { address: local.or(address)?, bits: message.header.prefix_len },
-        is_usable: message.header.scope == AddressScope::Universe && !flags.intersects(unfit),
-    })
+    Some((local.or(address)?, message.header.index))
 }
 
 fn hop(route: &RouteMessage, to: IpAddr) -> Option<Hop> {
-    let (mut ifindex, mut address) = (None, to);
-    for attribute in &route.attributes {
-        match attribute {
-            RouteAttribute::Oif(index) => ifindex = Some(*index),
-            RouteAttribute::Gateway(RouteAddress::Inet(v4)) => address = IpAddr::V4(*v4),
-            // The second is of an IPv4 route (RFC 8950).
-            RouteAttribute::Gateway(RouteAddress::Inet6(v6)) | RouteAttribute::Via(RouteVia::Inet6(v6)) => {
-                address = IpAddr::V6(*v6);
-            }
-            _ => {}
-        }
-    }
-    Some(Hop { ifindex: ifindex?, address, mtu: mtu(route) })
+    let EgressRoute { ifindex, gateway, .. } = routes::read(route);
+    (ifindex != 0).then(|| Hop { ifindex, address: gateway.unwrap_or(to), mtu: mtu(route) })
 }
 
 fn mtu(route: &RouteMessage) -> Option<u32> {

@@ -17,9 +17,10 @@ use crate::datapath::maps::{
 };
 use crate::datapath::tables::{SHAPES, Shape};
 
-/// Maps that only the programs use: never pinned, never opened by the daemon.
-const PRIVATE: [&str; 9] = [
+/// Maps that only the programs use: never pinned, never opened by the daemon itself.
+const PRIVATE: [&str; 10] = [
     "ADMISSIONS",
+    "AYA_LOGS",
     "ERRORS",
     "EVENT_SCRATCH",
     "FLOW_ACTIONS",

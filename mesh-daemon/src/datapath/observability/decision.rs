@@ -5,7 +5,7 @@ use mesh_common::endpoint::{Endpoint, EndpointKey};
 use mesh_common::event::verdict;
 use mesh_common::maglev;
 use mesh_common::node::network_flag;
-use mesh_common::route::{Prefix, route_flag};
+use mesh_common::route::{Prefix, scope};
 use mesh_common::service::{Backend, Service, ServiceKey, Slot, service_flag};
 
 use super::super::attach;
@@ -165,15 +165,15 @@ fn egress(context: &ExplainContext<'_>) -> Option<ExplainLine> {
     }
     let is_internal = tables.networks.get(&vni).is_none_or(|network| network.flags & network_flag::INTERNAL != 0);
     let whole = Prefix::of_bits(to, Prefix::WHOLE);
+    let of_network = tables.scoped_routes.keys().filter(|key| key.acl_addr.list == scope::network(vni));
+    let is_own = of_network.map(|key| key.prefix()).any(|prefix| prefix.covers(&whole));
     let covering = tables.routes.iter().filter(|(prefix, _)| prefix.covers(&whole));
     let text = match covering.max_by_key(|(prefix, _)| prefix.bits).map(|(_, route)| *route) {
         _ if is_internal => "none: the network is internal".to_owned(),
-        _ if tables.locals.contains_key(&to) => "local delivery".to_owned(),
-        Some(route) if route.flags & route_flag::OVERLAY != 0 => {
-            "none: the destination is in an overlay network".to_owned()
-        }
-        Some(route) if route.ifindex != 0 && route.source != Addr::ZERO => {
-            format!("via {}, source NAT to {}", (context.name_of)(route.ifindex), ip(route.source))
+        _ if tables.is_local(&to) => "local delivery".to_owned(),
+        _ if is_own => "none: no task of the network has this address".to_owned(),
+        Some(route) if route.ifindex != 0 && route.source.addr() != Addr::ZERO => {
+            format!("via {}, source NAT to {}", (context.name_of)(route.ifindex), ip(route.source.addr()))
         }
         _ => "none: no uplink has a route and a source address of this family".to_owned(),
     };

@@ -207,7 +207,7 @@ fn entry(
         _ => Err(ExplainError::Ambiguous { ip, links: links.iter().map(|link| name_of(*link)).collect() }),
     };
     let (src, dst) = (request.src.ip(), request.dst.ip());
-    let is_own = |ip: IpAddr| ip.is_loopback() || tables.locals.contains_key(&addr(ip));
+    let is_own = |ip: IpAddr| ip.is_loopback() || tables.is_local(&addr(ip));
     let own = || if is_own(dst) { Ok(Ingress::Loopback) } else { Err(ExplainError::Leaves { dst }) };
     let Some(text) = &request.from else {
         return match one(src, at(src))? {

@@ -1,4 +1,4 @@
-//! Renders the ACLs of published ports. Equal ACLs are shared, an unchanged one keeps its number, and a number in use
+//! Renders the ACLs of published ports and of egress. Equal ACLs are shared, an unchanged one keeps its number, and a number in use
 //! is never reassigned.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_common::addr::Addr;
 use mesh_common::node::LOOPBACK;
 use mesh_common::route::Prefix;
-use mesh_common::service::{AclKey, service_flag};
+use mesh_common::service::{AclKey, egress_rule, service_flag};
 
 use super::super::desired::{Bind, LocalNode, Subnet, addr};
 use super::super::facts::Facts;
@@ -29,6 +29,25 @@ pub(super) fn render_firewall(node: &LocalNode, tables: &mut Tables) {
     let admitted = everybody.into_iter().chain(node.admit.iter().map(|subnet| subnet.prefix()));
     let list = admitted.map(|prefix| (prefix, 1)).chain(node.ban.iter().map(|subnet| (subnet.prefix(), 0)));
     tables.acl.extend(list.map(|(prefix, may)| (AclKey::new(FIREWALL.into(), prefix), may)));
+}
+
+/// Renders the rules for egress: one ACL for all tasks, and one for each link that has rules of its own.
+pub(super) fn render_egress(node: &LocalNode, facts: &Facts, acls: &mut AclIds, tables: &mut Tables) {
+    for rules in node.egress.iter().filter(|rules| !rules.is_empty()) {
+        let mut list = List::from([(Prefix::new(Addr::v4([0; 4]), 0), 0)]);
+        for (subnets, bans) in [(&rules.admit, false), (&rules.ban, true)] {
+            let prefixes = subnets.iter().map(|subnet| subnet.prefix());
+            list.extend(prefixes.map(|prefix| (prefix, egress_rule(&prefix, rules.links.is_some(), bans))));
+        }
+        let Some(links) = &rules.links else {
+            tables.acl.extend(list.into_iter().map(|(prefix, rule)| (AclKey::new(AclKey::EGRESS, prefix), rule)));
+            continue;
+        };
+        let number = acls.insert(list, tables);
+        for interface in links.iter().filter_map(|link| facts.interfaces.get(link)) {
+            tables.links.entry(interface.ifindex).and_modify(|link| link.egress_acl = number);
+        }
+    }
 }
 
 /// Returns the strong host flag for a port bound to this address's interface, and adds the entry it needs. Without it,
@@ -58,10 +77,9 @@ impl AclIds {
     /// Starts from the applied tables.
     pub(super) fn of(before: &Tables) -> Self {
         let mut acls: BTreeMap<u16, List> = BTreeMap::new();
-        for (AclKey { bits, acl_addr }, may) in &before.acl {
-            let Ok(number) = u16::try_from(acl_addr.list) else { continue };
-            let list = acls.entry(number).or_default();
-            list.insert(Prefix { bits: bits.saturating_sub(AclKey::ACL_ID_BITS), addr: acl_addr.addr }, *may);
+        for (key, may) in &before.acl {
+            let Ok(number) = u16::try_from(key.acl_addr.list) else { continue };
+            acls.entry(number).or_default().insert(key.prefix(), *may);
         }
         acls.remove(&FIREWALL);
         let taken = acls.keys().copied().collect();
@@ -78,6 +96,10 @@ impl AclIds {
         let mut list = List::from([(everybody, u32::from(port.allow.is_empty()))]);
         list.extend(port.deny.iter().map(|subnet| (subnet.prefix(), 0)));
         list.extend(port.allow.iter().map(|subnet| (subnet.prefix(), 1)));
+        self.insert(list, tables)
+    }
+
+    fn insert(&mut self, list: List, tables: &mut Tables) -> u16 {
         let free = (1..u16::MAX).find(|number| !self.taken.contains(number));
         // Fails closed when numbers run out: that ACL is empty. The limit of `GUESTS` prevents this case.
         let number = *self.numbers.entry(list.clone()).or_insert(free.unwrap_or(u16::MAX));

@@ -9,7 +9,7 @@ use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey
 use mesh_common::limits;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey, network_flag, node_flag};
 
-use super::desired::{self, Desired, Scope, addr};
+use super::desired::{self, Desired, PortRange, Scope, addr};
 use super::facts::Facts;
 use super::tables::Tables;
 
@@ -37,8 +37,8 @@ pub enum Unresolved {
         /// Its name.
         service: String,
     },
-    /// The host has more routes than `ROUTES` holds.
-    #[error("{left_out} routes of this node are beyond the {} that tasks can use", limits::ROUTES)]
+    /// The host has more routes or gateways than the maps hold.
+    #[error("{left_out} routes of this node are beyond the {}, by {} gateways, that tasks can use", limits::ROUTES, limits::GATEWAYS - 1)]
     Routes {
         /// The number of omitted routes.
         left_out: usize,
@@ -73,11 +73,10 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
     render_nodes(desired, facts, &numbers, &mut tables, &mut waiting);
     render_endpoints(desired, facts, &numbers, before, &mut tables, &mut waiting);
     esp::render(desired, &mut tables, &mut waiting);
-    services::render(desired, facts, before, &mut tables, &mut waiting);
-    routes::render(desired, facts, &mut tables, &mut waiting);
-    let leaves_by = |ifindex: &u32| if facts.gateways.contains(ifindex) { *ifindex } else { 0 };
-    let locals = facts.addresses.iter().take(limits::LOCALS as usize);
-    tables.locals = locals.map(|(ip, ifindex)| (addr(*ip), leaves_by(ifindex))).collect();
+    let mut acls = acl::AclIds::of(before);
+    services::render(desired, facts, before, &mut acls, &mut tables, &mut waiting);
+    acl::render_egress(&desired.node, facts, &mut acls, &mut tables);
+    routes::render(desired, facts, before, &mut tables, &mut waiting);
     let own = |v4| desired.node.own_address(v4).map_or(Addr::ZERO, addr);
     let ports = desired.node.masquerade_ports;
     acl::render_firewall(&desired.node, &mut tables);
@@ -87,6 +86,7 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
         (node_flag::SOLE_UPLINK, desired.node.uplinks.len() == 1 && facts.members.contains_key(&uplink)),
         (node_flag::PEER_LINKS, tables.links.keys().all(|link| facts.outward_veths.contains(link))),
         (node_flag::ESP_IN_UDP, desired.node.esp.udp_port.is_some()),
+        (node_flag::EGRESS_RULES, desired.node.egress.iter().any(|rules| rules.links.is_none() && !rules.is_empty())),
         (node_flag::FIREWALL, !desired.node.ban.is_empty()),
     ];
     tables.config.insert(
@@ -133,6 +133,9 @@ fn number_nodes<'a>(desired: &'a Desired, before: &Tables) -> BTreeMap<&'a str, 
 /// Ethernet's 1500 bytes less 50 of VXLAN over IPv4.
 const INGRESS_MTU: u32 = 1450;
 
+/// Linux's default.
+const EPHEMERAL_PORTS: PortRange = PortRange { first: 32_768, last: 60_999 };
+
 fn render_nodes(
     desired: &Desired,
     facts: &Facts,
@@ -140,10 +143,19 @@ fn render_nodes(
     tables: &mut Tables,
     waiting: &mut Vec<Unresolved>,
 ) {
+    // As the kernel's VXLAN: firewalls expect these, and clouds keep some others for themselves.
+    let ports = facts.ephemeral_ports.unwrap_or(EPHEMERAL_PORTS);
+    let (source_port_first, source_ports) = (ports.first, ports.count() - 1);
     for member in &desired.nodes {
         let Some(number) = numbers.get(member.name.as_str()).copied() else { continue };
         tables.vteps.insert(VtepKey { addr: addr(member.vtep) }, number);
-        let mut node = Node { vtep: addr(member.vtep), source: addr(desired.node.vtep), ..Node::ZERO };
+        let mut node = Node {
+            vtep: addr(member.vtep),
+            source: addr(desired.node.vtep),
+            source_port_first,
+            source_ports,
+            ..Node::ZERO
+        };
         match facts.paths.get(&member.vtep) {
             Some(path) => {
                 node.ifindex = path.ifindex;
@@ -221,7 +233,7 @@ fn render_endpoints(
                 continue;
             };
             value.ifindex = interface.ifindex;
-            tables.links.insert(interface.ifindex, link_of(endpoint, vni));
+            tables.links.insert(interface.ifindex, link_of(endpoint, vni, interface.mtu));
         }
         tables.endpoints.insert(key, value);
         for ip in &endpoint.addresses {
@@ -236,9 +248,9 @@ fn addr_of(endpoint: &desired::Endpoint, v4: bool) -> Addr {
     endpoint.addresses.iter().find(|ip| ip.is_ipv4() == v4).map_or(Addr::ZERO, |ip| addr(*ip))
 }
 
-fn link_of(endpoint: &desired::Endpoint, vni: u32) -> Link {
+fn link_of(endpoint: &desired::Endpoint, vni: u32, mtu: u32) -> Link {
     let (addr4, addr6) = (addr_of(endpoint, true), addr_of(endpoint, false));
-    Link { vni, mac: endpoint.mac, addr4, addr6, ..Link::ZERO }
+    Link { vni, mac: endpoint.mac, addr4, addr6, mtu: mtu.try_into().unwrap_or(u16::MAX), ..Link::ZERO }
 }
 
 #[cfg(test)]

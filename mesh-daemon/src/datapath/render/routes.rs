@@ -1,75 +1,110 @@
-//! Renders egress routes: the host's routes, and the prefixes that isolate overlay networks from each other.
+//! Renders the host's addresses and routes, and the addresses of each network, which its tasks do not look for outside.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use mesh_common::addr::Addr;
+use mesh_common::addr::{Addr, PackedAddr};
 use mesh_common::limits;
-use mesh_common::route::{Prefix, Route, route_flag};
+use mesh_common::route::{Prefix, Route, local_flag, route_flag, scope};
+use mesh_common::service::AclKey;
 
 use super::super::desired::{Desired, Network, addr};
 use super::super::facts::Facts;
+use super::super::routes::{EgressRoute, Scope};
 use super::super::subnet::Subnet;
 use super::super::tables::Tables;
 use super::Unresolved;
 
-/// Fills in `ROUTES`.
-pub(super) fn render(desired: &Desired, facts: &Facts, tables: &mut Tables, waiting: &mut Vec<Unresolved>) {
-    let overlay = overlay(desired);
-    let lengths: BTreeSet<u32> = overlay.iter().map(|prefix| prefix.bits).collect();
-    let uplinks: BTreeSet<u32> = desired
-        .node
-        .uplinks
-        .iter()
-        .filter_map(|name| facts.interfaces.get(name))
-        .chain(facts.devices(&desired.node).map(|(_, device)| device))
-        .map(|uplink| uplink.ifindex)
-        .collect();
-    // The shortest first: those that lead to most. All of IPv4 is one prefix of IPv6, whose default route
-    // is not for it.
+/// Fills in `LOCALS`, `ROUTES`, `SCOPED_ROUTES` and `GATEWAYS`.
+pub(super) fn render(
+    desired: &Desired,
+    facts: &Facts,
+    before: &Tables,
+    tables: &mut Tables,
+    waiting: &mut Vec<Unresolved>,
+) {
+    let uplinks = desired.node.uplinks.iter().filter_map(|name| facts.interfaces.get(name));
+    let usable: BTreeSet<_> =
+        uplinks.chain(facts.devices(desired).map(|(_, device)| device)).map(|it| it.ifindex).collect();
+    let gateways = number_gateways(facts, before);
+    let mut left_out = 0;
+    let mut route = |way: &EgressRoute| {
+        let gateway = way.gateway.map_or(Some(&0), |gateway| gateways.get(&addr(gateway)));
+        left_out += usize::from(gateway.is_none());
+        let Some(&gateway) = gateway.filter(|_| usable.contains(&way.ifindex)) else { return Route::ZERO };
+        Route {
+            ifindex: way.ifindex,
+            source: PackedAddr::new(way.source.map_or(Addr::ZERO, addr)),
+            gateway,
+            ..Route::ZERO
+        }
+    };
+    // All of IPv4 is one prefix of IPv6, whose default route is not for it.
     let all_v4 = Prefix::new(Addr::v4([0; 4]), 0);
-    let mut routes = BTreeMap::from([((all_v4.bits, all_v4), Route::ZERO)]);
-    for (subnet, way) in &facts.routes {
-        let prefix = subnet.prefix();
-        // A longer route would lead packets for an overlay network out of it.
-        let is_inside =
-            |bits: &u32| *bits <= prefix.bits && overlay.contains(&Prefix::of_bits(prefix.addr.addr(), *bits));
-        let flags = if lengths.iter().any(is_inside) { route_flag::OVERLAY } else { 0 } | way.alternatives;
-        let is_uplink = uplinks.contains(&way.ifindex);
-        let route = if is_uplink {
-            Route { ifindex: way.ifindex, source: way.source.map_or(Addr::ZERO, addr), flags: 0 }
-        } else {
-            Route::ZERO
+    tables.routes.insert(all_v4, Route::ZERO);
+    tables.routes.extend(facts.routes.iter().map(|(to, way)| (to.prefix(), route(way))));
+    for ((scope, to), way) in &facts.scoped_routes {
+        let list = match scope {
+            Scope::Interface(ifindex) => *ifindex,
+            Scope::Source(from) => scope::source(&addr(*from)),
         };
-        routes.insert((prefix.bits, prefix), Route { flags, ..route });
+        tables.scoped_routes.entry(AclKey::new(list, all_v4)).or_insert(Route::ZERO);
+        tables.scoped_routes.insert(AclKey::new(list, to.prefix()), route(way));
     }
-    let lengths: BTreeSet<u32> = routes.keys().map(|(bits, _)| *bits).collect();
-    for prefix in &overlay {
-        // A client outside may have such an address too: replies to it take the host's route.
-        let mut wider = lengths.range(..=prefix.bits).rev();
-        let outside = wider.find_map(|bits| routes.get(&(*bits, Prefix::of_bits(prefix.addr.addr(), *bits))));
-        let Route { ifindex, flags, .. } = outside.copied().unwrap_or(Route::ZERO);
-        tables.routes.insert(*prefix, Route { ifindex, flags: flags | route_flag::OVERLAY, ..Route::ZERO });
-    }
-    let room = (limits::ROUTES as usize).saturating_sub(tables.routes.len());
-    if routes.len() > room {
-        waiting.push(Unresolved::Routes { left_out: routes.len() - room });
-    }
-    tables.routes.extend(routes.into_iter().take(room).map(|((_, prefix), route)| (prefix, route)));
+    let overlay = overlay(desired);
+    left_out += keep_shortest(&mut tables.routes, limits::ROUTES as usize);
+    left_out +=
+        keep_shortest(&mut tables.scoped_routes, (limits::SCOPED_ROUTES as usize).saturating_sub(overlay.len()));
+    waiting.extend((left_out > 0).then_some(Unresolved::Routes { left_out }));
+    tables
+        .scoped_routes
+        .extend(overlay.into_iter().map(|key| (key, Route { flags: route_flag::OVERLAY, ..Route::ZERO })));
+    tables.gateways = gateways.into_iter().map(|(gateway, number)| (number.into(), gateway)).collect();
+    tables.locals = locals(facts);
 }
 
-/// The addresses of all networks: their subnets, and what is named outside of those.
-fn overlay(desired: &Desired) -> BTreeSet<Prefix> {
+/// Keeps the routes that lead to most, which the order of keys puts first. Returns how many were dropped.
+fn keep_shortest<K: Ord>(routes: &mut BTreeMap<K, Route>, room: usize) -> usize {
+    let surplus = routes.len().saturating_sub(room);
+    (0..surplus).for_each(|_| drop(routes.pop_last()));
+    surplus
+}
+
+/// A number for each gateway: the one it has, or one that no route has.
+fn number_gateways(facts: &Facts, before: &Tables) -> BTreeMap<Addr, u16> {
+    let known: BTreeMap<_, _> = before.gateways.iter().map(|(number, gateway)| (*gateway, *number)).collect();
+    let mut free = (1..limits::GATEWAYS).filter(|number| !before.gateways.contains_key(number));
+    let ways = facts.routes.values().chain(facts.scoped_routes.values());
+    let gateways: BTreeSet<_> = ways.filter_map(|way| way.gateway.map(addr)).collect();
+    let number = |gateway| Some((gateway, known.get(&gateway).copied().or_else(|| free.next())?.try_into().ok()?));
+    gateways.into_iter().filter_map(number).collect()
+}
+
+fn locals(facts: &Facts) -> BTreeMap<Addr, u32> {
+    let scopes: BTreeSet<_> = facts.scoped_routes.keys().map(|(scope, _)| *scope).collect();
+    let present = facts.addresses.iter().map(|(ip, ifindex)| {
+        let own_routes = if scopes.contains(&Scope::Source(*ip)) { local_flag::OWN_ROUTES } else { 0 };
+        (addr(*ip), own_routes | if facts.gateways.contains(ifindex) { *ifindex } else { 0 })
+    });
+    let lost = facts.lost_addresses.iter().map(|ip| (addr(*ip), local_flag::LOST));
+    present.chain(lost).take(limits::LOCALS as usize).collect()
+}
+
+/// The addresses of each network: its subnets, and what is named outside of those.
+fn overlay(desired: &Desired) -> BTreeSet<AclKey> {
     let networks: BTreeMap<&str, &Network> =
         desired.networks.iter().map(|network| (network.name.as_str(), network)).collect();
-    let subnets = desired.networks.iter().flat_map(|network| &network.subnets).copied();
+    let subnets =
+        desired.networks.iter().flat_map(|network| network.subnets.iter().map(move |subnet| (network, *subnet)));
     let gateways =
         desired.networks.iter().flat_map(|network| network.gateways.iter().map(|ip| (network.name.as_str(), ip)));
     let vips = desired.services.iter().flat_map(|service| service.vips.iter().map(|ip| (service.network.as_str(), ip)));
     let tasks = desired.endpoints.iter().flat_map(|task| task.addresses.iter().map(|ip| (task.network.as_str(), ip)));
-    let is_alone = |(network, ip): &(&str, &IpAddr)| {
-        networks.get(network).is_none_or(|network| !network.subnets.iter().any(|subnet| subnet.contains(**ip)))
+    let alone = |(network, ip): (&str, &IpAddr)| {
+        let network =
+            networks.get(network).filter(|network| !network.subnets.iter().any(|subnet| subnet.contains(*ip)))?;
+        Some((*network, Subnet::host(*ip)))
     };
-    let alone = gateways.chain(vips).chain(tasks).filter(is_alone).map(|(_, ip)| Subnet::host(*ip));
-    subnets.chain(alone).map(Subnet::prefix).collect()
+    let all = subnets.chain(gateways.chain(vips).chain(tasks).filter_map(alone));
+    all.map(|(network, subnet)| AclKey::new(scope::network(network.vni), subnet.prefix())).collect()
 }

@@ -61,13 +61,13 @@ pub(super) fn render(
     desired: &Desired,
     facts: &Facts,
     before: &Tables,
+    acls: &mut AclIds,
     tables: &mut Tables,
     waiting: &mut Vec<Unresolved>,
 ) {
     let vnis: BTreeMap<_, _> = desired.networks.iter().map(|network| (network.name.as_str(), network.vni)).collect();
     let mut allocator = SlotAllocator::of(before);
     let mut stats_ids = StatsIds::of(before);
-    let mut acls = AclIds::of(before);
     let mut counted = BTreeMap::new();
     let tasks = tasks_by_service(desired);
     for service in &desired.services {
@@ -121,7 +121,7 @@ pub(super) fn render(
         let key = EndpointKey::new(*vni, endpoint.mac);
         let stats_id = endpoint.service.as_deref().and_then(|service| counted.get(service)).copied().unwrap_or(0);
         let ports = HostPorts { desired, facts, endpoint, key, stats_id };
-        if ports.render(before, &mut allocator, &mut acls, tables).is_none() {
+        if ports.render(before, &mut allocator, acls, tables).is_none() {
             let service = format!("of the task at {}", desired::mac::format(endpoint.mac));
             waiting.push(Unresolved::Slots { service });
         }

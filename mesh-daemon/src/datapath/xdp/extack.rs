@@ -21,10 +21,10 @@ const NONE: i32 = -1;
 
 /// The driver's extended ACK message for this program, if any.
 pub(in crate::datapath) fn of_xdp(ifindex: u32, program: BorrowedFd<'_>) -> Option<String> {
-    let answer = request(ifindex, program.as_raw_fd()).ok()?;
+    let answer = request(ifindex, xdp(program.as_raw_fd())).ok()?;
     if answer.code.is_none() {
         // The driver accepted it this time. The next MTU change or start picks that up.
-        let _ = request(ifindex, NONE);
+        let _ = request(ifindex, xdp(NONE));
         return None;
     }
     extack_message(&answer.header)
@@ -38,14 +38,24 @@ fn extack_message(quoted: &[u8]) -> Option<String> {
     Some(CStr::from_bytes_until_nul(extack_message.value()).ok()?.to_string_lossy().into_owned())
 }
 
-fn request(ifindex: u32, program: i32) -> io::Result<ErrorMessage> {
+/// Sets an interface's MTU.
+pub(super) fn set_mtu(ifindex: u32, mtu: u32) -> io::Result<()> {
+    let answer = request(ifindex, LinkAttribute::Mtu(mtu))?;
+    if answer.code.is_none() { Ok(()) } else { Err(answer.to_io()) }
+}
+
+fn xdp(program: i32) -> LinkAttribute {
+    LinkAttribute::Xdp(vec![LinkXdp::Fd(program), LinkXdp::Flags(NATIVE)])
+}
+
+fn request(ifindex: u32, change: LinkAttribute) -> io::Result<ErrorMessage> {
     let mut socket = Socket::new(NETLINK_ROUTE)?;
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;
     socket.set_ext_ack(true)?;
     let mut link = LinkMessage::default();
     link.header.index = ifindex;
-    link.attributes.push(LinkAttribute::Xdp(vec![LinkXdp::Fd(program), LinkXdp::Flags(NATIVE)]));
+    link.attributes.push(change);
     let mut header = NetlinkHeader::default();
     header.flags = NLM_F_REQUEST | NLM_F_ACK;
     let mut request = NetlinkMessage::new(header, NetlinkPayload::from(RouteNetlinkMessage::SetLink(link)));

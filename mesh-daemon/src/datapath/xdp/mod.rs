@@ -3,11 +3,12 @@
 
 mod driver;
 pub(super) mod extack;
+pub(super) mod link;
 mod plan;
 mod policy;
 mod record;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tracing::{info, warn};
 
@@ -17,6 +18,7 @@ use self::plan::{Card, Kernel};
 pub use self::policy::{XdpMode, XdpRule, named_interfaces};
 pub use self::record::{Choice, Trial, choices};
 use super::Pins;
+use super::attach;
 use super::facts::{Facts, Interface};
 use super::features::Feature;
 
@@ -33,12 +35,21 @@ pub(super) struct Hooks {
     refusals: BTreeMap<u32, String>,
     /// The reasons for TC, as of this pass.
     ruled_out: BTreeMap<u32, String>,
+    /// The interfaces whose drivers did not let go of the program. They are not asked again: that may take the link down.
+    stuck: BTreeSet<u32>,
     recorded: Option<BTreeMap<u32, Choice>>,
 }
 
 impl Hooks {
     pub(super) fn new(rules: Vec<XdpRule>) -> Self {
-        Self { rules, trial: Vec::new(), refusals: BTreeMap::new(), ruled_out: BTreeMap::new(), recorded: None }
+        Self {
+            rules,
+            trial: Vec::new(),
+            refusals: BTreeMap::new(),
+            ruled_out: BTreeMap::new(),
+            stuck: BTreeSet::new(),
+            recorded: None,
+        }
     }
 
     /// Begins a pass.
@@ -72,9 +83,26 @@ impl Hooks {
         self.refusals.extend(refusal.map(|refusal| (ifindex, refusal)));
     }
 
+    /// Whether an interface that had another XDP program has none now.
+    pub(super) fn is_free_again(&self, interface: &Interface) -> bool {
+        interface.xdp_program.is_none()
+            && self.refusals.get(&interface.ifindex).is_some_and(|it| it == attach::OTHER_PROGRAM)
+    }
+
+    /// Takes the program off the interfaces that are not `wanted`.
+    pub(super) fn clear(&mut self, pins: &Pins, facts: &Facts, wanted: impl Fn(u32) -> bool) {
+        self.stuck.retain(|ifindex| !wanted(*ifindex) && facts.interfaces.values().any(|it| it.ifindex == *ifindex));
+        for (ifindex, error) in
+            attach::clear_xdp(pins, facts, |ifindex| wanted(ifindex) || self.stuck.contains(&ifindex))
+        {
+            warn!(ifindex, %error, "failed to detach the XDP program");
+            self.stuck.insert(ifindex);
+        }
+    }
+
     /// Ends a pass: logs and records the choices that have changed.
     pub(super) fn record(&mut self, pins: &Pins, cards: &[Named<'_>]) {
-        let choices: BTreeMap<_, _> = cards.iter().map(|card| (card.1.ifindex, self.choice(*card))).collect();
+        let choices: BTreeMap<_, _> = cards.iter().map(|card| (card.1.ifindex, self.choice(pins, *card))).collect();
         self.refusals.retain(|ifindex, _| choices.contains_key(ifindex));
         if self.recorded.as_ref() == Some(&choices) {
             return;
@@ -111,13 +139,21 @@ impl Hooks {
         self.ruled_out.get(&ifindex).or_else(|| self.refusals.get(&ifindex))
     }
 
-    fn choice(&self, (name, interface): Named<'_>) -> Choice {
+    fn choice(&self, pins: &Pins, (name, interface): Named<'_>) -> Choice {
         let (is_forced, for_tc) = (self.mode(name) == XdpMode::On, self.reason_for_tc(interface.ifindex));
         let for_xdp = if is_forced { "XDP is switched on" } else { "its driver gives up nothing for XDP" };
         let by_whom =
             if policy::mode_of(&self.trial, name).is_some() { " (`datapath compare` is running)" } else { "" };
         let reason = format!("{}{by_whom}", for_tc.map_or(for_xdp, String::as_str));
-        Choice { interface: name.to_owned(), mtu: interface.mtu, is_xdp: for_tc.is_none(), is_forced, reason }
+        let is_stuck = for_tc.is_some() && pins.link(attach::UNDERLAY, interface.ifindex).exists();
+        Choice {
+            interface: name.to_owned(),
+            mtu: interface.mtu,
+            is_xdp: for_tc.is_none() || is_stuck,
+            is_forced,
+            is_stuck,
+            reason,
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use super::driver::{Driver, XdpFeatures};
 use crate::datapath::facts::{Facts, Interface};
 
 /// Ethernet's MTU, up to which every driver uses single-buffer frames.
-const SINGLE_BUFFER_MTU: u32 = 1500;
+pub(super) const SINGLE_BUFFER_MTU: u32 = 1500;
 
 /// An interface by which clients or tunnels arrive.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub(super) fn uplinks(uplinks: &[Card<'_>], facts: &Facts, kernel: Kernel) -> BT
     let able = uplinks.iter().filter(|card| card.refusal.is_none()).map(|card| card.interface.ifindex);
     let able: Vec<_> = able.filter(|ifindex| !reasons.contains_key(ifindex)).collect();
     // Most drivers take frames from XDP only while they run a program themselves.
-    if facts.paths.values().any(|path| !able.contains(&path.ifindex)) {
+    if facts.tunnel_links.iter().any(|ifindex| !able.contains(ifindex)) {
         reasons.extend(able.into_iter().map(|it| (it, "a node is reached by an interface without XDP".to_owned())));
     }
     reasons

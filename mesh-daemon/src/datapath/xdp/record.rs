@@ -25,6 +25,9 @@ pub struct Choice {
     pub is_xdp: bool,
     /// Whether the operator has asked for XDP.
     pub is_forced: bool,
+    /// Whether XDP is still there only because the driver does not let go of it. `reason` is then that for TC.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stuck: bool,
     /// One line.
     pub reason: String,
 }

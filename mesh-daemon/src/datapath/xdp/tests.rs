@@ -1,7 +1,6 @@
 use mesh_common::addr::Mac;
 
 use super::*;
-use crate::datapath::facts::Path;
 
 const KERNEL: Kernel = Kernel { has_xdp: true, has_jumbo: true };
 const ALL: u64 = XdpFeatures::BASIC | XdpFeatures::REDIRECT | XdpFeatures::NDO_XMIT | XdpFeatures::NDO_XMIT_SG;
@@ -53,8 +52,7 @@ fn an_uplink_needs_redirects_and_xdp_on_the_way_to_every_node() {
     let uplink = card(2, driver("ice", false));
     let basic = Card { features: Some(XdpFeatures(XdpFeatures::BASIC)), ..uplink.clone() };
     assert_eq!(reason(basic, &Facts::default()), "its driver cannot redirect frames from XDP");
-    let path = Path { ifindex: 3, source_mac: Mac::ZERO, mtu: 1420, next_hop: Mac::ZERO };
-    let facts = Facts { paths: [([192, 0, 2, 2].into(), path)].into(), ..Facts::default() };
+    let facts = Facts { tunnel_links: [3].into(), ..Facts::default() };
     assert_eq!(reason(uplink, &facts), "a node is reached by an interface without XDP");
 }
 

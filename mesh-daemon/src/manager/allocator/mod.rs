@@ -272,7 +272,7 @@ impl Allocator {
         });
         let tasks = match service.spec.mode {
             ServiceMode::Replicated { replicas } => replicas,
-            // Global services have one task per node, and jobs are short-lived.
+            // The controller counts the tasks of global services, and jobs are short-lived.
             ServiceMode::Global | ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => 0,
         };
         let fits = |endpoint: &Endpoint| endpoint.spec == service.spec.endpoint && endpoint.most_tasks >= tasks;

@@ -187,6 +187,7 @@ impl Session {
                 published_at: PublishedAt::of(&cluster.spec.annotations.labels).unwrap_or_default(),
                 first_published_at: cluster.first_published_at(),
                 firewall: cluster.firewall.clone(),
+                egress_firewall: cluster.egress_firewall.clone(),
                 raft_id: node.manager.as_ref().map(|manager| manager.raft_id),
             });
             if self.own.as_ref() != Some(&own) {

@@ -1,6 +1,9 @@
 //! Reports the hook of each interface, and why the daemon chose it.
 
+use mesh_common::counter::Counter;
+
 use crate::datapath::Pins;
+use crate::datapath::maps::Maps;
 use crate::datapath::xdp::{self, Choice, XdpRule};
 use crate::doctor::Finding;
 
@@ -14,6 +17,14 @@ pub(super) fn check(pins: &Pins, uplink: &str, rules: &[XdpRule]) -> Vec<Finding
         let (Choice { interface, mtu, reason, .. }, is_asked) =
             (choice, choice.interface == uplink || is_named(choice));
         let on_tc = format!("TC on {interface}: {reason}");
+        if choice.is_stuck {
+            let found = format!("the driver of {interface} keeps the XDP program, although TC is chosen: {reason}");
+            return Some(Finding::broken(
+                CHECK,
+                found,
+                "unbind and bind the card's driver, which takes the interface away for a moment, or reboot",
+            ));
+        }
         match (choice.is_xdp, choice.is_forced) {
             (true, _) => Some(Finding::ok(CHECK, format!("native on {interface} (MTU {mtu}): {reason}"))),
             (false, true) if is_asked => Some(Finding::warning(CHECK, on_tc, "remove that cause, or use `--xdp auto`")),
@@ -25,5 +36,14 @@ pub(super) fn check(pins: &Pins, uplink: &str, rules: &[XdpRule]) -> Vec<Finding
         let found = format!("`--xdp` names {name}, by which no clients or tunnels arrive");
         Finding::warning(CHECK, found, "`meshctl datapath status` lists the interfaces")
     });
-    choices.values().filter_map(finding).chain(unknown).collect()
+    choices.values().filter_map(finding).chain(unknown).chain(not_linear(pins)).collect()
+}
+
+/// Warns if XDP runs in vain.
+fn not_linear(pins: &Pins) -> Option<Finding> {
+    let counters = Maps::open(pins).and_then(|maps| maps.counters()).ok()?;
+    let (_, count) = counters.into_iter().find(|(counter, count)| *counter == Counter::NotLinear && *count > 0)?;
+    let found =
+        format!("XDP left {count} frames to TC, because the driver did not put their headers into the first buffer");
+    Some(Finding::warning(CHECK, found, "use `--xdp off`, or an MTU of 1500"))
 }
