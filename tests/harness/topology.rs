@@ -28,6 +28,8 @@ pub enum Wire {
     Frames,
     /// Whatever the kernel passes between veths: GSO packets, checksums left to offloads.
     Bulk,
+    /// The cards of an emulated machine, with their drivers' defaults: see `cargo xtask kernel --card`.
+    Cards,
 }
 
 /// The configuration of a testbed.
@@ -212,9 +214,16 @@ impl Testbed {
             format!("link add {BRIDGE} type bridge stp_state 0 forward_delay 0 mcast_snooping 0"),
             format!("link set {BRIDGE} up"),
         ];
-        for host in self.hosts() {
+        for (card, host) in self.hosts().enumerate() {
             let Host { port, uplink, mtu, .. } = host;
             let (mac, peer) = (mac_text(host.mac), host.ns.name());
+            if plan.wire == Wire::Cards {
+                // Any other machine's cards are not the test's.
+                let parameters = std::fs::read_to_string("/proc/cmdline").unwrap_or_default();
+                ensure!(parameters.contains(" MODULES="), "this test runs under `cargo xtask kernel --card`");
+                crate::netns::ip_in_root(&[format!("link set eth{card} netns {peer} name {uplink} address {mac}")])?;
+                continue;
+            }
             // Born in its namespace, under its final name: nothing ever shows up elsewhere.
             lines.push(format!(
                 "link add {port} mtu {mtu} type veth peer name {uplink} address {mac} mtu {mtu} netns {peer}"
@@ -300,6 +309,7 @@ impl Host {
     fn set_offloads(&self, plan: &Plan, wire: &Netns) -> Result<()> {
         let gro = if plan.gro { "on" } else { "off" };
         match plan.wire {
+            Wire::Cards => Ok(()),
             Wire::Bulk => ethtool(&self.ns, self.uplink, &["gro", gro]),
             Wire::Frames => {
                 ethtool(&self.ns, self.uplink, &[&FRAMES[..], &["gro", gro]].concat())?;

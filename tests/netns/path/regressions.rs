@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use harness::Plan;
 use harness::clients::Ping;
-use harness::meshd::{State, TaskSpec};
+use harness::meshd::{State, TaskSpec, VNI};
 
 use super::{addresses, assert_pings, cluster, drops};
 
@@ -48,4 +48,22 @@ fn a_frame_that_passes_is_counted_once() {
     let passed = cluster.meshd[1].counter("UnderlayPassed").unwrap() - before;
     // Room for what the nodes ask each other by ARP meanwhile.
     assert!((100..120).contains(&passed), "{passed} of 100 echo requests");
+}
+
+/// The kernel does not shrink a packet to less than an IP header.
+#[test]
+fn a_helper_that_refuses_is_in_the_log_of_the_daemon_once_a_second() {
+    let mut cluster = cluster(&Plan::default(), two_tasks(), &["--xdp", "off"]);
+    let tunnel = [8, 0, 0, 0].into_iter().chain((VNI << 8).to_be_bytes());
+    let frame: Vec<u8> = tunnel.chain([2, 0x42, 10, 0, 9, 2, 2, 0x42, 10, 0, 9, 3, 0x88, 0xb5]).collect();
+    let (from, to) = (&cluster.bed.nodes[1], cluster.bed.nodes[0].ip4);
+    let send = || {
+        let socket = UdpSocket::bind((from.ip4, 0))?;
+        (0..200).try_for_each(|_| socket.send_to(&frame, (to, 4789)).map(drop))
+    };
+    from.ns.enter(send).unwrap().unwrap();
+    let line = cluster.meshd[0].wait_line("eBPF: the kernel refused to resize a frame").unwrap();
+    assert!(line.contains("WARN") && line.contains("NoRoom"), "{line}");
+    assert_eq!(cluster.meshd[0].count("DROPS", "NoRoom").unwrap(), 200);
+    assert!(cluster.meshd[0].log().unwrap().matches("eBPF: ").count() < 20);
 }

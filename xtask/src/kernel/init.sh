@@ -39,6 +39,7 @@ exec switch_root /root /bin/sh -c '
     modprobe bridge
     # Its device is there when it is.
     modprobe tun
+    grep -h bc02sc00 /sys/bus/pci/devices/*/modalias | xargs -r modprobe -qa virtio_net
     sh /run/command
     printf "\004$?\n"
     sleep 60

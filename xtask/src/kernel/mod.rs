@@ -3,6 +3,7 @@
 //! They are Debian's, unpacked below `target`. qemu emulates the CPU, since few test machines offer KVM. The command
 //! finds all files of this machine; what it writes is gone with the kernel.
 
+mod cards;
 mod initramfs;
 
 use crate::{command, setup, workspace};
@@ -24,6 +25,9 @@ pub(crate) const KERNELS: &[(&str, &str)] = &[
     ("6.12", "linux-image-6.12-cloud-amd64"),
     (NEWEST, "linux-image-cloud-amd64"),
 ];
+/// The same with the drivers of physical cards.
+pub(crate) const GENERIC_KERNELS: &[(&str, &str)] =
+    &[("6.1-generic", "linux-image-amd64"), ("6.12-generic", "linux-image-6.12-amd64")];
 /// Of the backports for the next release of Debian.
 const NEWEST: &str = "newest";
 
@@ -42,7 +46,10 @@ enum End {
 /// Arguments of `cargo xtask kernel`.
 #[derive(Args)]
 pub(crate) struct Kernel {
-    /// 6.1, 6.12, newest, or a directory in target/kernels that holds an unpacked kernel package.
+    /// Give the machine three cards on one switch, as a device of qemu with its options: virtio-net-pci, e1000e, vmxnet3.
+    #[arg(long)]
+    card: Option<String>,
+    /// 6.1, 6.12, either with -generic, newest, or a directory in target/kernels that holds an unpacked kernel package.
     version: String,
     /// Command and arguments. Runs as root, with the current directory and environment, without a network.
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
@@ -57,10 +64,11 @@ impl Kernel {
         let release = release.to_string_lossy();
         let initramfs = initramfs::running(&self.line()?, &modules.join(&*release))?;
         let image = folder.join(format!("boot/vmlinuz-{release}"));
-        let mut end = boot(&image, &modules, &initramfs)?;
+        let cards = self.card.as_deref().map(cards::plug).transpose()?.unwrap_or_default();
+        let mut end = boot(&image, &modules, &initramfs, &cards)?;
         if end == End::Emulator {
             println!("qemu executed stale code; retrying");
-            end = boot(&image, &modules, &initramfs)?;
+            end = boot(&image, &modules, &initramfs, &cards)?;
         }
         match end {
             End::Status(status) if status == "0" => Ok(()),
@@ -84,7 +92,7 @@ fn unpacked(version: &str) -> Result<PathBuf> {
     let kernels = workspace::target().join("kernels");
     let folder = kernels.join(version);
     if !folder.exists() {
-        let known = KERNELS.iter().find(|(name, _)| *name == version);
+        let known = KERNELS.iter().chain(GENERIC_KERNELS).find(|(name, _)| *name == version);
         let (_, package) = known.with_context(|| format!("no kernel {version}, and no {}", folder.display()))?;
         // Under its name only when it is whole.
         let part = kernels.join(format!("{version}.part"));
@@ -101,7 +109,8 @@ fn unpacked(version: &str) -> Result<PathBuf> {
             setup::unpack(package, &part)?;
         }
         // As they come, busybox would load packed modules, but only after a complaint of the kernel about each.
-        let script = "find lib -name '*.ko.xz' -exec xz --decompress {} + && busybox depmod -b . $(ls lib/modules)";
+        let script = "rm -rf lib/modules/*/kernel/sound lib/modules/*/kernel/drivers/gpu lib/modules/*/kernel/drivers/media \
+            && find lib -name '*.ko.xz' -exec xz --decompress {} + && busybox depmod -b . $(ls lib/modules)";
         command::run(command::program("sh").args(["-c", script]).current_dir(&part))?;
         fs::rename(&part, &folder).context("rename the unpacked kernel")?;
     }
@@ -112,7 +121,7 @@ fn unpacked(version: &str) -> Result<PathBuf> {
 const PARAMETERS: &str = "console=ttyS0 quiet panic=-1 mitigations=off no_timer_check";
 
 /// Runs a kernel until it ends.
-fn boot(image: &Path, modules: &Path, initramfs: &[u8]) -> Result<End> {
+fn boot(image: &Path, modules: &Path, initramfs: &[u8], cards: &[String]) -> Result<End> {
     // Neither the socket nor the archive has a name in the file system: however this ends, nothing stays.
     let socket = format!("mesh-kernel-{}", process::id());
     let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&socket)?).context("open a socket")?;
@@ -130,6 +139,7 @@ fn boot(image: &Path, modules: &Path, initramfs: &[u8]) -> Result<End> {
         .args(["-chardev", &format!("socket,id=files,path={socket},abstract=on")])
         .args(["-device", "vhost-user-fs-pci,chardev=files,tag=machine"])
         .args(["-nic", "none", "-display", "none", "-serial", "stdio", "-no-reboot"])
+        .args(cards)
         .args(["-initrd", &format!("/proc/{}/fd/{}", process::id(), archive.as_raw_fd())])
         .args(["-append", &format!("{PARAMETERS} MODULES={}", modules.display())])
         .arg("-kernel")

@@ -1,6 +1,6 @@
 //! The layers of tests, the cheapest first, and how cargo is asked for each.
 
-use crate::kernel::KERNELS;
+use crate::kernel::{GENERIC_KERNELS, KERNELS};
 use crate::{host, workspace};
 use clap::ValueEnum;
 use std::ffi::OsStr;
@@ -58,6 +58,12 @@ const LONG: SmokeTests = (
         "esp_in_udp_carries",
     ],
 );
+
+/// The test of a swarm over the cards of an emulated machine.
+const DRIVERS: &str = "swarm::drivers";
+
+/// Those cards, as devices of qemu.
+const CARDS: [&str; 4] = ["virtio-net-pci", "virtio-net-pci,ctrl_guest_offloads=off", "e1000e", "vmxnet3"];
 
 /// The tests of encrypted networks.
 const ENCRYPTED: &str = "path::encrypted";
@@ -134,13 +140,19 @@ impl Layer {
                 let telling = [&[SMOKE_TESTS][..], if all { &[LONG] } else { &[] }].concat();
                 // The oldest asks most of the programs, and this machine's own is a newer one.
                 let kernels = if all { KERNELS } else { &KERNELS[..1] };
-                return kernels.iter().flat_map(|(kernel, _)| under(kernel, &telling, passed)).collect();
+                let mut commands: Vec<_> =
+                    kernels.iter().flat_map(|(kernel, _)| under(&[kernel], &telling, passed)).collect();
+                for (kernel, _) in GENERIC_KERNELS.iter().filter(|_| long && passed.is_empty()) {
+                    let with = |card| under(&["--card", card, kernel], &[("netns", &[DRIVERS])], passed);
+                    commands.extend(CARDS.into_iter().flat_map(with));
+                }
+                return commands;
             }
         };
         if long && self != Self::Unit {
             for command in &mut commands {
                 command.args(["--include-ignored", "--skip", ENCRYPTED, "--skip", MODULES, "--skip", UPGRADE]);
-                command.args(["--skip", APPARMOR]);
+                command.args(["--skip", APPARMOR, "--skip", DRIVERS]);
             }
         }
         commands
@@ -175,12 +187,12 @@ fn documented(passed: &[String]) -> Command {
     cargo
 }
 
-/// Runs the smoke tests, or the tests that the user names, under another kernel.
-fn under(kernel: &str, telling: &[SmokeTests], passed: &[String]) -> Vec<Command> {
+/// Runs the smoke tests, or the tests that the user names, under another kernel. `machine` has the arguments of `cargo xtask kernel`.
+fn under(machine: &[&str], telling: &[SmokeTests], passed: &[String]) -> Vec<Command> {
     let xtask = workspace::target().join("debug/xtask");
     let xtask = xtask.to_string_lossy().into_owned();
     let command = |(target, telling): &SmokeTests| {
-        let (runner, what) = ([NICE, &xtask, "kernel", kernel], ["--test", target]);
+        let (runner, what) = ([&[NICE, &xtask, "kernel"], machine].concat(), ["--test", target]);
         let mut cargo = if passed.is_empty() { test(&runner, &what, telling) } else { test(&runner, &what, passed) };
         // Those are ignored that this machine's kernel need not be able to run.
         cargo.arg("--include-ignored");

@@ -1,0 +1,85 @@
+//! A swarm over the cards of an emulated machine, with the kernel's drivers. One node has the defaults, and one `--xdp on`.
+
+use std::net::IpAddr;
+
+use harness::clients::{Ping, ask, iperf3, ping};
+use harness::nodes::{NodeOptions, Nodes};
+use harness::{Netns, Plan, Testbed, Transport, Wire, servers};
+
+use super::{IMAGE, TARGET, plan, swarm_on};
+
+const IPERF: u16 = 5201;
+/// The published ports of the task on the first node; those of the second are the next.
+const BULK_PORT: u16 = 8000;
+const DATAGRAM_PORT: u16 = 8010;
+
+/// In qemu, the programs take minutes to load.
+#[track_caller]
+fn patiently(nodes: &Nodes, what: &str, so: impl Fn(&Nodes) -> anyhow::Result<bool>) {
+    let wait = || nodes.until(what, &so);
+    (0..10).fold(wait(), |waited, _| waited.or_else(|_| wait())).unwrap();
+}
+
+#[track_caller]
+fn assert_bulk(from: &Netns, to: impl Into<IpAddr>, port: u16) {
+    let to = to.into();
+    for direction in [&[][..], &["-R"]] {
+        let done = iperf3(from, to, port, &[&["-n", "1M"], direction].concat());
+        done.unwrap_or_else(|error| panic!("{} with {to} port {port} {direction:?}: {error:#}", from.name()));
+    }
+}
+
+/// The host's own traffic, published ports with local and remote tasks, and egress.
+#[track_caller]
+fn assert_traffic(nodes: &Nodes, tasks: &[Netns], mtu: u32) {
+    let client = &nodes.bed.clients[0];
+    for (node, task) in nodes.nodes.iter().zip(tasks) {
+        let full = Ping { size: mtu - 28, dont_fragment: true, ..Ping::default() };
+        patiently(nodes, "the host takes full frames", |_| Ok(ping(&client.ns, node.host.ip4, &full)?.is_whole()));
+        for of in 0..2 {
+            let answers = |_: &Nodes| Ok(ask(&client.ns, Transport::Udp, node.host.ip6, DATAGRAM_PORT + of).is_ok());
+            patiently(nodes, "a datagram is answered", answers);
+            assert_bulk(&client.ns, node.host.ip4, BULK_PORT + of);
+        }
+        assert_bulk(&client.ns, node.host.ip4, IPERF);
+        assert_bulk(task, client.ip4, IPERF);
+    }
+    for ns in tasks.iter().chain(nodes.bed.hosts().map(|host| &host.ns)) {
+        let counters = ns.run(["nstat", "--ignore", "--noupdate"]).unwrap().stdout;
+        assert!(!counters.contains("Csum"), "{}: {counters}", ns.name());
+    }
+}
+
+#[test]
+#[ignore = "needs emulated cards: `cargo xtask test kernels --long`"]
+fn traffic_passes_real_drivers_before_and_after_their_mtu_rises() {
+    let bed = Testbed::new(&Plan { wire: Wire::Cards, public: false, ..plan(2) }).unwrap();
+    let arguments = |at| if at == 0 { vec![] } else { vec!["--xdp".to_owned(), "on".to_owned()] };
+    let mut nodes = swarm_on(bed, 1, |at| NodeOptions { arguments: arguments(at), ..NodeOptions::default() });
+    let docker = |line: &str| nodes.docker(0, &line.split(' ').collect::<Vec<_>>()).unwrap();
+    docker("swarm update --dispatcher-heartbeat 10m");
+    for (at, node) in (0..).zip(&nodes.nodes) {
+        let ports = format!("-p {}:{IPERF} -p {}:{TARGET}/udp", BULK_PORT + at, DATAGRAM_PORT + at);
+        let place = format!("--constraint node.hostname=={}", node.host.name);
+        docker(&format!("service create -d --no-resolve-image --name s{at} {place} {ports} {IMAGE}"));
+    }
+    patiently(&nodes, "both tasks run", |nodes| Ok(nodes.running(0, "s0")?.len() + nodes.running(0, "s1")?.len() == 2));
+    let tasks: Vec<_> = nodes.nodes.iter().map(|node| Netns::at(&node.spaces().unwrap()[0])).collect();
+    let hosts: Vec<_> = nodes.bed.hosts().map(|host| host.ns.clone()).collect();
+    let _servers: Vec<_> = tasks.iter().chain(&hosts).map(|ns| servers::iperf3(ns, IPERF).unwrap()).collect();
+    assert_traffic(&nodes, &tasks, 1500);
+
+    for host in &hosts {
+        host.ip(&["link set eth0 mtu 9000".to_owned()]).unwrap();
+    }
+    assert_traffic(&nodes, &tasks, 9000);
+
+    let starts = |nodes: &Nodes| Ok::<_, anyhow::Error>(nodes.nodes[1].log()?.matches("hook: ").count());
+    let before = starts(&nodes).unwrap();
+    nodes.nodes[1].install(None).unwrap();
+    patiently(&nodes, "the restarted daemon attaches its programs", |nodes| Ok(starts(nodes)? > before));
+    assert_traffic(&nodes, &tasks, 9000);
+    for node in &nodes.nodes {
+        println!("{}", node.meshctl(&["datapath", "status"]).unwrap());
+    }
+}
