@@ -23,6 +23,7 @@ use crate::dns::SocketStore;
 use crate::model::assignment::Announcement;
 use crate::model::cluster::{DATA_PATH_PORT, SharedKey};
 use crate::model::firewall::RuleSets;
+use crate::model::problem::Problem;
 use crate::model::service::Protocol;
 
 /// Maximum number of concurrent streams to managers.
@@ -76,6 +77,13 @@ fn reserved_ports(context: &NodeContext, settings: &Settings) -> Vec<(Protocol, 
     vec![(Protocol::Tcp, settings.listen.port()), (Protocol::Tcp, gossip), (Protocol::Udp, gossip)]
 }
 
+/// The first problem of each kind.
+fn problems(context: &NodeContext) -> Vec<Problem> {
+    let mut problems = context.problems();
+    problems.dedup_by(|one, other| one.kind == other.kind);
+    problems
+}
+
 /// Builds the node's addresses and announcement, and spawns the tasks that keep them current.
 async fn local_node(
     context: &NodeContext,
@@ -95,6 +103,8 @@ async fn local_node(
     let (mut scanner, mut announced) =
         (host::Scanner::default(), announcement(context, key_store, &settings, &machine));
     let esp = encryption::announce(context, &settings, &mut announced).await;
+    // An update that waits for free space would go on if the first announcement named no problem.
+    announced.description.problems = problems(context);
     announced.description.listeners = scanner.scan(reserved()).await;
     let (announced, (machine, host)) = (watch::Sender::new(announced), watch::channel(machine));
     tasks.spawn(until(
@@ -285,8 +295,7 @@ impl Member {
 
     /// Announces only when the kinds of problem change: messages may change every second, and each announcement is a store write.
     fn announce_problems(&self) {
-        let mut problems = self.context.problems();
-        problems.dedup_by(|one, other| one.kind == other.kind);
+        let problems = problems(&self.context);
         self.announcement.send_if_modified(|announced| {
             let announced = &mut announced.description.problems;
             let is_new = !announced.iter().map(|it| &it.kind).eq(problems.iter().map(|it| &it.kind));

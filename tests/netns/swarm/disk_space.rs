@@ -93,6 +93,23 @@ fn a_full_disk_stops_no_healthy_task() {
     until_task_says(&nodes, "web", "Running");
 }
 
+#[test]
+fn an_update_stops_no_task_with_data_on_a_disk_that_has_just_filled() {
+    let _turn = turn();
+    let options = |at| NodeOptions { root_disk: (at == 1).then_some(64), ..NodeOptions::default() };
+    let nodes = swarm_on(Testbed::new(&plan(2)).unwrap(), 1, options);
+    service(&nodes, "db", &["--constraint", "node.role==worker", "--mount", "src=data,dst=/data"], "sleep 1000");
+    let running = nodes.until_running(0, "db", 1).unwrap();
+    // There is room to prepare a task.
+    let ballast = nodes.nodes[1].root().join("ballast");
+    harness::disk::fill(&ballast).unwrap();
+    let file = std::fs::File::options().write(true).open(ballast).unwrap();
+    file.set_len(file.metadata().unwrap().len() - (400 << 10)).unwrap();
+    nodes.docker(0, &["service", "update", "-dq", "--env-add", "A=1", "db"]).unwrap();
+    until_task_says(&nodes, "db", "No space left on device");
+    assert_eq!(nodes.running(0, "db").unwrap(), running);
+}
+
 /// The rows of `meshctl volume ls` with single spaces, and its warnings.
 #[track_caller]
 fn volumes(node: &Node, options: &[&str]) -> (Vec<String>, String) {

@@ -81,10 +81,17 @@ fn an_update_whose_start_would_fail_stops_nothing_and_a_crash_meanwhile_keeps_th
     };
     let _held = nodes.nodes[0].ns().enter(|| std::net::TcpListener::bind("0.0.0.0:7777")).unwrap().unwrap();
     update("--publish-add mode=host,published=7777,target=80", "port 7777/tcp of this node is in use");
-    update(&format!("--mount-add src=new,dst=/new,{local}=/dev/missing"), "/dev/missing: No such file");
+    update(&format!("--mount-add src=new,dst=/new,{local}=/srv/missing"), "/srv/missing: No such file");
 
-    let previous = docker("service inspect db -f {{.PreviousSpec.EndpointSpec.Ports}}");
-    assert_eq!(previous, "[]", "a rollback would lead to a spec that has never worked");
+    let previous = || docker("service inspect db -f {{.PreviousSpec.EndpointSpec.Ports}}");
+    assert_eq!(previous(), "[]", "a rollback would lead to a spec that has never worked");
+    for state in ["rollback_completed", "rollback_paused"] {
+        let said = nodes.nodes[0].command(&["service", "rollback", "-d", "db"]).run().unwrap().stderr;
+        assert!(!said.contains("no longer mounts"), "{said}");
+        nodes.until(state, |_| Ok(docker("service inspect db").contains(state))).unwrap();
+    }
+    update("--env-add B=1", "/srv/missing: No such file");
+    assert_eq!(previous(), "[]", "after a rollback to that spec");
     let twin = format!("service create -d --replicas 0 -l mesh.volumes=wait --mount src=disk,dst=/data {IMAGE}");
     let said = nodes.nodes[0].command(&twin.split(' ').collect::<Vec<_>>()).run().unwrap().stderr;
     assert!(said.contains("service db writes to disk too"), "{said}");
@@ -97,4 +104,11 @@ fn an_update_whose_start_would_fail_stops_nothing_and_a_crash_meanwhile_keeps_th
     let why = "could not write to /data: No space left on device";
     nodes.until(why, |_| Ok(docker("service ps db --no-trunc --format {{.Error}}").contains(why))).unwrap();
     assert_eq!(docker("ps -q"), second);
+
+    for line in
+        ["update -dq --image missing:1 --no-resolve-image db", "scale -d db=0", "scale -d db=1", "rollback -d db"]
+    {
+        docker(&format!("service {line}"));
+    }
+    assert_eq!(docker("service inspect db -f {{.Spec.TaskTemplate.ContainerSpec.Image}}"), IMAGE);
 }

@@ -1,14 +1,17 @@
 //! Warnings about specs that endanger a service's data.
 
+use super::previous::has_started;
 use crate::model::container::{Mount, MountKind};
 use crate::model::home::{Policy, VOLUMES_LABEL};
 use crate::model::service::{Service, ServiceMode, ServiceSpec, UpdateOrder};
-use crate::store::Tables;
+use crate::store::{Key, Tables};
 
 /// The warnings for a service that has just been stored.
 pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item = String> {
     let spec = &service.spec;
-    [two_writers(spec), waits_in_vain(spec), shares_data(view, service), leaves_data(service)].into_iter().flatten()
+    [two_writers(spec), waits_in_vain(spec), shares_data(view, service), leaves_data(view, service)]
+        .into_iter()
+        .flatten()
 }
 
 /// Warns if another service writes to the same volume or directory, and either has asked to stay with it.
@@ -31,10 +34,13 @@ fn shares_data(view: &Tables, service: &Service) -> Option<String> {
 }
 
 /// Warns if the last update has taken a volume with data from the service.
-fn leaves_data(service: &Service) -> Option<String> {
+fn leaves_data(view: &Tables, service: &Service) -> Option<String> {
     let (previous, home) = (service.previous_spec.as_ref()?, service.homes.values().next()?);
     let mounts = &service.spec.task.container.mounts;
-    let source = previous.data_sources().find(|source| mounts.iter().all(|mount| mount.source != *source))?;
+    let has = |mounts: &[Mount], source: &str| mounts.iter().any(|mount| mount.source == source);
+    let tasks = || view.tasks().by_key(Key::Service(service.id));
+    let was_used = |source: &str| tasks().any(|task| has_started(task) && has(&task.spec.container.mounts, source));
+    let source = previous.data_sources().find(|source| !has(mounts, source) && was_used(source))?;
     let name = &service.spec.annotations.name;
     Some(format!("WARNING: service {name} no longer mounts {source}, whose data stays on node {}", home.hostname))
 }

@@ -274,7 +274,7 @@ fn replace(
     if spec != service.spec {
         restart_job(&mut service, now);
     }
-    previous::set_spec(tx, &mut service, spec);
+    previous::set_spec(tx, &mut service, spec, now);
     conflicts::check_size(&service)?;
     Ok(tx.update(service)?)
 }

@@ -1,19 +1,25 @@
 //! The previous spec of a service: when an update replaces it, and how long it keeps what it refers to in use.
 
+use std::time::Duration;
+
+use jiff::Timestamp;
+
 use crate::api::error::Error;
 use crate::model::service::{Service, ServiceSpec, UpdateState};
 use crate::model::state::TaskState;
-use crate::model::task::TaskSpec;
+use crate::model::task::{Task, TaskSpec};
 use crate::store::{Key, Tables, is_current};
 
 /// Gives a service its new spec. If that changes nothing but the credentials, the previous spec stays, so that a repeated
 /// deployment can still be rolled back, and an update in progress goes on. A service with data also keeps it in place of one that has
 /// not worked, so that a rollback leads to a running task.
-pub(super) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec) {
-    let keeps_previous = service.spec.task.container.writes_shared_files() && has_not_worked(view, service);
+pub(super) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, now: Timestamp) {
+    let keeps_previous = service.spec.task.container.writes_shared_files()
+        && service.previous_spec.as_deref().is_some_and(|previous| has_other_tasks(previous, &service.spec))
+        && !has_worked(view, service, now);
     let before = std::mem::replace(&mut service.spec, spec);
     if settings(&before) != settings(&service.spec) {
-        if !keeps_previous || service.previous_spec.is_none() {
+        if !keeps_previous {
             service.previous_spec_version = Some(service.spec_version);
             service.previous_spec = Some(Box::new(before));
         }
@@ -25,16 +31,31 @@ pub(super) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec) 
         .take_if(|status| !matches!(status.state, UpdateState::Updating | UpdateState::RollbackStarted));
 }
 
-/// Whether the update to the service's spec is paused, or has no running task yet.
-fn has_not_worked(view: &Tables, service: &Service) -> bool {
-    let mut tasks = view.tasks().by_key(Key::Service(service.id));
+fn has_other_tasks(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+    one.endpoint != other.endpoint || settings(one).task != settings(other).task
+}
+
+/// Whether tasks show that the service's spec works.
+fn has_worked(view: &Tables, service: &Service, now: Timestamp) -> bool {
+    let tasks = view.tasks().by_key(Key::Service(service.id));
+    let (current, others): (Vec<_>, Vec<_>) = tasks.partition(|task| is_current(view, service, task));
+    let runs = |task: &Task| task.status.state == TaskState::Running;
     match service.update_status.as_ref().map(|status| status.state) {
-        Some(UpdateState::Paused) => true,
-        Some(UpdateState::Updating) => {
-            !tasks.any(|task| task.status.state == TaskState::Running && is_current(view, service, task))
+        // The cause may have passed. But a task that keeps crashing runs now and then too.
+        Some(UpdateState::Paused | UpdateState::RollbackPaused) => {
+            let age = |task: &Task| Duration::try_from(now.duration_since(task.status.timestamp)).unwrap_or_default();
+            current.iter().any(|task| runs(task) && age(task) > service.spec.update().monitor)
+                && !others.iter().any(|task| runs(task))
         }
-        _ => false,
+        Some(UpdateState::Updating | UpdateState::RollbackStarted) | None => current.iter().any(|task| runs(task)),
+        // An update of no replicas completes too.
+        Some(UpdateState::Completed | UpdateState::RollbackCompleted) => current.iter().any(|task| has_started(task)),
     }
+}
+
+/// Whether the task has got beyond its preparation.
+pub(super) fn has_started(task: &Task) -> bool {
+    task.status.state >= TaskState::Running && task.status.state != TaskState::Rejected
 }
 
 /// A spec without its credentials and the client's spelling of it.

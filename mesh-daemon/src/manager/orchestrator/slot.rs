@@ -66,10 +66,11 @@ pub(super) fn guards_data(task: &Task) -> bool {
     was_prepared && task.status.state != TaskState::Rejected && task.spec.container.writes_shared_files()
 }
 
-/// Whether the task's node says that its disk is full. A start may fail there although the preparation has worked.
+/// Whether the task's node has last said that its disk is full, also if it is silent now. A start may fail there although the preparation has worked.
 pub(super) fn has_full_disk(view: &Tables, task: &Task) -> bool {
     let node = task.node_id.and_then(|node| view.nodes().get(node));
-    node.is_some_and(|node| node.reported_problems().any(|problem| problem.kind == DISK_FULL))
+    let description = node.and_then(|node| node.description.as_ref());
+    description.is_some_and(|it| it.problems.iter().any(|problem| problem.kind == DISK_FULL))
 }
 
 fn order(task: &Task) -> (crate::model::meta::Version, jiff::Timestamp, crate::model::id::TaskId) {

@@ -165,6 +165,10 @@ fn an_update_waits_while_the_disk_of_the_home_is_full() {
     world.change(image("new"));
     assert_eq!(world.running()[0].id, old);
     assert!(world.tasks().iter().any(|task| task.status.err == "waits for free space on the node's disk"));
+    for state in [NodeState::Unknown, NodeState::Ready] {
+        world.on_node(3, |node| node.status.state = state);
+        assert_eq!(world.running()[0].id, old, "while its node is {state:?}");
+    }
     world.on_node(3, |node| node.description.as_mut().unwrap().problems.clear());
     assert_eq!(world.running()[0].spec.container.image, "new");
 }

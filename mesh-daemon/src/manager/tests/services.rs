@@ -216,6 +216,19 @@ fn a_global_service_follows_the_nodes() {
     assert_eq!(world.tasks().iter().filter(|task| task.node_id == Some(NodeId::from_u128(3))).count(), 0);
 }
 
+/// The size of its Maglev table follows from that count, and a change of size moves most UDP flows.
+#[test]
+fn a_global_service_remembers_its_highest_count_of_tasks() {
+    let mut world = Fixture::new(3);
+    world.with_service(|spec| spec.mode = ServiceMode::Global);
+    for node in [1, 2] {
+        world.on_node(node, |node| node.spec.availability = Availability::Drain);
+        world.new_leader();
+    }
+    let endpoint = world.store.view().services().get(SERVICE).unwrap().endpoint.clone().unwrap();
+    assert_eq!((world.running().len(), endpoint.most_tasks), (1, 4));
+}
+
 #[test]
 fn a_global_service_is_updated_node_by_node() {
     let mut world = Fixture::new(3);

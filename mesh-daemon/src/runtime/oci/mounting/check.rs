@@ -14,12 +14,19 @@ use crate::runtime::oci::state_dir::StateDir;
 /// A file system is full if it has less than this and less than a hundredth free.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 
+/// File systems whose source is a path on this node.
+const DISK_TYPES: [&str; 6] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs"];
+
 /// Fails if the device or directory of a volume is missing, or a file system that the container writes to is full.
 pub(in crate::runtime::oci) fn check(directory: &StateDir, mounts: &[Mount]) -> Result<(), RuntimeError> {
     let writable = || mounts.iter().filter(|mount| !mount.read_only);
+    // The managers learn only a moment later that the node's own disk is full.
+    if writable().any(|mount| mount.is_passed_on() || mount.kind == MountKind::Bind) {
+        check_space(&directory.path, "the node's disk")?;
+    }
     for volume in volumes_of(directory)? {
         check_device(&volume)?;
-        // The files of a tmpfs go with its last user. The node reports on the disk of the volumes without options.
+        // The files of a tmpfs go with its last user. Volumes without options are on the node's disk.
         let lasts = volume.options.get("type").is_none_or(|kind| kind != "tmpfs");
         let Some(shared) = volume.shared().filter(|_| lasts) else { continue };
         if writable().any(|mount| mount.target == volume.target) && matches!(shared.source(), Ok(Some(_))) {
@@ -33,7 +40,8 @@ pub(in crate::runtime::oci) fn check(directory: &StateDir, mounts: &[Mount]) -> 
 fn check_device(volume: &VolumeMount) -> Result<(), RuntimeError> {
     let [device, options] = ["device", "o"].map(|name| volume.options.get(name).map_or("", String::as_str));
     let is_path = options.split(',').any(|option| matches!(option.trim(), "bind" | "rbind" | "loop"));
-    if is_path || device.starts_with("/dev/") {
+    let is_disk = volume.options.get("type").is_some_and(|kind| DISK_TYPES.contains(&kind.as_str()));
+    if is_path || device.starts_with(if is_disk { "/" } else { "/dev/" }) {
         fs::metadata(device).map_err(RuntimeError::file("find the volume's device", Path::new(device)))?;
     }
     Ok(())
