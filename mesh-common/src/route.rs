@@ -22,8 +22,8 @@ shared! {
         pub flags: u32,
         /// Index into `GATEWAYS`; 0 if the destination is on the link.
         pub gateway: u16,
-        /// Zero.
-        pub pad: [u8; 2],
+        /// The MTU of the interface.
+        pub mtu: u16,
     }
 }
 

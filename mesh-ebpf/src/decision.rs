@@ -23,8 +23,8 @@ pub(crate) struct Action {
     pub(crate) service_stats: u16,
     /// Statistics of the task.
     pub(crate) task_stats: u16,
-    /// UDP port of VXLAN.
-    pub(crate) tunnel_port: [u8; 2],
+    /// The UDP port of [`output::TUNNEL`], or the MTU of [`output::ROUTE`]; in network byte order.
+    pub(crate) port_or_mtu: [u8; 2],
     /// The next hop of [`output::ROUTE`], as [`mesh_common::route::Route::gateway`].
     pub(crate) gateway: u16,
 }

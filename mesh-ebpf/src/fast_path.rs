@@ -20,7 +20,7 @@ use crate::nat::End;
 use crate::packet::{ChecksumDiff, HEADERS_LEN, Packet, TUNNEL_HEADERS_LEN, TcPacket};
 use crate::verdict::{Finish, Verdict};
 use crate::vxlan::TunnelRoute;
-use crate::{apply, ecn, events, hop, incident, maps};
+use crate::{apply, ecn, events, hop, incident, maps, routing};
 
 /// The program's return code, or a [`Miss`] for the slow path, in one register.
 #[derive(Clone, Copy)]
@@ -151,7 +151,7 @@ fn native<P: Finish, I: Table>(mut packet: P, frame: &Frame<I>, source: u32, rem
         Err(miss) => return Outcome::miss(miss),
     };
     // Rare, so a packet that is not routed goes that way too.
-    if frame.ip.ttl() <= 1 {
+    if frame.ip.ttl() <= 1 || routing::is_too_big(&packet, action, frame.ip.frame_len()) {
         return Outcome::BYPASS;
     }
     if action.output != output::TUNNEL {
@@ -211,6 +211,9 @@ fn decap<P: Finish, O: IpHeader, I: Table>(mut packet: P, inner: &Frame<I>, vni:
     }
     if action.output == output::PASS {
         return Outcome::done(packet, Verdict::PASS);
+    }
+    if routing::is_too_big(&packet, action, inner.ip.frame_len()) {
+        return Outcome::BYPASS;
     }
     match packet.decap(outer_len::<O>()) {
         Ok(()) => deliver::<P, I>(packet, action, &operands, origin::TUNNEL),

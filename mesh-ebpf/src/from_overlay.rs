@@ -18,7 +18,7 @@ use crate::context::{PacketContext, Task};
 use crate::decision::{RejectVia, output};
 use crate::headers::Headers;
 use crate::packet::{MARK, Packet};
-use crate::{ecn, l4_ports, lb, maps, routing};
+use crate::{ecn, l4_ports, lb, maps, routing, vxlan};
 
 /// Whether the packet is addressed to this node's VTEP.
 #[inline(always)]
@@ -216,6 +216,8 @@ fn to_client<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCon
             return Err(DropReason::Nested);
         }
         decision.depends_on(Dependency::service(&key), Dependency::ROUTES);
+        let encrypt = if service.flags & service_flag::ENCRYPTED == 0 { 0 } else { vxlan::ENCRYPT };
+        (decision.reject_via, decision.reject_node) = (RejectVia::Tunnel, u32::from(decision.operands.node) | encrypt);
     }
     decision.count_departure(Counter::ReplyForwarded);
     // Local clients use the frontend's address as their own.

@@ -85,6 +85,8 @@ fn prepare(headers: &mut Headers, decision: &mut Decision, reason: DropReason) {
     if action.output == output::TUNNEL {
         headers.vni = action.target;
         *error_mtu = vxlan::max_inner_len(operands.node.into(), action.target);
+    } else if action.output == output::ROUTE {
+        *error_mtu = u16::from_be_bytes(action.port_or_mtu).into();
     } else {
         *error_mtu = maps::link(action.target).map_or(0, |link| link.mtu.into());
     }

@@ -6,11 +6,13 @@ use mesh_common::addr::Addr;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::Link;
 use mesh_common::node::node_flag;
+use mesh_common::parse::ETH_LEN;
 use mesh_common::route::{local_flag, scope};
 use mesh_common::service::AclKey;
 
-use crate::decision::{Decision, RejectVia, output};
+use crate::decision::{Action, Decision, RejectVia, output};
 use crate::maps;
+use crate::packet::Packet;
 
 /// Checks a destination against the rules of the node and of the task.
 #[inline(never)]
@@ -21,8 +23,8 @@ pub(crate) fn check_egress(link: &Link, dst: &Addr) -> Result<(), DropReason> {
     if of_node.max(of_task) & 1 != 0 && dst.is_of_one_host() { Err(DropReason::EgressBanned) } else { Ok(()) }
 }
 
-/// Decides to route a packet from an address of a node. It leaves by `preferred` if that has a route to the peer, else as the host's
-/// own would. An egress flow follows its source address to another interface, as when a VPN's device is made anew.
+/// Decides to route a packet from an address of a node. Unless a rule names that address, it leaves by `preferred` if that has a route
+/// to the peer; else as the host's own would. An egress flow follows its source address to another interface, as when a VPN's device is made anew.
 #[inline(never)]
 pub(crate) fn to_peer(
     decision: &mut Decision,
@@ -33,12 +35,10 @@ pub(crate) fn to_peer(
 ) -> Result<(), DropReason> {
     let local = maps::local_flags(source).unwrap_or(0);
     let preferred = if preferred == 0 { local & local_flag::INTERFACE } else { preferred };
-    let mut route = match local & local_flag::OWN_ROUTES {
-        0 => maps::route(peer),
-        _ => maps::scoped_route(scope::source(source), peer),
-    };
+    let has_rule = local & local_flag::OWN_ROUTES != 0;
+    let mut route = if has_rule { maps::scoped_route(scope::source(source), peer) } else { maps::route(peer) };
     let is_best = route.is_some_and(|it| it.ifindex == preferred || is_egress && it.source.addr() == *source);
-    if !is_best && preferred != 0 {
+    if !has_rule && !is_best && preferred != 0 {
         route = maps::scoped_route(preferred, peer).filter(|other| other.ifindex != 0).or(route);
     }
     let Some(route) = route.filter(|route| route.ifindex != 0) else {
@@ -47,6 +47,16 @@ pub(crate) fn to_peer(
         return Err(DropReason::NoRoute);
     };
     decision.send(output::ROUTE, route.ifindex);
-    decision.action.gateway = route.gateway;
+    (decision.action.gateway, decision.action.port_or_mtu) = (route.gateway, route.mtu.to_be_bytes());
     Ok(())
+}
+
+/// Whether a routed frame of `len` bytes is too long for its interface, where the kernel would drop it and tell no one. Merged segments
+/// pass: TCP repeats the first of them alone.
+#[inline(always)]
+pub(crate) fn is_too_big<P: Packet>(packet: &P, action: &Action, len: u32) -> bool {
+    !P::IS_XDP
+        && action.output == output::ROUTE
+        && len > u32::from(u16::from_be_bytes(action.port_or_mtu)) + ETH_LEN as u32
+        && !packet.is_segmented()
 }

@@ -9,7 +9,7 @@ use crate::decision::{flag, op};
 use crate::flow_cache::{Miss, flow_hash};
 use crate::packet::Packet;
 use crate::verdict::{Finish, Verdict};
-use crate::{admission, apply, events, hop, incident, l4_ports, lb, maps, reject};
+use crate::{admission, apply, events, hop, incident, l4_ports, lb, maps, reject, routing};
 
 /// The deciding part of a program.
 pub(crate) trait Hook<P: Packet> {
@@ -24,6 +24,11 @@ pub(crate) trait Hook<P: Packet> {
     /// Checks that the packet can go where the complete decision sends it.
     #[inline(always)]
     fn check(packet: &P, ctx: &mut PacketContext) -> Result<(), DropReason> {
+        if routing::is_too_big(packet, &ctx.decision.action, ctx.headers.ip.frame_len()) {
+            // It is counted as neither sent nor received.
+            (ctx.decision.action.counters, ctx.decision.action.ops) = ([0; 2], 0);
+            return Err(DropReason::TooBig);
+        }
         hop::check(packet, ctx.headers.ip.dst.is_v4(), &mut ctx.decision.action)
     }
 }

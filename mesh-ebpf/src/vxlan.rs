@@ -32,7 +32,7 @@ pub(crate) fn decide<P: Packet>(
 ) -> Result<(), DropReason> {
     let Decision { action, operands, .. } = decision;
     (action.output, operands.node, action.target) = (output::TUNNEL, node as u16, vni | node & ENCRYPT);
-    action.tunnel_port = maps::node_config()?.vxlan_port;
+    action.port_or_mtu = maps::node_config()?.vxlan_port;
     if TunnelRoute::of(action, operands.node)?.fits(packet, action, packet.len_hinted(len)) {
         Ok(())
     } else {
@@ -108,7 +108,7 @@ impl TunnelRoute {
         // The checksum is zero: RFC 7348 section 5, and RFC 6935 section 5 for IPv6.
         let udp = || UdpHeader {
             src: node.source_port(hash),
-            dst: action.tunnel_port,
+            dst: action.port_or_mtu,
             len: len.to_be_bytes(),
             checksum: [0; 2],
         };

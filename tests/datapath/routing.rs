@@ -1,7 +1,7 @@
 //! mesh as a router between tasks and the outside: hops, rules for egress, and what a task may no longer send.
 
 use harness::packet::{icmp_error, tcp, udp};
-use harness::prog_test_run::{Action, Hook, Outcome};
+use harness::prog_test_run::{Action, Hook, Node, Outcome};
 use mesh_common::counter::Counter::{FlowNew, Local, Vip};
 use mesh_common::drop::DropReason::{self, EgressBanned, NoRoute, NotPublished, TooBig, TtlExceeded, UnknownFlow};
 use mesh_daemon::datapath::desired::{EgressRules, PortRange, Subnet};
@@ -171,4 +171,34 @@ fn a_datagram_of_the_node_that_its_task_cannot_take_gets_an_error_with_the_mtu()
     let seen = site.nodes[0].run(Hook::Host, &datagram(1473).build()).unwrap();
     assert_eq!(seen.drops, [(TooBig, 1)].into());
     assert!(harness::describe(&seen.frame).contains("fragmentation needed, mtu 1500 checksum ok"));
+}
+
+#[test]
+fn a_task_learns_the_mtu_of_the_interface_that_its_reply_leaves_by() {
+    for (nodes, family) in [1, 2].into_iter().flat_map(|nodes| BOTH.map(|family| (nodes, family))) {
+        let mut site = Site::new(Topology::new(V4, &[web(nodes - 1, HOSTS[2])]).with_web(), nodes);
+        let mut facts = site.topology.facts(0);
+        facts.interfaces.values_mut().for_each(|interface| interface.mtu = 1300);
+        site.nodes[0].apply(&site.topology.desired(0), &facts).unwrap();
+        let (entry, home) = (&site.nodes[0], &site.nodes[nodes - 1]);
+        let pass = |hops: &[(&Node, Hook)], frame| {
+            hops.iter().fold(frame, |frame: Vec<u8>, (node, hook)| node.run(*hook, &frame).unwrap().frame)
+        };
+        let (client, task) = (at(&family.client(7), 4000), at(&family.host(HOSTS[2]), 53));
+        let request = udp(&*client, &*at(&family.node(0), 5353)).macs(CLIENT_MAC, uplink_mac(0));
+        pass(&[(entry, BULK), (home, BULK)][..nodes], request.build());
+        let reply = |len: usize| {
+            let payload = vec![0; len - if family == V4 { 28 } else { 48 }];
+            udp(&*task, &*client).payload(payload).macs(mac(HOSTS[2]), ROUTER).build()
+        };
+        let there_and_back = [(home, from_task(0)), (entry, BULK), (home, BULK)];
+        // The second is in the flow cache.
+        for _ in 0..2 {
+            assert_eq!(pass(&there_and_back[..nodes], reply(1300)).len(), 1314);
+        }
+        let error = pass(&there_and_back[..2 * nodes - 1], reply(1301));
+        let said = harness::describe(&error);
+        assert!(error.starts_with(&mac(HOSTS[2])) && said.contains("mtu 1300 checksum ok"), "{nodes} nodes: {said}");
+        assert!(said.contains(&format!("> {} ", family.host(HOSTS[2]))), "{nodes} nodes: {said}");
+    }
 }

@@ -221,7 +221,9 @@ impl Testbed {
                 // Any other machine's cards are not the test's.
                 let parameters = std::fs::read_to_string("/proc/cmdline").unwrap_or_default();
                 ensure!(parameters.contains(" MODULES="), "this test runs under `cargo xtask kernel --card`");
-                crate::netns::ip_in_root(&[format!("link set eth{card} netns {peer} name {uplink} address {mac}")])?;
+                crate::netns::ip_in_root(&[format!("link set eth{card} netns {peer} name {uplink} up")])?;
+                // qemu's vmxnet3 forgets an address that it got while it was down.
+                host.ns.ip(&[format!("link set {uplink} address {mac}")])?;
                 continue;
             }
             // Born in its namespace, under its final name: nothing ever shows up elsewhere.

@@ -8,7 +8,6 @@ use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 
 use super::desired::{self, Omitted};
-use crate::datapath::desired::Subnet;
 use crate::dns::{Counters, Resolver};
 use crate::model::assignment::{Assignments, PeerNode};
 use crate::model::firewall::RuleSets;
@@ -49,7 +48,7 @@ pub struct AgentSnapshot {
     /// Services with published ports.
     pub(super) publishing: Arc<watch::Sender<BTreeSet<ServiceId>>>,
     /// The banned and admitted subnets in the data path. None until this agent's first reconcile.
-    pub(super) firewall: Arc<watch::Sender<Option<[[Vec<Subnet>; 2]; 2]>>>,
+    pub(super) firewall: Arc<watch::Sender<Option<desired::FirewallSubnets>>>,
     /// Held by the data path driver, whose thread can outlive its agent in a long system call.
     pub(super) packets: Arc<tokio::sync::Mutex<()>>,
 }
@@ -251,7 +250,7 @@ impl AgentSnapshot {
 
     /// Waits until the data path has applied the latest rules. Returns at once if there is no data path.
     pub async fn until_enforced(&self, rules: &watch::Sender<Arc<RuleSets>>) {
-        let is_so = |now: &[[Vec<Subnet>; 2]; 2]| *now == desired::firewall(&rules.borrow());
+        let is_so = |now: &desired::FirewallSubnets| *now == desired::firewall(&rules.borrow());
         // Cannot fail: `self` owns the sender.
         let _enforced = self.firewall.subscribe().wait_for(|now| now.as_ref().is_none_or(is_so)).await.is_ok();
     }

@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use harness::clients::ask;
 use harness::nodes::Nodes;
+use harness::topology::PUBLIC_CLIENT;
 use harness::{Netns, Transport, servers};
 
 use super::{IMAGE, TARGET, swarm, turn};
@@ -84,6 +85,23 @@ fn ports_and_egress_follow_the_local_routes_and_policy_rules_of_the_host() {
     ip(&client.ns, &[&format!("route add {balancer} via {}", node.ip4)]);
     ip(&node.ns, &[&format!("route add local {balancer} dev eth0 scope host proto 66")]);
     until_reach_is(&nodes, true, &client.ns, balancer.into(), PORT);
+
+    // The client arrives by the public card, and a rule sends what the address answers by the private one.
+    let far = PUBLIC_CLIENT[0];
+    ip(&nodes.bed.outside, &[&format!("route add {balancer} via {} src {far}", node.public()[0])]);
+    until_reach_is(&nodes, true, &nodes.bed.outside, balancer.into(), PORT);
+    ip(
+        &node.ns,
+        &[&format!("route add {far} via {} table 90", client.ip4), &format!("rule add from {balancer} lookup 90")],
+    );
+    until_reach_is(&nodes, false, &nodes.bed.outside, balancer.into(), PORT);
+
+    // The client has this address too, and a route leads there.
+    ip(&client.ns, &["addr add 203.0.113.137 dev lo"]);
+    ip(&node.ns, &[&format!("route add 203.0.113.128/25 via {}", client.ip4)]);
+    until_reach_is(&nodes, true, &task, [203, 0, 113, 137].into(), OUTSIDE);
+    ip(&node.ns, &["route add local 203.0.113.136/30 dev lo"]);
+    until_reach_is(&nodes, false, &task, [203, 0, 113, 137].into(), OUTSIDE);
 
     // Only a `goto` leads past the refusal, to a table that has the only route. The rules before it are for other traffic.
     for (flag, far, via) in

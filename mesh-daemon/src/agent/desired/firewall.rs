@@ -9,7 +9,9 @@ use crate::model::firewall::{Action, EGRESS_LABELS, RuleSets, Rules};
 use crate::model::id::TaskId;
 
 /// The banned and the admitted subnets: of clients, and of destinations.
-pub(in crate::agent) fn firewall(rules: &RuleSets) -> [[Vec<Subnet>; 2]; 2] {
+pub(in crate::agent) type FirewallSubnets = [[Vec<Subnet>; 2]; 2];
+
+pub(in crate::agent) fn firewall(rules: &RuleSets) -> FirewallSubnets {
     let subnets = |rules: &Rules, wanted| {
         let subnets = rules.iter().filter(|(_, action)| **action == wanted);
         subnets.map(|(subnet, _)| Subnet { address: subnet.address, bits: subnet.prefix }).collect()

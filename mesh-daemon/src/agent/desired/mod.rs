@@ -14,7 +14,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::de::value::StrDeserializer;
 
-pub(super) use self::firewall::firewall;
+pub(super) use self::firewall::{FirewallSubnets, firewall};
 pub use self::host::{Host, Publishing};
 use super::task::TaskNetwork;
 use super::veth::{VethSpec, host_name};

@@ -24,18 +24,19 @@ pub(super) fn render(
     waiting: &mut Vec<Unresolved>,
 ) {
     let uplinks = desired.node.uplinks.iter().filter_map(|name| facts.interfaces.get(name));
-    let usable: BTreeSet<_> =
-        uplinks.chain(facts.devices(desired).map(|(_, device)| device)).map(|it| it.ifindex).collect();
+    let mtus: BTreeMap<_, _> =
+        uplinks.chain(facts.devices(desired).map(|(_, device)| device)).map(|it| (it.ifindex, it.mtu)).collect();
     let gateways = number_gateways(facts, before);
     let mut left_out = 0;
     let mut route = |way: &EgressRoute| {
         let gateway = way.gateway.map_or(Some(&0), |gateway| gateways.get(&addr(gateway)));
         left_out += usize::from(gateway.is_none());
-        let Some(&gateway) = gateway.filter(|_| usable.contains(&way.ifindex)) else { return Route::ZERO };
+        let Some((&gateway, &mtu)) = gateway.zip(mtus.get(&way.ifindex)) else { return Route::ZERO };
         Route {
             ifindex: way.ifindex,
             source: PackedAddr::new(way.source.map_or(Addr::ZERO, addr)),
             gateway,
+            mtu: mtu.try_into().unwrap_or(u16::MAX),
             ..Route::ZERO
         }
     };

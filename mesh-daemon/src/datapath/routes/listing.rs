@@ -100,9 +100,10 @@ impl Listing {
                 _ => {}
             }
         }
-        if table == u32::from(LOCAL_TABLE) {
-            let is_own =
-                header.kind == RouteType::Local && to == Subnet::host(to.address) && addr(to.address).is_of_one_host();
+        // A whole range of own addresses counts as a route that leads nowhere, so that nothing for it leaves the host.
+        let is_own_range = header.kind == RouteType::Local && to != Subnet::host(to.address);
+        if table == u32::from(LOCAL_TABLE) && !is_own_range {
+            let is_own = header.kind == RouteType::Local && addr(to.address).is_of_one_host();
             self.local.extend(interfaces.first().filter(|_| is_own).map(|ifindex| (to.address, *ifindex)));
             self.holes.insert(to);
             return;
