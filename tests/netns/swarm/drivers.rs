@@ -6,7 +6,7 @@ use harness::clients::{Ping, ask, iperf3, ping};
 use harness::nodes::{NodeOptions, Nodes};
 use harness::{Netns, Plan, Testbed, Transport, Wire, servers};
 
-use super::{IMAGE, TARGET, plan, swarm_on};
+use super::{IMAGE, TARGET, image, plan};
 
 const IPERF: u16 = 5201;
 /// The published ports of the task on the first node; those of the second are the next.
@@ -55,9 +55,16 @@ fn assert_traffic(nodes: &Nodes, tasks: &[Netns], mtu: u32) {
 fn traffic_passes_real_drivers_before_and_after_their_mtu_rises() {
     let bed = Testbed::new(&Plan { wire: Wire::Cards, public: false, ..plan(2) }).unwrap();
     let arguments = |at| if at == 0 { vec![] } else { vec!["--xdp".to_owned(), "on".to_owned()] };
-    let mut nodes = swarm_on(bed, 1, |at| NodeOptions { arguments: arguments(at), ..NodeOptions::default() });
+    let options = |at| NodeOptions { arguments: arguments(at), ..NodeOptions::default() };
+    let mut nodes = Nodes::start_on(bed, &image().unwrap(), options).unwrap();
     let docker = |line: &str| nodes.docker(0, &line.split(' ').collect::<Vec<_>>()).unwrap();
-    docker("swarm update --dispatcher-heartbeat 10m");
+    let (manager, worker) = (&nodes.nodes[0], &nodes.nodes[1]);
+    docker(&format!("swarm init --dispatcher-heartbeat 10m --advertise-addr {}", manager.host.ip4));
+    patiently(&nodes, "the manager attaches its programs", |_| Ok(manager.log()?.contains("hook: ")));
+    let (token, address) = (docker("swarm join-token -q worker"), format!("{}:2377", manager.host.ip4));
+    patiently(&nodes, "the worker joins", |_| {
+        worker.docker(&["swarm", "join", "--token", &token, &address]).map(|_| true)
+    });
     for (at, node) in (0..).zip(&nodes.nodes) {
         let ports = format!("-p {}:{IPERF} -p {}:{TARGET}/udp", BULK_PORT + at, DATAGRAM_PORT + at);
         let place = format!("--constraint node.hostname=={}", node.host.name);

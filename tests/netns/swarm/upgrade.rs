@@ -82,7 +82,15 @@ fn check_upgrade(order: [usize; NODES]) {
     let has_first_format = answered == [false; 2];
     // One is taken back first: its connections are lost by that, and nothing else.
     for meshd in [None, released] {
+        let before = nodes.nodes[order[0]].pinned();
         nodes.nodes[order[0]].install(meshd).unwrap();
+        // The programs of the version before serve until then.
+        let has_taken_over = |nodes: &Nodes| {
+            let pinned = nodes.nodes[order[0]].pinned();
+            let flows: Vec<_> = pinned.into_iter().filter(|pin| pin.ends_with("FLOWS")).collect();
+            Ok(flows.len() == 1 && !before.contains(&flows[0]))
+        };
+        let _both_have_one_abi = nodes.until("its programs have taken over", has_taken_over);
         until_ready(&nodes, NODES);
         nodes.until("all are reached", |nodes| Ok(is_served(nodes, &all, PORT, &names(REPLICAS)))).unwrap();
         nodes.until("its tasks find all by name", |nodes| finds_all(&nodes.nodes[order[0]])).unwrap();
