@@ -39,6 +39,11 @@ impl Pins {
         self.version().join("maps")
     }
 
+    /// A directory that exists once every link has run this version.
+    pub(super) fn in_use(&self) -> PathBuf {
+        self.version().join("in-use")
+    }
+
     /// Where the attachments are. Not versioned: an upgrade replaces the program of each.
     pub fn links(&self) -> PathBuf {
         self.root.join("links")

@@ -184,6 +184,7 @@ impl Datapath {
         datapath.apply(desired, facts).await?;
         datapath.legacy = None;
         datapath.maps.rerank_flows()?;
+        std::fs::create_dir_all(datapath.pins.in_use()).map_err(DatapathError::Pins)?;
         datapath.pins.remove_other_versions().map_err(DatapathError::Pins)?;
         malloc::trim();
         Ok(datapath)

@@ -131,6 +131,23 @@ fn no_packet_is_lost_when_another_version_takes_over() {
     assert_no_drops(&cluster);
 }
 
+/// The maps of the other node stand in for those that such a version has left.
+#[test]
+fn a_version_that_was_stopped_while_it_took_over_replaces_no_map() {
+    let mut cluster = cluster(&Plan::default(), two_tasks(), &[]);
+    let many = Ping { count: 300, ..Ping::default() };
+    assert_pings(&cluster.bed.clients[0].ns, cluster.bed.nodes[0].ip4.into(), &many);
+    let [own, other] = &mut cluster.meshd[..] else { panic!("two nodes") };
+    let (ours, counted) = (versions(own), own.counter("UnderlayPassed").unwrap());
+    assert!(other.counter("UnderlayPassed").unwrap() < counted / 2);
+    own.kill().unwrap();
+    other.kill().unwrap();
+    std::fs::rename(other.pins.join(&ours[0]), own.pins.join("v1")).unwrap();
+    own.start().unwrap();
+    assert!(own.counter("UnderlayPassed").unwrap() >= counted);
+    assert_eq!(versions(own), ours);
+}
+
 /// Also where its maps may have other layouts.
 #[test]
 fn connections_and_counts_outlive_another_version() {

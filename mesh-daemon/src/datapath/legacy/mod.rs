@@ -57,7 +57,9 @@ impl Legacy {
     pub(super) fn take_over(pins: &Pins) -> Option<Self> {
         let version = pins.other_versions().pop()?;
         info!(from = version, "migrating the maps of another ABI version");
-        for name in maps::pinned().filter(|name| !NOT_COPIED.contains(name)) {
+        // The other version was then stopped while it took over, and its maps must not replace those that programs read.
+        let is_in_use = pins.in_use().exists();
+        for name in maps::pinned().filter(|name| !is_in_use && !NOT_COPIED.contains(name)) {
             let copied = open(pins, version, name).and_then(|(conversion, new, key)| match conversion {
                 Some(conversion) => copy(&conversion, &new, &key),
                 None => Ok(()),
