@@ -80,6 +80,10 @@ fn ports_and_egress_follow_the_local_routes_and_policy_rules_of_the_host() {
     let (client, node) = (&nodes.bed.clients[0], &nodes.nodes[0].host);
     let _outside = servers::whoami(&client.ns, "outside", OUTSIDE).unwrap();
 
+    // The daemon keeps the answers about so large a table, and must still notice each change below.
+    let many = (0..4000).map(|at| format!("route add 198.19.{}.{} via {}", 16 + at / 256, at % 256, client.ip4));
+    node.ns.ip(&many.collect::<Vec<_>>()).unwrap();
+
     // As Google's guest agent adds the address of a balancer.
     let balancer = Ipv4Addr::new(203, 0, 113, 9);
     ip(&client.ns, &[&format!("route add {balancer} via {}", node.ip4)]);

@@ -8,6 +8,13 @@ use nix::libc;
 /// Maximum number of notifications per read; the rest wait for the next.
 const MAX_BURST: usize = 4096;
 const ADDRESSES: [u32; 2] = [libc::RTNLGRP_IPV4_IFADDR, libc::RTNLGRP_IPV6_IFADDR];
+const ROUTES: [u32; 5] = [
+    libc::RTNLGRP_IPV4_ROUTE,
+    libc::RTNLGRP_IPV6_ROUTE,
+    libc::RTNLGRP_IPV4_RULE,
+    libc::RTNLGRP_IPV6_RULE,
+    libc::RTNLGRP_NEXTHOP,
+];
 
 /// A subscription (rtnetlink(7)).
 pub struct Changes(Socket);
@@ -23,9 +30,12 @@ impl Changes {
 
     /// To links, addresses, routes, rules and next hops.
     pub(super) fn of_host() -> io::Result<Self> {
-        let routes =
-            [libc::RTNLGRP_IPV4_ROUTE, libc::RTNLGRP_IPV6_ROUTE, libc::RTNLGRP_IPV4_RULE, libc::RTNLGRP_IPV6_RULE];
-        Self::of(&[&ADDRESSES[..], &routes, &[libc::RTNLGRP_LINK, libc::RTNLGRP_NEXTHOP]].concat())
+        Self::of(&[&ADDRESSES[..], &ROUTES, &[libc::RTNLGRP_LINK]].concat())
+    }
+
+    /// To the same without links, which change with each task.
+    pub(super) fn of_routes() -> io::Result<Self> {
+        Self::of(&[&ADDRESSES[..], &ROUTES].concat())
     }
 
     fn of(groups: &[u32]) -> io::Result<Self> {

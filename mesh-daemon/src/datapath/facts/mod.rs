@@ -163,6 +163,9 @@ impl Facts {
 pub struct Observer {
     netlink: Netlink,
     changes: Changes,
+    route_changes: Changes,
+    /// The kernel's answers about a large routing table.
+    answers: Option<routes::Answers>,
     /// The last dump, without paths, and its expiry if no notification arrives.
     listed: (Facts, Instant),
     /// Route lookups since that dump, by source and destination.
@@ -191,6 +194,8 @@ impl Observer {
         Ok(Self {
             netlink,
             changes,
+            route_changes: Changes::of_routes().map_err(NetlinkError::Socket)?,
+            answers: None,
             listed: (Facts::default(), Instant::now()),
             hops: BTreeMap::new(),
             seen: BTreeMap::new(),
@@ -228,7 +233,7 @@ impl Observer {
     ///
     /// # Errors
     /// A request failed.
-    pub async fn list(&self, tasks: &BTreeSet<&str>) -> Result<Facts, NetlinkError> {
+    pub async fn list(&mut self, tasks: &BTreeSet<&str>) -> Result<Facts, NetlinkError> {
         let (links, own) = (self.links().await?, self.addresses().await?);
         let addresses = own.iter().copied();
         let of_kind = |kind: LinkInfo| links.iter().filter(move |link| infos(link).any(|info| *info == kind));
@@ -252,7 +257,10 @@ impl Observer {
             esp: links.iter().find_map(esp_device::device),
             ..Facts::default()
         };
-        let host = routes::read_all(self.handle(), facts.addresses.keys().copied()).await?;
+        if self.route_changes.take() {
+            self.answers = None;
+        }
+        let host = routes::read_all(&self.netlink.handle, facts.addresses.keys().copied(), &mut self.answers).await?;
         (facts.routes, facts.scoped_routes) = (host.routes, host.scoped_routes);
         (facts.gateways, facts.routed) = (host.gateways, host.routed);
         for (ip, ifindex) in host.local {

@@ -20,7 +20,7 @@ const LOCAL_TABLE: u8 = 255;
 const FIRST_STANDARD_TABLE: u32 = 253;
 
 /// What the routes and rules of both families name.
-#[derive(Default)]
+#[derive(Default, PartialEq, Eq)]
 pub(super) struct Listing {
     /// Destinations by interface. Those of rules, of routes that lead nowhere and of next-hop objects may have 0.
     by_interface: BTreeMap<u32, BTreeSet<Subnet>>,

@@ -8,6 +8,7 @@ mod samples;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use mesh_common::header::proto;
@@ -15,6 +16,7 @@ use mesh_common::limits;
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteType, RouteVia};
 use rtnetlink::{Handle, RouteMessageBuilder};
+use tokio::time::Instant;
 
 use self::listing::Listing;
 pub use self::listing::local_addresses;
@@ -26,6 +28,10 @@ use super::subnet::Subnet;
 const NO_USER: u32 = u32::MAX - 2;
 /// `RTA_IP_PROTO`.
 const PROTOCOL: u16 = 27;
+/// The answers about a table of this many prefixes are kept. Those about a smaller one cost too little.
+const LARGE_TABLE: usize = 1000;
+/// For how long, per prefix: an IPv6 router fails without a notification, and asking again should take a bounded share of a CPU.
+const LIFETIME_PER_PREFIX: Duration = Duration::from_millis(10);
 
 /// Where a route leads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,7 +54,7 @@ pub enum Scope {
 }
 
 /// The host's routing; `Facts` describes the fields.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct HostRoutes {
     pub(super) routes: BTreeMap<Subnet, EgressRoute>,
     pub(super) scoped_routes: BTreeMap<(Scope, Subnet), EgressRoute>,
@@ -58,9 +64,35 @@ pub(super) struct HostRoutes {
     pub(super) local: BTreeSet<(IpAddr, u32)>,
 }
 
-/// Reads the routes of both families for a host with these addresses.
-pub(super) async fn read_all(handle: &Handle, own: impl Iterator<Item = IpAddr>) -> Result<HostRoutes, NetlinkError> {
+/// What the kernel has said about a listing.
+pub(super) struct Answers {
+    listing: Listing,
+    host: HostRoutes,
+    expires: Instant,
+}
+
+/// Reads the routes of both families for a host with these addresses. The caller empties `kept` at a notification; the listing shows
+/// the routes that go with a link, for which there is none.
+pub(super) async fn read_all(
+    handle: &Handle,
+    own: impl Iterator<Item = IpAddr>,
+    kept: &mut Option<Answers>,
+) -> Result<HostRoutes, NetlinkError> {
     let listing = Listing::read(handle).await?;
+    if let Some(kept) = kept.as_ref().filter(|kept| kept.listing == listing && Instant::now() < kept.expires) {
+        return Ok(kept.host.clone());
+    }
+    let host = ask_all(handle, &listing, own).await?;
+    let expires = Instant::now() + LIFETIME_PER_PREFIX.saturating_mul(host.routes.len().try_into().unwrap_or(u32::MAX));
+    *kept = (host.routes.len() >= LARGE_TABLE).then(|| Answers { listing, host: host.clone(), expires });
+    Ok(host)
+}
+
+async fn ask_all(
+    handle: &Handle,
+    listing: &Listing,
+    own: impl Iterator<Item = IpAddr>,
+) -> Result<HostRoutes, NetlinkError> {
     let (gateways, routed) = (listing.gateways.clone(), listing.routed.clone());
     let mut host = HostRoutes { gateways, routed, local: listing.local.clone(), ..HostRoutes::default() };
     let everywhere = samples::of(listing.prefixes(None), &listing.holes);
