@@ -6,6 +6,7 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::routing::{MethodRouter, get};
 
 use super::error::Error;
 use super::{Shared, body, types};
@@ -13,17 +14,20 @@ use crate::model::cidr::Cidr;
 use crate::model::cluster::Cluster;
 use crate::model::firewall::{Action, Direction, MAX_SWARM_RULES, RuleChange, Rules};
 
-const fn direction(is_egress: bool) -> Direction {
-    if is_egress { Direction::Egress } else { Direction::Ingress }
+pub(super) fn routes(direction: Direction) -> MethodRouter<Arc<Shared>> {
+    get(move |api| list(api, direction)).post(move |api, body| change(api, body, direction))
 }
 
-fn of_swarm(cluster: &Cluster, is_egress: bool) -> &Rules {
-    if is_egress { &cluster.egress_firewall } else { &cluster.firewall }
+fn of_swarm(cluster: &Cluster, direction: Direction) -> &Rules {
+    match direction {
+        Direction::Ingress => &cluster.firewall,
+        Direction::Egress => &cluster.egress_firewall,
+    }
 }
 
-pub(super) async fn list<const EGRESS: bool>(State(api): State<Arc<Shared>>) -> Json<Vec<types::FirewallRule>> {
-    let [node, received] = api.cluster.firewall(direction(EGRESS));
-    let stored = api.view().await.ok().and_then(|view| Some(of_swarm(view.cluster()?, EGRESS).clone()));
+async fn list(State(api): State<Arc<Shared>>, direction: Direction) -> Json<Vec<types::FirewallRule>> {
+    let [node, received] = api.cluster.firewall(direction);
+    let stored = api.view().await.ok().and_then(|view| Some(of_swarm(view.cluster()?, direction).clone()));
     let rules = [("swarm", stored.unwrap_or(received)), ("node", node)].into_iter().flat_map(|(scope, rules)| {
         rules.into_iter().map(move |(subnet, action)| types::FirewallRule {
             subnet: subnet.to_string(),
@@ -35,10 +39,7 @@ pub(super) async fn list<const EGRESS: bool>(State(api): State<Arc<Shared>>) -> 
     Json(rules.collect())
 }
 
-pub(super) async fn change<const EGRESS: bool>(
-    State(api): State<Arc<Shared>>,
-    body: Body,
-) -> Result<StatusCode, Error> {
+async fn change(State(api): State<Arc<Shared>>, body: Body, direction: Direction) -> Result<StatusCode, Error> {
     let asked: types::FirewallChange = body::parse(&body::read(body).await?)?;
     let action = match asked.action.as_str() {
         "ban" => Some(Action::Ban),
@@ -47,7 +48,7 @@ pub(super) async fn change<const EGRESS: bool>(
         other => return Err(Error::bad(format!("Action must be ban, admit or remove, not {other:?}"))),
     };
     let change = RuleChange {
-        direction: direction(EGRESS),
+        direction,
         subnets: asked.subnets.iter().map(|text| subnet(text)).collect::<Result<_, _>>()?,
         action,
     };
@@ -55,14 +56,15 @@ pub(super) async fn change<const EGRESS: bool>(
         api.update(|tx| {
             let cluster = tx.cluster().ok_or(Error::NotInSwarm)?;
             let (id, rules) =
-                (cluster.id, change.applied_to(of_swarm(cluster, EGRESS), MAX_SWARM_RULES).map_err(Error::bad)?);
-            Ok(tx.modify::<Cluster>(id, |cluster| {
-                *if EGRESS { &mut cluster.egress_firewall } else { &mut cluster.firewall } = rules
+                (cluster.id, change.applied_to(of_swarm(cluster, direction), MAX_SWARM_RULES).map_err(Error::bad)?);
+            Ok(tx.modify::<Cluster>(id, |cluster| match direction {
+                Direction::Ingress => cluster.firewall = rules,
+                Direction::Egress => cluster.egress_firewall = rules,
             })?)
         })
         .await?;
     } else {
-        let [node, swarm] = api.cluster.firewall(direction(EGRESS));
+        let [node, swarm] = api.cluster.firewall(direction);
         let is_swarms = |subnet: &&Cidr| action.is_none() && swarm.contains_key(subnet) && !node.contains_key(subnet);
         if let Some(subnet) = change.subnets.iter().find(is_swarms) {
             return Err(Error::bad(format!("the rule for {subnet} is swarm-wide: remove it with --all-nodes")));

@@ -17,6 +17,7 @@ use super::{
     Api, LocalNodeState, Shared, audit, auth, backup, containers, doctor, engine, events, firewall, images, logs,
     metrics, networks, node_volumes, nodes, secrets_configs, services, swarm, system, tasks, usage, volumes,
 };
+use crate::model::firewall::Direction;
 
 tokio::task_local! {
     /// Whether the current response is built from a replica that may lag.
@@ -89,8 +90,8 @@ fn swarm_routes() -> Router<Arc<Shared>> {
         .route("/mesh/usage", get(usage::list))
         .route("/mesh/volumes", get(node_volumes::list))
         .route("/mesh/nodes/{id}/volumes/{name}", delete(node_volumes::remove))
-        .route("/mesh/firewall", get(firewall::list::<false>).post(firewall::change::<false>))
-        .route("/mesh/firewall/egress", get(firewall::list::<true>).post(firewall::change::<true>))
+        .route("/mesh/firewall", firewall::routes(Direction::Ingress))
+        .route("/mesh/firewall/egress", firewall::routes(Direction::Egress))
         .route("/mesh/drain", post(nodes::drain).delete(nodes::undrain))
 }
 

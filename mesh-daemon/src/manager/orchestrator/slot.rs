@@ -66,7 +66,8 @@ pub(super) fn guards_data(task: &Task) -> bool {
     was_prepared && task.status.state != TaskState::Rejected && task.spec.container.writes_shared_files()
 }
 
-/// Whether the task's node has last said that its disk is full, also if it is silent now. A start may fail there although the preparation has worked.
+/// Whether the task's node has last said that its disk is full, also if it is silent now.
+/// A start may fail there although the preparation has worked.
 pub(super) fn has_full_disk(view: &Tables, task: &Task) -> bool {
     let node = task.node_id.and_then(|node| view.nodes().get(node));
     let description = node.and_then(|node| node.description.as_ref());
