@@ -6,17 +6,12 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::routing::{MethodRouter, get};
 
 use super::error::Error;
 use super::{Shared, body, types};
 use crate::model::cidr::Cidr;
 use crate::model::cluster::Cluster;
 use crate::model::firewall::{Action, Direction, MAX_SWARM_RULES, RuleChange, Rules};
-
-pub(super) fn routes(direction: Direction) -> MethodRouter<Arc<Shared>> {
-    get(move |api| list(api, direction)).post(move |api, body| change(api, body, direction))
-}
 
 fn of_swarm(cluster: &Cluster, direction: Direction) -> &Rules {
     match direction {
@@ -25,7 +20,7 @@ fn of_swarm(cluster: &Cluster, direction: Direction) -> &Rules {
     }
 }
 
-async fn list(State(api): State<Arc<Shared>>, direction: Direction) -> Json<Vec<types::FirewallRule>> {
+pub(super) async fn list(State(api): State<Arc<Shared>>, direction: Direction) -> Json<Vec<types::FirewallRule>> {
     let [node, received] = api.cluster.firewall(direction);
     let stored = api.view().await.ok().and_then(|view| Some(of_swarm(view.cluster()?, direction).clone()));
     let rules = [("swarm", stored.unwrap_or(received)), ("node", node)].into_iter().flat_map(|(scope, rules)| {
@@ -39,7 +34,11 @@ async fn list(State(api): State<Arc<Shared>>, direction: Direction) -> Json<Vec<
     Json(rules.collect())
 }
 
-async fn change(State(api): State<Arc<Shared>>, body: Body, direction: Direction) -> Result<StatusCode, Error> {
+pub(super) async fn change(
+    State(api): State<Arc<Shared>>,
+    body: Body,
+    direction: Direction,
+) -> Result<StatusCode, Error> {
     let asked: types::FirewallChange = body::parse(&body::read(body).await?)?;
     let action = match asked.action.as_str() {
         "ban" => Some(Action::Ban),

@@ -17,7 +17,7 @@ use super::{
     Api, LocalNodeState, Shared, audit, auth, backup, containers, doctor, engine, events, firewall, images, logs,
     metrics, networks, node_volumes, nodes, secrets_configs, services, swarm, system, tasks, usage, volumes,
 };
-use crate::model::firewall::Direction;
+use crate::model::firewall::Direction::{Egress, Ingress};
 
 tokio::task_local! {
     /// Whether the current response is built from a replica that may lag.
@@ -90,8 +90,14 @@ fn swarm_routes() -> Router<Arc<Shared>> {
         .route("/mesh/usage", get(usage::list))
         .route("/mesh/volumes", get(node_volumes::list))
         .route("/mesh/nodes/{id}/volumes/{name}", delete(node_volumes::remove))
-        .route("/mesh/firewall", firewall::routes(Direction::Ingress))
-        .route("/mesh/firewall/egress", firewall::routes(Direction::Egress))
+        .route(
+            "/mesh/firewall",
+            get(|api| firewall::list(api, Ingress)).post(|api, body| firewall::change(api, body, Ingress)),
+        )
+        .route(
+            "/mesh/firewall/egress",
+            get(|api| firewall::list(api, Egress)).post(|api, body| firewall::change(api, body, Egress)),
+        )
         .route("/mesh/drain", post(nodes::drain).delete(nodes::undrain))
 }
 
