@@ -187,3 +187,28 @@ async fn a_task_enters_its_slot_once_the_unwanted_ones_have_left_it() {
     slots.release(id(2));
     assert!(enters(3, "db.1.c") && !enters(2, "db.1.b"));
 }
+
+#[tokio::test]
+async fn a_removed_task_holds_up_those_that_write_to_its_volume() {
+    use crate::model::container::{Mount, MountKind};
+    use futures_util::FutureExt as _;
+    let (slots, id) = (super::slots::Slots::default(), TaskId::from_u128);
+    let enters = |number, name| slots.enter(id(number), name, |_| {}).now_or_never().is_some();
+    let writer = |(number, source): (u128, &str)| {
+        let (mut assigned, source) = (task(number), source.to_owned());
+        let mount = Mount { kind: MountKind::Volume, source, ..Mount::default() };
+        assigned.task.spec.container.mounts.push(mount);
+        (id(number), assigned)
+    };
+    let mut tasks = BTreeMap::from([(1, "data"), (2, "data"), (3, "data"), (4, "other")].map(writer));
+    slots.follow(&tasks);
+    assert!(enters(1, "db.1.a"));
+    tasks.get_mut(&id(1)).unwrap().task.desired_state = TaskState::Shutdown;
+    slots.follow(&tasks);
+    assert!(enters(2, "backup.1.b"), "services may share a volume on purpose");
+    tasks.remove(&id(1));
+    slots.follow(&tasks);
+    assert!(!enters(3, "pg.1.c") && enters(4, "web.1.d"));
+    slots.release(id(1));
+    assert!(enters(3, "pg.1.c"));
+}

@@ -131,6 +131,12 @@ impl Controllers {
         let ended = task.status.state.is_terminal() || matches!(event, Event::Removed(_));
         let had_ended = before.is_some_and(|before| before.status.state.is_terminal())
             || (matches!(event, Event::Removed(_)) && task.status.state.is_terminal());
+        // So does one that writes to the same files.
+        let is_of_removed = task.service_id.is_some_and(|id| view.services().get(id).is_none());
+        if ended && !had_ended && is_of_removed && task.spec.container.writes_shared_files() {
+            let heirs = view.services().iter().filter(|it| it.spec.task.container.writes_with(&task.spec.container));
+            self.dirty.services.extend(heirs.map(|service| service.id));
+        }
         if let Some(allocator) = self.allocator.as_mut().filter(|_| ended && !had_ended) {
             allocator.free_task(task.id);
             self.dirty.freed = true;

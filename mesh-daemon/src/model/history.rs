@@ -16,7 +16,7 @@ pub struct SlotHistory {
     pub restarted_at: Vec<Timestamp>,
     /// Where and when the latest tasks failed.
     pub failures: Vec<(NodeId, Timestamp)>,
-    /// Whether a node has prepared the predecessor, which wrote files.
+    /// Whether a node has prepared a predecessor, which wrote files.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_prepared: bool,
 }

@@ -110,6 +110,36 @@ fn an_update_stops_no_task_with_data_on_a_disk_that_has_just_filled() {
     assert_eq!(nodes.running(0, "db").unwrap(), running);
 }
 
+#[test]
+fn a_paused_update_whose_task_comes_to_run_has_worked() {
+    let _turn = turn();
+    let nodes = swarm_on(Testbed::new(&plan(1)).unwrap(), 1, |_| NodeOptions::default());
+    let options = [
+        "--mount",
+        "src=data,dst=/data",
+        "--update-monitor",
+        "3s",
+        "--restart-delay",
+        "1s",
+        "--restart-condition",
+        "any",
+    ];
+    let fails_once = "[ -z $A ] || [ -e /data/failed ] || { touch /data/failed; exit 1; }; sleep 1000";
+    service(&nodes, "db", &options, fails_once);
+    nodes.until_running(0, "db", 1).unwrap();
+    nodes.docker(0, &["service", "update", "-dq", "--env-add", "A=1", "db"]).unwrap();
+    let inspect = |format| nodes.docker(0, &["service", "inspect", "db", "-f", format]);
+    nodes.until("it pauses", |_| Ok(inspect("{{.UpdateStatus.State}}")? == "paused")).unwrap();
+    let has_lasted = |nodes: &Nodes| {
+        let said = nodes.docker(0, &["service", "ps", "db", "--format", "{{.CurrentState}}"])?;
+        let seconds = said.strip_prefix("Running ").and_then(|rest| rest.split(' ').next()?.parse::<u32>().ok());
+        Ok(seconds.is_some_and(|seconds| seconds > 3))
+    };
+    nodes.until("the next task outlasts the monitoring period", has_lasted).unwrap();
+    nodes.docker(0, &["service", "update", "-dq", "--no-resolve-image", "--image", "missing:1", "db"]).unwrap();
+    assert_eq!(inspect("{{.PreviousSpec.TaskTemplate.ContainerSpec.Env}}").unwrap(), "[A=1]");
+}
+
 /// The rows of `meshctl volume ls` with single spaces, and its warnings.
 #[track_caller]
 fn volumes(node: &Node, options: &[&str]) -> (Vec<String>, String) {

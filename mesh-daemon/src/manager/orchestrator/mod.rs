@@ -63,8 +63,8 @@ impl Plan {
 struct Context<'a> {
     view: &'a Tables,
     slots: &'a BTreeMap<SlotId, Slot>,
-    /// The tasks of removed services with the same name, once they are needed.
-    namesakes: OnceCell<Vec<Arc<Task>>>,
+    /// The tasks of removed services, once they are needed.
+    of_removed: OnceCell<Vec<Arc<Task>>>,
     reservations: Reservations,
     /// The slots that get a task in this plan.
     refilled: BTreeSet<SlotId>,
@@ -146,8 +146,8 @@ impl Orchestrator {
         let mut slots = slot::slots(view, service);
         homes::plan(view, service, &slots, &mut plan);
         surplus::plan(view, service, &mut slots, &mut plan);
-        let (namesakes, reservations, refilled) = Default::default();
-        let mut context = Context { view, slots: &slots, namesakes, reservations, refilled, ids: &mut self.ids, now };
+        let (of_removed, reservations, refilled) = Default::default();
+        let mut context = Context { view, slots: &slots, of_removed, reservations, refilled, ids: &mut self.ids, now };
         let staying = match service.spec.mode {
             ServiceMode::Replicated { replicas } => {
                 replicated::plan(&mut context, service, &slots, replicas, &mut plan)

@@ -62,8 +62,9 @@ pub(super) fn is_finished(task: &Task) -> bool {
 
 /// Whether the task writes files, and its spec has been prepared on a node. It usually has no other replica.
 pub(super) fn guards_data(task: &Task) -> bool {
-    let was_prepared = task.status.state >= TaskState::Ready || task.history.was_prepared;
-    was_prepared && task.status.state != TaskState::Rejected && task.spec.container.writes_shared_files()
+    let is_prepared = task.status.state >= TaskState::Ready && task.status.state != TaskState::Rejected;
+    // The restart of a working spec may be rejected for a while, as on a full disk.
+    (is_prepared || task.history.was_prepared) && task.spec.container.writes_shared_files()
 }
 
 /// Whether the task's node has last said that its disk is full, also if it is silent now.

@@ -34,7 +34,7 @@ impl Context<'_> {
     pub(super) fn start(&self, service: &Service, slot: &Slot, task: &Task) -> Start {
         // A task that has kept an earlier spec also follows the cancelled tasks of later ones.
         let cancelled = slot.tasks.iter().filter(|other| !is_live(other));
-        let before = slot.before(task).chain(cancelled).chain(self.namesakes(service, slot.slot_id));
+        let before = slot.before(task).chain(cancelled).chain(self.of_removed(service, slot.slot_id));
         // A live one that has ended may be restarted.
         let before = before.filter(|before| is_live(before) || may_run(self.view, before));
         let stopped = before.map(|before| self.given_up(before, task));
@@ -56,7 +56,7 @@ impl Context<'_> {
     /// Whether a task of the slot may still have processes.
     pub(super) fn is_occupied(&self, service: &Service, slot_id: SlotId) -> bool {
         let own = self.slots.get(&slot_id).into_iter().flat_map(|slot| &slot.tasks);
-        own.chain(self.namesakes(service, slot_id)).any(|task| may_run(self.view, task))
+        own.chain(self.of_removed(service, slot_id)).any(|task| may_run(self.view, task))
     }
 
     /// When `task` stops waiting for a predecessor that does not end. One that may write files is never given up, and
@@ -76,19 +76,24 @@ impl Context<'_> {
         }
     }
 
-    /// The tasks in this slot of a removed service with the same name, as after `stack rm` and `stack deploy`. Finding
-    /// them takes a scan, so only services that write files look for them.
-    fn namesakes(&self, service: &Service, slot_id: SlotId) -> impl Iterator<Item = &Arc<Task>> {
-        let is_namesake = |task: &&Arc<Task>| {
-            task.service_name == service.spec.annotations.name && task.service_id.is_some_and(|id| id != service.id)
-        };
-        let all = self.namesakes.get_or_init(|| match service.spec.task.container.writes_shared_files() {
-            true => self.view.tasks().iter().filter(is_namesake).cloned().collect(),
+    /// The tasks of removed services that write to the same volume or directory, or that are in this slot of a service with the same
+    /// name. Finding them takes a scan, so only services that write files look for them.
+    fn of_removed(&self, service: &Service, slot_id: SlotId) -> impl Iterator<Item = &Arc<Task>> {
+        let (name, container) = (&service.spec.annotations.name, &service.spec.task.container);
+        let is_removed = |task: &&Arc<Task>| task.service_id.is_some_and(|id| self.view.services().get(id).is_none());
+        let all = self.of_removed.get_or_init(|| match container.writes_shared_files() {
+            true => self.view.tasks().iter().filter(is_removed).cloned().collect(),
             false => Vec::new(),
         });
-        all.iter().filter(move |task| match slot_id {
+        let is_in_slot = move |task: &Task| match slot_id {
             SlotId::Slot(number) => task.slot == number,
             SlotId::Node(node) => task.node_id == Some(node),
+        };
+        // A slot that has run shared the files on purpose, as with a socket of the host, and must not depend on another service.
+        let own = self.slots.get(&slot_id).into_iter().flat_map(|slot| &slot.tasks);
+        let is_new = !own.map(|task| task.status.state).any(|it| it >= TaskState::Running && it != TaskState::Rejected);
+        all.iter().filter(move |task| {
+            (task.service_name == *name && is_in_slot(task)) || (is_new && task.spec.container.writes_with(container))
         })
     }
 }

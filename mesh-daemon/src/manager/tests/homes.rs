@@ -87,8 +87,15 @@ fn an_update_that_cannot_be_placed_or_prepared_leaves_the_task_running() {
 fn a_task_that_ends_during_an_update_that_cannot_work_returns_with_its_spec() {
     let changes: [&dyn Fn(&mut ServiceSpec); 2] =
         [&image(MISSING), &|spec| spec.task.resources.reservations.memory_bytes = 900 << 30];
-    let ends: [&dyn Fn(&mut Fixture); 3] = [
+    let ends: [&dyn Fn(&mut Fixture); 4] = [
         &|world| world.end(world.running()[0].id, TaskState::Failed),
+        &|world| {
+            let crashed = world.running()[0].clone();
+            world.end(crashed.id, TaskState::Failed);
+            let is_restart = |task: &&Arc<Task>| task.desired_state == TaskState::Ready && task.spec == crashed.spec;
+            world.end(world.tasks().iter().find(is_restart).unwrap().id, TaskState::Rejected);
+            world.pass_time(6.0);
+        },
         &|world| [Availability::Drain, Availability::Active].into_iter().for_each(|to| set(world, 3, to)),
         &|world| {
             [NodeState::Down, NodeState::Ready].into_iter().for_each(|to| world.on_node(3, |it| it.status.state = to))
@@ -101,7 +108,7 @@ fn a_task_that_ends_during_an_update_that_cannot_work_returns_with_its_spec() {
         });
         let spec = world.running()[0].spec.clone();
         world.change(change);
-        for (way, end) in ends.iter().cycle().take(6).enumerate() {
+        for (way, end) in ends.iter().cycle().take(8).enumerate() {
             end(&mut world);
             world.pass_time(6.0);
             let running: Vec<_> = world.running().iter().map(|task| task.spec.clone()).collect();

@@ -59,12 +59,35 @@ fn a_task_that_writes_files_is_awaited_however_its_slot_is_refilled() {
         skip(&mut world, 0);
         skip(&mut world, 3600);
         assert_eq!((processes(&world), world.running().len()), (1, 0), "{name}");
-        let why =
-            if name == "node too small" { "a task there is stopping".to_owned() } else { format!("task {old} to end") };
+        let why = if name == "node too small" {
+            "a task there has to end first".to_owned()
+        } else {
+            format!("task {old} to end")
+        };
         let says_why = |task: &Arc<Task>| task.status.err.starts_with("waits for ") && task.status.err.ends_with(&why);
         assert!(world.tasks().iter().any(says_why), "{name}");
         world.end(old, TaskState::Shutdown);
         assert_eq!(world.running().len(), 1, "{name}");
+    }
+}
+
+#[test]
+fn a_task_of_a_removed_service_is_awaited_by_whichever_writes_to_its_volume() {
+    let modes = [ServiceMode::Global, ServiceMode::Replicated { replicas: 1 }];
+    for (before, after, name) in [(0, 1, "same"), (1, 0, "same"), (1, 1, "other"), (0, 0, "other")] {
+        let mut world = Fixture { stops_hang: true, ..Fixture::new(1) };
+        world.with_service(|spec| {
+            volume(spec);
+            (spec.mode, spec.annotations.name) = (modes[before], "same".to_owned());
+        });
+        let (old, mut spec) = (world.running()[0].id, world.store.view().services().get(SERVICE).unwrap().spec.clone());
+        (spec.mode, spec.annotations.name) = (modes[after], name.to_owned());
+        world.write(|tx| tx.remove::<Service>(SERVICE));
+        world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), spec.clone())));
+        skip(&mut world, 3600);
+        assert_eq!((processes(&world), world.running().len()), (1, 0), "{before} {after} {name}");
+        world.end(old, TaskState::Shutdown);
+        assert_eq!(world.running().len(), 1, "{before} {after} {name}");
     }
 }
 

@@ -68,7 +68,14 @@ pub(super) fn mount_root(
         tracing::warn!(container = %directory.id(), %error, "failed to create /.dockerenv or /etc/mtab");
     }
     // The container's user must be able to enter the root, whatever the mode of the upper directory.
-    fs::set_permissions(&target, Permissions::from_mode(0o755)).map_err(RuntimeError::file("set the mode of", &target))
+    match fs::set_permissions(&target, Permissions::from_mode(0o755)) {
+        // overlayfs mounts read-only if it cannot make this directory, and does not say why.
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+            let work = directory.work().join("work");
+            Err(RuntimeError::file("create", &work)(fs::create_dir_all(&work).err().unwrap_or(error)))
+        }
+        set => set.map_err(RuntimeError::file("set the mode of", &target)),
+    }
 }
 
 /// Creates `/.dockerenv`, by which programs detect a container, and `/etc/mtab`. Existing ones stay.
