@@ -183,7 +183,9 @@ fn has_port(ctx: &mut PacketContext) -> bool {
     if slots != 0 && maps::slot(slots_at).is_some_and(|slot| slot.current == flow.backend) {
         return true;
     }
-    let backend = lookups.endpoint(config.ingress_vni, link.mac).and_then(|endpoint| maps::backend(endpoint.backend));
+    // A new backend gets flows before its endpoint names it.
+    let number = lookups.endpoint(config.ingress_vni, link.mac).map_or(0, |endpoint| endpoint.backend);
+    let backend = maps::backend(if number == 0 { flow.backend } else { number }).filter(|it| it.mac == link.mac);
     backend.is_some_and(|backend| backend.service == 0 || backend.service == service)
 }
 

@@ -153,6 +153,24 @@ fn a_task_sends_nothing_from_a_port_that_it_has_lost() {
 }
 
 #[test]
+fn a_new_backend_may_answer_between_any_two_writes_of_the_maps() {
+    let mut site = Site::new(Topology::new(V4, &[web(0, HOSTS[0]), red(0, HOSTS[1])]).with_web(), 1);
+    let topology = Topology::new(V4, &[web(0, HOSTS[0]), web(0, HOSTS[1])]).with_web();
+    let (mut ports, mut answered) = (4000.., 0);
+    for change in site.nodes[0].plan(&topology.desired(0), &topology.facts(0)) {
+        site.nodes[0].write(change).unwrap();
+        for client in ports.by_ref().take(16).map(|port| at("198.51.100.7", port)) {
+            let request = udp(&*client, "192.0.2.1:5353").macs(CLIENT_MAC, uplink_mac(0));
+            if site.nodes[0].run(XDP, &request.build()).unwrap().frame[..6] == mac(HOSTS[1]) {
+                assert_eq!(send(&site, 1, udp("10.0.0.12:53", &*client)).drops, [].into());
+                answered += 1;
+            }
+        }
+    }
+    assert!(answered > 0);
+}
+
+#[test]
 fn a_vip_answers_at_the_mac_of_the_task_that_had_its_address() {
     let site = site();
     for family in BOTH {

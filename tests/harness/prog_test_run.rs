@@ -22,7 +22,7 @@ use mesh_daemon::datapath::facts::Facts;
 use mesh_daemon::datapath::observability::event_reader::EventReader;
 use mesh_daemon::datapath::observability::stats::LabelledStats;
 use mesh_daemon::datapath::render::{Unresolved, render};
-use mesh_daemon::datapath::tables::{Tables, plan};
+use mesh_daemon::datapath::tables::{Change, Tables, plan};
 use mesh_daemon::datapath::{Desired, Pins, attach, maps};
 use nix::sched::{CloneFlags, setns, unshare};
 
@@ -168,6 +168,19 @@ impl Node {
         let changes = plan(self.tables(), &tables);
         self.loaded.write(changes)?;
         Ok(waiting)
+    }
+
+    /// The changes by which [`Self::apply`] would get there, for [`Self::write`].
+    pub fn plan(&self, desired: &Desired, facts: &Facts) -> Vec<Change> {
+        plan(self.tables(), &render(desired, facts, self.flow_sets(), self.tables()).0)
+    }
+
+    /// Makes one change.
+    ///
+    /// # Errors
+    /// The kernel refuses it.
+    pub fn write(&mut self, change: Change) -> Result<()> {
+        self.loaded.write(vec![change])
     }
 
     /// Enables events until the listener is dropped.
