@@ -1,11 +1,11 @@
-//! Removes our filters from clsact qdiscs, and the qdisc itself if it has no other filter.
+//! Finds our filters on clsact qdiscs and removes them, with the qdisc itself if it has no other filter.
 
 use std::collections::BTreeSet;
 
 use aya::programs::TcAttachType;
 use aya::programs::tc::SchedClassifierLink;
 use futures_util::TryStreamExt as _;
-use netlink_packet_route::tc::{TcHandle, TcMessage};
+use netlink_packet_route::tc::{TcAttribute, TcFilterBpfOption, TcHandle, TcMessage, TcOption};
 use rtnetlink::Handle;
 
 use super::attach::{HANDLE, PRIORITY, SECOND_PRIORITY};
@@ -45,6 +45,25 @@ pub(super) async fn remove(handle: &Handle, facts: &Facts, wanted: &BTreeSet<u32
 /// Whether the interface's clsact qdisc has one of our filters.
 pub(crate) async fn has_ours(handle: &Handle, ifindex: u32) -> bool {
     filters(handle, ifindex).await.is_ok_and(|filters| filters.iter().any(is_ours))
+}
+
+/// The names and ids of our programs on the interface's clsact qdisc.
+pub(super) async fn programs(handle: &Handle, ifindex: u32) -> Vec<(String, u32)> {
+    let program = |filter: TcMessage| {
+        let (mut name, mut id) = (None, None);
+        for attribute in filter.attributes {
+            let TcAttribute::Options(options) = attribute else { continue };
+            for option in options {
+                match option {
+                    TcOption::Bpf(TcFilterBpfOption::ProgName(it)) => name = Some(it),
+                    TcOption::Bpf(TcFilterBpfOption::ProgId(it)) => id = Some(it),
+                    _ => {}
+                }
+            }
+        }
+        name.zip(id)
+    };
+    filters(handle, ifindex).await.unwrap_or_default().into_iter().filter(is_ours).filter_map(program).collect()
 }
 
 async fn filters(handle: &Handle, ifindex: u32) -> Result<Vec<TcMessage>, NetlinkError> {

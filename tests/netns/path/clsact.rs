@@ -21,6 +21,12 @@ fn a_link_that_leaves_the_file_loses_its_filter() {
     let mut cluster = cluster(&Plan::default(), two_tasks(), &["--tc", "clsact"]);
     let host = cluster.bed.nodes[0].clone();
     assert_eq!((filters(&host, "eth0"), filters(&host, "v-one")), (1, 1));
+    let status = cluster.meshd[0].meshctl_datapath(&["status", "-o", "json", "--interval-ms", "10"]).unwrap();
+    let status: serde_json::Value = serde_json::from_str(&status.run().unwrap().stdout).unwrap();
+    for (program, interface) in [("underlay_bulk", "eth0"), ("container", "v-one"), ("outward", "v-one")] {
+        let is_it = |row: &serde_json::Value| row["program"] == program && row["interface"] == interface;
+        assert!(status["programs"].as_array().unwrap().iter().any(is_it), "{program}: {status}");
+    }
     let mut state = cluster.state.clone();
     state.tasks.remove(0);
     cluster.apply(state).unwrap();

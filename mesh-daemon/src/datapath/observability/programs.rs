@@ -5,7 +5,9 @@ use std::io;
 use aya::programs::links::{FdLink, LinkError, PinnedLink};
 use aya::programs::{ProgramError, ProgramInfo, loaded_programs};
 
-use super::super::Pins;
+use crate::datapath::facts::Observer;
+use crate::datapath::netlink::NetlinkError;
+use crate::datapath::{Pins, clsact};
 
 /// The attached programs could not be listed.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +35,12 @@ pub enum ProgramsError {
     /// The list of programs.
     #[error("list the kernel's programs")]
     Programs(#[source] ProgramError),
+    /// The runtime for netlink.
+    #[error("start a runtime")]
+    Runtime(#[source] io::Error),
+    /// The interfaces.
+    #[error(transparent)]
+    Netlink(#[from] NetlinkError),
 }
 
 /// A program on an interface.
@@ -48,7 +56,7 @@ pub struct Attached {
     pub tag: Option<u64>,
 }
 
-/// Every attachment that is pinned. Programs on clsact qdiscs have no pin and are not among them.
+/// Every attachment that is pinned, and those on the clsact qdiscs of this network namespace.
 ///
 /// # Errors
 /// The pins or the kernel cannot be asked.
@@ -56,13 +64,26 @@ pub fn attached(pins: &Pins) -> Result<Vec<Attached>, ProgramsError> {
     let list = |source| ProgramsError::List { pins: pins.clone(), source };
     let infos: Result<Vec<ProgramInfo>, _> = loaded_programs().collect();
     let infos = infos.map_err(ProgramsError::Programs)?;
-    let mut attached = Vec::new();
+    let mut attached = on_clsact()?;
     for (program, ifindex) in pins.attached().map_err(list)? {
         let wrong = |source| ProgramsError::Link { program: program.clone(), ifindex, source };
         let link = FdLink::from(PinnedLink::from_pin(pins.link(&program, ifindex)).map_err(wrong)?);
         let id = link.info().map_err(wrong)?.program_id();
-        let tag = infos.iter().find(|info| info.id() == id).map(ProgramInfo::tag);
-        attached.push(Attached { program, ifindex, id, tag });
+        attached.push((program, ifindex, id));
     }
-    Ok(attached)
+    let tag = |id| infos.iter().find(|info| info.id() == id).map(ProgramInfo::tag);
+    Ok(attached.into_iter().map(|(program, ifindex, id)| Attached { program, ifindex, id, tag: tag(id) }).collect())
+}
+
+/// Name, interface and id of each.
+fn on_clsact() -> Result<Vec<(String, u32, u32)>, ProgramsError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(ProgramsError::Runtime)?.block_on(async {
+        let (observer, mut found) = (Observer::open()?, Vec::new());
+        for interface in observer.read_interfaces().await?.interfaces.values() {
+            let programs = clsact::programs(observer.handle(), interface.ifindex).await;
+            found.extend(programs.into_iter().map(|(name, id)| (name, interface.ifindex, id)));
+        }
+        Ok(found)
+    })
 }
