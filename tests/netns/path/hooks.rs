@@ -91,11 +91,11 @@ fn a_comparison_runs_its_command_with_each_hook_and_restores_the_choice() {
     let script = format!("ip -d link show eth0 | grep -c prog/xdp; ping -qf -c 1000 -s 1400 {peer} >/dev/null");
     let compare = |more: &[&str]| meshd.meshctl_datapath(&[&["compare"], more].concat()).unwrap().attempt().unwrap();
     let output = compare(&["--rounds", "2", "-o", "json", "--", "sh", "-c", &script]);
-    assert_eq!(output.stderr.split_whitespace().collect::<String>(), "1010", "{output}");
+    assert_eq!(output.stderr.lines().filter(|line| line.len() == 1).collect::<String>(), "1010", "{output}");
     let rows: Vec<Value> = serde_json::from_str(&output.stdout).unwrap();
     assert_eq!(rows.iter().map(|row| &row["hook"]).collect::<Vec<_>>(), ["tc", "xdp", "xdp/tc"]);
     assert!(
-        rows[..2].iter().all(|row| row["seconds"].as_f64() > Some(0.0) && row["rx_gbit_per_s"].is_number()),
+        rows[..2].iter().all(|row| row["seconds"].as_f64() > Some(0.0) && row["rx_packets_per_s"].as_f64() > Some(0.0)),
         "{output}"
     );
     for (arguments, expected) in [(&["--", "false"][..], "false failed"), (&["-i", "lo", "--", "true"], "no clients")] {

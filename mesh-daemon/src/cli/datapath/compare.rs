@@ -18,7 +18,11 @@ use crate::datapath::xdp::{self, Trial};
 const SWITCH_TIMEOUT: Duration = Duration::from_mins(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The columns of a [`Sample`].
-const COLUMNS: [&str; 4] = ["seconds", "rx_gbit_per_s", "tx_gbit_per_s", "busy_cpus"];
+const COLUMNS: [&str; 5] = ["seconds", "rx_gbit_per_s", "tx_gbit_per_s", "busy_cpus", "rx_packets_per_s"];
+/// Below this, a run is too short for the kernel's count of busy time.
+const MIN_SECONDS: f64 = 1.0;
+/// After this, the operator is told what the command waits for.
+const PATIENCE: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]
 #[command(after_help = "Example, with `iperf3 -s` on node2:\n  meshctl datapath compare -- iperf3 -R -t 3 -c node2")]
@@ -38,7 +42,7 @@ pub(super) struct Args {
 }
 
 /// One run, by [`COLUMNS`].
-type Sample = [f64; 4];
+type Sample = [f64; 5];
 
 pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
     let uplink = interface_name(Maps::open(pins)?.config()?.uplink);
@@ -57,6 +61,9 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
         }
     }
     let [tc, xdp] = samples.map(|samples| medians(&samples));
+    if tc[0].min(xdp[0]) < MIN_SECONDS {
+        eprintln!("WARNING: the command ends within a second, too soon for a measurement");
+    }
     let rows = [row("tc", tc), row("xdp", xdp), row("xdp/tc", std::array::from_fn(|at| xdp[at] / tc[at]))];
     table::to_stdout(|out| match args.output {
         Output::Json => Ok(writeln!(out, "{:#}", json!(rows))?),
@@ -65,8 +72,11 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
 }
 
 fn wait_for_hook(pins: &Pins, ifindex: u32, is_xdp: bool) -> Result<()> {
-    let deadline = Instant::now() + SWITCH_TIMEOUT;
-    while Instant::now() < deadline {
+    let (begun, mut has_said) = (Instant::now(), false);
+    while begun.elapsed() < SWITCH_TIMEOUT {
+        if begun.elapsed() > PATIENCE && !std::mem::replace(&mut has_said, true) {
+            eprintln!("waiting for meshd to change the hook");
+        }
         // What the daemon has recorded for this request is forced exactly if it is for XDP.
         if let Some(choice) = xdp::choices(pins).remove(&ifindex).filter(|choice| choice.is_forced == is_xdp) {
             ensure!(choice.is_xdp || !is_xdp, "{} cannot have XDP: {}", choice.interface, choice.reason);
@@ -91,13 +101,13 @@ fn measure(interface: &str, argv: &[OsString]) -> Result<Sample> {
     let status = status.with_context(|| format!("run {}", program.display()))?;
     ensure!(status.success(), "{} failed ({status})", program.display());
     let (seconds, after) = (begun.elapsed().as_secs_f64(), counters(interface)?);
-    let [received, sent, busy] = std::array::from_fn(|at| (after[at] - before[at]).max(0.0) / seconds);
+    let [received, sent, busy, packets] = std::array::from_fn(|at| (after[at] - before[at]).max(0.0) / seconds);
     // /proc/stat counts hundredths of a second.
-    Ok([seconds, received * 8e-9, sent * 8e-9, busy / 100.0])
+    Ok([seconds, received * 8e-9, sent * 8e-9, busy / 100.0, packets])
 }
 
-/// The bytes that an interface has received and sent, and the busy time of all CPUs (proc_net(5), proc_stat(5)).
-fn counters(interface: &str) -> Result<[f64; 3]> {
+/// The bytes that an interface has received and sent, the busy time of all CPUs, and the packets received (proc_net(5), proc_stat(5)).
+fn counters(interface: &str) -> Result<[f64; 4]> {
     let numbers = |file: &str, prefix: &str| -> Result<Vec<f64>> {
         let text = std::fs::read_to_string(file).with_context(|| format!("read {file}"))?;
         let line = text.lines().find_map(|line| line.trim_start().strip_prefix(prefix));
@@ -107,14 +117,14 @@ fn counters(interface: &str) -> Result<[f64; 3]> {
     let (link, cpu) = (numbers("/proc/self/net/dev", &format!("{interface}:"))?, numbers("/proc/stat", "cpu ")?);
     let sum = |all: &[f64], fields: &[usize]| fields.iter().filter_map(|at| all.get(*at)).sum();
     // User, nice, system, irq and softirq.
-    Ok([sum(&link, &[0]), sum(&link, &[8]), sum(&cpu, &[0, 1, 2, 5, 6])])
+    Ok([sum(&link, &[0]), sum(&link, &[8]), sum(&cpu, &[0, 1, 2, 5, 6]), sum(&link, &[1])])
 }
 
 fn medians(samples: &[Sample]) -> Sample {
     std::array::from_fn(|at| {
         let mut values: Vec<_> = samples.iter().map(|sample| sample[at]).collect();
         values.sort_by(f64::total_cmp);
-        values.get(values.len() / 2).map_or(0.0, |value| round(*value))
+        values.get(values.len() / 2).copied().unwrap_or_default()
     })
 }
 

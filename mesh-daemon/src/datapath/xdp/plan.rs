@@ -36,8 +36,10 @@ pub(super) fn uplinks(uplinks: &[Card<'_>], facts: &Facts, kernel: Kernel) -> BT
     let able = uplinks.iter().filter(|card| card.refusal.is_none()).map(|card| card.interface.ifindex);
     let able: Vec<_> = able.filter(|ifindex| !reasons.contains_key(ifindex)).collect();
     // Most drivers take frames from XDP only while they run a program themselves.
-    if facts.tunnel_links.iter().any(|ifindex| !able.contains(ifindex)) {
-        reasons.extend(able.into_iter().map(|it| (it, "a node is reached by an interface without XDP".to_owned())));
+    if let Some(other) = facts.tunnel_links.iter().find(|ifindex| !able.contains(ifindex)) {
+        let name = facts.interfaces.iter().find(|(_, it)| it.ifindex == *other).map_or("an interface", |it| it.0);
+        let reason = format!("the route to a node leads by {name}, which is no data path interface with XDP");
+        reasons.extend(able.into_iter().map(|it| (it, reason.clone())));
     }
     reasons
 }

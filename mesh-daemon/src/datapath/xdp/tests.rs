@@ -53,7 +53,7 @@ fn an_uplink_needs_redirects_and_xdp_on_the_way_to_every_node() {
     let basic = Card { features: Some(XdpFeatures(XdpFeatures::BASIC)), ..uplink.clone() };
     assert_eq!(reason(basic, &Facts::default()), "its driver cannot redirect frames from XDP");
     let facts = Facts { tunnel_links: [3].into(), ..Facts::default() };
-    assert_eq!(reason(uplink, &facts), "a node is reached by an interface without XDP");
+    assert!(reason(uplink, &facts).starts_with("the route to a node leads by "));
 }
 
 #[test]
