@@ -85,7 +85,7 @@ pub struct Host {
     pub ip4: Ipv4Addr,
     /// Its IPv6 address, in a /64.
     pub ip6: Ipv6Addr,
-    /// Link-layer address of the uplink.
+    /// Link-layer address of the uplink, unless that is an emulated card.
     pub mac: [u8; 6],
     /// The interface on the wire, with the addresses.
     pub uplink: &'static str,
@@ -221,9 +221,7 @@ impl Testbed {
                 // Any other machine's cards are not the test's.
                 let parameters = std::fs::read_to_string("/proc/cmdline").unwrap_or_default();
                 ensure!(parameters.contains(" MODULES="), "this test runs under `cargo xtask kernel --card`");
-                crate::netns::ip_in_root(&[format!("link set eth{card} netns {peer} name {uplink} up")])?;
-                // qemu's vmxnet3 forgets an address that it got while it was down.
-                host.ns.ip(&[format!("link set {uplink} address {mac}")])?;
+                host.take_card(&format!("eth{card}"))?;
                 continue;
             }
             // Born in its namespace, under its final name: nothing ever shows up elsewhere.
@@ -297,6 +295,21 @@ impl Host {
     /// The addresses of a node's public NIC.
     pub fn public(&self) -> [IpAddr; 2] {
         public(self.mac[5])
+    }
+
+    /// Unbinds and binds the driver of its emulated card, and sets up the new interface.
+    pub fn rebind_card(&self) -> Result<()> {
+        let about = self.ns.run(["ethtool", "--driver", self.uplink])?.stdout;
+        let device = about.lines().find_map(|line| line.strip_prefix("bus-info: ")).context("a card without a bus")?;
+        std::fs::write(format!("/sys/bus/pci/devices/{device}/driver/unbind"), device)?;
+        std::fs::write("/sys/bus/pci/drivers_probe", device)?;
+        self.take_card("eth0")?;
+        self.ns.ip(&self.address_lines())
+    }
+
+    /// The card keeps its own link-layer address: qemu's vmxnet3 returns to that whenever its driver resets it.
+    fn take_card(&self, name: &str) -> Result<()> {
+        crate::netns::ip_in_root(&[format!("link set {name} netns {} name {} up", self.ns.name(), self.uplink)])
     }
 
     fn address_lines(&self) -> Vec<String> {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use harness::clients::{Ping, ask, iperf3, ping};
 use harness::nodes::{NodeOptions, Nodes};
 use harness::{Netns, Plan, Testbed, Transport, Wire, servers};
+use serde_json::Value;
 
 use super::{IMAGE, TARGET, image, plan};
 
@@ -50,6 +51,22 @@ fn assert_traffic(nodes: &Nodes, tasks: &[Netns], mtu: u32) {
     }
 }
 
+/// The hook of each node's card, and its reason.
+fn hooks_of(nodes: &Nodes) -> [Value; 2] {
+    let status = |at: usize| nodes.nodes[at].meshctl(&["datapath", "status", "-o", "json"]).unwrap();
+    [0, 1].map(|at| serde_json::from_str::<Value>(&status(at)).unwrap()["hooks"][0].take())
+}
+
+/// At an MTU of 1500. virtio_net must be able to switch off the guest's offloads, and vmxnet3 has XDP since Linux 6.6.
+fn takes_xdp(ns: &Netns) -> bool {
+    let ethtool = |what| ns.run(["ethtool", what, "eth0"]).unwrap().stdout;
+    match ethtool("--driver").lines().next().unwrap() {
+        "driver: virtio_net" => !ethtool("--show-features").contains("rx-gro-hw: on [fixed]"),
+        "driver: vmxnet3" => !ns.run(["uname", "-r"]).unwrap().stdout.starts_with("6.1."),
+        _ => false,
+    }
+}
+
 #[test]
 #[ignore = "needs emulated cards: `cargo xtask test kernels --long`"]
 fn traffic_passes_real_drivers_before_and_after_their_mtu_rises() {
@@ -75,6 +92,12 @@ fn traffic_passes_real_drivers_before_and_after_their_mtu_rises() {
     let hosts: Vec<_> = nodes.bed.hosts().map(|host| host.ns.clone()).collect();
     let _servers: Vec<_> = tasks.iter().chain(&hosts).map(|ns| servers::iperf3(ns, IPERF).unwrap()).collect();
     assert_traffic(&nodes, &tasks, 1500);
+    let mut hooks = vec![hooks_of(&nodes)];
+
+    // The recovery that `doctor` names for a driver that keeps its program.
+    worker.host.rebind_card().unwrap();
+    assert_traffic(&nodes, &tasks, 1500);
+    hooks.push(hooks_of(&nodes));
 
     for host in &hosts {
         host.ip(&["link set eth0 mtu 9000".to_owned()]).unwrap();
@@ -86,7 +109,7 @@ fn traffic_passes_real_drivers_before_and_after_their_mtu_rises() {
     nodes.nodes[1].install(None).unwrap();
     patiently(&nodes, "the restarted daemon attaches its programs", |nodes| Ok(starts(nodes)? > before));
     assert_traffic(&nodes, &tasks, 9000);
-    for node in &nodes.nodes {
-        println!("{}", node.meshctl(&["datapath", "status"]).unwrap());
-    }
+    println!("{hooks:#?}\n{:#?}", hooks_of(&nodes));
+    let takes_xdp = takes_xdp(&hosts[1]);
+    assert!(hooks.iter().all(|[_, forced]| (forced["hook"] == "xdp") == takes_xdp));
 }
