@@ -81,5 +81,8 @@ numbered_enum! {
         EgressBanned = 36,
         /// The TTL or hop limit ran out between a task and the outside. The sender got an ICMP error.
         TtlExceeded = 37,
+        /// A segment of a task's connection arrived before the daemon had caught up with a new interface or a moved address.
+        /// The drop is silent, so the peer retransmits.
+        NotAttached = 38,
     }
 }

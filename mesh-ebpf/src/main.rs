@@ -27,6 +27,7 @@ mod from_container;
 mod from_esp;
 mod from_host;
 mod from_overlay;
+mod from_stack;
 mod from_underlay;
 mod headers;
 mod hop;
@@ -51,8 +52,10 @@ mod sockets;
 mod verdict;
 mod vxlan;
 
-use aya_ebpf::macros::{classifier, xdp};
-use aya_ebpf::programs::{TcContext, XdpContext};
+use aya_ebpf::bindings::sk_action::SK_PASS;
+use aya_ebpf::macros::{classifier, sk_lookup, socket_filter, xdp};
+use aya_ebpf::programs::{SkBuffContext, SkLookupContext, TcContext, XdpContext};
+use mesh_common::drop::DropReason;
 
 use crate::flow_cache::Miss;
 use crate::from_container::{Container, Outward};
@@ -135,6 +138,22 @@ fn names(ctx: TcContext) -> i32 {
     // A packet that cannot be parsed is not a DNS message.
     let _other = resolver::translate_port(&mut TcPacket::new(&ctx));
     TC_NEXT
+}
+
+/// The host's lookup of a listening socket: keeps the kernel from resetting the connection of a task.
+#[sk_lookup]
+#[inline(always)]
+fn socket_lookup(ctx: SkLookupContext) -> u32 {
+    from_stack::decide(&ctx);
+    SK_PASS
+}
+
+/// The filter of the socket that `socket_lookup` names.
+#[socket_filter]
+#[inline(always)]
+fn sink(_: SkBuffContext) -> i64 {
+    maps::count_drop(DropReason::NotAttached as u32);
+    0
 }
 
 #[panic_handler]

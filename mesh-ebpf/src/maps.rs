@@ -53,6 +53,8 @@ static LINKS: HashMap<u32, Link, { limits::LINKS as usize }, NO_PREALLOC> = Hash
 #[btf_map]
 static SERVICES: HashMap<ServiceKey, Service, { limits::SERVICES as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
+static LOST_PORTS: HashMap<ServiceKey, [u8; 2], { limits::SERVICES as usize }, NO_PREALLOC> = HashMap::new();
+#[btf_map]
 static TARGET_PORTS: HashMap<TargetKey, u16, { limits::TARGET_PORTS as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
 static GUESTS: LpmTrie<AclAddr, u32, { limits::GUESTS as usize }> = LpmTrie::new();
@@ -168,6 +170,13 @@ pub(crate) fn service(key: &ServiceKey) -> Option<&'static Service> {
         let key = &*(&raw const words).cast::<ServiceKey>();
         SERVICES.get(key)
     }
+}
+
+/// The target port of a TCP frontend whose address the node has just lost.
+#[inline(always)]
+pub(crate) fn lost_port(key: &ServiceKey) -> Option<[u8; 2]> {
+    // SAFETY: as in `vtep`.
+    unsafe { LOST_PORTS.get(key) }.copied()
 }
 
 /// The target port from before an update, in packet order; 0 if there is none.

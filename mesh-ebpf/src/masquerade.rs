@@ -215,11 +215,25 @@ fn refresh_external(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
     other.is_some_and(|other| other.orig_dst == headers.ip.src && other.orig_port == headers.transport.ports.src)
 }
 
+/// The key of the external entry of a packet to a SNAT port.
+#[inline(always)]
+fn reply_key(headers: &Headers) -> FlowKey {
+    let (ip, ports) = (&headers.ip, headers.transport.ports);
+    FlowKey { client: ip.src, ifindex: 0, client_port: ports.src, backend_port: ports.dst, proto: ip.proto }
+}
+
+/// Whether a flow holds the SNAT port of this packet. [`find_port`] does not look for a socket on such a port.
+#[inline(always)]
+pub(crate) fn expects_reply(headers: &Headers) -> bool {
+    let key = reply_key(headers);
+    let [high, low, rest] = key.words();
+    key.backend_port != UNUSABLE_PORT.to_be_bytes() && is_port_free(high, low, rest, key.proto.into()) == 0
+}
+
 /// Looks up the external entry of a packet to a SNAT port into `flow`.
 #[inline(never)]
 pub(crate) fn lookup_reply(headers: &Headers, flow: &mut FlowEntry) -> bool {
-    let (ip, ports) = (&headers.ip, headers.transport.ports);
-    let key = FlowKey { client: ip.src, ifindex: 0, client_port: ports.src, backend_port: ports.dst, proto: ip.proto };
+    let key = reply_key(headers);
     // An ICMP error does not count as a reply.
     let direction = if headers.is_icmp_error() { Direction::Original } else { Direction::Reply };
     let Some(found) = conntrack::update(&key, direction, headers.transport.tcp_flags) else { return false };

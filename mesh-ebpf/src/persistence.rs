@@ -4,7 +4,7 @@
 
 use mesh_common::counter::Counter;
 use mesh_common::endpoint::Endpoint;
-use mesh_common::flow::{Flow, FlowKey, SERVICE_ENTRY, state};
+use mesh_common::flow::{self, Flow, FlowKey, SERVICE_ENTRY, state};
 use mesh_common::header::proto;
 
 use crate::backend_selector::{self, Basis, Scope, Selection};
@@ -114,6 +114,14 @@ pub(crate) fn recorded_backend(headers: &Headers, frontend: &Frontend, backend_p
     let Some(mut set) = FlowSetRef::of(key_to(headers, backend_port).connection_hash()) else { return 0 };
     let way = set.find(&ByOrigDst { headers, backend_port, ingress: frontend.ingress });
     set.read(way).map_or(0, |flow| flow.backend)
+}
+
+/// Whether this node is the ingress node of an open connection to a published port with this target.
+#[inline(always)]
+pub(crate) fn is_open(headers: &Headers, backend_port: [u8; 2]) -> bool {
+    let Some(mut set) = FlowSetRef::of(key_to(headers, backend_port).connection_hash()) else { return false };
+    let way = set.find(&ByOrigDst { headers, backend_port, ingress: state::PUBLISHED | state::LOCAL_INGRESS });
+    set.read(way).is_some_and(|flow| !flow::is_closed(flow.state))
 }
 
 #[inline(always)]

@@ -3,7 +3,10 @@
 
 use core::ffi::c_void;
 
+use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::helpers::generated::{bpf_sk_lookup_tcp, bpf_sk_lookup_udp, bpf_sk_release};
+use aya_ebpf::macros::btf_map;
+use aya_ebpf::programs::SkLookupContext;
 use mesh_common::addr::Addr;
 use mesh_common::flow::FlowKey;
 use mesh_common::header::{Ports, proto};
@@ -12,8 +15,14 @@ use crate::headers::Headers;
 
 /// `BPF_F_CURRENT_NETNS`.
 const CURRENT_NETNS: u64 = u64::MAX;
+/// `AF_INET`.
+const FAMILY_V4: u32 = 2;
 /// The state of a listening socket.
 const TCP_LISTEN: u32 = 10;
+
+/// Not `PACKET_CTX`: the lookups of the other programs run `socket_lookup` in their midst.
+#[btf_map]
+static LOOKUP_SCRATCH: PerCpuArray<Headers, 1> = PerCpuArray::new();
 
 /// Addresses and ports of a packet.
 struct SocketTuple {
@@ -99,4 +108,39 @@ pub(crate) fn is_bound(packet: *mut c_void, own: Addr, ports: Ports, protocol: u
         bpf_sk_release(socket.cast());
         if own.is_v4() { bound4 != 0 } else { bound6 != 0 }
     }
+}
+
+/// Addresses and ports of the TCP segment for which the kernel looks for a listener; the other fields are zero.
+#[inline(always)]
+pub(crate) fn tcp_headers(ctx: &SkLookupContext) -> Option<&'static Headers> {
+    // SAFETY: the context is valid, and the element is this CPU's own. Volatile as in `is_bound`.
+    unsafe {
+        macro_rules! read {
+            ($($field:tt)*) => { (&raw const (*ctx.lookup).$($field)*).read_volatile() };
+        }
+        if read!(protocol) != u32::from(proto::TCP) {
+            return None;
+        }
+        // All are read before the choice, or the compiler would choose between their addresses.
+        let v4 = [read!(remote_ip4), read!(local_ip4)];
+        let remote = [read!(remote_ip6[0]), read!(remote_ip6[1]), read!(remote_ip6[2]), read!(remote_ip6[3])];
+        let local = [read!(local_ip6[0]), read!(local_ip6[1]), read!(local_ip6[2]), read!(local_ip6[3])];
+        let is_v4 = read!(family) == FAMILY_V4;
+        let headers = &mut *LOOKUP_SCRATCH.get_ptr_mut(0)?;
+        headers.ip.proto = proto::TCP;
+        (headers.ip.src, headers.ip.dst) = if is_v4 {
+            (Addr::v4(v4[0].to_ne_bytes()), Addr::v4(v4[1].to_ne_bytes()))
+        } else {
+            (of_words(remote), of_words(local))
+        };
+        // Only the local port is in host order.
+        headers.transport.ports =
+            Ports { src: read!(remote_port).to_ne_bytes(), dst: (read!(local_port) as u16).to_be_bytes() };
+        Some(headers)
+    }
+}
+
+#[inline(always)]
+fn of_words([a, b, c, d]: [u32; 4]) -> Addr {
+    Addr { halves: [u64::from(a) | u64::from(b) << 32, u64::from(c) | u64::from(d) << 32] }
 }

@@ -42,6 +42,7 @@ impl Loaded {
     fn new(pins: &Pins) -> Result<Self> {
         let mut ebpf = loader::load(pins).context("loading the object")?;
         attach::load(&mut ebpf).context("loading the programs")?;
+        mesh_daemon::datapath::reset_guard::load(&mut ebpf).context("loading the guard against resets")?;
         let maps = Maps::take(&mut ebpf).context("taking the maps")?;
         // New maps are empty.
         let loaded = Self { ebpf, maps, tables: Tables::default(), used: (0, 0) };

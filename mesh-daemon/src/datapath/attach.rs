@@ -141,7 +141,7 @@ pub struct AttachOptions {
     pub xdp: Vec<XdpRule>,
 }
 
-/// Loads every program.
+/// Loads every program that is attached to an interface.
 ///
 /// # Errors
 /// One is missing or refused.
@@ -179,7 +179,7 @@ pub(super) fn load_one(ebpf: &mut Ebpf, name: &'static str) -> Result<(), Attach
 
 /// The verifier stops with EAGAIN when a signal comes in, and each child that ends sends one. libbpf tries five times:
 /// too few beside tasks that come and go.
-fn retry(mut load: impl FnMut() -> Result<(), ProgramError>) -> Result<(), ProgramError> {
+pub(super) fn retry(mut load: impl FnMut() -> Result<(), ProgramError>) -> Result<(), ProgramError> {
     const MAX_ATTEMPTS: u32 = 20;
     let interrupted = |error: &ProgramError| match error {
         ProgramError::LoadError { io_error, .. } => io_error.raw_os_error() == Some(nix::libc::EAGAIN),

@@ -52,6 +52,10 @@ pub const CAPTURED: &str = "CAPTURED";
 pub const GENERATION: &str = "GENERATION";
 /// Path MTUs from ICMP errors. Not pinned: only the daemon that loaded the programs reads it.
 pub const PATH_MTUS: &str = "PATH_MTUS";
+/// The socket that drops the segments which the kernel would reset. Not pinned: the socket ends with the daemon.
+pub const SINK: &str = "SINK";
+/// The frontends of addresses that the node has just lost. Not pinned, like [`SINK`].
+pub const LOST_PORTS: &str = "LOST_PORTS";
 /// Versions of what cached actions depend on. Like the flow cache it is new with each load, and replaces the former pin.
 pub const CACHE_VERSIONS: &str = "CACHE_VERSIONS";
 /// Its name in the object.
@@ -68,7 +72,7 @@ pub enum MapsError {
     #[error("the eBPF object has no map {0}")]
     Missing(&'static str),
     /// It is not pinned.
-    #[error("failed to open the pinned map {}; is meshd running with this pin directory?", path.display())]
+    #[error("failed to open the pinned map {}; is meshd running with this pin directory? A node has maps once it is in a swarm", path.display())]
     Open {
         /// The pin.
         path: PathBuf,

@@ -38,6 +38,7 @@ mod program_log;
 pub mod reconcile;
 pub mod render;
 mod reserved;
+pub mod reset_guard;
 pub mod routes;
 pub mod sockets;
 pub mod status;

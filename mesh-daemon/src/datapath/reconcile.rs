@@ -28,6 +28,7 @@ use super::preflight::{Host, PreflightError};
 use super::program_log::{self, ProgramLog};
 use super::render::{Unresolved, render};
 use super::reserved::Reserved;
+use super::reset_guard::ResetGuard;
 use super::status::{self, Drains, Status};
 use super::tables::{Tables, plan};
 use super::xdp::{Hooks, Named};
@@ -85,6 +86,8 @@ pub struct Datapath {
     /// What the maps hold.
     tables: Tables,
     reserved: Reserved,
+    /// Absent if the kernel refused it.
+    reset_guard: Option<ResetGuard>,
     /// The inputs of the last render, if rendering them again would change nothing.
     settled: Option<(Desired, Facts)>,
     waiting: Vec<Unresolved>,
@@ -160,6 +163,7 @@ impl Datapath {
             legacy,
             observer,
             reserved: Reserved::of(&tables),
+            reset_guard: None,
             tables,
             settled: None,
             waiting: Vec::new(),
@@ -182,6 +186,8 @@ impl Datapath {
         names::pin(&mut datapath.ebpf, &datapath.pins)?;
         loopback::open(&datapath.pins.memory());
         datapath.apply(desired, facts).await?;
+        let failed = |error| warn!(error = chain(&error), "failed to guard against resets on new interfaces");
+        datapath.reset_guard = ResetGuard::attach(&mut datapath.ebpf).map_err(failed).ok();
         datapath.legacy = None;
         datapath.maps.rerank_flows()?;
         std::fs::create_dir_all(datapath.pins.in_use()).map_err(DatapathError::Pins)?;
@@ -249,6 +255,11 @@ impl Datapath {
         let changes = plan(&self.tables, &tables);
         if !changes.is_empty() {
             info!(changes = changes.len(), endpoints = tables.endpoints.len(), "updating maps");
+        }
+        if let Some(guard) = &mut self.reset_guard
+            && let Err(error) = guard.follow(&mut self.ebpf, &self.tables, &facts.lost_addresses)
+        {
+            warn!(error = chain(&error), "failed to guard the connections of a lost address");
         }
         self.maps.write(changes, &mut self.tables)?;
         self.reserved.follow(&self.tables);

@@ -1,12 +1,13 @@
 //! Egress from containers, and host-mode ports.
 
-use std::io;
-use std::net::{IpAddr, UdpSocket};
+use std::io::{self, Read as _, Write as _};
+use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use harness::clients::{Seen, ask};
 use harness::nodes::{Node, Nodes};
 use harness::{Host, Netns, Transport, servers};
+use nix::sys::signal::Signal;
 
 use super::{IMAGE, TARGET, agree, swarm, turn};
 
@@ -110,44 +111,75 @@ fn running_tasks_follow_the_mtu_of_the_default_route() {
     }
 }
 
-/// As `wg-quick down` and `up` do.
+#[track_caller]
+fn assert_hears(mut connection: &TcpStream, text: &str) {
+    connection.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    let mut heard = String::new();
+    while !heard.contains(text) {
+        let mut bytes = [0; 512];
+        let count = connection.read(&mut bytes).unwrap_or_else(|error| panic!("{connection:?}, {text}: {error}"));
+        assert!(count > 0, "closed after {heard:?}");
+        heard += &String::from_utf8_lossy(&bytes[..count]);
+    }
+}
+
+/// As `wg-quick down` and `up` do. The daemon is held up, so that segments arrive before its programs are there.
 #[test]
 fn connections_outlive_their_interface() {
-    use std::io::{Read as _, Write as _};
     let _turn = turn();
     let nodes = swarm(1, 1);
-    nodes.docker(0, &["service", "create", "-d", "--name", "web", "-p", &format!("8080:{TARGET}"), IMAGE]).unwrap();
-    let (task, node, client) = (only_task(&nodes, "web").1, nodes.nodes[0].ns(), &nodes.bed.clients[0].ns);
+    nodes.docker(0, &["service", "create", "-d", "--name", "web", "-p", &format!("8080:{OUTSIDE}"), IMAGE]).unwrap();
+    let (task, node, client) = (only_task(&nodes, "web").1, &nodes.nodes[0], &nodes.bed.clients[0].ns);
     let plug = || {
         let (own, peer) = ("address 02:00:00:00:78:01", "address 02:00:00:00:78:02");
-        client.ip(&[format!("link add vp {own} type veth peer name vp {peer} netns {}", node.name())]).unwrap();
-        for (ns, host) in [(client, 1), (node, 2)] {
-            ns.ip(&[format!("addr add 10.78.0.{host}/24 dev vp"), "link set vp up".to_owned()]).unwrap();
+        client.ip(&[format!("link add vp {own} type veth peer name vp {peer} netns {}", node.ns().name())]).unwrap();
+        for (ns, host) in [(node.ns(), 2), (client, 1)] {
+            let addresses = [format!("10.78.0.{host}/24"), format!("fd00:78::{host}/64 nodad")];
+            ns.ip(&addresses.map(|address| format!("addr add {address} dev vp"))).unwrap();
+            ns.ip(&["link set vp up".to_owned()]).unwrap();
         }
     };
     plug();
-    let _outside = servers::whoami(client, "outside", OUTSIDE).unwrap();
-    let ways = [(client, IpAddr::from([10, 78, 0, 2]), 8080), (&task, IpAddr::from([10, 78, 0, 1]), OUTSIDE)];
-    let are_open = |_: &Nodes| Ok(ways.iter().all(|(from, to, port)| ask(from, Transport::Tcp, *to, *port).is_ok()));
-    nodes.until("both connect", are_open).unwrap();
-    let connections =
-        ways.map(|(from, to, port)| from.enter(|| std::net::TcpStream::connect((to, port))).unwrap().unwrap());
-    node.ip(&["link del vp".to_owned()]).unwrap();
-    plug();
-    // Until the programs are attached, the node's kernel would reset them.
-    nodes.until("new connections work", are_open).unwrap();
-    for mut connection in connections {
-        connection.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-        connection.write_all(b"still there?\n").unwrap();
-        let mut heard = String::new();
-        while !heard.contains("still there?") {
-            let mut bytes = [0; 512];
-            let count = connection.read(&mut bytes).unwrap();
-            assert!(count > 0, "closed after {heard:?}");
-            heard += &String::from_utf8_lossy(&bytes[..count]);
-        }
+    let own = ["10.78.0.2", "fd00:78::2"].map(|ip| ip.parse::<IpAddr>().unwrap());
+    let inside = task.enter(|| TcpListener::bind(("::", OUTSIDE))).unwrap().unwrap();
+    let outside = client.enter(|| TcpListener::bind(("::", OUTSIDE))).unwrap().unwrap();
+    // Each with the end outside first.
+    let mut connections = Vec::new();
+    for ip in own {
+        let connect = |_: &Nodes| {
+            connections.push((client.enter(|| TcpStream::connect((ip, 8080)))??, inside.accept()?.0));
+            Ok(true)
+        };
+        nodes.until("the port answers", connect).unwrap();
     }
-    nodes.docker(0, &["service", "update", "-d", "--publish-rm", &TARGET.to_string(), "web"]).unwrap();
+    let egress = task.enter(|| TcpStream::connect(("10.78.0.1", OUTSIDE))).unwrap().unwrap();
+    connections.push((outside.accept().unwrap().0, egress));
+    let dropped = || {
+        let drops = node.dump("DROPS").unwrap();
+        drops.iter().find(|row| row["name"] == "NotAttached").unwrap()["count"].as_u64().unwrap()
+    };
+    for (word, notices_the_loss) in [("quickly", false), ("slowly", true)] {
+        let frontends = node.dump("SERVICES").unwrap().len();
+        if !notices_the_loss {
+            node.signal(Signal::SIGSTOP).unwrap();
+        }
+        node.ns().ip(&["link del vp".to_owned()]).unwrap();
+        if notices_the_loss {
+            nodes.until("its frontends are gone", |_| Ok(node.dump("SERVICES")?.len() == frontends - 2)).unwrap();
+            node.signal(Signal::SIGSTOP).unwrap();
+        }
+        plug();
+        for (connection, _) in &mut connections {
+            let before = dropped();
+            writeln!(connection, "{word}").unwrap();
+            nodes.until("the segment is dropped", |_| Ok(dropped() > before)).unwrap();
+        }
+        // Only connections of tasks are held.
+        assert!(client.enter(|| TcpStream::connect((own[0], 8080))).unwrap().is_err());
+        node.signal(Signal::SIGCONT).unwrap();
+        connections.iter().for_each(|(_, connection)| assert_hears(connection, word));
+    }
+    nodes.docker(0, &["service", "update", "-d", "--publish-rm", &OUTSIDE.to_string(), "web"]).unwrap();
     let refused = nodes.nodes[0].meshctl(&["network", "rm", "ingress"]).unwrap_err();
     assert!(format!("{refused:#}").contains("service update --force web"), "{refused:#}");
 }

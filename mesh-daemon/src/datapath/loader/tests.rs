@@ -12,13 +12,13 @@ use mesh_common::stats::TrafficStats;
 
 use super::OBJECT;
 use crate::datapath::maps::{
-    CACHE_VERSIONS_SECTION, CAPTURED, COUNTERS, DROPS, EVENTS, FLOWS, GENERATION, LIVE, NEW_FLOW_RATE, PACE, PATH_MTUS,
-    TALLIES, WATCH,
+    CACHE_VERSIONS_SECTION, CAPTURED, COUNTERS, DROPS, EVENTS, FLOWS, GENERATION, LIVE, LOST_PORTS, NEW_FLOW_RATE,
+    PACE, PATH_MTUS, SINK, TALLIES, WATCH,
 };
 use crate::datapath::tables::{SHAPES, Shape};
 
 /// Maps that only the programs use: never pinned, never opened by the daemon itself.
-const PRIVATE: [&str; 10] = [
+const PRIVATE: [&str; 11] = [
     "ADMISSIONS",
     "AYA_LOGS",
     "ERRORS",
@@ -27,6 +27,7 @@ const PRIVATE: [&str; 10] = [
     "FLOW_CACHE4",
     "FLOW_CACHE6",
     "FLOW_FILTER",
+    "LOOKUP_SCRATCH",
     NEW_FLOW_RATE,
     "PACKET_CTX",
 ];
@@ -43,6 +44,8 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     // Sized by the number of CPUs at load time.
     let buffers = Shape { key: 4, value: 4, capacity: 0 };
     shapes.insert(PATH_MTUS, Shape { key: 16, value: 4, capacity: limits::NODES });
+    shapes.insert(LOST_PORTS, Shape { key: 24, value: 2, capacity: limits::SERVICES });
+    shapes.insert(SINK, Shape { key: 4, value: 4, capacity: 1 });
     shapes.insert(CACHE_VERSIONS_SECTION, Shape { key: 4, value: size_of::<CacheVersions>() as u32, capacity: 1 });
     shapes.insert(GENERATION, Shape { key: 4, value: 8, capacity: 1 });
     shapes.extend([(TALLIES, traffic_stats), (WATCH, watch), (EVENTS, buffers), (CAPTURED, buffers)]);
