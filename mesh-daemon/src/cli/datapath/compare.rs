@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
 
+use super::super::columns::warn;
 use super::super::table::{self, Output, Row};
 use super::{interface_name, interface_number};
 use crate::datapath::Pins;
@@ -62,7 +63,7 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
     }
     let [tc, xdp] = samples.map(|samples| medians(&samples));
     if tc[0].min(xdp[0]) < MIN_SECONDS {
-        eprintln!("WARNING: the command ends within a second, too soon for a measurement");
+        warn("WARNING: the command ends within a second, too soon for a measurement");
     }
     let rows = [row("tc", tc), row("xdp", xdp), row("xdp/tc", std::array::from_fn(|at| xdp[at] / tc[at]))];
     table::to_stdout(|out| match args.output {
@@ -75,7 +76,7 @@ fn wait_for_hook(pins: &Pins, ifindex: u32, is_xdp: bool) -> Result<()> {
     let (begun, mut has_said) = (Instant::now(), false);
     while begun.elapsed() < SWITCH_TIMEOUT {
         if begun.elapsed() > PATIENCE && !std::mem::replace(&mut has_said, true) {
-            eprintln!("waiting for meshd to change the hook");
+            warn("waiting for meshd to change the hook");
         }
         // What the daemon has recorded for this request is forced exactly if it is for XDP.
         if let Some(choice) = xdp::choices(pins).remove(&ifindex).filter(|choice| choice.is_forced == is_xdp) {
