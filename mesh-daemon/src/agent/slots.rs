@@ -1,17 +1,27 @@
 //! Keeps a task from starting while an earlier task of its slot has processes on this node.
 //!
 //! The managers cannot know that: they may have given the node up, or have forgotten the task. A slot is known by its
-//! name, such as `db.1`, so the rule also holds between a removed service and a new one with its name. A task that is being removed also
-//! holds up any other that writes to one of its volumes or directories.
+//! name, such as `db.1`, so the rule also holds between a removed service and a new one with its name. A stopping task
+//! also holds up all that write to its [`Places`], unless its own service goes on using them here: then they are shared
+//! on purpose.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use tokio::sync::watch;
 
 use crate::model::assignment::AssignedTask;
 use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
+use crate::model::places::Places;
 use crate::model::state::TaskState;
+use crate::model::task::Task;
+use crate::runtime::{ContainerId, Runtime};
+
+/// Maximum wait for the links in a path to be followed, which hangs while a share's server is away.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The occupied slots of this node.
 #[derive(Default)]
@@ -19,26 +29,42 @@ pub(super) struct Slots(watch::Sender<Occupants>);
 
 #[derive(Default)]
 struct Occupants {
-    /// The slot of each task that may have processes.
-    slots: BTreeMap<TaskId, String>,
+    /// The slot and the places of each task that may have processes.
+    slots: BTreeMap<TaskId, (String, Places)>,
     /// The tasks that are to run. These share a slot on purpose, as in a start-first update.
     wanted: BTreeSet<TaskId>,
-    /// The tasks that are assigned, and not being removed.
-    kept: BTreeSet<TaskId>,
-    /// The specs of the tasks that write files, and are assigned or in a slot.
-    writers: BTreeMap<TaskId, ContainerSpec>,
+    /// The tasks with the same service and places as a wanted one.
+    carried_on: BTreeSet<TaskId>,
 }
 
 impl Occupants {
     /// A task that keeps this one out of the slot.
-    fn in_the_way(&self, task: TaskId, slot: &str) -> Option<TaskId> {
-        let shares_files = |other| {
-            let specs = self.writers.get(&task).zip(self.writers.get(other));
-            !self.kept.contains(other) && specs.is_some_and(|(own, its)| own.writes_with(its))
-        };
+    fn in_the_way(&self, task: TaskId, slot: &str, places: &Places) -> Option<TaskId> {
         let mut unwanted = self.slots.iter().filter(|(other, _)| **other != task && !self.wanted.contains(other));
-        unwanted.find(|(other, its)| *its == slot || shares_files(*other)).map(|(other, _)| *other)
+        let found = unwanted.find(|(other, (its_slot, its_places))| {
+            its_slot == slot || (!self.carried_on.contains(other) && its_places.overlap(places))
+        });
+        found.map(|(other, _)| *other)
     }
+}
+
+/// The places of a container, also behind their links. `spec` stands in if the runtime has not recorded one.
+pub(super) async fn places_of(runtime: &dyn Runtime, container: &ContainerId, spec: ContainerSpec) -> Places {
+    let assigned = spec.places();
+    let spelt = runtime.details(container, spec).await.map_or(assigned, |details| details.places);
+    if !spelt.0.iter().any(|place| place.is_absolute()) {
+        return spelt;
+    }
+    let paths = spelt.0.clone();
+    let resolved = tokio::task::spawn_blocking(move || Places(paths.into_iter().flat_map(spellings).collect()));
+    tokio::time::timeout(RESOLVE_TIMEOUT, resolved).await.ok().and_then(Result::ok).unwrap_or(spelt)
+}
+
+/// A place and its real path. Nothing for a socket or a character device, which hold no files.
+fn spellings(place: PathBuf) -> Vec<PathBuf> {
+    let Some(real) = place.is_absolute().then(|| place.canonicalize().ok()).flatten() else { return vec![place] };
+    let holds_nothing = real.metadata().is_ok_and(|it| it.file_type().is_socket() || it.file_type().is_char_device());
+    if holds_nothing { Vec::new() } else { vec![place, real] }
 }
 
 /// The slot in the name of a task: `db.1` of `db.1.<id>`.
@@ -48,34 +74,33 @@ fn slot_of(task_name: &str) -> &str {
 
 impl Slots {
     /// Records a task regardless of others: one that an earlier daemon has started, or that starts first.
-    pub(super) fn occupy(&self, task: TaskId, name: &str) {
-        self.0.send_modify(|all| drop(all.slots.insert(task, slot_of(name).to_owned())));
+    pub(super) fn occupy(&self, task: TaskId, name: &str, places: Places) {
+        self.0.send_modify(|all| drop(all.slots.insert(task, (slot_of(name).to_owned(), places))));
     }
 
     /// Notes which tasks are wanted. Call it before their runners learn of the same assignments.
     pub(super) fn follow(&self, tasks: &BTreeMap<TaskId, AssignedTask>) {
         let all = || tasks.values().map(|assigned| &assigned.task);
-        let wanted = all().filter(|task| task.desired_state <= TaskState::Complete && !task.status.state.is_terminal());
+        let wanted =
+            || all().filter(|task| task.desired_state <= TaskState::Complete && !task.status.state.is_terminal());
+        let use_of = |task: &Task| (task.service_id, task.spec.container.places());
+        let uses: BTreeSet<_> = wanted().map(use_of).collect();
         self.0.send_modify(|occupants| {
-            occupants.wanted = wanted.map(|task| task.id).collect();
-            occupants.kept = all().filter(|task| task.desired_state < TaskState::Remove).map(|task| task.id).collect();
-            occupants.writers.retain(|task, _| tasks.contains_key(task) || occupants.slots.contains_key(task));
-            for task in all().filter(|task| task.spec.container.writes_shared_files()) {
-                occupants.writers.entry(task.id).or_insert_with(|| task.spec.container.clone());
-            }
+            occupants.wanted = wanted().map(|task| task.id).collect();
+            occupants.carried_on = all().filter(|task| uses.contains(&use_of(task))).map(|task| task.id).collect();
         });
     }
 
     /// Occupies a slot once no unwanted task is in it. `waits` is told of each task that is in the way. A task that is
     /// not wanted itself never enters, because its successor may be there already.
-    pub(super) async fn enter(&self, task: TaskId, name: &str, waits: impl Fn(TaskId)) {
+    pub(super) async fn enter(&self, task: TaskId, name: &str, places: &Places, waits: impl Fn(TaskId)) {
         let (mut changes, mut told, slot) = (self.0.subscribe(), None, slot_of(name));
         loop {
             let mut before = None;
             let has_entered = self.0.send_if_modified(|all| {
-                before = all.in_the_way(task, slot);
+                before = all.in_the_way(task, slot, places);
                 let enters = before.is_none() && all.wanted.contains(&task);
-                all.slots.extend(enters.then(|| (task, slot.to_owned())));
+                all.slots.extend(enters.then(|| (task, (slot.to_owned(), places.clone()))));
                 enters
             });
             if has_entered {

@@ -18,6 +18,7 @@ use crate::model::assignment::{AssignedTask, Assignments};
 use crate::model::container::{ConfigReference, FileTarget};
 use crate::model::id::{ConfigId, TaskId};
 use crate::model::payload::{Config, Payload, PayloadId, PayloadSpec};
+use crate::model::places::Places;
 use crate::model::state::TaskState;
 use crate::model::task::{Task, TaskSpec, TaskStatus};
 
@@ -174,7 +175,7 @@ fn reports_fit_into_messages() {
 async fn a_task_enters_its_slot_once_the_unwanted_ones_have_left_it() {
     use futures_util::FutureExt as _;
     let (slots, id) = (super::slots::Slots::default(), TaskId::from_u128);
-    let enters = |number, name| slots.enter(id(number), name, |_| {}).now_or_never().is_some();
+    let enters = |number, name| slots.enter(id(number), name, &Places::default(), |_| {}).now_or_never().is_some();
     let mut tasks: BTreeMap<_, _> = (1..=4).map(|number| (id(number), task(number))).collect();
     slots.follow(&tasks);
     assert!(enters(1, "db.1.a") && enters(2, "db.1.b"), "both are wanted");
@@ -189,26 +190,32 @@ async fn a_task_enters_its_slot_once_the_unwanted_ones_have_left_it() {
 }
 
 #[tokio::test]
-async fn a_removed_task_holds_up_those_that_write_to_its_volume() {
-    use crate::model::container::{Mount, MountKind};
+async fn a_stopping_task_holds_up_the_writers_of_a_volume_that_its_service_has_left() {
     use futures_util::FutureExt as _;
     let (slots, id) = (super::slots::Slots::default(), TaskId::from_u128);
-    let enters = |number, name| slots.enter(id(number), name, |_| {}).now_or_never().is_some();
-    let writer = |(number, source): (u128, &str)| {
-        let (mut assigned, source) = (task(number), source.to_owned());
-        let mount = Mount { kind: MountKind::Volume, source, ..Mount::default() };
+    let writer = |(number, service, source): (u128, u128, &str)| {
+        let mut assigned = task(number);
+        assigned.task.service_id = Some(crate::model::id::ServiceId::from_u128(service));
+        let mount = crate::model::container::Mount { source: source.to_owned(), ..Default::default() };
         assigned.task.spec.container.mounts.push(mount);
         (id(number), assigned)
     };
-    let mut tasks = BTreeMap::from([(1, "data"), (2, "data"), (3, "data"), (4, "other")].map(writer));
+    let enters = |number, name, volume: &str| {
+        slots.enter(id(number), name, &Places(vec![volume.into()]), |_| {}).now_or_never().is_some()
+    };
+    let others = [(3, 3, "data"), (4, 4, "data"), (5, 5, "other")];
+    let mut tasks: BTreeMap<_, _> = [(1, 1, "data"), (2, 1, "data")].into_iter().chain(others).map(writer).collect();
     slots.follow(&tasks);
-    assert!(enters(1, "db.1.a"));
+    assert!(enters(1, "db.1.a", "data"));
     tasks.get_mut(&id(1)).unwrap().task.desired_state = TaskState::Shutdown;
     slots.follow(&tasks);
-    assert!(enters(2, "backup.1.b"), "services may share a volume on purpose");
-    tasks.remove(&id(1));
+    assert!(enters(3, "backup.1.c", "data"), "services may share a volume on purpose");
+    tasks.extend([writer((2, 1, "new"))]);
     slots.follow(&tasks);
-    assert!(!enters(3, "pg.1.c") && enters(4, "web.1.d"));
+    assert!(!enters(4, "pg.1.d", "data"), "the service was updated");
+    tasks.retain(|task, _| *task > id(2));
+    slots.follow(&tasks);
+    assert!(!enters(4, "pg.1.d", "data") && enters(5, "web.1.e", "other"), "the service was removed");
     slots.release(id(1));
-    assert!(enters(3, "pg.1.c"));
+    assert!(enters(4, "pg.1.d", "data"));
 }

@@ -3,14 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::slots;
 use super::task::{Shared, TaskCommand, TaskRunner};
 use crate::model::assignment::AssignedTask;
+use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
-use crate::runtime::{ContainerId, RuntimeError, State};
+use crate::runtime::{ContainerId, RuntimeError, State, Status};
 use crate::supervisor::Supervisor;
 
 /// The label of a container with the name of its task.
@@ -30,11 +33,8 @@ impl Worker {
     /// Lists the existing containers for adoption.
     pub(super) async fn new(shared: Arc<Shared>, supervisor: Supervisor) -> Result<Self, RuntimeError> {
         let found = shared.runtime.list().await?;
-        for status in found.iter().filter(|status| !matches!(status.state, State::Exited(_))) {
-            if let (Some(task), Some(name)) = (status.task, status.labels.get(TASK_NAME_LABEL)) {
-                shared.slots.occupy(task, name);
-            }
-        }
+        let unended = found.iter().filter(|status| !matches!(status.state, State::Exited(_)));
+        join_all(unended.map(|status| occupy(&shared, status)).collect::<Vec<_>>()).await;
         let found = found.into_iter().filter_map(|status| Some((status.task?, (status.id, status.state)))).collect();
         Ok(Self { shared, supervisor, runners: BTreeMap::new(), running: JoinSet::new(), found })
     }
@@ -113,6 +113,14 @@ impl Worker {
             Some(Err(_)) => {}
             None => std::future::pending().await,
         }
+    }
+}
+
+/// Records a container of an earlier daemon in its slot.
+async fn occupy(shared: &Shared, status: &Status) {
+    if let (Some(task), Some(name)) = (status.task, status.labels.get(TASK_NAME_LABEL)) {
+        let places = slots::places_of(&*shared.runtime, &status.id, ContainerSpec::default()).await;
+        shared.slots.occupy(task, name, places);
     }
 }
 

@@ -8,11 +8,12 @@ use jiff::Timestamp;
 
 use super::action::Action;
 use super::allocator::Allocator;
-use super::orchestrator::{Orchestrator, later};
+use super::orchestrator::{Orchestrator, is_left_behind, later};
 use super::scheduler::{Decision, decide};
 use super::standalone;
 use super::task_ids::Ids;
 use crate::model::cluster::Cluster;
+use crate::model::container::ContainerSpec;
 use crate::model::id::{NodeId, ServiceId, TaskId};
 use crate::model::node::NodeState;
 use crate::model::service::{Endpoint, Service};
@@ -100,6 +101,12 @@ impl Controllers {
             }
             AnyObject::Service(service) => {
                 self.dirty.services.insert(service.id);
+                // A rollback takes back the places that others wait for.
+                if let Event::Changed { before: AnyObject::Service(before), .. } = event
+                    && before.spec.task.container.mounts != service.spec.task.container.mounts
+                {
+                    self.mark_heirs(view, &service.spec.task.container);
+                }
                 if let (Event::Removed(_), Some(allocator)) = (event, &mut self.allocator) {
                     allocator.free_service(service.id);
                     self.dirty.freed = true;
@@ -131,16 +138,20 @@ impl Controllers {
         let ended = task.status.state.is_terminal() || matches!(event, Event::Removed(_));
         let had_ended = before.is_some_and(|before| before.status.state.is_terminal())
             || (matches!(event, Event::Removed(_)) && task.status.state.is_terminal());
-        // So does one that writes to the same files.
-        let is_of_removed = task.service_id.is_some_and(|id| view.services().get(id).is_none());
-        if ended && !had_ended && is_of_removed && task.spec.container.writes_shared_files() {
-            let heirs = view.services().iter().filter(|it| it.spec.task.container.writes_with(&task.spec.container));
-            self.dirty.services.extend(heirs.map(|service| service.id));
+        if ended && !had_ended && is_left_behind(view, task) {
+            self.mark_heirs(view, &task.spec.container);
         }
         if let Some(allocator) = self.allocator.as_mut().filter(|_| ended && !had_ended) {
             allocator.free_task(task.id);
             self.dirty.freed = true;
         }
+    }
+
+    /// Marks the services that may wait for the places of this container.
+    fn mark_heirs(&mut self, view: &Tables, container: &ContainerSpec) {
+        let places = container.places();
+        let heirs = view.services().iter().filter(|service| service.spec.task.container.places().overlap(&places));
+        self.dirty.services.extend(heirs.map(|service| service.id));
     }
 
     /// Plans the actions for all dirty objects.

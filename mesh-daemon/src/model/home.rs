@@ -127,27 +127,6 @@ impl Service {
     }
 }
 
-impl ContainerSpec {
-    /// Whether the container can write files that another task may see.
-    #[must_use]
-    pub fn writes_shared_files(&self) -> bool {
-        self.written_sources().next().is_some()
-    }
-
-    /// The named volumes and bind mounts that the container can write to.
-    pub fn written_sources(&self) -> impl Iterator<Item = &str> {
-        let is_shared =
-            |mount: &Mount| matches!(mount.kind, MountKind::Volume | MountKind::Bind) && !mount.source.is_empty();
-        self.mounts.iter().filter(move |mount| is_shared(mount) && !mount.read_only).map(|mount| mount.source.as_str())
-    }
-
-    /// Whether both can write to one volume or directory, if they see the same disks.
-    #[must_use]
-    pub fn writes_with(&self, other: &Self) -> bool {
-        self.written_sources().any(|source| other.written_sources().any(|its| its == source))
-    }
-}
-
 /// Of the volumes with a device only a bound directory is local. A share or a disk has the data on any node that can
 /// mount it, and a tmpfs keeps none.
 fn is_local_volume(mount: &Mount) -> bool {

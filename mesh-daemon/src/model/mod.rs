@@ -35,6 +35,7 @@ pub mod meta;
 pub mod network;
 pub mod node;
 pub mod payload;
+pub mod places;
 pub mod ports;
 pub mod problem;
 pub mod resources;

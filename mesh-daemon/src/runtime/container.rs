@@ -20,6 +20,7 @@ use crate::model::container::{ContainerSpec, FileTarget, Mount};
 use crate::model::id::TaskId;
 use crate::model::meta::Labels;
 use crate::model::payload::Payload;
+use crate::model::places::Places;
 use crate::model::resources::ResourceRequirements;
 use crate::model::task::LogDriver;
 
@@ -82,6 +83,8 @@ pub struct Details {
     pub image_volumes: Vec<String>,
     /// The mounts of spec and image, each with its path on the host. Anonymous volumes have their generated names.
     pub mounts: Vec<(Mount, PathBuf)>,
+    /// Where it can write files that others may see.
+    pub places: Places,
     /// The time of the latest start.
     pub started: Option<Timestamp>,
     /// The container's files on the host.

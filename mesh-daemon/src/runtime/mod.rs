@@ -171,7 +171,7 @@ pub trait Runtime: Send + Sync {
     /// Returns a container's effective configuration. `assigned` stands in if the runtime has not recorded the spec. With an
     /// engine, the API proxies the request instead.
     fn details<'a>(&'a self, _: &'a ContainerId, assigned: ContainerSpec) -> RuntimeFuture<'a, Details> {
-        Box::pin(std::future::ready(Ok(Details { spec: assigned, ..Details::default() })))
+        Box::pin(std::future::ready(Ok(Details { places: assigned.places(), spec: assigned, ..Details::default() })))
     }
 
     /// Streams a container's logs.

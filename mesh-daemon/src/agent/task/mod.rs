@@ -21,7 +21,7 @@ use super::container::container;
 use super::payloads::Payloads;
 use super::readiness::until_listening;
 use super::reporter::StatusReporter;
-use super::slots::Slots;
+use super::slots::{self, Slots};
 use super::snapshot::AgentSnapshot;
 use super::throttle::{Permit, Throttle};
 use super::veth::{VethManager, VethSpec};
@@ -30,6 +30,7 @@ use crate::model::assignment::{Announcement, AssignedTask};
 use crate::model::cidr::Cidr;
 use crate::model::clock::Clock;
 use crate::model::id::{ServiceId, TaskId};
+use crate::model::places::Places;
 use crate::model::service::Port;
 use crate::model::state::TaskState;
 use crate::model::task::{ContainerStatus, RestartCondition, TaskStatus};
@@ -126,6 +127,8 @@ pub(super) struct TaskRunner {
     run: u32,
     veth_specs: Vec<VethSpec>,
     container: Option<ContainerId>,
+    /// Where the prepared container can write.
+    places: Places,
     pid: u32,
     /// The task's host-mode ports.
     ports: Vec<Port>,
@@ -150,6 +153,7 @@ impl TaskRunner {
             run: 0,
             veth_specs: Vec::new(),
             container: None,
+            places: Places::default(),
             pid: 0,
             ports: Vec::new(),
             pinned_link: None,
@@ -323,7 +327,10 @@ impl TaskRunner {
             prepared = shared.runtime.prepare(&container) => prepared,
             end = self.until_shutdown_desired() => return Err(end),
         };
-        self.container = Some(prepared.map_err(|error| rejected(chain(&error)))?);
+        let id = self.container.insert(prepared.map_err(|error| rejected(chain(&error)))?);
+        if container.spec.writes_shared_files() {
+            self.places = slots::places_of(&*shared.runtime, id, container.spec.clone()).await;
+        }
         self.check_succession(assigned, &container).await
     }
 

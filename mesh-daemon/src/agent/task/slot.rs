@@ -32,9 +32,9 @@ impl TaskRunner {
 
     /// Waits until the slot's earlier tasks have no processes on this node.
     pub(super) async fn enter_slot(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
-        let (shared, name) = (Arc::clone(&self.shared), assigned.task.name());
+        let (shared, name, places) = (Arc::clone(&self.shared), assigned.task.name(), self.places.clone());
         if assigned.task.starts_first {
-            shared.slots.occupy(self.id, &name);
+            shared.slots.occupy(self.id, &name, places);
             return Ok(());
         }
         let (id, ready) = (self.id, self.status(TaskState::Ready, "prepared", "", 0));
@@ -43,7 +43,7 @@ impl TaskRunner {
             shared.reporter.put(id, TaskStatus { err, ..ready.clone() });
         };
         tokio::select! {
-            () = shared.slots.enter(id, &name, waits) => Ok(()),
+            () = shared.slots.enter(id, &name, &places, waits) => Ok(()),
             end = self.until_shutdown_desired() => Err(end),
         }
     }

@@ -30,7 +30,7 @@ use jiff::Timestamp;
 use self::reservations::Reservations;
 use self::slot::{NodeFit, Slot, SlotId, node_fit};
 use self::succession::Start;
-pub(super) use self::succession::later;
+pub(super) use self::succession::{is_left_behind, later};
 use super::action::Action;
 use super::task_ids::{Ids, TaskIds};
 use crate::model::id::{ServiceId, TaskId};
@@ -63,8 +63,8 @@ impl Plan {
 struct Context<'a> {
     view: &'a Tables,
     slots: &'a BTreeMap<SlotId, Slot>,
-    /// The tasks of removed services, once they are needed.
-    of_removed: OnceCell<Vec<Arc<Task>>>,
+    /// The tasks of other services that these slots may follow, once they are needed.
+    inherited: OnceCell<Vec<Arc<Task>>>,
     reservations: Reservations,
     /// The slots that get a task in this plan.
     refilled: BTreeSet<SlotId>,
@@ -146,8 +146,8 @@ impl Orchestrator {
         let mut slots = slot::slots(view, service);
         homes::plan(view, service, &slots, &mut plan);
         surplus::plan(view, service, &mut slots, &mut plan);
-        let (of_removed, reservations, refilled) = Default::default();
-        let mut context = Context { view, slots: &slots, of_removed, reservations, refilled, ids: &mut self.ids, now };
+        let (inherited, reservations, refilled) = Default::default();
+        let mut context = Context { view, slots: &slots, inherited, reservations, refilled, ids: &mut self.ids, now };
         let staying = match service.spec.mode {
             ServiceMode::Replicated { replicas } => {
                 replicated::plan(&mut context, service, &slots, replicas, &mut plan)

@@ -9,6 +9,7 @@ use super::slot::{Slot, SlotId, is_finished, is_live};
 use super::{Context, is_lost};
 use crate::model::id::TaskId;
 use crate::model::node::NodeState;
+use crate::model::places::Places;
 use crate::model::service::Service;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
@@ -34,7 +35,7 @@ impl Context<'_> {
     pub(super) fn start(&self, service: &Service, slot: &Slot, task: &Task) -> Start {
         // A task that has kept an earlier spec also follows the cancelled tasks of later ones.
         let cancelled = slot.tasks.iter().filter(|other| !is_live(other));
-        let before = slot.before(task).chain(cancelled).chain(self.of_removed(service, slot.slot_id));
+        let before = slot.before(task).chain(cancelled).chain(self.inherited(service, slot.slot_id));
         // A live one that has ended may be restarted.
         let before = before.filter(|before| is_live(before) || may_run(self.view, before));
         let stopped = before.map(|before| self.given_up(before, task));
@@ -56,7 +57,7 @@ impl Context<'_> {
     /// Whether a task of the slot may still have processes.
     pub(super) fn is_occupied(&self, service: &Service, slot_id: SlotId) -> bool {
         let own = self.slots.get(&slot_id).into_iter().flat_map(|slot| &slot.tasks);
-        own.chain(self.of_removed(service, slot_id)).any(|task| may_run(self.view, task))
+        own.chain(self.inherited(service, slot_id)).any(|task| may_run(self.view, task))
     }
 
     /// When `task` stops waiting for a predecessor that does not end. One that may write files is never given up, and
@@ -76,26 +77,41 @@ impl Context<'_> {
         }
     }
 
-    /// The tasks of removed services that write to the same volume or directory, or that are in this slot of a service with the same
-    /// name. Finding them takes a scan, so only services that write files look for them.
-    fn of_removed(&self, service: &Service, slot_id: SlotId) -> impl Iterator<Item = &Arc<Task>> {
-        let (name, container) = (&service.spec.annotations.name, &service.spec.task.container);
-        let is_removed = |task: &&Arc<Task>| task.service_id.is_some_and(|id| self.view.services().get(id).is_none());
-        let all = self.of_removed.get_or_init(|| match container.writes_shared_files() {
-            true => self.view.tasks().iter().filter(is_removed).cloned().collect(),
-            false => Vec::new(),
+    /// The tasks of other services that the slot follows: those in this slot of a removed service with the same name, and those
+    /// that write to a place which their service has left to this one. Finding them takes a scan, so only writers look for them.
+    fn inherited(&self, service: &Service, slot_id: SlotId) -> impl Iterator<Item = &Arc<Task>> {
+        let (name, places) = (&service.spec.annotations.name, service.spec.task.container.places());
+        let is_namesake = move |task: &Task| task.service_name == *name;
+        let is_left = |task: &Task| is_left_behind(self.view, task) && task.spec.container.places().overlap(&places);
+        let all = self.inherited.get_or_init(|| {
+            let tasks = (!places.0.is_empty()).then(|| self.view.tasks().iter()).into_iter().flatten();
+            let of_others = tasks.filter(|task| task.service_id.is_some_and(|id| id != service.id));
+            of_others.filter(|task| is_namesake(task) || is_left(task)).cloned().collect()
         });
         let is_in_slot = move |task: &Task| match slot_id {
             SlotId::Slot(number) => task.slot == number,
             SlotId::Node(node) => task.node_id == Some(node),
         };
-        // A slot that has run shared the files on purpose, as with a socket of the host, and must not depend on another service.
-        let own = self.slots.get(&slot_id).into_iter().flat_map(|slot| &slot.tasks);
-        let is_new = !own.map(|task| task.status.state).any(|it| it >= TaskState::Running && it != TaskState::Rejected);
+        // A slot that has run there shared the place on purpose, as a socket of the host, and must not depend on another service.
+        let own = move || self.slots.get(&slot_id).into_iter().flat_map(|slot| &slot.tasks);
+        let has_run =
+            |own: &&Arc<Task>| own.status.state >= TaskState::Running && own.status.state != TaskState::Rejected;
+        let is_new_at = move |its: &Places| !own().filter(has_run).any(|own| own.spec.container.places().overlap(its));
         all.iter().filter(move |task| {
-            (task.service_name == *name && is_in_slot(task)) || (is_new && task.spec.container.writes_with(container))
+            let its = task.spec.container.places();
+            (is_namesake(task) && is_in_slot(task)) || (its.overlap(&places) && is_new_at(&its))
         })
     }
+}
+
+/// Whether the task writes to a place that its service no longer wants it at: after a removal, a scaling or an update of mounts.
+pub(in crate::manager) fn is_left_behind(view: &Tables, task: &Task) -> bool {
+    let container = &task.spec.container;
+    let has_left = |id| {
+        let service = view.services().get(id).filter(|_| task.desired_state < TaskState::Remove);
+        service.is_none_or(|service| service.spec.task.container.places() != container.places())
+    };
+    container.writes_shared_files() && task.service_id.is_some_and(has_left)
 }
 
 /// Whether the task may have processes on a node that can be asked to stop them.

@@ -92,6 +92,19 @@ fn a_task_of_a_removed_service_is_awaited_by_whichever_writes_to_its_volume() {
 }
 
 #[test]
+fn a_task_is_awaited_by_the_service_that_takes_over_its_volume_after_an_update() {
+    let mut world = hanging(volume);
+    let (old, mut spec) = (world.running()[0].id, world.store.view().services().get(SERVICE).unwrap().spec.clone());
+    spec.annotations.name = "heir".to_owned();
+    world.change(|spec| spec.task.container.mounts[0].source = "elsewhere".to_owned());
+    world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), spec.clone())));
+    skip(&mut world, 3600);
+    assert_eq!((processes(&world), world.running().len()), (1, 0));
+    world.end(old, TaskState::Shutdown);
+    assert_eq!(world.running().len(), 2);
+}
+
+#[test]
 fn a_global_task_waits_for_the_one_that_its_returning_node_still_runs() {
     let mut world = hanging(|spec| spec.mode = ServiceMode::Global);
     world.on_node(1, |node| node.status.state = NodeState::Down);

@@ -5,10 +5,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::state_dir::{self, Running, StateDir};
-use super::volumes::Volumes;
-use super::{bundle, logs};
+use super::volumes::{DATA, Volumes};
+use super::{bundle, logs, mounting};
 use crate::model::container::{ContainerSpec, Healthcheck, Mount};
 use crate::model::meta::Labels;
+use crate::model::places::Places;
 use crate::runtime::images::{ImageConfig, ImageHealthcheck};
 use crate::runtime::{Container, Details, HostPaths, RuntimeError};
 
@@ -47,7 +48,19 @@ pub(super) fn read(directory: &StateDir, volumes: &Volumes, assigned: ContainerS
     };
     let started = state_dir::read_if_valid::<Running>(&directory.running()).map(|running| running.since);
     let security = bundle::security(&state_dir::read_if_valid(&directory.configuration()).unwrap_or_default());
-    Details { spec, image_volumes, mounts, started, paths, security }
+    Details { places: places(directory, &spec), spec, image_volumes, mounts, started, paths, security }
+}
+
+/// The places of the spec, and where the node keeps its volumes.
+fn places(directory: &StateDir, spec: &ContainerSpec) -> Places {
+    let mut places = spec.places();
+    for volume in mounting::volumes_of(directory).unwrap_or_default() {
+        if spec.mounts.iter().any(|mount| mount.is_at(&volume.target) && mount.is_passed_on() && !mount.read_only) {
+            places.0.push(volume.volume.join(DATA).join(&volume.subpath));
+            places.add_device(&volume.options, &volume.subpath);
+        }
+    }
+    places
 }
 
 /// The mounts of the spec; none if the file is missing or damaged.

@@ -1,0 +1,77 @@
+//! The places to which a container can write and which others may see: named volumes, host directories and devices.
+
+use std::path::{Path, PathBuf};
+
+use super::container::{ContainerSpec, Mount, MountKind};
+use super::meta::Labels;
+
+/// A volume is a relative path that begins with its name. The others are paths of the host, or a share's `device`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Places(pub Vec<PathBuf>);
+
+impl Places {
+    /// Whether a file can be in both. The host's root does not count, because agents mount it beside every service.
+    #[must_use]
+    pub fn overlap(&self, other: &Self) -> bool {
+        let holds = |outer: &Path, inner: &Path| outer.parent().is_some() && inner.starts_with(outer);
+        self.0.iter().any(|own| other.0.iter().any(|its| holds(own, its) || holds(its, own)))
+    }
+
+    /// Adds the directory, disk or share that the options of a volume name.
+    pub fn add_device(&mut self, options: &Labels, subpath: &str) {
+        let device = options.get("device").filter(|device| device.contains(['/', '=']));
+        self.0.extend(device.map(|device| Path::new(device).join(subpath)));
+    }
+}
+
+impl ContainerSpec {
+    /// Whether the container can write files that another task may see.
+    #[must_use]
+    pub fn writes_shared_files(&self) -> bool {
+        self.shared_writable_mounts().next().is_some()
+    }
+
+    /// The places as the spec spells them. Only a node can follow links, or knows the options stored with a volume.
+    #[must_use]
+    pub fn places(&self) -> Places {
+        let mut places = Places::default();
+        for mount in self.shared_writable_mounts() {
+            let subpath = mount.volume.as_ref().map_or("", |volume| &volume.subpath);
+            places.0.push(Path::new(&mount.source).join(subpath));
+            if let Some(volume) = &mount.volume {
+                places.add_device(&volume.driver_options, subpath);
+            }
+        }
+        places
+    }
+
+    fn shared_writable_mounts(&self) -> impl Iterator<Item = &Mount> {
+        let is_shared =
+            |mount: &Mount| matches!(mount.kind, MountKind::Volume | MountKind::Bind) && !mount.source.is_empty();
+        self.mounts.iter().filter(move |mount| is_shared(mount) && !mount.read_only)
+    }
+}
+
+#[test]
+fn places_overlap_however_they_are_spelt() {
+    use serde_json::{Value, from_value, json};
+    let places = |mount: &Value| from_value::<ContainerSpec>(json!({ "mounts": [mount] })).unwrap().places();
+    let bind = |source| json!({"kind": "bind", "source": source});
+    let volume = |name, device| json!({"source": name, "volume": {"driver_options": {"device": device}}});
+    let part = |subpath| json!({"source": "data", "volume": {"subpath": subpath}});
+    for (one, other, overlap) in [
+        (bind("/srv/pg"), bind("/srv//pg/"), true),
+        (bind("/srv/pg"), bind("/srv"), true),
+        (bind("/srv/pg"), bind("/srv/pg2"), false),
+        (bind("/srv/pg"), bind("/"), false),
+        (bind("/srv/pg"), json!({"kind": "bind", "source": "/srv/pg", "read_only": true}), false),
+        (bind("/srv/pg"), volume("data", "/srv/pg"), true),
+        (volume("a", ":/export"), volume("b", ":/export/"), true),
+        (volume("a", "tmpfs"), volume("b", "tmpfs"), false),
+        (part("a"), part(""), true),
+        (part("a"), part("b"), false),
+    ] {
+        let (own, its) = (places(&one), places(&other));
+        assert_eq!((own.overlap(&its), its.overlap(&own)), (overlap, overlap), "{one} {other}");
+    }
+}
