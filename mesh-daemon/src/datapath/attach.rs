@@ -47,7 +47,7 @@ pub(super) const OTHER_PROGRAM: &str = "it runs another XDP program";
 /// The priority of our filter on a clsact qdisc.
 pub(super) const PRIORITY: u16 = 0x6d65;
 /// The priority of a second filter, which gets what the first passes.
-pub(super) const SECOND_PRIORITY: u16 = PRIORITY + 1;
+pub(crate) const SECOND_PRIORITY: u16 = PRIORITY + 1;
 /// See [`PRIORITY`].
 pub(super) const HANDLE: TcHandle = TcHandle::new(0, 0x7368);
 

@@ -47,8 +47,15 @@ pub(crate) async fn has_ours(handle: &Handle, ifindex: u32) -> bool {
     filters(handle, ifindex).await.is_ok_and(|filters| filters.iter().any(is_ours))
 }
 
+/// The priority of another's ingress filter that gets packets before ours.
+pub(crate) async fn ahead_of_ours(handle: &Handle, ifindex: u32) -> Option<u32> {
+    let ingress: Vec<_> = handle.traffic_filter(ifindex as i32).get().ingress().execute().try_collect().await.ok()?;
+    let first = ingress.iter().map(priority).min().filter(|_| ingress.iter().any(is_ours));
+    first.filter(|first| *first < u32::from(PRIORITY))
+}
+
 /// The names and ids of our programs on the interface's clsact qdisc.
-pub(super) async fn programs(handle: &Handle, ifindex: u32) -> Vec<(String, u32)> {
+pub(super) async fn programs(handle: &Handle, ifindex: u32) -> BTreeSet<(String, u32)> {
     let program = |filter: TcMessage| {
         let (mut name, mut id) = (None, None);
         for attribute in filter.attributes {
@@ -63,6 +70,7 @@ pub(super) async fn programs(handle: &Handle, ifindex: u32) -> Vec<(String, u32)
         }
         name.zip(id)
     };
+    // A plain ingress qdisc lists its filters for both sides.
     filters(handle, ifindex).await.unwrap_or_default().into_iter().filter(is_ours).filter_map(program).collect()
 }
 
@@ -77,7 +85,11 @@ async fn filters(handle: &Handle, ifindex: u32) -> Result<Vec<TcMessage>, Netlin
     Ok(filters)
 }
 
-/// The upper half of `info` is the priority (`TC_H_MAJ`).
+/// The upper half of `info` (`TC_H_MAJ`).
+const fn priority(filter: &TcMessage) -> u32 {
+    filter.header.info >> 16
+}
+
 fn is_ours(filter: &TcMessage) -> bool {
-    [PRIORITY, SECOND_PRIORITY].iter().any(|priority| filter.header.info >> 16 == u32::from(*priority))
+    [PRIORITY, SECOND_PRIORITY].map(u32::from).contains(&priority(filter))
 }

@@ -134,7 +134,7 @@ fn kernel(host: &Host, pins: &Pins) -> Vec<Finding> {
 
 fn tc() -> Finding {
     if Feature::Tcx.is_present() {
-        return Finding::ok("tc", "TCX");
+        return Finding::ok("tc", "this kernel has TCX");
     }
     Finding::ok("tc", "clsact: this kernel has no TCX (added in Linux 6.6)")
 }

@@ -2,9 +2,11 @@
 
 use mesh_common::counter::Counter;
 
-use crate::datapath::Pins;
+use crate::datapath::attach::SECOND_PRIORITY;
+use crate::datapath::facts::Observer;
 use crate::datapath::maps::Maps;
 use crate::datapath::xdp::{self, Choice, XdpRule};
+use crate::datapath::{Pins, clsact};
 use crate::doctor::Finding;
 
 const CHECK: &str = "xdp";
@@ -37,6 +39,23 @@ pub(super) fn check(pins: &Pins, uplink: &str, rules: &[XdpRule]) -> Vec<Finding
         Finding::warning(CHECK, found, "`meshctl datapath status` lists the interfaces")
     });
     choices.values().filter_map(finding).chain(unknown).chain(not_linear(pins)).collect()
+}
+
+/// Warns of the filters that can take an interface's packets before mesh sees them. That needs clsact: TCX runs before any filter.
+pub(super) async fn overtaken(pins: &Pins) -> Vec<Finding> {
+    let Ok(observer) = Observer::open() else { return Vec::new() };
+    let mut findings = Vec::new();
+    for (ifindex, Choice { interface, .. }) in xdp::choices(pins) {
+        findings.extend(clsact::ahead_of_ours(observer.handle(), ifindex).await.map(|priority| {
+            let found = format!("the ingress filter with priority {priority} on {interface} gets packets before mesh");
+            Finding::warning(
+                "tc",
+                found,
+                format!("mesh never sees those that it accepts: give it a priority above {SECOND_PRIORITY}"),
+            )
+        }));
+    }
+    findings
 }
 
 /// Warns if XDP runs in vain.

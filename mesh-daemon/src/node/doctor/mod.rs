@@ -245,7 +245,7 @@ impl Doctor {
             async { tokio::join!(unbound(self.pins.clone()), self.netfilter(&uplink), self.socket_mounts.findings()) };
         let (machine, (heard, esp), managers, members, (unbound, netfilter, sockets)) =
             tokio::join!(machine, heard, self.managers(), self.members(), ports);
-        let links = self.uplink(&uplink);
+        let links = [self.uplink(&uplink), hooks::overtaken(&self.pins).await].concat();
         let findings =
             [machine, parts(&self.supervisor, &self.snapshot), links, managers, members, vec![self.certificate()]]
                 .concat();
