@@ -57,12 +57,27 @@ fn hooks_of(nodes: &Nodes) -> [Value; 2] {
     [0, 1].map(|at| serde_json::from_str::<Value>(&status(at)).unwrap()["hooks"][0].take())
 }
 
+fn driver(ns: &Netns) -> String {
+    ns.run(["ethtool", "--driver", "eth0"]).unwrap().stdout.split_whitespace().nth(1).unwrap().to_owned()
+}
+
+/// Without LRO, qemu's vmxnet3 fills only one buffer of 3 KiB for a frame, also on a host without mesh. Returns the routes' MTU.
+fn limit_frames(nodes: &Nodes) -> u32 {
+    const MTU: u32 = 3000;
+    for host in nodes.bed.hosts() {
+        let others = nodes.bed.hosts().filter(|other| other.ip4 != host.ip4);
+        host.ns
+            .ip(&others.map(|other| format!("route add {} dev eth0 mtu {MTU}", other.ip4)).collect::<Vec<_>>())
+            .unwrap();
+    }
+    MTU
+}
+
 /// At an MTU of 1500. virtio_net must be able to switch off the guest's offloads, and vmxnet3 has XDP since Linux 6.6.
 fn takes_xdp(ns: &Netns) -> bool {
-    let ethtool = |what| ns.run(["ethtool", what, "eth0"]).unwrap().stdout;
-    match ethtool("--driver").lines().next().unwrap() {
-        "driver: virtio_net" => !ethtool("--show-features").contains("rx-gro-hw: on [fixed]"),
-        "driver: vmxnet3" => !ns.run(["uname", "-r"]).unwrap().stdout.starts_with("6.1."),
+    match driver(ns).as_str() {
+        "virtio_net" => !ns.run(["ethtool", "-k", "eth0"]).unwrap().stdout.contains("rx-gro-hw: on [fixed]"),
+        "vmxnet3" => !ns.run(["uname", "-r"]).unwrap().stdout.starts_with("6.1."),
         _ => false,
     }
 }
@@ -102,13 +117,14 @@ fn traffic_passes_real_drivers_before_and_after_their_mtu_rises() {
     for host in &hosts {
         host.ip(&["link set eth0 mtu 9000".to_owned()]).unwrap();
     }
-    assert_traffic(&nodes, &tasks, 9000);
+    let frames = if driver(&hosts[0]) == "vmxnet3" { limit_frames(&nodes) } else { 9000 };
+    assert_traffic(&nodes, &tasks, frames);
 
     let starts = |nodes: &Nodes| Ok::<_, anyhow::Error>(nodes.nodes[1].log()?.matches("hook: ").count());
     let before = starts(&nodes).unwrap();
     nodes.nodes[1].install(None).unwrap();
     patiently(&nodes, "the restarted daemon attaches its programs", |nodes| Ok(starts(nodes)? > before));
-    assert_traffic(&nodes, &tasks, 9000);
+    assert_traffic(&nodes, &tasks, frames);
     println!("{hooks:#?}\n{:#?}", hooks_of(&nodes));
     let takes_xdp = takes_xdp(&hosts[1]);
     assert!(hooks.iter().all(|[_, forced]| (forced["hook"] == "xdp") == takes_xdp));
