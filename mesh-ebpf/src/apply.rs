@@ -2,7 +2,6 @@
 
 use mesh_common::addr::Mac;
 use mesh_common::drop::DropReason;
-use mesh_common::endpoint::Endpoint;
 use mesh_common::event;
 use mesh_common::header::EthAddrs;
 
@@ -47,9 +46,7 @@ pub(crate) fn set_macs(eth: &mut EthAddrs, action: &Action, operands: &Operands)
 #[inline(always)]
 pub(crate) fn rewrite<P: Packet>(packet: &mut P, headers: &Headers, decision: &Decision) -> Result<(), DropReason> {
     let action = &decision.action;
-    if decision.mss_node != Endpoint::LOCAL {
-        mss::clamp(packet, headers, decision.mss_node)?;
-    }
+    mss::clamp(packet, headers, decision)?;
     if action.ops & op::HOP != 0 {
         hop::lower(packet, headers.ip.dst.is_v4())?;
     }

@@ -114,7 +114,7 @@ fn replace<P: Packet>(
         _ if is_suppressed(u32::from(reason == DropReason::TooBig)) => return Err(reason),
         (_, true) => error_v4(packet, headers, reason, decision)?,
         (_, false) => {
-            let embedded_sum = embed_v6(packet, headers);
+            let embedded_sum = embed_v6(packet, headers, reason);
             error_v6(packet, headers, embedded_sum, reason, decision)?;
         }
     }
@@ -248,7 +248,7 @@ fn error_v6<P: Packet>(
     reason: DropReason,
     decision: &Decision,
 ) -> Result<(), DropReason> {
-    let len = ICMPV6_ERROR_LEN;
+    let len = packet.len().wrapping_sub((ETH_LEN + size_of::<Ipv6Header>()) as u32) as u16;
     if quoted == NOT_EMBEDDED {
         return Err(DropReason::NoRoom);
     }
@@ -279,18 +279,25 @@ const NOT_EMBEDDED: u64 = u64::MAX;
 
 /// Copies the packet's headers into the body of the error; returns their sum.
 #[inline(never)]
-fn embed_v6<P: Packet>(packet: &mut P, headers: &Headers) -> u64 {
+fn embed_v6<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason) -> u64 {
     const AT: usize = ETH_LEN + size_of::<Ipv6Header>() + size_of::<IcmpHeader>();
     let Some(ports) = packet.read::<[u8; EMBEDDED_L4_LEN]>(headers.ip.payload_at) else { return NOT_EMBEDDED };
+    // A traceroute may know its probe by the first bytes of the payload.
+    let is_probe = reason == DropReason::TtlExceeded && usize::from(headers.ip.payload_len) >= 2 * EMBEDDED_L4_LEN;
+    let more = packet.read::<[u8; EMBEDDED_L4_LEN]>(headers.ip.payload_at + EMBEDDED_L4_LEN).filter(|_| is_probe);
+    let end = ETH_LEN + size_of::<Ipv6Header>() + usize::from(ICMPV6_ERROR_LEN);
     end_checksum_offload(packet, headers);
-    if packet.resize(u32::from(ICMPV6_ERROR_LEN) + (ETH_LEN + size_of::<Ipv6Header>()) as u32).is_err() {
+    if packet.resize((end + more.map_or(0, |more| more.len())) as u32).is_err()
+        || more.is_some_and(|more| packet.write(end, &more).is_err())
+    {
         return NOT_EMBEDDED;
     }
     let Some(head) = packet.read::<[u8; 8]>(ETH_LEN) else { return NOT_EMBEDDED };
     // The fragment header of a first fragment is left out.
     let head = u64::from_ne_bytes(head) & !(0xff << 48) | u64::from(headers.ip.proto) << 48;
     let (src, dst) = (headers.ip.src.halves, headers.ip.dst.halves);
-    let mut sum = 0;
+    let more = more.map_or(0, u64::from_ne_bytes);
+    let mut sum = (more >> 32) + (more & 0xffff_ffff);
     for (index, word) in [head, src[0], src[1], dst[0], dst[1], u64::from_ne_bytes(ports)].into_iter().enumerate() {
         if packet.write(AT + 8 * index, &word.to_ne_bytes()).is_err() {
             return NOT_EMBEDDED;

@@ -272,7 +272,7 @@ impl Topology {
         let addresses = BOTH.iter().map(|family| (ip(&family.node(me)), UPLINK)).collect();
         // Both families leave by the uplink; documentation's last network by an interface that is none.
         let source = |family| (!self.without_source.contains(&family)).then(|| ip(&family.node(me)));
-        let way = |ifindex, family: Family| EgressRoute { ifindex, source: source(family), gateway: None };
+        let way = |ifindex, family: Family| EgressRoute { ifindex, source: source(family), gateway: None, mtu: None };
         let mut routes = BTreeMap::new();
         for (subnet, ifindex, family) in [
             ("0.0.0.0/0", UPLINK, V4),

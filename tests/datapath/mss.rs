@@ -1,4 +1,4 @@
-//! TCP MSS clamping for both ends of a tunnelled connection.
+//! TCP MSS clamping for both ends of a tunnelled connection, and for a routed one.
 
 use harness::Packet;
 use harness::packet::tcp;
@@ -7,7 +7,8 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
 use crate::fixtures::{
-    BOTH, BULK, CLIENT_MAC, Family, ROUTER, Site, Topology, V4, VIP, XDP, at, from_task, mac, red, uplink_mac, web,
+    BOTH, BULK, CLIENT_MAC, Family, ROUTER, Site, Topology, V4, VIP, XDP, at, from_task, link, mac, red, uplink_mac,
+    web,
 };
 
 const CLIENT: u8 = 11;
@@ -110,7 +111,7 @@ fn it_is_found_among_any_options() {
 }
 
 #[test]
-fn without_a_tunnel_it_stays() {
+fn without_a_tunnel_it_fits_the_route_of_what_leaves() {
     let site = Site::new(Topology::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
     let node = &site.nodes[0];
     for family in BOTH {
@@ -119,6 +120,10 @@ fn without_a_tunnel_it_stays() {
         assert_eq!(options(family, 0, &through(&[(node, XDP)], ask)), SENT[0].1);
         let answer = tcp(&*at(&family.host(TASK), 80), &*client).syn().ack(2).tcp_options_raw(SENT[0].1);
         let back = through(&[(node, from_task(1))], answer.macs(mac(TASK), ROUTER));
-        assert_eq!(options(family, 0, &back), SENT[0].1);
+        let fits: u16 = if family == V4 { 1460 } else { 1440 };
+        assert_eq!(options(family, 0, &back), [&SENT[0].1[..2], &fits.to_be_bytes(), &SENT[0].1[4..]].concat());
+        let opens = tcp(&*at(&family.host(CLIENT), PORT), &*client).syn().mss(8960).macs(mac(CLIENT), ROUTER);
+        let leaves = through(&[(node, from_task(0)), (node, Hook::Outward(link(0)))], opens);
+        assert_eq!(options(family, 0, &leaves)[2..4], fits.to_be_bytes());
     }
 }

@@ -45,9 +45,9 @@ fn source_port(family: Family, frame: &[u8]) -> u16 {
 #[test]
 fn a_packet_on_its_last_hop_is_answered_also_in_a_known_flow() {
     let site = site();
-    for (family, (kind, quoted)) in BOTH.into_iter().zip([(11, 42), (3, 62)]) {
+    for (family, (kind, quoted)) in BOTH.into_iter().zip([(11, 42), (3, 70)]) {
         let (task, own, server) = (family.host(HOSTS[0]), family.node(0), family.client(7));
-        let request = udp(&*at(&task, 4000), &*at(&server, 80)).payload("token?");
+        let request = udp(&*at(&task, 4000), &*at(&server, 80)).payload("a token, please");
         let snat = at(&own, source_port(family, &send(&site, 0, request.clone()).frame));
         assert_eq!(send(&site, 0, request.clone().ttl(2)).drops, [].into());
         let last = request.ttl(1).macs(mac(HOSTS[0]), ROUTER);
@@ -57,7 +57,7 @@ fn a_packet_on_its_last_hop_is_answered_also_in_a_known_flow() {
 
         // As EC2 answers with a token, and as a client's probe arrives.
         let (reply, probe) = (udp(&*at(&server, 80), &*snat), tcp(&*at(&server, 5000), &*at(&own, 8080)).syn());
-        for packet in [reply.payload("token"), probe].map(|packet| packet.macs(CLIENT_MAC, uplink_mac(0))) {
+        for packet in [reply.payload("this is it"), probe].map(|packet| packet.macs(CLIENT_MAC, uplink_mac(0))) {
             for hook in [XDP, BULK] {
                 assert_eq!(site.nodes[0].run(hook, &packet.clone().ttl(2).build()).unwrap().drops, [].into());
                 let last = packet.clone().ttl(1);

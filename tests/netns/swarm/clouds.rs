@@ -2,12 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use harness::clients::ask;
-use harness::nodes::Nodes;
+use harness::clients::{Ping, ask, ping};
+use harness::nodes::{NodeOptions, Nodes};
 use harness::topology::PUBLIC_CLIENT;
-use harness::{Netns, Transport, servers};
+use harness::{Netns, Testbed, Transport, servers};
 
-use super::{IMAGE, TARGET, swarm, turn};
+use super::{IMAGE, TARGET, plan, swarm, swarm_on, turn};
 
 const PORT: u16 = 8080;
 const OUTSIDE: u16 = 9000;
@@ -71,6 +71,53 @@ fn the_metadata_of_a_machine_is_kept_from_tasks_by_its_hop_limit_and_by_rules() 
     assert_eq!(firewall(&nodes, "ls").lines().count(), 1, "rules for clients are apart");
     firewall(&nodes, &format!("rm --egress --service web {v4}"));
     until_reach_is(&nodes, false, &task, v4, OUTSIDE);
+}
+
+#[test]
+fn egress_has_the_source_and_the_mtu_that_the_host_has_for_a_destination() {
+    let _turn = turn();
+    let (nodes, task) = with_task();
+    let (router, node) = (&nodes.bed.clients[0], &nodes.nodes[0].host);
+    let _outside = servers::whoami(&router.ns, "outside", OUTSIDE).unwrap();
+    let addresses = ["2001:db8:8::1", "fd00:8::1", "2001:db8:9::9", "fd00:9::9"];
+    let [global, unique_local, far_global, far_local] = addresses.map(|it| it.parse::<IpAddr>().unwrap());
+    for (own, far) in [(global, far_global), (unique_local, far_local)] {
+        ip(&node.ns, &[&format!("addr add {own} dev eth0 nodad")]);
+        ip(&router.ns, &[&format!("addr add {far} dev lo"), &format!("route add {own} dev eth0")]);
+    }
+    ip(&node.ns, &[&format!("route replace default via {} metric 1", router.ip6)]);
+    let source = |from: &Netns, to| ask(from, Transport::Tcp, to, OUTSIDE).map(|seen| seen.peer.ip());
+    for to in [far_global, far_local] {
+        nodes.until("the task has the host's source", |_| Ok(source(&task, to)? == source(&node.ns, to)?)).unwrap();
+    }
+    assert_ne!(source(&task, far_global).unwrap(), source(&task, far_local).unwrap());
+
+    for (far, via) in [(IpAddr::from([203, 0, 113, 9]), IpAddr::from(router.ip4)), (far_global, router.ip6.into())] {
+        ip(&router.ns, &[&format!("addr replace {far} dev lo")]);
+        ip(&node.ns, &[&format!("route add {far} via {via} mtu 1300")]);
+        let is_known = |_: &Nodes| {
+            ping(&task, far, &Ping { size: 1340, dont_fragment: true, ..Ping::default() })?;
+            Ok(task.run(["ip", "route", "get", &far.to_string()])?.stdout.contains("mtu 1300"))
+        };
+        nodes.until("the task is told the route's MTU", is_known).unwrap();
+    }
+}
+
+#[test]
+fn doctor_names_a_filter_that_gets_packets_before_mesh() {
+    let _turn = turn();
+    let arguments = || vec!["--tc".to_owned(), "clsact".to_owned()];
+    let bed = Testbed::new(&plan(1)).unwrap();
+    let nodes = swarm_on(bed, 1, |_| NodeOptions { arguments: arguments(), ..NodeOptions::default() });
+    let doctor = || nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap().stdout;
+    let add = |priority| {
+        let line = format!("tc filter add dev eth0 ingress protocol all prio {priority} u32 match u32 0 0 flowid :1");
+        nodes.nodes[0].ns().run(words(&line))
+    };
+    nodes.until("the qdisc is there", |_| add(28007).map(|_| true)).unwrap();
+    assert!(!doctor().contains("before mesh"));
+    add(50).unwrap();
+    nodes.until("doctor tells", |_| Ok(doctor().contains("priority 50 on eth0 gets packets before mesh"))).unwrap();
 }
 
 #[test]

@@ -15,7 +15,7 @@ use mesh_common::addr::Mac;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage, LinkXdp};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourState};
-use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteMetric};
+use netlink_packet_route::route::{RouteFlags, RouteMessage};
 use rtnetlink::Handle;
 use tokio::time::Instant;
 
@@ -355,7 +355,7 @@ impl Observer {
             // Only the configured MTU counts. A learnt one may stem from a connection to a published port there, and
             // already exclude the tunnel overhead.
             query.header.flags = RouteFlags::FibMatch;
-            hop.mtu = routes::look_up(self.handle(), query).await?.as_ref().and_then(mtu);
+            hop.mtu = routes::look_up(self.handle(), query).await?.and_then(|entry| routes::read(&entry).mtu);
         }
         self.hops.insert((from, to), hop);
         Ok(hop)
@@ -447,14 +447,8 @@ fn interface_addr(message: &AddressMessage) -> Option<(IpAddr, u32)> {
 }
 
 fn hop(route: &RouteMessage, to: IpAddr) -> Option<Hop> {
-    let EgressRoute { ifindex, gateway, .. } = routes::read(route);
-    (ifindex != 0).then(|| Hop { ifindex, address: gateway.unwrap_or(to), mtu: mtu(route) })
-}
-
-fn mtu(route: &RouteMessage) -> Option<u32> {
-    let metrics =
-        route.attributes.iter().filter_map(|it| if let RouteAttribute::Metrics(all) = it { Some(all) } else { None });
-    metrics.flatten().find_map(|metric| if let RouteMetric::Mtu(mtu) = metric { Some(*mtu) } else { None })
+    let EgressRoute { ifindex, gateway, mtu, .. } = routes::read(route);
+    (ifindex != 0).then(|| Hop { ifindex, address: gateway.unwrap_or(to), mtu })
 }
 
 fn mac_of(bytes: &[u8]) -> Option<Mac> {

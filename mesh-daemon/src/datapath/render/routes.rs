@@ -36,7 +36,7 @@ pub(super) fn render(
             ifindex: way.ifindex,
             source: PackedAddr::new(way.source.map_or(Addr::ZERO, addr)),
             gateway,
-            mtu: mtu.try_into().unwrap_or(u16::MAX),
+            mtu: way.mtu.map_or(mtu, |own| own.min(mtu)).try_into().unwrap_or(u16::MAX),
             ..Route::ZERO
         }
     };

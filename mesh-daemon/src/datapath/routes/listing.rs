@@ -18,6 +18,8 @@ use crate::datapath::subnet::Subnet;
 const LOCAL_TABLE: u8 = 255;
 /// The first of the tables that every host has: default, main and local.
 const FIRST_STANDARD_TABLE: u32 = 253;
+/// The part of a default route for which the kernel prefers another source address (RFC 6724 section 2.1).
+const UNIQUE_LOCAL: Subnet = Subnet { address: IpAddr::V6(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0)), bits: 7 };
 
 /// What the routes and rules of both families name.
 #[derive(Default, PartialEq, Eq)]
@@ -116,7 +118,8 @@ impl Listing {
         let leads_out = is_alive && (to.address.is_unspecified() || addr(to.address).is_of_one_host());
         let is_own_gateway = to.bits == 0 && !(FIRST_STANDARD_TABLE..=LOCAL_TABLE.into()).contains(&table);
         for ifindex in interfaces {
-            self.by_interface.entry(ifindex).or_default().insert(to);
+            let unique_local = (!is_v4 && to.bits == 0).then_some(UNIQUE_LOCAL);
+            self.by_interface.entry(ifindex).or_default().extend([to].into_iter().chain(unique_local));
             self.routed.extend(leads_out.then_some(ifindex));
             self.gateways.extend((leads_out && is_own_gateway).then_some(ifindex));
         }

@@ -14,7 +14,9 @@ use futures_util::TryStreamExt as _;
 use mesh_common::header::proto;
 use mesh_common::limits;
 use netlink_packet_core::DefaultNla;
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteType, RouteVia};
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteType, RouteVia,
+};
 use rtnetlink::{Handle, RouteMessageBuilder};
 use tokio::time::Instant;
 
@@ -42,6 +44,8 @@ pub struct EgressRoute {
     pub source: Option<IpAddr>,
     /// The next hop, unless the destination is on the link.
     pub gateway: Option<IpAddr>,
+    /// Its own MTU, if it has one.
+    pub mtu: Option<u32>,
 }
 
 /// What a lookup is given besides its destination.
@@ -138,8 +142,12 @@ async fn ask(handle: &Handle, to: IpAddr, scope: Option<Scope>) -> Result<Egress
     let mut route = answer.as_ref().map(read).unwrap_or_default();
     route.source = route.source.or(from).filter(|ip| addr(*ip).is_of_one_host());
     // Given an interface, IPv4 takes a destination without a route for a neighbour. No entry matches then.
+    let may_guess = by.is_some() && route.gateway.is_none();
     query.header.flags = RouteFlags::FibMatch;
-    let is_guess = by.is_some() && route.gateway.is_none() && look_up(handle, query).await?.is_none();
+    let entry = if may_guess || route.mtu.is_some() { look_up(handle, query).await? } else { None };
+    let is_guess = may_guess && entry.is_none();
+    // The answer may have a path MTU that holds for the sample alone.
+    route.mtu = entry.and_then(|entry| read(&entry).mtu);
     Ok(if is_guess || by.is_some_and(|by| by != route.ifindex) { EgressRoute::default() } else { route })
 }
 
@@ -177,6 +185,9 @@ pub(super) fn read(answer: &RouteMessage) -> EgressRoute {
             RouteAttribute::Gateway(address) => route.gateway = ip(address),
             // Of an IPv4 route (RFC 8950).
             RouteAttribute::Via(RouteVia::Inet6(v6)) => route.gateway = Some(IpAddr::V6(*v6)),
+            RouteAttribute::Metrics(all) => {
+                route.mtu = all.iter().find_map(|it| if let RouteMetric::Mtu(mtu) = it { Some(*mtu) } else { None });
+            }
             _ => {}
         }
     }
