@@ -274,7 +274,7 @@ impl AgentSnapshot {
     }
 
     pub(super) fn put_assignments(&self, assignments: &Assignments) {
-        lock(&self.assignments).clone_from(assignments);
+        lock(&self.assignments).follow(assignments);
         let now = assignments.services.values().filter(|it| !it.endpoint.ports.is_empty()).map(|it| it.id).collect();
         self.publishing.send_if_modified(|ids| std::mem::replace(ids, now) != *ids);
     }

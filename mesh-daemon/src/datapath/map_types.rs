@@ -150,10 +150,9 @@ impl SlotRanges {
 }
 
 impl Table<u32, Vec<Slot>> for SlotRanges {
-    /// Writes slot by slot. A reader sees each as one word, and slots are independent, so a half-written table is
-    /// valid.
+    /// A reader sees each slot as one word, and slots are independent, so a half-written table is valid.
     fn put(&mut self, key: u32, value: Vec<Slot>) -> Result<(), MapError> {
-        (key..).zip(value).try_for_each(|(index, slot)| self.array.set(index, slot, 0))
+        Ok(sys::fill_array(&self.array, key, &value)?)
     }
 
     /// Does nothing: no service refers to the range any more.

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::path::Path;
 
 use aya::Pod;
-use aya::maps::MapData;
+use aya::maps::{Array, IterableMap as _, MapData};
 use nix::libc;
 
 const PROG_LOAD: u32 = 5;
@@ -15,6 +15,7 @@ const OBJ_GET: u32 = 7;
 const PROG_TEST_RUN: u32 = 10;
 const PROG_QUERY: u32 = 16;
 const LOOKUP_BATCH: u32 = 24;
+const UPDATE_BATCH: u32 = 26;
 const LINK_UPDATE: u32 = 29;
 const LINK_DETACH: u32 = 34;
 
@@ -49,6 +50,15 @@ pub(super) fn each_of_array(map: &MapData, mut visit: impl FnMut(u32, &[u8])) ->
         elements.filter(|(_, value)| !zeros.starts_with(value)).for_each(|(key, value)| visit(*key, value));
     }
     Ok(())
+}
+
+/// Writes consecutive elements of an array in one call.
+pub(super) fn fill_array<V: Pod>(array: &Array<MapData, V>, first: u32, values: &[V]) -> io::Result<()> {
+    let (keys, fd): (Vec<u32>, _) = ((first..).take(values.len()).collect(), array.map().fd().as_fd().as_raw_fd());
+    let [to_keys, to_values] = [keys.as_ptr().expose_provenance(), values.as_ptr().expose_provenance()];
+    let mut words = [0, 0, to_keys as u64, to_values as u64, pair(keys.len() as u32, fd.cast_unsigned()), 0, 0];
+    // SAFETY: there are as many keys and values as is said, and aya has checked that the map's values are of `V`'s size.
+    unsafe { bpf(UPDATE_BATCH, &mut words) }.map(drop)
 }
 
 /// Opcode, registers, offset and constant.

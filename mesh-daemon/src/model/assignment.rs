@@ -341,6 +341,23 @@ pub struct Assignments {
 }
 
 impl Assignments {
+    /// Becomes equal to `newer`. Copies only what differs, because most changes are of a few tasks.
+    pub fn follow(&mut self, newer: &Self) {
+        fn follow<K: Ord + Copy, V: Clone + PartialEq>(own: &mut BTreeMap<K, V>, newer: &BTreeMap<K, V>) {
+            own.retain(|key, value| newer.get(key) == Some(value));
+            for (key, value) in newer {
+                own.entry(*key).or_insert_with(|| value.clone());
+            }
+        }
+        let Self { networks, members, services, backends, tasks, encryption } = self;
+        follow(networks, &newer.networks);
+        follow(members, &newer.members);
+        follow(services, &newer.services);
+        follow(backends, &newer.backends);
+        follow(tasks, &newer.tasks);
+        encryption.clone_from(&newer.encryption);
+    }
+
     /// A copy with only the networks and the local tasks.
     #[must_use]
     pub fn local_only(&self) -> Self {
