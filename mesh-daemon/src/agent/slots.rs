@@ -83,7 +83,10 @@ impl Slots {
         let all = || tasks.values().map(|assigned| &assigned.task);
         let wanted =
             || all().filter(|task| task.desired_state <= TaskState::Complete && !task.status.state.is_terminal());
-        let use_of = |task: &Task| (task.service_id, task.spec.container.places());
+        let use_of = |task: &Task| {
+            let places = task.spec.container.places();
+            (task.service_id, places.has_template().then_some(task.slot), places)
+        };
         let uses: BTreeSet<_> = wanted().map(use_of).collect();
         self.0.send_modify(|occupants| {
             occupants.wanted = wanted().map(|task| task.id).collect();

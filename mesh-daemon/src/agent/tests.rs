@@ -218,4 +218,12 @@ async fn a_stopping_task_holds_up_the_writers_of_a_volume_that_its_service_has_l
     assert!(!enters(4, "pg.1.d", "data") && enters(5, "web.1.e", "other"), "the service was removed");
     slots.release(id(1));
     assert!(enters(4, "pg.1.d", "data"));
+
+    let mut tasks = BTreeMap::from([(6, 6, "v{{.Task.Slot}}"), (7, 6, "v{{.Task.Slot}}"), (8, 8, "v2")].map(writer));
+    tasks.get_mut(&id(7)).unwrap().task.slot = 2;
+    slots.follow(&tasks);
+    assert!(enters(6, "shard.1.f", "v1") && enters(7, "shard.2.g", "v2"));
+    tasks.get_mut(&id(7)).unwrap().task.desired_state = TaskState::Remove;
+    slots.follow(&tasks);
+    assert!(!enters(8, "solo.1.h", "v2"), "the slot that remains has another volume");
 }

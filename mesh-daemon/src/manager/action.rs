@@ -349,7 +349,10 @@ fn refuse_service(tx: &mut Tx, service: ServiceId, reason: &str) -> Result<(), E
 fn set_desired_state(tx: &mut Tx, task: TaskId, state: TaskState) -> Result<(), Error> {
     let fits = |task: &Task| Actor::Orchestrator.may_set_desired(task.desired_state, state);
     if tx.tasks().get(task).is_some_and(|task| fits(task)) {
-        return tx.modify::<Task>(task, |task| task.desired_state = state);
+        return tx.modify::<Task>(task, |task| {
+            task.history.has_written = task.has_written();
+            task.desired_state = state;
+        });
     }
     Ok(())
 }

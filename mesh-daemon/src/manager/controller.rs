@@ -13,9 +13,9 @@ use super::scheduler::{Decision, decide};
 use super::standalone;
 use super::task_ids::Ids;
 use crate::model::cluster::Cluster;
-use crate::model::container::ContainerSpec;
 use crate::model::id::{NodeId, ServiceId, TaskId};
 use crate::model::node::NodeState;
+use crate::model::places::Places;
 use crate::model::service::{Endpoint, Service};
 use crate::model::standalone::{Bridge, Restart};
 use crate::model::state::TaskState;
@@ -33,6 +33,8 @@ struct Dirty {
     services: BTreeSet<ServiceId>,
     nodes: BTreeSet<NodeId>,
     standalone: BTreeSet<TaskId>,
+    /// Where services may wait for another's task.
+    places: BTreeSet<Places>,
     networks: bool,
     tasks: bool,
     /// Ports or addresses were released, which other objects may be waiting for.
@@ -101,11 +103,11 @@ impl Controllers {
             }
             AnyObject::Service(service) => {
                 self.dirty.services.insert(service.id);
-                // A rollback takes back the places that others wait for.
+                // Others wait for the places that it leaves, until a rollback takes them back.
                 if let Event::Changed { before: AnyObject::Service(before), .. } = event
                     && before.spec.task.container.mounts != service.spec.task.container.mounts
                 {
-                    self.mark_heirs(view, &service.spec.task.container);
+                    self.dirty.places.extend([before, service].map(|it| it.spec.task.container.places()));
                 }
                 if let (Event::Removed(_), Some(allocator)) = (event, &mut self.allocator) {
                     allocator.free_service(service.id);
@@ -138,20 +140,11 @@ impl Controllers {
         let ended = task.status.state.is_terminal() || matches!(event, Event::Removed(_));
         let had_ended = before.is_some_and(|before| before.status.state.is_terminal())
             || (matches!(event, Event::Removed(_)) && task.status.state.is_terminal());
-        if ended && !had_ended && is_left_behind(view, task) {
-            self.mark_heirs(view, &task.spec.container);
-        }
+        self.dirty.places.extend(is_left_behind(view, task).then(|| task.spec.container.places()));
         if let Some(allocator) = self.allocator.as_mut().filter(|_| ended && !had_ended) {
             allocator.free_task(task.id);
             self.dirty.freed = true;
         }
-    }
-
-    /// Marks the services that may wait for the places of this container.
-    fn mark_heirs(&mut self, view: &Tables, container: &ContainerSpec) {
-        let places = container.places();
-        let heirs = view.services().iter().filter(|service| service.spec.task.container.places().overlap(&places));
-        self.dirty.services.extend(heirs.map(|service| service.id));
     }
 
     /// Plans the actions for all dirty objects.
@@ -170,6 +163,11 @@ impl Controllers {
         let mut dirty = std::mem::take(&mut self.dirty);
         if dirty.freed {
             dirty.services.extend(waiting_services(view));
+        }
+        if !dirty.places.is_empty() {
+            let is_there = |own: Places| dirty.places.iter().any(|left| left.overlap(&own));
+            let heirs = view.services().iter().filter(|service| is_there(service.spec.task.container.places()));
+            dirty.services.extend(heirs.map(|service| service.id));
         }
         if dirty.networks {
             self.allocate_networks(view, &mut pass);

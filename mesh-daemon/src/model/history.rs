@@ -19,6 +19,9 @@ pub struct SlotHistory {
     /// Whether a node has prepared a predecessor, which wrote files.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_prepared: bool,
+    /// Whether the task, which writes files, or a predecessor had run when it was told to stop. One that was cancelled ends alike.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_written: bool,
 }
 
 /// What an update knows of a task that it monitors.

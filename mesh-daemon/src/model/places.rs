@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 
 use super::container::{ContainerSpec, Mount, MountKind};
 use super::meta::Labels;
+use super::state::TaskState;
+use super::task::Task;
 
 /// A volume is a relative path that begins with its name. The others are paths of the host, or a share's `device`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,10 +19,27 @@ impl Places {
         self.0.iter().any(|own| other.0.iter().any(|its| holds(own, its) || holds(its, own)))
     }
 
+    /// Whether they may differ between the tasks of a service.
+    #[must_use]
+    pub fn has_template(&self) -> bool {
+        self.0.iter().any(|place| place.to_string_lossy().contains("{{"))
+    }
+
     /// Adds the directory, disk or share that the options of a volume name.
     pub fn add_device(&mut self, options: &Labels, subpath: &str) {
         let device = options.get("device").filter(|device| device.contains(['/', '=']));
         self.0.extend(device.map(|device| Path::new(device).join(subpath)));
+    }
+}
+
+impl Task {
+    /// Whether it has run with files that others may see.
+    #[must_use]
+    pub fn has_written(&self) -> bool {
+        let was_due = matches!(self.desired_state, TaskState::Running | TaskState::Complete);
+        let has_run =
+            was_due && matches!(self.status.state, TaskState::Running | TaskState::Complete | TaskState::Failed);
+        self.history.has_written || (has_run && self.spec.container.writes_shared_files())
     }
 }
 

@@ -29,7 +29,7 @@ use jiff::Timestamp;
 
 use self::reservations::Reservations;
 use self::slot::{NodeFit, Slot, SlotId, node_fit};
-use self::succession::Start;
+use self::succession::{Inherited, Start};
 pub(super) use self::succession::{is_left_behind, later};
 use super::action::Action;
 use super::task_ids::{Ids, TaskIds};
@@ -64,7 +64,7 @@ struct Context<'a> {
     view: &'a Tables,
     slots: &'a BTreeMap<SlotId, Slot>,
     /// The tasks of other services that these slots may follow, once they are needed.
-    inherited: OnceCell<Vec<Arc<Task>>>,
+    inherited: OnceCell<Inherited>,
     reservations: Reservations,
     /// The slots that get a task in this plan.
     refilled: BTreeSet<SlotId>,

@@ -1,5 +1,6 @@
 //! When a task may follow its predecessors in a slot. The node checks this again for those that it runs itself.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,31 +78,44 @@ impl Context<'_> {
         }
     }
 
-    /// The tasks of other services that the slot follows: those in this slot of a removed service with the same name, and those
-    /// that write to a place which their service has left to this one. Finding them takes a scan, so only writers look for them.
+    /// The tasks of other services that the slot follows. Finding them takes a scan, so only services that write files look for them.
     fn inherited(&self, service: &Service, slot_id: SlotId) -> impl Iterator<Item = &Arc<Task>> {
-        let (name, places) = (&service.spec.annotations.name, service.spec.task.container.places());
-        let is_namesake = move |task: &Task| task.service_name == *name;
-        let is_left = |task: &Task| is_left_behind(self.view, task) && task.spec.container.places().overlap(&places);
-        let all = self.inherited.get_or_init(|| {
-            let tasks = (!places.0.is_empty()).then(|| self.view.tasks().iter()).into_iter().flatten();
-            let of_others = tasks.filter(|task| task.service_id.is_some_and(|id| id != service.id));
-            of_others.filter(|task| is_namesake(task) || is_left(task)).cloned().collect()
-        });
-        let is_in_slot = move |task: &Task| match slot_id {
+        let writes = service.spec.task.container.writes_shared_files();
+        let all =
+            self.inherited.get_or_init(|| if writes { self.find_inherited(service) } else { Inherited::default() });
+        let is_in_slot = move |task: &&Arc<Task>| match slot_id {
             SlotId::Slot(number) => task.slot == number,
             SlotId::Node(node) => task.node_id == Some(node),
         };
-        // A slot that has run there shared the place on purpose, as a socket of the host, and must not depend on another service.
-        let own = move || self.slots.get(&slot_id).into_iter().flat_map(|slot| &slot.tasks);
-        let has_run =
-            |own: &&Arc<Task>| own.status.state >= TaskState::Running && own.status.state != TaskState::Rejected;
-        let is_new_at = move |its: &Places| !own().filter(has_run).any(|own| own.spec.container.places().overlap(its));
-        all.iter().filter(move |task| {
-            let its = task.spec.container.places();
-            (is_namesake(task) && is_in_slot(task)) || (its.overlap(&places) && is_new_at(&its))
-        })
+        all.namesakes.iter().filter(is_in_slot).chain(&all.writer)
     }
+
+    fn find_inherited(&self, service: &Service) -> Inherited {
+        let places = service.spec.task.container.places();
+        // A service that runs there shares the place on purpose, as a socket of the host, and must not depend on another.
+        let last_run = self.slots.values().filter_map(|slot| slot.tasks.iter().rfind(|task| task.has_written()));
+        let shared: BTreeSet<_> = last_run.map(|task| task.spec.container.places()).collect();
+        let is_shared = |its: &Places| !its.has_template() && shared.iter().any(|own| own.overlap(its));
+        let is_in_the_way = |task: &&Arc<Task>| {
+            let its = task.spec.container.places();
+            let is_left = its.overlap(&places) && is_left_behind(self.view, task) && !is_shared(&its);
+            is_left && (is_live(task) || may_run(self.view, task))
+        };
+        let others = || self.view.tasks().iter().filter(|task| task.service_id.is_some_and(|id| id != service.id));
+        Inherited {
+            namesakes: others().filter(|task| task.service_name == service.spec.annotations.name).cloned().collect(),
+            writer: others().find(is_in_the_way).cloned(),
+        }
+    }
+}
+
+/// The tasks of other services that a service's new tasks wait for.
+#[derive(Default)]
+pub(super) struct Inherited {
+    /// Those of removed services with the same name, each of which holds up its slot.
+    namesakes: Vec<Arc<Task>>,
+    /// One that writes to a place which its service has left to this one. It holds up all slots.
+    writer: Option<Arc<Task>>,
 }
 
 /// Whether the task writes to a place that its service no longer wants it at: after a removal, a scaling or an update of mounts.

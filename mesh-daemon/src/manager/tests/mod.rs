@@ -107,8 +107,12 @@ impl Fixture {
 
     /// A user changes the service.
     fn change(&mut self, change: impl Fn(&mut ServiceSpec)) {
+        self.change_service(SERVICE, change);
+    }
+
+    fn change_service(&mut self, id: ServiceId, change: impl Fn(&mut ServiceSpec)) {
         self.write(|tx| {
-            tx.modify::<Service>(SERVICE, |service| {
+            tx.modify::<Service>(id, |service| {
                 service.previous_spec = Some(Box::new(service.spec.clone()));
                 service.update_status = None;
                 change(&mut service.spec);

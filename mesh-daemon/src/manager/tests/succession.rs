@@ -100,8 +100,32 @@ fn a_task_is_awaited_by_the_service_that_takes_over_its_volume_after_an_update()
     world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), spec.clone())));
     skip(&mut world, 3600);
     assert_eq!((processes(&world), world.running().len()), (1, 0));
+    change_other(&mut world, image("new"));
+    assert_eq!((processes(&world), world.running().len()), (1, 0), "a task that was cancelled has shared nothing");
     world.end(old, TaskState::Shutdown);
     assert_eq!(world.running().len(), 2);
+}
+
+fn change_other(world: &mut Fixture, change: impl Fn(&mut ServiceSpec)) {
+    world.change_service(ServiceId::from_u128(2), change);
+}
+
+#[test]
+fn a_service_that_shares_a_volume_does_not_wait_for_the_paused_update_of_another() {
+    let mut world = Fixture::new(2);
+    world.with_service(volume);
+    let mut spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
+    spec.annotations.name = "sharer".to_owned();
+    world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), spec.clone())));
+    world.settle();
+    world.change(|spec| {
+        image(MISSING)(spec);
+        spec.task.container.mounts[0].source = "elsewhere".to_owned();
+    });
+    change_other(&mut world, image("new"));
+    assert_eq!(world.running().len(), 2);
+    change_other(&mut world, replicas(2));
+    assert_eq!(world.running().len(), 3);
 }
 
 #[test]
