@@ -322,6 +322,12 @@ impl Node {
         self.start()
     }
 
+    /// Starts its daemon with this Docker Engine, or with the embedded runtime.
+    pub fn start_with_engine(&mut self, engine: Option<PathBuf>) -> Result<()> {
+        self.runs.engine = engine;
+        self.start()
+    }
+
     fn clock_file(&self) -> PathBuf {
         self.folder.join("clock")
     }

@@ -86,6 +86,9 @@ pub enum NodeError {
     /// `--docker-host` is invalid.
     #[error("the Docker Engine at \"{0}\" cannot be reached: --docker-host must be unix://PATH")]
     DockerHost(String),
+    /// The runtime was changed under running containers.
+    #[error("the former runtime ({0}) still runs containers: start with it, and drain the node before you change it")]
+    RuntimeInUse(String),
     /// Joining failed.
     #[error(transparent)]
     Join(#[from] JoinError),
@@ -178,6 +181,7 @@ impl NodeError {
             | Self::Agent(_)
             | Self::Runtime(_)
             | Self::DockerHost(_)
+            | Self::RuntimeInUse(_)
             | Self::Join(_)
             | Self::Bootstrap(_)
             | Self::Store(_)

@@ -274,8 +274,9 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
 
 /// Opens the runtime, and builds the state that the components share.
 async fn open_context(config: &Config, paths: Paths) -> Result<Arc<NodeContext>, NodeError> {
-    let runtime::Opened { runtime, engine } =
-        runtime::open(&config.root, &config.listeners.socket, &config.runtime, now).await?;
+    let (root, api) = (&config.root, &config.listeners.socket);
+    runtime::claim(&paths.run.join("runtime"), root, api, &config.runtime, now).await?;
+    let runtime::Opened { runtime, engine } = runtime::open(root, api, &config.runtime, now).await?;
     Ok(Arc::new(NodeContext {
         socket_mounts: socket_mounts::SocketMounts::new(config, Arc::clone(&runtime)),
         description: swarm::description(runtime.as_ref(), config.generic_resources.clone()),

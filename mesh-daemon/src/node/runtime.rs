@@ -9,7 +9,10 @@ use super::NodeError;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::images::RegistryOptions;
 use crate::runtime::oci::{OciOptions, OciRuntime, SelinuxLabelling};
-use crate::runtime::{ApiSocket, MountedSocket, Runtime};
+use crate::runtime::{ApiSocket, MountedSocket, Runtime, State, Status};
+
+/// The note of [`claim`] for the embedded runtime. That for an engine is its address.
+const OCI: &str = "oci";
 
 /// Who runs containers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -51,6 +54,39 @@ pub(super) struct Opened {
     pub(super) runtime: Arc<dyn Runtime>,
     /// The Docker Engine's socket, if that is the runtime.
     pub(super) engine: Option<PathBuf>,
+}
+
+/// Refuses a change of the runtime while the former runs tasks: their successors would write beside them. `note` names the runtime
+/// that was last in use, and need not outlive a reboot.
+pub(super) async fn claim(
+    note: &Path,
+    root: &Path,
+    api: &Path,
+    choice: &RuntimeChoice,
+    clock: fn() -> Timestamp,
+) -> Result<(), NodeError> {
+    let chosen = if choice.kind == RuntimeKind::Oci { OCI } else { &choice.docker_host };
+    if let Some(former) = tokio::fs::read_to_string(note).await.ok().filter(|former| former != chosen) {
+        let kind = if former == OCI { RuntimeKind::Oci } else { RuntimeKind::Docker };
+        let before = RuntimeChoice { kind, docker_host: former.clone(), ..choice.clone() };
+        // An engine that is gone runs nothing.
+        if let Ok(Opened { runtime, .. }) = open(root, api, &before, clock).await {
+            let is_running = |status: &Status| status.task.is_some() && matches!(status.state, State::Running { .. });
+            // Another name of the same engine changes nothing.
+            let is_same = kind == choice.kind && socket_of(&former) == socket_of(chosen);
+            if !is_same && runtime.list().await?.iter().any(is_running) {
+                return Err(NodeError::RuntimeInUse(former));
+            }
+        }
+    }
+    if let Err(error) = tokio::fs::write(note, chosen).await {
+        tracing::warn!(%error, "runtime: failed to write {}", note.display());
+    }
+    Ok(())
+}
+
+fn socket_of(docker_host: &str) -> Option<PathBuf> {
+    Path::new(docker_host.strip_prefix("unix://")?).canonicalize().ok()
 }
 
 /// Opens the configured runtime.

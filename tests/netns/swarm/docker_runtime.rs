@@ -81,6 +81,24 @@ fn until_served(nodes: &Nodes, tasks: &BTreeSet<String>) {
 }
 
 #[test]
+fn a_node_changes_its_runtime_only_without_running_tasks() {
+    let _turn = turn();
+    let mut nodes = super::swarm(1, 1);
+    let engine = Engine::start(&nodes.bed.nodes[0], &nodes.bed.folder("engine").unwrap());
+    nodes.docker(0, &["service", "create", "-d", "-q", "--name", "db", IMAGE]).unwrap();
+    nodes.until_running(0, "db", 1).unwrap();
+    nodes.nodes[0].terminate().unwrap();
+    let refusal = nodes.nodes[0].start_with_engine(Some(engine.socket.clone())).unwrap_err();
+    assert!(format!("{refusal:#}").contains("(oci) still runs containers"), "{refusal:#}");
+
+    nodes.nodes[0].start_with_engine(None).unwrap();
+    nodes.until("it is removed", |nodes| nodes.docker(0, &["service", "rm", "db"]).map(|_| true)).unwrap();
+    nodes.until("it has ended", |nodes| Ok(nodes.docker(0, &["ps", "-aq"])?.is_empty())).unwrap();
+    nodes.nodes[0].terminate().unwrap();
+    nodes.nodes[0].start_with_engine(Some(engine.socket.clone())).unwrap();
+}
+
+#[test]
 #[ignore = "takes minutes: `cargo xtask test netns --long`"]
 fn a_stack_lives_on_docker_engines_which_take_part_as_any_node() {
     let _turn = turn();
