@@ -92,6 +92,12 @@ fn egress_has_the_source_and_the_mtu_that_the_host_has_for_a_destination() {
     }
     assert_ne!(source(&task, far_global).unwrap(), source(&task, far_local).unwrap());
 
+    // The only default route is for one source.
+    node.ns.run(words("ip -6 route flush exact ::/0")).unwrap();
+    until_reach_is(&nodes, false, &task, far_global, OUTSIDE);
+    ip(&node.ns, &[&format!("route add default from 2000::/3 via {}", router.ip6)]);
+    until_reach_is(&nodes, true, &task, far_global, OUTSIDE);
+
     for (far, via) in [(IpAddr::from([203, 0, 113, 9]), IpAddr::from(router.ip4)), (far_global, router.ip6.into())] {
         ip(&router.ns, &[&format!("addr replace {far} dev lo")]);
         ip(&node.ns, &[&format!("route add {far} via {via} mtu 1300")]);

@@ -63,6 +63,10 @@ impl Listing {
         self.by_interface.get(&0).is_some_and(|all| all.contains(to))
     }
 
+    pub(super) fn has_sources(&self) -> bool {
+        !self.sources.is_empty()
+    }
+
     /// Whether packets from this address may be routed unlike others.
     pub(super) fn has_rule_for(&self, from: IpAddr) -> bool {
         addr(from).is_of_one_host() && self.sources.iter().any(|source| source.contains(from))

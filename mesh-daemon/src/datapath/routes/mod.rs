@@ -7,7 +7,7 @@ mod listing;
 mod samples;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
@@ -101,7 +101,12 @@ async fn ask_all(
     let mut host = HostRoutes { gateways, routed, local: listing.local.clone(), ..HostRoutes::default() };
     let everywhere = samples::of(listing.prefixes(None), &listing.holes);
     for (to, sample) in &everywhere {
-        let route = ask(handle, *sample, None).await?;
+        let mut route = ask(handle, *sample, None).await?;
+        if let Some(from) =
+            (route.ifindex == 0 && sample.is_ipv6() && listing.has_sources()).then(|| source_for(*sample)).flatten()
+        {
+            route = ask(handle, *sample, Some(Scope::Source(from))).await?;
+        }
         host.routed.extend(Some(route.ifindex).filter(|ifindex| *ifindex != 0 && listing.has_no_interface(to)));
         host.routes.insert(*to, route);
     }
@@ -123,6 +128,13 @@ async fn ask_all(
         }
     }
     Ok(host)
+}
+
+/// The source of a socket of the host. Without a route, IPv6 chooses one and looks again, which finds the routes for one source. Connecting
+/// sends nothing.
+fn source_for(to: IpAddr) -> Option<IpAddr> {
+    let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).ok()?;
+    socket.connect((to, 9)).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
 }
 
 /// The kernel's route for a packet of a task, which has no mark, no user, and no protocol that a rule is likely to name.
