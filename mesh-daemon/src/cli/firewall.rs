@@ -2,9 +2,10 @@
 
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
+use mesh_common::route::Prefix;
 
 use super::client::Client;
-use super::columns::{Listing, json};
+use super::columns::{Listing, json, warn};
 use super::service;
 use super::table::Output;
 use crate::api::types::{self, EGRESS_LABELS};
@@ -70,14 +71,30 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
     if let Some(name) = &rules.service {
         return change_service(client, name, action, &subnets);
     }
+    if action == "remove" {
+        warn_of_missing(&client.get::<Vec<_>>(rules.path())?, &subnets, if all_nodes { "swarm" } else { "node" });
+    }
     client.post_empty(
         rules.path(),
         &types::FirewallChange { subnets, action: action.to_owned(), all_nodes, ..Default::default() },
     )
 }
 
+fn prefix(text: &str) -> Option<Prefix> {
+    Subnet::or_host(text.trim()).map(Subnet::prefix)
+}
+
+/// Removing a rule that is not there succeeds, but the user has often meant another list.
+fn warn_of_missing(rules: &[types::FirewallRule], subnets: &[String], scope: &str) {
+    let has = |wanted| rules.iter().any(|rule| rule.scope == scope && prefix(&rule.subnet) == Some(wanted));
+    for subnet in subnets.iter().filter(|subnet| prefix(subnet).is_some_and(|wanted| !has(wanted))) {
+        warn(&format!(
+            "WARNING: the {scope} has no such rule for {subnet}: see `firewall ls` and `firewall ls --egress`"
+        ));
+    }
+}
+
 fn change_service(client: &Client, name: &str, action: &str, subnets: &[String]) -> Result<()> {
-    let prefix = |text: &str| Subnet::or_host(text.trim()).map(Subnet::prefix);
     let read = |text: &String| {
         prefix(text).with_context(|| format!("{text:?} is neither an address nor a subnet like 192.0.2.0/24"))
     };

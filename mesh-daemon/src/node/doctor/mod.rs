@@ -277,8 +277,8 @@ impl Doctor {
     /// Checks XDP and GRO on the uplink.
     fn uplink(&self, uplink: &str) -> Vec<Finding> {
         if uplink.is_empty() {
-            let fix = "restore the address, or leave and rejoin with another `--data-path-addr`";
-            return vec![Finding::broken("uplink", "no interface has this node's data path address", fix)];
+            let fix = "bring it up, restore the address, or leave and rejoin with another `--data-path-addr`";
+            return vec![Finding::broken("uplink", "no interface that is up has this node's data path address", fix)];
         }
         let mut findings = hooks::check(&self.pins, uplink, &self.xdp);
         findings.push(match ethtool::is_on(uplink, ethtool::GRO) {
