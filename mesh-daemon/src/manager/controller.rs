@@ -8,7 +8,7 @@ use jiff::Timestamp;
 
 use super::action::Action;
 use super::allocator::Allocator;
-use super::orchestrator::{Orchestrator, is_left_behind, later};
+use super::orchestrator::{Orchestrator, later, left_behind};
 use super::scheduler::{Decision, decide};
 use super::standalone;
 use super::task_ids::Ids;
@@ -140,7 +140,7 @@ impl Controllers {
         let ended = task.status.state.is_terminal() || matches!(event, Event::Removed(_));
         let had_ended = before.is_some_and(|before| before.status.state.is_terminal())
             || (matches!(event, Event::Removed(_)) && task.status.state.is_terminal());
-        self.dirty.places.extend(is_left_behind(view, task).then(|| task.spec.container.places()));
+        self.dirty.places.extend(Some(left_behind(view, task)).filter(|left| !left.0.is_empty()));
         if let Some(allocator) = self.allocator.as_mut().filter(|_| ended && !had_ended) {
             allocator.free_task(task.id);
             self.dirty.freed = true;

@@ -30,7 +30,7 @@ use jiff::Timestamp;
 use self::reservations::Reservations;
 use self::slot::{NodeFit, Slot, SlotId, node_fit};
 use self::succession::{Inherited, Start};
-pub(super) use self::succession::{is_left_behind, later};
+pub(super) use self::succession::{later, left_behind};
 use super::action::Action;
 use super::task_ids::{Ids, TaskIds};
 use crate::model::id::{ServiceId, TaskId};

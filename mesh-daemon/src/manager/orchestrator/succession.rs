@@ -94,12 +94,12 @@ impl Context<'_> {
         let places = service.spec.task.container.places();
         // A service that runs there shares the place on purpose, as a socket of the host, and must not depend on another.
         let last_run = self.slots.values().filter_map(|slot| slot.tasks.iter().rfind(|task| task.has_written()));
-        let shared: BTreeSet<_> = last_run.map(|task| task.spec.container.places()).collect();
-        let is_shared = |its: &Places| !its.has_template() && shared.iter().any(|own| own.overlap(its));
+        let shared: BTreeSet<_> = last_run.flat_map(|task| task.spec.container.places().0).collect();
+        let shared = Places(shared.into_iter().collect());
+        let is_taken = |one: Places| one.overlap(&places) && (one.has_template() || !one.overlap(&shared));
         let is_in_the_way = |task: &&Arc<Task>| {
-            let its = task.spec.container.places();
-            let is_left = its.overlap(&places) && is_left_behind(self.view, task) && !is_shared(&its);
-            is_left && (is_live(task) || may_run(self.view, task))
+            let may_write = is_live(task) || may_run(self.view, task);
+            may_write && left_behind(self.view, task).0.into_iter().any(|place| is_taken(Places(vec![place])))
         };
         let others = || self.view.tasks().iter().filter(|task| task.service_id.is_some_and(|id| id != service.id));
         Inherited {
@@ -118,14 +118,14 @@ pub(super) struct Inherited {
     writer: Option<Arc<Task>>,
 }
 
-/// Whether the task writes to a place that its service no longer wants it at: after a removal, a scaling or an update of mounts.
-pub(in crate::manager) fn is_left_behind(view: &Tables, task: &Task) -> bool {
-    let container = &task.spec.container;
-    let has_left = |id| {
-        let service = view.services().get(id).filter(|_| task.desired_state < TaskState::Remove);
-        service.is_none_or(|service| service.spec.task.container.places() != container.places())
+/// The places at which its service no longer wants a task: after a removal, a scaling or an update of mounts.
+pub(in crate::manager) fn left_behind(view: &Tables, task: &Task) -> Places {
+    let Some(id) = task.service_id.filter(|_| task.spec.container.writes_shared_files()) else {
+        return Places::default();
     };
-    container.writes_shared_files() && task.service_id.is_some_and(has_left)
+    let service = view.services().get(id).filter(|_| task.desired_state < TaskState::Remove);
+    let kept = service.map(|service| service.spec.task.container.places()).unwrap_or_default();
+    Places(task.spec.container.places().0.into_iter().filter(|place| !kept.0.contains(place)).collect())
 }
 
 /// Whether the task may have processes on a node that can be asked to stop them.

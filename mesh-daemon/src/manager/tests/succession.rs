@@ -1,6 +1,7 @@
 //! Tests of when a task follows its predecessor, and of what the predecessor keeps until then.
 
 use super::*;
+use crate::model::container::Mount;
 use crate::model::node::Availability;
 use crate::model::service::{FailureAction, Port, UpdateConfig, UpdateOrder};
 
@@ -108,6 +109,23 @@ fn a_task_is_awaited_by_the_service_that_takes_over_its_volume_after_an_update()
 
 fn change_other(world: &mut Fixture, change: impl Fn(&mut ServiceSpec)) {
     world.change_service(ServiceId::from_u128(2), change);
+}
+
+#[test]
+fn a_shared_volume_does_not_excuse_from_waiting_for_another() {
+    let mount = |source: &str| Mount { source: source.to_owned(), target: format!("/{source}"), ..Mount::default() };
+    let mut world = hanging(|spec| spec.task.container.mounts = vec![mount("logs"), mount("data")]);
+    let (old, mut spec) = (world.running()[0].id, world.store.view().services().get(SERVICE).unwrap().spec.clone());
+    (spec.annotations.name, spec.task.container.mounts) = ("heir".to_owned(), vec![mount("logs")]);
+    world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), spec.clone())));
+    world.settle();
+    let own = world.running().iter().map(|task| task.id).find(|task| *task != old).unwrap();
+    world.write(|tx| tx.remove::<Service>(SERVICE));
+    change_other(&mut world, |spec| spec.task.container.mounts.push(mount("data")));
+    world.end(own, TaskState::Shutdown);
+    assert_eq!((processes(&world), world.running().len()), (1, 0));
+    world.end(old, TaskState::Shutdown);
+    assert_eq!(world.running().len(), 1);
 }
 
 #[test]
