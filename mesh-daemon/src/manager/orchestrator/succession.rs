@@ -7,6 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::slot::{Slot, SlotId, is_finished, is_live};
+use super::update::takes_over;
 use super::{Context, is_lost};
 use crate::model::id::TaskId;
 use crate::model::node::NodeState;
@@ -14,7 +15,7 @@ use crate::model::places::Places;
 use crate::model::service::Service;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
-use crate::store::Tables;
+use crate::store::{Key, Tables};
 
 /// The time that a node gets for a stop besides the grace period: for the drain, SIGKILL and the report.
 const STOP_TIMEOUT: Duration = Duration::from_mins(1);
@@ -78,11 +79,26 @@ impl Context<'_> {
         }
     }
 
-    /// The tasks of other services that the slot follows. Finding them takes a scan, so only services that write files look for them.
-    fn inherited(&self, service: &Service, slot_id: SlotId) -> impl Iterator<Item = &Arc<Task>> {
+    /// Whether new tasks wait for one of another service that is not about to stop. One with a prepared successor is, as when two
+    /// services swap their volumes.
+    pub(super) fn is_held_up(&self, service: &Service) -> bool {
+        let Some(writer) = self.all_inherited(service).writer.as_ref().filter(|task| is_live(task)) else {
+            return false;
+        };
+        let mut own = writer.service_id.into_iter().flat_map(|id| self.view.tasks().by_key(Key::Service(id)));
+        let is_in_slot = |task: &Task| task.slot == writer.slot && (task.slot != 0 || task.node_id == writer.node_id);
+        !own.any(|task| task.id != writer.id && is_in_slot(task) && is_live(task) && takes_over(self.view, task))
+    }
+
+    /// Finding them takes a scan, so only services that write files look for them.
+    fn all_inherited(&self, service: &Service) -> &Inherited {
         let writes = service.spec.task.container.writes_shared_files();
-        let all =
-            self.inherited.get_or_init(|| if writes { self.find_inherited(service) } else { Inherited::default() });
+        self.inherited.get_or_init(|| if writes { self.find_inherited(service) } else { Inherited::default() })
+    }
+
+    /// The tasks of other services that the slot follows.
+    fn inherited(&self, service: &Service, slot_id: SlotId) -> impl Iterator<Item = &Arc<Task>> {
+        let all = self.all_inherited(service);
         let is_in_slot = move |task: &&Arc<Task>| match slot_id {
             SlotId::Slot(number) => task.slot == number,
             SlotId::Node(node) => task.node_id == Some(node),

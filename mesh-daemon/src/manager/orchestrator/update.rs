@@ -39,8 +39,10 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
         }
     }
     let pending: Vec<_> = slots.iter().copied().filter(|slot| is_in_progress(view, service, slot)).collect();
-    for slot in &pending {
-        finish(view, service, slot, plan);
+    if !pending.is_empty() && (config.order == UpdateOrder::StartFirst || !context.is_held_up(service)) {
+        for slot in &pending {
+            finish(view, service, slot, plan);
+        }
     }
     if dirty.is_empty() && pending.is_empty() {
         complete(service, progress, &config, is_rollback, context.now, plan);

@@ -1,7 +1,6 @@
 //! Tests of when a task follows its predecessor, and of what the predecessor keeps until then.
 
 use super::*;
-use crate::model::container::Mount;
 use crate::model::node::Availability;
 use crate::model::service::{FailureAction, Port, UpdateConfig, UpdateOrder};
 
@@ -109,6 +108,28 @@ fn a_task_is_awaited_by_the_service_that_takes_over_its_volume_after_an_update()
 
 fn change_other(world: &mut Fixture, change: impl Fn(&mut ServiceSpec)) {
     world.change_service(ServiceId::from_u128(2), change);
+}
+
+#[test]
+fn an_update_onto_the_volume_of_another_stops_its_task_only_once_that_makes_way() {
+    let mut world = Fixture::new(2);
+    world.with_service(volume);
+    let mut spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
+    (spec.annotations.name, spec.task.container.mounts[0].source) = ("other".to_owned(), "second".to_owned());
+    world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), spec.clone())));
+    world.settle();
+    let running = |world: &Fixture| world.running().iter().map(|task| task.id).collect::<Vec<_>>();
+    let before = running(&world);
+    world.change(|spec| {
+        image(MISSING)(spec);
+        spec.task.container.mounts[0].source = "second".to_owned();
+    });
+    change_other(&mut world, |spec| spec.task.container.mounts[0].source = "data".to_owned());
+    skip(&mut world, 3600);
+    assert_eq!(running(&world), before);
+    world.change(image("new"));
+    let after = running(&world);
+    assert!(after.len() == 2 && after.iter().all(|task| !before.contains(task)), "they have swapped their volumes");
 }
 
 #[test]
