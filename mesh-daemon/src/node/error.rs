@@ -89,6 +89,14 @@ pub enum NodeError {
     /// The runtime was changed under running containers.
     #[error("the former runtime ({0}) still runs containers: start with it, and drain the node before you change it")]
     RuntimeInUse(String),
+    /// The runtime was changed, and the former cannot be asked for its containers.
+    #[error("the former runtime ({former}) does not answer: if none of its containers runs, remove {}", note.display())]
+    RuntimeSilent {
+        /// `oci`, or an engine's address.
+        former: String,
+        /// The file that names it.
+        note: PathBuf,
+    },
     /// Joining failed.
     #[error(transparent)]
     Join(#[from] JoinError),
@@ -182,6 +190,7 @@ impl NodeError {
             | Self::Runtime(_)
             | Self::DockerHost(_)
             | Self::RuntimeInUse(_)
+            | Self::RuntimeSilent { .. }
             | Self::Join(_)
             | Self::Bootstrap(_)
             | Self::Store(_)

@@ -69,13 +69,17 @@ pub(super) async fn claim(
     if let Some(former) = tokio::fs::read_to_string(note).await.ok().filter(|former| former != chosen) {
         let kind = if former == OCI { RuntimeKind::Oci } else { RuntimeKind::Docker };
         let before = RuntimeChoice { kind, docker_host: former.clone(), ..choice.clone() };
-        // An engine that is gone runs nothing.
-        if let Ok(Opened { runtime, .. }) = open(root, api, &before, clock).await {
-            let is_running = |status: &Status| status.task.is_some() && matches!(status.state, State::Running { .. });
-            // Another name of the same engine changes nothing.
-            let is_same = kind == choice.kind && socket_of(&former) == socket_of(chosen);
-            if !is_same && runtime.list().await?.iter().any(is_running) {
-                return Err(NodeError::RuntimeInUse(former));
+        let is_running = |status: &Status| status.task.is_some() && matches!(status.state, State::Running { .. });
+        let runs_tasks = async {
+            Ok::<_, NodeError>(open(root, api, &before, clock).await?.runtime.list().await?.iter().any(is_running))
+        };
+        // Another name of the same engine changes nothing.
+        if socket_of(&former).is_none_or(|socket| Some(socket) != socket_of(chosen)) {
+            match runs_tasks.await {
+                Ok(false) => {}
+                Ok(true) => return Err(NodeError::RuntimeInUse(former)),
+                // Containers outlive their engine.
+                Err(_) => return Err(NodeError::RuntimeSilent { former, note: note.to_owned() }),
             }
         }
     }

@@ -96,6 +96,11 @@ fn a_node_changes_its_runtime_only_without_running_tasks() {
     nodes.until("it has ended", |nodes| Ok(nodes.docker(0, &["ps", "-aq"])?.is_empty())).unwrap();
     nodes.nodes[0].terminate().unwrap();
     nodes.nodes[0].start_with_engine(Some(engine.socket.clone())).unwrap();
+
+    nodes.nodes[0].terminate().unwrap();
+    drop(engine);
+    let refusal = nodes.nodes[0].start_with_engine(None).unwrap_err();
+    assert!(format!("{refusal:#}").contains("does not answer"), "{refusal:#}");
 }
 
 #[test]
