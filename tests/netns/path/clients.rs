@@ -143,6 +143,11 @@ impl Datagrams {
         Self { socket }
     }
 
+    /// From now on only a datagram that is lost goes unanswered, not one that is late.
+    pub(crate) fn be_patient(&self) {
+        self.socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    }
+
     /// Asks once; who answered, if somebody did.
     pub(crate) fn ask(&mut self) -> Option<String> {
         self.socket.send(b"still there?").ok()?;

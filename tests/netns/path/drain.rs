@@ -217,6 +217,7 @@ fn datagrams_leave_a_task_that_goes_within_a_second() {
         while talk.ask().is_none_or(|name| name == leaves) {
             assert!(start.elapsed() < Duration::from_secs(1), "{policy}: still with the task that is gone");
         }
+        talk.be_patient();
         for _ in 0..20 {
             assert!(talk.ask().is_some_and(|name| name != leaves), "{policy}");
         }
