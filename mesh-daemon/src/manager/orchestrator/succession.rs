@@ -37,7 +37,11 @@ impl Context<'_> {
     pub(super) fn start(&self, service: &Service, slot: &Slot, task: &Task) -> Start {
         // A task that has kept an earlier spec also follows the cancelled tasks of later ones.
         let cancelled = slot.tasks.iter().filter(|other| !is_live(other));
-        let before = slot.before(task).chain(cancelled).chain(self.inherited(service, slot.slot_id));
+        // After a rollback its places are not the service's any more.
+        let places = task.spec.container.places();
+        let is_other = !places.0.is_empty() && places != service.spec.task.container.places();
+        let writer = is_other.then(|| self.find_inherited(service, &places).writer).flatten();
+        let before = slot.before(task).chain(cancelled).chain(self.inherited(service, slot.slot_id)).chain(&writer);
         // A live one that has ended may be restarted.
         let before = before.filter(|before| is_live(before) || may_run(self.view, before));
         let stopped = before.map(|before| self.given_up(before, task));
@@ -92,8 +96,10 @@ impl Context<'_> {
 
     /// Finding them takes a scan, so only services that write files look for them.
     fn all_inherited(&self, service: &Service) -> &Inherited {
-        let writes = service.spec.task.container.writes_shared_files();
-        self.inherited.get_or_init(|| if writes { self.find_inherited(service) } else { Inherited::default() })
+        self.inherited.get_or_init(|| {
+            let places = service.spec.task.container.places();
+            if places.0.is_empty() { Inherited::default() } else { self.find_inherited(service, &places) }
+        })
     }
 
     /// The tasks of other services that the slot follows.
@@ -106,13 +112,12 @@ impl Context<'_> {
         all.namesakes.iter().filter(is_in_slot).chain(&all.writer)
     }
 
-    fn find_inherited(&self, service: &Service) -> Inherited {
-        let places = service.spec.task.container.places();
+    fn find_inherited(&self, service: &Service, places: &Places) -> Inherited {
         // A service that runs there shares the place on purpose, as a socket of the host, and must not depend on another.
         let last_run = self.slots.values().filter_map(|slot| slot.tasks.iter().rfind(|task| task.has_written()));
         let shared: BTreeSet<_> = last_run.flat_map(|task| task.spec.container.places().0).collect();
         let shared = Places(shared.into_iter().collect());
-        let is_taken = |one: Places| one.overlap(&places) && (one.has_template() || !one.overlap(&shared));
+        let is_taken = |one: Places| one.overlap(places) && (one.has_template() || !one.overlap(&shared));
         let is_in_the_way = |task: &&Arc<Task>| {
             let may_write = is_live(task) || may_run(self.view, task);
             may_write && left_behind(self.view, task).0.into_iter().any(|place| is_taken(Places(vec![place])))

@@ -128,8 +128,27 @@ fn an_update_onto_the_volume_of_another_stops_its_task_only_once_that_makes_way(
     skip(&mut world, 3600);
     assert_eq!(running(&world), before);
     world.change(image("new"));
+    // A task that follows a rejected one has the restart delay.
+    skip(&mut world, 60);
     let after = running(&world);
     assert!(after.len() == 2 && after.iter().all(|task| !before.contains(task)), "they have swapped their volumes");
+}
+
+#[test]
+fn a_rollback_does_not_start_the_task_that_waited_for_a_volume() {
+    let mut world = hanging(volume);
+    let (old, mut spec) = (world.running()[0].id, world.store.view().services().get(SERVICE).unwrap().spec.clone());
+    (spec.annotations.name, spec.task.container.mounts[0].source) = ("other".to_owned(), "second".to_owned());
+    world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), spec.clone())));
+    world.settle();
+    let own = world.running().iter().map(|task| task.id).find(|task| *task != old).unwrap();
+    world.write(|tx| tx.remove::<Service>(SERVICE));
+    change_other(&mut world, |spec| spec.task.container.mounts[0].source = "data".to_owned());
+    world.end(own, TaskState::Shutdown);
+    change_other(&mut world, |spec| spec.task.container.mounts[0].source = "second".to_owned());
+    let writes =
+        |task: &&Arc<Task>| task.status.state == TaskState::Running && task.spec.container.mounts[0].source == "data";
+    assert_eq!(world.tasks().iter().filter(writes).map(|task| task.id).collect::<Vec<_>>(), [old]);
 }
 
 #[test]
