@@ -120,6 +120,8 @@ impl Controllers {
                 let on_node = || view.tasks().by_key(Key::Node(node.id));
                 self.dirty.services.extend(on_node().filter_map(|task| task.service_id));
                 self.dirty.standalone.extend(standalone::among(on_node()));
+                let left = on_node().map(|task| left_behind(view, task));
+                self.dirty.places.extend(left.filter(|left| !left.0.is_empty()));
                 let global = view.services().iter().filter(|service| service.spec.mode.is_global());
                 self.dirty.services.extend(global.map(|service| service.id));
             }
@@ -165,7 +167,10 @@ impl Controllers {
             dirty.services.extend(waiting_services(view));
         }
         if !dirty.places.is_empty() {
-            let is_there = |own: Places| dirty.places.iter().any(|left| left.overlap(&own));
+            let is_there = |own: Places| {
+                let may_overlap = |left: &Places| left.overlap(&own) || left.has_template() || own.has_template();
+                !own.0.is_empty() && dirty.places.iter().any(may_overlap)
+            };
             let heirs = view.services().iter().filter(|service| is_there(service.spec.task.container.places()));
             dirty.services.extend(heirs.map(|service| service.id));
         }

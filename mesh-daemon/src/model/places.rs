@@ -4,8 +4,10 @@ use std::path::{Path, PathBuf};
 
 use super::container::{ContainerSpec, Mount, MountKind};
 use super::meta::Labels;
+use super::node::NodeDescription;
 use super::state::TaskState;
 use super::task::Task;
+use super::template::{NO_LOOKUP, TemplateContext, fill};
 
 /// A volume is a relative path that begins with its name. The others are paths of the host, or a share's `device`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,6 +25,17 @@ impl Places {
     #[must_use]
     pub fn has_template(&self) -> bool {
         self.0.iter().any(|place| place.to_string_lossy().contains("{{"))
+    }
+
+    /// Expands the templates for a task. One that fails stays as it is: its task will not run.
+    #[must_use]
+    pub fn expand(self, task: &Task, node: Option<&NodeDescription>) -> Self {
+        if !self.has_template() {
+            return self;
+        }
+        let facts = TemplateContext::new(task, node.unwrap_or(&NodeDescription::default()));
+        let expand = |place: PathBuf| fill(&place.to_string_lossy(), &facts, NO_LOOKUP).map_or(place, PathBuf::from);
+        Self(self.0.into_iter().map(expand).collect())
     }
 
     /// Adds the directory, disk or share that the options of a volume name.

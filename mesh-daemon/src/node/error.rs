@@ -96,6 +96,8 @@ pub enum NodeError {
         former: String,
         /// The file that names it.
         note: PathBuf,
+        /// Why it cannot be asked.
+        source: Box<NodeError>,
     },
     /// Joining failed.
     #[error(transparent)]

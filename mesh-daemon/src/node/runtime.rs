@@ -79,7 +79,9 @@ pub(super) async fn claim(
                 Ok(false) => {}
                 Ok(true) => return Err(NodeError::RuntimeInUse(former)),
                 // Containers outlive their engine.
-                Err(_) => return Err(NodeError::RuntimeSilent { former, note: note.to_owned() }),
+                Err(error) => {
+                    return Err(NodeError::RuntimeSilent { former, note: note.to_owned(), source: Box::new(error) });
+                }
             }
         }
     }

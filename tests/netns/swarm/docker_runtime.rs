@@ -96,6 +96,8 @@ fn a_node_changes_its_runtime_only_without_running_tasks() {
     nodes.until("it has ended", |nodes| Ok(nodes.docker(0, &["ps", "-aq"])?.is_empty())).unwrap();
     nodes.nodes[0].terminate().unwrap();
     nodes.nodes[0].start_with_engine(Some(engine.socket.clone())).unwrap();
+    nodes.until("the manager is back", |nodes| nodes.docker(0, &["service", "ls"]).map(|_| true)).unwrap();
+    super::slots::check_takeover(&mut nodes);
 
     nodes.nodes[0].terminate().unwrap();
     drop(engine);

@@ -86,22 +86,26 @@ fn a_slot_stays_with_its_data_or_says_where_that_is() {
 #[test]
 fn a_service_waits_for_the_removed_one_whose_directory_it_takes_by_another_name() {
     let _turn = turn();
-    let mut nodes = swarm(1, 1);
+    check_takeover(&mut swarm(1, 1));
+}
+
+/// Hands a directory from service to service: behind a link, across a restart of the daemon, and as a volume's device.
+pub(super) fn check_takeover(nodes: &mut Nodes) {
     let (out, link) = (nodes.bed.folder("out").unwrap(), nodes.bed.folder("links").unwrap().join("out"));
     std::os::unix::fs::symlink(&out, &link).unwrap();
-    create(&nodes, "--name first", &out, SLOW_TO_STOP);
-    assert_log(&nodes, &out, "start");
+    create(nodes, "--name first", &out, SLOW_TO_STOP);
+    assert_log(nodes, &out, "start");
     // The next daemon must find out what the task writes to.
     nodes.nodes[0].install(None).unwrap();
     nodes.until("the manager is back", |nodes| nodes.docker(0, &["service", "rm", "first"]).map(|_| true)).unwrap();
-    create(&nodes, "--name second", &link, SLOW_TO_STOP);
-    assert_log(&nodes, &out, "start end start");
+    create(nodes, "--name second", &link, SLOW_TO_STOP);
+    assert_log(nodes, &out, "start end start");
 
-    docker(&nodes, &format!("volume create -o type=none -o o=bind -o device={}/ bound", out.display()));
-    docker(&nodes, "service rm second");
+    docker(nodes, &format!("volume create -o type=none -o o=bind -o device={}/ bound", out.display()));
+    docker(nodes, "service rm second");
     let line = format!("service create -d -q --name third --mount src=bound,dst=/out --entrypoint sh {IMAGE} -c");
     nodes.docker(0, &line.split(' ').chain([SLOW_TO_STOP]).collect::<Vec<_>>()).unwrap();
-    assert_log(&nodes, &out, "start end start end start");
+    assert_log(nodes, &out, "start end start end start");
 }
 
 #[test]

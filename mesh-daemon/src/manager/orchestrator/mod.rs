@@ -107,8 +107,11 @@ impl Context<'_> {
 
     /// Creates the task of a slot without a live one. It waits for the tasks that are still stopping there.
     fn fill(&mut self, service: &Service, slot_id: SlotId) -> Action {
-        let waits = !starts_first(service) && self.is_occupied(service, slot_id);
-        Action::Create(self.task(service, slot_id, if waits { TaskState::Ready } else { goal(service) }))
+        let mut task = self.task(service, slot_id, goal(service));
+        if !starts_first(service) && self.is_occupied(service, slot_id, &task) {
+            task.desired_state = TaskState::Ready;
+        }
+        Action::Create(task)
     }
 
     /// Whether a slot has a live task, or a terminal one that must not be restarted.
@@ -214,13 +217,14 @@ fn keeps_spec(view: &Tables, service: &Service, task: &Task) -> bool {
 }
 
 /// The slot's other live tasks, without the successors that `task` does not yet make way for.
-fn others<'a>(view: &'a Tables, service: &'a Service, slot: &'a Slot, task: &'a Task) -> Vec<&'a Arc<Task>> {
+fn others<'a>(context: &Context<'_>, service: &Service, slot: &'a Slot, task: &Task) -> Vec<&'a Arc<Task>> {
+    let view = context.view;
     let keeps = keeps_spec(view, service, task);
     let is_awaited = |other: &Task| {
         keeps
             && other.desired_state == TaskState::Ready
             && is_current(view, service, other)
-            && !update::takes_over(view, other)
+            && !context.is_due(service, other)
     };
     slot.live().filter(|other| other.id != task.id && !is_awaited(other)).collect()
 }
@@ -246,7 +250,7 @@ fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan
 
 fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task, plan: &mut Plan) {
     // An update may have created the replacement already.
-    let has_other = !others(context.view, service, slot, task).is_empty();
+    let has_other = !others(context, service, slot, task).is_empty();
     let version = if keeps_spec(context.view, service, task) { task.spec_version } else { service.spec_version };
     let restarts = !has_other && restart::should_restart(service, version, task, context.now);
     let has_ended = task.status.state.is_terminal();
@@ -281,7 +285,7 @@ fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Tas
 /// Moves a task off an ineligible node in the service's update order. With `start-first` it stays until its replacement
 /// runs or proves unschedulable.
 fn leave(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task, plan: &mut Plan) {
-    let others = others(context.view, service, slot, task);
+    let others = others(context, service, slot, task);
     let starts_first = starts_first(service);
     let has_no_node = |other: &Task| other.status.state == TaskState::Pending && !other.status.err.is_empty();
     if others.iter().any(|other| other.status.state == TaskState::Running || has_no_node(other))

@@ -1,6 +1,5 @@
 //! When a task may follow its predecessors in a slot. The node checks this again for those that it runs itself.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +8,7 @@ use jiff::Timestamp;
 use super::slot::{Slot, SlotId, is_finished, is_live};
 use super::update::takes_over;
 use super::{Context, is_lost};
+use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
 use crate::model::node::NodeState;
 use crate::model::places::Places;
@@ -37,11 +37,8 @@ impl Context<'_> {
     pub(super) fn start(&self, service: &Service, slot: &Slot, task: &Task) -> Start {
         // A task that has kept an earlier spec also follows the cancelled tasks of later ones.
         let cancelled = slot.tasks.iter().filter(|other| !is_live(other));
-        // After a rollback its places are not the service's any more.
-        let places = task.spec.container.places();
-        let is_other = !places.0.is_empty() && places != service.spec.task.container.places();
-        let writer = is_other.then(|| self.find_inherited(service, &places).writer).flatten();
-        let before = slot.before(task).chain(cancelled).chain(self.inherited(service, slot.slot_id)).chain(&writer);
+        let before = slot.before(task).chain(cancelled).chain(self.namesakes(service, slot.slot_id));
+        let before = before.chain(self.writers(service, task).next());
         // A live one that has ended may be restarted.
         let before = before.filter(|before| is_live(before) || may_run(self.view, before));
         let stopped = before.map(|before| self.given_up(before, task));
@@ -60,10 +57,11 @@ impl Context<'_> {
         if is_due { later(task.meta.created_at, task.spec.restart.delay) } else { self.now }
     }
 
-    /// Whether a task of the slot may still have processes.
-    pub(super) fn is_occupied(&self, service: &Service, slot_id: SlotId) -> bool {
+    /// Whether a new task has one to wait for.
+    pub(super) fn is_occupied(&self, service: &Service, slot_id: SlotId, task: &Task) -> bool {
         let own = self.slots.get(&slot_id).into_iter().flat_map(|slot| &slot.tasks);
-        own.chain(self.inherited(service, slot_id)).any(|task| may_run(self.view, task))
+        let mut before = own.chain(self.namesakes(service, slot_id)).chain(self.writers(service, task));
+        before.any(|task| may_run(self.view, task))
     }
 
     /// When `task` stops waiting for a predecessor that does not end. One that may write files is never given up, and
@@ -83,60 +81,74 @@ impl Context<'_> {
         }
     }
 
-    /// Whether new tasks wait for one of another service that is not about to stop. One with a prepared successor is, as when two
-    /// services swap their volumes.
-    pub(super) fn is_held_up(&self, service: &Service) -> bool {
-        let Some(writer) = self.all_inherited(service).writer.as_ref().filter(|task| is_live(task)) else {
-            return false;
+    /// Whether the old tasks of a slot make way for this one now. They stay while it would wait for another service,
+    /// except for a task whose own successor is prepared: two services that swap their volumes would wait for ever.
+    pub(super) fn is_due(&self, service: &Service, task: &Task) -> bool {
+        let makes_way = |writer: &Arc<Task>| {
+            let mut own = writer.service_id.into_iter().flat_map(|id| self.view.tasks().by_key(Key::Service(id)));
+            let follows = |task: &Task| {
+                task.id != writer.id && task.slot == writer.slot && (task.slot != 0 || task.node_id == writer.node_id)
+            };
+            is_live(writer) && own.any(|task| follows(task) && is_live(task) && takes_over(self.view, task))
         };
-        let mut own = writer.service_id.into_iter().flat_map(|id| self.view.tasks().by_key(Key::Service(id)));
-        let is_in_slot = |task: &Task| task.slot == writer.slot && (task.slot != 0 || task.node_id == writer.node_id);
-        !own.any(|task| task.id != writer.id && is_in_slot(task) && is_live(task) && takes_over(self.view, task))
+        let has_started = task.status.state == TaskState::Running;
+        takes_over(self.view, task) && (has_started || self.writers(service, task).all(makes_way))
     }
 
-    /// Finding them takes a scan, so only services that write files look for them.
-    fn all_inherited(&self, service: &Service) -> &Inherited {
-        self.inherited.get_or_init(|| {
-            let places = service.spec.task.container.places();
-            if places.0.is_empty() { Inherited::default() } else { self.find_inherited(service, &places) }
+    /// The tasks that a removed service with the same name has in the slot.
+    fn namesakes(&self, service: &Service, slot_id: SlotId) -> impl Iterator<Item = &Arc<Task>> {
+        let all = service.spec.task.container.writes_shared_files().then(|| &self.inherited(service).namesakes);
+        all.into_iter().flatten().filter(move |task| match slot_id {
+            SlotId::Slot(number) => task.slot == number,
+            SlotId::Node(node) => task.node_id == Some(node),
         })
     }
 
-    /// The tasks of other services that the slot follows.
-    fn inherited(&self, service: &Service, slot_id: SlotId) -> impl Iterator<Item = &Arc<Task>> {
-        let all = self.all_inherited(service);
-        let is_in_slot = move |task: &&Arc<Task>| match slot_id {
-            SlotId::Slot(number) => task.slot == number,
-            SlotId::Node(node) => task.node_id == Some(node),
+    /// The tasks of other services that have left a place to this task, and may still write there.
+    fn writers(&self, service: &Service, task: &Task) -> impl Iterator<Item = &Arc<Task>> {
+        let places = places_of(self.view, task, &task.spec.container);
+        let left = (!places.0.is_empty()).then(|| &self.inherited(service).left);
+        let is_in_the_way = move |(writer, place): &&(Arc<Task>, Places)| {
+            place.overlap(&places) && !self.has_shared(&task.spec.container, writer, place)
         };
-        all.namesakes.iter().filter(is_in_slot).chain(&all.writer)
+        left.into_iter().flatten().filter(is_in_the_way).map(|(writer, _)| writer)
     }
 
-    fn find_inherited(&self, service: &Service, places: &Places) -> Inherited {
-        // A service that runs there shares the place on purpose, as a socket of the host, and must not depend on another.
-        let last_run = self.slots.values().filter_map(|slot| slot.tasks.iter().rfind(|task| task.has_written()));
-        let shared: BTreeSet<_> = last_run.flat_map(|task| task.spec.container.places().0).collect();
-        let shared = Places(shared.into_iter().collect());
-        let is_taken = |one: Places| one.overlap(places) && (one.has_template() || !one.overlap(&shared));
-        let is_in_the_way = |task: &&Arc<Task>| {
-            let may_write = is_live(task) || may_run(self.view, task);
-            may_write && left_behind(self.view, task).0.into_iter().any(|place| is_taken(Places(vec![place])))
-        };
-        let others = || self.view.tasks().iter().filter(|task| task.service_id.is_some_and(|id| id != service.id));
-        Inherited {
-            namesakes: others().filter(|task| task.service_name == service.spec.annotations.name).cloned().collect(),
-            writer: others().find(is_in_the_way).cloned(),
-        }
+    /// Whether a container like this one has run there beside `writer`. They share the place on purpose, as a socket of the
+    /// host, so a restart does not depend on the other service. A changed container may use the place in another way.
+    fn has_shared(&self, container: &ContainerSpec, writer: &Task, place: &Places) -> bool {
+        let mut last_run = self.slots.values().filter_map(|slot| slot.tasks.iter().rfind(|task| task.has_written()));
+        last_run.any(|own| {
+            let was_beside = !is_finished(own) || own.status.timestamp >= writer.meta.created_at;
+            was_beside && own.spec.container == *container && places_of(self.view, own, container).overlap(place)
+        })
+    }
+
+    /// Finding them takes a scan, so only tasks that write files look for them.
+    fn inherited(&self, service: &Service) -> &Inherited {
+        self.inherited.get_or_init(|| {
+            let mut all = Inherited::default();
+            for task in self.view.tasks().iter().filter(|task| task.service_id.is_some_and(|id| id != service.id)) {
+                if task.service_name == service.spec.annotations.name {
+                    all.namesakes.push(Arc::clone(task));
+                }
+                if is_live(task) || may_run(self.view, task) {
+                    let places = left_behind(self.view, task).0.into_iter();
+                    all.left.extend(places.map(|place| (Arc::clone(task), Places(vec![place]))));
+                }
+            }
+            all
+        })
     }
 }
 
-/// The tasks of other services that a service's new tasks wait for.
+/// The tasks of other services that a service's new tasks may have to wait for.
 #[derive(Default)]
 pub(super) struct Inherited {
     /// Those of removed services with the same name, each of which holds up its slot.
     namesakes: Vec<Arc<Task>>,
-    /// One that writes to a place which its service has left to this one. It holds up all slots.
-    writer: Option<Arc<Task>>,
+    /// Those that may still write to a place which their service has left, once for each place.
+    left: Vec<(Arc<Task>, Places)>,
 }
 
 /// The places at which its service no longer wants a task: after a removal, a scaling or an update of mounts.
@@ -145,8 +157,15 @@ pub(in crate::manager) fn left_behind(view: &Tables, task: &Task) -> Places {
         return Places::default();
     };
     let service = view.services().get(id).filter(|_| task.desired_state < TaskState::Remove);
-    let kept = service.map(|service| service.spec.task.container.places()).unwrap_or_default();
-    Places(task.spec.container.places().0.into_iter().filter(|place| !kept.0.contains(place)).collect())
+    let kept = service.map(|service| places_of(view, task, &service.spec.task.container)).unwrap_or_default();
+    let own = places_of(view, task, &task.spec.container);
+    Places(own.0.into_iter().filter(|place| !kept.0.contains(place)).collect())
+}
+
+/// The places that `task` has with this container.
+fn places_of(view: &Tables, task: &Task, container: &ContainerSpec) -> Places {
+    let node = task.node_id.and_then(|node| view.nodes().get(node));
+    container.places().expand(task, node.and_then(|node| node.description.as_ref()))
 }
 
 /// Whether the task may have processes on a node that can be asked to stop them.

@@ -39,10 +39,8 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
         }
     }
     let pending: Vec<_> = slots.iter().copied().filter(|slot| is_in_progress(view, service, slot)).collect();
-    if !pending.is_empty() && (config.order == UpdateOrder::StartFirst || !context.is_held_up(service)) {
-        for slot in &pending {
-            finish(view, service, slot, plan);
-        }
+    for slot in &pending {
+        finish(context, service, slot, plan);
     }
     if dirty.is_empty() && pending.is_empty() {
         complete(service, progress, &config, is_rollback, context.now, plan);
@@ -158,16 +156,17 @@ fn begin(
     }
 }
 
-/// Whether a slot's old tasks make way for this one: it runs, or with `stop-first` is prepared.
+/// Whether a task can follow the old ones of its slot: it runs, or with `stop-first` is prepared.
 pub(super) fn takes_over(view: &Tables, task: &Task) -> bool {
     let is_prepared = task.status.state == TaskState::Ready && !task.starts_first && !has_full_disk(view, task);
     task.status.state == TaskState::Running || is_prepared
 }
 
 /// Stops a slot's old tasks once the new one takes over.
-fn finish(view: &Tables, service: &Service, slot: &Slot, plan: &mut Plan) {
+fn finish(context: &Context<'_>, service: &Service, slot: &Slot, plan: &mut Plan) {
+    let view = context.view;
     let old = slot.live().filter(|task| !is_current(view, service, task));
-    if slot.live().any(|task| is_current(view, service, task) && takes_over(view, task)) {
+    if slot.live().any(|task| is_current(view, service, task) && context.is_due(service, task)) {
         plan.actions.extend(old.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }));
     }
 }

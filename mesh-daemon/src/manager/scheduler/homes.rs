@@ -72,7 +72,7 @@ fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, home: &Home, pol
     let why = match (filter, candidate.node.status.state) {
         (Filter::Ready, NodeState::Disconnected | NodeState::Unknown) => return Some(wait("its daemon is away")),
         (Filter::Resources | Filter::HostPorts, _) if is_vacated(view, home) => {
-            return Some(wait("a task there has to end first"));
+            return Some(wait(&format!("{}; a task there has to end first", filter.explain(1))));
         }
         (Filter::Ready, NodeState::Down) => "the node is down".to_owned(),
         (Filter::Ready, NodeState::Ready) => "the node is drained or paused".to_owned(),

@@ -3,6 +3,7 @@
 use super::*;
 use crate::model::node::Availability;
 use crate::model::service::{FailureAction, Port, UpdateConfig, UpdateOrder};
+use crate::model::task::RestartCondition;
 
 /// A cluster whose one task will not stop.
 fn hanging(change: impl Fn(&mut ServiceSpec)) -> Fixture {
@@ -134,56 +135,139 @@ fn an_update_onto_the_volume_of_another_stops_its_task_only_once_that_makes_way(
     assert!(after.len() == 2 && after.iter().all(|task| !before.contains(task)), "they have swapped their volumes");
 }
 
+/// Adds a service like the first, and returns the first's task.
+fn with_other(world: &mut Fixture, change: impl Fn(&mut ServiceSpec)) -> TaskId {
+    let (first, mut spec) = (world.running()[0].id, world.store.view().services().get(SERVICE).unwrap().spec.clone());
+    spec.annotations.name = "other".to_owned();
+    change(&mut spec);
+    world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), spec.clone())));
+    world.settle();
+    first
+}
+
+fn sources(all: &'static [&str]) -> impl Fn(&mut ServiceSpec) {
+    let mount =
+        |source: &&str| Mount { source: (*source).to_owned(), target: format!("/{source}"), ..Mount::default() };
+    move |spec| spec.task.container.mounts = all.iter().map(mount).collect()
+}
+
+/// The tasks with processes that `fits` selects.
+fn started(world: &Fixture, fits: impl Fn(&Task) -> bool) -> Vec<TaskId> {
+    let tasks = world.tasks();
+    tasks.iter().filter(|task| task.status.state == TaskState::Running && fits(task)).map(|task| task.id).collect()
+}
+
+fn on_data(task: &Task) -> bool {
+    task.spec.container.mounts.iter().any(|mount| mount.source == "data")
+}
+
+fn is_new(task: &Task) -> bool {
+    task.spec.container.image == "new"
+}
+
 #[test]
 fn a_rollback_does_not_start_the_task_that_waited_for_a_volume() {
     let mut world = hanging(volume);
-    let (old, mut spec) = (world.running()[0].id, world.store.view().services().get(SERVICE).unwrap().spec.clone());
-    (spec.annotations.name, spec.task.container.mounts[0].source) = ("other".to_owned(), "second".to_owned());
-    world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), spec.clone())));
-    world.settle();
-    let own = world.running().iter().map(|task| task.id).find(|task| *task != old).unwrap();
+    let old = with_other(&mut world, sources(&["second"]));
+    let own = started(&world, |task| !on_data(task))[0];
     world.write(|tx| tx.remove::<Service>(SERVICE));
-    change_other(&mut world, |spec| spec.task.container.mounts[0].source = "data".to_owned());
+    change_other(&mut world, sources(&["data"]));
     world.end(own, TaskState::Shutdown);
-    change_other(&mut world, |spec| spec.task.container.mounts[0].source = "second".to_owned());
-    let writes =
-        |task: &&Arc<Task>| task.status.state == TaskState::Running && task.spec.container.mounts[0].source == "data";
-    assert_eq!(world.tasks().iter().filter(writes).map(|task| task.id).collect::<Vec<_>>(), [old]);
+    change_other(&mut world, sources(&["second"]));
+    assert_eq!(started(&world, on_data), [old]);
 }
 
 #[test]
-fn a_shared_volume_does_not_excuse_from_waiting_for_another() {
-    let mount = |source: &str| Mount { source: source.to_owned(), target: format!("/{source}"), ..Mount::default() };
-    let mut world = hanging(|spec| spec.task.container.mounts = vec![mount("logs"), mount("data")]);
-    let (old, mut spec) = (world.running()[0].id, world.store.view().services().get(SERVICE).unwrap().spec.clone());
-    (spec.annotations.name, spec.task.container.mounts) = ("heir".to_owned(), vec![mount("logs")]);
-    world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), spec.clone())));
-    world.settle();
-    let own = world.running().iter().map(|task| task.id).find(|task| *task != old).unwrap();
-    world.write(|tx| tx.remove::<Service>(SERVICE));
-    change_other(&mut world, |spec| spec.task.container.mounts.push(mount("data")));
-    world.end(own, TaskState::Shutdown);
-    assert_eq!((processes(&world), world.running().len()), (1, 0));
-    world.end(old, TaskState::Shutdown);
-    assert_eq!(world.running().len(), 1);
+fn a_changed_task_waits_for_a_volume_that_its_service_has_shared_and_the_old_one_stays_until_then() {
+    for mounts in [&["logs"][..], &["logs", "data"]] {
+        let mut world = hanging(sources(&["logs", "data"]));
+        let old = with_other(&mut world, sources(mounts));
+        let own = started(&world, |task| task.id != old)[0];
+        world.write(|tx| tx.remove::<Service>(SERVICE));
+        change_other(&mut world, |spec| {
+            sources(&["logs", "data"])(spec);
+            image("new")(spec);
+        });
+        skip(&mut world, 3600);
+        assert_eq!(world.running().iter().map(|task| task.id).collect::<Vec<_>>(), [own]);
+        world.end(own, TaskState::Failed);
+        skip(&mut world, 60);
+        assert_eq!((world.running().len(), started(&world, is_new).len()), (1, 0), "it is restarted as it was");
+        world.stops_hang = false;
+        world.end(old, TaskState::Shutdown);
+        assert_eq!((processes(&world), started(&world, is_new).len()), (1, 1));
+    }
 }
 
 #[test]
-fn a_service_that_shares_a_volume_does_not_wait_for_the_paused_update_of_another() {
+fn a_service_that_shares_a_volume_restarts_and_grows_during_the_paused_update_of_another() {
     let mut world = Fixture::new(2);
     world.with_service(volume);
-    let mut spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
-    spec.annotations.name = "sharer".to_owned();
-    world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), spec.clone())));
-    world.settle();
+    let old = with_other(&mut world, |_| {});
+    let own = started(&world, |task| task.id != old)[0];
     world.change(|spec| {
         image(MISSING)(spec);
-        spec.task.container.mounts[0].source = "elsewhere".to_owned();
+        sources(&["elsewhere"])(spec);
     });
-    change_other(&mut world, image("new"));
-    assert_eq!(world.running().len(), 2);
+    change_other(&mut world, |spec| spec.task.force_update += 1);
+    assert_eq!(started(&world, |task| task.id != own).len(), 2);
     change_other(&mut world, replicas(2));
-    assert_eq!(world.running().len(), 3);
+    change_other(&mut world, image("new"));
+    assert_eq!((world.running().len(), started(&world, is_new).len()), (3, 0));
+}
+
+#[test]
+fn a_service_that_has_ended_before_another_came_has_shared_nothing_with_it() {
+    let mut world = hanging(|spec| {
+        volume(spec);
+        spec.task.restart.condition = RestartCondition::None;
+    });
+    let mut spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
+    spec.annotations.name = "other".to_owned();
+    world.end(world.running()[0].id, TaskState::Failed);
+    skip(&mut world, 60);
+    world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), spec.clone())));
+    world.settle();
+    let other = started(&world, on_data);
+    world.write(|tx| tx.remove::<Service>(ServiceId::from_u128(2)));
+    world.change(|spec| spec.task.force_update += 1);
+    skip(&mut world, 3600);
+    assert_eq!((other.len(), started(&world, on_data)), (1, other));
+}
+
+#[test]
+fn volumes_are_compared_after_their_templates() {
+    let cases: [(&[&str], &[&str], bool); 4] = [
+        (&["db-{{.Task.Slot}}"], &["db-1"], true),
+        (&["db-1"], &["db-{{.Task.Slot}}"], true),
+        (&["db-2"], &["db-{{.Task.Slot}}"], false),
+        (&["{{.Service.Name}}"], &["{{.Service.Name}}"], false),
+    ];
+    for (before, after, waits) in cases {
+        let mut world = hanging(sources(before));
+        let old = with_other(&mut world, |spec| {
+            sources(after)(spec);
+            replicas(0)(spec);
+        });
+        world.write(|tx| tx.remove::<Service>(SERVICE));
+        change_other(&mut world, replicas(1));
+        assert_eq!(world.running().is_empty(), waits, "{before:?} {after:?}");
+        world.end(old, TaskState::Shutdown);
+        assert_eq!(world.running().len(), 1, "{before:?} {after:?}");
+    }
+}
+
+#[test]
+fn the_task_of_another_service_is_awaited_until_its_node_is_down() {
+    let mut world = hanging(volume);
+    let node = world.running()[0].node_id.unwrap().to_u128();
+    with_other(&mut world, replicas(0));
+    world.write(|tx| tx.remove::<Service>(SERVICE));
+    world.on_node(node, |node| node.status.state = NodeState::Disconnected);
+    change_other(&mut world, replicas(1));
+    assert!(world.running().is_empty());
+    world.on_node(node, |node| node.status.state = NodeState::Down);
+    assert_eq!(world.running().len(), 1);
 }
 
 #[test]

@@ -5,6 +5,7 @@
 
 mod files;
 mod from_engine;
+mod places;
 mod pull;
 pub(crate) mod to_engine;
 
@@ -14,7 +15,6 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bollard::Docker;
-use bollard::auth::DockerCredentials;
 use bollard::errors::Error as EngineError;
 use bollard::exec::{StartExecOptions, StartExecResults};
 use bollard::models::{ContainerInspectResponse, ExecConfig};
@@ -34,9 +34,10 @@ use super::images::{Credentials, Described, Digest, ImageSummary};
 use super::pull_policy::TagChecks;
 use super::secret_files::PendingFiles;
 use super::{
-    ApiSocket, Container, ContainerId, Description, Exec, ExecSession, Exit, Health, LogQuery, LogStream, NetworkOrder,
-    Output, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats, Status, Stream,
+    ApiSocket, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, Health, LogQuery, LogStream,
+    NetworkOrder, Output, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats, Status, Stream,
 };
+use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
 
 /// Timeout of an engine request. A wait for a container is retried after it.
@@ -446,6 +447,10 @@ impl Runtime for DockerRuntime {
         Box::pin(self.watch(id))
     }
 
+    fn details<'a>(&'a self, id: &'a ContainerId, assigned: ContainerSpec) -> RuntimeFuture<'a, Details> {
+        Box::pin(places::details(&self.docker, id, assigned))
+    }
+
     fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream> {
         Box::pin(async move {
             // The engine does not follow the logs of a container that has not started.
@@ -508,7 +513,7 @@ impl Runtime for DockerRuntime {
 
     fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Described> {
         Box::pin(async move {
-            let asked = self.docker.inspect_registry_image(reference, for_engine(credentials)).await;
+            let asked = self.docker.inspect_registry_image(reference, pull::for_engine(credentials)).await;
             from_engine::described(asked.map_err(|error| pull::lookup_error(reference, credentials, error))?)
         })
     }
@@ -524,23 +529,6 @@ impl Runtime for DockerRuntime {
 
     fn collect_images(&self) -> RuntimeFuture<'_, Vec<String>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
-    }
-}
-
-fn for_engine(credentials: &Credentials) -> Option<DockerCredentials> {
-    match credentials {
-        Credentials::Anonymous => None,
-        Credentials::Basic { user, password } => Some(DockerCredentials {
-            username: Some(user.clone()),
-            password: Some(password.clone()),
-            ..DockerCredentials::default()
-        }),
-        Credentials::Bearer(token) => {
-            Some(DockerCredentials { registrytoken: Some(token.clone()), ..DockerCredentials::default() })
-        }
-        Credentials::Identity(token) => {
-            Some(DockerCredentials { identitytoken: Some(token.clone()), ..DockerCredentials::default() })
-        }
     }
 }
 

@@ -1,11 +1,12 @@
 //! Pulls images through the engine.
 
+use bollard::auth::DockerCredentials;
 use bollard::errors::Error::DockerResponseServerError;
 use bollard::query_parameters::CreateImageOptions;
 use futures_util::StreamExt as _;
 use oci_spec::distribution::Reference;
 
-use super::{DockerRuntime, by_digest, failed, for_engine, has_tag, is};
+use super::{DockerRuntime, by_digest, failed, has_tag, is};
 use crate::runtime::images::{Credentials, ImageError, Origin, familiar, repository};
 use crate::runtime::pull_policy::{PullPolicy, is_local_build};
 use crate::runtime::{Container, Runtime as _, RuntimeError};
@@ -65,5 +66,22 @@ pub(super) fn lookup_error(image: &str, credentials: &Credentials, error: bollar
             ImageError::Unauthorised { registry, reference, anonymous, reason: message }.into()
         }
         error => failed(format!("query the registry for {image}"))(error),
+    }
+}
+
+pub(super) fn for_engine(credentials: &Credentials) -> Option<DockerCredentials> {
+    match credentials {
+        Credentials::Anonymous => None,
+        Credentials::Basic { user, password } => Some(DockerCredentials {
+            username: Some(user.clone()),
+            password: Some(password.clone()),
+            ..DockerCredentials::default()
+        }),
+        Credentials::Bearer(token) => {
+            Some(DockerCredentials { registrytoken: Some(token.clone()), ..DockerCredentials::default() })
+        }
+        Credentials::Identity(token) => {
+            Some(DockerCredentials { identitytoken: Some(token.clone()), ..DockerCredentials::default() })
+        }
     }
 }
