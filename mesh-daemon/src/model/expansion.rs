@@ -1,9 +1,12 @@
 //! Which parts of a task are templates, and what they may look up. Nodes expand them to run a task, and the API to refuse a
 //! spec that no node could run.
 
-use super::container::{ContainerSpec, FileTarget};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::container::ContainerSpec;
 use super::payload::{Payload, PayloadId};
-use super::template::{NO_LOOKUP, TemplateContext, fill};
+use super::template::{Lookup, TemplateContext, fill};
 
 /// Expands the host name, the environment and the mounts.
 pub(crate) fn expand_spec(spec: &mut ContainerSpec, facts: &TemplateContext) -> Result<(), String> {
@@ -16,7 +19,7 @@ pub(crate) fn expand_spec(spec: &mut ContainerSpec, facts: &TemplateContext) -> 
         }
     }
     for text in texts {
-        *text = fill(text, facts, NO_LOOKUP)?;
+        *text = fill(text, facts, None)?;
     }
     Ok(())
 }
@@ -28,25 +31,22 @@ pub(crate) fn expand_payload<'a>(
     facts: &TemplateContext,
     data_of: impl Fn(PayloadId) -> Option<&'a Payload>,
 ) -> Result<Payload, String> {
-    let lookup = |function: &str, name: &str| {
+    let secrets = spec.secrets.iter().map(|it| ("secret", Some(&it.file), PayloadId::Secret(it.secret_id)));
+    let configs = spec.configs.iter().map(|it| ("config", it.file.as_ref(), PayloadId::Config(it.config_id)));
+    let files = secrets
+        .chain(configs)
+        .filter_map(|(kind, file, id)| Some((format!("{kind} {}", file?.name), data_of(id)?.clone())));
+    let (files, env) = (files.collect::<BTreeMap<_, _>>(), spec.env.clone());
+    let lookup: Lookup = Arc::new(move |function, name| {
         if function == "env" {
             let value = |variable: &String| Some(variable.strip_prefix(name)?.strip_prefix('=')?.to_owned());
-            return Ok(spec.env.iter().find_map(value).unwrap_or_default());
+            return Ok(env.iter().find_map(value).unwrap_or_default());
         }
-        let data = at_target(spec, function, name).and_then(&data_of);
+        let data = files.get(&format!("{function} {name}"));
         let data = data.ok_or_else(|| format!("the task has no {function} with the target \"{name}\""))?;
         text_of(data).map(str::to_owned)
-    };
-    Ok(Payload(fill(text_of(template)?, facts, &lookup)?.into_bytes()))
-}
-
-/// The `secret` or `config` whose file has this name.
-fn at_target(spec: &ContainerSpec, kind: &str, name: &str) -> Option<PayloadId> {
-    let is_it = |file: &FileTarget| file.name == name;
-    if kind == "secret" {
-        return spec.secrets.iter().find(|it| is_it(&it.file)).map(|it| PayloadId::Secret(it.secret_id));
-    }
-    spec.configs.iter().find(|it| it.file.as_ref().is_some_and(is_it)).map(|it| PayloadId::Config(it.config_id))
+    });
+    Ok(Payload(fill(text_of(template)?, facts, Some(&lookup))?.into_bytes()))
 }
 
 fn text_of(data: &Payload) -> Result<&str, String> {

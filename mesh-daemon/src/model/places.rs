@@ -7,7 +7,7 @@ use super::meta::Labels;
 use super::node::NodeDescription;
 use super::state::TaskState;
 use super::task::Task;
-use super::template::{NO_LOOKUP, TemplateContext, fill};
+use super::template::{TemplateContext, fill};
 
 /// A volume is a relative path that begins with its name. The others are paths of the host, or a share's `device`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,6 +27,12 @@ impl Places {
         self.0.iter().any(|place| place.to_string_lossy().contains("{{"))
     }
 
+    /// Whether they may differ between nodes.
+    #[must_use]
+    pub fn depend_on_node(&self) -> bool {
+        self.has_template() && self.0.iter().any(|place| place.to_string_lossy().contains(".Node"))
+    }
+
     /// Expands the templates for a task. One that fails stays as it is: its task will not run.
     #[must_use]
     pub fn expand(self, task: &Task, node: Option<&NodeDescription>) -> Self {
@@ -34,7 +40,7 @@ impl Places {
             return self;
         }
         let facts = TemplateContext::new(task, node.unwrap_or(&NodeDescription::default()));
-        let expand = |place: PathBuf| fill(&place.to_string_lossy(), &facts, NO_LOOKUP).map_or(place, PathBuf::from);
+        let expand = |place: PathBuf| fill(&place.to_string_lossy(), &facts, None).map_or(place, PathBuf::from);
         Self(self.0.into_iter().map(expand).collect())
     }
 

@@ -1,9 +1,16 @@
 //! Expands templates such as `{{.Service.Name}}` in host names, environment variables, mounts and payloads.
 //!
-//! Supports a subset of Go's `text/template`: fields, functions and `if`. Anything else is an error, never a wrong expansion.
+//! The language is Go's `text/template`, with SwarmKit's fields and functions. This module supplies those, and bounds the memory
+//! and time of an expansion: managers run it too.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
+
+use gotmpl::parse::{Node, TextNode};
+use gotmpl::{MissingKey, Template, TemplateError, Value};
+use regex::{Captures, Regex};
 
 use crate::model::node::NodeDescription;
 use crate::model::task::Task;
@@ -11,309 +18,214 @@ use crate::model::task::Task;
 /// Maximum total size of the values in all templates of a task, including intermediate ones; beyond it the task is
 /// rejected. Nested `join`s grow exponentially.
 pub(super) const MAX_EXPANDED_BYTES: usize = 16 << 20;
+/// The library's limit for the width of a verb of `printf`.
+const MAX_WIDTH: usize = 1 << 16;
+/// Marks places in a text while the library works on it. Unicode reserves it for such use.
+const MARK: char = '\u{fdd0}';
+/// The built-in functions whose result can be larger than their arguments.
+const GROWING: [&str; 6] = ["print", "printf", "println", "html", "js", "urlquery"];
+
+/// Evaluates `secret "db"`, `config "a"` and `env "B"`, given the function and its argument.
+pub(crate) type Lookup = Arc<dyn Fn(&str, &str) -> Result<String, String> + Send + Sync>;
 
 /// The fields available to the templates of one task.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct TemplateContext {
-    fields: BTreeMap<&'static str, String>,
-    labels: BTreeMap<String, String>,
-    expanded_bytes: Cell<usize>,
+    fields: Value,
+    /// How the library and how Go print each struct among the fields, the outermost first.
+    structs: Vec<(String, String)>,
+    budget: Arc<Budget>,
 }
 
 impl TemplateContext {
     pub(crate) fn new(task: &Task, description: &NodeDescription) -> Self {
-        let id = |id: Option<String>| id.unwrap_or_default();
-        let slot = if task.slot == 0 { id(task.node_id.map(|node| node.to_string())) } else { task.slot.to_string() };
-        let fields = BTreeMap::from([
-            (".Service.ID", id(task.service_id.map(|service| service.to_string()))),
-            (".Service.Name", task.service_name.clone()),
-            (".Node.ID", id(task.node_id.map(|node| node.to_string()))),
-            (".Node.Hostname", description.hostname.clone()),
-            (".Node.Platform.Architecture", description.platform.architecture.clone()),
-            (".Node.Platform.OS", description.platform.os.clone()),
-            (".Task.ID", task.id.to_string()),
-            (".Task.Name", task.name()),
-            (".Task.Slot", slot),
-        ]);
-        Self { fields, labels: task.service_labels.clone(), expanded_bytes: Cell::new(0) }
+        let text = |text: &str| Value::String(text.into());
+        let id = |id: Option<String>| text(&id.unwrap_or_default());
+        let node = id(task.node_id.map(|node| node.to_string()));
+        let labels = task.service_labels.iter().map(|(name, value)| (name.as_str().into(), text(value)));
+        let mut structs = Vec::new();
+        let mut of = |fields: &[(&str, Value)]| {
+            let printed = fields.iter().map(|(_, value)| as_go_prints(value.to_string(), &structs));
+            let printed = format!("{{{}}}", printed.collect::<Vec<_>>().join(" "));
+            let map =
+                Value::Map(Arc::new(fields.iter().map(|(name, value)| ((*name).into(), value.clone())).collect()));
+            structs.insert(0, (map.to_string(), printed));
+            map
+        };
+        let platform = &description.platform;
+        let platform = of(&[("Architecture", text(&platform.architecture)), ("OS", text(&platform.os))]);
+        let slot = if task.slot == 0 { node.clone() } else { text(&task.slot.to_string()) };
+        let service = id(task.service_id.map(|service| service.to_string()));
+        let labels = Value::Map(Arc::new(labels.collect::<BTreeMap<_, _>>()));
+        let all = [
+            ("Service", of(&[("ID", service), ("Name", text(&task.service_name)), ("Labels", labels)])),
+            ("Node", of(&[("ID", node), ("Hostname", text(&description.hostname)), ("Platform", platform)])),
+            ("Task", of(&[("ID", text(&task.id.to_string())), ("Name", text(&task.name())), ("Slot", slot)])),
+        ];
+        Self { fields: of(&all), structs, budget: Arc::default() }
     }
+}
 
-    /// Counts bytes against [`MAX_EXPANDED_BYTES`].
-    fn charge(&self, bytes: usize) -> Result<(), String> {
-        self.expanded_bytes.set(self.expanded_bytes.get().saturating_add(bytes));
-        if self.expanded_bytes.get() > MAX_EXPANDED_BYTES {
-            return Err(format!("the templates of a task expand to more than {MAX_EXPANDED_BYTES} bytes"));
+/// The library has maps in place of structs, and would print their keys.
+fn as_go_prints(text: String, structs: &[(String, String)]) -> String {
+    let replace = |text: String, (map, printed): &(String, String)| text.replace(map, printed);
+    if text.contains("map[") { structs.iter().fold(text, replace) } else { text }
+}
+
+/// Expands a template. Only configs and secrets have a `lookup`.
+pub(crate) fn fill(text: &str, facts: &TemplateContext, lookup: Option<&Lookup>) -> Result<String, String> {
+    if !text.contains("{{") {
+        return Ok(text.to_owned());
+    }
+    let filled = execute(text, facts, lookup).or_else(|error| match with_indexed_labels(text) {
+        indexed if indexed == text => Err(error),
+        indexed => execute(&indexed, facts, lookup),
+    });
+    facts.budget.check(0).and(filled).map(|filled| as_go_prints(filled, &facts.structs)).map_err(|error| match error {
+        TemplateError::MissingKey { key } => format!("\".{key}\" is not a known field"),
+        TemplateError::Exec(why) => why,
+        other => other.to_string(),
+    })
+}
+
+/// mesh also takes `.Service.Labels.NAME` for a label that is missing, or whose name is no identifier.
+fn with_indexed_labels(text: &str) -> String {
+    static PATTERNS: LazyLock<[Option<Regex>; 2]> =
+        LazyLock::new(|| [r"(?s)\{\{.*?\}\}", r#"\.Service\.Labels\.([^\s()|"`}]+)"#].map(|it| Regex::new(it).ok()));
+    let [Some(action), Some(label)] = &*PATTERNS else { return text.to_owned() };
+    let indexed = |action: &Captures<'_>| label.replace_all(&action[0], "(index .Service.Labels `$1`)").into_owned();
+    action.replace_all(text, indexed).into_owned()
+}
+
+fn execute(text: &str, facts: &TemplateContext, lookup: Option<&Lookup>) -> Result<String, TemplateError> {
+    // A pass of a loop or a call of a template does at most the work of the whole text.
+    let passes = u64::try_from(MAX_EXPANDED_BYTES / text.len()).unwrap_or(1).max(1);
+    let template = Template::new("template").missing_key(MissingKey::Error).max_range_iters(passes);
+    // The library takes a stray `end` or `else` for the end of the text. Errors of syntax come first, without the mark.
+    let marked = template.clone().parse(text).map(|_| format!("{text}{MARK}"))?;
+    let mut template = with_functions(template, &facts.budget, lookup).parse(&marked)?;
+    let call: Arc<str> = " ".into();
+    for name in template.templates().into_iter().map(str::to_owned).collect::<Vec<_>>() {
+        if let Some(mut body) = template.lookup(&name).cloned() {
+            body.nodes.insert(0, Node::Text(TextNode { pos: body.pos, text: Arc::clone(&call) }));
+            template = template.add_parse_tree(&name, body);
+        }
+    }
+    let mut output = Output { text: String::new(), budget: &facts.budget, call: &call, call_bytes: text.len() };
+    template.execute_fmt(&mut output, &facts.fields)?;
+    let stray = || TemplateError::Exec("unexpected end or else".to_owned());
+    output.text.strip_suffix(MARK).map(str::to_owned).ok_or_else(stray)
+}
+
+fn with_functions(mut template: Template, budget: &Arc<Budget>, lookup: Option<&Lookup>) -> Template {
+    for name in GROWING {
+        let budget = Arc::clone(budget);
+        template = template.func(name, move |arguments| budget.charged(built_in(name, arguments, &budget)?));
+    }
+    for name in ["secret", "config", "env"] {
+        let (budget, lookup) = (Arc::clone(budget), lookup.cloned());
+        template = template.func(name, move |arguments| match (&lookup, arguments) {
+            (Some(lookup), [Value::String(target)]) => {
+                budget.charged(lookup(name, target).map_err(TemplateError::Exec)?)
+            }
+            (Some(_), _) => Err(invalid(name)),
+            (None, _) => Err(TemplateError::Exec(format!("\"{name}\" is only available in configs and secrets"))),
+        });
+    }
+    let budget = Arc::clone(budget);
+    let join = move |arguments: &[Value]| {
+        let (between, parts) = arguments.split_first().ok_or_else(|| invalid("join"))?;
+        budget.check(size(between).saturating_mul(parts.len()).saturating_add(parts.iter().map(size).sum()))?;
+        budget.charged(parts.iter().map(Value::to_string).collect::<Vec<_>>().join(&between.to_string()))
+    };
+    template.func("join", join).func("index", |arguments| match arguments {
+        // The zero value of Go's map of strings.
+        [Value::Map(map), Value::String(key)] => Ok(map.get(key).cloned().unwrap_or_else(|| Value::String("".into()))),
+        [Value::String(text), Value::Int(at)] => {
+            let byte = usize::try_from(*at).ok().and_then(|at| text.as_bytes().get(at));
+            byte.map(|byte| Value::Int((*byte).into())).ok_or_else(|| invalid("index"))
+        }
+        _ => Err(invalid("index")),
+    })
+}
+
+/// Calls a built-in function, if its result is sure to be of bounded size. The library offers them only to templates.
+fn built_in(name: &str, arguments: &[Value], budget: &Budget) -> Result<String, TemplateError> {
+    let largest = arguments.iter().map(size).max().unwrap_or_default();
+    let verbs =
+        arguments.first().filter(|_| name == "printf").map_or(0, |format| format.to_string().matches('%').count());
+    budget.check(verbs.saturating_mul(largest + MAX_WIDTH).saturating_add(arguments.iter().map(size).sum()))?;
+    let mut call = format!("{{{{{name}");
+    (0..arguments.len()).try_for_each(|at| write!(call, " (index . {at})")).map_err(|_| invalid(name))?;
+    let call = |arguments: &[Value]| gotmpl::execute(&format!("{call}}}}}"), &Value::List(arguments.into()));
+    match arguments {
+        [Value::String(format), rest @ ..] if verbs > 0 => {
+            with_zeros(format, |format| call(&[&[Value::String(format.into())], rest].concat()))
+        }
+        _ => call(arguments),
+    }
+}
+
+/// Go pads a string with zeros for `%02s`, which is the usual way to number by `.Task.Slot`. The library pads with spaces.
+fn with_zeros(format: &str, printf: impl Fn(&str) -> Result<String, TemplateError>) -> Result<String, TemplateError> {
+    static PATTERNS: LazyLock<[Option<Regex>; 2]> = LazyLock::new(|| {
+        [r"%%|%0(\d{1,4})s".to_owned(), format!("(?s){MARK}([0-9]{{1,4}}) (.*?){MARK}")].map(|it| Regex::new(&it).ok())
+    });
+    let [Some(verb), Some(marked)] = &*PATTERNS else { return printf(format) };
+    let mark = |verb: &Captures<'_>| {
+        verb.get(1).map_or_else(|| "%%".to_owned(), |width| format!("{MARK}{} %s{MARK}", width.as_str()))
+    };
+    let pad = |found: &Captures<'_>| format!("{:0>1$}", &found[2], found[1].parse().unwrap_or(0));
+    let format = verb.replace_all(format, mark);
+    printf(&format).map(|text| marked.replacen(&text, format.matches(MARK).count().max(1), pad).into_owned())
+}
+
+fn size(value: &Value) -> usize {
+    if let Value::String(text) = value { text.len() } else { value.to_string().len() }
+}
+
+fn invalid(function: &str) -> TemplateError {
+    TemplateError::Exec(format!("\"{function}\" has invalid arguments"))
+}
+
+/// The bytes that count against [`MAX_EXPANDED_BYTES`] so far.
+#[derive(Debug, Default)]
+struct Budget(AtomicUsize);
+
+impl Budget {
+    fn check(&self, more: usize) -> Result<(), TemplateError> {
+        if self.0.load(Ordering::Relaxed).saturating_add(more) > MAX_EXPANDED_BYTES {
+            return Err(TemplateError::Exec(format!(
+                "the templates of a task expand to more than {MAX_EXPANDED_BYTES} bytes"
+            )));
         }
         Ok(())
     }
-}
 
-/// Evaluates `secret "db"`, `config "a"` and `env "B"`, given the function and its argument.
-pub(crate) type Lookup<'a> = &'a dyn Fn(&str, &str) -> Result<String, String>;
-
-/// Rejects these functions, which only configs and secrets may use.
-pub(crate) const NO_LOOKUP: Lookup<'static> =
-    &|function, _| Err(format!("\"{function}\" is only available in configs and secrets"));
-
-/// Expands a template.
-pub(crate) fn fill(text: &str, facts: &TemplateContext, lookup: Lookup<'_>) -> Result<String, String> {
-    let value = |expression: &str| Expression { tokens: tokens(expression)?, facts, lookup }.evaluate();
-    let mut filled = String::with_capacity(text.len());
-    // Per enclosing `if`: whether the current branch and all around it are active, and whether any branch was taken.
-    let mut around: Vec<(bool, bool)> = Vec::new();
-    let mut rest = text;
-    while let Some(action) = Action::next(rest)? {
-        let holds = around.last().is_none_or(|(holds, _)| *holds);
-        if holds {
-            filled.push_str(action.before);
-        }
-        rest = action.after;
-        let (word, condition) = action.inside.split_once(char::is_whitespace).unwrap_or((action.inside, ""));
-        match word {
-            "if" => {
-                let holds = holds && value(condition)?.is_true();
-                around.push((holds, holds));
-            }
-            "else" => {
-                let (_, has_held) = around.pop().ok_or("unexpected else without if")?;
-                let mut holds = !has_held && around.last().is_none_or(|(holds, _)| *holds);
-                if let Some(condition) = condition.trim_start().strip_prefix("if ") {
-                    holds = holds && value(condition)?.is_true();
-                }
-                around.push((holds, has_held || holds));
-            }
-            "end" => drop(around.pop().ok_or("unexpected end without if")?),
-            _ if holds && !action.inside.starts_with("/*") => filled.push_str(&value(action.inside)?.text()?),
-            _ => {}
-        }
+    fn charge(&self, bytes: usize) -> Result<(), TemplateError> {
+        self.0.fetch_add(bytes, Ordering::Relaxed);
+        self.check(0)
     }
-    if !around.is_empty() {
-        return Err("if without end".to_owned());
-    }
-    filled.push_str(rest);
-    Ok(filled)
-}
 
-/// A `{{ }}` action and the text around it.
-struct Action<'a> {
-    before: &'a str,
-    inside: &'a str,
-    after: &'a str,
-}
-
-impl<'a> Action<'a> {
-    fn next(text: &'a str) -> Result<Option<Self>, String> {
-        let Some((mut before, behind)) = text.split_once("{{") else { return Ok(None) };
-        let end = end(behind).ok_or_else(|| format!("\"{{{{{behind}\" is not terminated"))?;
-        let (mut inside, mut after) = (&behind[..end], &behind[end + 2..]);
-        // `{{- ` and ` -}}` trim adjacent white space.
-        if let Some(trimmed) = inside.strip_prefix('-').filter(|rest| rest.starts_with(char::is_whitespace)) {
-            (before, inside) = (before.trim_end(), trimmed);
-        }
-        if let Some(trimmed) = inside.strip_suffix('-').filter(|rest| rest.ends_with(char::is_whitespace)) {
-            (inside, after) = (trimmed, after.trim_start());
-        }
-        Ok(Some(Self { before, inside: inside.trim(), after }))
+    fn charged(&self, text: String) -> Result<Value, TemplateError> {
+        self.charge(text.len()).map(|()| Value::String(text.into()))
     }
 }
 
-/// Finds the closing braces of an action, skipping strings and comments.
-fn end(text: &str) -> Option<usize> {
-    let is_comment = text.trim_start_matches(['-', ' ', '\n']).starts_with("/*");
-    let mut at = if is_comment { text.find("*/")? } else { 0 };
-    loop {
-        let next = at + text[at..].find(['"', '`', '}'])?;
-        at = match text[next..].chars().next()? {
-            '}' if text[next..].starts_with("}}") => return Some(next),
-            '}' => next + 1,
-            _ => next + quoted(&text[next..])?,
-        };
-    }
+struct Output<'a> {
+    text: String,
+    budget: &'a Budget,
+    /// Each named template begins by writing this very string, so that its calls are counted.
+    call: &'a str,
+    call_bytes: usize,
 }
 
-/// Length of a quoted string, including the quotes.
-fn quoted(text: &str) -> Option<usize> {
-    let quote = text.chars().next()?;
-    let mut is_escaped = false;
-    for (at, letter) in text.char_indices().skip(1) {
-        if letter == quote && !is_escaped {
-            return Some(at + 1);
-        }
-        is_escaped = letter == '\\' && quote == '"' && !is_escaped;
-    }
-    None
-}
-
-#[derive(Debug, Clone, PartialEq)]
-enum Token {
-    Quoted(String),
-    Word(String),
-    Open,
-    Close,
-    Pipe,
-}
-
-/// Maximum number of parentheses in an expression, which bounds the parser's recursion.
-const MAX_OPEN: usize = 32;
-
-/// The tokens of an expression, in reverse order.
-fn tokens(expression: &str) -> Result<Vec<Token>, String> {
-    let mut tokens = Vec::new();
-    let mut rest = expression.trim_start();
-    while let Some(first) = rest.chars().next() {
-        let (token, length) = match first {
-            '(' => (Token::Open, 1),
-            ')' => (Token::Close, 1),
-            '|' => (Token::Pipe, 1),
-            '"' | '`' => {
-                let length = quoted(rest).ok_or_else(|| format!("{rest} is not terminated"))?;
-                let text = match first {
-                    '"' => serde_json::from_str(&rest[..length]).map_err(|error| format!("{rest}: {error}"))?,
-                    _ => rest[1..length - 1].to_owned(),
-                };
-                (Token::Quoted(text), length)
-            }
-            _ => {
-                let is_end = |letter: char| letter.is_whitespace() || "()|\"`".contains(letter);
-                let length = rest.find(is_end).unwrap_or(rest.len());
-                (Token::Word(rest[..length].to_owned()), length)
-            }
-        };
-        tokens.push(token);
-        rest = rest[length..].trim_start();
-    }
-    if tokens.iter().filter(|token| **token == Token::Open).count() > MAX_OPEN {
-        return Err(format!("an expression may have at most {MAX_OPEN} parentheses"));
-    }
-    tokens.reverse();
-    Ok(tokens)
-}
-
-#[derive(Debug, Clone, PartialEq)]
-enum Value {
-    Text(String),
-    Truth(bool),
-    /// The service's labels.
-    Labels,
-}
-
-impl Value {
-    /// The truth value: as in Go, an empty string is false.
-    fn is_true(&self) -> bool {
-        match self {
-            Self::Text(text) => !text.is_empty(),
-            Self::Truth(truth) => *truth,
-            Self::Labels => true,
-        }
-    }
-
-    fn text(self) -> Result<String, String> {
-        match self {
-            Self::Text(text) => Ok(text),
-            Self::Truth(truth) => Ok(truth.to_string()),
-            Self::Labels => Err("labels are a map: select one, e.g. index .Service.Labels \"tier\"".to_owned()),
-        }
-    }
-}
-
-const FUNCTIONS: &[&str] = &["and", "config", "env", "eq", "index", "join", "ne", "not", "or", "secret"];
-
-struct Expression<'a> {
-    tokens: Vec<Token>,
-    facts: &'a TemplateContext,
-    lookup: Lookup<'a>,
-}
-
-impl Expression<'_> {
-    fn evaluate(mut self) -> Result<Value, String> {
-        let value = self.pipeline()?;
-        if self.tokens.is_empty() { Ok(value) } else { Err("unexpected right parenthesis".to_owned()) }
-    }
-
-    /// Consumes the next token if it matches.
-    fn next_if(&mut self, fits: impl Fn(&Token) -> bool) -> Option<Token> {
-        self.tokens.pop_if(|token| fits(token))
-    }
-
-    /// Evaluates commands joined by `|`; each result becomes the last argument of the next.
-    fn pipeline(&mut self) -> Result<Value, String> {
-        let mut value = self.command(None)?;
-        while self.next_if(|token| *token == Token::Pipe).is_some() {
-            value = self.command(Some(value))?;
-        }
-        Ok(value)
-    }
-
-    fn command(&mut self, before: Option<Value>) -> Result<Value, String> {
-        let function = self.next_if(|token| matches!(token, Token::Word(word) if FUNCTIONS.contains(&word.as_str())));
-        let mut operands = Vec::new();
-        while let Some(token) = self.next_if(|token| !matches!(token, Token::Pipe | Token::Close)) {
-            operands.push(self.operand(token)?);
-        }
-        operands.extend(before);
-        match (function, operands.as_slice()) {
-            (Some(Token::Word(name)), _) => self.charged(self.call(&name, operands)?),
-            (_, [value]) => self.charged(value.clone()),
-            _ => Err("expected exactly one value".to_owned()),
-        }
-    }
-
-    fn charged(&self, value: Value) -> Result<Value, String> {
-        if let Value::Text(text) = &value {
-            self.facts.charge(text.len())?;
-        }
-        Ok(value)
-    }
-
-    fn operand(&mut self, token: Token) -> Result<Value, String> {
-        match token {
-            Token::Quoted(text) => Ok(Value::Text(text)),
-            Token::Word(word) => self.charged(self.field(&word)?),
-            Token::Open => {
-                let value = self.pipeline()?;
-                self.next_if(|token| *token == Token::Close)
-                    .map(|_| value)
-                    .ok_or_else(|| "unclosed left parenthesis".to_owned())
-            }
-            Token::Close | Token::Pipe => Err("a value is missing".to_owned()),
-        }
-    }
-
-    fn field(&self, name: &str) -> Result<Value, String> {
-        if name == ".Service.Labels" {
-            return Ok(Value::Labels);
-        }
-        let label = name.strip_prefix(".Service.Labels.").map(|label| self.label(label));
-        let found = label.or_else(|| self.facts.fields.get(name).cloned());
-        found.map(Value::Text).ok_or_else(|| format!("\"{name}\" is not a known field or function"))
-    }
-
-    fn label(&self, name: &str) -> String {
-        self.facts.labels.get(name).cloned().unwrap_or_default()
-    }
-
-    fn call(&self, function: &str, operands: Vec<Value>) -> Result<Value, String> {
-        let truth = |truth| Ok(Value::Truth(truth));
-        match (function, operands.as_slice()) {
-            ("config" | "env" | "secret", [Value::Text(name)]) => (self.lookup)(function, name).map(Value::Text),
-            ("index", [Value::Labels, Value::Text(name)]) => Ok(Value::Text(self.label(name))),
-            ("eq", [value, others @ ..]) if !others.is_empty() => truth(others.contains(value)),
-            ("ne", [one, other]) => truth(one != other),
-            ("not", [value]) => truth(!value.is_true()),
-            // As in Go: the first decisive argument, else the last.
-            ("and" | "or", [first, ..]) => {
-                let decides = |value: &&Value| value.is_true() == (function == "or");
-                Ok(operands.iter().find(decides).or(operands.last()).unwrap_or(first).clone())
-            }
-            ("join", [_, ..]) => {
-                let mut texts = operands.into_iter().map(Value::text).collect::<Result<Vec<_>, _>>()?;
-                let between = texts.remove(0);
-                // Before the allocation.
-                self.facts.charge(between.len().saturating_mul(texts.len()))?;
-                Ok(Value::Text(texts.join(&between)))
-            }
-            _ => Err(format!("\"{function}\" has invalid arguments")),
-        }
+impl fmt::Write for Output<'_> {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        let (text, bytes) = if std::ptr::eq(text, self.call) { ("", self.call_bytes) } else { (text, text.len()) };
+        self.budget.charge(bytes).map_err(|_| fmt::Error)?;
+        self.text.push_str(text);
+        Ok(())
     }
 }
 
@@ -321,17 +233,23 @@ impl Expression<'_> {
 mod tests {
     use super::*;
 
+    fn facts() -> TemplateContext {
+        let mut task = Task::new(crate::model::id::TaskId::from_u128(1), None, Default::default());
+        (task.slot, task.service_name) = (3, "web".to_owned());
+        task.service_labels = [("tier", "front"), ("com.a-b", "c")].map(|(name, is)| (name.into(), is.into())).into();
+        let mut node = NodeDescription::default();
+        (node.platform.architecture, node.platform.os) = ("x86_64".to_owned(), "linux".to_owned());
+        TemplateContext::new(&task, &node)
+    }
+
     fn filled(text: &str) -> Result<String, String> {
-        let fields = BTreeMap::from([(".Task.Slot", "3".to_owned()), (".Service.Name", "web".to_owned())]);
-        let labels = BTreeMap::from([("tier".to_owned(), "front".to_owned())]);
-        let facts = TemplateContext { fields, labels, ..TemplateContext::default() };
-        let lookup = |function: &str, name: &str| match (function, name) {
+        let lookup: Lookup = Arc::new(|function, name| match (function, name) {
             ("secret", "db") => Ok("pa}}ss".to_owned()),
             ("env", "SET") => Ok("x".to_owned()),
             ("env", _) => Ok(String::new()),
             _ => Err(format!("there is no {function} {name}")),
-        };
-        fill(text, &facts, &lookup)
+        });
+        fill(text, &facts(), Some(&lookup))
     }
 
     #[test]
@@ -348,6 +266,14 @@ mod tests {
             (r#"{{ if not (env "NONE") }}{{ if ne "a" "a" }}1{{ else }}2{{ end }}{{ end }}"#, "2"),
             (r#"{{ if "" }}{{ if "a" }}1{{ else }}2{{ end }}{{ else }}3{{ end }}"#, "3"),
             (r#"{{ "SET" | env | eq "x" }} {{ join "," "a" "b" }} {{ or (env "NONE") "d" }}"#, "true a,b d"),
+            (
+                r#"{{printf "app-%02s" .Task.Slot}} {{slice .Service.Name 0 2}} {{.Node.Platform}}"#,
+                "app-03 we {x86_64 linux}",
+            ),
+            ("{{range $k, $v := .Service.Labels}}{{$k}}={{$v}},{{end}}", "com.a-b=c,tier=front,"),
+            (r#"{{define "x"}}<{{.}}>{{end}}{{with .Task}}{{template "x" .Slot}}{{end}}"#, "<3>"),
+            (r#"[{{index .Service.Labels "none"}}] {{"a b" | urlquery}} {{print 1 2}}"#, "[] a+b 1 2"),
+            (".Service.Labels.a [{{.Service.Labels.none}}] {{ .Service.Labels.com.a-b }}", ".Service.Labels.a [] c"),
         ] {
             assert_eq!(filled(text).as_deref(), Ok(expected), "{text}");
         }
@@ -362,24 +288,40 @@ mod tests {
     }
 
     #[test]
+    fn loops_and_calls_do_not_run_without_limit() {
+        let call =
+            |at| format!(r#"{{{{define "{at}"}}}}{0}{0}{{{{end}}}}"#, format!(r#"{{{{template "{}"}}}}"#, at + 1));
+        let calls =
+            (0..60).map(call).collect::<Vec<_>>().concat() + r#"{{define "60"}}{{1 | and ""}}{{end}}{{template "0"}}"#;
+        for text in [
+            &calls,
+            r#"{{$x := "a"}}{{range 64}}{{$x = print $x $x}}{{end}}"#,
+            r#"{{$x := "a"}}{{range 64}}{{$x = printf "%[1]s%[1]s" $x}}{{end}}"#,
+            "{{range 99999999999}}{{end}}",
+            r#"{{define "a"}}{{template "a"}}{{end}}{{template "a"}}"#,
+        ] {
+            assert!(filled(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
     fn the_templates_of_a_task_share_one_limit() {
-        let (facts, secret) = (TemplateContext::default(), |_: &str, _: &str| Ok("s".repeat(1 << 20)));
-        let filled = (0..20).take_while(|_| fill(r#"{{ secret "a" }}"#, &facts, &secret).is_ok());
+        let (facts, secret): (_, Lookup) = (facts(), Arc::new(|_, _| Ok("s".repeat(510_000))));
+        let filled = (0..20).take_while(|_| fill(r#"{{ secret "a" }}"#, &facts, Some(&secret)).is_ok());
         assert_eq!(filled.count(), 16);
     }
 
     #[test]
-    fn what_is_no_template_of_ours_is_refused_by_name() {
+    fn what_is_no_template_is_refused_by_name() {
         for (text, why) in [
-            ("{{ .Task.Slot", "is not terminated"),
-            ("{{ .Task.Nose }}", "\".Task.Nose\" is not a known field"),
-            ("{{ range .Service.Labels }}{{ end }}", "\"range\" is not a known field"),
+            ("{{ .Task.Slot", "unclosed"),
+            ("{{ .Task.Nose }}", "\".Nose\" is not a known field"),
+            ("{{ upper .Task.Slot }}", "upper"),
             (r#"{{ secret "none" }}"#, "there is no secret none"),
             ("{{ secret }}", "\"secret\" has invalid arguments"),
-            ("{{ if .Task.Slot }}", "if without end"),
-            ("{{ end }}", "end without if"),
-            ("{{ .Service.Labels }}", "labels are a map"),
-            (&format!("{{{{ {} }}}}", "(".repeat(9999)), "parentheses"),
+            ("a{{ end }}b", "unexpected end"),
+            ("a{{ else }}b", "else"),
+            (&format!("{{{{ {} }}}}", "(".repeat(9999)), "depth"),
         ] {
             let refused = filled(text).unwrap_err();
             assert!(refused.contains(why), "{text}: {refused}");

@@ -2,7 +2,7 @@
 
 use crate::model::node::NodeDescription;
 use crate::model::task::Task;
-use crate::model::template::{self, NO_LOOKUP, TemplateContext};
+use crate::model::template::{self, TemplateContext};
 
 /// Maximum length of a name (RFC 1035 section 2.3.4). A longer host name or template gets no record.
 const MAX_NAME: usize = 253;
@@ -18,7 +18,7 @@ pub(super) fn host_names(task: &Task, node: Option<&NodeDescription>) -> Vec<Str
             return Some(name);
         }
         let node = node.filter(|_| task.service_id.is_some())?;
-        template::fill(&name, &TemplateContext::new(task, node), NO_LOOKUP).ok().filter(is_name)
+        template::fill(&name, &TemplateContext::new(task, node), None).ok().filter(is_name)
     });
     // The node reports the id, and could otherwise choose any name.
     let id = task.status.container.as_ref().and_then(|container| container.container_id.get(..SHORT_ID));
