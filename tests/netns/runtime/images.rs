@@ -373,3 +373,27 @@ fn a_registry_that_is_not_there_is_named() {
     assert!(said.starts_with(&format!("pull \"127.0.0.1:{port}/none:1\" from registry 127.0.0.1:{port}: ")), "{said}");
     assert!(bed.block_on(bed.runtime.list()).unwrap().is_empty());
 }
+
+#[test]
+fn a_whiteout_applies_only_to_lower_layers() {
+    let (directory, file) = (|name| (EntryType::Directory, name, ""), |name| (EntryType::Regular, name, ""));
+    let lower = layer(&["a/old", "b/old", "c/old", "d"].map(file));
+    let upper = layer(
+        &[
+            [file(".wh.a"), directory("a/"), file("a/new")],
+            [directory("b/"), file("b/new"), file(".wh.b")],
+            [file(".wh.c"), file("c/new"), file("d")],
+            [file(".wh.d"), file(".wh.e"), file("e")],
+        ]
+        .concat(),
+    );
+    let store = Store::new();
+    let (layers, seen) = (store.unpack(&[lower, upper]).unwrap(), store.files.path().join("seen"));
+    fs::create_dir(&seen).unwrap();
+    let options = format!("lowerdir={}:{}", layers[1].display(), layers[0].display());
+    mount(Some("overlay"), &seen, Some("overlay"), MsFlags::MS_RDONLY, Some(options.as_str())).unwrap();
+    let all = ["a/old", "a/new", "b/old", "b/new", "c/old", "c/new", "d", "e"];
+    let found: Vec<_> = all.into_iter().filter(|name| seen.join(name).is_file()).collect();
+    umount2(&seen, MntFlags::MNT_DETACH).unwrap();
+    assert_eq!(found, ["a/new", "b/new", "c/new", "d", "e"]);
+}

@@ -172,13 +172,14 @@ fn document(reader: impl Read, path: &Path) -> Result<Vec<u8>, ImageError> {
 fn layout(content: &Content, index: &[u8]) -> Result<Vec<ImportedImage>, ImageError> {
     let index: ImageIndex = serde_json::from_slice(index).map_err(|source| malformed(INDEX, source))?;
     let named = index.manifests().iter().map(|entry| {
-        let digest = manifest::digest(entry)?;
-        let what = format!("manifest {digest}");
-        let document = Document::parse(&what, &content.document(&digest)?)?;
-        let (manifest, index) = match document {
-            Document::Manifest(_) => (digest, None),
-            Document::Index(inner) => (manifest::digest(manifest::choose(&digest.to_string(), &inner)?)?, Some(digest)),
-        };
+        let top = manifest::digest(entry)?;
+        let (mut search, mut manifest) = (manifest::Search::default(), top.clone());
+        while let Document::Index(inner) =
+            Document::parse(&format!("manifest {manifest}"), &content.document(&manifest)?)?
+        {
+            manifest = search.next(&top.to_string(), &inner)?;
+        }
+        let index = Some(top).filter(|top| *top != manifest);
         Ok(ImportedImage { name: name_of(entry), manifest, index })
     });
     named.collect()

@@ -24,6 +24,10 @@ pub const ARCHITECTURE: &str = match () {
     () if cfg!(target_arch = "aarch64") => "arm64",
     () => std::env::consts::ARCH,
 };
+/// The architectures whose programs run here, the best first.
+const RUNNABLE: &[&str] = if cfg!(target_arch = "x86_64") { &[ARCHITECTURE, "386"] } else { &[ARCHITECTURE] };
+/// Maximum number of indexes that are read for one image.
+const MAX_INDEXES: u64 = 16;
 
 /// A complete local image.
 #[derive(Clone, Debug)]
@@ -144,21 +148,57 @@ impl Document {
     }
 }
 
-/// Selects the index entry for this platform.
-pub(super) fn choose<'a>(reference: &str, index: &'a ImageIndex) -> Result<&'a Descriptor, ImageError> {
-    let entries = index.manifests();
-    let fits = |entry: &&Descriptor| {
-        entry.platform().as_ref().is_some_and(|platform| {
-            platform.os().to_string() == "linux" && platform.architecture().to_string() == ARCHITECTURE
-        })
-    };
-    // The only entry of an index may omit its platform.
-    let only = |entry: &&Descriptor| entries.len() == 1 && entry.platform().is_none();
-    entries.iter().find(fits).or_else(|| entries.iter().find(only)).ok_or_else(|| {
+/// The search for this platform's manifest in an index, which may list further ones.
+#[derive(Default)]
+pub(super) struct Search {
+    /// The documents that are left to try, the best last.
+    left: Vec<Digest>,
+    indexes: u64,
+    /// The platforms that were seen, for the error.
+    seen: Vec<String>,
+}
+
+impl Search {
+    /// Takes in an index, and returns the document to read next.
+    pub(super) fn next(&mut self, reference: &str, index: &ImageIndex) -> Result<Digest, ImageError> {
+        self.indexes += 1;
+        if self.indexes > MAX_INDEXES {
+            return Err(ImageError::Limit {
+                what: "the number of nested indexes",
+                found: self.indexes,
+                limit: MAX_INDEXES,
+            });
+        }
+        let entries = index.manifests();
+        let rank = |entry: &Descriptor| match entry.platform() {
+            // A higher variant needs a newer processor.
+            Some(of) if of.os().to_string() == "linux" => {
+                let architecture = RUNNABLE.iter().position(|it| *it == of.architecture().to_string())?;
+                Some((architecture, of.variant().clone()))
+            }
+            // An index, or the only entry, may omit its platform.
+            None if entries.len() == 1 || is_index(entry) => Some((RUNNABLE.len(), None)),
+            Some(_) | None => None,
+        };
+        let mut fitting: Vec<_> = entries.iter().filter_map(|entry| Some((rank(entry)?, entry))).collect();
+        fitting.sort_by(|(one, _), (other, _)| one.cmp(other));
+        for (_, entry) in fitting.into_iter().rev() {
+            self.left.push(digest(entry)?);
+        }
         let platforms = entries.iter().filter_map(|entry| entry.platform().as_ref());
-        let named: Vec<_> = platforms.map(|of| format!("{}/{}", of.os(), of.architecture())).collect();
-        ImageError::Platform { reference: reference.to_owned(), architecture: ARCHITECTURE, found: named.join(", ") }
-    })
+        self.seen.extend(platforms.map(|of| format!("{}/{}", of.os(), of.architecture())));
+        let none = || ImageError::Platform {
+            reference: reference.to_owned(),
+            architecture: ARCHITECTURE,
+            found: self.seen.join(", "),
+        };
+        self.left.pop().ok_or_else(none)
+    }
+}
+
+fn is_index(entry: &Descriptor) -> bool {
+    let media_type = entry.media_type().to_string();
+    media_type == OCI_INDEX || media_type.ends_with("manifest.list.v2+json")
 }
 
 /// The platforms of an index. Skips entries such as signatures, whose platform is `unknown`.
@@ -200,7 +240,7 @@ pub(super) fn read(content: &Content, manifest: &Digest) -> Result<Image, ImageE
     let config = content.document(&id)?;
     let what = format!("image configuration {id}");
     let config: ConfigFile = serde_json::from_slice(&config).map_err(|source| malformed(&what, source))?;
-    if let Some(architecture) = config.architecture.filter(|of| of != ARCHITECTURE && !of.is_empty()) {
+    if let Some(architecture) = config.architecture.filter(|of| !RUNNABLE.contains(&of.as_str()) && !of.is_empty()) {
         return Err(ImageError::Platform {
             reference: manifest.to_string(),
             architecture: ARCHITECTURE,

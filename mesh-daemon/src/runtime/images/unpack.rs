@@ -5,7 +5,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufReader, Read};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::sched::{CloneFlags, unshare};
@@ -125,8 +125,10 @@ impl Layer<'_> {
             Action::Directory(path) => {
                 let path = rooted(path);
                 if !fs::symlink_metadata(&path).is_ok_and(|there| there.is_dir()) {
+                    let was_whiteout = is_whiteout(&path);
                     self.prepare_path(&path)?;
                     fs::create_dir(&path)?;
+                    was_whiteout.then(|| make_opaque(&path)).transpose()?;
                 }
                 let mtime = set_attributes(&path, entry, FileKind::File)?;
                 self.pending_bytes += path.capacity() + size_of::<(PathBuf, u64)>();
@@ -171,13 +173,19 @@ impl Layer<'_> {
             }
             Action::Whiteout(path) => {
                 let path = rooted(path);
-                self.prepare_path(&path)?;
-                Ok(mknod(&path, SFlag::S_IFCHR, Mode::empty(), 0)?)
+                // A whiteout applies only to lower layers (image-spec, layer.md).
+                match fs::symlink_metadata(&path) {
+                    Ok(there) if there.is_dir() => make_opaque(&path),
+                    Ok(_) => Ok(()),
+                    Err(_) => {
+                        self.prepare_path(&path).and_then(|()| Ok(mknod(&path, SFlag::S_IFCHR, Mode::empty(), 0)?))
+                    }
+                }
             }
             Action::Opaque(path) => {
                 let path = rooted(path);
                 self.create_implied(&path)?;
-                Ok(lsetxattr(&path, OPAQUE, b"y", XattrFlags::empty())?)
+                make_opaque(&path)
             }
         }
     }
@@ -202,7 +210,9 @@ impl Layer<'_> {
         for path in missing.into_iter().rev() {
             let below = self.lower_directory(path);
             let (uid, gid, mode) = below.map_or((0, 0, IMPLIED_MODE), |of| (of.st_uid, of.st_gid, of.st_mode & 0o7777));
+            let was_whiteout = is_whiteout(path) && fs::remove_file(path).is_ok();
             fs::create_dir(path)?;
+            was_whiteout.then(|| make_opaque(path)).transpose()?;
             std::os::unix::fs::lchown(path, Some(uid), Some(gid))?;
             fs::set_permissions(path, Permissions::from_mode(mode))?;
         }
@@ -229,6 +239,14 @@ impl Layer<'_> {
     }
 }
 
+fn is_whiteout(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|there| there.file_type().is_char_device() && there.rdev() == 0)
+}
+
+fn make_opaque(directory: &Path) -> io::Result<()> {
+    Ok(lsetxattr(directory, OPAQUE, b"y", XattrFlags::empty())?)
+}
+
 fn rooted(path: &Path) -> PathBuf {
     Path::new("/").join(path)
 }
@@ -251,7 +269,11 @@ fn set_attributes(path: &Path, entry: &TarEntry, whose: FileKind) -> io::Result<
     for (name, value) in entry.xattrs() {
         // Allow only these: `trusted.overlay.*` would let a layer control overlayfs.
         if name == "security.capability" || name.starts_with("user.") {
-            lsetxattr(path, name, value, XattrFlags::empty())?;
+            match lsetxattr(path, name, value, XattrFlags::empty()) {
+                // xattr(7): only files and directories can have these.
+                Err(rustix::io::Errno::PERM) if name.starts_with("user.") => {}
+                other => other?,
+            }
         }
     }
     Ok(entry.mtime)

@@ -15,7 +15,7 @@ use super::response::{read_body, unreachable};
 use super::session::Session;
 use crate::report::chain;
 use crate::runtime::images::content::{Content, DOCUMENT_BYTES};
-use crate::runtime::images::manifest::{self, Document};
+use crate::runtime::images::manifest::{self, Document, Search};
 use crate::runtime::images::{Digest, ImageError, blocking};
 
 /// Total time for the download of a manifest.
@@ -56,17 +56,23 @@ pub(super) async fn image(
     content: &Arc<Content>,
     reference: &Reference,
 ) -> Result<(Digest, Option<Digest>), ImageError> {
-    let (manifest, index, parts) = match store_manifest(session, content, reference).await? {
-        (top, Document::Manifest(parts)) => (top, None, parts),
-        (top, Document::Index(index)) => {
-            let chosen = manifest::digest(manifest::choose(&reference.whole(), &index)?)?;
-            let pinned = reference.clone_with_digest(chosen.to_string());
-            let (_, Document::Manifest(parts)) = store_manifest(session, content, &pinned).await? else {
-                return Err(manifest::malformed(&format!("manifest {chosen}"), "expected a manifest, found an index"));
-            };
-            (chosen, Some(top), parts)
-        }
+    // Docker Hub counts each GET of a manifest as a pull, but no HEAD.
+    let announced = match announced(session, reference).await {
+        Err(ImageError::Status { .. } | ImageError::Login { .. }) => None,
+        other => other?,
     };
+    let announced = announced.filter(|digest| reference.digest().is_none_or(|own| own == digest.to_string()));
+    let (top, mut document) = store_manifest(session, content, reference, announced).await?;
+    let (mut search, mut manifest) = (Search::default(), top.clone());
+    let parts = loop {
+        match document {
+            Document::Manifest(parts) => break parts,
+            Document::Index(index) => manifest = search.next(&reference.whole(), &index)?,
+        }
+        let pinned = reference.clone_with_digest(manifest.to_string());
+        (_, document) = store_manifest(session, content, &pinned, Some(manifest.clone())).await?;
+    };
+    let index = Some(top).filter(|top| *top != manifest);
     blob(session, content, config_digest(&parts)?, parts.config().size()).await?;
     // Refuse an unusable image before its layers are downloaded.
     let (stored, digest) = (content.clone(), manifest.clone());
@@ -95,18 +101,24 @@ pub(super) async fn describe(session: &Session, reference: &Reference) -> Result
     Ok(Described { digest, media_type: document.media_type(), size: bytes.len() as u64, platforms })
 }
 
-/// Resolves a reference to its digest. Prefers HEAD, which Docker Hub does not count as a pull.
+/// Resolves a reference to its digest.
 pub(super) async fn resolve(session: &Session, reference: &Reference) -> Result<Digest, ImageError> {
-    let announced = match request_manifest(session, Method::HEAD, reference).await {
-        Ok(response) => {
-            response.headers().get("docker-content-digest").and_then(|value| value.to_str().ok()?.parse().ok())
-        }
-        Err(ImageError::Status { status: StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED, .. }) => None,
-        Err(error) => return Err(error),
-    };
-    match announced {
+    match announced(session, reference).await? {
         Some(digest) => Ok(digest),
         None => Ok(fetch_manifest(session, reference).await?.0),
+    }
+}
+
+/// The digest that the registry names in its response to HEAD, if it does.
+async fn announced(session: &Session, reference: &Reference) -> Result<Option<Digest>, ImageError> {
+    match request_manifest(session, Method::HEAD, reference).await {
+        Ok(response) => {
+            Ok(response.headers().get("docker-content-digest").and_then(|value| value.to_str().ok()?.parse().ok()))
+        }
+        Err(ImageError::Status { status: StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED, .. }) => {
+            Ok(None)
+        }
+        Err(error) => Err(error),
     }
 }
 
@@ -137,11 +149,20 @@ async fn fetch_manifest(session: &Session, reference: &Reference) -> Result<(Dig
     }
 }
 
+/// Fetches and stores a manifest or an index, unless the store has the `known` one.
 async fn store_manifest(
     session: &Session,
     content: &Arc<Content>,
     reference: &Reference,
+    known: Option<Digest>,
 ) -> Result<(Digest, Document), ImageError> {
+    if let Some(digest) = known {
+        let content = content.clone();
+        let read = move || Ok((digest.clone(), Document::parse("a manifest", &content.document(&digest)?)?));
+        if let Ok(stored) = blocking(read).await {
+            return Ok(stored);
+        }
+    }
     let (digest, bytes) = fetch_manifest(session, reference).await?;
     let content = content.clone();
     let store = move || {
@@ -191,7 +212,7 @@ async fn fetch_blob(session: &Session, digest: &Digest, chunks: mpsc::Sender<Byt
 
 fn is_transient(error: &ImageError) -> bool {
     matches!(error, ImageError::Unreachable { .. } | ImageError::TokenServer { .. })
-        || matches!(error, ImageError::Status { status, .. } if status.is_server_error())
+        || matches!(error, ImageError::Status { status, .. } if status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS)
 }
 
 async fn resume(

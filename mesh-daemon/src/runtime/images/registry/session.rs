@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url};
+use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url, header};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
@@ -19,6 +19,11 @@ use crate::runtime::images::{Credentials, ImageError, blocking};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// An insecure registry that is silent on HTTPS for this long is tried over HTTP, because a firewall may drop port 443.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A registry that asks for a longer pause has a quota, which no retry will outwait.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(10);
+/// Maximum number of repetitions of a request that the registry has put off.
+const MAX_RETRIES: u32 = 3;
 
 /// The parameters of a session.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,23 +84,45 @@ impl Session {
         adjust: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, ImageError> {
         let url = auth::address(&format!("{}{}{path}", self.root, self.key.repository.as_deref().unwrap_or_default()))?;
-        // reqwest drops the Authorization header when a redirect leaves the host.
-        let request =
-            |with: &Credentials| auth::authorise(adjust(self.client.request(method.clone(), url.clone())), with);
-        let first = self.authorisation().await?;
-        let mut response = request(&first).send().await.map_err(unreachable(&url))?;
-        // The token was revoked, or only this repository needs a login. The target of a redirect may not ask for credentials.
-        if response.status() == StatusCode::UNAUTHORIZED
-            && response.url().origin() == url.origin()
-            && let Some(challenge) = auth::challenge(&response)
-        {
-            *self.auth.lock().await = AuthState { challenge: Some(challenge), token: None };
-            let second = self.authorisation().await?;
-            if second != first {
-                response = request(&second).send().await.map_err(unreachable(&url))?;
-            }
+        let request = |url: &Url, with: &Credentials| {
+            auth::authorise(adjust(self.client.request(method.clone(), url.clone())), with)
+        };
+        let mut response = self.authorised(&url, &request).await?;
+        for _ in 0..MAX_RETRIES {
+            let Some(pause) = retry_after(&response) else { break };
+            tokio::time::sleep(pause).await;
+            response = self.authorised(&url, &request).await?;
         }
         check_status(&url, response).await
+    }
+
+    /// Sends a request, and once more if the response is a challenge.
+    async fn authorised(
+        &self,
+        url: &Url,
+        request: &impl Fn(&Url, &Credentials) -> RequestBuilder,
+    ) -> Result<Response, ImageError> {
+        let first = self.authorisation().await?;
+        let response = request(url, &first).send().await.map_err(unreachable(url))?;
+        let challenge = auth::challenge(&response).filter(|_| response.status() == StatusCode::UNAUTHORIZED);
+        let (url, second) = match (challenge, repository_of(response.url())) {
+            // The token was revoked, or only this repository needs a login.
+            (Some(challenge), _) if response.url().origin() == url.origin() => {
+                *self.auth.lock().await = AuthState { challenge: Some(challenge), token: None };
+                (url, Some(self.authorisation().await?).filter(|second| *second != first))
+            }
+            // A redirect has led to another registry, for which reqwest has dropped the header. It never gets the credentials.
+            (Some(Challenge::Bearer { realm, service }), repository @ Some(_)) => {
+                let key = SessionKey { repository, credentials: Credentials::Anonymous, ..self.key.clone() };
+                let token = auth::fetch_token(&self.client, &realm, &service, &key).await?;
+                (response.url(), Some(Credentials::Bearer(token.bearer)))
+            }
+            _ => (url, None),
+        };
+        match second {
+            Some(second) => request(url, &second).send().await.map_err(unreachable(url)),
+            None => Ok(response),
+        }
     }
 
     /// The identity token that the token server has issued or accepted.
@@ -126,6 +153,23 @@ impl Session {
         };
         Ok(Credentials::Bearer(state.token.insert(token).bearer.clone()))
     }
+}
+
+/// The pause before a request that was put off is repeated (RFC 9110 sections 10.2.3 and 15.5.9, RFC 6585 section 4).
+fn retry_after(response: &Response) -> Option<Duration> {
+    let seconds = response.headers().get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+    let seconds = match response.status() {
+        StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => seconds?,
+        StatusCode::REQUEST_TIMEOUT => seconds.unwrap_or(0),
+        _ => return None,
+    };
+    Some(Duration::from_secs(seconds)).filter(|pause| *pause <= MAX_RETRY_AFTER)
+}
+
+/// The repository in the address of a manifest or a blob.
+fn repository_of(url: &Url) -> Option<String> {
+    let (path, _) = url.path().split_once("/v2/")?.1.rsplit_once('/')?;
+    path.strip_suffix("/manifests").or_else(|| path.strip_suffix("/blobs")).map(str::to_owned)
 }
 
 impl Ping {

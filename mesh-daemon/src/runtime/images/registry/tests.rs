@@ -90,6 +90,59 @@ async fn mirrors_come_first_and_credentials_reach_only_the_registry() {
     }
 }
 
+#[tokio::test]
+async fn a_pull_follows_a_redirect_a_short_pause_and_nested_indexes_and_fetches_no_manifest_twice() {
+    use crate::runtime::images::ARCHITECTURE;
+    let mut documents = BTreeMap::new();
+    let mut add = |kind: &str, document: serde_json::Value| {
+        let text = document.to_string();
+        let (digest, size) = (Digest::of(text.as_bytes()).to_string(), text.len());
+        documents.insert(digest.clone(), text);
+        json!({"mediaType": format!("application/vnd.oci.image.{kind}.v1+json"), "digest": digest, "size": size})
+    };
+    let config = add("config", json!({"rootfs": {"diff_ids": []}}));
+    let mut plain = add("manifest", json!({"schemaVersion": 2, "config": config, "layers": []}));
+    plain["platform"] = json!({"os": "linux", "architecture": ARCHITECTURE});
+    let mut newer = plain.clone();
+    (newer["digest"], newer["platform"]["variant"]) = (json!(Digest::of(b"")), json!("v9"));
+    let inner = add("index", json!({"schemaVersion": 2, "manifests": [newer, plain]}));
+    let empty = add("index", json!({"schemaVersion": 2, "manifests": []}));
+    let top =
+        add("index", json!({"schemaVersion": 2, "manifests": [empty, inner]}))["digest"].as_str().unwrap().to_owned();
+
+    let (mut tasks, asked) = (JoinSet::new(), Arc::new(Mutex::new(Vec::new())));
+    let (log, outermost) = (Arc::clone(&asked), top.clone());
+    let real = serve(&mut tasks, move |path, headers| {
+        let token = headers.get("authorization").map(|value| value.to_str().unwrap());
+        let (name, mut log) = (path.rsplit('/').next().unwrap(), log.lock().unwrap());
+        match (path, token) {
+            ("/token", None) => return json!({"token": "public"}).to_string().into_response(),
+            (_, Some("Bearer public")) => log.push(name.to_owned()),
+            _ => return challenge(&format!("Bearer realm=\"http://{}/token\"", headers["host"].to_str().unwrap())),
+        }
+        if log.len() == 3 {
+            return (StatusCode::TOO_MANY_REQUESTS, [(header::RETRY_AFTER, "0")]).into_response();
+        }
+        let digest = if name == "1" { &outermost } else { name };
+        ([("docker-content-digest", digest.to_owned())], documents[digest].clone()).into_response()
+    })
+    .await;
+    let vanity = serve(&mut tasks, move |path, _| match path {
+        "/v2/" => "".into_response(),
+        _ => Redirect::temporary(&format!("http://{real}{}", path.replace("web", "team/web"))).into_response(),
+    })
+    .await;
+    let (client, root) = (RegistryClient::new(RegistryOptions::default()), tempfile::tempdir().unwrap());
+    let (content, reference) =
+        (Arc::new(Content::open(root.path()).unwrap()), format!("{vanity}/web:1").parse().unwrap());
+    let user = Credentials::Basic { user: "u".to_owned(), password: "p".to_owned() };
+    for requests in [7, 8] {
+        let (manifest, index) = client.pull(&content, &reference, &user).await.unwrap();
+        assert_eq!((json!(manifest), json!(index)), (plain["digest"].clone(), json!(top)));
+        assert_eq!(asked.lock().unwrap().len(), requests);
+    }
+}
+
 #[test]
 fn only_loopback_and_listed_registries_are_insecure() {
     let insecure = ["a.test:5000", "http://b.test", "192.0.2.0/24"].map(str::to_owned).to_vec();

@@ -77,15 +77,19 @@ impl ImageStore {
         let named = named.ok_or_else(|| ImageError::Unknown { reference: reference.clone() })?;
         let image = manifest::read(content, &named.manifest)?;
         let layers = || image.layers.iter().map(|layer| &layer.blob);
-        for blob in [named.digest(), &image.manifest, &image.id].into_iter().chain(layers()) {
+        // Of nested indexes the store keeps only the outermost, which alone leads nowhere.
+        let lists_it = |top: Vec<u8>| String::from_utf8_lossy(&top).contains(image.manifest.hex());
+        let root =
+            if content.document(named.digest()).map_or(true, lists_it) { named.digest() } else { &image.manifest };
+        for blob in [root, &image.manifest, &image.id].into_iter().chain(layers()) {
             if !content.has(blob) {
                 return Err(ImageError::Incomplete { reference: reference.clone(), blob: blob.clone() });
             }
             plan.blobs.insert(blob.clone(), content.size(blob)?);
         }
-        let top = content.document(named.digest())?;
+        let top = content.document(root)?;
         let media_type = manifest::Document::parse(reference, &top)?.media_type();
-        let mut descriptor = json!({ "mediaType": media_type, "digest": named.digest(), "size": top.len() });
+        let mut descriptor = json!({ "mediaType": media_type, "digest": root, "size": top.len() });
         let paths: Vec<_> = layers().map(blob_path).collect();
         let entry = json!({ "Config": blob_path(&image.id), "RepoTags": [], "Layers": paths });
         let entry = plan.images.entry(image.id.clone()).or_insert(entry);
