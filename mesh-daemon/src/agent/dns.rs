@@ -24,7 +24,7 @@ use crate::model::assignment::Assignments;
 use crate::model::cidr::Cidr;
 use crate::model::id::{NetworkId, TaskId};
 use crate::model::network::HOST_ID;
-use crate::model::service::EndpointMode;
+use crate::model::service::{EndpointMode, STACK_LABEL};
 use crate::report::chain;
 use crate::runtime::netns;
 use crate::supervisor::Supervisor;
@@ -97,7 +97,8 @@ impl TaskDns {
                 view.set(networks);
             } else {
                 let servers = task_servers(&custom_nameservers(&assigned.task.spec.container), linked);
-                self.serve(*task, linked, Arc::new(View::new(networks).with_servers(servers)));
+                let stack = assigned.task.service_labels.get(STACK_LABEL).map_or("", String::as_str);
+                self.serve(*task, linked, Arc::new(View::new(networks).with_servers(servers).in_stack(stack)));
             }
         }
         let gone: Vec<_> = self.served.keys().filter(|task| !links.contains_key(task)).copied().collect();

@@ -30,19 +30,27 @@ const HEADER: usize = 12;
 #[derive(Debug, Default)]
 pub struct View {
     networks: ArcSwap<Vec<NetworkKey>>,
+    /// The stack of the task, in lower case; empty if it is in none.
+    stack: String,
     queries: TaskQueries,
 }
 
 impl View {
     /// A view of these networks.
     pub fn new(networks: Vec<NetworkKey>) -> Self {
-        Self { networks: ArcSwap::from_pointee(networks), queries: TaskQueries::default() }
+        Self { networks: ArcSwap::from_pointee(networks), ..Self::default() }
     }
 
     /// Forwards to these servers, if there are any, instead of the host's.
     #[must_use]
     pub fn with_servers(self, servers: TaskServers) -> Self {
         Self { queries: TaskQueries::new(Some(servers)), ..self }
+    }
+
+    /// Prefers the services of this stack.
+    #[must_use]
+    pub fn in_stack(self, stack: &str) -> Self {
+        Self { stack: stack.to_ascii_lowercase(), ..self }
     }
 
     /// Replaces the visible networks.
@@ -209,7 +217,7 @@ impl Resolver {
             RecordType::AAAA => address.is_ipv6(),
             _ => true,
         };
-        match self.zone.find(&networks, name, is_queried).or_else(localhost) {
+        match self.zone.find(&networks, &view.stack, name, is_queried).or_else(localhost) {
             Some(found) => Verdict::Records(self.records(query, found)),
             None => Verdict::External,
         }

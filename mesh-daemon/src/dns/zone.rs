@@ -80,6 +80,17 @@ enum Rank {
     Container,
 }
 
+/// How a service is related to the stack of a task that asks for `db`, in order of precedence. A stack's name is the prefix of
+/// its services' names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kinship {
+    /// It is `STACK_db`.
+    Named,
+    /// It is `STACK_other`, with the alias `db`.
+    Aliased,
+    Foreign,
+}
+
 /// One owner's addresses for a name.
 #[derive(Debug, Clone)]
 struct DnsEntry {
@@ -97,7 +108,7 @@ pub(super) struct LookupResult {
 }
 
 impl LookupResult {
-    fn of(entries: &[DnsEntry]) -> Self {
+    fn of(entries: &[&DnsEntry]) -> Self {
         let kind = if entries.iter().all(|entry| entry.kind == Kind::Vip) { Kind::Vip } else { Kind::Task };
         Self { kind, addresses: entries.iter().flat_map(|entry| entry.addresses.iter().copied()).collect() }
     }
@@ -107,7 +118,7 @@ impl LookupResult {
 struct Network {
     name: String,
     subnets: Vec<Cidr>,
-    /// Keyed by lower-case name. A name rarely has more than one owner; they are sorted by rank.
+    /// Keyed by lower-case name. A name rarely has more than one owner.
     names: HashMap<Box<str>, Vec<DnsEntry>>,
     owned: HashMap<Owner, Owned>,
     reverse: HashMap<IpAddr, (Owner, Box<str>)>,
@@ -200,7 +211,6 @@ impl Zone {
             let entries = network.names.entry(name.clone()).or_default();
             if entries.iter().all(|entry| entry.owner != owner) {
                 entries.push(DnsEntry { owner, rank, kind, addresses: addresses.as_slice().into() });
-                entries.sort_by_key(|entry| entry.rank);
                 entries.shrink_to_fit();
                 owned.names.push(name);
             }
@@ -217,25 +227,26 @@ impl Zone {
 
     /// Resolves a name (lower case, no trailing dot) in the first network of `view` that has it. If its owner has no
     /// address of the queried family there, uses the first network in which that owner has one. A service in
-    /// any of the networks hides containers.
+    /// any of the networks hides containers, and one of the asking task's `stack` hides other services.
     pub(super) fn find(
         &self,
         view: &[NetworkKey],
+        stack: &str,
         name: &str,
         is_queried: impl Fn(&IpAddr) -> bool,
     ) -> Option<LookupResult> {
         let networks = self.read();
         let seen = || view.iter().filter_map(|key| networks.get(key));
-        let plain = seen().filter_map(|network| network.entries(name));
-        let qualified = seen().filter_map(|network| network.entries(network.unqualified(name)?));
+        let plain = seen().filter_map(|network| network.entries(stack, name));
+        let qualified = seen().filter_map(|network| network.entries(stack, network.unqualified(name)?));
         let mut known: Vec<_> = plain.chain(qualified).collect();
-        known.sort_by_key(|entries| entries.first().map(|entry| entry.rank));
-        let first = *known.first()?;
-        let has_family = |entries: &&&[DnsEntry]| {
+        known.sort_by_key(|(rank, _)| *rank);
+        let (_, first) = known.first()?;
+        let has_family = |entries: &&Vec<&DnsEntry>| {
             let is_same = entries.iter().all(|entry| first.iter().any(|other| other.owner == entry.owner));
             is_same && entries.iter().flat_map(|entry| &entry.addresses).any(&is_queried)
         };
-        Some(LookupResult::of(known.iter().find(has_family).copied().unwrap_or(first)))
+        Some(LookupResult::of(known.iter().map(|(_, entries)| entries).find(has_family).unwrap_or(first)))
     }
 
     /// Reverse lookup: returns `NAME.NETWORK`.
@@ -265,9 +276,22 @@ impl Zone {
 }
 
 impl Network {
-    /// The entries of the first rank.
-    fn entries(&self, name: &str) -> Option<&[DnsEntry]> {
-        self.names.get(name)?.chunk_by(|one, next| one.rank == next.rank).next()
+    /// The entries of the first rank, with that rank.
+    fn entries(&self, stack: &str, name: &str) -> Option<((Rank, Kinship), Vec<&DnsEntry>)> {
+        let rank = |entry: &DnsEntry| (entry.rank, self.kinship(entry, stack, name));
+        let all = self.names.get(name)?;
+        let first = all.iter().map(rank).min()?;
+        Some((first, all.iter().filter(|entry| rank(entry) == first).collect()))
+    }
+
+    fn kinship(&self, entry: &DnsEntry, stack: &str, name: &str) -> Kinship {
+        let is_service = entry.rank == Rank::Service && !stack.is_empty();
+        let own_name = is_service.then(|| self.owned.get(&entry.owner)?.names.first()).flatten();
+        match own_name.and_then(|own| own.strip_prefix(stack)?.strip_prefix('_')) {
+            Some(key) if key == name.strip_prefix("tasks.").unwrap_or(name) => Kinship::Named,
+            Some(_) => Kinship::Aliased,
+            None => Kinship::Foreign,
+        }
     }
 
     fn unqualified<'a>(&self, name: &'a str) -> Option<&'a str> {

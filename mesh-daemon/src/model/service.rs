@@ -14,6 +14,8 @@ use super::id::{NetworkId, ServiceId};
 use super::meta::{Annotations, Labels, Meta, Version};
 use super::task::{NetworkAttachmentSpec, TaskSpec};
 
+/// The label with the name of the stack that an object belongs to.
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// Service label that enables rebalancing: the seconds between moves.
 pub const REBALANCE_LABEL: &str = "mesh.rebalance-seconds";
 
@@ -351,6 +353,15 @@ pub struct UpdateStatus {
     pub completed_at: Option<Timestamp>,
     /// A message for users, such as `update in progress`.
     pub message: String,
+}
+
+impl UpdateStatus {
+    /// The status of an update that begins now.
+    #[must_use]
+    pub fn begun(now: Timestamp) -> Self {
+        let message = "update in progress".to_owned();
+        Self { state: UpdateState::Updating, started_at: Some(now), completed_at: None, message }
+    }
 }
 
 /// The state of a service update.

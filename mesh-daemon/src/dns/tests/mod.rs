@@ -170,6 +170,23 @@ fn the_first_network_that_knows_a_name_answers() {
 }
 
 #[test]
+fn a_service_of_the_own_stack_wins_a_name() {
+    let zone = zone();
+    for (network, owner, service) in
+        [(FRONT, 6, "blog_db"), (FRONT, 7, "shop_eu_db"), (FRONT, 8, "shop_db"), (BACK, 9, "wiki_pg")]
+    {
+        let address = ips(&[&format!("10.0.9.{owner}")]);
+        let service = Service { names: names(&[service, "db"]), vips: address.clone(), tasks: address };
+        zone.put_service(network, Owner(owner), &service).unwrap();
+    }
+    for name in ["db", "tasks.db"] {
+        let find = |stack| zone.find(&[FRONT, BACK], stack, name, |_| true).unwrap().addresses;
+        assert_eq!(["shop", "shop_eu", "wiki"].map(find), ["10.0.9.8", "10.0.9.7", "10.0.9.9"].map(|it| ips(&[it])));
+        assert_eq!(["", "other"].map(|stack| find(stack).len()), [3, 3]);
+    }
+}
+
+#[test]
 fn two_owners_of_a_name_share_it_and_each_goes_alone() {
     let zone = zone();
     let host = |address| Host { names: names(&["pair"]), addresses: ips(&[address]) };
