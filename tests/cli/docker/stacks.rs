@@ -80,14 +80,16 @@ fn meshctl_makes_of_a_file_what_docker_makes() {
         let (by_docker, by_meshctl) = (made(&theirs, folder.path()), made(&ours, folder.path()));
         assert!(by_docker == by_meshctl, "{file}:\n{}", super::difference(&by_docker, &by_meshctl));
 
-        // Again: every service stays the version that it is, whoever made it.
+        // Again: every service but a job stays the version that it is, whoever made it.
         for served in [&ours, &theirs] {
-            let versions = "service ls --format {{.ID}}";
+            let versions = "service ls -f mode=replicated -f mode=global --format {{.ID}}";
             let ids = must(&docker(served, folder.path(), &words(versions), None), versions);
             let look = words(&format!("service inspect -f {{{{.Version.Index}}}} {}", ids.replace('\n', " ").trim()));
             let before = must(&docker(served, folder.path(), &look, None), file);
             let said = must(&run(&meshctl, served, folder.path(), &deploy, None), file);
-            assert!(said.lines().all(|line| line.starts_with("Unchanged service s_")), "{file}: {said}");
+            let is_right =
+                |line: &str| line.starts_with("Unchanged service s_") == ids.lines().any(|id| line.contains(id));
+            assert!(said.lines().all(is_right), "{file}: {said}");
             assert_eq!(must(&docker(served, folder.path(), &look, None), file), before, "{file}");
         }
 

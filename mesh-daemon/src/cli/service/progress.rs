@@ -1,6 +1,6 @@
 //! Waits for a service to converge and displays the progress.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
@@ -38,10 +38,13 @@ pub(in crate::cli) fn wait(client: &Client, id: &str, quiet: bool) -> Result<()>
         };
         let tasks: Vec<types::Task> =
             client.get(&format!("/tasks{}", filters(&[("service", id), ("_up-to-date", "true")])))?;
-        if let Some((done, total)) = job(&service, &tasks) {
+        if let Some((done, failed, total)) = job(&service, &tasks) {
             screen.show(&format!("job progress: {done} out of {total} complete"), &tasks, total)?;
             if total > 0 && done >= total {
                 return screen.end("job complete");
+            }
+            if let Some(error) = failed.first().filter(|_| done + failed.len() as u64 >= total) {
+                return Err(batch::bare(format!("job failed: {} out of {total} tasks: {error}", failed.len())));
             }
             sleep_or_interrupt(client, &mut interrupts, &mut screen, &service)?;
             continue;
@@ -92,16 +95,25 @@ fn monitor(service: &types::Service) -> Duration {
     u64::try_from(nanos).ok().filter(|nanos| *nanos > 0).map_or(DEFAULT_MONITOR, Duration::from_nanos)
 }
 
-/// Completed and total task counts of a job; `None` for other services.
-fn job(service: &types::Service, tasks: &[types::Task]) -> Option<(u64, u64)> {
-    let iteration = service.job_status.as_ref().map(|status| &status.job_iteration);
-    let of_run = || tasks.iter().filter(|task| task.job_iteration.as_ref() == iteration);
-    let done = of_run().filter(|task| task.status.state == "complete").count() as u64;
-    let mode = &service.spec.mode;
+/// Of a job: how many tasks are complete, the errors of those that have failed for good, and how many there are to be. `None` for
+/// other services.
+fn job<'a>(service: &types::Service, tasks: &'a [types::Task]) -> Option<(u64, Vec<&'a str>, u64)> {
+    let (mode, iteration) = (&service.spec.mode, service.job_status.as_ref().map(|status| &status.job_iteration));
+    let mut slots = BTreeMap::<_, Vec<_>>::new();
+    for task in tasks.iter().filter(|task| task.job_iteration.as_ref() == iteration && task.desired_state != "remove") {
+        slots.entry((task.slot, mode.global_job.as_ref().map(|_| &task.node_id))).or_default().push(task);
+    }
+    let done = slots.values().filter(|slot| slot.iter().any(|task| task.status.state == "complete")).count() as u64;
+    // A task that is restarted gets its successor in the same transaction.
+    let has_failed = |task: &&types::Task| matches!(task.status.state.as_str(), "failed" | "rejected");
+    let given_up = slots.values().filter(|slot| slot.iter().all(|task| task.desired_state == "shutdown"));
+    let last =
+        given_up.filter_map(|slot| slot.iter().copied().filter(has_failed).max_by_key(|task| task.version.index));
+    let failed = last.map(|task| task.status.err.as_str()).collect();
     match (&mode.replicated_job, &mode.global_job) {
-        (Some(job), _) => Some((done, job.total_completions.unwrap_or(1))),
-        // A global job creates all its tasks at once, and failed tasks are replaced.
-        (None, Some(_)) => Some((done, of_run().filter(|task| task.desired_state == "complete").count() as u64)),
+        (Some(job), _) => Some((done, failed, job.total_completions.unwrap_or(1))),
+        // A global job creates all its tasks at once.
+        (None, Some(_)) => Some((done, failed, slots.len() as u64)),
         (None, None) => None,
     }
 }

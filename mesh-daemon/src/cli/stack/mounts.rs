@@ -1,5 +1,10 @@
-//! Converts the `volumes:` of a service to mounts.
+//! Converts the `volumes`, `tmpfs` and `shm_size` of a service to mounts.
 
+use std::path::Path;
+
+use anyhow::Context as _;
+
+use super::super::units;
 use super::compose::{ComposeError, Node};
 use super::field_reader::Fields;
 use super::service_reader::Reader;
@@ -9,9 +14,40 @@ pub(super) fn all(reader: &Reader<'_>) -> Vec<Mount> {
     let volumes = reader.service.items("volumes").iter().enumerate();
     // The loader has reported the entries without a type.
     let typed = volumes.filter(|(_, node)| node.get("type").and_then(Node::text).is_some());
-    typed
+    let mut all: Vec<_> = typed
         .map(|(index, node)| reader.recover(mount(reader, node, &format!("{}.volumes.{index}", reader.path()))))
-        .collect()
+        .collect();
+    let shm = Some(reader.service.integer("shm_size")).filter(|bytes| *bytes > 0);
+    for entry in reader.service.texts("tmpfs").into_iter().chain(shm.map(|bytes| format!("/dev/shm:size={bytes}"))) {
+        let failed = |why| reader.service.error_at("tmpfs", format!("{}.tmpfs: \"{entry}\": {why}", reader.path()));
+        let mount = reader.recover(tmpfs(&entry).map_err(failed));
+        // Files for `docker stack`, which ignores both keys, often have the same under `volumes`.
+        if all.iter().all(|other| Path::new(&other.target) != Path::new(&mount.target)) {
+            all.push(mount);
+        }
+    }
+    all
+}
+
+/// Reads `/run` or `/run:size=64m,mode=755,exec`.
+fn tmpfs(entry: &str) -> anyhow::Result<Mount> {
+    let (target, options) = entry.split_once(':').unwrap_or((entry, ""));
+    let mut mount = Mount { kind: "tmpfs".to_owned(), target: target.to_owned(), ..Mount::default() };
+    let (mut known, mut others) = (TmpfsOptions::default(), Vec::new());
+    for option in options.split(',').map(str::trim) {
+        match option.split_once('=').unwrap_or((option, "")) {
+            ("size", size) if !size.ends_with('%') => known.size_bytes = units::size(size)?,
+            ("mode", mode) => known.mode = u32::from_str_radix(mode, 8).context("the mode is no octal number")?,
+            ("ro", "") => mount.read_only = true,
+            ("" | "rw" | "noexec" | "nosuid" | "nodev", "") => {}
+            _ => others.push(option.splitn(2, '=').collect::<Vec<_>>()),
+        }
+    }
+    if !others.is_empty() {
+        known.rest.insert("Options".to_owned(), others.into());
+    }
+    mount.tmpfs_options = Some(known).filter(|known| *known != TmpfsOptions::default());
+    Ok(mount)
 }
 
 fn mount(reader: &Reader<'_>, node: &Node, path: &str) -> Result<Mount, ComposeError> {

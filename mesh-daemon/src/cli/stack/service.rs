@@ -78,6 +78,7 @@ impl Reader<'_> {
             labels: self.name.label(service.labels("labels")),
             dir: service.text("working_dir"),
             user: service.text("user"),
+            groups: service.texts("group_add"),
             mounts: mounts::all(self),
             stop_grace_period: service.some_duration("stop_grace_period"),
             stop_signal: service.text("stop_signal"),

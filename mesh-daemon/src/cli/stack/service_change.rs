@@ -29,6 +29,8 @@ pub(super) struct ServiceChange<'a> {
     version: u64,
     spec: ServiceSpec,
     auth: Option<String>,
+    /// Whether it is a job that runs with every deployment, as with `docker stack deploy`.
+    runs_again: bool,
 }
 
 /// A service after its change.
@@ -44,7 +46,8 @@ pub(super) struct Submitted {
 impl<'a> Planner<'a> {
     /// Plans a change and prints it.
     pub(super) fn plan(&self, spec: ServiceSpec) -> Result<ServiceChange<'a>> {
-        self.change(spec)?.announce()
+        let runs_again = readiness::is_job(&spec);
+        ServiceChange { runs_again, ..self.change(spec)? }.announce()
     }
 
     /// As [`Planner::plan`], for a job that runs again only if it has changed or failed.
@@ -76,7 +79,7 @@ impl<'a> Planner<'a> {
         let before = self.existing.get(&spec.name);
         let version = before.map_or(Ok(0), |before| self.version(before))?;
         spec.task_template.force_update = before.map_or(0, |before| before.spec.task_template.force_update);
-        Ok(ServiceChange { before, version, auth: self.auths.get(&spec.name).cloned(), spec })
+        Ok(ServiceChange { before, version, auth: self.auths.get(&spec.name).cloned(), spec, runs_again: false })
     }
 }
 
@@ -86,7 +89,7 @@ impl ServiceChange<'_> {
     }
 
     fn is_needed(&self) -> bool {
-        self.auth.is_some() || !self.is_same_spec()
+        self.auth.is_some() || self.runs_again || !self.is_same_spec()
     }
 
     fn announce(self) -> Result<Self> {

@@ -42,6 +42,19 @@ fn ports(spec: &ServiceSpec) -> String {
 }
 
 #[test]
+fn shared_memory_tmpfs_and_groups_become_fields_of_the_spec() {
+    let keys = "shm_size: 1g, group_add: [audio, 999], tmpfs: [/tmp, '/run:size=1m,mode=755,uid=7,exec', /own]";
+    let text = format!("services:\n  a: {{image: a, {keys}, volumes: [{{type: tmpfs, target: /own}}]}}");
+    let expected = json!({
+        "/Groups": ["audio", "999"],
+        "/Mounts/1": {"Type": "tmpfs", "Target": "/tmp"},
+        "/Mounts/2/TmpfsOptions": {"SizeBytes": 1 << 20, "Mode": 0o755, "Options": [["uid", "7"], ["exec"]]},
+        "/Mounts/3": {"Type": "tmpfs", "Target": "/dev/shm", "TmpfsOptions": {"SizeBytes": 1 << 30}},
+    });
+    assert_members(&services(&[&text]).unwrap()[0].task_template.container_spec, &expected);
+}
+
+#[test]
 fn errors_name_file_line_and_field() {
     for (text, message) in [
         ("services:\n  web:\n    build: .\n", "0.yml:2:3: invalid image reference for service web: no image specified"),
