@@ -108,6 +108,9 @@ struct NodeArgs {
     /// the file system).
     #[arg(long, value_name = "BYTES")]
     log_limit: Option<u64>,
+    /// Set parent cgroup for all containers, such as /mesh.slice for systemd's slice of that name (default: /mesh).
+    #[arg(long, value_name = "PATH", value_parser = cgroup_path)]
+    cgroup_parent: Option<String>,
     /// Advertise user-defined resource, as KIND=NUMBER or KIND=NAME (repeatable).
     #[arg(long, value_name = "KIND=VALUE")]
     node_generic_resource: Vec<node::GenericResource>,
@@ -340,6 +343,14 @@ async fn run(args: Args) -> Result<()> {
     }
 }
 
+fn cgroup_path(text: &str) -> Result<String, String> {
+    let path = text.trim_matches('/');
+    if path.split('/').any(|part| matches!(part, "" | "." | "..") || part.contains([':', '\n'])) {
+        return Err("expected the path of a cgroup below the root, such as /mesh.slice".to_owned());
+    }
+    Ok(format!("/{path}"))
+}
+
 impl NodeArgs {
     fn config(self, pins: Pins) -> node::Config {
         let [remote, read_only_remote] = self.remote.listeners();
@@ -364,6 +375,7 @@ impl NodeArgs {
                 image_limit: self.image_limit,
                 image_min_free: self.image_min_free,
                 log_limit: self.log_limit,
+                cgroup_parent: self.cgroup_parent,
                 selinux: self.selinux_labels,
                 mounted_socket: self.mounted_socket,
                 registries: RegistryOptions {

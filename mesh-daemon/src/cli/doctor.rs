@@ -30,7 +30,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         Err(error) if error.is::<ApiError>() => return Err(error),
         // The host checks do not need the daemon.
         Err(error) => {
-            let mut findings = doctor::machine(&Pins::new(&args.pin_dir));
+            let mut findings = doctor::machine(&Pins::new(&args.pin_dir), None);
             let fix = "start `meshd node` (the remaining checks need the daemon)";
             findings.push(Finding::broken("daemon", format!("{error:#}"), fix));
             findings

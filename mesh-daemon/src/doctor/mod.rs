@@ -68,8 +68,8 @@ impl Finding {
     }
 }
 
-/// Runs the checks that need no daemon. May block.
-pub fn machine(pins: &Pins) -> Vec<Finding> {
+/// Runs the checks that need no daemon. `oci_runtime` is the one that the daemon was given. May block.
+pub fn machine(pins: &Pins, oci_runtime: Option<&Path>) -> Vec<Finding> {
     let host = Host::inspect(pins.root());
     let mut findings = kernel(&host, pins);
     findings.push(tc());
@@ -79,7 +79,7 @@ pub fn machine(pins: &Pins) -> Vec<Finding> {
     });
     findings.push(jit(std::fs::read_to_string("/proc/sys/net/core/bpf_jit_enable").ok().as_deref()));
     findings.push(overlay(&std::fs::read_to_string("/proc/filesystems").unwrap_or_default()));
-    findings.push(runtime());
+    findings.push(runtime(oci_runtime));
     findings
 }
 
@@ -165,9 +165,9 @@ fn overlay(filesystems: &str) -> Finding {
     )
 }
 
-/// The first OCI runtime that is installed.
-fn runtime() -> Finding {
-    let found = ["runc", "crun", "youki"].iter().find_map(|name| in_path(name));
+/// The given OCI runtime, or the first that is installed.
+fn runtime(given: Option<&Path>) -> Finding {
+    let found = given.map(Path::to_owned).or_else(|| ["runc", "crun", "youki"].iter().find_map(|name| in_path(name)));
     let Some(program) = found else {
         let fix = "install runc (Debian: `apt-get install runc`), crun or youki";
         return Finding::broken("runtime", "no OCI runtime in PATH: no task can run", fix);

@@ -272,8 +272,12 @@ impl Cluster for ApiBackend {
             let (store, node_streams) = (self.context.stores.borrow().clone(), self.node_streams.borrow().clone());
             let mut findings = match (doctor, store, node_streams) {
                 (None, _, _) => {
-                    let mut findings =
-                        doctor::check_local(self.context.packets.pins.clone(), self.context.paths.swarm()).await;
+                    let mut findings = doctor::check_local(
+                        self.context.packets.pins.clone(),
+                        self.context.oci_runtime.clone(),
+                        self.context.paths.swarm(),
+                    )
+                    .await;
                     findings.extend(doctor::parts(&self.context.supervisor, &self.context.snapshot));
                     findings
                 }

@@ -461,6 +461,7 @@ async fn announce_leaving(
 fn doctor(context: &NodeContext, parts: ManagerConfig) -> doctor::Doctor {
     doctor::Doctor {
         pins: context.packets.pins.clone(),
+        oci_runtime: context.oci_runtime.clone(),
         xdp: context.packets.attach.xdp.clone(),
         key_store: parts.key_store,
         remotes: parts.remotes,

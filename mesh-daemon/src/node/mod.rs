@@ -186,6 +186,7 @@ struct NodeContext {
     published_at: Option<PublishedAt>,
     runtime: Arc<dyn Runtime>,
     engine: Option<PathBuf>,
+    oci_runtime: Option<PathBuf>,
     socket_mounts: socket_mounts::SocketMounts,
     /// The same runtime, wrapped to publish events.
     runtime_with_events: Arc<RuntimeWithEvents>,
@@ -278,6 +279,7 @@ async fn open_context(config: &Config, paths: Paths) -> Result<Arc<NodeContext>,
     runtime::claim(&paths.run.join("runtime"), root, api, &config.runtime, now).await?;
     let runtime::Opened { runtime, engine } = runtime::open(root, api, &config.runtime, now).await?;
     Ok(Arc::new(NodeContext {
+        oci_runtime: config.runtime.program.clone(),
         socket_mounts: socket_mounts::SocketMounts::new(config, Arc::clone(&runtime)),
         description: swarm::description(runtime.as_ref(), config.generic_resources.clone()),
         paths,

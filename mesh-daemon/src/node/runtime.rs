@@ -41,6 +41,8 @@ pub struct RuntimeChoice {
     pub image_min_free: Option<u64>,
     /// The limit for the logs of all containers, in bytes. None: the default.
     pub log_limit: Option<u64>,
+    /// The parent cgroup of all containers. None: the default.
+    pub cgroup_parent: Option<String>,
     /// How the embedded runtime reaches registries.
     pub registries: RegistryOptions,
     /// Whether the embedded runtime gives containers SELinux labels.
@@ -114,6 +116,9 @@ pub(super) async fn open(
             options.log_limit = choice.log_limit;
             if let Some(limit) = choice.image_limit {
                 options.images.limit = limit;
+            }
+            if let Some(parent) = &choice.cgroup_parent {
+                options.cgroup_parent.clone_from(parent);
             }
             if let Some(state) = &choice.state {
                 options.state.clone_from(state);

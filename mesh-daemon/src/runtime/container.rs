@@ -260,6 +260,9 @@ pub struct Exit {
     pub code: i32,
     /// Whether the OOM killer killed one of its processes.
     pub oom_killed: bool,
+    /// How many it killed; 0 if that is not known.
+    #[serde(default)]
+    pub oom_kills: u64,
     /// Why the container did not start, or why its exit status is unknown.
     pub error: Option<String>,
     /// The exit time.

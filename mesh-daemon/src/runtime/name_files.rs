@@ -23,7 +23,8 @@ pub(super) fn hosts(container: &Container, hostname: &str) -> String {
     let first =
         of_host.map_or(LOCALHOST_LINES.to_owned(), |text| format!("{}\n", String::from_utf8_lossy(&text).trim_end()));
     let extra = extra_hosts(container).map(|(address, names)| format!("{address}\t{names}\n"));
-    let own = container.addresses.iter().map(|address| format!("{address}\t{hostname}\n"));
+    let short = hostname.split_once('.').map(|(short, _)| format!(" {short}")).unwrap_or_default();
+    let own = container.addresses.iter().map(|address| format!("{address}\t{hostname}{short}\n"));
     [first].into_iter().chain(extra).chain(own).collect()
 }
 
@@ -103,6 +104,15 @@ mod tests {
         container.spec.hosts = vec!["10.0.0.9 db".to_owned()];
         let of_host = std::fs::read_to_string("/etc/hosts").unwrap();
         assert_eq!(hosts(&container, "web"), format!("{}\n10.0.0.9\tdb\n", of_host.trim_end()));
+    }
+
+    #[test]
+    fn a_host_name_with_a_domain_resolves_without_it_too() {
+        let container = Container { addresses: vec![[10, 0, 0, 3].into()], ..container("", "") };
+        assert_eq!(
+            hosts(&container, "queue.example.org"),
+            format!("{LOCALHOST_LINES}10.0.0.3\tqueue.example.org queue\n")
+        );
     }
 
     #[test]

@@ -17,6 +17,8 @@ pub struct Stats {
     pub memory_limit: Option<u64>,
     /// How often an allocation has failed at the limit.
     pub memory_failures: u64,
+    /// How many processes the OOM killer has killed.
+    pub oom_kills: u64,
     /// The cgroup's `memory.stat`.
     pub memory_stat: BTreeMap<String, u64>,
     /// Processes and threads.

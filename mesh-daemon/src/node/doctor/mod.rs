@@ -56,6 +56,8 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(2);
 /// Examines this node.
 pub(super) struct Doctor {
     pub(super) pins: Pins,
+    /// The value of `--oci-runtime`.
+    pub(super) oci_runtime: Option<PathBuf>,
     /// The values of `--xdp`.
     pub(super) xdp: Vec<XdpRule>,
     pub(super) key_store: Arc<KeyStore>,
@@ -106,9 +108,9 @@ pub(super) fn reported(doctor: Arc<Doctor>) -> Stream<Bytes> {
 }
 
 /// Host checks that need no swarm. `folder` is the swarm state directory.
-pub(super) async fn check_local(pins: Pins, folder: PathBuf) -> Vec<Finding> {
+pub(super) async fn check_local(pins: Pins, oci_runtime: Option<PathBuf>, folder: PathBuf) -> Vec<Finding> {
     let look = move || {
-        let mut findings = doctor::machine(&pins);
+        let mut findings = doctor::machine(&pins, oci_runtime.as_deref());
         findings.push(doctor::disk(&folder));
         findings
     };
@@ -228,7 +230,11 @@ impl Doctor {
         let settings = self.remotes.settings();
         let port = settings.data_path_port.unwrap_or(DATA_PATH_PORT);
         let pins = self.pins.clone();
-        let machine = check_local(pins.clone(), self.assignments.parent().unwrap_or(&self.assignments).to_owned());
+        let machine = check_local(
+            pins.clone(),
+            self.oci_runtime.clone(),
+            self.assignments.parent().unwrap_or(&self.assignments).to_owned(),
+        );
         let uplink = listen_addr::interface_of(settings.data_path).ok().flatten().unwrap_or_default();
         let mtu = listen_addr::mtu(&uplink).await.unwrap_or(0);
         let sent_to = self.others();

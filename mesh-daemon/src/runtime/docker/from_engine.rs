@@ -40,6 +40,7 @@ pub(super) fn status(id: ContainerId, response: ContainerInspectResponse) -> Sta
                 Some(error) => State::Exited(Exit {
                     code: code(state.exit_code),
                     oom_killed: false,
+                    oom_kills: 0,
                     error: Some(error.to_owned()),
                     at: time(response.created.as_deref()),
                 }),
@@ -59,6 +60,7 @@ pub(super) fn status(id: ContainerId, response: ContainerInspectResponse) -> Sta
         ) => State::Exited(Exit {
             code: code(state.exit_code),
             oom_killed: state.oom_killed.unwrap_or_default(),
+            oom_kills: 0,
             error: state.error.filter(|error| !error.is_empty()),
             at: time(state.finished_at.as_deref()),
         }),

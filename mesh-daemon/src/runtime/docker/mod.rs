@@ -205,7 +205,7 @@ impl DockerRuntime {
             State::Created => {
                 self.pending_files.take(id);
                 let error = Some("it was stopped before it was started".to_owned());
-                return Ok(Exit { code: 0, oom_killed: false, error, at: Timestamp::UNIX_EPOCH });
+                return Ok(Exit { code: 0, oom_killed: false, oom_kills: 0, error, at: Timestamp::UNIX_EPOCH });
             }
             State::Running { .. } => {}
         }

@@ -145,6 +145,24 @@ impl RuntimeWithEvents {
         }
     }
 
+    /// Stops a running container. Each signal is published before it is sent, so that it precedes the exit.
+    async fn stop(&self, id: &ContainerId, grace: Option<Duration>) -> Result<Exit, RuntimeError> {
+        let spec = self.inner.details(id, ContainerSpec::default()).await.unwrap_or_default().spec;
+        let signal = if spec.stop_signal.is_empty() { "TERM" } else { &spec.stop_signal };
+        self.publish_action(id, ContainerAction::Killed(signal.to_owned())).await;
+        let mut stopping = self.inner.shutdown(id, grace);
+        if let Ok(exit) = tokio::time::timeout(grace.unwrap_or_else(|| spec.stop_grace()), &mut stopping).await {
+            return exit;
+        }
+        let killed = async {
+            // An unmount may take longer than the grace period.
+            if let Ok(status @ Status { state: State::Running { .. }, .. }) = self.inner.inspect(id).await {
+                self.publish(RuntimeEvent::Container(Box::new(status), ContainerAction::Killed("KILL".to_owned())));
+            }
+        };
+        tokio::join!(killed, stopping).1
+    }
+
     /// Kills a container before its removal, so that subscribers get the exit event first.
     async fn end(&self, id: &ContainerId) {
         self.adopt(id).await;
@@ -259,7 +277,7 @@ impl Runtime for RuntimeWithEvents {
         Box::pin(async move {
             self.adopt(id).await;
             let ran = self.running().contains(id);
-            let exit = self.inner.shutdown(id, grace).await?;
+            let exit = if ran { self.stop(id, grace).await? } else { self.inner.shutdown(id, grace).await? };
             self.died(id, &exit).await;
             if ran {
                 self.publish_action(id, ContainerAction::Stopped).await;

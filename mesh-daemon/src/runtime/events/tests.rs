@@ -38,7 +38,10 @@ async fn each_lifecycle_event_is_published_once() {
     assert_eq!(actions(&mut events), [ContainerAction::Created, ContainerAction::Started]);
     let (one, other, stop) = tokio::join!(runtime.wait(&id), runtime.wait(&id), runtime.shutdown(&id, None));
     assert_eq!((one.unwrap().code, other.unwrap().code, stop.unwrap().code), (0, 0, 0));
-    assert_eq!(actions(&mut events), [ContainerAction::Died(0), ContainerAction::Stopped]);
+    assert_eq!(
+        actions(&mut events),
+        [ContainerAction::Killed("TERM".to_owned()), ContainerAction::Died(0), ContainerAction::Stopped]
+    );
     runtime.remove(&id).await.unwrap();
     runtime.remove(&id).await.unwrap();
     assert_eq!(actions(&mut events), [ContainerAction::Removed]);
@@ -112,7 +115,7 @@ async fn a_stop_event_follows_the_exit_event_of_a_concurrent_wait() {
     tokio::pin!(stop);
     assert!(tokio::time::timeout(Duration::from_millis(20), &mut stop).await.is_err(), "it does not wait for its turn");
     assert!(runtime.running().remove(&id));
-    assert_eq!(actions(&mut events), []);
+    assert_eq!(actions(&mut events), [ContainerAction::Killed("TERM".to_owned())]);
     runtime.publish_action(&id, ContainerAction::Died(0)).await;
     drop(guard);
     assert_eq!(stop.await.unwrap().code, 0);

@@ -135,7 +135,7 @@ impl FakeRuntime {
 
     fn exit(&self, fake: &Fake, code: i32, never_ran: bool) {
         let error = never_ran.then(|| "it was stopped before it was started".to_owned());
-        let exit = Exit { code, oom_killed: false, error, at: self.at(Instant::now()) };
+        let exit = Exit { code, oom_killed: false, oom_kills: 0, error, at: self.at(Instant::now()) };
         fake.lifecycle.send_if_modified(|lifecycle| {
             let first = lifecycle.exit.is_none();
             lifecycle.exit.get_or_insert(exit);

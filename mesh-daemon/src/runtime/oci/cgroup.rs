@@ -67,10 +67,10 @@ impl Hierarchies {
         fs::read_to_string(self.directory(controller, group)?.join(name)).ok()
     }
 
-    /// Whether the OOM killer has killed a process in the cgroup.
-    pub(super) fn oom_killed(&self, group: &str) -> bool {
+    /// How many processes of the cgroup the OOM killer has killed.
+    pub(super) fn oom_kills(&self, group: &str) -> u64 {
         let events = self.file("memory", group, "memory.oom_control", "memory.events").unwrap_or_default();
-        field(&events, "oom_kill").is_some_and(|count| count > 0)
+        field(&events, "oom_kill").unwrap_or_default()
     }
 
     /// The processes in a cgroup.
@@ -98,6 +98,7 @@ impl Hierarchies {
             // cgroup v1 reports "unlimited" as a huge number.
             memory_limit: number("memory", "memory.limit_in_bytes", "memory.max").filter(|limit| *limit < 1 << 60),
             memory_failures: field(&failures, "oom").or_else(|| failures.trim().parse().ok()).unwrap_or_default(),
+            oom_kills: self.oom_kills(group),
             memory_stat: memory.lines().filter_map(pair).collect(),
             pids: number("pids", "pids.current", "pids.current").unwrap_or_default(),
             pids_limit: number("pids", "pids.max", "pids.max"),

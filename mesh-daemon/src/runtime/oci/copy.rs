@@ -117,7 +117,7 @@ impl Inner {
         let (phase, mut list) = (directory.phase()?, mounting::volumes_of(directory)?);
         if list.is_empty() && !directory.has_mounts() {
             // A container of an earlier version has no list.
-            let mounts = details::mounts(directory).into_iter().filter(|mount| mount.kind == MountKind::Volume);
+            let mounts = details::spec(directory).mounts.into_iter().filter(|mount| mount.kind == MountKind::Volume);
             list = mounts.map(|mount| self.volumes.resolve(&directory.id().0, &mount)).collect::<Result<_, _>>()?;
         }
         let pid = match phase {

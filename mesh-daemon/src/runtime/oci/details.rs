@@ -63,14 +63,9 @@ fn places(directory: &StateDir, spec: &ContainerSpec) -> Places {
     places
 }
 
-/// The mounts of the spec; none if the file is missing or damaged.
-pub(super) fn mounts(directory: &StateDir) -> Vec<Mount> {
-    state_dir::read_if_valid::<StoredDetails>(&directory.path.join(FILE)).unwrap_or_default().spec.mounts
-}
-
-/// The groups that the spec adds.
-pub(super) fn groups(directory: &StateDir) -> Vec<String> {
-    state_dir::read_if_valid::<StoredDetails>(&directory.path.join(FILE)).unwrap_or_default().spec.groups
+/// The spec; an empty one if the file is missing or damaged.
+pub(super) fn spec(directory: &StateDir) -> ContainerSpec {
+    state_dir::read_if_valid::<StoredDetails>(&directory.path.join(FILE)).unwrap_or_default().spec
 }
 
 /// The container's labels over those of its image. An image that was committed from a task has Swarm's labels, which

@@ -1,18 +1,19 @@
 //! Runs additional processes in a container, for `docker exec` and health checks.
 
-use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::{BoxFuture, FusedFuture as _, Shared};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::termios::tcsetwinsize;
@@ -34,8 +35,18 @@ use crate::runtime::{ContainerId, Exec, ExecSession, Input, Output, RuntimeError
 /// Maximum number of pending terminal resizes.
 const RESIZE_QUEUE: usize = 8;
 const CHUNK_BYTES: usize = 16 << 10;
-/// How long a TTY is still read after the process has exited.
+/// How long the pipes of an exec are still read after its process has exited, as in Docker. A child may hold them for ever.
+const PIPE_LINGER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a terminal and for a health check.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(200);
+/// The bytes that are read after that while more are waiting: as many as a pipe can hold (`fs.pipe-max-size`).
+const MAX_LATE_BYTES: usize = 1 << 20;
+/// The timeout of a health check counts from the start of its process, which may take this long.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The exit of the process that waits for an exec.
+type Exited = Shared<BoxFuture<'static, Result<ExitStatus, Arc<io::Error>>>>;
 
 /// An exec, ready to start: the process file is written.
 pub(super) struct Ready {
@@ -53,8 +64,8 @@ impl Inner {
     pub(super) fn exec(&self, id: &ContainerId, exec: &Exec) -> Result<Ready, RuntimeError> {
         let (directory, _) = self.record(id)?;
         let configuration: Value = state_dir::read(&directory.configuration())?.unwrap_or_default();
-        let (accounts, groups) = (rootfs::accounts(&directory)?, details::groups(&directory));
-        let process = bundle::exec_process(&configuration["process"], exec, &accounts, &groups)?;
+        let (accounts, spec) = (rootfs::accounts(&directory)?, details::spec(&directory));
+        let process = bundle::exec_process(&configuration["process"], exec, &accounts, &spec)?;
         let number = self.execs.fetch_add(1, Ordering::Relaxed);
         let files = ExecFiles::create(&self.control.state, number)?;
         state_dir::write_volatile(&files.process(), &process)?;
@@ -77,13 +88,20 @@ pub(super) async fn probe(ready: Result<Ready, RuntimeError>, limit: Duration) -
 }
 
 impl Ready {
-    /// The OCI runtime's arguments, without the container id.
-    fn arguments(&self) -> Vec<OsString> {
-        let [root, state] = self.control.prefix();
-        let files =
-            [("--log", self.files.log()), ("--process", self.files.process()), ("--pid-file", self.files.pid())];
-        let [log, process, pid_file] = files.map(|(name, file)| [name.into(), file.into()]);
-        [&[root, state][..], &log, &["exec".into()], &process, &pid_file].concat()
+    /// The command without the container id. The OCI runtime detaches, because it would wait for all that hold the process's
+    /// output, and [`supervise`] reaps the process.
+    ///
+    /// [`supervise`]: super::shim::supervise
+    fn command(&self) -> Command {
+        let mut command = Command::new(&self.shim);
+        command.arg("attend").arg(self.files.pid()).arg("--").arg(&self.control.program).args(self.control.prefix());
+        command.arg("--log").arg(self.files.log()).args(["exec", "--detach"]);
+        command.arg("--process").arg(self.files.process()).arg("--pid-file").arg(self.files.pid());
+        command
+    }
+
+    fn spawn(&self, command: &mut Command) -> Result<Child, RuntimeError> {
+        command.arg(&self.id.0).spawn().map_err(|source| RuntimeError::Program { program: self.shim.clone(), source })
     }
 
     fn failed(&self, source: io::Error) -> RuntimeError {
@@ -91,9 +109,9 @@ impl Ready {
     }
 
     /// Waits for the exit code. A process that failed to start gets Docker's code for the failure.
-    async fn end(self, mut child: Child) -> Result<i32, RuntimeError> {
+    async fn end(self, exited: Exited) -> Result<i32, RuntimeError> {
         use std::os::unix::process::ExitStatusExt as _;
-        let status = child.wait().await.map_err(|source| self.failed(source))?;
+        let status = exited.await.map_err(|source| self.failed(io::Error::other(source)))?;
         let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(255);
         let started = self.files.pid().exists();
         let runtime_log = tokio::fs::read_to_string(self.files.log()).await.unwrap_or_default();
@@ -111,45 +129,33 @@ impl Ready {
     pub(super) async fn start(self, stdin: bool, tty: Option<Size>) -> Result<ExecSession, RuntimeError> {
         match tty {
             Some(size) => self.on_terminal(size).await,
-            None => self.on_pipes(stdin),
+            None => self.on_pipes(stdin, PIPE_LINGER_TIMEOUT),
         }
     }
 
-    fn on_pipes(self, stdin: bool) -> Result<ExecSession, RuntimeError> {
-        let mut command = Command::new(&self.control.program);
-        command.args(self.arguments()).arg(&self.id.0).stdout(Stdio::piped()).stderr(Stdio::piped());
-        command.stdin(if stdin { Stdio::piped() } else { Stdio::null() });
-        let mut child = command.spawn().map_err(|source| self.failed(source))?;
-        let stdout = child.stdout.take().map(|from| chunks(from, Stream::Stdout));
-        let stderr = child.stderr.take().map(|from| chunks(from, Stream::Stderr));
+    fn on_pipes(self, stdin: bool, linger: Duration) -> Result<ExecSession, RuntimeError> {
+        let stdin = if stdin { Stdio::piped() } else { Stdio::null() };
+        let mut child = self.spawn(self.command().stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped()))?;
+        let (input, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let exited = exit_of(child);
+        let stdout = stdout.map(|from| chunks(from, Stream::Stdout, exited.clone(), linger));
+        let stderr = stderr.map(|from| chunks(from, Stream::Stderr, exited.clone(), linger));
         let output = stream::select_all(stdout.into_iter().chain(stderr)).boxed();
-        let input = child.stdin.take().map(|input| Box::pin(input) as Input);
-        let (resize, _) = mpsc::channel(1);
-        Ok(ExecSession { input, output, resize, exit: Box::pin(self.end(child)) })
+        let (input, (resize, _)) = (input.map(|input| Box::pin(input) as Input), mpsc::channel(1));
+        Ok(ExecSession { input, output, resize, exit: Box::pin(self.end(exited)) })
     }
 
-    /// The OCI runtime creates the PTY, sends its master, and detaches. [`supervise`] then reaps the process.
-    ///
-    /// [`supervise`]: super::shim::supervise
+    /// The OCI runtime creates the PTY, and sends its master.
     async fn on_terminal(self, size: Size) -> Result<ExecSession, RuntimeError> {
         let socket = console_socket(&self.control.state, self.number).map_err(|source| self.failed(source))?;
         let listener = UnixListener::bind(&socket).map_err(|source| self.failed(source))?;
-        let mut command = Command::new(&self.shim);
-        command.arg("attend").arg(self.files.pid()).arg("--").arg(&self.control.program).args(self.arguments());
-        command.arg("--detach").arg("--console-socket").arg(&socket).arg(&self.id.0);
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let spawned = command.spawn();
-        let mut child = spawned.map_err(|source| RuntimeError::Program { program: self.shim.clone(), source })?;
-        let stdout = child.stdout.take();
-        let mut over = Box::pin(async move {
-            // The pipe carries no data; EOF signals the exit.
-            if let Some(mut stdout) = stdout {
-                let _ = stdout.read_u8().await;
-            }
-        });
+        let mut command = self.command();
+        command.arg("--console-socket").arg(&socket).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        let exited = exit_of(self.spawn(&mut command)?);
         let received = tokio::select! {
+            biased;
             received = receive(&listener) => received.ok(),
-            () = &mut over => None,
+            _ = exited.clone() => None,
         };
         let _ = std::fs::remove_file(&socket);
         let (resize, mut sizes) = mpsc::channel(RESIZE_QUEUE);
@@ -159,12 +165,13 @@ impl Ready {
                 input: None,
                 output: stream::empty().boxed(),
                 resize,
-                exit: self.end(child).boxed(),
+                exit: self.end(exited).boxed(),
             });
         };
         let (reader, writer) = ends(&ours, size).map_err(|source| self.failed(source))?;
+        let output = chunks(reader, Stream::Stdout, exited.clone(), LINGER_TIMEOUT);
         let exit = async move {
-            let end = self.end(child);
+            let end = self.end(exited);
             tokio::pin!(end);
             loop {
                 tokio::select! {
@@ -174,40 +181,57 @@ impl Ready {
                 }
             }
         };
-        // Background processes may keep the terminal open indefinitely.
-        let last = over.then(|()| tokio::time::sleep(LINGER_TIMEOUT));
-        let output = chunks(reader, Stream::Stdout).take_until(last).boxed();
         Ok(ExecSession { input: Some(Box::pin(writer)), output, resize, exit: exit.boxed() })
     }
 
-    /// Returns the exit code and output. Kills the process on timeout.
+    /// Returns the exit code and output. On timeout it kills the process and its group.
     async fn probe(self, limit: Duration) -> Result<(i32, String), RuntimeError> {
         let pid_file = self.files.pid();
-        let mut session = self.on_pipes(false)?;
-        let mut output = BytesMut::new();
-        let run = async {
-            while let Some(chunk) = session.output.next().await {
-                let room = OUTPUT_BYTES.saturating_sub(output.len());
-                let bytes = chunk.map(|chunk| chunk.bytes).unwrap_or_default();
-                output.extend_from_slice(&bytes[..bytes.len().min(room)]);
+        let ExecSession { mut output, mut exit, .. } = self.on_pipes(false, LINGER_TIMEOUT)?;
+        let pid =
+            || std::fs::read_to_string(&pid_file).ok()?.trim().parse().ok().filter(|pid| *pid > 1).map(Pid::from_raw);
+        let overdue = async {
+            let begun = tokio::time::Instant::now();
+            while pid().is_none() && begun.elapsed() < START_TIMEOUT {
+                tokio::time::sleep(START_POLL_INTERVAL).await;
             }
-            session.exit.as_mut().await
+            tokio::time::sleep(limit).await;
+            // The OCI runtime gives it a session of its own. It may have just exited.
+            pid().map(|pid| killpg(pid, Signal::SIGKILL))
         };
-        let ended = tokio::time::timeout(limit, run).await;
-        let text = String::from_utf8_lossy(&output).into_owned();
-        match ended {
-            Ok(code) => Ok((code?, text)),
-            Err(_) => {
-                // The session still holds the files.
-                let pid = std::fs::read_to_string(&pid_file).ok().and_then(|pid| pid.trim().parse().ok());
-                if let Some(pid) = pid {
-                    // The probe may have just exited.
-                    let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        let mut text = BytesMut::new();
+        let code = {
+            let mut read = Box::pin(async {
+                while let Some(chunk) = output.next().await {
+                    let bytes = chunk.map(|chunk| chunk.bytes).unwrap_or_default();
+                    text.extend_from_slice(&bytes[..bytes.len().min(OUTPUT_BYTES.saturating_sub(text.len()))]);
                 }
-                Ok((NOT_ENDED, format!("Health check exceeded timeout ({} s): {text}", limit.as_secs_f64())))
+            })
+            .fuse();
+            let mut overdue = Box::pin(overdue);
+            let code = loop {
+                tokio::select! {
+                    biased;
+                    code = &mut exit => break Some(code?),
+                    _ = &mut overdue => break None,
+                    () = &mut read => {}
+                }
+            };
+            if !read.is_terminated() {
+                let _late = tokio::time::timeout(LINGER_TIMEOUT, read).await;
             }
-        }
+            code
+        };
+        let text = String::from_utf8_lossy(&text).into_owned();
+        Ok(match code {
+            Some(code) => (code, text),
+            None => (NOT_ENDED, format!("Health check exceeded timeout ({} s): {text}", limit.as_secs_f64())),
+        })
     }
+}
+
+fn exit_of(mut child: Child) -> Exited {
+    async move { child.wait().await.map_err(Arc::new) }.boxed().shared()
 }
 
 /// Receives the PTY master from the OCI runtime.
@@ -224,17 +248,34 @@ fn ends(terminal: &OwnedFd, size: Size) -> io::Result<(pipe::Receiver, pipe::Sen
     Ok((reader, pipe::Sender::from_owned_fd_unchecked(terminal.try_clone()?)?))
 }
 
-/// Streams a process's output in chunks.
-fn chunks(from: impl AsyncRead + Send + 'static, stream: Stream) -> BoxStream<'static, io::Result<Output>> {
-    let next = move |mut from: Pin<Box<dyn AsyncRead + Send>>| async move {
-        let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
-        match from.read_buf(&mut buffer).await {
-            Ok(0) => None,
-            // A PTY master signals EOF with EIO.
-            Err(error) if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) => None,
-            Ok(_) => Some((Ok(Output { stream, bytes: Bytes::from(buffer) }), from)),
-            Err(error) => Some((Err(error), Box::pin(tokio::io::empty()) as Pin<Box<dyn AsyncRead + Send>>)),
+/// Streams a process's output in chunks. Some time after the exit it ends with what has been written, however slow its reader is.
+fn chunks(
+    from: impl AsyncRead + Send + 'static,
+    stream: Stream,
+    exited: Exited,
+    linger: Duration,
+) -> BoxStream<'static, io::Result<Output>> {
+    let over = exited.then(move |_| tokio::time::sleep(linger)).boxed().shared();
+    let next = move |(mut from, late_bytes): (Pin<Box<dyn AsyncRead + Send>>, usize)| {
+        let mut over = over.clone();
+        async move {
+            let (mut buffer, is_late) = (BytesMut::with_capacity(CHUNK_BYTES), over.clone().now_or_never().is_some());
+            let read = tokio::select! {
+                biased;
+                read = from.read_buf(&mut buffer), if late_bytes < MAX_LATE_BYTES => read,
+                () = &mut over => Ok(0),
+            };
+            match read {
+                Ok(0) => None,
+                // A PTY master signals EOF with EIO.
+                Err(error) if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) => None,
+                Ok(read) => Some((
+                    Ok(Output { stream, bytes: Bytes::from(buffer) }),
+                    (from, late_bytes + if is_late { read } else { 0 }),
+                )),
+                Err(error) => Some((Err(error), (Box::pin(tokio::io::empty()) as Pin<Box<dyn AsyncRead + Send>>, 0))),
+            }
         }
     };
-    stream::unfold(Box::pin(from) as Pin<Box<dyn AsyncRead + Send>>, next).boxed()
+    stream::unfold((Box::pin(from) as Pin<Box<dyn AsyncRead + Send>>, 0), next).boxed()
 }

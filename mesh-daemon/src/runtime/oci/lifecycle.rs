@@ -200,7 +200,7 @@ impl Inner {
             program: self.control.program.clone(),
             state: self.control.state.clone(),
             id: id.0.clone(),
-            group: self.group(id),
+            group: format!("{}/{id}", self.host.cgroup_parent),
             tty: container.spec.tty,
             stdin: container.spec.open_stdin,
             stdin_once: container.spec.stdin_once,
@@ -244,7 +244,8 @@ impl Inner {
             return Ok(());
         }
         let error = Some("it was stopped before it was started".to_owned());
-        self.cancel_start(directory, &Exit { code: 0, oom_killed: false, error, at: (self.clock)() }).await
+        self.cancel_start(directory, &Exit { code: 0, oom_killed: false, oom_kills: 0, error, at: (self.clock)() })
+            .await
     }
 
     pub(super) async fn shutdown(

@@ -271,8 +271,10 @@ impl Inner {
         })
     }
 
+    /// The cgroup of a container that has been started, perhaps under another parent.
     fn group(&self, id: &ContainerId) -> String {
-        format!("{}/{id}", self.options.cgroup_parent)
+        let config = state_dir::read_if_valid::<shim::ShimConfig>(&self.directory(id).shim());
+        config.map_or_else(|| format!("{}/{id}", self.options.cgroup_parent), |config| config.group)
     }
 
     fn status(&self, directory: &StateDir, record: Record) -> Result<Status, RuntimeError> {

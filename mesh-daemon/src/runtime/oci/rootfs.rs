@@ -164,7 +164,8 @@ pub(super) fn files(
         ("resolv.conf", name_files::resolv_conf(container)),
     ] {
         let source = files.add(name, text.into_bytes(), (0, 0), 0o644);
-        binds.push(Bind { source, target: format!("/etc/{name}"), options: options_of(&["rbind", "rprivate"]) });
+        let options = options_of(&["rbind", "rprivate", if container.spec.read_only { "ro" } else { "rw" }]);
+        binds.push(Bind { source, target: format!("/etc/{name}"), options });
     }
     for placed in files.add_payloads(container, |uid, gid| accounts.owner(uid, gid))? {
         let options = options_of(&["rbind", "rprivate", "ro", "nosuid", "nodev"]);

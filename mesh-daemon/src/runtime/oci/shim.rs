@@ -70,7 +70,7 @@ pub fn run(directory: &Path, clock: fn() -> Timestamp) -> Result<(), RuntimeErro
 pub fn supervise(pid_file: &Path, command: &[OsString]) -> io::Result<u8> {
     nix::sys::prctl::set_child_subreaper(true)?;
     let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-    let status = Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).status()?;
+    let status = Command::new(program).args(arguments).status()?;
     let code = if status.success() { reap(read_pid(pid_file)?, None) } else { status.code() };
     Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(255))
 }
@@ -232,11 +232,11 @@ impl Shim {
             streams.poll_once();
         };
         // Read before the cgroup is deleted.
-        let oom_killed = Hierarchies::detect().oom_killed(&config.group);
+        let oom_kills = Hierarchies::detect().oom_kills(&config.group);
         delete(config);
         // All writers have exited, so the outputs reach EOF.
         streams.end();
-        let exit = Exit { code, oom_killed, error: None, at: (self.clock)() };
+        let exit = Exit { code, oom_killed: oom_kills > 0, oom_kills, error: None, at: (self.clock)() };
         self.directory.put_exit(&exit)?;
         self.release(config, holds);
         // Signal the exit now, so that slow attached clients do not delay it.
@@ -247,7 +247,13 @@ impl Shim {
 
     fn abort_start(&self, config: &ShimConfig, why: &str, holds: Holds) -> Result<(), RuntimeError> {
         delete(config);
-        let exit = Exit { code: code_of(why), oom_killed: false, error: Some(why.to_owned()), at: (self.clock)() };
+        let exit = Exit {
+            code: code_of(why),
+            oom_killed: false,
+            oom_kills: 0,
+            error: Some(why.to_owned()),
+            at: (self.clock)(),
+        };
         self.directory.put_exit(&exit)?;
         self.release(config, holds);
         notify(why);

@@ -46,7 +46,13 @@ impl Inner {
             (self.launch(&directory, id).await, Some(starting))
         };
         if let Err(error) = result {
-            let exit = Exit { code: START_FAILED, oom_killed: false, error: Some(chain(&error)), at: (self.clock)() };
+            let exit = Exit {
+                code: START_FAILED,
+                oom_killed: false,
+                oom_kills: 0,
+                error: Some(chain(&error)),
+                at: (self.clock)(),
+            };
             // Recorded while the container counts as starting, so that no waiter takes it for lost. Errors recur below.
             let _ = directory.put_first_exit(&exit);
             drop(starting);

@@ -87,7 +87,10 @@ impl Volumes {
     }
 
     fn bind(&self, mount: &Mount) -> Result<Bind, RuntimeError> {
-        bind(self.api.as_ref().and_then(|api| api.instead_of(mount)).as_ref().unwrap_or(mount))
+        let substitute = self.api.as_ref().and_then(|api| api.instead_of(mount));
+        let mount = substitute.as_ref().unwrap_or(mount);
+        let bind = bind(mount)?;
+        ensure_source(mount).map(|()| bind)
     }
 
     fn volume(
@@ -264,6 +267,10 @@ pub(super) fn check_mount(mount: &Mount) -> Result<(), RuntimeError> {
     if mount.kind == MountKind::Volume {
         mount.volume.iter().try_for_each(|options| check_driver(&options.driver))?;
         named(&name_of("", mount))?;
+        mount.volume.iter().try_for_each(|options| check_subpath(&options.subpath))?;
+    }
+    if mount.kind == MountKind::Bind {
+        bind(mount)?;
     }
     target(&mount.target)
 }
@@ -308,13 +315,6 @@ fn bind(mount: &Mount) -> Result<Bind, RuntimeError> {
         let why = format!("\"{}\" is not an absolute path", mount.source);
         return Err(RuntimeError::spec("Mounts.Source", why));
     }
-    if !source.exists() {
-        if !options.create_mountpoint {
-            let why = format!("\"{}\" does not exist on this node", mount.source);
-            return Err(RuntimeError::spec("Mounts.Source", why));
-        }
-        fs::create_dir_all(source).map_err(RuntimeError::file("create", source))?;
-    }
     let propagation = match options.propagation.as_str() {
         "" => "rprivate",
         known @ ("rprivate" | "private" | "rshared" | "shared" | "rslave" | "slave") => known,
@@ -325,6 +325,18 @@ fn bind(mount: &Mount) -> Result<Bind, RuntimeError> {
     };
     let how = if options.non_recursive { "bind" } else { "rbind" };
     Ok(Bind { source: source.to_owned(), target: mount.target.clone(), options: access(mount, how, propagation) })
+}
+
+/// Checks that the source of a bind mount is on this node, or creates it if the mount asks for that.
+fn ensure_source(mount: &Mount) -> Result<(), RuntimeError> {
+    let source = Path::new(&mount.source);
+    if source.exists() {
+        return Ok(());
+    }
+    if !mount.bind.as_ref().is_some_and(|options| options.create_mountpoint) {
+        return Err(RuntimeError::spec("Mounts.Source", format!("\"{}\" does not exist on this node", mount.source)));
+    }
+    fs::create_dir_all(source).map_err(RuntimeError::file("create", source))
 }
 
 fn target(path: &str) -> Result<(), RuntimeError> {

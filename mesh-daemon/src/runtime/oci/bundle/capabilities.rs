@@ -75,10 +75,10 @@ pub(super) fn of(add: &[String], drop: &[String], available: &[String]) -> Resul
     let dropped = |name: &str| drop.iter().any(|dropped| dropped == name);
     let given = |name: &str| available.iter().any(|given| given == name);
     let wanted = |name: &&&str| match (all(&add), all(&drop)) {
-        // As in Docker, explicitly added capabilities survive dropping `ALL`.
+        // As in Docker, explicitly added capabilities survive any dropping.
         (_, true) => added(name),
         (true, false) => given(name) && !dropped(name),
-        (false, false) => (DEFAULT.contains(*name) || added(name)) && !dropped(name),
+        (false, false) => added(name) || (DEFAULT.contains(*name) && !dropped(name)),
     };
     Ok(ALL.iter().filter(wanted).map(|name| (*name).to_owned()).collect())
 }

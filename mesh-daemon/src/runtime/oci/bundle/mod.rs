@@ -191,6 +191,9 @@ fn mounts(parts: &SpecInputs<'_>) -> Result<Vec<Value>, RuntimeError> {
         mount("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
         mount("/dev/shm", "tmpfs", "shm", &["nosuid", "noexec", "nodev", "mode=1777", "size=65536k"]),
     ];
+    let own = &parts.container.spec.mounts;
+    mounts.retain(|it| it["destination"] != "/dev/shm" || !own.iter().any(|mount| mount.is_at("/dev/shm")));
+    let standard = mounts.len();
     let binds = parts.binds.iter().map(
         |bind| json!({ "destination": bind.target, "type": "bind", "source": bind.source, "options": bind.options }),
     );
@@ -201,13 +204,15 @@ fn mounts(parts: &SpecInputs<'_>) -> Result<Vec<Value>, RuntimeError> {
     }
     // Mount parents before their children.
     let depth = |mount: &Value| Path::new(mount["destination"].as_str().unwrap_or_default()).components().count();
-    let standard = 7;
     mounts[standard..].sort_by_key(depth);
     Ok(mounts)
 }
 
-/// Checks capabilities and ulimits without generating a bundle. A Docker Engine refuses the same values.
+/// Checks variables, capabilities and ulimits without generating a bundle. A Docker Engine refuses the same values.
 pub(crate) fn check_process(spec: &ContainerSpec) -> Result<(), RuntimeError> {
+    if spec.env.iter().any(|variable| variable.starts_with('=')) {
+        return Err(RuntimeError::spec("Env", "a variable has no name"));
+    }
     capabilities::of(&spec.cap_add, &spec.cap_drop, &[])?;
     resources::rlimits(&spec.ulimits).map(drop)
 }

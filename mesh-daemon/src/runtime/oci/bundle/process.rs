@@ -172,12 +172,12 @@ impl Accounts {
 }
 
 /// The process spec of an exec: the container's `process` with the exec's overrides. As in Docker, another user also gets the
-/// container's added `groups`.
+/// added groups of the container's `spec`, and the variables of that spec win over the defaults.
 pub(in crate::runtime::oci) fn exec_process(
     process: &Value,
     exec: &Exec,
     accounts: &Accounts,
-    groups: &[String],
+    spec: &ContainerSpec,
 ) -> Result<Value, RuntimeError> {
     if exec.command.first().is_none_or(String::is_empty) {
         return Err(RuntimeError::spec("Cmd", "no command specified"));
@@ -186,12 +186,15 @@ pub(in crate::runtime::oci) fn exec_process(
     process["args"] = json!(exec.command);
     process["terminal"] = json!(exec.tty.is_some());
     let mut env: Vec<String> = serde_json::from_value(process["env"].take()).unwrap_or_default();
-    if exec.tty.is_some() {
-        set(&mut env, "TERM=xterm");
+    let is_default = |name: &str| !spec.env.iter().any(|own| own.split_once('=').is_some_and(|(own, _)| own == name));
+    if is_default("TERM") {
+        set(&mut env, if exec.tty.is_some() { "TERM=xterm" } else { "TERM" });
     }
     if !exec.user.is_empty() {
-        let identity = accounts.identity(&exec.user, groups)?;
-        set(&mut env, &format!("HOME={}", identity.home));
+        let identity = accounts.identity(&exec.user, &spec.groups)?;
+        if is_default("HOME") {
+            set(&mut env, &format!("HOME={}", identity.home));
+        }
         process["user"] = identity.json();
         let bounding: Vec<String> =
             serde_json::from_value(process["capabilities"]["bounding"].clone()).unwrap_or_default();

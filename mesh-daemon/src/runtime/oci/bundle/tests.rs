@@ -216,12 +216,13 @@ fn an_exec_is_the_containers_process_with_changes() {
         dir: "/etc".to_owned(),
         ..Exec::default()
     };
-    let process = exec_process(&made["process"], &exec, &accounts(), &words(&["77"])).unwrap();
+    let spec = ContainerSpec { groups: words(&["77"]), ..ContainerSpec::default() };
+    let process = exec_process(&made["process"], &exec, &accounts(), &spec).unwrap();
     assert_eq!((&process["args"], &process["cwd"]), (&json!(["/bin/sh"]), &json!("/etc")));
     assert_eq!(process["user"]["uid"], 1000);
     assert_eq!(process["user"]["additionalGids"], json!([1001, 77, 1002]));
     assert_eq!(process["capabilities"]["effective"], json!([]));
     let env = process["env"].as_array().unwrap();
     assert!(env.contains(&json!("A=1")) && env.contains(&json!("HOME=/home/app")), "{env:?}");
-    assert!(exec_process(&made["process"], &Exec::default(), &accounts(), &[]).is_err());
+    assert!(exec_process(&made["process"], &Exec::default(), &accounts(), &spec).is_err());
 }

@@ -72,17 +72,17 @@ impl Limits {
     }
 }
 
-/// A size in Docker's notation, such as `100`, `512k`, `1.5m`, `10MiB` or `5 GB`. Units are powers of 1024.
+/// A size in Docker's notation, such as `100`, `512k`, `1.5m`, `10MiB` or `5 GB`. As in its log drivers, all units are powers of 1000.
 fn size_of(text: &str) -> Option<u64> {
     let text = text.trim().to_lowercase();
     let (number, unit) = text.split_at(text.find(|it: char| !it.is_ascii_digit() && it != '.').unwrap_or(text.len()));
     let unit = unit.strip_prefix(' ').unwrap_or(unit);
     let unit = unit.strip_suffix("ib").filter(|unit| !unit.is_empty()).or(unit.strip_suffix('b')).unwrap_or(unit);
-    let power = ["", "k", "m", "g", "t", "p"].iter().position(|known| *known == unit)?;
+    let power = ["", "k", "m", "g", "t", "p"].iter().position(|known| *known == unit)?.try_into().ok()?;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
     let divisor = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
-    (digits.checked_mul(1 << (10 * power))? / divisor).try_into().ok()
+    (digits.checked_mul(1000_u128.pow(power))? / divisor).try_into().ok()
 }
 
 #[derive(Serialize, Deserialize)]

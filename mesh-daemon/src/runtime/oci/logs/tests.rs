@@ -171,9 +171,14 @@ fn what_is_kept_follows_the_log_driver() {
     };
     assert_eq!(Limits::of(None).unwrap(), Some(Limits { bytes: 10 << 20, files: 3 }));
     assert_eq!(of("none", &[]), Ok(None));
-    assert_eq!(of("json-file", &[("max-size", "64k"), ("max-file", "5")]), Ok(Some(Limits { bytes: 65536, files: 5 })));
-    assert_eq!(of("local", &[("max-size", "1GB")]).unwrap().unwrap().bytes, 1 << 30);
-    for (size, bytes) in [("1.5m", 3 << 19), ("10MiB", 10 << 20), ("5 MB", 5 << 20), ("100b", 100), ("1t", 1 << 40)] {
+    assert_eq!(
+        of("json-file", &[("max-size", "64k"), ("max-file", "5")]),
+        Ok(Some(Limits { bytes: 64_000, files: 5 }))
+    );
+    assert_eq!(of("local", &[("max-size", "1GB")]).unwrap().unwrap().bytes, 1_000_000_000);
+    for (size, bytes) in
+        [("1.5m", 1_500_000), ("10MiB", 10_000_000), ("5 MB", 5_000_000), ("100b", 100), ("1t", 10_u64.pow(12))]
+    {
         assert_eq!(of("", &[("max-size", size)]).map(|limits| limits.unwrap().bytes), Ok(bytes));
     }
     for (name, options) in [("syslog", &[][..]), ("json-file", &[("max-size", "x")]), ("", &[("max-file", "0")])] {
