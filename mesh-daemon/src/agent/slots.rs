@@ -3,7 +3,7 @@
 //! The managers cannot know that: they may have given the node up, or have forgotten the task. A slot is known by its
 //! name, such as `db.1`, so the rule also holds between a removed service and a new one with its name. A stopping task
 //! also holds up all that write to its [`Places`], unless its own service goes on using them here: then they are shared
-//! on purpose.
+//! on purpose. So does a running task whose service has left a place, where the managers cannot see that it is the same.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileTypeExt as _;
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use crate::model::assignment::AssignedTask;
 use crate::model::container::ContainerSpec;
-use crate::model::id::TaskId;
+use crate::model::id::{ServiceId, TaskId};
 use crate::model::places::Places;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
@@ -35,6 +35,10 @@ struct Occupants {
     wanted: BTreeSet<TaskId>,
     /// The tasks with the same service and places as a wanted one.
     carried_on: BTreeSet<TaskId>,
+    /// The wanted tasks that are left behind.
+    left: BTreeSet<TaskId>,
+    /// The service of each wanted task, and its places as the spec spells them. Empty while none is left behind.
+    spelt: BTreeMap<TaskId, (Option<ServiceId>, Places)>,
 }
 
 impl Occupants {
@@ -44,7 +48,13 @@ impl Occupants {
         let found = unwanted.find(|(other, (its_slot, its_places))| {
             its_slot == slot || (!self.carried_on.contains(other) && its_places.overlap(places))
         });
-        found.map(|(other, _)| *other)
+        let is_hidden = |other: &TaskId| match (self.spelt.get(&task), self.spelt.get(other)) {
+            (Some((service, own)), Some((its_service, its))) => service != its_service && !own.overlap(its),
+            _ => false,
+        };
+        let is_there =
+            |other: &&TaskId| is_hidden(other) && self.slots.get(other).is_some_and(|(_, its)| its.overlap(places));
+        found.map(|(other, _)| other).or_else(|| self.left.iter().find(is_there)).copied()
     }
 }
 
@@ -90,6 +100,9 @@ impl Slots {
         let uses: BTreeSet<_> = wanted().map(use_of).collect();
         self.0.send_modify(|occupants| {
             occupants.wanted = wanted().map(|task| task.id).collect();
+            occupants.left = wanted().filter(|task| task.is_left_behind).map(|task| task.id).collect();
+            let spelt = wanted().map(|task| (task.id, (task.service_id, task.spec.container.places())));
+            occupants.spelt = if occupants.left.is_empty() { BTreeMap::new() } else { spelt.collect() };
             occupants.carried_on = all().filter(|task| uses.contains(&use_of(task))).map(|task| task.id).collect();
         });
     }

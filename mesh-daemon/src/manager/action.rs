@@ -68,6 +68,13 @@ pub enum Action {
         /// What was seen.
         seen: Monitored,
     },
+    /// Sets [`Task::is_left_behind`].
+    LeaveBehind {
+        /// The task.
+        task: TaskId,
+        /// The new value.
+        is_left: bool,
+    },
     /// Records a move of a service that is rebalanced.
     Move {
         /// The service.
@@ -184,6 +191,10 @@ impl Action {
                 on_spec(tx, *service, rollout.version, |service| service.rollout = Some(*rollout))
             }
             Self::Monitor { task, seen } => monitor(tx, *task, *seen),
+            Self::LeaveBehind { task, is_left } => match tx.tasks().get(*task) {
+                Some(_) => tx.modify::<Task>(*task, |task| task.is_left_behind = *is_left),
+                None => Ok(()),
+            },
             Self::Move { service, last } => on_service(tx, *service, |service| service.last_move = Some(*last)),
             Self::Homes { service, homes } => on_service(tx, *service, |service| service.homes.extend(homes.clone())),
             Self::RollBack { service, version, message } => {
@@ -260,6 +271,7 @@ impl Action {
             | Self::Remove(_)
             | Self::Rollout { .. }
             | Self::Monitor { .. }
+            | Self::LeaveBehind { .. }
             | Self::Move { .. }
             | Self::ReleaseNetwork(_)
             | Self::Update { .. }

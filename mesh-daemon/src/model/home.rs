@@ -47,7 +47,7 @@ pub struct Home {
     pub moved: Option<(Version, String)>,
 }
 
-/// The homes of a removed service, for a new one of its name.
+/// The homes of a removed service, for a new one with its volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerHomes {
     service: String,
@@ -158,13 +158,36 @@ impl Cluster {
         }
     }
 
-    /// The homes of a removed service with this name and one of these volumes.
+    /// The homes of a removed service with this name and one of these volumes, or else of the last with one of these named volumes.
     #[must_use]
     pub fn former_homes(&self, spec: &ServiceSpec) -> BTreeMap<u64, Home> {
+        let has = |former: &FormerHomes, source: &str| former.volumes.iter().any(|had| had == source);
         let is_same = |former: &&FormerHomes| {
-            former.service == spec.annotations.name
-                && spec.data_sources().any(|name| former.volumes.iter().any(|had| had == name))
+            former.service == spec.annotations.name && spec.data_sources().any(|source| has(former, source))
         };
-        self.former_homes.iter().find(is_same).map(|former| former.homes.clone()).unwrap_or_default()
+        let is_renamed = |former: &&FormerHomes| {
+            spec.data_sources().any(|name| !name.starts_with('/') && !name.contains(".Service.") && has(former, name))
+        };
+        let found = self.former_homes.iter().find(is_same).or_else(|| self.former_homes.iter().rfind(is_renamed));
+        found.map(|former| former.homes.clone()).unwrap_or_default()
+    }
+}
+
+#[test]
+fn a_renamed_service_finds_the_home_of_its_volume() {
+    let spec = |name: &str, source: &str| {
+        let mut spec = ServiceSpec::default();
+        spec.annotations.name = name.to_owned();
+        spec.task.container.mounts = vec![Mount { source: source.to_owned(), ..Mount::default() }];
+        spec
+    };
+    for (before, after, is_found) in
+        [("data", "data", true), ("data", "other", false), ("{{.Service.Name}}", "{{.Service.Name}}", false)]
+    {
+        let mut removed = Service::new(super::id::ServiceId::from_u128(1), spec("db", before));
+        removed.homes.insert(1, Home::after(None, NodeId::from_u128(1), "node1", Version::default()));
+        let mut cluster = Cluster::new(super::id::ClusterId::from_u128(1));
+        cluster.keep_homes(&removed);
+        assert_eq!(cluster.former_homes(&spec("pg", after)) == removed.homes, is_found, "{before} {after}");
     }
 }

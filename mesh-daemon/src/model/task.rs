@@ -180,6 +180,9 @@ pub struct Task {
     /// What an update has seen of it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub monitored: Option<Monitored>,
+    /// Whether it still runs at a place that its service's spec has left. Only its node knows that place by other names.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_left_behind: bool,
     /// The [notice](super::home::Home::notice) that its slot's data is on another node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub notice: Option<String>,
@@ -216,6 +219,7 @@ impl Task {
             history: SlotHistory::default(),
             is_last_attempt: false,
             monitored: None,
+            is_left_behind: false,
             notice: None,
         }
     }

@@ -106,6 +106,16 @@ pub(super) fn check_takeover(nodes: &mut Nodes) {
     let line = format!("service create -d -q --name third --mount src=bound,dst=/out --entrypoint sh {IMAGE} -c");
     nodes.docker(0, &line.split(' ').chain([SLOW_TO_STOP]).collect::<Vec<_>>()).unwrap();
     assert_log(nodes, &out, "start end start end start");
+
+    // An update that cannot work leaves its task where it is.
+    docker(nodes, "service update -d -q --no-resolve-image --mount-add type=bind,src=/none,dst=/out third");
+    nodes.until("it is paused", |nodes| Ok(docker(nodes, "service inspect third").contains("update paused"))).unwrap();
+    create(nodes, "--name fourth", &link, SLOW_TO_STOP);
+    nodes
+        .until("it waits", |nodes| Ok(docker(nodes, "service ps --no-trunc fourth").contains("waits for task")))
+        .unwrap();
+    docker(nodes, "service rm third");
+    assert_log(nodes, &out, "start end start end start end start");
 }
 
 #[test]

@@ -165,7 +165,7 @@ impl ContainerRunner<'_> {
 
     /// Like the failure of a first start, it is reported without an exit code.
     fn start_failure(&self, error: String) -> Exit {
-        Exit { code: 0, oom_killed: false, error: Some(error), at: self.task.shared.clock.now() }
+        Exit { code: 0, oom_killed: false, oom_kills: 0, error: Some(error), at: self.task.shared.clock.now() }
     }
 
     /// Creates the container if this is its first run, and starts it when the user asks.

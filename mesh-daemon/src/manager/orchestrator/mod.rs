@@ -148,6 +148,7 @@ impl Orchestrator {
         }
         let mut slots = slot::slots(view, service);
         homes::plan(view, service, &slots, &mut plan);
+        succession::plan(view, service, slots.values(), &mut plan);
         surplus::plan(view, service, &mut slots, &mut plan);
         let (inherited, reservations, refilled) = Default::default();
         let mut context = Context { view, slots: &slots, inherited, reservations, refilled, ids: &mut self.ids, now };

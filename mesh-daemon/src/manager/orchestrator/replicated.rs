@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::id::NodeId;
+use crate::model::node::Node;
+use crate::model::resources::Preference;
 use crate::model::service::Service;
 use crate::model::state::TaskState;
+use crate::store::Tables;
 
 use super::super::action::Action;
+use super::super::scheduler::label_value;
 use super::slot::{Slot, SlotId};
 use super::{Context, Plan};
 
@@ -21,12 +24,13 @@ pub(super) fn plan<'a>(
     let mut filled: Vec<_> = slots.values().filter(|slot| context.is_filled(service, slot)).collect();
     let wanted = usize::try_from(replicas).unwrap_or(usize::MAX);
     if filled.len() > wanted {
-        let surplus = rank(&mut filled).split_off(wanted);
-        for slot in surplus {
+        let (running, idle) = filled.into_iter().partition(|slot| slot.runs());
+        let preferences = &service.spec.task.placement.preferences;
+        filled = [running, idle].into_iter().flat_map(|slots| spread(context.view, preferences, slots)).collect();
+        for slot in filled.split_off(wanted) {
             let tasks = slot.tasks.iter().filter(|task| task.desired_state < TaskState::Remove);
             plan.actions.extend(tasks.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));
         }
-        filled.truncate(wanted);
     }
     let taken: BTreeSet<_> = filled.iter().map(|slot| slot.slot_id).collect();
     let free = (1..).map(SlotId::Slot).filter(|slot_id| !taken.contains(slot_id));
@@ -36,20 +40,22 @@ pub(super) fn plan<'a>(
     filled
 }
 
-/// Sorts the slots to keep to the front: running ones first, spread evenly over nodes.
-fn rank<'a>(slots: &mut Vec<&'a Slot>) -> Vec<&'a Slot> {
-    slots.sort_by_key(|slot| (!slot.runs(), slot.slot_id));
-    let mut on_node: BTreeMap<Option<NodeId>, usize> = BTreeMap::new();
-    let mut ranked: Vec<_> = slots
-        .iter()
-        .map(|slot| {
-            let node = slot.live().next().and_then(|task| task.node_id);
-            let nth = on_node.entry(node).or_default();
-            *nth += 1;
-            (!slot.runs(), *nth, slot.slot_id, *slot)
-        })
-        .collect();
-    ranked.sort_by_key(|(idle, nth, slot_id, _)| (*idle, *nth, *slot_id));
-    *slots = ranked.into_iter().map(|(.., slot)| slot).collect();
-    slots.clone()
+/// Orders slots so that any number from the front is spread as the scheduler would: over the values of each preference, then over nodes.
+fn spread<'a>(view: &Tables, preferences: &[Preference], slots: Vec<&'a Slot>) -> Vec<&'a Slot> {
+    let mut groups: BTreeMap<Option<String>, Vec<&Slot>> = BTreeMap::new();
+    for slot in slots {
+        let node = slot.live().next().and_then(|task| view.nodes().get(task.node_id?));
+        let key = |node: &Node| match preferences.first() {
+            Some(Preference::Spread(label)) => label_value(node, label),
+            None => node.id.to_string(),
+        };
+        groups.entry(node.map(|node| key(node))).or_default().push(slot);
+    }
+    let inside = |group| match preferences.split_first() {
+        Some((_, rest)) => spread(view, rest, group),
+        None => group,
+    };
+    let mut ranked: Vec<_> = groups.into_values().flat_map(|group| inside(group).into_iter().enumerate()).collect();
+    ranked.sort_by_key(|(nth, slot)| (*nth, slot.slot_id));
+    ranked.into_iter().map(|(_, slot)| slot).collect()
 }

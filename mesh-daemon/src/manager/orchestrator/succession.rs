@@ -7,7 +7,7 @@ use jiff::Timestamp;
 
 use super::slot::{Slot, SlotId, is_finished, is_live};
 use super::update::takes_over;
-use super::{Context, is_lost};
+use super::{Action, Context, Plan, is_lost};
 use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
 use crate::model::node::NodeState;
@@ -15,7 +15,7 @@ use crate::model::places::Places;
 use crate::model::service::Service;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
-use crate::store::{Key, Tables};
+use crate::store::Tables;
 
 /// The time that a node gets for a stop besides the grace period: for the drain, SIGKILL and the report.
 const STOP_TIMEOUT: Duration = Duration::from_mins(1);
@@ -38,11 +38,15 @@ impl Context<'_> {
         // A task that has kept an earlier spec also follows the cancelled tasks of later ones.
         let cancelled = slot.tasks.iter().filter(|other| !is_live(other));
         let before = slot.before(task).chain(cancelled).chain(self.namesakes(service, slot.slot_id));
-        let before = before.chain(self.writers(service, task).next());
         // A live one that has ended may be restarted.
         let before = before.filter(|before| is_live(before) || may_run(self.view, before));
         let stopped = before.map(|before| self.given_up(before, task));
-        match stopped.chain([Start::At(self.delayed(slot, task))]).max() {
+        let writer = self.writers(service, task).next().map(|writer| self.given_up(writer, task));
+        // It is the reason to tell users: the slot's old task stays because of it.
+        if let Some(after @ Start::After(_)) = writer {
+            return after;
+        }
+        match stopped.chain(writer).chain([Start::At(self.delayed(slot, task))]).max() {
             Some(Start::At(time)) if time <= self.now => Start::Now,
             start => start.unwrap_or(Start::Now),
         }
@@ -65,7 +69,7 @@ impl Context<'_> {
     }
 
     /// When `task` stops waiting for a predecessor that does not end. One that may write files is never given up, and
-    /// neither is one whose daemon is away, because nobody has told it to stop.
+    /// neither is one that nobody has told to stop: it is live, or its daemon is away.
     fn given_up(&self, before: &Task, task: &Task) -> Start {
         let asked = task.meta.created_at.min(self.now);
         if task.starts_first {
@@ -73,26 +77,22 @@ impl Context<'_> {
         }
         let node = before.node_id.and_then(|node| self.view.nodes().get(node));
         match node.filter(|node| node.status.state == NodeState::Ready) {
-            Some(node) if !before.spec.container.writes_shared_files() => {
-                let told = asked.max(node.status.since.unwrap_or(asked));
+            Some(node) if !before.spec.container.writes_shared_files() && !is_live(before) => {
+                let told = asked.max(node.status.since.unwrap_or(asked)).max(before.meta.updated_at.min(self.now));
                 Start::At(later(later(told, before.spec.container.stop_grace()), STOP_TIMEOUT))
             }
             Some(_) | None => Start::After(before.id),
         }
     }
 
-    /// Whether the old tasks of a slot make way for this one now. They stay while it would wait for another service,
-    /// except for a task whose own successor is prepared: two services that swap their volumes would wait for ever.
+    /// Whether the old tasks of a slot make way for this one now.
     pub(super) fn is_due(&self, service: &Service, task: &Task) -> bool {
-        let makes_way = |writer: &Arc<Task>| {
-            let mut own = writer.service_id.into_iter().flat_map(|id| self.view.tasks().by_key(Key::Service(id)));
-            let follows = |task: &Task| {
-                task.id != writer.id && task.slot == writer.slot && (task.slot != 0 || task.node_id == writer.node_id)
-            };
-            is_live(writer) && own.any(|task| follows(task) && is_live(task) && takes_over(self.view, task))
-        };
-        let has_started = task.status.state == TaskState::Running;
-        takes_over(self.view, task) && (has_started || self.writers(service, task).all(makes_way))
+        takes_over(self.view, task) && (task.status.state == TaskState::Running || !self.is_held_up(service, task))
+    }
+
+    /// Whether the task has to wait for another service, which may never make way.
+    pub(super) fn is_held_up(&self, service: &Service, task: &Task) -> bool {
+        self.writers(service, task).next().is_some()
     }
 
     /// The tasks that a removed service with the same name has in the slot.
@@ -108,8 +108,10 @@ impl Context<'_> {
     fn writers(&self, service: &Service, task: &Task) -> impl Iterator<Item = &Arc<Task>> {
         let places = places_of(self.view, task, &task.spec.container);
         let left = (!places.0.is_empty()).then(|| &self.inherited(service).left);
+        // Until the task has a node, a template that names the node may become any place.
+        let is_open = task.node_id.is_none() && task.spec.container.places().depend_on_node();
         let is_in_the_way = move |(writer, place): &&(Arc<Task>, Places)| {
-            place.overlap(&places) && !self.has_shared(&task.spec.container, writer, place)
+            (is_open || place.overlap(&places)) && !self.has_shared(&task.spec.container, writer, place)
         };
         left.into_iter().flatten().filter(is_in_the_way).map(|(writer, _)| writer)
     }
@@ -117,8 +119,7 @@ impl Context<'_> {
     /// Whether a container like this one has run there beside `writer`. They share the place on purpose, as a socket of the
     /// host, so a restart does not depend on the other service. A changed container may use the place in another way.
     fn has_shared(&self, container: &ContainerSpec, writer: &Task, place: &Places) -> bool {
-        let mut last_run = self.slots.values().filter_map(|slot| slot.tasks.iter().rfind(|task| task.has_written()));
-        last_run.any(|own| {
+        self.slots.values().flat_map(|slot| &slot.tasks).filter(|task| task.has_written()).any(|own| {
             let was_beside = !is_finished(own) || own.status.timestamp >= writer.meta.created_at;
             was_beside && own.spec.container == *container && places_of(self.view, own, container).overlap(place)
         })
@@ -151,13 +152,29 @@ pub(super) struct Inherited {
     left: Vec<(Arc<Task>, Places)>,
 }
 
+/// Tells the nodes which of their live tasks are at a place that the service has left.
+pub(super) fn plan<'a>(view: &Tables, service: &Service, slots: impl Iterator<Item = &'a Slot>, plan: &mut Plan) {
+    for task in slots.flat_map(Slot::live) {
+        let is_left = task.spec_version != service.spec_version && !left_behind(view, task).0.is_empty();
+        if is_left != task.is_left_behind {
+            plan.actions.push(Action::LeaveBehind { task: task.id, is_left });
+        }
+    }
+}
+
 /// The places at which its service no longer wants a task: after a removal, a scaling or an update of mounts.
 pub(in crate::manager) fn left_behind(view: &Tables, task: &Task) -> Places {
     let Some(id) = task.service_id.filter(|_| task.spec.container.writes_shared_files()) else {
         return Places::default();
     };
     let service = view.services().get(id).filter(|_| task.desired_state < TaskState::Remove);
-    let kept = service.map(|service| places_of(view, task, &service.spec.task.container)).unwrap_or_default();
+    let kept = service.map_or_else(Places::default, |service| {
+        let (container, labels) = (&service.spec.task.container, &service.spec.annotations.labels);
+        // A template may name a label.
+        let relabelled =
+            (task.service_labels != *labels).then(|| Task { service_labels: labels.clone(), ..task.clone() });
+        places_of(view, relabelled.as_ref().unwrap_or(task), container)
+    });
     let own = places_of(view, task, &task.spec.container);
     Places(own.0.into_iter().filter(|place| !kept.0.contains(place)).collect())
 }

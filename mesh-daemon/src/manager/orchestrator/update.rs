@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use crate::model::service::{FailureAction, Service, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 use crate::model::state::TaskState;
 use crate::model::task::Task;
-use crate::store::{Tables, is_current};
+use crate::store::{Tables, is_current, taken_over};
 
 use super::super::action::Action;
 use super::monitor::Progress;
@@ -25,7 +25,7 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
             // A change that replaces no task also ends the status of an update that is half done.
             let is_half_done = |slot: &&Slot| slot.live().any(|task| !is_current(view, service, task));
             if !dirty.is_empty() || slots.iter().any(is_half_done) {
-                plan.actions.push(set_status(service, begun(context.now)));
+                plan.actions.push(set_status(service, UpdateStatus::begun(context.now)));
             }
             return;
         }
@@ -34,7 +34,7 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
     let config = service.update_config();
     if let Some(failed) = progress.failed {
         let failed = failed.to_string();
-        if act_on_failure(service, &config, is_rollback, &failed, context.now, plan) {
+        if act_on_failure(view, service, &config, is_rollback, &failed, context.now, plan) {
             return;
         }
     }
@@ -48,16 +48,7 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
     }
     match progress.last_done.map(|last| later(last, config.delay)).filter(|next| *next > context.now) {
         Some(next) => plan.wake_at(next),
-        None => begin(context, service, &dirty, pending.len(), &config, plan),
-    }
-}
-
-fn begun(now: Timestamp) -> UpdateStatus {
-    UpdateStatus {
-        state: UpdateState::Updating,
-        started_at: Some(now),
-        completed_at: None,
-        message: "update in progress".to_owned(),
+        None => begin(context, service, dirty, &pending, &config, plan),
     }
 }
 
@@ -67,6 +58,7 @@ fn set_status(service: &Service, status: UpdateStatus) -> Action {
 
 /// Applies the failure action. Returns whether the update stops.
 fn act_on_failure(
+    view: &Tables,
     service: &Service,
     config: &UpdateConfig,
     is_rollback: bool,
@@ -86,8 +78,14 @@ fn act_on_failure(
             plan.actions.push(pause(UpdateState::RollbackPaused, "rollback paused"));
         }
         FailureAction::Rollback if service.previous_spec.is_some() => {
-            let (version, message) = (service.spec_version, why("update rolled back"));
-            plan.actions.push(Action::RollBack { service: service.id, version, message });
+            plan.actions.push(match taken_over(view, service) {
+                Some(reason) => pause(UpdateState::Paused, &format!("no rollback, because {reason}: update paused")),
+                None => Action::RollBack {
+                    service: service.id,
+                    version: service.spec_version,
+                    message: why("update rolled back"),
+                },
+            })
         }
         FailureAction::Pause | FailureAction::Rollback => {
             plan.actions.push(pause(UpdateState::Paused, "update paused"));
@@ -122,17 +120,23 @@ fn complete(
 }
 
 /// Starts updating as many slots as the parallelism allows.
+///
+/// A slot for which no node has room holds up no other. While there is one, an old task stops only for a successor that is
+/// placed, so that a spec which fits nowhere costs no further replica.
 fn begin(
     context: &mut Context<'_>,
     service: &Service,
-    dirty: &[&Slot],
-    pending: usize,
+    mut dirty: Vec<&Slot>,
+    pending: &[&Slot],
     config: &UpdateConfig,
     plan: &mut Plan,
 ) {
     let width =
         if config.parallelism == 0 { usize::MAX } else { usize::try_from(config.parallelism).unwrap_or(usize::MAX) };
-    let room = width.saturating_sub(pending);
+    let unplaced = pending.iter().filter(|slot| is_unplaced(slot)).count();
+    let room = width.saturating_sub(pending.len() - unplaced);
+    // An old task that waits would take the room which the update makes.
+    dirty.sort_by_key(|slot| !is_unplaced(slot));
     for slot in dirty.iter().take(room) {
         if context.refilled.contains(&slot.slot_id) {
             continue;
@@ -145,8 +149,9 @@ fn begin(
             (UpdateOrder::StartFirst, Some(_)) => plan.actions.push(Action::Create(new(context, TaskState::Running))),
             (UpdateOrder::StopFirst, Some((first, others))) => {
                 // It stops only once its successor is placed and prepared.
-                let stays = guards_data(first);
                 let new = new(context, TaskState::Ready);
+                let may_wait = unplaced > 0 || context.is_held_up(service, &new);
+                let stays = guards_data(first) || (may_wait && first.status.state.is_on_node());
                 plan.actions.push(if stays { Action::Create(new) } else { Action::Replace { old: first.id, new } });
                 plan.actions.extend(
                     others.iter().map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }),
@@ -154,6 +159,14 @@ fn begin(
             }
         }
     }
+}
+
+/// Whether the scheduler has found no node for the slot.
+fn is_unplaced(slot: &Slot) -> bool {
+    let waits = |task: &Task| task.status.state == TaskState::Pending && !task.status.err.is_empty();
+    // A slot with data waits for its node, and others may hold the only other copies.
+    let is_free = |task: &Task| is_finished(task) || (waits(task) && !task.spec.container.writes_shared_files());
+    slot.live().any(|task| waits(task)) && slot.tasks.iter().all(|task| is_free(task))
 }
 
 /// Whether a task can follow the old ones of its slot: it runs, or with `stop-first` is prepared.

@@ -84,10 +84,16 @@ impl Candidate {
         self.host_ports.extend(host_ports(task));
         // A stopping task does not count against its replacement.
         if task.desired_state <= TaskState::Complete {
-            self.tasks += 1;
-            if let Some(service) = task.service_id {
-                *self.by_service.entry(service).or_default() += 1;
-            }
+            self.recount(task, 1);
+        }
+    }
+
+    /// Changes what a task adds to the counts of tasks. It keeps its resources and ports.
+    pub(super) fn recount(&mut self, task: &Task, change: i64) {
+        self.tasks = self.tasks.saturating_add_signed(change);
+        if let Some(service) = task.service_id {
+            let count = self.by_service.entry(service).or_default();
+            *count = count.saturating_add_signed(change);
         }
     }
 

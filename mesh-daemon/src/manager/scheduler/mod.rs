@@ -28,6 +28,7 @@ use crate::model::task::Task;
 pub use self::candidate::Candidate;
 pub use self::failures::Failures;
 pub use self::pass::decide;
+pub(super) use self::spread::label_value;
 
 /// The scheduling decision for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -29,7 +29,7 @@ impl Spread {
         self.tasks += rank.1;
         match preferences.split_first() {
             Some((Preference::Spread(label), rest)) => {
-                let branch = self.branches.entry(value(node, label)).or_insert_with(Self::new);
+                let branch = self.branches.entry(label_value(node, label)).or_insert_with(Self::new);
                 branch.add(rest, node, rank);
             }
             None => self.nodes.push(Reverse(rank)),
@@ -67,7 +67,7 @@ impl Spread {
 }
 
 /// The node's value of `node.labels.X` or `engine.labels.X`; empty if it has none.
-fn value(node: &Node, label: &str) -> String {
+pub(in crate::manager) fn label_value(node: &Node, label: &str) -> String {
     let lower = label.to_lowercase();
     let labels = if lower.starts_with("node.labels.") {
         label.get("node.labels.".len()..).and_then(|name| node.spec.annotations.labels.get(name))

@@ -131,8 +131,10 @@ fn connect(view: &Tables, task: &mut Task, wanted: &Attachment) -> Result<(), Rp
     if spec.network_id == HOST_ID {
         return Err(host_is_fixed());
     }
-    if task.spec.networks.iter().any(|network| network.network_id == spec.network_id) {
-        return Err(exists());
+    if let Some(own) = task.spec.networks.iter().find(|network| network.network_id == spec.network_id) {
+        // As in Docker, a container that does not run has no endpoint yet.
+        let adds_nothing = *own == spec || (spec.aliases.is_empty() && spec.addresses.is_empty());
+        return if adds_nothing && task.status.state != TaskState::Running { Ok(()) } else { Err(exists()) };
     }
     if task.status.state.is_terminal() {
         // Listed by `docker inspect`; the next run allocates the addresses.

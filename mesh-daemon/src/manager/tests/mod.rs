@@ -8,6 +8,7 @@ mod networking;
 mod properties;
 mod rebalance;
 mod services;
+mod spread;
 mod standalone;
 mod succession;
 mod surplus;

@@ -175,7 +175,8 @@ fn links_keep_their_numbers_and_a_refused_network_leaves_no_trace() {
     change(&mut world, ContainerChange::Connect(front(&[]))).unwrap();
     let attached = world.tasks()[0].networks[0].clone();
     assert_eq!((attached.link, world.tasks()[0].bridge_link()), (Some(1), Some(0)));
-    for network in ["front", "bridge", "closed", "host"] {
+    change(&mut world, ContainerChange::Connect(front(&[]))).expect("it does not run yet");
+    for network in ["bridge", "closed", "host"] {
         let refused =
             change(&mut world, ContainerChange::Connect(Attachment { network: network.to_owned(), ..front(&[]) }));
         assert_eq!(refused.unwrap_err().code, Code::PermissionDenied, "{network}");

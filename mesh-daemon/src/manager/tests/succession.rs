@@ -129,8 +129,12 @@ fn an_update_onto_the_volume_of_another_stops_its_task_only_once_that_makes_way(
     skip(&mut world, 3600);
     assert_eq!(running(&world), before);
     world.change(image("new"));
-    // A task that follows a rejected one has the restart delay.
     skip(&mut world, 60);
+    assert_eq!(running(&world), before, "each waits for the other");
+    for count in [0, 1] {
+        change_other(&mut world, replicas(count));
+        skip(&mut world, 60);
+    }
     let after = running(&world);
     assert!(after.len() == 2 && after.iter().all(|task| !before.contains(task)), "they have swapped their volumes");
 }
@@ -217,6 +221,27 @@ fn a_service_that_shares_a_volume_restarts_and_grows_during_the_paused_update_of
 }
 
 #[test]
+fn a_failed_update_does_not_roll_back_onto_a_volume_that_another_has_taken_over() {
+    for (has_shared, state) in [(false, UpdateState::Paused), (true, UpdateState::RollbackCompleted)] {
+        let mut world = Fixture::new(2);
+        world.with_service(|spec| {
+            volume(spec);
+            spec.update = Some(UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::default() });
+        });
+        with_other(&mut world, sources(if has_shared { &["data"] } else { &["second"] }));
+        skip(&mut world, 5);
+        world.change(|spec| {
+            image("new")(spec);
+            sources(&["elsewhere"])(spec);
+        });
+        change_other(&mut world, sources(&["data"]));
+        world.end(started(&world, is_new)[0], TaskState::Failed);
+        world.pass_time(20.0);
+        assert_eq!((world.update_state(), started(&world, on_data).len()), (Some(state), 1 + usize::from(has_shared)));
+    }
+}
+
+#[test]
 fn a_service_that_has_ended_before_another_came_has_shared_nothing_with_it() {
     let mut world = hanging(|spec| {
         volume(spec);
@@ -237,14 +262,17 @@ fn a_service_that_has_ended_before_another_came_has_shared_nothing_with_it() {
 
 #[test]
 fn volumes_are_compared_after_their_templates() {
-    let cases: [(&[&str], &[&str], bool); 4] = [
+    let cases: [(&[&str], &[&str], bool); 6] = [
+        (&["db-{{.Node.Platform.OS}}"], &["db-{{.Node.Platform.OS}}"], true),
+        (&["db-node1"], &["db-{{.Node.Hostname}}"], true),
         (&["db-{{.Task.Slot}}"], &["db-1"], true),
         (&["db-1"], &["db-{{.Task.Slot}}"], true),
         (&["db-2"], &["db-{{.Task.Slot}}"], false),
         (&["{{.Service.Name}}"], &["{{.Service.Name}}"], false),
     ];
     for (before, after, waits) in cases {
-        let mut world = hanging(sources(before));
+        let mut world = Fixture { stops_hang: true, ..Fixture::new(1) };
+        world.with_service(sources(before));
         let old = with_other(&mut world, |spec| {
             sources(after)(spec);
             replicas(0)(spec);
