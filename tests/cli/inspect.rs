@@ -155,7 +155,7 @@ fn check_filters(worker: &Node, task: &str) {
 
 fn check_cadvisor(worker: &Node) {
     let (info, own) = (get(worker, "/info"), get(worker, "/containers/box/json"));
-    assert_eq!(info["ServerVersion"], "27.5.1+mesh");
+    assert_eq!(info["ServerVersion"], "29.5.2+mesh");
     assert_has(
         &get(worker, "/version")["Components"][1],
         &json!({"Name": "mesh", "Version": env!("CARGO_PKG_VERSION")}),

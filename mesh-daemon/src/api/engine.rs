@@ -13,6 +13,7 @@ use tracing::debug;
 
 use super::containers::is_standalone;
 use super::error::Error;
+use super::version::{self, Version};
 use super::{Shared, proxy, types};
 
 /// First path segments of the endpoints that the engine serves.
@@ -77,12 +78,25 @@ async fn is_in_swarm(api: &Shared, wanted: &types::ContainerCreateRequest) -> bo
     !named.into_iter().all(has)
 }
 
-/// Proxies a request. The path has no version prefix, so the engine uses its newest API version.
+/// The prefix for the client's API version, or the nearest that the engine speaks. Without one it would answer in its newest shape.
+async fn prefix(api: &Shared, socket: &Path, version: Version) -> Result<String, Error> {
+    let ping = send_request(api, socket, get("/_ping")?).await?;
+    let Some(newest) = ping.headers().get("api-version").and_then(|text| Version::parse(text.to_str().ok()?)) else {
+        return Ok(String::new());
+    };
+    // Only the slow `/version` names the oldest. Engine 29.0, which brought 1.52, raised it to 1.44.
+    let oldest = if newest >= Version::of(52) { Version::of(44) } else { version::MIN };
+    Ok(format!("/v{}", version.max(oldest).min(newest)))
+}
+
+/// Proxies a request whose version has been cut off its path.
 pub(super) async fn forward(api: &Shared, socket: &Path, mut request: Request<Body>) -> Result<Response<Body>, Error> {
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("docker"));
-    let stream = UnixStream::connect(socket).await.map_err(|error| unreachable(socket, &error))?;
-    let path = request.uri().path();
+    let path = request.uri().path().to_owned();
     let has_networks = path.starts_with("/containers/") && path.ends_with("/json");
+    let prefix = prefix(api, socket, request.extensions().get().copied().unwrap_or(version::BASE)).await?;
+    super::router::set_path(&mut request, &format!("{prefix}{path}"))?;
+    let stream = UnixStream::connect(socket).await.map_err(|error| unreachable(socket, &error))?;
     let response = proxy::forward(api, stream, request, |error| unreachable(socket, &error)).await?;
     if has_networks { super::containers::complete(api, response).await } else { Ok(response) }
 }
@@ -125,10 +139,12 @@ pub(super) async fn read<T: serde::de::DeserializeOwned>(api: &Shared, path: &st
 /// The engine's events, for the same query.
 pub(super) async fn events(
     api: &Shared,
+    version: Version,
     query: Option<&str>,
 ) -> Option<BoxStream<'static, Result<Bytes, std::io::Error>>> {
     let socket: PathBuf = api.cluster.engine()?;
-    let path = query.map_or_else(|| "/events".to_owned(), |query| format!("/events?{query}"));
+    let query = query.map(|query| format!("?{query}")).unwrap_or_default();
+    let path = format!("{}/events{query}", prefix(api, &socket, version).await.ok()?);
     let answer = send_request(api, &socket, get(&path).ok()?).await.ok()?;
     if !answer.status().is_success() {
         return None;

@@ -62,6 +62,8 @@ struct MetricsSnapshot {
     packets: Counts,
     /// Local containers by state.
     containers: BTreeMap<&'static str, u64>,
+    /// Kills of the OOM killer by service.
+    oom_kills: BTreeMap<String, u64>,
     /// None if an engine keeps the logs.
     logs: Option<crate::runtime::LogUsage>,
     /// Number of warnings on this node.
@@ -160,6 +162,13 @@ const METRICS: &[Metric] = &[
     gauge("mesh_containers", &["state"], "Containers on this node, by `docker ps` state", |values| {
         values.containers.iter().map(|(state, count)| (vec![*state], *count)).collect()
     }),
+    counter(
+        "mesh_container_oom_kills",
+        &["service"],
+        "Processes that the OOM killer has killed on this node since the daemon started; \
+         with `--runtime docker`, containers that have ended after such a kill",
+        |values| values.oom_kills.iter().map(|(service, count)| (vec![service.as_str()], *count)).collect(),
+    ),
     gauge("mesh_container_log_bytes", &[], "Size of all container logs (embedded runtime only)", |values| {
         values.logs.iter().map(|logs| (vec![], logs.bytes)).collect()
     }),
@@ -266,7 +275,8 @@ pub(super) async fn text(State(api): State<Arc<Shared>>) -> Result<Response, Err
 
 async fn collect(api: &Shared) -> Result<MetricsSnapshot, Error> {
     let mut containers = BTreeMap::new();
-    for one in api.runtime().list().await.map_err(|error| runtime_error(&error))? {
+    let all = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
+    for one in &all {
         *containers.entry(summary::state(&one.state)).or_default() += 1;
     }
     // Without a quorum a manager exports its stale replica.
@@ -278,6 +288,7 @@ async fn collect(api: &Shared) -> Result<MetricsSnapshot, Error> {
     Ok(MetricsSnapshot {
         packets: api.cluster.counts().await?,
         containers,
+        oom_kills: api.events.oom.by_service(&all),
         logs: api.runtime().log_usage(),
         warnings,
         audit_lost,

@@ -46,6 +46,7 @@ mod router;
 mod secrets_configs;
 mod server;
 mod services;
+mod shape;
 mod stdcopy;
 mod swarm;
 mod system;

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use axum::extract::{FromRequestParts, Query};
+use axum::http::Uri;
 use axum::http::request::Parts;
 
 use super::error::Error;
@@ -15,12 +16,16 @@ impl<S: Sync> FromRequestParts<S> for Params {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Error> {
-        let query = Query::try_from_uri(&parts.uri).map_err(|error| Error::bad(format!("invalid query: {error}")))?;
-        Ok(Self(query.0))
+        Self::of(&parts.uri)
     }
 }
 
 impl Params {
+    pub(super) fn of(uri: &Uri) -> Result<Self, Error> {
+        let query = Query::try_from_uri(uri).map_err(|error| Error::bad(format!("invalid query: {error}")))?;
+        Ok(Self(query.0))
+    }
+
     /// Returns a parameter, unless it is missing or empty.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str).filter(|value| !value.is_empty())

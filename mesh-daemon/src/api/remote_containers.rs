@@ -13,7 +13,7 @@ use axum::http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header
 use axum::response::IntoResponse as _;
 
 use super::error::Error;
-use super::version::Version;
+use super::version::{BASE, Version};
 use super::{Shared, body, proxy, types};
 use crate::model::id::{NodeId, TaskId};
 use crate::model::service::Service;
@@ -120,7 +120,7 @@ pub(super) async fn forward(
     path: &str,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Error> {
-    let version = request.extensions().get::<Version>().copied();
+    let version = request.extensions().get::<Version>().map(|version| BASE.min(*version));
     let prefix = version.map(|version| format!("/v{version}")).unwrap_or_default();
     let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
     *request.uri_mut() = format!("{prefix}{path}{query}").parse::<Uri>().map_err(|_| Error::NoPage)?;

@@ -12,6 +12,7 @@ use tower::ServiceExt as _;
 
 use super::error::Error;
 use super::remote_containers::{self, ProxyTarget};
+use super::shape::{self, Shape};
 use super::version::{self, Version};
 use super::{
     Api, LocalNodeState, Shared, audit, auth, backup, containers, doctor, engine, events, firewall, images, logs,
@@ -158,19 +159,23 @@ fn node_routes() -> Router<Arc<Shared>> {
 /// Handles one request.
 pub(super) async fn answer(api: &Api, mut request: Request<Body>) -> Response<Body> {
     let shared = &api.shared;
-    let mut response = match cut_version(&mut request) {
-        Err(error) => error.into_response(),
-        Ok(()) => match remote_containers::proxy_target(shared, request.uri().path()) {
-            Some(ProxyTarget::There(node, path)) => {
-                remote_containers::forward(shared, node, &path, request).await.unwrap_or_else(Error::into_response)
+    let answered = async {
+        cut_version(&mut request)?;
+        let shape = Shape::of(&request);
+        let response = match remote_containers::proxy_target(shared, request.uri().path()) {
+            Some(ProxyTarget::There(node, path)) => remote_containers::forward(shared, node, &path, request).await?,
+            Some(ProxyTarget::Here(path)) => {
+                set_path(&mut request, &path)?;
+                handle_locally(api, request).await
             }
-            Some(ProxyTarget::Here(path)) => match set_path(&mut request, &path) {
-                Ok(()) => handle_locally(api, request).await,
-                Err(error) => error.into_response(),
-            },
             None => handle_locally(api, request).await,
-        },
+        };
+        match shape {
+            Some(shape) => shape.apply(response).await,
+            None => Ok(response),
+        }
     };
+    let mut response = answered.await.unwrap_or_else(Error::into_response);
     set_common_headers(shared, &mut response);
     response
 }
@@ -204,7 +209,9 @@ async fn handle_locally(api: &Api, mut request: Request<Body>) -> Response<Body>
             Err(error) => return error.into_response(),
         };
     }
-    if let Some(error) = super::unsupported::endpoint(request.method(), request.uri().path()) {
+    if let Some(error) = super::unsupported::endpoint(request.method(), request.uri().path())
+        .or_else(|| shape::check_platform(&request).err())
+    {
         super::unsupported::discard(request.into_body()).await;
         return error.into_response();
     }

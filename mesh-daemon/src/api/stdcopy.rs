@@ -27,7 +27,7 @@ pub enum Output {
 
 /// Prepends the header: stream id, three zero bytes, length.
 pub(super) fn frame(output: Output, payload: &[u8]) -> Bytes {
-    // A chunk is far below 4 GiB: the runtimes split lines at 16 KiB.
+    // A chunk is far below 4 GiB: a line has at most 1 MiB.
     let payload = &payload[..payload.len().min(u32::MAX as usize)];
     let mut framed = BytesMut::with_capacity(8 + payload.len());
     framed.put_u8(match output {

@@ -20,9 +20,9 @@ use crate::runtime::images::ARCHITECTURE;
 type Api = State<Arc<Shared>>;
 
 const MESH: &str = env!("CARGO_PKG_VERSION");
-/// The last Docker Engine with API [`version::MAX`], because clients infer features from this number. cAdvisor refuses a
+/// A Docker Engine with API [`version::MAX`], because clients infer features from this number. cAdvisor refuses a
 /// text with two versions in it, so mesh's own is a separate component.
-const ENGINE: &str = "27.5.1+mesh";
+const ENGINE: &str = "29.5.2+mesh";
 
 pub(super) async fn ping() -> Response {
     let headers = [
@@ -71,7 +71,7 @@ pub(super) fn hostname() -> String {
     Host::read().name
 }
 
-pub(super) async fn version(State(api): Api) -> Json<types::VersionResponse> {
+pub(super) async fn version(State(api): Api, headers: HeaderMap) -> Json<types::VersionResponse> {
     let host = Host::read();
     let runtime = api.cluster.runtime();
     let component = |name: &str, version: &str, details: &[(&str, &str)]| types::Component {
@@ -80,7 +80,11 @@ pub(super) async fn version(State(api): Api) -> Json<types::VersionResponse> {
         details: details.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
         ..types::Component::default()
     };
-    let (api_version, min) = (version::MAX.to_string(), version::MIN.to_string());
+    // These take whichever version is named here, and hand the responses to scripts, which would lose the fields that it has dropped.
+    let agent = headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
+    let is_blind = ["docker-sdk-python", "docker-compose/1.", "ansible"].iter().any(|name| agent.contains(name));
+    let (api_version, min) =
+        (if is_blind { version::BASE } else { version::MAX }.to_string(), version::MIN.to_string());
     // The CLI prints the component with this name.
     let engine = component(
         "Engine",

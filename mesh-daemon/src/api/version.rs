@@ -9,21 +9,33 @@ pub struct Version {
     minor: u16,
 }
 
-/// The newest supported version. docker 29.0 to 29.2 requires at least 1.44. Fields added after 1.41 are optional, so one
-/// set of types serves all versions.
-pub(super) const MAX: Version = Version { major: 1, minor: 47 };
+/// The newest supported version, that of docker 29.5.
+pub(super) const MAX: Version = Version::of(54);
+
+/// The version in whose shape the handlers answer; [`super::shape`] makes the newer ones of it. A path without a version
+/// gets it, so that scripts keep their fields, and so does a request to another node, which may run an older release.
+pub(super) const BASE: Version = Version::of(47);
 
 /// The oldest supported version. Traefik up to 3.6.0 uses it without negotiating.
-pub(super) const MIN: Version = Version { major: 1, minor: 24 };
+pub(super) const MIN: Version = Version::of(24);
 
 /// Since this version, log streams have a media type.
-pub(super) const MEDIA_TYPE_OF_STREAMS: Version = Version { major: 1, minor: 42 };
+pub(super) const MEDIA_TYPE_OF_STREAMS: Version = Version::of(42);
 
 /// Since this version, named volumes are pruned only with `all`.
-pub(super) const PRUNE_SPARES_NAMED: Version = Version { major: 1, minor: 42 };
+pub(super) const PRUNE_SPARES_NAMED: Version = Version::of(42);
 
 /// Since this version, networks have `EnableIPv4`; older clients assume IPv4.
-pub(super) const NETWORKS_REPORT_IPV4: Version = Version { major: 1, minor: 47 };
+pub(super) const NETWORKS_REPORT_IPV4: Version = Version::of(47);
+
+/// Since this version, the list of images counts their containers.
+pub(super) const IMAGES_COUNT_CONTAINERS: Version = Version::of(51);
+
+/// Since this version, events have their own media type, and lack `status`, `id` and `from`.
+pub(super) const EVENTS_ARE_JSON_LINES: Version = Version::of(52);
+
+/// Since this version, a network reports how many of its addresses are in use.
+pub(super) const NETWORKS_REPORT_USAGE: Version = Version::of(52);
 
 /// An unsupported API version. The messages are Docker's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,19 +60,33 @@ pub enum VersionError {
     },
 }
 
+impl Version {
+    /// Version 1.`minor`.
+    pub(super) const fn of(minor: u16) -> Self {
+        Self { major: 1, minor }
+    }
+
+    /// Reads `1.41`.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (major, minor) = text.split_once('.')?;
+        let number = |text: &str| text.bytes().all(|c| c.is_ascii_digit()).then(|| text.parse().ok()).flatten();
+        Some(Self { major: number(major)?, minor: number(minor)? })
+    }
+}
+
 impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.major, self.minor)
     }
 }
 
-/// Splits the version prefix from a path. A path without one selects the newest version.
+/// Splits the version prefix from a path. A path without one selects [`BASE`].
 ///
 /// # Errors
 /// The version is not supported.
 pub(super) fn cut(path: &str) -> Result<(Version, &str), VersionError> {
     let Some((version, rest)) = prefix(path) else {
-        return Ok((MAX, path));
+        return Ok((BASE, path));
     };
     if version > MAX {
         return Err(VersionError::TooNew { version, max: MAX });
@@ -77,9 +103,7 @@ fn prefix(path: &str) -> Option<(Version, &str)> {
         Some(at) => path.split_at(at),
         None => (path, ""),
     };
-    let (major, minor) = version.split_once('.')?;
-    let number = |text: &str| text.bytes().all(|c| c.is_ascii_digit()).then(|| text.parse().ok()).flatten();
-    Some((Version { major: number(major)?, minor: number(minor)? }, rest))
+    Some((Version::parse(version)?, rest))
 }
 
 #[cfg(test)]
@@ -104,7 +128,7 @@ mod tests {
 
     #[test]
     fn versions_outside_the_range_are_refused_as_docker_does() {
-        check("/v1.99/info", Err("client version 1.99 is too new. Maximum supported API version is 1.47"));
+        check("/v1.99/info", Err("client version 1.99 is too new. Maximum supported API version is 1.54"));
         check(
             "/v1.12/info",
             Err(

@@ -66,7 +66,7 @@ fn the_life_of_a_container_is_reported_and_filtered() {
         assert_eq!((&attributes["image"], &attributes["tier"]), (&json!("web:1"), &json!("front")));
         assert!(attributes["name"].as_str().unwrap().starts_with("web.1."), "{event}");
     }
-    assert_eq!(all[2]["Actor"]["Attributes"]["signal"], json!("TERM"));
+    assert_eq!(all[2]["Actor"]["Attributes"]["signal"], json!("15"));
     assert_eq!(all[3]["Actor"]["Attributes"]["exitCode"], json!("0"));
     let died = events(&manager, "&filters=%7B%22event%22%3A%7B%22die%22%3Atrue%7D%7D", 1);
     assert_eq!(died.len(), 1, "{died:?}");
@@ -142,7 +142,7 @@ fn a_container_of_another_node_is_asked_for_there_and_nothing_else_is() {
         let answer = manager.get(&format!("/v1.41/containers/{name}/logs?stdout=1"));
         let asked = format!("GET /v1.41/containers/{id}/logs?stdout=1 HTTP/1.1");
         assert_eq!(answer.json()[0]["asked"], json!(asked), "{name}");
-        assert!(answer.head.contains("api-version: 1.47"), "{}", answer.head);
+        assert!(answer.head.contains("api-version: 1.54"), "{}", answer.head);
     }
     // What is too short to be meant in the whole cluster, or nobody's, is this node's to answer for.
     for name in [&id[..11], &task.to_string(), "web.4", "nosuch"] {
@@ -153,4 +153,27 @@ fn a_container_of_another_node_is_asked_for_there_and_nothing_else_is() {
     manager.served.cluster.peers.lock().unwrap().clear();
     let away = manager.get(&format!("/containers/{id}/json"));
     assert_eq!((away.status, away.message()), (503, format!("{node} is far away")));
+}
+
+#[test]
+fn each_version_is_answered_in_its_own_shape() {
+    let manager = Manager::new();
+    let runtime = std::sync::Arc::clone(&manager.served.cluster.runtime);
+    let id = manager.served.block_on(async { runtime.prepare(&container(7)).await.unwrap() }).unwrap();
+    let (inspect, df) = (format!("/containers/{id}/json"), "/system/df");
+    for (path, member, versions) in [
+        (inspect.as_str(), "/NetworkSettings/IPAddress", [true, true, false, false]),
+        ("/info", "/BridgeNfIptables", [true, false, false, false]),
+        (df, "/Containers", [true, true, true, false]),
+        (df, "/ContainerUsage/TotalCount", [false, false, true, true]),
+        ("/system/df?verbose=1", "/ContainerUsage/Items/0/Id", [false, false, true, true]),
+    ] {
+        let has = |version| manager.get(&format!("{version}{path}")).json().pointer(member).is_some();
+        assert_eq!(["", "/v1.51", "/v1.52", "/v1.54"].map(has), versions, "{path} {member}");
+    }
+    assert!(events(&manager, "", 1).iter().any(|event| event["status"] == "create"));
+    let recent = manager.get("/v1.52/events?since=1&until=0s");
+    assert!(recent.body.contains("\"create\"") && !recent.body.contains("\"status\""), "{}", recent.body);
+    let foreign = manager.get("/v1.54/images/web:1/json?platform=%7B%22architecture%22%3A%22s390x%22%7D");
+    assert!(foreign.message().contains("not for \"s390x\""), "{}", foreign.body);
 }

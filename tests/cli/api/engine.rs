@@ -30,7 +30,7 @@ pub(super) fn play(listener: UnixListener) {
             let line = head.lines().next().unwrap_or_default();
             let body = json!([{"asked": line, "Env": ["KEY=value"]}]).to_string();
             let answer = format!(
-                "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+                "HTTP/1.1 200 OK\r\nApi-Version: 1.52\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
                 body.len()
             );
             stream.write_all(answer.as_bytes()).unwrap();
@@ -52,13 +52,14 @@ fn with_engine() -> (Manager, tempfile::TempDir) {
 fn containers_are_asked_of_the_engine_and_services_are_not() {
     let (manager, _folder) = with_engine();
     for (path, line) in [
-        ("/v1.41/containers/json?all=1", "GET /containers/json?all=1 HTTP/1.1"),
-        ("/images/ghcr.io/a/b:1/json", "GET /images/ghcr.io/a/b:1/json HTTP/1.1"),
-        ("/system/df", "GET /system/df HTTP/1.1"),
+        ("/v1.41/containers/json?all=1", "GET /v1.44/containers/json?all=1 HTTP/1.1"),
+        ("/images/ghcr.io/a/b:1/json", "GET /v1.47/images/ghcr.io/a/b:1/json HTTP/1.1"),
+        ("/v1.54/volumes", "GET /v1.52/volumes HTTP/1.1"),
+        ("/system/df", "GET /v1.47/system/df HTTP/1.1"),
     ] {
         let answer = manager.get(path);
         assert_eq!(answer.json()[0]["asked"], json!(line));
-        assert!(answer.head.contains("api-version: 1.47"), "{}", answer.head);
+        assert!(answer.head.contains("api-version: 1.54"), "{}", answer.head);
     }
     for path in ["/services", "/nodes", "/tasks", "/secrets", "/configs"] {
         assert!(!manager.get(path).body.contains("asked"), "{path}");

@@ -107,7 +107,7 @@ fn a_node_says_what_it_is_in_every_answer() {
         served.cluster.stand(standing);
         let answer = ask(&served.socket, "HEAD", "/_ping", "");
         assert!(answer.head.contains(&format!("swarm: {word}\r\n")), "{}", answer.head);
-        assert!(answer.head.contains("api-version: 1.47"), "{}", answer.head);
+        assert!(answer.head.contains("api-version: 1.54"), "{}", answer.head);
     }
 }
 

@@ -13,7 +13,7 @@ fn paths_have_a_version_or_none_and_unknown_ones_are_no_page() {
     let new = manager.get("/v1.99/services");
     assert_eq!(
         (new.status, new.message().as_str()),
-        (400, "client version 1.99 is too new. Maximum supported API version is 1.47")
+        (400, "client version 1.99 is too new. Maximum supported API version is 1.54")
     );
     for (method, path) in [("GET", "/nosuch"), ("PUT", "/services"), ("GET", "/v1.41/services/a/b/c")] {
         let answer = super::ask(&manager.served.socket, method, path, "");

@@ -64,7 +64,7 @@ pub(super) fn page(compared: &[String]) -> String {
     let same = compared.len() - explained.len();
     let mut page = String::from(
         "# The Docker API\n\nWritten by the test `docker` of the layer cli; not edited by hand.\n\n\
-         Versions 1.24 to 1.47, with the version in the path or without it.\n\n## Endpoints\n\n| endpoint | answer |\n|---|---|\n",
+         Versions 1.24 to 1.54. A path without a version gets 1.47.\n\n## Endpoints\n\n| endpoint | answer |\n|---|---|\n",
     );
     for (endpoint, answer) in ENDPOINTS {
         let _ = writeln!(page, "| `{endpoint}` | {answer} |");

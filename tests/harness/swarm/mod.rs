@@ -295,7 +295,8 @@ impl Cluster for FakeCluster {
                 Output::Stdout => options.stdout,
                 Output::Stderr => options.stderr,
             };
-            let mut lines: Vec<_> = all.into_iter().filter(wanted).collect();
+            let mut lines: Vec<_> =
+                all.into_iter().filter(wanted).filter(|line| Some(line.at) >= options.since).collect();
             let skip = options.tail.map_or(0, |tail| lines.len().saturating_sub(usize::try_from(tail).unwrap_or(0)));
             lines.drain(..skip);
             let past = stream::iter(lines);

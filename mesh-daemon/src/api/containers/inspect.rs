@@ -57,6 +57,7 @@ pub(in crate::api) async fn inspect(
         config,
         ..types::ContainerDetails::default()
     };
+    details.state.oom_killed |= api.events.oom.has_hit(&one.id);
     super::restart_report::in_details(&api, &one, task.as_ref(), &mut details);
     if params.flag("size") {
         (details.size_rw, details.size_root_fs) =

@@ -4,6 +4,7 @@ use std::io;
 
 use axum::body::Bytes;
 use axum::extract::{Extension, Path, State as AxumState};
+use axum::http::StatusCode;
 use axum::response::Response;
 use futures_util::StreamExt as _;
 
@@ -23,6 +24,11 @@ pub(in crate::api) async fn logs(
 ) -> Result<Response, Error> {
     let LogOptions { stdout, stderr, follow, since, until, tail } = swarm_logs::options(&params, api.cluster.now())?;
     let one = find(&api, &name).await?;
+    let task = one.task.and_then(|task| api.cluster.local_task(task));
+    if task.is_some_and(|task| task.spec.log_driver.as_ref().is_some_and(|driver| driver.name == "none")) {
+        let message = "configured logging driver does not support reading".to_owned();
+        return Err(Error::Refused { status: StatusCode::NOT_IMPLEMENTED, message });
+    }
     let query = LogQuery { follow, tail, since, until, stdout, stderr };
     let lines = api.runtime().logs(&one.id, query).await.map_err(|error| runtime_error(&error))?;
     let timestamps = params.flag("timestamps");

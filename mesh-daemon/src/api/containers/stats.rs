@@ -60,6 +60,7 @@ async fn sample(
     let stats = api.runtime().stats(&one.id).await.map_err(|error| runtime_error(&error))?;
     let before = before.unwrap_or_default();
     Ok(types::StatsResponse {
+        os_type: "linux".to_owned(),
         read: convert::time(api.cluster.now()),
         preread: if before.read.is_empty() { super::inspect::NEVER.to_owned() } else { before.read },
         name: format!("/{}", one.name),

@@ -116,7 +116,7 @@ mod tests {
         let at = Timestamp::UNIX_EPOCH;
         let now: Timestamp = "1970-01-01T00:00:09Z".parse().unwrap();
         let running = State::Running { pid: 7, since: at };
-        let exited = State::Exited(Exit { code: 137, oom_killed: false, error: None, at });
+        let exited = State::Exited(Exit { code: 137, oom_killed: false, oom_kills: 0, error: None, at });
         for (state, health, text) in [
             (State::Created, Health::None, "Created"),
             (running.clone(), Health::None, "Up 9 seconds"),

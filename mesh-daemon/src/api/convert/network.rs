@@ -16,6 +16,10 @@ const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 /// Converts a create request to a network spec.
 pub(in crate::api) fn network_spec(request: &types::NetworkCreateRequest) -> Result<NetworkSpec, Error> {
     let ipam = request.ipam.clone().unwrap_or_default();
+    let has_subnet = ipam.config.as_ref().is_some_and(|all| !all.is_empty());
+    if request.enable_ipv4 == Some(false) && request.enable_ipv6 != Some(true) && !has_subnet {
+        return Err(Error::bad("IPv4 cannot be disabled in a Swarm scoped network without IPv6"));
+    }
     Ok(NetworkSpec {
         annotations: Annotations { name: request.name.clone(), labels: request.labels.clone().unwrap_or_default() },
         driver: "overlay".to_owned(),

@@ -144,7 +144,10 @@ fn action(act: &ContainerAction) -> String {
 
 fn more(act: &ContainerAction) -> Vec<(&'static str, String)> {
     match act {
-        ContainerAction::Killed(signal) => vec![("signal", signal.clone())],
+        ContainerAction::Killed(signal) => {
+            let number = crate::model::signal::parse(signal).map(|number| number.to_string());
+            vec![("signal", number.unwrap_or_else(|_| signal.clone()))]
+        }
         ContainerAction::Died(code) => vec![("exitCode", code.to_string())],
         ContainerAction::Created
         | ContainerAction::Started

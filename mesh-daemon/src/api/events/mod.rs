@@ -5,6 +5,7 @@
 
 mod describe;
 mod links;
+mod oom;
 
 pub(super) use describe::{attachment, container, volume};
 
@@ -12,7 +13,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::body::{Body, Bytes};
-use axum::extract::State;
+use axum::extract::{Extension, State};
 use axum::http::{HeaderValue, Uri, header};
 use axum::response::Response;
 use futures_util::StreamExt as _;
@@ -24,7 +25,9 @@ use tokio_stream::wrappers::BroadcastStream;
 use super::error::Error;
 use super::filters::Filters;
 use super::query::Params;
+use super::version::{EVENTS_ARE_JSON_LINES, Version};
 use super::{Shared, engine, logs, types};
+use crate::runtime::{ContainerAction, RuntimeEvent};
 use crate::store::WatchEvent;
 
 /// Number of past events kept.
@@ -56,11 +59,12 @@ const FILTERS: &[&str] = &[
 pub(super) struct Journal {
     history: Arc<Mutex<VecDeque<Arc<types::Event>>>>,
     live: broadcast::Sender<Arc<types::Event>>,
+    pub(super) oom: Arc<oom::OomKills>,
 }
 
 impl Default for Journal {
     fn default() -> Self {
-        Self { history: Arc::default(), live: broadcast::Sender::new(EVENT_QUEUE) }
+        Self { history: Arc::default(), live: broadcast::Sender::new(EVENT_QUEUE), oom: Arc::default() }
     }
 }
 
@@ -90,8 +94,20 @@ pub(super) async fn follow(api: &Shared) {
 
 async fn follow_containers(api: &Shared) {
     let mut events = api.cluster.runtime_events();
+    let mut polls = tokio::time::interval(oom::POLL_INTERVAL);
+    polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        match events.recv().await {
+        let event = tokio::select! {
+            event = events.recv() => event,
+            _ = polls.tick() => {
+                oom::poll(api).await;
+                continue;
+            }
+        };
+        if let Ok(RuntimeEvent::Container(one, ContainerAction::Died(_))) = &event {
+            oom::ended(api, one);
+        }
+        match event {
             // The engine reports its own container events.
             Ok(_) if api.cluster.engine().is_some() => {}
             Ok(event) => {
@@ -139,7 +155,12 @@ async fn follow_store(api: &Shared) {
     }
 }
 
-pub(super) async fn stream(State(api): State<Arc<Shared>>, uri: Uri, params: Params) -> Result<Response, Error> {
+pub(super) async fn stream(
+    State(api): State<Arc<Shared>>,
+    Extension(version): Extension<Version>,
+    uri: Uri,
+    params: Params,
+) -> Result<Response, Error> {
     let filters = params.filters(FILTERS)?;
     let now = api.cluster.now();
     let time = |name: &str| params.get(name).map(|text| logs::instant(text, now)).transpose();
@@ -149,19 +170,21 @@ pub(super) async fn stream(State(api): State<Arc<Shared>>, uri: Uri, params: Par
     {
         return Err(Error::bad("`since` time cannot be after `until` time"));
     }
-    let engines = engine::events(&api, uri.query()).await;
-    let ours = local_events(&api.events, filters, since, until, now);
+    let engines = engine::events(&api, version, uri.query()).await;
+    let ours = local_events(&api.events, version, filters, since, until, now);
     let lines: BoxStream<'static, Result<Bytes, std::io::Error>> = match engines {
         Some(engines) => stream::select(ours, engines).boxed(),
         None => ours,
     };
     let mut response = Response::new(Body::from_stream(lines));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    let media_type = if version >= EVENTS_ARE_JSON_LINES { "application/x-ndjson" } else { "application/json" };
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
     Ok(response)
 }
 
 fn local_events(
     journal: &Journal,
+    version: Version,
     filters: Filters,
     since: Option<Timestamp>,
     until: Option<Timestamp>,
@@ -176,7 +199,11 @@ fn local_events(
     let live = BroadcastStream::new(live).filter_map(|event| async { event.ok() });
     let all = stream::iter(past).chain(live);
     let wanted = all.filter(move |event| std::future::ready(matches_filters(&filters, event)));
-    let lines = wanted.map(|event| {
+    let lines = wanted.map(move |mut event| {
+        if version >= EVENTS_ARE_JSON_LINES {
+            let event = Arc::make_mut(&mut event);
+            (event.status, event.id, event.from) = Default::default();
+        }
         let mut line = serde_json::to_vec(&*event)?;
         line.push(b'\n');
         Ok(Bytes::from(line))

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::Json;
-use axum::extract::State;
+use axum::extract::{Extension, State};
 use jiff::Timestamp;
 
 use super::pattern::Pattern;
@@ -11,12 +11,18 @@ use super::{Api, all, created, digests, select, tags};
 use crate::api::error::Error;
 use crate::api::filters::Filters;
 use crate::api::query::Params;
+use crate::api::version::{IMAGES_COUNT_CONTAINERS, Version};
 use crate::api::{Shared, runtime_error, types};
+use crate::runtime::Status;
 use crate::runtime::images::{Digest, ImageSummary, repository};
 
 pub(super) const FILTERS: &[&str] = &["before", "dangling", "label", "label!", "reference", "since", "until"];
 
-pub(in crate::api) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<types::ImageSummary>>, Error> {
+pub(in crate::api) async fn list(
+    State(api): Api,
+    Extension(version): Extension<Version>,
+    params: Params,
+) -> Result<Json<Vec<types::ImageSummary>>, Error> {
     let filters = params.filters(FILTERS)?;
     let images = all(&api).await?;
     let parts = params.flag("shared-size").then(|| parts(&images));
@@ -24,7 +30,16 @@ pub(in crate::api) async fn list(State(api): Api, params: Params) -> Result<Json
         Some(parts) => types::ImageSummary { shared_size: shared(image, parts), ..row },
         None => row,
     });
-    Ok(Json(rows.collect()))
+    let mut rows: Vec<_> = rows.collect();
+    if version >= IMAGES_COUNT_CONTAINERS {
+        let containers = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
+        rows.iter_mut().for_each(|row| row.containers = count(&containers, &row.id));
+    }
+    Ok(Json(rows))
+}
+
+fn count(containers: &[Status], image: &str) -> i64 {
+    containers.iter().filter(|one| one.image_id == image).count().try_into().unwrap_or(i64::MAX)
 }
 
 /// The matching images with their rows, newest first. A row has only the names that match `reference`.
@@ -67,8 +82,7 @@ pub(in crate::api) async fn used(api: &Shared) -> Result<(Vec<types::ImageSummar
     let containers = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
     let parts = parts(&images);
     let used = |image: &ImageSummary| {
-        let of = containers.iter().filter(|one| one.image_id == image.id.to_string()).count();
-        let counted = i64::try_from(of).unwrap_or(i64::MAX);
+        let counted = count(&containers, &image.id.to_string());
         let shared_size = shared(image, &parts);
         types::ImageSummary { containers: counted, shared_size, ..summary(image) }
     };

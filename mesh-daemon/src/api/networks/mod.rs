@@ -1,6 +1,7 @@
 //! `/networks`: the swarm's overlay networks, in dockerd's format.
 
 pub(super) mod local;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use serde_json::json;
 use super::error::{Code, Error};
 use super::filters::PRUNE;
 use super::query::Params;
-use super::version::{NETWORKS_REPORT_IPV4, Version};
+use super::version::{NETWORKS_REPORT_IPV4, NETWORKS_REPORT_USAGE, Version};
 use super::{LocalNodeState, Shared, body, convert, engine, find_object, types};
 use crate::model::cluster::Cluster;
 use crate::model::id::NetworkId;
@@ -98,6 +99,11 @@ pub(super) async fn inspect(
     let mut network = find(&api, &here, name, &params).await?;
     local::add_members(&api, &here, &mut network).await;
     for_version(&mut network, version);
+    if let Some(view) = api.store().ok().filter(|_| version >= NETWORKS_REPORT_USAGE).map(|store| store.view())
+        && let Some(stored) = network.id.parse().ok().and_then(|id| view.networks().get(id))
+    {
+        network.rest.insert("Status".to_owned(), usage::status(&view, stored));
+    }
     Ok(Json(network))
 }
 

@@ -4,6 +4,7 @@ mod auth;
 mod conflicts;
 mod data;
 mod defaults;
+mod ignored;
 pub(super) mod image;
 pub(super) mod name_generator;
 pub(super) mod previous;
@@ -136,6 +137,7 @@ fn warnings(api: &Shared, name: &str) -> Vec<String> {
         .chain(problems::shadowed([&service].into_iter(), &view))
         .chain(rejection::warning(&service, &view))
         .chain(data::warnings(&view, &service))
+        .chain(ignored::warnings(&convert::service(&service).spec, rejection::has_embedded_runtime(&view)))
         .collect()
 }
 
@@ -271,15 +273,25 @@ fn replace(
     conflicts::check(tx, Some(service.id), &spec)?;
     conflicts::check_ingress(tx, &spec)?;
     rejection::check(tx, &spec, Some(&service))?;
-    if spec != service.spec {
-        restart_job(&mut service, now);
+    restart_job(&mut service, now);
+    if service.spec.mode.is_job() && is_repeated(&service.spec, &spec) {
+        // Only a new spec is a new iteration. This one is not worth a rollback.
+        service.spec.task.force_update = service.spec.task.force_update.wrapping_add(1);
+    } else {
+        previous::set_spec(tx, &mut service, spec, now);
     }
-    previous::set_spec(tx, &mut service, spec, now);
     conflicts::check_size(&service)?;
     Ok(tx.update(service)?)
 }
 
-/// Every change of a job runs it again, also one of its credentials.
+/// Whether a client has sent the stored spec once more. Its own `ForceUpdate` is compared in the original text.
+fn is_repeated(stored: &ServiceSpec, sent: &ServiceSpec) -> bool {
+    let mut sent = sent.clone();
+    sent.task.force_update = stored.task.force_update;
+    sent == *stored
+}
+
+/// Every update of a job runs it again, also one that changes nothing.
 fn restart_job(service: &mut Service, now: jiff::Timestamp) {
     if let Some(job) = &mut service.job_status {
         *job = JobStatus { iteration: service.meta.version, last_execution: Some(now) };
@@ -288,6 +300,9 @@ fn restart_job(service: &mut Service, now: jiff::Timestamp) {
 
 fn roll_back(tx: &mut Tx, name: &str, version: Version, now: jiff::Timestamp) -> Result<(), Error> {
     let mut service = to_change(tx, name, version)?;
+    if let Some(why) = store::taken_over(tx, &service) {
+        return Err(Error::precondition(format!("{why}: roll that back or scale it to 0 first")));
+    }
     let Some(previous) = service.previous_spec.take() else {
         return Err(Error::precondition(format!("service {} does not have a previous spec", service.id)));
     };

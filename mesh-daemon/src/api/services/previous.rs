@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::api::error::Error;
-use crate::model::service::{Service, ServiceSpec, UpdateState};
+use crate::model::service::{Service, ServiceSpec, UpdateState, UpdateStatus};
 use crate::model::state::TaskState;
 use crate::model::task::{Task, TaskSpec};
 use crate::store::{Key, Tables, is_current};
@@ -19,11 +19,13 @@ pub(super) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, 
         && !has_worked(view, service, now);
     let before = std::mem::replace(&mut service.spec, spec);
     if settings(&before) != settings(&service.spec) {
+        // Swarm replaces the tasks for new ports, so clients wait for an update to complete. Here none may be outdated.
+        let has_new_ports = before.endpoint != service.spec.endpoint && !service.spec.mode.is_job();
         if !keeps_previous {
             service.previous_spec_version = Some(service.spec_version);
             service.previous_spec = Some(Box::new(before));
         }
-        service.update_status = None;
+        service.update_status = has_new_ports.then(|| UpdateStatus::begun(now));
     }
     // Any update resumes a paused one, and clients would take the outcome of an earlier one for its own.
     service

@@ -39,6 +39,11 @@ fn reason(view: &Tables, spec: &ServiceSpec) -> Option<String> {
     try_task(spec, node, find).err().map(|why| why.chars().take(MAX_REASON_LEN).collect())
 }
 
+/// Whether any node runs tasks without a Docker Engine.
+pub(super) fn has_embedded_runtime(view: &Tables) -> bool {
+    view.nodes().iter().filter_map(|node| node.description.as_ref()).any(|node| !has_engine(node))
+}
+
 fn has_engine(node: &NodeDescription) -> bool {
     node.engine.labels.get("mesh.runtime").is_some_and(|runtime| runtime.to_lowercase().starts_with("docker"))
 }
@@ -101,6 +106,8 @@ mod tests {
     fn specs_that_no_node_runs_are_recognised() {
         for (container, expected) in [
             (json!({"mounts": [{"source": "v-{{.Task.Slot}}", "target": "/a"}, {"target": "/b"}]}), ""),
+            (json!({"env": ["=1"]}), "has no name"),
+            (json!({"mounts": [{"kind": "bind", "source": "a", "target": "/a"}]}), "not an absolute path"),
             (json!({"cap_drop": ["NETRAW"]}), "unknown capability"),
             (json!({"ulimits": [{"name": "nofile", "soft": 9, "hard": 1}]}), "above the hard limit"),
             (json!({"mounts": [{"target": "/"}]}), "Mounts.Target"),

@@ -279,6 +279,7 @@ wire! {
         processes "Processes": Vec<Vec<String>>,
     }
     StatsResponse {
+        os_type "os_type"?: String,
         read "read": String,
         preread "preread": String,
         name "name": String,

@@ -1,20 +1,22 @@
 //! `/services/{id}/logs` and `/tasks/{id}/logs`: task logs, collected from the nodes that run the tasks.
 
+mod merge;
+mod task_log;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
-use axum::body::Bytes;
 use axum::extract::{Extension, Path, State};
 use axum::response::Response;
 use futures_util::StreamExt as _;
-use futures_util::stream::{self, BoxStream, SelectAll};
+use futures_util::stream::{self, BoxStream};
 use jiff::{SignedDuration, Timestamp};
 
+use self::merge::{Merge, Source};
 use super::error::Error;
 use super::query::Params;
-use super::stdcopy::{self as framing, Output};
+use super::stdcopy as framing;
 use super::version::Version;
 use super::{LogLine, LogOptions, Shared, find_object};
 use crate::model::id::{ServiceId, TaskId};
@@ -27,8 +29,6 @@ type Api = State<Arc<Shared>>;
 
 /// Maximum number of tasks that one request reads at a time; each needs a stream.
 const MAX_TASKS: usize = 1000;
-/// Delay before reopening a broken log stream.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) async fn of_service(
     State(api): Api,
@@ -46,7 +46,8 @@ pub(super) async fn of_service(
         tasks.sort_by_key(|task| std::cmp::Reverse(task.meta.created_at));
         tasks.truncate(MAX_TASKS);
     }
-    let streams: SelectAll<Lines> = tasks.iter().map(|task| request.lines(&api, task)).collect();
+    let mut streams = Merge::default();
+    tasks.iter().for_each(|task| streams.add(request.lines(&api, task)));
     let lines = if request.options.follow {
         let known = tasks.iter().map(|task| task.id).collect();
         // `tail` does not apply to tasks that start later.
@@ -55,7 +56,7 @@ pub(super) async fn of_service(
             ServiceLogFollower { api, request, service: service.id, known, streams, watch, is_removed: false };
         stream::unfold(following, ServiceLogFollower::next).boxed()
     } else {
-        streams.boxed()
+        stream::unfold(streams, async |mut streams| streams.next().await.map(|line| (line, streams))).boxed()
     };
     Ok(request.answer(lines, version, service.spec.task.container.tty))
 }
@@ -69,7 +70,8 @@ pub(super) async fn of_task(
     let request = LogRequest::of(&params, api.cluster.now())?;
     let view = api.view().await?;
     let task = find_object::find::<Task>(&view, &name)?;
-    Ok(request.answer(request.lines(&api, &task), version, task.spec.container.tty))
+    let lines = request.lines(&api, &task).filter_map(std::future::ready).boxed();
+    Ok(request.answer(lines, version, task.spec.container.tty))
 }
 
 /// Whether the task has progressed far enough to have a container.
@@ -91,67 +93,16 @@ impl LogRequest {
         Ok(Self { options: options(params, now)?, details, timestamps })
     }
 
-    /// The output of a task.
-    fn lines(&self, api: &Arc<Shared>, task: &Task) -> Lines {
-        let context = if self.details { context(task) } else { String::new() };
-        let (options, timestamps) = (self.options.clone(), self.timestamps);
-        let reading =
-            TaskLogReader { api: Arc::clone(api), task: task.id, options, output: None, is_unreachable: false };
-        stream::unfold(reading, TaskLogReader::next).map(move |line| format_line(&line, &context, timestamps)).boxed()
+    /// The output of a task, each line with its prefix.
+    fn lines(&self, api: &Arc<Shared>, task: &Task) -> Source {
+        let (context, timestamps) = (if self.details { context(task) } else { String::new() }, self.timestamps);
+        let prefixed = move |item: Option<LogLine>| item.map(|line| with_prefix(line, &context, timestamps));
+        task_log::read(api, task, &self.options).map(prefixed).boxed()
     }
 
     fn answer(&self, lines: Lines, version: Version, raw: bool) -> Response {
+        let lines = lines.map(|line| Ok::<_, io::Error>((line.output, line.bytes)));
         if self.details && !raw { framing::answer_lines(lines, version) } else { framing::answer(lines, version, raw) }
-    }
-}
-
-/// Reads the logs of one task. In follow mode it resumes after the last line when the node is reachable again.
-struct TaskLogReader {
-    api: Arc<Shared>,
-    task: TaskId,
-    options: LogOptions,
-    output: Option<BoxStream<'static, LogLine>>,
-    /// Whether the client has been notified that the node is unreachable.
-    is_unreachable: bool,
-}
-
-impl TaskLogReader {
-    async fn next(mut self) -> Option<(LogLine, Self)> {
-        loop {
-            if let Some(output) = &mut self.output
-                && let Some(line) = output.next().await
-            {
-                self.options.since = line.at.checked_add(SignedDuration::from_nanos(1)).ok();
-                self.options.tail = None;
-                return Some((line, self));
-            }
-            if self.output.is_some() || self.is_unreachable {
-                // The stream has ended or failed.
-                self.output = None;
-                if !self.may_log_more() {
-                    return None;
-                }
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-            match self.api.cluster.logs(self.task, self.options.clone()).await {
-                Ok(output) => (self.output, self.is_unreachable) = (Some(output), false),
-                // Report the error as a log line of this task, so that the logs of other nodes keep flowing.
-                Err(error) if !self.is_unreachable => {
-                    self.is_unreachable = true;
-                    let (at, bytes) = (self.api.cluster.now(), format!("{error}\n").into());
-                    return Some((LogLine { at, output: Output::Stderr, bytes }, self));
-                }
-                Err(_) => {}
-            }
-        }
-    }
-
-    /// Whether the logs are followed and the task may still write.
-    fn may_log_more(&self) -> bool {
-        let task = self.api.store().ok().and_then(|store| store.view().tasks().get(self.task).cloned());
-        let may_write =
-            |task: &Arc<Task>| !task.status.state.is_terminal() && task.desired_state <= TaskState::Complete;
-        self.options.follow && task.as_ref().is_some_and(may_write)
     }
 }
 
@@ -161,16 +112,16 @@ struct ServiceLogFollower {
     request: LogRequest,
     service: ServiceId,
     known: BTreeSet<TaskId>,
-    streams: SelectAll<Lines>,
+    streams: Merge,
     watch: Watch,
     is_removed: bool,
 }
 
 impl ServiceLogFollower {
-    async fn next(mut self) -> Option<(io::Result<(Output, Bytes)>, Self)> {
-        while !(self.is_removed && self.streams.is_empty()) {
+    async fn next(mut self) -> Option<(LogLine, Self)> {
+        while !(self.is_removed && self.streams.sources() == 0) {
             let watch_event = tokio::select! {
-                line = self.streams.next(), if !self.streams.is_empty() => match line {
+                line = self.streams.next(), if self.streams.sources() > 0 => match line {
                     Some(line) => return Some((line, self)),
                     None => continue,
                 },
@@ -198,8 +149,8 @@ impl ServiceLogFollower {
     fn refresh(&mut self, view: &View) {
         self.is_removed = view.services().get(self.service).is_none();
         for task in view.tasks().by_key(Key::Service(self.service)).filter(|task| may_have_logs(task)) {
-            if self.streams.len() < MAX_TASKS && self.known.insert(task.id) {
-                self.streams.push(self.request.lines(&self.api, task));
+            if self.streams.sources() < MAX_TASKS && self.known.insert(task.id) {
+                self.streams.add(self.request.lines(&self.api, task));
             }
         }
     }
@@ -248,7 +199,7 @@ pub(super) fn instant(text: &str, now: Timestamp) -> Result<Timestamp, Error> {
     now.checked_sub(ago).map_err(|_| invalid())
 }
 
-type Lines = BoxStream<'static, Result<(Output, Bytes), io::Error>>;
+type Lines = BoxStream<'static, LogLine>;
 
 /// The log details by which the CLI attributes a line to its task and node.
 fn context(task: &Task) -> String {
@@ -262,12 +213,12 @@ fn context(task: &Task) -> String {
 }
 
 /// Prefixes a line with its timestamp and details.
-fn format_line(line: &LogLine, context: &str, timestamps: bool) -> Result<(Output, Bytes), io::Error> {
+fn with_prefix(line: LogLine, context: &str, timestamps: bool) -> LogLine {
     if context.is_empty() && !timestamps {
-        return Ok((line.output, line.bytes.clone()));
+        return line;
     }
     let time = if timestamps { format!("{} ", nine_digits(line.at)) } else { String::new() };
-    Ok((line.output, [time.as_bytes(), context.as_bytes(), &line.bytes].concat().into()))
+    LogLine { bytes: [time.as_bytes(), context.as_bytes(), &line.bytes].concat().into(), ..line }
 }
 
 /// Times of log lines always have nine digits after the point.

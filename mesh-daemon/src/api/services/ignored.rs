@@ -1,0 +1,97 @@
+//! Warns of the parts of a spec that have no effect. They are not refused, because stacks that work have them.
+
+use std::net::IpAddr;
+
+use serde_json::Value;
+
+use crate::api::types::{ContainerSpec, Mount, Rest, ServiceSpec, TaskSpec};
+use crate::model::container::HOST_GATEWAY;
+
+/// The log options that the embedded runtime follows. It never blocks a task, whatever the mode.
+const LOG_OPTIONS: [&str; 4] = ["max-size", "max-file", "mode", "max-buffer-size"];
+/// Maximum number of warnings, and of the characters that one quotes.
+const MAX_WARNINGS: usize = 20;
+const MAX_QUOTED_LEN: usize = 100;
+
+/// `is_embedded`: whether a node with the embedded runtime may get its tasks.
+pub(super) fn warnings(spec: &ServiceSpec, is_embedded: bool) -> Vec<String> {
+    let task = &spec.task_template;
+    let mut found = unknown("", &spec.rest, &[]);
+    found.extend(of_task(task));
+    found.extend(task.container_spec.iter().flat_map(of_container));
+    for network in task.networks.iter().chain(&spec.networks).filter(|network| !network.driver_opts.is_empty()) {
+        found.push(format!("DriverOpts of network {} has no effect", quoted(&network.target)));
+    }
+    let driver = task.log_driver.as_ref().filter(|it| is_embedded && ["", "json-file", "local"].contains(&&*it.name));
+    for option in driver.iter().flat_map(|it| it.options.keys()).filter(|name| !LOG_OPTIONS.contains(&name.as_str())) {
+        found.push(format!("log option {} has no effect without `--runtime docker`", quoted(option)));
+    }
+    found.into_iter().take(MAX_WARNINGS).map(|text| format!("WARNING: service {}: {text}", spec.name)).collect()
+}
+
+fn of_task(task: &TaskSpec) -> Vec<String> {
+    let mut found = unknown("TaskTemplate.", &task.rest, &[]);
+    if let Some(resources) = &task.resources {
+        found.extend(unknown("Resources.", &resources.rest, &["SwapBytes", "MemorySwappiness"]));
+        let has_limit = resources.limits.as_ref().is_some_and(|limits| limits.memory_bytes > 0);
+        if !has_limit && resources.rest.get("SwapBytes").is_some_and(|bytes| !bytes.is_null()) {
+            found.push("Resources.SwapBytes has no effect without a memory limit".to_owned());
+        }
+    }
+    found
+}
+
+fn of_container(container: &ContainerSpec) -> Vec<String> {
+    let mut found = unknown("ContainerSpec.", &container.rest, &[]);
+    found.extend(container.mounts.iter().flat_map(of_mount));
+    if container.env.iter().any(String::is_empty) {
+        found.push("an empty entry of Env has no effect".to_owned());
+    }
+    for line in &container.hosts {
+        let address = line.trim().split_once(char::is_whitespace).map(|(address, _)| address);
+        if !address.is_some_and(|address| address == HOST_GATEWAY || address.parse::<IpAddr>().is_ok()) {
+            found.push(format!("{} in Hosts has no effect: write an address, then its names", quoted(line)));
+        }
+    }
+    found
+}
+
+fn of_mount(mount: &Mount) -> Vec<String> {
+    let kind = if mount.kind.is_empty() { "volume" } else { &mount.kind };
+    let options = [
+        ("bind", "BindOptions", mount.bind_options.is_some()),
+        ("volume", "VolumeOptions", mount.volume_options.is_some()),
+        ("tmpfs", "TmpfsOptions", mount.tmpfs_options.is_some()),
+    ];
+    let foreign = options.into_iter().filter(|(of, _, is_set)| *is_set && *of != kind);
+    let foreign =
+        foreign.map(|(_, name, _)| format!("{name} has no effect on the {kind} mount at {}", quoted(&mount.target)));
+    foreign.chain(unknown("Mounts.", &mount.rest, &[])).collect()
+}
+
+/// Clients send the zero values of fields that are newer than the version in use.
+fn unknown(path: &str, rest: &Rest, known: &[&str]) -> Vec<String> {
+    let is_zero = |value: &Value| ["null", "false", "0", "\"\"", "[]", "{}"].contains(&value.to_string().as_str());
+    let set = rest.iter().filter(|(name, value)| !known.contains(&name.as_str()) && !is_zero(value));
+    set.map(|(name, _)| format!("the unknown field {} has no effect", quoted(&format!("{path}{name}")))).collect()
+}
+
+fn quoted(text: &str) -> String {
+    format!("{:?}", text.chars().take(MAX_QUOTED_LEN).collect::<String>())
+}
+
+#[test]
+fn what_has_no_effect_is_named() {
+    use serde_json::json;
+    for (task, expected) in [
+        (json!({"ContainerSpec": {"Hosts": ["::1 a b", "host-gateway c"], "New": false}, "Runtime": ""}), ""),
+        (json!({"ContainerSpec": {"Privileged": true}}), "\"ContainerSpec.Privileged\""),
+        (json!({"ContainerSpec": {"Hosts": ["db 192.0.2.9"]}}), "\"db 192.0.2.9\" in Hosts"),
+        (json!({"ContainerSpec": {"Mounts": [{"Target": "/a", "BindOptions": {}}]}}), "BindOptions"),
+        (json!({"Resources": {"SwapBytes": 0}}), "without a memory limit"),
+        (json!({"LogDriver": {"Options": {"max-size": "1m", "tag": "a"}}}), "log option \"tag\""),
+    ] {
+        let all = warnings(&serde_json::from_value(json!({"TaskTemplate": task})).unwrap(), true);
+        assert!(all.len() == usize::from(!expected.is_empty()) && all.concat().contains(expected), "{all:?}");
+    }
+}
