@@ -13,6 +13,9 @@ use crate::topology::{Host, Plan, Testbed};
 /// Time for it to start, and to end.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// What it sees as /etc/resolv.conf.
+pub const RESOLV_CONF: &str = "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n";
+
 /// A running engine; it ends, and its containers with it, when this is dropped.
 pub struct Dockerd {
     process: Option<Proc>,
@@ -38,7 +41,7 @@ impl Dockerd {
     pub fn start_on(host: &Host) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("mesh-dockerd-").tempdir()?;
         let path = |name: &str| folder.path().join(name).display().to_string();
-        std::fs::write(folder.path().join("resolv.conf"), "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n")?;
+        std::fs::write(folder.path().join("resolv.conf"), RESOLV_CONF)?;
         let script = format!(
             "hostname {} && mount --bind {} /etc/resolv.conf && exec dockerd --data-root {} --exec-root {} --pidfile {} --host unix://{}",
             host.name,

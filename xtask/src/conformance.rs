@@ -11,17 +11,20 @@ pub(crate) struct Conformance {}
 
 impl Conformance {
     pub(crate) fn run(self) -> Result<()> {
-        if !Uid::effective().is_root() {
-            bail!("nodes are network namespaces: `sudo -E env PATH=\"$PATH\" cargo xtask conformance`");
-        }
-        setup::ensure(setup::Purpose::Test)?;
-        let mut build = command::cargo();
-        build.args(["build", "--quiet", "-p", "mesh-daemon", "-p", "mesh-tests", "--bins"]);
-        command::run(&mut build)?;
-        let _bpffs = bpffs::ensure()?;
-        let programs = workspace::target().join("debug");
-        let mut conformance = command::program(programs.join("conformance"));
-        conformance.env("MESH_BIN_DIR", &programs);
-        command::run(&mut conformance)
+        run_beside_docker("conformance", &[])
     }
+}
+
+/// Builds and runs the test program of the task with this name.
+pub(crate) fn run_beside_docker(name: &str, arguments: &[String]) -> Result<()> {
+    if !Uid::effective().is_root() {
+        bail!("nodes are network namespaces: `sudo -E env PATH=\"$PATH\" cargo xtask {name}`");
+    }
+    setup::ensure(setup::Purpose::Test)?;
+    let mut build = command::cargo();
+    build.args(["build", "--quiet", "-p", "mesh-daemon", "-p", "mesh-tests", "--bins"]);
+    command::run(&mut build)?;
+    let _bpffs = bpffs::ensure()?;
+    let programs = workspace::target().join("debug");
+    command::run(command::program(programs.join(name)).args(arguments).env("MESH_BIN_DIR", &programs))
 }

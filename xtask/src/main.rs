@@ -23,6 +23,7 @@ mod setup;
 mod steps;
 mod test;
 mod tidy;
+mod twin;
 mod workspace;
 
 use clap::Parser;
@@ -50,6 +51,8 @@ enum Command {
     Kernel(kernel::Kernel),
     /// Compare the docker CLI's output on real nodes with its output on Docker Swarm.
     Conformance(conformance::Conformance),
+    /// Compare what generated services see on a real node with what they see on Docker Swarm.
+    Twin(twin::Twin),
     /// Run the benchmarks and write docs/bench.
     Bench(bench::Bench),
     /// Run the static checks, then all tests, as CI does.
@@ -72,6 +75,7 @@ impl Command {
             Self::Test(command) => command.run(),
             Self::Kernel(command) => command.run(),
             Self::Conformance(command) => command.run(),
+            Self::Twin(command) => command.run(),
             Self::Bench(command) => command.run(),
             Self::Ci(command) => command.run(),
             Self::Tidy(command) => command.run(),

@@ -23,6 +23,7 @@ mod membership;
 mod memory;
 mod meshctl;
 mod multihoming;
+mod parity;
 mod problems;
 mod reboot;
 mod recovery;
