@@ -108,7 +108,7 @@ struct NodeArgs {
     /// the file system).
     #[arg(long, value_name = "BYTES")]
     log_limit: Option<u64>,
-    /// Set parent cgroup for all containers, such as /mesh.slice for systemd's slice of that name (default: /mesh).
+    /// Set parent cgroup for all containers of the embedded runtime, such as /mesh.slice for systemd's slice of that name (default: /mesh).
     #[arg(long, value_name = "PATH", value_parser = cgroup_path)]
     cgroup_parent: Option<String>,
     /// Advertise user-defined resource, as KIND=NUMBER or KIND=NAME (repeatable).

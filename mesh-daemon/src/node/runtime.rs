@@ -129,6 +129,9 @@ pub(super) async fn open(
             if !choice.registries.mirrors.is_empty() {
                 tracing::warn!("runtime: ignoring --registry-mirror: the engine pulls images, so set it there");
             }
+            if choice.cgroup_parent.is_some() {
+                tracing::warn!("runtime: ignoring --cgroup-parent: the engine makes the cgroups, so set it there");
+            }
             let host = &choice.docker_host;
             let socket = host.strip_prefix("unix://").ok_or_else(|| NodeError::DockerHost(host.clone()))?;
             let socket = PathBuf::from(socket);

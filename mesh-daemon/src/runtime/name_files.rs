@@ -23,9 +23,14 @@ pub(super) fn hosts(container: &Container, hostname: &str) -> String {
     let first =
         of_host.map_or(LOCALHOST_LINES.to_owned(), |text| format!("{}\n", String::from_utf8_lossy(&text).trim_end()));
     let extra = extra_hosts(container).map(|(address, names)| format!("{address}\t{names}\n"));
-    let short = hostname.split_once('.').map(|(short, _)| format!(" {short}")).unwrap_or_default();
-    let own = container.addresses.iter().map(|address| format!("{address}\t{hostname}{short}\n"));
+    let own = own_hosts(container, hostname).map(|(address, names)| format!("{address}\t{names}\n"));
     [first].into_iter().chain(extra).chain(own).collect()
+}
+
+/// The container's addresses, each with its host name in the long and the short form.
+pub(super) fn own_hosts(container: &Container, hostname: &str) -> impl Iterator<Item = (String, String)> {
+    let names = hostname.split_once('.').map_or(hostname.to_owned(), |(short, _)| format!("{hostname} {short}"));
+    container.addresses.iter().map(move |address| (address.to_string(), names.clone()))
 }
 
 /// The address and the names of each hosts line of the spec.

@@ -98,6 +98,18 @@ fn a_node_changes_its_runtime_only_without_running_tasks() {
     nodes.nodes[0].start_with_engine(Some(engine.socket.clone())).unwrap();
     nodes.until("the manager is back", |nodes| nodes.docker(0, &["service", "ls"]).map(|_| true)).unwrap();
     super::slots::check_takeover(&mut nodes);
+    let job =
+        "service create -d -q --name job --mode replicated-job --restart-condition none --network net --entrypoint sh";
+    let script = "grep -qw a /etc/hosts && sleep $((SLOT - 1))";
+    let options = "--replicas 2 -e SLOT={{.Task.Slot}} --hostname a.test --health-cmd true";
+    let job = job.split(' ').chain(options.split(' ')).chain([IMAGE, "-c", script]);
+    nodes.docker(0, &["network", "create", "-d", "overlay", "net"]).unwrap();
+    nodes.docker(0, &job.collect::<Vec<_>>()).unwrap();
+    nodes
+        .until("the job is complete", |nodes| {
+            Ok(nodes.docker(0, &["service", "ps", "job"])?.matches("Complete").count() == 4)
+        })
+        .unwrap();
 
     nodes.nodes[0].terminate().unwrap();
     drop(engine);

@@ -16,6 +16,9 @@ use crate::model::task::Task;
 use crate::report::chain;
 use crate::runtime::netns;
 
+/// How long an engine may take to notice the exit of a process.
+const EXIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// Fails if a process of the host has one of the task's ports. Those of other tasks may be free by its start.
 pub(super) async fn check_ports(shared: &Shared, task: &Task) -> Result<(), String> {
     let is_held = |port: &&Port| {
@@ -65,9 +68,16 @@ impl TaskRunner {
         space: Option<PathBuf>,
     ) -> Result<(), TaskOutcome> {
         match self.attach_networks(assigned, space).await {
+            // A short program has taken its namespace with it. The next `wait` reports its exit.
+            Err(_) if self.has_exited().await => Ok(()),
             Err(end) => Err(self.stop(end).await),
             Ok(()) => Ok(()),
         }
+    }
+
+    async fn has_exited(&self) -> bool {
+        let Some(container) = &self.container else { return false };
+        tokio::time::timeout(EXIT_TIMEOUT, self.shared.runtime.wait(container)).await.is_ok_and(|exit| exit.is_ok())
     }
 
     /// Creates the task's veths and publishes them to the data path.

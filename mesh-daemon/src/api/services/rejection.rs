@@ -106,6 +106,10 @@ mod tests {
     fn specs_that_no_node_runs_are_recognised() {
         for (container, expected) in [
             (json!({"mounts": [{"source": "v-{{.Task.Slot}}", "target": "/a"}, {"target": "/b"}]}), ""),
+            (json!({"sysctls": {"net/core/somaxconn": "1", "vm.max_map_count": "1"}}), "vm.max_map_count is one for"),
+            (json!({"hostname": "{{.Task.ID}}.{{.Node.ID}}.long.example.org"}), "longer than 64 bytes"),
+            (json!({"oom_score_adj": 2000}), "not from -1000 to 1000"),
+            (json!({"isolation": "hyperv"}), "not supported on Linux"),
             (json!({"env": ["=1"]}), "has no name"),
             (json!({"mounts": [{"kind": "bind", "source": "a", "target": "/a"}]}), "not an absolute path"),
             (json!({"cap_drop": ["NETRAW"]}), "unknown capability"),

@@ -27,6 +27,8 @@ pub(super) fn status(id: ContainerId, response: ContainerInspectResponse) -> Sta
         None | Some(HealthStatusEnum::EMPTY | HealthStatusEnum::NONE) => Health::None,
         Some(HealthStatusEnum::STARTING) => Health::Starting,
         Some(HealthStatusEnum::HEALTHY) => Health::Healthy,
+        // The engine calls every container unhealthy that has exited, however it has.
+        Some(HealthStatusEnum::UNHEALTHY) if state.running != Some(true) => Health::Starting,
         Some(HealthStatusEnum::UNHEALTHY) => {
             let last = state.health.as_ref().and_then(|health| health.log.as_ref()?.last()?.output.clone());
             Health::Unhealthy { output: last.unwrap_or_default() }

@@ -130,6 +130,11 @@ impl DockerRuntime {
     }
 
     async fn create(&self, container: &Container) -> Result<ContainerId, RuntimeError> {
+        let has_subpath = container.spec.mounts.iter().flat_map(|it| &it.volume).any(|it| !it.subpath.is_empty());
+        if has_subpath && self.docker.client_version().minor_version < 45 {
+            let why = "this node's engine would mount the whole volume: install Docker 26 or newer";
+            return Err(RuntimeError::spec("Mounts.VolumeOptions.Subpath", why));
+        }
         let (memory, placed) = self.describe_files(container)?;
         files::create_placeholders(placed.iter().map(|file| &file.source))?;
         let mut body = to_engine::create(container, &placed, self.api.as_ref())?;

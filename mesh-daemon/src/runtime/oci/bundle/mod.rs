@@ -34,6 +34,11 @@ const MASKED: &[&str] = &[
     "/sys/firmware",
     "/sys/devices/virtual/powercap",
 ];
+/// `HOST_NAME_MAX`.
+const MAX_HOSTNAME_BYTES: usize = 64;
+/// The beginnings of the sysctls that a namespace has for itself.
+const NAMESPACED: &[&str] =
+    &["net.", "fs.mqueue.", "kernel.msg", "kernel.sem", "kernel.shm", "kernel.domainname", "user."];
 const READ_ONLY: &[&str] = &["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
 /// A bind mount from the host.
@@ -208,10 +213,26 @@ fn mounts(parts: &SpecInputs<'_>) -> Result<Vec<Value>, RuntimeError> {
     Ok(mounts)
 }
 
-/// Checks variables, capabilities and ulimits without generating a bundle. A Docker Engine refuses the same values.
+/// Checks what the kernel would refuse, without generating a bundle. A Docker Engine refuses the same values.
 pub(crate) fn check_process(spec: &ContainerSpec) -> Result<(), RuntimeError> {
     if spec.env.iter().any(|variable| variable.starts_with('=')) {
         return Err(RuntimeError::spec("Env", "a variable has no name"));
+    }
+    if spec.hostname.len() > MAX_HOSTNAME_BYTES {
+        return Err(RuntimeError::spec(
+            "Hostname",
+            format!("\"{}\" is longer than {MAX_HOSTNAME_BYTES} bytes", spec.hostname),
+        ));
+    }
+    if !(-1000..=1000).contains(&spec.oom_score_adj) {
+        return Err(RuntimeError::spec("OomScoreAdj", format!("{} is not from -1000 to 1000", spec.oom_score_adj)));
+    }
+    if !matches!(spec.isolation.to_lowercase().as_str(), "" | "default") {
+        return Err(RuntimeError::spec("Isolation", format!("\"{}\" is not supported on Linux", spec.isolation)));
+    }
+    let is_namespaced = |name: &str| NAMESPACED.iter().any(|prefix| name.replace('/', ".").starts_with(prefix));
+    if let Some(name) = spec.sysctls.keys().find(|name| !is_namespaced(name)) {
+        return Err(RuntimeError::spec("Sysctls", format!("{name} is one for the whole host: set it on the nodes")));
     }
     capabilities::of(&spec.cap_add, &spec.cap_drop, &[])?;
     resources::rlimits(&spec.ulimits).map(drop)
