@@ -114,11 +114,12 @@ impl Context<'_> {
         Action::Create(task)
     }
 
-    /// Whether a slot has a live task, or a terminal one that must not be restarted.
+    /// Whether a slot has a live task, or one that must not be restarted.
     fn is_filled(&self, service: &Service, slot: &Slot) -> bool {
         let ended = slot.newest().is_some_and(|task| {
+            // One that still runs was on a lost node, where it may have done its work.
             task.desired_state == TaskState::Shutdown
-                && task.status.state.is_terminal()
+                && (task.status.state.is_terminal() || task.status.state == TaskState::Running)
                 && task.status.state != TaskState::Shutdown
                 && restart::is_given_up(service, task)
         });

@@ -2,6 +2,7 @@
 
 use crate::model::cluster::Cluster;
 use crate::model::id::ClusterId;
+use crate::model::node::NodeState;
 use crate::model::service::ServiceMode;
 use crate::model::state::TaskState;
 use crate::model::task::RestartCondition;
@@ -36,6 +37,19 @@ fn a_task_that_must_not_restart_has_one_attempt() {
         let only = world.tasks()[0].id;
         assert!(world.log.iter().all(|(task, _)| *task == only), "{mode:?}");
     }
+}
+
+#[test]
+fn a_task_that_must_not_restart_does_not_run_again_because_its_node_was_away() {
+    let mut world = Fixture { stops_hang: true, ..Fixture::new(2) };
+    world.with_service(|spec| spec.task.restart.condition = RestartCondition::None);
+    let only = world.running().remove(0);
+    for state in [NodeState::Down, NodeState::Ready] {
+        world.on_node(only.node_id.unwrap().to_u128(), |node| node.status.state = state);
+    }
+    world.end(only.id, TaskState::Complete);
+    world.pass_time(6.0);
+    assert_eq!(world.tasks().len(), 1);
 }
 
 #[test]
