@@ -4,6 +4,7 @@
 //! name, such as `db.1`, so the rule also holds between a removed service and a new one with its name. A stopping task
 //! also holds up all that write to its [`Places`], unless its own service goes on using them here: then they are shared
 //! on purpose. So does a running task whose service has left a place, where the managers cannot see that it is the same.
+//! Exclusive services share no place at all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileTypeExt as _;
@@ -39,6 +40,8 @@ struct Occupants {
     left: BTreeSet<TaskId>,
     /// The service of each wanted task, and its places as the spec spells them. Empty while none is left behind.
     spelt: BTreeMap<TaskId, (Option<ServiceId>, Places)>,
+    /// The service of each [exclusive](Task::is_exclusive) task, wanted or not.
+    exclusive: BTreeMap<TaskId, Option<ServiceId>>,
 }
 
 impl Occupants {
@@ -54,7 +57,20 @@ impl Occupants {
         };
         let is_there =
             |other: &&TaskId| is_hidden(other) && self.slots.get(other).is_some_and(|(_, its)| its.overlap(places));
-        found.map(|(other, _)| other).or_else(|| self.left.iter().find(is_there)).copied()
+        found
+            .map(|(other, _)| other)
+            .or_else(|| self.left.iter().find(is_there))
+            .copied()
+            .or_else(|| self.rivals(task, places).next())
+    }
+
+    /// The tasks of other exclusive services that write to a place of this exclusive task.
+    fn rivals(&self, task: TaskId, places: &Places) -> impl Iterator<Item = TaskId> {
+        let own = self.exclusive.get(&task);
+        let others = self.exclusive.iter().filter(move |(_, service)| own.is_some_and(|own| own != *service));
+        others
+            .map(|(other, _)| *other)
+            .filter(|other| self.slots.get(other).is_some_and(|(_, its)| its.overlap(places)))
     }
 }
 
@@ -103,6 +119,8 @@ impl Slots {
             occupants.left = wanted().filter(|task| task.is_left_behind).map(|task| task.id).collect();
             let spelt = wanted().map(|task| (task.id, (task.service_id, task.spec.container.places())));
             occupants.spelt = if occupants.left.is_empty() { BTreeMap::new() } else { spelt.collect() };
+            occupants.exclusive =
+                all().filter(|task| task.is_exclusive()).map(|task| (task.id, task.service_id)).collect();
             occupants.carried_on = all().filter(|task| uses.contains(&use_of(task))).map(|task| task.id).collect();
         });
     }
@@ -128,6 +146,13 @@ impl Slots {
             // Cannot fail: `self` owns the sender.
             let _changed = changes.changed().await;
         }
+    }
+
+    /// The slot of a task that keeps this one out, and that nothing is about to stop.
+    pub(super) fn lasting_rival(&self, task: TaskId, places: &Places) -> Option<String> {
+        let all = self.0.borrow();
+        let rival = all.rivals(task, places).find(|other| all.wanted.contains(other) && !all.left.contains(other))?;
+        all.slots.get(&rival).map(|(slot, _)| slot.clone())
     }
 
     /// Records that a task has no processes.

@@ -3,7 +3,7 @@
 //! The orchestrator records homes, and the scheduler returns tasks to them. A home outlives the slot's tasks, and for
 //! a while its service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +12,7 @@ use super::container::{ContainerSpec, Mount, MountKind};
 use super::id::NodeId;
 use super::meta::Version;
 use super::service::{Service, ServiceSpec};
+use super::task::Task;
 
 /// Service label that selects the [`Policy`].
 pub const VOLUMES_LABEL: &str = "mesh.volumes";
@@ -52,6 +53,9 @@ pub struct Home {
 pub struct FormerHomes {
     service: String,
     volumes: Vec<String>,
+    /// Whether it could write to a named volume. A tool that only reads may have run anywhere.
+    #[serde(default)]
+    wrote: bool,
     homes: BTreeMap<u64, Home>,
 }
 
@@ -127,6 +131,20 @@ impl Service {
     }
 }
 
+/// Whether a mount's source is a volume that has this name for every service.
+#[must_use]
+pub fn is_named_alike(source: &str) -> bool {
+    !source.starts_with('/') && !source.contains(".Service.")
+}
+
+impl Task {
+    /// Whether its service has said that it keeps data. Two such services never write to one place on a node at the same time.
+    #[must_use]
+    pub fn is_exclusive(&self) -> bool {
+        self.service_labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "wait")
+    }
+}
+
 /// Of the volumes with a device only a bound directory is local. A share or a disk has the data on any node that can
 /// mount it, and a tmpfs keeps none.
 fn is_local_volume(mount: &Mount) -> bool {
@@ -152,42 +170,55 @@ impl Cluster {
         let service = removed.spec.annotations.name.clone();
         let volumes = removed.spec.data_sources().map(str::to_owned).collect();
         self.former_homes.retain(|former| former.service != service);
-        self.former_homes.push(FormerHomes { service, volumes, homes: removed.homes.clone() });
+        let wrote = removed.spec.task.container.mounts.iter().any(|mount| mount.is_passed_on() && !mount.read_only);
+        self.former_homes.push(FormerHomes { service, volumes, wrote, homes: removed.homes.clone() });
         while self.former_homes.iter().map(|former| former.homes.len() as u64).sum::<u64>() > MAX_HOMES {
             self.former_homes.remove(0);
         }
     }
 
-    /// The homes of a removed service with this name and one of these volumes, or else of the last with one of these named volumes.
+    /// The homes of the last removed service that had this name and one of these volumes, or wrote to just these named volumes.
     #[must_use]
     pub fn former_homes(&self, spec: &ServiceSpec) -> BTreeMap<u64, Home> {
         let has = |former: &FormerHomes, source: &str| former.volumes.iter().any(|had| had == source);
         let is_same = |former: &&FormerHomes| {
             former.service == spec.annotations.name && spec.data_sources().any(|source| has(former, source))
         };
-        let is_renamed = |former: &&FormerHomes| {
-            spec.data_sources().any(|name| !name.starts_with('/') && !name.contains(".Service.") && has(former, name))
+        let named: BTreeSet<_> = spec.data_sources().filter(|source| is_named_alike(source)).collect();
+        let is_renamed = |former: &FormerHomes| {
+            let had = former.volumes.iter().map(String::as_str).filter(|source| is_named_alike(source));
+            former.wrote && !named.is_empty() && had.collect::<BTreeSet<_>>() == named
         };
-        let found = self.former_homes.iter().find(is_same).or_else(|| self.former_homes.iter().rfind(is_renamed));
-        found.map(|former| former.homes.clone()).unwrap_or_default()
+        let last = self.former_homes.iter().rfind(|former| is_same(former) || is_renamed(former));
+        last.map(|former| former.homes.clone()).unwrap_or_default()
     }
 }
 
 #[test]
-fn a_renamed_service_finds_the_home_of_its_volume() {
-    let spec = |name: &str, source: &str| {
-        let mut spec = ServiceSpec::default();
-        spec.annotations.name = name.to_owned();
-        spec.task.container.mounts = vec![Mount { source: source.to_owned(), ..Mount::default() }];
+fn a_renamed_service_finds_the_home_of_its_volumes() {
+    // A service is its name and volumes, of which `ro` is read-only. The nth that was removed ran on node n.
+    let spec = |line: &str| {
+        let (mut spec, mut words) = (ServiceSpec::default(), line.split(' '));
+        spec.annotations.name = words.next().unwrap().to_owned();
+        let mount = |source: &str| Mount { source: source.to_owned(), read_only: source == "ro", ..Mount::default() };
+        spec.task.container.mounts = words.map(mount).collect();
         spec
     };
-    for (before, after, is_found) in
-        [("data", "data", true), ("data", "other", false), ("{{.Service.Name}}", "{{.Service.Name}}", false)]
-    {
-        let mut removed = Service::new(super::id::ServiceId::from_u128(1), spec("db", before));
-        removed.homes.insert(1, Home::after(None, NodeId::from_u128(1), "node1", Version::default()));
+    for (removed, created, expected) in [
+        (&["db data"][..], "pg data", Some(0)),
+        (&["db data", "pg data"], "db data", Some(1)),
+        (&["db data dumps", "tool dumps"], "pg data dumps", Some(0)),
+        (&["tool dumps"], "pg data dumps", None),
+        (&["tool ro"], "pg ro", None),
+        (&["db {{.Service.Name}}"], "pg {{.Service.Name}}", None),
+    ] {
         let mut cluster = Cluster::new(super::id::ClusterId::from_u128(1));
-        cluster.keep_homes(&removed);
-        assert_eq!(cluster.former_homes(&spec("pg", after)) == removed.homes, is_found, "{before} {after}");
+        for (node, line) in (0..).zip(removed) {
+            let mut service = Service::new(super::id::ServiceId::from_u128(1), spec(line));
+            service.homes.insert(1, Home::after(None, NodeId::from_u128(node), "node", Version::default()));
+            cluster.keep_homes(&service);
+        }
+        let found = cluster.former_homes(&spec(created)).get(&1).map(|home| home.node.to_u128());
+        assert_eq!(found, expected, "{removed:?} {created}");
     }
 }

@@ -21,7 +21,6 @@ mod retry;
 mod snapshot;
 mod state;
 mod table;
-mod takeover;
 #[cfg(test)]
 mod tests;
 mod tx;
@@ -42,7 +41,6 @@ pub use replica::Replica;
 pub use snapshot::SnapshotError;
 pub use state::Tables;
 pub use table::Table;
-pub use takeover::taken_over;
 pub use tx::Tx;
 pub use up_to_date::{is_current, node_matches, template};
 pub use watch::{Event, Transaction, Watch, WatchEvent};

@@ -119,6 +119,37 @@ pub(super) fn check_takeover(nodes: &mut Nodes) {
 }
 
 #[test]
+fn two_services_that_keep_data_never_write_to_one_directory() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let [out, own] = ["out", "own"].map(|name| nodes.bed.folder(name).unwrap());
+    let says = |service: &str, text: &str| {
+        nodes
+            .until(text, |nodes| Ok(docker(nodes, &format!("service ps --no-trunc {service}")).contains(text)))
+            .unwrap()
+    };
+    for (name, folder) in [("db", &out), ("other", &own)] {
+        create(&nodes, &format!("--name {name} --label mesh.volumes=wait"), folder, SLOW_TO_STOP);
+        assert_log(&nodes, folder, "start");
+    }
+    let bind = |folder: &Path| format!("service update -d -q --mount-add type=bind,src={},dst=/out", folder.display());
+    docker(&nodes, &format!("{} other", bind(&out)));
+    says("other", "db.1 writes to one of its volumes");
+    assert_log(&nodes, &own, "start");
+    docker(&nodes, "service rm other");
+
+    // A deployment creates the heir before it moves the database, which then rolls back.
+    create(&nodes, "--name heir --label mesh.volumes=wait", &out, SLOW_TO_STOP);
+    says("heir", "waits for task");
+    docker(&nodes, &format!("{} db", bind(&own)));
+    assert_log(&nodes, &out, "start end start");
+    nodes.until_running(0, "db", 1).unwrap();
+    docker(&nodes, "service rollback -d db");
+    says("db", "heir.1 writes to one of its volumes");
+    assert_log(&nodes, &out, "start end start");
+}
+
+#[test]
 fn a_stopping_task_keeps_a_network_that_was_removed() {
     let _turn = turn();
     let nodes = swarm(2, 1);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{CLEANUP_RETRY_DELAY, TaskOutcome, TaskRunner};
 use crate::model::assignment::AssignedTask;
+use crate::model::home::VOLUMES_LABEL;
 use crate::model::state::TaskState;
 use crate::model::task::TaskStatus;
 use crate::report::chain;
@@ -20,7 +21,13 @@ impl TaskRunner {
         let is_unprepared = task.desired_state == TaskState::Ready && task.status.state < TaskState::Ready;
         let follows = is_unprepared && task.service_id.is_some() && task.history.restarts == 0;
         let Some(id) = self.container.clone().filter(|_| follows) else { return Ok(()) };
+        let rival = shared.slots.lasting_rival(self.id, &self.places);
         let checked = async {
+            if let Some(rival) = rival {
+                return Err(format!(
+                    "{rival} writes to one of its volumes or directories, and has {VOLUMES_LABEL}=wait too"
+                ));
+            }
             shared.runtime.check_start(&id, container).await.map_err(|error| chain(&error))?;
             super::network::check_ports(&shared, task).await
         };

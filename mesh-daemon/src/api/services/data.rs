@@ -2,16 +2,22 @@
 
 use super::previous::has_started;
 use crate::model::container::{Mount, MountKind};
-use crate::model::home::{Policy, VOLUMES_LABEL};
+use crate::model::home::{Policy, VOLUMES_LABEL, is_named_alike};
 use crate::model::service::{Service, ServiceMode, ServiceSpec, UpdateOrder};
 use crate::store::{Key, Tables};
 
 /// The warnings for a service that has just been stored.
 pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item = String> {
     let spec = &service.spec;
-    [two_writers(spec), waits_in_vain(spec), shares_data(view, service), leaves_data(view, service)]
-        .into_iter()
-        .flatten()
+    [
+        two_writers(spec),
+        waits_in_vain(spec),
+        shares_data(view, service),
+        leaves_data(view, service),
+        misses_data(view, service),
+    ]
+    .into_iter()
+    .flatten()
 }
 
 /// Warns if another service writes to the same volume or directory, and either has asked to stay with it.
@@ -25,8 +31,10 @@ fn shares_data(view: &Tables, service: &Service) -> Option<String> {
         others.find_map(|other| {
             let mut mounts = other.spec.task.container.mounts.iter().filter(is_data);
             let source = &mounts.find(|mount| own.iter().any(|own| own.source == mount.source))?.source;
+            let outcome =
+                if waits(service) && waits(other) { "only one of them runs" } else { "the two corrupt a database" };
             Some(format!(
-                "WARNING: service {} writes to {source} too: on one node the two corrupt a database",
+                "WARNING: service {} writes to {source} too: on one node {outcome}",
                 other.spec.annotations.name
             ))
         })
@@ -43,6 +51,22 @@ fn leaves_data(view: &Tables, service: &Service) -> Option<String> {
     let source = previous.data_sources().find(|source| !has(mounts, source) && was_used(source))?;
     let name = &service.spec.annotations.name;
     Some(format!("WARNING: service {name} no longer mounts {source}, whose data stays on node {}", home.hostname))
+}
+
+/// Warns if the service has just got a volume that another has given up, whose data may be on another node.
+fn misses_data(view: &Tables, service: &Service) -> Option<String> {
+    let has = |spec: &ServiceSpec, source: &str| spec.data_sources().any(|own| own == source);
+    let had = |service: &Service, source: &str| service.previous_spec.as_ref().is_some_and(|spec| has(spec, source));
+    service.spec.data_sources().filter(|source| is_named_alike(source) && !had(service, source)).find_map(|source| {
+        let has_given_up = |other: &Service| match has(&other.spec, source) {
+            true => other.spec.mode == ServiceMode::Replicated { replicas: 0 },
+            false => had(other, source),
+        };
+        let mut homes = view.services().iter().filter(|other| has_given_up(other)).filter_map(|other| other.homes.get(&1));
+        let home = homes.find(|home| service.homes.get(&1).is_none_or(|own| own.node != home.node))?;
+        let (name, node) = (&service.spec.annotations.name, &home.hostname);
+        Some(format!("WARNING: the data of volume {source} is on node {node}: service {name} finds it only with a constraint to that node"))
+    })
 }
 
 /// Warns if `mesh.volumes=wait` does not give each slot data of its own.

@@ -300,9 +300,6 @@ fn restart_job(service: &mut Service, now: jiff::Timestamp) {
 
 fn roll_back(tx: &mut Tx, name: &str, version: Version, now: jiff::Timestamp) -> Result<(), Error> {
     let mut service = to_change(tx, name, version)?;
-    if let Some(why) = store::taken_over(tx, &service) {
-        return Err(Error::precondition(format!("{why}: roll that back or scale it to 0 first")));
-    }
     let Some(previous) = service.previous_spec.take() else {
         return Err(Error::precondition(format!("service {} does not have a previous spec", service.id)));
     };

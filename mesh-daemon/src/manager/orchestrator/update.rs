@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use crate::model::service::{FailureAction, Service, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 use crate::model::state::TaskState;
 use crate::model::task::Task;
-use crate::store::{Tables, is_current, taken_over};
+use crate::store::{Tables, is_current};
 
 use super::super::action::Action;
 use super::monitor::Progress;
@@ -34,7 +34,7 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
     let config = service.update_config();
     if let Some(failed) = progress.failed {
         let failed = failed.to_string();
-        if act_on_failure(view, service, &config, is_rollback, &failed, context.now, plan) {
+        if act_on_failure(service, &config, is_rollback, &failed, context.now, plan) {
             return;
         }
     }
@@ -58,7 +58,6 @@ fn set_status(service: &Service, status: UpdateStatus) -> Action {
 
 /// Applies the failure action. Returns whether the update stops.
 fn act_on_failure(
-    view: &Tables,
     service: &Service,
     config: &UpdateConfig,
     is_rollback: bool,
@@ -78,14 +77,8 @@ fn act_on_failure(
             plan.actions.push(pause(UpdateState::RollbackPaused, "rollback paused"));
         }
         FailureAction::Rollback if service.previous_spec.is_some() => {
-            plan.actions.push(match taken_over(view, service) {
-                Some(reason) => pause(UpdateState::Paused, &format!("no rollback, because {reason}: update paused")),
-                None => Action::RollBack {
-                    service: service.id,
-                    version: service.spec_version,
-                    message: why("update rolled back"),
-                },
-            })
+            let (version, message) = (service.spec_version, why("update rolled back"));
+            plan.actions.push(Action::RollBack { service: service.id, version, message });
         }
         FailureAction::Pause | FailureAction::Rollback => {
             plan.actions.push(pause(UpdateState::Paused, "update paused"));

@@ -221,27 +221,6 @@ fn a_service_that_shares_a_volume_restarts_and_grows_during_the_paused_update_of
 }
 
 #[test]
-fn a_failed_update_does_not_roll_back_onto_a_volume_that_another_has_taken_over() {
-    for (has_shared, state) in [(false, UpdateState::Paused), (true, UpdateState::RollbackCompleted)] {
-        let mut world = Fixture::new(2);
-        world.with_service(|spec| {
-            volume(spec);
-            spec.update = Some(UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::default() });
-        });
-        with_other(&mut world, sources(if has_shared { &["data"] } else { &["second"] }));
-        skip(&mut world, 5);
-        world.change(|spec| {
-            image("new")(spec);
-            sources(&["elsewhere"])(spec);
-        });
-        change_other(&mut world, sources(&["data"]));
-        world.end(started(&world, is_new)[0], TaskState::Failed);
-        world.pass_time(20.0);
-        assert_eq!((world.update_state(), started(&world, on_data).len()), (Some(state), 1 + usize::from(has_shared)));
-    }
-}
-
-#[test]
 fn a_service_that_has_ended_before_another_came_has_shared_nothing_with_it() {
     let mut world = hanging(|spec| {
         volume(spec);
