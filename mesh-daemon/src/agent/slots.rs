@@ -7,7 +7,7 @@
 //! Exclusive services share no place at all.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -23,6 +23,9 @@ use crate::runtime::{ContainerId, Runtime};
 
 /// Maximum wait for the links in a path to be followed, which hangs while a share's server is away.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a task goes on waiting after its rival has gone: the managers stop a task before they assign its successor.
+const RIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The occupied slots of this node.
 #[derive(Default)]
@@ -42,6 +45,10 @@ struct Occupants {
     spelt: BTreeMap<TaskId, (Option<ServiceId>, Places)>,
     /// The service of each [exclusive](Task::is_exclusive) task, wanted or not.
     exclusive: BTreeMap<TaskId, Option<ServiceId>>,
+    /// The places of the exclusive tasks that wrote there last. They stay their service's while that goes on using them.
+    held: BTreeMap<TaskId, Places>,
+    /// The tasks that have ended, and whose successors the managers have yet to decide on.
+    undecided: BTreeSet<TaskId>,
 }
 
 impl Occupants {
@@ -68,9 +75,11 @@ impl Occupants {
     fn rivals(&self, task: TaskId, places: &Places) -> impl Iterator<Item = TaskId> {
         let own = self.exclusive.get(&task);
         let others = self.exclusive.iter().filter(move |(_, service)| own.is_some_and(|own| own != *service));
-        others
-            .map(|(other, _)| *other)
-            .filter(|other| self.slots.get(other).is_some_and(|(_, its)| its.overlap(places)))
+        others.map(|(other, _)| *other).filter(|other| {
+            let held =
+                self.held.get(other).filter(|_| self.carried_on.contains(other) || self.undecided.contains(other));
+            self.slots.get(other).map(|(_, its)| its).or(held).is_some_and(|its| its.overlap(places))
+        })
     }
 }
 
@@ -86,11 +95,22 @@ pub(super) async fn places_of(runtime: &dyn Runtime, container: &ContainerId, sp
     tokio::time::timeout(RESOLVE_TIMEOUT, resolved).await.ok().and_then(Result::ok).unwrap_or(spelt)
 }
 
-/// A place and its real path. Nothing for a socket or a character device, which hold no files.
+/// A place, its real path, and its inode, which a bind mount of the host shares. Nothing for what holds no data: a socket, a
+/// character device, or a file of the system such as /etc/localtime.
 fn spellings(place: PathBuf) -> Vec<PathBuf> {
-    let Some(real) = place.is_absolute().then(|| place.canonicalize().ok()).flatten() else { return vec![place] };
-    let holds_nothing = real.metadata().is_ok_and(|it| it.file_type().is_socket() || it.file_type().is_char_device());
-    if holds_nothing { Vec::new() } else { vec![place, real] }
+    // With a trailing slash only a directory would be found.
+    let place: PathBuf = place.components().collect();
+    let real = place.is_absolute().then(|| place.canonicalize().ok()).flatten();
+    let Some((real, found)) = real.and_then(|real| real.metadata().ok().map(|found| (real, found))) else {
+        return vec![place];
+    };
+    let is_of_system = found.is_file() && (real.starts_with("/etc") || real.starts_with("/usr/share"));
+    if is_of_system || found.file_type().is_socket() || found.file_type().is_char_device() {
+        return Vec::new();
+    }
+    // No volume has a space in its name. The host's root does not count.
+    let inode = real.parent().map(|_| format!("inode {} {}", found.dev(), found.ino()).into());
+    [place, real].into_iter().chain(inode).collect()
 }
 
 /// The slot in the name of a task: `db.1` of `db.1.<id>`.
@@ -121,6 +141,10 @@ impl Slots {
             occupants.spelt = if occupants.left.is_empty() { BTreeMap::new() } else { spelt.collect() };
             occupants.exclusive =
                 all().filter(|task| task.is_exclusive()).map(|task| (task.id, task.service_id)).collect();
+            occupants.held.retain(|task, _| occupants.exclusive.contains_key(task));
+            let undecided =
+                all().filter(|task| task.desired_state == TaskState::Running && task.status.state.is_terminal());
+            occupants.undecided = undecided.map(|task| task.id).collect();
             occupants.carried_on = all().filter(|task| uses.contains(&use_of(task))).map(|task| task.id).collect();
         });
     }
@@ -129,12 +153,20 @@ impl Slots {
     /// not wanted itself never enters, because its successor may be there already.
     pub(super) async fn enter(&self, task: TaskId, name: &str, places: &Places, waits: impl Fn(TaskId)) {
         let (mut changes, mut told, slot) = (self.0.subscribe(), None, slot_of(name));
+        let mut had_rival = false;
         loop {
+            if had_rival && self.0.borrow().in_the_way(task, slot, places).is_none() {
+                tokio::time::sleep(RIVAL_TIMEOUT).await;
+            }
             let mut before = None;
             let has_entered = self.0.send_if_modified(|all| {
                 before = all.in_the_way(task, slot, places);
+                had_rival = all.rivals(task, places).next().is_some();
                 let enters = before.is_none() && all.wanted.contains(&task);
-                all.slots.extend(enters.then(|| (task, (slot.to_owned(), places.clone()))));
+                if enters {
+                    all.slots.insert(task, (slot.to_owned(), places.clone()));
+                    all.held.retain(|_, its| !(all.exclusive.contains_key(&task) && its.overlap(places)));
+                }
                 enters
             });
             if has_entered {
@@ -157,6 +189,24 @@ impl Slots {
 
     /// Records that a task has no processes.
     pub(super) fn release(&self, task: TaskId) {
-        self.0.send_if_modified(|all| all.slots.remove(&task).is_some());
+        self.0.send_if_modified(|all| {
+            let Some((_, places)) = all.slots.remove(&task) else { return false };
+            all.held.extend(all.exclusive.contains_key(&task).then_some((task, places)));
+            true
+        });
     }
+}
+
+#[test]
+fn a_place_is_known_by_its_inode_and_a_socket_is_none() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name);
+    let of = |name: &str| Places(spellings(path(name).join("")));
+    std::fs::write(path("disk"), "").unwrap();
+    std::os::unix::fs::symlink("disk", path("link")).unwrap();
+    let (disk, link) = (of("disk"), of("link"));
+    std::fs::rename(path("disk"), path("moved")).unwrap();
+    assert!(disk.overlap(&link) && disk.overlap(&of("moved")) && !disk.overlap(&of("other")));
+    let _socket = std::os::unix::net::UnixListener::bind(path("socket")).unwrap();
+    assert_eq!([of("socket").0, spellings("/etc/passwd/".into())], [[] as [PathBuf; 0], []]);
 }

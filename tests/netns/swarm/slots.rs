@@ -141,12 +141,19 @@ fn two_services_that_keep_data_never_write_to_one_directory() {
     // A deployment creates the heir before it moves the database, which then rolls back.
     create(&nodes, "--name heir --label mesh.volumes=wait", &out, SLOW_TO_STOP);
     says("heir", "waits for task");
-    docker(&nodes, &format!("{} db", bind(&own)));
+    let first = nodes.until_running(0, "db", 1).unwrap();
+    docker(&nodes, "service update -d -q --force --restart-delay 1s db");
     assert_log(&nodes, &out, "start end start");
+    let second = nodes.until_running(0, "db", 1).unwrap();
+    docker(&nodes, &format!("kill {}", docker(&nodes, "ps -q -f name=db")));
+    assert_log(&nodes, &out, "start end start start");
+    assert!(first != second && second != nodes.until_running(0, "db", 1).unwrap(), "it keeps its directory");
+    docker(&nodes, &format!("{} db", bind(&own)));
+    assert_log(&nodes, &out, "start end start start end start");
     nodes.until_running(0, "db", 1).unwrap();
     docker(&nodes, "service rollback -d db");
     says("db", "heir.1 writes to one of its volumes");
-    assert_log(&nodes, &out, "start end start");
+    assert_log(&nodes, &out, "start end start start end start");
 }
 
 #[test]

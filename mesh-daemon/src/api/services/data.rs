@@ -31,12 +31,9 @@ fn shares_data(view: &Tables, service: &Service) -> Option<String> {
         others.find_map(|other| {
             let mut mounts = other.spec.task.container.mounts.iter().filter(is_data);
             let source = &mounts.find(|mount| own.iter().any(|own| own.source == mount.source))?.source;
-            let outcome =
-                if waits(service) && waits(other) { "only one of them runs" } else { "the two corrupt a database" };
-            Some(format!(
-                "WARNING: service {} writes to {source} too: on one node {outcome}",
-                other.spec.annotations.name
-            ))
+            let or = if waits(service) && waits(other) { ", or one waits for the other" } else { "" };
+            let name = &other.spec.annotations.name;
+            Some(format!("WARNING: service {name} writes to {source} too: on one node the two corrupt a database{or}"))
         })
     })
 }
