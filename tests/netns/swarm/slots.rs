@@ -141,13 +141,13 @@ fn two_services_that_keep_data_never_write_to_one_directory() {
     // A deployment creates the heir before it moves the database, which then rolls back.
     create(&nodes, "--name heir --label mesh.volumes=wait", &out, SLOW_TO_STOP);
     says("heir", "waits for task");
-    let first = nodes.until_running(0, "db", 1).unwrap();
     docker(&nodes, "service update -d -q --force --restart-delay 1s db");
     assert_log(&nodes, &out, "start end start");
-    let second = nodes.until_running(0, "db", 1).unwrap();
+    nodes.until_running(0, "db", 1).unwrap();
     docker(&nodes, &format!("kill {}", docker(&nodes, "ps -q -f name=db")));
     assert_log(&nodes, &out, "start end start start");
-    assert!(first != second && second != nodes.until_running(0, "db", 1).unwrap(), "it keeps its directory");
+    nodes.until_running(0, "db", 1).unwrap();
+    assert_eq!(docker(&nodes, "ps -q -f name=heir"), "", "the database keeps its directory");
     docker(&nodes, &format!("{} db", bind(&own)));
     assert_log(&nodes, &out, "start end start start end start");
     nodes.until_running(0, "db", 1).unwrap();
