@@ -3,7 +3,7 @@
 //! The orchestrator records homes, and the scheduler returns tasks to them. A home outlives the slot's tasks, and for
 //! a while its service.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +11,7 @@ use super::cluster::Cluster;
 use super::container::{ContainerSpec, Mount, MountKind};
 use super::id::NodeId;
 use super::meta::Version;
+use super::node::Node;
 use super::service::{Service, ServiceSpec};
 use super::task::Task;
 
@@ -51,24 +52,25 @@ pub struct Home {
 /// The homes of a removed service, for a new one with its volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerHomes {
-    service: String,
-    volumes: Vec<String>,
-    /// Whether it could write to a named volume. A tool that only reads may have run anywhere.
+    /// The service's name.
+    pub service: String,
+    /// Its [data sources](ServiceSpec::data_sources).
+    pub volumes: Vec<String>,
+    /// Whether it [wrote](ServiceSpec::writes_to_volume) to a named volume.
     #[serde(default)]
-    wrote: bool,
-    homes: BTreeMap<u64, Home>,
+    pub wrote: bool,
+    /// The home of each slot.
+    pub homes: BTreeMap<u64, Home>,
 }
 
 impl Home {
     /// The home of a slot that runs on this node and had the home `before`.
     #[must_use]
-    pub fn after(before: Option<&Self>, node: NodeId, hostname: &str, spec_version: Version) -> Self {
+    pub fn after(before: Option<&Self>, node: &Node, moved: Option<(Version, String)>) -> Self {
         let earlier = before.iter().flat_map(|before| before.older.iter().copied().chain([before.node]));
-        let mut older: Vec<_> = earlier.filter(|earlier| *earlier != node).collect();
+        let mut older: Vec<_> = earlier.filter(|earlier| *earlier != node.id).collect();
         older.drain(..older.len().saturating_sub(MAX_OLDER));
-        let moved =
-            before.and_then(|before| before.notice(node, hostname, spec_version)).map(|notice| (spec_version, notice));
-        Self { node, hostname: hostname.to_owned(), older, moved }
+        Self { node: node.id, hostname: node.name().to_owned(), older, moved }
     }
 
     /// What users must know of a task of the slot on this node. None if it has the slot's data.
@@ -112,6 +114,12 @@ impl ServiceSpec {
         self.data_sources().any(|source| task.mounts.iter().any(|mount| mount.source == source))
     }
 
+    /// Whether it can write to a named volume. A tool that only reads may run anywhere.
+    #[must_use]
+    pub fn writes_to_volume(&self) -> bool {
+        self.task.container.mounts.iter().any(|mount| mount.is_passed_on() && !mount.read_only)
+    }
+
     /// The sources of the mounts that tie a slot to its node. With `wait` the user has said that all do: a bind mount may hold data, and
     /// a node that is cut off may still write to a shared disk.
     pub fn data_sources(&self) -> impl Iterator<Item = &str> {
@@ -129,12 +137,6 @@ impl Service {
     pub fn home(&self, slot: u64) -> Option<(&Home, Policy)> {
         Some((self.homes.get(&slot)?, self.spec.home_policy()?))
     }
-}
-
-/// Whether a mount's source is a volume that has this name for every service.
-#[must_use]
-pub fn is_named_alike(source: &str) -> bool {
-    !source.starts_with('/') && !source.contains(".Service.")
 }
 
 impl Task {
@@ -170,55 +172,10 @@ impl Cluster {
         let service = removed.spec.annotations.name.clone();
         let volumes = removed.spec.data_sources().map(str::to_owned).collect();
         self.former_homes.retain(|former| former.service != service);
-        let wrote = removed.spec.task.container.mounts.iter().any(|mount| mount.is_passed_on() && !mount.read_only);
+        let wrote = removed.spec.writes_to_volume();
         self.former_homes.push(FormerHomes { service, volumes, wrote, homes: removed.homes.clone() });
         while self.former_homes.iter().map(|former| former.homes.len() as u64).sum::<u64>() > MAX_HOMES {
             self.former_homes.remove(0);
         }
-    }
-
-    /// The homes of the last removed service that had this name and one of these volumes, or wrote to just these named volumes.
-    #[must_use]
-    pub fn former_homes(&self, spec: &ServiceSpec) -> BTreeMap<u64, Home> {
-        let has = |former: &FormerHomes, source: &str| former.volumes.iter().any(|had| had == source);
-        let is_same = |former: &&FormerHomes| {
-            former.service == spec.annotations.name && spec.data_sources().any(|source| has(former, source))
-        };
-        let named: BTreeSet<_> = spec.data_sources().filter(|source| is_named_alike(source)).collect();
-        let is_renamed = |former: &FormerHomes| {
-            let had = former.volumes.iter().map(String::as_str).filter(|source| is_named_alike(source));
-            former.wrote && !named.is_empty() && had.collect::<BTreeSet<_>>() == named
-        };
-        let last = self.former_homes.iter().rfind(|former| is_same(former) || is_renamed(former));
-        last.map(|former| former.homes.clone()).unwrap_or_default()
-    }
-}
-
-#[test]
-fn a_renamed_service_finds_the_home_of_its_volumes() {
-    // A service is its name and volumes, of which `ro` is read-only. The nth that was removed ran on node n.
-    let spec = |line: &str| {
-        let (mut spec, mut words) = (ServiceSpec::default(), line.split(' '));
-        spec.annotations.name = words.next().unwrap().to_owned();
-        let mount = |source: &str| Mount { source: source.to_owned(), read_only: source == "ro", ..Mount::default() };
-        spec.task.container.mounts = words.map(mount).collect();
-        spec
-    };
-    for (removed, created, expected) in [
-        (&["db data"][..], "pg data", Some(0)),
-        (&["db data", "pg data"], "db data", Some(1)),
-        (&["db data dumps", "tool dumps"], "pg data dumps", Some(0)),
-        (&["tool dumps"], "pg data dumps", None),
-        (&["tool ro"], "pg ro", None),
-        (&["db {{.Service.Name}}"], "pg {{.Service.Name}}", None),
-    ] {
-        let mut cluster = Cluster::new(super::id::ClusterId::from_u128(1));
-        for (node, line) in (0..).zip(removed) {
-            let mut service = Service::new(super::id::ServiceId::from_u128(1), spec(line));
-            service.homes.insert(1, Home::after(None, NodeId::from_u128(node), "node", Version::default()));
-            cluster.keep_homes(&service);
-        }
-        let found = cluster.former_homes(&spec(created)).get(&1).map(|home| home.node.to_u128());
-        assert_eq!(found, expected, "{removed:?} {created}");
     }
 }

@@ -25,6 +25,7 @@ mod table;
 mod tests;
 mod tx;
 mod up_to_date;
+mod volume_data;
 mod watch;
 
 use std::sync::Arc;
@@ -43,6 +44,7 @@ pub use state::Tables;
 pub use table::Table;
 pub use tx::Tx;
 pub use up_to_date::{is_current, node_matches, template};
+pub use volume_data::{Elsewhere, data_elsewhere, data_notice, inherited_homes};
 pub use watch::{Event, Transaction, Watch, WatchEvent};
 
 /// Maximum changes per transaction.

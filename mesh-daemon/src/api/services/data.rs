@@ -1,10 +1,13 @@
 //! Warnings about specs that endanger a service's data.
 
+use std::sync::Arc;
+
 use super::previous::has_started;
 use crate::model::container::{Mount, MountKind};
-use crate::model::home::{Policy, VOLUMES_LABEL, is_named_alike};
+use crate::model::home::{Home, Policy, VOLUMES_LABEL};
+use crate::model::node::Node;
 use crate::model::service::{Service, ServiceMode, ServiceSpec, UpdateOrder};
-use crate::store::{Key, Tables};
+use crate::store::{Key, Tables, data_elsewhere, node_matches};
 
 /// The warnings for a service that has just been stored.
 pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item = String> {
@@ -50,19 +53,19 @@ fn leaves_data(view: &Tables, service: &Service) -> Option<String> {
     Some(format!("WARNING: service {name} no longer mounts {source}, whose data stays on node {}", home.hostname))
 }
 
-/// Warns if the service has just got a volume that another has given up, whose data may be on another node.
+/// Warns if the service has just got a volume whose data another has written on another node.
 fn misses_data(view: &Tables, service: &Service) -> Option<String> {
-    let has = |spec: &ServiceSpec, source: &str| spec.data_sources().any(|own| own == source);
-    let had = |service: &Service, source: &str| service.previous_spec.as_ref().is_some_and(|spec| has(spec, source));
-    service.spec.data_sources().filter(|source| is_named_alike(source) && !had(service, source)).find_map(|source| {
-        let has_given_up = |other: &Service| match has(&other.spec, source) {
-            true => other.spec.mode == ServiceMode::Replicated { replicas: 0 },
-            false => had(other, source),
-        };
-        let mut homes = view.services().iter().filter(|other| has_given_up(other)).filter_map(|other| other.homes.get(&1));
-        let home = homes.find(|home| service.homes.get(&1).is_none_or(|own| own.node != home.node))?;
-        let (name, node) = (&service.spec.annotations.name, &home.hostname);
-        Some(format!("WARNING: the data of volume {source} is on node {node}: service {name} finds it only with a constraint to that node"))
+    let is_own = |home: &Home| service.homes.values().any(|own| own.node == home.node);
+    let had = |volume: &str| {
+        let mut before = service.previous_spec.iter().flat_map(|spec| data_elsewhere(view, spec, 1, is_own));
+        before.any(|data| data.volume == volume)
+    };
+    service.spec.home_policy()?;
+    let data = data_elsewhere(view, &service.spec, 1, is_own).find(|data| !had(&data.volume))?;
+    let (name, volume, node) = (&service.spec.annotations.name, &data.volume, &data.home.hostname);
+    let is_allowed = |other: &&Arc<Node>| node_matches(other, &service.spec.task.placement.constraints);
+    view.nodes().iter().filter(is_allowed).any(|other| other.id != data.home.node).then(|| {
+        format!("WARNING: the data of volume {volume} is on node {node}: service {name} finds it only with a constraint to that node")
     })
 }
 
@@ -70,13 +73,15 @@ fn misses_data(view: &Tables, service: &Service) -> Option<String> {
 fn waits_in_vain(spec: &ServiceSpec) -> Option<String> {
     spec.labelled_policy().filter(|policy| *policy == Policy::Wait)?;
     let name = &spec.annotations.name;
-    if spec.home_policy().is_none() {
-        let why = if spec.mode.is_global() {
-            "is global, so its tasks follow its constraints"
-        } else {
-            "has no named volume and no bind mount"
-        };
-        return Some(format!("WARNING: label {VOLUMES_LABEL} has no effect: service {name} {why}"));
+    if spec.data_sources().next().is_none() {
+        return Some(format!(
+            "WARNING: label {VOLUMES_LABEL} has no effect: service {name} has no named volume and no bind mount"
+        ));
+    }
+    if spec.mode.is_global() {
+        return Some(format!(
+            "WARNING: label {VOLUMES_LABEL} does not keep service {name} with its data: it is global, so its tasks follow its constraints"
+        ));
     }
     let ServiceMode::Replicated { replicas } = spec.mode else { return None };
     let device = |mount: &Mount| mount.volume.as_ref()?.driver_options.get("device").cloned();

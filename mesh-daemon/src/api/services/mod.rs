@@ -96,7 +96,7 @@ pub(super) async fn create(
         conflicts::check_ingress(tx, &spec)?;
         rejection::check(tx, &spec, None)?;
         let mut service = Service::new(id, spec);
-        service.homes = tx.cluster().map(|cluster| cluster.former_homes(&service.spec)).unwrap_or_default();
+        service.homes = crate::store::inherited_homes(tx, &service.spec);
         if service.spec.mode.is_job() {
             service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });
         }

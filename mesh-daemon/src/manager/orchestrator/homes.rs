@@ -8,7 +8,7 @@ use crate::model::home::{Home, MAX_HOMES};
 use crate::model::service::Service;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
-use crate::store::Tables;
+use crate::store::{Tables, data_notice};
 
 /// Records new homes. Only a task that has served moves a home, so a slot returns to its data after a failed start on
 /// an empty volume.
@@ -26,7 +26,8 @@ pub(super) fn plan(view: &Tables, service: &Service, slots: &BTreeMap<SlotId, Sl
         // Of two tasks in a start-first update the older one has the data.
         let task = slot.live().find(|task| counts(task) && service.spec.has_data_in(&task.spec.container))?;
         let node = view.nodes().get(task.node_id?).filter(|node| before.is_none_or(|home| home.node != node.id))?;
-        Some((task.slot, Home::after(before, node.id, node.name(), service.spec_version)))
+        let moved = data_notice(view, service, task.slot, node).map(|notice| (service.spec_version, notice));
+        Some((task.slot, Home::after(before, node, moved)))
     });
     let homes: Vec<_> = changed.collect();
     if !homes.is_empty() {

@@ -1,8 +1,8 @@
 //! Tests of slots with a local volume.
 
 use super::*;
-use crate::model::container::{MountKind, VolumeOptions};
-use crate::model::home::VOLUMES_LABEL;
+use crate::model::container::{Mount, MountKind, VolumeOptions};
+use crate::model::home::{Home, VOLUMES_LABEL};
 use crate::model::node::Availability;
 use crate::model::problem::{DISK_FULL, Problem};
 use crate::model::service::REBALANCE_LABEL;
@@ -302,4 +302,65 @@ fn rebalancing_leaves_slots_with_their_data() {
     });
     world.pass_time(10.0);
     assert_eq!(world.on_nodes(), BTreeMap::from([(3, 4)]));
+}
+
+/// A service from a line: its name, its volumes (`ro` is read-only), and `wait`, `=N` for the replicas, `@N` for a constraint.
+fn described(line: &str) -> ServiceSpec {
+    let mut words = line.split(' ');
+    let mut spec = ServiceSpec { annotations: Annotations::named(words.next().unwrap()), ..ServiceSpec::default() };
+    for word in words {
+        match word.split_at(1) {
+            ("=", number) => replicas(number.parse().unwrap())(&mut spec),
+            ("@", number) => spec.task.placement.constraints = vec![format!("node.hostname==node{number}")],
+            _ if word == "wait" => policy(word)(&mut spec),
+            _ => {
+                let mount = Mount { source: word.to_owned(), read_only: word == "ro", ..Mount::default() };
+                spec.task.container.mounts.push(mount);
+            }
+        }
+    }
+    spec
+}
+
+#[test]
+fn a_new_service_finds_the_data_of_its_volumes_or_says_where_that_stayed() {
+    // Slot 1 of the nth earlier service ran on node 3 - n, and slot 2 on node 2. `-` marks one that was removed.
+    for (earlier, created, node, has_notice) in [
+        (&["-db data"][..], "pg data", 3, false),
+        (&["-db data", "-pg data"], "db data", 2, false),
+        (&["-db data dumps", "-tool dumps"], "pg data dumps", 3, false),
+        (&["-tool dumps"], "pg data dumps", 1, true),
+        (&["-tool ro"], "pg ro", 1, false),
+        (&["-db {{.Service.Name}}"], "pg {{.Service.Name}}", 1, false),
+        (&["-db {{.Service.Name}}"], "pg db", 3, false),
+        (&["-db data-1"], "pg data-{{.Task.Slot}}", 3, false),
+        (&["-db data-{{.Task.Slot}} =2"], "pg data-2", 2, false),
+        (&["db data =0"], "pg data", 3, false),
+        (&["db data wait"], "pg data wait", 3, false),
+        (&["db data"], "pg data", 1, true),
+        (&["db data wait"], "pg data", 1, true),
+        (&["etcd3 data wait"], "etcd1 data wait @1", 1, false),
+        (&["db data =0"], "pg data @1", 1, true),
+    ] {
+        let mut world = Fixture::new(3);
+        for (number, line) in (0..).zip(earlier) {
+            let mut service = Service::new(ServiceId::from_u128(10 + number), described(line.trim_start_matches('-')));
+            let home = |node| Home::after(None, world.store.view().nodes().get(NodeId::from_u128(node)).unwrap(), None);
+            service.homes.insert(1, home(3 - number));
+            service.homes.extend(line.contains("=2").then(|| (2, home(2))));
+            world.write(|tx| match line.starts_with('-') {
+                true => tx.modify::<Cluster>(tx.cluster().unwrap().id, |cluster| cluster.keep_homes(&service)),
+                false => tx.create(service.clone()),
+            });
+        }
+        let mut service = Service::new(SERVICE, described(created));
+        service.homes = crate::store::inherited_homes(&world.store.view(), &service.spec);
+        world.write(|tx| tx.create(service.clone()));
+        world.pass_time(1.0);
+        let running = world.running();
+        let task = running.iter().find(|task| task.service_id == Some(SERVICE)).unwrap();
+        let notice = task.notice.as_ref().is_some_and(|notice| notice.starts_with("data stayed on node node3: volume"));
+        assert_eq!((task.node_id.unwrap().to_u128(), notice), (node, has_notice), "{earlier:?} {created}");
+        assert_eq!(task.notice.is_some(), has_notice);
+    }
 }
