@@ -227,3 +227,34 @@ async fn a_stopping_task_holds_up_the_writers_of_a_volume_that_its_service_has_l
     slots.follow(&tasks);
     assert!(!enters(8, "solo.1.h", "v2"), "the slot that remains has another volume");
 }
+
+#[tokio::test]
+async fn a_new_daemon_leaves_a_volume_with_the_exclusive_service_that_wrote_last() {
+    use futures_util::FutureExt as _;
+
+    use crate::runtime::{Exit, State};
+    let (id, data) = (TaskId::from_u128, Places(vec!["data".into()]));
+    let at = jiff::Timestamp::UNIX_EPOCH;
+    let exited = State::Exited(Exit { code: 0, oom_killed: false, oom_kills: 0, error: None, at });
+    // Tasks 1 and 3 are of one service, 2 and 4 of another. 1 and 2 have ended, 3 and 4 are prepared.
+    let writer = |number: u128| {
+        let mut assigned = task(number);
+        assigned.task.service_id = Some(crate::model::id::ServiceId::from_u128(number % 2));
+        assigned.task.service_labels.insert("mesh.volumes".to_owned(), "wait".to_owned());
+        let mount = crate::model::container::Mount { source: "data".to_owned(), ..Default::default() };
+        assigned.task.spec.container.mounts.push(mount);
+        assigned.task.desired_state = if number < 3 { TaskState::Shutdown } else { TaskState::Running };
+        (id(number), assigned)
+    };
+    for (exits, waiter, holder) in [([1, 2], 3, 4), ([2, 1], 4, 3)] {
+        let slots = super::slots::Slots::default();
+        let name = |number: u128| format!("s{}.1.x", number % 2);
+        for (number, state) in exits.map(|it| (it, &exited)).into_iter().chain([3, 4].map(|it| (it, &State::Created))) {
+            slots.adopt(id(number), &name(number), data.clone(), state);
+        }
+        slots.follow(&(1..=4).map(writer).collect());
+        [3, 4].into_iter().for_each(|number| slots.release(id(number)));
+        let enters = |number| slots.enter(id(number), &name(number), &data, |_| {}).now_or_never().is_some();
+        assert!(!enters(waiter) && enters(holder) && !enters(waiter), "{exits:?}");
+    }
+}

@@ -33,8 +33,7 @@ impl Worker {
     /// Lists the existing containers for adoption.
     pub(super) async fn new(shared: Arc<Shared>, supervisor: Supervisor) -> Result<Self, RuntimeError> {
         let found = shared.runtime.list().await?;
-        let unended = found.iter().filter(|status| !matches!(status.state, State::Exited(_)));
-        join_all(unended.map(|status| occupy(&shared, status)).collect::<Vec<_>>()).await;
+        occupy(&shared, &found).await;
         let found = found.into_iter().filter_map(|status| Some((status.task?, (status.id, status.state)))).collect();
         Ok(Self { shared, supervisor, runners: BTreeMap::new(), running: JoinSet::new(), found })
     }
@@ -116,11 +115,15 @@ impl Worker {
     }
 }
 
-/// Records a container of an earlier daemon in its slot.
-async fn occupy(shared: &Shared, status: &Status) {
-    if let (Some(task), Some(name)) = (status.task, status.labels.get(TASK_NAME_LABEL)) {
-        let places = slots::places_of(&*shared.runtime, &status.id, ContainerSpec::default()).await;
-        shared.slots.occupy(task, name, places);
+/// Records the containers of an earlier daemon in their slots.
+async fn occupy(shared: &Shared, found: &[Status]) {
+    let mut found: Vec<_> = found.iter().collect();
+    found.sort_by_key(|status| if let State::Exited(exit) = &status.state { Some(exit.at) } else { None });
+    let places = found.iter().map(|status| slots::places_of(&*shared.runtime, &status.id, ContainerSpec::default()));
+    for (status, places) in found.iter().zip(join_all(places.collect::<Vec<_>>()).await) {
+        if let (Some(task), Some(name)) = (status.task, status.labels.get(TASK_NAME_LABEL)) {
+            shared.slots.adopt(task, name, places, &status.state);
+        }
     }
 }
 

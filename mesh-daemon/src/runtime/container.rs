@@ -269,6 +269,21 @@ pub struct Exit {
     pub at: Timestamp,
 }
 
+impl Exit {
+    const UNSTARTED: &str = "it was stopped before it was started";
+
+    /// The end of a container that was only created.
+    pub(super) fn unstarted(at: Timestamp) -> Self {
+        Self { code: 0, oom_killed: false, oom_kills: 0, error: Some(Self::UNSTARTED.to_owned()), at }
+    }
+
+    /// Whether anything has tried to start the container.
+    #[must_use]
+    pub fn was_started(&self) -> bool {
+        self.error.as_deref() != Some(Self::UNSTARTED)
+    }
+}
+
 /// The health status of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -21,11 +21,11 @@ impl TaskRunner {
         let is_unprepared = task.desired_state == TaskState::Ready && task.status.state < TaskState::Ready;
         let follows = is_unprepared && task.service_id.is_some() && task.history.restarts == 0;
         let Some(id) = self.container.clone().filter(|_| follows) else { return Ok(()) };
-        let rival = shared.slots.lasting_rival(self.id, &self.places);
+        let holder = shared.slots.lasting_holder(self.id, &self.places);
         let checked = async {
-            if let Some(rival) = rival {
+            if let Some(holder) = holder {
                 return Err(format!(
-                    "{rival} writes to one of its volumes or directories, and has {VOLUMES_LABEL}=wait too"
+                    "{holder} writes to one of its volumes or directories, and has {VOLUMES_LABEL}=wait too"
                 ));
             }
             shared.runtime.check_start(&id, container).await.map_err(|error| chain(&error))?;
