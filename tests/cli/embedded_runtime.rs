@@ -104,6 +104,8 @@ fn check_isolation(node: &Node) {
     assert!(docker(node, "info -f {{.SecurityOptions}}").contains("name=seccomp,profile=builtin"));
     let status = docker(node, "exec -u 1000:1001 box cat /proc/self/status");
     assert!(status.lines().any(|line| line.trim_end() == "Groups:\t1001"), "{status}");
+    let unknown = attempt(node, &["exec", "-u", "ghost", "box", "true"]);
+    assert!(unknown.status.code() == Some(126) && unknown.stdout.contains("ghost"), "{unknown}");
     assert_eq!(docker(node, "exec box cat /proc/interrupts"), "");
     // Major 60 is reserved for local use and has no driver: without the device cgroup the error would be ENXIO.
     let script = "mknod /null c 1 3 && echo >/null && mknod /other c 60 0 && echo made && cat /other";

@@ -165,10 +165,15 @@ pub(in crate::api) async fn start(
         *size = Size { rows, columns };
     }
     publish_event(&api, &container, &format!("exec_start: {} ", wanted.command.join(" ")), &[("execID", id.clone())]);
-    let session = api.runtime().exec(&container.id, wanted).await.map_err(|error| {
-        api.execs.set(&id, Phase::Ended(NOT_STARTED));
-        runtime_error(&error)
-    })?;
+    let session = match api.runtime().exec(&container.id, wanted).await {
+        Ok(session) => session,
+        // The docker CLI drops the body of a refused upgrade.
+        Err(error) if upgrade.is_some() && !how.detach => not_started(&error),
+        Err(error) => {
+            api.execs.set(&id, Phase::Ended(NOT_STARTED));
+            return Err(runtime_error(&error));
+        }
+    };
     let ExecSession { input, output, resize, exit } = session;
     api.execs.set(&id, Phase::Running(Some(resize)));
     let chunks = output_stream(Arc::clone(&api), id, output, exit);
@@ -187,6 +192,14 @@ pub(in crate::api) async fn start(
         while output.next().await.is_some() {}
     });
     Ok(if how.detach { StatusCode::OK.into_response() } else { hijack() })
+}
+
+/// An exec whose only output is the reason why it did not start, as in Docker.
+fn not_started(error: &RuntimeError) -> ExecSession {
+    let bytes = format!("{}\r\n", chain(error)).into();
+    let output = stream::iter([Ok(Output { stream: crate::runtime::Stream::Stdout, bytes })]).boxed();
+    let (resize, _) = mpsc::channel(1);
+    ExecSession { input: None, output, resize, exit: Box::pin(std::future::ready(Ok(NOT_STARTED))) }
 }
 
 /// Exit code of an exec that failed to start.

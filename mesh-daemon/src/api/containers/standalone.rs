@@ -22,7 +22,9 @@ pub(in crate::api) async fn create(
     params: Params,
     request: Body,
 ) -> Result<(StatusCode, Json<types::ContainerCreated>), Error> {
-    let mut request: types::ContainerCreateRequest = body::parse(&body::read(request).await?)?;
+    let request = body::read(request).await?;
+    let warnings = body::parse(&request).map(|all| convert::ignored_options(&all)).unwrap_or_default();
+    let mut request: types::ContainerCreateRequest = body::parse(&request)?;
     // A manager in the error state can still run containers through the other managers.
     if !matches!(
         api.cluster.local().node_state,
@@ -50,7 +52,7 @@ pub(in crate::api) async fn create(
     match wait_for_state(&api, id, TaskState::Ready).await {
         Ok(status) if status.state == TaskState::Ready => {
             let id = status.container.map(|container| container.container_id).unwrap_or_default();
-            Ok((StatusCode::CREATED, Json(types::ContainerCreated { id, ..types::ContainerCreated::default() })))
+            Ok((StatusCode::CREATED, Json(types::ContainerCreated { id, warnings, ..Default::default() })))
         }
         other => {
             api.cluster.command(id, RunCommand::Release).await;

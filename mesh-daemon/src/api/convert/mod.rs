@@ -20,7 +20,7 @@ pub(super) use node::{availability, availability_name, node, node_spec, node_sta
 pub(super) use payload::{config, payload_spec, secret};
 pub(super) use service::{service, update_state};
 pub(super) use spec::service_spec;
-pub(super) use standalone::{container_attachment, container_options, container_update, standalone};
+pub(super) use standalone::{container_attachment, container_options, container_update, ignored_options, standalone};
 pub(super) use task::task;
 
 use std::time::Duration;

@@ -111,6 +111,18 @@ pub(in crate::api) fn standalone(
     })
 }
 
+/// A warning for each option of a create request that is accepted and has no effect.
+pub(in crate::api) fn ignored_options(request: &Value) -> Vec<String> {
+    let endpoints =
+        || request["NetworkingConfig"]["EndpointsConfig"].as_object().into_iter().flat_map(|all| all.values());
+    let is_set = |field: &&str| endpoints().filter_map(|endpoint| endpoint.pointer(field)).any(|value| !is_zero(value));
+    let of_endpoints =
+        ["/MacAddress", "/IPAMConfig/LinkLocalIPs", "/GwPriority", "/DriverOpts"].into_iter().filter(is_set);
+    let of_host = ["MaskedPaths", "ReadonlyPaths"].into_iter().filter(|field| request["HostConfig"][field].is_array());
+    let fields = of_endpoints.filter_map(|field| field.rsplit('/').next()).chain(of_host);
+    fields.map(|field| format!("{field} has no effect in mesh")).collect()
+}
+
 /// Converts Docker's `MemorySwap` (memory plus swap) to swap alone. None selects the runtime's default; -1 is unlimited.
 fn swap(memory: i64, both: i64) -> Result<Option<i64>, Error> {
     match both {
@@ -468,6 +480,16 @@ mod tests {
             let options = container_options(&serde_json::from_value(host).unwrap());
             assert_eq!(options.ok().map(|options| options.restart), expected, "{name}:{count}");
         }
+    }
+
+    #[test]
+    fn options_without_effect_are_named() {
+        let request = |endpoint, masked| serde_json::json!({"NetworkingConfig": {"EndpointsConfig": {"net": endpoint}}, "HostConfig": {"MaskedPaths": masked}});
+        let plain = serde_json::json!({"MacAddress": "", "GwPriority": 0, "DriverOpts": null, "IPAMConfig": null});
+        assert_eq!(ignored_options(&request(plain, Value::Null)), [""; 0]);
+        let odd = serde_json::json!({"GwPriority": 1, "IPAMConfig": {"LinkLocalIPs": ["169.254.1.1"]}});
+        let expected = ["LinkLocalIPs", "GwPriority", "MaskedPaths"].map(|it| format!("{it} has no effect in mesh"));
+        assert_eq!(ignored_options(&request(odd, serde_json::json!([]))), expected);
     }
 
     #[test]

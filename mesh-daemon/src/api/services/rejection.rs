@@ -110,6 +110,11 @@ mod tests {
             (json!({"hostname": "{{.Task.ID}}.{{.Node.ID}}.long.example.org"}), "longer than 64 bytes"),
             (json!({"oom_score_adj": 2000}), "not from -1000 to 1000"),
             (json!({"isolation": "hyperv"}), "not supported on Linux"),
+            (json!({"mounts": [{"kind": "tmpfs", "target": "/a", "tmpfs": {"options": [["exe"]]}}]}), "\"exe\" is no"),
+            (
+                json!({"mounts": [{"kind": "tmpfs", "target": "/a", "tmpfs": {"options": [["noexec"], ["uid", "7"]]}}]}),
+                "",
+            ),
             (json!({"env": ["=1"]}), "has no name"),
             (json!({"mounts": [{"kind": "bind", "source": "a", "target": "/a"}]}), "not an absolute path"),
             (json!({"cap_drop": ["NETRAW"]}), "unknown capability"),

@@ -227,15 +227,21 @@ pub(crate) fn check_process(spec: &ContainerSpec) -> Result<(), RuntimeError> {
     if !(-1000..=1000).contains(&spec.oom_score_adj) {
         return Err(RuntimeError::spec("OomScoreAdj", format!("{} is not from -1000 to 1000", spec.oom_score_adj)));
     }
-    if !matches!(spec.isolation.to_lowercase().as_str(), "" | "default") {
-        return Err(RuntimeError::spec("Isolation", format!("\"{}\" is not supported on Linux", spec.isolation)));
-    }
+    check_isolation(spec)?;
     let is_namespaced = |name: &str| NAMESPACED.iter().any(|prefix| name.replace('/', ".").starts_with(prefix));
     if let Some(name) = spec.sysctls.keys().find(|name| !is_namespaced(name)) {
         return Err(RuntimeError::spec("Sysctls", format!("{name} is one for the whole host: set it on the nodes")));
     }
     capabilities::of(&spec.cap_add, &spec.cap_drop, &[])?;
     resources::rlimits(&spec.ulimits).map(drop)
+}
+
+/// Refuses the isolation modes of Windows.
+pub(super) fn check_isolation(spec: &ContainerSpec) -> Result<(), RuntimeError> {
+    if matches!(spec.isolation.to_lowercase().as_str(), "" | "default") {
+        return Ok(());
+    }
+    Err(RuntimeError::spec("Isolation", format!("\"{}\" is not supported on Linux", spec.isolation)))
 }
 
 /// Checks tmpfs options likewise.

@@ -103,6 +103,18 @@ pub(super) fn rlimits(ulimits: &[Ulimit]) -> Result<Vec<Value>, RuntimeError> {
     ulimits.iter().map(limit).collect()
 }
 
+/// Whether the kernel or an OCI runtime knows an option, perhaps negated or recursive. Values are not checked.
+fn is_tmpfs_option(option: &str) -> bool {
+    const NAMES: &str = "acl async atime bind casefold context defaults defcontext dev diratime dirsync exec fscontext gid \
+        grpquota huge inode32 inode64 iversion lazytime loud mand mode mpol nr_blocks nr_inodes private quota relatime ro \
+        rootcontext rw seclabel shared silent size slave strict_encoding strictatime suid swap symfollow sync tmpcopyup uid \
+        unbindable usrquota";
+    let name = option.split(['=', ',']).next().unwrap_or_default();
+    let name = name.split_once("quota_").map_or(name, |_| "quota");
+    let mut bare = ["", "no", "r", "rno"].into_iter().filter_map(|prefix| name.strip_prefix(prefix));
+    name.is_empty() || bare.any(|name| NAMES.split_whitespace().any(|known| known == name))
+}
+
 /// The tmpfs mounts.
 pub(super) fn tmpfs(mounts: &[Mount]) -> Result<Vec<Value>, RuntimeError> {
     let wanted = mounts.iter().filter(|mount| mount.kind == MountKind::Tmpfs);
@@ -121,6 +133,10 @@ pub(super) fn tmpfs(mounts: &[Mount]) -> Result<Vec<Value>, RuntimeError> {
             options.push("ro".to_owned());
         }
         for option in &of.options {
+            if !is_tmpfs_option(&option.join("=")) {
+                let why = format!("\"{}\" is no option of a tmpfs", option.join("="));
+                return Err(RuntimeError::spec("Mounts.TmpfsOptions.Options", why));
+            }
             // An option such as `exec` overrides the default `noexec`.
             options.retain(|other| *other != format!("no{}", option.join("=")));
             options.push(option.join("="));
