@@ -23,6 +23,8 @@ pub const DISK_FULL: &str = "disk_full";
 pub const DATAPATH: &str = "datapath";
 /// The swarm has an encrypted network, and the node cannot encrypt.
 pub const NO_ENCRYPTION: &str = "no_encryption";
+/// Its Docker Engine does not answer.
+pub const ENGINE: &str = "engine";
 /// A component of its daemon has failed.
 pub const DAEMON: &str = "daemon";
 

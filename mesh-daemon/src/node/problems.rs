@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 
 use super::NodeContext;
 use crate::doctor::{self, Level};
-use crate::model::problem::{DAEMON, DATAPATH, DISK_FULL, NO_ENCRYPTION, Problem};
+use crate::model::problem::{DAEMON, DATAPATH, DISK_FULL, ENGINE, NO_ENCRYPTION, Problem};
 
 /// Length limit of a message: a verifier log can have megabytes.
 const MAX_MESSAGE: usize = 512;
@@ -29,7 +29,9 @@ impl NodeContext {
                 format!("encrypted networks and their published ports do not work on this node: {why}"),
             )
         });
-        let mut all: Vec<_> = broken.chain(datapath).chain(unable).chain(full).collect();
+        let engine = self.runtime.failure();
+        let engine = engine.map(|why| Problem::new(ENGINE, format!("the Docker Engine does not answer: {why}")));
+        let mut all: Vec<_> = broken.chain(engine).chain(datapath).chain(unable).chain(full).collect();
         all.iter_mut().for_each(|Problem { message, .. }| message.truncate(message.floor_char_boundary(MAX_MESSAGE)));
         all
     }

@@ -41,6 +41,7 @@ pub use container::{
     Status, Stream, Volume, VolumeSpec,
 };
 pub use disk_usage::{LogUsage, TreeSize, VolumeUsage, VolumeUser};
+pub use docker::gate::Gate;
 pub use error::{ENGINE_HINT, RuntimeError};
 pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
 use images::{Credentials, Described, Export, ImageDetails, ImageSummary, RegistryOptions};
@@ -74,12 +75,14 @@ pub enum NetworkOrder {
 }
 
 /// A started container.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct Started {
     /// The host PID of the init process.
     pub pid: u32,
     /// Its network namespace.
     pub netns: PathBuf,
+    /// Holds its program back until it is dropped, where the network comes [after the start](NetworkOrder::AfterStart).
+    pub gate: Option<Gate>,
 }
 
 /// The result of an operation that a runtime does not implement.
@@ -92,6 +95,11 @@ fn unsupported<'a, T: Send + 'a>(runtime: &(impl Runtime + ?Sized), what: &'stat
 pub trait Runtime: Send + Sync {
     /// Describes the runtime.
     fn description(&self) -> Description;
+
+    /// Why it can run no container now.
+    fn failure(&self) -> Option<String> {
+        None
+    }
 
     /// When a container's network namespace is created.
     fn network_order(&self) -> NetworkOrder;

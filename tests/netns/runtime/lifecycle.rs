@@ -26,6 +26,7 @@ async fn ends_with_its_code(bed: &Testbed) {
     assert_eq!(made.labels.get("com.docker.swarm.task.id"), Some(&wanted.task.to_string()));
     let started = bed.runtime.start(&id).await.unwrap();
     assert!(started.netns.is_absolute());
+    drop(started);
     let exit = bed.runtime.wait(&id).await.unwrap();
     assert_eq!((exit.code, exit.oom_killed, &exit.error), (3, false, &None));
     assert_eq!(bed.status(&id).await.state, State::Exited(exit));
@@ -40,7 +41,8 @@ async fn acts_may_be_repeated(bed: &Testbed) {
     let id = bed.runtime.prepare(&wanted).await.unwrap();
     assert_eq!(bed.runtime.prepare(&wanted).await.unwrap(), id);
     let first = bed.runtime.start(&id).await.unwrap();
-    assert_eq!(bed.runtime.start(&id).await.unwrap(), first);
+    let again = bed.runtime.start(&id).await.unwrap();
+    assert_eq!((again.pid, &again.netns), (first.pid, &first.netns));
     bed.runtime.kill(&id, "SIGKILL").await.unwrap();
     let exit = bed.runtime.wait(&id).await.unwrap();
     assert_eq!(exit.code, 137);
@@ -124,7 +126,8 @@ async fn starts_are_reported(bed: &Testbed) {
             bed.runtime.logs(id, query).await.unwrap().collect::<Vec<_>>().await.len()
         }
     };
-    let (started, heard) = tokio::join!(bed.runtime.start(&id), join_all((0..50).map(follow)));
+    let (started, heard) =
+        tokio::join!(async { bed.runtime.start(&id).await.map(drop) }, join_all((0..50).map(follow)));
     started.unwrap();
     assert_eq!(heard, [1; 50]);
     bed.runtime.remove(&id).await.unwrap();

@@ -110,11 +110,45 @@ fn a_node_changes_its_runtime_only_without_running_tasks() {
             Ok(nodes.docker(0, &["service", "ps", "job"])?.matches("Complete").count() == 4)
         })
         .unwrap();
+    programs_start_with_their_network(&nodes);
 
-    nodes.nodes[0].terminate().unwrap();
     drop(engine);
+    let says = |line: &str, text: &str| {
+        nodes.until(text, |nodes| Ok(nodes.docker(0, &line.split(' ').collect::<Vec<_>>())?.contains(text))).unwrap();
+    };
+    says("service create -d -q --no-resolve-image --name late late", "");
+    says("service ps --no-trunc late", "Docker Engine not answering on 1 node");
+    nodes.nodes[0].terminate().unwrap();
     let refusal = nodes.nodes[0].start_with_engine(None).unwrap_err();
     assert!(format!("{refusal:#}").contains("does not answer"), "{refusal:#}");
+}
+
+/// Each job looks at its network with its first instructions.
+fn programs_start_with_their_network(nodes: &Nodes) {
+    let docker = |line: &str| nodes.docker(0, &line.split(' ').collect::<Vec<_>>()).unwrap();
+    let first =
+        "while read link _; do [ $link = eth0: ] && ok=1; done </proc/net/dev; [ $ok ] && nslookup -type=a job.";
+    let create = "service create -d -q --mode replicated-job --restart-condition none --network net";
+    for (name, options, check, end) in [
+        ("plain", "--read-only --user 7 --entrypoint sh", "[ $$ = 1 ]", "Complete"),
+        ("reaped", "--init --entrypoint /bin/sh", "[ $PPID = 1 ]", "Complete"),
+        ("typo", "--entrypoint shh", "true", "executable file not found in $PATH"),
+    ] {
+        let (line, script) = (format!("{create} --name {name} {options} {IMAGE} -c"), format!("{first} && {check}"));
+        nodes.docker(0, &line.split(' ').chain([script.as_str()]).collect::<Vec<_>>()).unwrap();
+        let state = format!("service ps --no-trunc --format {{{{.CurrentState}}}}{{{{.Error}}}} {name}");
+        nodes
+            .until("it has ended", |_| Ok(["Complete", "Failed"].iter().any(|it| docker(&state).starts_with(it))))
+            .unwrap();
+        assert!(docker(&state).contains(end), "{}\n{}", docker(&state), docker(&format!("service logs {name}")));
+    }
+    let details = docker(&format!("inspect {}", docker("ps -aq -f name=plain")));
+    assert!(!details.contains("docker-init") && !details.contains("\"Init\": true"), "{details}");
+    let options = "--tmpfs /t:exec,uid=7 --entrypoint sh";
+    docker("network create -d overlay --attachable open");
+    let line = format!("run --rm --network open {options} {IMAGE} -c");
+    let mounted = nodes.docker(0, &line.split(' ').chain(["grep -w /t /proc/mounts"]).collect::<Vec<_>>()).unwrap();
+    assert!(mounted.contains("uid=7") && !mounted.contains("noexec"), "{mounted}");
 }
 
 #[test]
@@ -223,7 +257,7 @@ fn a_standalone_container_reaches_the_service(nodes: &Nodes) {
     nodes.docker(0, &["network", "create", "-d", "overlay", "--attachable", "front"]).unwrap();
     nodes.docker(0, &["service", "update", "-q", "--network-add", "front", "web"]).unwrap();
     nodes.until_running(0, "web", 3).unwrap();
-    let ask = "sleep 1; echo | nc -w 5 web 7000";
+    let ask = "echo | nc -w 5 web 7000";
     let run = ["run", "--rm", "--network", "front", "--entrypoint", "/bin/sh", IMAGE, "-c", ask];
     let answer = nodes.docker(1, &run).unwrap();
     assert!(answer.contains("\"peer\":\"10.0."), "{answer}");

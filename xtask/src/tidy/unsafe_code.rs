@@ -8,6 +8,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("mesh-common/src/abi.rs", "promises that shared types are plain bytes"),
     ("mesh-common/src/header.rs", "promises that headers have alignment 1"),
     ("mesh-common/src/parse.rs", "reads headers out of a slice, bounds checked before"),
+    ("mesh-daemon/gate/main.rs", "makes system calls without a library"),
     ("mesh-daemon/src/datapath/ethtool.rs", "an ioctl that no library wraps"),
     (
         "mesh-daemon/src/datapath/legacy/elements.rs",

@@ -219,6 +219,9 @@ impl TaskRunner {
             permit.during(self.prepare(&assigned)).await?;
             self.report(TaskState::Ready, "prepared");
         } else if !ran_before {
+            if assigned.task.status.state < TaskState::Starting {
+                self.shared.slots.release(self.id);
+            }
             // Its secrets were in the previous daemon's memory, and a reboot has removed its namespace.
             self.prepare(&assigned).await?;
         }
@@ -347,7 +350,7 @@ impl TaskRunner {
         let started = started.map_err(|error| TaskOutcome::State(TaskState::Failed, chain(&error), 0))?;
         self.pid = started.pid;
         if shared.runtime.network_order() == NetworkOrder::AfterStart {
-            self.reattach_networks(assigned, Some(started.netns)).await?;
+            self.attach_started(assigned, started).await?;
         }
         Ok(())
     }

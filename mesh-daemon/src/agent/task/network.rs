@@ -14,7 +14,7 @@ use crate::model::service::Port;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::report::chain;
-use crate::runtime::netns;
+use crate::runtime::{Gate, Started, netns};
 
 /// How long an engine may take to notice the exit of a process.
 const EXIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
@@ -73,6 +73,34 @@ impl TaskRunner {
             Err(end) => Err(self.stop(end).await),
             Ok(()) => Ok(()),
         }
+    }
+
+    /// Attaches a container that an engine has just started, and then opens its gate.
+    pub(super) async fn attach_started(
+        &mut self,
+        assigned: &AssignedTask,
+        started: Started,
+    ) -> Result<(), TaskOutcome> {
+        let Some(gate) = started.gate else { return self.reattach_networks(assigned, Some(started.netns)).await };
+        let attached = async {
+            self.attach_networks(assigned, Some(started.netns)).await?;
+            self.until_reachable().await
+        };
+        let attached = attached.await;
+        if attached.is_err() {
+            self.kill_behind(gate).await;
+        }
+        attached
+    }
+
+    /// Ends a container whose program has not begun, and so needs no grace period.
+    pub(super) async fn kill_behind(&self, gate: Gate) {
+        if let Some(container) = &self.container
+            && let Err(error) = self.shared.runtime.shutdown(container, Some(std::time::Duration::ZERO)).await
+        {
+            tracing::warn!(task = %self.id, error = chain(&error), "failed to stop the container");
+        }
+        drop(gate);
     }
 
     async fn has_exited(&self) -> bool {

@@ -204,6 +204,9 @@ impl ContainerRunner<'_> {
                 && let Err(end) = self.attach(Some(started.netns)).await
                 && self.is_running().await
             {
+                if let Some(gate) = started.gate {
+                    self.task.kill_behind(gate).await;
+                }
                 return Err(end);
             }
             Ok(())

@@ -127,6 +127,7 @@ pub(in crate::api) async fn complete(api: &Shared, response: Response<Body>) -> 
         Value::Array(list) => list.as_mut_slice(),
         one => std::slice::from_mut(one),
     };
+    containers.iter_mut().for_each(crate::runtime::docker::gate::hide);
     for one in containers.iter_mut().filter(|one| one["NetworkSettings"]["Networks"].get("none").is_some()) {
         let id = one.get("Config").unwrap_or(one)["Labels"][TASK].as_str().and_then(|id| id.parse().ok());
         let Some(task) = id.and_then(|id| api.cluster.local_task(id)) else { continue };

@@ -4,7 +4,7 @@ use crate::model::constraint::{Constraint, architecture};
 use crate::model::id::ServiceId;
 use crate::model::network::HOST_ID;
 use crate::model::node::NodeState;
-use crate::model::problem::DATAPATH;
+use crate::model::problem::{DATAPATH, ENGINE};
 use crate::model::resources::Platform;
 use crate::model::task::Task;
 
@@ -15,6 +15,8 @@ use super::candidate::{Candidate, host_ports};
 pub(super) enum Filter {
     /// The node is ready and active.
     Ready,
+    /// Its Docker Engine answers, if it has one.
+    Engine,
     /// Its data path works, or the task needs none.
     Datapath,
     /// It can encrypt, or the task is in no encrypted network.
@@ -32,8 +34,9 @@ pub(super) enum Filter {
 }
 
 impl Filter {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Ready,
+        Self::Engine,
         Self::Datapath,
         Self::Encryption,
         Self::Resources,
@@ -52,6 +55,7 @@ impl Filter {
         match self {
             Self::Ready if nodes == 1 => "1 node not available for new tasks".to_owned(),
             Self::Ready => format!("{nodes} nodes not available for new tasks"),
+            Self::Engine => on_nodes("Docker Engine not answering"),
             Self::Datapath => on_nodes("data path not working"),
             Self::Encryption => on_nodes("encrypted networks not supported"),
             Self::Resources => on_nodes("insufficient resources"),
@@ -86,6 +90,7 @@ impl<'a> Filters<'a> {
         let placement = &self.task.spec.placement;
         match filter {
             Filter::Ready => node.node.status.state != NodeState::Ready || !node.node.takes_tasks(),
+            Filter::Engine => node.node.reported_problems().any(|problem| problem.kind == ENGINE),
             Filter::Datapath => {
                 node.node.reported_problems().any(|problem| problem.kind == DATAPATH)
                     && self.task.networks.iter().any(|network| network.network_id != HOST_ID)

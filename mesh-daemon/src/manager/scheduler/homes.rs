@@ -71,6 +71,7 @@ fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, home: &Home, pol
     // What ends by itself within moments is no reason to leave data behind.
     let why = match (filter, candidate.node.status.state) {
         (Filter::Ready, NodeState::Disconnected | NodeState::Unknown) => return Some(wait("its daemon is away")),
+        (Filter::Engine, _) => return Some(wait("its Docker Engine is away")),
         (Filter::Resources | Filter::HostPorts, _) if is_vacated(view, home) => {
             return Some(wait(&format!("{}; a task there has to end first", filter.explain(1))));
         }

@@ -53,8 +53,9 @@ impl DockerRuntime {
         }
     }
 
-    pub(super) fn forget_files(&self, task: &str) -> Result<(), RuntimeError> {
-        let memory = self.files.join(task);
+    pub(super) fn forget_files(&self, task: TaskId) -> Result<(), RuntimeError> {
+        self.gates.remove(task)?;
+        let memory = self.files.join(task.to_string());
         secret_files::unmount(&memory)?;
         match fs::remove_dir_all(&memory) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(RuntimeError::file("remove", &memory)(error)),

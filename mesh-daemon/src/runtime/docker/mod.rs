@@ -1,10 +1,13 @@
 //! The runtime backed by a Docker Engine, whose own `docker ps` and `docker stop` work on the containers.
 //!
-//! Containers use the network `none`; the caller adds interfaces once they run. Only containers with mesh's label are
-//! listed. Images belong to the engine's operator and are never garbage-collected, only removed by name.
+//! Containers use the network `none`; the caller adds interfaces while they wait at their [`gate`]. Only containers with
+//! mesh's label are listed. Images belong to the engine's operator and are never garbage-collected, only removed by name.
 
+mod exec;
 mod files;
 mod from_engine;
+pub(crate) mod gate;
+mod liveness;
 mod places;
 mod pull;
 pub(crate) mod to_engine;
@@ -16,18 +19,18 @@ use std::time::Duration;
 
 use bollard::Docker;
 use bollard::errors::Error as EngineError;
-use bollard::exec::{StartExecOptions, StartExecResults};
-use bollard::models::{ContainerInspectResponse, ExecConfig};
+use bollard::models::ContainerInspectResponse;
 use bollard::query_parameters::{
     CreateContainerOptions, EventsOptions, ImportImageOptions, KillContainerOptions, ListContainersOptions,
-    ListImagesOptions, LogsOptions, RemoveContainerOptions, RemoveImageOptions, ResizeExecOptions,
-    StartContainerOptions, StatsOptions, TagImageOptions, WaitContainerOptions,
+    ListImagesOptions, LogsOptions, RemoveContainerOptions, RemoveImageOptions, StartContainerOptions, StatsOptions,
+    TagImageOptions, WaitContainerOptions,
 };
 use futures_util::stream::{self, StreamExt as _};
 use jiff::Timestamp;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use self::gate::Gates;
 use self::to_engine::TASK;
 use super::anonymous_volumes::ReleasedVolumes;
 use super::images::{Credentials, Described, Digest, ImageSummary};
@@ -35,7 +38,7 @@ use super::pull_policy::TagChecks;
 use super::secret_files::PendingFiles;
 use super::{
     ApiSocket, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, Health, LogQuery, LogStream,
-    NetworkOrder, Output, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats, Status, Stream,
+    NetworkOrder, Output, Runtime, RuntimeError, RuntimeFuture, Started, State, Stats, Status, Stream,
 };
 use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
@@ -56,6 +59,9 @@ pub struct DockerRuntime {
     /// Parent directory of the tmpfs mounts for secrets and configs.
     files: PathBuf,
     pending_files: PendingFiles,
+    gates: Gates,
+    /// Why the engine does not answer.
+    failure: watch::Receiver<Option<String>>,
     tasks: Mutex<JoinSet<()>>,
     tag_checks: TagChecks,
     released: ReleasedVolumes,
@@ -63,7 +69,7 @@ pub struct DockerRuntime {
 }
 
 impl DockerRuntime {
-    /// Connects to the engine at `socket`. `root` is a directory for secrets and configs.
+    /// Connects to the engine at `socket`. `root` is a directory for secrets, configs and gates.
     ///
     /// # Errors
     /// The engine is unreachable.
@@ -74,11 +80,15 @@ impl DockerRuntime {
             Docker::connect_with_unix(&path, REQUEST_TIMEOUT_SECONDS, bollard::API_DEFAULT_VERSION).map_err(&failed)?;
         let docker = docker.negotiate_version().await.map_err(&failed)?;
         let version = docker.version().await.map_err(&failed)?.version.unwrap_or_default();
+        let (mut tasks, (failing, failure)) = (JoinSet::new(), watch::channel(None));
+        tasks.spawn(liveness::watch(docker.clone(), failing));
         let runtime = Self {
+            gates: Gates::open(&docker, root.join("gates")).await?,
+            failure,
             docker,
             version,
             files: root.join("files"),
-            tasks: Mutex::default(),
+            tasks: Mutex::new(tasks),
             tag_checks: TagChecks::default(),
             pending_files: PendingFiles::default(),
             released: ReleasedVolumes::default(),
@@ -122,7 +132,7 @@ impl DockerRuntime {
         self.ensure_image(container).await?;
         let made = self.create(container).await;
         if made.is_err()
-            && let Err(error) = self.forget_files(&task)
+            && let Err(error) = self.forget_files(container.task)
         {
             tracing::warn!(task, error = &error as &dyn std::error::Error, "failed to remove the secrets tmpfs");
         }
@@ -139,6 +149,10 @@ impl DockerRuntime {
         files::create_placeholders(placed.iter().map(|file| &file.source))?;
         let mut body = to_engine::create(container, &placed, self.api.as_ref())?;
         body.image = Some(by_digest(&container.spec.image));
+        if self.docker.client_version().minor_version < 46 {
+            to_engine::spell_out_tmpfs(&container.spec.mounts, &mut body);
+        }
+        self.gates.add(container, &mut body)?;
         let options =
             CreateContainerOptions { name: Some(container.name.clone()), ..CreateContainerOptions::default() };
         let made = self.docker.create_container(Some(options), body).await;
@@ -165,15 +179,25 @@ impl DockerRuntime {
     async fn launch(&self, id: &ContainerId) -> Result<Started, RuntimeError> {
         let status = self.status(id).await?;
         self.mount_files(&status)?;
+        let is_running = matches!(status.state, State::Running { .. });
+        let gate = status.task.filter(|_| !is_running).and_then(|task| self.gates.close(task));
         // The engine answers 304 for a running container, which is no error.
         let started = self.docker.start_container(&id.0, None::<StartContainerOptions>).await;
         started.map_err(|error| of(id, "start", error)).inspect_err(|_| self.conceal_files(status.task))?;
-        let pid = match self.status(id).await?.state {
+        let container = self.inspect_raw(id).await?;
+        let pid = match from_engine::status(id.clone(), container.clone()).state {
             State::Running { pid, .. } => pid,
             // The container has already exited.
             State::Created | State::Exited(_) => 0,
         };
-        Ok(Started { pid, netns: format!("/proc/{pid}/ns/net").into() })
+        if gate.is_some()
+            && let Ok(Some(reason)) = tokio::task::spawn_blocking(move || gate::missing_program(pid, &container)).await
+        {
+            drop(gate);
+            let _exit = tokio::time::timeout(KILL_TIMEOUT, self.ended(id)).await;
+            return Err(RuntimeError::Refused { act: "start", id: id.clone(), reason });
+        }
+        Ok(Started { pid, netns: format!("/proc/{pid}/ns/net").into(), gate })
     }
 
     async fn ended(&self, id: &ContainerId) -> Result<Exit, RuntimeError> {
@@ -209,8 +233,7 @@ impl DockerRuntime {
             State::Exited(_) => return self.ended(id).await,
             State::Created => {
                 self.pending_files.take(id);
-                let error = Some("it was stopped before it was started".to_owned());
-                return Ok(Exit { code: 0, oom_killed: false, oom_kills: 0, error, at: Timestamp::UNIX_EPOCH });
+                return Ok(Exit::unstarted(Timestamp::UNIX_EPOCH));
             }
             State::Running { .. } => {}
         }
@@ -244,57 +267,7 @@ impl DockerRuntime {
             Err(error) => return Err(of(id, "remove", error)),
         }
         self.pending_files.take(id);
-        task.map_or(Ok(()), |task| self.forget_files(&task.to_string()))
-    }
-
-    async fn session(&self, id: &ContainerId, exec: Exec) -> Result<ExecSession, RuntimeError> {
-        let filled = |text: String| Some(text).filter(|text| !text.is_empty());
-        let config = ExecConfig {
-            attach_stdin: Some(exec.stdin),
-            attach_stdout: Some(true),
-            attach_stderr: Some(true),
-            tty: Some(exec.tty.is_some()),
-            // Engines before API 1.42 ignore this, so the TTY is also resized after the start.
-            console_size: exec.tty.map(|size| vec![usize::from(size.rows), usize::from(size.columns)]),
-            env: Some(exec.env),
-            cmd: Some(exec.command),
-            user: filled(exec.user),
-            working_dir: filled(exec.dir),
-            ..ExecConfig::default()
-        };
-        let error = |error| of(id, "exec", error);
-        let made = self.docker.create_exec(&id.0, config).await.map_err(error)?.id;
-        let options = StartExecOptions { tty: exec.tty.is_some(), ..StartExecOptions::default() };
-        let begun = self.docker.start_exec(&made, Some(options)).await.map_err(error)?;
-        let StartExecResults::Attached { output, input } = begun else {
-            return Err(RuntimeError::Unsupported { what: "a detached exec", runtime: "docker" });
-        };
-        if let Some(size) = exec.tty {
-            // Fails if the process has already exited.
-            let _ = self.docker.resize_exec(&made, window(size)).await;
-        }
-        let (resize, mut sizes) = mpsc::channel::<Size>(8);
-        let (docker, of_container) = (self.docker.clone(), id.clone());
-        let exit = Box::pin(async move {
-            let mut open = true;
-            loop {
-                let response = docker.inspect_exec(&made).await.map_err(|error| of(&of_container, "exec", error))?;
-                if response.running != Some(true)
-                    && let Some(code) = response.exit_code
-                {
-                    return Ok(i32::try_from(code).unwrap_or(255));
-                }
-                tokio::select! {
-                    size = sizes.recv(), if open => match size {
-                        Some(size) => drop(docker.resize_exec(&made, window(size)).await),
-                        None => open = false,
-                    },
-                    () = tokio::time::sleep(POLL_INTERVAL) => {}
-                }
-            }
-        });
-        let output = output.map(|chunk| chunk.map(from_engine::output).map_err(std::io::Error::other)).boxed();
-        Ok(ExecSession { input: exec.stdin.then_some(input), output, resize, exit })
+        task.map_or(Ok(()), |task| self.forget_files(task))
     }
 
     async fn watch(&self, id: &ContainerId) -> Result<watch::Receiver<Health>, RuntimeError> {
@@ -380,9 +353,13 @@ impl Runtime for DockerRuntime {
         Description {
             name: "docker",
             engine: format!("Docker Engine {}", self.version),
-            lacks: Vec::new(),
+            lacks: self.gates.warning().into_iter().collect(),
             security: Vec::new(),
         }
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.failure.borrow().clone()
     }
 
     fn network_order(&self) -> NetworkOrder {
@@ -559,10 +536,6 @@ fn of(id: &ContainerId, act: &str, error: EngineError) -> RuntimeError {
 
 fn is(error: &EngineError, code: u16) -> bool {
     matches!(error, EngineError::DockerResponseServerError { status_code, .. } if *status_code == code)
-}
-
-fn window(size: Size) -> ResizeExecOptions {
-    ResizeExecOptions { h: i32::from(size.rows), w: i32::from(size.columns) }
 }
 
 /// The engine knows an image by name and digest, not by name, tag and digest.

@@ -119,6 +119,20 @@ fn host_config(container: &Container, files: &[MountedFile], api: Option<&ApiSoc
     Ok(host)
 }
 
+/// Moves the tmpfs mounts with options to `HostConfig.Tmpfs`, because `Mounts` has their options only since API 1.46.
+pub(super) fn spell_out_tmpfs(mounts: &[Mount], body: &mut ContainerCreateBody) {
+    let host = body.host_config.get_or_insert_default();
+    for mount in mounts.iter().filter(|mount| mount.kind == MountKind::Tmpfs) {
+        let Some(of) = mount.tmpfs.as_ref().filter(|of| !of.options.is_empty()) else { continue };
+        let mut options = vec![format!("mode={:o}", if of.mode == 0 { 0o1777 } else { of.mode })];
+        options.extend((of.size_bytes > 0).then(|| format!("size={}", of.size_bytes)));
+        options.extend(mount.read_only.then(|| "ro".to_owned()));
+        options.extend(of.options.iter().map(|option| option.join("=")));
+        host.mounts.get_or_insert_default().retain(|other| other.target.as_ref() != Some(&mount.target));
+        host.tmpfs.get_or_insert_default().insert(mount.target.clone(), options.join(","));
+    }
+}
+
 /// The values of `SecurityOpt`.
 pub(crate) fn security(privileges: &Privileges) -> Vec<String> {
     let mut options = Vec::new();

@@ -232,6 +232,10 @@ impl Runtime for RuntimeWithEvents {
         self.inner.description()
     }
 
+    fn failure(&self) -> Option<String> {
+        self.inner.failure()
+    }
+
     fn network_order(&self) -> NetworkOrder {
         self.inner.network_order()
     }

@@ -173,8 +173,11 @@ impl FakeRuntime {
 
     async fn run(&self, id: &ContainerId) -> Result<Started, RuntimeError> {
         let fake = self.get(id)?;
-        let started =
-            Started { pid: 1, netns: fake.container.netns.clone().unwrap_or_else(|| "/proc/1/ns/net".into()) };
+        let started = Started {
+            pid: 1,
+            netns: fake.container.netns.clone().unwrap_or_else(|| "/proc/1/ns/net".into()),
+            gate: None,
+        };
         let lifecycle = self.lifecycle(&fake);
         if lifecycle.exit.is_some() {
             return Err(RuntimeError::State { id: id.clone(), why: "has exited and cannot be restarted" });

@@ -17,7 +17,7 @@ use super::cgroup::Hierarchies;
 use super::leftovers::KILL_TIMEOUT;
 use super::logs::Limits;
 use super::lsm::Contexts;
-use super::runtime_cli::{find, is_not_running, knows_recursive_read_only};
+use super::runtime_cli::{is_not_running, knows_recursive_read_only};
 use super::shim::ShimConfig;
 use super::state_dir::{self, Phase, Record, StateDir};
 use super::volumes::Mounted;
@@ -209,9 +209,7 @@ impl Inner {
     }
 
     fn init(&self) -> Result<PathBuf, RuntimeError> {
-        let named = self.options.init.clone();
-        // Statically linked ones, which need no library from the image.
-        let found = named.or_else(|| ["tini-static", "docker-init", "catatonit"].into_iter().find_map(find));
+        let found = self.options.init.clone().or_else(super::find_init);
         found.ok_or_else(|| RuntimeError::spec("Init", "no init program is installed on this node: install tini"))
     }
 
@@ -243,9 +241,7 @@ impl Inner {
         if directory.phase()? != Phase::Is(State::Created) {
             return Ok(());
         }
-        let error = Some("it was stopped before it was started".to_owned());
-        self.cancel_start(directory, &Exit { code: 0, oom_killed: false, oom_kills: 0, error, at: (self.clock)() })
-            .await
+        self.cancel_start(directory, &Exit::unstarted((self.clock)())).await
     }
 
     pub(super) async fn shutdown(
@@ -445,11 +441,7 @@ fn check(container: &Container, version: &str) -> Result<(), RuntimeError> {
         let why = "the OCI runtime of this node is too old: install runc 1.1 or crun 1.4";
         return Err(RuntimeError::spec("Mounts.BindOptions.ReadOnlyForceRecursive", why));
     }
-    if !matches!(container.spec.isolation.as_str(), "" | "default") {
-        let why = format!("\"{}\" is not supported on Linux", container.spec.isolation);
-        return Err(RuntimeError::spec("Isolation", why));
-    }
-    Ok(())
+    super::bundle::check_isolation(&container.spec)
 }
 
 /// Creates a directory that only root may enter, to keep container data private.

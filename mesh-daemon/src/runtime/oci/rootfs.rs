@@ -129,7 +129,7 @@ pub(super) fn thermal_throttle_paths() -> Vec<String> {
 }
 
 /// Opens a path under `root`. Symlinks cannot escape, even with concurrent renames.
-pub(super) fn open_below(root: &Path, path: &Path, how: OFlags) -> Result<OwnedFd, Errno> {
+pub(in crate::runtime) fn open_below(root: &Path, path: &Path, how: OFlags) -> Result<OwnedFd, Errno> {
     let errno = |error: rustix::io::Errno| Errno::from_raw(error.raw_os_error());
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
     let root = rustix::fs::openat(CWD, root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());

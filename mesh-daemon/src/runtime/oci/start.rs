@@ -147,5 +147,5 @@ impl Inner {
 
 fn started(pid: u32, record: &Record) -> Started {
     let netns = record.netns.clone().unwrap_or_else(|| format!("/proc/{pid}/ns/net").into());
-    Started { pid, netns }
+    Started { pid, netns, gate: None }
 }
