@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::Cluster;
@@ -47,6 +48,9 @@ pub struct Home {
     /// The notice of the move to this node, and the spec version at that time. The next spec acknowledges it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved: Option<(Version, String)>,
+    /// When the slot was last in use there; None while it is. Tells which of two services has the later data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idle_since: Option<Timestamp>,
 }
 
 /// The homes of a removed service, for a new one with its volumes.
@@ -70,7 +74,13 @@ impl Home {
         let earlier = before.iter().flat_map(|before| before.older.iter().copied().chain([before.node]));
         let mut older: Vec<_> = earlier.filter(|earlier| *earlier != node.id).collect();
         older.drain(..older.len().saturating_sub(MAX_OLDER));
-        Self { node: node.id, hostname: node.name().to_owned(), older, moved }
+        Self { node: node.id, hostname: node.name().to_owned(), older, moved, idle_since: None }
+    }
+
+    /// The same home, out of use from `now` at the latest.
+    #[must_use]
+    pub fn idle(&self, now: Timestamp) -> Self {
+        Self { idle_since: self.idle_since.or(Some(now)), ..self.clone() }
     }
 
     /// What users must know of a task of the slot on this node. None if it has the slot's data.
@@ -168,12 +178,13 @@ impl Mount {
 
 impl Cluster {
     /// Keeps the homes of a service that is being removed. Above [`MAX_HOMES`] the oldest services are forgotten.
-    pub fn keep_homes(&mut self, removed: &Service) {
+    pub fn keep_homes(&mut self, removed: &Service, now: Timestamp) {
         let service = removed.spec.annotations.name.clone();
         let volumes = removed.spec.data_sources().map(str::to_owned).collect();
         self.former_homes.retain(|former| former.service != service);
         let wrote = removed.spec.writes_to_volume();
-        self.former_homes.push(FormerHomes { service, volumes, wrote, homes: removed.homes.clone() });
+        let homes = removed.homes.iter().map(|(slot, home)| (*slot, home.idle(now))).collect();
+        self.former_homes.push(FormerHomes { service, volumes, wrote, homes });
         while self.former_homes.iter().map(|former| former.homes.len() as u64).sum::<u64>() > MAX_HOMES {
             self.former_homes.remove(0);
         }

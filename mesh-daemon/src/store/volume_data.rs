@@ -4,21 +4,33 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::Timestamp;
+
 use super::{Tables, node_matches};
 use crate::model::home::{FormerHomes, Home, MAX_HOMES, Policy};
 use crate::model::node::Node;
 use crate::model::service::{Service, ServiceMode, ServiceSpec};
 
 const SLOT: &str = "{{.Task.Slot}}";
+/// The time of the last use of a home that is in use.
+const IN_USE: Timestamp = Timestamp::MAX;
 
-/// A service that has written to named volumes.
+/// A service that has or had named volumes.
 struct Writer<'a> {
     service: &'a str,
-    /// The volumes, by their [`names`].
+    /// The volumes that it could write to, by their [`names`].
     volumes: Vec<String>,
     homes: &'a BTreeMap<u64, Home>,
-    /// Its spec, while it goes on writing to them.
-    active: Option<&'a ServiceSpec>,
+    tenure: Tenure<'a>,
+}
+
+#[derive(Clone, Copy)]
+enum Tenure<'a> {
+    /// The service has the volumes.
+    Current(&'a ServiceSpec),
+    /// Its last update has dropped them, no later than this.
+    Dropped(Timestamp),
+    Removed(&'a FormerHomes),
 }
 
 /// Another service's data that a slot does not find on its node.
@@ -29,111 +41,143 @@ pub struct Elsewhere<'a> {
     pub service: &'a str,
     /// Where it has.
     pub home: &'a Home,
-    is_in_use: bool,
+    last_use: Timestamp,
 }
 
-/// The homes with which a new service begins: those of a removed service with its name and one of its volumes, or of one that
-/// wrote to just its named volumes. Of existing services only those count that it cannot run beside, and only on nodes that it
-/// may have: the members of a database cluster often use one name for their volumes.
+impl Writer<'_> {
+    fn last_use(&self, home: &Home) -> Timestamp {
+        home.idle_since.unwrap_or(match self.tenure {
+            Tenure::Current(_) => IN_USE,
+            Tenure::Dropped(at) => at,
+            Tenure::Removed(_) => Timestamp::UNIX_EPOCH,
+        })
+    }
+
+    /// Whether this is a removed service with the same name and one of the same mounts.
+    fn returns_as(&self, spec: &ServiceSpec) -> bool {
+        let has = |former: &FormerHomes| spec.data_sources().any(|own| former.volumes.iter().any(|had| had == own));
+        self.service == spec.annotations.name && matches!(self.tenure, Tenure::Removed(former) if has(former))
+    }
+
+    /// Whether a new service may go to this home. It must not come to write beside the other, and the members of a database
+    /// cluster often have one name for their volumes, each on its own node.
+    fn cedes(&self, view: &Tables, spec: &ServiceSpec, home: &Home) -> bool {
+        let waits = |spec: &ServiceSpec| spec.labelled_policy() == Some(Policy::Wait);
+        match self.tenure {
+            Tenure::Current(its) => {
+                let is_stopped = its.mode == ServiceMode::Replicated { replicas: 0 };
+                (is_stopped || (waits(its) && waits(spec))) && may_have(view, spec, home)
+            }
+            Tenure::Dropped(_) => may_have(view, spec, home),
+            Tenure::Removed(_) => true,
+        }
+    }
+}
+
+/// The homes with which a new service begins: where just its named volumes were last in use. A service that returns under its
+/// name gets its own, unless another has moved on from there since.
 #[must_use]
-pub fn inherited_homes(view: &Tables, spec: &ServiceSpec) -> BTreeMap<u64, Home> {
-    let name = &spec.annotations.name;
-    let volumes = names(name, spec.data_sources());
+pub fn inherited_homes(view: &Tables, spec: &ServiceSpec, now: Timestamp) -> BTreeMap<u64, Home> {
+    let volumes = names(&spec.annotations.name, spec.data_sources());
     let mut slots: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for slot in (1..=MAX_HOMES).take_while(|_| !volumes.is_empty()) {
         slots.entry(of_slot(&volumes, slot)).or_default().push(slot);
     }
-    let inherit = |writer: Writer<'_>| {
+    let (mut latest, mut own) = (BTreeMap::<u64, (Timestamp, &Home)>::new(), None);
+    for writer in writers(view) {
+        if writer.returns_as(spec) {
+            own = Some(writer);
+            continue;
+        }
         let mut free = BTreeMap::new();
-        let homes = writer.homes.iter().filter_map(|(slot, home)| {
-            let (volumes, own) = slots.get_key_value(&of_slot(&writer.volumes, *slot))?;
-            Some((*free.entry(volumes).or_insert_with(|| own.iter()).next()?, home.clone()))
-        });
-        Some(homes.collect::<BTreeMap<_, _>>()).filter(|homes| !homes.is_empty())
-    };
-    let is_same = |former: &FormerHomes| {
-        former.service == *name && spec.data_sources().any(|source| former.volumes.iter().any(|had| had == source))
-    };
-    let waits = |spec: &ServiceSpec| spec.labelled_policy() == Some(Policy::Wait);
-    let of_existing = || {
-        let writers = existing(view).filter(|writer| writer.active.is_none_or(|its| waits(its) && waits(spec)));
-        let allowed = |homes: &BTreeMap<_, _>| homes.values().all(|home| may_have(view, spec, home));
-        let mut found: Vec<_> = writers.collect();
-        // One that still writes has the latest data.
-        found.sort_by_key(|writer| writer.active.is_none());
-        found.into_iter().filter_map(inherit).find(allowed)
-    };
-    let of_removed =
-        || former(view).find_map(|it| if is_same(it) { Some(it.homes.clone()) } else { removed(it).and_then(inherit) });
-    let returns = former(view).any(is_same);
-    (!returns).then(of_existing).flatten().or_else(of_removed).unwrap_or_default()
+        for (its_slot, home) in writer.homes.iter().filter(|_| !writer.volumes.is_empty()) {
+            if let Some((volumes, alike)) = slots.get_key_value(&of_slot(&writer.volumes, *its_slot))
+                && let Some(slot) = free.entry(volumes).or_insert_with(|| alike.iter()).next()
+                && writer.cedes(view, spec, home)
+                && latest.get(slot).is_none_or(|(at, _)| *at <= writer.last_use(home))
+            {
+                latest.insert(*slot, (writer.last_use(home), home));
+            }
+        }
+    }
+    for (own, (slot, home)) in own.iter().flat_map(|own| own.homes.iter().map(move |home| (own, home))) {
+        if latest.get(slot).is_none_or(|(at, other)| *at < own.last_use(home) || !other.older.contains(&home.node)) {
+            latest.insert(*slot, (own.last_use(home), home));
+        }
+    }
+    latest.into_iter().map(|(slot, (at, home))| (slot, home.idle(at.min(now)))).collect()
 }
 
 /// What users must know of a task of this slot on this node. None if it has the slot's data.
 #[must_use]
 pub fn data_notice(view: &Tables, service: &Service, slot: u64, node: &Node) -> Option<String> {
     service.spec.home_policy()?;
-    if let Some(home) = service.homes.get(&slot) {
-        return home.notice(node.id, node.name(), service.spec_version);
+    let own = service.homes.get(&slot);
+    if let Some(own) = own.filter(|own| own.node != node.id || own.idle_since.is_none()) {
+        return own.notice(node.id, node.name(), service.spec_version);
     }
-    let is_meant = |data: &Elsewhere<'_>| data.is_in_use && !may_have(view, &service.spec, data.home);
-    let Elsewhere { volume, service, home, .. } =
-        data_elsewhere(view, &service.spec, slot, |home| home.node == node.id).find(|data| !is_meant(data))?;
+    // Constraints keep the members of a database cluster apart.
+    let is_meant = |data: &Elsewhere<'_>| {
+        let is_peer = (data.last_use == IN_USE || own.is_some()) && !data.home.older.contains(&node.id);
+        is_peer && !may_have(view, &service.spec, data.home)
+    };
+    let mut missing = data_elsewhere(view, &service.spec, slot, own, |home| home.node == node.id);
+    let Some(Elsewhere { volume, service, home, .. }) = missing.find(|data| !is_meant(data)) else {
+        return own?.notice(node.id, node.name(), service.spec_version);
+    };
     Some(format!(
         "data stayed on node {}: volume {volume} here started without what service {service} has written",
         home.hostname
     ))
 }
 
-/// The volumes of a slot to which other services have written, but on no node that `is_own`. The first slot stands for all
-/// that have the same volume.
+/// The volumes of a slot that another service has used elsewhere, later than any on a node that `is_here`. `own` is the slot's
+/// home. The first slot stands for all that have the same volume.
 pub fn data_elsewhere<'a>(
     view: &'a Tables,
     spec: &'a ServiceSpec,
     slot: u64,
-    is_own: impl Fn(&Home) -> bool,
+    own: Option<&'a Home>,
+    is_here: impl Fn(&Home) -> bool,
 ) -> impl Iterator<Item = Elsewhere<'a>> {
     let name = &spec.annotations.name;
     let volumes = names(name, spec.data_sources()).into_iter().filter(move |volume| slot == 1 || volume.contains(SLOT));
     volumes.filter_map(move |volume| {
         let volume = for_slot(&volume, slot);
-        let mut found = None;
-        for writer in existing(view).chain(former(view).filter_map(removed)).filter(|writer| writer.service != name) {
-            let may_be = |its: &&String| its.split(SLOT).all(|part| volume.contains(part));
-            let alike = writer.volumes.iter().filter(may_be);
+        let (mut here, mut elsewhere) = (own.map(|own| own.idle_since.unwrap_or(IN_USE)), None::<(_, _, _)>);
+        for writer in writers(view).filter(|it| it.service != name || matches!(it.tenure, Tenure::Removed(_))) {
+            let alike = writer.volumes.iter().filter(|its| its.split(SLOT).all(|part| volume.contains(part)));
             let homes = alike.flat_map(|its| writer.homes.iter().filter(|(slot, _)| for_slot(its, **slot) == volume));
-            for (_, home) in homes {
-                if is_own(home) {
-                    return None;
+            for (last_use, home) in homes.map(|(_, home)| (writer.last_use(home), home)) {
+                if is_here(home) {
+                    here = here.max(Some(last_use));
+                } else if elsewhere.is_none_or(|(at, ..)| at <= last_use) {
+                    elsewhere = Some((last_use, writer.service, home));
                 }
-                found.get_or_insert((writer.service, home, writer.active.is_some()));
             }
         }
-        found.map(|(service, home, is_in_use)| Elsewhere { volume, service, home, is_in_use })
+        let (last_use, service, home) = elsewhere.filter(|(at, ..)| Some(*at) > here)?;
+        Some(Elsewhere { volume, service, home, last_use })
     })
 }
 
-/// Each existing service with its volumes, and again with those that its last update has dropped.
-fn existing(view: &Tables) -> impl Iterator<Item = Writer<'_>> {
-    view.services().iter().filter(|service| !service.homes.is_empty()).flat_map(|service| {
+/// The removed services in the order of their removal, and then each existing one with its volumes and with those that its last
+/// update has dropped.
+fn writers(view: &Tables) -> impl Iterator<Item = Writer<'_>> {
+    let removed = view.cluster().into_iter().flat_map(|cluster| &cluster.former_homes).map(|former| {
+        let volumes = names(&former.service, former.volumes.iter().map(String::as_str).filter(|_| former.wrote));
+        Writer { service: &former.service, volumes, homes: &former.homes, tenure: Tenure::Removed(former) }
+    });
+    let existing = view.services().iter().filter(|service| !service.homes.is_empty()).flat_map(|service| {
         let (spec, name, homes) = (&service.spec, service.spec.annotations.name.as_str(), &service.homes);
         let written = |spec: &ServiceSpec| names(name, spec.data_sources().filter(|_| spec.writes_to_volume()));
         let volumes = written(spec);
         let mut dropped = service.previous_spec.as_ref().map(|previous| written(previous)).unwrap_or_default();
         dropped.retain(|volume| !volumes.contains(volume));
-        let active = Some(spec).filter(|spec| spec.mode != ServiceMode::Replicated { replicas: 0 });
-        [(volumes, active), (dropped, None)].map(|(volumes, active)| Writer { service: name, volumes, homes, active })
-    })
-}
-
-/// The removed services, the latest first.
-fn former(view: &Tables) -> impl Iterator<Item = &FormerHomes> {
-    view.cluster().into_iter().flat_map(|cluster| cluster.former_homes.iter().rev())
-}
-
-fn removed(former: &FormerHomes) -> Option<Writer<'_>> {
-    let volumes = names(&former.service, former.volumes.iter().map(String::as_str));
-    former.wrote.then_some(Writer { service: &former.service, volumes, homes: &former.homes, active: None })
+        let both = [(volumes, Tenure::Current(spec)), (dropped, Tenure::Dropped(service.meta.updated_at))];
+        both.map(|(volumes, tenure)| Writer { service: name, volumes, homes, tenure })
+    });
+    removed.chain(existing)
 }
 
 /// Whether the constraints allow the node of a home.

@@ -46,7 +46,8 @@ pub(super) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
 
 /// The notices of the slots that have just moved away from their data.
 fn left_behind(before: &Service, after: &Service) -> Option<String> {
-    let moved = after.homes.iter().filter(|(slot, home)| before.homes.get(slot) != Some(home));
+    let moved =
+        after.homes.iter().filter(|(slot, home)| before.homes.get(slot).is_none_or(|it| it.moved != home.moved));
     let notices = moved.filter_map(|(slot, home)| Some(format!("slot {slot}: {}", home.moved.as_ref()?.1)));
     Some(notices.collect::<Vec<_>>().join("; ")).filter(|notices| !notices.is_empty())
 }

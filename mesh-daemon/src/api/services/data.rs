@@ -14,6 +14,7 @@ pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item =
     let spec = &service.spec;
     [
         two_writers(spec),
+        misplaced_label(spec),
         waits_in_vain(spec),
         shares_data(view, service),
         leaves_data(view, service),
@@ -57,15 +58,27 @@ fn leaves_data(view: &Tables, service: &Service) -> Option<String> {
 fn misses_data(view: &Tables, service: &Service) -> Option<String> {
     let is_own = |home: &Home| service.homes.values().any(|own| own.node == home.node);
     let had = |volume: &str| {
-        let mut before = service.previous_spec.iter().flat_map(|spec| data_elsewhere(view, spec, 1, is_own));
+        let mut before = service.previous_spec.iter().flat_map(|spec| data_elsewhere(view, spec, 1, None, is_own));
         before.any(|data| data.volume == volume)
     };
     service.spec.home_policy()?;
-    let data = data_elsewhere(view, &service.spec, 1, is_own).find(|data| !had(&data.volume))?;
+    // After an update the home says nothing of a volume that is new.
+    let own = service.homes.get(&1).filter(|_| service.previous_spec.is_none());
+    let data = data_elsewhere(view, &service.spec, 1, own, is_own).find(|data| !had(&data.volume))?;
     let (name, volume, node) = (&service.spec.annotations.name, &data.volume, &data.home.hostname);
     let is_allowed = |other: &&Arc<Node>| node_matches(other, &service.spec.task.placement.constraints);
     view.nodes().iter().filter(is_allowed).any(|other| other.id != data.home.node).then(|| {
         format!("WARNING: the data of volume {volume} is on node {node}: service {name} finds it only with a constraint to that node")
+    })
+}
+
+/// Warns if the label is one of the containers and not of the service.
+fn misplaced_label(spec: &ServiceSpec) -> Option<String> {
+    let is_misplaced =
+        spec.task.container.labels.contains_key(VOLUMES_LABEL) && !spec.annotations.labels.contains_key(VOLUMES_LABEL);
+    let name = &spec.annotations.name;
+    is_misplaced.then(|| {
+        format!("WARNING: container label {VOLUMES_LABEL} has no effect: give it to service {name}, with --label or deploy.labels")
     })
 }
 

@@ -96,7 +96,7 @@ pub(super) async fn create(
         conflicts::check_ingress(tx, &spec)?;
         rejection::check(tx, &spec, None)?;
         let mut service = Service::new(id, spec);
-        service.homes = crate::store::inherited_homes(tx, &service.spec);
+        service.homes = crate::store::inherited_homes(tx, &service.spec, now);
         if service.spec.mode.is_job() {
             service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });
         }
@@ -323,7 +323,7 @@ pub(super) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<
     api.update(|tx| {
         let service = find_object::find::<Service>(tx, &name)?;
         if let Some(cluster) = tx.cluster().map(|cluster| cluster.id).filter(|_| !service.homes.is_empty()) {
-            tx.modify::<Cluster>(cluster, |cluster| cluster.keep_homes(&service))?;
+            tx.modify::<Cluster>(cluster, |cluster| cluster.keep_homes(&service, api.cluster.now()))?;
         }
         Ok(tx.remove::<Service>(service.id)?)
     })

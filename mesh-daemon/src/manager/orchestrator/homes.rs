@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
+
 use super::slot::{Slot, SlotId};
 use super::{Action, Plan};
 use crate::model::home::{Home, MAX_HOMES};
@@ -10,9 +12,9 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Tables, data_notice};
 
-/// Records new homes. Only a task that has served moves a home, so a slot returns to its data after a failed start on
+/// Records new homes, and those that come into use or out of it. Only a task that has served moves a home, so a slot returns to its data after a failed start on
 /// an empty volume.
-pub(super) fn plan(view: &Tables, service: &Service, slots: &BTreeMap<SlotId, Slot>, plan: &mut Plan) {
+pub(super) fn plan(view: &Tables, service: &Service, slots: &BTreeMap<SlotId, Slot>, now: Timestamp, plan: &mut Plan) {
     if service.spec.home_policy().is_none() {
         return;
     }
@@ -25,11 +27,14 @@ pub(super) fn plan(view: &Tables, service: &Service, slots: &BTreeMap<SlotId, Sl
         };
         // Of two tasks in a start-first update the older one has the data.
         let task = slot.live().find(|task| counts(task) && service.spec.has_data_in(&task.spec.container))?;
-        let node = view.nodes().get(task.node_id?).filter(|node| before.is_none_or(|home| home.node != node.id))?;
+        let node = view.nodes().get(task.node_id?);
+        let node = node.filter(|node| before.is_none_or(|home| home.node != node.id || home.idle_since.is_some()))?;
         let moved = data_notice(view, service, task.slot, node).map(|notice| (service.spec_version, notice));
         Some((task.slot, Home::after(before, node, moved)))
     });
-    let homes: Vec<_> = changed.collect();
+    let used = service.homes.iter().filter(|(_, home)| home.idle_since.is_none());
+    let vacated = used.filter(|(slot, _)| !slots.get(&SlotId::Slot(**slot)).is_some_and(Slot::is_live));
+    let homes: Vec<_> = changed.chain(vacated.map(|(slot, home)| (*slot, home.idle(now)))).collect();
     if !homes.is_empty() {
         plan.actions.push(Action::Homes { service: service.id, homes });
     }

@@ -148,7 +148,7 @@ impl Orchestrator {
             return plan;
         }
         let mut slots = slot::slots(view, service);
-        homes::plan(view, service, &slots, &mut plan);
+        homes::plan(view, service, &slots, now, &mut plan);
         succession::plan(view, service, slots.values(), &mut plan);
         surplus::plan(view, service, &mut slots, &mut plan);
         let (inherited, reservations, refilled) = Default::default();

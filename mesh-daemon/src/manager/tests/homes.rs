@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::model::container::{Mount, MountKind, VolumeOptions};
-use crate::model::home::{Home, VOLUMES_LABEL};
+use crate::model::home::VOLUMES_LABEL;
 use crate::model::node::Availability;
 use crate::model::problem::{DISK_FULL, Problem};
 use crate::model::service::REBALANCE_LABEL;
@@ -322,45 +322,64 @@ fn described(line: &str) -> ServiceSpec {
     spec
 }
 
+/// Plays steps on services with volumes, and returns the node and the notice of the last one's first slot. A step is `-NAME` for
+/// a removal, or a [description](described) for a creation or an update. The first service begins on node 3.
+fn after(steps: &[&str]) -> (u128, String) {
+    let mut world = Fixture::new(3);
+    let mut id = SERVICE;
+    for (number, step) in (10..).zip(steps) {
+        let (spec, view, now) = (described(step.trim_start_matches('-')), world.store.view(), world.now());
+        let found = view.services().iter().find(|it| it.spec.annotations.name == spec.annotations.name).cloned();
+        id = found.as_ref().map_or(ServiceId::from_u128(number), |found| found.id);
+        [1, 2].into_iter().filter(|_| number == 10).for_each(|node| set(&mut world, node, Availability::Pause));
+        world.write(|tx| match &found {
+            Some(found) if step.starts_with('-') => {
+                tx.modify::<Cluster>(tx.cluster().unwrap().id, |cluster| cluster.keep_homes(found, now))?;
+                tx.remove::<Service>(id)
+            }
+            Some(_) => tx.modify::<Service>(id, |service| {
+                service.previous_spec = Some(std::mem::replace(&mut service.spec, spec.clone()).into());
+            }),
+            None => {
+                let homes = crate::store::inherited_homes(tx, &spec, now);
+                tx.create(Service { homes, ..Service::new(id, spec.clone()) })
+            }
+        });
+        world.pass_time(10.0);
+        [1, 2].into_iter().for_each(|node| set(&mut world, node, Availability::Active));
+    }
+    let task = world.running().into_iter().find(|task| task.service_id == Some(id) && task.slot == 1).unwrap();
+    (task.node_id.unwrap().to_u128(), task.notice.clone().unwrap_or_default())
+}
+
 #[test]
-fn a_new_service_finds_the_data_of_its_volumes_or_says_where_that_stayed() {
-    // Slot 1 of the nth earlier service ran on node 3 - n, and slot 2 on node 2. `-` marks one that was removed.
-    for (earlier, created, node, has_notice) in [
-        (&["-db data"][..], "pg data", 3, false),
-        (&["-db data", "-pg data"], "db data", 2, false),
-        (&["-db data dumps", "-tool dumps"], "pg data dumps", 3, false),
-        (&["-tool dumps"], "pg data dumps", 1, true),
-        (&["-tool ro"], "pg ro", 1, false),
-        (&["-db {{.Service.Name}}"], "pg {{.Service.Name}}", 1, false),
-        (&["-db {{.Service.Name}}"], "pg db", 3, false),
-        (&["-db data-1"], "pg data-{{.Task.Slot}}", 3, false),
-        (&["-db data-{{.Task.Slot}} =2"], "pg data-2", 2, false),
-        (&["db data =0"], "pg data", 3, false),
-        (&["db data wait"], "pg data wait", 3, false),
-        (&["db data"], "pg data", 1, true),
-        (&["db data wait"], "pg data", 1, true),
-        (&["etcd3 data wait"], "etcd1 data wait @1", 1, false),
-        (&["db data =0"], "pg data @1", 1, true),
+fn a_new_service_finds_the_latest_data_of_its_volumes_or_says_where_that_stayed() {
+    // Left to itself, the scheduler takes node 1. The last number is the node in the notice, or 0.
+    for (steps, node, stayed) in [
+        ("db data, -db, pg data", 3, 0),
+        ("db data, -db, pg data, pg data @2, -pg, db data", 2, 0),
+        ("db data dumps, -db, tool dumps @2, -tool, pg data dumps", 3, 2),
+        ("tool dumps, -tool, pg data dumps", 1, 3),
+        ("tool ro, -tool, pg ro", 1, 0),
+        ("db {{.Service.Name}}, -db, pg {{.Service.Name}}", 1, 0),
+        ("db {{.Service.Name}}, -db, pg db", 3, 0),
+        ("db data-1, -db, pg data-{{.Task.Slot}}", 3, 0),
+        ("db data-{{.Task.Slot}} =2, -db, pg data-2", 3, 0),
+        ("db data, db data =0, pg data", 3, 0),
+        ("db data, db other, pg data", 3, 0),
+        ("db data wait, pg data wait", 3, 0),
+        ("db data, pg data", 1, 3),
+        ("db data wait, pg data", 1, 3),
+        ("db data, db data =0, pg data @1 more", 1, 3),
+        ("old data, old data =0, cur data, cur data @2, -cur, new data", 2, 0),
+        ("old data, old data =0, cur data, cur data @2, -cur, -old, new data", 2, 0),
+        ("old data, old data =0, cur data, cur data @2, old data", 3, 2),
+        ("old data, -old, cur data, cur data @2, -cur, new data more @3", 3, 2),
+        ("e3 data wait, e1 data wait @1", 1, 0),
+        ("e3 data wait @3, e1 data wait @1, -e3, -e1, e3 data wait @3", 3, 0),
     ] {
-        let mut world = Fixture::new(3);
-        for (number, line) in (0..).zip(earlier) {
-            let mut service = Service::new(ServiceId::from_u128(10 + number), described(line.trim_start_matches('-')));
-            let home = |node| Home::after(None, world.store.view().nodes().get(NodeId::from_u128(node)).unwrap(), None);
-            service.homes.insert(1, home(3 - number));
-            service.homes.extend(line.contains("=2").then(|| (2, home(2))));
-            world.write(|tx| match line.starts_with('-') {
-                true => tx.modify::<Cluster>(tx.cluster().unwrap().id, |cluster| cluster.keep_homes(&service)),
-                false => tx.create(service.clone()),
-            });
-        }
-        let mut service = Service::new(SERVICE, described(created));
-        service.homes = crate::store::inherited_homes(&world.store.view(), &service.spec);
-        world.write(|tx| tx.create(service.clone()));
-        world.pass_time(1.0);
-        let running = world.running();
-        let task = running.iter().find(|task| task.service_id == Some(SERVICE)).unwrap();
-        let notice = task.notice.as_ref().is_some_and(|notice| notice.starts_with("data stayed on node node3: volume"));
-        assert_eq!((task.node_id.unwrap().to_u128(), notice), (node, has_notice), "{earlier:?} {created}");
-        assert_eq!(task.notice.is_some(), has_notice);
+        let (found, notice) = after(&steps.split(", ").collect::<Vec<_>>());
+        let expected = if stayed == 0 { String::new() } else { format!("data stayed on node node{stayed}") };
+        assert_eq!((found, notice.split(':').next().unwrap()), (node, expected.as_str()), "{steps}");
     }
 }
