@@ -25,6 +25,7 @@ use crate::model::cidr::Cidr;
 use crate::model::id::{NetworkId, TaskId};
 use crate::model::network::HOST_ID;
 use crate::model::service::{EndpointMode, STACK_LABEL};
+use crate::model::task::Task;
 use crate::report::chain;
 use crate::runtime::netns;
 use crate::supervisor::Supervisor;
@@ -98,7 +99,8 @@ impl TaskDns {
             } else {
                 let servers = task_servers(&custom_nameservers(&assigned.task.spec.container), linked);
                 let stack = assigned.task.service_labels.get(STACK_LABEL).map_or("", String::as_str);
-                self.serve(*task, linked, Arc::new(View::new(networks).with_servers(servers).in_stack(stack)));
+                let view = View::new(networks).with_servers(servers).in_stack(stack);
+                self.serve(*task, linked, Arc::new(view.of_service(own_names(assignments, &assigned.task))));
             }
         }
         let gone: Vec<_> = self.served.keys().filter(|task| !links.contains_key(task)).copied().collect();
@@ -186,6 +188,17 @@ impl dns::Namespace for TaskNamespace {
     fn socket(&self, open: &(dyn Fn() -> std::io::Result<OwnedFd> + Sync)) -> std::io::Result<OwnedFd> {
         netns::enter(&self.0, open).map_err(|error| std::io::Error::other(chain(&error)))?
     }
+}
+
+/// The names of a task's service with the task's addresses. None if it gets its records only once it is healthy.
+fn own_names(assignments: &Assignments, task: &Task) -> impl Iterator<Item = (String, Vec<IpAddr>)> {
+    let test = task.spec.container.healthcheck.as_ref().and_then(|check| check.test.first());
+    let has_names = task.service_id.is_some() && test.is_none_or(|kind| kind == "NONE");
+    let is_ingress = |id| assignments.networks.get(&id).is_some_and(|network| network.spec.ingress);
+    task.networks.iter().filter(move |it| has_names && !is_ingress(it.network_id)).flat_map(|attachment| {
+        let addresses: Vec<_> = attachment.addresses.iter().map(|cidr| cidr.address).collect();
+        [&task.service_name].into_iter().chain(&attachment.aliases).map(move |name| (name.clone(), addresses.clone()))
+    })
 }
 
 fn task_servers(servers: &[IpAddr], linked: &TaskNetwork) -> TaskServers {

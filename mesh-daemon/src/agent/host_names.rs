@@ -1,4 +1,4 @@
-//! Collects what a new container takes from its host: the resolver settings and the address of `host-gateway`.
+//! Collects what a new container takes from its host: its name, the resolver settings and the address of `host-gateway`.
 
 use std::net::IpAddr;
 
@@ -8,13 +8,13 @@ use crate::model::container::{ContainerSpec, DnsConfig, HOST_GATEWAY};
 use crate::runtime::HostNames;
 
 /// Reads the current settings. Fails if the spec uses `host-gateway` and the node has no address for it.
-pub(super) async fn read(node: &NodeAddresses, spec: &ContainerSpec) -> Result<HostNames, String> {
+pub(super) async fn read(hostname: String, node: &NodeAddresses, spec: &ContainerSpec) -> Result<HostNames, String> {
     let gateway = gateway(node.vtep, &node.host.borrow().addresses);
     if gateway.is_none() && spec.hosts.iter().any(|line| line.split_whitespace().next() == Some(HOST_GATEWAY)) {
         return Err(format!("resolve {HOST_GATEWAY}: the node has only loopback addresses"));
     }
     let ResolvConf { nameservers, search, options } = ResolvConf::read(RESOLV_CONF.as_ref()).await;
-    Ok(HostNames { dns: DnsConfig { nameservers, search, options }, gateway })
+    Ok(HostNames { dns: DnsConfig { nameservers, search, options }, gateway, hostname })
 }
 
 /// A network's gateway exists only in the data path, so tasks reach the host at one of its own addresses. IPv4 comes

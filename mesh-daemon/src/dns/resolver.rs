@@ -32,6 +32,8 @@ pub struct View {
     networks: ArcSwap<Vec<NetworkKey>>,
     /// The stack of the task, in lower case; empty if it is in none.
     stack: String,
+    /// The names of the task's service in lower case, each with the task's addresses.
+    own: Vec<(String, Vec<IpAddr>)>,
     queries: TaskQueries,
 }
 
@@ -51,6 +53,18 @@ impl View {
     #[must_use]
     pub fn in_stack(self, stack: &str) -> Self {
         Self { stack: stack.to_ascii_lowercase(), ..self }
+    }
+
+    /// Answers these names of the task's service with its own addresses while the service has no running task. In Swarm a task has
+    /// its record before its program can ask; here the managers first have to learn that it runs.
+    #[must_use]
+    pub fn of_service(self, own: impl Iterator<Item = (String, Vec<IpAddr>)>) -> Self {
+        Self { own: own.map(|(name, addresses)| (name.to_ascii_lowercase(), addresses)).collect(), ..self }
+    }
+
+    fn own_addresses(&self, name: &str) -> Vec<IpAddr> {
+        let service = name.strip_prefix("tasks.").unwrap_or(name);
+        self.own.iter().find(|(own, _)| own == service).map(|(_, addresses)| addresses.clone()).unwrap_or_default()
     }
 
     /// Replaces the visible networks.
@@ -218,6 +232,9 @@ impl Resolver {
             _ => true,
         };
         match self.zone.find(&networks, &view.stack, name, is_queried).or_else(localhost) {
+            Some(found) if found.addresses.is_empty() => {
+                Verdict::Records(self.records(query, LookupResult { addresses: view.own_addresses(name), ..found }))
+            }
             Some(found) => Verdict::Records(self.records(query, found)),
             None => Verdict::External,
         }

@@ -83,7 +83,8 @@ impl ContainerSpec {
         places
     }
 
-    fn shared_writable_mounts(&self) -> impl Iterator<Item = &Mount> {
+    /// The writable named volumes and bind mounts.
+    pub fn shared_writable_mounts(&self) -> impl Iterator<Item = &Mount> {
         let is_shared =
             |mount: &Mount| matches!(mount.kind, MountKind::Volume | MountKind::Bind) && !mount.source.is_empty();
         self.mounts.iter().filter(move |mount| is_shared(mount) && !mount.read_only)

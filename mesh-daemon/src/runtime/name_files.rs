@@ -15,6 +15,8 @@ pub struct HostNames {
     pub dns: DnsConfig,
     /// The address that replaces `host-gateway`.
     pub gateway: Option<IpAddr>,
+    /// The host's name.
+    pub hostname: String,
 }
 
 /// The text of /etc/hosts. In the host's network it starts with the host's own file, as in Docker.
@@ -23,14 +25,13 @@ pub(super) fn hosts(container: &Container, hostname: &str) -> String {
     let first =
         of_host.map_or(LOCALHOST_LINES.to_owned(), |text| format!("{}\n", String::from_utf8_lossy(&text).trim_end()));
     let extra = extra_hosts(container).map(|(address, names)| format!("{address}\t{names}\n"));
-    let own = own_hosts(container, hostname).map(|(address, names)| format!("{address}\t{names}\n"));
-    [first].into_iter().chain(extra).chain(own).collect()
+    [first].into_iter().chain(extra).chain([own_hosts(&container.addresses, hostname)]).collect()
 }
 
-/// The container's addresses, each with its host name in the long and the short form.
-pub(super) fn own_hosts(container: &Container, hostname: &str) -> impl Iterator<Item = (String, String)> {
+/// The lines of a container's addresses, each with its host name in the long and the short form.
+pub(super) fn own_hosts(addresses: &[IpAddr], hostname: &str) -> String {
     let names = hostname.split_once('.').map_or(hostname.to_owned(), |(short, _)| format!("{hostname} {short}"));
-    container.addresses.iter().map(move |address| (address.to_string(), names.clone()))
+    addresses.iter().map(|address| format!("{address}\t{names}\n")).collect()
 }
 
 /// The address and the names of each hosts line of the spec.
@@ -83,8 +84,8 @@ mod tests {
 
     fn container(search: &str, options: &str) -> Container {
         let spec = ContainerSpec { dns: dns(["", search, options]), ..ContainerSpec::default() };
-        let host_names =
-            HostNames { dns: dns(["fe80::1%eth0", "corp.test lan", "edns0"]), gateway: Some([192, 0, 2, 1].into()) };
+        let dns = dns(["fe80::1%eth0", "corp.test lan", "edns0"]);
+        let host_names = HostNames { dns, gateway: Some([192, 0, 2, 1].into()), hostname: "node".to_owned() };
         Container { host_names, ..Container::new(TaskId::from_u128(1), "web".to_owned(), spec) }
     }
 

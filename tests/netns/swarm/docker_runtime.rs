@@ -111,6 +111,7 @@ fn a_node_changes_its_runtime_only_without_running_tasks() {
         })
         .unwrap();
     programs_start_with_their_network(&nodes);
+    a_task_that_the_engine_restarts_is_replaced(&nodes, &engine);
 
     drop(engine);
     let says = |line: &str, text: &str| {
@@ -123,11 +124,28 @@ fn a_node_changes_its_runtime_only_without_running_tasks() {
     assert!(format!("{refusal:#}").contains("does not answer"), "{refusal:#}");
 }
 
+fn a_task_that_the_engine_restarts_is_replaced(nodes: &Nodes, engine: &Engine) {
+    nodes.docker(0, &["service", "create", "-d", "-q", "--name", "web", "--restart-delay", "0s", IMAGE]).unwrap();
+    nodes.until_running(0, "web", 1).unwrap();
+    let running = || engine.docker(&["ps", "-q", "-f", "name=web"]);
+    let first = running();
+    // The daemon sees only the next run.
+    nodes.nodes[0].signal(Signal::SIGSTOP).unwrap();
+    let restarted = engine.attempt(&["restart", "-t", "0", &first]);
+    nodes.nodes[0].signal(Signal::SIGCONT).unwrap();
+    restarted.unwrap();
+    nodes
+        .until(
+            "another runs alone",
+            |_| Ok(Some(running()).is_some_and(|now| now.len() == first.len() && now != first)),
+        )
+        .unwrap();
+}
+
 /// Each job looks at its network with its first instructions.
 fn programs_start_with_their_network(nodes: &Nodes) {
     let docker = |line: &str| nodes.docker(0, &line.split(' ').collect::<Vec<_>>()).unwrap();
-    let first =
-        "while read link _; do [ $link = eth0: ] && ok=1; done </proc/net/dev; [ $ok ] && nslookup -type=a job.";
+    let first = "while read link _; do [ $link = eth0: ] && ok=1; done </proc/net/dev; [ $ok ] && nslookup -type=a job. && grep -w $(hostname) /etc/hosts";
     let create = "service create -d -q --mode replicated-job --restart-condition none --network net";
     for (name, options, check, end) in [
         ("plain", "--read-only --user 7 --entrypoint sh", "[ $$ = 1 ]", "Complete"),

@@ -30,6 +30,8 @@ fn what_users_have_reported_of_swarm_does_not_happen() {
     let _turn = turn();
     let mut nodes = swarm(1, 1);
     execs_and_health_checks_end_with_their_command(&nodes);
+    an_exit_fails_no_health_check(&nodes);
+    a_program_finds_itself_at_once(&nodes);
     a_kill_for_memory_is_told(&nodes);
     a_job_runs_with_every_update_and_its_failure_ends_the_wait(&nodes);
     logs_are_whole_and_in_order(&nodes);
@@ -50,6 +52,29 @@ fn execs_and_health_checks_end_with_their_command(nodes: &Nodes) {
     assert_eq!(exec("sleep 600 & echo started"), "started");
     assert_eq!(exec("(while :; do echo more >&2; done) & seq 100000").lines().count(), 100_000);
     docker(nodes, "rm -f box late");
+}
+
+/// Each task exits while a probe runs, which the kernel then kills.
+fn an_exit_fails_no_health_check(nodes: &Nodes) {
+    let job = "service create -d -q --name brief --mode replicated-job --replicas 6 --restart-condition none";
+    let check = "--health-interval 100ms --health-retries 1 --health-cmd >/probed;sleep\t20";
+    with_script(nodes, &format!("{job} {check}"), "until [ -e /probed ]; do sleep 0.1; done");
+    let states = || docker(nodes, "service ps brief --format {{.CurrentState}}\t{{.Error}}");
+    let count = |state| states().matches(state).count();
+    nodes.until("all have ended", |_| Ok(count("Complete") + count("Failed") == 6)).unwrap();
+    assert_eq!(count("Complete"), 6, "{}", states());
+}
+
+fn a_program_finds_itself_at_once(nodes: &Nodes) {
+    docker(nodes, "network create -d overlay own");
+    let service = "service create -d -q --name solo --network own --endpoint-mode dnsrr --restart-condition none";
+    // It never listens, so for 5 s it has no record.
+    let options = "-p mode=host,target=80 --mount src=etc,dst=/etc,ro";
+    with_script(nodes, &format!("{service} {options}"), "ping -c1 solo && ping -c1 tasks.solo");
+    let state = || docker(nodes, "service ps --no-trunc --format {{.CurrentState}}{{.Error}} solo");
+    nodes.until("it has ended", |_| Ok(["Complete", "Failed"].iter().any(|it| state().starts_with(it)))).unwrap();
+    assert!(state().starts_with("Complete"), "{}", state());
+    assert_eq!(with_script(nodes, "run --rm --network host", "hostname"), docker(nodes, "info -f {{.Name}}"));
 }
 
 fn a_kill_for_memory_is_told(nodes: &Nodes) {

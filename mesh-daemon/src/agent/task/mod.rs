@@ -21,7 +21,7 @@ use super::container::container;
 use super::payloads::Payloads;
 use super::readiness::until_listening;
 use super::reporter::StatusReporter;
-use super::slots::{self, Slots};
+use super::slots::Slots;
 use super::snapshot::AgentSnapshot;
 use super::throttle::{Permit, Throttle};
 use super::veth::{VethManager, VethSpec};
@@ -299,7 +299,8 @@ impl TaskRunner {
     async fn describe(&mut self, assigned: &AssignedTask) -> Result<Container, TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let rejected = |text: String| TaskOutcome::State(TaskState::Rejected, text, 0);
-        let facts = TemplateContext::new(&assigned.task, &shared.announcement.borrow().description.clone());
+        let node = shared.announcement.borrow().description.clone();
+        let facts = TemplateContext::new(&assigned.task, &node);
         let space = match shared.runtime.network_order() {
             _ if self.is_on_node(assigned).map_err(rejected)? => Some(NODE_NETNS.into()),
             NetworkOrder::BeforeStart => Some(self.namespace().map_err(rejected)?),
@@ -317,8 +318,8 @@ impl TaskRunner {
             contents = fetched => contents.map_err(rejected)?,
             end = self.until_shutdown_desired() => return Err(end),
         };
-        let host_names =
-            super::host_names::read(&shared.node_addresses, &assigned.task.spec.container).await.map_err(rejected)?;
+        let host_names = super::host_names::read(node.hostname, &shared.node_addresses, &assigned.task.spec.container);
+        let host_names = host_names.await.map_err(rejected)?;
         container(assigned, &contents, &facts, &own, space, host_names).map_err(|unfit| rejected(unfit.to_string()))
     }
 
@@ -330,10 +331,8 @@ impl TaskRunner {
             prepared = shared.runtime.prepare(&container) => prepared,
             end = self.until_shutdown_desired() => return Err(end),
         };
-        let id = self.container.insert(prepared.map_err(|error| rejected(chain(&error)))?);
-        if container.spec.writes_shared_files() {
-            self.places = slots::places_of(&*shared.runtime, id, container.spec.clone()).await;
-        }
+        self.container = Some(prepared.map_err(|error| rejected(chain(&error)))?);
+        self.find_places(assigned, &container).await.map_err(rejected)?;
         self.check_succession(assigned, &container).await
     }
 

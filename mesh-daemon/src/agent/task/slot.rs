@@ -1,9 +1,12 @@
 //! A task's entry into its [slot](crate::agent::slots), and its exit.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use super::{CLEANUP_RETRY_DELAY, TaskOutcome, TaskRunner};
+use crate::agent::slots::places_of;
 use crate::model::assignment::AssignedTask;
+use crate::model::container::ContainerSpec;
 use crate::model::home::VOLUMES_LABEL;
 use crate::model::state::TaskState;
 use crate::model::task::TaskStatus;
@@ -11,6 +14,18 @@ use crate::report::chain;
 use crate::runtime::{Container, RuntimeError, State};
 
 impl TaskRunner {
+    /// Finds out where the prepared container can write. Fails if its service keeps data, and a part of that would not last.
+    pub(super) async fn find_places(&mut self, assigned: &AssignedTask, container: &Container) -> Result<(), String> {
+        let (runtime, spec) = (&*self.shared.runtime, &container.spec);
+        let Some(id) = self.container.as_ref().filter(|_| spec.writes_shared_files()) else { return Ok(()) };
+        self.places = places_of(runtime, id, spec.clone()).await;
+        if !assigned.task.is_exclusive() {
+            return Ok(());
+        }
+        let declared = runtime.details(id, spec.clone()).await.unwrap_or_default().image_volumes;
+        check_image_volumes(spec, &declared)
+    }
+
     /// Rejects a successor whose start is known to fail, because an update stops a task with data once it is prepared.
     pub(super) async fn check_succession(
         &mut self,
@@ -81,5 +96,26 @@ impl TaskRunner {
         while !self.leave_slot().await {
             tokio::time::sleep(CLEANUP_RETRY_DELAY).await;
         }
+    }
+}
+
+/// Fails if the image has a `VOLUME` inside a mount, as PostgreSQL's has below /var/lib/postgresql.
+fn check_image_volumes(spec: &ContainerSpec, declared: &[String]) -> Result<(), String> {
+    let mut anonymous = declared.iter().filter(|path| !spec.mounts.iter().any(|mount| mount.is_at(path)));
+    let hides = |path: &String| {
+        let outer = &spec.shared_writable_mounts().find(|mount| Path::new(path).starts_with(&mount.target))?.source;
+        Some(format!(
+            "the image's VOLUME {path} hides that part of {outer}, and would start empty in each task: add a mount at {path}"
+        ))
+    };
+    anonymous.find_map(hides).map_or(Ok(()), Err)
+}
+
+#[test]
+fn a_volume_of_the_image_must_not_hide_the_data() {
+    for (targets, is_ok) in [("/pg/data/", true), ("/pg", false), ("/pg /pg/data", true), ("/pg/data/wal /p", true)] {
+        let mounts: Vec<_> = targets.split(' ').map(|it| serde_json::json!({"source": "v", "target": it})).collect();
+        let spec = serde_json::from_value(serde_json::json!({ "mounts": mounts })).unwrap();
+        assert_eq!(check_image_volumes(&spec, &["/pg/data".to_owned()]).is_ok(), is_ok, "{targets}");
     }
 }

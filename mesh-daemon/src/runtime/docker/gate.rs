@@ -4,6 +4,7 @@
 //! place of its init, which leaves the entry point and the command as they are. The gate waits for a lock on its own file,
 //! of which each container has a copy. The lock ends with the daemon, and a start by the engine's own client takes none.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use serde_json::Value;
 use crate::atomic_file;
 use crate::model::id::TaskId;
 use crate::runtime::oci::{find_init, open_below};
-use crate::runtime::{Container, RuntimeError};
+use crate::runtime::{Container, RuntimeError, Status};
 
 const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/gate"));
 /// Where the engine mounts its init. A mount of the container takes precedence.
@@ -106,6 +107,14 @@ impl Gates {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(RuntimeError::file("remove", &path)(error)),
             _ => Ok(()),
         }
+    }
+
+    /// Removes the gates of containers that the engine's own client has removed.
+    pub(super) fn retain(&self, containers: &[Status]) -> Result<(), RuntimeError> {
+        let used: BTreeSet<_> = containers.iter().filter_map(|container| container.task).collect();
+        let entries = fs::read_dir(&self.directory).map_err(RuntimeError::file("read", &self.directory))?;
+        let tasks = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        tasks.filter(|task| !used.contains(task)).try_for_each(|task| self.remove(task))
     }
 
     fn path(&self, task: TaskId) -> PathBuf {

@@ -7,6 +7,7 @@ mod exec;
 mod files;
 mod from_engine;
 pub(crate) mod gate;
+mod hosts;
 mod liveness;
 mod places;
 mod pull;
@@ -31,6 +32,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use self::gate::Gates;
+use self::hosts::PendingAddresses;
 use self::to_engine::TASK;
 use super::anonymous_volumes::ReleasedVolumes;
 use super::images::{Credentials, Described, Digest, ImageSummary};
@@ -59,6 +61,7 @@ pub struct DockerRuntime {
     /// Parent directory of the tmpfs mounts for secrets and configs.
     files: PathBuf,
     pending_files: PendingFiles,
+    pending_addresses: PendingAddresses,
     gates: Gates,
     /// Why the engine does not answer.
     failure: watch::Receiver<Option<String>>,
@@ -91,10 +94,14 @@ impl DockerRuntime {
             tasks: Mutex::new(tasks),
             tag_checks: TagChecks::default(),
             pending_files: PendingFiles::default(),
+            pending_addresses: PendingAddresses::default(),
             released: ReleasedVolumes::default(),
             api: None,
         };
         runtime.conceal_unused_files().await;
+        if let Err(error) = runtime.list().await.and_then(|containers| runtime.gates.retain(&containers)) {
+            tracing::warn!(error = crate::report::chain(&error), "failed to remove unused gates");
+        }
         Ok(runtime)
     }
 
@@ -126,6 +133,7 @@ impl DockerRuntime {
         if let Some(id) = self.find(Some(&task)).await?.pop() {
             if self.status(&id).await?.state == State::Created {
                 self.pending_files.insert(&id, self.describe_files(container)?.0);
+                self.pending_addresses.insert(&id, &container.addresses);
             }
             return Ok(id);
         }
@@ -158,6 +166,7 @@ impl DockerRuntime {
         let made = self.docker.create_container(Some(options), body).await;
         let id = ContainerId(made.map_err(failed(format!("create container {}", container.name)))?.id);
         self.pending_files.insert(&id, memory);
+        self.pending_addresses.insert(&id, &container.addresses);
         Ok(id)
     }
 
@@ -185,6 +194,7 @@ impl DockerRuntime {
         let started = self.docker.start_container(&id.0, None::<StartContainerOptions>).await;
         started.map_err(|error| of(id, "start", error)).inspect_err(|_| self.conceal_files(status.task))?;
         let container = self.inspect_raw(id).await?;
+        hosts::add_own_name(&container, &self.pending_addresses.take(id));
         let pid = match from_engine::status(id.clone(), container.clone()).state {
             State::Running { pid, .. } => pid,
             // The container has already exited.
@@ -200,7 +210,9 @@ impl DockerRuntime {
         Ok(Started { pid, netns: format!("/proc/{pid}/ns/net").into(), gate })
     }
 
+    /// Waits for the end of the current run.
     async fn ended(&self, id: &ContainerId) -> Result<Exit, RuntimeError> {
+        let (mut started, mut code) = (None, 0);
         loop {
             let status = self.status(id).await?;
             match status.state {
@@ -209,14 +221,19 @@ impl DockerRuntime {
                     return Ok(exit);
                 }
                 State::Created => return Err(RuntimeError::State { id: id.clone(), why: "was not started" }),
+                State::Running { since, .. } if *started.get_or_insert(since) != since => {
+                    let error = Some("container was restarted by the engine, which gives it no network".to_owned());
+                    return Ok(Exit { code, oom_killed: false, oom_kills: 0, error, at: since });
+                }
                 State::Running { .. } => {}
             }
             // Inspect again, whether the wait completed or timed out.
-            let mut waiting = self.docker.wait_container(&id.0, None::<WaitContainerOptions>);
-            if let Some(Err(error)) = waiting.next().await
-                && is(&error, 404)
-            {
-                return Err(of(id, "wait for", error));
+            match self.docker.wait_container(&id.0, None::<WaitContainerOptions>).next().await {
+                Some(Err(error)) if is(&error, 404) => return Err(of(id, "wait for", error)),
+                Some(Err(EngineError::DockerContainerWaitError { code: its, .. })) => {
+                    code = its.try_into().unwrap_or(255)
+                }
+                _ => {}
             }
         }
     }
@@ -254,6 +271,7 @@ impl DockerRuntime {
     }
 
     async fn remove_container(&self, id: &ContainerId) -> Result<(), RuntimeError> {
+        self.pending_addresses.take(id);
         let (task, v) = match self.status(id).await {
             Ok(status) => (status.task, self.released.take(id, &status.labels)),
             Err(RuntimeError::Unknown { .. }) => return Ok(()),
@@ -377,6 +395,7 @@ impl Runtime for DockerRuntime {
     fn relaunch<'a>(&'a self, id: &'a ContainerId, container: &'a Container) -> RuntimeFuture<'a, Started> {
         Box::pin(async move {
             self.pending_files.insert(id, self.describe_files(container)?.0);
+            self.pending_addresses.insert(id, &container.addresses);
             self.launch(id).await
         })
     }

@@ -10,6 +10,7 @@ use crate::runtime::{ContainerId, Details, RuntimeError};
 pub(super) async fn details(docker: &Docker, id: &ContainerId, spec: ContainerSpec) -> Result<Details, RuntimeError> {
     let mut places = spec.places();
     let container = docker.inspect_container(&id.0, None).await.map_err(|error| super::of(id, "inspect", error))?;
+    let image_volumes = container.config.and_then(|config| config.volumes).unwrap_or_default();
     for mount in container.mounts.into_iter().flatten().filter(|mount| mount.rw == Some(true)) {
         places.0.extend(mount.source.filter(|source| !source.is_empty()).map(Into::into));
         if let Some(name) = mount.name.filter(|name| !name.is_empty()) {
@@ -18,5 +19,5 @@ pub(super) async fn details(docker: &Docker, id: &ContainerId, spec: ContainerSp
             places.0.push(name.into());
         }
     }
-    Ok(Details { spec, places, ..Details::default() })
+    Ok(Details { spec, places, image_volumes, ..Details::default() })
 }

@@ -65,9 +65,7 @@ fn host_config(container: &Container, files: &[MountedFile], api: Option<&ApiSoc
         .map(|limit| json!({ "Name": limit.name, "Soft": limit.soft, "Hard": limit.hard }))
         .collect();
     // The engine writes `name:address`.
-    let extra = name_files::extra_hosts(container).map(|(address, names)| (address, names.to_owned()));
-    let hosts: Vec<String> = extra
-        .chain(name_files::own_hosts(container, &spec.hostname))
+    let hosts: Vec<String> = name_files::extra_hosts(container)
         .flat_map(|(address, names)| {
             names.split_whitespace().map(|name| format!("{name}:{address}")).collect::<Vec<_>>()
         })

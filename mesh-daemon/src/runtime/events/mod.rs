@@ -3,7 +3,9 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -69,6 +71,9 @@ pub enum ImageAction {
     Untagged,
 }
 
+/// The exit code after SIGKILL.
+const KILLED: i32 = 137;
+
 /// Wraps a runtime and publishes its events.
 pub struct RuntimeWithEvents {
     inner: Arc<dyn Runtime>,
@@ -80,7 +85,29 @@ pub struct RuntimeWithEvents {
     /// One task for each container in `followed`.
     followers: Mutex<JoinSet<()>>,
     /// Containers whose health is being watched, so that a change is published once for any number of callers.
-    followed: Arc<Mutex<BTreeSet<ContainerId>>>,
+    followed: Arc<Mutex<BTreeMap<ContainerId, Followed>>>,
+}
+
+/// The health of a container, and what subscribers know of it.
+struct Followed {
+    health: watch::Receiver<Health>,
+    published: Health,
+}
+
+/// Publishes a container's health if that has changed.
+async fn publish_health(
+    runtime: &dyn Runtime,
+    events: &broadcast::Sender<RuntimeEvent>,
+    followed: &Mutex<BTreeMap<ContainerId, Followed>>,
+    id: &ContainerId,
+) {
+    let Ok(status) = runtime.inspect(id).await else { return };
+    if let Some(Followed { health, published }) = lock(followed).get_mut(id) {
+        let before = std::mem::replace(published, health.borrow().clone());
+        if discriminant(&before) != discriminant(published) && *published != Health::Starting {
+            let _ = events.send(RuntimeEvent::Container(Box::new(status), ContainerAction::Health(published.clone())));
+        }
+    }
 }
 
 fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -145,22 +172,24 @@ impl RuntimeWithEvents {
         }
     }
 
-    /// Stops a running container. Each signal is published before it is sent, so that it precedes the exit.
+    /// Stops a running container. Each signal is published before the exit.
     async fn stop(&self, id: &ContainerId, grace: Option<Duration>) -> Result<Exit, RuntimeError> {
         let spec = self.inner.details(id, ContainerSpec::default()).await.unwrap_or_default().spec;
         let signal = if spec.stop_signal.is_empty() { "TERM" } else { &spec.stop_signal };
+        // The caller may have learnt before the follower that the container is unhealthy.
+        publish_health(&*self.inner, &self.events, &self.followed, id).await;
         self.publish_action(id, ContainerAction::Killed(signal.to_owned())).await;
         let mut stopping = self.inner.shutdown(id, grace);
         if let Ok(exit) = tokio::time::timeout(grace.unwrap_or_else(|| spec.stop_grace()), &mut stopping).await {
             return exit;
         }
-        let killed = async {
-            // An unmount may take longer than the grace period.
-            if let Ok(status @ Status { state: State::Running { .. }, .. }) = self.inner.inspect(id).await {
-                self.publish(RuntimeEvent::Container(Box::new(status), ContainerAction::Killed("KILL".to_owned())));
-            }
-        };
-        tokio::join!(killed, stopping).1
+        // Only the exit tells whether SIGKILL was needed: an unmount may take longer than the grace period.
+        let _before_exit_event = self.locker.lock(&id.0).await;
+        let exit = stopping.await;
+        if exit.as_ref().map_or(true, |exit| exit.code == KILLED) {
+            self.publish_action(id, ContainerAction::Killed("KILL".to_owned())).await;
+        }
+        exit
     }
 
     /// Kills a container before its removal, so that subscribers get the exit event first.
@@ -199,24 +228,18 @@ impl RuntimeWithEvents {
 
     async fn follow(&self, id: &ContainerId) -> Result<watch::Receiver<Health>, RuntimeError> {
         let health = self.inner.health(id).await?;
-        if !lock(&self.followed).insert(id.clone()) {
-            return Ok(health);
-        }
+        match lock(&self.followed).entry(id.clone()) {
+            Entry::Occupied(_) => return Ok(health),
+            Entry::Vacant(entry) => {
+                entry.insert(Followed { published: health.borrow().clone(), health: health.clone() })
+            }
+        };
         let mut seen = health.clone();
         let (inner, events, id) = (Arc::clone(&self.inner), self.events.clone(), id.clone());
         let followed = Arc::clone(&self.followed);
         let follower = async move {
-            let mut last = seen.borrow_and_update().clone();
             while seen.changed().await.is_ok() {
-                let now = seen.borrow_and_update().clone();
-                if std::mem::discriminant(&now) != std::mem::discriminant(&last)
-                    && now != Health::Starting
-                    && let Ok(status) = inner.inspect(&id).await
-                {
-                    let _ =
-                        events.send(RuntimeEvent::Container(Box::new(status), ContainerAction::Health(now.clone())));
-                }
-                last = now;
+                publish_health(&*inner, &events, &followed, &id).await;
             }
             lock(&followed).remove(&id);
         };

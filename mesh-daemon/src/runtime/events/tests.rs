@@ -71,6 +71,23 @@ async fn signals_and_health_changes_are_published() {
     assert_eq!(actions(&mut events), [ContainerAction::Killed("KILL".to_owned()), ContainerAction::Died(137)]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_stop_of_an_unhealthy_container_is_published_after_its_cause() {
+    let soon = Duration::from_millis(30);
+    let runtime =
+        RuntimeWithEvents::new(fake(&Script { healthy: Some(soon), unhealthy: Some(2 * soon), ..Script::default() }));
+    let id = runtime.prepare(&container()).await.unwrap();
+    runtime.start(&id).await.unwrap();
+    let mut health = runtime.health(&id).await.unwrap();
+    // A follower that gets no time.
+    lock(&runtime.followers).abort_all();
+    let mut events = runtime.subscribe();
+    health.wait_for(|health| matches!(health, Health::Unhealthy { .. })).await.unwrap();
+    runtime.shutdown(&id, None).await.unwrap();
+    let seen = actions(&mut events);
+    assert!(matches!(seen[..2], [ContainerAction::Health(Health::Unhealthy { .. }), ContainerAction::Killed(_)]));
+}
+
 #[tokio::test]
 async fn events_of_an_earlier_daemon_are_not_repeated() {
     let inner = fake(&Script::default());

@@ -130,7 +130,7 @@ impl Inner {
             rootfs::mount_root(directory, &self.images, image, &security.mount)?;
         }
         let accounts = rootfs::accounts(directory)?;
-        let hostname = bundle::hostname(&id.0, &spec.hostname);
+        let hostname = bundle::hostname(&id.0, container);
         let (files, mut binds) = rootfs::files(directory, container, &hostname, &accounts, &security.mount)?;
         self.volumes.prepare(directory, &id.0, container, &image.config, mounted)?;
         contexts.map_or(Ok(()), |contexts| contexts.relabel(&mounted.to_label))?;
@@ -380,13 +380,17 @@ impl Inner {
         let command = Exec { command: check.command.clone(), ..Exec::default() };
         let (limit, clock) = (check.timeout, self.clock);
         let probe = move || {
-            let ready = weak.upgrade().map(|inner| inner.exec(&id, &command));
+            let (ready, directory) = (weak.upgrade().map(|inner| inner.exec(&id, &command)), directory.clone());
             async move {
                 let begun = clock();
                 let probed = match ready {
                     Some(ready) => exec::probe(ready, limit).await,
                     None => Err("the daemon is shutting down".to_owned()),
                 };
+                if !matches!(probed, Ok((0, _))) && has_exited(&directory) {
+                    // The exit has failed the probe. The shim may take long to unmount before it reports that.
+                    std::future::pending::<()>().await;
+                }
                 let probe = |code, output| Probe { begun, ended: clock(), code, output };
                 probed.map(|(code, output)| probe(code, output)).map_err(|why| probe(health::NOT_ENDED, why))
             }
@@ -409,6 +413,19 @@ impl Inner {
                 _ = wait_for_shim(&ends) => {}
             }
         });
+    }
+}
+
+/// Whether a container's first process has exited, or is so far that the kernel kills the others.
+fn has_exited(directory: &StateDir) -> bool {
+    match directory.phase() {
+        // An exiting thread gives up its root early.
+        Ok(Phase::Is(State::Running { pid, .. })) => match fs::read_dir(format!("/proc/{pid}/task")) {
+            Ok(threads) => threads.flatten().all(|thread| !thread.path().join("root").try_exists().unwrap_or(true)),
+            Err(error) => error.kind() == ErrorKind::NotFound,
+        },
+        Ok(Phase::Is(State::Exited(_))) => true,
+        _ => false,
     }
 }
 

@@ -65,7 +65,7 @@ pub(super) fn mount_root(
     stacked.map_err(|errno| RuntimeError::file("mount the layers of the image on", &target)(errno.into()))?;
     if let Err(error) = add_docker_files(&target) {
         // Most programs run without them.
-        tracing::warn!(container = %directory.id(), %error, "failed to create /.dockerenv or /etc/mtab");
+        tracing::warn!(container = %directory.id(), %error, "failed to create /.dockerenv or the files in /etc");
     }
     // The container's user must be able to enter the root, whatever the mode of the upper directory.
     match fs::set_permissions(&target, Permissions::from_mode(0o755)) {
@@ -78,7 +78,8 @@ pub(super) fn mount_root(
     }
 }
 
-/// Creates `/.dockerenv`, by which programs detect a container, and `/etc/mtab`. Existing ones stay.
+/// Creates `/.dockerenv`, by which programs detect a container, `/etc/mtab`, and the mount points in /etc, which a read-only volume there
+/// must get by its filling. Existing ones stay.
 fn add_docker_files(root: &Path) -> io::Result<()> {
     let unless_present = |made: io::Result<()>| match made {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -89,6 +90,10 @@ fn add_docker_files(root: &Path) -> io::Result<()> {
     unless_present(File::create_new(root.join(".dockerenv")).and_then(|file| file.set_permissions(mode())))?;
     unless_present(fs::create_dir(&etc).and_then(|()| fs::set_permissions(&etc, mode())))?;
     let etc = open_below(root, Path::new("etc"), OFlags::PATH | OFlags::DIRECTORY)?;
+    for name in ["hosts", "hostname", "resolv.conf"] {
+        let made = rustix::fs::openat(&etc, name, OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC, Mode::from(0o644));
+        unless_present(made.map(drop).map_err(io::Error::from))?;
+    }
     unless_present(rustix::fs::symlinkat("/proc/mounts", &etc, "mtab").map_err(io::Error::from))
 }
 
@@ -241,7 +246,7 @@ fn dockers_files_are_created_inside_the_root() {
     for _ in 0..2 {
         add_docker_files(root.path()).unwrap();
     }
-    assert!(root.path().join(".dockerenv").is_file());
+    assert!(root.path().join(".dockerenv").is_file() && inside.join("hosts").is_file());
     assert_eq!(fs::read_link(inside.join("mtab")).unwrap(), Path::new("/proc/mounts"));
     assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
 }

@@ -76,7 +76,7 @@ const INIT: &str = "/sbin/docker-init";
 /// The configuration of a container.
 pub(super) fn configuration(parts: &SpecInputs<'_>) -> Result<Value, RuntimeError> {
     let spec = &parts.container.spec;
-    let hostname = hostname(parts.id, &spec.hostname);
+    let hostname = hostname(parts.id, parts.container);
     let identity = parts.accounts.identity(user(parts), &spec.groups)?;
     let mut args = command(spec, parts.image)?;
     if parts.init.is_some() {
@@ -152,9 +152,11 @@ pub(super) fn security(configuration: &Value) -> SecurityLabels {
     }
 }
 
-/// Defaults to the short container id, as in Docker.
-pub(super) fn hostname(id: &str, wanted: &str) -> String {
-    if wanted.is_empty() { id.chars().take(12).collect() } else { wanted.to_owned() }
+/// Defaults to the short container id, or in the host's network to the host's name, as in Docker.
+pub(super) fn hostname(id: &str, container: &Container) -> String {
+    let of_host = container.is_on_node().then_some(&container.host_names.hostname);
+    let given = [&container.spec.hostname].into_iter().chain(of_host).find(|name| !name.is_empty());
+    given.cloned().unwrap_or_else(|| id.chars().take(12).collect())
 }
 
 fn user<'a>(parts: &SpecInputs<'a>) -> &'a str {

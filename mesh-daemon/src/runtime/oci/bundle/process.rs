@@ -41,7 +41,9 @@ pub(in crate::runtime::oci) fn environment(
     for entry in image.env.iter().flatten() {
         set(&mut list, entry);
     }
-    for entry in &spec.env {
+    // A bare name unsets no value of the spec.
+    let (values, names): (Vec<_>, Vec<_>) = spec.env.iter().partition(|entry| entry.contains('='));
+    for entry in names.into_iter().chain(values) {
         set(&mut list, entry);
     }
     if !list.iter().any(|entry| entry.starts_with("HOME=")) {
