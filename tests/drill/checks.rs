@@ -55,7 +55,7 @@ fn tables_agree(cluster: &mut Cluster, _: &Step) -> Result<()> {
     // A node that has just joined or started has its maps some seconds before the kernel has taken its programs.
     // Its daemon is not ready before, as a service manager would hear.
     let answers = |node: &Node| {
-        let is_ready = node.log().is_ok_and(|log| log.rfind("hook: ") > log.rfind("ready socket="));
+        let is_ready = node.current_log().is_ok_and(|log| log.contains("hook: "));
         is_ready && ask(&cluster.nodes.bed.clients[0].ns, Transport::Tcp, node.host.ip4, PORT).is_ok()
     };
     cluster.nodes.until("all nodes answer", |nodes| Ok(nodes.nodes.iter().all(answers)))?;

@@ -454,8 +454,12 @@ impl Node {
 
     /// The logs of all runs of its daemon.
     pub fn log(&self) -> Result<String> {
-        let now = self.process.as_ref().map(Proc::stderr).transpose()?;
-        Ok(format!("{}{}", self.past, now.unwrap_or_default()))
+        Ok(format!("{}{}", self.past, self.current_log()?))
+    }
+
+    /// The log of the daemon that runs now.
+    pub fn current_log(&self) -> Result<String> {
+        Ok(self.process.as_ref().map(Proc::stderr).transpose()?.unwrap_or_default())
     }
 
     /// The process of its daemon, if it runs.
