@@ -6,7 +6,7 @@ use super::super::batch;
 use crate::api::types::Labels;
 
 /// Label with the stack name, set on every object of the stack.
-pub(super) const NAMESPACE: &str = crate::model::service::STACK_LABEL;
+pub(super) const NAMESPACE: &str = "com.docker.stack.namespace";
 
 /// Label with the image reference as written in the Compose file.
 pub(super) const IMAGE: &str = "com.docker.stack.image";
