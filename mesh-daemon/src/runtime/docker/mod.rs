@@ -1,6 +1,6 @@
 //! The runtime backed by a Docker Engine, whose own `docker ps` and `docker stop` work on the containers.
 //!
-//! Containers use the network `none`; the caller adds interfaces while they wait at their [`gate`]. Only containers with
+//! Containers use the network `none`; the caller adds interfaces while they wait at their `gate`. Only containers with
 //! mesh's label are listed. Images belong to the engine's operator and are never garbage-collected, only removed by name.
 
 mod exec;
