@@ -5,7 +5,7 @@
 
 use crate::model::cluster::Cluster;
 use crate::model::history::{Monitored, Move, Rollout};
-use crate::model::home::Home;
+use crate::model::home::{Home, VOLUMES_LABEL};
 use crate::model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::model::meta::Version;
 use crate::model::network::Network;
@@ -74,6 +74,13 @@ pub enum Action {
         task: TaskId,
         /// The new value.
         is_left: bool,
+    },
+    /// Gives a task its service's value of [`VOLUMES_LABEL`].
+    Relabel {
+        /// The task.
+        task: TaskId,
+        /// The value; None removes the label.
+        policy: Option<String>,
     },
     /// Records a move of a service that is rebalanced.
     Move {
@@ -195,6 +202,10 @@ impl Action {
                 Some(_) => tx.modify::<Task>(*task, |task| task.is_left_behind = *is_left),
                 None => Ok(()),
             },
+            Self::Relabel { task, policy } => ignore_not_found(tx.modify::<Task>(*task, |task| {
+                task.service_labels.remove(VOLUMES_LABEL);
+                task.service_labels.extend(policy.clone().map(|policy| (VOLUMES_LABEL.to_owned(), policy)));
+            })),
             Self::Move { service, last } => on_service(tx, *service, |service| service.last_move = Some(*last)),
             Self::Homes { service, homes } => on_service(tx, *service, |service| service.homes.extend(homes.clone())),
             Self::RollBack { service, version, message } => {
@@ -272,6 +283,7 @@ impl Action {
             | Self::Rollout { .. }
             | Self::Monitor { .. }
             | Self::LeaveBehind { .. }
+            | Self::Relabel { .. }
             | Self::Move { .. }
             | Self::ReleaseNetwork(_)
             | Self::Update { .. }

@@ -35,6 +35,19 @@ pub enum Policy {
     Wait,
 }
 
+/// Ranks the services that have had a volume. A backup that ran on the wrong node must not lead a database there.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Claim {
+    /// A job.
+    Job,
+    /// A service without `mesh.volumes=wait`.
+    #[default]
+    Service,
+    /// A service with it.
+    Labelled,
+}
+
 /// The node on which a slot last ran with a local volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Home {
@@ -45,7 +58,8 @@ pub struct Home {
     /// The earlier homes, which have older copies of the data; the latest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub older: Vec<NodeId>,
-    /// The notice of the move to this node, and the spec version at that time. The next spec acknowledges it.
+    /// The notice of the move to this node, and the spec version at that time. The next spec acknowledges it. A service
+    /// that is being created has no version yet, and uses the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved: Option<(Version, String)>,
     /// When the slot was last in use there; None while it is. Tells which of two services has the later data.
@@ -63,6 +77,9 @@ pub struct FormerHomes {
     /// Whether it [wrote](ServiceSpec::writes_to_volume) to a named volume.
     #[serde(default)]
     pub wrote: bool,
+    /// Its rank.
+    #[serde(default)]
+    pub claim: Claim,
     /// The home of each slot.
     pub homes: BTreeMap<u64, Home>,
 }
@@ -87,7 +104,8 @@ impl Home {
     #[must_use]
     pub fn notice(&self, node: NodeId, hostname: &str, spec_version: Version) -> Option<String> {
         if node == self.node {
-            return self.moved.as_ref().filter(|(at, _)| *at == spec_version).map(|(_, notice)| notice.clone());
+            let (at, notice) = self.moved.as_ref()?;
+            return [spec_version, Version::default()].contains(at).then(|| notice.clone());
         }
         // Only the user knows which of two volumes matters: a return may be meant to undo a move.
         Some(if self.older.contains(&node) {
@@ -118,6 +136,22 @@ impl ServiceSpec {
         }
     }
 
+    /// Whether the label says `wait`.
+    #[must_use]
+    pub fn waits(&self) -> bool {
+        self.labelled_policy() == Some(Policy::Wait)
+    }
+
+    /// How sure it is that the service keeps data in its volumes.
+    #[must_use]
+    pub fn claim(&self) -> Claim {
+        match (self.waits(), self.mode.is_job()) {
+            (_, true) => Claim::Job,
+            (false, false) => Claim::Service,
+            (true, false) => Claim::Labelled,
+        }
+    }
+
     /// Whether a task, which may have an earlier spec, mounts any of the service's data.
     #[must_use]
     pub fn has_data_in(&self, task: &ContainerSpec) -> bool {
@@ -133,7 +167,7 @@ impl ServiceSpec {
     /// The sources of the mounts that tie a slot to its node. With `wait` the user has said that all do: a bind mount may hold data, and
     /// a node that is cut off may still write to a shared disk.
     pub fn data_sources(&self) -> impl Iterator<Item = &str> {
-        let waits = self.labelled_policy() == Some(Policy::Wait);
+        let waits = self.waits();
         let ties = move |mount: &&Mount| {
             is_local_volume(mount) || (waits && (mount.is_passed_on() || mount.kind == MountKind::Bind))
         };
@@ -184,7 +218,7 @@ impl Cluster {
         self.former_homes.retain(|former| former.service != service);
         let wrote = removed.spec.writes_to_volume();
         let homes = removed.homes.iter().map(|(slot, home)| (*slot, home.idle(now))).collect();
-        self.former_homes.push(FormerHomes { service, volumes, wrote, homes });
+        self.former_homes.push(FormerHomes { service, volumes, wrote, claim: removed.spec.claim(), homes });
         while self.former_homes.iter().map(|former| former.homes.len() as u64).sum::<u64>() > MAX_HOMES {
             self.former_homes.remove(0);
         }

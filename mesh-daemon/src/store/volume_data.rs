@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 
 use super::{Tables, node_matches};
-use crate::model::home::{FormerHomes, Home, MAX_HOMES, Policy};
+use crate::model::home::{Claim, FormerHomes, Home, MAX_HOMES};
+use crate::model::meta::Version;
 use crate::model::node::Node;
 use crate::model::service::{Service, ServiceMode, ServiceSpec};
 
@@ -22,6 +23,7 @@ struct Writer<'a> {
     volumes: Vec<String>,
     homes: &'a BTreeMap<u64, Home>,
     tenure: Tenure<'a>,
+    claim: Claim,
 }
 
 #[derive(Clone, Copy)]
@@ -53,6 +55,11 @@ impl Writer<'_> {
         })
     }
 
+    /// Of two homes, a new service takes that of the greater rank.
+    fn rank(&self, home: &Home) -> (Claim, Timestamp) {
+        (self.claim, self.last_use(home))
+    }
+
     /// Whether this is a removed service with the same name and one of the same mounts.
     fn returns_as(&self, spec: &ServiceSpec) -> bool {
         let has = |former: &FormerHomes| spec.data_sources().any(|own| former.volumes.iter().any(|had| had == own));
@@ -62,11 +69,10 @@ impl Writer<'_> {
     /// Whether a new service may go to this home. It must not come to write beside the other, and the members of a database
     /// cluster often have one name for their volumes, each on its own node.
     fn cedes(&self, view: &Tables, spec: &ServiceSpec, home: &Home) -> bool {
-        let waits = |spec: &ServiceSpec| spec.labelled_policy() == Some(Policy::Wait);
         match self.tenure {
             Tenure::Current(its) => {
                 let is_stopped = its.mode == ServiceMode::Replicated { replicas: 0 };
-                (is_stopped || (waits(its) && waits(spec))) && may_have(view, spec, home)
+                (is_stopped || (its.waits() && spec.waits())) && may_have(view, spec, home)
             }
             Tenure::Dropped(_) => may_have(view, spec, home),
             Tenure::Removed(_) => true,
@@ -74,8 +80,8 @@ impl Writer<'_> {
     }
 }
 
-/// The homes with which a new service begins: where just its named volumes were last in use. A service that returns under its
-/// name gets its own, unless another has moved on from there since.
+/// The homes with which a new service begins: where just its named volumes were last in use, by a service with the greatest
+/// [`Claim`]. One that returns under its name gets its own, unless another has moved on from there since.
 #[must_use]
 pub fn inherited_homes(view: &Tables, spec: &ServiceSpec, now: Timestamp) -> BTreeMap<u64, Home> {
     let volumes = names(&spec.annotations.name, spec.data_sources());
@@ -83,7 +89,7 @@ pub fn inherited_homes(view: &Tables, spec: &ServiceSpec, now: Timestamp) -> BTr
     for slot in (1..=MAX_HOMES).take_while(|_| !volumes.is_empty()) {
         slots.entry(of_slot(&volumes, slot)).or_default().push(slot);
     }
-    let (mut latest, mut own) = (BTreeMap::<u64, (Timestamp, &Home)>::new(), None);
+    let (mut latest, mut own) = (BTreeMap::<u64, ((Claim, Timestamp), Home)>::new(), None);
     for writer in writers(view) {
         if writer.returns_as(spec) {
             own = Some(writer);
@@ -94,18 +100,25 @@ pub fn inherited_homes(view: &Tables, spec: &ServiceSpec, now: Timestamp) -> BTr
             if let Some((volumes, alike)) = slots.get_key_value(&of_slot(&writer.volumes, *its_slot))
                 && let Some(slot) = free.entry(volumes).or_insert_with(|| alike.iter()).next()
                 && writer.cedes(view, spec, home)
-                && latest.get(slot).is_none_or(|(at, _)| *at <= writer.last_use(home))
+                && latest.get(slot).is_none_or(|(rank, _)| *rank <= writer.rank(home))
             {
-                latest.insert(*slot, (writer.last_use(home), home));
+                latest.insert(*slot, (writer.rank(home), home.clone()));
             }
         }
     }
     for (own, (slot, home)) in own.iter().flat_map(|own| own.homes.iter().map(move |home| (own, home))) {
-        if latest.get(slot).is_none_or(|(at, other)| *at < own.last_use(home) || !other.older.contains(&home.node)) {
-            latest.insert(*slot, (own.last_use(home), home));
+        match latest.get_mut(slot) {
+            Some(((claim, at), other))
+                if *claim >= own.claim && *at >= own.last_use(home) && other.older.contains(&home.node) =>
+            {
+                let notice =
+                    format!("data stayed on node {}: another service has used the volume here since", home.hostname);
+                other.moved = Some((Version::default(), notice));
+            }
+            Some(_) | None => drop(latest.insert(*slot, (own.rank(home), home.clone()))),
         }
     }
-    latest.into_iter().map(|(slot, (at, home))| (slot, home.idle(at.min(now)))).collect()
+    latest.into_iter().map(|(slot, ((_, at), home))| (slot, home.idle(at.min(now)))).collect()
 }
 
 /// What users must know of a task of this slot on this node. None if it has the slot's data.
@@ -166,7 +179,13 @@ pub fn data_elsewhere<'a>(
 fn writers(view: &Tables) -> impl Iterator<Item = Writer<'_>> {
     let removed = view.cluster().into_iter().flat_map(|cluster| &cluster.former_homes).map(|former| {
         let volumes = names(&former.service, former.volumes.iter().map(String::as_str).filter(|_| former.wrote));
-        Writer { service: &former.service, volumes, homes: &former.homes, tenure: Tenure::Removed(former) }
+        Writer {
+            service: &former.service,
+            volumes,
+            homes: &former.homes,
+            tenure: Tenure::Removed(former),
+            claim: former.claim,
+        }
     });
     let existing = view.services().iter().filter(|service| !service.homes.is_empty()).flat_map(|service| {
         let (spec, name, homes) = (&service.spec, service.spec.annotations.name.as_str(), &service.homes);
@@ -175,7 +194,7 @@ fn writers(view: &Tables) -> impl Iterator<Item = Writer<'_>> {
         let mut dropped = service.previous_spec.as_ref().map(|previous| written(previous)).unwrap_or_default();
         dropped.retain(|volume| !volumes.contains(volume));
         let both = [(volumes, Tenure::Current(spec)), (dropped, Tenure::Dropped(service.meta.updated_at))];
-        both.map(|(volumes, tenure)| Writer { service: name, volumes, homes, tenure })
+        both.map(|(volumes, tenure)| Writer { service: name, volumes, homes, tenure, claim: spec.claim() })
     });
     removed.chain(existing)
 }

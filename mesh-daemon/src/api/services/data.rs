@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::previous::has_started;
 use crate::model::container::{Mount, MountKind};
-use crate::model::home::{Home, Policy, VOLUMES_LABEL};
+use crate::model::home::{Home, VOLUMES_LABEL};
 use crate::model::node::Node;
 use crate::model::service::{Service, ServiceMode, ServiceSpec, UpdateOrder};
 use crate::store::{Key, Tables, data_elsewhere, node_matches};
@@ -26,7 +26,7 @@ pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item =
 
 /// Warns if another service writes to the same volume or directory, and either has asked to stay with it.
 fn shares_data(view: &Tables, service: &Service) -> Option<String> {
-    let waits = |service: &Service| service.spec.labelled_policy() == Some(Policy::Wait);
+    let waits = |service: &Service| service.spec.waits();
     let is_data = |mount: &&Mount| !mount.read_only && (mount.is_passed_on() || mount.kind == MountKind::Bind);
     let is_same = |mount: &&Mount| !mount.source.contains(".Service.") && !mount.source.ends_with(".sock");
     let own: Vec<_> = service.spec.task.container.mounts.iter().filter(is_data).filter(is_same).collect();
@@ -84,7 +84,9 @@ fn misplaced_label(spec: &ServiceSpec) -> Option<String> {
 
 /// Warns if `mesh.volumes=wait` does not give each slot data of its own.
 fn waits_in_vain(spec: &ServiceSpec) -> Option<String> {
-    spec.labelled_policy().filter(|policy| *policy == Policy::Wait)?;
+    if !spec.waits() {
+        return None;
+    }
     let name = &spec.annotations.name;
     if spec.data_sources().next().is_none() {
         return Some(format!(

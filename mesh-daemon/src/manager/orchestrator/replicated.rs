@@ -24,9 +24,12 @@ pub(super) fn plan<'a>(
     let mut filled: Vec<_> = slots.values().filter(|slot| context.is_filled(service, slot)).collect();
     let wanted = usize::try_from(replicas).unwrap_or(usize::MAX);
     if filled.len() > wanted {
-        let (running, idle) = filled.into_iter().partition(|slot| slot.runs());
-        let preferences = &service.spec.task.placement.preferences;
-        filled = [running, idle].into_iter().flat_map(|slots| spread(context.view, preferences, slots)).collect();
+        // A slot that waits for its node must not lose to a later one, which runs on an empty volume.
+        if !service.spec.waits() {
+            let (running, idle) = filled.into_iter().partition(|slot| slot.runs());
+            let preferences = &service.spec.task.placement.preferences;
+            filled = [running, idle].into_iter().flat_map(|slots| spread(context.view, preferences, slots)).collect();
+        }
         for slot in filled.split_off(wanted) {
             let tasks = slot.tasks.iter().filter(|task| task.desired_state < TaskState::Remove);
             plan.actions.extend(tasks.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));

@@ -9,6 +9,7 @@ use super::slot::{Slot, SlotId, is_finished, is_live};
 use super::update::takes_over;
 use super::{Action, Context, Plan, is_lost};
 use crate::model::container::ContainerSpec;
+use crate::model::home::VOLUMES_LABEL;
 use crate::model::id::TaskId;
 use crate::model::node::NodeState;
 use crate::model::places::Places;
@@ -152,12 +153,17 @@ pub(super) struct Inherited {
     left: Vec<(Arc<Task>, Places)>,
 }
 
-/// Tells the nodes which of their live tasks are at a place that the service has left.
+/// Tells the nodes which of their live tasks are at a place that the service has left, and which are
+/// [exclusive](Task::is_exclusive): a change of labels replaces no task.
 pub(super) fn plan<'a>(view: &Tables, service: &Service, slots: impl Iterator<Item = &'a Slot>, plan: &mut Plan) {
     for task in slots.flat_map(Slot::live) {
         let is_left = task.spec_version != service.spec_version && !left_behind(view, task).0.is_empty();
         if is_left != task.is_left_behind {
             plan.actions.push(Action::LeaveBehind { task: task.id, is_left });
+        }
+        if task.is_exclusive() != service.spec.waits() {
+            let policy = service.spec.annotations.labels.get(VOLUMES_LABEL).cloned();
+            plan.actions.push(Action::Relabel { task: task.id, policy });
         }
     }
 }

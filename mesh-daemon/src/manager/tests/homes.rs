@@ -259,6 +259,26 @@ fn with_the_label_a_slot_waits_for_its_node() {
 }
 
 #[test]
+fn the_label_reaches_a_running_task() {
+    let mut world = database(|_| ());
+    let task = world.running()[0].id;
+    for (value, is_exclusive) in [("wait", true), ("move", false)] {
+        world.change(policy(value));
+        assert_eq!((world.running()[0].id, world.running()[0].is_exclusive()), (task, is_exclusive));
+    }
+}
+
+#[test]
+fn scaling_down_keeps_a_slot_that_waits_for_its_node() {
+    let mut world = database(policy("wait"));
+    set(&mut world, 3, Availability::Drain);
+    world.change(replicas(2));
+    world.change(replicas(1));
+    set(&mut world, 3, Availability::Active);
+    assert_eq!((world.running().len(), place(&world)), (1, (3, String::new())));
+}
+
+#[test]
 fn a_restart_of_the_daemon_moves_no_slot() {
     let mut world = database(|_| ());
     world.on_node(3, |node| node.status.state = NodeState::Disconnected);
@@ -304,7 +324,7 @@ fn rebalancing_leaves_slots_with_their_data() {
     assert_eq!(world.on_nodes(), BTreeMap::from([(3, 4)]));
 }
 
-/// A service from a line: its name, its volumes (`ro` is read-only), and `wait`, `=N` for the replicas, `@N` for a constraint.
+/// A service from a line: its name, its volumes (`ro` is read-only), and `wait`, `job`, `=N` for the replicas, `@N` for a constraint.
 fn described(line: &str) -> ServiceSpec {
     let mut words = line.split(' ');
     let mut spec = ServiceSpec { annotations: Annotations::named(words.next().unwrap()), ..ServiceSpec::default() };
@@ -312,6 +332,7 @@ fn described(line: &str) -> ServiceSpec {
         match word.split_at(1) {
             ("=", number) => replicas(number.parse().unwrap())(&mut spec),
             ("@", number) => spec.task.placement.constraints = vec![format!("node.hostname==node{number}")],
+            _ if word == "job" => spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 },
             _ if word == "wait" => policy(word)(&mut spec),
             _ => {
                 let mount = Mount { source: word.to_owned(), read_only: word == "ro", ..Mount::default() };
@@ -357,7 +378,10 @@ fn a_new_service_finds_the_latest_data_of_its_volumes_or_says_where_that_stayed(
     // Left to itself, the scheduler takes node 1. The last number is the node in the notice, or 0.
     for (steps, node, stayed) in [
         ("db data, -db, pg data", 3, 0),
-        ("db data, -db, pg data, pg data @2, -pg, db data", 2, 0),
+        ("db data, -db, pg data, pg data @2, -pg, db data", 2, 3),
+        ("db data wait, -db, tool data @2, -tool, db data wait", 3, 2),
+        ("db data wait, -db, tool data @2, -tool, pg data wait", 3, 2),
+        ("db data, -db, dump data job @2, -dump, db data", 3, 2),
         ("db data dumps, -db, tool dumps @2, -tool, pg data dumps", 3, 2),
         ("tool dumps, -tool, pg data dumps", 1, 3),
         ("tool ro, -tool, pg ro", 1, 0),
