@@ -19,8 +19,9 @@ if [ "$1" = exec ]; then
     exit 4
 fi
 
+# When SIGKILL ends an init with a terminal, the kernel's SIGHUP races with the end of the namespace.
 for signal in TERM INT QUIT USR1 USR2 HUP; do
-    trap "printf 'signal\t$signal\n' >>/out/signals; [ $1 = deaf ] || exit 7" $signal
+    trap "printf 'signal\t$signal\n' >>/out/signals; trap '' HUP; [ $1 = deaf ] || exit 7" $signal
 done
 terminal=$([ -t 0 ] && echo yes || echo no)
 {
