@@ -96,11 +96,16 @@ impl TaskDns {
             let networks = assigned.task.networks.iter().map(|attachment| key(attachment.network_id)).collect();
             if let Some((_, view)) = self.served.get(task) {
                 view.set(networks);
+                // Only a standalone container changes its names and networks.
+                if assigned.task.service_id.is_none() {
+                    view.set_own(own_names(assignments, &assigned.task));
+                }
             } else {
                 let servers = task_servers(&custom_nameservers(&assigned.task.spec.container), linked);
                 let stack = assigned.task.service_labels.get(STACK_LABEL).map_or("", String::as_str);
                 let view = View::new(networks).with_servers(servers).in_stack(stack);
-                self.serve(*task, linked, Arc::new(view.of_service(own_names(assignments, &assigned.task))));
+                view.set_own(own_names(assignments, &assigned.task));
+                self.serve(*task, linked, Arc::new(view));
             }
         }
         let gone: Vec<_> = self.served.keys().filter(|task| !links.contains_key(task)).copied().collect();
@@ -190,15 +195,25 @@ impl dns::Namespace for TaskNamespace {
     }
 }
 
-/// The names of a task's service with the task's addresses. None if it gets its records only once it is healthy.
-fn own_names(assignments: &Assignments, task: &Task) -> impl Iterator<Item = (String, Vec<IpAddr>)> {
+/// A task's names with its addresses. Those of its service are left out if it gets them only once it is healthy.
+fn own_names(assignments: &Assignments, task: &Task) -> Vec<(String, Vec<IpAddr>)> {
     let test = task.spec.container.healthcheck.as_ref().and_then(|check| check.test.first());
-    let has_names = task.service_id.is_some() && test.is_none_or(|kind| kind == "NONE");
-    let is_ingress = |id| assignments.networks.get(&id).is_some_and(|network| network.spec.ingress);
-    task.networks.iter().filter(move |it| has_names && !is_ingress(it.network_id)).flat_map(|attachment| {
+    let mut all = Vec::new();
+    for attachment in &task.networks {
+        let network = assignments.networks.get(&attachment.network_id).filter(|network| !network.spec.ingress);
+        let Some(network) = network.map(|network| &network.spec.annotations.name) else { continue };
+        let mut names = vec![task.name()];
+        if task.service_id.is_none() {
+            names.extend(attachment.aliases.iter().cloned());
+        } else if test.is_none_or(|kind| kind == "NONE") {
+            let shared = [&task.service_name].into_iter().chain(&attachment.aliases);
+            names.extend(shared.flat_map(|name| [name.clone(), format!("tasks.{name}")]));
+        }
         let addresses: Vec<_> = attachment.addresses.iter().map(|cidr| cidr.address).collect();
-        [&task.service_name].into_iter().chain(&attachment.aliases).map(move |name| (name.clone(), addresses.clone()))
-    })
+        let names = names.into_iter().flat_map(|name| [format!("{name}.{network}"), name]);
+        all.extend(names.map(|name| (name, addresses.clone())));
+    }
+    all
 }
 
 fn task_servers(servers: &[IpAddr], linked: &TaskNetwork) -> TaskServers {

@@ -32,8 +32,8 @@ pub struct View {
     networks: ArcSwap<Vec<NetworkKey>>,
     /// The stack of the task, in lower case; empty if it is in none.
     stack: String,
-    /// The names of the task's service in lower case, each with the task's addresses.
-    own: Vec<(String, Vec<IpAddr>)>,
+    /// The task's names in lower case, each with its addresses.
+    own: ArcSwap<Vec<(String, Vec<IpAddr>)>>,
     queries: TaskQueries,
 }
 
@@ -55,16 +55,16 @@ impl View {
         Self { stack: stack.to_ascii_lowercase(), ..self }
     }
 
-    /// Answers these names of the task's service with its own addresses while the service has no running task. In Swarm a task has
-    /// its record before its program can ask; here the managers first have to learn that it runs.
-    #[must_use]
-    pub fn of_service(self, own: impl Iterator<Item = (String, Vec<IpAddr>)>) -> Self {
-        Self { own: own.map(|(name, addresses)| (name.to_ascii_lowercase(), addresses)).collect(), ..self }
+    /// Answers these names with the task's own addresses while the zone has none for them. In Swarm a task has its records before its
+    /// program can ask; here the managers first have to learn that it runs.
+    pub fn set_own(&self, own: Vec<(String, Vec<IpAddr>)>) {
+        self.own
+            .store(Arc::new(own.into_iter().map(|(name, addresses)| (name.to_ascii_lowercase(), addresses)).collect()));
     }
 
-    fn own_addresses(&self, name: &str) -> Vec<IpAddr> {
-        let service = name.strip_prefix("tasks.").unwrap_or(name);
-        self.own.iter().find(|(own, _)| own == service).map(|(_, addresses)| addresses.clone()).unwrap_or_default()
+    fn find_own(&self, name: &str) -> Option<LookupResult> {
+        let addresses = self.own.load().iter().find(|(own, _)| own == name)?.1.clone();
+        Some(LookupResult { kind: Kind::Task, addresses })
     }
 
     /// Replaces the visible networks.
@@ -231,13 +231,11 @@ impl Resolver {
             RecordType::AAAA => address.is_ipv6(),
             _ => true,
         };
-        match self.zone.find(&networks, &view.stack, name, is_queried).or_else(localhost) {
-            Some(found) if found.addresses.is_empty() => {
-                Verdict::Records(self.records(query, LookupResult { addresses: view.own_addresses(name), ..found }))
-            }
-            Some(found) => Verdict::Records(self.records(query, found)),
-            None => Verdict::External,
-        }
+        let found = match self.zone.find(&networks, &view.stack, name, is_queried).or_else(localhost) {
+            Some(found) if !found.addresses.is_empty() => Some(found),
+            found => view.find_own(name).or(found),
+        };
+        found.map_or(Verdict::External, |found| Verdict::Records(self.records(query, found)))
     }
 
     fn lookup_reverse(&self, query: &Query, networks: &[NetworkKey], address: IpAddr) -> Verdict {

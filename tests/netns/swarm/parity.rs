@@ -66,14 +66,19 @@ fn an_exit_fails_no_health_check(nodes: &Nodes) {
 }
 
 fn a_program_finds_itself_at_once(nodes: &Nodes) {
-    docker(nodes, "network create -d overlay own");
-    let service = "service create -d -q --name solo --network own --endpoint-mode dnsrr --restart-condition none";
+    docker(nodes, "network create -d overlay --attachable own");
+    let service = "service create -d -q --name solo --network own --network name=own,alias=me --endpoint-mode dnsrr --restart-condition none";
     // It never listens, so for 5 s it has no record.
     let options = "-p mode=host,target=80 --mount src=etc,dst=/etc,ro";
-    with_script(nodes, &format!("{service} {options}"), "ping -c1 solo && ping -c1 tasks.solo");
+    with_script(
+        nodes,
+        &format!("{service} {options}"),
+        "for n in solo tasks.solo me.own; do ping -c1 $n || exit; done",
+    );
     let state = || docker(nodes, "service ps --no-trunc --format {{.CurrentState}}{{.Error}} solo");
     nodes.until("it has ended", |_| Ok(["Complete", "Failed"].iter().any(|it| state().starts_with(it)))).unwrap();
     assert!(state().starts_with("Complete"), "{}", state());
+    with_script(nodes, "run --rm --network own --name one --network-alias al", "ping -c1 al && ping -c1 one.own");
     assert_eq!(with_script(nodes, "run --rm --network host", "hostname"), docker(nodes, "info -f {{.Name}}"));
 }
 

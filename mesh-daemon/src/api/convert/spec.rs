@@ -118,16 +118,18 @@ fn update_config(what: &str, update: &types::UpdateConfig) -> Result<UpdateConfi
     })
 }
 
+/// A network that is named twice is joined once, with all its aliases.
 fn networks(networks: &[types::NetworkAttachmentConfig]) -> Result<Vec<NetworkAttachmentSpec>, Error> {
-    let attachment = |network: &types::NetworkAttachmentConfig| {
-        Ok(NetworkAttachmentSpec {
-            network_id: network.target.parse().map_err(|_| Error::not_found("network", &network.target))?,
-            aliases: network.aliases.clone(),
-            driver_options: network.driver_opts.clone(),
-            addresses: Vec::new(),
-        })
-    };
-    networks.iter().map(attachment).collect()
+    let mut all: Vec<NetworkAttachmentSpec> = Vec::new();
+    for network in networks {
+        let network_id = network.target.parse().map_err(|_| Error::not_found("network", &network.target))?;
+        let (aliases, driver_options) = (network.aliases.clone(), network.driver_opts.clone());
+        match all.iter_mut().find(|earlier| earlier.network_id == network_id) {
+            Some(earlier) => earlier.aliases.extend(aliases),
+            None => all.push(NetworkAttachmentSpec { network_id, aliases, driver_options, addresses: Vec::new() }),
+        }
+    }
+    Ok(all)
 }
 
 fn endpoint(endpoint: &types::EndpointSpec) -> Result<EndpointSpec, Error> {

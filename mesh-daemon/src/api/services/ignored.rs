@@ -1,6 +1,8 @@
 //! Warns of the parts of a spec that have no effect. They are not refused, because stacks that work have them.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::Path;
 
 use serde_json::Value;
 
@@ -18,6 +20,10 @@ pub(super) fn warnings(spec: &ServiceSpec, is_embedded: bool) -> Vec<String> {
     let task = &spec.task_template;
     let mut found = unknown("", &spec.rest, &[]);
     found.extend(of_task(task));
+    let is_job = spec.mode.replicated_job.is_some() || spec.mode.global_job.is_some();
+    if is_job && (spec.update_config.is_some() || spec.rollback_config.is_some()) {
+        found.push("UpdateConfig and RollbackConfig have no effect on a job".to_owned());
+    }
     found.extend(task.container_spec.iter().flat_map(of_container));
     for network in task.networks.iter().chain(&spec.networks).filter(|network| !network.driver_opts.is_empty()) {
         found.push(format!("DriverOpts of network {} has no effect", quoted(&network.target)));
@@ -44,6 +50,13 @@ fn of_task(task: &TaskSpec) -> Vec<String> {
 fn of_container(container: &ContainerSpec) -> Vec<String> {
     let mut found = unknown("ContainerSpec.", &container.rest, &[]);
     found.extend(container.mounts.iter().flat_map(of_mount));
+    let secrets =
+        container.secrets.iter().filter_map(|it| Some(Path::new("/run/secrets").join(&it.file.as_ref()?.name)));
+    let configs = container.configs.iter().filter_map(|it| Some(Path::new("/").join(&it.file.as_ref()?.name)));
+    let targets: BTreeSet<_> = container.mounts.iter().map(|mount| Path::new(&mount.target)).collect();
+    for file in secrets.chain(configs).filter(|file| targets.contains(file.as_path())) {
+        found.push(format!("the secret or config at {} is hidden by a mount", quoted(&file.to_string_lossy())));
+    }
     if container.env.iter().any(String::is_empty) {
         found.push("an empty entry of Env has no effect".to_owned());
     }
@@ -88,10 +101,13 @@ fn what_has_no_effect_is_named() {
         (json!({"ContainerSpec": {"Privileged": true}}), "\"ContainerSpec.Privileged\""),
         (json!({"ContainerSpec": {"Hosts": ["db 192.0.2.9"]}}), "\"db 192.0.2.9\" in Hosts"),
         (json!({"ContainerSpec": {"Mounts": [{"Target": "/a", "BindOptions": {}}]}}), "BindOptions"),
+        (json!({"ContainerSpec": {"Mounts": [{"Target": "/a"}], "Configs": [{"File": {"Name": "a"}}]}}), "is hidden"),
         (json!({"Resources": {"SwapBytes": 0}}), "without a memory limit"),
         (json!({"LogDriver": {"Options": {"max-size": "1m", "tag": "a"}}}), "log option \"tag\""),
     ] {
         let all = warnings(&serde_json::from_value(json!({"TaskTemplate": task})).unwrap(), true);
         assert!(all.len() == usize::from(!expected.is_empty()) && all.concat().contains(expected), "{all:?}");
     }
+    let job = serde_json::from_value(json!({"Mode": {"GlobalJob": {}}, "UpdateConfig": {}})).unwrap();
+    assert!(warnings(&job, true).concat().ends_with("no effect on a job"));
 }

@@ -1,6 +1,6 @@
 //! Replicated and global jobs, whose tasks run to completion.
 //!
-//! A spec change starts a new iteration and removes the tasks of the previous one.
+//! A spec change starts a new iteration and removes the unfinished tasks of the previous one.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use super::super::action::Action;
 use super::slot::{Slot, SlotId, is_live};
 use super::{Context, Plan};
 
-/// Records the current iteration and removes the tasks of earlier ones.
+/// Records the current iteration and removes the tasks of earlier ones. Those that have ended become history, with their logs.
 pub(super) fn begin(context: &Context<'_>, service: &Service, slots: &BTreeMap<SlotId, Slot>, plan: &mut Plan) {
     let iteration = service.spec_version;
     if service.job_status.map(|status| status.iteration) != Some(iteration) {
@@ -22,8 +22,10 @@ pub(super) fn begin(context: &Context<'_>, service: &Service, slots: &BTreeMap<S
         plan.actions.push(Action::Job { service: service.id, status });
     }
     let old = slots.values().flat_map(|slot| &slot.tasks).filter(|task| !is_of_run(service, task));
-    let old = old.filter(|task| task.desired_state < TaskState::Remove);
-    plan.actions.extend(old.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));
+    for task in old {
+        let state = if task.status.state.is_terminal() { TaskState::Shutdown } else { TaskState::Remove };
+        plan.actions.extend((task.desired_state < state).then_some(Action::SetDesiredState { task: task.id, state }));
+    }
 }
 
 /// Runs `total` tasks to completion, at most `max_concurrent` at a time.

@@ -121,7 +121,7 @@ impl Context<'_> {
             task.desired_state == TaskState::Shutdown
                 && (task.status.state.is_terminal() || task.status.state == TaskState::Running)
                 && task.status.state != TaskState::Shutdown
-                && restart::is_given_up(service, task)
+                && restart::is_given_up(self.view, service, task)
         });
         slot.is_live() || ended
     }
@@ -236,7 +236,8 @@ fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan
     let view = context.view;
     for task in slot.live() {
         if task.status.state.is_terminal() {
-            if task.status.state == TaskState::Complete && service.spec.mode.is_job() {
+            let is_over = task.status.state == TaskState::Complete || !job::is_of_run(service, task);
+            if is_over && service.spec.mode.is_job() {
                 continue;
             }
             replace(context, service, slot, task, plan);

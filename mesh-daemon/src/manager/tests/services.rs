@@ -120,6 +120,12 @@ fn restarts_end_at_their_limit() {
     world.pass_time(10.0);
     assert_eq!(world.tasks().len(), 4);
     assert!(world.tasks().iter().all(|task| task.desired_state == TaskState::Shutdown));
+    world.change(|spec| drop(spec.annotations.labels.insert("team".to_owned(), "a".to_owned())));
+    assert_eq!(world.tasks().len(), 4, "a label changes no task");
+    world.fails.lock().unwrap().clear();
+    world.change(|spec| spec.task.force_update += 1);
+    world.pass_time(2.0);
+    assert_eq!(world.running().len(), 1);
 }
 
 #[test]
@@ -370,7 +376,7 @@ fn a_job_runs_to_its_number_so_many_at_once_and_again_when_it_changes() {
         |world: &Fixture| world.tasks().iter().filter(|task| task.status.state == TaskState::Complete).count();
     assert_eq!((completed(&world), world.tasks().len()), (5, 5));
     world.change(|spec| spec.task.force_update += 1);
-    assert_eq!((completed(&world), world.tasks().len()), (5, 5));
+    assert_eq!((completed(&world), world.tasks().len()), (10, 10), "the first run stays as history");
 }
 
 #[test]

@@ -57,6 +57,7 @@ fn host_config(container: &Container, files: &[MountedFile], api: Option<&ApiSoc
     mounts.extend(
         files
             .iter()
+            .filter(|file| !spec.mounts.iter().any(|mount| mount.is_at(&file.target)))
             .map(|file| json!({ "Type": "bind", "Source": file.source, "Target": file.target, "ReadOnly": true })),
     );
     let ulimits: Vec<Value> = spec
