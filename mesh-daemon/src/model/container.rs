@@ -1,7 +1,7 @@
 //! The container spec of a task.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -11,6 +11,20 @@ use super::meta::Labels;
 
 /// Stands for the address of the task's node in [`ContainerSpec::hosts`].
 pub const HOST_GATEWAY: &str = "host-gateway";
+
+/// Removes `.` and `..` from a path without following links, as Docker does.
+#[must_use]
+pub fn clean_path(path: &Path) -> String {
+    let mut clean = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Component::ParentDir => drop(clean.pop()),
+            Component::CurDir => {}
+            Component::RootDir | Component::Prefix(_) | Component::Normal(_) => clean.push(part),
+        }
+    }
+    clean.display().to_string()
+}
 
 /// Default time between the stop signal and SIGKILL.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);

@@ -2,13 +2,14 @@
 //! spec that no node could run.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
-use super::container::ContainerSpec;
+use super::container::{ContainerSpec, clean_path};
 use super::payload::{Payload, PayloadId};
 use super::template::{Lookup, TemplateContext, fill};
 
-/// Expands the host name, the environment and the mounts.
+/// Expands the host name, the environment and the mounts, and resolves `..` in their targets.
 pub(crate) fn expand_spec(spec: &mut ContainerSpec, facts: &TemplateContext) -> Result<(), String> {
     let mut texts = vec![&mut spec.hostname];
     texts.extend(&mut spec.env);
@@ -20,6 +21,9 @@ pub(crate) fn expand_spec(spec: &mut ContainerSpec, facts: &TemplateContext) -> 
     }
     for text in texts {
         *text = fill(text, facts, None)?;
+    }
+    for mount in spec.mounts.iter_mut().filter(|mount| mount.target.contains("..")) {
+        mount.target = clean_path(Path::new(&mount.target));
     }
     Ok(())
 }

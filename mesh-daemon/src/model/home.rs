@@ -77,6 +77,9 @@ pub struct FormerHomes {
     /// Whether it [wrote](ServiceSpec::writes_to_volume) to a named volume.
     #[serde(default)]
     pub wrote: bool,
+    /// Its [directories](ServiceSpec::data_directories).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub directories: Vec<String>,
     /// Its rank.
     #[serde(default)]
     pub claim: Claim,
@@ -164,6 +167,13 @@ impl ServiceSpec {
         self.task.container.mounts.iter().any(|mount| mount.is_passed_on() && !mount.read_only)
     }
 
+    /// The sources of the bind mounts to which a service with `wait` can write.
+    pub fn data_directories(&self) -> impl Iterator<Item = &str> {
+        let is_data = |mount: &&Mount| mount.kind == MountKind::Bind && !mount.read_only && self.waits();
+        let sources = self.task.container.mounts.iter().filter(is_data).map(|mount| mount.source.as_str());
+        sources.filter(|source| !source.ends_with(".sock"))
+    }
+
     /// The sources of the mounts that tie a slot to its node. With `wait` the user has said that all do: a bind mount may hold data, and
     /// a node that is cut off may still write to a shared disk.
     pub fn data_sources(&self) -> impl Iterator<Item = &str> {
@@ -216,9 +226,17 @@ impl Cluster {
         let service = removed.spec.annotations.name.clone();
         let volumes = removed.spec.data_sources().map(str::to_owned).collect();
         self.former_homes.retain(|former| former.service != service);
+        let directories = removed.spec.data_directories().map(str::to_owned).collect();
         let wrote = removed.spec.writes_to_volume();
         let homes = removed.homes.iter().map(|(slot, home)| (*slot, home.idle(now))).collect();
-        self.former_homes.push(FormerHomes { service, volumes, wrote, claim: removed.spec.claim(), homes });
+        self.former_homes.push(FormerHomes {
+            service,
+            volumes,
+            wrote,
+            directories,
+            claim: removed.spec.claim(),
+            homes,
+        });
         while self.former_homes.iter().map(|former| former.homes.len() as u64).sum::<u64>() > MAX_HOMES {
             self.former_homes.remove(0);
         }

@@ -5,14 +5,17 @@ use std::collections::HashMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount as mount_at, umount2};
 
 use super::{Container, ContainerId, FileContent, RuntimeError};
+use crate::model::container::{ContainerSpec, clean_path};
 
+/// The directory of secrets with a relative target.
+const SECRETS: &str = "/run/secrets";
 /// Spare capacity of the tmpfs.
 const SLACK_BYTES: usize = 1 << 20;
 const PAGE: usize = 4096;
@@ -80,7 +83,7 @@ impl MemoryFiles {
         container: &Container,
         owner: impl Fn(&str, &str) -> Result<(u32, u32), RuntimeError>,
     ) -> Result<Vec<MountedFile>, RuntimeError> {
-        let secrets = container.secrets.iter().map(|file| (file, "/run/secrets/"));
+        let secrets = container.secrets.iter().map(|file| (file, SECRETS));
         let all = secrets.chain(container.configs.iter().map(|file| (file, "/")));
         let add = |(number, (file, home)): (usize, (&FileContent, &str))| {
             let (target, owner) = (target(&file.target.name, home)?, owner(&file.target.uid, &file.target.gid)?);
@@ -122,15 +125,18 @@ pub(super) fn context_option(context: &str) -> String {
     if context.is_empty() { String::new() } else { format!(",context=\"{context}\"") }
 }
 
+/// Checks the targets of a container's secrets and configs.
+pub(super) fn check_targets(spec: &ContainerSpec) -> Result<(), RuntimeError> {
+    let secrets = spec.secrets.iter().map(|secret| (&secret.file, SECRETS));
+    let configs = spec.configs.iter().filter_map(|config| Some((config.file.as_ref()?, "/")));
+    secrets.chain(configs).try_for_each(|(file, home)| target(&file.name, home).map(drop))
+}
+
 /// The path of a secret or config in the container.
 fn target(name: &str, home: &str) -> Result<String, RuntimeError> {
-    let why = |why: &str| RuntimeError::spec("File.Name", format!("\"{name}\" {why}"));
-    if name.is_empty() || name.contains('\0') {
-        return Err(why("is not a valid file name"));
-    }
-    let target = if name.starts_with('/') { name.to_owned() } else { format!("{home}{name}") };
-    if Path::new(&target).components().any(|part| part == Component::ParentDir) {
-        return Err(why("must not contain \"..\""));
+    let target = clean_path(&Path::new(home).join(name));
+    if name.is_empty() || name.contains('\0') || target == "/" {
+        return Err(RuntimeError::spec("File.Name", format!("\"{name}\" is not a valid file name")));
     }
     Ok(target)
 }

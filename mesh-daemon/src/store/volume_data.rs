@@ -1,4 +1,5 @@
-//! Finds the data that other services, also removed ones, have written to a service's named volumes.
+//! Finds the data that other services, also removed ones, have written to a service's named volumes. With
+//! `mesh.volumes=wait`, the directory of a writable bind mount counts as a volume too.
 //!
 //! A [home](crate::model::home) belongs to a slot. These queries follow a volume from one service to the next.
 
@@ -55,9 +56,9 @@ impl Writer<'_> {
         })
     }
 
-    /// Of two homes, a new service takes that of the greater rank.
-    fn rank(&self, home: &Home) -> (Claim, Timestamp) {
-        (self.claim, self.last_use(home))
+    /// Whether it no longer writes to its volumes.
+    fn has_left(&self) -> bool {
+        !matches!(self.tenure, Tenure::Current(its) if its.mode != ServiceMode::Replicated { replicas: 0 })
     }
 
     /// Whether this is a removed service with the same name and one of the same mounts.
@@ -70,55 +71,72 @@ impl Writer<'_> {
     /// cluster often have one name for their volumes, each on its own node.
     fn cedes(&self, view: &Tables, spec: &ServiceSpec, home: &Home) -> bool {
         match self.tenure {
-            Tenure::Current(its) => {
-                let is_stopped = its.mode == ServiceMode::Replicated { replicas: 0 };
-                (is_stopped || (its.waits() && spec.waits())) && may_have(view, spec, home)
-            }
+            Tenure::Current(its) => (self.has_left() || (its.waits() && spec.waits())) && may_have(view, spec, home),
             Tenure::Dropped(_) => may_have(view, spec, home),
-            Tenure::Removed(_) => true,
+            // A path says less than a name: the members of a cluster come and go with the same one.
+            Tenure::Removed(former) => former.wrote || may_have(view, spec, home),
         }
     }
 }
 
-/// The homes with which a new service begins: where just its named volumes were last in use, by a service with the greatest
-/// [`Claim`]. One that returns under its name gets its own, unless another has moved on from there since.
+/// Of two homes, a new service takes the greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    claim: Claim,
+    /// The number of volumes that both services have.
+    shared: usize,
+    last_use: Timestamp,
+}
+
+/// The homes with which a new service begins: those of a service with just its volumes. If both have `mesh.volumes=wait` and the
+/// other has left, one volume in common is enough. A service that returns under its name gets its own homes, unless another has
+/// moved on from there since.
 #[must_use]
 pub fn inherited_homes(view: &Tables, spec: &ServiceSpec, now: Timestamp) -> BTreeMap<u64, Home> {
-    let volumes = names(&spec.annotations.name, spec.data_sources());
+    let volumes = names(&spec.annotations.name, spec.data_sources(), spec.data_directories());
     let mut slots: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for slot in (1..=MAX_HOMES).take_while(|_| !volumes.is_empty()) {
-        slots.entry(of_slot(&volumes, slot)).or_default().push(slot);
+        slots.entry(identity(&volumes, slot)).or_default().push(slot);
     }
-    let (mut latest, mut own) = (BTreeMap::<u64, ((Claim, Timestamp), Home)>::new(), None);
+    let (mut latest, mut own) = (BTreeMap::<u64, (Rank, Home)>::new(), None);
     for writer in writers(view) {
         if writer.returns_as(spec) {
             own = Some(writer);
             continue;
         }
         let mut free = BTreeMap::new();
+        let is_succeeded = spec.waits() && writer.claim == Claim::Labelled && writer.has_left();
         for (its_slot, home) in writer.homes.iter().filter(|_| !writer.volumes.is_empty()) {
-            if let Some((volumes, alike)) = slots.get_key_value(&of_slot(&writer.volumes, *its_slot))
-                && let Some(slot) = free.entry(volumes).or_insert_with(|| alike.iter()).next()
-                && writer.cedes(view, spec, home)
-                && latest.get(slot).is_none_or(|(rank, _)| *rank <= writer.rank(home))
-            {
-                latest.insert(*slot, (writer.rank(home), home.clone()));
+            let slot = match slots.get_key_value(&identity(&writer.volumes, *its_slot)) {
+                Some((volumes, alike)) => free
+                    .entry(volumes)
+                    .or_insert_with(|| alike.iter())
+                    .next()
+                    .filter(|_| writer.cedes(view, spec, home)),
+                None => Some(its_slot).filter(|_| is_succeeded && may_have(view, spec, home)),
+            };
+            let Some(slot) = slot else { continue };
+            let shared = of_slot(&volumes, *slot).intersection(&of_slot(&writer.volumes, *its_slot)).count();
+            let rank = Rank { claim: writer.claim, shared, last_use: writer.last_use(home) };
+            if shared > 0 && latest.get(slot).is_none_or(|(other, _)| *other <= rank) {
+                latest.insert(*slot, (rank, home.clone()));
             }
         }
     }
     for (own, (slot, home)) in own.iter().flat_map(|own| own.homes.iter().map(move |home| (own, home))) {
+        let rank = Rank { claim: own.claim, shared: volumes.len(), last_use: own.last_use(home) };
         match latest.get_mut(slot) {
-            Some(((claim, at), other))
-                if *claim >= own.claim && *at >= own.last_use(home) && other.older.contains(&home.node) =>
+            Some((its, other))
+                if its.claim >= rank.claim && its.last_use >= rank.last_use && other.older.contains(&home.node) =>
             {
                 let notice =
                     format!("data stayed on node {}: another service has used the volume here since", home.hostname);
                 other.moved = Some((Version::default(), notice));
             }
-            Some(_) | None => drop(latest.insert(*slot, (own.rank(home), home.clone()))),
+            Some(_) | None => drop(latest.insert(*slot, (rank, home.clone()))),
         }
     }
-    latest.into_iter().map(|(slot, ((_, at), home))| (slot, home.idle(at.min(now)))).collect()
+    latest.into_iter().map(|(slot, (rank, home))| (slot, home.idle(rank.last_use.min(now)))).collect()
 }
 
 /// What users must know of a task of this slot on this node. None if it has the slot's data.
@@ -154,7 +172,9 @@ pub fn data_elsewhere<'a>(
     is_here: impl Fn(&Home) -> bool,
 ) -> impl Iterator<Item = Elsewhere<'a>> {
     let name = &spec.annotations.name;
-    let volumes = names(name, spec.data_sources()).into_iter().filter(move |volume| slot == 1 || volume.contains(SLOT));
+    let volumes = names(name, spec.data_sources(), spec.data_directories())
+        .into_iter()
+        .filter(move |volume| slot == 1 || volume.contains(SLOT));
     volumes.filter_map(move |volume| {
         let volume = for_slot(&volume, slot);
         let (mut here, mut elsewhere) = (own.map(|own| own.idle_since.unwrap_or(IN_USE)), None::<(_, _, _)>);
@@ -178,7 +198,8 @@ pub fn data_elsewhere<'a>(
 /// update has dropped.
 fn writers(view: &Tables) -> impl Iterator<Item = Writer<'_>> {
     let removed = view.cluster().into_iter().flat_map(|cluster| &cluster.former_homes).map(|former| {
-        let volumes = names(&former.service, former.volumes.iter().map(String::as_str).filter(|_| former.wrote));
+        let sources = former.volumes.iter().map(String::as_str).filter(|_| former.wrote);
+        let volumes = names(&former.service, sources, former.directories.iter().map(String::as_str));
         Writer {
             service: &former.service,
             volumes,
@@ -189,7 +210,9 @@ fn writers(view: &Tables) -> impl Iterator<Item = Writer<'_>> {
     });
     let existing = view.services().iter().filter(|service| !service.homes.is_empty()).flat_map(|service| {
         let (spec, name, homes) = (&service.spec, service.spec.annotations.name.as_str(), &service.homes);
-        let written = |spec: &ServiceSpec| names(name, spec.data_sources().filter(|_| spec.writes_to_volume()));
+        let written = |spec: &ServiceSpec| {
+            names(name, spec.data_sources().filter(|_| spec.writes_to_volume()), spec.data_directories())
+        };
         let volumes = written(spec);
         let mut dropped = service.previous_spec.as_ref().map(|previous| written(previous)).unwrap_or_default();
         dropped.retain(|volume| !volumes.contains(volume));
@@ -204,10 +227,15 @@ fn may_have(view: &Tables, spec: &ServiceSpec, home: &Home) -> bool {
     view.nodes().get(home.node).is_some_and(|node| node_matches(node, &spec.task.placement.constraints))
 }
 
-/// The named volumes among a service's sources, as other services would spell them. The slot stays a template. This is
+/// The named volumes among a service's sources, and its directories, as other services would spell them. The slot stays a template. This is
 /// a replacement of text, because the scheduler asks for each new slot.
-fn names<'a>(service: &str, sources: impl Iterator<Item = &'a str>) -> Vec<String> {
-    let volumes = sources.filter(|source| !source.starts_with('/'));
+fn names<'a>(
+    service: &str,
+    sources: impl Iterator<Item = &'a str>,
+    directories: impl Iterator<Item = &'a str>,
+) -> Vec<String> {
+    let volumes =
+        sources.filter(|source| !source.starts_with('/')).chain(directories.map(|it| it.trim_end_matches('/')));
     let named = volumes.map(|source| source.replace(' ', "").replace("{{.Service.Name}}", service));
     named.filter(|name| !name.contains(".Service.")).collect()
 }
@@ -218,4 +246,10 @@ fn for_slot(volume: &str, slot: u64) -> String {
 
 fn of_slot(volumes: &[String], slot: u64) -> BTreeSet<String> {
     volumes.iter().map(|volume| for_slot(volume, slot)).collect()
+}
+
+/// What makes two slots have the same data: their named volumes, or without any their directories.
+fn identity(volumes: &[String], slot: u64) -> BTreeSet<String> {
+    let (directories, named): (BTreeSet<_>, _) = of_slot(volumes, slot).into_iter().partition(|it| it.starts_with('/'));
+    if named.is_empty() { directories } else { named }
 }

@@ -499,7 +499,7 @@ impl TaskRunner {
 
     async fn stop_unhealthy(&mut self, output: &str) -> TaskOutcome {
         let end = self.stop(TaskOutcome::State(TaskState::Failed, String::new(), 0)).await;
-        let tail: String = output.chars().take(256).collect();
+        let tail: String = output.trim_end().chars().take(256).collect();
         match end {
             TaskOutcome::State(state, _, code) => TaskOutcome::State(
                 state,

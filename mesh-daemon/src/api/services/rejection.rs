@@ -120,6 +120,8 @@ mod tests {
             (json!({"cap_drop": ["NETRAW"]}), "unknown capability"),
             (json!({"ulimits": [{"name": "nofile", "soft": 9, "hard": 1}]}), "above the hard limit"),
             (json!({"mounts": [{"target": "/"}]}), "Mounts.Target"),
+            (json!({"mounts": [{"target": "/a/.."}]}), "Mounts.Target"),
+            (json!({"mounts": [{"target": "/a/../b"}]}), ""),
             (json!({"mounts": [{"source": "a b", "target": "/a"}]}), "not a valid volume name"),
             (json!({"mounts": [{"target": "/a", "volume": {"driver": "rexray"}}]}), "volume driver"),
             (json!({"mounts": [{"target": "/a", "volume": {"labels": {"a": "{{.B}}"}}}]}), "template: \".B\""),

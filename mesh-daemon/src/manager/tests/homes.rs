@@ -324,7 +324,7 @@ fn rebalancing_leaves_slots_with_their_data() {
     assert_eq!(world.on_nodes(), BTreeMap::from([(3, 4)]));
 }
 
-/// A service from a line: its name, its volumes (`ro` is read-only), and `wait`, `job`, `=N` for the replicas, `@N` for a constraint.
+/// A service from a line: its name, its volumes and directories (`ro` is read-only), and `wait`, `job`, `=N` for the replicas, `@N` for a constraint.
 fn described(line: &str) -> ServiceSpec {
     let mut words = line.split(' ');
     let mut spec = ServiceSpec { annotations: Annotations::named(words.next().unwrap()), ..ServiceSpec::default() };
@@ -335,7 +335,9 @@ fn described(line: &str) -> ServiceSpec {
             _ if word == "job" => spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 },
             _ if word == "wait" => policy(word)(&mut spec),
             _ => {
-                let mount = Mount { source: word.to_owned(), read_only: word == "ro", ..Mount::default() };
+                let kind = if word.starts_with('/') { MountKind::Bind } else { MountKind::Volume };
+                let mount =
+                    Mount { kind, source: word.to_owned(), read_only: word.ends_with("ro"), ..Mount::default() };
                 spec.task.container.mounts.push(mount);
             }
         }
@@ -389,6 +391,13 @@ fn a_new_service_finds_the_latest_data_of_its_volumes_or_says_where_that_stayed(
         ("db {{.Service.Name}}, -db, pg db", 3, 0),
         ("db data-1, -db, pg data-{{.Task.Slot}}", 3, 0),
         ("db data-{{.Task.Slot}} =2, -db, pg data-2", 3, 0),
+        ("db /srv wait, -db, pg /srv/ wait", 3, 0),
+        ("db /srv wait, pg /srv wait", 3, 0),
+        ("db /srv wait, -db, pg /srv wait @1", 1, 3),
+        ("db a /ro wait, -db, pg b /ro wait", 1, 0),
+        ("db data wait, -db, pg data more wait", 3, 0),
+        ("db data /srv wait, -db, pg /srv wait", 3, 0),
+        ("a a dumps wait, b b dumps wait @2, -a, -b, c a dumps more wait", 3, 2),
         ("db data, db data =0, pg data", 3, 0),
         ("db data, db other, pg data", 3, 0),
         ("db data wait, pg data wait", 3, 0),

@@ -217,6 +217,7 @@ fn mounts(parts: &SpecInputs<'_>) -> Result<Vec<Value>, RuntimeError> {
 
 /// Checks what the kernel would refuse, without generating a bundle. A Docker Engine refuses the same values.
 pub(crate) fn check_process(spec: &ContainerSpec) -> Result<(), RuntimeError> {
+    crate::runtime::secret_files::check_targets(spec)?;
     if spec.env.iter().any(|variable| variable.starts_with('=')) {
         return Err(RuntimeError::spec("Env", "a variable has no name"));
     }
