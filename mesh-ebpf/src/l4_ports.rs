@@ -9,13 +9,15 @@ use mesh_common::flow::{Flow, FlowKey};
 use mesh_common::header::{Ports, TcpHeader, proto, tcp_flag};
 use mesh_common::parse::{self, ETH_LEN, Transport};
 
-use crate::bpf::opaque;
+use crate::bpf::{opaque, tick};
 use crate::conntrack;
 use crate::headers::Headers;
 use crate::packet::Packet;
 
 /// Longest headers of an ICMP error: in VXLAN over IPv6, with those of the embedded packet.
 const ERROR_HEADERS_LEN: usize = 2 * ETH_LEN + 3 * 40 + 8 * 5;
+/// Ticks for which later fragments follow a first one: two seconds or more. The sender then uses the identification for other packets.
+const FRAGMENT_TICKS: u32 = 8;
 
 /// Fills `headers.transport` and `headers.tcp_sequence`.
 ///
@@ -63,6 +65,10 @@ fn from_fragment<P: Packet>(packet: &P, headers: &mut Headers) -> bool {
     let Ok(fragment) = parse::fragment(packet, ETH_LEN, &mut headers.ip) else { return false };
     let key = FlowKey::fragment(&headers.ip, fragment.id, headers.vni);
     if fragment.first {
+        // An earlier packet with this identification may have had other ports, and this one may be for the host and not be recorded.
+        if let Some((set, way @ 1..)) = conntrack::locate(&key) {
+            set.clear(way);
+        }
         headers.first_fragment = key;
         return false;
     }
@@ -75,6 +81,7 @@ fn from_fragment<P: Packet>(packet: &P, headers: &mut Headers) -> bool {
     // Only the first fragment can open a flow.
     headers.transport = Transport { ports, tcp_flags: tcp_flag::ACK };
     first.orig_dst == headers.ip.dst
+        && tick().wrapping_sub(first.last_seen).cast_signed() <= FRAGMENT_TICKS.cast_signed()
 }
 
 /// Records the ports of a first fragment for the later ones. Called for packets that are balanced or translated.

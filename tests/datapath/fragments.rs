@@ -130,3 +130,30 @@ fn a_later_fragment_that_ends_inside_its_ip_header_follows_no_first_one() {
     let cut = fragments[1].clone().set(14, &[0x4d]).truncate(38);
     check(&site.nodes[0], BULK, "13 words", cut, &passes().counting(&[PiecePassed, UnderlayPassed]));
 }
+
+#[test]
+fn fragments_for_the_host_follow_no_earlier_datagram_with_their_identification() {
+    let site = Site::new(Topology::new(V4, &[web(0, TASK)]).with_web(), 1);
+    let node = &site.nodes[0];
+    for (family, is_in_order) in BOTH.into_iter().flat_map(|family| [(family, true), (family, false)]) {
+        let [to_task, mut to_host] = [5353, 7007].map(|port| {
+            let [sent, _] = exchange(false, &family.client(7), &family.node(0), port);
+            fragments(&sent.macs(CLIENT_MAC, uplink_mac(0)), 1000)
+        });
+        for fragment in to_task {
+            assert_eq!(node.run(BULK, &fragment.build()).unwrap().action, Action::Redirect);
+        }
+        if !is_in_order {
+            node.age_flows(9).unwrap();
+            to_host.reverse();
+        }
+        for fragment in to_host.iter().map(Packet::build) {
+            let outcome = node.run(BULK, &fragment).unwrap();
+            assert_eq!(
+                (outcome.action, outcome.frame),
+                (Action::Pass, fragment),
+                "{family:?}, in order: {is_in_order}"
+            );
+        }
+    }
+}

@@ -76,7 +76,7 @@ fn wait_for_hook(pins: &Pins, ifindex: u32, is_xdp: bool) -> Result<()> {
     let (begun, mut has_said) = (Instant::now(), false);
     while begun.elapsed() < SWITCH_TIMEOUT {
         if begun.elapsed() > PATIENCE && !std::mem::replace(&mut has_said, true) {
-            warn("waiting for meshd to change the hook");
+            warn(&format!("waiting up to {SWITCH_TIMEOUT:?} for meshd to change the hook: check that it runs"));
         }
         // What the daemon has recorded for this request is forced exactly if it is for XDP.
         if let Some(choice) = xdp::choices(pins).remove(&ifindex).filter(|choice| choice.is_forced == is_xdp) {
