@@ -64,7 +64,7 @@ impl Outcome {
 /// A frame from an uplink.
 #[inline(always)]
 pub(crate) fn from_underlay<P: Finish>(mut packet: P) -> Outcome {
-    packet.pull(TUNNEL_HEADERS_LEN);
+    pull_headers(&mut packet, TUNNEL_HEADERS_LEN);
     if let Some(frame) = frame::<P, Ipv4Header>(&packet, 0) {
         return if is_vxlan(frame) {
             tunnelled::<P, Ipv4Header>(packet)
@@ -85,7 +85,7 @@ fn from_underlay6<P: Finish>(packet: P) -> Outcome {
 /// A frame from a task.
 #[inline(always)]
 pub(crate) fn from_container(mut packet: TcPacket) -> Outcome {
-    packet.pull(HEADERS_LEN);
+    pull_headers(&mut packet, HEADERS_LEN);
     match frame::<_, Ipv4Header>(&packet, 0) {
         Some(frame) => native(packet, frame, origin::TASK, End::Destination),
         None => from_container6(packet),
@@ -99,6 +99,40 @@ fn from_container6(packet: TcPacket) -> Outcome {
         #[inline(always)]
         |frame| native(packet, frame, origin::TASK, End::Destination),
     )
+}
+
+/// Makes the headers linear, which are at most `len` bytes. TCP and GRO keep the payload in pages: pulling a byte of it copies the head
+/// of a cloned skb, and keeps the receiver from joining segments.
+#[inline(always)]
+fn pull_headers<P: Packet>(packet: &mut P, len: usize) {
+    if !P::IS_XDP && !packet.is_linear(len) && !has_tcp_headers(*packet) {
+        packet.pull(len);
+    }
+}
+
+/// Whether the linear part has all headers of a TCP segment, which may be in a tunnel.
+#[inline(never)]
+fn has_tcp_headers<P: Packet>(packet: P) -> bool {
+    if frame::<P, Ipv4Header>(&packet, 0).is_some_and(|outer| outer.ip.proto() == proto::UDP) {
+        has_tcp_frame(&packet, outer_len::<Ipv4Header>())
+    } else if frame::<P, Ipv6Header>(&packet, 0).is_some_and(|outer| outer.ip.proto() == proto::UDP) {
+        has_tcp_frame(&packet, outer_len::<Ipv6Header>())
+    } else {
+        has_tcp_frame(&packet, 0)
+    }
+}
+
+#[inline(always)]
+fn has_tcp_frame<P: Packet>(packet: &P, at: usize) -> bool {
+    has_tcp_header::<P, Ipv4Header>(packet, at) || has_tcp_header::<P, Ipv6Header>(packet, at)
+}
+
+#[inline(always)]
+fn has_tcp_header<P: Packet, I: IpHeader>(packet: &P, at: usize) -> bool {
+    frame::<P, I>(packet, at).is_some_and(|frame| frame.ip.proto() == proto::TCP)
+        && packet
+            .view::<TcpHeader>(at + I::L4)
+            .is_some_and(|tcp| packet.is_linear(at + I::L4 + usize::from(tcp.offset >> 4) * 4))
 }
 
 #[inline(always)]

@@ -108,6 +108,12 @@ pub(crate) trait Packet: Bytes + Copy {
     /// Overwrites two bytes whose change no checksum cancels, and updates the `CHECKSUM_COMPLETE` sum of the skb.
     fn store(&mut self, at: usize, bytes: [u8; 2]) -> Result<(), DropReason>;
 
+    /// Whether the first `len` bytes are linear, or all of a shorter frame.
+    #[inline(always)]
+    fn is_linear(&self, len: usize) -> bool {
+        linear_len(self.bounds()) >= self.len().min(len as u32)
+    }
+
     /// Makes up to `len` bytes of the frame linear.
     fn pull(&mut self, len: usize);
 
@@ -470,10 +476,9 @@ impl Packet for TcPacket {
 
     #[inline(always)]
     fn pull(&mut self, len: usize) {
-        let wanted = self.len().min(len as u32);
-        if linear_len(self.bounds()) < wanted {
+        if !self.is_linear(len) {
             // After a failure the next read returns `Truncated`.
-            let _ = self.tc().pull_data(wanted);
+            let _ = self.tc().pull_data(self.len().min(len as u32));
         }
     }
 

@@ -12,7 +12,7 @@ use mesh_common::parse::ETH_LEN;
 
 use crate::decision::{Decision, RejectVia, op, output};
 use crate::headers::Headers;
-use crate::packet::{ChecksumDiff, MARK, Packet};
+use crate::packet::{ChecksumDiff, MARK, Packet, TUNNEL_HEADERS_LEN};
 use crate::vxlan::{self, TTL};
 use crate::{bpf, events, maps};
 
@@ -48,6 +48,8 @@ pub(crate) fn reply<P: Packet>(
         return Err(reason);
     }
     prepare(headers, decision, reason);
+    // An error is longer than the headers of TCP, and a frame that cannot be trimmed stays as it is.
+    packet.pull(TUNNEL_HEADERS_LEN);
     match replace(packet, headers, decision, reason) {
         // A short frame has no tailroom for an ICMP error at XDP. At TC it has.
         Err(DropReason::NoRoom) if P::IS_XDP && decision.reject_via == RejectVia::Ingress => {
