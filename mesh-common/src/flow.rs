@@ -1,4 +1,6 @@
 //! The conntrack table `FLOWS`: entries, keys, and the order of eviction. See docs/design/flow-table.md.
+//!
+//! Programs of all ABI versions share the table during an upgrade, so its layout and hash never change.
 
 use core::hint::black_box;
 
@@ -95,21 +97,6 @@ impl crate::abi::Field for [u32; WAYS + 1] {
 }
 
 #[cfg(feature = "user")]
-impl Flow {
-    /// The flow's key.
-    pub const fn key(&self) -> FlowKey {
-        let Self { client, ifindex, client_port, backend_port, proto, .. } = *self;
-        FlowKey { client, ifindex, client_port, backend_port, proto }
-    }
-
-    /// The hash under which the programs look for it. An ingress node finds a TCP connection by its original destination.
-    pub const fn hash(&self) -> u32 {
-        let is_connection = self.proto == proto::TCP && self.state & state::LOCAL_INGRESS != 0;
-        if is_connection { self.key().connection_hash() } else { self.key().hash() }
-    }
-}
-
-#[cfg(feature = "user")]
 impl FlowSet {
     /// Ranks the UDP and ICMP flows that earlier versions ranked like connections. False if there are none, or a way is being written.
     pub fn rerank(&mut self) -> bool {
@@ -120,44 +107,6 @@ impl FlowSet {
             }
         }
         self.eviction_rank != before && self.tags.to_ne_bytes().iter().all(|tag| *tag == 0 || tag & 0x80 != 0)
-    }
-
-    /// Inserts the flows that a group of sibling sets lacks; returns how many found no room.
-    pub fn import(group: &mut [Self; WAYS + 1], flows: &[Flow]) -> usize {
-        let home = |flow: &Flow| flow.hash() as usize & WAYS;
-        let has = |group: &[Self], flow: &Flow| {
-            group
-                .iter()
-                .flat_map(|set| &set.flows)
-                .any(|other| other.key() == flow.key() && other.hash() == flow.hash())
-        };
-        for flow in flows {
-            if !has(group, flow) {
-                group[home(flow)].insert(flow);
-            }
-        }
-        let is_lost = |flow: &&Flow| !has(group, flow) && !Self::overflow(group, home(flow), flow);
-        flows.iter().filter(is_lost).count()
-    }
-
-    /// Inserts a flow into the sibling that its tag points to, or else into one that no tag points to.
-    fn overflow(group: &mut [Self; WAYS + 1], home: usize, flow: &Flow) -> bool {
-        let (tag, tags) = (FlowKey::tag(flow.hash()), group[home].overflow.to_le_bytes());
-        let wanted = if tags.contains(&tag) { tag } else { 0 };
-        let sibling = (1..=WAYS).find(|&sibling| tags[sibling] == wanted && group[home ^ sibling].insert(flow));
-        sibling.inspect(|sibling| group[home].overflow |= u64::from(tag) << (8 * sibling)).is_some()
-    }
-
-    /// False if the set is full.
-    fn insert(&mut self, flow: &Flow) -> bool {
-        let way = free_way(self.tags);
-        if way == 0 {
-            return false;
-        }
-        self.flows[way - 1] = Flow { sequence: 0, ..*flow };
-        self.tags |= (FlowKey::tag(flow.hash()) as u64) << (8 * way);
-        self.eviction_rank[way] = eviction_rank(flow.proto, flow.state, flow.last_seen);
-        true
     }
 }
 

@@ -3,7 +3,9 @@
 use proptest::prelude::*;
 
 use crate::addr::{Addr, Mac};
-use crate::flow::{eviction_rank, eviction_score, free_way, is_zero, score, state, tagged, way_of_match};
+use crate::flow::{
+    FlowKey, eviction_rank, eviction_score, free_way, is_zero, preferred_way, score, state, tagged, way_of_match,
+};
 use crate::header::{EthHeader, ether_type};
 use crate::{checksum, maglev, parse};
 
@@ -76,6 +78,19 @@ proptest! {
             }
         }
     }
+}
+
+/// The programs of earlier versions write the same table.
+#[test]
+fn a_flow_has_the_place_that_it_always_had() {
+    use crate::header::proto::{TCP, UDP};
+    let (client, client_port, backend_port) = (Addr::v4([192, 0, 2, 7]), [0x9c, 0x40], [0, 80]);
+    let key = |proto| FlowKey { client, ifindex: 5, client_port, backend_port, proto };
+    let entry =
+        FlowKey::service_entry(client, client_port, &Addr::v4([192, 0, 2, 1]), [[0x1f, 0x90], [0, 80]], TCP, 4096);
+    let places =
+        [key(TCP), key(UDP), entry].map(|key| (key.hash(), FlowKey::tag(key.hash()), preferred_way(key.hash())));
+    assert_eq!(places, [(36_798_126, 129, 2), (4_164_537_388, 252, 2), (1_075_541_847, 160, 1)]);
 }
 
 #[test]

@@ -141,19 +141,6 @@ fn an_ipv4_mapped_address_in_an_ipv6_header_reaches_no_frontend() {
 }
 
 #[test]
-fn a_migration_keeps_the_backends_of_forwarded_connections() {
-    let mut site = Site::new(Topology::new(V4, &[web(1, 21)]).with_web(), 1);
-    let request = |host| Client { host, port: 40000 }.request();
-    (1..20).for_each(|host| drop(site.nodes[0].once(XDP, &request(host).syn().build()).unwrap()));
-    site.topology.tasks.extend([web(1, 22), web(2, 23)]);
-    site.apply();
-    assert_eq!(site.nodes[0].migrate_flows().unwrap(), 0);
-    for host in 1..20 {
-        assert_eq!(site.nodes[0].once(XDP, &request(host).ack(1).build()).unwrap().1[50..56], mac(21));
-    }
-}
-
-#[test]
 fn a_full_set_overflows_into_its_siblings() {
     let mut site = site();
     let node = &mut site.nodes[0];
@@ -165,7 +152,6 @@ fn a_full_set_overflows_into_its_siblings() {
         client.connects(node, NEW);
     }
     assert_eq!(node.flows().unwrap().len(), clients.len());
-    assert_eq!(node.migrate_flows().unwrap(), 0);
     clients.iter().for_each(|client| client.sends(node, |packet| packet.ack(2)));
 }
 

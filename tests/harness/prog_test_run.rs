@@ -191,16 +191,6 @@ impl Node {
         Ok(EventReader::start(&self.pins, consumer, config, 16)?)
     }
 
-    /// Empties conntrack and imports its flows again, as after a change of the ABI; returns how many were lost.
-    ///
-    /// # Errors
-    /// The map cannot be read or written.
-    pub fn migrate_flows(&mut self) -> Result<usize> {
-        let flows = self.loaded.maps.flows()?.into_iter().map(|(_, flow)| flow).collect();
-        self.forget()?;
-        Ok(self.loaded.maps.insert_flows(flows)?)
-    }
-
     /// The content of the configuration maps.
     pub fn tables(&self) -> &Tables {
         &self.loaded.tables

@@ -15,7 +15,7 @@ use mesh_common::drop::DropReason;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
 use mesh_common::esp::SenderKey;
 use mesh_common::event::{EventConfig, consumer};
-use mesh_common::flow::{Flow, FlowSet, SERVICE_ENTRY, WAYS, is_closed};
+use mesh_common::flow::{Flow, FlowSet, SERVICE_ENTRY, is_closed};
 use mesh_common::header::proto;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey};
 use mesh_common::route::{Prefix, Route};
@@ -310,31 +310,6 @@ impl Maps {
         copy(&from.pace, &mut self.pace, PACE, paces)?;
         copy(&from.live, &mut self.live, LIVE, tables.backends.keys().copied())?;
         copy(&from.flows, &mut self.flows, FLOWS, 0..from.flows.len())
-    }
-
-    /// Inserts the flows that are missing from conntrack; returns how many found no room.
-    ///
-    /// # Errors
-    /// The map cannot be read or written.
-    pub fn insert_flows(&mut self, flows: Vec<Flow>) -> Result<usize, MapsError> {
-        let capacity = self.flows.len();
-        let mut by_group = BTreeMap::<u32, Vec<Flow>>::new();
-        for flow in flows {
-            by_group.entry(flow.hash() & (capacity - 1) & !(WAYS as u32)).or_default().push(flow);
-        }
-        let mut lost = 0;
-        for (first, flows) in by_group {
-            let mut group = [FlowSet::ZERO; WAYS + 1];
-            for (index, set) in (first..).zip(&mut group) {
-                *set = self.flows.get(&index, 0).map_err(|source| MapsError::Read { name: FLOWS, source })?;
-            }
-            let before = group;
-            lost += FlowSet::import(&mut group, &flows);
-            for ((index, set), _) in (first..).zip(group).zip(before).filter(|((_, set), before)| set != before) {
-                self.flows.set(index, set, 0).map_err(|source| MapsError::Write { name: FLOWS, capacity, source })?;
-            }
-        }
-        Ok(lost)
     }
 
     /// Applies [`FlowSet::rerank`] to an adopted table. Finished DNS flows would otherwise outrank new flows for hours.

@@ -15,7 +15,7 @@ use super::desired::Desired;
 use super::esp::{self, Esp, EspError};
 use super::facts::{Facts, Interface, Observer};
 use super::gro_device::{self, GroDevice};
-use super::legacy::Legacy;
+use super::legacy;
 use super::loader::{self, LoadError};
 use super::loopback;
 use super::lro;
@@ -80,8 +80,6 @@ pub struct Datapath {
     ebpf: Ebpf,
     log: ProgramLog,
     maps: Maps,
-    /// Set while the maps of another version still exist.
-    legacy: Option<Legacy>,
     observer: Observer,
     /// What the maps hold.
     tables: Tables,
@@ -149,9 +147,10 @@ impl Datapath {
         desired: &Desired,
         facts: &Facts,
     ) -> Result<Self, DatapathError> {
+        legacy::share_flows(&pins);
         let mut ebpf = loader::load(&pins)?;
         let (maps, log) = (Maps::take(&mut ebpf)?, program_log::take(&mut ebpf)?);
-        let legacy = Legacy::take_over(&pins);
+        legacy::migrate(&pins);
         let tables = maps.tables()?;
         let mut datapath = Self {
             pins,
@@ -160,7 +159,6 @@ impl Datapath {
             ebpf,
             log,
             maps,
-            legacy,
             observer,
             reserved: Reserved::of(&tables),
             reset_guard: None,
@@ -188,7 +186,6 @@ impl Datapath {
         datapath.apply(desired, facts).await?;
         let failed = |error| warn!(error = chain(&error), "failed to guard against resets on new interfaces");
         datapath.reset_guard = ResetGuard::attach(&mut datapath.ebpf).map_err(failed).ok();
-        datapath.legacy = None;
         datapath.maps.rerank_flows()?;
         std::fs::create_dir_all(datapath.pins.in_use()).map_err(DatapathError::Pins)?;
         datapath.pins.remove_other_versions().map_err(DatapathError::Pins)?;
@@ -229,24 +226,8 @@ impl Datapath {
         self.report(waiting);
         self.gro_device.follow(self.observer.handle(), facts, &desired.node).await;
         self.reserved.reconcile(&self.tables);
-        // Programs of another version go on making flows until they are replaced.
-        self.inherit()?;
         self.attach(desired, facts).await?;
-        self.inherit()?;
         self.publish_status(desired, facts, now)
-    }
-
-    /// Imports the flows that only the programs of another version have.
-    fn inherit(&mut self) -> Result<(), DatapathError> {
-        match self.legacy.as_ref().map(Legacy::flows) {
-            Some(Ok(flows)) => {
-                let (known, lost) = (flows.len(), self.maps.insert_flows(flows)?);
-                info!(known, lost, "migrated flows");
-            }
-            Some(Err(error)) => warn!(error = chain(&error), "failed to migrate flows"),
-            None => {}
-        }
-        Ok(())
     }
 
     /// Writes the maps; returns what is still unresolved.

@@ -148,15 +148,47 @@ fn a_version_that_was_stopped_while_it_took_over_replaces_no_map() {
     assert_eq!(versions(own), ours);
 }
 
-/// Also where its maps may have other layouts.
-#[test]
-fn connections_and_counts_outlive_another_version() {
-    const PORT: u16 = 8080;
+const PORT: u16 = 8080;
+
+fn published_tasks() -> State {
     let web =
         format!("[[services]]\nname = \"web\"\nnetwork = \"net\"\nports = [{{ published = {PORT}, target = 7000 }}]\n");
     let tasks = vec![TaskSpec::new("one", 0, 2).of("web"), TaskSpec::new("two", 1, 3).of("web")];
-    let state = State { services: web, tasks, ..State::default() };
-    let mut cluster = cluster(&Plan::default(), state, &[]);
+    State { services: web, tasks, ..State::default() }
+}
+
+#[test]
+fn connections_that_open_while_another_version_takes_over_stay_up() {
+    /// Each is asked once for each later one.
+    const OPEN_AT_ONCE: usize = 8;
+    let mut cluster = cluster(&Plan::default(), published_tasks(), &[]);
+    let serve = |name: &str| servers::whoami(&cluster.task(name).unwrap().ns, name, 7000).unwrap();
+    let _servers = [serve("one"), serve("two")];
+    let (client, entry) = (cluster.bed.clients[0].ns.clone(), cluster.bed.nodes[0].ip4.into());
+    std::thread::scope(|scope| {
+        let upgrade = scope.spawn(|| {
+            for meshd in &mut cluster.meshd {
+                meshd.kill().unwrap();
+                std::fs::rename(meshd.pins.join(&versions(meshd)[0]), meshd.pins.join("v1")).unwrap();
+                meshd.start().unwrap();
+            }
+        });
+        let mut open = Vec::new();
+        while !upgrade.is_finished() {
+            open.insert(0, LongConnection::open(&client, entry, PORT));
+            open.truncate(OPEN_AT_ONCE);
+            open.iter_mut().for_each(|long| assert_eq!(long.ask().unwrap().name, long.name));
+            std::thread::sleep(std::time::Duration::from_millis(5));
+        }
+        assert_eq!(open.len(), OPEN_AT_ONCE);
+    });
+    assert_no_drops(&cluster);
+}
+
+/// Also where its maps may have other layouts.
+#[test]
+fn connections_and_counts_outlive_another_version() {
+    let mut cluster = cluster(&Plan::default(), published_tasks(), &[]);
     let serve = |name: &str| servers::whoami(&cluster.task(name).unwrap().ns, name, 7000).unwrap();
     let _servers = [serve("one"), serve("two")];
     let (client, entries) = (cluster.bed.clients[0].ns.clone(), cluster.bed.nodes.iter().flat_map(addresses));

@@ -2,14 +2,17 @@
 //!
 //! Those maps have another pin path and may have other layouts. Members are copied by their names in BTF; new members
 //! are zero. A member whose meaning changes must get a new name. A pure rename belongs in [`mesh_common::aliases`].
+//!
+//! Conntrack is shared instead. The programs of both versions run together for a moment, and a copy would lack the connections that the
+//! old ones open after it.
 
 mod btf;
 mod elements;
 
 use std::io;
 
-use aya::maps::MapType;
-use mesh_common::flow::{Flow, FlowSet};
+use aya::maps::{Array, Map, MapData, MapType};
+use mesh_common::flow::FlowSet;
 use tracing::{info, warn};
 
 use self::btf::Shape;
@@ -18,7 +21,7 @@ use super::maps::{self, CAPTURED, EVENTS, FLOWS, GENERATION, WATCH};
 use super::{Pins, sys};
 use crate::report::chain;
 
-/// Maps that are not copied: transient state, and the flows, which are rehashed instead.
+/// Maps that are not copied: transient state, and conntrack.
 const NOT_COPIED: [&str; 5] = [GENERATION, WATCH, EVENTS, CAPTURED, FLOWS];
 
 /// A map could not be migrated.
@@ -40,77 +43,46 @@ pub(super) enum LegacyError {
     Kind,
 }
 
-/// The maps that another version left.
-pub(super) struct Legacy {
-    flows: Option<Conversion>,
+/// Makes the conntrack table of the newest other version this one's too. Comes before the maps are loaded. If it fails, that is logged,
+/// and the table starts empty.
+pub(super) fn share_flows(pins: &Pins) {
+    let Some(version) = pins.other_versions().pop().filter(|_| !pins.map(FLOWS).exists()) else { return };
+    let share = || -> Result<(), Box<dyn std::error::Error>> {
+        let flows = Array::<_, FlowSet>::try_from(Map::Array(MapData::from_pin(pins.map_of(version, FLOWS))?))?;
+        pins.create()?;
+        Ok(flows.pin(pins.map(FLOWS))?)
+    };
+    if let Err(error) = share() {
+        warn!(error = chain(&*error), "failed to adopt the flows of another ABI version");
+    }
 }
 
-/// A map of another version, and how its elements become those of this one.
-struct Conversion {
-    old: Pinned,
-    value: [Shape; 2],
-}
-
-impl Legacy {
-    /// Migrates all maps but the flows from the newest other version, if any. A map that fails is logged and starts
-    /// empty.
-    pub(super) fn take_over(pins: &Pins) -> Option<Self> {
-        let version = pins.other_versions().pop()?;
-        info!(from = version, "migrating the maps of another ABI version");
-        // The other version was then stopped while it took over, and its maps must not replace those that programs read.
-        let is_in_use = pins.in_use().exists();
-        for name in maps::pinned().filter(|name| !is_in_use && !NOT_COPIED.contains(name)) {
-            let copied = open(pins, version, name).and_then(|(conversion, new, key)| match conversion {
-                Some(conversion) => copy(&conversion, &new, &key),
-                None => Ok(()),
-            });
-            if let Err(error) = copied {
-                warn!(map = name, error = chain(&error), "failed to migrate a map");
-            }
+/// Copies the other maps from the newest other version, if any. A map that fails is logged and starts empty.
+pub(super) fn migrate(pins: &Pins) {
+    // With this version in use, the other was stopped while it took over, and its maps must not replace those that programs read.
+    let Some(version) = pins.other_versions().pop().filter(|_| !pins.in_use().exists()) else { return };
+    info!(from = version, "migrating the maps of another ABI version");
+    for name in maps::pinned().filter(|name| !NOT_COPIED.contains(name)) {
+        if let Err(error) = migrate_one(pins, version, name) {
+            warn!(map = name, error = chain(&error), "failed to migrate a map");
         }
-        let flows = open(pins, version, FLOWS).map(|(conversion, ..)| conversion);
-        let flows = flows.inspect_err(|error| warn!(error = chain(error), "failed to migrate flows"));
-        Some(Self { flows: flows.ok().flatten() })
-    }
-
-    /// The flows that the other version's programs know now.
-    pub(super) fn flows(&self) -> Result<Vec<Flow>, LegacyError> {
-        let Some(Conversion { old, value: [from, to] }) = &self.flows else { return Ok(Vec::new()) };
-        let mut flows = Vec::new();
-        old.each(|_, value| {
-            let mut set = vec![0; size_of::<FlowSet>()];
-            btf::convert(from, value, to, &mut set);
-            let set: FlowSet = sys::read(&set).ok_or(LegacyError::Description)?;
-            flows.extend(set.flows.into_iter().filter(|flow| flow.proto != 0));
-            Ok(())
-        })?;
-        Ok(flows)
     }
 }
 
-/// A map of both versions: how values become new ones, the new map, and the shapes of keys. No conversion, if the other
-/// version had no such map.
-fn open(pins: &Pins, version: u32, name: &str) -> Result<(Option<Conversion>, Pinned, [Shape; 2]), LegacyError> {
-    let new = Pinned::open(&pins.map(name))?;
-    let [key, value] = new.shapes()?;
+fn migrate_one(pins: &Pins, version: u32, name: &str) -> Result<(), LegacyError> {
     let path = pins.map_of(version, name);
     if !path.exists() {
-        return Ok((None, new, [key.clone(), key]));
+        return Ok(());
     }
-    let old = Pinned::open(&path)?;
+    let (old, new) = (Pinned::open(&path)?, Pinned::open(&pins.map(name))?);
     if old.kind != new.kind {
         return Err(LegacyError::Kind);
     }
-    let [old_key, old_value] = old.shapes()?;
-    Ok((Some(Conversion { old, value: [old_value, value] }), new, [old_key, key]))
-}
-
-fn copy(conversion: &Conversion, new: &Pinned, keys: &[Shape; 2]) -> Result<(), LegacyError> {
-    let Conversion { old, value: [from, to] } = conversion;
+    let ([old_key_shape, from], [key_shape, to]) = (old.shapes()?, new.shapes()?);
     let is_array = matches!(new.kind, MapType::Array | MapType::PerCpuArray);
     old.each(|key, value| {
         let mut new_key = vec![0; new.key_size];
-        btf::convert(&keys[0], key, &keys[1], &mut new_key);
+        btf::convert(&old_key_shape, key, &key_shape, &mut new_key);
         // The index is beyond the new, shorter array.
         if is_array && sys::read(&new_key).is_none_or(|index: u32| index >= new.capacity) {
             return Ok(());
@@ -118,7 +90,7 @@ fn copy(conversion: &Conversion, new: &Pinned, keys: &[Shape; 2]) -> Result<(), 
         let mut new_value = vec![0; new.value_buffer_len()];
         let (old_each, new_each) = (value.len() / old.copies, new_value.len() / new.copies);
         for (old, new) in value.chunks(old_each).zip(new_value.chunks_mut(new_each)) {
-            btf::convert(from, old, to, new);
+            btf::convert(&from, old, &to, new);
         }
         new.put(&new_key, &new_value)
     })
