@@ -82,6 +82,13 @@ pub enum Action {
         /// The value; None removes the label.
         policy: Option<String>,
     },
+    /// Gives a task its service's constraints.
+    Constrain {
+        /// The task.
+        task: TaskId,
+        /// The constraints, which its node meets.
+        constraints: Vec<String>,
+    },
     /// Records a move of a service that is rebalanced.
     Move {
         /// The service.
@@ -206,6 +213,9 @@ impl Action {
                 task.service_labels.remove(VOLUMES_LABEL);
                 task.service_labels.extend(policy.clone().map(|policy| (VOLUMES_LABEL.to_owned(), policy)));
             })),
+            Self::Constrain { task, constraints } => ignore_not_found(
+                tx.modify::<Task>(*task, |task| task.spec.placement.constraints.clone_from(constraints)),
+            ),
             Self::Move { service, last } => on_service(tx, *service, |service| service.last_move = Some(*last)),
             Self::Homes { service, homes } => on_service(tx, *service, |service| service.homes.extend(homes.clone())),
             Self::RollBack { service, version, message } => {
@@ -284,6 +294,7 @@ impl Action {
             | Self::Monitor { .. }
             | Self::LeaveBehind { .. }
             | Self::Relabel { .. }
+            | Self::Constrain { .. }
             | Self::Move { .. }
             | Self::ReleaseNetwork(_)
             | Self::Update { .. }

@@ -111,4 +111,11 @@ fn an_update_whose_start_would_fail_stops_nothing_and_a_crash_meanwhile_keeps_th
         docker(&format!("service {line}"));
     }
     assert_eq!(docker("service inspect db -f {{.Spec.TaskTemplate.ContainerSpec.Image}}"), IMAGE);
+
+    docker(&format!("service create -d -q --name plain --mount src=plain,dst=/data {IMAGE}"));
+    nodes.until_running(0, "plain", 1).unwrap();
+    let moved = format!("src=plain,dst=/data,{local}=/srv/missing");
+    let said =
+        nodes.nodes[0].command(&["service", "update", "-d", "--mount-add", &moved, "plain"]).run().unwrap().stderr;
+    assert!(said.contains("another device or subpath as volume plain"), "{said}");
 }

@@ -42,16 +42,31 @@ fn shares_data(view: &Tables, service: &Service) -> Option<String> {
     })
 }
 
-/// Warns if the last update has taken a volume with data from the service.
+/// Warns if the last update has taken a volume with data from the service, or has put another device or subpath under its name.
 fn leaves_data(view: &Tables, service: &Service) -> Option<String> {
-    let (previous, home) = (service.previous_spec.as_ref()?, service.homes.values().next()?);
-    let mounts = &service.spec.task.container.mounts;
-    let has = |mounts: &[Mount], source: &str| mounts.iter().any(|mount| mount.source == source);
+    let previous = service.previous_spec.as_ref()?;
+    let (mounts, home) = (&service.spec.task.container.mounts, service.homes.values().next());
+    let has = |mounts: &[Mount], left: &Mount| mounts.iter().any(|mount| location(mount) == location(left));
     let tasks = || view.tasks().by_key(Key::Service(service.id));
-    let was_used = |source: &str| tasks().any(|task| has_started(task) && has(&task.spec.container.mounts, source));
-    let source = previous.data_sources().find(|source| !has(mounts, source) && was_used(source))?;
+    let was_used = |left: &Mount| tasks().any(|task| has_started(task) && has(&task.spec.container.mounts, left));
     let name = &service.spec.annotations.name;
-    Some(format!("WARNING: service {name} no longer mounts {source}, whose data stays on node {}", home.hostname))
+    let mut left = previous.task.container.mounts.iter().filter(|left| !has(mounts, left) && was_used(left));
+    left.find_map(|left @ Mount { source, .. }| {
+        if left.is_passed_on() && !left.read_only && mounts.iter().any(|mount| mount.source == *source) {
+            return Some(format!(
+                "WARNING: service {name} now mounts another device or subpath as volume {source}: its data is not copied there"
+            ));
+        }
+        let node = &home.filter(|_| previous.data_sources().any(|other| other == source))?.hostname;
+        Some(format!("WARNING: service {name} no longer mounts {source}, whose data stays on node {node}"))
+    })
+}
+
+/// What decides which files a mount has.
+fn location(mount: &Mount) -> [&str; 3] {
+    let volume = mount.volume.as_ref();
+    let device = volume.and_then(|volume| volume.driver_options.get("device"));
+    [&mount.source, device.map_or("", String::as_str), volume.map_or("", |volume| &volume.subpath)]
 }
 
 /// Warns if the service has just got a volume whose data another has written on another node.

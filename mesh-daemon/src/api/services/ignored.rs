@@ -8,6 +8,11 @@ use serde_json::Value;
 
 use crate::api::types::{ContainerSpec, Mount, Rest, ServiceSpec, TaskSpec};
 use crate::model::container::HOST_GATEWAY;
+use crate::model::firewall::EGRESS_LABELS;
+use crate::model::home::VOLUMES_LABEL;
+use crate::model::service::{
+    AFFINITY_LABEL, BALANCING_LABEL, NEW_FLOWS_LABEL, PORT_LABEL, REBALANCE_LABEL, RETURN_LABEL,
+};
 
 /// The log options that the embedded runtime follows. It never blocks a task, whatever the mode.
 const LOG_OPTIONS: [&str; 4] = ["max-size", "max-file", "mode", "max-buffer-size"];
@@ -19,6 +24,8 @@ const MAX_QUOTED_LEN: usize = 100;
 pub(super) fn warnings(spec: &ServiceSpec, is_embedded: bool) -> Vec<String> {
     let task = &spec.task_template;
     let mut found = unknown("", &spec.rest, &[]);
+    let labels = spec.labels.keys().filter(|name| is_unknown_label(name));
+    found.extend(labels.map(|name| format!("the unknown label {} has no effect", quoted(name))));
     found.extend(of_task(task));
     let is_job = spec.mode.replicated_job.is_some() || spec.mode.global_job.is_some();
     if is_job && (spec.update_config.is_some() || spec.rollback_config.is_some()) {
@@ -33,6 +40,12 @@ pub(super) fn warnings(spec: &ServiceSpec, is_embedded: bool) -> Vec<String> {
         found.push(format!("log option {} has no effect without `--runtime docker`", quoted(option)));
     }
     found.into_iter().take(MAX_WARNINGS).map(|text| format!("WARNING: service {}: {text}", spec.name)).collect()
+}
+
+fn is_unknown_label(name: &str) -> bool {
+    let known = [VOLUMES_LABEL, REBALANCE_LABEL, BALANCING_LABEL, AFFINITY_LABEL, NEW_FLOWS_LABEL, RETURN_LABEL];
+    let is_known = known.contains(&name) || EGRESS_LABELS.contains(&name) || name.starts_with(PORT_LABEL);
+    !is_known && name.to_ascii_lowercase().starts_with("mesh.")
 }
 
 fn of_task(task: &TaskSpec) -> Vec<String> {
@@ -108,6 +121,9 @@ fn what_has_no_effect_is_named() {
         let all = warnings(&serde_json::from_value(json!({"TaskTemplate": task})).unwrap(), true);
         assert!(all.len() == usize::from(!expected.is_empty()) && all.concat().contains(expected), "{all:?}");
     }
+    let labels = json!({"Labels": {"mesh.volume": "wait", "mesh.volumes": "wait", "mesh": ""}});
+    let said = warnings(&serde_json::from_value(labels).unwrap(), true);
+    assert!(said.len() == 1 && said[0].contains("label \"mesh.volume\" has no effect"), "{said:?}");
     let job = serde_json::from_value(json!({"Mode": {"GlobalJob": {}}, "UpdateConfig": {}})).unwrap();
     assert!(warnings(&job, true).concat().ends_with("no effect on a job"));
 }

@@ -4,9 +4,10 @@
 //! on the store and the time, so every leader decides alike: what it must remember, it writes to the store
 //! ([`crate::model::history`]), ahead of the actions that follow from it.
 //!
-//! Order: `homes`, duplicate tasks (`surplus`), slots (`replicated`, `global`, `job`), the failures of an update
+//! Order: `constraints`, `homes`, duplicate tasks (`surplus`), slots (`replicated`, `global`, `job`), the failures of an update
 //! (`monitor`), `restart` and `succession`, `update`, `rebalance`.
 
+mod constraints;
 mod global;
 mod homes;
 mod job;
@@ -148,6 +149,7 @@ impl Orchestrator {
             return plan;
         }
         let mut slots = slot::slots(view, service);
+        constraints::plan(view, service, &mut slots, &mut plan);
         homes::plan(view, service, &slots, now, &mut plan);
         succession::plan(view, service, slots.values(), &mut plan);
         surplus::plan(view, service, &mut slots, &mut plan);

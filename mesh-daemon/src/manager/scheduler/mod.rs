@@ -20,8 +20,7 @@ use std::sync::Arc;
 
 use self::filter::{FilterFailures, Filters};
 use self::spread::{Rank, Spread};
-use crate::model::id::{NodeId, ServiceId, TaskId};
-use crate::model::meta::Version;
+use crate::model::id::{NodeId, TaskId};
 use crate::model::resources::GenericResource;
 use crate::model::task::Task;
 
@@ -56,11 +55,14 @@ pub fn schedule(nodes: &mut [Candidate], waiting: &[Arc<Task>], failures: &Failu
     let mut decisions = Vec::with_capacity(waiting.len());
     let indices: BTreeMap<NodeId, usize> =
         nodes.iter().enumerate().map(|(index, candidate)| (candidate.node.id, index)).collect();
-    let mut groups: BTreeMap<(Option<ServiceId>, Version), Vec<&Arc<Task>>> = BTreeMap::new();
+    let mut groups: BTreeMap<_, Vec<&Arc<Task>>> = BTreeMap::new();
     for task in waiting {
         match task.node_id {
             Some(node) => decisions.push(confirm(nodes, indices.get(&node).copied(), task)),
-            None => groups.entry((task.service_id, task.spec_version)).or_default().push(task),
+            None => groups
+                .entry((task.service_id, task.spec_version, &task.spec.placement.constraints))
+                .or_default()
+                .push(task),
         }
     }
     for group in groups.values_mut() {

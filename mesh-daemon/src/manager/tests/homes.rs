@@ -153,6 +153,44 @@ fn a_task_without_the_volume_moves_no_home() {
     assert_eq!(place(&world), (3, String::new()));
 }
 
+fn constraint(text: &str) -> impl Fn(&mut ServiceSpec) + '_ {
+    move |spec| spec.task.placement.constraints = vec![text.to_owned()]
+}
+
+#[test]
+fn a_constraint_that_replaced_no_task_holds_during_an_update_that_cannot_work() {
+    for is_pinned_first in [true, false] {
+        let mut world = database(|_| ());
+        let changes: [&dyn Fn(&mut ServiceSpec); 2] = [&constraint("node.hostname==node3"), &image(MISSING)];
+        for at in if is_pinned_first { [0, 1] } else { [1, 0] } {
+            world.change(changes[at]);
+            world.pass_time(6.0);
+        }
+        set(&mut world, 3, Availability::Drain);
+        world.pass_time(6.0);
+        assert!(world.running().is_empty(), "it has left its data");
+        set(&mut world, 3, Availability::Active);
+        world.pass_time(6.0);
+        assert_eq!(place(&world), (3, String::new()));
+    }
+}
+
+#[test]
+fn a_task_stays_when_its_node_loses_a_label_that_the_service_no_longer_needs() {
+    let mut world = database(|_| ());
+    world.on_node(3, |node| node.spec.annotations.labels = ["old", "new"].map(|it| (it.into(), "1".into())).into());
+    world.change(|spec| {
+        constraint("node.labels.old==1")(spec);
+        image("second")(spec);
+    });
+    world.pass_time(6.0);
+    let task = world.running()[0].id;
+    world.change(constraint("node.labels.new==1"));
+    world.on_node(3, |node| drop(node.spec.annotations.labels.remove("old")));
+    world.pass_time(6.0);
+    assert_eq!(world.running()[0].id, task);
+}
+
 #[test]
 fn an_update_that_cannot_work_keeps_the_prepared_task_of_the_one_before() {
     let mut world = database(|_| ());
