@@ -106,6 +106,7 @@ pub(super) fn veth_spec(
         mac,
         addresses,
         gateways: gateways(),
+        host: None,
         mtu,
         outside_mtu: mtu.min(host.outside_mtu),
         link_mtu,

@@ -19,7 +19,7 @@ pub(super) async fn read(hostname: String, node: &NodeAddresses, spec: &Containe
 
 /// A network's gateway exists only in the data path, so tasks reach the host at one of its own addresses. IPv4 comes
 /// first, because most networks have no IPv6.
-fn gateway(vtep: IpAddr, addresses: &[IpAddr]) -> Option<IpAddr> {
+pub(super) fn gateway(vtep: IpAddr, addresses: &[IpAddr]) -> Option<IpAddr> {
     let usable = [&vtep].into_iter().chain(addresses).filter(|address| !address.is_loopback());
     usable.copied().min_by_key(IpAddr::is_ipv6)
 }

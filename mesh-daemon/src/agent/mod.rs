@@ -513,6 +513,8 @@ fn veth_specs(config: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -
             all.push(bridge_network::veth_spec(number, mac, addresses.to_vec(), alias, &facts.host));
         }
         all.sort_by_key(|veth_spec| veth_spec.number);
+        let host = host_names::gateway(facts.vtep, &facts.host.addresses);
+        all.iter_mut().for_each(|veth_spec| veth_spec.host = host);
         Ok(all)
     })
 }

@@ -17,7 +17,7 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{Handle, IpVersion, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio::task::JoinSet;
 
-use crate::datapath::ethtool;
+use crate::datapath::{Mac, ethtool};
 use crate::model::cidr::Cidr;
 use crate::model::id::TaskId;
 use crate::model::standalone::MAX_LINKS;
@@ -34,6 +34,8 @@ pub(super) struct VethSpec {
     pub(super) addresses: Vec<Cidr>,
     /// Default gateways, one per family: see [`egress_link`].
     pub(super) gateways: Vec<IpAddr>,
+    /// The address at which tasks reach their node.
+    pub(super) host: Option<IpAddr>,
     /// Route MTU within the network, which leaves room for encapsulation.
     pub(super) mtu: u32,
     /// MTU of the default route, also limited by the host's default route.
@@ -351,7 +353,7 @@ async fn add_gateway_routes(inside: &Handle, veth_specs: &[VethSpec], veth_spec:
     let number = veth_spec.number;
     for gateway in &veth_spec.gateways {
         if egress_link(veth_specs, gateway.is_ipv4()) == Some(number) {
-            route(inside, *gateway, number, veth_spec.outside_mtu).await?;
+            route(inside, *gateway, veth_spec).await?;
         }
     }
     if veth_specs.len() > 1
@@ -436,10 +438,20 @@ fn with_mtu(mut route: RouteMessage, mtu: u32) -> RouteMessage {
     route
 }
 
-async fn route(inside: &Handle, gateway: IpAddr, number: usize, mtu: u32) -> Result<(), VethError> {
-    let Some(link) = index(inside, &task_name(number)).await? else { return Ok(()) };
-    let done = inside.route().add(default_route(gateway, link, mtu)).replace().execute().await;
-    done.map_err(|source| VethError::Netlink { what: format!("add default route via {gateway}"), source })
+/// Sets the default route. Scripts take its next hop for the host, as it is under Docker, so that is the node's address unless the link's
+/// subnet has it. Either leads to the router's MAC.
+async fn route(inside: &Handle, gateway: IpAddr, veth_spec: &VethSpec) -> Result<(), VethError> {
+    let Some(link) = index(inside, &task_name(veth_spec.number)).await? else { return Ok(()) };
+    let is_outside = |host: &IpAddr| veth_spec.addresses.iter().all(|own| !own.contains(*host));
+    let add = |via| inside.route().add(default_route(via, link, veth_spec.outside_mtu)).replace().execute();
+    if let Some(host) = veth_spec.host.filter(|host| host.is_ipv4() && gateway.is_ipv4()).filter(is_outside) {
+        let neighbour = inside.neighbours().add(link, host).link_layer_address(&Mac::ROUTER.bytes).replace();
+        // The kernel refuses an address that another link of the task has.
+        if neighbour.execute().await.is_ok() && add(host).await.is_ok() {
+            return Ok(());
+        }
+    }
+    add(gateway).await.map_err(|source| VethError::Netlink { what: format!("add default route via {gateway}"), source })
 }
 
 /// The link for the default route of a family. Of those with a gateway: the pinned one, the first dual-stack one, or the first.

@@ -48,11 +48,52 @@ pub(crate) fn expand_payload<'a>(
         }
         let data = files.get(&format!("{function} {name}"));
         let data = data.ok_or_else(|| format!("the task has no {function} with the target \"{name}\""))?;
-        text_of(data).map(str::to_owned)
+        Ok(text_of(data))
     });
-    Ok(Payload(fill(text_of(template)?, facts, Some(&lookup))?.into_bytes()))
+    fill(&text_of(template), facts, Some(&lookup)).map(|text| payload_of(&text))
 }
 
-fn text_of(data: &Payload) -> Result<&str, String> {
-    std::str::from_utf8(&data.0).map_err(|error| error.to_string())
+/// Go's templates pass any bytes, and the library's only UTF-8. Others travel as this character of private use plus the byte.
+const RAW_BYTES: u32 = 0x10_fe00;
+
+fn raw_byte(character: char) -> Option<u8> {
+    u8::try_from(u32::from(character).wrapping_sub(RAW_BYTES)).ok()
+}
+
+fn text_of(data: &Payload) -> String {
+    fn raw(bytes: &[u8]) -> impl Iterator<Item = char> {
+        bytes.iter().filter_map(|byte| char::from_u32(RAW_BYTES + u32::from(*byte)))
+    }
+    let mut text = String::with_capacity(data.0.len());
+    for chunk in data.0.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            match raw_byte(character) {
+                Some(_) => text.extend(raw(character.to_string().as_bytes())),
+                None => text.push(character),
+            }
+        }
+        text.extend(raw(chunk.invalid()));
+    }
+    text
+}
+
+fn payload_of(text: &str) -> Payload {
+    let mut bytes = Vec::with_capacity(text.len());
+    for character in text.chars() {
+        match raw_byte(character) {
+            Some(byte) => bytes.push(byte),
+            None => bytes.extend(character.encode_utf8(&mut [0; 4]).as_bytes()),
+        }
+    }
+    Payload(bytes)
+}
+
+#[test]
+fn a_template_keeps_bytes_that_are_not_utf8() {
+    let task = super::task::Task::new(super::id::TaskId::from_u128(1), None, Default::default());
+    let facts = TemplateContext::new(&task, &Default::default());
+    let around =
+        |middle: &str| Payload([b"f\xfcr \xff", "ü\u{10fe41}".as_bytes(), middle.as_bytes(), b"\xc3"].concat());
+    let expanded = expand_payload(&around("{{print 1}}"), &ContainerSpec::default(), &facts, |_| None);
+    assert_eq!(expanded, Ok(around("1")));
 }

@@ -71,7 +71,7 @@ impl MemoryFiles {
     }
 
     /// Adds a file and returns its path on the host.
-    pub(super) fn add(&mut self, name: &str, data: Vec<u8>, owner: (u32, u32), mode: u32) -> PathBuf {
+    pub(super) fn add(&mut self, name: impl AsRef<Path>, data: Vec<u8>, owner: (u32, u32), mode: u32) -> PathBuf {
         let path = self.path.join(name);
         self.files.push(MemoryFile { path: path.clone(), data, owner, mode });
         path
@@ -87,7 +87,7 @@ impl MemoryFiles {
         let all = secrets.chain(container.configs.iter().map(|file| (file, "/")));
         let add = |(number, (file, home)): (usize, (&FileContent, &str))| {
             let (target, owner) = (target(&file.target.name, home)?, owner(&file.target.uid, &file.target.gid)?);
-            let source = self.add(&format!("file-{number}"), file.data.0.clone(), owner, file.target.mode);
+            let source = self.add(format!("file-{number}"), file.data.0.clone(), owner, file.target.mode);
             Ok(MountedFile { source, target })
         };
         all.enumerate().map(add).collect()
@@ -112,6 +112,7 @@ impl MemoryFiles {
 impl MemoryFile {
     fn write(&self) -> Result<(), RuntimeError> {
         let write = || -> io::Result<()> {
+            self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
             fs::write(&self.path, &self.data)?;
             std::os::unix::fs::chown(&self.path, Some(self.owner.0), Some(self.owner.1))?;
             fs::set_permissions(&self.path, Permissions::from_mode(self.mode & 0o7777))

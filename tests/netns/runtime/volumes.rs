@@ -33,6 +33,9 @@ const ALL: &[Behaviour] = &[
     ("a volume with options gets files, owner and mode", |bed| Box::pin(one_with_options_is_filled(bed))),
     ("an empty subpath is filled", |bed| Box::pin(a_subpath_is_filled(bed))),
     ("a read-only bind mount is so all the way down", |bed| Box::pin(read_only_is_recursive(bed))),
+    ("a mount below a shared bind mount reaches the host", |bed| Box::pin(a_shared_bind_propagates(bed))),
+    ("a mounted /etc/passwd gives the home directory", |bed| Box::pin(a_mounted_passwd_gives_the_home(bed))),
+    ("the table of mounts has the container's id", |bed| Box::pin(the_mounts_name_the_container(bed))),
 ];
 
 #[test]
@@ -309,4 +312,35 @@ async fn read_only_is_recursive(bed: &Testbed) {
     let expected = [("file\n", false), ("file\n", false), ("file\nwritable\n", true), ("", false)];
     assert_eq!(seen, expected.map(|(out, is_copied)| (out.to_owned(), is_copied)));
     assert!(!host.join("top").exists());
+}
+
+async fn a_shared_bind_propagates(bed: &Testbed) {
+    let host = bed.files.path().join("shared");
+    mount_on("tmpfs", "tmpfs", &host);
+    mount(None::<&str>, &host, None::<&str>, MsFlags::MS_SHARED, None::<&str>).unwrap();
+    let mut seen = Vec::new();
+    for propagation in ["", "rslave", "shared", "rshared"] {
+        let line =
+            format!("cd /host; mkdir m{propagation}; mount -t tmpfs own m{propagation} && touch m{propagation}/f");
+        let mut wanted = with_bind(&line, &host, BindOptions { propagation: propagation.into(), ..Default::default() });
+        (wanted.spec.mounts[0].read_only, wanted.spec.cap_add) = (false, vec!["CAP_SYS_ADMIN".to_owned()]);
+        seen.push((bed.run(&wanted).await.2, host.join(format!("m{propagation}/f")).exists()));
+    }
+    umount2(&host, MntFlags::MNT_DETACH).unwrap();
+    assert_eq!(seen, [false, false, true, true].map(|is_seen| (String::new(), is_seen)));
+}
+
+async fn a_mounted_passwd_gives_the_home(bed: &Testbed) {
+    let file = bed.files.path().join("passwd");
+    fs::write(&file, "own:x:1234:4321::/home/own:/bin/sh\n").unwrap();
+    let mut wanted = with_bind("echo $HOME", &file, BindOptions::default());
+    (wanted.spec.mounts[0].target, wanted.spec.user) = ("/etc/passwd".to_owned(), "1234".to_owned());
+    assert_eq!(bed.run(&wanted).await.1, "/home/own\n");
+}
+
+async fn the_mounts_name_the_container(bed: &Testbed) {
+    let wanted = container("grep /etc/hostname /proc/self/mountinfo");
+    let id = bed.runtime.prepare(&wanted).await.unwrap();
+    let line = bed.run(&wanted).await.1;
+    assert!(line.contains(&format!("/docker/containers/{id}/hostname ")), "{line}");
 }

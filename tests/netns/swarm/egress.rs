@@ -57,6 +57,10 @@ fn a_container_reaches_the_outside_in_a_network_of_the_cluster_or_in_none() {
             })
             .unwrap();
         assert_egress(&nodes, &nodes.nodes[node], &task);
+        let _host = servers::whoami(nodes.nodes[node].ns(), "host", OUTSIDE).unwrap();
+        let route = task.run(["ip", "route", "show", "default"]).unwrap().stdout;
+        let next_hop: IpAddr = route.split_whitespace().nth(2).unwrap().parse().unwrap();
+        assert_eq!(ask(&task, Transport::Tcp, next_hop, OUTSIDE).unwrap().name, "host");
         agree(&nodes, 0);
         nodes.docker(0, &["service", "rm", "web"]).unwrap();
         nodes.until("the task is gone", |nodes| Ok(nodes.nodes[node].spaces()?.is_empty())).unwrap();

@@ -372,12 +372,13 @@ fn overlay(network: &network::Network, assignments: &Assignments, facts: &NodeFa
 }
 
 fn mtu(network: &network::Network, assignments: &Assignments, facts: &NodeFacts) -> u32 {
-    let set = network.spec.options.get(MTU_OPTION).and_then(|text| text.parse().ok());
-    let is_v4 = facts.vtep.is_ipv4();
+    // As in Swarm, the option names the MTU of the underlay, and 0 is the default.
+    let set = network.spec.options.get(MTU_OPTION).and_then(|text| text.trim().parse().ok()).filter(|mtu| *mtu != 0);
+    let (underlay, is_v4) = (set.unwrap_or(facts.host.mtu), facts.vtep.is_ipv4());
     let overhead = if is_v4 { OVERHEAD[0] } else { OVERHEAD[1] };
-    let for_esp = facts.host.mtu.saturating_sub(assignments.esp_udp_port().map_or(0, |_| esp::UDP_LEN));
-    let path = if network.spec.is_encrypted() { esp::max_inner_len(for_esp, is_v4) } else { facts.host.mtu };
-    set.unwrap_or_else(|| path.saturating_sub(overhead))
+    let for_esp = underlay.saturating_sub(assignments.esp_udp_port().map_or(0, |_| esp::UDP_LEN));
+    let path = if network.spec.is_encrypted() { esp::max_inner_len(for_esp, is_v4) } else { underlay };
+    path.saturating_sub(overhead)
 }
 
 /// Whether the service has ingress-mode ports.
@@ -529,6 +530,7 @@ pub(super) fn veth_specs(
             mac,
             addresses,
             gateways,
+            host: None,
             mtu,
             outside_mtu,
             link_mtu,

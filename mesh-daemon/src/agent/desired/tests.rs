@@ -283,6 +283,14 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
     let encryption = Some(Encryption { udp_port: std::num::NonZeroU16::new(4500) });
     let in_udp = veth_specs(&assigned, &Assignments { encryption, ..assignments.clone() }, &facts("192.0.2.1", 1));
     assert_eq!(in_udp.unwrap().iter().map(|veth_spec| veth_spec.mtu).collect::<Vec<_>>(), [1450, 1388]);
+    for (option, sizes) in [("1400", [1350, 1296]), ("0", [1450, 1396])] {
+        let mut assignments = assignments.clone();
+        for network in assignments.networks.values_mut() {
+            network.spec.options.insert(MTU_OPTION.to_owned(), option.to_owned());
+        }
+        let veth_specs = veth_specs(&assigned, &assignments, &facts("192.0.2.1", 1)).unwrap();
+        assert_eq!(veth_specs.iter().map(|veth_spec| veth_spec.mtu).collect::<Vec<_>>(), sizes);
+    }
     let refused = veth_specs(&assigned, &assignments, &facts("192.0.2.1", 0)).unwrap_err();
     assert!(refused.contains("the kernel of this node cannot encrypt"), "{refused}");
 }

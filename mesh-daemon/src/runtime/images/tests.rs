@@ -190,6 +190,19 @@ async fn a_layout_is_imported_by_its_name_and_found_by_name_and_digest() {
 }
 
 #[tokio::test]
+async fn a_task_finds_an_image_by_its_id_and_never_pulls_one() {
+    let bed = Fixture::new(u64::MAX);
+    bed.import(&layout("web:1", "a")).await.unwrap();
+    let (lease, anonymous) = (bed.store.lease().await, super::Credentials::default());
+    let id = bed.store.find(&lease, "web:1").unwrap().unwrap().id;
+    for name in [&id.to_string(), id.hex(), &id.hex()[..12]] {
+        assert_eq!(bed.store.ensure(&lease, name, &anonymous).await.unwrap().id, id);
+    }
+    let absent = bed.store.ensure(&lease, &Digest::of(b"").to_string(), &anonymous).await;
+    assert!(matches!(absent, Err(ImageError::Unknown { .. })));
+}
+
+#[tokio::test]
 async fn what_docker_save_writes_is_imported_with_its_tags() {
     let bed = Fixture::new(u64::MAX);
     let mut files = layout("unused", "b");

@@ -43,7 +43,10 @@ pub(super) fn read(directory: &StateDir, volumes: &Volumes, assigned: ContainerS
         upper: directory.upper(),
         log: logs::newest(&directory.logs()).unwrap_or_default(),
         hosts: directory.hosts(),
-        hostname: directory.files().join("hostname"),
+        // Where earlier versions have put it.
+        hostname: Some(directory.files().join("hostname"))
+            .filter(|it| it.exists())
+            .unwrap_or_else(|| directory.hostname()),
         resolv_conf: directory.files().join("resolv.conf"),
     };
     let started = state_dir::read_if_valid::<Running>(&directory.running()).map(|running| running.since);

@@ -101,10 +101,10 @@ fn add_docker_files(root: &Path) -> io::Result<()> {
 pub(super) fn accounts(directory: &StateDir) -> Result<Accounts, RuntimeError> {
     let read = |path: &str| match open_inside(directory, path) {
         Ok(file) => {
-            let mut text = String::new();
-            // A file that is not UTF-8 counts as empty.
-            let _ = File::from(file).take(ACCOUNT_BYTES).read_to_string(&mut text);
-            Ok(text)
+            let mut bytes = Vec::new();
+            // A directory counts as empty.
+            let _ = File::from(file).take(ACCOUNT_BYTES).read_to_end(&mut bytes);
+            Ok(String::from_utf8_lossy(&bytes).into_owned())
         }
         Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => Ok(String::new()),
         Err(errno) => Err(RuntimeError::file("read the image's", Path::new(path))(errno.into())),
@@ -163,12 +163,12 @@ pub(super) fn files(
     fs::create_dir_all(&memory).map_err(RuntimeError::file("create", &memory))?;
     let mut files = MemoryFiles::new(&memory, context);
     let mut binds = Vec::new();
-    for (name, text) in [
-        ("hosts", name_files::hosts(container, hostname)),
-        ("hostname", format!("{hostname}\n")),
-        ("resolv.conf", name_files::resolv_conf(container)),
+    for (name, path, text) in [
+        ("hosts", directory.hosts(), name_files::hosts(container, hostname)),
+        ("hostname", directory.hostname(), format!("{hostname}\n")),
+        ("resolv.conf", memory.join("resolv.conf"), name_files::resolv_conf(container)),
     ] {
-        let source = files.add(name, text.into_bytes(), (0, 0), 0o644);
+        let source = files.add(path, text.into_bytes(), (0, 0), 0o644);
         let options = options_of(&["rbind", "rprivate", if container.spec.read_only { "ro" } else { "rw" }]);
         binds.push(Bind { source, target: format!("/etc/{name}"), options });
     }

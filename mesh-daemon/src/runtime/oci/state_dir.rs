@@ -103,6 +103,10 @@ impl StateDir {
     pub(super) fn hosts(&self) -> PathBuf {
         self.files().join("hosts")
     }
+    /// Programs find their container's id by this path in /proc/self/mountinfo, as under Docker.
+    pub(super) fn hostname(&self) -> PathBuf {
+        self.files().join(format!("docker/containers/{}/hostname", self.id()))
+    }
     /// The list of its volumes.
     pub(super) fn volumes(&self) -> PathBuf {
         self.path.join("volumes.json")

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::bundle::Bind;
 use super::local_driver;
-use super::mounting::{self, VolumeMount};
+use super::mounting::{self, VolumeMount, table};
 use super::state_dir::{self, Record, StateDir};
 use crate::model::container::{Mount, MountKind, Relabel};
 use crate::runtime::images::{Digest, ImageConfig};
@@ -90,7 +90,14 @@ impl Volumes {
         let substitute = self.api.as_ref().and_then(|api| api.instead_of(mount));
         let mount = substitute.as_ref().unwrap_or(mount);
         let bind = bind(mount)?;
-        ensure_source(mount).map(|()| bind)
+        ensure_source(mount)?;
+        if bind.options.iter().any(|it| it.ends_with("shared") || it.ends_with("slave")) && is_private(&bind.source) {
+            tracing::warn!(
+                source = mount.source,
+                "the propagation of a bind mount has no effect: its source is a private mount"
+            );
+        }
+        Ok(bind)
     }
 
     fn volume(
@@ -325,6 +332,13 @@ fn bind(mount: &Mount) -> Result<Bind, RuntimeError> {
     };
     let how = if options.non_recursive { "bind" } else { "rbind" };
     Ok(Bind { source: source.to_owned(), target: mount.target.clone(), options: access(mount, how, propagation) })
+}
+
+/// Whether a path lies on a private mount.
+fn is_private(path: &Path) -> bool {
+    let (Ok(path), Ok(mounts)) = (fs::canonicalize(path), table::read(table::OWN)) else { return false };
+    let above = mounts.into_iter().filter(|mount| path.starts_with(&mount.point));
+    above.max_by_key(|mount| mount.point.as_os_str().len()).is_some_and(|mount| mount.is_private)
 }
 
 /// Checks that the source of a bind mount is on this node, or creates it if the mount asks for that.

@@ -9,15 +9,22 @@ use crate::runtime::images::{Credentials, Described, Image, ImageError, blocking
 use crate::runtime::locker::LockGuard;
 use crate::runtime::pull_policy::is_local_build;
 
+const SHORT_ID_LEN: usize = 12;
+
 impl ImageStore {
-    /// Returns the local image, and pulls it if it is missing.
+    /// Returns the local image with this name or id, and pulls a name that is missing.
     ///
     /// # Errors
     /// The image is not local, and the pull fails.
     pub async fn ensure(&self, lease: &Lease, reference: &str, credentials: &Credentials) -> Result<Image, ImageError> {
-        if let Some(image) = self.find_intact(lease, reference)? {
-            self.touch(reference);
+        let name = self.name_of_id(reference);
+        let name = name.as_deref().unwrap_or(reference);
+        if let Some(image) = self.find_intact(lease, name)? {
+            self.touch(name);
             return Ok(image);
+        }
+        if reference.starts_with("sha256:") {
+            return Err(ImageError::Unknown { reference: reference.to_owned() });
         }
         let parsed = references::parse(reference)?;
         let _guard = self.lock_pull(&parsed).await;
@@ -26,6 +33,17 @@ impl ImageStore {
             Some(image) => Ok(image),
             None => self.download(&parsed, credentials).await,
         }
+    }
+
+    /// A name of the image whose id begins with `id`, which is at least as long as listings show it.
+    fn name_of_id(&self, id: &str) -> Option<String> {
+        let hex = id.strip_prefix("sha256:").unwrap_or(id);
+        if hex.len() < SHORT_ID_LEN || !hex.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return None;
+        }
+        let all: Vec<_> = self.references().iter().map(|(name, it)| (name.to_owned(), it.manifest.clone())).collect();
+        let has_id = |digest: &_| manifest::read(&self.0.content, digest).is_ok_and(|it| it.id.hex().starts_with(hex));
+        all.into_iter().find(|(_, digest)| has_id(digest)).map(|(name, _)| name)
     }
 
     /// Pulls a local tag again if it has moved in its registry. A failure is logged and leaves the local image.

@@ -82,7 +82,9 @@ pub(super) fn configuration(parts: &SpecInputs<'_>) -> Result<Value, RuntimeErro
     if parts.init.is_some() {
         args.splice(0..0, [INIT, "--"].map(str::to_owned));
     }
-    let environment = environment(spec, parts.image, &identity, &hostname);
+    // The OCI runtime then finds the home directory, after it has mounted that file.
+    let has_own_users = parts.binds.iter().any(|bind| Path::new("/etc/passwd").starts_with(&bind.target));
+    let environment = environment(spec, parts.image, Some(&*identity.home).filter(|_| !has_own_users), &hostname);
     let capabilities = capabilities::of(&spec.cap_add, &spec.cap_drop, &parts.host.capabilities)?;
     let mut namespaces: Vec<Value> =
         ["pid", "ipc", "uts", "mount"].iter().map(|kind| json!({ "type": kind })).collect();
@@ -121,6 +123,10 @@ pub(super) fn configuration(parts: &SpecInputs<'_>) -> Result<Value, RuntimeErro
     });
     if let Some(filter) = seccomp::filter(&spec.privileges.seccomp, &capabilities, parts.host)? {
         linux["seccomp"] = filter;
+    }
+    // The default makes every mount of the host a slave, before the bind mounts are made.
+    if parts.binds.iter().flat_map(|bind| &bind.options).any(|option| option == "shared" || option == "rshared") {
+        linux["rootfsPropagation"] = json!("shared");
     }
     set_label(&mut process, "apparmorProfile", &parts.security.apparmor);
     set_label(&mut process, "selinuxLabel", &parts.security.process);

@@ -31,7 +31,7 @@ pub(in crate::runtime::oci) fn command(spec: &ContainerSpec, image: &ImageConfig
 pub(in crate::runtime::oci) fn environment(
     spec: &ContainerSpec,
     image: &ImageConfig,
-    identity: &Identity,
+    home: Option<&str>,
     hostname: &str,
 ) -> Vec<String> {
     let mut list = vec![format!("PATH={PATH}"), format!("HOSTNAME={hostname}")];
@@ -46,10 +46,14 @@ pub(in crate::runtime::oci) fn environment(
     for entry in names.into_iter().chain(values) {
         set(&mut list, entry);
     }
-    if !list.iter().any(|entry| entry.starts_with("HOME=")) {
-        list.push(format!("HOME={}", identity.home));
+    if let Some(home) = home.filter(|_| !has_home(&list)) {
+        list.push(format!("HOME={home}"));
     }
     list
+}
+
+fn has_home(list: &[String]) -> bool {
+    list.iter().any(|entry| entry.starts_with("HOME="))
 }
 
 fn set(list: &mut Vec<String>, entry: &str) {
@@ -194,7 +198,7 @@ pub(in crate::runtime::oci) fn exec_process(
     }
     if !exec.user.is_empty() {
         let identity = accounts.identity(&exec.user, &spec.groups)?;
-        if is_default("HOME") {
+        if is_default("HOME") && has_home(&env) {
             set(&mut env, &format!("HOME={}", identity.home));
         }
         process["user"] = identity.json();

@@ -1,4 +1,3 @@
-use super::process::Identity;
 use super::*;
 use crate::model::container::{ContainerSpec, Mount, MountKind, Seccomp, TmpfsOptions, Ulimit};
 use crate::model::id::TaskId;
@@ -87,10 +86,9 @@ fn the_environment_has_no_doubles_and_a_name_alone_removes() {
     let image =
         ImageConfig { env: Some(words(&["PATH=/image", "A=1", "B=2", "HOME=/there"])), ..ImageConfig::default() };
     let spec = ContainerSpec { env: words(&["A=3", "B", "C=x=y"]), tty: true, ..ContainerSpec::default() };
-    let identity = Identity { home: "/root".to_owned(), ..Identity::default() };
     let expected = ["PATH=/image", "HOSTNAME=h", "TERM=xterm", "A=3", "HOME=/there", "C=x=y"];
-    assert_eq!(super::environment(&spec, &image, &identity, "h"), expected);
-    let bare = super::environment(&ContainerSpec::default(), &ImageConfig::default(), &identity, "h");
+    assert_eq!(super::environment(&spec, &image, Some("/root"), "h"), expected);
+    let bare = super::environment(&ContainerSpec::default(), &ImageConfig::default(), Some("/root"), "h");
     assert_eq!(bare[1..], ["HOSTNAME=h", "HOME=/root"]);
 }
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 /// The table of this process.
-pub(super) const OWN: &str = "/proc/self/mountinfo";
+pub(in crate::runtime::oci) const OWN: &str = "/proc/self/mountinfo";
 
 /// A line of the table.
 #[derive(Debug, PartialEq, Eq)]
@@ -14,6 +14,8 @@ pub(in crate::runtime::oci) struct MountEntry {
     pub(in crate::runtime::oci) point: PathBuf,
     /// The device, or what the file system takes for one.
     pub(super) source: PathBuf,
+    /// Whether it is neither shared nor a slave.
+    pub(in crate::runtime::oci) is_private: bool,
 }
 
 pub(in crate::runtime::oci) fn read(path: &str) -> io::Result<Vec<MountEntry>> {
@@ -23,7 +25,9 @@ pub(in crate::runtime::oci) fn read(path: &str) -> io::Result<Vec<MountEntry>> {
 fn parse(line: &[u8]) -> Option<MountEntry> {
     let mut fields = line.split(|byte| *byte == b' ');
     let point = unescape(fields.nth(4)?);
-    Some(MountEntry { point, source: unescape(fields.skip_while(|field| *field != b"-").nth(2)?) })
+    let optional = fields.by_ref().take_while(|field| *field != b"-");
+    let is_private = optional.filter(|it| it.starts_with(b"shared:") || it.starts_with(b"master:")).count() == 0;
+    Some(MountEntry { point, source: unescape(fields.nth(1)?), is_private })
 }
 
 /// The kernel writes white space and backslashes as a backslash and three octal digits.
@@ -40,6 +44,7 @@ fn unescape(field: &[u8]) -> PathBuf {
 #[test]
 fn mount_point_and_source_are_unescaped() {
     let entry = parse(br"36 35 98:0 / /a\040b\134c rw master:1 shared:2 - ext4 /dev/sda rw");
-    assert_eq!(entry, Some(MountEntry { point: r"/a b\c".into(), source: "/dev/sda".into() }));
+    assert_eq!(entry, Some(MountEntry { point: r"/a b\c".into(), source: "/dev/sda".into(), is_private: false }));
+    assert!(parse(b"36 35 98:0 / /a rw - ext4 /dev/sda rw").unwrap().is_private);
     assert_eq!(parse(b""), None);
 }
