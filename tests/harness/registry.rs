@@ -202,7 +202,8 @@ pub fn mounts_below(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(points.filter(|point| point.starts_with(folder)).collect())
 }
 
-/// Removes the empty control groups of containers whose folders lie below this one.
+/// Removes the control groups of containers whose folders lie below this one. Those of a daemon with a table of mounts of its own
+/// still have processes.
 fn remove_groups(folder: &Path) -> Result<()> {
     let table = fs::read_to_string("/proc/self/mountinfo").context("reading the table of mounts")?;
     let hierarchies = table.lines().filter(|line| line.contains(" - cgroup"));
@@ -210,8 +211,13 @@ fn remove_groups(folder: &Path) -> Result<()> {
     for node in names_in(&folder.to_string_lossy())?.iter().map(|name| folder.join(name)).filter(|path| path.is_dir()) {
         for container in names_in(&node.join("run/oci").to_string_lossy())? {
             for parent in &parents {
-                // Most are gone; one that is not empty is not ours.
-                let _ = fs::remove_dir(parent.join("mesh").join(&container));
+                let group = parent.join("mesh").join(&container);
+                let members = || fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
+                kill_until_gone(|| {
+                    Ok(members().lines().filter_map(|pid| pid.parse().ok()).filter(|pid| *pid > 0).collect())
+                })?;
+                // Most are gone.
+                let _ = fs::remove_dir(group);
             }
         }
     }
@@ -221,9 +227,13 @@ fn remove_groups(folder: &Path) -> Result<()> {
 /// Kills every process whose network namespace is one of these, and waits until none is left.
 pub(crate) fn kill_inside(namespaces: &[PathBuf]) -> Result<()> {
     let inodes = inodes(namespaces);
+    kill_until_gone(|| processes_in(&inodes))
+}
+
+fn kill_until_gone(list: impl Fn() -> Result<Vec<i32>>) -> Result<()> {
     let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
-        let inside = processes_in(&inodes)?;
+        let inside = list()?;
         if inside.is_empty() {
             return Ok(());
         }
