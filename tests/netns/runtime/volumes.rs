@@ -34,6 +34,7 @@ const ALL: &[Behaviour] = &[
     ("an empty subpath is filled", |bed| Box::pin(a_subpath_is_filled(bed))),
     ("a read-only bind mount is so all the way down", |bed| Box::pin(read_only_is_recursive(bed))),
     ("a mount below a shared bind mount reaches the host", |bed| Box::pin(a_shared_bind_propagates(bed))),
+    ("a volume without a free inode is full", |bed| Box::pin(no_inode_is_no_space(bed))),
     ("a mounted /etc/passwd gives the home directory", |bed| Box::pin(a_mounted_passwd_gives_the_home(bed))),
     ("the table of mounts has the container's id", |bed| Box::pin(the_mounts_name_the_container(bed))),
 ];
@@ -343,4 +344,20 @@ async fn the_mounts_name_the_container(bed: &Testbed) {
     let id = bed.runtime.prepare(&wanted).await.unwrap();
     let line = bed.run(&wanted).await.1;
     assert!(line.contains(&format!("/docker/containers/{id}/hostname ")), "{line}");
+}
+
+async fn no_inode_is_no_space(bed: &Testbed) {
+    let host = bed.files.path().join("inodes");
+    fs::create_dir(&host).unwrap();
+    mount(Some("tmpfs"), &host, Some("tmpfs"), MsFlags::empty(), Some("nr_inodes=2")).unwrap();
+    let mut wanted = with_bind("true", &host, BindOptions::default());
+    wanted.spec.mounts[0].read_only = false;
+    let id = bed.runtime.prepare(&wanted).await.unwrap();
+    let with_one = bed.runtime.check_start(&id, &wanted).await;
+    fs::write(host.join("last"), "").unwrap();
+    let with_none = bed.runtime.check_start(&id, &wanted).await;
+    umount2(&host, MntFlags::MNT_DETACH).unwrap();
+    bed.runtime.remove(&id).await.unwrap();
+    with_one.unwrap();
+    assert!(text(&with_none.unwrap_err()).contains("No space left on device"));
 }

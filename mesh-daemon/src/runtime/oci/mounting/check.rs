@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use nix::errno::Errno;
+use nix::sys::statfs::{EXT4_SUPER_MAGIC, TMPFS_MAGIC, statfs};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
 use super::{VolumeMount, volumes_of};
@@ -50,10 +51,17 @@ fn check_device(volume: &VolumeMount) -> Result<(), RuntimeError> {
 fn check_space(path: &Path, target: &str) -> Result<(), RuntimeError> {
     let is_full = statvfs(path).is_ok_and(|of| {
         let is_short = of.f_bavail.saturating_mul(of.f_frsize) < MIN_FREE_BYTES && of.f_bavail < of.f_blocks / 100;
-        is_short && !of.f_flag.contains(StatVfsMountFlags::RDONLY)
+        (is_short || lacks_inodes(path)) && !of.f_flag.contains(StatVfsMountFlags::RDONLY)
     });
     if is_full {
         return Err(RuntimeError::file("a new task could not write to", Path::new(target))(Errno::ENOSPC.into()));
     }
     Ok(())
+}
+
+/// Only where their number is fixed: shares and FUSE report any figures.
+fn lacks_inodes(path: &Path) -> bool {
+    statfs(path).is_ok_and(|of| {
+        [EXT4_SUPER_MAGIC, TMPFS_MAGIC].contains(&of.filesystem_type()) && of.files() > 0 && of.files_free() == 0
+    })
 }
