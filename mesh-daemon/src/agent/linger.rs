@@ -22,10 +22,8 @@ pub(super) async fn until_sent(space: PathBuf) {
     let (mut least, mut since) = (u64::MAX, began);
     while began.elapsed() < LINGER_TIMEOUT {
         let space = space.clone();
-        let read = || ["tcp", "tcp6"].map(|file| std::fs::read_to_string(format!("/proc/thread-self/net/{file}")));
         // A removed namespace has nothing left to send.
-        let Ok(Ok(sockets)) = tokio::task::spawn_blocking(move || netns::enter(&space, read)).await else { return };
-        let left = sockets.iter().flatten().map(|sockets| unsent(sockets)).sum();
+        let Ok(Ok(left)) = tokio::task::spawn_blocking(move || netns::enter(&space, unsent_here)).await else { return };
         if left < least {
             (least, since) = (left, Instant::now());
         }
@@ -34,6 +32,20 @@ pub(super) async fn until_sent(space: PathBuf) {
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// The bytes that the orphaned sockets of this thread's network namespace have yet to send.
+fn unsent_here() -> u64 {
+    let read = |file: &str| std::fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
+    // A table takes milliseconds to read even if it is empty.
+    let in_use =
+        [("sockstat", "tcp"), ("sockstat6", "tcp6")].into_iter().filter(|(counts, _)| has_sockets(&read(counts)));
+    in_use.map(|(_, table)| unsent(&read(table))).sum()
+}
+
+/// False if `/proc/net/sockstat` or `sockstat6` counts no TCP socket.
+fn has_sockets(counts: &str) -> bool {
+    !counts.lines().any(|line| line.starts_with("TCP") && line.split_whitespace().skip(1).take(2).eq(["inuse", "0"]))
 }
 
 /// Sums the send queues of orphaned sockets in `/proc/net/tcp`, in bytes. A FIN counts as one.
@@ -49,7 +61,15 @@ fn unsent(sockets: &str) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::unsent;
+    use super::{has_sockets, unsent};
+
+    #[test]
+    fn only_a_count_of_zero_spares_the_table() {
+        assert!(!has_sockets("sockets: used 9\nTCP: inuse 0 orphan 3 tw 2 alloc 40 mem 1\nUDP: inuse 1 mem 0\n"));
+        assert!(!has_sockets("TCP6: inuse 0\nUDP6: inuse 1\n"));
+        assert!(has_sockets("TCP6: inuse 1\nUDP6: inuse 0\n"));
+        assert!(has_sockets(""));
+    }
 
     #[test]
     fn what_waits_is_counted_of_sockets_without_a_program() {

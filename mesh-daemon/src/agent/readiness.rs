@@ -3,6 +3,7 @@
 //! Without a health check a task would be running as soon as its process is, and early clients would be refused. So it
 //! counts as started once it listens, or after a timeout, since a task need not listen on every target port.
 
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -10,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::datapath::sockets;
 use crate::model::assignment::{AssignedTask, Assignments};
 use crate::model::service::{Protocol, PublishMode};
+use crate::runtime::netns;
 
 /// Maximum wait for the listeners.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,7 +30,9 @@ pub(super) fn targets(assigned: &AssignedTask, assignments: &Assignments) -> Vec
 pub(super) async fn until_listening(pid: u32, ports: &[u16]) {
     let (deadline, mut wait) = (Instant::now() + LISTEN_TIMEOUT, POLL_INTERVAL.0);
     while !ports.is_empty() && Instant::now() < deadline {
-        let sockets = ["tcp", "tcp6"].map(|table| sockets::listening_in(&format!("/proc/{pid}/net"), table)).concat();
+        let list = move || netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), sockets::listening_tcp);
+        // A process that has exited has none.
+        let sockets = tokio::task::spawn_blocking(list).await.ok().and_then(Result::ok).unwrap_or_default();
         if ports.iter().all(|port| sockets.iter().any(|socket| socket.port == *port && !socket.address.is_loopback())) {
             return;
         }

@@ -29,6 +29,7 @@ mod map_types;
 pub mod maps;
 pub mod names;
 pub mod netlink;
+mod netlink_client;
 pub mod observability;
 pub mod pins;
 mod pmtu;

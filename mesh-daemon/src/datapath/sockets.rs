@@ -1,8 +1,15 @@
-//! Lists the host's listening sockets from proc_net(5).
+//! Lists the listening sockets of a network namespace.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader};
+use std::io::{self, BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use netlink_packet_core::NLM_F_DUMP;
+use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags};
+use netlink_packet_sock_diag::{AF_INET, AF_INET6, IPPROTO_TCP, SockDiagMessage};
+use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+
+use super::netlink_client::NetlinkClient;
 
 /// A listening socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,14 +28,39 @@ pub struct Listening {
 const LISTEN: &str = "0A";
 const UNCONNECTED: &str = "07";
 
-/// All listening sockets of this network namespace.
+/// All listening sockets of this thread's network namespace.
 pub fn listening() -> Vec<Listening> {
-    ["tcp", "tcp6", "udp", "udp6"].into_iter().flat_map(|table| listening_in("/proc/net", table)).collect()
+    [listening_tcp(), from_proc("udp"), from_proc("udp6")].concat()
 }
 
-/// Those of one table of a network namespace. A table that cannot be read has none.
-pub fn listening_in(folder: &str, table: &'static str) -> Vec<Listening> {
-    let file = fs::File::open(format!("{folder}/{table}"));
+/// Those of TCP. To print the end of `/proc/net/tcp` the kernel walks its hash table of connections, which all namespaces share: 5 ms
+/// on an idle machine with 24 GB. That file is therefore only for a kernel without `tcp_diag`.
+pub fn listening_tcp() -> Vec<Listening> {
+    let of = |(table, family)| from_sock_diag(table, family).unwrap_or_else(|_| from_proc(table));
+    [("tcp", AF_INET), ("tcp6", AF_INET6)].into_iter().flat_map(of).collect()
+}
+
+/// The TCP listeners of one address family, by sock_diag(7).
+fn from_sock_diag(table: &'static str, family: u8) -> io::Result<Vec<Listening>> {
+    let request = SockDiagMessage::InetRequest(InetRequest {
+        family,
+        protocol: IPPROTO_TCP,
+        extensions: ExtensionFlags::empty(),
+        states: StateFlags::LISTEN,
+        socket_id: if family == AF_INET { SocketId::new_v4() } else { SocketId::new_v6() },
+    });
+    let listener = |answer| {
+        let SockDiagMessage::InetResponse(response) = answer else { return None };
+        let InetResponse { header, .. } = *response;
+        let (address, port) = (header.socket_id.source_address.to_canonical(), header.socket_id.source_port);
+        Some(Listening { table, address, port, inode: header.inode.into() })
+    };
+    Ok(NetlinkClient::open(NETLINK_SOCK_DIAG)?.request(request, NLM_F_DUMP)?.into_iter().filter_map(listener).collect())
+}
+
+/// The listeners in a table of proc_net(5). A table that cannot be read has none.
+fn from_proc(table: &'static str) -> Vec<Listening> {
+    let file = fs::File::open(format!("/proc/thread-self/net/{table}"));
     file.map(|file| parse(table, BufReader::new(file).lines().map_while(Result::ok))).unwrap_or_default()
 }
 
@@ -74,7 +106,9 @@ pub fn process_of(inode: u64) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Listening, parse};
+    use std::net::{TcpListener, TcpStream};
+
+    use super::{AF_INET, AF_INET6, Listening, from_proc, from_sock_diag, parse};
 
     const TCP: &str = "\
   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
@@ -85,6 +119,24 @@ mod tests {
   sl  local_address                         remote_address                        st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode ref pointer drops
   9: 00000000000000000000000000000000:FFFF 00000000000000000000000000000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 4713 2 0000000000000000 0
 ";
+
+    #[test]
+    fn sock_diag_lists_a_listener_as_proc_does_and_none_of_its_connections() {
+        for (table, family, address) in
+            [("tcp", AF_INET, "127.0.0.1:0"), ("tcp6", AF_INET6, "[::1]:0"), ("tcp6", AF_INET6, "[::ffff:127.0.0.1]:0")]
+        {
+            let listener = TcpListener::bind(address).unwrap();
+            let bound = listener.local_addr().unwrap();
+            let _connection = (TcpStream::connect(bound).unwrap(), listener.accept().unwrap());
+            let own = |mut all: Vec<Listening>| {
+                all.retain(|socket| (socket.address, socket.port) == (bound.ip().to_canonical(), bound.port()));
+                all
+            };
+            let found = own(from_sock_diag(table, family).unwrap());
+            assert_eq!(found.len(), 1, "{address}");
+            assert_eq!(found, own(from_proc(table)));
+        }
+    }
 
     #[test]
     fn a_listening_socket_is_distinguished_from_a_connected_one() {

@@ -7,7 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::num::{NonZeroU16, NonZeroU32};
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_packet_xfrm::constants::{
     AF_INET, AF_INET6, IPPROTO_ESP, UDP_ENCAP_ESPINUDP, XFRM_MODE_TUNNEL, XFRM_POLICY_OUT, XFRM_STATE_ESN,
 };
@@ -16,39 +16,33 @@ use netlink_packet_xfrm::{
     UserTemplate, XFRM_ALG_AEAD_NAME_LEN, XfrmAttrs, XfrmMessage, policy, state,
 };
 use netlink_sys::protocols::NETLINK_XFRM;
-use netlink_sys::{Socket, SocketAddr};
 use nix::errno::Errno;
 
 use super::keys::{Association, Key};
+use crate::datapath::netlink_client::NetlinkClient;
 
 /// "mesh": the request ID of our SAs and policies.
 const REQUEST: u32 = 0x6d65_7368;
 /// The replay window. Many CPUs share one SA, so packets are reordered.
 const REPLAY_WINDOW: u32 = 1024;
 
-pub(super) struct Xfrm {
-    socket: Socket,
-    sequence: u32,
-}
+pub(super) struct Xfrm(NetlinkClient);
 
 impl Xfrm {
     pub(super) fn open() -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_XFRM)?;
-        socket.bind_auto()?;
-        socket.connect(&SocketAddr::new(0, 0))?;
-        Ok(Self { socket, sequence: 0 })
+        NetlinkClient::open(NETLINK_XFRM).map(Self)
     }
 
     /// Our SAs.
     pub(super) fn associations(&mut self) -> io::Result<BTreeSet<Association>> {
         let all = XfrmMessage::GetDumpSa(state::GetDumpMessage { nlas: vec![XfrmAttrs::Proto(IPPROTO_ESP)] });
-        Ok(self.request(all, NLM_F_DUMP)?.iter().filter_map(own_association).collect())
+        Ok(self.0.request(all, NLM_F_DUMP)?.iter().filter_map(own_association).collect())
     }
 
     /// The number of SAs, including those of other programs.
     pub(super) fn count(&mut self) -> io::Result<usize> {
         let asked = XfrmMessage::GetSadInfo(state::GetSadInfoMessage { flags: u32::MAX });
-        let answers = self.request(asked, NLM_F_ACK)?;
+        let answers = self.0.request(asked, NLM_F_ACK)?;
         let count = answers.iter().find_map(|answer| match answer {
             XfrmMessage::NewSadInfo(info) => info.nlas.iter().find_map(|attribute| match attribute {
                 state::SadInfoAttrs::SadCount(count) => usize::try_from(*count).ok(),
@@ -62,7 +56,7 @@ impl Xfrm {
     /// The number of outbound policies, including those of other programs.
     pub(super) fn policies(&mut self) -> io::Result<usize> {
         let asked = XfrmMessage::GetSpdInfo(policy::GetSpdInfoMessage { flags: u32::MAX });
-        let answers = self.request(asked, NLM_F_ACK)?;
+        let answers = self.0.request(asked, NLM_F_ACK)?;
         let count = answers.iter().find_map(|answer| match answer {
             XfrmMessage::NewSpdInfo(info) => info.nlas.iter().find_map(|attribute| match attribute {
                 policy::SpdInfoAttrs::SpdInfo(info) => usize::try_from(info.outcnt).ok(),
@@ -75,7 +69,7 @@ impl Xfrm {
 
     /// The last sequence number that an outbound SA has sent.
     pub(super) fn sequence_number(&mut self, association: &Association) -> io::Result<u64> {
-        let answers = self.request(XfrmMessage::GetSa(identify(association)), NLM_F_ACK)?;
+        let answers = self.0.request(XfrmMessage::GetSa(identify(association)), NLM_F_ACK)?;
         let sent = answers.iter().find_map(|answer| match answer {
             XfrmMessage::AddSa(state) => state.nlas.iter().find_map(|attribute| match attribute {
                 XfrmAttrs::ReplayStateEsn(replay) => Some(u64::from(replay.oseq_hi) << 32 | u64::from(replay.oseq)),
@@ -90,7 +84,7 @@ impl Xfrm {
     pub(super) fn add(&mut self, association: &Association, key: &Key, sent: u64) -> io::Result<()> {
         let Association { interface, from, to, spi, secret, mark, udp_port } = *association;
         if let Some(interface) = interface {
-            self.request(XfrmMessage::UpdatePolicy(policy_of(association, interface)), NLM_F_ACK)?;
+            self.0.request(XfrmMessage::UpdatePolicy(policy_of(association, interface)), NLM_F_ACK)?;
         }
         let mut name = [0; XFRM_ALG_AEAD_NAME_LEN];
         name[..ALGORITHM.len()].copy_from_slice(ALGORITHM);
@@ -128,11 +122,11 @@ impl Xfrm {
                 encap_oa: Address::default(),
             })
         }));
-        self.request(XfrmMessage::AddSa(state::ModifyMessage { user_sa_info, nlas }), NLM_F_ACK).map(drop)
+        self.0.request(XfrmMessage::AddSa(state::ModifyMessage { user_sa_info, nlas }), NLM_F_ACK).map(drop)
     }
 
     pub(super) fn remove(&mut self, association: &Association) -> io::Result<()> {
-        ignore_missing(self.request(XfrmMessage::DeleteSa(identify(association)), NLM_F_ACK), Errno::ESRCH)
+        ignore_missing(self.0.request(XfrmMessage::DeleteSa(identify(association)), NLM_F_ACK), Errno::ESRCH)
     }
 
     /// Takes the policy for a node away.
@@ -140,37 +134,7 @@ impl Xfrm {
         let user_policy_id = UserPolicyId { selector: selector(association), index: 0, direction: XFRM_POLICY_OUT };
         let nlas = vec![XfrmAttrs::IfId(interface.get())];
         let gone = XfrmMessage::DeletePolicy(policy::DelGetMessage { user_policy_id, nlas });
-        ignore_missing(self.request(gone, NLM_F_ACK), Errno::ENOENT)
-    }
-
-    /// Sends a request; all that the kernel answers.
-    fn request(&mut self, message: XfrmMessage, flags: u16) -> io::Result<Vec<XfrmMessage>> {
-        self.sequence = self.sequence.wrapping_add(1);
-        let mut header = NetlinkHeader::default();
-        (header.flags, header.sequence_number) = (NLM_F_REQUEST | flags, self.sequence);
-        let mut request = NetlinkMessage::new(header, NetlinkPayload::from(message));
-        request.finalize();
-        let mut bytes = vec![0; request.buffer_len()];
-        request.serialize(&mut bytes);
-        self.socket.send(&bytes, 0)?;
-        let mut answers = Vec::new();
-        loop {
-            let (datagram, _) = self.socket.recv_from_full()?;
-            let mut rest = &datagram[..];
-            while !rest.is_empty() {
-                let answer = NetlinkMessage::<XfrmMessage>::deserialize(rest).map_err(io::Error::other)?;
-                let length = usize::try_from(answer.header.length).unwrap_or(usize::MAX).next_multiple_of(4);
-                rest = rest.get(length..).unwrap_or_default();
-                match answer.payload {
-                    // Left over from an earlier request whose reply could not be parsed.
-                    _ if answer.header.sequence_number != self.sequence => {}
-                    NetlinkPayload::InnerMessage(message) => answers.push(message),
-                    NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
-                    NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(answers),
-                    _ => {}
-                }
-            }
-        }
+        ignore_missing(self.0.request(gone, NLM_F_ACK), Errno::ENOENT)
     }
 }
 
