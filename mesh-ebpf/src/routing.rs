@@ -25,6 +25,7 @@ pub(crate) fn check_egress(link: &Link, dst: &Addr) -> Result<(), DropReason> {
 
 /// Decides to route a packet from an address of a node. Unless a rule names that address, it leaves by `preferred` if that has a route
 /// to the peer; else as the host's own would. An egress flow follows its source address to another interface, as when a VPN's device is made anew.
+/// So does the reply to a neighbour on the link of that address: a macvlan's frames arrive at the card below it.
 #[inline(never)]
 pub(crate) fn to_peer(
     decision: &mut Decision,
@@ -37,7 +38,8 @@ pub(crate) fn to_peer(
     let preferred = if preferred == 0 { local & local_flag::INTERFACE } else { preferred };
     let has_rule = local & local_flag::OWN_ROUTES != 0;
     let mut route = if has_rule { maps::scoped_route(scope::source(source), peer) } else { maps::route(peer) };
-    let is_best = route.is_some_and(|it| it.ifindex == preferred || is_egress && it.source.addr() == *source);
+    let is_best = route
+        .is_some_and(|it| it.ifindex == preferred || (is_egress || it.gateway == 0) && it.source.addr() == *source);
     if !has_rule && !is_best && preferred != 0 {
         route = maps::scoped_route(preferred, peer).filter(|other| other.ifindex != 0).or(route);
     }

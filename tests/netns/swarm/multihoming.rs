@@ -52,6 +52,21 @@ fn check_asymmetric_route(nodes: &Nodes, public: Ipv4Addr) {
     until_both_answer(nodes, far, public);
 }
 
+/// The address is on a macvlan, and the card below it, where the frames arrive, has a route that covers the client too.
+#[track_caller]
+fn check_macvlan(nodes: &Nodes) {
+    let (outside, node) = (&nodes.bed.clients[0].ns, &nodes.nodes[0].host.ns);
+    let (near, far) = (Ipv4Addr::new(10, 63, 0, 5), Ipv4Addr::new(10, 63, 0, 1));
+    outside.ip(&[format!("addr add {near}/24 dev public0")]).unwrap();
+    node.ip(&[
+        "route add 10.63.0.0/16 via 198.51.100.99 dev public onlink".to_owned(),
+        "link add link public name upper up type macvlan mode bridge".to_owned(),
+        format!("addr add {far}/24 dev upper"),
+    ])
+    .unwrap();
+    until_both_answer(nodes, near, far);
+}
+
 #[track_caller]
 fn until_both_answer(nodes: &Nodes, from: Ipv4Addr, to: Ipv4Addr) {
     let (outside, from) = (&nodes.bed.clients[0].ns, from.to_string());
@@ -97,6 +112,7 @@ fn ports_answer_at_every_card_and_tasks_leave_by_it() {
     nodes.nodes[0].host.ns.ip(&[format!("addr add {routed}/32 dev lo")]).unwrap();
     nodes.until("the routed one answers too", |_| Ok(answers(routed.into()).is_ok())).unwrap();
 
+    check_macvlan(&nodes);
     check_asymmetric_route(&nodes, public);
     check_source_routing(&nodes, (client, public));
 
