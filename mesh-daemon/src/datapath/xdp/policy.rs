@@ -30,8 +30,10 @@ impl FromStr for XdpRule {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (interface, mode) = text.rsplit_once('=').map_or((None, text), |(name, mode)| (Some(name.trim()), mode));
+        // A pattern would match nothing, and the kernel has no longer names.
+        let is_name = |name: &str| (1..nix::libc::IFNAMSIZ).contains(&name.len()) && !name.contains(['*', '=', ' ']);
         match XdpMode::from_str(mode.trim(), true) {
-            Ok(mode) if interface != Some("") => Ok(Self { interface: interface.map(str::to_owned), mode }),
+            Ok(mode) if interface.is_none_or(is_name) => Ok(Self { interface: interface.map(str::to_owned), mode }),
             _ => Err("expected auto, on, off or INTERFACE=MODE, such as eth0=on".to_owned()),
         }
     }
