@@ -16,6 +16,9 @@ pub struct SlotHistory {
     pub restarted_at: Vec<Timestamp>,
     /// Where and when the latest tasks failed.
     pub failures: Vec<(NodeId, Timestamp)>,
+    /// When the first predecessor ended by itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub first_failure: Option<Timestamp>,
     /// Whether a node has prepared a predecessor, which wrote files.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_prepared: bool,
@@ -42,9 +45,9 @@ pub struct Rollout {
     pub version: Version,
     /// The slots that were outdated at its start.
     pub slots: u64,
-    /// The new tasks that ended within their monitoring period.
+    /// The slots whose first new task ended within its monitoring period.
     pub failures: u64,
-    /// The last of them.
+    /// The last of those tasks.
     pub last_failed: Option<TaskId>,
 }
 

@@ -4,7 +4,7 @@
 
 use jiff::Timestamp;
 
-use super::slot::{Slot, is_live};
+use super::slot::{Slot, has_ended_by_itself, is_live};
 use super::update::is_dirty;
 use super::{Action, Context, Plan, later};
 use crate::model::history::{Monitored, Rollout};
@@ -18,7 +18,7 @@ use crate::model::task::Task;
 pub(super) struct Progress {
     /// A failed task, if the failure ratio is exceeded.
     pub(super) failed: Option<TaskId>,
-    /// When the latest new task began to run.
+    /// When the latest new task began to run, or failed before that.
     pub(super) last_done: Option<Timestamp>,
 }
 
@@ -39,6 +39,10 @@ pub(super) fn plan(context: &Context<'_>, service: &Service, slots: &[&Slot], pl
     let mut last_done = None;
     let tasks = slots.iter().flat_map(|slot| &slot.tasks).filter(|task| task.spec_version == service.spec_version);
     for task in tasks {
+        if let Some(failed_at) = earlier_failure(service, task) {
+            last_done = last_done.max(Some(failed_at.min(context.now)));
+            continue;
+        }
         let seen_at = task.meta.updated_at.min(context.now);
         let since = match task.monitored {
             Some(Monitored::Failed) => continue,
@@ -61,11 +65,16 @@ pub(super) fn plan(context: &Context<'_>, service: &Service, slots: &[&Slot], pl
     Progress { failed: rollout.last_failed.filter(|_| share > config.max_failure_ratio), last_done }
 }
 
+/// When a predecessor of the task failed in the update in progress. As in SwarmKit, that was its slot's turn: restarts neither count as
+/// failures nor hold up other slots.
+pub(super) fn earlier_failure(service: &Service, task: &Task) -> Option<Timestamp> {
+    let begun = service.update_status.as_ref()?.started_at?;
+    task.history.first_failure.filter(|at| *at >= begun && task.spec_version == service.spec_version)
+}
+
 /// Whether the task has ended by itself since the update began. Outside jobs, a successful exit is a failure too.
 /// Earlier failures do not count, so that submitting the same spec resumes a paused update.
 fn has_failed(task: &Task, begun: Option<Timestamp>) -> bool {
     let is_since = Some(task.meta.created_at) >= begun || (is_live(task) && Some(task.meta.updated_at) > begun);
-    matches!(task.status.state, TaskState::Failed | TaskState::Rejected | TaskState::Complete)
-        && task.desired_state <= TaskState::Shutdown
-        && is_since
+    has_ended_by_itself(task) && task.desired_state <= TaskState::Shutdown && is_since
 }

@@ -12,7 +12,7 @@ use crate::model::task::{RestartCondition, Task};
 use crate::store::{Tables, is_current};
 
 use super::super::scheduler::Failures;
-use super::slot::guards_data;
+use super::slot::{guards_data, has_ended_by_itself};
 
 /// Restart times kept per slot; above any practical `max_attempts`.
 const MAX_HISTORY: usize = 1024;
@@ -24,7 +24,12 @@ pub(super) fn inherit(version: Version, task: &Task, now: Timestamp) -> SlotHist
     if task.spec_version != version {
         return SlotHistory::default();
     }
-    SlotHistory { failures: Failures::after(task, now), was_prepared: guards_data(task), ..task.history.clone() }
+    SlotHistory {
+        failures: Failures::after(task, now),
+        first_failure: task.history.first_failure.or(has_ended_by_itself(task).then_some(now)),
+        was_prepared: guards_data(task),
+        ..task.history.clone()
+    }
 }
 
 /// The history of a successor that is a restart of this task.

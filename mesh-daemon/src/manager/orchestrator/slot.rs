@@ -60,6 +60,11 @@ pub(super) fn is_finished(task: &Task) -> bool {
     task.status.state.is_terminal() || (!is_live(task) && task.status.state < TaskState::Assigned)
 }
 
+/// Whether the task has ended without being told to.
+pub(super) fn has_ended_by_itself(task: &Task) -> bool {
+    matches!(task.status.state, TaskState::Failed | TaskState::Rejected | TaskState::Complete)
+}
+
 /// Whether the task writes files, and its spec has been prepared on a node. It usually has no other replica.
 pub(super) fn guards_data(task: &Task) -> bool {
     let is_prepared = task.status.state >= TaskState::Ready && task.status.state != TaskState::Rejected;

@@ -1,5 +1,7 @@
 //! Rolling updates and rollbacks: replaces tasks slot by slot, and acts on the failures that `monitor` counts.
 
+use std::sync::Arc;
+
 use jiff::Timestamp;
 
 use crate::model::service::{FailureAction, Service, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
@@ -8,7 +10,7 @@ use crate::model::task::Task;
 use crate::store::{Tables, is_current};
 
 use super::super::action::Action;
-use super::monitor::Progress;
+use super::monitor::{Progress, earlier_failure};
 use super::slot::{Slot, guards_data, has_full_disk, is_finished, is_live};
 use super::{Context, Plan, later};
 
@@ -127,7 +129,10 @@ fn begin(
     let width =
         if config.parallelism == 0 { usize::MAX } else { usize::try_from(config.parallelism).unwrap_or(usize::MAX) };
     let unplaced = pending.iter().filter(|slot| is_unplaced(slot)).count();
-    let room = width.saturating_sub(pending.len() - unplaced);
+    // With `start-first` a failed slot is pending only to stop its old task, should a restart succeed.
+    let has_failed = |task: &Arc<Task>| task.starts_first && earlier_failure(service, task).is_some();
+    let busy = pending.iter().filter(|slot| !is_unplaced(slot) && !slot.live().any(has_failed));
+    let room = width.saturating_sub(busy.count());
     // An old task that waits would take the room which the update makes.
     dirty.sort_by_key(|slot| !is_unplaced(slot));
     for slot in dirty.iter().take(room) {
@@ -194,6 +199,7 @@ fn is_in_progress(view: &Tables, service: &Service, slot: &Slot) -> bool {
     }
     let (new, old): (Vec<_>, Vec<_>) = slot.tasks.iter().partition(|task| is_current(view, service, task));
     let old_there = old.iter().any(|task| !is_finished(task) && !super::is_lost(view, task));
-    let new_starts = new.iter().any(|task| is_live(task) && task.status.state != TaskState::Running);
+    let starts = |task: &Task| is_live(task) && task.status.state != TaskState::Running;
+    let new_starts = new.iter().any(|task| starts(task) && earlier_failure(service, task).is_none());
     old_there || new_starts
 }

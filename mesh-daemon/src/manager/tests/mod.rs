@@ -47,6 +47,8 @@ struct Fixture {
     controllers: Controllers,
     /// Images whose containers fail on start.
     fails: Arc<Mutex<BTreeSet<String>>>,
+    /// The only slot in which they fail, if any.
+    fails_in_slot: Option<u64>,
     /// Every state that a task was in, in order.
     log: Vec<(TaskId, TaskState)>,
     /// The number of task ids that all leaders have drawn.
@@ -75,6 +77,7 @@ impl Fixture {
             view,
             controllers: controllers(&drawn),
             fails: Arc::default(),
+            fails_in_slot: None,
             log: Vec::new(),
             drawn,
             is_forgetful: false,
@@ -174,6 +177,9 @@ impl Fixture {
         let view = self.store.view();
         let now = self.now() - self.behind;
         let fails = self.fails.lock().unwrap().clone();
+        let is_failing = |task: &Task| {
+            fails.contains(&task.spec.container.image) && self.fails_in_slot.is_none_or(|slot| slot == task.slot)
+        };
         let next = |task: &Task| -> Option<TaskState> {
             let node = view.nodes().get(task.node_id?)?;
             if node.status.state != NodeState::Ready || !task.status.state.is_on_node() {
@@ -189,7 +195,7 @@ impl Fixture {
                 TaskState::Preparing if task.spec.container.image == MISSING => Some(TaskState::Rejected),
                 TaskState::Preparing => Some(TaskState::Ready),
                 TaskState::Ready if task.desired_state >= TaskState::Running => Some(TaskState::Starting),
-                TaskState::Starting if fails.contains(&task.spec.container.image) => Some(TaskState::Failed),
+                TaskState::Starting if is_failing(task) => Some(TaskState::Failed),
                 TaskState::Starting => Some(TaskState::Running),
                 TaskState::Running if task.desired_state == TaskState::Complete => Some(TaskState::Complete),
                 _ => None,
