@@ -258,3 +258,32 @@ async fn a_new_daemon_leaves_a_volume_with_the_exclusive_service_that_wrote_last
         assert!(!enters(waiter) && enters(holder) && !enters(waiter), "{exits:?}");
     }
 }
+
+#[tokio::test]
+async fn replicas_of_an_exclusive_service_share_no_volume() {
+    use futures_util::FutureExt as _;
+
+    let (slots, id, data) = (super::slots::Slots::default(), TaskId::from_u128, Places(vec!["data".into()]));
+    let writer = |(number, slot): (u128, u64)| {
+        let mut assigned = task(number);
+        (assigned.task.service_id, assigned.task.slot) = (Some(crate::model::id::ServiceId::from_u128(1)), slot);
+        assigned.task.service_labels.insert("mesh.volumes".to_owned(), "wait".to_owned());
+        let mount = crate::model::container::Mount { source: "data".to_owned(), ..Default::default() };
+        assigned.task.spec.container.mounts.push(mount);
+        (id(number), assigned)
+    };
+    let enters = |number, name| slots.enter(id(number), name, &data, |_| {}).now_or_never().is_some();
+    let mut tasks = BTreeMap::from([(1, 2), (2, 1)].map(writer));
+    slots.follow(&tasks);
+    assert!(enters(1, "db.2.a") && !enters(2, "db.1.b"));
+    tasks.get_mut(&id(1)).unwrap().task.desired_state = TaskState::Shutdown;
+    tasks.extend([writer((3, 2))]);
+    slots.follow(&tasks);
+    slots.release(id(1));
+    assert!(!enters(2, "db.1.b") && enters(3, "db.2.c"), "a slot keeps the volume over a restart");
+    tasks.get_mut(&id(3)).unwrap().task.desired_state = TaskState::Remove;
+    slots.follow(&tasks);
+    assert!(!enters(2, "db.1.b"));
+    slots.release(id(3));
+    assert!(enters(2, "db.1.b"), "the other slot was scaled away");
+}

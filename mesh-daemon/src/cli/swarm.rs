@@ -493,6 +493,9 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
     super::columns::warn(
         "WARNING: standalone containers that are newer than the backup stop; their files stay until `docker rm`",
     );
+    super::columns::warn(
+        "WARNING: the swarm knows where data is only as of the backup: check `meshctl volume ls`, and constrain a newer service to the node that has its data before you deploy it again",
+    );
     line(format!("Swarm restored: current node ({node}) is now its only manager."))?;
     line("The join tokens and the keys of gossip and encrypted networks are new.".to_owned())?;
     let mut known: Vec<types::Node> = client.get("/nodes").context("list the nodes of the restored swarm")?;

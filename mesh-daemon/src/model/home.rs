@@ -65,6 +65,10 @@ pub struct Home {
     /// When the slot was last in use there; None while it is. Tells which of two services has the later data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_since: Option<Timestamp>,
+    /// The spec version and the time at which it came out of a backup. The data may have moved since the backup, so until the slot's
+    /// task proves to be running still, only another spec starts one there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<(Version, Timestamp)>,
 }
 
 /// The homes of a removed service, for a new one with its volumes.
@@ -94,7 +98,7 @@ impl Home {
         let earlier = before.iter().flat_map(|before| before.older.iter().copied().chain([before.node]));
         let mut older: Vec<_> = earlier.filter(|earlier| *earlier != node.id).collect();
         older.drain(..older.len().saturating_sub(MAX_OLDER));
-        Self { node: node.id, hostname: node.name().to_owned(), older, moved, idle_since: None }
+        Self { node: node.id, hostname: node.name().to_owned(), older, moved, idle_since: None, restored: None }
     }
 
     /// The same home, out of use from `now` at the latest.
@@ -191,10 +195,16 @@ impl Service {
     pub fn home(&self, slot: u64) -> Option<(&Home, Policy)> {
         Some((self.homes.get(&slot)?, self.spec.home_policy()?))
     }
+
+    /// Marks its homes as [restored](Home::restored).
+    pub fn doubt_homes(&mut self, now: Timestamp) {
+        let restored = Some((self.spec_version, now));
+        self.homes.values_mut().for_each(|home| home.restored = restored);
+    }
 }
 
 impl Task {
-    /// Whether its service has said that it keeps data. Two such services never write to one place on a node at the same time.
+    /// Whether its service has said that it keeps data. Two slots of such services never write to one place on a node at the same time.
     #[must_use]
     pub fn is_exclusive(&self) -> bool {
         self.service_labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "wait")

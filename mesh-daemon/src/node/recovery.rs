@@ -15,6 +15,7 @@ use crate::cluster::trust::{self, KeyStore};
 use crate::model::cluster::Cluster;
 use crate::model::id::NodeId;
 use crate::model::node::{Certificate, ManagerStatus, Node as Object, Reachability, Role};
+use crate::model::service::Service;
 use crate::store::{Local, Store, Tx};
 
 /// Maximum wait for the old Raft log to be closed.
@@ -85,7 +86,14 @@ impl Node {
         let (epoch, key_store) = (rand::random(), Arc::new(key_store));
         let node = only_manager(own, raft_id, advertise, key_store.to_record());
         let now = self.context.clock.now();
-        self.amend(&recovered, |tx| keep_only_self(tx, &node, now).and_then(|()| replace_credentials(tx, now))).await?;
+        let edit = |tx: &mut Tx| {
+            keep_only_self(tx, &node, now)?;
+            replace_credentials(tx, now)?;
+            let housed = tx.services().iter().filter(|service| service.spec.waits() && !service.homes.is_empty());
+            let housed: Vec<_> = housed.map(|service| service.id).collect();
+            housed.into_iter().try_for_each(|id| tx.modify::<Service>(id, |service| service.doubt_homes(now)))
+        };
+        self.amend(&recovered, edit).await?;
         let disk = self.open_log(&key_store).await?;
         blocking(move || Ok(recovered.begin(&disk, raft_id, RaftMember { node_id: own, addr: advertise }, epoch)?))
             .await?;

@@ -157,6 +157,44 @@ fn two_services_that_keep_data_never_write_to_one_directory() {
 }
 
 #[test]
+fn a_second_replica_that_keeps_data_waits_for_the_directory() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let out = nodes.bed.folder("out").unwrap();
+    create(&nodes, "--name db --label mesh.volumes=wait", &out, SLOW_TO_STOP);
+    assert_log(&nodes, &out, "start");
+    docker(&nodes, "service scale -d db=2");
+    nodes.until("it waits", |nodes| Ok(docker(nodes, "service ps --no-trunc db").contains("waits for task"))).unwrap();
+    docker(&nodes, "service scale -d db=1");
+    docker(&nodes, "service update -d -q --force db");
+    assert_log(&nodes, &out, "start end start");
+}
+
+#[test]
+fn a_slot_whose_data_has_moved_since_a_backup_waits_after_the_restore() {
+    let _turn = turn();
+    let nodes = swarm(3, 1);
+    let [out, folder] = ["out", "backup"].map(|name| nodes.bed.folder(name).unwrap());
+    let [first, second] = [1, 2].map(|at| format!("node.hostname=={}", nodes.nodes[at].host.name));
+    create(&nodes, &format!("--name db --label mesh.volumes=wait --constraint {first}"), &out, SLOW_TO_STOP);
+    nodes.until_running(0, "db", 1).unwrap();
+    let file = folder.join("file").display().to_string();
+    nodes.nodes[0].meshctl(&["swarm", "backup", &file]).unwrap();
+    let moves = format!("--constraint-rm {first} --constraint-add {second} --label-add mesh.volumes=move");
+    docker(&nodes, &format!("service update -d -q {moves} db"));
+    assert_log(&nodes, &out, "start end start");
+
+    docker(&nodes, "swarm leave --force");
+    let address = nodes.nodes[0].host.ip4.to_string();
+    nodes.nodes[0].meshctl(&["swarm", "restore", &file, "--advertise-addr", &address]).unwrap();
+    let waits = |nodes: &Nodes| Ok(docker(nodes, "service ps --no-trunc db").contains("waits after a restore"));
+    nodes.until("it waits", waits).unwrap();
+    assert_log(&nodes, &out, "start end start end");
+    docker(&nodes, "service update -d -q --force db");
+    assert_log(&nodes, &out, "start end start end start");
+}
+
+#[test]
 fn a_stopping_task_keeps_a_network_that_was_removed() {
     let _turn = turn();
     let nodes = swarm(2, 1);

@@ -4,7 +4,7 @@
 //! name, such as `db.1`, so the rule also holds between a removed service and a new one with its name. A stopping task
 //! also holds up all that write to its [`Places`], unless its own service goes on using them here: then they are shared
 //! on purpose. So does a running task whose service has left a place, where the managers cannot see that it is the same.
-//! Exclusive services share no place at all.
+//! The slots of exclusive services share no place at all.
 
 mod occupants;
 mod spellings;

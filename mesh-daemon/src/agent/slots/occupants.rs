@@ -36,10 +36,11 @@ pub(super) enum Phase {
 
 struct Intent {
     service: Option<ServiceId>,
+    slot: u64,
     /// The places as the spec spells them, which the managers compare.
     spelt: Places,
     course: Course,
-    /// Whether a wanted task has the same service and places.
+    /// Whether a wanted task has the same service and places, and if it is exclusive the same slot.
     is_carried_on: bool,
     is_exclusive: bool,
 }
@@ -83,11 +84,12 @@ impl Occupants {
         let all = || tasks.values().map(|assigned| &assigned.task);
         let use_of = |task: &Task| {
             let places = task.spec.container.places();
-            (task.service_id, places.has_template().then_some(task.slot), places)
+            (task.service_id, (places.has_template() || task.is_exclusive()).then_some(task.slot), places)
         };
         let uses: BTreeSet<_> = all().filter(|task| Course::of(task).is_to_run()).map(use_of).collect();
         let intent = |task: &Task| Intent {
             service: task.service_id,
+            slot: task.slot,
             spelt: task.spec.container.places(),
             course: Course::of(task),
             is_carried_on: uses.contains(&use_of(task)),
@@ -138,7 +140,7 @@ impl Occupants {
         found.map(|(other, _)| *other).or_else(|| self.holder(task, places))
     }
 
-    /// A task of another exclusive service that holds a place of this exclusive task.
+    /// An exclusive task of another slot that holds a place of this exclusive task.
     pub(super) fn holder(&self, task: TaskId, places: &Places) -> Option<TaskId> {
         self.holders(task, places).next().map(|(holder, ..)| holder)
     }
@@ -151,10 +153,12 @@ impl Occupants {
         self.holders(task, places).find(lasts).map(|(_, occupant, _)| occupant.slot.as_str())
     }
 
-    /// A service holds a place between two of its tasks too, if it has written there last.
+    /// A slot holds a place between two of its tasks too, if it has written there last.
     fn holders(&self, task: TaskId, places: &Places) -> impl Iterator<Item = (TaskId, &Occupant, &Intent)> {
         let own = self.intents.get(&task).filter(|own| own.is_exclusive);
-        let others = own.into_iter().flat_map(|own| self.exclusive().filter(|(.., its)| its.service != own.service));
+        let others = own
+            .into_iter()
+            .flat_map(|own| self.exclusive().filter(|(.., its)| (its.service, its.slot) != (own.service, own.slot)));
         others.filter(|(_, occupant, _)| occupant.places.overlap(places)).filter(|(_, occupant, intent)| {
             let is_later = |(_, later, _): (_, &Occupant, _)| {
                 later.phase > occupant.phase && later.places.overlap(&occupant.places)

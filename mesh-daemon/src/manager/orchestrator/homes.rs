@@ -1,16 +1,21 @@
 //! Records on which node each slot with a local volume runs.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use jiff::Timestamp;
 
 use super::slot::{Slot, SlotId};
-use super::{Action, Plan};
+use super::{Action, Plan, later};
 use crate::model::home::{Home, MAX_HOMES};
+use crate::model::node::NodeState;
 use crate::model::service::Service;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Tables, data_notice};
+
+/// Longer than nodes have to reconnect to a new leader.
+const CONFIRM_DELAY: Duration = Duration::from_mins(2);
 
 /// Records new homes, and those that come into use or out of it. Only a task that has served moves a home, so a slot returns to its data after a failed start on
 /// an empty volume.
@@ -34,8 +39,32 @@ pub(super) fn plan(view: &Tables, service: &Service, slots: &BTreeMap<SlotId, Sl
     });
     let used = service.homes.iter().filter(|(_, home)| home.idle_since.is_none());
     let vacated = used.filter(|(slot, _)| !slots.get(&SlotId::Slot(**slot)).is_some_and(Slot::is_live));
-    let homes: Vec<_> = changed.chain(vacated.map(|(slot, home)| (*slot, home.idle(now)))).collect();
+    let vacated = vacated.map(|(slot, home)| (*slot, home.idle(now)));
+    let homes: Vec<_> = confirmed(view, service, slots, now, plan).into_iter().chain(changed).chain(vacated).collect();
     if !homes.is_empty() {
         plan.actions.push(Action::Homes { service: service.id, homes });
     }
+}
+
+/// The [restored](Home::restored) homes on which the slot has been running for long enough that its node would have said otherwise.
+fn confirmed(
+    view: &Tables,
+    service: &Service,
+    slots: &BTreeMap<SlotId, Slot>,
+    now: Timestamp,
+    plan: &mut Plan,
+) -> Vec<(u64, Home)> {
+    let confirm = |(slot, home): (&u64, &Home)| {
+        let (_, restored_at) = home.restored?;
+        let node = view.nodes().get(home.node).filter(|node| node.status.state == NodeState::Ready)?;
+        let mut tasks = slots.get(&SlotId::Slot(*slot))?.live();
+        tasks.find(|task| task.node_id == Some(node.id) && task.status.state == TaskState::Running)?;
+        let due = later(restored_at.max(node.status.since.unwrap_or(restored_at)), CONFIRM_DELAY);
+        if due > now {
+            plan.wake_at(due);
+            return None;
+        }
+        Some((*slot, Home { restored: None, ..home.clone() }))
+    };
+    service.homes.iter().filter_map(confirm).collect()
 }

@@ -26,7 +26,9 @@ pub(super) fn plan<'a>(
     if filled.len() > wanted {
         // A slot that waits for its node must not lose to a later one, which runs on an empty volume.
         if !service.spec.waits() {
-            let (running, idle) = filled.into_iter().partition(|slot| slot.runs());
+            // One with data counts as running between two of its tasks too.
+            let has_data = |slot: &Slot| matches!(slot.slot_id, SlotId::Slot(number) if service.home(number).is_some());
+            let (running, idle) = filled.into_iter().partition(|slot| slot.runs() || has_data(slot));
             let preferences = &service.spec.task.placement.preferences;
             filled = [running, idle].into_iter().flat_map(|slots| spread(context.view, preferences, slots)).collect();
         }

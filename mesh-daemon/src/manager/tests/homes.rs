@@ -317,6 +317,36 @@ fn scaling_down_keeps_a_slot_that_waits_for_its_node() {
 }
 
 #[test]
+fn scaling_down_keeps_a_slot_with_data_while_it_restarts() {
+    let mut world = database(|_| ());
+    let first = world.running()[0].id;
+    world.change(replicas(2));
+    world.end(first, TaskState::Failed);
+    world.change(replicas(1));
+    world.pass_time(5.1);
+    assert_eq!((world.running().len(), place(&world)), (1, (3, String::new())));
+}
+
+#[test]
+fn after_a_restore_a_slot_returns_to_its_home_only_if_it_still_ran_there_or_the_user_says_so() {
+    for (lasts, waits) in [(1.0, true), (130.0, false)] {
+        let mut world = database(policy("wait"));
+        let now = world.now();
+        world.write(|tx| tx.modify::<Service>(SERVICE, |service| service.doubt_homes(now)));
+        world.pass_time(lasts);
+        world.end(world.running()[0].id, TaskState::Failed);
+        world.pass_time(200.0);
+        assert_eq!(world.running().is_empty(), waits);
+        if waits {
+            assert!(pending(&world).starts_with("waits after a restore"));
+            world.change(image("new"));
+            world.pass_time(10.0);
+        }
+        assert_eq!(place(&world), (3, String::new()));
+    }
+}
+
+#[test]
 fn a_restart_of_the_daemon_moves_no_slot() {
     let mut world = database(|_| ());
     world.on_node(3, |node| node.status.state = NodeState::Disconnected);
