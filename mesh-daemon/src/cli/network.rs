@@ -5,7 +5,7 @@ use clap::Subcommand;
 
 use super::batch::{self, Batch};
 use super::client::{self, Client, escape, filters};
-use super::columns::{Listing, Style, line};
+use super::columns::{Listing, Style, line, warn};
 use super::formatter::short;
 use super::key_value;
 use crate::api::types;
@@ -96,6 +96,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
                 ..types::NetworkCreateRequest::default()
             };
             let created: types::NetworkCreated = client.post("/networks/create", &request)?;
+            created.warning.lines().for_each(warn);
             line(created.id)
         }
         Command::Ls { style } => {

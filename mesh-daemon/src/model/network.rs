@@ -9,6 +9,13 @@ use super::cidr::Cidr;
 use super::id::NetworkId;
 use super::meta::{Annotations, Meta};
 
+/// Docker's driver option for the MTU of the underlay.
+pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
+/// Docker's driver option that requests and reports the VNI.
+pub const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
+/// Docker's driver option for encryption.
+pub const ENCRYPTED_OPTION: &str = "encrypted";
+
 /// The user's settings for a network.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -44,7 +51,13 @@ impl NetworkSpec {
     /// Whether traffic between nodes is encrypted. As in Docker, the option's value is ignored.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
-        self.options.contains_key("encrypted")
+        self.options.contains_key(ENCRYPTED_OPTION)
+    }
+
+    /// The value of [`MTU_OPTION`], if it is a number. As in Swarm, 0 is the default.
+    #[must_use]
+    pub fn underlay_mtu(&self) -> Option<u32> {
+        self.options.get(MTU_OPTION)?.trim().parse().ok()
     }
 }
 

@@ -39,8 +39,6 @@ const _: () = assert!(Vni::FIRST_ENCRYPTED.0 == esp::FIRST_VNI);
 const _: () = assert!(Vni::ENCRYPTED_INGRESS.0 == esp::encrypted_ingress(INGRESS_VNI));
 /// Managers keep the gateway's address from tasks.
 const _: () = assert!(matches!(Mac::ROUTER.bytes, crate::model::mac::ROUTER));
-/// Docker's driver option for a network's MTU.
-const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
 /// Suffix of the reason for omitting a port that the swarm itself uses.
 pub const REASON_RESERVED: &str = "is reserved by the swarm";
@@ -372,8 +370,7 @@ fn overlay(network: &network::Network, assignments: &Assignments, facts: &NodeFa
 }
 
 fn mtu(network: &network::Network, assignments: &Assignments, facts: &NodeFacts) -> u32 {
-    // As in Swarm, the option names the MTU of the underlay, and 0 is the default.
-    let set = network.spec.options.get(MTU_OPTION).and_then(|text| text.trim().parse().ok()).filter(|mtu| *mtu != 0);
+    let set = network.spec.underlay_mtu().filter(|mtu| *mtu != 0);
     let (underlay, is_v4) = (set.unwrap_or(facts.host.mtu), facts.vtep.is_ipv4());
     let overhead = if is_v4 { OVERHEAD[0] } else { OVERHEAD[1] };
     let for_esp = underlay.saturating_sub(assignments.esp_udp_port().map_or(0, |_| esp::UDP_LEN));

@@ -286,7 +286,7 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
     for (option, sizes) in [("1400", [1350, 1296]), ("0", [1450, 1396])] {
         let mut assignments = assignments.clone();
         for network in assignments.networks.values_mut() {
-            network.spec.options.insert(MTU_OPTION.to_owned(), option.to_owned());
+            network.spec.options.insert(network::MTU_OPTION.to_owned(), option.to_owned());
         }
         let veth_specs = veth_specs(&assigned, &assignments, &facts("192.0.2.1", 1)).unwrap();
         assert_eq!(veth_specs.iter().map(|veth_spec| veth_spec.mtu).collect::<Vec<_>>(), sizes);

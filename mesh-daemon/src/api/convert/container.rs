@@ -58,8 +58,8 @@ fn dns(dns: &types::DnsConfig) -> DnsConfig {
 }
 
 pub(super) fn mount(mount: &types::Mount) -> Result<Mount, Error> {
-    let kind = match mount.kind.as_str() {
-        "volume" | "" => MountKind::Volume,
+    let kind = match mount.effective_kind() {
+        "volume" => MountKind::Volume,
         "bind" => MountKind::Bind,
         "tmpfs" => MountKind::Tmpfs,
         "npipe" => MountKind::Npipe,

@@ -8,10 +8,7 @@ use crate::api::error::Error;
 use crate::api::types;
 use crate::model::cidr::Cidr;
 use crate::model::meta::Annotations;
-use crate::model::network::{IpamConfig, Network, NetworkSpec};
-
-/// The driver option in which Docker reports a network's VNI.
-const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
+use crate::model::network::{IpamConfig, Network, NetworkSpec, VNI_OPTION};
 
 /// Converts a create request to a network spec.
 pub(in crate::api) fn network_spec(request: &types::NetworkCreateRequest) -> Result<NetworkSpec, Error> {

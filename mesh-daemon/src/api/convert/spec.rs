@@ -171,7 +171,7 @@ fn resources(resources: &types::ResourceRequirements) -> Result<ResourceRequirem
     let reservations = resources.reservations.clone().unwrap_or_default();
     let number = |name: &str| resources.rest.get(name).and_then(serde_json::Value::as_i64);
     Ok(ResourceRequirements {
-        limits: Limits { nano_cpus: limits.nano_cpus, memory_bytes: limits.memory_bytes, pids: limits.pids },
+        limits: Limits { nano_cpus: limits.nano_cpus, memory_bytes: limits.memory_bytes, pids: limits.pids.max(0) },
         reservations: Resources {
             nano_cpus: reservations.nano_cpus,
             memory_bytes: reservations.memory_bytes,

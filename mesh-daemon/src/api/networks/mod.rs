@@ -163,7 +163,7 @@ fn verbose(tables: &Tables, here: &LocalNetworks, network: &Network) -> types::N
     converted
 }
 
-/// Validates and converts a create request. Returns the spec and a warning, which may be empty.
+/// Validates and converts a create request.
 fn checked_spec(api: &Shared, mut request: types::NetworkCreateRequest) -> Result<NetworkSpec, Error> {
     if request.name.is_empty() {
         return Err(Error::bad("network name cannot be empty"));
@@ -220,7 +220,8 @@ pub(super) async fn create(State(api): Api, sent: Request) -> Result<Response, E
         api.update(|tx| Ok(tx.remove::<Network>(id)?)).await?;
         return Err(Error::Refused { status: StatusCode::FORBIDDEN, message });
     }
-    let created = types::NetworkCreated { id: id.to_string(), ..types::NetworkCreated::default() };
+    let warning = super::services::ignored::of_network(&spec).join("\n");
+    let created = types::NetworkCreated { id: id.to_string(), warning, ..types::NetworkCreated::default() };
     Ok((StatusCode::CREATED, Json(created)).into_response())
 }
 

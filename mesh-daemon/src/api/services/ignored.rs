@@ -10,6 +10,7 @@ use crate::api::types::{ContainerSpec, Mount, Rest, ServiceSpec, TaskSpec};
 use crate::model::container::HOST_GATEWAY;
 use crate::model::firewall::EGRESS_LABELS;
 use crate::model::home::VOLUMES_LABEL;
+use crate::model::network::{ENCRYPTED_OPTION, MTU_OPTION, NetworkSpec, VNI_OPTION};
 use crate::model::service::{
     AFFINITY_LABEL, BALANCING_LABEL, NEW_FLOWS_LABEL, PORT_LABEL, REBALANCE_LABEL, RETURN_LABEL,
 };
@@ -42,6 +43,22 @@ pub(super) fn warnings(spec: &ServiceSpec, is_embedded: bool) -> Vec<String> {
     found.into_iter().take(MAX_WARNINGS).map(|text| format!("WARNING: service {}: {text}", spec.name)).collect()
 }
 
+/// The settings of a network that have no effect.
+pub(in crate::api) fn of_network(spec: &NetworkSpec) -> Vec<String> {
+    let is_followed = |name: &str| match name {
+        MTU_OPTION => spec.underlay_mtu().is_some(),
+        name => [ENCRYPTED_OPTION, VNI_OPTION].contains(&name),
+    };
+    let options = spec.options.iter().filter(|(name, _)| !is_followed(name));
+    let options = options.map(|(name, value)| format!("the option {}", quoted(&format!("{name}={value}"))));
+    let driver = Some(&spec.ipam_driver).filter(|name| !name.is_empty());
+    let found = options
+        .chain(driver.map(|name| format!("the IPAM driver {}", quoted(name))))
+        .chain(spec.ipam_options.keys().map(|name| format!("the IPAM option {}", quoted(name))));
+    let name = &spec.annotations.name;
+    found.take(MAX_WARNINGS).map(|what| format!("WARNING: network {name}: {what} has no effect")).collect()
+}
+
 fn is_unknown_label(name: &str) -> bool {
     let known = [VOLUMES_LABEL, REBALANCE_LABEL, BALANCING_LABEL, AFFINITY_LABEL, NEW_FLOWS_LABEL, RETURN_LABEL];
     let is_known = known.contains(&name) || EGRESS_LABELS.contains(&name) || name.starts_with(PORT_LABEL);
@@ -50,6 +67,12 @@ fn is_unknown_label(name: &str) -> bool {
 
 fn of_task(task: &TaskSpec) -> Vec<String> {
     let mut found = unknown("TaskTemplate.", &task.rest, &[]);
+    let spreads = task.placement.iter().flat_map(|it| &it.preferences).filter_map(|it| it.spread.as_ref());
+    for descriptor in spreads.map(|spread| &spread.descriptor) {
+        if !["node.labels.", "engine.labels."].iter().any(|prefix| descriptor.to_lowercase().starts_with(prefix)) {
+            found.push(format!("spread over {} has no effect: name a node or engine label", quoted(descriptor)));
+        }
+    }
     if let Some(resources) = &task.resources {
         found.extend(unknown("Resources.", &resources.rest, &["SwapBytes", "MemorySwappiness"]));
         let has_limit = resources.limits.as_ref().is_some_and(|limits| limits.memory_bytes > 0);
@@ -83,7 +106,7 @@ fn of_container(container: &ContainerSpec) -> Vec<String> {
 }
 
 fn of_mount(mount: &Mount) -> Vec<String> {
-    let kind = if mount.kind.is_empty() { "volume" } else { &mount.kind };
+    let kind = mount.effective_kind();
     let options = [
         ("bind", "BindOptions", mount.bind_options.is_some()),
         ("volume", "VolumeOptions", mount.volume_options.is_some()),
@@ -115,6 +138,9 @@ fn what_has_no_effect_is_named() {
         (json!({"ContainerSpec": {"Hosts": ["db 192.0.2.9"]}}), "\"db 192.0.2.9\" in Hosts"),
         (json!({"ContainerSpec": {"Mounts": [{"Target": "/a", "BindOptions": {}}]}}), "BindOptions"),
         (json!({"ContainerSpec": {"Mounts": [{"Target": "/a"}], "Configs": [{"File": {"Name": "a"}}]}}), "is hidden"),
+        (json!({"ContainerSpec": {"Mounts": [{"Source": "/a", "Target": "/a", "BindOptions": {}}]}}), ""),
+        (json!({"Placement": {"Preferences": [{"Spread": {"SpreadDescriptor": "Node.Labels.zone"}}]}}), ""),
+        (json!({"Placement": {"Preferences": [{"Spread": {"SpreadDescriptor": "node.id"}}]}}), "over \"node.id\""),
         (json!({"Resources": {"SwapBytes": 0}}), "without a memory limit"),
         (json!({"LogDriver": {"Options": {"max-size": "1m", "tag": "a"}}}), "log option \"tag\""),
     ] {
@@ -126,4 +152,19 @@ fn what_has_no_effect_is_named() {
     assert!(said.len() == 1 && said[0].contains("label \"mesh.volume\" has no effect"), "{said:?}");
     let job = serde_json::from_value(json!({"Mode": {"GlobalJob": {}}, "UpdateConfig": {}})).unwrap();
     assert!(warnings(&job, true).concat().ends_with("no effect on a job"));
+}
+
+#[test]
+fn network_settings_without_effect_are_named() {
+    use serde_json::json;
+    for (spec, expected) in [
+        (json!({"options": {ENCRYPTED_OPTION: "", MTU_OPTION: "0", VNI_OPTION: "5000"}}), ""),
+        (json!({"options": {MTU_OPTION: "abc"}}), "mtu=abc"),
+        (json!({"options": {"com.docker.network.mtu": "1400"}}), "network.mtu=1400"),
+        (json!({"ipam_driver": "dhcp"}), "IPAM driver \"dhcp\""),
+        (json!({"ipam_options": {"a": "b"}}), "IPAM option \"a\""),
+    ] {
+        let all = of_network(&serde_json::from_value(spec).unwrap());
+        assert!(all.len() == usize::from(!expected.is_empty()) && all.concat().contains(expected), "{all:?}");
+    }
 }

@@ -4,7 +4,7 @@ mod auth;
 mod conflicts;
 mod data;
 mod defaults;
-mod ignored;
+pub(super) mod ignored;
 pub(super) mod image;
 pub(super) mod name_generator;
 pub(super) mod previous;
@@ -132,7 +132,10 @@ fn warnings(api: &Shared, name: &str) -> Vec<String> {
         && !ports.is_empty()
         && ports.iter().all(|port| port.publish_mode == PublishMode::Host);
     let closed = "WARNING: ports in host mode will not answer: all networks of the service are internal";
+    // The docker CLI does not print the warning of `network create`.
+    let attached = networks.iter().filter_map(|network| view.networks().get(network.network_id));
     idle.chain(misplaced)
+        .chain(attached.flat_map(|network| ignored::of_network(&network.spec)))
         .chain(is_closed.then(|| closed.to_owned()))
         .chain(problems::shadowed([&service].into_iter(), &view))
         .chain(rejection::warning(&service, &view))

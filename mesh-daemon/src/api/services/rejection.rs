@@ -125,6 +125,8 @@ mod tests {
             (json!({"mounts": [{"source": "a b", "target": "/a"}]}), "not a valid volume name"),
             (json!({"mounts": [{"target": "/a", "volume": {"driver": "rexray"}}]}), "volume driver"),
             (json!({"mounts": [{"target": "/a", "volume": {"labels": {"a": "{{.B}}"}}}]}), "template: \".B\""),
+            (json!({"mounts": [{"target": "/a", "volume": {"driver_options": {"size": "1g"}}}]}), "unknown option"),
+            (json!({"mounts": [{"target": "/a", "volume": {"driver_options": {"type": "nfs"}}}]}), "device option"),
             (json!({"env": ["F={{ .Name }}"]}), "template: \".Name\""),
         ] {
             let why = try_task(&spec(container), Some(&NodeDescription::default()), |_| None).err().unwrap_or_default();

@@ -173,7 +173,7 @@ fn task(task: &TaskSpec) -> Result<(), Error> {
 
 fn resources(requirements: &ResourceRequirements) -> Result<(), Error> {
     for resources in [&requirements.limits, &requirements.reservations].into_iter().flatten() {
-        let Resources { nano_cpus, memory_bytes, pids, .. } = resources;
+        let Resources { nano_cpus, memory_bytes, .. } = resources;
         if *memory_bytes != 0 && *memory_bytes < MIN_MEMORY {
             return Err(Error::invalid(format!("invalid memory value {memory_bytes}: Must be at least 4MiB")));
         }
@@ -181,9 +181,6 @@ fn resources(requirements: &ResourceRequirements) -> Result<(), Error> {
             #[expect(clippy::cast_precision_loss, reason = "below a million, for people")]
             let cpus = *nano_cpus as f64 / 1e9;
             return Err(Error::invalid(format!("invalid cpu value {cpus}: Must be at least 0.001")));
-        }
-        if *pids < 0 {
-            return Err(Error::invalid(format!("invalid pids value {pids}: it cannot be negative")));
         }
     }
     Ok(())

@@ -215,6 +215,18 @@ wire! {
     }
 }
 
+impl Mount {
+    /// Its type. Swarm takes a mount without one for a bind mount; existing services have volumes without one.
+    #[must_use]
+    pub fn effective_kind(&self) -> &str {
+        match self.kind.as_str() {
+            "" if self.source.starts_with('/') => "bind",
+            "" => "volume",
+            kind => kind,
+        }
+    }
+}
+
 impl ServiceSpec {
     /// Fills in the defaults that a manager stores.
     pub fn with_defaults(mut self) -> Self {

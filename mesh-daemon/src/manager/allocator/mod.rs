@@ -19,7 +19,7 @@ use self::subnet::Subnets;
 use crate::model::cidr::Cidr;
 use crate::model::cluster::Cluster;
 use crate::model::id::{NetworkId, ServiceId, TaskId};
-use crate::model::network::{IpamConfig, Network, Subnet, Vni};
+use crate::model::network::{IpamConfig, Network, Subnet, VNI_OPTION, Vni};
 use crate::model::service::{Endpoint, EndpointMode, Service, ServiceMode, Vip};
 use crate::model::standalone::Bridge;
 use crate::model::state::TaskState;
@@ -29,8 +29,6 @@ pub use self::port::{DYNAMIC, PortError};
 
 /// The driver of cluster-wide networks; other drivers are node-local.
 const OVERLAY: &str = "overlay";
-/// Docker's driver option that requests and reports the VNI.
-const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
 /// Why an allocation failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

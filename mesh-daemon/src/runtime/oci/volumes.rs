@@ -1,6 +1,6 @@
 //! The volumes of a node, and what a container mounts. [`super::mounting`] mounts them when it starts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -143,8 +143,7 @@ impl Volumes {
         if options.is_empty() {
             options = state_dir::read::<VolumeSpec>(&volume.join(SPEC))?.unwrap_or_default().options;
         } else {
-            let wrong = |why| RuntimeError::spec("Mounts.VolumeOptions.DriverConfig.Options", why);
-            local_driver::check_options(&options).map_err(wrong)?;
+            check_driver_options(&options)?;
         }
         Ok(VolumeMount { volume, options, target: mount.target.clone(), subpath: own.subpath, no_copy: own.no_copy })
     }
@@ -275,11 +274,18 @@ pub(super) fn check_mount(mount: &Mount) -> Result<(), RuntimeError> {
         mount.volume.iter().try_for_each(|options| check_driver(&options.driver))?;
         named(&name_of("", mount))?;
         mount.volume.iter().try_for_each(|options| check_subpath(&options.subpath))?;
+        let own = mount.volume.iter().map(|options| &options.driver_options);
+        own.filter(|options| !options.is_empty()).try_for_each(check_driver_options)?;
     }
     if mount.kind == MountKind::Bind {
         bind(mount)?;
     }
     target(&mount.target)
+}
+
+fn check_driver_options(options: &BTreeMap<String, String>) -> Result<(), RuntimeError> {
+    let wrong = |why| RuntimeError::spec("Mounts.VolumeOptions.DriverConfig.Options", why);
+    local_driver::check_options(options).map_err(wrong)
 }
 
 fn check_driver(driver: &str) -> Result<(), RuntimeError> {
