@@ -15,8 +15,10 @@ use super::error::Error;
 use super::find_object::find;
 use super::query::Params;
 use super::{Shared, body, engine, problems, remote_containers, types, volumes};
+use crate::model::home::VOLUMES_LABEL;
 use crate::model::id::NodeId;
 use crate::model::node::{Node, NodeState};
+use crate::store::FoundVolume;
 
 type Api = State<Arc<Shared>>;
 
@@ -25,6 +27,8 @@ const OWN_PATH: &str = "/mesh/node/volumes";
 /// The time for one node, which measures for up to five seconds, and for all nodes. A node that is late gets an error.
 const NODE_TIMEOUT: Duration = Duration::from_secs(15);
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the creation of a service waits for nodes to look for its volumes.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 /// Nodes that are asked at a time.
 const MAX_IN_FLIGHT: usize = 64;
 /// Size limit of a node's response: about 30,000 volumes.
@@ -41,13 +45,13 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<typ
     let mut all = match params.get("node") {
         Some("self") => {
             let node_id = api.cluster.local().node_id.map(|id| id.to_string()).unwrap_or_default();
-            let (node, volumes) = (super::system::hostname(), own_volumes(&api).await?);
+            let (node, volumes) = (super::system::hostname(), own_volumes(&api, "").await?);
             vec![types::NodeVolumes { node_id, node, volumes, ..types::NodeVolumes::default() }]
         }
-        Some(name) => of_nodes(&api, vec![find::<Node>(&*api.view().await?, name)?]).await,
+        Some(name) => of_nodes(&api, vec![find::<Node>(&*api.view().await?, name)?], "", LIST_TIMEOUT).await,
         None => {
             let nodes = api.view().await?.nodes().iter().map(Arc::clone).collect();
-            of_nodes(&api, nodes).await
+            of_nodes(&api, nodes, "", LIST_TIMEOUT).await
         }
     };
     for node in &mut all {
@@ -57,10 +61,36 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<typ
     Ok(Json(all))
 }
 
-async fn of_nodes(api: &Shared, nodes: Vec<Arc<Node>>) -> Vec<types::NodeVolumes> {
-    let end = Instant::now() + LIST_TIMEOUT;
+/// Asks the ready nodes for the volumes of a new service with `mesh.volumes=wait`. A node that does not answer has none.
+pub(super) async fn search(api: &Shared, spec: &types::ServiceSpec) -> Vec<FoundVolume> {
+    let waits = spec.labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "wait");
+    let mounts = spec.task_template.container_spec.iter().flat_map(|container| &container.mounts);
+    let named = mounts.filter(|mount| waits && mount.effective_kind() == "volume" && !mount.source.is_empty());
+    let before_template =
+        |name: &str| name.chars().take_while(|it| it.is_ascii_alphanumeric() || "_.-".contains(*it)).collect();
+    let prefixes: Vec<String> = named.map(|mount| before_template(&mount.source)).collect();
+    let Some(view) = api.store().ok().filter(|_| !prefixes.is_empty()).map(|store| store.view()) else {
+        return Vec::new();
+    };
+    let ready = view.nodes().iter().filter(|node| node.status.state == NodeState::Ready).map(Arc::clone).collect();
+    let mut found = Vec::new();
+    for answer in of_nodes(api, ready, &prefixes.join(","), SEARCH_TIMEOUT).await {
+        let Ok(node) = answer.node_id.parse() else { continue };
+        // Options that nothing has used yet may name a share, which every node can mount.
+        for volume in answer.volumes.into_iter().filter(|it| it.options.is_empty() || it.last_user.is_some()) {
+            let user = volume.last_user.unwrap_or_default();
+            if !user.running {
+                found.push(FoundVolume { node, name: volume.name, last_use: user.until.parse().ok(), user: user.name });
+            }
+        }
+    }
+    found
+}
+
+async fn of_nodes(api: &Shared, nodes: Vec<Arc<Node>>, prefixes: &str, limit: Duration) -> Vec<types::NodeVolumes> {
+    let end = Instant::now() + limit;
     let asked = stream::iter(nodes).map(|node| async move {
-        let answered = timeout_at(end.min(Instant::now() + NODE_TIMEOUT), of_node(api, &node)).await;
+        let answered = timeout_at(end.min(Instant::now() + NODE_TIMEOUT), of_node(api, &node, prefixes)).await;
         let (volumes, error) = match answered {
             Ok(Ok(volumes)) => (volumes, String::new()),
             Ok(Err(error)) => (Vec::new(), error.to_string()),
@@ -72,23 +102,34 @@ async fn of_nodes(api: &Shared, nodes: Vec<Arc<Node>>) -> Vec<types::NodeVolumes
     asked.buffer_unordered(MAX_IN_FLIGHT).collect().await
 }
 
-async fn of_node(api: &Shared, node: &Node) -> Result<Vec<types::Volume>, Error> {
-    let Some(other) = other_node(api, node)? else { return own_volumes(api).await };
-    let answer = relay(api, other, OWN_PATH, Request::new(Body::empty())).await?;
+async fn of_node(api: &Shared, node: &Node, prefixes: &str) -> Result<Vec<types::Volume>, Error> {
+    let Some(other) = other_node(api, node)? else { return own_volumes(api, prefixes).await };
+    let answer = relay(api, other, &format!("{OWN_PATH}?prefixes={prefixes}"), Request::new(Body::empty())).await?;
     let status = answer.status();
     let bytes = body::read_up_to(answer.into_body(), MAX_RESPONSE_BYTES).await?;
     if status.is_success() { body::parse(&bytes) } else { Err(refusal(status, &bytes)) }
 }
 
 /// The volumes of this node.
-pub(super) async fn own(State(api): Api) -> Result<Json<Vec<types::Volume>>, Error> {
-    own_volumes(&api).await.map(Json)
+pub(super) async fn own(State(api): Api, params: Params) -> Result<Json<Vec<types::Volume>>, Error> {
+    own_volumes(&api, params.get("prefixes").unwrap_or_default()).await.map(Json)
 }
 
-async fn own_volumes(api: &Shared) -> Result<Vec<types::Volume>, Error> {
-    if api.cluster.engine().is_none() {
-        return volumes::with_usage(api).await;
-    }
+/// The volumes whose names begin with one of the comma-separated `prefixes`. The embedded runtime measures nothing if it has none.
+async fn own_volumes(api: &Shared, prefixes: &str) -> Result<Vec<types::Volume>, Error> {
+    let is_wanted = |name: &str| prefixes.split(',').any(|prefix| name.starts_with(prefix));
+    let mut all = match api.cluster.engine() {
+        Some(_) => engine_volumes(api).await?,
+        None if volumes::all(api).await?.iter().any(|volume| is_wanted(&volume.name)) => {
+            volumes::with_usage(api).await?
+        }
+        None => Vec::new(),
+    };
+    all.retain(|volume| is_wanted(&volume.name));
+    Ok(all)
+}
+
+async fn engine_volumes(api: &Shared) -> Result<Vec<types::Volume>, Error> {
     let usage = engine::read::<types::DiskUsage>(api, "/system/df?type=volume");
     let containers = engine::read::<Vec<types::ContainerSummary>>(api, "/containers/json?all=1");
     let (Some(mut usage), Some(containers)) = tokio::join!(usage, containers) else {

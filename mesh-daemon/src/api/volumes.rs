@@ -28,7 +28,7 @@ fn to_api(volume: &Volume) -> types::Volume {
     }
 }
 
-async fn all(api: &Shared) -> Result<Vec<Volume>, Error> {
+pub(super) async fn all(api: &Shared) -> Result<Vec<Volume>, Error> {
     api.runtime().volumes().await.map_err(|error| runtime_error(&error))
 }
 

@@ -494,7 +494,7 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
         "WARNING: standalone containers that are newer than the backup stop; their files stay until `docker rm`",
     );
     super::columns::warn(
-        "WARNING: the swarm knows where data is only as of the backup: check `meshctl volume ls`, and constrain a newer service to the node that has its data before you deploy it again",
+        "WARNING: the swarm knows where data is only as of the backup: wait until all nodes are ready, and check `meshctl volume ls`, before you deploy newer services again",
     );
     line(format!("Swarm restored: current node ({node}) is now its only manager."))?;
     line("The join tokens and the keys of gossip and encrypted networks are new.".to_owned())?;

@@ -9,6 +9,7 @@ use jiff::Timestamp;
 
 use super::{Tables, node_matches};
 use crate::model::home::{Claim, FormerHomes, Home, MAX_HOMES};
+use crate::model::id::NodeId;
 use crate::model::meta::Version;
 use crate::model::node::Node;
 use crate::model::service::{Service, ServiceMode, ServiceSpec};
@@ -75,6 +76,47 @@ impl Writer<'_> {
             Tenure::Dropped(_) => may_have(view, spec, home),
             // A path says less than a name: the members of a cluster come and go with the same one.
             Tenure::Removed(former) => former.wrote || may_have(view, spec, home),
+        }
+    }
+}
+
+/// A volume that a node has reported, and that no running container uses.
+pub struct FoundVolume {
+    /// The node.
+    pub node: NodeId,
+    /// Its name.
+    pub name: String,
+    /// The name of the task or container that used it last; empty if unknown.
+    pub user: String,
+    /// When that ended.
+    pub last_use: Option<Timestamp>,
+}
+
+/// Gives the slots of a new service that have no home the node where their volume was last used. This is for volumes of which the
+/// managers know nothing: a container or a copy has filled them, or a service that a restore has forgotten.
+pub fn add_found_homes(view: &Tables, service: &mut Service, found: &[FoundVolume], now: Timestamp) {
+    let Service { spec, homes, .. } = service;
+    let ServiceMode::Replicated { replicas } = spec.mode else { return };
+    let name = &spec.annotations.name;
+    let mut volumes = names(name, spec.data_sources(), std::iter::empty());
+    volumes.retain(|volume| !found.is_empty() && !writers(view).any(|writer| writer.volumes.contains(volume)));
+    let slot_of =
+        |it: &FoundVolume| it.user.strip_prefix(name)?.strip_prefix('.')?.split('.').next()?.parse::<u64>().ok();
+    let mut taken = BTreeSet::new();
+    for slot in 1..=replicas.clamp(1, MAX_HOMES) {
+        let own: Vec<_> = volumes.iter().map(|volume| for_slot(volume, slot)).collect();
+        let is_free = |it: &FoundVolume| {
+            !taken.contains(&(it.node, own.clone())) && slot_of(it).is_none_or(|its| its == slot || its > replicas)
+        };
+        let eligible =
+            |node| view.nodes().get(node).filter(|node| node_matches(node, &spec.task.placement.constraints));
+        let copies = found.iter().filter(|it| own.contains(&it.name) && is_free(it));
+        let best = copies
+            .filter_map(|it| Some((it, eligible(it.node)?)))
+            .max_by_key(|(it, _)| (slot_of(it) == Some(slot), it.last_use));
+        if let Some((_, node)) = best {
+            taken.insert((node.id, own));
+            homes.entry(slot).or_insert_with(|| Home::after(None, node, None).idle(now));
         }
     }
 }

@@ -195,6 +195,27 @@ fn a_slot_whose_data_has_moved_since_a_backup_waits_after_the_restore() {
 }
 
 #[test]
+fn a_new_service_that_keeps_data_finds_the_volume_that_a_container_has_filled_last() {
+    let _turn = turn();
+    let nodes = swarm(3, 1);
+    let out = nodes.bed.folder("out").unwrap();
+    // The scheduler would choose the busiest node last.
+    let busy = format!("node.hostname=={}", nodes.nodes[1].host.name);
+    docker(&nodes, &format!("service create -d -q --name other --constraint {busy} {IMAGE}"));
+    for (at, text) in [(2, "old"), (1, "new")] {
+        let script = format!("echo {text} >/data/file");
+        nodes.docker(at, &["run", "--rm", "-v", "data:/data", "--entrypoint", "sh", IMAGE, "-c", &script]).unwrap();
+    }
+    let options = "--name db --label mesh.volumes=wait --mount src=data,dst=/data";
+    create(&nodes, options, &out, "cat /data/file >>/out/log; exec sleep 999");
+    assert_log(&nodes, &out, "new");
+
+    nodes.docker(1, &["run", "-d", "--name", "tool", "-v", "data:/data", IMAGE]).unwrap();
+    let says = |nodes: &Nodes| Ok(nodes.nodes[0].command(&["service", "update", "-d", "db"]).run()?.stderr);
+    nodes.until("it warns", |nodes| says(nodes).map(|said| said.contains("container tool on node"))).unwrap();
+}
+
+#[test]
 fn a_stopping_task_keeps_a_network_that_was_removed() {
     let _turn = turn();
     let nodes = swarm(2, 1);

@@ -7,6 +7,8 @@ use crate::model::container::{Mount, MountKind};
 use crate::model::home::{Home, VOLUMES_LABEL};
 use crate::model::node::Node;
 use crate::model::service::{Service, ServiceMode, ServiceSpec, UpdateOrder};
+use crate::model::state::TaskState;
+use crate::model::task::Task;
 use crate::store::{Key, Tables, data_elsewhere, node_matches};
 
 /// The warnings for a service that has just been stored.
@@ -17,6 +19,7 @@ pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item =
         misplaced_label(spec),
         waits_in_vain(spec),
         shares_data(view, service),
+        shares_with_container(view, service),
         leaves_data(view, service),
         misses_data(view, service),
     ]
@@ -40,6 +43,19 @@ fn shares_data(view: &Tables, service: &Service) -> Option<String> {
             Some(format!("WARNING: service {name} writes to {source} too: on one node the two corrupt a database{or}"))
         })
     })
+}
+
+/// Warns if a running standalone container writes to the data of a service that has asked to stay with it.
+fn shares_with_container(view: &Tables, service: &Service) -> Option<String> {
+    let places = Some(service.spec.task.container.places()).filter(|_| service.spec.waits())?;
+    let is_running = |task: &&Arc<Task>| task.service_id.is_none() && task.status.state == TaskState::Running;
+    let container =
+        view.tasks().iter().filter(is_running).find(|task| task.spec.container.places().overlap(&places))?;
+    let (name, node) = (&service.spec.annotations.name, view.nodes().get(container.node_id?)?.name());
+    Some(format!(
+        "WARNING: container {} on node {node} writes to a volume or directory of service {name}: on one node the two corrupt a database",
+        container.name()
+    ))
 }
 
 /// Warns if the last update has taken a volume with data from the service, or has put another device or subpath under its name.

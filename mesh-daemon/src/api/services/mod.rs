@@ -87,6 +87,7 @@ pub(super) async fn create(
     }
     validate::spec(&spec)?;
     let id = ServiceId::from_u128(api.cluster.random());
+    let found = super::node_volumes::search(&api, &spec).await;
     let now = api.cluster.now();
     api.update(|tx| {
         let mut spec = resolve(tx, &spec)?;
@@ -97,6 +98,7 @@ pub(super) async fn create(
         rejection::check(tx, &spec, None)?;
         let mut service = Service::new(id, spec);
         service.homes = crate::store::inherited_homes(tx, &service.spec, now);
+        store::add_found_homes(tx, &mut service, &found, now);
         if service.spec.mode.is_job() {
             service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });
         }
