@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::model::node::{Availability, Node, NodeState};
 use crate::model::service::Service;
 use crate::model::state::TaskState;
-use crate::store::node_matches;
+use crate::store::{Tables, node_matches};
 
 use super::super::action::Action;
 use super::slot::{Slot, SlotId};
@@ -41,6 +41,12 @@ pub(super) fn plan<'a>(
         plan.actions.extend(tasks.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));
     }
     staying
+}
+
+/// Whether the slot is a paused node. That takes no new task, so an update leaves its old one until the node is active again.
+pub(super) fn is_paused(view: &Tables, slot: &Slot) -> bool {
+    let SlotId::Node(node) = slot.slot_id else { return false };
+    view.nodes().get(node).is_some_and(|node| node.availability() == Availability::Pause)
 }
 
 fn stop(slot: &Slot, plan: &mut Plan) {

@@ -170,7 +170,8 @@ impl Orchestrator {
                 job::global(&mut context, service, &slots, &mut plan)
             }
         };
-        let progress = monitor::plan(&context, service, &staying, &mut plan);
+        let updatable: Vec<_> = staying.iter().copied().filter(|slot| !global::is_paused(view, slot)).collect();
+        let progress = monitor::plan(&context, service, &updatable, &mut plan);
         for slot in &staying {
             replace_ended(&mut context, service, slot, &mut plan);
             let live = slot.live().filter(|task| task.desired_state == TaskState::Ready);
@@ -183,7 +184,7 @@ impl Orchestrator {
             }
         }
         if !service.spec.mode.is_job() {
-            update::plan(&mut context, service, &staying, progress, &mut plan);
+            update::plan(&mut context, service, &updatable, progress, &mut plan);
             rebalance::plan(&mut context, service, &staying, &mut plan);
         }
         let limit = view.cluster().map_or(5, |cluster| cluster.spec.orchestration.task_history_retention_limit);

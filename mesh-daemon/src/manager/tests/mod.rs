@@ -5,6 +5,7 @@ mod homes;
 mod leaders;
 mod leadership;
 mod networking;
+mod partial_updates;
 mod properties;
 mod rebalance;
 mod services;
