@@ -18,7 +18,7 @@ use super::{Shared, body, engine, problems, remote_containers, types, volumes};
 use crate::model::home::VOLUMES_LABEL;
 use crate::model::id::NodeId;
 use crate::model::node::{Node, NodeState};
-use crate::store::FoundVolume;
+use crate::store::{FoundVolume, FoundVolumes};
 
 type Api = State<Arc<Shared>>;
 
@@ -61,8 +61,8 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<typ
     Ok(Json(all))
 }
 
-/// Asks the ready nodes for the volumes of a new service with `mesh.volumes=wait`. A node that does not answer has none.
-pub(super) async fn search(api: &Shared, spec: &types::ServiceSpec) -> Vec<FoundVolume> {
+/// Asks the ready nodes for the volumes of a new service with `mesh.volumes=wait`.
+pub(super) async fn search(api: &Shared, spec: &types::ServiceSpec) -> FoundVolumes {
     let waits = spec.labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "wait");
     let mounts = spec.task_template.container_spec.iter().flat_map(|container| &container.mounts);
     let named = mounts.filter(|mount| waits && mount.effective_kind() == "volume" && !mount.source.is_empty());
@@ -70,21 +70,18 @@ pub(super) async fn search(api: &Shared, spec: &types::ServiceSpec) -> Vec<Found
         |name: &str| name.chars().take_while(|it| it.is_ascii_alphanumeric() || "_.-".contains(*it)).collect();
     let prefixes: Vec<String> = named.map(|mount| before_template(&mount.source)).collect();
     let Some(view) = api.store().ok().filter(|_| !prefixes.is_empty()).map(|store| store.view()) else {
-        return Vec::new();
+        return FoundVolumes::new();
     };
     let ready = view.nodes().iter().filter(|node| node.status.state == NodeState::Ready).map(Arc::clone).collect();
-    let mut found = Vec::new();
-    for answer in of_nodes(api, ready, &prefixes.join(","), SEARCH_TIMEOUT).await {
-        let Ok(node) = answer.node_id.parse() else { continue };
+    let found = |volume: types::Volume| {
         // Options that nothing has used yet may name a share, which every node can mount.
-        for volume in answer.volumes.into_iter().filter(|it| it.options.is_empty() || it.last_user.is_some()) {
-            let user = volume.last_user.unwrap_or_default();
-            if !user.running {
-                found.push(FoundVolume { node, name: volume.name, last_use: user.until.parse().ok(), user: user.name });
-            }
-        }
-    }
-    found
+        let is_idle = volume.last_user.as_ref().map_or(volume.options.is_empty(), |user| !user.running);
+        let user = volume.last_user.unwrap_or_default();
+        FoundVolume { name: volume.name, is_idle, last_use: user.until.parse().ok(), user: user.name }
+    };
+    let answers = of_nodes(api, ready, &prefixes.join(","), SEARCH_TIMEOUT).await.into_iter();
+    let answered = answers.filter(|answer| answer.error.is_empty());
+    answered.filter_map(|it| Some((it.node_id.parse().ok()?, it.volumes.into_iter().map(found).collect()))).collect()
 }
 
 async fn of_nodes(api: &Shared, nodes: Vec<Arc<Node>>, prefixes: &str, limit: Duration) -> Vec<types::NodeVolumes> {

@@ -65,10 +65,19 @@ pub struct Home {
     /// When the slot was last in use there; None while it is. Tells which of two services has the later data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_since: Option<Timestamp>,
-    /// The spec version and the time at which it came out of a backup. The data may have moved since the backup, so until the slot's
-    /// task proves to be running still, only another spec starts one there.
+    /// Set while it is known only from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub restored: Option<(Version, Timestamp)>,
+    pub restored: Option<Restored>,
+}
+
+/// The data may have moved since a backup. A slot with `wait` starts at such a home only after a forced update, unless the backup's task
+/// proves to be running still.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restored {
+    /// The time of the restore.
+    pub at: Timestamp,
+    /// The service's count of forced updates then.
+    pub force_update: u64,
 }
 
 /// The homes of a removed service, for a new one with its volumes.
@@ -196,9 +205,9 @@ impl Service {
         Some((self.homes.get(&slot)?, self.spec.home_policy()?))
     }
 
-    /// Marks its homes as [restored](Home::restored).
+    /// Marks its homes as [`Restored`].
     pub fn doubt_homes(&mut self, now: Timestamp) {
-        let restored = Some((self.spec_version, now));
+        let restored = Some(Restored { at: now, force_update: self.spec.task.force_update });
         self.homes.values_mut().for_each(|home| home.restored = restored);
     }
 }
@@ -231,6 +240,12 @@ impl Mount {
 }
 
 impl Cluster {
+    /// Marks the homes of removed services as [`Restored`].
+    pub fn doubt_homes(&mut self, now: Timestamp) {
+        let homes = self.former_homes.iter_mut().flat_map(|former| former.homes.values_mut());
+        homes.for_each(|home| home.restored = Some(Restored { at: now, force_update: 0 }));
+    }
+
     /// Keeps the homes of a service that is being removed. Above [`MAX_HOMES`] the oldest services are forgotten.
     pub fn keep_homes(&mut self, removed: &Service, now: Timestamp) {
         let service = removed.spec.annotations.name.clone();

@@ -89,9 +89,7 @@ impl Node {
         let edit = |tx: &mut Tx| {
             keep_only_self(tx, &node, now)?;
             replace_credentials(tx, now)?;
-            let housed = tx.services().iter().filter(|service| service.spec.waits() && !service.homes.is_empty());
-            let housed: Vec<_> = housed.map(|service| service.id).collect();
-            housed.into_iter().try_for_each(|id| tx.modify::<Service>(id, |service| service.doubt_homes(now)))
+            doubt_homes(tx, now)
         };
         self.amend(&recovered, edit).await?;
         let disk = self.open_log(&key_store).await?;
@@ -206,6 +204,15 @@ fn replace_credentials(tx: &mut Tx, now: jiff::Timestamp) -> Result<(), crate::s
     }
     let keys = renewed(&[], format, now).unwrap_or_default();
     tx.modify::<Cluster>(id, |cluster| (cluster.root_ca, cluster.shared_keys) = (root_ca, keys))
+}
+
+/// Marks where data was at the time of the backup as [uncertain](crate::model::home::Restored).
+fn doubt_homes(tx: &mut Tx, now: jiff::Timestamp) -> Result<(), crate::store::Error> {
+    if let Some(cluster) = tx.cluster().map(|cluster| cluster.id) {
+        tx.modify::<Cluster>(cluster, |cluster| cluster.doubt_homes(now))?;
+    }
+    let housed: Vec<_> = tx.services().iter().filter(|it| !it.homes.is_empty()).map(|service| service.id).collect();
+    housed.into_iter().try_for_each(|id| tx.modify::<Service>(id, |service| service.doubt_homes(now)))
 }
 
 #[cfg(test)]

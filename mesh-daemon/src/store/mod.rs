@@ -44,7 +44,9 @@ pub use state::Tables;
 pub use table::Table;
 pub use tx::Tx;
 pub use up_to_date::{is_current, node_matches, template};
-pub use volume_data::{Elsewhere, FoundVolume, add_found_homes, data_elsewhere, data_notice, inherited_homes};
+pub use volume_data::{
+    Elsewhere, FoundVolume, FoundVolumes, add_found_homes, data_elsewhere, data_notice, inherited_homes,
+};
 pub use watch::{Event, Transaction, Watch, WatchEvent};
 
 /// Maximum changes per transaction.

@@ -80,43 +80,54 @@ impl Writer<'_> {
     }
 }
 
-/// A volume that a node has reported, and that no running container uses.
+/// The volumes of a new service on each node that has answered.
+pub type FoundVolumes = BTreeMap<NodeId, Vec<FoundVolume>>;
+
+/// A volume that a node has reported.
 pub struct FoundVolume {
-    /// The node.
-    pub node: NodeId,
     /// Its name.
     pub name: String,
+    /// Whether it may have data, and no running container uses it.
+    pub is_idle: bool,
     /// The name of the task or container that used it last; empty if unknown.
     pub user: String,
     /// When that ended.
     pub last_use: Option<Timestamp>,
 }
 
-/// Gives the slots of a new service that have no home the node where their volume was last used. This is for volumes of which the
-/// managers know nothing: a container or a copy has filled them, or a service that a restore has forgotten.
-pub fn add_found_homes(view: &Tables, service: &mut Service, found: &[FoundVolume], now: Timestamp) {
+/// Leads the slots of a new service to the node where their volume was last used, if the managers know no copy that still exists: a
+/// container or the user has filled it, or a service that a restore has forgotten.
+pub fn add_found_homes(view: &Tables, service: &mut Service, found: &FoundVolumes, now: Timestamp) {
     let Service { spec, homes, .. } = service;
     let ServiceMode::Replicated { replicas } = spec.mode else { return };
+    if found.values().all(Vec::is_empty) {
+        return;
+    }
     let name = &spec.annotations.name;
-    let mut volumes = names(name, spec.data_sources(), std::iter::empty());
-    volumes.retain(|volume| !found.is_empty() && !writers(view).any(|writer| writer.volumes.contains(volume)));
+    let volumes = names(name, spec.data_sources(), std::iter::empty());
+    let others: Vec<_> = writers(view).filter(|it| it.volumes.iter().any(|volume| volumes.contains(volume))).collect();
     let slot_of =
         |it: &FoundVolume| it.user.strip_prefix(name)?.strip_prefix('.')?.split('.').next()?.parse::<u64>().ok();
+    let eligible = |node| view.nodes().get(node).filter(|node| node_matches(node, &spec.task.placement.constraints));
+    // Nodes do not report those.
+    let has_directories = spec.data_directories().next().is_some();
     let mut taken = BTreeSet::new();
     for slot in 1..=replicas.clamp(1, MAX_HOMES) {
-        let own: Vec<_> = volumes.iter().map(|volume| for_slot(volume, slot)).collect();
-        let is_free = |it: &FoundVolume| {
-            !taken.contains(&(it.node, own.clone())) && slot_of(it).is_none_or(|its| its == slot || its > replicas)
+        let own = of_slot(&volumes, slot);
+        let may_exist = |home: &Home| {
+            has_directories || found.get(&home.node).is_none_or(|all| all.iter().any(|it| own.contains(&it.name)))
         };
-        let eligible =
-            |node| view.nodes().get(node).filter(|node| node_matches(node, &spec.task.placement.constraints));
-        let copies = found.iter().filter(|it| own.contains(&it.name) && is_free(it));
-        let best = copies
-            .filter_map(|it| Some((it, eligible(it.node)?)))
-            .max_by_key(|(it, _)| (slot_of(it) == Some(slot), it.last_use));
-        if let Some((_, node)) = best {
+        if homes.get(&slot).into_iter().chain(others.iter().flat_map(|it| it.homes.values())).any(may_exist) {
+            continue;
+        }
+        let is_own = |it: &FoundVolume| {
+            it.is_idle && own.contains(&it.name) && slot_of(it).is_none_or(|its| its == slot || its > replicas)
+        };
+        let free = found.iter().filter(|(node, _)| !taken.contains(&(**node, own.clone())));
+        let copies = free.flat_map(|(node, all)| all.iter().filter(|it| is_own(it)).map(|it| (it.last_use, *node)));
+        if let Some((_, node)) = copies.filter_map(|(at, node)| Some((at, eligible(node)?))).max_by_key(|(at, _)| *at) {
             taken.insert((node.id, own));
-            homes.entry(slot).or_insert_with(|| Home::after(None, node, None).idle(now));
+            homes.insert(slot, Home::after(None, node, None).idle(now));
         }
     }
 }

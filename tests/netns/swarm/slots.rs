@@ -183,6 +183,10 @@ fn a_slot_whose_data_has_moved_since_a_backup_waits_after_the_restore() {
     let moves = format!("--constraint-rm {first} --constraint-add {second} --label-add mesh.volumes=move");
     docker(&nodes, &format!("service update -d -q {moves} db"));
     assert_log(&nodes, &out, "start end start");
+    // The first node forgets the task of the backup.
+    docker(&nodes, "swarm update --task-history-limit 0");
+    docker(&nodes, "service update -d -q --label-add mesh.volumes=wait db");
+    nodes.until("its container is gone", |nodes| Ok(nodes.docker(1, &["ps", "-aq"])?.is_empty())).unwrap();
 
     docker(&nodes, "swarm leave --force");
     let address = nodes.nodes[0].host.ip4.to_string();
@@ -209,6 +213,12 @@ fn a_new_service_that_keeps_data_finds_the_volume_that_a_container_has_filled_la
     let options = "--name db --label mesh.volumes=wait --mount src=data,dst=/data";
     create(&nodes, options, &out, "cat /data/file >>/out/log; exec sleep 999");
     assert_log(&nodes, &out, "new");
+
+    // The copy that the managers know is removed.
+    docker(&nodes, "service rm db");
+    nodes.until("the volume is free", |nodes| nodes.docker(1, &["volume", "rm", "data"]).map(|_| true)).unwrap();
+    create(&nodes, options, &out, "cat /data/file >>/out/log; exec sleep 999");
+    assert_log(&nodes, &out, "new old");
 
     nodes.docker(1, &["run", "-d", "--name", "tool", "-v", "data:/data", IMAGE]).unwrap();
     let says = |nodes: &Nodes| Ok(nodes.nodes[0].command(&["service", "update", "-d", "db"]).run()?.stderr);

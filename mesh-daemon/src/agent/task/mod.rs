@@ -206,12 +206,9 @@ impl TaskRunner {
         let mut permit = None;
         if found.is_none() {
             let runs_once = assigned.task.spec.restart.condition == RestartCondition::None;
-            if runs_once && assigned.task.status.state == TaskState::Running {
-                return Err(TaskOutcome::State(
-                    TaskState::Failed,
-                    "container was removed while the daemon was stopped".to_owned(),
-                    0,
-                ));
+            // After a restore it may have ended long ago, and its data have moved: only the managers may start a successor.
+            if (runs_once || assigned.task.is_exclusive()) && assigned.task.status.state == TaskState::Running {
+                return Err(TaskOutcome::State(TaskState::Failed, "its container no longer exists".to_owned(), 0));
             }
             self.report(TaskState::Accepted, "accepted");
             let permit = permit.insert(self.acquire_permit(&assigned).await?);

@@ -55,7 +55,7 @@ fn confirmed(
     plan: &mut Plan,
 ) -> Vec<(u64, Home)> {
     let confirm = |(slot, home): (&u64, &Home)| {
-        let (_, restored_at) = home.restored?;
+        let restored_at = home.restored?.at;
         let node = view.nodes().get(home.node).filter(|node| node.status.state == NodeState::Ready)?;
         let mut tasks = slots.get(&SlotId::Slot(*slot))?.live();
         tasks.find(|task| task.node_id == Some(node.id) && task.status.state == TaskState::Running)?;

@@ -22,7 +22,7 @@ pub(super) fn schedule_homes(
     waiting.retain(|task| {
         let service = task.service_id.and_then(|id| view.services().get(id));
         let Some((home, policy)) = service.and_then(|service| service.home(task.slot)) else { return true };
-        if home.restored.is_some_and(|(version, _)| service.is_some_and(|it| it.spec_version == version)) {
+        if policy == Policy::Wait && home.restored.is_some_and(|it| task.spec.force_update <= it.force_update) {
             let reason = format!(
                 "waits after a restore: its data was on node {} at the time of the backup; if `meshctl volume ls` agrees, run `docker service update --force {}`",
                 home.hostname, task.service_name

@@ -338,8 +338,10 @@ fn after_a_restore_a_slot_returns_to_its_home_only_if_it_still_ran_there_or_the_
         world.pass_time(200.0);
         assert_eq!(world.running().is_empty(), waits);
         if waits {
+            world.change(replicas(0));
+            world.change(replicas(1));
             assert!(pending(&world).starts_with("waits after a restore"));
-            world.change(image("new"));
+            world.change(|spec| spec.task.force_update += 1);
             world.pass_time(10.0);
         }
         assert_eq!(place(&world), (3, String::new()));
