@@ -122,7 +122,7 @@ impl Context<'_> {
             task.desired_state == TaskState::Shutdown
                 && (task.status.state.is_terminal() || task.status.state == TaskState::Running)
                 && task.status.state != TaskState::Shutdown
-                && restart::is_given_up(self.view, service, task)
+                && restart::is_given_up(service, task)
         });
         slot.is_live() || ended
     }

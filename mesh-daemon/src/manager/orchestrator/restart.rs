@@ -9,7 +9,6 @@ use crate::model::meta::Version;
 use crate::model::service::Service;
 use crate::model::state::TaskState;
 use crate::model::task::{RestartCondition, Task};
-use crate::store::{Tables, is_current};
 
 use super::super::scheduler::Failures;
 use super::slot::{guards_data, has_ended_by_itself};
@@ -56,10 +55,10 @@ pub(super) fn should_restart(service: &Service, version: Version, task: &Task, n
     meets_condition(service, task) && (policy.max_attempts == 0 || attempts < policy.max_attempts)
 }
 
-/// Whether the slot of a task that has ended stays empty. The limit of attempts holds until an update changes the tasks.
-pub(super) fn is_given_up(view: &Tables, service: &Service, task: &Task) -> bool {
+/// Whether the slot of a task that has ended stays empty until an update comes to it.
+pub(super) fn is_given_up(service: &Service, task: &Task) -> bool {
     let is_at_limit = task.is_last_attempt || task.status.err.contains(AT_LIMIT);
-    !meets_condition(service, task) || (is_at_limit && is_current(view, service, task))
+    !meets_condition(service, task) || is_at_limit
 }
 
 fn meets_condition(service: &Service, task: &Task) -> bool {

@@ -61,3 +61,20 @@ fn an_update_leaves_the_task_of_a_paused_node_until_that_is_active() {
         world.on_node(1, |node| node.spec.availability = Availability::Active);
     }
 }
+
+#[test]
+fn slots_at_their_limit_of_attempts_are_updated_like_any_other() {
+    for (name, running, state) in [("new", 3, UpdateState::Completed), ("worse", 0, UpdateState::Paused)] {
+        let mut world = Fixture::new(1);
+        world.fails.lock().unwrap().extend(["bad".into(), "worse".into()]);
+        world.with_service(|spec| {
+            replicas(3)(spec);
+            image("bad")(spec);
+            spec.task.restart.max_attempts = 1;
+        });
+        world.pass_time(30.0);
+        world.change(image(name));
+        world.pass_time(30.0);
+        assert_eq!((world.running().len(), world.update_state()), (running, Some(state)));
+    }
+}
