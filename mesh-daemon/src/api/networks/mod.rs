@@ -136,13 +136,15 @@ pub(super) fn is_host(name: &str) -> bool {
     name == HOST || name == HOST_ID.to_string()
 }
 
-/// Converts a network, including its services and their tasks.
+/// Converts a network, including its services and their running tasks.
 fn verbose(tables: &Tables, here: &LocalNetworks, network: &Network) -> types::Network {
     let mut converted = local::overlay(here, network);
     for service in tables.services().by_key(Key::Network(network.id)) {
         let vips = service.endpoint.iter().flat_map(|endpoint| &endpoint.vips);
         let vip = vips.filter(|vip| vip.network_id == network.id).map(|vip| vip.address.address.to_string()).next();
-        let tasks = tables.tasks().by_key(Key::Service(service.id)).filter_map(|task| {
+        let running =
+            tables.tasks().by_key(Key::Service(service.id)).filter(|task| task.status.state == TaskState::Running);
+        let tasks = running.filter_map(|task| {
             let attachment = task.networks.iter().find(|attachment| attachment.network_id == network.id)?;
             let node = task.node_id.and_then(|id| tables.nodes().get(id));
             Some(json!({

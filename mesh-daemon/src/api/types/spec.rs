@@ -253,6 +253,9 @@ impl ServiceSpec {
             for port in &mut endpoint.ports {
                 default(&mut port.protocol, "tcp");
                 default(&mut port.publish_mode, "ingress");
+                // The docker CLI passes on the spelling of a Compose file.
+                port.protocol.make_ascii_lowercase();
+                port.publish_mode.make_ascii_lowercase();
             }
         }
         // The model stores the default runtime as empty; responses for a service restore it.
@@ -261,4 +264,12 @@ impl ServiceSpec {
         }
         self
     }
+}
+
+#[test]
+fn a_port_may_be_spelt_in_capitals() {
+    let sent = serde_json::json!({"EndpointSpec": {"Ports": [{"Protocol": "UDP", "PublishMode": "Host"}]}});
+    let spec = serde_json::from_value::<ServiceSpec>(sent).unwrap().with_defaults();
+    let port = spec.endpoint_spec.unwrap().ports.remove(0);
+    assert_eq!([port.protocol, port.publish_mode], ["udp", "host"]);
 }
