@@ -202,7 +202,6 @@ fn a_slot_whose_data_has_moved_since_a_backup_waits_after_the_restore() {
 fn a_new_service_that_keeps_data_finds_the_volume_that_a_container_has_filled_last() {
     let _turn = turn();
     let nodes = swarm(3, 1);
-    let out = nodes.bed.folder("out").unwrap();
     // The scheduler would choose the busiest node last.
     let busy = format!("node.hostname=={}", nodes.nodes[1].host.name);
     docker(&nodes, &format!("service create -d -q --name other --constraint {busy} {IMAGE}"));
@@ -210,15 +209,21 @@ fn a_new_service_that_keeps_data_finds_the_volume_that_a_container_has_filled_la
         let script = format!("echo {text} >/data/file");
         nodes.docker(at, &["run", "--rm", "-v", "data:/data", "--entrypoint", "sh", IMAGE, "-c", &script]).unwrap();
     }
-    let options = "--name db --label mesh.volumes=wait --mount src=data,dst=/data";
-    create(&nodes, options, &out, "cat /data/file >>/out/log; exec sleep 999");
-    assert_log(&nodes, &out, "new");
+    let finds = |at: usize, text: &str| {
+        docker(
+            &nodes,
+            &format!("service create -d -q --name db -l mesh.volumes=wait --mount src=data,dst=/data {IMAGE}"),
+        );
+        nodes.until_running(0, "db", 1).unwrap();
+        let container = nodes.docker(at, &["ps", "-q", "-f", "name=db"]).unwrap();
+        assert_eq!(nodes.docker(at, &["exec", &container, "sh", "-c", "cat /data/file"]).unwrap(), text);
+    };
+    finds(1, "new");
 
     // The copy that the managers know is removed.
     docker(&nodes, "service rm db");
     nodes.until("the volume is free", |nodes| nodes.docker(1, &["volume", "rm", "data"]).map(|_| true)).unwrap();
-    create(&nodes, options, &out, "cat /data/file >>/out/log; exec sleep 999");
-    assert_log(&nodes, &out, "new old");
+    finds(2, "old");
 
     nodes.docker(1, &["run", "-d", "--name", "tool", "-v", "data:/data", IMAGE]).unwrap();
     let says = |nodes: &Nodes| Ok(nodes.nodes[0].command(&["service", "update", "-d", "db"]).run()?.stderr);
