@@ -33,8 +33,8 @@ pub(super) fn entries(manager: &Manager, query: &str) -> Vec<Value> {
 
 /// Creates a service, a config and a secret that all contain `SECRET`.
 fn fill(manager: &Manager) {
-    let mount =
-        json!({"Type": "volume", "Target": "/a", "VolumeOptions": {"DriverConfig": {"Options": {"o": SECRET}}}});
+    let options = json!({"device": ":/share", "o": SECRET});
+    let mount = json!({"Type": "volume", "Target": "/a", "VolumeOptions": {"DriverConfig": {"Options": options}}});
     let container = json!({"Image": "web:1", "env": [format!("KEY={SECRET}")], "Args": [SECRET], "Mounts": [mount]});
     let service =
         json!({"Name": "web", "Labels": {"traefik.enable": "true"}, "TaskTemplate": {"ContainerSpec": container}});
