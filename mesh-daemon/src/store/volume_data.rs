@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 
 use super::{Tables, node_matches};
-use crate::model::home::{Claim, FormerHomes, Home, MAX_HOMES};
+use crate::model::home::{Claim, FormerHomes, Home, MAX_HOMES, Restored};
 use crate::model::id::NodeId;
 use crate::model::meta::Version;
 use crate::model::node::Node;
@@ -109,7 +109,7 @@ pub fn add_found_homes(view: &Tables, service: &mut Service, found: &FoundVolume
     let slot_of =
         |it: &FoundVolume| it.user.strip_prefix(name)?.strip_prefix('.')?.split('.').next()?.parse::<u64>().ok();
     let eligible = |node| view.nodes().get(node).filter(|node| node_matches(node, &spec.task.placement.constraints));
-    // Nodes do not report those.
+    // Nodes report no bind mounts, so a home without the volumes may still have data.
     let has_directories = spec.data_directories().next().is_some();
     let mut taken = BTreeSet::new();
     for slot in 1..=replicas.clamp(1, MAX_HOMES) {
@@ -189,7 +189,12 @@ pub fn inherited_homes(view: &Tables, spec: &ServiceSpec, now: Timestamp) -> BTr
             Some(_) | None => drop(latest.insert(*slot, (rank, home.clone()))),
         }
     }
-    latest.into_iter().map(|(slot, (rank, home))| (slot, home.idle(rank.last_use.min(now)))).collect()
+    let inherit = |(rank, home): (Rank, Home)| Home {
+        // Each service counts its own forced updates.
+        restored: home.restored.map(|it| Restored { force_update: spec.task.force_update, ..it }),
+        ..home.idle(rank.last_use.min(now))
+    };
+    latest.into_iter().map(|(slot, latest)| (slot, inherit(latest))).collect()
 }
 
 /// What users must know of a task of this slot on this node. None if it has the slot's data.

@@ -208,7 +208,12 @@ impl TaskRunner {
             let runs_once = assigned.task.spec.restart.condition == RestartCondition::None;
             // After a restore it may have ended long ago, and its data have moved: only the managers may start a successor.
             if (runs_once || assigned.task.is_exclusive()) && assigned.task.status.state == TaskState::Running {
-                return Err(TaskOutcome::State(TaskState::Failed, "its container no longer exists".to_owned(), 0));
+                let why = if runs_once {
+                    "container was removed while the daemon was stopped"
+                } else {
+                    "container no longer exists"
+                };
+                return Err(TaskOutcome::State(TaskState::Failed, why.to_owned(), 0));
             }
             self.report(TaskState::Accepted, "accepted");
             let permit = permit.insert(self.acquire_permit(&assigned).await?);

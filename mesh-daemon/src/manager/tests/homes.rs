@@ -349,6 +349,18 @@ fn after_a_restore_a_slot_returns_to_its_home_only_if_it_still_ran_there_or_the_
 }
 
 #[test]
+fn one_forced_update_ends_the_wait_that_a_new_service_has_inherited_from_a_restore() {
+    let mut world = database(policy("wait"));
+    let mut spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
+    world.change(|spec| (spec.task.force_update, spec.mode) = (5, ServiceMode::Replicated { replicas: 0 }));
+    let now = world.now();
+    world.write(|tx| tx.modify::<Service>(SERVICE, |service| service.doubt_homes(now)));
+    spec.annotations.name = "heir".to_owned();
+    let homes = crate::store::inherited_homes(&world.store.view(), &spec, now);
+    assert_eq!(homes[&1].restored.map(|restored| restored.force_update), Some(0));
+}
+
+#[test]
 fn a_restart_of_the_daemon_moves_no_slot() {
     let mut world = database(|_| ());
     world.on_node(3, |node| node.status.state = NodeState::Disconnected);
