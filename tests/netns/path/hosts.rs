@@ -44,17 +44,18 @@ fn pairs(cluster: &Cluster) -> [(&Host, &Host); 2] {
 /// Streams go both ways between the tasks, and between the client and the task by each node, in both families.
 #[track_caller]
 fn assert_carried(cluster: &Cluster) {
-    let _server = servers::iperf3(&cluster.tasks[0].ns, PORT).unwrap();
     let inside = cluster.state.tasks[0].addresses().map(|to| (&cluster.tasks[1].ns, to));
     let outside = cluster.bed.nodes.iter().flat_map(addresses).map(|to| (&cluster.bed.clients[0].ns, to));
     for (from, to) in inside.into_iter().chain(outside) {
-        assert_streams(from, to);
+        assert_streams(from, to, &cluster.tasks[0].ns);
     }
 }
 
 #[track_caller]
-fn assert_streams(from: &Netns, to: std::net::IpAddr) {
+fn assert_streams(from: &Netns, to: std::net::IpAddr, server: &Netns) {
     for way in [&[][..], &["-R"]] {
+        // iperf3 closes its listener after each test, and so may refuse or reset the next client.
+        let _server = servers::iperf3(server, PORT).unwrap();
         // With a small window nothing is sent that is not received.
         let stream = iperf3(from, to, PORT, &[&["-n", "1M", "-w", "64K"], way].concat()).unwrap();
         assert!(stream.received > 1 << 19, "{to} {way:?}: {stream:?}");
