@@ -29,6 +29,12 @@ fn without_a_daemon_each_command_says_so() {
 }
 
 #[test]
+fn a_remote_host_is_said_not_to_count() {
+    let output = meshctl(&Node::new(), &["status", "-H", "tcp://127.0.0.1:1"]);
+    assert!(output.stderr.contains("the data path of this machine, not that of tcp://127.0.0.1:1"), "{output}");
+}
+
+#[test]
 fn bad_arguments_are_named() {
     let node = Node::new();
     let rows: [(&[&str], &str); 8] = [

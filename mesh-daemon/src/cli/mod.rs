@@ -162,6 +162,9 @@ pub fn exit(program: &str, result: Result<()>) -> ExitCode {
 pub fn main() -> Result<()> {
     let args = Args::from_arg_matches(&command().get_matches())?;
     let client = || Client::new(&args.host);
+    if matches!(args.command, Command::Maps(_) | Command::Datapath(_)) && !args.host.starts_with("unix://") {
+        columns::warn(&format!("WARNING: this command uses the data path of this machine, not that of {}", args.host));
+    }
     match args.command {
         Command::Swarm(command) => swarm::run(&client()?, command),
         Command::Node(command) => node::run(&client()?, command),
