@@ -82,6 +82,20 @@ fn from_underlay6<P: Finish>(packet: P) -> Outcome {
     native(packet, frame, 0, End::Source)
 }
 
+/// Whether a frame from an uplink is VXLAN to this node, with UDP in it.
+#[inline(never)]
+pub(crate) fn is_tunnelled_udp(mut packet: TcPacket) -> bool {
+    pull_headers(&mut packet, TUNNEL_HEADERS_LEN);
+    carries_udp::<Ipv4Header>(packet) || carries_udp::<Ipv6Header>(packet)
+}
+
+#[inline(always)]
+fn carries_udp<O: IpHeader>(packet: TcPacket) -> bool {
+    frame::<_, O>(&packet, 0).is_some_and(is_vxlan)
+        && (frame::<_, Ipv4Header>(&packet, outer_len::<O>()).is_some_and(|inner| inner.ip.proto() == proto::UDP)
+            || frame::<_, Ipv6Header>(&packet, outer_len::<O>()).is_some_and(|inner| inner.ip.proto() == proto::UDP))
+}
+
 /// A frame from a task.
 #[inline(always)]
 pub(crate) fn from_container(mut packet: TcPacket) -> Outcome {

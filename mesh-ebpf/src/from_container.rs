@@ -19,7 +19,7 @@ use crate::context::{Next, PacketContext};
 use crate::decision::{RejectVia, op, output};
 use crate::packet::{HEADERS_LEN, MARK, Packet as _, TcPacket};
 use crate::slow_path::Hook;
-use crate::{l4_ports, lb, maps, masquerade, neighbour, routing, vxlan};
+use crate::{l4_ports, lb, local_delivery, maps, masquerade, neighbour, routing, vxlan};
 
 /// The program `container`.
 pub(crate) struct Container;
@@ -57,7 +57,13 @@ impl Hook<TcPacket> for Container {
                 ctx.next = Next::Balance;
                 Ok(())
             }
-            Destination::Endpoint => to_endpoint(packet, ctx),
+            Destination::Endpoint => {
+                to_endpoint(packet, ctx)?;
+                if ctx.decision.action.output == output::TO_TASK {
+                    local_delivery::end_service_flow(packet, &ctx.headers, ctx.decision.action.target);
+                }
+                Ok(())
+            }
             destination => {
                 let (is_new, dst) = (matches!(destination, Destination::Outside), &ctx.headers.ip.dst);
                 if is_new || ctx.flow.is(state::EGRESS) {

@@ -18,7 +18,7 @@ use crate::context::{PacketContext, Task};
 use crate::decision::{RejectVia, output};
 use crate::headers::Headers;
 use crate::packet::{MARK, Packet};
-use crate::{ecn, l4_ports, lb, maps, routing, vxlan};
+use crate::{ecn, l4_ports, lb, local_delivery, maps, routing, vxlan};
 
 /// Whether the packet is addressed to this node's VTEP.
 #[inline(always)]
@@ -99,6 +99,7 @@ pub(crate) fn decide<P: Packet>(
         (ctx.task.addr, ctx.task.backend) = (Addr::ZERO, 0);
     } else if !is_ingress && (ctx.headers.ip.dst == ctx.task.addr || ctx.headers.ip.dst == ctx.task.mac.link_local()) {
         ctx.decision.depends_on(Dependency::task(ctx.task.mac), Dependency::NODE);
+        local_delivery::end_service_flow(packet, &ctx.headers, ctx.task.ifindex);
         return Ok(());
     }
     to_service(packet, config, ctx)

@@ -7,14 +7,17 @@ use mesh_common::cache::Dependency;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::flow::{self, Flow, FlowKey, state};
+use mesh_common::header::{proto, tcp_flag};
+use mesh_common::parse::{self, Transport};
 
 use crate::bpf::{self, tick};
 use crate::conntrack::{self, Direction};
-use crate::context::{Frontend, Task};
+use crate::context::{Frontend, PacketContext, Task};
 use crate::decision::{Decision, op};
 use crate::flow_set::{FlowEntry, FlowSetRef};
 use crate::headers::Headers;
 use crate::maps;
+use crate::packet::Packet;
 
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
@@ -130,6 +133,33 @@ pub(crate) fn deliver(
         decision.action.task_stats = task.stats_id;
     }
     Ok(())
+}
+
+/// For a packet that goes to a local task's own address: ends a service flow with its ports, which would translate the replies.
+#[inline(always)]
+pub(crate) fn end_service_flow<P: Packet>(packet: &P, headers: &Headers, ifindex: u32) {
+    if let Ok(Some(Transport { ports, tcp_flags })) = parse::transport(packet, &headers.ip)
+        && (headers.ip.proto == proto::UDP || tcp_flags & (tcp_flag::SYN | tcp_flag::ACK) == tcp_flag::SYN)
+    {
+        end_flow(ifindex, u16::from_ne_bytes(ports.src).into(), u16::from_ne_bytes(ports.dst).into());
+    }
+}
+
+/// Returns 1 if it has removed one. An open connection stays, however idle it is.
+#[inline(never)]
+#[unsafe(no_mangle)]
+#[expect(unsafe_code, reason = "a global function, which the verifier checks once and not at each call")]
+extern "C" fn end_flow(ifindex: u32, client_port: u32, backend_port: u32) -> u32 {
+    let Some(PacketContext { headers, .. }) = PacketContext::current() else { return 0 };
+    let (client_port, backend_port) = ((client_port as u16).to_ne_bytes(), (backend_port as u16).to_ne_bytes());
+    let key = FlowKey { client: headers.ip.src, ifindex, client_port, backend_port, proto: headers.ip.proto };
+    let Some((set, way)) = conntrack::locate(&key) else { return 0 };
+    let Some(flow) = set.read(way) else { return 0 };
+    if headers.is_icmp_error() || headers.is_tcp() && flow.is(state::SEEN_REPLY) && !flow::is_closed(flow.state) {
+        return 0;
+    }
+    conntrack::remove(&set, way);
+    1
 }
 
 /// The key by which the task's replies find the flow.

@@ -47,6 +47,7 @@ mod pmtu;
 mod reject;
 mod resolver;
 mod routing;
+mod segmentation;
 mod slow_path;
 mod sockets;
 mod verdict;
@@ -81,6 +82,9 @@ fn underlay(ctx: XdpContext) -> u32 {
 fn underlay_bulk(ctx: TcContext) -> i32 {
     let packet = TcPacket::new(&ctx);
     from_esp::prepare(packet);
+    if let Some(code) = segmentation::begin(packet) {
+        return code.cast_signed();
+    }
     fast_path::from_underlay(packet)
         .or_else(
             #[inline(always)]
@@ -121,7 +125,11 @@ fn outward(ctx: TcContext) -> i32 {
 #[classifier]
 #[inline(always)]
 fn host_lend(ctx: TcContext) -> i32 {
-    slow_path::run::<HostSnat, _>(TcPacket::new(&ctx), Miss::NONE).cast_signed()
+    let packet = TcPacket::new(&ctx);
+    if let Some(code) = segmentation::end(packet) {
+        return code.cast_signed();
+    }
+    slow_path::run::<HostSnat, _>(packet, Miss::NONE).cast_signed()
 }
 
 /// Runs after `host_lend`: balances local clients of a published port and translates their replies.

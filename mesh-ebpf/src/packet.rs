@@ -12,7 +12,8 @@ use aya_ebpf::bindings::bpf_adj_room_mode::{BPF_ADJ_ROOM_MAC, BPF_ADJ_ROOM_NET};
 use aya_ebpf::bindings::{
     __sk_buff, BPF_F_ADJ_ROOM_DECAP_L3_IPV4, BPF_F_ADJ_ROOM_DECAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L2_ETH,
     BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L4_UDP, BPF_F_ADJ_ROOM_FIXED_GSO,
-    BPF_F_CURRENT_CPU, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM, xdp_md,
+    BPF_F_ADJ_ROOM_NO_CSUM_RESET, BPF_F_CURRENT_CPU, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM,
+    xdp_md,
 };
 use aya_ebpf::btf_maps::PerfEventByteArray;
 use aya_ebpf::helpers::generated::{
@@ -487,6 +488,8 @@ impl Packet for TcPacket {
         let inner: EthHeader = *self.at(outer)?;
         // The helper keeps the outer link-layer header; it is overwritten with the inner one.
         let mut flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO) | if_supported(helper::DECAP_L4, helper::DECAP_L4_UDP_FLAG);
+        // GRO has verified each segment. The checksum of a list of them (`rx-gro-list`) is the first one's, and fails a second check.
+        flags |= if self.is_segmented() { BPF_F_ADJ_ROOM_NO_CSUM_RESET.into() } else { 0 };
         let mut room = -(outer as i32);
         // The kernel needs the inner IP version to route the packet.
         if !is_supported(helper::DECAP_L3) {

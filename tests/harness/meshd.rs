@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use crate::clients::{Ping, ping};
 use crate::process::{Output, POLL_INTERVAL, Proc};
-use crate::topology::{Host, Plan, Task, TaskPlan, Testbed};
+use crate::topology::{Host, Plan, Task, TaskPlan, Testbed, Wire};
 use crate::{Netns, XdpPass, program};
 
 /// Time for a daemon to start, apply a file or exit; allows for an emulated kernel on a busy host.
@@ -355,7 +355,7 @@ pub struct Cluster {
     pub state: State,
     /// The machines.
     pub bed: Testbed,
-    _ports: XdpPass,
+    _ports: Option<XdpPass>,
     _files: TempDir,
 }
 
@@ -375,7 +375,7 @@ impl Cluster {
     /// All of it, but no daemon is started.
     pub fn prepare(plan: &Plan, state: State, arguments: &[&str]) -> Result<Self> {
         let bed = Testbed::new(plan)?;
-        let ports = XdpPass::on_wire(&bed)?;
+        let ports = (plan.wire == Wire::Frames).then(|| XdpPass::on_wire(&bed)).transpose()?;
         let pins = bed.pin_dir("meshd")?;
         let files = tempfile::tempdir()?;
         let mut tasks = Vec::new();

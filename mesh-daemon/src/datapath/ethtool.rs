@@ -14,6 +14,8 @@ pub(super) const VLAN_STRIPPING: &str = "rx-vlan-hw-parse";
 
 /// The card coalesces segments, and forgets their size.
 pub(super) const LRO: &str = "rx-lro";
+/// GRO chains segments instead of joining them.
+pub(super) const GRO_LIST: &str = "rx-gro-list";
 /// The card coalesces segments as GRO would.
 pub(super) const HARDWARE_GRO: &str = "rx-gro-hw";
 

@@ -1,5 +1,6 @@
 //! Switches large receive offload off on the cards that mesh forwards from, as the kernel does for a router or a bridge. LRO loses the
-//! size of the segments that it joins, so they could not be sent on.
+//! size of the segments that it joins, so they could not be sent on. GRO into lists goes too: it keeps the headers of each segment,
+//! and a program can change only the first.
 //!
 //! The cards are remembered beside the pins, as [`super::loopback`] does with its sysctls.
 
@@ -8,34 +9,40 @@ use std::path::Path;
 
 use tracing::{info, warn};
 
-use super::ethtool::{self, LRO};
+use super::ethtool::{self, GRO_LIST, LRO};
 use super::facts::Facts;
 
-/// Returns whether it is off. A failure is only logged: it affects uploads to remote tasks alone.
+/// Each feature, and its name beside the pins.
+const FEATURES: [(&str, &str); 2] = [(LRO, "lro"), (GRO_LIST, "gro-list")];
+
+/// Returns whether both are off. A failure is only logged: it affects uploads to remote tasks alone.
 pub(super) fn disable(memory: &Path, interface: &str, ifindex: u32) -> bool {
-    let is_off = || !ethtool::is_on(interface, LRO).unwrap_or(false);
-    if is_off() {
-        return true;
+    let is_off = |feature| !ethtool::is_on(interface, feature).unwrap_or(false);
+    let mut are_off = true;
+    for (feature, name) in FEATURES.into_iter().filter(|(feature, _)| !is_off(feature)) {
+        match fs::create_dir_all(memory.join(format!("{name}-{ifindex}")))
+            .and_then(|()| ethtool::set_features(interface, &[], &[feature]))
+        {
+            Ok(()) => info!(interface, feature, "switched an offload off"),
+            Err(error) => warn!(interface, feature, %error, "failed to switch an offload off; uploads may stall"),
+        }
+        are_off &= is_off(feature);
     }
-    match fs::create_dir_all(memory.join(format!("lro-{ifindex}")))
-        .and_then(|()| ethtool::set_features(interface, &[], &[LRO]))
-    {
-        Ok(()) => info!(interface, "switched LRO off"),
-        Err(error) => warn!(interface, %error, "failed to switch LRO off; uploads to tasks of other nodes may stall"),
-    }
-    is_off()
+    are_off
 }
 
-/// Switches it on again, unless the host has become a router.
+/// Switches them on again; LRO not if the host has become a router.
 pub(super) fn restore(memory: &Path, facts: &Facts) {
     let forwards =
         |name| fs::read(format!("/proc/sys/net/ipv4/conf/{name}/forwarding")).is_ok_and(|it| it.starts_with(b"1"));
-    for (name, interface) in &facts.interfaces {
-        if memory.join(format!("lro-{}", interface.ifindex)).exists()
-            && !forwards(name)
-            && let Err(error) = ethtool::set_features(name, &[LRO], &[])
-        {
-            warn!(interface = name, %error, "failed to switch LRO on again");
+    for (interface, link) in &facts.interfaces {
+        for (feature, name) in FEATURES {
+            if memory.join(format!("{name}-{}", link.ifindex)).exists()
+                && (feature != LRO || !forwards(interface))
+                && let Err(error) = ethtool::set_features(interface, &[feature], &[])
+            {
+                warn!(interface, feature, %error, "failed to switch an offload on again");
+            }
         }
     }
 }

@@ -1,9 +1,14 @@
 //! Basic connectivity: two nodes, a task on each.
 
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
+use std::time::Duration;
+
 use harness::clients::{Ping, iperf3};
 use harness::meshd::{State, TaskSpec, VNI};
 use harness::{Capture, Plan, Transport, clients, describe, servers};
+use socket2::{Domain, Socket, Type};
 
+use super::mtu::{PORT, SERVICES};
 use super::{TC, assert_no_drops, assert_pings, cluster};
 
 fn two_tasks(underlay_v6: bool) -> State {
@@ -73,4 +78,30 @@ fn tasks_reach_each_other_by_clsact() {
 #[test]
 fn tasks_reach_each_other_by_tc_alone() {
     check(false, TC);
+}
+
+#[test]
+fn a_source_port_that_has_reached_a_task_by_its_vip_reaches_it_directly() {
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    let tasks = vec![TaskSpec::new("web1", 0, 2).of("web"), TaskSpec::new("near", 0, 3), TaskSpec::new("far", 1, 4)];
+    let cluster = cluster(&Plan::default(), State { services: SERVICES.to_owned(), tasks, ..State::default() }, &[]);
+    let _listener = cluster.tasks[0].ns.enter(|| TcpListener::bind(("::", PORT))).unwrap().unwrap();
+    let server = cluster.tasks[0].ns.enter(|| UdpSocket::bind(("::", PORT))).unwrap().unwrap();
+    server.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let (vip, own) = (IpAddr::from([10, 0, 9, 100]), cluster.state.tasks[0].addresses()[0]);
+    let from = SocketAddr::from(([0; 4], 21_000));
+    for task in &cluster.tasks[1..] {
+        let client = task.ns.enter(|| UdpSocket::bind(from)).unwrap().unwrap();
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
+        for to in [vip, own, vip].map(|address| SocketAddr::new(address, PORT)) {
+            let stream = task.ns.enter(|| Socket::new(Domain::IPV4, Type::STREAM, None)).unwrap().unwrap();
+            // A reset frees the port at once.
+            stream.set_linger(Some(Duration::ZERO)).unwrap();
+            stream.bind(&from.into()).unwrap();
+            stream.connect_timeout(&to.into(), TIMEOUT).unwrap_or_else(|error| panic!("{to}: {error}"));
+            client.send_to(b"?", to).unwrap();
+            server.send_to(b"!", server.recv_from(&mut [0]).unwrap().1).unwrap();
+            assert_eq!(client.recv_from(&mut [0]).unwrap().1, to);
+        }
+    }
 }

@@ -12,6 +12,7 @@ mod hosts;
 mod interop;
 mod jumbo;
 mod masquerade;
+mod merged;
 mod mtu;
 mod observability;
 mod published;

@@ -1,0 +1,39 @@
+//! Has the kernel split UDP datagrams that arrive merged in a tunnel, where it lacks `DECAP_L4`.
+//!
+//! Such a kernel keeps the tunnel's GSO type after decapsulation, and the receiving socket fails to split the datagrams. `lo` has no
+//! tunnel offload, so the frame is sent there whole, and each segment returns to the uplink's ingress.
+
+use mesh_common::drop::DropReason;
+use mesh_common::node::{LOOPBACK, helper};
+
+use crate::packet::{self, Packet as _, TcPacket};
+use crate::verdict::{Finish as _, Verdict};
+use crate::{bpf, fast_path, maps};
+
+/// Marks the frame on its way over `lo`.
+const MARK: u32 = packet::MARK + 1;
+
+/// Sends a frame of an uplink to `lo` if it must be split. Returns the program's code then.
+#[inline(always)]
+pub(crate) fn begin(mut packet: TcPacket) -> Option<u32> {
+    if packet::is_supported(helper::DECAP_L4) || !packet.is_segmented() || !fast_path::is_tunnelled_udp(packet) {
+        return None;
+    }
+    packet.set_mark(MARK);
+    Some(bpf::redirect(LOOPBACK))
+}
+
+/// Returns a segment on `lo` to the uplink, and the program's code. None for any other packet.
+#[inline(always)]
+pub(crate) fn end(mut packet: TcPacket) -> Option<u32> {
+    if packet.current_mark() != MARK {
+        return None;
+    }
+    packet.set_mark(0);
+    Some(match maps::node_config() {
+        Ok(config) if !packet.is_segmented() => bpf::redirect_ingress(config.uplink),
+        // GRO has merged the outer datagrams, and `lo` carries those whole. The frame would loop.
+        Ok(_) => packet.finish(Verdict::drop(DropReason::NoRoom)),
+        Err(reason) => packet.finish(Verdict::drop(reason)),
+    })
+}
