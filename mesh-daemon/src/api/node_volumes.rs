@@ -16,9 +16,9 @@ use super::find_object::find;
 use super::query::Params;
 use super::{Shared, body, engine, problems, remote_containers, types, volumes};
 use crate::model::home::VOLUMES_LABEL;
-use crate::model::id::NodeId;
+use crate::model::id::{NodeId, ServiceId};
 use crate::model::node::{Node, NodeState};
-use crate::store::{FoundVolume, FoundVolumes};
+use crate::store::{FoundVolume, FoundVolumes, unplaced_slots};
 
 type Api = State<Arc<Shared>>;
 
@@ -27,7 +27,7 @@ const OWN_PATH: &str = "/mesh/node/volumes";
 /// The time for one node, which measures for up to five seconds, and for all nodes. A node that is late gets an error.
 const NODE_TIMEOUT: Duration = Duration::from_secs(15);
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the creation of a service waits for nodes to look for its volumes.
+/// How long a change of a service waits for nodes to look for its volumes.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 /// Nodes that are asked at a time.
 const MAX_IN_FLIGHT: usize = 64;
@@ -61,23 +61,31 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<typ
     Ok(Json(all))
 }
 
-/// Asks the ready nodes for the volumes of a new service with `mesh.volumes=wait`.
-pub(super) async fn search(api: &Shared, spec: &types::ServiceSpec) -> FoundVolumes {
-    let waits = spec.labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "wait");
+/// Asks the ready nodes for the volumes of a service that has or had `mesh.volumes=wait`, if a slot of `spec` needs a node.
+pub(super) async fn search(api: &Shared, id: ServiceId, spec: &types::ServiceSpec) -> FoundVolumes {
+    let Ok(view) = api.store().map(|store| store.view()) else { return FoundVolumes::new() };
+    let waits = spec.labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "wait")
+        || view.services().get(id).is_some_and(|service| service.spec.waits());
+    let replicas = spec.mode.replicated.as_ref().map_or(0, |mode| mode.replicas.unwrap_or(1));
     let mounts = spec.task_template.container_spec.iter().flat_map(|container| &container.mounts);
     let named = mounts.filter(|mount| waits && mount.effective_kind() == "volume" && !mount.source.is_empty());
     let before_template =
         |name: &str| name.chars().take_while(|it| it.is_ascii_alphanumeric() || "_.-".contains(*it)).collect();
     let prefixes: Vec<String> = named.map(|mount| before_template(&mount.source)).collect();
-    let Some(view) = api.store().ok().filter(|_| !prefixes.is_empty()).map(|store| store.view()) else {
+    if prefixes.is_empty() || unplaced_slots(&view, id, replicas).is_empty() {
         return FoundVolumes::new();
-    };
+    }
     let ready = view.nodes().iter().filter(|node| node.status.state == NodeState::Ready).map(Arc::clone).collect();
     let found = |volume: types::Volume| {
         // Options that nothing has used yet may name a share, which every node can mount.
         let is_idle = volume.last_user.as_ref().map_or(volume.options.is_empty(), |user| !user.running);
-        let user = volume.last_user.unwrap_or_default();
-        FoundVolume { name: volume.name, is_idle, last_use: user.until.parse().ok(), user: user.name }
+        let end = |user: &types::VolumeUser| user.until.parse().ok().or(user.running.then_some(jiff::Timestamp::MAX));
+        // A volume that was filled from the host has had no user.
+        let user = volume
+            .last_user
+            .unwrap_or_else(|| types::VolumeUser { until: volume.created_at, ..types::VolumeUser::default() });
+        let uses = volume.last_tasks.iter().chain([&user]).filter_map(|it| Some((it.name.clone(), end(it)?))).collect();
+        FoundVolume { name: volume.name, is_idle, user: user.name, uses }
     };
     let answers = of_nodes(api, ready, &prefixes.join(","), SEARCH_TIMEOUT).await.into_iter();
     let answered = answers.filter(|answer| answer.error.is_empty());

@@ -11,7 +11,7 @@ use super::error::Error;
 use super::query::Params;
 use super::version::{PRUNE_SPARES_NAMED, Version};
 use super::{Shared, body, events, runtime_error, types};
-use crate::runtime::{RuntimeError, Volume, VolumeSpec, VolumeUsage};
+use crate::runtime::{RuntimeError, Volume, VolumeSpec, VolumeUsage, VolumeUser};
 
 type Api = State<Arc<Shared>>;
 
@@ -34,20 +34,22 @@ pub(super) async fn all(api: &Shared) -> Result<Vec<Volume>, Error> {
 
 /// This node's volumes, with their sizes and last users.
 pub(super) async fn with_usage(api: &Shared) -> Result<Vec<types::Volume>, Error> {
-    let described = |VolumeUsage { volume, size, last_user }| types::Volume {
+    let user = |user: VolumeUser| types::VolumeUser {
+        container_id: user.id.0,
+        name: user.name,
+        running: user.until.is_none(),
+        until: user.until.map(super::convert::time).unwrap_or_default(),
+        ..types::VolumeUser::default()
+    };
+    let described = |VolumeUsage { volume, size, last_user, last_tasks }| types::Volume {
         usage_data: Some(types::VolumeUsageData {
             size: size.map_or(-1, |size| i64::try_from(size.bytes).unwrap_or(i64::MAX)),
             ref_count: i64::try_from(volume.containers.len()).unwrap_or(i64::MAX),
             partial: size.is_some_and(|size| size.is_partial),
             ..types::VolumeUsageData::default()
         }),
-        last_user: last_user.map(|user| types::VolumeUser {
-            container_id: user.id.0,
-            name: user.name,
-            running: user.until.is_none(),
-            until: user.until.map(super::convert::time).unwrap_or_default(),
-            ..types::VolumeUser::default()
-        }),
+        last_user: last_user.map(user),
+        last_tasks: last_tasks.into_iter().map(user).collect(),
         ..to_api(&volume)
     };
     let all = api.runtime().volume_usage().await.map_err(|error| runtime_error(&error))?;

@@ -14,12 +14,17 @@ use super::id::NodeId;
 use super::meta::Version;
 use super::node::Node;
 use super::service::{Service, ServiceSpec};
-use super::task::Task;
+use super::task::{Task, TaskSpec};
 
 /// Service label that selects the [`Policy`].
 pub const VOLUMES_LABEL: &str = "mesh.volumes";
 /// The values of [`VOLUMES_LABEL`].
 pub const POLICIES: &[&str] = &["move", "wait", "ignore"];
+
+/// Begins the error of a task that a [restore](Restored) holds.
+pub const WAITS_AFTER_RESTORE: &str = "waits after a restore";
+/// Begins the error of a task that its home cannot take.
+pub const WAITS_FOR_HOME: &str = "waits for node";
 
 /// Higher slots have no home, because homes are stored in the service. Removed services keep as many in all.
 pub const MAX_HOMES: u64 = 1024;
@@ -205,10 +210,22 @@ impl Service {
         Some((self.homes.get(&slot)?, self.spec.home_policy()?))
     }
 
-    /// Marks its homes as [`Restored`].
+    /// Marks its homes, and the lack of others, as [`Restored`].
     pub fn doubt_homes(&mut self, now: Timestamp) {
-        let restored = Some(Restored { at: now, force_update: self.spec.task.force_update });
-        self.homes.values_mut().for_each(|home| home.restored = restored);
+        self.restored = Some(Restored { at: now, force_update: self.spec.task.force_update });
+        self.homes.values_mut().for_each(|home| home.restored = self.restored);
+    }
+
+    /// Lets new slots start once all homes are confirmed. The update that adds them has searched the nodes.
+    pub fn trust_search(&mut self) {
+        self.restored.take_if(|_| !self.homes.is_empty() && self.homes.values().all(|home| home.restored.is_none()));
+    }
+
+    /// Whether only a backup says where the data of a slot is, and no forced update has led to this task.
+    #[must_use]
+    pub fn is_doubted(&self, slot: u64, task: &TaskSpec) -> bool {
+        let restored = self.homes.get(&slot).map_or(self.restored, |home| home.restored);
+        restored.is_some_and(|restored| task.force_update <= restored.force_update)
     }
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cidr::Cidr;
 use super::history::{Move, Rollout};
-use super::home::Home;
+use super::home::{Home, Restored};
 use super::id::{NetworkId, ServiceId};
 use super::meta::{Annotations, Labels, Meta, Version};
 use super::task::{NetworkAttachmentSpec, TaskSpec};
@@ -432,6 +432,9 @@ pub struct Service {
     /// Where its slots last ran with a local volume, by slot number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub homes: BTreeMap<u64, Home>,
+    /// Set while slots without a home may have got one since a restored backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<Restored>,
 }
 
 impl Service {
@@ -452,6 +455,7 @@ impl Service {
             rollout: None,
             last_move: None,
             homes: BTreeMap::new(),
+            restored: None,
         }
     }
 

@@ -211,7 +211,8 @@ fn doubt_homes(tx: &mut Tx, now: jiff::Timestamp) -> Result<(), crate::store::Er
     if let Some(cluster) = tx.cluster().map(|cluster| cluster.id) {
         tx.modify::<Cluster>(cluster, |cluster| cluster.doubt_homes(now))?;
     }
-    let housed: Vec<_> = tx.services().iter().filter(|it| !it.homes.is_empty()).map(|service| service.id).collect();
+    let housed = tx.services().iter().filter(|it| !it.homes.is_empty() || it.spec.home_policy().is_some());
+    let housed: Vec<_> = housed.map(|service| service.id).collect();
     housed.into_iter().try_for_each(|id| tx.modify::<Service>(id, |service| service.doubt_homes(now)))
 }
 

@@ -23,6 +23,8 @@ pub struct VolumeUsage {
     pub size: Option<TreeSize>,
     /// None if no container is known to have run with it.
     pub last_user: Option<VolumeUser>,
+    /// The last task of each slot that has run with it. A container that only looks at the data does not hide these.
+    pub last_tasks: Vec<VolumeUser>,
 }
 
 /// A container that has run with a volume. It may have been removed since.

@@ -13,6 +13,7 @@
 
 mod change;
 mod error;
+mod found_volumes;
 mod local;
 mod object;
 mod proposer;
@@ -35,6 +36,7 @@ use crate::model::meta::Version;
 
 pub use change::{Change, Proposal};
 pub use error::{Error, Rejection};
+pub use found_volumes::{FoundVolume, FoundVolumes, Unanswered, add_found_homes, unplaced_slots};
 pub use local::Local;
 pub use object::{AnyObject, Key, Kind, Object};
 pub use proposer::{Pending, ProposeError, Proposer};
@@ -44,9 +46,7 @@ pub use state::Tables;
 pub use table::Table;
 pub use tx::Tx;
 pub use up_to_date::{is_current, node_matches, template};
-pub use volume_data::{
-    Elsewhere, FoundVolume, FoundVolumes, add_found_homes, data_elsewhere, data_notice, inherited_homes,
-};
+pub use volume_data::{Elsewhere, data_elsewhere, data_notice, inherited_homes};
 pub use watch::{Event, Transaction, Watch, WatchEvent};
 
 /// Maximum changes per transaction.

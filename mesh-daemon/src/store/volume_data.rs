@@ -9,7 +9,6 @@ use jiff::Timestamp;
 
 use super::{Tables, node_matches};
 use crate::model::home::{Claim, FormerHomes, Home, MAX_HOMES, Restored};
-use crate::model::id::NodeId;
 use crate::model::meta::Version;
 use crate::model::node::Node;
 use crate::model::service::{Service, ServiceMode, ServiceSpec};
@@ -57,6 +56,11 @@ impl Writer<'_> {
         })
     }
 
+    /// Whether this is not the existing service of that name.
+    fn is_other_than(&self, service: &str) -> bool {
+        self.service != service || matches!(self.tenure, Tenure::Removed(_))
+    }
+
     /// Whether it no longer writes to its volumes.
     fn has_left(&self) -> bool {
         !matches!(self.tenure, Tenure::Current(its) if its.mode != ServiceMode::Replicated { replicas: 0 })
@@ -80,56 +84,13 @@ impl Writer<'_> {
     }
 }
 
-/// The volumes of a new service on each node that has answered.
-pub type FoundVolumes = BTreeMap<NodeId, Vec<FoundVolume>>;
-
-/// A volume that a node has reported.
-pub struct FoundVolume {
-    /// Its name.
-    pub name: String,
-    /// Whether it may have data, and no running container uses it.
-    pub is_idle: bool,
-    /// The name of the task or container that used it last; empty if unknown.
-    pub user: String,
-    /// When that ended.
-    pub last_use: Option<Timestamp>,
-}
-
-/// Leads the slots of a new service to the node where their volume was last used, if the managers know no copy that still exists: a
-/// container or the user has filled it, or a service that a restore has forgotten.
-pub fn add_found_homes(view: &Tables, service: &mut Service, found: &FoundVolumes, now: Timestamp) {
-    let Service { spec, homes, .. } = service;
-    let ServiceMode::Replicated { replicas } = spec.mode else { return };
-    if found.values().all(Vec::is_empty) {
-        return;
-    }
-    let name = &spec.annotations.name;
-    let volumes = names(name, spec.data_sources(), std::iter::empty());
-    let others: Vec<_> = writers(view).filter(|it| it.volumes.iter().any(|volume| volumes.contains(volume))).collect();
-    let slot_of =
-        |it: &FoundVolume| it.user.strip_prefix(name)?.strip_prefix('.')?.split('.').next()?.parse::<u64>().ok();
-    let eligible = |node| view.nodes().get(node).filter(|node| node_matches(node, &spec.task.placement.constraints));
-    // Nodes report no bind mounts, so a home without the volumes may still have data.
-    let has_directories = spec.data_directories().next().is_some();
-    let mut taken = BTreeSet::new();
-    for slot in 1..=replicas.clamp(1, MAX_HOMES) {
-        let own = of_slot(&volumes, slot);
-        let may_exist = |home: &Home| {
-            has_directories || found.get(&home.node).is_none_or(|all| all.iter().any(|it| own.contains(&it.name)))
-        };
-        if homes.get(&slot).into_iter().chain(others.iter().flat_map(|it| it.homes.values())).any(may_exist) {
-            continue;
-        }
-        let is_own = |it: &FoundVolume| {
-            it.is_idle && own.contains(&it.name) && slot_of(it).is_none_or(|its| its == slot || its > replicas)
-        };
-        let free = found.iter().filter(|(node, _)| !taken.contains(&(**node, own.clone())));
-        let copies = free.flat_map(|(node, all)| all.iter().filter(|it| is_own(it)).map(|it| (it.last_use, *node)));
-        if let Some((_, node)) = copies.filter_map(|(at, node)| Some((at, eligible(node)?))).max_by_key(|(at, _)| *at) {
-            taken.insert((node.id, own));
-            homes.insert(slot, Home::after(None, node, None).idle(now));
-        }
-    }
+/// The homes of the other services, and of the removed ones, that have any of these volumes.
+pub(super) fn homes_of_others<'a>(view: &'a Tables, service: &str, volumes: &[String]) -> Vec<&'a Home> {
+    let others = writers(view).filter(|it| it.is_other_than(service));
+    others
+        .filter(|it| it.volumes.iter().any(|volume| volumes.contains(volume)))
+        .flat_map(|it| it.homes.values())
+        .collect()
 }
 
 /// Of two homes, a new service takes the greater.
@@ -202,6 +163,9 @@ pub fn inherited_homes(view: &Tables, spec: &ServiceSpec, now: Timestamp) -> BTr
 pub fn data_notice(view: &Tables, service: &Service, slot: u64, node: &Node) -> Option<String> {
     service.spec.home_policy()?;
     let own = service.homes.get(&slot);
+    if service.is_doubted(slot, &service.spec.task) && own.is_some_and(|own| own.node == node.id) {
+        return Some("placed as a restored backup says: another node may have later data".to_owned());
+    }
     if let Some(own) = own.filter(|own| own.node != node.id || own.idle_since.is_none()) {
         return own.notice(node.id, node.name(), service.spec_version);
     }
@@ -236,7 +200,7 @@ pub fn data_elsewhere<'a>(
     volumes.filter_map(move |volume| {
         let volume = for_slot(&volume, slot);
         let (mut here, mut elsewhere) = (own.map(|own| own.idle_since.unwrap_or(IN_USE)), None::<(_, _, _)>);
-        for writer in writers(view).filter(|it| it.service != name || matches!(it.tenure, Tenure::Removed(_))) {
+        for writer in writers(view).filter(|it| it.is_other_than(name)) {
             let alike = writer.volumes.iter().filter(|its| its.split(SLOT).all(|part| volume.contains(part)));
             let homes = alike.flat_map(|its| writer.homes.iter().filter(|(slot, _)| for_slot(its, **slot) == volume));
             for (last_use, home) in homes.map(|(_, home)| (writer.last_use(home), home)) {
@@ -287,7 +251,7 @@ fn may_have(view: &Tables, spec: &ServiceSpec, home: &Home) -> bool {
 
 /// The named volumes among a service's sources, and its directories, as other services would spell them. The slot stays a template. This is
 /// a replacement of text, because the scheduler asks for each new slot.
-fn names<'a>(
+pub(super) fn names<'a>(
     service: &str,
     sources: impl Iterator<Item = &'a str>,
     directories: impl Iterator<Item = &'a str>,
@@ -302,7 +266,7 @@ fn for_slot(volume: &str, slot: u64) -> String {
     volume.replace(SLOT, &slot.to_string())
 }
 
-fn of_slot(volumes: &[String], slot: u64) -> BTreeSet<String> {
+pub(super) fn of_slot(volumes: &[String], slot: u64) -> BTreeSet<String> {
     volumes.iter().map(|volume| for_slot(volume, slot)).collect()
 }
 

@@ -191,6 +191,9 @@ fn the_volumes_of_all_nodes_are_listed_with_size_and_last_user() {
     nodes.until("node2 is back", |_| inspect().map(|_| true)).unwrap();
     let user = serde_json::from_str::<Value>(&inspect().unwrap()).unwrap()[0]["LastUser"].take();
     assert!(user["Name"] == task && user["Running"] == false && user["Until"].is_string(), "{user}");
+    run(&nodes.nodes[1], &["--name", "look", "--rm", "-v", "data:/data"], "true");
+    let volume = serde_json::from_str::<Value>(&inspect().unwrap()).unwrap()[0].take();
+    assert!(volume["LastUser"]["Name"] == "look" && volume["LastTasks"] == serde_json::json!([user]), "{volume}");
     nodes.nodes[0].meshctl(&remove).unwrap();
     assert!(format!("{:#}", nodes.nodes[0].meshctl(&remove).unwrap_err()).contains("no such volume"));
     nodes.nodes[0].meshctl(&["volume", "rm", "--node", "node1", "unused"]).unwrap();

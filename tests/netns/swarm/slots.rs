@@ -193,13 +193,16 @@ fn a_slot_whose_data_has_moved_since_a_backup_waits_after_the_restore() {
     nodes.nodes[0].meshctl(&["swarm", "restore", &file, "--advertise-addr", &address]).unwrap();
     let waits = |nodes: &Nodes| Ok(docker(nodes, "service ps --no-trunc db").contains("waits after a restore"));
     nodes.until("it waits", waits).unwrap();
+    // It also fails until the workers have the new gossip key.
+    let said = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
+    assert!(said.stdout.contains("db.1: waits after a restore"), "{said}");
     assert_log(&nodes, &out, "start end start end");
     docker(&nodes, "service update -d -q --force db");
     assert_log(&nodes, &out, "start end start end start");
 }
 
 #[test]
-fn a_new_service_that_keeps_data_finds_the_volume_that_a_container_has_filled_last() {
+fn a_service_that_keeps_data_finds_the_volume_that_a_container_has_filled_last() {
     let _turn = turn();
     let nodes = swarm(3, 1);
     // The scheduler would choose the busiest node last.
@@ -209,14 +212,17 @@ fn a_new_service_that_keeps_data_finds_the_volume_that_a_container_has_filled_la
         let script = format!("echo {text} >/data/file");
         nodes.docker(at, &["run", "--rm", "-v", "data:/data", "--entrypoint", "sh", IMAGE, "-c", &script]).unwrap();
     }
+    let reads = |at: usize, text: &str| {
+        nodes.until_running(0, "db", 1).unwrap();
+        let container = nodes.docker(at, &["ps", "-q", "-f", "name=db"]).unwrap();
+        assert_eq!(nodes.docker(at, &["exec", &container, "sh", "-c", "cat /data/file"]).unwrap(), text);
+    };
     let finds = |at: usize, text: &str| {
         docker(
             &nodes,
             &format!("service create -d -q --name db -l mesh.volumes=wait --mount src=data,dst=/data {IMAGE}"),
         );
-        nodes.until_running(0, "db", 1).unwrap();
-        let container = nodes.docker(at, &["ps", "-q", "-f", "name=db"]).unwrap();
-        assert_eq!(nodes.docker(at, &["exec", &container, "sh", "-c", "cat /data/file"]).unwrap(), text);
+        reads(at, text);
     };
     finds(1, "new");
 
@@ -224,6 +230,15 @@ fn a_new_service_that_keeps_data_finds_the_volume_that_a_container_has_filled_la
     docker(&nodes, "service rm db");
     nodes.until("the volume is free", |nodes| nodes.docker(1, &["volume", "rm", "data"]).map(|_| true)).unwrap();
     finds(2, "old");
+
+    // The data is moved by hand while the service has no task.
+    docker(&nodes, "service scale -d db=0");
+    nodes.until("the volume is free", |nodes| nodes.docker(2, &["volume", "rm", "data"]).map(|_| true)).unwrap();
+    nodes
+        .docker(0, &["run", "--rm", "-v", "data:/data", "--entrypoint", "sh", IMAGE, "-c", "echo moved >/data/file"])
+        .unwrap();
+    docker(&nodes, "service scale -d db=1");
+    reads(0, "moved");
 
     nodes.docker(1, &["run", "-d", "--name", "tool", "-v", "data:/data", IMAGE]).unwrap();
     let says = |nodes: &Nodes| Ok(nodes.nodes[0].command(&["service", "update", "-d", "db"]).run()?.stderr);

@@ -22,6 +22,7 @@ use axum::response::{IntoResponse as _, Response};
 
 use super::error::{Code, Error};
 use super::networks::is_host;
+use super::node_volumes::search;
 use super::query::Params;
 use super::{Shared, body, convert, find_object, json_cache, problems, types};
 use crate::model::cluster::Cluster;
@@ -87,7 +88,7 @@ pub(super) async fn create(
     }
     validate::spec(&spec)?;
     let id = ServiceId::from_u128(api.cluster.random());
-    let found = super::node_volumes::search(&api, &spec).await;
+    let found = search(&api, id, &spec).await;
     let now = api.cluster.now();
     api.update(|tx| {
         let mut spec = resolve(tx, &spec)?;
@@ -98,7 +99,8 @@ pub(super) async fn create(
         rejection::check(tx, &spec, None)?;
         let mut service = Service::new(id, spec);
         service.homes = crate::store::inherited_homes(tx, &service.spec, now);
-        store::add_found_homes(tx, &mut service, &found, now);
+        store::add_found_homes(tx, &mut service, &found, now)
+            .map_err(|error| Error::precondition(error.to_string()))?;
         if service.spec.mode.is_job() {
             service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });
         }
@@ -230,17 +232,34 @@ pub(super) async fn update(
     let spec: types::ServiceSpec = body::parse(&body::read(body).await?)?;
     api.store()?;
     let version = params.version("service")?;
-    let now = api.cluster.now();
-    match params.get("rollback") {
+    let is_rollback = match params.get("rollback") {
         // From version 29 on, the docker CLI sends `none` with every ordinary update.
-        None | Some("none") => {
-            let spec = spec.with_defaults();
-            validate::spec(&spec)?;
-            api.update(|tx| replace(tx, &name, version, &spec, &auth, now)).await?;
-        }
-        Some("previous") => api.update(|tx| roll_back(tx, &name, version, now)).await?,
+        None | Some("none") => false,
+        Some("previous") => true,
         Some(other) => return Err(Error::bad(format!("unrecognized rollback option {other}"))),
+    };
+    let spec = spec.with_defaults();
+    if !is_rollback {
+        validate::spec(&spec)?;
     }
+    let found = match find_object::find::<Service>(&api.store()?.view(), &name).ok() {
+        Some(service) => {
+            let previous = is_rollback.then(|| convert::service(&service).previous_spec).flatten();
+            search(&api, service.id, previous.as_ref().unwrap_or(&spec)).await
+        }
+        None => store::FoundVolumes::new(),
+    };
+    let now = api.cluster.now();
+    api.update(|tx| {
+        let service = to_change(tx, &name, version)?;
+        let mut service =
+            if is_rollback { roll_back(tx, service, now)? } else { replace(tx, service, &spec, &auth, now)? };
+        service.trust_search();
+        store::add_found_homes(tx, &mut service, &found, now)
+            .map_err(|error| Error::precondition(error.to_string()))?;
+        Ok(tx.update(service)?)
+    })
+    .await?;
     let warnings = Some(warnings(&api, &name)).filter(|lines| !lines.is_empty());
     Ok(Json(types::Updated { warnings, ..types::Updated::default() }))
 }
@@ -258,13 +277,11 @@ fn to_change(tx: &Tx, name: &str, version: Version) -> Result<Service, Error> {
 
 fn replace(
     tx: &mut Tx,
-    name: &str,
-    version: Version,
+    mut service: Service,
     spec: &types::ServiceSpec,
     auth: &auth::AuthChange,
     now: jiff::Timestamp,
-) -> Result<(), Error> {
-    let mut service = to_change(tx, name, version)?;
+) -> Result<Service, Error> {
     let mut spec = resolve(tx, spec)?;
     spec.task.registry_auth = auth.of(&service);
     let refuse = |desc: &str| Err(Error::Rpc { code: Code::Unimplemented, desc: desc.to_owned() });
@@ -286,7 +303,7 @@ fn replace(
         previous::set_spec(tx, &mut service, spec, now);
     }
     conflicts::check_size(&service)?;
-    Ok(tx.update(service)?)
+    Ok(service)
 }
 
 /// Whether a client has sent the stored spec once more. Its own `ForceUpdate` is compared in the original text.
@@ -303,8 +320,7 @@ fn restart_job(service: &mut Service, now: jiff::Timestamp) {
     }
 }
 
-fn roll_back(tx: &mut Tx, name: &str, version: Version, now: jiff::Timestamp) -> Result<(), Error> {
-    let mut service = to_change(tx, name, version)?;
+fn roll_back(tx: &Tx, mut service: Service, now: jiff::Timestamp) -> Result<Service, Error> {
     let Some(previous) = service.previous_spec.take() else {
         return Err(Error::precondition(format!("service {} does not have a previous spec", service.id)));
     };
@@ -321,7 +337,7 @@ fn roll_back(tx: &mut Tx, name: &str, version: Version, now: jiff::Timestamp) ->
         completed_at: None,
         message: "manually requested rollback".to_owned(),
     });
-    Ok(tx.update(service)?)
+    Ok(service)
 }
 
 pub(super) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {

@@ -136,6 +136,7 @@ wire! {
         options "Options": Labels,
         usage_data "UsageData"?: Option<super::VolumeUsageData>,
         last_user "LastUser"?: Option<super::VolumeUser>,
+        last_tasks "LastTasks"?: Vec<super::VolumeUser>,
     }
     VolumeCreateRequest {
         name "Name"?: String,

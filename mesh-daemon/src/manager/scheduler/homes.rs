@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::filter::{Filter, Filters};
 use super::{Candidate, Decision, Failures, place};
-use crate::model::home::{Home, Policy};
+use crate::model::home::{Home, Policy, WAITS_AFTER_RESTORE, WAITS_FOR_HOME};
 use crate::model::node::NodeState;
+use crate::model::service::Service;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Key, Tables};
@@ -20,19 +21,18 @@ pub(super) fn schedule_homes(
 ) -> Vec<Decision> {
     let (mut decisions, mut moving) = (Vec::new(), Vec::new());
     waiting.retain(|task| {
-        let service = task.service_id.and_then(|id| view.services().get(id));
-        let Some((home, policy)) = service.and_then(|service| service.home(task.slot)) else { return true };
-        if policy == Policy::Wait && home.restored.is_some_and(|it| task.spec.force_update <= it.force_update) {
-            let reason = format!(
-                "waits after a restore: its data was on node {} at the time of the backup; if `meshctl volume ls` agrees, run `docker service update --force {}`",
-                home.hostname, task.service_name
-            );
-            decisions.push(Decision::Wait { task: task.id, reason });
+        let Some(service) = task.service_id.and_then(|id| view.services().get(id)) else { return true };
+        let is_doubted = service.is_doubted(task.slot, &task.spec);
+        if is_doubted && service.spec.home_policy() == Some(Policy::Wait) {
+            decisions.push(wait_after_restore(service, task));
             return false;
         }
-        match at_home(view, nodes, task, home, policy) {
+        let Some((home, policy)) = service.home(task.slot) else { return true };
+        // A task that has kept an earlier spec may return to the data that it had. Elsewhere the user's last word holds.
+        let present = with_constraints_of(service, task);
+        match at_home(view, nodes, if is_doubted { &present } else { task }, home, policy) {
             Some(decision) => decisions.push(decision),
-            None => moving.push((Arc::clone(task), home)),
+            None => moving.push((present, home)),
         }
         false
     });
@@ -46,6 +46,23 @@ pub(super) fn schedule_homes(
         decisions.extend(elsewhere);
     }
     decisions
+}
+
+fn wait_after_restore(service: &Service, task: &Task) -> Decision {
+    let known = match service.homes.get(&task.slot) {
+        Some(home) => format!("its data was last seen on node {}", home.hostname),
+        None => "the backup names no node with its data".to_owned(),
+    };
+    let advice = format!("check `meshctl volume ls`, then run `docker service update --force {}`", task.service_name);
+    Decision::Wait { task: task.id, reason: format!("{WAITS_AFTER_RESTORE}: {known}; {advice}") }
+}
+
+fn with_constraints_of(service: &Service, task: &Arc<Task>) -> Arc<Task> {
+    let (mut task, wanted) = (Arc::clone(task), &service.spec.task.placement.constraints);
+    if task.spec.placement.constraints != *wanted {
+        Arc::make_mut(&mut task).spec.placement.constraints.clone_from(wanted);
+    }
+    task
 }
 
 /// Keeps the room of a slot that is between a task that has ended and a pending successor.
@@ -66,7 +83,7 @@ fn hold_homes(view: &Tables, nodes: &mut [Candidate]) {
 fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, home: &Home, policy: Policy) -> Option<Decision> {
     let wait = |why: &str| Decision::Wait {
         task: task.id,
-        reason: format!("waits for node {}, which has its data: {why}", home.hostname),
+        reason: format!("{WAITS_FOR_HOME} {}, which has its data: {why}", home.hostname),
     };
     let Some(candidate) = nodes.iter_mut().find(|candidate| candidate.node.id == home.node) else {
         let advice =

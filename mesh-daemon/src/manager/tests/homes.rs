@@ -7,12 +7,12 @@ use crate::model::node::Availability;
 use crate::model::problem::{DISK_FULL, Problem};
 use crate::model::service::REBALANCE_LABEL;
 
-fn policy(value: &str) -> impl Fn(&mut ServiceSpec) + '_ {
+pub(super) fn policy(value: &str) -> impl Fn(&mut ServiceSpec) + '_ {
     move |spec| drop(spec.annotations.labels.insert(VOLUMES_LABEL.to_owned(), value.to_owned()))
 }
 
 /// Three nodes, and a database on the last, which the scheduler would not choose again.
-fn database(change: impl Fn(&mut ServiceSpec)) -> Fixture {
+pub(super) fn database(change: impl Fn(&mut ServiceSpec)) -> Fixture {
     let mut world = Fixture::new(3);
     [1, 2].into_iter().for_each(|number| set(&mut world, number, Availability::Pause));
     world.with_service(|spec| {
@@ -23,17 +23,17 @@ fn database(change: impl Fn(&mut ServiceSpec)) -> Fixture {
     world
 }
 
-fn set(world: &mut Fixture, number: u128, availability: Availability) {
+pub(super) fn set(world: &mut Fixture, number: u128, availability: Availability) {
     world.on_node(number, |node| node.spec.availability = availability);
 }
 
 /// The node and the notice of the running task.
-fn place(world: &Fixture) -> (u128, String) {
+pub(super) fn place(world: &Fixture) -> (u128, String) {
     let task = &world.running()[0];
     (task.node_id.unwrap().to_u128(), task.notice.clone().unwrap_or_default())
 }
 
-fn pending(world: &Fixture) -> String {
+pub(super) fn pending(world: &Fixture) -> String {
     world.tasks().iter().find(|task| task.status.state == TaskState::Pending).unwrap().status.err.clone()
 }
 
@@ -297,6 +297,28 @@ fn with_the_label_a_slot_waits_for_its_node() {
 }
 
 #[test]
+fn a_task_that_keeps_its_spec_moves_only_where_the_service_may_run_now() {
+    for is_restored in [false, true] {
+        let mut world = database(policy("wait"));
+        world.change(image(MISSING));
+        world.pass_time(20.0);
+        assert_eq!(world.update_state(), Some(UpdateState::Paused));
+        if is_restored {
+            super::restore::restore(&mut world);
+            world.end(world.running()[0].id, TaskState::Failed);
+        } else {
+            set(&mut world, 3, Availability::Drain);
+        }
+        world.change(|spec| {
+            policy("move")(spec);
+            spec.task.placement.constraints = vec!["node.hostname==node2".to_owned()];
+        });
+        world.pass_time(20.0);
+        assert_eq!(place(&world), (2, "data stayed on node node3: the volume here started without it".to_owned()));
+    }
+}
+
+#[test]
 fn the_label_reaches_a_running_task() {
     let mut world = database(|_| ());
     let task = world.running()[0].id;
@@ -325,39 +347,6 @@ fn scaling_down_keeps_a_slot_with_data_while_it_restarts() {
     world.change(replicas(1));
     world.pass_time(5.1);
     assert_eq!((world.running().len(), place(&world)), (1, (3, String::new())));
-}
-
-#[test]
-fn after_a_restore_a_slot_returns_to_its_home_only_if_it_still_ran_there_or_the_user_says_so() {
-    for (lasts, waits) in [(1.0, true), (130.0, false)] {
-        let mut world = database(policy("wait"));
-        let now = world.now();
-        world.write(|tx| tx.modify::<Service>(SERVICE, |service| service.doubt_homes(now)));
-        world.pass_time(lasts);
-        world.end(world.running()[0].id, TaskState::Failed);
-        world.pass_time(200.0);
-        assert_eq!(world.running().is_empty(), waits);
-        if waits {
-            world.change(replicas(0));
-            world.change(replicas(1));
-            assert!(pending(&world).starts_with("waits after a restore"));
-            world.change(|spec| spec.task.force_update += 1);
-            world.pass_time(10.0);
-        }
-        assert_eq!(place(&world), (3, String::new()));
-    }
-}
-
-#[test]
-fn one_forced_update_ends_the_wait_that_a_new_service_has_inherited_from_a_restore() {
-    let mut world = database(policy("wait"));
-    let mut spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
-    world.change(|spec| (spec.task.force_update, spec.mode) = (5, ServiceMode::Replicated { replicas: 0 }));
-    let now = world.now();
-    world.write(|tx| tx.modify::<Service>(SERVICE, |service| service.doubt_homes(now)));
-    spec.annotations.name = "heir".to_owned();
-    let homes = crate::store::inherited_homes(&world.store.view(), &spec, now);
-    assert_eq!(homes[&1].restored.map(|restored| restored.force_update), Some(0));
 }
 
 #[test]

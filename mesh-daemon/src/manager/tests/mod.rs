@@ -8,6 +8,7 @@ mod networking;
 mod partial_updates;
 mod properties;
 mod rebalance;
+mod restore;
 mod services;
 mod spread;
 mod standalone;

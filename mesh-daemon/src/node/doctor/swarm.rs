@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use super::{MAX_MEMBERS, Report};
 use crate::doctor::Finding;
 use crate::model::cidr::Cidr;
+use crate::model::home::{WAITS_AFTER_RESTORE, WAITS_FOR_HOME};
 use crate::model::listener;
 use crate::model::state::TaskState;
 use crate::store::Tables;
@@ -26,6 +27,17 @@ pub(super) fn left_behind(view: &Tables) -> impl Iterator<Item = Finding> {
         );
         let node = view.nodes().get(task.node_id?)?.name().to_owned();
         Some(Finding { node, ..Finding::warning("volumes", format!("{name}.{}: {notice}", task.slot), fix) })
+    })
+}
+
+/// Slots that are down because they wait for their data.
+pub(super) fn held_for_data(view: &Tables) -> impl Iterator<Item = Finding> {
+    let live = view.tasks().iter().filter(|task| task.desired_state <= TaskState::Running);
+    live.filter_map(|task| {
+        let error = &task.status.err;
+        [WAITS_AFTER_RESTORE, WAITS_FOR_HOME].into_iter().find(|start| error.starts_with(start))?;
+        let (reason, fix) = error.split_once("; ").unwrap_or((error, "let that node take the task again"));
+        Some(Finding::warning("volumes", format!("{}.{}: {reason}", task.service_name, task.slot), fix))
     })
 }
 

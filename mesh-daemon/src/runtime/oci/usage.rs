@@ -2,7 +2,8 @@
 //!
 //! While a container exists, its own files say whether and when it ran. Its removal copies that to its volumes.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,6 +17,10 @@ use crate::runtime::{ContainerId, RuntimeError, State, VolumeUsage, VolumeUser};
 
 /// The file beside a volume's data with the last of its removed users.
 const LAST_USER: &str = "last-user.json";
+/// The same for each slot.
+const LAST_TASKS: &str = "last-tasks.json";
+/// The slots that a volume remembers; the earliest is forgotten.
+const MAX_SLOTS: usize = 16;
 
 /// Serialises the changes of these files: containers that share a volume may be removed together.
 static SAVING: Mutex<()> = Mutex::new(());
@@ -52,7 +57,9 @@ impl Inner {
         let usage = self.volumes.list(&containers)?.into_iter().map(|volume| {
             let present = volume.containers.iter().filter_map(|id| users.get(id).cloned());
             let removed = state_dir::read_if_valid(&self.last_user_file(&volume.name));
-            VolumeUsage { last_user: present.chain(removed).max_by_key(end), size: None, volume }
+            let users: Vec<_> = present.chain(removed).collect();
+            let last_tasks = last_tasks(&self.last_user_file(&volume.name), &users);
+            VolumeUsage { last_user: users.into_iter().max_by_key(end), last_tasks, size: None, volume }
         });
         Ok(usage.collect())
     }
@@ -93,13 +100,33 @@ fn end(user: &VolumeUser) -> Timestamp {
     user.until.unwrap_or(Timestamp::MAX)
 }
 
-/// Writes a user, unless the file has a later one.
+/// The last task of each slot, among `users` and those that are saved beside `file`. The latest comes first.
+fn last_tasks(file: &Path, users: &[VolumeUser]) -> Vec<VolumeUser> {
+    let mut tasks: Vec<VolumeUser> = state_dir::read_if_valid(&file.with_file_name(LAST_TASKS)).unwrap_or_default();
+    tasks.extend_from_slice(users);
+    tasks.sort_by_key(|task| Reverse(end(task)));
+    let mut slots = BTreeSet::new();
+    // A task's name is SERVICE.SLOT.ID.
+    tasks.retain(|task| {
+        task.name.rsplit_once('.').is_some_and(|(slot, _)| slot.contains('.') && slots.insert(slot.to_owned()))
+    });
+    tasks.truncate(MAX_SLOTS);
+    tasks
+}
+
+/// Writes a user, unless the files have later ones.
 fn save(file: &Path, user: &VolumeUser) -> Result<(), RuntimeError> {
     let _alone = SAVING.lock().unwrap_or_else(PoisonError::into_inner);
-    if user.until.is_none() || state_dir::read_if_valid(file).is_some_and(|saved| end(&saved) >= end(user)) {
+    if user.until.is_none() {
         return Ok(());
     }
-    match state_dir::write(file, user) {
+    let tasks = last_tasks(file, std::slice::from_ref(user));
+    let mut saved =
+        if tasks.contains(user) { state_dir::write(&file.with_file_name(LAST_TASKS), &tasks) } else { Ok(()) };
+    if state_dir::read_if_valid(file).is_none_or(|saved| end(&saved) < end(user)) {
+        saved = saved.and_then(|()| state_dir::write(file, user));
+    }
+    match saved {
         // An anonymous volume has gone with its container.
         Err(RuntimeError::File { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(()),
         other => other,

@@ -1,0 +1,172 @@
+//! Tests of slots whose homes are known from a backup, or from the volumes that nodes report.
+
+use super::homes::{database, pending, place, policy};
+use super::*;
+use crate::store::{FoundVolume, FoundVolumes, add_found_homes};
+
+pub(super) fn restore(world: &mut Fixture) {
+    let now = world.now();
+    world.write(|tx| tx.modify::<Service>(SERVICE, |service| service.doubt_homes(now)));
+}
+
+/// Updates the service as the API does, after a search that has found these uses of copies: node, user, and the second of its end.
+fn update(world: &mut Fixture, copies: &[(u128, &str, i64)], change: impl Fn(&mut ServiceSpec)) {
+    let (view, now) = (world.store.view(), world.now());
+    let mut service = Service::clone(view.services().get(SERVICE).unwrap());
+    let (name, volume) = (&service.spec.annotations.name, &service.spec.task.container.mounts[0].source);
+    let mut found: FoundVolumes = view.nodes().iter().map(|node| (node.id, Vec::new())).collect();
+    for (node, user, second) in copies {
+        let (user, copy) = (user.replace("SELF", name), found.entry(NodeId::from_u128(*node)).or_default());
+        let mut uses = copy.pop().map(|earlier| earlier.uses).unwrap_or_default();
+        uses.push((user.clone(), Timestamp::from_second(*second).unwrap()));
+        copy.push(FoundVolume { name: volume.clone(), is_idle: true, user, uses });
+    }
+    change(&mut service.spec);
+    service.trust_search();
+    add_found_homes(&view, &mut service, &found, now).unwrap();
+    world.write(|tx| tx.update(service.clone()));
+    world.pass_time(10.0);
+}
+
+fn force(spec: &mut ServiceSpec) {
+    spec.task.force_update += 1;
+}
+
+/// A service with the label that has never run.
+fn unused() -> Fixture {
+    database(|spec| {
+        policy("wait")(spec);
+        replicas(0)(spec);
+    })
+}
+
+#[test]
+fn after_a_restore_a_slot_returns_to_its_home_only_if_it_still_ran_there_or_the_user_says_so() {
+    for (lasts, waits) in [(1.0, true), (130.0, false)] {
+        let mut world = database(policy("wait"));
+        restore(&mut world);
+        world.pass_time(lasts);
+        world.end(world.running()[0].id, TaskState::Failed);
+        world.pass_time(200.0);
+        assert_eq!(world.running().is_empty(), waits);
+        if waits {
+            world.change(replicas(0));
+            world.change(replicas(1));
+            assert!(pending(&world).starts_with("waits after a restore"));
+            world.change(|spec| spec.task.force_update += 1);
+            world.pass_time(10.0);
+        }
+        assert_eq!(place(&world), (3, String::new()));
+    }
+}
+
+#[test]
+fn one_forced_update_ends_the_wait_that_a_new_service_has_inherited_from_a_restore() {
+    let mut world = database(policy("wait"));
+    let mut spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
+    world.change(|spec| (spec.task.force_update, spec.mode) = (5, ServiceMode::Replicated { replicas: 0 }));
+    restore(&mut world);
+    spec.annotations.name = "heir".to_owned();
+    let homes = crate::store::inherited_homes(&world.store.view(), &spec, world.now());
+    assert_eq!(homes[&1].restored.map(|restored| restored.force_update), Some(0));
+}
+
+#[test]
+fn a_slot_finds_data_that_was_copied_to_a_node_while_it_had_no_task() {
+    let mut world = unused();
+    update(&mut world, &[(2, "import", 1)], replicas(1));
+    assert_eq!(place(&world), (2, String::new()));
+    for (node, notice) in [(3, ""), (2, "back on its earlier volume: what it wrote in between stayed on node node3")] {
+        world.change(replicas(0));
+        update(&mut world, &[(node, "import", 2)], replicas(1));
+        assert_eq!(place(&world), (node, notice.to_owned()));
+    }
+}
+
+#[test]
+fn a_slot_finds_data_that_was_moved_to_the_node_of_a_removed_slot() {
+    let mut world = database(policy("wait"));
+    for count in [3, 1, 0] {
+        world.change(replicas(count));
+        world.pass_time(10.0);
+    }
+    update(&mut world, &[(1, "SELF.3.x", 1), (2, "import", 2)], replicas(1));
+    assert_eq!(place(&world), (2, "its volume was not on node node3: check the data of this one".to_owned()));
+    world.change(replicas(3));
+    world.pass_time(10.0);
+    assert_eq!(world.running().iter().map(|task| task.node_id).collect::<std::collections::BTreeSet<_>>().len(), 3);
+}
+
+#[test]
+fn a_slot_whose_volume_is_gone_does_not_start_until_all_nodes_have_answered() {
+    let mut world = database(policy("wait"));
+    world.change(replicas(0));
+    let view = world.store.view();
+    let mut service = Service::clone(view.services().get(SERVICE).unwrap());
+    replicas(1)(&mut service.spec);
+    let found = [1, 3].map(|node| (NodeId::from_u128(node), Vec::new())).into();
+    let refusal = add_found_homes(&view, &mut service, &found, world.now()).unwrap_err().to_string();
+    assert!(refusal.contains("no longer on node node3, and node node2, which may have it, has not"), "{refusal}");
+}
+
+#[test]
+fn a_slot_says_that_its_volume_was_gone() {
+    let mut world = database(policy("wait"));
+    world.change(replicas(0));
+    update(&mut world, &[], replicas(1));
+    assert_eq!(place(&world), (3, "its volume was not on node node3: it started with an empty one".to_owned()));
+}
+
+#[test]
+fn after_a_restore_a_slot_without_a_home_waits_and_then_finds_its_data() {
+    let mut world = unused();
+    restore(&mut world);
+    update(&mut world, &[], replicas(1));
+    assert!(pending(&world).starts_with("waits after a restore: the backup names no node with its data"));
+    update(&mut world, &[(2, "SELF.1.x", 1)], force);
+    assert_eq!(place(&world), (2, String::new()));
+}
+
+#[test]
+fn a_scaling_passes_the_wait_after_a_restore_only_once_the_homes_are_confirmed() {
+    for (lasts, running) in [(1.0, 1), (130.0, 2)] {
+        let mut world = database(policy("wait"));
+        restore(&mut world);
+        world.pass_time(lasts);
+        update(&mut world, &[(3, "SELF.1.x", 1)], replicas(2));
+        assert_eq!(world.running().len(), running);
+    }
+}
+
+#[test]
+fn after_a_restore_a_slot_goes_where_it_ran_last() {
+    let doubt = "placed as a restored backup says: the volume on node node2 was used later";
+    let cases: [(&[_], _, _); 6] = [
+        (&[(2, "SELF.1.y", 6)], 2, ""),
+        (&[(2, "SELF.1.y", 4)], 3, ""),
+        (&[(2, "SELF.2.y", 6)], 3, ""),
+        (&[(2, "backup", 6)], 3, doubt),
+        (&[(2, "SELF.1.y", 6), (3, "look", 7)], 2, ""),
+        (&[(2, "SELF.1.y", 6), (2, "look", 7)], 2, ""),
+    ];
+    for ((uses, node, notice), most) in cases.into_iter().flat_map(|case| [(case, 1), (case, 3)]) {
+        let mut world = database(policy("wait"));
+        for count in [most, 1] {
+            world.change(replicas(count));
+            world.pass_time(10.0);
+        }
+        restore(&mut world);
+        world.end(world.running()[0].id, TaskState::Failed);
+        update(&mut world, &[&[(3, "SELF.1.x", 5)], uses].concat(), force);
+        assert_eq!(place(&world), (node, notice.to_owned()), "{uses:?} {most}");
+    }
+}
+
+#[test]
+fn without_the_label_a_slot_says_that_a_backup_has_placed_it() {
+    let mut world = database(|_| ());
+    restore(&mut world);
+    world.end(world.running()[0].id, TaskState::Failed);
+    world.pass_time(10.0);
+    assert_eq!(place(&world), (3, "placed as a restored backup says: another node may have later data".to_owned()));
+}

@@ -1,0 +1,200 @@
+//! Gives slots the homes that the volumes on the nodes show, where the managers know none or only that of a backup.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::Timestamp;
+
+use super::volume_data::{homes_of_others, names, of_slot};
+use super::{Key, Tables, node_matches};
+use crate::model::home::{Home, MAX_HOMES};
+use crate::model::id::{NodeId, ServiceId};
+use crate::model::meta::Version;
+use crate::model::node::Node;
+use crate::model::service::{Service, ServiceMode};
+use crate::model::state::TaskState;
+
+/// The volumes of a service on each node that has answered.
+pub type FoundVolumes = BTreeMap<NodeId, Vec<FoundVolume>>;
+
+/// A volume that a node has reported.
+pub struct FoundVolume {
+    /// Its name.
+    pub name: String,
+    /// Whether it may have data, and no running container uses it.
+    pub is_idle: bool,
+    /// The name of the task or container that used it last; empty if unknown.
+    pub user: String,
+    /// That user and the last task of each slot, with their ends; the greatest time while one runs. Without any, its creation.
+    pub uses: Vec<(String, Timestamp)>,
+}
+
+impl FoundVolume {
+    fn last_use(&self, counts: impl Fn(&str) -> bool) -> Option<Timestamp> {
+        self.uses.iter().filter(|(user, _)| counts(user)).map(|(_, end)| *end).max()
+    }
+}
+
+/// A slot would start on an empty volume, although a node that has not answered may have its data.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "volume {volume} is no longer on node {home}, and node {silent}, which may have it, has not answered: try again when \
+     that is ready, or create the volume on {home} to start without the data"
+)]
+pub struct Unanswered {
+    volume: String,
+    home: String,
+    silent: String,
+}
+
+/// The slots among the first `replicas` that have no live task on a node. Only for those is a search of any use.
+#[must_use]
+pub fn unplaced_slots(view: &Tables, service: ServiceId, replicas: u64) -> Vec<u64> {
+    let live = view.tasks().by_key(Key::Service(service)).filter(|task| task.desired_state <= TaskState::Running);
+    let placed: BTreeSet<_> = live.filter(|task| task.node_id.is_some()).map(|task| task.slot).collect();
+    (1..=replicas.min(MAX_HOMES)).filter(|slot| !placed.contains(slot)).collect()
+}
+
+/// Leads unplaced slots to the node where their volume was last used, if the managers know no copy that still exists, or know it only
+/// from a backup. A container or the user has filled it, or a task that a restore has forgotten.
+///
+/// # Errors
+/// See [`Unanswered`].
+pub fn add_found_homes(
+    view: &Tables,
+    service: &mut Service,
+    found: &FoundVolumes,
+    now: Timestamp,
+) -> Result<(), Unanswered> {
+    let ServiceMode::Replicated { replicas } = service.spec.mode else { return Ok(()) };
+    if found.is_empty() {
+        return Ok(());
+    }
+    let name = &service.spec.annotations.name;
+    let volumes = names(name, service.spec.data_sources(), std::iter::empty());
+    let others = homes_of_others(view, name, &volumes);
+    let homes = service.homes.iter().rev();
+    let mut taken: BTreeMap<_, _> = homes.map(|(slot, home)| ((home.node, of_slot(&volumes, *slot)), *slot)).collect();
+    for slot in unplaced_slots(view, service.id, replicas) {
+        let own = of_slot(&volumes, slot);
+        let search = Search { view, service, found, others: &others, taken: &taken, replicas, slot, own: &own };
+        let known = service.homes.get(&slot);
+        known.map_or(Ok(()), |home| search.check_answers(home))?;
+        let Some((node, notice)) = search.outcome(known) else { continue };
+        let moved = notice.map(|notice| (Version::default(), notice));
+        let restored = known.map_or(service.restored, |home| home.restored);
+        let home = Home { restored, ..Home::after(known, node, moved).idle(now) };
+        if let Some(ceded) = taken.insert((node.id, own), slot).filter(|its| *its > replicas) {
+            service.homes.remove(&ceded);
+        }
+        service.homes.insert(slot, home);
+    }
+    Ok(())
+}
+
+/// What is known of the data of one slot.
+struct Search<'a> {
+    view: &'a Tables,
+    service: &'a Service,
+    found: &'a FoundVolumes,
+    /// The homes of other services with its volumes.
+    others: &'a [&'a Home],
+    /// The first slot that has its home on each copy.
+    taken: &'a BTreeMap<(NodeId, BTreeSet<String>), u64>,
+    replicas: u64,
+    slot: u64,
+    /// Its volumes.
+    own: &'a BTreeSet<String>,
+}
+
+/// A node for the slot, and a notice.
+type Outcome<'a> = Option<(&'a Node, Option<String>)>;
+
+impl<'a> Search<'a> {
+    fn check_answers(&self, home: &Home) -> Result<(), Unanswered> {
+        let spec = &self.service.spec;
+        if !spec.waits() || !self.is_gone(home) {
+            return Ok(());
+        }
+        let mut silent = self.view.nodes().iter().filter(|node| !self.found.contains_key(&node.id));
+        let silent = silent.find(|node| node_matches(node, &spec.task.placement.constraints));
+        match silent.zip(self.own.first()).filter(|_| self.idle_copy(Some(home)).is_none()) {
+            Some((node, volume)) => {
+                Err(Unanswered { volume: volume.clone(), home: home.hostname.clone(), silent: node.name().to_owned() })
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// None if the slot's home, or its lack of one, stands.
+    fn outcome(&self, known: Option<&Home>) -> Outcome<'a> {
+        // Nodes report no bind mounts, so a home without the volumes may still have data.
+        let has_directories = self.service.spec.data_directories().next().is_some();
+        match known {
+            Some(home) if self.is_gone(home) => {
+                let gone = |what| Some(format!("its volume was not on node {}: {what}", home.hostname));
+                let Some(node) = self.idle_copy(known).filter(|_| !has_directories) else {
+                    return Some((self.view.nodes().get(home.node)?, gone("it started with an empty one")));
+                };
+                if home.older.contains(&node.id) {
+                    return Some((node, home.notice(node.id, node.name(), Version::default())));
+                }
+                let was_used = self.holder(node.id).is_some() || self.others.iter().any(|it| it.node == node.id);
+                Some((node, gone("check the data of this one").filter(|_| was_used)))
+            }
+            Some(home) => home.restored.and_then(|_| self.since_backup(home)),
+            None if self.others.iter().any(|other| has_directories || !self.is_gone(other)) => None,
+            None => Some((self.idle_copy(None)?, None)),
+        }
+    }
+
+    /// Where the slot has run since it left the home of a backup. If only others have used a copy since, the home gets a notice.
+    fn since_backup(&self, home: &Home) -> Outcome<'a> {
+        let by_slot = |it: &FoundVolume| it.last_use(|user| self.slot_of(user) == Some(self.slot));
+        let at_home = self.on(home.node).filter_map(|it| by_slot(it).or_else(|| it.last_use(|_| true))).max()?;
+        let later = self.copies(Some(home)).filter(|(_, it)| by_slot(it) > Some(at_home));
+        if let Some((node, _)) = later.max_by_key(|(_, it)| by_slot(it)) {
+            return Some((node, None));
+        }
+        let by_others = |it: &FoundVolume| it.last_use(|user| self.slot_of(user).is_none());
+        let (other, _) = self.copies(Some(home)).find(|(_, it)| by_others(it) > Some(at_home))?;
+        let notice = format!("placed as a restored backup says: the volume on node {} was used later", other.name());
+        Some((self.view.nodes().get(home.node)?, Some(notice)))
+    }
+
+    /// The eligible node with the latest copy that is neither in use nor another slot's.
+    fn idle_copy(&self, known: Option<&Home>) -> Option<&'a Node> {
+        let fits = |(node, it): &(&Node, &FoundVolume)| {
+            it.is_idle
+                && self.slot_of(&it.user).is_none_or(|its| its == self.slot || its > self.replicas)
+                && node_matches(node, &self.service.spec.task.placement.constraints)
+        };
+        self.copies(known).filter(fits).max_by_key(|(_, it)| it.last_use(|_| true)).map(|(node, _)| node)
+    }
+
+    /// The copies on nodes that are no slot's home. A slot that a scaling has removed cedes its home to one that has had another.
+    fn copies(&self, known: Option<&Home>) -> impl Iterator<Item = (&'a Node, &'a FoundVolume)> {
+        let is_free =
+            move |node: &&NodeId| self.holder(**node).is_none_or(|its| its > self.replicas && known.is_some());
+        let nodes = self.found.keys().filter(is_free).filter_map(|node| self.view.nodes().get(*node));
+        nodes.flat_map(|node| self.on(node.id).map(move |it| (node.as_ref(), it)))
+    }
+
+    fn on(&self, node: NodeId) -> impl Iterator<Item = &'a FoundVolume> {
+        self.found.get(&node).into_iter().flatten().filter(|it| self.own.contains(&it.name))
+    }
+
+    fn holder(&self, node: NodeId) -> Option<u64> {
+        self.taken.get(&(node, self.own.clone())).copied()
+    }
+
+    /// Whether the node has answered, and has none of the volumes. Only a node can expand most templates.
+    fn is_gone(&self, home: &Home) -> bool {
+        let is_literal = !self.own.is_empty() && self.own.iter().all(|volume| !volume.contains("{{"));
+        is_literal && self.found.contains_key(&home.node) && self.on(home.node).next().is_none()
+    }
+
+    /// The slot of a task of this service, by the name of its container.
+    fn slot_of(&self, user: &str) -> Option<u64> {
+        user.strip_prefix(&self.service.spec.annotations.name)?.strip_prefix('.')?.split('.').next()?.parse().ok()
+    }
+}
