@@ -7,7 +7,7 @@ use mesh_common::cache::Dependency;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::flow::{self, Flow, FlowKey, state};
-use mesh_common::header::{proto, tcp_flag};
+use mesh_common::header::{Ports, proto, tcp_flag};
 use mesh_common::parse::{self, Transport};
 
 use crate::bpf::{self, tick};
@@ -16,8 +16,8 @@ use crate::context::{Frontend, PacketContext, Task};
 use crate::decision::{Decision, op};
 use crate::flow_set::{FlowEntry, FlowSetRef};
 use crate::headers::Headers;
-use crate::maps;
 use crate::packet::Packet;
+use crate::{flow_cache, maps};
 
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
@@ -53,6 +53,9 @@ pub(crate) fn track(
         return Err(DropReason::UnknownFlow);
     }
     decision.set_transient();
+    if !headers.is_tcp() && !frontend.is_published() {
+        invalidate_direct(headers, task);
+    }
     create(
         frontend,
         task,
@@ -135,7 +138,7 @@ pub(crate) fn deliver(
     Ok(())
 }
 
-/// For a packet that goes to a local task's own address: ends a service flow with its ports, which would translate the replies.
+/// For a packet that goes to a local task's own address: ends a VIP's flow with its ports, which would translate the replies.
 #[inline(always)]
 pub(crate) fn end_service_flow<P: Packet>(packet: &P, headers: &Headers, ifindex: u32) {
     if let Ok(Some(Transport { ports, tcp_flags })) = parse::transport(packet, &headers.ip)
@@ -143,6 +146,14 @@ pub(crate) fn end_service_flow<P: Packet>(packet: &P, headers: &Headers, ifindex
     {
         end_flow(ifindex, u16::from_ne_bytes(ports.src).into(), u16::from_ne_bytes(ports.dst).into());
     }
+}
+
+/// Sends the client's next datagram for the task's own address to the slow path, and so to [`end_service_flow`].
+#[inline(never)]
+fn invalidate_direct(headers: &Headers, task: &Task) {
+    let ports = Ports { src: headers.transport.ports.src, dst: task.port };
+    flow_cache::invalidate(&headers.ip.src, ports);
+    flow_cache::invalidate(&task.addr, ports);
 }
 
 /// Returns 1 if it has removed one. An open connection stays, however idle it is.
@@ -155,7 +166,8 @@ extern "C" fn end_flow(ifindex: u32, client_port: u32, backend_port: u32) -> u32
     let key = FlowKey { client: headers.ip.src, ifindex, client_port, backend_port, proto: headers.ip.proto };
     let Some((set, way)) = conntrack::locate(&key) else { return 0 };
     let Some(flow) = set.read(way) else { return 0 };
-    if headers.is_icmp_error() || headers.is_tcp() && flow.is(state::SEEN_REPLY) && !flow::is_closed(flow.state) {
+    let is_open = headers.is_tcp() && flow.is(state::SEEN_REPLY) && !flow::is_closed(flow.state);
+    if is_open || flow.is(state::PUBLISHED) || headers.is_icmp_error() {
         return 0;
     }
     conntrack::remove(&set, way);
