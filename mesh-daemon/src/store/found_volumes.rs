@@ -34,23 +34,37 @@ impl FoundVolume {
     }
 }
 
-/// A slot would start on an empty volume, although a node that has not answered may have its data.
+/// A slot would start on an empty or older volume, although a node that has not answered may have its data.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "volume {volume} is no longer on node {home}, and node {silent}, which may have it, has not answered: try again when \
-     that is ready, or create the volume on {home} to start without the data"
-)]
-pub struct Unanswered {
-    volume: String,
-    home: String,
-    silent: String,
+pub enum Unanswered {
+    /// The home has lost the volume.
+    #[error(
+        "volume {volume} is no longer on node {home}, and node {silent}, which may have it, has not answered: try again when \
+         that is ready, or create the volume on {home} to start without the data"
+    )]
+    Gone {
+        /// The volume.
+        volume: String,
+        /// The slot's home.
+        home: String,
+        /// The node that has not answered.
+        silent: String,
+    },
+    /// The home is known only from a backup. Has the node that has not answered.
+    #[error(
+        "node {0} has not answered, and may have data that is later than the restored backup: try again when it is ready, or \
+         remove it with `docker node rm` if it is lost"
+    )]
+    Restored(String),
 }
 
-/// The slots among the first `replicas` that have no live task on a node. Only for those is a search of any use.
+/// The slots among the first `replicas` for which a search is of any use: they have no live task on a node, or only by a backup.
 #[must_use]
 pub fn unplaced_slots(view: &Tables, service: ServiceId, replicas: u64) -> Vec<u64> {
     let live = view.tasks().by_key(Key::Service(service)).filter(|task| task.desired_state <= TaskState::Running);
-    let placed: BTreeSet<_> = live.filter(|task| task.node_id.is_some()).map(|task| task.slot).collect();
+    let is_restored = |slot| view.services().get(service).and_then(|it| it.homes.get(slot)?.restored).is_some();
+    let placed = live.filter(|task| task.node_id.is_some() && !is_restored(&task.slot));
+    let placed: BTreeSet<_> = placed.map(|task| task.slot).collect();
     (1..=replicas.min(MAX_HOMES)).filter(|slot| !placed.contains(slot)).collect()
 }
 
@@ -78,7 +92,7 @@ pub fn add_found_homes(
         let own = of_slot(&volumes, slot);
         let search = Search { view, service, found, others: &others, taken: &taken, replicas, slot, own: &own };
         let known = service.homes.get(&slot);
-        known.map_or(Ok(()), |home| search.check_answers(home))?;
+        search.check_answers(known)?;
         let Some((node, notice)) = search.outcome(known) else { continue };
         let moved = notice.map(|notice| (Version::default(), notice));
         let restored = known.map_or(service.restored, |home| home.restored);
@@ -110,19 +124,18 @@ struct Search<'a> {
 type Outcome<'a> = Option<(&'a Node, Option<String>)>;
 
 impl<'a> Search<'a> {
-    fn check_answers(&self, home: &Home) -> Result<(), Unanswered> {
+    fn check_answers(&self, known: Option<&Home>) -> Result<(), Unanswered> {
         let spec = &self.service.spec;
-        if !spec.waits() || !self.is_gone(home) {
-            return Ok(());
+        let mut silent = self.view.nodes().iter().filter(|node| spec.waits() && !self.found.contains_key(&node.id));
+        // The constraints are the backup's too, so any node counts.
+        let restored = known.map_or(self.service.restored, |home| home.restored);
+        if restored.is_some() && !self.service.is_doubted(self.slot, &spec.task) {
+            return silent.next().map_or(Ok(()), |node| Err(Unanswered::Restored(node.name().to_owned())));
         }
-        let mut silent = self.view.nodes().iter().filter(|node| !self.found.contains_key(&node.id));
+        let lost = known.filter(|home| self.is_gone(home) && self.idle_copy(known).is_none());
         let silent = silent.find(|node| node_matches(node, &spec.task.placement.constraints));
-        match silent.zip(self.own.first()).filter(|_| self.idle_copy(Some(home)).is_none()) {
-            Some((node, volume)) => {
-                Err(Unanswered { volume: volume.clone(), home: home.hostname.clone(), silent: node.name().to_owned() })
-            }
-            None => Ok(()),
-        }
+        let (Some(home), Some(node), Some(volume)) = (lost, silent, self.own.first()) else { return Ok(()) };
+        Err(Unanswered::Gone { volume: volume.clone(), home: home.hostname.clone(), silent: node.name().to_owned() })
     }
 
     /// None if the slot's home, or its lack of one, stands.

@@ -197,7 +197,8 @@ fn a_slot_whose_data_has_moved_since_a_backup_waits_after_the_restore() {
     let said = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
     assert!(said.stdout.contains("db.1: waits after a restore"), "{said}");
     assert_log(&nodes, &out, "start end start end");
-    docker(&nodes, "service update -d -q --force db");
+    let force = ["service", "update", "-d", "-q", "--no-resolve-image", "--force", "db"];
+    nodes.until("all nodes answer", |nodes| nodes.docker(0, &force).map(|_| true)).unwrap();
     assert_log(&nodes, &out, "start end start end start");
 }
 

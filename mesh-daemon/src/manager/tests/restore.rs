@@ -110,6 +110,20 @@ fn a_slot_whose_volume_is_gone_does_not_start_until_all_nodes_have_answered() {
 }
 
 #[test]
+fn a_forced_update_after_a_restore_needs_the_answers_of_all_nodes() {
+    let mut world = database(policy("wait"));
+    restore(&mut world);
+    let view = world.store.view();
+    let mut service = Service::clone(view.services().get(SERVICE).unwrap());
+    // The backup's task still counts as running on the third.
+    let found = [1, 2].map(|node| (NodeId::from_u128(node), Vec::new())).into();
+    add_found_homes(&view, &mut service, &found, world.now()).unwrap();
+    force(&mut service.spec);
+    let refusal = add_found_homes(&view, &mut service, &found, world.now()).unwrap_err().to_string();
+    assert!(refusal.starts_with("node node3 has not answered, and may have data that is later"), "{refusal}");
+}
+
+#[test]
 fn a_slot_says_that_its_volume_was_gone() {
     let mut world = database(policy("wait"));
     world.change(replicas(0));
