@@ -99,10 +99,19 @@ pub(crate) fn decide<P: Packet>(
         (ctx.task.addr, ctx.task.backend) = (Addr::ZERO, 0);
     } else if !is_ingress && (ctx.headers.ip.dst == ctx.task.addr || ctx.headers.ip.dst == ctx.task.mac.link_local()) {
         ctx.decision.depends_on(Dependency::task(ctx.task.mac), Dependency::NODE);
+        if !P::IS_XDP && ctx.headers.ip.fragment {
+            open_fragment(packet, &mut ctx.headers);
+        }
         local_delivery::end_service_flow(packet, &ctx.headers, ctx.task.ifindex);
         return Ok(());
     }
     to_service(packet, config, ctx)
+}
+
+/// Lets the headers of a first fragment describe its packet. Any other stays a fragment.
+#[inline(never)]
+fn open_fragment<P: Packet>(packet: &P, headers: &mut Headers) {
+    headers.ip.fragment = !parse::fragment(packet, parse::ETH_LEN, &mut headers.ip).is_ok_and(|it| it.first);
 }
 
 /// Checks that the network of `ctx.headers.vni` is here, and that the sender may send into an encrypted one. The encrypted VNI of the

@@ -155,8 +155,14 @@ pub(crate) trait Packet: Bytes + Copy {
     /// Whether the frame has a VLAN tag in its metadata.
     fn is_tagged(&self) -> bool;
 
+    /// The payload of each segment of a GSO frame; 0 for any other.
+    fn segment_size(&self) -> u32;
+
     /// Whether this is a GSO frame.
-    fn is_segmented(&self) -> bool;
+    #[inline(always)]
+    fn is_segmented(&self) -> bool {
+        self.segment_size() != 0
+    }
 
     /// Whether the kernel decrypted the frame with one of the cluster's IPsec keys.
     fn is_decrypted(&self) -> bool;
@@ -354,8 +360,8 @@ impl Packet for XdpPacket {
     }
 
     #[inline(always)]
-    fn is_segmented(&self) -> bool {
-        false
+    fn segment_size(&self) -> u32 {
+        0
     }
 
     #[inline(always)]
@@ -565,9 +571,9 @@ impl Packet for TcPacket {
     }
 
     #[inline(always)]
-    fn is_segmented(&self) -> bool {
+    fn segment_size(&self) -> u32 {
         // SAFETY: a field of the valid context.
-        unsafe { (*self.skb).gso_size != 0 }
+        unsafe { (*self.skb).gso_size }
     }
 
     #[inline(always)]

@@ -13,6 +13,7 @@ use mesh_common::service::AclKey;
 use crate::decision::{Action, Decision, RejectVia, output};
 use crate::maps;
 use crate::packet::Packet;
+use crate::segmentation;
 
 /// Checks a destination against the rules of the node and of the task.
 #[inline(never)]
@@ -57,8 +58,6 @@ pub(crate) fn to_peer(
 /// pass: TCP repeats the first of them alone.
 #[inline(always)]
 pub(crate) fn is_too_big<P: Packet>(packet: &P, action: &Action, len: u32) -> bool {
-    !P::IS_XDP
-        && action.output == output::ROUTE
-        && len > u32::from(u16::from_be_bytes(action.port_or_mtu)) + ETH_LEN as u32
-        && !packet.is_segmented()
+    let mtu = || u32::from(u16::from_be_bytes(action.port_or_mtu));
+    !P::IS_XDP && action.output == output::ROUTE && len > mtu() + ETH_LEN as u32 && !segmentation::fits(packet, mtu())
 }

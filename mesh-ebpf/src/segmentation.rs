@@ -1,17 +1,27 @@
-//! Has the kernel split UDP datagrams that arrive merged in a tunnel, where it lacks `DECAP_L4`.
+//! GSO frames: checks the size of their segments, and has a kernel without `DECAP_L4` split UDP that arrives merged in a tunnel.
 //!
 //! Such a kernel keeps the tunnel's GSO type after decapsulation, and the receiving socket fails to split the datagrams. `lo` has no
 //! tunnel offload, so the frame is sent there whole, and each segment returns to the uplink's ingress.
 
 use mesh_common::drop::DropReason;
+use mesh_common::header::{EthHeader, Ipv4Header, Ipv6Header, UdpHeader, ether_type};
 use mesh_common::node::{LOOPBACK, helper};
 
-use crate::packet::{self, Packet as _, TcPacket};
+use crate::packet::{self, Packet, TcPacket};
 use crate::verdict::{Finish as _, Verdict};
 use crate::{bpf, fast_path, maps};
 
 /// Marks the frame on its way over `lo`.
 const MARK: u32 = packet::MARK + 1;
+
+/// Whether this is a GSO frame whose segments fit an MTU. TCP is measured with the shorter header of UDP, since its MSS is clamped.
+#[inline(always)]
+pub(crate) fn fits<P: Packet>(packet: &P, mtu: u32) -> bool {
+    let size = packet.segment_size() + size_of::<UdpHeader>() as u32;
+    let is_v4 = || packet.view::<EthHeader>(0).is_some_and(|eth| eth.ether_type == ether_type::IPV4);
+    packet.is_segmented()
+        && (size + size_of::<Ipv6Header>() as u32 <= mtu || size + size_of::<Ipv4Header>() as u32 <= mtu && is_v4())
+}
 
 /// Sends a frame of an uplink to `lo` if it must be split. Returns the program's code then.
 #[inline(always)]

@@ -10,7 +10,7 @@ use mesh_common::{checksum, esp};
 
 use crate::decision::{Action, Decision, output};
 use crate::packet::Packet;
-use crate::{ecn, maps};
+use crate::{ecn, maps, segmentation};
 
 /// TTL of generated packets (RFC 1700).
 pub(crate) const TTL: u8 = 64;
@@ -83,13 +83,14 @@ impl TunnelRoute {
         }
     }
 
-    /// Whether a frame of `len` bytes fits. The segments of a GSO frame are bounded by their sender's MTU.
+    /// Whether a frame of `len` bytes fits, or else each of its segments.
     #[inline(always)]
     pub(crate) fn fits<P: Packet>(&self, packet: &P, action: &Action, len: u32) -> bool {
         // Most frames fit whatever the tunnel adds.
-        len + MAX_OVERHEAD <= self.node.mtu
-            || len.wrapping_sub(ETH_LEN as u32) <= inner_mtu(self.node, action.target)
-            || packet.is_segmented()
+        len + MAX_OVERHEAD <= self.node.mtu || {
+            let mtu = inner_mtu(self.node, action.target);
+            len.wrapping_sub(ETH_LEN as u32) <= mtu || segmentation::fits(packet, mtu)
+        }
     }
 
     /// Encapsulates a frame of `len` bytes; returns the interface to send it from. The source port follows the flow's `hash`, so

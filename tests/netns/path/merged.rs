@@ -117,3 +117,19 @@ fn gro_into_lists_is_off_until_the_data_path_is_removed() {
     cluster.meshd[0].remove().unwrap();
     assert!(is_on().unwrap());
 }
+
+#[test]
+fn a_client_learns_that_its_merged_datagrams_are_too_big_for_the_tunnel() {
+    let cluster = start(Wire::Bulk, false, "xdp");
+    let server = cluster.tasks[0].ns.enter(|| UdpSocket::bind(("::", PORT))).unwrap().unwrap();
+    let from = &cluster.bed.clients[0].ns;
+    for (address, fits) in addresses(&cluster.bed.nodes[1]).into_iter().zip([1422, 1402]) {
+        let to = SocketAddr::new(address, PORT);
+        exchange(from, to, &server, (fits, 3));
+        let client = from.enter(|| datagrams(to)).unwrap().unwrap();
+        setsockopt(&client, sockopt::UdpGsoSegment, &(fits + 1).into()).unwrap();
+        client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        client.send(&[0; 4000]).unwrap();
+        assert_eq!(client.recv(&mut [0]).unwrap_err().raw_os_error(), Some(nix::libc::EMSGSIZE), "{to}");
+    }
+}
