@@ -210,6 +210,15 @@ impl Service {
         Some((self.homes.get(&slot)?, self.spec.home_policy()?))
     }
 
+    /// Whether a task with `wait` returns to volumes that its slot has filled on this node. The last update may have named new ones.
+    #[must_use]
+    pub fn has_left_data(&self, task: &Task, node: NodeId) -> bool {
+        let is_earlier =
+            |source: &str| self.previous_spec.as_ref().is_none_or(|it| it.data_sources().any(|had| had == source));
+        self.home(task.slot).is_some_and(|(home, policy)| home.node == node && policy == Policy::Wait)
+            && task.spec.container.mounts.iter().any(|mount| mount.is_node_directory() && is_earlier(&mount.source))
+    }
+
     /// Marks its homes, and the lack of others, as [`Restored`].
     pub fn doubt_homes(&mut self, now: Timestamp) {
         self.restored = Some(Restored { at: now, force_update: self.spec.task.force_update });
@@ -248,6 +257,12 @@ fn is_local_volume(mount: &Mount) -> bool {
 }
 
 impl Mount {
+    /// Whether this is a [lasting](Self::is_passed_on) volume whose files go with it when it is removed.
+    #[must_use]
+    pub fn is_node_directory(&self) -> bool {
+        is_local_volume(self) && self.volume.as_ref().is_none_or(|volume| volume.driver_options.is_empty())
+    }
+
     /// Whether this is a volume that the slot's next task mounts too: it has a name, which is not that of one task.
     #[must_use]
     pub fn is_passed_on(&self) -> bool {

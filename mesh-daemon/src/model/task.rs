@@ -186,6 +186,9 @@ pub struct Task {
     /// The [notice](super::home::Home::notice) that its slot's data is on another node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub notice: Option<String>,
+    /// Whether its slot has left data in volumes of its node, so that it must not start with new ones.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub needs_data: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -221,6 +224,7 @@ impl Task {
             monitored: None,
             is_left_behind: false,
             notice: None,
+            needs_data: false,
         }
     }
 

@@ -267,6 +267,11 @@ pub trait Runtime: Send + Sync {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
+    /// Whether a volume exists, also with an engine.
+    fn has_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, bool> {
+        Box::pin(async move { Ok(self.volumes().await?.iter().any(|volume| volume.name == name)) })
+    }
+
     /// As [`Runtime::volumes`], with sizes and last users. Takes a bounded time, after which sizes are partial.
     fn volume_usage(&self) -> RuntimeFuture<'_, Vec<VolumeUsage>> {
         Box::pin(std::future::ready(Ok(Vec::new())))

@@ -63,13 +63,15 @@ pub enum Unanswered {
 pub fn unplaced_slots(view: &Tables, service: ServiceId, replicas: u64) -> Vec<u64> {
     let live = view.tasks().by_key(Key::Service(service)).filter(|task| task.desired_state <= TaskState::Running);
     let is_restored = |slot| view.services().get(service).and_then(|it| it.homes.get(slot)?.restored).is_some();
+    let live = live.filter(|task| !task.status.state.is_terminal());
     let placed = live.filter(|task| task.node_id.is_some() && !is_restored(&task.slot));
     let placed: BTreeSet<_> = placed.map(|task| task.slot).collect();
     (1..=replicas.min(MAX_HOMES)).filter(|slot| !placed.contains(slot)).collect()
 }
 
 /// Leads unplaced slots to the node where their volume was last used, if the managers know no copy that still exists, or know it only
-/// from a backup. A container or the user has filled it, or a task that a restore has forgotten.
+/// from a backup. A container or the user has filled it, or a task that a restore has forgotten. Returns a warning if a slot has no
+/// data anywhere, unless on a node that has not answered.
 ///
 /// # Errors
 /// See [`Unanswered`].
@@ -78,22 +80,26 @@ pub fn add_found_homes(
     service: &mut Service,
     found: &FoundVolumes,
     now: Timestamp,
-) -> Result<(), Unanswered> {
-    let ServiceMode::Replicated { replicas } = service.spec.mode else { return Ok(()) };
+) -> Result<Option<String>, Unanswered> {
+    let ServiceMode::Replicated { replicas } = service.spec.mode else { return Ok(None) };
     if found.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
     let name = &service.spec.annotations.name;
     let volumes = names(name, service.spec.data_sources(), std::iter::empty());
     let others = homes_of_others(view, name, &volumes);
     let homes = service.homes.iter().rev();
     let mut taken: BTreeMap<_, _> = homes.map(|(slot, home)| ((home.node, of_slot(&volumes, *slot)), *slot)).collect();
+    let mut warning = None;
     for slot in unplaced_slots(view, service.id, replicas) {
         let own = of_slot(&volumes, slot);
         let search = Search { view, service, found, others: &others, taken: &taken, replicas, slot, own: &own };
         let known = service.homes.get(&slot);
         search.check_answers(known)?;
-        let Some((node, notice)) = search.outcome(known) else { continue };
+        let Some((node, notice)) = search.outcome(known) else {
+            warning = warning.or_else(|| search.warning().filter(|_| known.is_none()));
+            continue;
+        };
         let moved = notice.map(|notice| (Version::default(), notice));
         let restored = known.map_or(service.restored, |home| home.restored);
         let home = Home { restored, ..Home::after(known, node, moved).idle(now) };
@@ -102,7 +108,7 @@ pub fn add_found_homes(
         }
         service.homes.insert(slot, home);
     }
-    Ok(())
+    Ok(warning)
 }
 
 /// What is known of the data of one slot.
@@ -125,17 +131,34 @@ type Outcome<'a> = Option<(&'a Node, Option<String>)>;
 
 impl<'a> Search<'a> {
     fn check_answers(&self, known: Option<&Home>) -> Result<(), Unanswered> {
-        let spec = &self.service.spec;
-        let mut silent = self.view.nodes().iter().filter(|node| spec.waits() && !self.found.contains_key(&node.id));
         // The constraints are the backup's too, so any node counts.
         let restored = known.map_or(self.service.restored, |home| home.restored);
-        if restored.is_some() && !self.service.is_doubted(self.slot, &spec.task) {
-            return silent.next().map_or(Ok(()), |node| Err(Unanswered::Restored(node.name().to_owned())));
+        if restored.is_some() && !self.service.is_doubted(self.slot, &self.service.spec.task) {
+            return self.silent().next().map_or(Ok(()), |node| Err(Unanswered::Restored(node.name().to_owned())));
         }
         let lost = known.filter(|home| self.is_gone(home) && self.idle_copy(known).is_none());
-        let silent = silent.find(|node| node_matches(node, &spec.task.placement.constraints));
+        let silent = self.silent().find(|node| self.is_eligible(node));
         let (Some(home), Some(node), Some(volume)) = (lost, silent, self.own.first()) else { return Ok(()) };
         Err(Unanswered::Gone { volume: volume.clone(), home: home.hostname.clone(), silent: node.name().to_owned() })
+    }
+
+    /// For a slot without a home. It is no refusal, because a large swarm always has a node that is down.
+    fn warning(&self) -> Option<String> {
+        let (node, volume) = (self.silent().find(|node| self.is_eligible(node))?.name(), self.own.first()?);
+        let service = &self.service.spec.annotations.name;
+        Some(format!(
+            "WARNING: node {node} has not answered: if it has volume {volume}, service {service} may start without that data"
+        ))
+    }
+
+    /// The nodes that have not answered, if the slot waits for its data.
+    fn silent(&self) -> impl Iterator<Item = &'a Node> {
+        let nodes = self.view.nodes().iter().map(AsRef::as_ref);
+        nodes.filter(|node: &&Node| self.service.spec.waits() && !self.found.contains_key(&node.id))
+    }
+
+    fn is_eligible(&self, node: &Node) -> bool {
+        node_matches(node, &self.service.spec.task.placement.constraints)
     }
 
     /// None if the slot's home, or its lack of one, stands.
@@ -179,7 +202,7 @@ impl<'a> Search<'a> {
         let fits = |(node, it): &(&Node, &FoundVolume)| {
             it.is_idle
                 && self.slot_of(&it.user).is_none_or(|its| its == self.slot || its > self.replicas)
-                && node_matches(node, &self.service.spec.task.placement.constraints)
+                && self.is_eligible(node)
         };
         self.copies(known).filter(fits).max_by_key(|(_, it)| it.last_use(|_| true)).map(|(node, _)| node)
     }

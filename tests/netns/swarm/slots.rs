@@ -272,3 +272,25 @@ fn a_stopping_task_keeps_a_network_that_was_removed() {
     std::fs::write(old.join("go"), "").unwrap();
     assert_log(&nodes, &old, "reached reached");
 }
+
+#[test]
+fn a_slot_that_keeps_data_does_not_start_once_its_volume_was_removed() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let (out, node) = (nodes.bed.folder("out").unwrap(), &nodes.nodes[0].host.name);
+    create(&nodes, "--name db --label mesh.volumes=wait --mount src=data,dst=/data", &out, SLOW_TO_STOP);
+    nodes.until_running(0, "db", 1).unwrap();
+    docker(&nodes, &format!("node update --availability drain {node}"));
+    let is_pruned = |nodes: &Nodes| {
+        docker(nodes, "container prune -f");
+        nodes.docker(0, &["volume", "rm", "data"]).map(|_| true)
+    };
+    nodes.until("the volume is gone", is_pruned).unwrap();
+    docker(&nodes, &format!("node update --availability active {node}"));
+    let is_rejected =
+        |nodes: &Nodes| Ok(docker(nodes, "service ps --no-trunc db").contains("volume data had its data"));
+    nodes.until("the task is rejected", is_rejected).unwrap();
+    assert_log(&nodes, &out, "start end");
+    docker(&nodes, "volume create data");
+    assert_log(&nodes, &out, "start end start");
+}

@@ -329,6 +329,7 @@ impl TaskRunner {
         let shared = Arc::clone(&self.shared);
         let rejected = |text: String| TaskOutcome::State(TaskState::Rejected, text, 0);
         let container = self.describe(assigned).await?;
+        self.check_data(assigned, &container).await.map_err(rejected)?;
         let prepared = tokio::select! {
             prepared = shared.runtime.prepare(&container) => prepared,
             end = self.until_shutdown_desired() => return Err(end),

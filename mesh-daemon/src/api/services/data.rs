@@ -141,7 +141,7 @@ fn waits_in_vain(spec: &ServiceSpec) -> Option<String> {
     let is_shared = |mount: &&Mount| mount.is_passed_on() && !mount.read_only && !mount.source.contains(".Task.Slot");
     let volume = &spec.task.container.mounts.iter().find(is_shared).filter(|_| may_share_node)?.source;
     Some(format!(
-        "WARNING: replicas of service {name} on one node have the same volume {volume}, so all but one wait: name it {volume}-{{{{.Task.Slot}}}}, or allow one replica per node"
+        "WARNING: replicas of service {name} on one node have the same volume {volume}, so all but one wait, and each other node has a volume of its own: name it {volume}-{{{{.Task.Slot}}}}, or allow one replica per node"
     ))
 }
 

@@ -90,26 +90,28 @@ pub(super) async fn create(
     let id = ServiceId::from_u128(api.cluster.random());
     let found = search(&api, id, &spec).await;
     let now = api.cluster.now();
-    api.update(|tx| {
-        let mut spec = resolve(tx, &spec)?;
-        spec.task.registry_auth.clone_from(&auth);
-        validate::health_test(&spec, None)?;
-        conflicts::check(tx, None, &spec)?;
-        conflicts::check_ingress(tx, &spec)?;
-        rejection::check(tx, &spec, None)?;
-        let mut service = Service::new(id, spec);
-        service.homes = crate::store::inherited_homes(tx, &service.spec, now);
-        store::add_found_homes(tx, &mut service, &found, now)
-            .map_err(|error| Error::precondition(error.to_string()))?;
-        if service.spec.mode.is_job() {
-            service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });
-        }
-        conflicts::check_size(&service)?;
-        Ok(tx.create(service)?)
-    })
-    .await?;
-    let created =
-        types::Created { id: id.to_string(), warnings: warnings(&api, &id.to_string()), ..types::Created::default() };
+    let warning = api
+        .update(|tx| {
+            let mut spec = resolve(tx, &spec)?;
+            spec.task.registry_auth.clone_from(&auth);
+            validate::health_test(&spec, None)?;
+            conflicts::check(tx, None, &spec)?;
+            conflicts::check_ingress(tx, &spec)?;
+            rejection::check(tx, &spec, None)?;
+            let mut service = Service::new(id, spec);
+            service.homes = crate::store::inherited_homes(tx, &service.spec, now);
+            let warning = store::add_found_homes(tx, &mut service, &found, now)
+                .map_err(|error| Error::precondition(error.to_string()))?;
+            if service.spec.mode.is_job() {
+                service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });
+            }
+            conflicts::check_size(&service)?;
+            tx.create(service)?;
+            Ok(warning)
+        })
+        .await?;
+    let warnings = warnings(&api, &id.to_string()).into_iter().chain(warning).collect();
+    let created = types::Created { id: id.to_string(), warnings, ..types::Created::default() };
     Ok((StatusCode::CREATED, Json(created)))
 }
 
@@ -250,17 +252,20 @@ pub(super) async fn update(
         None => store::FoundVolumes::new(),
     };
     let now = api.cluster.now();
-    api.update(|tx| {
-        let service = to_change(tx, &name, version)?;
-        let mut service =
-            if is_rollback { roll_back(tx, service, now)? } else { replace(tx, service, &spec, &auth, now)? };
-        service.trust_search();
-        store::add_found_homes(tx, &mut service, &found, now)
-            .map_err(|error| Error::precondition(error.to_string()))?;
-        Ok(tx.update(service)?)
-    })
-    .await?;
-    let warnings = Some(warnings(&api, &name)).filter(|lines| !lines.is_empty());
+    let warning = api
+        .update(|tx| {
+            let service = to_change(tx, &name, version)?;
+            let mut service =
+                if is_rollback { roll_back(tx, service, now)? } else { replace(tx, service, &spec, &auth, now)? };
+            service.trust_search();
+            let warning = store::add_found_homes(tx, &mut service, &found, now)
+                .map_err(|error| Error::precondition(error.to_string()))?;
+            tx.update(service)?;
+            Ok(warning)
+        })
+        .await?;
+    let warnings: Vec<_> = warnings(&api, &name).into_iter().chain(warning).collect();
+    let warnings = Some(warnings).filter(|lines| !lines.is_empty());
     Ok(Json(types::Updated { warnings, ..types::Updated::default() }))
 }
 

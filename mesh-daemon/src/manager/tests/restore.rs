@@ -124,6 +124,18 @@ fn a_forced_update_after_a_restore_needs_the_answers_of_all_nodes() {
 }
 
 #[test]
+fn a_first_placement_warns_of_a_node_that_has_not_answered() {
+    let (world, mut found) = (unused(), FoundVolumes::from([1, 3].map(|node| (NodeId::from_u128(node), Vec::new()))));
+    let view = world.store.view();
+    let mut service = Service::clone(view.services().get(SERVICE).unwrap());
+    replicas(1)(&mut service.spec);
+    let warning = add_found_homes(&view, &mut service, &found, world.now()).unwrap().unwrap();
+    assert!(warning.starts_with("WARNING: node node2 has not answered: if it has volume"), "{warning}");
+    found.insert(NodeId::from_u128(2), Vec::new());
+    assert_eq!(add_found_homes(&view, &mut service, &found, world.now()).unwrap(), None);
+}
+
+#[test]
 fn a_slot_says_that_its_volume_was_gone() {
     let mut world = database(policy("wait"));
     world.change(replicas(0));

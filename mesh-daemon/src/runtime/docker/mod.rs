@@ -412,6 +412,15 @@ impl Runtime for DockerRuntime {
         Box::pin(self.signal(id, signal))
     }
 
+    fn has_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, bool> {
+        Box::pin(async move {
+            match self.docker.inspect_volume(name).await {
+                Err(error) if is(&error, 404) => Ok(false),
+                found => found.map(|_| true).map_err(failed(format!("inspect volume {name}"))),
+            }
+        })
+    }
+
     fn release_volumes(&self, id: &ContainerId) {
         self.released.insert(id);
     }
