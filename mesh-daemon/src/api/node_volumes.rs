@@ -80,12 +80,13 @@ pub(super) async fn search(api: &Shared, id: ServiceId, spec: &types::ServiceSpe
         // Options that nothing has used yet may name a share, which every node can mount.
         let is_idle = volume.last_user.as_ref().map_or(volume.options.is_empty(), |user| !user.running);
         let end = |user: &types::VolumeUser| user.until.parse().ok().or(user.running.then_some(jiff::Timestamp::MAX));
+        let is_empty = volume.usage_data.is_some_and(|usage| usage.size == 0 && !usage.partial);
         // A volume that was filled from the host has had no user.
         let user = volume
             .last_user
             .unwrap_or_else(|| types::VolumeUser { until: volume.created_at, ..types::VolumeUser::default() });
         let uses = volume.last_tasks.iter().chain([&user]).filter_map(|it| Some((it.name.clone(), end(it)?))).collect();
-        FoundVolume { name: volume.name, is_idle, user: user.name, uses }
+        FoundVolume { name: volume.name, is_idle, is_empty, user: user.name, uses }
     };
     let answers = of_nodes(api, ready, &prefixes.join(","), SEARCH_TIMEOUT).await.into_iter();
     let answered = answers.filter(|answer| answer.error.is_empty());

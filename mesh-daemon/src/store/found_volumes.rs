@@ -22,6 +22,8 @@ pub struct FoundVolume {
     pub name: String,
     /// Whether it may have data, and no running container uses it.
     pub is_idle: bool,
+    /// Whether it is known to have no bytes, as one that `docker run` has created to look at it.
+    pub is_empty: bool,
     /// The name of the task or container that used it last; empty if unknown.
     pub user: String,
     /// That user and the last task of each slot, with their ends; the greatest time while one runs. Without any, its creation.
@@ -167,15 +169,12 @@ impl<'a> Search<'a> {
         let has_directories = self.service.spec.data_directories().next().is_some();
         match known {
             Some(home) if self.is_gone(home) => {
-                let gone = |what| Some(format!("its volume was not on node {}: {what}", home.hostname));
-                let Some(node) = self.idle_copy(known).filter(|_| !has_directories) else {
-                    return Some((self.view.nodes().get(home.node)?, gone("it started with an empty one")));
-                };
-                if home.older.contains(&node.id) {
-                    return Some((node, home.notice(node.id, node.name(), Version::default())));
+                // Only the user knows whether a copy is the latest.
+                let gone = |what| Some(format!("its data was not on node {}: {what}", home.hostname));
+                match self.idle_copy(known).filter(|_| !has_directories) {
+                    Some(node) => Some((node, gone("check the volume here"))),
+                    None => Some((self.view.nodes().get(home.node)?, gone("it started with an empty volume"))),
                 }
-                let was_used = self.holder(node.id).is_some() || self.others.iter().any(|it| it.node == node.id);
-                Some((node, gone("check the data of this one").filter(|_| was_used)))
             }
             Some(home) => home.restored.and_then(|_| self.since_backup(home)),
             None if self.others.iter().any(|other| has_directories || !self.is_gone(other)) => None,
@@ -197,14 +196,17 @@ impl<'a> Search<'a> {
         Some((self.view.nodes().get(home.node)?, Some(notice)))
     }
 
-    /// The eligible node with the latest copy that is neither in use nor another slot's.
+    /// The eligible node with the latest copy that is neither in use nor another slot's. An empty one is the last choice.
     fn idle_copy(&self, known: Option<&Home>) -> Option<&'a Node> {
         let fits = |(node, it): &(&Node, &FoundVolume)| {
             it.is_idle
                 && self.slot_of(&it.user).is_none_or(|its| its == self.slot || its > self.replicas)
                 && self.is_eligible(node)
         };
-        self.copies(known).filter(fits).max_by_key(|(_, it)| it.last_use(|_| true)).map(|(node, _)| node)
+        self.copies(known)
+            .filter(fits)
+            .max_by_key(|(_, it)| (!it.is_empty, it.last_use(|_| true)))
+            .map(|(node, _)| node)
     }
 
     /// The copies on nodes that are no slot's home. A slot that a scaling has removed cedes its home to one that has had another.
@@ -223,10 +225,13 @@ impl<'a> Search<'a> {
         self.taken.get(&(node, self.own.clone())).copied()
     }
 
-    /// Whether the node has answered, and has none of the volumes. Only a node can expand most templates.
+    /// Whether the node has answered, and has none of the volumes, or empty ones beside a copy that is not. Only a node can expand most templates.
     fn is_gone(&self, home: &Home) -> bool {
         let is_literal = !self.own.is_empty() && self.own.iter().all(|volume| !volume.contains("{{"));
-        is_literal && self.found.contains_key(&home.node) && self.on(home.node).next().is_none()
+        let is_elsewhere = || self.copies(Some(home)).any(|(_, it)| it.is_idle && !it.is_empty);
+        is_literal
+            && self.found.contains_key(&home.node)
+            && self.on(home.node).all(|it| it.is_empty && it.is_idle && is_elsewhere())
     }
 
     /// The slot of a task of this service, by the name of its container.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::api::error::Error;
-use crate::model::service::{Service, ServiceSpec, UpdateState, UpdateStatus};
+use crate::model::service::{Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus};
 use crate::model::state::TaskState;
 use crate::model::task::{Task, TaskSpec};
 use crate::store::{Key, Tables, is_current};
@@ -14,8 +14,13 @@ use crate::store::{Key, Tables, is_current};
 /// deployment can still be rolled back, and an update in progress goes on. A service with data also keeps it in place of one that has
 /// not worked, so that a rollback leads to a running task.
 pub(super) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, now: Timestamp) {
+    let would_run = |previous: &&ServiceSpec| previous.mode != ServiceMode::Replicated { replicas: 0 };
     let keeps_previous = service.spec.task.container.writes_shared_files()
-        && service.previous_spec.as_deref().is_some_and(|previous| has_other_tasks(previous, &service.spec))
+        && service
+            .previous_spec
+            .as_deref()
+            .filter(would_run)
+            .is_some_and(|previous| has_other_tasks(previous, &service.spec))
         && !has_worked(view, service, now);
     let before = std::mem::replace(&mut service.spec, spec);
     if settings(&before) != settings(&service.spec) {

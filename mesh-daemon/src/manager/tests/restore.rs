@@ -19,7 +19,7 @@ fn update(world: &mut Fixture, copies: &[(u128, &str, i64)], change: impl Fn(&mu
         let (user, copy) = (user.replace("SELF", name), found.entry(NodeId::from_u128(*node)).or_default());
         let mut uses = copy.pop().map(|earlier| earlier.uses).unwrap_or_default();
         uses.push((user.clone(), Timestamp::from_second(*second).unwrap()));
-        copy.push(FoundVolume { name: volume.clone(), is_idle: true, user, uses });
+        copy.push(FoundVolume { name: volume.clone(), is_idle: true, is_empty: user == "empty", user, uses });
     }
     change(&mut service.spec);
     service.trust_search();
@@ -76,10 +76,24 @@ fn a_slot_finds_data_that_was_copied_to_a_node_while_it_had_no_task() {
     let mut world = unused();
     update(&mut world, &[(2, "import", 1)], replicas(1));
     assert_eq!(place(&world), (2, String::new()));
-    for (node, notice) in [(3, ""), (2, "back on its earlier volume: what it wrote in between stayed on node node3")] {
+    for (from, to) in [(2, 3), (3, 2)] {
         world.change(replicas(0));
-        update(&mut world, &[(node, "import", 2)], replicas(1));
-        assert_eq!(place(&world), (node, notice.to_owned()));
+        update(&mut world, &[(to, "import", 2)], replicas(1));
+        assert_eq!(place(&world), (to, format!("its data was not on node node{from}: check the volume here")));
+    }
+}
+
+#[test]
+fn an_empty_volume_hides_no_copy() {
+    for (copies, node) in [
+        ([(2, "import", 1), (1, "empty", 2)], 2),
+        ([(2, "import", 1), (3, "empty", 2)], 2),
+        ([(2, "empty", 2), (3, "empty", 1)], 3),
+    ] {
+        let mut world = database(policy("wait"));
+        world.change(replicas(0));
+        update(&mut world, &copies, replicas(1));
+        assert_eq!(place(&world).0, node, "{copies:?}");
     }
 }
 
@@ -91,7 +105,7 @@ fn a_slot_finds_data_that_was_moved_to_the_node_of_a_removed_slot() {
         world.pass_time(10.0);
     }
     update(&mut world, &[(1, "SELF.3.x", 1), (2, "import", 2)], replicas(1));
-    assert_eq!(place(&world), (2, "its volume was not on node node3: check the data of this one".to_owned()));
+    assert_eq!(place(&world), (2, "its data was not on node node3: check the volume here".to_owned()));
     world.change(replicas(3));
     world.pass_time(10.0);
     assert_eq!(world.running().iter().map(|task| task.node_id).collect::<std::collections::BTreeSet<_>>().len(), 3);
@@ -140,7 +154,7 @@ fn a_slot_says_that_its_volume_was_gone() {
     let mut world = database(policy("wait"));
     world.change(replicas(0));
     update(&mut world, &[], replicas(1));
-    assert_eq!(place(&world), (3, "its volume was not on node node3: it started with an empty one".to_owned()));
+    assert_eq!(place(&world), (3, "its data was not on node node3: it started with an empty volume".to_owned()));
 }
 
 #[test]
