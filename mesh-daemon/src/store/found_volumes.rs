@@ -178,7 +178,12 @@ impl<'a> Search<'a> {
             }
             Some(home) => home.restored.and_then(|_| self.since_backup(home)),
             None if self.others.iter().any(|other| has_directories || !self.is_gone(other)) => None,
-            None => Some((self.idle_copy(None)?, None)),
+            None => {
+                let node = self.idle_copy(None)?;
+                // The last user may only have looked at its copy.
+                let other = self.copies(None).find(|(other, it)| other.id != node.id && it.is_idle && !it.is_empty);
+                Some((node, other.map(|(it, _)| format!("node {} has another copy: check the volume here", it.name()))))
+            }
         }
     }
 

@@ -294,3 +294,22 @@ fn a_slot_that_keeps_data_does_not_start_once_its_volume_was_removed() {
     docker(&nodes, "volume create data");
     assert_log(&nodes, &out, "start end start");
 }
+
+#[test]
+fn a_service_without_tasks_is_warned_that_it_leaves_its_volume() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let warns = |line: &str, volume: &str| {
+        let said = nodes.nodes[0].command(&line.split(' ').collect::<Vec<_>>()).run().unwrap().stderr;
+        assert!(said.contains(&format!("no longer mounts {volume},")), "{line}: {said}");
+    };
+    let create =
+        |volume| format!("service create -d --name db -l mesh.volumes=wait --mount src={volume},dst=/data {IMAGE}");
+    docker(&nodes, &create("one"));
+    nodes.until_running(0, "db", 1).unwrap();
+    docker(&nodes, "service scale -d db=0");
+    nodes.until("its task is gone", |nodes| Ok(docker(nodes, "service ps -q db").is_empty())).unwrap();
+    warns("service update -d --mount-add src=two,dst=/data db", "one");
+    docker(&nodes, "service rm db");
+    warns(&create("three"), "two");
+}

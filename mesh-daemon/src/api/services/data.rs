@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::previous::has_started;
 use crate::model::container::{Mount, MountKind};
-use crate::model::home::{Home, VOLUMES_LABEL};
+use crate::model::home::{Claim, Home, VOLUMES_LABEL};
 use crate::model::node::Node;
 use crate::model::service::{Service, ServiceMode, ServiceSpec, UpdateOrder};
 use crate::model::state::TaskState;
@@ -21,6 +21,7 @@ pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item =
         shares_data(view, service),
         shares_with_container(view, service),
         leaves_data(view, service),
+        leaves_former_data(view, service),
         misses_data(view, service),
     ]
     .into_iter()
@@ -64,7 +65,10 @@ fn leaves_data(view: &Tables, service: &Service) -> Option<String> {
     let (mounts, home) = (&service.spec.task.container.mounts, service.homes.values().next());
     let has = |mounts: &[Mount], left: &Mount| mounts.iter().any(|mount| location(mount) == location(left));
     let tasks = || view.tasks().by_key(Key::Service(service.id));
-    let was_used = |left: &Mount| tasks().any(|task| has_started(task) && has(&task.spec.container.mounts, left));
+    // A scaling to 0 leaves no tasks to tell.
+    let was_idle = home.is_some() && previous.mode == ServiceMode::Replicated { replicas: 0 };
+    let was_used =
+        |left: &Mount| was_idle || tasks().any(|task| has_started(task) && has(&task.spec.container.mounts, left));
     let name = &service.spec.annotations.name;
     let mut left = previous.task.container.mounts.iter().filter(|left| !has(mounts, left) && was_used(left));
     left.find_map(|left @ Mount { source, .. }| {
@@ -76,6 +80,17 @@ fn leaves_data(view: &Tables, service: &Service) -> Option<String> {
         let node = &home.filter(|_| previous.data_sources().any(|other| other == source))?.hostname;
         Some(format!("WARNING: service {name} no longer mounts {source}, whose data stays on node {node}"))
     })
+}
+
+/// Warns if a service returns under its name without a volume in which it has kept data.
+fn leaves_former_data(view: &Tables, service: &Service) -> Option<String> {
+    let (name, mounts) = (&service.spec.annotations.name, &service.spec.task.container.mounts);
+    let mut former = view.cluster().filter(|_| service.previous_spec.is_none())?.former_homes.iter();
+    let former = former.find(|former| former.service == *name && former.claim == Claim::Labelled && former.wrote)?;
+    let source =
+        former.volumes.iter().find(|had| !had.starts_with('/') && mounts.iter().all(|it| it.source != **had))?;
+    let node = &former.homes.values().next()?.hostname;
+    Some(format!("WARNING: service {name} no longer mounts {source}, whose data stays on node {node}"))
 }
 
 /// What decides which files a mount has.

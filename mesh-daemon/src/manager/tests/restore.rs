@@ -84,6 +84,13 @@ fn a_slot_finds_data_that_was_copied_to_a_node_while_it_had_no_task() {
 }
 
 #[test]
+fn a_first_placement_names_another_copy() {
+    let mut world = unused();
+    update(&mut world, &[(1, "SELF.1.x", 1), (2, "look", 2), (3, "empty", 3)], replicas(1));
+    assert_eq!(place(&world), (2, "node node1 has another copy: check the volume here".to_owned()));
+}
+
+#[test]
 fn an_empty_volume_hides_no_copy() {
     for (copies, node) in [
         ([(2, "import", 1), (1, "empty", 2)], 2),
