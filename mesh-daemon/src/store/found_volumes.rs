@@ -170,21 +170,22 @@ impl<'a> Search<'a> {
         match known {
             Some(home) if self.is_gone(home) => {
                 // Only the user knows whether a copy is the latest.
-                let gone = |what| Some(format!("its data was not on node {}: {what}", home.hostname));
-                match self.idle_copy(known).filter(|_| !has_directories) {
-                    Some(node) => Some((node, gone("check the volume here"))),
-                    None => Some((self.view.nodes().get(home.node)?, gone("it started with an empty volume"))),
-                }
+                let gone = |what: &str| Some(format!("its data was not on node {}: {what}", home.hostname));
+                let Some(node) = self.idle_copy(known).filter(|_| !has_directories) else {
+                    return Some((self.view.nodes().get(home.node)?, gone("it started with an empty volume")));
+                };
+                Some((node, gone(self.other_copy(known, node).as_deref().unwrap_or("check the volume here"))))
             }
             Some(home) => home.restored.and_then(|_| self.since_backup(home)),
             None if self.others.iter().any(|other| has_directories || !self.is_gone(other)) => None,
-            None => {
-                let node = self.idle_copy(None)?;
-                // The last user may only have looked at its copy.
-                let other = self.copies(None).find(|(other, it)| other.id != node.id && it.is_idle && !it.is_empty);
-                Some((node, other.map(|(it, _)| format!("node {} has another copy: check the volume here", it.name()))))
-            }
+            None => self.idle_copy(None).map(|node| (node, self.other_copy(None, node))),
         }
+    }
+
+    /// Names a copy beside the chosen one, whose last user may only have looked at it.
+    fn other_copy(&self, known: Option<&Home>, chosen: &Node) -> Option<String> {
+        let (other, _) = self.copies(known).find(|(node, it)| node.id != chosen.id && it.is_idle && !it.is_empty)?;
+        Some(format!("node {} has another copy; check the volume here", other.name()))
     }
 
     /// Where the slot has run since it left the home of a backup. If only others have used a copy since, the home gets a notice.

@@ -87,7 +87,7 @@ fn a_slot_finds_data_that_was_copied_to_a_node_while_it_had_no_task() {
 fn a_first_placement_names_another_copy() {
     let mut world = unused();
     update(&mut world, &[(1, "SELF.1.x", 1), (2, "look", 2), (3, "empty", 3)], replicas(1));
-    assert_eq!(place(&world), (2, "node node1 has another copy: check the volume here".to_owned()));
+    assert_eq!(place(&world), (2, "node node1 has another copy; check the volume here".to_owned()));
 }
 
 #[test]
@@ -112,7 +112,8 @@ fn a_slot_finds_data_that_was_moved_to_the_node_of_a_removed_slot() {
         world.pass_time(10.0);
     }
     update(&mut world, &[(1, "SELF.3.x", 1), (2, "import", 2)], replicas(1));
-    assert_eq!(place(&world), (2, "its data was not on node node3: check the volume here".to_owned()));
+    let notice = "its data was not on node node3: node node1 has another copy; check the volume here";
+    assert_eq!(place(&world), (2, notice.to_owned()));
     world.change(replicas(3));
     world.pass_time(10.0);
     assert_eq!(world.running().iter().map(|task| task.node_id).collect::<std::collections::BTreeSet<_>>().len(), 3);
