@@ -7,7 +7,7 @@ use nix::errno::Errno;
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, TMPFS_MAGIC, statfs};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
-use super::{VolumeMount, volumes_of};
+use super::{DATA, VolumeMount, volumes_of};
 use crate::model::container::{Mount, MountKind};
 use crate::runtime::RuntimeError;
 use crate::runtime::oci::state_dir::StateDir;
@@ -27,11 +27,18 @@ pub(in crate::runtime::oci) fn check(directory: &StateDir, mounts: &[Mount]) -> 
     }
     for volume in volumes_of(directory)? {
         check_device(&volume)?;
-        // The files of a tmpfs go with its last user. Volumes without options are on the node's disk.
+        if !writable().any(|mount| mount.target == volume.target) {
+            continue;
+        }
+        // The files of a tmpfs go with its last user.
         let lasts = volume.options.get("type").is_none_or(|kind| kind != "tmpfs");
-        let Some(shared) = volume.shared().filter(|_| lasts) else { continue };
-        if writable().any(|mount| mount.target == volume.target) && matches!(shared.source(), Ok(Some(_))) {
-            check_space(&shared.point, &volume.target)?;
+        match volume.shared() {
+            // An operator may have mounted a disk there.
+            None => check_space(&volume.volume.join(DATA), &volume.target)?,
+            Some(shared) if lasts && matches!(shared.source(), Ok(Some(_))) => {
+                check_space(&shared.point, &volume.target)?
+            }
+            Some(_) => {}
         }
     }
     let mut binds = writable().filter(|mount| mount.kind == MountKind::Bind);
