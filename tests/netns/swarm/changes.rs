@@ -91,7 +91,7 @@ fn a_spec_that_no_node_runs_and_the_removal_of_what_a_rollback_needs_are_refused
             assert_eq!(said.contains(&format!("{order} order start-first")), warns, "{line}: {said}");
         }
     }
-    for (more, warning) in [
+    let cases = [
         ("--mount dst=/d", "mesh.volumes has no effect"),
         ("--mount src=d,dst=/d,volume-opt=type=ext4,volume-opt=device=/dev/none --replicas 2", "mount /dev/none"),
         ("--mount src=data,dst=/d --mode global", "is global"),
@@ -99,11 +99,13 @@ fn a_spec_that_no_node_runs_and_the_removal_of_what_a_rollback_needs_are_refused
         ("--mount src=data,dst=/d", "writes to data too"),
         ("--mount src=other,dst=/d --replicas 2 --replicas-max-per-node 1", ""),
         ("--mount src=data-{{.Task.Slot}},dst=/d --replicas 2", ""),
-    ] {
-        let line = format!("service create -d --no-resolve-image --name own -l mesh.volumes=wait {more} {IMAGE}");
+    ];
+    // A service that returned under one name would be warned of the volume that it had.
+    for (at, (more, warning)) in cases.into_iter().enumerate() {
+        let line = format!("service create -d --no-resolve-image --name own{at} -l mesh.volumes=wait {more} {IMAGE}");
         let said = nodes.nodes[0].command(&words(&line)).run().unwrap().stderr;
         assert!(said.contains(warning) && said.contains("WARNING") != warning.is_empty(), "{line}: {said}");
-        docker(&nodes, 0, "service rm own");
+        docker(&nodes, 0, &format!("service rm own{at}"));
     }
 }
 
