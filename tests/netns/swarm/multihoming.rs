@@ -67,6 +67,29 @@ fn check_macvlan(nodes: &Nodes) {
     until_both_answer(nodes, near, far);
 }
 
+/// A card without an address shares the private LAN, and its answer to ARP has won: clients and tunnels come by it.
+#[track_caller]
+fn check_spare_card(nodes: &Nodes) {
+    let (node, client, wire) = (&nodes.nodes[0].host, &nodes.bed.clients[0], &nodes.bed.wire);
+    let mac = "02:00:00:00:64:01";
+    wire.ip(&[format!(
+        "link add spare master wire up type veth peer name spare address {mac} netns {}",
+        node.ns.name()
+    )])
+    .unwrap();
+    node.ns.ip(&["link set spare up".to_owned()]).unwrap();
+    let others = [client, &nodes.nodes[1].host];
+    for other in others {
+        other.ns.ip(&[format!("neigh replace {} lladdr {mac} dev {}", node.ip4, other.uplink)]).unwrap();
+    }
+    until_both_answer(nodes, client.ip4, node.ip4);
+    until_both_answer(nodes, client.ip4, nodes.nodes[1].host.ip4);
+    wire.ip(&["link del spare".to_owned()]).unwrap();
+    for other in others {
+        other.ns.ip(&[format!("neigh del {} dev {}", node.ip4, other.uplink)]).unwrap();
+    }
+}
+
 #[track_caller]
 fn until_both_answer(nodes: &Nodes, from: Ipv4Addr, to: Ipv4Addr) {
     let (outside, from) = (&nodes.bed.clients[0].ns, from.to_string());
@@ -112,6 +135,7 @@ fn ports_answer_at_every_card_and_tasks_leave_by_it() {
     nodes.nodes[0].host.ns.ip(&[format!("addr add {routed}/32 dev lo")]).unwrap();
     nodes.until("the routed one answers too", |_| Ok(answers(routed.into()).is_ok())).unwrap();
 
+    check_spare_card(&nodes);
     check_macvlan(&nodes);
     check_asymmetric_route(&nodes, public);
     check_source_routing(&nodes, (client, public));

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use mesh_common::addr::Mac;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
-use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage, LinkXdp};
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage, LinkXdp};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourState};
 use netlink_packet_route::route::{RouteFlags, RouteMessage};
 use rtnetlink::Handle;
@@ -109,8 +109,10 @@ pub struct Facts {
     pub trunks: BTreeSet<u32>,
     /// The members of bonds, bridges and their like, by the index of the master.
     pub members: BTreeMap<u32, Vec<String>>,
-    /// Veths whose peer is in another namespace.
-    pub outward_veths: BTreeSet<u32>,
+    /// Veths whose peer is in another namespace, with the id of that.
+    pub outward_veths: BTreeMap<u32, i32>,
+    /// Cards, bonds, bridges and their like that are up and have no master. Each answers ARP for all addresses of the host.
+    pub arp_responders: BTreeSet<u32>,
     /// Interfaces that are bridges.
     pub bridges: BTreeSet<u32>,
     /// Interfaces that only hold addresses: nothing comes in by them.
@@ -138,14 +140,15 @@ impl Facts {
         self.scoped_routes = before.scoped_routes.into_iter().chain(self.scoped_routes).collect();
         self.routed.extend(before.routed);
         self.outward_veths.extend(before.outward_veths);
+        self.arp_responders.extend(before.arp_responders);
         self.holders.extend(before.holders);
         self.gateways.extend(before.gateways);
         self.vxlan_ports.extend(before.vxlan_ports);
         self
     }
 
-    /// The interfaces beside the uplinks that have an address at which published ports answer, or a route. A task's link is none,
-    /// even if a DHCP client has given it an address.
+    /// The interfaces beside the uplinks that have an address at which published ports answer, or a route, and the
+    /// [spare cards](Self::is_spare_card). A task's link is none, even if a DHCP client has given it an address.
     pub(super) fn devices<'a>(&'a self, desired: &'a Desired) -> impl Iterator<Item = (&'a str, &'a Interface)> {
         let node = &desired.node;
         let numbers = node.published_on().iter().filter_map(|ip| self.addresses.get(ip));
@@ -154,8 +157,24 @@ impl Facts {
         interfaces.filter(move |(name, interface)| {
             let is_of_task = || desired.endpoints.iter().any(|endpoint| endpoint.link.as_deref() == Some(*name));
             let is_uplink = node.uplinks.iter().any(|uplink| uplink == name);
-            numbers.contains(&interface.ifindex) && interface.carries_frames() && !is_uplink && !is_of_task()
+            let is_reached =
+                numbers.contains(&interface.ifindex) || self.is_spare_card(interface.ifindex, &node.uplinks);
+            is_reached && interface.carries_frames() && !is_uplink && !is_of_task()
         })
+    }
+
+    /// Whether an interface has neither address nor route.
+    pub(super) fn is_unnumbered(&self, ifindex: u32) -> bool {
+        !self.routed.contains(&ifindex) && self.addresses.iter().all(|(ip, at)| *at != ifindex || is_link_local(*ip))
+    }
+
+    /// Whether neighbours may send to an unnumbered interface, because it shares their LAN with another (ARP flux). A veth is a
+    /// card only if it leads where an uplink does; others lead to containers.
+    fn is_spare_card(&self, ifindex: u32, uplinks: &[String]) -> bool {
+        let peers = uplinks.iter().filter_map(|name| self.outward_veths.get(&self.interfaces.get(name)?.ifindex));
+        self.arp_responders.contains(&ifindex)
+            && self.outward_veths.get(&ifindex).is_none_or(|peer| peers.clone().any(|its| its == peer))
+            && self.is_unnumbered(ifindex)
     }
 }
 
@@ -248,9 +267,9 @@ impl Observer {
                 .collect(),
             members: members(&links),
             outward_veths: of_kind(LinkInfo::Kind(InfoKind::Veth))
-                .filter(|link| link.attributes.iter().any(|it| matches!(it, LinkAttribute::LinkNetNsId(_))))
-                .map(|link| link.header.index)
+                .filter_map(|link| Some((link.header.index, peer_namespace(link)?)))
                 .collect(),
+            arp_responders: links.iter().filter(|link| answers_arp(link)).map(|link| link.header.index).collect(),
             dummies: of_kind(LinkInfo::Kind(InfoKind::Dummy)).map(|link| link.header.index).collect(),
             bridges: of_kind(LinkInfo::Kind(InfoKind::Bridge)).map(|link| link.header.index).collect(),
             gro_device_is_external: links.iter().any(|link| name(link) == Some(GRO_DEVICE) && vxlan::is_external(link)),
@@ -404,6 +423,29 @@ fn infos(link: &LinkMessage) -> impl Iterator<Item = &LinkInfo> {
         .iter()
         .filter_map(|it| if let LinkAttribute::LinkInfo(all) = it { Some(all) } else { None })
         .flatten()
+}
+
+fn peer_namespace(link: &LinkMessage) -> Option<i32> {
+    link.attributes.iter().find_map(|it| if let LinkAttribute::LinkNetNsId(id) = it { Some(*id) } else { None })
+}
+
+/// A card has no kind. Tunnels and taps lead to no LAN of the host.
+fn answers_arp(link: &LinkMessage) -> bool {
+    let is_on_lan = infos(link).all(|info| match info {
+        LinkInfo::Kind(InfoKind::Veth) => peer_namespace(link).is_some(),
+        LinkInfo::Kind(kind) => matches!(kind, InfoKind::Bond | InfoKind::Bridge | InfoKind::Vlan | InfoKind::MacVlan),
+        _ => true,
+    });
+    let has_master = link.attributes.iter().any(|it| matches!(it, LinkAttribute::Controller(_)));
+    let flags = link.header.flags;
+    is_on_lan
+        && !has_master
+        && flags.contains(LinkFlags::Up | LinkFlags::Broadcast)
+        && !flags.contains(LinkFlags::Noarp)
+}
+
+fn is_link_local(ip: IpAddr) -> bool {
+    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
 fn interface(link: &LinkMessage) -> Option<(String, Interface)> {

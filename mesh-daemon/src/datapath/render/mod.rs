@@ -84,7 +84,7 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
     let flags = [
         (node_flag::SHARED_PORT, facts.vxlan_ports.contains(&desired.node.vxlan_port)),
         (node_flag::SOLE_UPLINK, desired.node.uplinks.len() == 1 && facts.members.contains_key(&uplink)),
-        (node_flag::PEER_LINKS, tables.links.keys().all(|link| facts.outward_veths.contains(link))),
+        (node_flag::PEER_LINKS, tables.links.keys().all(|link| facts.outward_veths.contains_key(link))),
         (node_flag::ESP_IN_UDP, desired.node.esp.udp_port.is_some()),
         (node_flag::EGRESS_RULES, desired.node.egress.iter().any(|rules| rules.links.is_none() && !rules.is_empty())),
         (node_flag::FIREWALL, !desired.node.ban.is_empty()),

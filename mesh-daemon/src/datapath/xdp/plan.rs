@@ -60,7 +60,13 @@ pub(super) fn device(card: &Card<'_>, uplinks: &[(Card<'_>, bool)], facts: &Fact
         Some(format!("tunnels leave by {}, {obstacle}", uplink.name))
     };
     let no_uplink = || uplinks.is_empty().then(|| "the data path address is not on a card".to_owned());
-    own_reason(card, false, facts, kernel).or_else(no_uplink).or_else(|| uplinks.iter().find_map(obstacle))
+    // An attachment resets some cards, and a spare one may never see a packet.
+    let is_spare = card.mode == XdpMode::Auto && facts.is_unnumbered(card.interface.ifindex);
+    let spare = || is_spare.then(|| "it has no address".to_owned());
+    own_reason(card, false, facts, kernel)
+        .or_else(spare)
+        .or_else(no_uplink)
+        .or_else(|| uplinks.iter().find_map(obstacle))
 }
 
 fn own_reason(card: &Card<'_>, is_sole_uplink: bool, facts: &Facts, kernel: Kernel) -> Option<String> {

@@ -69,9 +69,12 @@ fn a_second_card_gets_xdp_only_if_the_uplink_takes_its_frames() {
     ] {
         let [mut uplink, mut public] = [2, 3].map(|ifindex| card(ifindex, driver("ice", false)));
         (uplink.features, uplink.interface.mtu, public.interface.mtu) = (features, mtu, mtu);
-        let reason = plan::device(&public, &[(uplink, has_xdp)], &Facts::default(), KERNEL);
+        let reason =
+            plan::device(&public, &[(uplink, has_xdp)], &Facts { routed: [3].into(), ..Facts::default() }, KERNEL);
         assert_eq!(reason, expected.map(|text| format!("tunnels leave by eth0, {text}")));
     }
+    let [uplink, spare] = [2, 3].map(|ifindex| card(ifindex, driver("ice", false)));
+    assert_eq!(plan::device(&spare, &[(uplink, true)], &Facts::default(), KERNEL).unwrap(), "it has no address");
 }
 
 #[test]
