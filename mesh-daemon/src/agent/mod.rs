@@ -13,6 +13,7 @@ mod desired;
 mod dns;
 mod host_names;
 mod ipv6;
+mod ledger;
 mod linger;
 mod local_networks;
 mod loopback_proxy;
@@ -128,6 +129,8 @@ pub struct AgentConfig {
     pub state: PathBuf,
     /// The directory for the restart state of standalone containers.
     pub restarts: PathBuf,
+    /// The directory of the ledger of volumes that have files.
+    pub ledger: PathBuf,
     /// Where network namespaces are pinned.
     pub namespaces: PathBuf,
     /// Sockets of its tasks' resolvers.
@@ -346,6 +349,7 @@ async fn shared(
         veths,
         throttle: throttle::Throttle::new(std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN)),
         slots: slots::Slots::default(),
+        ledger: ledger::Ledger::new(config.ledger.clone(), Arc::clone(&config.runtime)),
         snapshot: config.snapshot.clone(),
         reporter,
         clock: config.clock.clone(),

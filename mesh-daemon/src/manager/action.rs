@@ -240,12 +240,10 @@ impl Action {
             }
             Self::Reattach { task, version, networks } => reattach(tx, *task, *version, networks),
             Self::Assign { task, node, resources, notice } => {
-                let service = tx.tasks().get(*task).and_then(|task| tx.services().get(task.service_id?)).cloned();
                 move_task(tx, *task, Actor::Scheduler, TaskState::Assigned, now, |task| {
                     task.node_id = Some(*node);
                     task.generic_resources.clone_from(resources);
                     task.notice.clone_from(notice);
-                    task.needs_data = notice.is_none() && service.is_some_and(|it| it.has_left_data(task, *node));
                     "scheduler assigned task to node".clone_into(&mut task.status.message);
                     task.status.err.clear();
                 })

@@ -328,7 +328,7 @@ fn load(cluster: &Cluster, view: &Tables) -> Allocator {
 fn notice(view: &Tables, task: TaskId, node: NodeId) -> Option<String> {
     let task = view.tasks().get(task)?;
     let service = view.services().get(task.service_id?)?;
-    crate::store::data_notice(view, service, task.slot, view.nodes().get(node)?)
+    crate::store::data_notice(view, service, task, view.nodes().get(node)?)
 }
 
 /// Forgets the removed networks in which no task can run any more.

@@ -9,9 +9,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::Cluster;
-use super::container::{ContainerSpec, Mount, MountKind};
+use super::container::{ContainerSpec, Mount, MountKind, VolumeOptions};
 use super::id::NodeId;
-use super::meta::Version;
+use super::meta::Labels;
 use super::node::Node;
 use super::service::{Service, ServiceSpec};
 use super::task::{Task, TaskSpec};
@@ -25,6 +25,8 @@ pub const POLICIES: &[&str] = &["move", "wait", "ignore"];
 pub const WAITS_AFTER_RESTORE: &str = "waits after a restore";
 /// Begins the error of a task that its home cannot take.
 pub const WAITS_FOR_HOME: &str = "waits for node";
+/// Begins the error of a task that its node rejects, because a volume has lost its files.
+pub const DATA_IS_MISSING: &str = "its data is missing";
 
 /// Higher slots have no home, because homes are stored in the service. Removed services keep as many in all.
 pub const MAX_HOMES: u64 = 1024;
@@ -63,10 +65,10 @@ pub struct Home {
     /// The earlier homes, which have older copies of the data; the latest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub older: Vec<NodeId>,
-    /// The notice of the move to this node, and the spec version at that time. The next spec acknowledges it. A service
-    /// that is being created has no version yet, and uses the default.
+    /// That the slot runs without some of its data, and its count of forced updates at that time. Only a further forced update
+    /// acknowledges it: nobody may watch a deployment or a rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moved: Option<(Version, String)>,
+    pub moved: Option<(u64, String)>,
     /// When the slot was last in use there; None while it is. Tells which of two services has the later data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_since: Option<Timestamp>,
@@ -108,7 +110,7 @@ pub struct FormerHomes {
 impl Home {
     /// The home of a slot that runs on this node and had the home `before`.
     #[must_use]
-    pub fn after(before: Option<&Self>, node: &Node, moved: Option<(Version, String)>) -> Self {
+    pub fn after(before: Option<&Self>, node: &Node, moved: Option<(u64, String)>) -> Self {
         let earlier = before.iter().flat_map(|before| before.older.iter().copied().chain([before.node]));
         let mut older: Vec<_> = earlier.filter(|earlier| *earlier != node.id).collect();
         older.drain(..older.len().saturating_sub(MAX_OLDER));
@@ -123,10 +125,10 @@ impl Home {
 
     /// What users must know of a task of the slot on this node. None if it has the slot's data.
     #[must_use]
-    pub fn notice(&self, node: NodeId, hostname: &str, spec_version: Version) -> Option<String> {
+    pub fn notice(&self, node: NodeId, hostname: &str, force_update: u64) -> Option<String> {
         if node == self.node {
             let (at, notice) = self.moved.as_ref()?;
-            return [spec_version, Version::default()].contains(at).then(|| notice.clone());
+            return (force_update <= *at).then(|| notice.clone());
         }
         // Only the user knows which of two volumes matters: a return may be meant to undo a move.
         Some(if self.older.contains(&node) {
@@ -210,15 +212,6 @@ impl Service {
         Some((self.homes.get(&slot)?, self.spec.home_policy()?))
     }
 
-    /// Whether a task with `wait` returns to volumes that its slot has filled on this node. The last update may have named new ones.
-    #[must_use]
-    pub fn has_left_data(&self, task: &Task, node: NodeId) -> bool {
-        let is_earlier =
-            |source: &str| self.previous_spec.as_ref().is_none_or(|it| it.data_sources().any(|had| had == source));
-        self.home(task.slot).is_some_and(|(home, policy)| home.node == node && policy == Policy::Wait)
-            && task.spec.container.mounts.iter().any(|mount| mount.is_node_directory() && is_earlier(&mount.source))
-    }
-
     /// Marks its homes, and the lack of others, as [`Restored`].
     pub fn doubt_homes(&mut self, now: Timestamp) {
         self.restored = Some(Restored { at: now, force_update: self.spec.task.force_update });
@@ -244,23 +237,41 @@ impl Task {
     pub fn is_exclusive(&self) -> bool {
         self.service_labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "wait")
     }
+
+    /// The mounts in which it may keep data: writable named volumes, and with `wait` writable bind mounts too.
+    pub fn data_mounts(&self) -> impl Iterator<Item = &Mount> {
+        let is_ignored = self.service_labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "ignore");
+        let is_data =
+            move |mount: &&Mount| mount.is_passed_on() || (self.is_exclusive() && mount.kind == MountKind::Bind);
+        self.spec.container.shared_writable_mounts().filter(move |_| !is_ignored).filter(is_data)
+    }
+}
+
+/// The directory that the options of a volume bind.
+#[must_use]
+pub fn bound_directory(options: &Labels) -> Option<&str> {
+    let is_bound = options.get("o")?.split(',').any(|flag| matches!(flag.trim(), "bind" | "rbind"));
+    options.get("device").map(String::as_str).filter(|_| is_bound)
 }
 
 /// Of the volumes with a device only a bound directory is local. A share or a disk has the data on any node that can
 /// mount it, and a tmpfs keeps none.
 fn is_local_volume(mount: &Mount) -> bool {
-    let option = |name| mount.volume.as_ref().and_then(|volume| volume.driver_options.get(name));
-    let is_bound =
-        option("o").is_some_and(|flags| flags.split(',').any(|flag| matches!(flag.trim(), "bind" | "rbind")));
-    let is_local = mount.volume.as_ref().is_none_or(|volume| matches!(volume.driver.as_str(), "" | "local"));
-    mount.is_passed_on() && is_local && (option("device").is_none() || is_bound)
+    let is_local = |volume: &VolumeOptions| {
+        let options = &volume.driver_options;
+        matches!(volume.driver.as_str(), "" | "local")
+            && (!options.contains_key("device") || bound_directory(options).is_some())
+    };
+    mount.is_passed_on() && mount.volume.as_ref().is_none_or(is_local)
 }
 
 impl Mount {
-    /// Whether this is a [lasting](Self::is_passed_on) volume whose files go with it when it is removed.
+    /// What decides which files it has: its source, device and subpath.
     #[must_use]
-    pub fn is_node_directory(&self) -> bool {
-        is_local_volume(self) && self.volume.as_ref().is_none_or(|volume| volume.driver_options.is_empty())
+    pub fn location(&self) -> [&str; 3] {
+        let volume = self.volume.as_ref();
+        let device = volume.and_then(|volume| volume.driver_options.get("device"));
+        [&self.source, device.map_or("", String::as_str), volume.map_or("", |volume| &volume.subpath)]
     }
 
     /// Whether this is a volume that the slot's next task mounts too: it has a name, which is not that of one task.

@@ -183,12 +183,12 @@ pub struct Task {
     /// Whether it still runs at a place that its service's spec has left. Only its node knows that place by other names.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_left_behind: bool,
-    /// The [notice](super::home::Home::notice) that its slot's data is on another node.
+    /// The [notice](super::home::Home::notice) that it runs without its slot's data.
     #[serde(default, skip_serializing_if = "is_default")]
     pub notice: Option<String>,
-    /// Whether its slot has left data in volumes of its node, so that it must not start with new ones.
+    /// Whether only a [backup](super::home::Restored) has placed it with its data. It may go on running, but must not start.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub needs_data: bool,
+    pub is_restored: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -224,7 +224,7 @@ impl Task {
             monitored: None,
             is_left_behind: false,
             notice: None,
-            needs_data: false,
+            is_restored: false,
         }
     }
 
@@ -316,6 +316,9 @@ pub struct TaskStatus {
     /// How often a user has started a standalone container after its end. States advance within one run.
     #[serde(skip_serializing_if = "is_default")]
     pub run: u32,
+    /// In a node's report: that the task has started without data which it had there. The managers move it to [`Task::notice`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub notice: Option<String>,
 }
 
 impl TaskStatus {
@@ -324,6 +327,7 @@ impl TaskStatus {
         let cut = |text: &mut String, bytes| text.truncate(text.floor_char_boundary(bytes));
         cut(&mut self.err, MAX_ERROR);
         cut(&mut self.message, MAX_WORD);
+        self.notice.iter_mut().for_each(|notice| cut(notice, MAX_WORD));
         self.container.iter_mut().for_each(|container| cut(&mut container.container_id, MAX_WORD));
         self.ports.iter_mut().for_each(|port| cut(&mut port.name, MAX_WORD));
     }

@@ -181,6 +181,7 @@ impl Member {
             packets: context.packets.clone(),
             state: context.paths.assignments(),
             restarts: context.paths.restarts(),
+            ledger: context.paths.ledger(),
             namespaces: context.paths.namespaces(),
             resolvers,
             snapshot: context.snapshot.clone(),

@@ -160,6 +160,10 @@ impl Paths {
         self.root.join("restarts")
     }
 
+    fn ledger(&self) -> PathBuf {
+        self.root.join("ledger")
+    }
+
     /// The port holder's socket.
     fn port_holder(&self) -> PathBuf {
         self.run.join("hold.sock")

@@ -22,9 +22,14 @@ pub(super) fn restrict(paths: &Paths) {
     for folder in [paths.root.join("containers"), paths.namespaces()] {
         warn(&folder, private_folder(&folder));
     }
-    for own in
-        [paths.swarm(), paths.backups(), paths.restarts(), paths.root.join("audit"), paths.root.join("firewall.json")]
-    {
+    for own in [
+        paths.swarm(),
+        paths.backups(),
+        paths.restarts(),
+        paths.ledger(),
+        paths.root.join("audit"),
+        paths.root.join("firewall.json"),
+    ] {
         make_private(&own, MAX_DEPTH);
     }
 }

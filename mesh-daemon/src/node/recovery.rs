@@ -15,8 +15,7 @@ use crate::cluster::trust::{self, KeyStore};
 use crate::model::cluster::Cluster;
 use crate::model::id::NodeId;
 use crate::model::node::{Certificate, ManagerStatus, Node as Object, Reachability, Role};
-use crate::model::service::Service;
-use crate::store::{Local, Store, Tx};
+use crate::store::{Local, Store, Tx, doubt_homes};
 
 /// Maximum wait for the old Raft log to be closed.
 const LOG_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,10 +87,11 @@ impl Node {
         let now = self.context.clock.now();
         let edit = |tx: &mut Tx| {
             keep_only_self(tx, &node, now)?;
-            replace_credentials(tx, now)?;
-            doubt_homes(tx, now)
+            replace_credentials(tx, now)
         };
-        self.amend(&recovered, edit).await?;
+        let store = self.to_amend(&recovered);
+        store.update(edit).await?;
+        doubt_homes(&store, now).await?;
         let disk = self.open_log(&key_store).await?;
         blocking(move || Ok(recovered.begin(&disk, raft_id, RaftMember { node_id: own, addr: advertise }, epoch)?))
             .await?;
@@ -100,15 +100,10 @@ impl Node {
         Ok(own)
     }
 
-    /// Edits the state before Raft starts; otherwise the leader would try to reach the lost managers.
-    async fn amend(
-        &self,
-        recovered: &RecoveredState,
-        edit: impl Fn(&mut Tx) -> Result<(), crate::store::Error>,
-    ) -> Result<(), NodeError> {
+    /// A store that edits the state before Raft starts; otherwise the leader would try to reach the lost managers.
+    fn to_amend(&self, recovered: &RecoveredState) -> Store {
         let replica = recovered.replica.clone();
-        let store = Store::new(replica.clone(), Arc::new(Local::new(replica)), self.context.clock.clone());
-        Ok(store.update(edit).await?)
+        Store::new(replica.clone(), Arc::new(Local::new(replica)), self.context.clock.clone())
     }
 
     async fn recover(&self, key_store: &Arc<KeyStore>, own: NodeId, mut settings: Settings) -> Result<(), NodeError> {
@@ -119,7 +114,7 @@ impl Node {
         let log = disk.clone();
         let recovered = blocking(move || Ok(RecoveredState::of_log(&log)?)).await?;
         let (node, now) = (only_manager(own, raft_id, addr, key_store.to_record()), self.context.clock.now());
-        self.amend(&recovered, |tx| keep_only_self(tx, &node, now)).await?;
+        self.to_amend(&recovered).update(|tx| keep_only_self(tx, &node, now)).await?;
         blocking(move || Ok(recovered.begin(&disk, raft_id, RaftMember { node_id: own, addr }, epoch)?)).await?;
         Ok(settings.save(&self.context.paths.settings())?)
     }
@@ -204,16 +199,6 @@ fn replace_credentials(tx: &mut Tx, now: jiff::Timestamp) -> Result<(), crate::s
     }
     let keys = renewed(&[], format, now).unwrap_or_default();
     tx.modify::<Cluster>(id, |cluster| (cluster.root_ca, cluster.shared_keys) = (root_ca, keys))
-}
-
-/// Marks where data was at the time of the backup as [uncertain](crate::model::home::Restored).
-fn doubt_homes(tx: &mut Tx, now: jiff::Timestamp) -> Result<(), crate::store::Error> {
-    if let Some(cluster) = tx.cluster().map(|cluster| cluster.id) {
-        tx.modify::<Cluster>(cluster, |cluster| cluster.doubt_homes(now))?;
-    }
-    let housed = tx.services().iter().filter(|it| !it.homes.is_empty() || it.spec.home_policy().is_some());
-    let housed: Vec<_> = housed.map(|service| service.id).collect();
-    housed.into_iter().try_for_each(|id| tx.modify::<Service>(id, |service| service.doubt_homes(now)))
 }
 
 #[cfg(test)]

@@ -267,10 +267,8 @@ pub trait Runtime: Send + Sync {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
-    /// Whether a volume exists, also with an engine.
-    fn has_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, bool> {
-        Box::pin(async move { Ok(self.volumes().await?.iter().any(|volume| volume.name == name)) })
-    }
+    /// The data directory and the settings of a volume, also with an engine. None if it does not exist.
+    fn find_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, Option<(PathBuf, VolumeSpec)>>;
 
     /// As [`Runtime::volumes`], with sizes and last users. Takes a bounded time, after which sizes are partial.
     fn volume_usage(&self) -> RuntimeFuture<'_, Vec<VolumeUsage>> {

@@ -8,7 +8,6 @@ use super::volume_data::{homes_of_others, names, of_slot};
 use super::{Key, Tables, node_matches};
 use crate::model::home::{Home, MAX_HOMES};
 use crate::model::id::{NodeId, ServiceId};
-use crate::model::meta::Version;
 use crate::model::node::Node;
 use crate::model::service::{Service, ServiceMode};
 use crate::model::state::TaskState;
@@ -102,7 +101,7 @@ pub fn add_found_homes(
             warning = warning.or_else(|| search.warning().filter(|_| known.is_none()));
             continue;
         };
-        let moved = notice.map(|notice| (Version::default(), notice));
+        let moved = notice.map(|notice| (service.spec.task.force_update, notice));
         let restored = known.map_or(service.restored, |home| home.restored);
         let home = Home { restored, ..Home::after(known, node, moved).idle(now) };
         if let Some(ceded) = taken.insert((node.id, own), slot).filter(|its| *its > replicas) {
@@ -169,11 +168,16 @@ impl<'a> Search<'a> {
         let has_directories = self.service.spec.data_directories().next().is_some();
         match known {
             Some(home) if self.is_gone(home) => {
-                // Only the user knows whether a copy is the latest.
                 let gone = |what: &str| Some(format!("its data was not on node {}: {what}", home.hostname));
                 let Some(node) = self.idle_copy(known).filter(|_| !has_directories) else {
-                    return Some((self.view.nodes().get(home.node)?, gone("it started with an empty volume")));
+                    // The node sees what an existing service has lost, and the data may be back by then.
+                    let is_new = self.view.services().get(self.service.id).is_none();
+                    return Some((
+                        self.view.nodes().get(home.node).filter(|_| is_new)?,
+                        gone("it started with an empty volume"),
+                    ));
                 };
+                // Only the user knows whether a copy is the latest.
                 Some((node, gone(self.other_copy(known, node).as_deref().unwrap_or("check the volume here"))))
             }
             Some(home) => home.restored.and_then(|_| self.since_backup(home)),

@@ -9,9 +9,9 @@ use jiff::Timestamp;
 
 use super::{Tables, node_matches};
 use crate::model::home::{Claim, FormerHomes, Home, MAX_HOMES, Restored};
-use crate::model::meta::Version;
 use crate::model::node::Node;
 use crate::model::service::{Service, ServiceMode, ServiceSpec};
+use crate::model::task::Task;
 
 const SLOT: &str = "{{.Task.Slot}}";
 /// The time of the last use of a home that is in use.
@@ -145,7 +145,7 @@ pub fn inherited_homes(view: &Tables, spec: &ServiceSpec, now: Timestamp) -> BTr
             {
                 let notice =
                     format!("data stayed on node {}: another service has used the volume here since", home.hostname);
-                other.moved = Some((Version::default(), notice));
+                other.moved = Some((0, notice));
             }
             Some(_) | None => drop(latest.insert(*slot, (rank, home.clone()))),
         }
@@ -153,21 +153,23 @@ pub fn inherited_homes(view: &Tables, spec: &ServiceSpec, now: Timestamp) -> BTr
     let inherit = |(rank, home): (Rank, Home)| Home {
         // Each service counts its own forced updates.
         restored: home.restored.map(|it| Restored { force_update: spec.task.force_update, ..it }),
+        moved: home.moved.clone().map(|(_, notice)| (spec.task.force_update, notice)),
         ..home.idle(rank.last_use.min(now))
     };
     latest.into_iter().map(|(slot, latest)| (slot, inherit(latest))).collect()
 }
 
-/// What users must know of a task of this slot on this node. None if it has the slot's data.
+/// What users must know of a task on this node. None if it has its slot's data.
 #[must_use]
-pub fn data_notice(view: &Tables, service: &Service, slot: u64, node: &Node) -> Option<String> {
+pub fn data_notice(view: &Tables, service: &Service, task: &Task, node: &Node) -> Option<String> {
     service.spec.home_policy()?;
+    let (slot, force_update) = (task.slot, task.spec.force_update);
     let own = service.homes.get(&slot);
     if service.is_doubted(slot, &service.spec.task) && own.is_some_and(|own| own.node == node.id) {
         return Some("placed as a restored backup says: another node may have later data".to_owned());
     }
     if let Some(own) = own.filter(|own| own.node != node.id || own.idle_since.is_none()) {
-        return own.notice(node.id, node.name(), service.spec_version);
+        return own.notice(node.id, node.name(), force_update);
     }
     // Constraints keep the members of a database cluster apart.
     let is_meant = |data: &Elsewhere<'_>| {
@@ -176,7 +178,7 @@ pub fn data_notice(view: &Tables, service: &Service, slot: u64, node: &Node) -> 
     };
     let mut missing = data_elsewhere(view, &service.spec, slot, own, |home| home.node == node.id);
     let Some(Elsewhere { volume, service, home, .. }) = missing.find(|data| !is_meant(data)) else {
-        return own?.notice(node.id, node.name(), service.spec_version);
+        return own?.notice(node.id, node.name(), force_update);
     };
     Some(format!(
         "data stayed on node {}: volume {volume} here started without what service {service} has written",

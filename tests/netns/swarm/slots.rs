@@ -178,8 +178,17 @@ fn a_slot_whose_data_has_moved_since_a_backup_waits_after_the_restore() {
     let [first, second] = [1, 2].map(|at| format!("node.hostname=={}", nodes.nodes[at].host.name));
     create(&nodes, &format!("--name db --label mesh.volumes=wait --constraint {first}"), &out, SLOW_TO_STOP);
     nodes.until_running(0, "db", 1).unwrap();
+    // Without the label, and in its restart delay: the backup has its next task as prepared.
+    let other = nodes.bed.folder("other").unwrap();
+    let delayed = format!("--name delayed --mount src=delayed,dst=/data --restart-delay 8s --constraint {first}");
+    create(&nodes, &delayed, &other, "test -e /data/file && exec sleep 999; echo >/data/file");
+    let states = |nodes: &Nodes| docker(nodes, "service ps --no-trunc delayed --format {{.CurrentState}}:{{.Error}}");
+    nodes
+        .until("it is prepared", |nodes| Ok(states(nodes).starts_with("Ready") && states(nodes).contains("Complete")))
+        .unwrap();
     let file = folder.join("file").display().to_string();
     nodes.nodes[0].meshctl(&["swarm", "backup", &file]).unwrap();
+    docker(&nodes, "service rm delayed");
     let moves = format!("--constraint-rm {first} --constraint-add {second} --label-add mesh.volumes=move");
     docker(&nodes, &format!("service update -d -q {moves} db"));
     assert_log(&nodes, &out, "start end start");
@@ -200,6 +209,8 @@ fn a_slot_whose_data_has_moved_since_a_backup_waits_after_the_restore() {
     let force = ["service", "update", "-d", "-q", "--no-resolve-image", "--force", "db"];
     nodes.until("all nodes answer", |nodes| nodes.docker(0, &force).map(|_| true)).unwrap();
     assert_log(&nodes, &out, "start end start end start");
+    let is_noticed = |line: &str| line.starts_with("Running") && line.contains("placed as a restored backup says");
+    nodes.until("the other has a notice", |nodes| Ok(states(nodes).lines().any(is_noticed))).unwrap();
 }
 
 #[test]
@@ -274,25 +285,44 @@ fn a_stopping_task_keeps_a_network_that_was_removed() {
 }
 
 #[test]
-fn a_slot_that_keeps_data_does_not_start_once_its_volume_was_removed() {
+fn a_slot_does_not_start_unnoticed_on_a_volume_that_has_lost_its_files() {
     let _turn = turn();
-    let nodes = swarm(1, 1);
-    let (out, node) = (nodes.bed.folder("out").unwrap(), &nodes.nodes[0].host.name);
-    create(&nodes, "--name db --label mesh.volumes=wait --mount src=data,dst=/data", &out, SLOW_TO_STOP);
-    nodes.until_running(0, "db", 1).unwrap();
-    docker(&nodes, &format!("node update --availability drain {node}"));
-    let is_pruned = |nodes: &Nodes| {
+    check_lost_files(&swarm(1, 1));
+}
+
+/// Also run with a Docker Engine.
+pub(super) fn check_lost_files(nodes: &Nodes) {
+    let (out, node) = (nodes.bed.folder("lost").unwrap(), &nodes.nodes[0].host.name);
+    let options = "--name pg --label mesh.volumes=wait --mount src=pg,dst=/data --restart-delay 1s";
+    let script = "trap 'echo end >>/out/log; exit' TERM; echo >/data/file; echo start >>/out/log; sleep 999 & wait";
+    create(nodes, options, &out, script);
+    let says =
+        |text: &str| nodes.until(text, |nodes| Ok(docker(nodes, "service ps --no-trunc pg").contains(text))).unwrap();
+    assert_log(nodes, &out, "start");
+    let data = std::path::PathBuf::from(docker(nodes, "volume inspect pg -f {{.Mountpoint}}"));
+    docker(nodes, &format!("node update --availability drain {node}"));
+    nodes
+        .until("it has ended", |nodes| {
+            Ok(docker(nodes, "service ps pg -f desired-state=shutdown --format {{.CurrentState}}")
+                .starts_with("Shutdown"))
+        })
+        .unwrap();
+    std::fs::remove_file(data.join("file")).unwrap();
+    docker(nodes, &format!("node update --availability active {node}"));
+    says("its data is missing: volume pg is empty");
+    let said = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
+    assert!(said.stdout.contains("pg.1: its data is missing"), "{said}");
+    let is_removed = |nodes: &Nodes| {
         docker(nodes, "container prune -f");
-        nodes.docker(0, &["volume", "rm", "data"]).map(|_| true)
+        nodes.docker(0, &["volume", "rm", "pg"]).map(|_| true)
     };
-    nodes.until("the volume is gone", is_pruned).unwrap();
-    docker(&nodes, &format!("node update --availability active {node}"));
-    let is_rejected =
-        |nodes: &Nodes| Ok(docker(nodes, "service ps --no-trunc db").contains("volume data had its data"));
-    nodes.until("the task is rejected", is_rejected).unwrap();
-    assert_log(&nodes, &out, "start end");
-    docker(&nodes, "volume create data");
-    assert_log(&nodes, &out, "start end start");
+    nodes.until("the volume is removed", is_removed).unwrap();
+    says("its data is missing: volume pg is gone");
+    assert_log(nodes, &out, "start end");
+    docker(nodes, "service update -d -q --no-resolve-image --label-add mesh.volumes=move pg");
+    says("started without its data: volume pg is gone");
+    assert_log(nodes, &out, "start end start");
+    docker(nodes, "service rm pg");
 }
 
 #[test]

@@ -3,8 +3,10 @@
 //! Each task is one future that advances through the states, reports each, and checks for commands in between. A
 //! container started by a previous daemon is adopted in its current state.
 
+mod data;
 mod network;
 mod orphan;
+mod running;
 mod slot;
 mod standalone;
 
@@ -14,12 +16,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use super::bridge_network;
 use super::container::container;
+use super::ledger::Ledger;
 use super::payloads::Payloads;
-use super::readiness::until_listening;
 use super::reporter::StatusReporter;
 use super::slots::Slots;
 use super::snapshot::AgentSnapshot;
@@ -36,16 +37,10 @@ use crate::model::state::TaskState;
 use crate::model::task::{ContainerStatus, RestartCondition, TaskStatus};
 use crate::model::template::TemplateContext;
 use crate::report::chain;
-use crate::runtime::{Container, ContainerId, Exit, Health, NODE_NETNS, NetworkOrder, Runtime, State};
+use crate::runtime::{Container, ContainerId, Exit, NODE_NETNS, NetworkOrder, Runtime, State};
 
-/// Maximum wait for the managers to report a stopping task as drained. Longer than their own wait for slow nodes.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
-/// Maximum wait for a task to appear in the data path. A broken data path is reported elsewhere.
-const LINK_TIMEOUT: Duration = Duration::from_secs(60);
 /// After this a task says that it waits for the data path.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum wait for a task to become a backend in the local data path.
-const SERVICE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to remove a container.
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -66,6 +61,7 @@ pub(super) struct Shared {
     pub(super) veths: VethManager,
     pub(super) throttle: Throttle,
     pub(super) slots: Slots,
+    pub(super) ledger: Ledger,
     pub(super) snapshot: AgentSnapshot,
     pub(super) reporter: StatusReporter,
     pub(super) clock: Clock,
@@ -129,6 +125,8 @@ pub(super) struct TaskRunner {
     container: Option<ContainerId>,
     /// Where the prepared container can write.
     places: Places,
+    /// That it starts without data which its slot had on this node.
+    notice: Option<String>,
     pid: u32,
     /// The task's host-mode ports.
     ports: Vec<Port>,
@@ -154,6 +152,7 @@ impl TaskRunner {
             veth_specs: Vec::new(),
             container: None,
             places: Places::default(),
+            notice: None,
             pid: 0,
             ports: Vec::new(),
             pinned_link: None,
@@ -206,13 +205,8 @@ impl TaskRunner {
         let mut permit = None;
         if found.is_none() {
             let runs_once = assigned.task.spec.restart.condition == RestartCondition::None;
-            // After a restore it may have ended long ago, and its data have moved: only the managers may start a successor.
-            if (runs_once || assigned.task.is_exclusive()) && assigned.task.status.state == TaskState::Running {
-                let why = if runs_once {
-                    "container was removed while the daemon was stopped"
-                } else {
-                    "container no longer exists"
-                };
+            if runs_once && assigned.task.status.state == TaskState::Running {
+                let why = "container was removed while the daemon was stopped";
                 return Err(TaskOutcome::State(TaskState::Failed, why.to_owned(), 0));
             }
             self.report(TaskState::Accepted, "accepted");
@@ -235,28 +229,16 @@ impl TaskRunner {
             self.until_desired(|command| command >= TaskState::Running).await?;
             self.enter_slot(&assigned).await?;
             let mut permit = if let Some(permit) = kept { permit } else { self.acquire_permit(&assigned).await? };
+            self.check_data().await?;
             self.report(TaskState::Starting, "starting");
             permit.during(self.start(&assigned)).await?;
         } else if let Some(State::Running { pid, .. }) = found {
             self.pid = pid;
             self.reattach_networks(&assigned, None).await?;
         }
-        self.until_healthy().await?;
         // The previous daemon may have stopped between starting the container and reporting it.
         let is_new = !ran_before || assigned.task.status.state < TaskState::Running;
-        if is_new {
-            self.until_listening(&assigned).await?;
-        }
-        self.shared.links.send_if_modified(|links| links.get_mut(&self.id).is_some_and(TaskNetwork::set_ready));
-        if is_new {
-            self.until_linked(&assigned).await?;
-        }
-        self.report(TaskState::Running, "started");
-        let shared = Arc::clone(&self.shared);
-        tokio::select! {
-            end = self.while_running() => end,
-            never = network::follow_ports(&shared, &assigned) => match never {},
-        }
+        self.with_ledger(&assigned.task, async |runner| runner.serve(&assigned, is_new).await).await
     }
 
     /// The current assignment, or `Gone` if the task was deleted.
@@ -329,7 +311,7 @@ impl TaskRunner {
         let shared = Arc::clone(&self.shared);
         let rejected = |text: String| TaskOutcome::State(TaskState::Rejected, text, 0);
         let container = self.describe(assigned).await?;
-        self.check_data(assigned, &container).await.map_err(rejected)?;
+        self.check_data().await?;
         let prepared = tokio::select! {
             prepared = shared.runtime.prepare(&container) => prepared,
             end = self.until_shutdown_desired() => return Err(end),
@@ -381,111 +363,6 @@ impl TaskRunner {
         let _followed = tokio::time::timeout(START_TIMEOUT, self.shared.snapshot.until_followed()).await;
     }
 
-    async fn until_healthy(&mut self) -> Result<(), TaskOutcome> {
-        let shared = Arc::clone(&self.shared);
-        let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
-        let failed = |error: crate::runtime::RuntimeError| TaskOutcome::State(TaskState::Failed, chain(&error), 0);
-        let mut health = shared.runtime.health(&container).await.map_err(failed)?;
-        loop {
-            let now = health.borrow_and_update().clone();
-            match now {
-                Health::None | Health::Healthy => return Ok(()),
-                Health::Unhealthy { output } => return Err(self.stop_unhealthy(&output).await),
-                Health::Starting => {}
-            }
-            let exit = tokio::select! {
-                // The channel closes when the container exits.
-                changed = health.changed() => match changed {
-                    Ok(()) => continue,
-                    Err(_) => shared.runtime.wait(&container).await,
-                },
-                exit = shared.runtime.wait(&container) => exit,
-                end = self.until_shutdown_desired() => return Err(self.stop(end).await),
-            };
-            return Err(exit.map_or_else(failed, |exit| ended(&exit)));
-        }
-    }
-
-    /// Runs the readiness check, unless the task has a health check.
-    async fn until_listening(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
-        let shared = Arc::clone(&self.shared);
-        let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
-        let health = shared.runtime.health(&container).await;
-        if health.is_ok_and(|health| *health.borrow() != Health::None) {
-            return Ok(());
-        }
-        let targets = (shared.targets)(assigned);
-        tokio::select! {
-            () = until_listening(self.pid, &targets) => Ok(()),
-            // The next `wait` reports the exit.
-            _ = shared.runtime.wait(&container) => Ok(()),
-            end = self.until_shutdown_desired() => Err(self.stop(end).await),
-        }
-    }
-
-    /// Waits until the task is a backend in the local data path, because other nodes send to every running task.
-    async fn until_linked(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
-        let shared = Arc::clone(&self.shared);
-        let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
-        let linked = shared.links.borrow().get(&self.id).cloned();
-        let serves = assigned.task.service_id.is_some() && linked.as_ref().is_some_and(|linked| linked.own.is_empty());
-        let names = linked.map(|linked| linked.names).unwrap_or_default();
-        let id = self.id;
-        let found = async {
-            if tokio::time::timeout(LINK_TIMEOUT, shared.snapshot.until_linked(&names, false)).await.is_err() {
-                tracing::warn!(task = %id, "task is running, but is not in the data path yet");
-            } else if serves {
-                // The service may not be in the assignments yet.
-                let _timed_out =
-                    tokio::time::timeout(SERVICE_TIMEOUT, shared.snapshot.until_linked(&names, true)).await;
-            }
-        };
-        tokio::select! {
-            () = found => Ok(()),
-            // The next `wait` reports the exit.
-            _ = shared.runtime.wait(&container) => Ok(()),
-            end = self.until_shutdown_desired() => Err(self.stop(end).await),
-        }
-    }
-
-    async fn while_running(&mut self) -> Result<TaskOutcome, TaskOutcome> {
-        let shared = Arc::clone(&self.shared);
-        let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
-        let failed = |error: crate::runtime::RuntimeError| TaskOutcome::State(TaskState::Failed, chain(&error), 0);
-        let mut health = shared.runtime.health(&container).await.map_err(failed)?;
-        loop {
-            tokio::select! {
-                exit = shared.runtime.wait(&container) => return exit.map(|exit| ended(&exit)).map_err(failed),
-                end = self.until_shutdown_desired() => {
-                    if matches!(end, TaskOutcome::State(..)) {
-                        self.until_drained().await;
-                    }
-                    return Err(self.stop(end).await);
-                }
-                Ok(()) = health.changed() => {
-                    let now = health.borrow().clone();
-                    if let Health::Unhealthy { output } = now {
-                        return Err(self.stop_unhealthy(&output).await);
-                    }
-                }
-            }
-        }
-    }
-
-    /// Waits until no node sends new connections to the task.
-    async fn until_drained(&mut self) {
-        let deadline = Instant::now() + DRAIN_TIMEOUT;
-        loop {
-            match &*self.commands.borrow_and_update() {
-                TaskCommand::SetDesired(assigned) if !assigned.drained => {}
-                TaskCommand::SetDesired(_) | TaskCommand::Gone => return,
-            }
-            if tokio::time::timeout_at(deadline, self.next_command()).await.is_err() {
-                return;
-            }
-        }
-    }
-
     /// Stops the container and returns `end` with its exit code.
     async fn stop(&mut self, end: TaskOutcome) -> TaskOutcome {
         let Some(container) = self.container.clone() else { return end };
@@ -497,19 +374,6 @@ impl TaskRunner {
                 tracing::warn!(task = %self.id, error = chain(&error), "failed to stop the container");
                 end
             }
-        }
-    }
-
-    async fn stop_unhealthy(&mut self, output: &str) -> TaskOutcome {
-        let end = self.stop(TaskOutcome::State(TaskState::Failed, String::new(), 0)).await;
-        let tail: String = output.trim_end().chars().take(256).collect();
-        match end {
-            TaskOutcome::State(state, _, code) => TaskOutcome::State(
-                state,
-                format!("task: non-zero exit ({code}): dockerexec: unhealthy container: {tail}"),
-                code,
-            ),
-            TaskOutcome::Gone => TaskOutcome::Gone,
         }
     }
 
@@ -547,6 +411,7 @@ impl TaskRunner {
             ports: if state == TaskState::Running { self.ports.clone() } else { Vec::new() },
             applied_by: None,
             run: self.run,
+            notice: self.notice.clone().filter(|_| self.pid != 0),
         }
     }
 

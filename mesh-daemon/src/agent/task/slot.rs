@@ -14,24 +14,6 @@ use crate::report::chain;
 use crate::runtime::{Container, RuntimeError, State};
 
 impl TaskRunner {
-    /// Fails if the volumes in which the slot has left its data are gone, as after a prune. The runtime would create them empty.
-    pub(super) async fn check_data(&self, assigned: &AssignedTask, container: &Container) -> Result<(), String> {
-        let mounts = assigned.task.spec.container.mounts.iter().filter(|_| assigned.task.needs_data);
-        let targets: Vec<_> = mounts.filter(|mount| mount.is_node_directory()).map(|mount| &mount.target).collect();
-        let mut missing = None;
-        for mount in container.spec.mounts.iter().filter(|mount| targets.contains(&&mount.target)) {
-            if self.shared.runtime.has_volume(&mount.source).await.map_err(|error| chain(&error))? {
-                return Ok(());
-            }
-            missing.get_or_insert(&mount.source);
-        }
-        missing.map_or(Ok(()), |volume| {
-            Err(format!(
-                "volume {volume} had its data and is gone from this node: restore it, or create it to start empty"
-            ))
-        })
-    }
-
     /// Finds out where the prepared container can write. Fails if its service keeps data, and a part of that would not last.
     pub(super) async fn find_places(&mut self, assigned: &AssignedTask, container: &Container) -> Result<(), String> {
         let (runtime, spec) = (&*self.shared.runtime, &container.spec);

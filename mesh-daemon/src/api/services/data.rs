@@ -63,7 +63,7 @@ fn shares_with_container(view: &Tables, service: &Service) -> Option<String> {
 fn leaves_data(view: &Tables, service: &Service) -> Option<String> {
     let previous = service.previous_spec.as_ref()?;
     let (mounts, home) = (&service.spec.task.container.mounts, service.homes.values().next());
-    let has = |mounts: &[Mount], left: &Mount| mounts.iter().any(|mount| location(mount) == location(left));
+    let has = |mounts: &[Mount], left: &Mount| mounts.iter().any(|mount| mount.location() == left.location());
     let tasks = || view.tasks().by_key(Key::Service(service.id));
     // A scaling to 0 leaves no tasks to tell.
     let was_idle = home.is_some() && previous.mode == ServiceMode::Replicated { replicas: 0 };
@@ -91,13 +91,6 @@ fn leaves_former_data(view: &Tables, service: &Service) -> Option<String> {
         former.volumes.iter().find(|had| !had.starts_with('/') && mounts.iter().all(|it| it.source != **had))?;
     let node = &former.homes.values().next()?.hostname;
     Some(format!("WARNING: service {name} no longer mounts {source}, whose data stays on node {node}"))
-}
-
-/// What decides which files a mount has.
-fn location(mount: &Mount) -> [&str; 3] {
-    let volume = mount.volume.as_ref();
-    let device = volume.and_then(|volume| volume.driver_options.get("device"));
-    [&mount.source, device.map_or("", String::as_str), volume.map_or("", |volume| &volume.subpath)]
 }
 
 /// Warns if the service has just got a volume whose data another has written on another node.

@@ -20,6 +20,8 @@ use crate::store::{Error, Tx};
 
 /// Size limit of a description; enough for thousands of addresses.
 pub(super) const MAX_DESCRIPTION: usize = 256 << 10;
+/// Length limit of a task's notice, to which its node can add, in bytes.
+const MAX_NOTICE: usize = 512;
 /// Minimum time between description writes of one node.
 pub(super) const DESCRIPTION_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -173,11 +175,19 @@ fn update_status(tx: &mut Tx, node: NodeId, id: TaskId, status: &TaskStatus) -> 
         let mut now = TaskStatus { applied_by: Some(node), timestamp, ..status.clone() };
         now.ports.truncate(task.endpoint.as_ref().map_or(0, |endpoint| endpoint.ports.len()));
         now.cut_texts();
+        let notice = now.notice.take().filter(|new| task.notice.as_ref().is_none_or(|known| !known.contains(new)));
         let may = if is_same { now != task.status } else { Actor::Agent.may_move(task.status.state, status.state) };
-        (task.node_id == Some(node) && task.status.run == status.run && may).then_some(now)
+        (task.node_id == Some(node) && task.status.run == status.run && may).then_some((now, notice))
     };
-    let Some(now) = tx.tasks().get(id).and_then(|task| taken(task)) else { return Ok(()) };
-    tx.modify::<Task>(id, |task| task.status = now)
+    let Some((now, notice)) = tx.tasks().get(id).and_then(|task| taken(task)) else { return Ok(()) };
+    tx.modify::<Task>(id, |task| {
+        task.status = now;
+        if let Some(notice) = notice {
+            let mut both = task.notice.take().into_iter().chain([notice]).collect::<Vec<_>>().join("; ");
+            both.truncate(both.floor_char_boundary(MAX_NOTICE));
+            task.notice = Some(both);
+        }
+    })
 }
 
 fn refused(error: Error) -> RpcError {

@@ -1,6 +1,7 @@
 //! Records on which node each slot with a local volume runs.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -34,16 +35,34 @@ pub(super) fn plan(view: &Tables, service: &Service, slots: &BTreeMap<SlotId, Sl
         let task = slot.live().find(|task| counts(task) && service.spec.has_data_in(&task.spec.container))?;
         let node = view.nodes().get(task.node_id?);
         let node = node.filter(|node| before.is_none_or(|home| home.node != node.id || home.idle_since.is_some()))?;
-        let moved = data_notice(view, service, task.slot, node).map(|notice| (service.spec_version, notice));
+        let notice = task.notice.clone().or_else(|| data_notice(view, service, task, node));
+        let kept = before.and_then(|home| home.moved.clone()).filter(|(_, said)| Some(said) == notice.as_ref());
+        let moved =
+            kept.filter(|(at, _)| *at >= task.spec.force_update).or(notice.map(|it| (task.spec.force_update, it)));
         Some((task.slot, Home::after(before, node, moved)))
     });
     let used = service.homes.iter().filter(|(_, home)| home.idle_since.is_none());
     let vacated = used.filter(|(slot, _)| !slots.get(&SlotId::Slot(**slot)).is_some_and(Slot::is_live));
     let vacated = vacated.map(|(slot, home)| (*slot, home.idle(now)));
-    let homes: Vec<_> = confirmed(view, service, slots, now, plan).into_iter().chain(changed).chain(vacated).collect();
+    let noticed = service
+        .homes
+        .iter()
+        .filter_map(|(slot, home)| Some((*slot, with_notice(home, slots.get(&SlotId::Slot(*slot))?)?)));
+    let confirmed = confirmed(view, service, slots, now, plan);
+    let homes: Vec<_> = confirmed.into_iter().chain(noticed).chain(changed).chain(vacated).collect();
     if !homes.is_empty() {
         plan.actions.push(Action::Homes { service: service.id, homes });
     }
+}
+
+/// The home with the notice of a task that has started there, if that is new to it. The slot's later tasks inherit it.
+fn with_notice(home: &Home, slot: &Slot) -> Option<Home> {
+    let has_started =
+        |task: &&Arc<Task>| task.status.state >= TaskState::Starting && task.status.state != TaskState::Rejected;
+    let task = slot.live().filter(has_started).filter(|task| task.node_id == Some(home.node)).last()?;
+    let moved = (task.spec.force_update, task.notice.clone()?);
+    let is_new = home.moved.as_ref().is_none_or(|known| *known != moved && known.0 <= moved.0);
+    is_new.then(|| Home { moved: Some(moved), ..home.clone() })
 }
 
 /// The [restored](Home::restored) homes on which the slot has been running for long enough that its node would have said otherwise.

@@ -252,8 +252,8 @@ fn a_slot_that_must_move_says_so_and_avoids_older_copies() {
     world.end(world.running()[0].id, TaskState::Failed);
     world.pass_time(6.0);
     assert_eq!(place(&world), moved, "a restart neither returns nor forgets");
-    world.change(image("new"));
-    assert_eq!(place(&world), (1, String::new()), "an update acknowledges the move");
+    world.change(|spec| spec.task.force_update += 1);
+    assert_eq!(place(&world), (1, String::new()), "a forced update acknowledges the move");
     set(&mut world, 1, Availability::Drain);
     set(&mut world, 1, Availability::Active);
     world.write(|tx| tx.create(node(4)));
@@ -264,6 +264,37 @@ fn a_slot_that_must_move_says_so_and_avoids_older_copies() {
         place(&world),
         (1, "back on its earlier volume: what it wrote in between stayed on node node4".to_owned())
     );
+}
+
+#[test]
+fn a_notice_of_the_managers_or_the_node_lasts_until_a_forced_update_has_worked() {
+    for is_of_node in [false, true] {
+        let mut world = database(|_| ());
+        if is_of_node {
+            let task = world.running()[0].id;
+            world.write(|tx| tx.modify::<Task>(task, |task| task.notice = Some("emptied".to_owned())));
+            world.end(task, TaskState::Failed);
+        } else {
+            set(&mut world, 3, Availability::Drain);
+        }
+        world.pass_time(6.0);
+        let noticed = place(&world);
+        assert_ne!(noticed.1, "");
+        let force = |spec: &mut ServiceSpec| spec.task.force_update += 1;
+        let fails =
+            |spec: &mut ServiceSpec| (spec.task.force_update, spec.task.container.image) = (1, MISSING.to_owned());
+        let returns =
+            |spec: &mut ServiceSpec| (spec.task.force_update, spec.task.container.image) = (0, "new".to_owned());
+        let changes: [&dyn Fn(&mut ServiceSpec); 5] = [&image("next"), &fails, &returns, &replicas(0), &replicas(1)];
+        for (step, change) in changes.into_iter().enumerate() {
+            world.change(change);
+            world.pass_time(10.0);
+            assert!(step == 3 || place(&world) == noticed, "{is_of_node} {step}");
+        }
+        world.change(force);
+        world.pass_time(10.0);
+        assert_eq!(place(&world), (noticed.0, String::new()));
+    }
 }
 
 #[test]

@@ -5,8 +5,20 @@ use super::*;
 use crate::store::{FoundVolume, FoundVolumes, add_found_homes};
 
 pub(super) fn restore(world: &mut Fixture) {
-    let now = world.now();
-    world.write(|tx| tx.modify::<Service>(SERVICE, |service| service.doubt_homes(now)));
+    world.runtime.block_on(crate::store::doubt_homes(&world.store, world.now())).unwrap();
+}
+
+#[test]
+fn a_restore_marks_more_services_and_tasks_than_fit_one_transaction() {
+    let mut world = database(replicas(crate::store::MAX_CHANGES as u64 + 1));
+    let spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
+    for number in 2..=crate::store::MAX_CHANGES as u128 + 2 {
+        let spec = ServiceSpec { annotations: Annotations::named(&format!("db{number}")), ..spec.clone() };
+        world.write(|tx| tx.create(Service::new(ServiceId::from_u128(number), spec.clone())));
+    }
+    restore(&mut world);
+    assert!(world.store.view().services().iter().all(|service| service.restored.is_some()));
+    assert_eq!(world.tasks().iter().filter(|task| task.is_restored).count(), crate::store::MAX_CHANGES + 1);
 }
 
 /// Updates the service as the API does, after a search that has found these uses of copies: node, user, and the second of its end.
@@ -158,10 +170,17 @@ fn a_first_placement_warns_of_a_node_that_has_not_answered() {
 }
 
 #[test]
-fn a_slot_says_that_its_volume_was_gone() {
+fn a_new_service_says_that_the_volume_of_its_predecessor_was_gone() {
     let mut world = database(policy("wait"));
     world.change(replicas(0));
-    update(&mut world, &[], replicas(1));
+    let (view, now) = (world.store.view(), world.now());
+    let spec = view.services().get(SERVICE).unwrap().spec.clone();
+    let mut heir = Service::new(ServiceId::from_u128(2), spec);
+    (heir.spec.annotations.name, heir.spec.mode) = ("heir".to_owned(), ServiceMode::Replicated { replicas: 1 });
+    heir.homes = crate::store::inherited_homes(&view, &heir.spec, now);
+    add_found_homes(&view, &mut heir, &view.nodes().iter().map(|node| (node.id, Vec::new())).collect(), now).unwrap();
+    world.write(|tx| tx.create(heir.clone()));
+    world.pass_time(10.0);
     assert_eq!(place(&world), (3, "its data was not on node node3: it started with an empty volume".to_owned()));
 }
 
@@ -216,5 +235,10 @@ fn without_the_label_a_slot_says_that_a_backup_has_placed_it() {
     restore(&mut world);
     world.end(world.running()[0].id, TaskState::Failed);
     world.pass_time(10.0);
-    assert_eq!(place(&world), (3, "placed as a restored backup says: another node may have later data".to_owned()));
+    let placed = (3, "placed as a restored backup says: another node may have later data".to_owned());
+    assert_eq!(place(&world), placed);
+    world.pass_time(200.0);
+    world.end(world.running()[0].id, TaskState::Failed);
+    world.pass_time(10.0);
+    assert_eq!(place(&world), placed);
 }

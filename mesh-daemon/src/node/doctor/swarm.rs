@@ -1,14 +1,17 @@
 //! Cluster-wide checks, which compare node reports with each other and with the store.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use super::{MAX_MEMBERS, Report};
 use crate::doctor::Finding;
 use crate::model::cidr::Cidr;
-use crate::model::home::{WAITS_AFTER_RESTORE, WAITS_FOR_HOME};
+use crate::model::home::{DATA_IS_MISSING, WAITS_AFTER_RESTORE, WAITS_FOR_HOME};
 use crate::model::listener;
 use crate::model::state::TaskState;
-use crate::store::Tables;
+use crate::model::task::Task;
+use crate::store::{Key, Tables};
 
 /// Published ports that shadow host processes.
 pub(super) fn ports(view: &Tables) -> impl Iterator<Item = Finding> {
@@ -17,9 +20,11 @@ pub(super) fn ports(view: &Tables) -> impl Iterator<Item = Finding> {
     lines.into_iter().map(move |line| Finding::warning("published ports", line, fix))
 }
 
-/// Tasks that had to move away from their data.
+/// Tasks that run without some of their data. A prepared successor has the same notice.
 pub(super) fn left_behind(view: &Tables) -> impl Iterator<Item = Finding> {
-    view.tasks().iter().filter(|task| task.desired_state <= TaskState::Running).filter_map(|task| {
+    let live = view.tasks().iter().filter(|task| task.desired_state <= TaskState::Running && task.notice.is_some());
+    let slots: BTreeMap<_, _> = live.map(|task| ((task.service_id, task.slot, task.node_id), task)).collect();
+    slots.into_values().filter_map(|task| {
         let (notice, name) = (task.notice.as_ref()?, &task.service_name);
         let fix = format!(
             "compare the volumes with `meshctl volume ls`; keep this one with `meshctl service update --force {name}`, \
@@ -30,14 +35,28 @@ pub(super) fn left_behind(view: &Tables) -> impl Iterator<Item = Finding> {
     })
 }
 
-/// Slots that are down because they wait for their data.
+/// Slots that are down because they wait for their data, or their node misses it.
 pub(super) fn held_for_data(view: &Tables) -> impl Iterator<Item = Finding> {
-    let live = view.tasks().iter().filter(|task| task.desired_state <= TaskState::Running);
-    live.filter_map(|task| {
-        let error = &task.status.err;
-        [WAITS_AFTER_RESTORE, WAITS_FOR_HOME].into_iter().find(|start| error.starts_with(start))?;
+    let is_held = |task: &&Arc<Task>| {
+        let waits = [WAITS_AFTER_RESTORE, WAITS_FOR_HOME].iter().any(|start| task.status.err.starts_with(start));
+        (waits && task.desired_state <= TaskState::Running)
+            || (task.status.err.starts_with(DATA_IS_MISSING) && !is_overtaken(view, task))
+    };
+    let slots: BTreeMap<_, _> =
+        view.tasks().iter().filter(is_held).map(|it| ((&it.service_name, it.slot), &it.status.err)).collect();
+    slots.into_iter().map(|((service, slot), error)| {
         let (reason, fix) = error.split_once("; ").unwrap_or((error, "let that node take the task again"));
-        Some(Finding::warning("volumes", format!("{}.{}: {reason}", task.service_name, task.slot), fix))
+        Finding::warning("volumes", format!("{service}.{slot}: {reason}"), fix)
+    })
+}
+
+/// Whether a later task of the slot has started. A rejected task stays in the history.
+fn is_overtaken(view: &Tables, task: &Task) -> bool {
+    let mut tasks = task.service_id.into_iter().flat_map(|id| view.tasks().by_key(Key::Service(id)));
+    tasks.any(|other| {
+        let is_same_slot = other.slot == task.slot && (task.slot > 0 || other.node_id == task.node_id);
+        let has_started = matches!(other.status.state, TaskState::Running | TaskState::Complete | TaskState::Failed);
+        is_same_slot && has_started && other.meta.created_at > task.meta.created_at
     })
 }
 

@@ -412,12 +412,14 @@ impl Runtime for DockerRuntime {
         Box::pin(self.signal(id, signal))
     }
 
-    fn has_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, bool> {
+    fn find_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, Option<(PathBuf, super::VolumeSpec)>> {
         Box::pin(async move {
-            match self.docker.inspect_volume(name).await {
-                Err(error) if is(&error, 404) => Ok(false),
-                found => found.map(|_| true).map_err(failed(format!("inspect volume {name}"))),
-            }
+            let volume = match self.docker.inspect_volume(name).await {
+                Err(error) if is(&error, 404) => return Ok(None),
+                found => found.map_err(failed(format!("inspect volume {name}")))?,
+            };
+            let [labels, options] = [volume.labels, volume.options].map(|all| all.into_iter().collect());
+            Ok(Some((volume.mountpoint.into(), super::VolumeSpec { labels, options })))
         })
     }
 

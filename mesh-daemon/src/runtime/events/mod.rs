@@ -431,6 +431,10 @@ impl Runtime for RuntimeWithEvents {
         self.inner.volumes()
     }
 
+    fn find_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, Option<(std::path::PathBuf, super::VolumeSpec)>> {
+        self.inner.find_volume(name)
+    }
+
     fn volume_usage(&self) -> RuntimeFuture<'_, Vec<super::VolumeUsage>> {
         self.inner.volume_usage()
     }

@@ -275,6 +275,10 @@ impl Runtime for FakeRuntime {
         Description { name: "fake", engine: "nothing runs".to_owned(), lacks: Vec::new(), security: Vec::new() }
     }
 
+    fn find_volume<'a>(&'a self, _: &'a str) -> RuntimeFuture<'a, Option<(std::path::PathBuf, super::VolumeSpec)>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
     fn network_order(&self) -> NetworkOrder {
         NetworkOrder::BeforeStart
     }

@@ -547,6 +547,11 @@ impl Runtime for OciRuntime {
         Box::pin(blocking(move || inner.volumes.list(&inner.directories()?)))
     }
 
+    fn find_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, Option<(PathBuf, VolumeSpec)>> {
+        let (volumes, name) = (self.0.volumes.clone(), name.to_owned());
+        Box::pin(blocking(move || volumes.find(&name)))
+    }
+
     fn volume_usage(&self) -> RuntimeFuture<'_, Vec<VolumeUsage>> {
         Box::pin(self.0.volume_usage())
     }

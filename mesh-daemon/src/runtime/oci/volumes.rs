@@ -211,6 +211,13 @@ impl Volumes {
         Ok(all)
     }
 
+    /// The data directory and the spec of a volume that exists.
+    pub(super) fn find(&self, name: &str) -> Result<Option<(PathBuf, VolumeSpec)>, RuntimeError> {
+        let volume = self.root.join(named(name)?);
+        let spec = state_dir::read(&volume.join(SPEC))?.unwrap_or_default();
+        Ok(volume.exists().then(|| (volume.join(DATA), spec)))
+    }
+
     /// Creates an empty volume.
     pub(super) fn make(&self, name: &str, spec: &VolumeSpec) -> Result<(), RuntimeError> {
         let volume = self.root.join(named(name)?);

@@ -1,0 +1,124 @@
+use std::sync::Arc;
+
+use super::*;
+use crate::runtime::fake::{FakeRuntime, Script};
+
+/// A ledger, and a task with the directories `data` and `spool`, which have a file each.
+struct Fixture {
+    folder: tempfile::TempDir,
+    ledger: Ledger,
+    mounts: DataMounts,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        // /tmp may be a tmpfs.
+        let folder = tempfile::tempdir_in("/var/tmp").unwrap();
+        let runtime = FakeRuntime::new(jiff::Timestamp::UNIX_EPOCH, Box::new(|_| Script::default()));
+        let ledger = Ledger::new(folder.path().join("ledger"), Arc::new(runtime));
+        let mounts = ["data", "spool"].map(|name| {
+            let path = folder.path().join(name);
+            fs::create_dir_all(path.join("lost+found")).unwrap();
+            fs::write(path.join("file"), "").unwrap();
+            Mount { kind: MountKind::Bind, source: path.display().to_string(), ..Mount::default() }
+        });
+        let mounts =
+            DataMounts { service: ServiceId::from_u128(1), service_name: "db".to_owned(), mounts: mounts.into() };
+        Self { folder, ledger, mounts }
+    }
+
+    /// `-NAME` empties a directory, `!NAME` removes it, and `=NAME` puts an empty one in its place.
+    fn change(&self, steps: &str) {
+        for (how, name) in steps.split_whitespace().map(|step| step.split_at(1)) {
+            let path = self.folder.path().join(name);
+            if how == "-" {
+                fs::remove_file(path.join("file")).unwrap();
+            } else {
+                fs::rename(&path, path.with_extension("old")).unwrap();
+            }
+            if how == "=" {
+                fs::create_dir(path).unwrap();
+            }
+        }
+    }
+
+    async fn losses(&self) -> String {
+        let all: Vec<_> = self.ledger.losses(&self.mounts).await.into_iter().map(|loss| loss.what).collect();
+        all.join(", ").replace(&format!("directory {}/", self.folder.path().display()), "")
+    }
+}
+
+#[tokio::test]
+async fn files_are_lost_unless_their_task_has_deleted_them() {
+    // None: a power loss.
+    for (while_running, end, afterwards, expected) in [
+        ("", Some(End::Expected), "", ""),
+        ("", Some(End::Expected), "-data", "data is empty"),
+        ("", None, "!data =spool", "data is gone, spool is empty"),
+        ("-data -spool", Some(End::Expected), "", ""),
+        ("-spool", Some(End::Sudden), "", ""),
+        ("-data -spool", Some(End::Sudden), "", "data is empty, spool is empty"),
+        ("=data", Some(End::Expected), "", "data is empty"),
+    ] {
+        let fixture = Fixture::new();
+        let watch = fixture.ledger.watch(&fixture.mounts).await;
+        fixture.change(while_running);
+        assert_eq!(fixture.losses().await, "", "a successor is prepared beside the task");
+        match end {
+            Some(end) => watch.finish(end).await,
+            None => drop(watch),
+        }
+        fixture.change(afterwards);
+        assert_eq!(fixture.losses().await, expected, "{while_running} {end:?} {afterwards}");
+        fixture.ledger.accept(&fixture.mounts).await;
+        assert_eq!(fixture.losses().await, "");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_that_runs_on_without_files_does_not_need_them() {
+    for (runs_for, expected) in [(EMPTY_DELAY / 2, "spool is empty"), (2 * EMPTY_DELAY, "")] {
+        let fixture = Fixture::new();
+        let mut watch = fixture.ledger.watch(&fixture.mounts).await;
+        fixture.change("-spool");
+        tokio::time::timeout(runs_for, watch.follow()).await.unwrap_err();
+        drop(watch);
+        assert_eq!(fixture.losses().await, expected);
+    }
+}
+
+#[tokio::test]
+async fn another_service_changes_no_entry() {
+    let fixture = Fixture::new();
+    drop(fixture.ledger.watch(&fixture.mounts).await);
+    fixture.change("-data");
+    let mounts = fixture.mounts.mounts.clone();
+    let backup = DataMounts { service: ServiceId::from_u128(2), service_name: "backup".to_owned(), mounts };
+    fixture.ledger.watch(&backup).await.finish(End::Expected).await;
+    let _running = fixture.ledger.watch(&backup).await;
+    assert_eq!(fixture.losses().await, "data is empty");
+}
+
+#[test]
+fn the_files_below_a_missing_disk_are_not_its_data() {
+    for (path, former, now, is_lost) in [
+        ("/mnt/disk/pg", "/mnt/disk", "/", true),
+        ("/mnt/disk/pg", "/", "/mnt/disk", false),
+        ("/mnt/disk/pg", "/mnt/disk", "/mnt/disk", false),
+        ("/srv/pg", "/mnt/disk", "/", false),
+    ] {
+        let found = Directory::Present { path: path.into(), inode: (1, 1), mount_point: now.into(), has_files: true };
+        assert_eq!(found.loss(Path::new(former)).is_some(), is_lost, "{path} {former} {now}");
+    }
+}
+
+#[test]
+fn the_oldest_unused_entries_are_forgotten() {
+    let folder = tempfile::tempdir().unwrap();
+    let files = ["used", "old", "new"].map(|name| folder.path().join(name));
+    for (second, file) in (0..).zip(&files) {
+        fs::File::create(file).unwrap().set_modified(std::time::UNIX_EPOCH + Duration::from_secs(second)).unwrap();
+    }
+    forget_oldest(folder.path(), &[files[0].clone()].into(), 2).unwrap();
+    assert_eq!(files.map(|file| file.exists()), [true, false, true]);
+}
