@@ -276,7 +276,7 @@ pub fn ask(ns: &Netns, transport: Transport, target: impl Into<IpAddr>, port: u1
                 socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
                 socket.send(b"hello")?;
                 let mut datagram = [0; 2048];
-                let length = socket.recv(&mut datagram)?;
+                let length = crate::uninterrupted(|| socket.recv(&mut datagram))?;
                 (String::from_utf8_lossy(&datagram[..length]).into_owned(), socket.local_addr()?)
             }
         };

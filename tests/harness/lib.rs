@@ -68,3 +68,14 @@ pub fn require_root() -> Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "this test makes network namespaces: run as root");
     Ok(())
 }
+
+/// Repeats a read that a signal has interrupted. A socket with a timeout fails with `EINTR` even for `SIGCHLD`, if the thread
+/// that is spawning a program has that blocked (signal(7)).
+pub fn uninterrupted<T>(mut read: impl FnMut() -> std::io::Result<T>) -> std::io::Result<T> {
+    loop {
+        match read() {
+            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+}

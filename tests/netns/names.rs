@@ -152,7 +152,7 @@ fn a_hundred_tasks_and_ten_thousand_services_take_little_memory() {
             let question = b"\x00\x01\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x09service-7\x00\x00\x01\x00\x01";
             socket.send_to(question, (Ipv4Addr::new(127, 0, 1, n), 53)).unwrap();
             let mut answer = [0; 512];
-            let length = socket.recv(&mut answer).unwrap();
+            let length = harness::uninterrupted(|| socket.recv(&mut answer)).unwrap();
             answer[..length].ends_with(&[10, 1, 0, 7])
         })
     });

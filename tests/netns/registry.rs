@@ -174,7 +174,7 @@ impl Faulty {
 /// Answers one request, and closes.
 fn answer(mut stream: &TcpStream, layout: &Path, manifest: &str, fault: &Mutex<Fault>) {
     let mut request = vec![0; 8192];
-    let length = stream.read(&mut request).unwrap_or(0);
+    let length = harness::uninterrupted(|| stream.read(&mut request)).unwrap_or(0);
     // Clients try TLS first.
     if !request[0].is_ascii_uppercase() {
         return;

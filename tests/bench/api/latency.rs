@@ -74,7 +74,7 @@ pub(super) fn follow(socket: &Path, tasks: &[String]) -> Result<(Vec<Duration>, 
         let mut seen = Vec::new();
         let mut buffer = [0; 1024];
         while !seen.windows(OUTPUT.len()).any(|part| part == OUTPUT) {
-            match stream.read(&mut buffer)? {
+            match harness::uninterrupted(|| stream.read(&mut buffer))? {
                 0 => bail!("task {task} has no output: {}", String::from_utf8_lossy(&seen)),
                 read => seen.extend_from_slice(&buffer[..read]),
             }

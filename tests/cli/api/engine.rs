@@ -86,7 +86,7 @@ fn an_attached_stream_goes_both_ways_and_ends_with_its_input() {
     reader.read_exact(&mut echoed).unwrap();
     assert_eq!(&echoed, b"HELLO");
     stream.shutdown(std::net::Shutdown::Write).unwrap();
-    assert_eq!(reader.read(&mut echoed).unwrap(), 0);
+    assert_eq!(harness::uninterrupted(|| reader.read(&mut echoed)).unwrap(), 0);
 }
 
 #[test]

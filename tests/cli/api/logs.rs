@@ -53,7 +53,7 @@ fn receive(stream: &mut UnixStream, tasks: usize) {
     let mut heard = Vec::new();
     while String::from_utf8_lossy(&heard).matches("hello").count() < tasks {
         let mut piece = [0; 4096];
-        let read = stream.read(&mut piece).unwrap_or_default();
+        let read = harness::uninterrupted(|| stream.read(&mut piece)).unwrap_or_default();
         assert!(read > 0, "{}", String::from_utf8_lossy(&heard));
         heard.extend_from_slice(&piece[..read]);
     }

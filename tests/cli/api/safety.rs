@@ -88,7 +88,7 @@ fn a_hundred_follow_logs() {
         let mut told = Vec::new();
         while !told.ends_with(b"last\n\r\n") {
             let mut piece = [0; 512];
-            let length = stream.read(&mut piece).unwrap();
+            let length = harness::uninterrupted(|| stream.read(&mut piece)).unwrap();
             assert!(length > 0, "it ended: {}", String::from_utf8_lossy(&told));
             told.extend_from_slice(&piece[..length]);
         }

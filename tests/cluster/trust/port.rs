@@ -97,7 +97,7 @@ async fn handshakes_that_stall_take_permits_only_from_their_own_address_and_only
 
 /// Of a socket that does not wait.
 fn is_open(tcp: &mut TcpStream) -> bool {
-    tcp.read(&mut [0; 64]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    harness::uninterrupted(|| tcp.read(&mut [0; 64])).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
 #[tokio::test]

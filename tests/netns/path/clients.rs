@@ -80,7 +80,7 @@ pub(crate) fn assert_udp_refused(from: &Netns, to: IpAddr, port: u16) {
         socket.connect((to, port))?;
         socket.set_read_timeout(Some(REJECT_TIMEOUT))?;
         socket.send(&DATAGRAM)?;
-        socket.recv(&mut [0; 64])
+        harness::uninterrupted(|| socket.recv(&mut [0; 64]))
     };
     let kind = || from.enter(attempt).unwrap().unwrap_err().kind();
     assert!((0..3).any(|_| kind() == ErrorKind::ConnectionRefused), "UDP to {to}, port {port} meets with silence");
@@ -152,7 +152,7 @@ impl Datagrams {
     pub(crate) fn ask(&mut self) -> Option<String> {
         self.socket.send(b"still there?").ok()?;
         let mut datagram = [0; 2048];
-        let length = self.socket.recv(&mut datagram).ok()?;
+        let length = harness::uninterrupted(|| self.socket.recv(&mut datagram)).ok()?;
         Some(seen(&String::from_utf8_lossy(&datagram[..length])).ok()?.name)
     }
 }

@@ -103,8 +103,8 @@ fn a_source_port_that_has_reached_a_task_by_its_vip_reaches_it_directly() {
         for (address, size) in [(vip, 1), (own, 1), (vip, 1), (own, 4000), (vip, 4000), (own, 1)] {
             let to = SocketAddr::new(address, PORT);
             client.send_to(&vec![0; size], to).unwrap();
-            server.send_to(b"!", server.recv_from(&mut [0]).unwrap().1).unwrap();
-            assert_eq!(client.recv_from(&mut [0]).unwrap().1, to, "{size} bytes");
+            server.send_to(b"!", harness::uninterrupted(|| server.recv_from(&mut [0])).unwrap().1).unwrap();
+            assert_eq!(harness::uninterrupted(|| client.recv_from(&mut [0])).unwrap().1, to, "{size} bytes");
         }
     }
 }

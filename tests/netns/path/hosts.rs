@@ -165,9 +165,9 @@ fn datagrams_of_every_size_reach_a_task_and_come_back() {
         for size in [1400, 1427, 1472, 3000, 8000] {
             let mut echo = || {
                 client.send(&buffer[..size])?;
-                let (got, from) = server.recv_from(&mut buffer)?;
+                let (got, from) = harness::uninterrupted(|| server.recv_from(&mut buffer))?;
                 server.send_to(&buffer[..got], from)?;
-                client.recv(&mut buffer)
+                harness::uninterrupted(|| client.recv(&mut buffer))
             };
             // Each end learns by one that is lost what a tunnel carries.
             assert!((0..5).any(|_| echo().is_ok_and(|got| got == size)), "{size} bytes by {to}");

@@ -52,8 +52,8 @@ fn exchange(from: &Netns, to: SocketAddr, server: &UdpSocket, (size, count): (u1
     let receive = |socket: &UdpSocket| {
         let (mut all, mut buffer, mut sender) = (Vec::new(), [0; 2000], to);
         for _ in 0..count {
-            let (len, peer) =
-                socket.recv_from(&mut buffer).unwrap_or_else(|error| panic!("{to}, {size} bytes: {error}"));
+            let (len, peer) = harness::uninterrupted(|| socket.recv_from(&mut buffer))
+                .unwrap_or_else(|error| panic!("{to}, {size} bytes: {error}"));
             all.push(buffer[..len].to_vec());
             sender = peer;
         }
@@ -130,6 +130,10 @@ fn a_client_learns_that_its_merged_datagrams_are_too_big_for_the_tunnel() {
         setsockopt(&client, sockopt::UdpGsoSegment, &(fits + 1).into()).unwrap();
         client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         client.send(&[0; 4000]).unwrap();
-        assert_eq!(client.recv(&mut [0]).unwrap_err().raw_os_error(), Some(nix::libc::EMSGSIZE), "{to}");
+        assert_eq!(
+            harness::uninterrupted(|| client.recv(&mut [0])).unwrap_err().raw_os_error(),
+            Some(nix::libc::EMSGSIZE),
+            "{to}"
+        );
     }
 }

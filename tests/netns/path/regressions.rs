@@ -26,7 +26,7 @@ fn a_short_datagram_is_refused_like_a_long_one() {
                 socket.connect((address, 8090))?;
                 socket.set_read_timeout(Some(Duration::from_secs(1)))?;
                 socket.send(&vec![b'?'; length])?;
-                socket.recv(&mut [0; 64])
+                harness::uninterrupted(|| socket.recv(&mut [0; 64]))
             };
             let kind = || cluster.bed.clients[0].ns.enter(attempt).unwrap().unwrap_err().kind();
             // A datagram may be lost; not one length and family always.

@@ -121,7 +121,8 @@ fn assert_hears(mut connection: &TcpStream, text: &str) {
     let mut heard = String::new();
     while !heard.contains(text) {
         let mut bytes = [0; 512];
-        let count = connection.read(&mut bytes).unwrap_or_else(|error| panic!("{connection:?}, {text}: {error}"));
+        let count = harness::uninterrupted(|| connection.read(&mut bytes))
+            .unwrap_or_else(|error| panic!("{connection:?}, {text}: {error}"));
         assert!(count > 0, "closed after {heard:?}");
         heard += &String::from_utf8_lossy(&bytes[..count]);
     }
@@ -275,7 +276,7 @@ fn check_long_datagrams(nodes: &Nodes) {
                 socket.connect((to, 8081))?;
                 socket.set_read_timeout(Some(Duration::from_secs(5)))?;
                 socket.send(&vec![b'?'; length])?;
-                socket.recv(&mut [0; 2048])
+                harness::uninterrupted(|| socket.recv(&mut [0; 2048]))
             };
             let answered = nodes.bed.clients[0].ns.enter(ask).unwrap();
             assert!(answered.is_ok(), "{length} bytes to {to}: {answered:?}");

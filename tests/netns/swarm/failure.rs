@@ -87,7 +87,7 @@ fn stop_and_start(nodes: &mut Nodes) {
     nodes.nodes[WORKER].start().unwrap();
     let mut answer = [0; 512];
     asks.set_read_timeout(Some(OBSERVATION_PERIOD)).unwrap();
-    asks.recv(&mut answer).unwrap();
+    harness::uninterrupted(|| asks.recv(&mut answer)).unwrap();
     assert_eq!((&answer[..2], answer[3] & 0xf, &answer[6..8]), (&QUESTION[..2], 0, &[0, 1][..]), "the VIP");
 }
 
