@@ -206,12 +206,15 @@ impl<'a> Search<'a> {
         Some((self.view.nodes().get(home.node)?, Some(notice)))
     }
 
-    /// The eligible node with the latest copy that is neither in use nor another slot's. An empty one is the last choice.
+    /// The eligible node with the latest copy that is neither in use nor another slot's. An empty one is the last choice. A slot with a
+    /// home takes none that it has left behind itself, or that a removed slot has: the loss at its home may be a disk that is not mounted.
     fn idle_copy(&self, known: Option<&Home>) -> Option<&'a Node> {
         let fits = |(node, it): &(&Node, &FoundVolume)| {
-            it.is_idle
-                && self.slot_of(&it.user).is_none_or(|its| its == self.slot || its > self.replicas)
-                && self.is_eligible(node)
+            let is_own = |its: u64| match known {
+                Some(home) => its == self.slot && !home.older.contains(&node.id),
+                None => its == self.slot || its > self.replicas,
+            };
+            it.is_idle && self.slot_of(&it.user).is_none_or(is_own) && self.is_eligible(node)
         };
         self.copies(known)
             .filter(fits)

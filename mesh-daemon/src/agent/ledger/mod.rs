@@ -31,6 +31,8 @@ const MIN_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_INTERVAL: Duration = Duration::from_mins(1);
 /// A task that runs for this long on an emptied directory does not need the files. PostgreSQL notices within a minute.
 const EMPTY_DELAY: Duration = Duration::from_mins(2);
+/// Files that are new and go with their task within this time were those of a failed initialisation.
+const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum wait for a look at a directory, which hangs while a share's server is away.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Above this the oldest entries that no task uses are forgotten.
@@ -75,6 +77,8 @@ pub(super) struct Watch<'a> {
     ledger: &'a Ledger,
     service: ServiceId,
     watched: Vec<Watched>,
+    /// When it began, if there was no entry then.
+    new_since: Option<Instant>,
 }
 
 struct Watched {
@@ -86,13 +90,13 @@ struct Watched {
     empty_since: Option<Instant>,
 }
 
-/// Why the task of a [`Watch`] has ended.
+/// What it means if a task ends with no files left in any of its mounts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
-    /// It was stopped, or is a job.
-    Expected,
-    /// It has exited by itself, perhaps for lack of its files.
-    Sudden,
+pub(super) enum Emptied {
+    /// It has cleaned up.
+    ByTask,
+    /// Somebody else may have deleted them.
+    Lost,
 }
 
 impl Ledger {
@@ -121,10 +125,14 @@ impl Ledger {
 
     /// Begins to follow the mounts of a task that has started.
     pub(super) async fn watch(&self, of: &DataMounts) -> Watch<'_> {
-        let mut watch = Watch { ledger: self, service: of.service, watched: Vec::new() };
+        let mut watch =
+            Watch { ledger: self, service: of.service, watched: Vec::new(), new_since: Some(Instant::now()) };
         for mount in &of.mounts {
             let Some(Location::Path(path)) = self.locate(mount).await else { continue };
             let file = self.file(of, mount);
+            if read(file.clone()).await.is_some() {
+                watch.new_since = None;
+            }
             *self.users().entry(file.clone()).or_default() += 1;
             watch.watched.push(Watched { file, path: Some(path), inode: None, empty_since: None });
         }
@@ -208,9 +216,10 @@ impl Watch<'_> {
     }
 
     /// Records what the task has left. It may empty a directory as it stops, such as that of its socket.
-    pub(super) async fn finish(mut self, end: End) {
+    pub(super) async fn finish(mut self, emptied: Emptied) {
         self.sample().await;
-        if end == End::Expected || self.watched.iter().any(|it| it.empty_since.is_none()) {
+        let is_new = self.new_since.is_some_and(|since| since.elapsed() < INIT_TIMEOUT);
+        if emptied == Emptied::ByTask || is_new || self.watched.iter().any(|it| it.empty_since.is_none()) {
             self.forget_emptied(Duration::ZERO).await;
         }
     }

@@ -52,15 +52,16 @@ impl Fixture {
 async fn files_are_lost_unless_their_task_has_deleted_them() {
     // None: a power loss.
     for (while_running, end, afterwards, expected) in [
-        ("", Some(End::Expected), "", ""),
-        ("", Some(End::Expected), "-data", "data is empty"),
+        ("", Some(Emptied::ByTask), "", ""),
+        ("", Some(Emptied::ByTask), "-data", "data is empty"),
         ("", None, "!data =spool", "data is gone, spool is empty"),
-        ("-data -spool", Some(End::Expected), "", ""),
-        ("-spool", Some(End::Sudden), "", ""),
-        ("-data -spool", Some(End::Sudden), "", "data is empty, spool is empty"),
-        ("=data", Some(End::Expected), "", "data is empty"),
+        ("-data -spool", Some(Emptied::ByTask), "", ""),
+        ("-spool", Some(Emptied::Lost), "", ""),
+        ("-data -spool", Some(Emptied::Lost), "", "data is empty, spool is empty"),
+        ("=data", Some(Emptied::ByTask), "", "data is empty"),
     ] {
         let fixture = Fixture::new();
+        fixture.ledger.watch(&fixture.mounts).await.finish(Emptied::Lost).await;
         let watch = fixture.ledger.watch(&fixture.mounts).await;
         fixture.change(while_running);
         assert_eq!(fixture.losses().await, "", "a successor is prepared beside the task");
@@ -87,6 +88,18 @@ async fn a_task_that_runs_on_without_files_does_not_need_them() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_failed_initialisation_loses_nothing() {
+    for (runs_for, expected) in [(INIT_TIMEOUT / 2, ""), (INIT_TIMEOUT, "data is empty, spool is empty")] {
+        let fixture = Fixture::new();
+        let watch = fixture.ledger.watch(&fixture.mounts).await;
+        tokio::time::sleep(runs_for).await;
+        fixture.change("-data -spool");
+        watch.finish(Emptied::Lost).await;
+        assert_eq!(fixture.losses().await, expected);
+    }
+}
+
 #[tokio::test]
 async fn another_service_changes_no_entry() {
     let fixture = Fixture::new();
@@ -94,7 +107,7 @@ async fn another_service_changes_no_entry() {
     fixture.change("-data");
     let mounts = fixture.mounts.mounts.clone();
     let backup = DataMounts { service: ServiceId::from_u128(2), service_name: "backup".to_owned(), mounts };
-    fixture.ledger.watch(&backup).await.finish(End::Expected).await;
+    fixture.ledger.watch(&backup).await.finish(Emptied::ByTask).await;
     let _running = fixture.ledger.watch(&backup).await;
     assert_eq!(fixture.losses().await, "data is empty");
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{TaskOutcome, TaskRunner};
-use crate::agent::ledger::{DataMounts, End, Loss};
+use crate::agent::ledger::{DataMounts, Emptied, Loss};
 use crate::model::container::ContainerSpec;
 use crate::model::expansion::expand_spec;
 use crate::model::home::{DATA_IS_MISSING, VOLUMES_LABEL};
@@ -49,8 +49,11 @@ impl TaskRunner {
             outcome = life(self) => outcome,
             never = watch.follow() => match never {},
         };
-        let is_stopped = self.assigned().map_or(true, |it| it.task.desired_state > TaskState::Complete);
-        watch.finish(if is_stopped || task.job_iteration.is_some() { End::Expected } else { End::Sudden }).await;
+        let (is_stopped, keeps_data) = self.assigned().map_or((true, task.is_exclusive()), |now| {
+            (now.task.desired_state > TaskState::Complete, now.task.is_exclusive())
+        });
+        let cleans_up = task.job_iteration.is_some() || (is_stopped && !keeps_data);
+        watch.finish(if cleans_up { Emptied::ByTask } else { Emptied::Lost }).await;
         outcome
     }
 

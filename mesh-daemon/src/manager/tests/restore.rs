@@ -13,7 +13,7 @@ fn a_restore_marks_more_services_and_tasks_than_fit_one_transaction() {
     let mut world = database(replicas(crate::store::MAX_CHANGES as u64 + 1));
     let spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
     for number in 2..=crate::store::MAX_CHANGES as u128 + 2 {
-        let spec = ServiceSpec { annotations: Annotations::named(&format!("db{number}")), ..spec.clone() };
+        let spec = ServiceSpec { annotations: Annotations::named(format!("db{number}")), ..spec.clone() };
         world.write(|tx| tx.create(Service::new(ServiceId::from_u128(number), spec.clone())));
     }
     restore(&mut world);
@@ -92,6 +92,18 @@ fn a_slot_finds_data_that_was_copied_to_a_node_while_it_had_no_task() {
         world.change(replicas(0));
         update(&mut world, &[(to, "import", 2)], replicas(1));
         assert_eq!(place(&world), (to, format!("its data was not on node node{from}: check the volume here")));
+    }
+}
+
+#[test]
+fn a_slot_whose_home_is_empty_takes_no_older_copy() {
+    for user in ["SELF.1.x", "SELF.2.x"] {
+        let mut world = database(policy("wait"));
+        world.change(replicas(0));
+        update(&mut world, &[(2, "import", 1)], replicas(1));
+        world.change(replicas(0));
+        update(&mut world, &[(3, user, 1), (2, "empty", 2)], replicas(1));
+        assert_eq!(place(&world).0, 2, "{user}");
     }
 }
 
