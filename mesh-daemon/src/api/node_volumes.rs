@@ -88,7 +88,10 @@ pub(super) async fn search(api: &Shared, id: ServiceId, spec: &types::ServiceSpe
         let uses = volume.last_tasks.iter().chain([&user]).filter_map(|it| Some((it.name.clone(), end(it)?))).collect();
         FoundVolume { name: volume.name, is_idle, is_empty, user: user.name, uses }
     };
-    let answers = of_nodes(api, ready, &prefixes.join(","), SEARCH_TIMEOUT).await.into_iter();
+    // Since a backup the service may have got other volumes.
+    let is_restored = view.services().get(id).is_some_and(|it| it.homes.values().any(|home| home.restored.is_some()));
+    let prefixes = if is_restored { String::new() } else { prefixes.join(",") };
+    let answers = of_nodes(api, ready, &prefixes, SEARCH_TIMEOUT).await.into_iter();
     let answered = answers.filter(|answer| answer.error.is_empty());
     answered.filter_map(|it| Some((it.node_id.parse().ok()?, it.volumes.into_iter().map(found).collect()))).collect()
 }

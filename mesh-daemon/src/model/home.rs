@@ -25,8 +25,10 @@ pub const POLICIES: &[&str] = &["move", "wait", "ignore"];
 pub const WAITS_AFTER_RESTORE: &str = "waits after a restore";
 /// Begins the error of a task that its home cannot take.
 pub const WAITS_FOR_HOME: &str = "waits for node";
-/// Begins the error of a task that its node rejects, because a volume has lost its files.
-pub const DATA_IS_MISSING: &str = "its data is missing";
+/// Begins the error of a task whose node finds that a volume has lost its files.
+pub const WAITS_FOR_DATA: &str = "waits for its data";
+/// Begins the error of a task that another one is in the way of, whose id follows.
+pub const WAITS_FOR_TASK: &str = "waits for task";
 
 /// Higher slots have no home, because homes are stored in the service. Removed services keep as many in all.
 pub const MAX_HOMES: u64 = 1024;

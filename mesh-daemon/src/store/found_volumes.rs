@@ -35,10 +35,24 @@ impl FoundVolume {
     }
 }
 
-/// A slot would start on an empty or older volume, although a node that has not answered may have its data.
+/// A slot could start on an empty or older volume, although another node may have its data.
 #[derive(Debug, thiserror::Error)]
-pub enum Unanswered {
-    /// The home has lost the volume.
+pub enum UncertainData {
+    /// The home has lost the volume or its files, and another node has a copy. Only the user knows whether that is the latest: the home
+    /// may just lack a disk.
+    #[error(
+        "volume {volume} is empty or gone on node {home}, where its data was, and node {other} has a copy: bring the data back, or \
+         constrain the service to the node whose volume it is to use"
+    )]
+    Copied {
+        /// The volume.
+        volume: String,
+        /// The slot's home.
+        home: String,
+        /// The node with the copy.
+        other: String,
+    },
+    /// The home has lost the volume, and a node has not answered.
     #[error(
         "volume {volume} is no longer on node {home}, and node {silent}, which may have it, has not answered: try again when \
          that is ready, or create the volume on {home} to start without the data"
@@ -75,13 +89,13 @@ pub fn unplaced_slots(view: &Tables, service: ServiceId, replicas: u64) -> Vec<u
 /// data anywhere, unless on a node that has not answered.
 ///
 /// # Errors
-/// See [`Unanswered`].
+/// See [`UncertainData`].
 pub fn add_found_homes(
     view: &Tables,
     service: &mut Service,
     found: &FoundVolumes,
     now: Timestamp,
-) -> Result<Option<String>, Unanswered> {
+) -> Result<Option<String>, UncertainData> {
     let ServiceMode::Replicated { replicas } = service.spec.mode else { return Ok(None) };
     if found.is_empty() {
         return Ok(None);
@@ -97,6 +111,7 @@ pub fn add_found_homes(
         let search = Search { view, service, found, others: &others, taken: &taken, replicas, slot, own: &own };
         let known = service.homes.get(&slot);
         search.check_answers(known)?;
+        search.check_copies(known)?;
         let Some((node, notice)) = search.outcome(known) else {
             warning = warning.or_else(|| search.warning().filter(|_| known.is_none()));
             continue;
@@ -131,16 +146,30 @@ struct Search<'a> {
 type Outcome<'a> = Option<(&'a Node, Option<String>)>;
 
 impl<'a> Search<'a> {
-    fn check_answers(&self, known: Option<&Home>) -> Result<(), Unanswered> {
+    fn check_answers(&self, known: Option<&Home>) -> Result<(), UncertainData> {
         // The constraints are the backup's too, so any node counts.
         let restored = known.map_or(self.service.restored, |home| home.restored);
         if restored.is_some() && !self.service.is_doubted(self.slot, &self.service.spec.task) {
-            return self.silent().next().map_or(Ok(()), |node| Err(Unanswered::Restored(node.name().to_owned())));
+            return self.silent().next().map_or(Ok(()), |node| Err(UncertainData::Restored(node.name().to_owned())));
         }
         let lost = known.filter(|home| self.is_gone(home) && self.idle_copy(known).is_none());
         let silent = self.silent().find(|node| self.is_eligible(node));
         let (Some(home), Some(node), Some(volume)) = (lost, silent, self.own.first()) else { return Ok(()) };
-        Err(Unanswered::Gone { volume: volume.clone(), home: home.hostname.clone(), silent: node.name().to_owned() })
+        Err(UncertainData::Gone { volume: volume.clone(), home: home.hostname.clone(), silent: node.name().to_owned() })
+    }
+
+    /// A slot that waits leaves its home only if the constraints say so.
+    fn check_copies(&self, known: Option<&Home>) -> Result<(), UncertainData> {
+        let may_stay = |home: &&Home| self.view.nodes().get(home.node).is_some_and(|node| self.is_eligible(node));
+        let Some(home) = known.filter(|home| self.service.spec.waits() && may_stay(home) && self.is_gone(home)) else {
+            return Ok(());
+        };
+        let (Some(other), Some(volume)) = (self.idle_copy(known), self.own.first()) else { return Ok(()) };
+        Err(UncertainData::Copied {
+            volume: volume.clone(),
+            home: home.hostname.clone(),
+            other: other.name().to_owned(),
+        })
     }
 
     /// For a slot without a home. It is no refusal, because a large swarm always has a node that is down.
@@ -197,13 +226,28 @@ impl<'a> Search<'a> {
         let by_slot = |it: &FoundVolume| it.last_use(|user| self.slot_of(user) == Some(self.slot));
         let at_home = self.on(home.node).filter_map(|it| by_slot(it).or_else(|| it.last_use(|_| true))).max()?;
         let later = self.copies(Some(home)).filter(|(_, it)| by_slot(it) > Some(at_home));
-        if let Some((node, _)) = later.max_by_key(|(_, it)| by_slot(it)) {
-            return Some((node, None));
+        let latest = later.max_by_key(|(_, it)| by_slot(it));
+        let notice = self.later_volume(latest.and_then(|(_, it)| by_slot(it)).unwrap_or(at_home));
+        if latest.is_some() || notice.is_some() {
+            return Some((
+                latest.map_or_else(|| self.view.nodes().get(home.node).map(AsRef::as_ref), |(node, _)| Some(node))?,
+                notice,
+            ));
         }
         let by_others = |it: &FoundVolume| it.last_use(|user| self.slot_of(user).is_none());
         let (other, _) = self.copies(Some(home)).find(|(_, it)| by_others(it) > Some(at_home))?;
         let notice = format!("placed as a restored backup says: the volume on node {} was used later", other.name());
         Some((self.view.nodes().get(home.node)?, Some(notice)))
+    }
+
+    /// Names a volume that the backup's spec lacks, and that the slot has used since it left its own at `left`.
+    fn later_volume(&self, left: Timestamp) -> Option<String> {
+        let mut all = self.found.iter().flat_map(|(node, volumes)| volumes.iter().map(move |it| (node, it)));
+        let (node, volume) = all.find(|(_, it)| {
+            !self.own.contains(&it.name) && it.last_use(|user| self.slot_of(user) == Some(self.slot)) > Some(left)
+        })?;
+        let (volume, node) = (&volume.name, self.view.nodes().get(*node)?.name());
+        Some(format!("mounts what a restored backup says: it has used volume {volume} on node {node} later"))
     }
 
     /// The eligible node with the latest copy that is neither in use nor another slot's. An empty one is the last choice. A slot with a

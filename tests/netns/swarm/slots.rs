@@ -165,6 +165,8 @@ fn a_second_replica_that_keeps_data_waits_for_the_directory() {
     assert_log(&nodes, &out, "start");
     docker(&nodes, "service scale -d db=2");
     nodes.until("it waits", |nodes| Ok(docker(nodes, "service ps --no-trunc db").contains("waits for task"))).unwrap();
+    let said = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
+    assert!(said.stdout.contains(&format!("db.2: waits for db.1, which writes to {} too", out.display())), "{said}");
     docker(&nodes, "service scale -d db=1");
     docker(&nodes, "service update -d -q --force db");
     assert_log(&nodes, &out, "start end start");
@@ -229,19 +231,20 @@ fn a_service_that_keeps_data_finds_the_volume_that_a_container_has_filled_last()
         let container = nodes.docker(at, &["ps", "-q", "-f", "name=db"]).unwrap();
         assert_eq!(nodes.docker(at, &["exec", &container, "sh", "-c", "cat /data/file"]).unwrap(), text);
     };
-    let finds = |at: usize, text: &str| {
-        docker(
-            &nodes,
-            &format!("service create -d -q --name db -l mesh.volumes=wait --mount src=data,dst=/data {IMAGE}"),
-        );
-        reads(at, text);
+    let create = |options: &str| {
+        format!("service create -d -q --name db -l mesh.volumes=wait --mount src=data,dst=/data{options} {IMAGE}")
     };
-    finds(1, "new");
+    let on = |at: usize| format!("node.hostname=={}", nodes.nodes[at].host.name);
+    docker(&nodes, &create(""));
+    reads(1, "new");
 
     // The copy that the managers know is removed.
     docker(&nodes, "service rm db");
     nodes.until("the volume is free", |nodes| nodes.docker(1, &["volume", "rm", "data"]).map(|_| true)).unwrap();
-    finds(2, "old");
+    let refusal = nodes.nodes[0].refused(&create("").split(' ').collect::<Vec<_>>()).unwrap();
+    assert!(refusal.contains("has a copy"), "{refusal}");
+    docker(&nodes, &create(&format!(" --constraint {}", on(2))));
+    reads(2, "old");
 
     // The data is moved by hand while the service has no task.
     docker(&nodes, "service scale -d db=0");
@@ -249,7 +252,10 @@ fn a_service_that_keeps_data_finds_the_volume_that_a_container_has_filled_last()
     nodes
         .docker(0, &["run", "--rm", "-v", "data:/data", "--entrypoint", "sh", IMAGE, "-c", "echo moved >/data/file"])
         .unwrap();
-    docker(&nodes, "service scale -d db=1");
+    docker(
+        &nodes,
+        &format!("service update -d -q --replicas 1 --constraint-rm {} --constraint-add {} db", on(2), on(0)),
+    );
     reads(0, "moved");
 
     nodes.docker(1, &["run", "-d", "--name", "tool", "-v", "data:/data", IMAGE]).unwrap();
@@ -293,7 +299,8 @@ fn a_slot_does_not_start_unnoticed_on_a_volume_that_has_lost_its_files() {
 /// Also run with a Docker Engine.
 pub(super) fn check_lost_files(nodes: &Nodes) {
     let (out, node) = (nodes.bed.folder("lost").unwrap(), &nodes.nodes[0].host.name);
-    let options = "--name pg --label mesh.volumes=wait --mount src=pg,dst=/data --restart-delay 1s";
+    let options =
+        "--name pg --label mesh.volumes=wait --mount src=pg,dst=/data --restart-delay 1s --restart-max-attempts 2";
     let script = "trap 'echo end >>/out/log; exit' TERM; echo >/data/file; echo start >>/out/log; sleep 999 & wait";
     create(nodes, options, &out, script);
     let says =
@@ -309,15 +316,15 @@ pub(super) fn check_lost_files(nodes: &Nodes) {
         .unwrap();
     std::fs::remove_file(data.join("file")).unwrap();
     docker(nodes, &format!("node update --availability active {node}"));
-    says("its data is missing: volume pg is empty");
+    says("waits for its data: volume pg is empty");
     let said = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
-    assert!(said.stdout.contains("pg.1: its data is missing"), "{said}");
+    assert!(said.stdout.contains("pg.1: waits for its data"), "{said}");
     let is_removed = |nodes: &Nodes| {
         docker(nodes, "container prune -f");
         nodes.docker(0, &["volume", "rm", "pg"]).map(|_| true)
     };
     nodes.until("the volume is removed", is_removed).unwrap();
-    says("its data is missing: volume pg is gone");
+    says("waits for its data: volume pg is gone");
     assert_log(nodes, &out, "start end");
     docker(nodes, "service update -d -q --no-resolve-image --label-add mesh.volumes=move pg");
     says("started without its data: volume pg is gone");

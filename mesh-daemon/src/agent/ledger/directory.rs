@@ -26,6 +26,15 @@ pub(super) enum Directory {
     },
 }
 
+/// What a directory has lost.
+pub(in crate::agent) enum Lack {
+    /// It does not exist.
+    Directory,
+    Files,
+    /// The file system that was mounted at this path.
+    Disk(PathBuf),
+}
+
 impl Directory {
     /// May block.
     pub(super) fn at(path: &Path) -> Self {
@@ -46,13 +55,13 @@ impl Directory {
 
     /// What is wrong with a directory that had files on the file system at `former`. The directory below a missing disk may have
     /// an older copy.
-    pub(super) fn loss(&self, former: &Path) -> Option<String> {
+    pub(super) fn lack(&self, former: &Path) -> Option<Lack> {
         match self {
-            Self::Missing => Some("is gone".to_owned()),
+            Self::Missing => Some(Lack::Directory),
             Self::Present { path, mount_point, .. } if path.starts_with(former) && !mount_point.starts_with(former) => {
-                Some(format!("lacks the disk that was mounted at {}", former.display()))
+                Some(Lack::Disk(former.to_owned()))
             }
-            Self::Present { has_files: false, .. } => Some("is empty".to_owned()),
+            Self::Present { has_files: false, .. } => Some(Lack::Files),
             Self::Present { .. } | Self::Unknown => None,
         }
     }

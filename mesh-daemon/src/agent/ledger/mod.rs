@@ -13,11 +13,12 @@ use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use std::{fs, io};
+use std::{fmt, fs, io};
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+pub(super) use self::directory::Lack;
 use self::directory::{Directory, Inode};
 use crate::atomic_file;
 use crate::model::container::{Mount, MountKind};
@@ -68,8 +69,19 @@ struct Entry {
 pub(super) struct Loss {
     /// The service that had them.
     pub(super) service: ServiceId,
-    /// Its name and its state, such as `volume data is empty`.
-    pub(super) what: String,
+    /// Such as `volume data`.
+    what: String,
+    pub(super) how: Lack,
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.how {
+            Lack::Directory => write!(f, "{} is gone", self.what),
+            Lack::Files => write!(f, "{} is empty", self.what),
+            Lack::Disk(at) => write!(f, "{} lacks the disk that was mounted at {}", self.what, at.display()),
+        }
+    }
 }
 
 /// The entries of a running task. They are not checked for losses while it exists.
@@ -117,8 +129,8 @@ impl Ledger {
                 None => None,
             };
             let kind = if mount.kind == MountKind::Bind { "directory" } else { "volume" };
-            let state = found.and_then(|found| found.loss(&mount_point));
-            losses.extend(state.map(|state| Loss { service, what: format!("{kind} {} {state}", mount.source) }));
+            let lack = found.and_then(|found| found.lack(&mount_point));
+            losses.extend(lack.map(|how| Loss { service, what: format!("{kind} {}", mount.source), how }));
         }
         losses
     }

@@ -43,7 +43,7 @@ impl Fixture {
     }
 
     async fn losses(&self) -> String {
-        let all: Vec<_> = self.ledger.losses(&self.mounts).await.into_iter().map(|loss| loss.what).collect();
+        let all: Vec<_> = self.ledger.losses(&self.mounts).await.iter().map(Loss::to_string).collect();
         all.join(", ").replace(&format!("directory {}/", self.folder.path().display()), "")
     }
 }
@@ -121,7 +121,7 @@ fn the_files_below_a_missing_disk_are_not_its_data() {
         ("/srv/pg", "/mnt/disk", "/", false),
     ] {
         let found = Directory::Present { path: path.into(), inode: (1, 1), mount_point: now.into(), has_files: true };
-        assert_eq!(found.loss(Path::new(former)).is_some(), is_lost, "{path} {former} {now}");
+        assert_eq!(found.lack(Path::new(former)).is_some(), is_lost, "{path} {former} {now}");
     }
 }
 

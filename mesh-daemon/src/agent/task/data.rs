@@ -1,36 +1,57 @@
 //! Keeps a task from starting without its slot's data unnoticed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{TaskOutcome, TaskRunner};
-use crate::agent::ledger::{DataMounts, Emptied, Loss};
+use crate::agent::ledger::{DataMounts, Emptied, Lack, Loss};
 use crate::model::container::ContainerSpec;
 use crate::model::expansion::expand_spec;
-use crate::model::home::{DATA_IS_MISSING, VOLUMES_LABEL};
+use crate::model::home::{VOLUMES_LABEL, WAITS_FOR_DATA};
 use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::model::template::TemplateContext;
 
+/// The pause between two looks for missing data.
+const DATA_INTERVAL: Duration = Duration::from_secs(2);
+
 impl TaskRunner {
-    /// Rejects the task if its volumes may lack data that its service had. Without `mesh.volumes=wait` a loss only gives a notice, and
-    /// with it also one since a removal of the service. Called before the runtime creates and fills the volumes, and before the start.
-    pub(super) async fn check_data(&mut self) -> Result<(), TaskOutcome> {
-        let task = &self.assigned()?.task;
-        if task.is_restored {
-            // It may have ended long ago, and its data have moved: only the managers may place a successor.
-            return Err(TaskOutcome::State(TaskState::Failed, "was not running after a restore".to_owned(), 0));
-        }
-        let Some(mounts) = self.data_mounts(task) else { return Ok(()) };
-        for Loss { service, what } in self.shared.ledger.losses(&mounts).await {
-            if task.is_exclusive() && service == mounts.service {
+    /// Waits while the task's volumes lack data that its service had, and says so in this state. A failure would use up restart
+    /// attempts. Called before the runtime creates and fills the volumes, and again before the start.
+    pub(super) async fn until_data(&mut self, state: TaskState) -> Result<(), TaskOutcome> {
+        let mut told = None;
+        loop {
+            let task = &self.assigned()?.task;
+            if task.is_restored {
+                // It may have ended long ago, and its data have moved: only the managers may place a successor.
+                return Err(TaskOutcome::State(TaskState::Failed, "was not running after a restore".to_owned(), 0));
+            }
+            let Some(what) = self.check_data(task).await else { return Ok(()) };
+            if told.as_ref() != Some(&what) {
                 let advice = format!("restore the data, or set the label {VOLUMES_LABEL}=move to start without it");
-                return Err(TaskOutcome::State(TaskState::Rejected, format!("{DATA_IS_MISSING}: {what}; {advice}"), 0));
+                self.put(state.max(task.status.state), "preparing", &format!("{WAITS_FOR_DATA}: {what}; {advice}"), 0);
+                told = Some(what);
             }
-            if task.is_exclusive() || service == mounts.service {
-                self.notice.get_or_insert(format!("started without its data: {what}"));
+            if let Ok(end) = tokio::time::timeout(DATA_INTERVAL, self.until_shutdown_desired()).await {
+                return Err(end);
             }
         }
-        Ok(())
+    }
+
+    /// The loss that the task must wait for. Without `mesh.volumes=wait` a loss only gives a notice. So does one since a removal of the
+    /// service, which is how users start afresh, unless a disk is missing.
+    async fn check_data(&mut self, task: &Task) -> Option<String> {
+        let mounts = self.data_mounts(task)?;
+        let losses = self.shared.ledger.losses(&mounts).await;
+        let is_own = |loss: &&Loss| loss.service == mounts.service;
+        let is_awaited = |loss: &&Loss| task.is_exclusive() && (is_own(loss) || matches!(loss.how, Lack::Disk(_)));
+        if let Some(loss) = losses.iter().find(is_awaited) {
+            return Some(loss.to_string());
+        }
+        if let Some(loss) = losses.iter().find(|loss| task.is_exclusive() || is_own(loss)) {
+            self.notice.get_or_insert(format!("started without its data: {loss}"));
+        }
+        None
     }
 
     /// Runs `life`, the rest of a started task's life, and records meanwhile which of its mounts have files.

@@ -205,11 +205,13 @@ impl TaskRunner {
         let mut permit = None;
         if found.is_none() {
             let runs_once = assigned.task.spec.restart.condition == RestartCondition::None;
-            if runs_once && assigned.task.status.state == TaskState::Running {
+            // One that keeps data may have to wait for that, and would count as running meanwhile.
+            if (runs_once || assigned.task.is_exclusive()) && assigned.task.status.state == TaskState::Running {
                 let why = "container was removed while the daemon was stopped";
                 return Err(TaskOutcome::State(TaskState::Failed, why.to_owned(), 0));
             }
             self.report(TaskState::Accepted, "accepted");
+            self.until_data(TaskState::Preparing).await?;
             let permit = permit.insert(self.acquire_permit(&assigned).await?);
             self.report(TaskState::Preparing, "preparing");
             permit.during(self.prepare(&assigned)).await?;
@@ -218,6 +220,7 @@ impl TaskRunner {
             if assigned.task.status.state < TaskState::Starting {
                 self.shared.slots.release(self.id);
             }
+            self.until_data(TaskState::Preparing).await?;
             // Its secrets were in the previous daemon's memory, and a reboot has removed its namespace.
             self.prepare(&assigned).await?;
         }
@@ -228,8 +231,10 @@ impl TaskRunner {
             let kept = permit.take().filter(|_| is_free);
             self.until_desired(|command| command >= TaskState::Running).await?;
             self.enter_slot(&assigned).await?;
+            if kept.is_none() {
+                self.until_data(TaskState::Ready).await?;
+            }
             let mut permit = if let Some(permit) = kept { permit } else { self.acquire_permit(&assigned).await? };
-            self.check_data().await?;
             self.report(TaskState::Starting, "starting");
             permit.during(self.start(&assigned)).await?;
         } else if let Some(State::Running { pid, .. }) = found {
@@ -311,7 +316,6 @@ impl TaskRunner {
         let shared = Arc::clone(&self.shared);
         let rejected = |text: String| TaskOutcome::State(TaskState::Rejected, text, 0);
         let container = self.describe(assigned).await?;
-        self.check_data().await?;
         let prepared = tokio::select! {
             prepared = shared.runtime.prepare(&container) => prepared,
             end = self.until_shutdown_desired() => return Err(end),

@@ -7,7 +7,7 @@ use super::{CLEANUP_RETRY_DELAY, TaskOutcome, TaskRunner};
 use crate::agent::slots::places_of;
 use crate::model::assignment::AssignedTask;
 use crate::model::container::ContainerSpec;
-use crate::model::home::VOLUMES_LABEL;
+use crate::model::home::{VOLUMES_LABEL, WAITS_FOR_TASK};
 use crate::model::state::TaskState;
 use crate::model::task::TaskStatus;
 use crate::report::chain;
@@ -61,7 +61,7 @@ impl TaskRunner {
         }
         let (id, ready) = (self.id, self.status(TaskState::Ready, "prepared", "", 0));
         let waits = |before| {
-            let err = format!("waits for task {before} to end");
+            let err = format!("{WAITS_FOR_TASK} {before} to end");
             shared.reporter.put(id, TaskStatus { err, ..ready.clone() });
         };
         tokio::select! {

@@ -34,6 +34,7 @@ use self::succession::{Inherited, Start};
 pub(super) use self::succession::{later, left_behind};
 use super::action::Action;
 use super::task_ids::{Ids, TaskIds};
+use crate::model::home::WAITS_FOR_TASK;
 use crate::model::id::{ServiceId, TaskId};
 use crate::model::service::{Service, ServiceMode, UpdateOrder};
 use crate::model::state::TaskState;
@@ -204,7 +205,7 @@ fn say_it_waits(view: &Tables, task: &Task, before: TaskId) -> Option<Action> {
     let reason = if is_kept {
         "waits for free space on the node's disk".to_owned()
     } else {
-        format!("waits for task {before} to end")
+        format!("{WAITS_FOR_TASK} {before} to end")
     };
     let is_new = task.status.state == TaskState::Ready && task.status.err != reason;
     is_new.then_some(Action::SetMessage { task: task.id, reason })

@@ -2,7 +2,7 @@
 
 use super::homes::{database, pending, place, policy};
 use super::*;
-use crate::store::{FoundVolume, FoundVolumes, add_found_homes};
+use crate::store::{FoundVolume, FoundVolumes, UncertainData, add_found_homes};
 
 pub(super) fn restore(world: &mut Fixture) {
     world.runtime.block_on(crate::store::doubt_homes(&world.store, world.now())).unwrap();
@@ -22,22 +22,42 @@ fn a_restore_marks_more_services_and_tasks_than_fit_one_transaction() {
 }
 
 /// Updates the service as the API does, after a search that has found these uses of copies: node, user, and the second of its end.
+/// A user `VOLUME:NAME` has had another volume.
 fn update(world: &mut Fixture, copies: &[(u128, &str, i64)], change: impl Fn(&mut ServiceSpec)) {
+    try_update(world, copies, change).unwrap();
+}
+
+fn try_update(
+    world: &mut Fixture,
+    copies: &[(u128, &str, i64)],
+    change: impl Fn(&mut ServiceSpec),
+) -> Result<(), UncertainData> {
     let (view, now) = (world.store.view(), world.now());
     let mut service = Service::clone(view.services().get(SERVICE).unwrap());
     let (name, volume) = (&service.spec.annotations.name, &service.spec.task.container.mounts[0].source);
     let mut found: FoundVolumes = view.nodes().iter().map(|node| (node.id, Vec::new())).collect();
     for (node, user, second) in copies {
         let (user, copy) = (user.replace("SELF", name), found.entry(NodeId::from_u128(*node)).or_default());
-        let mut uses = copy.pop().map(|earlier| earlier.uses).unwrap_or_default();
+        let (volume, user) =
+            user.split_once(':').map_or((volume.clone(), user.clone()), |(it, by)| (it.into(), by.into()));
+        let mut uses = copy.pop_if(|earlier| earlier.name == volume).map(|earlier| earlier.uses).unwrap_or_default();
         uses.push((user.clone(), Timestamp::from_second(*second).unwrap()));
-        copy.push(FoundVolume { name: volume.clone(), is_idle: true, is_empty: user == "empty", user, uses });
+        copy.push(FoundVolume { name: volume, is_idle: true, is_empty: user == "empty", user, uses });
     }
     change(&mut service.spec);
     service.trust_search();
-    add_found_homes(&view, &mut service, &found, now).unwrap();
+    add_found_homes(&view, &mut service, &found, now)?;
     world.write(|tx| tx.update(service.clone()));
     world.pass_time(10.0);
+    Ok(())
+}
+
+/// Scales to 1 on a node.
+fn on(node: u128) -> impl Fn(&mut ServiceSpec) {
+    move |spec| {
+        replicas(1)(spec);
+        spec.task.placement.constraints = vec![format!("node.hostname==node{node}")];
+    }
 }
 
 fn force(spec: &mut ServiceSpec) {
@@ -90,7 +110,7 @@ fn a_slot_finds_data_that_was_copied_to_a_node_while_it_had_no_task() {
     assert_eq!(place(&world), (2, String::new()));
     for (from, to) in [(2, 3), (3, 2)] {
         world.change(replicas(0));
-        update(&mut world, &[(to, "import", 2)], replicas(1));
+        update(&mut world, &[(to, "import", 2)], on(to));
         assert_eq!(place(&world), (to, format!("its data was not on node node{from}: check the volume here")));
     }
 }
@@ -100,8 +120,10 @@ fn a_slot_whose_home_is_empty_takes_no_older_copy() {
     for user in ["SELF.1.x", "SELF.2.x"] {
         let mut world = database(policy("wait"));
         world.change(replicas(0));
-        update(&mut world, &[(2, "import", 1)], replicas(1));
-        world.change(replicas(0));
+        update(&mut world, &[(2, "import", 1)], on(2));
+        world.change(|spec| {
+            (spec.mode, spec.task.placement.constraints) = (ServiceMode::Replicated { replicas: 0 }, Vec::new())
+        });
         update(&mut world, &[(3, user, 1), (2, "empty", 2)], replicas(1));
         assert_eq!(place(&world).0, 2, "{user}");
     }
@@ -115,17 +137,21 @@ fn a_first_placement_names_another_copy() {
 }
 
 #[test]
-fn an_empty_volume_hides_no_copy() {
-    for (copies, node) in [
-        ([(2, "import", 1), (1, "empty", 2)], 2),
-        ([(2, "import", 1), (3, "empty", 2)], 2),
-        ([(2, "empty", 2), (3, "empty", 1)], 3),
-    ] {
-        let mut world = database(policy("wait"));
-        world.change(replicas(0));
-        update(&mut world, &copies, replicas(1));
-        assert_eq!(place(&world).0, node, "{copies:?}");
+fn only_a_constraint_leads_a_slot_from_its_home_to_a_copy() {
+    for copies in [[(2, "import", 1), (1, "empty", 2)], [(2, "import", 1), (3, "empty", 2)]] {
+        for node in [2, 3] {
+            let mut world = database(policy("wait"));
+            world.change(replicas(0));
+            let refusal = try_update(&mut world, &copies, replicas(1)).unwrap_err().to_string();
+            assert!(refusal.contains("on node node3, where its data was, and node node2 has a copy"), "{refusal}");
+            update(&mut world, &copies, on(node));
+            assert_eq!(place(&world).0, node, "{copies:?}");
+        }
     }
+    let mut world = database(policy("wait"));
+    world.change(replicas(0));
+    update(&mut world, &[(2, "empty", 2), (3, "empty", 1)], replicas(1));
+    assert_eq!(place(&world).0, 3);
 }
 
 #[test]
@@ -135,10 +161,12 @@ fn a_slot_finds_data_that_was_moved_to_the_node_of_a_removed_slot() {
         world.change(replicas(count));
         world.pass_time(10.0);
     }
-    update(&mut world, &[(1, "SELF.3.x", 1), (2, "import", 2)], replicas(1));
+    update(&mut world, &[(1, "SELF.3.x", 1), (2, "import", 2)], on(2));
     let notice = "its data was not on node node3: node node1 has another copy; check the volume here";
     assert_eq!(place(&world), (2, notice.to_owned()));
-    world.change(replicas(3));
+    world.change(|spec| {
+        (spec.mode, spec.task.placement.constraints) = (ServiceMode::Replicated { replicas: 3 }, Vec::new())
+    });
     world.pass_time(10.0);
     assert_eq!(world.running().iter().map(|task| task.node_id).collect::<std::collections::BTreeSet<_>>().len(), 3);
 }
@@ -220,7 +248,10 @@ fn a_scaling_passes_the_wait_after_a_restore_only_once_the_homes_are_confirmed()
 #[test]
 fn after_a_restore_a_slot_goes_where_it_ran_last() {
     let doubt = "placed as a restored backup says: the volume on node node2 was used later";
-    let cases: [(&[_], _, _); 6] = [
+    let renamed = "mounts what a restored backup says: it has used volume new on node node3 later";
+    let cases: [(&[_], _, _); 8] = [
+        (&[(3, "new:SELF.1.y", 6)], 3, renamed),
+        (&[(2, "SELF.1.y", 6), (2, "new:SELF.1.y", 6)], 2, ""),
         (&[(2, "SELF.1.y", 6)], 2, ""),
         (&[(2, "SELF.1.y", 4)], 3, ""),
         (&[(2, "SELF.2.y", 6)], 3, ""),

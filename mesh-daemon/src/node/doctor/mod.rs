@@ -21,7 +21,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use self::swarm::{esp, held_for_data, left_behind, ports, subnets, tunnels};
+use self::swarm::{esp, held_by_writer, held_for_data, left_behind, ports, subnets, tunnels};
 use super::listen_addr;
 use super::relay::{NodeStreams, StreamRequest};
 use super::remotes::Remotes;
@@ -221,7 +221,7 @@ impl Doctor {
         let is_lost = silent.is_empty() && between.iter().any(|finding| finding.level == Level::Broken);
         findings.extend(between);
         findings.extend(subnets(view));
-        findings.extend(left_behind(view).chain(held_for_data(view)));
+        findings.extend(left_behind(view).chain(held_for_data(view)).chain(held_by_writer(view)));
         findings.extend(named(ports(view).collect(), &self.hostname));
         (findings, is_lost)
     }

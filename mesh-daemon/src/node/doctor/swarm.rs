@@ -7,11 +7,11 @@ use std::sync::Arc;
 use super::{MAX_MEMBERS, Report};
 use crate::doctor::Finding;
 use crate::model::cidr::Cidr;
-use crate::model::home::{DATA_IS_MISSING, WAITS_AFTER_RESTORE, WAITS_FOR_HOME};
+use crate::model::home::{WAITS_AFTER_RESTORE, WAITS_FOR_DATA, WAITS_FOR_HOME, WAITS_FOR_TASK};
 use crate::model::listener;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
-use crate::store::{Key, Tables};
+use crate::store::Tables;
 
 /// Published ports that shadow host processes.
 pub(super) fn ports(view: &Tables) -> impl Iterator<Item = Finding> {
@@ -35,28 +35,31 @@ pub(super) fn left_behind(view: &Tables) -> impl Iterator<Item = Finding> {
     })
 }
 
-/// Slots that are down because they wait for their data, or their node misses it.
+/// Slots that are down because they wait for their data.
 pub(super) fn held_for_data(view: &Tables) -> impl Iterator<Item = Finding> {
-    let is_held = |task: &&Arc<Task>| {
-        let waits = [WAITS_AFTER_RESTORE, WAITS_FOR_HOME].iter().any(|start| task.status.err.starts_with(start));
-        (waits && task.desired_state <= TaskState::Running)
-            || (task.status.err.starts_with(DATA_IS_MISSING) && !is_overtaken(view, task))
-    };
-    let slots: BTreeMap<_, _> =
-        view.tasks().iter().filter(is_held).map(|it| ((&it.service_name, it.slot), &it.status.err)).collect();
-    slots.into_iter().map(|((service, slot), error)| {
+    let live = view.tasks().iter().filter(|task| task.desired_state <= TaskState::Running);
+    live.filter_map(|task| {
+        let error = &task.status.err;
+        [WAITS_AFTER_RESTORE, WAITS_FOR_HOME, WAITS_FOR_DATA].into_iter().find(|start| error.starts_with(start))?;
         let (reason, fix) = error.split_once("; ").unwrap_or((error, "let that node take the task again"));
-        Finding::warning("volumes", format!("{service}.{slot}: {reason}"), fix)
+        Some(Finding::warning("volumes", format!("{}.{}: {reason}", task.service_name, task.slot), fix))
     })
 }
 
-/// Whether a later task of the slot has started. A rejected task stays in the history.
-fn is_overtaken(view: &Tables, task: &Task) -> bool {
-    let mut tasks = task.service_id.into_iter().flat_map(|id| view.tasks().by_key(Key::Service(id)));
-    tasks.any(|other| {
-        let is_same_slot = other.slot == task.slot && (task.slot > 0 || other.node_id == task.node_id);
-        let has_started = matches!(other.status.state, TaskState::Running | TaskState::Complete | TaskState::Failed);
-        is_same_slot && has_started && other.meta.created_at > task.meta.created_at
+/// Slots that are down because a task that nothing is about to stop writes to one of their places.
+pub(super) fn held_by_writer(view: &Tables) -> impl Iterator<Item = Finding> {
+    view.tasks().iter().filter(|task| task.desired_state <= TaskState::Running).filter_map(|task| {
+        let id = task.status.err.strip_prefix(WAITS_FOR_TASK)?.split_whitespace().next()?.parse().ok()?;
+        let is_other = |it: &&Arc<Task>| (it.service_id, it.slot) != (task.service_id, task.slot);
+        let writer = view.tasks().get(id).filter(is_other).filter(|it| it.desired_state <= TaskState::Running)?;
+        let [slot, other] = [task, writer].map(|it| format!("{}.{}", it.service_name, it.slot));
+        let mut mounts = task.spec.container.shared_writable_mounts().map(|mount| mount.source.as_str());
+        let shared = mounts.find(|own| writer.spec.container.shared_writable_mounts().any(|its| its.source == *own));
+        let reason = format!(
+            "{slot}: waits for {other}, which writes to {} too",
+            shared.unwrap_or("one of its volumes or directories")
+        );
+        Some(Finding::warning("volumes", reason, "mount that read-only, or give each its own"))
     })
 }
 
