@@ -84,7 +84,7 @@ impl fmt::Display for Loss {
     }
 }
 
-/// The entries of a running task. They are not checked for losses while it exists.
+/// The entries of a running task.
 pub(super) struct Watch<'a> {
     ledger: &'a Ledger,
     service: ServiceId,
@@ -122,14 +122,16 @@ impl Ledger {
         for mount in &of.mounts {
             let file = self.file(of, mount);
             let is_used = self.users().contains_key(&file);
-            let Some(Entry { service, mount_point }) = read(file).await.filter(|_| !is_used) else { continue };
+            let Some(Entry { service, mount_point }) = read(file).await else { continue };
             let found = match self.locate(mount).await {
                 Some(Location::Path(path)) => look(path).await,
                 Some(Location::Missing) => Some(Directory::Missing),
                 None => None,
             };
             let kind = if mount.kind == MountKind::Bind { "directory" } else { "volume" };
-            let lack = found.and_then(|found| found.lack(&mount_point));
+            // A running task may have emptied it. It keeps a disk that the host has unmounted, which its successor would lack.
+            let lack =
+                found.and_then(|found| found.lack(&mount_point)).filter(|it| !is_used || !matches!(it, Lack::Files));
             losses.extend(lack.map(|how| Loss { service, what: format!("{kind} {}", mount.source), how }));
         }
         losses

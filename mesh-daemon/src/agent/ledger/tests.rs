@@ -101,6 +101,14 @@ async fn a_failed_initialisation_loses_nothing() {
 }
 
 #[tokio::test]
+async fn the_successor_of_a_running_task_misses_a_directory_that_only_the_task_still_has() {
+    let fixture = Fixture::new();
+    let _running = fixture.ledger.watch(&fixture.mounts).await;
+    fixture.change("!data");
+    assert_eq!(fixture.losses().await, "data is gone");
+}
+
+#[tokio::test]
 async fn another_service_changes_no_entry() {
     let fixture = Fixture::new();
     drop(fixture.ledger.watch(&fixture.mounts).await);

@@ -55,14 +55,19 @@ pub(super) fn plan(view: &Tables, service: &Service, slots: &BTreeMap<SlotId, Sl
     }
 }
 
-/// The home with the notice of a task that has started there, if that is new to it. The slot's later tasks inherit it.
+/// The home with the notice of a task that has started there, if that is new to it, or without the one that a forced
+/// update has acknowledged. The slot's later tasks inherit it.
 fn with_notice(home: &Home, slot: &Slot) -> Option<Home> {
     let has_started =
         |task: &&Arc<Task>| task.status.state >= TaskState::Starting && task.status.state != TaskState::Rejected;
     let task = slot.live().filter(has_started).filter(|task| task.node_id == Some(home.node)).last()?;
-    let moved = (task.spec.force_update, task.notice.clone()?);
-    let is_new = home.moved.as_ref().is_none_or(|known| *known != moved && known.0 <= moved.0);
-    is_new.then(|| Home { moved: Some(moved), ..home.clone() })
+    let (count, moved) = (task.spec.force_update, task.notice.clone().map(|notice| (task.spec.force_update, notice)));
+    let is_new = match (&home.moved, &moved) {
+        (Some(known), Some(new)) => known != new && known.0 <= count,
+        (Some((at, _)), None) => *at < count && task.status.state == TaskState::Running,
+        (None, new) => new.is_some(),
+    };
+    is_new.then(|| Home { moved, ..home.clone() })
 }
 
 /// The [restored](Home::restored) homes on which the slot has been running for long enough that its node would have said otherwise.

@@ -294,6 +294,7 @@ fn a_notice_of_the_managers_or_the_node_lasts_until_a_forced_update_has_worked()
         world.change(force);
         world.pass_time(10.0);
         assert_eq!(place(&world), (noticed.0, String::new()));
+        assert_eq!(world.store.view().services().get(SERVICE).unwrap().homes[&1].moved, None, "an heir would get it");
     }
 }
 
