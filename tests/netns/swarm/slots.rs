@@ -185,9 +185,9 @@ fn a_slot_whose_data_has_moved_since_a_backup_waits_after_the_restore() {
     let delayed = format!("--name delayed --mount src=delayed,dst=/data --restart-delay 8s --constraint {first}");
     create(&nodes, &delayed, &other, "test -e /data/file && exec sleep 999; echo >/data/file");
     let states = |nodes: &Nodes| docker(nodes, "service ps --no-trunc delayed --format {{.CurrentState}}:{{.Error}}");
-    nodes
-        .until("it is prepared", |nodes| Ok(states(nodes).starts_with("Ready") && states(nodes).contains("Complete")))
-        .unwrap();
+    // A slow machine may miss the delay, and then backs up a running task.
+    let has_successor = |all: String| all.contains("Complete") && (all.contains("Ready") || all.contains("Running"));
+    nodes.until("it is prepared", |nodes| Ok(has_successor(states(nodes)))).unwrap();
     let file = folder.join("file").display().to_string();
     nodes.nodes[0].meshctl(&["swarm", "backup", &file]).unwrap();
     docker(&nodes, "service rm delayed");
