@@ -307,28 +307,38 @@ pub(super) fn check_lost_files(nodes: &Nodes) {
         |text: &str| nodes.until(text, |nodes| Ok(docker(nodes, "service ps --no-trunc pg").contains(text))).unwrap();
     assert_log(nodes, &out, "start");
     let data = std::path::PathBuf::from(docker(nodes, "volume inspect pg -f {{.Mountpoint}}"));
-    docker(nodes, &format!("node update --availability drain {node}"));
-    nodes
-        .until("it has ended", |nodes| {
-            Ok(docker(nodes, "service ps pg -f desired-state=shutdown --format {{.CurrentState}}")
-                .starts_with("Shutdown"))
-        })
-        .unwrap();
-    std::fs::remove_file(data.join("file")).unwrap();
-    docker(nodes, &format!("node update --availability active {node}"));
+    let empties = |log: &str| {
+        docker(nodes, &format!("node update --availability drain {node}"));
+        assert_log(nodes, &out, log);
+        let ended = "service ps pg -f desired-state=shutdown --format {{.CurrentState}}";
+        let has_ended = |all: String| all.lines().all(|state| state.starts_with("Shutdown"));
+        nodes.until("it has ended", |nodes| Ok(has_ended(docker(nodes, ended)))).unwrap();
+        std::fs::remove_file(data.join("file")).unwrap();
+        docker(nodes, &format!("node update --availability active {node}"));
+    };
+    empties("start end");
     says("waits for its data: volume pg is empty");
     let said = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
     assert!(said.stdout.contains("pg.1: waits for its data"), "{said}");
+    // The first file of a restore.
+    std::fs::write(data.join("file"), "").unwrap();
+    says("waits for its data: files are back");
+    assert_log(nodes, &out, "start end");
+    docker(nodes, "service update -d -q --no-resolve-image --force pg");
+    assert_log(nodes, &out, "start end start");
+    nodes.until_running(0, "pg", 1).unwrap();
+
+    empties("start end start end");
     let is_removed = |nodes: &Nodes| {
         docker(nodes, "container prune -f");
         nodes.docker(0, &["volume", "rm", "pg"]).map(|_| true)
     };
     nodes.until("the volume is removed", is_removed).unwrap();
     says("waits for its data: volume pg is gone");
-    assert_log(nodes, &out, "start end");
+    assert_log(nodes, &out, "start end start end");
     docker(nodes, "service update -d -q --no-resolve-image --label-add mesh.volumes=move pg");
     says("started without its data: volume pg is gone");
-    assert_log(nodes, &out, "start end start");
+    assert_log(nodes, &out, "start end start end start");
     docker(nodes, "service rm pg");
 }
 
@@ -347,6 +357,9 @@ fn a_service_without_tasks_is_warned_that_it_leaves_its_volume() {
     docker(&nodes, "service scale -d db=0");
     nodes.until("its task is gone", |nodes| Ok(docker(nodes, "service ps -q db").is_empty())).unwrap();
     warns("service update -d --mount-add src=two,dst=/data db", "one");
+    let moves = ["service", "update", "-d", "--mount-rm", "/data", "--mount-add", "src=two,dst=/typo", "db"];
+    let said = nodes.nodes[0].command(&moves).run().unwrap().stderr;
+    assert!(said.contains("now mounts two at /typo: a program that looks for its data at /data"), "{said}");
     docker(&nodes, "service rm db");
     warns(&create("three"), "two");
 }

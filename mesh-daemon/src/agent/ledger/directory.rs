@@ -27,7 +27,7 @@ pub(super) enum Directory {
 }
 
 /// What a directory has lost.
-pub(in crate::agent) enum Lack {
+pub(super) enum Lack {
     /// It does not exist.
     Directory,
     Files,

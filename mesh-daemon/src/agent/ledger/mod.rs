@@ -18,8 +18,7 @@ use std::{fmt, fs, io};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-pub(super) use self::directory::Lack;
-use self::directory::{Directory, Inode};
+use self::directory::{Directory, Inode, Lack};
 use crate::atomic_file;
 use crate::model::container::{Mount, MountKind};
 use crate::model::home::bound_directory;
@@ -71,7 +70,14 @@ pub(super) struct Loss {
     pub(super) service: ServiceId,
     /// Such as `volume data`.
     what: String,
-    pub(super) how: Lack,
+    how: Lack,
+}
+
+impl Loss {
+    /// Whether a file system is not mounted.
+    pub(super) const fn is_of_disk(&self) -> bool {
+        matches!(self.how, Lack::Disk(_))
+    }
 }
 
 impl fmt::Display for Loss {
@@ -129,9 +135,14 @@ impl Ledger {
                 None => None,
             };
             let kind = if mount.kind == MountKind::Bind { "directory" } else { "volume" };
+            let mut lack = found.and_then(|found| found.lack(&mount_point));
+            if matches!(lack, Some(Lack::Directory)) {
+                // It may be on a disk that is missing.
+                let above = look(mount_point.clone()).await.and_then(|above| above.lack(&mount_point));
+                lack = above.filter(|it| matches!(it, Lack::Disk(_))).or(lack);
+            }
             // A running task may have emptied it. It keeps a disk that the host has unmounted, which its successor would lack.
-            let lack =
-                found.and_then(|found| found.lack(&mount_point)).filter(|it| !is_used || !matches!(it, Lack::Files));
+            let lack = lack.filter(|it| !is_used || !matches!(it, Lack::Files));
             losses.extend(lack.map(|how| Loss { service, what: format!("{kind} {}", mount.source), how }));
         }
         losses

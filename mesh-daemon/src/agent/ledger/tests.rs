@@ -109,6 +109,16 @@ async fn the_successor_of_a_running_task_misses_a_directory_that_only_the_task_s
 }
 
 #[tokio::test]
+async fn a_directory_on_a_missing_disk_lacks_that_disk() {
+    let fixture = Fixture::new();
+    let DataMounts { service, mounts, .. } = &fixture.mounts;
+    let entry = Entry { service: *service, mount_point: fixture.folder.path().canonicalize().unwrap() };
+    fixture.ledger.save(&fixture.ledger.file(&fixture.mounts, &mounts[0]), Some(entry)).await;
+    fixture.change("!data");
+    assert!(fixture.losses().await.starts_with("data lacks the disk that was mounted at /"));
+}
+
+#[tokio::test]
 async fn another_service_changes_no_entry() {
     let fixture = Fixture::new();
     drop(fixture.ledger.watch(&fixture.mounts).await);

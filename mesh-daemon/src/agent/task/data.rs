@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{TaskOutcome, TaskRunner};
-use crate::agent::ledger::{DataMounts, Emptied, Lack, Loss};
+use crate::agent::ledger::{DataMounts, Emptied, Loss};
 use crate::model::container::ContainerSpec;
 use crate::model::expansion::expand_spec;
 use crate::model::home::{VOLUMES_LABEL, WAITS_FOR_DATA};
@@ -19,18 +19,28 @@ impl TaskRunner {
     /// Waits while the task's volumes lack data that its service had, and says so in this state. A failure would use up restart
     /// attempts. Called before the runtime creates and fills the volumes, and again before the start.
     pub(super) async fn until_data(&mut self, state: TaskState) -> Result<(), TaskOutcome> {
-        let mut told = None;
+        let (mut told, mut needs_restore) = (String::new(), false);
         loop {
             let task = &self.assigned()?.task;
             if task.is_restored {
                 // It may have ended long ago, and its data have moved: only the managers may place a successor.
                 return Err(TaskOutcome::State(TaskState::Failed, "was not running after a restore".to_owned(), 0));
             }
-            let Some(what) = self.check_data(task).await else { return Ok(()) };
-            if told.as_ref() != Some(&what) {
-                let advice = format!("restore the data, or set the label {VOLUMES_LABEL}=move to start without it");
-                self.put(state.max(task.status.state), "preparing", &format!("{WAITS_FOR_DATA}: {what}; {advice}"), 0);
-                told = Some(what);
+            let force = format!("run `docker service update --force {}`", task.service_name);
+            let give_up = format!("or set the label {VOLUMES_LABEL}=move to start without it");
+            let why = match self.check_data(task).await {
+                Some(loss) if loss.is_of_disk() => format!("{loss}; mount that, {give_up}"),
+                Some(loss) => {
+                    needs_restore = true;
+                    format!("{loss}; restore the data and {force}, {give_up}")
+                }
+                // A disk is back at once, but only the user knows when a copy is complete.
+                None if needs_restore && task.is_exclusive() => format!("files are back; once all are, {force}"),
+                None => return Ok(()),
+            };
+            if told != why {
+                self.put(state.max(task.status.state), "preparing", &format!("{WAITS_FOR_DATA}: {why}"), 0);
+                told = why;
             }
             if let Ok(end) = tokio::time::timeout(DATA_INTERVAL, self.until_shutdown_desired()).await {
                 return Err(end);
@@ -40,13 +50,12 @@ impl TaskRunner {
 
     /// The loss that the task must wait for. Without `mesh.volumes=wait` a loss only gives a notice. So does one since a removal of the
     /// service, which is how users start afresh, unless a disk is missing.
-    async fn check_data(&mut self, task: &Task) -> Option<String> {
+    async fn check_data(&mut self, task: &Task) -> Option<Loss> {
         let mounts = self.data_mounts(task)?;
-        let losses = self.shared.ledger.losses(&mounts).await;
-        let is_own = |loss: &&Loss| loss.service == mounts.service;
-        let is_awaited = |loss: &&Loss| task.is_exclusive() && (is_own(loss) || matches!(loss.how, Lack::Disk(_)));
-        if let Some(loss) = losses.iter().find(is_awaited) {
-            return Some(loss.to_string());
+        let mut losses = self.shared.ledger.losses(&mounts).await;
+        let is_own = |loss: &Loss| loss.service == mounts.service;
+        if let Some(at) = losses.iter().position(|loss| task.is_exclusive() && (is_own(loss) || loss.is_of_disk())) {
+            return Some(losses.swap_remove(at));
         }
         if let Some(loss) = losses.iter().find(|loss| task.is_exclusive() || is_own(loss)) {
             self.notice.get_or_insert(format!("started without its data: {loss}"));

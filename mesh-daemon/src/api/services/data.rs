@@ -21,6 +21,7 @@ pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item =
         shares_data(view, service),
         shares_with_container(view, service),
         leaves_data(view, service),
+        moves_target(service),
         leaves_former_data(view, service),
         misses_data(view, service),
     ]
@@ -79,6 +80,21 @@ fn leaves_data(view: &Tables, service: &Service) -> Option<String> {
         }
         let node = &home.filter(|_| previous.data_sources().any(|other| other == source))?.hostname;
         Some(format!("WARNING: service {name} no longer mounts {source}, whose data stays on node {node}"))
+    })
+}
+
+/// Warns if the last update has left the path of a volume with data uncovered. The program then starts afresh there.
+fn moves_target(service: &Service) -> Option<String> {
+    let previous = service.previous_spec.as_ref().filter(|_| !service.homes.is_empty())?;
+    let (mounts, name) = (&service.spec.task.container.mounts, &service.spec.annotations.name);
+    let had_data = |old: &&Mount| !old.read_only && previous.data_sources().any(|source| source == old.source);
+    let is_bare = |old: &&Mount| !mounts.iter().any(|mount| mount.is_at(&old.target));
+    previous.task.container.mounts.iter().filter(had_data).filter(is_bare).find_map(|old| {
+        let new = mounts.iter().find(|mount| mount.location() == old.location())?;
+        Some(format!(
+            "WARNING: service {name} now mounts {} at {}: a program that looks for its data at {} starts without it",
+            new.source, new.target, old.target
+        ))
     })
 }
 
