@@ -29,6 +29,19 @@ pub enum NodeError {
     /// Two daemons would write the same files.
     #[error("{} is in use by another meshd: stop that one, or choose another --root", .0.display())]
     RootInUse(PathBuf),
+    /// The root is the copy that a disk has covered.
+    #[error(
+        "{} is an older copy, because the disk that was mounted over it is missing: mount the disk, or remove {} to \
+         use this copy",
+        root.display(),
+        mark.display()
+    )]
+    CoveredRoot {
+        /// The root directory.
+        root: PathBuf,
+        /// The file that says so.
+        mark: PathBuf,
+    },
     /// The stored state is from a newer version.
     #[error(transparent)]
     Format(#[from] NewerError),
@@ -182,6 +195,7 @@ impl NodeError {
             | Self::NoSettings(_) => true,
             Self::Folder { .. }
             | Self::RootInUse(_)
+            | Self::CoveredRoot { .. }
             | Self::Format(_)
             | Self::Serve(_)
             | Self::Remote(_)

@@ -7,6 +7,7 @@
 mod api_backend;
 mod backups;
 mod clean;
+mod covered_root;
 mod doctor;
 mod encryption;
 mod error;
@@ -228,7 +229,9 @@ enum State {
 pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeError> {
     let paths = Paths::make(&config)?;
     let _lock = preflight::lock(&config.root).await?;
+    covered_root::check(&config.root)?;
     format::claim(&config.root)?;
+    covered_root::mark(&paths);
     let context = open_context(&config, paths).await?;
     let (commands, mut commanded) = mpsc::channel(COMMAND_QUEUE);
     let (local, node_state) = watch::channel(LocalNode::default());
