@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use harness::nodes::Nodes;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use super::{IMAGE, swarm, turn};
 
@@ -340,6 +341,49 @@ pub(super) fn check_lost_files(nodes: &Nodes) {
     says("started without its data: volume pg is gone");
     assert_log(nodes, &out, "start end start end start");
     docker(nodes, "service rm pg");
+}
+
+#[test]
+fn a_directory_that_is_wiped_under_its_task_is_lost_whatever_its_other_mounts_keep() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let [out, data] = ["out", "data"].map(|name| nodes.bed.folder(name).unwrap());
+    std::fs::write(data.join("file"), "").unwrap();
+    let options = format!("--name db --restart-delay 1s --mount type=bind,src={},dst=/data", data.display());
+    create(&nodes, &options, &out, SLOW_TO_STOP);
+    nodes.until_running(0, "db", 1).unwrap();
+    docker(&nodes, "service update -d -q --no-resolve-image --label-add mesh.volumes=wait db");
+    let entries = || std::fs::read_dir(nodes.nodes[0].root().join("ledger")).map_or(0, Iterator::count);
+    nodes.until("the running task's directories are recorded", |_| Ok(entries() == 2)).unwrap();
+    docker(&nodes, "service update -q --no-resolve-image --update-monitor 1s --force db");
+    assert_log(&nodes, &out, "start end start");
+    std::fs::remove_file(data.join("file")).unwrap();
+    nodes.nodes[0].kill_tasks().unwrap();
+    let waits = format!("waits for its data: directory {} is empty", data.display());
+    nodes.until(&waits, |nodes| Ok(docker(nodes, "service ps --no-trunc db").contains(&waits))).unwrap();
+    assert_log(&nodes, &out, "start end start");
+}
+
+#[test]
+fn a_node_does_not_start_on_the_copy_below_the_disk_of_its_root() {
+    let _turn = turn();
+    let mut nodes = swarm(1, 1);
+    let disk = nodes.bed.folder("disk").unwrap().join("lib");
+    let (root, node) = (nodes.nodes[0].root(), &mut nodes.nodes[0]);
+    node.terminate().unwrap();
+    assert!(std::process::Command::new("cp").arg("-a").args([&root, &disk]).status().unwrap().success());
+    // Its own directory is no copy.
+    for source in [&root, &disk, &disk] {
+        mount(Some(source), &root, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
+        node.start().unwrap();
+        node.terminate().unwrap();
+        umount2(&root, MntFlags::MNT_DETACH).unwrap();
+        assert_eq!(root.join("covered").exists(), *source == disk);
+    }
+    let refused = format!("{:#}", node.start().unwrap_err());
+    assert!(refused.contains("is an older copy, because the disk that was mounted over it is missing"), "{refused}");
+    std::fs::remove_file(root.join("covered")).unwrap();
+    node.start().unwrap();
 }
 
 #[test]

@@ -1,10 +1,17 @@
 //! What the host has at the path of a volume or bind mount.
 
-use std::os::unix::fs::MetadataExt as _;
+use std::collections::BTreeMap;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use std::{fs, io};
 
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use tokio::task::JoinHandle;
+
+/// Maximum wait for a look at a directory, which hangs while a share's server is away.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A device and an inode number. A reboot may change the first.
 pub(super) type Inode = (u64, u64);
@@ -13,39 +20,83 @@ pub(super) type Inode = (u64, u64);
 #[derive(Debug)]
 pub(super) enum Directory {
     Missing,
-    /// A file or socket, or a directory that cannot be read.
-    Unknown,
+    /// A file or socket.
+    Other,
+    /// With the reason.
+    Unreadable(String),
     Present {
         /// Its path without symbolic links.
         path: PathBuf,
         inode: Inode,
         /// Where its file system is mounted.
         mount_point: PathBuf,
-        /// Whether it has anything that outlasts a reboot.
+        /// Whether it has anything that may be [data](is_data) and outlasts a reboot.
         has_files: bool,
     },
 }
 
 /// What a directory has lost.
-pub(super) enum Lack {
+pub(in crate::agent) enum Lack {
     /// It does not exist.
     Directory,
     Files,
     /// The file system that was mounted at this path.
     Disk(PathBuf),
+    /// It cannot be read, for this reason.
+    Access(String),
+    /// It has files again, but only the user knows when a copy is complete.
+    Confirmation,
+}
+
+/// Looks at directories, with at most one hanging thread for each.
+#[derive(Default)]
+pub(super) struct Inspector {
+    hanging: Mutex<BTreeMap<PathBuf, JoinHandle<Directory>>>,
+}
+
+impl Inspector {
+    pub(super) async fn look(&self, path: &Path) -> Directory {
+        self.look_by(path, Directory::at).await
+    }
+
+    pub(super) async fn look_by(
+        &self,
+        path: &Path,
+        read: impl FnOnce(&Path) -> Directory + Send + 'static,
+    ) -> Directory {
+        let silent = || Directory::Unreadable(format!("no answer within {} s", LOOK_TIMEOUT.as_secs()));
+        if self.hanging().contains_key(path) {
+            return silent();
+        }
+        let own = path.to_owned();
+        let mut thread = tokio::task::spawn_blocking(move || read(&own));
+        let Ok(found) = tokio::time::timeout(LOOK_TIMEOUT, &mut thread).await else {
+            self.hanging().insert(path.to_owned(), thread);
+            return silent();
+        };
+        found.unwrap_or_else(|error| Directory::Unreadable(error.to_string()))
+    }
+
+    fn hanging(&self) -> MutexGuard<'_, BTreeMap<PathBuf, JoinHandle<Directory>>> {
+        let mut hanging = self.hanging.lock().unwrap_or_else(PoisonError::into_inner);
+        hanging.retain(|_, thread| !thread.is_finished());
+        hanging
+    }
 }
 
 impl Directory {
     /// May block.
-    pub(super) fn at(path: &Path) -> Self {
-        Self::read(path)
-            .unwrap_or_else(|error| if error.kind() == io::ErrorKind::NotFound { Self::Missing } else { Self::Unknown })
+    fn at(path: &Path) -> Self {
+        Self::read(path).unwrap_or_else(|error| match error.kind() {
+            io::ErrorKind::NotFound => Self::Missing,
+            io::ErrorKind::NotADirectory => Self::Other,
+            _ => Self::Unreadable(error.to_string()),
+        })
     }
 
     fn read(path: &Path) -> io::Result<Self> {
         let path = path.canonicalize()?;
-        // A new ext4 file system has that directory.
-        let has_files = fs::read_dir(&path)?.flatten().any(|file| file.file_name() != "lost+found");
+        let has_files = fs::read_dir(&path)?.find(|file| file.as_ref().map_or(true, is_data)).transpose()?.is_some();
         let has_files = has_files && statfs(&path)?.filesystem_type() != TMPFS_MAGIC;
         let own = fs::metadata(&path)?;
         let above = path.ancestors().take_while(|above| fs::metadata(above).is_ok_and(|it| it.dev() == own.dev()));
@@ -62,7 +113,16 @@ impl Directory {
                 Some(Lack::Disk(former.to_owned()))
             }
             Self::Present { has_files: false, .. } => Some(Lack::Files),
-            Self::Present { .. } | Self::Unknown => None,
+            Self::Unreadable(why) => Some(Lack::Access(why.clone())),
+            Self::Present { .. } | Self::Other => None,
         }
     }
+}
+
+/// False for what a program removes as it stops, and for the directory that a new ext4 file system has.
+fn is_data(file: &fs::DirEntry) -> bool {
+    let name = PathBuf::from(file.file_name());
+    let is_transient = name.extension().is_some_and(|end| end == "pid" || end == "lock")
+        || file.file_type().is_ok_and(|kind| kind.is_socket() || kind.is_fifo());
+    !is_transient && name != Path::new("lost+found")
 }

@@ -1,5 +1,8 @@
 use std::sync::Arc;
+use std::time::Duration;
 
+use super::directory::Directory;
+use super::watch::{EMPTY_DELAY, INIT_TIMEOUT};
 use super::*;
 use crate::runtime::fake::{FakeRuntime, Script};
 
@@ -22,8 +25,12 @@ impl Fixture {
             fs::write(path.join("file"), "").unwrap();
             Mount { kind: MountKind::Bind, source: path.display().to_string(), ..Mount::default() }
         });
-        let mounts =
-            DataMounts { service: ServiceId::from_u128(1), service_name: "db".to_owned(), mounts: mounts.into() };
+        let mounts = DataMounts {
+            service: ServiceId::from_u128(1),
+            service_name: "db".to_owned(),
+            mounts: mounts.into(),
+            force_update: 0,
+        };
         Self { folder, ledger, mounts }
     }
 
@@ -42,6 +49,10 @@ impl Fixture {
         }
     }
 
+    async fn watch(&self) -> Watch<'_> {
+        Watch::new(&self.ledger, &self.mounts).await
+    }
+
     async fn losses(&self) -> String {
         let all: Vec<_> = self.ledger.losses(&self.mounts).await.iter().map(Loss::to_string).collect();
         all.join(", ").replace(&format!("directory {}/", self.folder.path().display()), "")
@@ -52,17 +63,19 @@ impl Fixture {
 async fn files_are_lost_unless_their_task_has_deleted_them() {
     // None: a power loss.
     for (while_running, end, afterwards, expected) in [
-        ("", Some(Emptied::ByTask), "", ""),
-        ("", Some(Emptied::ByTask), "-data", "data is empty"),
+        ("", Some(Ending::CleansUp), "", ""),
+        ("", Some(Ending::CleansUp), "-data", "data is empty"),
         ("", None, "!data =spool", "data is gone, spool is empty"),
-        ("-data -spool", Some(Emptied::ByTask), "", ""),
-        ("-spool", Some(Emptied::Lost), "", ""),
-        ("-data -spool", Some(Emptied::Lost), "", "data is empty, spool is empty"),
-        ("=data", Some(Emptied::ByTask), "", "data is empty"),
+        ("-data -spool", Some(Ending::CleansUp), "", ""),
+        ("-spool", Some(Ending::Orderly), "", ""),
+        ("-data -spool", Some(Ending::Orderly), "", "data is empty, spool is empty"),
+        ("-data", Some(Ending::Sudden), "", "data is empty"),
+        ("-data -spool", Some(Ending::Sudden), "", "data is empty, spool is empty"),
+        ("=data", Some(Ending::CleansUp), "", "data is empty"),
     ] {
         let fixture = Fixture::new();
-        fixture.ledger.watch(&fixture.mounts).await.finish(Emptied::Lost).await;
-        let watch = fixture.ledger.watch(&fixture.mounts).await;
+        fixture.watch().await.finish(Ending::Sudden).await;
+        let watch = fixture.watch().await;
         fixture.change(while_running);
         assert_eq!(fixture.losses().await, "", "a successor is prepared beside the task");
         match end {
@@ -77,11 +90,15 @@ async fn files_are_lost_unless_their_task_has_deleted_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_task_that_runs_on_without_files_does_not_need_them() {
-    for (runs_for, expected) in [(EMPTY_DELAY / 2, "spool is empty"), (2 * EMPTY_DELAY, "")] {
+async fn a_task_that_runs_on_with_its_other_files_does_not_need_the_deleted_ones() {
+    for (steps, runs_for, expected) in [
+        ("-spool", EMPTY_DELAY / 2, "spool is empty"),
+        ("-spool", 2 * EMPTY_DELAY, ""),
+        ("-data -spool", 2 * EMPTY_DELAY, "data is empty, spool is empty"),
+    ] {
         let fixture = Fixture::new();
-        let mut watch = fixture.ledger.watch(&fixture.mounts).await;
-        fixture.change("-spool");
+        let mut watch = fixture.watch().await;
+        fixture.change(steps);
         tokio::time::timeout(runs_for, watch.follow()).await.unwrap_err();
         drop(watch);
         assert_eq!(fixture.losses().await, expected);
@@ -92,10 +109,10 @@ async fn a_task_that_runs_on_without_files_does_not_need_them() {
 async fn a_failed_initialisation_loses_nothing() {
     for (runs_for, expected) in [(INIT_TIMEOUT / 2, ""), (INIT_TIMEOUT, "data is empty, spool is empty")] {
         let fixture = Fixture::new();
-        let watch = fixture.ledger.watch(&fixture.mounts).await;
+        let watch = fixture.watch().await;
         tokio::time::sleep(runs_for).await;
         fixture.change("-data -spool");
-        watch.finish(Emptied::Lost).await;
+        watch.finish(Ending::Sudden).await;
         assert_eq!(fixture.losses().await, expected);
     }
 }
@@ -103,7 +120,7 @@ async fn a_failed_initialisation_loses_nothing() {
 #[tokio::test]
 async fn the_successor_of_a_running_task_misses_a_directory_that_only_the_task_still_has() {
     let fixture = Fixture::new();
-    let _running = fixture.ledger.watch(&fixture.mounts).await;
+    let _running = fixture.watch().await;
     fixture.change("!data");
     assert_eq!(fixture.losses().await, "data is gone");
 }
@@ -112,21 +129,83 @@ async fn the_successor_of_a_running_task_misses_a_directory_that_only_the_task_s
 async fn a_directory_on_a_missing_disk_lacks_that_disk() {
     let fixture = Fixture::new();
     let DataMounts { service, mounts, .. } = &fixture.mounts;
-    let entry = Entry { service: *service, mount_point: fixture.folder.path().canonicalize().unwrap() };
+    let mount_point = fixture.folder.path().canonicalize().unwrap();
+    let entry = Entry { service: *service, mount_point, target: String::new(), lost_at: None };
     fixture.ledger.save(&fixture.ledger.file(&fixture.mounts, &mounts[0]), Some(entry)).await;
+    // A new daemon adopts a task that still has the disk.
+    drop(fixture.watch().await);
+    assert!(fixture.losses().await.starts_with("data lacks the disk that was mounted at /"));
     fixture.change("!data");
     assert!(fixture.losses().await.starts_with("data lacks the disk that was mounted at /"));
 }
 
 #[tokio::test]
+async fn restored_files_count_after_a_forced_update_only() {
+    let mut fixture = Fixture::new();
+    drop(fixture.watch().await);
+    fixture.change("-data");
+    assert_eq!(fixture.losses().await, "data is empty");
+    fixture.mounts.force_update += 1;
+    assert_eq!(fixture.losses().await, "data is empty");
+    fs::write(fixture.folder.path().join("data/first"), "").unwrap();
+    fixture.ledger = Ledger::new(fixture.ledger.folder.clone(), Arc::clone(&fixture.ledger.runtime));
+    assert_eq!(fixture.losses().await, "files are back in data");
+    fixture.mounts.force_update += 1;
+    assert_eq!(fixture.losses().await, "");
+    drop(fixture.watch().await);
+    fixture.mounts.force_update = 0;
+    assert_eq!(fixture.losses().await, "", "a rollback");
+}
+
+#[tokio::test]
+async fn sockets_and_lock_files_are_not_data() {
+    let fixture = Fixture::new();
+    drop(fixture.watch().await);
+    let spool = fixture.folder.path().join("spool");
+    let _socket = std::os::unix::net::UnixListener::bind(spool.join(".s.PGSQL.5432")).unwrap();
+    [".s.PGSQL.5432.lock", "mysqld.pid"].into_iter().for_each(|name| fs::write(spool.join(name), "").unwrap());
+    fixture.change("-spool");
+    assert_eq!(fixture.losses().await, "spool is empty");
+}
+
+#[tokio::test]
+async fn what_cannot_be_read_does_not_pass() {
+    let fixture = Fixture::new();
+    drop(fixture.watch().await);
+    fs::write(fixture.ledger.file(&fixture.mounts, &fixture.mounts.mounts[0]), "{").unwrap();
+    assert_eq!(fixture.losses().await, "");
+    fixture.change("-data !spool");
+    std::os::unix::fs::symlink("spool", fixture.folder.path().join("spool")).unwrap();
+    assert!(fixture.losses().await.starts_with("data is empty, spool cannot be read: Too many levels"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_directory_that_hangs_holds_one_thread() {
+    let (inspector, path, (release, held)) = (Inspector::default(), Path::new("/"), std::sync::mpsc::channel::<()>());
+    let hangs = inspector.look_by(path, move |_| held.recv().map_or(Directory::Missing, |()| Directory::Other));
+    let (found, ()) = tokio::join!(hangs, tokio::time::advance(Duration::from_mins(1)));
+    assert!(matches!(found, Directory::Unreadable(_)));
+    assert!(matches!(inspector.look(path).await, Directory::Unreadable(_)));
+    drop(release);
+    for _ in 0..100_000 {
+        if matches!(inspector.look(path).await, Directory::Present { .. }) {
+            return;
+        }
+        std::thread::sleep(Duration::from_micros(100));
+    }
+    panic!("it is not read again");
+}
+
+#[tokio::test]
 async fn another_service_changes_no_entry() {
     let fixture = Fixture::new();
-    drop(fixture.ledger.watch(&fixture.mounts).await);
+    drop(fixture.watch().await);
     fixture.change("-data");
     let mounts = fixture.mounts.mounts.clone();
-    let backup = DataMounts { service: ServiceId::from_u128(2), service_name: "backup".to_owned(), mounts };
-    fixture.ledger.watch(&backup).await.finish(Emptied::ByTask).await;
-    let _running = fixture.ledger.watch(&backup).await;
+    let backup =
+        DataMounts { service: ServiceId::from_u128(2), service_name: "backup".to_owned(), mounts, force_update: 0 };
+    Watch::new(&fixture.ledger, &backup).await.finish(Ending::CleansUp).await;
+    let _running = Watch::new(&fixture.ledger, &backup).await;
     assert_eq!(fixture.losses().await, "data is empty");
 }
 

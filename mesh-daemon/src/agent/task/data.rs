@@ -1,10 +1,13 @@
 //! Keeps a task from starting without its slot's data unnoticed.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{TaskOutcome, TaskRunner};
-use crate::agent::ledger::{DataMounts, Emptied, Loss};
+use tokio::sync::watch;
+
+use super::{Shared, TaskCommand, TaskOutcome, TaskRunner};
+use crate::agent::ledger::{DataMounts, Ending, Lack, Loss, Watch};
 use crate::model::container::ContainerSpec;
 use crate::model::expansion::expand_spec;
 use crate::model::home::{VOLUMES_LABEL, WAITS_FOR_DATA};
@@ -19,7 +22,7 @@ impl TaskRunner {
     /// Waits while the task's volumes lack data that its service had, and says so in this state. A failure would use up restart
     /// attempts. Called before the runtime creates and fills the volumes, and again before the start.
     pub(super) async fn until_data(&mut self, state: TaskState) -> Result<(), TaskOutcome> {
-        let (mut told, mut needs_restore) = (String::new(), false);
+        let mut told = String::new();
         loop {
             let task = &self.assigned()?.task;
             if task.is_restored {
@@ -28,15 +31,12 @@ impl TaskRunner {
             }
             let force = format!("run `docker service update --force {}`", task.service_name);
             let give_up = format!("or set the label {VOLUMES_LABEL}=move to start without it");
-            let why = match self.check_data(task).await {
-                Some(loss) if loss.is_of_disk() => format!("{loss}; mount that, {give_up}"),
-                Some(loss) => {
-                    needs_restore = true;
-                    format!("{loss}; restore the data and {force}, {give_up}")
-                }
-                // A disk is back at once, but only the user knows when a copy is complete.
-                None if needs_restore && task.is_exclusive() => format!("files are back; once all are, {force}"),
-                None => return Ok(()),
+            let Some(loss) = self.check_data(task).await else { return Ok(()) };
+            let why = match loss.how {
+                Lack::Disk(_) => format!("{loss}; mount that, {give_up}"),
+                Lack::Access(_) => format!("{loss}; repair that, {give_up}"),
+                Lack::Directory | Lack::Files => format!("{loss}; restore the data and {force}, {give_up}"),
+                Lack::Confirmation => format!("{loss}; once all are, {force}"),
             };
             if told != why {
                 self.put(state.max(task.status.state), "preparing", &format!("{WAITS_FOR_DATA}: {why}"), 0);
@@ -49,14 +49,16 @@ impl TaskRunner {
     }
 
     /// The loss that the task must wait for. Without `mesh.volumes=wait` a loss only gives a notice. So does one since a removal of the
-    /// service, which is how users start afresh, unless a disk is missing.
+    /// service, which is how users start afresh, unless a disk is missing or cannot be read.
     async fn check_data(&mut self, task: &Task) -> Option<Loss> {
-        let mounts = self.data_mounts(task)?;
+        let mounts = data_mounts(&self.shared, task)?;
         let mut losses = self.shared.ledger.losses(&mounts).await;
         let is_own = |loss: &Loss| loss.service == mounts.service;
-        if let Some(at) = losses.iter().position(|loss| task.is_exclusive() && (is_own(loss) || loss.is_of_disk())) {
+        let must_wait = |loss: &Loss| is_own(loss) || matches!(loss.how, Lack::Disk(_) | Lack::Access(_));
+        if let Some(at) = losses.iter().position(|loss| task.is_exclusive() && must_wait(loss)) {
             return Some(losses.swap_remove(at));
         }
+        losses.retain(|loss| !matches!(loss.how, Lack::Access(_) | Lack::Confirmation));
         if let Some(loss) = losses.iter().find(|loss| task.is_exclusive() || is_own(loss)) {
             self.notice.get_or_insert(format!("started without its data: {loss}"));
         }
@@ -69,30 +71,67 @@ impl TaskRunner {
         task: &Task,
         life: impl AsyncFnOnce(&mut Self) -> Result<TaskOutcome, TaskOutcome>,
     ) -> Result<TaskOutcome, TaskOutcome> {
-        let shared = Arc::clone(&self.shared);
-        let Some(mounts) = self.data_mounts(task) else { return life(self).await };
-        if self.notice.is_some() {
+        if !task.spec.container.writes_shared_files() {
+            return life(self).await;
+        }
+        let (shared, mut commands, mut task) = (Arc::clone(&self.shared), self.commands.clone(), task.clone());
+        if let Some(mounts) = data_mounts(&shared, &task).filter(|_| self.notice.is_some()) {
             shared.ledger.accept(&mounts).await;
         }
-        let mut watch = shared.ledger.watch(&mounts).await;
-        let outcome = tokio::select! {
-            outcome = life(self) => outcome,
-            never = watch.follow() => match never {},
-        };
-        let (is_stopped, keeps_data) = self.assigned().map_or((true, task.is_exclusive()), |now| {
-            (now.task.desired_state > TaskState::Complete, now.task.is_exclusive())
-        });
-        let cleans_up = task.job_iteration.is_some() || (is_stopped && !keeps_data);
-        watch.finish(if cleans_up { Emptied::ByTask } else { Emptied::Lost }).await;
-        outcome
+        let mut life = pin!(life(self));
+        loop {
+            let Some(mounts) = data_mounts(&shared, &task) else { return life.await };
+            let mut watch = Watch::new(&shared.ledger, &mounts).await;
+            let outcome = tokio::select! {
+                outcome = &mut life => outcome,
+                never = watch.follow() => match never {},
+                Some(relabelled) = until_relabelled(&mut commands, &task) => {
+                    task = relabelled;
+                    continue;
+                }
+            };
+            let ending = ending(&commands.borrow(), &task, &outcome);
+            watch.finish(ending).await;
+            return outcome;
+        }
     }
+}
 
-    /// Its [data mounts](Task::data_mounts), with their templates expanded. None if it has none.
-    fn data_mounts(&self, task: &Task) -> Option<DataMounts> {
-        let mut spec = ContainerSpec { mounts: task.data_mounts().cloned().collect(), ..ContainerSpec::default() };
-        let service = task.service_id.filter(|_| !spec.mounts.is_empty())?;
-        // A task whose templates fail does not start.
-        expand_spec(&mut spec, &TemplateContext::new(task, &self.shared.announcement.borrow().description)).ok()?;
-        Some(DataMounts { service, service_name: task.service_name.clone(), mounts: spec.mounts })
+/// A task's [data mounts](Task::data_mounts), with their templates expanded. None if it is of no service, or its templates fail.
+pub(super) fn data_mounts(shared: &Shared, task: &Task) -> Option<DataMounts> {
+    let service = task.service_id?;
+    let mut spec = ContainerSpec { mounts: task.data_mounts().cloned().collect(), ..ContainerSpec::default() };
+    if !spec.mounts.is_empty() {
+        expand_spec(&mut spec, &TemplateContext::new(task, &shared.announcement.borrow().description)).ok()?;
+    }
+    let (service_name, force_update) = (task.service_name.clone(), task.spec.force_update);
+    Some(DataMounts { service, service_name, mounts: spec.mounts, force_update })
+}
+
+/// The task once it has another `mesh.volumes`, which decides on its data mounts.
+async fn until_relabelled(commands: &mut watch::Receiver<TaskCommand>, task: &Task) -> Option<Task> {
+    loop {
+        if let TaskCommand::SetDesired(now) = &*commands.borrow_and_update()
+            && now.task.service_labels.get(VOLUMES_LABEL) != task.service_labels.get(VOLUMES_LABEL)
+        {
+            return Some(Task::clone(&now.task));
+        }
+        commands.changed().await.ok()?;
+    }
+}
+
+fn ending(command: &TaskCommand, task: &Task, outcome: &Result<TaskOutcome, TaskOutcome>) -> Ending {
+    let is_stopped = match command {
+        TaskCommand::SetDesired(now) => now.task.desired_state > TaskState::Complete,
+        TaskCommand::Gone => true,
+    };
+    // Above 128 is a signal: many programs do not handle SIGTERM.
+    let has_failed = matches!(outcome, Ok(_) | Err(TaskOutcome::State(_, _, 1..=128)));
+    if task.job_iteration.is_some() || (is_stopped && !task.is_exclusive()) {
+        Ending::CleansUp
+    } else if is_stopped && !has_failed {
+        Ending::Orderly
+    } else {
+        Ending::Sudden
     }
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use super::data::data_mounts;
 use super::{CLEANUP_RETRY_DELAY, TaskOutcome, TaskRunner};
 use crate::agent::slots::places_of;
 use crate::model::assignment::AssignedTask;
@@ -23,7 +24,8 @@ impl TaskRunner {
             return Ok(());
         }
         let declared = runtime.details(id, spec.clone()).await.unwrap_or_default().image_volumes;
-        check_image_volumes(spec, &declared)
+        let Some(mounts) = data_mounts(&self.shared, &assigned.task) else { return Ok(()) };
+        check_image_volumes(spec, &declared, &self.shared.ledger.targets(&mounts).await)
     }
 
     /// Rejects a successor whose start is known to fail, because an update stops a task with data once it is prepared.
@@ -99,23 +101,34 @@ impl TaskRunner {
     }
 }
 
-/// Fails if the image has a `VOLUME` inside a mount, as PostgreSQL's has below /var/lib/postgresql.
-fn check_image_volumes(spec: &ContainerSpec, declared: &[String]) -> Result<(), String> {
+/// Fails if the image has a `VOLUME` without a mount inside a mount, as PostgreSQL's has below /var/lib/postgresql, or at the `former`
+/// target of one.
+fn check_image_volumes(spec: &ContainerSpec, declared: &[String], former: &[(&str, String)]) -> Result<(), String> {
     let mut anonymous = declared.iter().filter(|path| !spec.mounts.iter().any(|mount| mount.is_at(path)));
-    let hides = |path: &String| {
-        let outer = &spec.shared_writable_mounts().find(|mount| Path::new(path).starts_with(&mount.target))?.source;
-        Some(format!(
-            "the image's VOLUME {path} hides that part of {outer}, and would start empty in each task: add a mount at {path}"
-        ))
+    let loses = |path: &String| {
+        let outer = spec.shared_writable_mounts().find(|mount| Path::new(path).starts_with(&mount.target));
+        let moved = former.iter().find(|(_, target)| Path::new(path) == Path::new(target));
+        let how = match outer {
+            Some(outer) => format!("hides that part of {}", outer.source),
+            None => format!("is where {} was mounted", moved?.0),
+        };
+        Some(format!("the image's VOLUME {path} {how}, and would start empty in each task: add a mount at {path}"))
     };
-    anonymous.find_map(hides).map_or(Ok(()), Err)
+    anonymous.find_map(loses).map_or(Ok(()), Err)
 }
 
 #[test]
-fn a_volume_of_the_image_must_not_hide_the_data() {
-    for (targets, is_ok) in [("/pg/data/", true), ("/pg", false), ("/pg /pg/data", true), ("/pg/data/wal /p", true)] {
+fn a_volume_of_the_image_must_not_take_the_place_of_the_data() {
+    for (targets, former, is_ok) in [
+        ("/pg/data/", "/pg/data", true),
+        ("/pg", "", false),
+        ("/pg /pg/data", "", true),
+        ("/pg/data/wal /p", "/p", true),
+        ("/typo", "/pg/data/", false),
+    ] {
         let mounts: Vec<_> = targets.split(' ').map(|it| serde_json::json!({"source": "v", "target": it})).collect();
         let spec = serde_json::from_value(serde_json::json!({ "mounts": mounts })).unwrap();
-        assert_eq!(check_image_volumes(&spec, &["/pg/data".to_owned()]).is_ok(), is_ok, "{targets}");
+        let checked = check_image_volumes(&spec, &["/pg/data".to_owned()], &[("v", former.to_owned())]);
+        assert_eq!(checked.is_ok(), is_ok, "{targets}");
     }
 }
