@@ -204,6 +204,15 @@ impl RuntimeWithEvents {
         }
     }
 
+    /// Gives a container its stop signal and grace period, in which a database saves its data. Kills it if that fails.
+    async fn end_in_order(&self, id: &ContainerId) {
+        self.adopt(id).await;
+        let runs = self.running().contains(id);
+        if runs && self.shutdown(id, None).await.is_err() {
+            self.end(id).await;
+        }
+    }
+
     /// The id of the local image with this reference.
     async fn image_id(&self, reference: &str) -> Option<Digest> {
         let images = self.inner.images().await.unwrap_or_default();
@@ -458,7 +467,7 @@ impl Runtime for RuntimeWithEvents {
     fn leave(&self) -> RuntimeFuture<'_, ()> {
         Box::pin(async move {
             let all = self.inner.list().await.unwrap_or_default();
-            join_all(all.iter().map(|one| self.end(&one.id))).await;
+            join_all(all.iter().map(|one| self.end_in_order(&one.id))).await;
             self.inner.leave().await?;
             self.running().clear();
             for one in all {
