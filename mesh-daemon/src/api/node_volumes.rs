@@ -16,7 +16,7 @@ use super::find_object::find;
 use super::query::Params;
 use super::{Shared, body, engine, problems, remote_containers, types, volumes};
 use crate::model::home::VOLUMES_LABEL;
-use crate::model::id::{NodeId, ServiceId};
+use crate::model::id::{NodeId, ServiceId, TaskId};
 use crate::model::node::{Node, NodeState};
 use crate::store::{FoundVolume, FoundVolumes, unplaced_slots};
 
@@ -76,9 +76,15 @@ pub(super) async fn search(api: &Shared, id: ServiceId, spec: &types::ServiceSpe
         return FoundVolumes::new();
     }
     let ready = view.nodes().iter().filter(|node| node.status.state == NodeState::Ready).map(Arc::clone).collect();
+    // A task that a restore has forgotten is being stopped, and its node lets no successor start before it has ended.
+    let is_forgotten = |user: &types::VolumeUser| {
+        let task = user.name.rsplit_once('.').and_then(|(_, id)| id.parse::<TaskId>().ok());
+        task.is_some_and(|task| view.tasks().get(task).is_none())
+    };
     let found = |volume: types::Volume| {
         // Options that nothing has used yet may name a share, which every node can mount.
-        let is_idle = volume.last_user.as_ref().map_or(volume.options.is_empty(), |user| !user.running);
+        let is_idle =
+            volume.last_user.as_ref().map_or(volume.options.is_empty(), |user| !user.running || is_forgotten(user));
         let end = |user: &types::VolumeUser| user.until.parse().ok().or(user.running.then_some(jiff::Timestamp::MAX));
         let is_empty = volume.usage_data.is_some_and(|usage| usage.size == 0 && !usage.partial);
         // A volume that was filled from the host has had no user.

@@ -19,7 +19,7 @@ pub type FoundVolumes = BTreeMap<NodeId, Vec<FoundVolume>>;
 pub struct FoundVolume {
     /// Its name.
     pub name: String,
-    /// Whether it may have data, and no running container uses it.
+    /// Whether it may have data, and no container uses it that is to go on running.
     pub is_idle: bool,
     /// Whether it is known to have no bytes, as one that `docker run` has created to look at it.
     pub is_empty: bool,
