@@ -15,6 +15,7 @@ pub mod fake;
 mod health;
 pub mod images;
 mod locker;
+pub(crate) mod mount_table;
 mod name_files;
 pub mod netns;
 pub mod oci;

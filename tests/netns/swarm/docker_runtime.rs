@@ -98,7 +98,7 @@ fn a_node_changes_its_runtime_only_without_running_tasks() {
     nodes.nodes[0].start_with_engine(Some(engine.socket.clone())).unwrap();
     nodes.until("the manager is back", |nodes| nodes.docker(0, &["service", "ls"]).map(|_| true)).unwrap();
     super::slots::check_takeover(&mut nodes);
-    super::slots::check_lost_files(&nodes);
+    super::missing_data::check_lost_files(&nodes);
     let job =
         "service create -d -q --name job --mode replicated-job --restart-condition none --network net --entrypoint sh";
     let script = "grep -qw a /etc/hosts && sleep $((SLOT - 1))";

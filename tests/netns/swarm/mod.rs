@@ -22,6 +22,7 @@ mod listen_addr;
 mod membership;
 mod memory;
 mod meshctl;
+mod missing_data;
 mod multihoming;
 mod parity;
 mod problems;

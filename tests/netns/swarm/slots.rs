@@ -3,21 +3,21 @@
 use std::path::Path;
 
 use harness::nodes::Nodes;
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use super::{IMAGE, swarm, turn};
 
 /// Logs its start, and its end two seconds after SIGTERM.
-const SLOW_TO_STOP: &str = "trap 'sleep 2; echo end >>/out/log; exit' TERM; echo start >>/out/log; sleep 999 & wait";
+pub(super) const SLOW_TO_STOP: &str =
+    "trap 'sleep 2; echo end >>/out/log; exit' TERM; echo start >>/out/log; sleep 999 & wait";
 
 #[track_caller]
-fn docker(nodes: &Nodes, line: &str) -> String {
+pub(super) fn docker(nodes: &Nodes, line: &str) -> String {
     nodes.docker(0, &line.split(' ').collect::<Vec<_>>()).unwrap()
 }
 
 /// Creates a service that runs a script and has the folder `out` at /out.
 #[track_caller]
-fn create(nodes: &Nodes, options: &str, out: &Path, script: &str) {
+pub(super) fn create(nodes: &Nodes, options: &str, out: &Path, script: &str) {
     let line =
         format!("service create -d -q --mount type=bind,src={},dst=/out --entrypoint sh {options}", out.display());
     nodes.docker(0, &line.split(' ').chain([IMAGE, "-c", script]).collect::<Vec<_>>()).unwrap();
@@ -25,7 +25,7 @@ fn create(nodes: &Nodes, options: &str, out: &Path, script: &str) {
 
 /// Waits until the log has as many lines as expected, and compares them.
 #[track_caller]
-fn assert_log(nodes: &Nodes, out: &Path, expected: &str) {
+pub(super) fn assert_log(nodes: &Nodes, out: &Path, expected: &str) {
     let read = || std::fs::read_to_string(out.join("log")).unwrap_or_default();
     nodes.until(expected, |_| Ok(read().lines().count() >= expected.split(' ').count())).unwrap();
     assert_eq!(read().lines().collect::<Vec<_>>().join(" "), expected);
@@ -217,6 +217,37 @@ fn a_slot_whose_data_has_moved_since_a_backup_waits_after_the_restore() {
 }
 
 #[test]
+fn a_leave_gives_tasks_their_grace_period_and_a_slot_follows_the_task_that_a_restore_has_forgotten() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let [out, own, folder] = ["out", "own", "backup"].map(|name| nodes.bed.folder(name).unwrap());
+    let file = folder.join("file").display().to_string();
+    // The scheduler would choose the manager.
+    docker(&nodes, &format!("service create -d -q --name other --constraint node.role==worker {IMAGE}"));
+    nodes.until_running(0, "other", 1).unwrap();
+    nodes.nodes[0].meshctl(&["swarm", "backup", &file]).unwrap();
+    let options = "--name db -l mesh.volumes=wait --mount src=data,dst=/data --stop-grace-period 5m";
+    let held = SLOW_TO_STOP.replace("sleep 2", "until test -e /out/go; do sleep 1; done");
+    create(&nodes, &format!("{options} --constraint node.role==worker"), &out, &held);
+    create(&nodes, "--name local --constraint node.role==manager", &own, SLOW_TO_STOP);
+    [&out, &own].into_iter().for_each(|folder| assert_log(&nodes, folder, "start"));
+
+    docker(&nodes, "swarm leave --force");
+    assert_log(&nodes, &own, "start end");
+    let address = nodes.nodes[0].host.ip4.to_string();
+    nodes.nodes[0].meshctl(&["swarm", "restore", &file, "--advertise-addr", &address]).unwrap();
+    let is_listed = |nodes: &Nodes| Ok(nodes.nodes[0].meshctl(&["volume", "ls"])?.contains("in use"));
+    nodes.until("the worker answers", is_listed).unwrap();
+    let is_ready = |nodes: &Nodes| Ok(docker(nodes, "node ls --format {{.Status}}").lines().all(|it| it == "Ready"));
+    nodes.until("it is ready", is_ready).unwrap();
+    create(&nodes, options, &out, &held);
+    let waits = |nodes: &Nodes| Ok(docker(nodes, "service ps --no-trunc db").contains("waits for task"));
+    nodes.until("it waits beside the old task", waits).unwrap();
+    std::fs::write(out.join("go"), "").unwrap();
+    assert_log(&nodes, &out, "start end start");
+}
+
+#[test]
 fn a_service_that_keeps_data_finds_the_volume_that_a_container_has_filled_last() {
     let _turn = turn();
     let nodes = swarm(3, 1);
@@ -292,101 +323,6 @@ fn a_stopping_task_keeps_a_network_that_was_removed() {
 }
 
 #[test]
-fn a_slot_does_not_start_unnoticed_on_a_volume_that_has_lost_its_files() {
-    let _turn = turn();
-    check_lost_files(&swarm(1, 1));
-}
-
-/// Also run with a Docker Engine.
-pub(super) fn check_lost_files(nodes: &Nodes) {
-    let (out, node) = (nodes.bed.folder("lost").unwrap(), &nodes.nodes[0].host.name);
-    let options =
-        "--name pg --label mesh.volumes=wait --mount src=pg,dst=/data --restart-delay 1s --restart-max-attempts 2";
-    let script = "trap 'echo end >>/out/log; exit' TERM; echo >/data/file; echo start >>/out/log; sleep 999 & wait";
-    create(nodes, options, &out, script);
-    let says =
-        |text: &str| nodes.until(text, |nodes| Ok(docker(nodes, "service ps --no-trunc pg").contains(text))).unwrap();
-    assert_log(nodes, &out, "start");
-    let data = std::path::PathBuf::from(docker(nodes, "volume inspect pg -f {{.Mountpoint}}"));
-    let empties = |log: &str| {
-        docker(nodes, &format!("node update --availability drain {node}"));
-        assert_log(nodes, &out, log);
-        let ended = "service ps pg -f desired-state=shutdown --format {{.CurrentState}}";
-        let has_ended = |all: String| all.lines().all(|state| state.starts_with("Shutdown"));
-        nodes.until("it has ended", |nodes| Ok(has_ended(docker(nodes, ended)))).unwrap();
-        std::fs::remove_file(data.join("file")).unwrap();
-        docker(nodes, &format!("node update --availability active {node}"));
-    };
-    empties("start end");
-    says("waits for its data: volume pg is empty");
-    let said = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
-    assert!(said.stdout.contains("pg.1: waits for its data"), "{said}");
-    // The first file of a restore.
-    std::fs::write(data.join("file"), "").unwrap();
-    says("waits for its data: files are back");
-    assert_log(nodes, &out, "start end");
-    docker(nodes, "service update -d -q --no-resolve-image --force pg");
-    assert_log(nodes, &out, "start end start");
-    nodes.until_running(0, "pg", 1).unwrap();
-
-    empties("start end start end");
-    let is_removed = |nodes: &Nodes| {
-        docker(nodes, "container prune -f");
-        nodes.docker(0, &["volume", "rm", "pg"]).map(|_| true)
-    };
-    nodes.until("the volume is removed", is_removed).unwrap();
-    says("waits for its data: volume pg is gone");
-    assert_log(nodes, &out, "start end start end");
-    docker(nodes, "service update -d -q --no-resolve-image --label-add mesh.volumes=move pg");
-    says("started without its data: volume pg is gone");
-    assert_log(nodes, &out, "start end start end start");
-    docker(nodes, "service rm pg");
-}
-
-#[test]
-fn a_directory_that_is_wiped_under_its_task_is_lost_whatever_its_other_mounts_keep() {
-    let _turn = turn();
-    let nodes = swarm(1, 1);
-    let [out, data] = ["out", "data"].map(|name| nodes.bed.folder(name).unwrap());
-    std::fs::write(data.join("file"), "").unwrap();
-    let options = format!("--name db --restart-delay 1s --mount type=bind,src={},dst=/data", data.display());
-    create(&nodes, &options, &out, SLOW_TO_STOP);
-    nodes.until_running(0, "db", 1).unwrap();
-    docker(&nodes, "service update -d -q --no-resolve-image --label-add mesh.volumes=wait db");
-    let entries = || std::fs::read_dir(nodes.nodes[0].root().join("ledger")).map_or(0, Iterator::count);
-    nodes.until("the running task's directories are recorded", |_| Ok(entries() == 2)).unwrap();
-    docker(&nodes, "service update -q --no-resolve-image --update-monitor 1s --force db");
-    assert_log(&nodes, &out, "start end start");
-    std::fs::remove_file(data.join("file")).unwrap();
-    nodes.nodes[0].kill_tasks().unwrap();
-    let waits = format!("waits for its data: directory {} is empty", data.display());
-    nodes.until(&waits, |nodes| Ok(docker(nodes, "service ps --no-trunc db").contains(&waits))).unwrap();
-    assert_log(&nodes, &out, "start end start");
-}
-
-#[test]
-fn a_node_does_not_start_on_the_copy_below_the_disk_of_its_root() {
-    let _turn = turn();
-    let mut nodes = swarm(1, 1);
-    let disk = nodes.bed.folder("disk").unwrap().join("lib");
-    let (root, node) = (nodes.nodes[0].root(), &mut nodes.nodes[0]);
-    node.terminate().unwrap();
-    assert!(std::process::Command::new("cp").arg("-a").args([&root, &disk]).status().unwrap().success());
-    // Its own directory is no copy.
-    for source in [&root, &disk, &disk] {
-        mount(Some(source), &root, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
-        node.start().unwrap();
-        node.terminate().unwrap();
-        umount2(&root, MntFlags::MNT_DETACH).unwrap();
-        assert_eq!(root.join("covered").exists(), *source == disk);
-    }
-    let refused = format!("{:#}", node.start().unwrap_err());
-    assert!(refused.contains("is an older copy, because the disk that was mounted over it is missing"), "{refused}");
-    std::fs::remove_file(root.join("covered")).unwrap();
-    node.start().unwrap();
-}
-
-#[test]
 fn a_service_without_tasks_is_warned_that_it_leaves_its_volume() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -406,4 +342,6 @@ fn a_service_without_tasks_is_warned_that_it_leaves_its_volume() {
     assert!(said.contains("now mounts two at /typo: a program that looks for its data at /data"), "{said}");
     docker(&nodes, "service rm db");
     warns(&create("three"), "two");
+    let said = nodes.nodes[0].command(&["service", "update", "-d", "--label-rm", "mesh.volumes", "db"]).run().unwrap();
+    assert!(said.stderr.contains("no longer has the label mesh.volumes=wait"), "{said}");
 }

@@ -13,6 +13,9 @@ use tokio::task::JoinHandle;
 /// Maximum wait for a look at a directory, which hangs while a share's server is away.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// PostgreSQL 18 has its files two directories below its volume.
+const MAX_DEPTH: u32 = 4;
+
 /// A device and an inode number. A reboot may change the first.
 pub(super) type Inode = (u64, u64);
 
@@ -30,7 +33,7 @@ pub(super) enum Directory {
         inode: Inode,
         /// Where its file system is mounted.
         mount_point: PathBuf,
-        /// Whether it has anything that may be [data](is_data) and outlasts a reboot.
+        /// See [`has_files`].
         has_files: bool,
     },
 }
@@ -77,6 +80,18 @@ impl Inspector {
         found.unwrap_or_else(|error| Directory::Unreadable(error.to_string()))
     }
 
+    /// The first of these file systems that is not mounted.
+    pub(super) async fn missing_disk(&self, mount_points: &[PathBuf]) -> Option<Lack> {
+        for point in mount_points {
+            match self.look(point).await.lack(point) {
+                Some(Lack::Directory | Lack::Disk(_)) => return Some(Lack::Disk(point.clone())),
+                Some(access @ Lack::Access(_)) => return Some(access),
+                Some(Lack::Files | Lack::Confirmation) | None => {}
+            }
+        }
+        None
+    }
+
     fn hanging(&self) -> MutexGuard<'_, BTreeMap<PathBuf, JoinHandle<Directory>>> {
         let mut hanging = self.hanging.lock().unwrap_or_else(PoisonError::into_inner);
         hanging.retain(|_, thread| !thread.is_finished());
@@ -96,8 +111,7 @@ impl Directory {
 
     fn read(path: &Path) -> io::Result<Self> {
         let path = path.canonicalize()?;
-        let has_files = fs::read_dir(&path)?.find(|file| file.as_ref().map_or(true, is_data)).transpose()?.is_some();
-        let has_files = has_files && statfs(&path)?.filesystem_type() != TMPFS_MAGIC;
+        let has_files = has_files(&path, MAX_DEPTH)?;
         let own = fs::metadata(&path)?;
         let above = path.ancestors().take_while(|above| fs::metadata(above).is_ok_and(|it| it.dev() == own.dev()));
         let mount_point = above.last().unwrap_or(&path).to_owned();
@@ -116,6 +130,20 @@ impl Directory {
             Self::Unreadable(why) => Some(Lack::Access(why.clone())),
             Self::Present { .. } | Self::Other => None,
         }
+    }
+}
+
+/// Whether a directory has anything that may be [data](is_data) and outlasts a reboot. If all that it has is one directory, that decides.
+fn has_files(path: &Path, depth: u32) -> io::Result<bool> {
+    let files = fs::read_dir(path)?.filter(|file| file.as_ref().map_or(true, is_data));
+    match &files.take(2).collect::<io::Result<Vec<_>>>()?[..] {
+        [] => Ok(false),
+        [only] if depth > 0 && only.file_type()?.is_dir() => {
+            // A running task may remove it meanwhile.
+            has_files(&only.path(), depth - 1)
+                .or_else(|error| if only.path().exists() { Err(error) } else { Ok(false) })
+        }
+        _ => Ok(statfs(path)?.filesystem_type() != TMPFS_MAGIC),
     }
 }
 

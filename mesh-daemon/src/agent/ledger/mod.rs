@@ -16,8 +16,8 @@ use std::{fmt, fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use self::directory::Inspector;
 pub(super) use self::directory::Lack;
+use self::directory::{Directory, Inspector};
 pub(super) use self::watch::{Ending, Watch};
 use crate::atomic_file;
 use crate::model::container::{Mount, MountKind};
@@ -30,7 +30,7 @@ use crate::runtime::images::Digest;
 /// Above this the oldest entries that no task uses are forgotten.
 const MAX_ENTRIES: usize = 16_384;
 
-/// The ledger of a node: one file for each service and each of its volumes or directories that has files.
+/// The ledger of a node: an [entry](Ledger::files) for each service and each of its volumes or directories that has files.
 pub(super) struct Ledger {
     folder: PathBuf,
     runtime: Arc<dyn Runtime>,
@@ -49,6 +49,8 @@ pub(super) struct DataMounts {
     pub(super) mounts: Vec<Mount>,
     /// The task's count of forced updates.
     pub(super) force_update: u64,
+    /// Whether its service has `mesh.volumes=wait`.
+    pub(super) is_exclusive: bool,
 }
 
 /// A file of the ledger.
@@ -57,6 +59,9 @@ struct Entry {
     service: ServiceId,
     /// Where the file system with the files was mounted.
     mount_point: PathBuf,
+    /// The mount points of other file systems with files below a bind mount's source.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    below: Vec<PathBuf>,
     /// Where the task had them.
     #[serde(default)]
     target: String,
@@ -96,12 +101,11 @@ impl Ledger {
     /// middle of a restore.
     pub(super) async fn losses(&self, of: &DataMounts) -> Vec<Loss> {
         let mut losses = Vec::new();
-        for mount in &of.mounts {
-            let file = self.file(of, mount);
+        for (mount, file) in self.files(of).await {
             let is_used = self.users().contains_key(&file);
             let Some(entry) = Entry::read(&file, of).await else { continue };
             // A running task may have emptied it. It keeps a disk that the host has unmounted, which its successor would lack.
-            let lack = self.lack(mount, &entry.mount_point).await.filter(|it| !is_used || !matches!(it, Lack::Files));
+            let lack = self.lack(mount, &entry).await.filter(|it| !is_used || !matches!(it, Lack::Files));
             let (service, is_own) = (entry.service, entry.service == of.service);
             let is_unconfirmed = is_own && entry.lost_at >= Some(of.force_update);
             if is_own && !is_unconfirmed && matches!(lack, Some(Lack::Directory | Lack::Files)) {
@@ -117,33 +121,36 @@ impl Ledger {
     /// The source of each mount that has had files, and where the service's last task had them.
     pub(super) async fn targets<'a>(&self, of: &'a DataMounts) -> Vec<(&'a str, String)> {
         let mut targets = Vec::new();
-        for mount in &of.mounts {
-            targets.extend(Entry::read(&self.file(of, mount), of).await.map(|it| (mount.source.as_str(), it.target)));
+        for (mount, file) in self.files(of).await {
+            targets.extend(Entry::read(&file, of).await.map(|it| (mount.source.as_str(), it.target)));
         }
         targets
     }
 
-    /// Forgets the files of these mounts, for a task that starts without them.
+    /// Forgets the files of these mounts, for a task that runs with what they have now.
     pub(super) async fn accept(&self, of: &DataMounts) {
-        for mount in &of.mounts {
-            self.save(&self.file(of, mount), None).await;
+        for (_, file) in self.files(of).await {
+            self.save(&file, None).await;
         }
     }
 
-    /// What is wrong with a mount that had files on the file system at `former`.
-    async fn lack(&self, mount: &Mount, former: &Path) -> Option<Lack> {
+    /// What is wrong with a mount that has this entry.
+    async fn lack(&self, mount: &Mount, entry: &Entry) -> Option<Lack> {
+        let former = &entry.mount_point;
         let lack = match self.locate(mount).await {
-            Location::Path(path) => self.inspector.look(&path).await.lack(former)?,
-            Location::Missing => Lack::Directory,
+            Location::Path(path) => self.inspector.look(&path).await.lack(former),
+            Location::Missing => Some(Lack::Directory),
             Location::Hidden => return None,
-            Location::Unknown(error) => Lack::Access(error),
+            Location::Unknown(error) => Some(Lack::Access(error)),
         };
-        if matches!(lack, Lack::Directory)
-            && let Some(disk @ Lack::Disk(_)) = self.inspector.look(former).await.lack(former)
-        {
-            return Some(disk);
+        match lack {
+            // It may be on a disk that is missing.
+            Some(Lack::Directory) => {
+                self.inspector.look(former).await.lack(former).filter(|it| matches!(it, Lack::Disk(_))).or(lack)
+            }
+            Some(Lack::Files) | None => self.inspector.missing_disk(&entry.below).await.or(lack),
+            Some(Lack::Disk(_) | Lack::Access(_) | Lack::Confirmation) => lack,
         }
-        Some(lack)
     }
 
     async fn locate(&self, mount: &Mount) -> Location {
@@ -165,10 +172,32 @@ impl Ledger {
         root.map_or(Location::Hidden, |root| Location::Path(root.join(options.subpath)))
     }
 
-    fn file(&self, of: &DataMounts, mount: &Mount) -> PathBuf {
-        let [source, device, subpath] = mount.location();
-        let name = format!("{}\0{}\0{device}\0{subpath}", of.service_name, source.trim_end_matches('/'));
-        self.folder.join(Digest::of(name.as_bytes()).hex())
+    /// The files of the mounts' entries. Each has one by its service's name. Services with `wait` share a second by the place, because
+    /// one that takes over from another may have any name, and spell the path in another way.
+    async fn files<'a>(&self, of: &'a DataMounts) -> Vec<(&'a Mount, PathBuf)> {
+        let file = |name: String| self.folder.join(Digest::of(name.as_bytes()).hex());
+        let mut files = Vec::new();
+        for mount in &of.mounts {
+            let [source, device, subpath] = mount.location();
+            let location = format!("{}\0{device}\0{subpath}", source.trim_end_matches('/'));
+            files.push((mount, file(format!("{}\0{location}", of.service_name))));
+            if of.is_exclusive {
+                let place = self.directory(mount).await.map_or(location, |path| path.display().to_string());
+                files.push((mount, file(format!("\0{place}"))));
+            }
+        }
+        files
+    }
+
+    /// The directory of the host that a mount names, without symbolic links if it exists.
+    async fn directory(&self, mount: &Mount) -> Option<PathBuf> {
+        let [_, device, _] = mount.location();
+        if mount.kind != MountKind::Bind && device.is_empty() {
+            return None;
+        }
+        let Location::Path(path) = self.locate(mount).await else { return None };
+        let found = self.inspector.look(&path).await;
+        Some(if let Directory::Present { path, .. } = found { path } else { path.components().collect() })
     }
 
     /// Writes or removes an entry. After a failure, as on a full disk, the next look tries again.
@@ -210,7 +239,13 @@ impl Entry {
     async fn read(file: &Path, of: &DataMounts) -> Option<Self> {
         read(file).await.unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to read a ledger entry: its volume is only checked for being empty");
-            Some(Self { service: of.service, mount_point: "/".into(), target: String::new(), lost_at: None })
+            Some(Self {
+                service: of.service,
+                mount_point: "/".into(),
+                below: Vec::new(),
+                target: String::new(),
+                lost_at: None,
+            })
         })
     }
 }

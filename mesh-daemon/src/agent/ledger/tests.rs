@@ -1,7 +1,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::directory::Directory;
 use super::watch::{EMPTY_DELAY, INIT_TIMEOUT};
 use super::*;
 use crate::runtime::fake::{FakeRuntime, Script};
@@ -30,6 +29,7 @@ impl Fixture {
             service_name: "db".to_owned(),
             mounts: mounts.into(),
             force_update: 0,
+            is_exclusive: false,
         };
         Self { folder, ledger, mounts }
     }
@@ -128,10 +128,10 @@ async fn the_successor_of_a_running_task_misses_a_directory_that_only_the_task_s
 #[tokio::test]
 async fn a_directory_on_a_missing_disk_lacks_that_disk() {
     let fixture = Fixture::new();
-    let DataMounts { service, mounts, .. } = &fixture.mounts;
+    let DataMounts { service, .. } = &fixture.mounts;
     let mount_point = fixture.folder.path().canonicalize().unwrap();
-    let entry = Entry { service: *service, mount_point, target: String::new(), lost_at: None };
-    fixture.ledger.save(&fixture.ledger.file(&fixture.mounts, &mounts[0]), Some(entry)).await;
+    let entry = Entry { service: *service, mount_point, below: Vec::new(), target: String::new(), lost_at: None };
+    fixture.ledger.save(&fixture.ledger.files(&fixture.mounts).await[0].1, Some(entry)).await;
     // A new daemon adopts a task that still has the disk.
     drop(fixture.watch().await);
     assert!(fixture.losses().await.starts_with("data lacks the disk that was mounted at /"));
@@ -158,6 +158,18 @@ async fn restored_files_count_after_a_forced_update_only() {
 }
 
 #[tokio::test]
+async fn an_empty_directory_alone_is_not_data() {
+    let fixture = Fixture::new();
+    drop(fixture.watch().await);
+    let inner = fixture.folder.path().join("data/18/docker");
+    fs::create_dir_all(&inner).unwrap();
+    fixture.change("-data");
+    assert_eq!(fixture.losses().await, "data is empty");
+    fs::write(inner.join("PG_VERSION"), "").unwrap();
+    assert_eq!(fixture.losses().await, "files are back in data");
+}
+
+#[tokio::test]
 async fn sockets_and_lock_files_are_not_data() {
     let fixture = Fixture::new();
     drop(fixture.watch().await);
@@ -172,7 +184,7 @@ async fn sockets_and_lock_files_are_not_data() {
 async fn what_cannot_be_read_does_not_pass() {
     let fixture = Fixture::new();
     drop(fixture.watch().await);
-    fs::write(fixture.ledger.file(&fixture.mounts, &fixture.mounts.mounts[0]), "{").unwrap();
+    fs::write(&fixture.ledger.files(&fixture.mounts).await[0].1, "{").unwrap();
     assert_eq!(fixture.losses().await, "");
     fixture.change("-data !spool");
     std::os::unix::fs::symlink("spool", fixture.folder.path().join("spool")).unwrap();
@@ -202,8 +214,13 @@ async fn another_service_changes_no_entry() {
     drop(fixture.watch().await);
     fixture.change("-data");
     let mounts = fixture.mounts.mounts.clone();
-    let backup =
-        DataMounts { service: ServiceId::from_u128(2), service_name: "backup".to_owned(), mounts, force_update: 0 };
+    let backup = DataMounts {
+        service: ServiceId::from_u128(2),
+        service_name: "backup".to_owned(),
+        mounts,
+        force_update: 0,
+        is_exclusive: false,
+    };
     Watch::new(&fixture.ledger, &backup).await.finish(Ending::CleansUp).await;
     let _running = Watch::new(&fixture.ledger, &backup).await;
     assert_eq!(fixture.losses().await, "data is empty");

@@ -8,6 +8,8 @@ use tokio::time::Instant;
 
 use super::directory::{Directory, Inode, Lack};
 use super::{DataMounts, Entry, Ledger, Location};
+use crate::model::container::Mount;
+use crate::runtime::mount_table;
 
 /// The pause between two looks at the directories of a running task doubles from the first of these to the second.
 const MIN_INTERVAL: Duration = Duration::from_millis(250);
@@ -16,6 +18,8 @@ const MAX_INTERVAL: Duration = Duration::from_mins(1);
 pub(super) const EMPTY_DELAY: Duration = Duration::from_mins(2);
 /// Files that are new and go with their task within this time were those of a failed initialisation.
 pub(super) const INIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Further mounts below a directory are not recorded.
+const MAX_BELOW: usize = 32;
 
 /// The entries of a running task.
 pub(in crate::agent) struct Watch<'a> {
@@ -29,6 +33,8 @@ pub(in crate::agent) struct Watch<'a> {
 struct Watched {
     file: PathBuf,
     path: PathBuf,
+    /// What was mounted below it at the start.
+    below: Vec<PathBuf>,
     target: String,
     /// The directory that the task has mounted. The host may put another at its path.
     inode: Option<Inode>,
@@ -50,8 +56,7 @@ impl<'a> Watch<'a> {
     /// Begins to follow the mounts of a task that has started.
     pub(in crate::agent) async fn new(ledger: &'a Ledger, of: &'a DataMounts) -> Self {
         let mut watch = Self { ledger, of, watched: Vec::new(), new_since: Some(Instant::now()) };
-        for mount in &of.mounts {
-            let file = ledger.file(of, mount);
+        for (mount, file) in ledger.files(of).await {
             let path = match ledger.locate(mount).await {
                 Location::Path(path) if watch.watched.iter().all(|it| it.file != file) => path,
                 Location::Unknown(error) => {
@@ -64,7 +69,8 @@ impl<'a> Watch<'a> {
                 watch.new_since = None;
             }
             *ledger.users().entry(file.clone()).or_default() += 1;
-            watch.watched.push(Watched { file, path, target: mount.target.clone(), inode: None, empty_since: None });
+            let (below, target) = (mounts_below(ledger, mount).await, mount.target.clone());
+            watch.watched.push(Watched { file, path, below, target, inode: None, empty_since: None });
         }
         watch.sample().await;
         watch
@@ -108,7 +114,10 @@ impl<'a> Watch<'a> {
             let since = watched.empty_since.take();
             // An adopted task may run on a disk that the host has unmounted.
             let known = Entry::read(&watched.file, self.of).await.filter(|it| it.service == self.of.service);
-            if known.is_some_and(|known| matches!(found.lack(&known.mount_point), Some(Lack::Disk(_)))) {
+            if let Some(known) = known
+                && (matches!(found.lack(&known.mount_point), Some(Lack::Disk(_)))
+                    || self.ledger.inspector.missing_disk(&known.below).await.is_some())
+            {
                 continue;
             }
             let Directory::Present { inode, mount_point, has_files, .. } = found else { continue };
@@ -116,8 +125,8 @@ impl<'a> Watch<'a> {
                 continue;
             }
             if has_files {
-                let entry =
-                    Entry { service: self.of.service, mount_point, target: watched.target.clone(), lost_at: None };
+                let (below, target) = (disks_with_files(self.ledger, &watched.below).await, watched.target.clone());
+                let entry = Entry { service: self.of.service, mount_point, below, target, lost_at: None };
                 self.ledger.save(&watched.file, Some(entry)).await;
             } else {
                 watched.empty_since = since.or_else(|| Some(Instant::now()));
@@ -141,4 +150,26 @@ impl Drop for Watch<'_> {
             }
         }
     }
+}
+
+/// The mount points below the directory that a mount names. None below one that has the node's own, which come and go.
+async fn mounts_below(ledger: &Ledger, mount: &Mount) -> Vec<PathBuf> {
+    let Some(top) = ledger.directory(mount).await.filter(|top| !ledger.folder.starts_with(top)) else {
+        return Vec::new();
+    };
+    let table = tokio::task::spawn_blocking(|| mount_table::read(mount_table::OWN)).await;
+    let points = table.into_iter().flatten().flatten().map(|mount| mount.point);
+    points.filter(|point| point.starts_with(&top) && *point != top).take(MAX_BELOW).collect()
+}
+
+async fn disks_with_files(ledger: &Ledger, points: &[PathBuf]) -> Vec<PathBuf> {
+    let mut disks = Vec::new();
+    for point in points {
+        if let Directory::Present { mount_point, has_files: true, .. } = ledger.inspector.look(point).await
+            && mount_point == *point
+        {
+            disks.push(mount_point);
+        }
+    }
+    disks
 }

@@ -87,6 +87,10 @@ impl TaskRunner {
                 never = watch.follow() => match never {},
                 Some(relabelled) = until_relabelled(&mut commands, &task) => {
                     task = relabelled;
+                    // Entries from an earlier time with the label say nothing of what it runs with.
+                    if let Some(mounts) = data_mounts(&shared, &task).filter(|it| it.is_exclusive) {
+                        shared.ledger.accept(&mounts).await;
+                    }
                     continue;
                 }
             };
@@ -105,7 +109,7 @@ pub(super) fn data_mounts(shared: &Shared, task: &Task) -> Option<DataMounts> {
         expand_spec(&mut spec, &TemplateContext::new(task, &shared.announcement.borrow().description)).ok()?;
     }
     let (service_name, force_update) = (task.service_name.clone(), task.spec.force_update);
-    Some(DataMounts { service, service_name, mounts: spec.mounts, force_update })
+    Some(DataMounts { service, service_name, mounts: spec.mounts, force_update, is_exclusive: task.is_exclusive() })
 }
 
 /// The task once it has another `mesh.volumes`, which decides on its data mounts.

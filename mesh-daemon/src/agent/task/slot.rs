@@ -25,7 +25,9 @@ impl TaskRunner {
         }
         let declared = runtime.details(id, spec.clone()).await.unwrap_or_default().image_volumes;
         let Some(mounts) = data_mounts(&self.shared, &assigned.task) else { return Ok(()) };
-        check_image_volumes(spec, &declared, &self.shared.ledger.targets(&mounts).await)
+        let former = self.shared.ledger.targets(&mounts).await;
+        check_image_volumes(spec, &declared, &former)?;
+        if former.is_empty() && !mounts.mounts.is_empty() { check_first_targets(spec, &declared) } else { Ok(()) }
     }
 
     /// Rejects a successor whose start is known to fail, because an update stops a task with data once it is prepared.
@@ -115,6 +117,30 @@ fn check_image_volumes(spec: &ContainerSpec, declared: &[String], former: &[(&st
         Some(format!("the image's VOLUME {path} {how}, and would start empty in each task: add a mount at {path}"))
     };
     anonymous.find_map(loses).map_or(Ok(()), Err)
+}
+
+/// Fails if a service that has had no data on this node mounts nothing at any of the image's `VOLUME`s: its target may be mistyped.
+fn check_first_targets(spec: &ContainerSpec, declared: &[String]) -> Result<(), String> {
+    let is_used = |path: &String| spec.mounts.iter().any(|mount| Path::new(&mount.target).starts_with(path));
+    let Some(path) = declared.first().filter(|_| !declared.iter().any(is_used)) else { return Ok(()) };
+    Err(format!(
+        "the image keeps its data in the VOLUME {path}, which would start empty in each task: mount the data there, or a tmpfs if \
+         the program does not use it"
+    ))
+}
+
+#[test]
+fn a_new_service_mounts_something_at_a_volume_of_its_image() {
+    for (target, declared, is_ok) in [
+        ("/typo", "/pg/data", false),
+        ("/pg/data/sub", "/pg/data", true),
+        ("/data/db", "/data/configdb /data/db", true),
+        ("/data", "", true),
+    ] {
+        let spec = serde_json::from_value(serde_json::json!({"mounts": [{"source": "v", "target": target}]})).unwrap();
+        let declared: Vec<_> = declared.split_whitespace().map(str::to_owned).collect();
+        assert_eq!(check_first_targets(&spec, &declared).is_ok(), is_ok, "{target}");
+    }
 }
 
 #[test]

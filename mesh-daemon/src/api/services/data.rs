@@ -17,6 +17,7 @@ pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item =
     [
         two_writers(spec),
         misplaced_label(spec),
+        loses_label(service),
         waits_in_vain(spec),
         shares_data(view, service),
         shares_with_container(view, service),
@@ -55,7 +56,7 @@ fn shares_with_container(view: &Tables, service: &Service) -> Option<String> {
         view.tasks().iter().filter(is_running).find(|task| task.spec.container.places().overlap(&places))?;
     let (name, node) = (&service.spec.annotations.name, view.nodes().get(container.node_id?)?.name());
     Some(format!(
-        "WARNING: container {} on node {node} writes to a volume or directory of service {name}: on one node the two corrupt a database",
+        "WARNING: container {} on node {node} writes to a volume or directory of service {name}: on one node the two corrupt a database, and on another the service lacks that data",
         container.name()
     ))
 }
@@ -124,6 +125,14 @@ fn misses_data(view: &Tables, service: &Service) -> Option<String> {
     let is_allowed = |other: &&Arc<Node>| node_matches(other, &service.spec.task.placement.constraints);
     view.nodes().iter().filter(is_allowed).any(|other| other.id != data.home.node).then(|| {
         format!("WARNING: the data of volume {volume} is on node {node}: service {name} finds it only with a constraint to that node")
+    })
+}
+
+/// Warns if the last update has dropped `wait`, as does a stack file that lacks a label which was added by hand.
+fn loses_label(service: &Service) -> Option<String> {
+    let (name, labels) = (&service.spec.annotations.name, &service.spec.annotations.labels);
+    (service.previous_spec.as_ref()?.waits() && !labels.contains_key(VOLUMES_LABEL)).then(|| {
+        format!("WARNING: service {name} no longer has the label {VOLUMES_LABEL}=wait, and may move without its data")
     })
 }
 

@@ -13,9 +13,9 @@ use rustix::fs::{Mode, OFlags};
 use serde::Deserialize;
 
 use super::container_fs::{CopyAction, CopyRequest};
-use super::mounting::table;
 use super::rootfs::open_below;
 use super::state_dir::StateDir;
+use crate::runtime::mount_table;
 
 /// The part of `config.json` that lists mounts, parents first.
 #[derive(Deserialize)]
@@ -79,7 +79,7 @@ impl BundleMount {
         }
         if has("rro") {
             // The working directory is /proc/self/fd, and the table names paths from the new root.
-            let (target, mounts) = (fs::canonicalize(&target)?, table::read("../mountinfo")?);
+            let (target, mounts) = (fs::canonicalize(&target)?, mount_table::read("../mountinfo")?);
             for below in mounts.iter().filter(|mount| mount.point.starts_with(&target)) {
                 match set_flags(&below.point, read_only) {
                     // Another mount hides it.

@@ -9,10 +9,11 @@ use serde_json::Value;
 
 use super::bundle::Bind;
 use super::local_driver;
-use super::mounting::{self, VolumeMount, table};
+use super::mounting::{self, VolumeMount};
 use super::state_dir::{self, Record, StateDir};
 use crate::model::container::{Mount, MountKind, Relabel};
 use crate::runtime::images::{Digest, ImageConfig};
+use crate::runtime::mount_table;
 use crate::runtime::{Container, ContainerId, RuntimeError, Volume, VolumeSpec};
 
 /// The volumes of a node.
@@ -349,7 +350,7 @@ fn bind(mount: &Mount) -> Result<Bind, RuntimeError> {
 
 /// Whether a path lies on a private mount.
 fn is_private(path: &Path) -> bool {
-    let (Ok(path), Ok(mounts)) = (fs::canonicalize(path), table::read(table::OWN)) else { return false };
+    let (Ok(path), Ok(mounts)) = (fs::canonicalize(path), mount_table::read(mount_table::OWN)) else { return false };
     let above = mounts.into_iter().filter(|mount| path.starts_with(&mount.point));
     above.max_by_key(|mount| mount.point.as_os_str().len()).is_some_and(|mount| mount.is_private)
 }

@@ -7,7 +7,6 @@ mod check;
 mod copy_tree;
 mod fill;
 mod shared;
-pub(super) mod table;
 
 use std::fs::{self, File};
 use std::os::fd::{AsFd, AsRawFd as _};

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags};
 
-use super::table;
 use crate::model::meta::Labels;
 use crate::report::chain;
 use crate::runtime::RuntimeError;
 use crate::runtime::images::Digest;
+use crate::runtime::mount_table;
 use crate::runtime::oci::volumes::UNTRIED;
 use crate::runtime::oci::{local_driver, rootfs};
 
@@ -120,7 +120,10 @@ impl SharedMount {
             // The mount point itself is not resolved: that blocks while the server of a share is away.
             let parent = fs::canonicalize(self.point.parent().unwrap_or(&self.point))?;
             let point = parent.join(self.point.file_name().unwrap_or_default());
-            Ok(table::read(table::OWN)?.into_iter().find(|mount| mount.point == point).map(|mount| mount.source))
+            Ok(mount_table::read(mount_table::OWN)?
+                .into_iter()
+                .find(|mount| mount.point == point)
+                .map(|mount| mount.source))
         };
         find().map_err(RuntimeError::file("look for a mount on", &self.point))
     }
@@ -139,7 +142,7 @@ fn until_free(device: &Path) -> io::Result<()> {
     }
     for _ in 0..MAX_DEVICE_CHECKS {
         // The host, or another volume, may have the device mounted as well.
-        if table::read(table::OWN)?.iter().any(|mount| mount.source == device) {
+        if mount_table::read(mount_table::OWN)?.iter().any(|mount| mount.source == device) {
             return Ok(());
         }
         // open(2): O_EXCL fails with EBUSY for a block device that is mounted.

@@ -6,19 +6,19 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 /// The table of this process.
-pub(in crate::runtime::oci) const OWN: &str = "/proc/self/mountinfo";
+pub(crate) const OWN: &str = "/proc/self/mountinfo";
 
 /// A line of the table.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::runtime::oci) struct MountEntry {
-    pub(in crate::runtime::oci) point: PathBuf,
+pub(crate) struct MountEntry {
+    pub(crate) point: PathBuf,
     /// The device, or what the file system takes for one.
     pub(super) source: PathBuf,
     /// Whether it is neither shared nor a slave.
-    pub(in crate::runtime::oci) is_private: bool,
+    pub(crate) is_private: bool,
 }
 
-pub(in crate::runtime::oci) fn read(path: &str) -> io::Result<Vec<MountEntry>> {
+pub(crate) fn read(path: &str) -> io::Result<Vec<MountEntry>> {
     Ok(fs::read(path)?.split(|byte| *byte == b'\n').filter_map(parse).collect())
 }
 
