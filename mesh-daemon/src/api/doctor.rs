@@ -10,5 +10,6 @@ use super::error::Error;
 use crate::doctor::Finding;
 
 pub(super) async fn findings(State(api): State<Arc<Shared>>) -> Result<Json<Vec<Finding>>, Error> {
-    Ok(Json(api.cluster.doctor().await?))
+    let (findings, of_volumes) = tokio::join!(api.cluster.doctor(), super::node_volumes::findings(&api));
+    Ok(Json([findings?, of_volumes].concat()))
 }

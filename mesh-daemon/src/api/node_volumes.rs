@@ -1,5 +1,6 @@
 //! `/mesh/volumes`: the volumes of all nodes, for `meshctl volume`. A manager asks each node through the leader.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,10 +16,11 @@ use super::error::Error;
 use super::find_object::find;
 use super::query::Params;
 use super::{Shared, body, engine, problems, remote_containers, types, volumes};
+use crate::doctor::Finding;
 use crate::model::home::VOLUMES_LABEL;
 use crate::model::id::{NodeId, ServiceId, TaskId};
 use crate::model::node::{Node, NodeState};
-use crate::store::{FoundVolume, FoundVolumes, unplaced_slots};
+use crate::store::{FoundVolume, FoundVolumes, Tables, stray_copies, unplaced_slots};
 
 type Api = State<Arc<Shared>>;
 
@@ -29,6 +31,8 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(15);
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a change of a service waits for nodes to look for its volumes.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
+/// Above this the nodes are asked for all volumes, to keep the request short.
+const MAX_PREFIXES: usize = 64;
 /// Nodes that are asked at a time.
 const MAX_IN_FLIGHT: usize = 64;
 /// Size limit of a node's response: about 30,000 volumes.
@@ -69,12 +73,47 @@ pub(super) async fn search(api: &Shared, id: ServiceId, spec: &types::ServiceSpe
     let replicas = spec.mode.replicated.as_ref().map_or(0, |mode| mode.replicas.unwrap_or(1));
     let mounts = spec.task_template.container_spec.iter().flat_map(|container| &container.mounts);
     let named = mounts.filter(|mount| waits && mount.effective_kind() == "volume" && !mount.source.is_empty());
-    let before_template =
-        |name: &str| name.chars().take_while(|it| it.is_ascii_alphanumeric() || "_.-".contains(*it)).collect();
     let prefixes: Vec<String> = named.map(|mount| before_template(&mount.source)).collect();
     if prefixes.is_empty() || unplaced_slots(&view, id, replicas).is_empty() {
         return FoundVolumes::new();
     }
+    // Since a backup the service may have got other volumes.
+    let is_restored = view.services().get(id).is_some_and(|it| it.homes.values().any(|home| home.restored.is_some()));
+    let prefixes = if is_restored { String::new() } else { prefixes.join(",") };
+    find_volumes(api, &view, &prefixes).await
+}
+
+/// Warns of the copies of volumes that services with `mesh.volumes=wait` do not know of. Only a manager can ask the nodes.
+pub(super) async fn findings(api: &Shared) -> Vec<Finding> {
+    let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
+    let services = || view.services().iter().filter(|service| service.spec.waits() && !service.homes.is_empty());
+    let named = services().flat_map(|service| service.spec.data_sources()).filter(|source| !source.starts_with('/'));
+    let prefixes: BTreeSet<_> = named.map(before_template).collect();
+    let prefixes = match prefixes.len() {
+        0 => return Vec::new(),
+        1..=MAX_PREFIXES => Vec::from_iter(prefixes).join(","),
+        _ => String::new(),
+    };
+    let found = find_volumes(api, &view, &prefixes).await;
+    let warnings = services().flat_map(|service| {
+        stray_copies(&view, service, &found).into_iter().map(|(node, volume)| {
+            let (name, node) = (&service.spec.annotations.name, node.name());
+            let fix = format!("compare them in `meshctl volume ls`, then move {name} there or remove that copy");
+            Finding::warning(
+                "volumes",
+                format!("{name} does not use the data that volume {volume} has on node {node}"),
+                fix,
+            )
+        })
+    });
+    warnings.collect()
+}
+
+fn before_template(name: &str) -> String {
+    name.chars().take_while(|it| it.is_ascii_alphanumeric() || "_.-".contains(*it)).collect()
+}
+
+async fn find_volumes(api: &Shared, view: &Tables, prefixes: &str) -> FoundVolumes {
     let ready = view.nodes().iter().filter(|node| node.status.state == NodeState::Ready).map(Arc::clone).collect();
     // A task that a restore has forgotten is being stopped, and its node lets no successor start before it has ended.
     let is_forgotten = |user: &types::VolumeUser| {
@@ -94,10 +133,7 @@ pub(super) async fn search(api: &Shared, id: ServiceId, spec: &types::ServiceSpe
         let uses = volume.last_tasks.iter().chain([&user]).filter_map(|it| Some((it.name.clone(), end(it)?))).collect();
         FoundVolume { name: volume.name, is_idle, is_empty, user: user.name, uses }
     };
-    // Since a backup the service may have got other volumes.
-    let is_restored = view.services().get(id).is_some_and(|it| it.homes.values().any(|home| home.restored.is_some()));
-    let prefixes = if is_restored { String::new() } else { prefixes.join(",") };
-    let answers = of_nodes(api, ready, &prefixes, SEARCH_TIMEOUT).await.into_iter();
+    let answers = of_nodes(api, ready, prefixes, SEARCH_TIMEOUT).await.into_iter();
     let answered = answers.filter(|answer| answer.error.is_empty());
     answered.filter_map(|it| Some((it.node_id.parse().ok()?, it.volumes.into_iter().map(found).collect()))).collect()
 }

@@ -119,6 +119,12 @@ impl Home {
         Self { node: node.id, hostname: node.name().to_owned(), older, moved, idle_since: None, restored: None }
     }
 
+    /// Whether the node is this home or an earlier one.
+    #[must_use]
+    pub fn has_been_on(&self, node: NodeId) -> bool {
+        self.node == node || self.older.contains(&node)
+    }
+
     /// The same home, out of use from `now` at the latest.
     #[must_use]
     pub fn idle(&self, now: Timestamp) -> Self {
@@ -189,10 +195,13 @@ impl ServiceSpec {
         self.task.container.mounts.iter().any(|mount| mount.is_passed_on() && !mount.read_only)
     }
 
-    /// The sources of the bind mounts to which a service with `wait` can write.
+    /// The directories of the host to which a service with `wait` can write, by bind mounts or by the options of volumes.
     pub fn data_directories(&self) -> impl Iterator<Item = &str> {
-        let is_data = |mount: &&Mount| mount.kind == MountKind::Bind && !mount.read_only && self.waits();
-        let sources = self.task.container.mounts.iter().filter(is_data).map(|mount| mount.source.as_str());
+        let mounts = self.task.container.mounts.iter().filter(|mount| !mount.read_only && self.waits());
+        let sources = mounts.filter_map(|mount| {
+            let bound = || bound_directory(&mount.volume.as_ref()?.driver_options);
+            if mount.kind == MountKind::Bind { Some(mount.source.as_str()) } else { bound() }
+        });
         sources.filter(|source| !source.ends_with(".sock"))
     }
 

@@ -65,6 +65,17 @@ pub enum UncertainData {
         /// The node that has not answered.
         silent: String,
     },
+    /// A slot has no home, and the only copy is on a node that it may not use.
+    #[error(
+        "volume {volume} has data on node {other}, which the service's constraints exclude: allow that node, or run \
+         `docker volume create {volume}` on an allowed one to start without the data"
+    )]
+    Excluded {
+        /// The volume.
+        volume: String,
+        /// The node with the copy.
+        other: String,
+    },
     /// The home is known only from a backup. Has the node that has not answered.
     #[error(
         "node {0} has not answered, and may have data that is later than the restored backup: try again when it is ready, or \
@@ -113,6 +124,7 @@ pub fn add_found_homes(
         search.check_answers(known)?;
         search.check_copies(known)?;
         let Some((node, notice)) = search.outcome(known) else {
+            search.check_excluded(known)?;
             warning = warning.or_else(|| search.warning().filter(|_| known.is_none()));
             continue;
         };
@@ -125,6 +137,22 @@ pub fn add_found_homes(
         service.homes.insert(slot, home);
     }
     Ok(warning)
+}
+
+/// The copies of a service's volumes on nodes where no service is known to have had them, as on one that has joined after the service
+/// began afresh elsewhere.
+#[must_use]
+pub fn stray_copies<'a>(view: &'a Tables, service: &Service, found: &'a FoundVolumes) -> Vec<(&'a Node, &'a str)> {
+    let name = &service.spec.annotations.name;
+    let volumes = names(name, service.spec.data_sources(), std::iter::empty());
+    let own: BTreeSet<_> = service.homes.keys().flat_map(|slot| of_slot(&volumes, *slot)).collect();
+    let others = homes_of_others(view, name, &volumes);
+    let copies = found.iter().flat_map(|(node, volumes)| volumes.iter().map(move |it| (*node, it)));
+    copies
+        .filter(|(_, it)| it.is_idle && !it.is_empty && own.contains(&it.name))
+        .filter(|(node, _)| !service.homes.values().chain(others.iter().copied()).any(|home| home.has_been_on(*node)))
+        .filter_map(|(node, it)| Some((view.nodes().get(node)?.as_ref(), it.name.as_str())))
+        .collect()
 }
 
 /// What is known of the data of one slot.
@@ -170,6 +198,20 @@ impl<'a> Search<'a> {
             home: home.hostname.clone(),
             other: other.name().to_owned(),
         })
+    }
+
+    /// A slot that waits does not start empty beside data that no other service has.
+    fn check_excluded(&self, known: Option<&Home>) -> Result<(), UncertainData> {
+        let is_stray = |(node, it): &(&Node, &FoundVolume)| {
+            let is_of_other = self.others.iter().any(|other| other.has_been_on(node.id));
+            let is_own = self.slot_of(&it.user).is_none_or(|its| its == self.slot);
+            it.is_idle && !it.is_empty && is_own && !is_of_other && !self.is_eligible(node)
+        };
+        let has_volume = self.copies(None).any(|(node, _)| self.is_eligible(node));
+        match self.copies(None).find(is_stray).filter(|_| known.is_none() && self.service.spec.waits() && !has_volume) {
+            Some((node, it)) => Err(UncertainData::Excluded { volume: it.name.clone(), other: node.name().to_owned() }),
+            None => Ok(()),
+        }
     }
 
     /// For a slot without a home. It is no refusal, because a large swarm always has a node that is down.

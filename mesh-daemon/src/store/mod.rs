@@ -37,7 +37,7 @@ use crate::model::meta::Version;
 
 pub use change::{Change, Proposal};
 pub use error::{Error, Rejection};
-pub use found_volumes::{FoundVolume, FoundVolumes, UncertainData, add_found_homes, unplaced_slots};
+pub use found_volumes::{FoundVolume, FoundVolumes, UncertainData, add_found_homes, stray_copies, unplaced_slots};
 pub use local::Local;
 pub use object::{AnyObject, Key, Kind, Object};
 pub use proposer::{Pending, ProposeError, Proposer};

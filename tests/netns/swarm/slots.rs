@@ -269,6 +269,9 @@ fn a_service_that_keeps_data_finds_the_volume_that_a_container_has_filled_last()
     let on = |at: usize| format!("node.hostname=={}", nodes.nodes[at].host.name);
     docker(&nodes, &create(""));
     reads(1, "new");
+    let said = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
+    let stray = format!("db does not use the data that volume data has on node {}", nodes.nodes[2].host.name);
+    assert_eq!((said.stdout.matches("does not use").count(), said.stdout.contains(&stray)), (1, true), "{said}");
 
     // The copy that the managers know is removed.
     docker(&nodes, "service rm db");

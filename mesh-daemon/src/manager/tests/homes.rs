@@ -427,7 +427,7 @@ fn rebalancing_leaves_slots_with_their_data() {
     assert_eq!(world.on_nodes(), BTreeMap::from([(3, 4)]));
 }
 
-/// A service from a line: its name, its volumes and directories (`ro` is read-only), and `wait`, `job`, `=N` for the replicas, `@N` for a constraint.
+/// A service from a line: its name, its volumes and directories (`ro` is read-only, `NAME=DIR` binds a directory), and `wait`, `job`, `=N` for the replicas, `@N` for a constraint.
 fn described(line: &str) -> ServiceSpec {
     let mut words = line.split(' ');
     let mut spec = ServiceSpec { annotations: Annotations::named(words.next().unwrap()), ..ServiceSpec::default() };
@@ -439,8 +439,19 @@ fn described(line: &str) -> ServiceSpec {
             _ if word == "wait" => policy(word)(&mut spec),
             _ => {
                 let kind = if word.starts_with('/') { MountKind::Bind } else { MountKind::Volume };
-                let mount =
-                    Mount { kind, source: word.to_owned(), read_only: word.ends_with("ro"), ..Mount::default() };
+                let (source, device) = word.split_once('=').map_or((word, None), |(name, it)| (name, Some(it)));
+                let volume = device.map(|device| {
+                    let options =
+                        [("o", "bind"), ("device", device)].map(|(key, value)| (key.to_owned(), value.to_owned()));
+                    VolumeOptions { driver_options: options.into_iter().collect(), ..VolumeOptions::default() }
+                });
+                let mount = Mount {
+                    kind,
+                    source: source.to_owned(),
+                    volume,
+                    read_only: word.ends_with("ro"),
+                    ..Mount::default()
+                };
                 spec.task.container.mounts.push(mount);
             }
         }
@@ -496,6 +507,8 @@ fn a_new_service_finds_the_latest_data_of_its_volumes_or_says_where_that_stayed(
         ("db data-{{.Task.Slot}} =2, -db, pg data-2", 3, 0),
         ("db /srv wait, -db, pg /srv/ wait", 3, 0),
         ("db /srv wait, pg /srv wait", 3, 0),
+        ("db a=/srv wait, -db, pg b=/srv wait", 3, 0),
+        ("db a=/srv wait, pg b=/srv wait", 1, 3),
         ("db /srv wait, -db, pg /srv wait @1", 1, 3),
         ("db a /ro wait, -db, pg b /ro wait", 1, 0),
         ("db data wait, -db, pg data more wait", 3, 0),

@@ -285,3 +285,12 @@ fn without_the_label_a_slot_says_that_a_backup_has_placed_it() {
     world.pass_time(10.0);
     assert_eq!(place(&world), placed);
 }
+
+#[test]
+fn a_slot_does_not_start_empty_because_its_constraints_exclude_the_only_copy() {
+    let mut world = unused();
+    let refusal = try_update(&mut world, &[(3, "import", 1)], on(2)).unwrap_err();
+    assert!(refusal.to_string().contains("has data on node node3, which the service's constraints exclude"));
+    update(&mut world, &[(3, "import", 1), (2, "empty", 2)], on(2));
+    assert_eq!(place(&world), (2, "node node3 has another copy; check the volume here".to_owned()));
+}
