@@ -17,7 +17,7 @@ use super::find_object::find;
 use super::query::Params;
 use super::{Shared, body, engine, problems, remote_containers, types, volumes};
 use crate::doctor::Finding;
-use crate::model::home::VOLUMES_LABEL;
+use crate::model::home::{VOLUMES_LABEL, bound_directory};
 use crate::model::id::{NodeId, ServiceId, TaskId};
 use crate::model::node::{Node, NodeState};
 use crate::store::{FoundVolume, FoundVolumes, Tables, stray_copies, unplaced_slots};
@@ -126,12 +126,14 @@ async fn find_volumes(api: &Shared, view: &Tables, prefixes: &str) -> FoundVolum
             volume.last_user.as_ref().map_or(volume.options.is_empty(), |user| !user.running || is_forgotten(user));
         let end = |user: &types::VolumeUser| user.until.parse().ok().or(user.running.then_some(jiff::Timestamp::MAX));
         let is_empty = volume.usage_data.is_some_and(|usage| usage.size == 0 && !usage.partial);
+        let is_remote = bound_directory(&volume.options).is_none()
+            && volume.options.get("device").is_some_and(|device| !device.starts_with("/dev/"));
         // A volume that was filled from the host has had no user.
         let user = volume
             .last_user
             .unwrap_or_else(|| types::VolumeUser { until: volume.created_at, ..types::VolumeUser::default() });
         let uses = volume.last_tasks.iter().chain([&user]).filter_map(|it| Some((it.name.clone(), end(it)?))).collect();
-        FoundVolume { name: volume.name, is_idle, is_empty, user: user.name, uses }
+        FoundVolume { name: volume.name, is_idle, is_empty, is_remote, user: user.name, uses }
     };
     let answers = of_nodes(api, ready, prefixes, SEARCH_TIMEOUT).await.into_iter();
     let answered = answers.filter(|answer| answer.error.is_empty());

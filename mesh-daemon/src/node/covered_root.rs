@@ -29,7 +29,10 @@ pub(super) fn mark(paths: &Paths) {
     let Ok(root) = paths.root.canonicalize() else { return };
     for above in root.ancestors().skip(1) {
         // This view has no mounts below `above`. A user namespace refuses it.
-        let Ok(view) = open_tree(CWD, above, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC) else {
+        let view = open_tree(CWD, above, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC);
+        let Ok(view) =
+            view.inspect_err(|error| tracing::debug!(%error, "failed to look for a covered copy of the root"))
+        else {
             continue;
         };
         let Ok(below) = root.strip_prefix(above) else { continue };

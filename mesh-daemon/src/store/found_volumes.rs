@@ -23,6 +23,8 @@ pub struct FoundVolume {
     pub is_idle: bool,
     /// Whether it is known to have no bytes, as one that `docker run` has created to look at it.
     pub is_empty: bool,
+    /// Whether its options mount something that is not on the node, such as a share.
+    pub is_remote: bool,
     /// The name of the task or container that used it last; empty if unknown.
     pub user: String,
     /// That user and the last task of each slot, with their ends; the greatest time while one runs. Without any, its creation.
@@ -30,6 +32,11 @@ pub struct FoundVolume {
 }
 
 impl FoundVolume {
+    /// Whether it may have data that only this node has, and that nothing uses.
+    fn is_spare_copy(&self) -> bool {
+        self.is_idle && !self.is_empty && !self.is_remote
+    }
+
     fn last_use(&self, counts: impl Fn(&str) -> bool) -> Option<Timestamp> {
         self.uses.iter().filter(|(user, _)| counts(user)).map(|(_, end)| *end).max()
     }
@@ -149,7 +156,7 @@ pub fn stray_copies<'a>(view: &'a Tables, service: &Service, found: &'a FoundVol
     let others = homes_of_others(view, name, &volumes);
     let copies = found.iter().flat_map(|(node, volumes)| volumes.iter().map(move |it| (*node, it)));
     copies
-        .filter(|(_, it)| it.is_idle && !it.is_empty && own.contains(&it.name))
+        .filter(|(_, it)| it.is_spare_copy() && own.contains(&it.name))
         .filter(|(node, _)| !service.homes.values().chain(others.iter().copied()).any(|home| home.has_been_on(*node)))
         .filter_map(|(node, it)| Some((view.nodes().get(node)?.as_ref(), it.name.as_str())))
         .collect()
@@ -205,7 +212,7 @@ impl<'a> Search<'a> {
         let is_stray = |(node, it): &(&Node, &FoundVolume)| {
             let is_of_other = self.others.iter().any(|other| other.has_been_on(node.id));
             let is_own = self.slot_of(&it.user).is_none_or(|its| its == self.slot);
-            it.is_idle && !it.is_empty && is_own && !is_of_other && !self.is_eligible(node)
+            it.is_spare_copy() && is_own && !is_of_other && !self.is_eligible(node)
         };
         let has_volume = self.copies(None).any(|(node, _)| self.is_eligible(node));
         match self.copies(None).find(is_stray).filter(|_| known.is_none() && self.service.spec.waits() && !has_volume) {
@@ -259,7 +266,7 @@ impl<'a> Search<'a> {
 
     /// Names a copy beside the chosen one, whose last user may only have looked at it.
     fn other_copy(&self, known: Option<&Home>, chosen: &Node) -> Option<String> {
-        let (other, _) = self.copies(known).find(|(node, it)| node.id != chosen.id && it.is_idle && !it.is_empty)?;
+        let (other, _) = self.copies(known).find(|(node, it)| node.id != chosen.id && it.is_spare_copy())?;
         Some(format!("node {} has another copy; check the volume here", other.name()))
     }
 
@@ -327,7 +334,7 @@ impl<'a> Search<'a> {
     /// Whether the node has answered, and has none of the volumes, or empty ones beside a copy that is not. Only a node can expand most templates.
     fn is_gone(&self, home: &Home) -> bool {
         let is_literal = !self.own.is_empty() && self.own.iter().all(|volume| !volume.contains("{{"));
-        let is_elsewhere = || self.copies(Some(home)).any(|(_, it)| it.is_idle && !it.is_empty);
+        let is_elsewhere = || self.copies(Some(home)).any(|(_, it)| it.is_spare_copy());
         is_literal
             && self.found.contains_key(&home.node)
             && self.on(home.node).all(|it| it.is_empty && it.is_idle && is_elsewhere())

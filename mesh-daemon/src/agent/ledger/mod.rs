@@ -235,17 +235,16 @@ enum Location {
 }
 
 impl Entry {
+    /// For files that are presumed, on no known disk.
+    fn unseen(service: ServiceId, target: String) -> Self {
+        Self { service, mount_point: "/".into(), below: Vec::new(), target, lost_at: None }
+    }
+
     /// A damaged entry still says that the mount had files.
     async fn read(file: &Path, of: &DataMounts) -> Option<Self> {
         read(file).await.unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to read a ledger entry: its volume is only checked for being empty");
-            Some(Self {
-                service: of.service,
-                mount_point: "/".into(),
-                below: Vec::new(),
-                target: String::new(),
-                lost_at: None,
-            })
+            Some(Self::unseen(of.service, String::new()))
         })
     }
 }

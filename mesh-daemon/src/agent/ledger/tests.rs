@@ -170,6 +170,19 @@ async fn an_empty_directory_alone_is_not_data() {
 }
 
 #[tokio::test]
+async fn a_disk_that_only_its_task_sees_has_a_known_target() {
+    let mut fixture = Fixture::new();
+    let options = serde_json::json!({"driver_options": {"type": "ext4", "device": "/dev/vdb"}});
+    let volume = Some(serde_json::from_value(options).unwrap());
+    let (source, target) = ("disk".to_owned(), "/data".to_owned());
+    fixture.mounts.mounts = vec![Mount { kind: MountKind::Volume, source, target, volume, ..Mount::default() }];
+    assert_eq!(fixture.ledger.targets(&fixture.mounts).await, []);
+    fixture.watch().await.finish(Ending::Sudden).await;
+    assert_eq!(fixture.ledger.targets(&fixture.mounts).await, [("disk", "/data".to_owned())]);
+    assert_eq!(fixture.losses().await, "");
+}
+
+#[tokio::test]
 async fn sockets_and_lock_files_are_not_data() {
     let fixture = Fixture::new();
     drop(fixture.watch().await);

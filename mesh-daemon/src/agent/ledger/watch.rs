@@ -63,7 +63,11 @@ impl<'a> Watch<'a> {
                     tracing::warn!(volume = mount.source, error, "failed to find a volume: its files are not recorded");
                     continue;
                 }
-                Location::Path(_) | Location::Missing | Location::Hidden => continue,
+                Location::Hidden => {
+                    ledger.save(&file, Some(Entry::unseen(of.service, mount.target.clone()))).await;
+                    continue;
+                }
+                Location::Path(_) | Location::Missing => continue,
             };
             if Entry::read(&file, of).await.is_some() {
                 watch.new_since = None;

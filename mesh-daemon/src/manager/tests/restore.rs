@@ -42,7 +42,8 @@ fn try_update(
             user.split_once(':').map_or((volume.clone(), user.clone()), |(it, by)| (it.into(), by.into()));
         let mut uses = copy.pop_if(|earlier| earlier.name == volume).map(|earlier| earlier.uses).unwrap_or_default();
         uses.push((user.clone(), Timestamp::from_second(*second).unwrap()));
-        copy.push(FoundVolume { name: volume, is_idle: true, is_empty: user == "empty", user, uses });
+        let (is_empty, is_remote) = (user == "empty", user == "share");
+        copy.push(FoundVolume { name: volume, is_idle: true, is_empty, is_remote, user, uses });
     }
     change(&mut service.spec);
     service.trust_search();
@@ -284,6 +285,13 @@ fn without_the_label_a_slot_says_that_a_backup_has_placed_it() {
     world.end(world.running()[0].id, TaskState::Failed);
     world.pass_time(10.0);
     assert_eq!(place(&world), placed);
+}
+
+#[test]
+fn a_share_that_another_node_has_mounted_is_not_a_copy() {
+    let mut world = unused();
+    update(&mut world, &[(3, "share", 1)], on(2));
+    assert_eq!(place(&world), (2, String::new()));
 }
 
 #[test]
