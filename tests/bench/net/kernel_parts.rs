@@ -21,6 +21,10 @@ pub(super) fn start(link: Link) -> Result<World> {
     task.ns.run(["ethtool", "-K", "eth0", "gro", "off"])?;
     entry.ns.sysctl("net/ipv4/ip_forward", "1")?;
     entry.ns.command(["nft", "-f", "-"]).input(ruleset().as_bytes()).run()?;
+    // Each half-open connection holds a SNAT port for a minute, so the floods of three rounds would leave none for the others.
+    for state in ["syn_sent", "syn_recv"] {
+        entry.ns.sysctl(&format!("net/netfilter/nf_conntrack_tcp_timeout_{state}"), "2")?;
+    }
     Ok(World::new(vec![Route::published(&bed, Path::RemotePort, &task.ns)], bed))
 }
 
