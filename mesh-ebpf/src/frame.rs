@@ -65,7 +65,8 @@ impl IpHeader for Ipv4Header {
 
     #[inline(always)]
     fn frame_len(&self) -> u32 {
-        ETH_LEN as u32 + u32::from(u16::from_be_bytes(self.total_len))
+        // As on the slow path, a length below the header's counts as huge. BIG TCP has 0.
+        Self::L4 as u32 + u32::from(u16::from_be_bytes(self.total_len).wrapping_sub(size_of::<Self>() as u16))
     }
 
     #[inline(always)]

@@ -128,6 +128,20 @@ fn known_flows_are_cached_at_every_hook_while_other_tasks_come_and_go() {
 }
 
 #[test]
+fn a_length_below_that_of_the_header_means_the_same_for_a_cached_flow() {
+    let mut site = Site::new(topology(BOTH[0], &TASKS[..1]), 1);
+    let streams = conversations(BOTH[0], Protocol::Udp, BULK, 40000).remove(0);
+    let [request, mut reply] = [0, 1].map(|at| streams[at].frame(&site.topology, |packet| packet));
+    let (node, hook) = (&mut site.nodes[0], streams[1].hook);
+    send(node, BULK, &request);
+    send(node, hook, &reply);
+    reply[16..18].copy_from_slice(&12_u16.to_be_bytes());
+    let cached = send(node, hook, &reply);
+    node.invalidate_cache().unwrap();
+    assert_eq!(cached, send(node, hook, &reply));
+}
+
+#[test]
 fn a_connection_stays_cached_while_its_service_scales() {
     for backend in [web(0, 21), web(1, 22)] {
         let mut site = Site::new(topology(BOTH[0], &[backend]), 1);
