@@ -325,7 +325,7 @@ impl Datapath {
         }
         self.detect_lost_filters().await;
         self.detach(facts, &wanted).await?;
-        self.hooks.record(&self.pins, &[uplinks, devices].concat());
+        self.hooks.record(&self.pins, &[uplinks, devices].concat(), facts);
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! `meshctl datapath compare`: measures an operator's own load with each hook in turn. The daemon switches the hooks.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::process::Command;
@@ -22,6 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const COLUMNS: [&str; 5] = ["seconds", "rx_gbit_per_s", "tx_gbit_per_s", "busy_cpus", "rx_packets_per_s"];
 /// Below this, a run is too short for the kernel's count of busy time.
 const MIN_SECONDS: f64 = 1.0;
+/// Below this rate of received packets, an interface has only its background traffic.
+const MIN_PACKETS_PER_SECOND: f64 = 500.0;
 /// After this, the operator is told what the command waits for.
 const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -52,20 +55,33 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
     let is_served = xdp::choices(pins).contains_key(&ifindex);
     ensure!(is_served, "mesh takes no clients or tunnels on {name}: `meshctl datapath status` lists the interfaces");
     let trial = Trial::begin(pins).context("ask the daemon for other hooks")?;
-    let mut samples = [Vec::new(), Vec::new()];
-    for _ in 0..args.rounds {
+    let (mut samples, mut caveats) = ([Vec::new(), Vec::new()], BTreeSet::new());
+    for number in 1..=args.rounds {
         // XDP first, since a driver may refuse it. Another card has it only together with the uplink.
         for (is_xdp, rules) in [(true, format!("{uplink}=on,{name}=on")), (false, format!("{name}=off"))] {
             trial.set(&rules).context("ask the daemon for other hooks")?;
             wait_for_hook(pins, ifindex, is_xdp)?;
+            for choice in xdp::choices(pins).into_values() {
+                caveats.extend(choice.caveats.iter().map(|it| format!("WARNING: on {}, {it}", choice.interface)));
+            }
+            warn(&format!("round {number}: {} on {name}", if is_xdp { "xdp" } else { "tc" }));
             samples[usize::from(is_xdp)].push(measure(name, &args.command)?);
+            let changed = xdp::choices(pins).remove(&ifindex).filter(|choice| choice.is_xdp != is_xdp);
+            changed.map_or(Ok(()), |choice| bail!("{name} has changed its hook during a run: {}", choice.reason))?;
         }
     }
     let [tc, xdp] = samples.map(|samples| medians(&samples));
+    caveats.iter().for_each(|caveat| warn(caveat));
     if tc[0].min(xdp[0]) < MIN_SECONDS {
         warn("WARNING: the command ends within a second, too soon for a measurement");
     }
-    let rows = [row("tc", tc), row("xdp", xdp), row("xdp/tc", std::array::from_fn(|at| xdp[at] / tc[at]))];
+    if tc[4].max(xdp[4]) < MIN_PACKETS_PER_SECOND {
+        warn(&format!(
+            "WARNING: {name} has received few packets: if the load comes by another card, name it with --interface"
+        ));
+    }
+    let ratios = std::array::from_fn(|at| if round(tc[at]) > 0.0 { xdp[at] / tc[at] } else { f64::NAN });
+    let rows = [row("tc", tc), row("xdp", xdp), row("xdp/tc", ratios)];
     table::to_stdout(|out| match args.output {
         Output::Json => Ok(writeln!(out, "{:#}", json!(rows))?),
         Output::Table => table::write(out, &rows),

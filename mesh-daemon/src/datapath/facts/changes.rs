@@ -28,12 +28,12 @@ impl Changes {
         Self::of(&ADDRESSES)
     }
 
-    /// To links, addresses, routes, rules and next hops.
+    /// To links, qdiscs, addresses, routes, rules and next hops.
     pub(super) fn of_host() -> io::Result<Self> {
-        Self::of(&[&ADDRESSES[..], &ROUTES, &[libc::RTNLGRP_LINK]].concat())
+        Self::of(&[&ADDRESSES[..], &ROUTES, &[libc::RTNLGRP_LINK, libc::RTNLGRP_TC]].concat())
     }
 
-    /// To the same without links, which change with each task.
+    /// To the same without links and qdiscs, which change with each task.
     pub(super) fn of_routes() -> io::Result<Self> {
         Self::of(&[&ADDRESSES[..], &ROUTES].concat())
     }

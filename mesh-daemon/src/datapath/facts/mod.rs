@@ -115,6 +115,8 @@ pub struct Facts {
     pub arp_responders: BTreeSet<u32>,
     /// Interfaces that are bridges.
     pub bridges: BTreeSet<u32>,
+    /// The interfaces whose root qdisc limits or ranks traffic, with its kind.
+    pub shapers: BTreeMap<u32, String>,
     /// Interfaces that only hold addresses: nothing comes in by them.
     pub dummies: BTreeSet<u32>,
     /// Whether the GRO device is in external mode, as an earlier version made it; it then does not share its port.
@@ -272,6 +274,7 @@ impl Observer {
             arp_responders: links.iter().filter(|link| answers_arp(link)).map(|link| link.header.index).collect(),
             dummies: of_kind(LinkInfo::Kind(InfoKind::Dummy)).map(|link| link.header.index).collect(),
             bridges: of_kind(LinkInfo::Kind(InfoKind::Bridge)).map(|link| link.header.index).collect(),
+            shapers: links.iter().filter_map(shaper).collect(),
             gro_device_is_external: links.iter().any(|link| name(link) == Some(GRO_DEVICE) && vxlan::is_external(link)),
             esp: links.iter().find_map(esp_device::device),
             ..Facts::default()
@@ -416,6 +419,13 @@ fn members(links: &[LinkMessage]) -> BTreeMap<u32, Vec<String>> {
         }
     }
     members
+}
+
+fn shaper(link: &LinkMessage) -> Option<(u32, String)> {
+    const KINDS: [&str; 11] = ["cake", "cbq", "drr", "ets", "hfsc", "htb", "netem", "prio", "qfq", "taprio", "tbf"];
+    let kind =
+        link.attributes.iter().find_map(|it| if let LinkAttribute::Qdisc(kind) = it { Some(kind) } else { None })?;
+    KINDS.contains(&kind.as_str()).then(|| (link.header.index, kind.clone()))
 }
 
 fn infos(link: &LinkMessage) -> impl Iterator<Item = &LinkInfo> {

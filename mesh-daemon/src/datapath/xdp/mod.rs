@@ -101,8 +101,9 @@ impl Hooks {
     }
 
     /// Ends a pass: logs and records the choices that have changed.
-    pub(super) fn record(&mut self, pins: &Pins, cards: &[Named<'_>]) {
-        let choices: BTreeMap<_, _> = cards.iter().map(|card| (card.1.ifindex, self.choice(pins, *card))).collect();
+    pub(super) fn record(&mut self, pins: &Pins, cards: &[Named<'_>], facts: &Facts) {
+        let choices: BTreeMap<_, _> =
+            cards.iter().map(|card| (card.1.ifindex, self.choice(pins, *card, facts))).collect();
         self.refusals.retain(|ifindex, _| choices.contains_key(ifindex));
         if self.recorded.as_ref() == Some(&choices) {
             return;
@@ -139,7 +140,7 @@ impl Hooks {
         self.ruled_out.get(&ifindex).or_else(|| self.refusals.get(&ifindex))
     }
 
-    fn choice(&self, pins: &Pins, (name, interface): Named<'_>) -> Choice {
+    fn choice(&self, pins: &Pins, (name, interface): Named<'_>, facts: &Facts) -> Choice {
         let (is_forced, for_tc) = (self.mode(name) == XdpMode::On, self.reason_for_tc(interface.ifindex));
         let for_xdp = if is_forced { "XDP is switched on" } else { "its driver gives up nothing for XDP" };
         let by_whom =
@@ -153,6 +154,7 @@ impl Hooks {
             is_forced,
             is_stuck,
             reason,
+            caveats: if for_tc.is_none() { plan::caveats(interface.ifindex, facts) } else { Vec::new() },
         }
     }
 }

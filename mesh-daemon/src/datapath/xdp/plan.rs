@@ -69,6 +69,22 @@ pub(super) fn device(card: &Card<'_>, uplinks: &[(Card<'_>, bool)], facts: &Fact
         .or_else(|| uplinks.iter().find_map(obstacle))
 }
 
+/// What the host would lose by XDP on this interface.
+fn loss(card: &Card<'_>, facts: &Facts) -> Option<String> {
+    let shaper = || facts.shapers.get(&card.interface.ifindex).map(|kind| format!("XDP would bypass its qdisc {kind}"));
+    card.drivers.iter().find_map(Driver::loss).or_else(shaper)
+}
+
+/// What an operator who has switched XDP on must know, since no counter shows it.
+pub(super) fn caveats(ifindex: u32, facts: &Facts) -> Vec<String> {
+    let shaper = facts.shapers.get(&ifindex).map(|kind| format!("what XDP forwards bypasses the qdisc {kind}"));
+    let veth = facts
+        .outward_veths
+        .get(&ifindex)
+        .map(|_| "packets are lost unless the veth's peer has GRO and `tx off`".to_owned());
+    shaper.into_iter().chain(veth).collect()
+}
+
 fn own_reason(card: &Card<'_>, is_sole_uplink: bool, facts: &Facts, kernel: Kernel) -> Option<String> {
     let Interface { ifindex, mtu, is_l3, .. } = card.interface;
     // A driver that declares nothing is asked by an attachment, which it refuses in its own words.
@@ -79,7 +95,7 @@ fn own_reason(card: &Card<'_>, is_sole_uplink: bool, facts: &Facts, kernel: Kern
         "it has no link-layer headers"
     } else if !kernel.has_xdp {
         "the kernel feature xdp is missing or disabled"
-    } else if let Some(loss) = card.drivers.iter().find_map(Driver::loss).filter(|_| card.mode == XdpMode::Auto) {
+    } else if let Some(loss) = loss(card, facts).filter(|_| card.mode == XdpMode::Auto) {
         return Some(loss);
     } else if mtu > SINGLE_BUFFER_MTU && !kernel.has_jumbo {
         "its MTU is above 1500, and the kernel feature xdp-jumbo is missing or disabled"

@@ -30,6 +30,9 @@ pub struct Choice {
     pub is_stuck: bool,
     /// One line.
     pub reason: String,
+    /// What XDP does to traffic on this interface.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub caveats: Vec<String>,
 }
 
 impl Choice {

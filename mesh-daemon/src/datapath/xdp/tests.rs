@@ -38,6 +38,13 @@ fn auto_takes_tc_where_the_hosts_traffic_would_lose_and_on_overrules_it() {
 }
 
 #[test]
+fn auto_leaves_a_shaper_in_force() {
+    let facts = Facts { shapers: [(2, "htb".to_owned())].into(), ..Facts::default() };
+    let with = |mode| reason(Card { mode, ..card(2, driver("ice", false)) }, &facts);
+    assert_eq!([XdpMode::Auto, XdpMode::On].map(with), ["XDP would bypass its qdisc htb", ""]);
+}
+
+#[test]
 fn a_bond_is_judged_by_its_members() {
     let facts = Facts { members: [(2, vec!["a".to_owned(), "b".to_owned()])].into(), ..Facts::default() };
     let mut bond = card(2, driver("bonding", false));

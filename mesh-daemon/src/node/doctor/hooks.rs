@@ -28,7 +28,10 @@ pub(super) fn check(pins: &Pins, uplink: &str, rules: &[XdpRule]) -> Vec<Finding
             ));
         }
         match (choice.is_xdp, choice.is_forced) {
-            (true, _) => Some(Finding::ok(CHECK, format!("native on {interface} (MTU {mtu}): {reason}"))),
+            (true, _) => {
+                let said = [std::slice::from_ref(reason), &choice.caveats].concat().join("; ");
+                Some(Finding::ok(CHECK, format!("native on {interface} (MTU {mtu}): {said}")))
+            }
             (false, true) if is_asked => Some(Finding::warning(CHECK, on_tc, "remove that cause, or use `--xdp auto`")),
             (false, _) => is_asked.then(|| Finding::ok(CHECK, on_tc)),
         }

@@ -11,8 +11,8 @@ use std::time::Duration;
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, ipproto, socket_with};
 
-use crate::datapath::Pins;
 use crate::datapath::observability::event_reader::EventReader;
+use crate::datapath::{Pins, xdp};
 
 /// Below the allocated VNIs.
 const VNI: u32 = 7;
@@ -25,7 +25,8 @@ const ROUNDS: usize = 3;
 /// Payload size of the short probe.
 const SHORT_PROBE_BYTES: usize = 64;
 
-/// Probes the other nodes and returns the longest probe received from each. None if events cannot be read.
+/// Probes the other nodes and returns the longest probe received from each. None if events cannot be read, or if the programs
+/// were not attached yet, as just after a join.
 pub(super) async fn exchange(
     pins: Pins,
     own: IpAddr,
@@ -33,6 +34,7 @@ pub(super) async fn exchange(
     mtu: u32,
     others: Vec<IpAddr>,
 ) -> Option<BTreeMap<IpAddr, u32>> {
+    let is_attached = !xdp::choices(&pins).is_empty();
     let opened = tokio::task::spawn_blocking(move || EventReader::drops(&pins)).await.ok()?;
     let mut listener =
         opened.inspect_err(|error| tracing::debug!(%error, "failed to listen for tunnel probes")).ok()?;
@@ -49,7 +51,7 @@ pub(super) async fn exchange(
             *longest = report.event.len.max(*longest);
         }
     }
-    Some(received)
+    is_attached.then_some(received)
 }
 
 fn send(own: IpAddr, port: u16, mtu: u32, others: &[IpAddr]) -> std::io::Result<()> {
