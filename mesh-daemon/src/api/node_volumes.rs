@@ -17,7 +17,7 @@ use super::find_object::find;
 use super::query::Params;
 use super::{Shared, body, engine, problems, remote_containers, types, volumes};
 use crate::doctor::Finding;
-use crate::model::home::{VOLUMES_LABEL, bound_directory};
+use crate::model::home::{VOLUMES_LABEL, bound_directory, is_disk};
 use crate::model::id::{NodeId, ServiceId, TaskId};
 use crate::model::node::{Node, NodeState};
 use crate::store::{FoundVolume, FoundVolumes, Tables, stray_copies, unplaced_slots};
@@ -127,7 +127,7 @@ async fn find_volumes(api: &Shared, view: &Tables, prefixes: &str) -> FoundVolum
         let end = |user: &types::VolumeUser| user.until.parse().ok().or(user.running.then_some(jiff::Timestamp::MAX));
         let is_empty = volume.usage_data.is_some_and(|usage| usage.size == 0 && !usage.partial);
         let is_remote = bound_directory(&volume.options).is_none()
-            && volume.options.get("device").is_some_and(|device| !device.starts_with("/dev/"));
+            && volume.options.get("device").is_some_and(|device| !is_disk(device));
         // A volume that was filled from the host has had no user.
         let user = volume
             .last_user

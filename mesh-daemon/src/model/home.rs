@@ -195,12 +195,20 @@ impl ServiceSpec {
         self.task.container.mounts.iter().any(|mount| mount.is_passed_on() && !mount.read_only)
     }
 
-    /// The directories of the host to which a service with `wait` can write, by bind mounts or by the options of volumes.
+    /// The directories and [disks](is_disk) of the host to which a service with `wait` can write, by bind mounts or by the options of volumes.
     pub fn data_directories(&self) -> impl Iterator<Item = &str> {
         let mounts = self.task.container.mounts.iter().filter(|mount| !mount.read_only && self.waits());
         let sources = mounts.filter_map(|mount| {
-            let bound = || bound_directory(&mount.volume.as_ref()?.driver_options);
-            if mount.kind == MountKind::Bind { Some(mount.source.as_str()) } else { bound() }
+            let [source, device, _] = mount.location();
+            let directory = match mount.kind {
+                MountKind::Bind => source,
+                _ => match bound_directory(&mount.volume.as_ref()?.driver_options) {
+                    Some(directory) => directory,
+                    None => return is_disk(device).then_some(device),
+                },
+            };
+            // Such as /dev/shm.
+            (!is_disk(directory)).then_some(directory)
         });
         sources.filter(|source| !source.ends_with(".sock"))
     }
@@ -249,13 +257,18 @@ impl Task {
         self.service_labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "wait")
     }
 
-    /// The mounts in which it may keep data: writable named volumes, and with `wait` writable bind mounts too.
+    /// The mounts in which it may keep data: writable named volumes and bind mounts.
     pub fn data_mounts(&self) -> impl Iterator<Item = &Mount> {
         let is_ignored = self.service_labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "ignore");
-        let is_data =
-            move |mount: &&Mount| mount.is_passed_on() || (self.is_exclusive() && mount.kind == MountKind::Bind);
+        let is_data = |mount: &&Mount| mount.is_passed_on() || mount.kind == MountKind::Bind;
         self.spec.container.shared_writable_mounts().filter(move |_| !is_ignored).filter(is_data)
     }
+}
+
+/// Whether the `device` of a volume is a block device, which only one node may mount at a time.
+#[must_use]
+pub fn is_disk(device: &str) -> bool {
+    device.starts_with("/dev/")
 }
 
 /// The directory that the options of a volume bind.

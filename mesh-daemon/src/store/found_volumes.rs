@@ -6,6 +6,7 @@ use jiff::Timestamp;
 
 use super::volume_data::{homes_of_others, names, of_slot};
 use super::{Key, Tables, node_matches};
+use crate::model::container::Mount;
 use crate::model::home::{Home, MAX_HOMES};
 use crate::model::id::{NodeId, ServiceId};
 use crate::model::node::Node;
@@ -152,7 +153,9 @@ pub fn add_found_homes(
 pub fn stray_copies<'a>(view: &'a Tables, service: &Service, found: &'a FoundVolumes) -> Vec<(&'a Node, &'a str)> {
     let name = &service.spec.annotations.name;
     let volumes = names(name, service.spec.data_sources(), std::iter::empty());
-    let own: BTreeSet<_> = service.homes.keys().flat_map(|slot| of_slot(&volumes, *slot)).collect();
+    // A home that has not answered may have joined anew, and the copy be the only one.
+    let answered = service.homes.iter().filter(|(_, home)| found.contains_key(&home.node));
+    let own: BTreeSet<_> = answered.flat_map(|(slot, _)| of_slot(&volumes, *slot)).collect();
     let others = homes_of_others(view, name, &volumes);
     let copies = found.iter().flat_map(|(node, volumes)| volumes.iter().map(move |it| (*node, it)));
     copies
@@ -335,7 +338,10 @@ impl<'a> Search<'a> {
     fn is_gone(&self, home: &Home) -> bool {
         let is_literal = !self.own.is_empty() && self.own.iter().all(|volume| !volume.contains("{{"));
         let is_elsewhere = || self.copies(Some(home)).any(|(_, it)| it.is_spare_copy());
+        // The data of a volume with a device outlasts the volume.
+        let has_no_device = |mount: &Mount| mount.is_passed_on() && mount.location()[1].is_empty();
         is_literal
+            && self.service.spec.task.container.mounts.iter().any(has_no_device)
             && self.found.contains_key(&home.node)
             && self.on(home.node).all(|it| it.is_empty && it.is_idle && is_elsewhere())
     }

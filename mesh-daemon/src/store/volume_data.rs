@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 
 use super::{Tables, node_matches};
-use crate::model::home::{Claim, FormerHomes, Home, MAX_HOMES, Restored};
+use crate::model::home::{Claim, FormerHomes, Home, MAX_HOMES, Restored, is_disk};
 use crate::model::node::Node;
 use crate::model::service::{Service, ServiceMode, ServiceSpec};
 use crate::model::task::Task;
@@ -110,7 +110,7 @@ pub fn inherited_homes(view: &Tables, spec: &ServiceSpec, now: Timestamp) -> BTr
     let volumes = names(&spec.annotations.name, spec.data_sources(), spec.data_directories());
     let mut slots: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for slot in (1..=MAX_HOMES).take_while(|_| !volumes.is_empty()) {
-        slots.entry(identity(&volumes, slot)).or_default().push(slot);
+        identities(&volumes, slot).for_each(|identity| slots.entry(identity).or_default().push(slot));
     }
     let (mut latest, mut own) = (BTreeMap::<u64, (Rank, Home)>::new(), None);
     for writer in writers(view) {
@@ -121,7 +121,7 @@ pub fn inherited_homes(view: &Tables, spec: &ServiceSpec, now: Timestamp) -> BTr
         let mut free = BTreeMap::new();
         let is_succeeded = spec.waits() && writer.claim == Claim::Labelled && writer.has_left();
         for (its_slot, home) in writer.homes.iter().filter(|_| !writer.volumes.is_empty()) {
-            let slot = match slots.get_key_value(&identity(&writer.volumes, *its_slot)) {
+            let slot = match identities(&writer.volumes, *its_slot).find_map(|it| slots.get_key_value(&it)) {
                 Some((volumes, alike)) => free
                     .entry(volumes)
                     .or_insert_with(|| alike.iter())
@@ -272,8 +272,10 @@ pub(super) fn of_slot(volumes: &[String], slot: u64) -> BTreeSet<String> {
     volumes.iter().map(|volume| for_slot(volume, slot)).collect()
 }
 
-/// What makes two slots have the same data: their named volumes, or without any their directories.
-fn identity(volumes: &[String], slot: u64) -> BTreeSet<String> {
-    let (directories, named): (BTreeSet<_>, _) = of_slot(volumes, slot).into_iter().partition(|it| it.starts_with('/'));
-    if named.is_empty() { directories } else { named }
+/// What makes two slots have the same data: their named volumes, or without any their directories; and their disks.
+fn identities(volumes: &[String], slot: u64) -> impl Iterator<Item = BTreeSet<String>> + use<> {
+    let (paths, named): (BTreeSet<_>, BTreeSet<_>) =
+        of_slot(volumes, slot).into_iter().partition(|it| it.starts_with('/'));
+    let (disks, directories) = paths.into_iter().partition(|it| is_disk(it));
+    [if named.is_empty() { directories } else { named }, disks].into_iter().filter(|it| !it.is_empty())
 }

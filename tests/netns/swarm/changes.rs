@@ -91,7 +91,12 @@ fn a_spec_that_no_node_runs_and_the_removal_of_what_a_rollback_needs_are_refused
             assert_eq!(said.contains(&format!("{order} order start-first")), warns, "{line}: {said}");
         }
     }
+    let disk = "--mount src=first,dst=/d,volume-opt=type=ext4,volume-opt=device=/dev/other";
+    docker(&nodes, 0, &format!("service create -d --no-resolve-image --replicas 0 {disk} {IMAGE}"));
+    let same_disk = disk.replace("first", "second");
     let cases = [
+        (same_disk.as_str(), "writes to /dev/other too: on nodes that share it"),
+        ("--mount src=sd,dst=/d,volume-opt=type=ext4,volume-opt=device=/dev/sdzz --replicas 0", "/dev/disk/by-uuid"),
         ("--mount dst=/d", "mesh.volumes has no effect"),
         ("--mount src=d,dst=/d,volume-opt=type=ext4,volume-opt=device=/dev/none --replicas 2", "mount /dev/none"),
         ("--mount src=data,dst=/d --mode global", "is global"),

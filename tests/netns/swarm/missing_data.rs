@@ -80,6 +80,11 @@ fn a_directory_that_is_wiped_under_its_task_is_lost_whatever_its_other_mounts_ke
     let waits = format!("waits for its data: directory {} is empty", data.display());
     nodes.until(&waits, |nodes| Ok(docker(nodes, "service ps --no-trunc db").contains(&waits))).unwrap();
     assert_log(&nodes, &out, "start end start");
+    // A new task, as on a node that has joined anew.
+    docker(&nodes, "service scale -d db=0");
+    docker(&nodes, "service update -d -q --no-resolve-image --label-add mesh.volumes=move --replicas 1 db");
+    let notice = format!("started without its data: directory {} is empty", data.display());
+    nodes.until(&notice, |nodes| Ok(docker(nodes, "service ps --no-trunc db").contains(&notice))).unwrap();
 }
 
 #[test]

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::{Shared, TaskCommand, TaskOutcome, TaskRunner};
 use crate::agent::ledger::{DataMounts, Ending, Lack, Loss, Watch};
-use crate::model::container::ContainerSpec;
+use crate::model::container::{ContainerSpec, MountKind};
 use crate::model::expansion::expand_spec;
 use crate::model::home::{VOLUMES_LABEL, WAITS_FOR_DATA};
 use crate::model::state::TaskState;
@@ -80,7 +80,9 @@ impl TaskRunner {
         }
         let mut life = pin!(life(self));
         loop {
-            let Some(mounts) = data_mounts(&shared, &task) else { return life.await };
+            let Some(mut mounts) = data_mounts(&shared, &task) else { return life.await };
+            // Most bind mounts hold no data. An entry from a time with `wait` is still checked.
+            mounts.mounts.retain(|mount| task.is_exclusive() || mount.kind != MountKind::Bind);
             let mut watch = Watch::new(&shared.ledger, &mounts).await;
             let outcome = tokio::select! {
                 outcome = &mut life => outcome,

@@ -1,10 +1,11 @@
 //! Warnings about specs that endanger a service's data.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use super::previous::has_started;
 use crate::model::container::{Mount, MountKind};
-use crate::model::home::{Claim, Home, VOLUMES_LABEL};
+use crate::model::home::{Claim, Home, VOLUMES_LABEL, is_disk};
 use crate::model::node::Node;
 use crate::model::service::{Service, ServiceMode, ServiceSpec, UpdateOrder};
 use crate::model::state::TaskState;
@@ -19,6 +20,7 @@ pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item =
         misplaced_label(spec),
         loses_label(service),
         waits_in_vain(spec),
+        unstable_device(spec),
         shares_data(view, service),
         shares_with_container(view, service),
         leaves_data(view, service),
@@ -40,12 +42,26 @@ fn shares_data(view: &Tables, service: &Service) -> Option<String> {
     own.first().and_then(|_| {
         others.find_map(|other| {
             let mut mounts = other.spec.task.container.mounts.iter().filter(is_data);
-            let source = &mounts.find(|mount| own.iter().any(|own| own.source == mount.source))?.source;
+            let (source, is_on_any_node) =
+                mounts.find_map(|mount| own.iter().find_map(|own| common_place(own, mount)))?;
             let or = if waits(service) && waits(other) { ", or one waits for the other" } else { "" };
+            let nodes = if is_on_any_node { "on nodes that share it" } else { "on one node" };
             let name = &other.spec.annotations.name;
-            Some(format!("WARNING: service {name} writes to {source} too: on one node the two corrupt a database{or}"))
+            Some(format!("WARNING: service {name} writes to {source} too: {nodes} the two corrupt a database{or}"))
         })
     })
+}
+
+/// The volume, directory or device to which two mounts both write, and whether several nodes may have that one.
+fn common_place<'a>(own: &'a Mount, other: &Mount) -> Option<(&'a str, bool)> {
+    let ([source, device, subpath], [its_source, its_device, its_subpath]) = (own.location(), other.location());
+    let is_nested = Path::new(subpath).starts_with(its_subpath) || Path::new(its_subpath).starts_with(subpath);
+    let options = |mount: &Mount| mount.volume.as_ref().map(|it| it.driver_options.clone());
+    let is_same_device = device == its_device && device.contains('/') && !device.contains(".Service.");
+    // An export has its server in the other options.
+    let is_shared = is_same_device && (is_disk(device) || is_nested && options(own) == options(other));
+    let place = if source == its_source && is_nested { source } else { Some(device).filter(|_| is_shared)? };
+    Some((place, is_shared))
 }
 
 /// Warns if a running standalone container writes to the data of a service that has asked to stay with it.
@@ -165,7 +181,7 @@ fn waits_in_vain(spec: &ServiceSpec) -> Option<String> {
     let ServiceMode::Replicated { replicas } = spec.mode else { return None };
     let device = |mount: &Mount| mount.volume.as_ref()?.driver_options.get("device").cloned();
     let mut devices = spec.task.container.mounts.iter().filter(|mount| !mount.read_only).filter_map(device);
-    if let Some(disk) = devices.find(|it| replicas > 1 && it.starts_with("/dev/") && !it.contains("{{")) {
+    if let Some(disk) = devices.find(|it| replicas > 1 && is_disk(it) && !it.contains("{{")) {
         return Some(format!(
             "WARNING: all replicas of service {name} mount {disk}, which corrupts it if their nodes share that disk"
         ));
@@ -176,6 +192,14 @@ fn waits_in_vain(spec: &ServiceSpec) -> Option<String> {
     Some(format!(
         "WARNING: replicas of service {name} on one node have the same volume {volume}, so all but one wait, and each other node has a volume of its own: name it {volume}-{{{{.Task.Slot}}}}, or allow one replica per node"
     ))
+}
+
+/// Warns of a disk by the name that the kernel gives it in the order of detection. A node cannot tell another disk from it.
+fn unstable_device(spec: &ServiceSpec) -> Option<String> {
+    let is_unstable =
+        |path: &&str| ["/dev/sd", "/dev/vd", "/dev/xvd", "/dev/nvme"].iter().any(|it| path.starts_with(it));
+    let device = spec.data_directories().find(is_unstable)?;
+    Some(format!("WARNING: {device} may be another disk after a reboot: name it by its link in /dev/disk/by-uuid"))
 }
 
 /// Warns if an update or rollback runs a slot's old and new task on one volume.

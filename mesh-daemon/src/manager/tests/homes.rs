@@ -427,7 +427,7 @@ fn rebalancing_leaves_slots_with_their_data() {
     assert_eq!(world.on_nodes(), BTreeMap::from([(3, 4)]));
 }
 
-/// A service from a line: its name, its volumes and directories (`ro` is read-only, `NAME=DIR` binds a directory), and `wait`, `job`, `=N` for the replicas, `@N` for a constraint.
+/// A service from a line: its name, its volumes and directories (`ro` is read-only, `NAME=PATH` has a directory or disk), and `wait`, `job`, `=N` for the replicas, `@N` for a constraint.
 fn described(line: &str) -> ServiceSpec {
     let mut words = line.split(' ');
     let mut spec = ServiceSpec { annotations: Annotations::named(words.next().unwrap()), ..ServiceSpec::default() };
@@ -441,8 +441,8 @@ fn described(line: &str) -> ServiceSpec {
                 let kind = if word.starts_with('/') { MountKind::Bind } else { MountKind::Volume };
                 let (source, device) = word.split_once('=').map_or((word, None), |(name, it)| (name, Some(it)));
                 let volume = device.map(|device| {
-                    let options =
-                        [("o", "bind"), ("device", device)].map(|(key, value)| (key.to_owned(), value.to_owned()));
+                    let options = [("o", if device.starts_with("/dev/") { "rw" } else { "bind" }), ("device", device)]
+                        .map(|(key, value)| (key.to_owned(), value.to_owned()));
                     VolumeOptions { driver_options: options.into_iter().collect(), ..VolumeOptions::default() }
                 });
                 let mount = Mount {
@@ -509,6 +509,10 @@ fn a_new_service_finds_the_latest_data_of_its_volumes_or_says_where_that_stayed(
         ("db /srv wait, pg /srv wait", 3, 0),
         ("db a=/srv wait, -db, pg b=/srv wait", 3, 0),
         ("db a=/srv wait, pg b=/srv wait", 1, 3),
+        ("db a=/dev/sdb wait, -db, pg b=/dev/sdb wait", 3, 0),
+        ("db a=/dev/sdb wait, pg b=/dev/sdb wait", 3, 0),
+        ("db a=/dev/sdb wait, pg b=/dev/sdb wait @1", 1, 0),
+        ("db a /dev/shm wait, pg b /dev/shm wait", 1, 0),
         ("db /srv wait, -db, pg /srv wait @1", 1, 3),
         ("db a /ro wait, -db, pg b /ro wait", 1, 0),
         ("db data wait, -db, pg data more wait", 3, 0),

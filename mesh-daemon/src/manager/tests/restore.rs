@@ -288,6 +288,18 @@ fn without_the_label_a_slot_says_that_a_backup_has_placed_it() {
 }
 
 #[test]
+fn a_home_does_not_lose_a_disk_with_its_volume() {
+    let mut world = database(|spec| {
+        policy("wait")(spec);
+        let options = serde_json::json!({"driver_options": {"type": "ext4", "device": "/dev/sdb"}});
+        spec.task.container.mounts[0].volume = serde_json::from_value(options).unwrap();
+    });
+    world.change(replicas(0));
+    update(&mut world, &[(2, "import", 1)], replicas(1));
+    assert_eq!(place(&world), (3, String::new()));
+}
+
+#[test]
 fn a_share_that_another_node_has_mounted_is_not_a_copy() {
     let mut world = unused();
     update(&mut world, &[(3, "share", 1)], on(2));
