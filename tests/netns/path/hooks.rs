@@ -98,17 +98,23 @@ fn a_comparison_runs_its_command_with_each_hook_and_restores_the_choice() {
         rows[..2].iter().all(|row| row["seconds"].as_f64() > Some(0.0) && row["rx_packets_per_s"].as_f64() > Some(0.0)),
         "{output}"
     );
-    cluster.bed.nodes[0].ns.run("tc qdisc add dev eth0 root tbf rate 1gbit burst 1m latency 20ms".split(' ')).unwrap();
     let idle = compare(&["--rounds", "1", "--", "sleep", "1"]);
     assert!(idle.stderr.contains("round 1: xdp on eth0\nround 1: tc on eth0\n"), "{idle}");
     assert!(idle.stderr.contains("WARNING: eth0 has received few packets"), "{idle}");
-    assert!(idle.stderr.contains("WARNING: on eth0, what XDP forwards bypasses the qdisc tbf"), "{idle}");
     for (arguments, expected) in [(&["--", "false"][..], "false failed"), (&["-i", "lo", "--", "true"], "no clients")] {
         let output = compare(arguments);
         assert!(!output.status.success() && output.stderr.contains(expected), "{output}");
     }
     meshd.wait_until("restore its choice", |meshd| Ok(meshd.hook("eth0")?.1 == VETH)).unwrap();
     assert!(!has_xdp(&cluster.bed.nodes[0], "eth0"));
+}
+
+#[test]
+fn a_comparison_names_a_shaper_that_xdp_bypasses_even_if_it_is_new() {
+    let cluster = cluster(&Plan::default(), state(), &["--xdp=on"]);
+    cluster.bed.nodes[0].ns.run("tc qdisc add dev eth0 root tbf rate 1gbit burst 1m latency 20ms".split(' ')).unwrap();
+    let said = cluster.meshd[0].meshctl_datapath(&["compare", "--rounds", "1", "--", "true"]).unwrap().run().unwrap();
+    assert!(said.stderr.contains("WARNING: on eth0, what XDP forwards bypasses the qdisc tbf"), "{said}");
 }
 
 #[test]

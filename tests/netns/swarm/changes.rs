@@ -75,7 +75,10 @@ fn a_spec_that_no_node_runs_and_the_removal_of_what_a_rollback_needs_are_refused
     }
     docker(&nodes, 0, "service update -dq --entrypoint /whoami --update-monitor 100ms db");
     removals.iter().for_each(|line| drop(docker(&nodes, 0, line)));
+    check_warnings(&nodes);
+}
 
+fn check_warnings(nodes: &Nodes) {
     for (order, mount, warns) in [
         ("update", "src=data,dst=/d", true),
         ("rollback", "src=data,dst=/d", true),
@@ -92,7 +95,7 @@ fn a_spec_that_no_node_runs_and_the_removal_of_what_a_rollback_needs_are_refused
         }
     }
     let disk = "--mount src=first,dst=/d,volume-opt=type=ext4,volume-opt=device=/dev/other";
-    docker(&nodes, 0, &format!("service create -d --no-resolve-image --replicas 0 {disk} {IMAGE}"));
+    docker(nodes, 0, &format!("service create -d --no-resolve-image --replicas 0 {disk} {IMAGE}"));
     let same_disk = disk.replace("first", "second");
     let cases = [
         (same_disk.as_str(), "writes to /dev/other too: on nodes that share it"),
@@ -110,7 +113,7 @@ fn a_spec_that_no_node_runs_and_the_removal_of_what_a_rollback_needs_are_refused
         let line = format!("service create -d --no-resolve-image --name own{at} -l mesh.volumes=wait {more} {IMAGE}");
         let said = nodes.nodes[0].command(&words(&line)).run().unwrap().stderr;
         assert!(said.contains(warning) && said.contains("WARNING") != warning.is_empty(), "{line}: {said}");
-        docker(&nodes, 0, &format!("service rm own{at}"));
+        docker(nodes, 0, &format!("service rm own{at}"));
     }
 }
 

@@ -14,7 +14,7 @@ use super::super::table::{self, Output, Row};
 use super::{interface_name, interface_number};
 use crate::datapath::Pins;
 use crate::datapath::maps::Maps;
-use crate::datapath::xdp::{self, Trial};
+use crate::datapath::xdp::{self, Choice, Trial};
 
 /// Time for the daemon to load and attach the program, and for a driver that resets its link.
 const SWITCH_TIMEOUT: Duration = Duration::from_mins(2);
@@ -61,9 +61,10 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
         for (is_xdp, rules) in [(true, format!("{uplink}=on,{name}=on")), (false, format!("{name}=off"))] {
             trial.set(&rules).context("ask the daemon for other hooks")?;
             wait_for_hook(pins, ifindex, is_xdp)?;
-            for choice in xdp::choices(pins).into_values() {
-                caveats.extend(choice.caveats.iter().map(|it| format!("WARNING: on {}, {it}", choice.interface)));
-            }
+            let new: Vec<_> =
+                xdp::choices(pins).values().flat_map(warnings).filter(|it| !caveats.contains(it)).collect();
+            new.iter().for_each(|caveat| warn(caveat));
+            caveats.extend(new);
             warn(&format!("round {number}: {} on {name}", if is_xdp { "xdp" } else { "tc" }));
             samples[usize::from(is_xdp)].push(measure(name, &args.command)?);
             let changed = xdp::choices(pins).remove(&ifindex).filter(|choice| choice.is_xdp != is_xdp);
@@ -71,6 +72,7 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
         }
     }
     let [tc, xdp] = samples.map(|samples| medians(&samples));
+    // Again, next to the table.
     caveats.iter().for_each(|caveat| warn(caveat));
     if tc[0].min(xdp[0]) < MIN_SECONDS {
         warn("WARNING: the command ends within a second, too soon for a measurement");
@@ -88,6 +90,10 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
     })
 }
 
+fn warnings(choice: &Choice) -> impl Iterator<Item = String> {
+    choice.caveats.iter().map(|caveat| format!("WARNING: on {}, {caveat}", choice.interface))
+}
+
 fn wait_for_hook(pins: &Pins, ifindex: u32, is_xdp: bool) -> Result<()> {
     let (begun, mut has_said) = (Instant::now(), false);
     while begun.elapsed() < SWITCH_TIMEOUT {
@@ -95,7 +101,8 @@ fn wait_for_hook(pins: &Pins, ifindex: u32, is_xdp: bool) -> Result<()> {
             warn(&format!("waiting up to {SWITCH_TIMEOUT:?} for meshd to change the hook: check that it runs"));
         }
         // What the daemon has recorded for this request is forced exactly if it is for XDP.
-        if let Some(choice) = xdp::choices(pins).remove(&ifindex).filter(|choice| choice.is_forced == is_xdp) {
+        let is_answer = |choice: &Choice| choice.is_on_trial && choice.is_forced == is_xdp;
+        if let Some(choice) = xdp::choices(pins).remove(&ifindex).filter(is_answer) {
             ensure!(choice.is_xdp || !is_xdp, "{} cannot have XDP: {}", choice.interface, choice.reason);
             if choice.is_xdp == is_xdp && has_carrier(&choice.interface) {
                 return Ok(());

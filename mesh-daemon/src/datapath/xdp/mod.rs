@@ -143,8 +143,8 @@ impl Hooks {
     fn choice(&self, pins: &Pins, (name, interface): Named<'_>, facts: &Facts) -> Choice {
         let (is_forced, for_tc) = (self.mode(name) == XdpMode::On, self.reason_for_tc(interface.ifindex));
         let for_xdp = if is_forced { "XDP is switched on" } else { "its driver gives up nothing for XDP" };
-        let by_whom =
-            if policy::mode_of(&self.trial, name).is_some() { " (`datapath compare` is running)" } else { "" };
+        let is_on_trial = policy::mode_of(&self.trial, name).is_some();
+        let by_whom = if is_on_trial { " (`datapath compare` is running)" } else { "" };
         let reason = format!("{}{by_whom}", for_tc.map_or(for_xdp, String::as_str));
         let is_stuck = for_tc.is_some() && pins.link(attach::UNDERLAY, interface.ifindex).exists();
         Choice {
@@ -153,6 +153,7 @@ impl Hooks {
             is_xdp: for_tc.is_none() || is_stuck,
             is_forced,
             is_stuck,
+            is_on_trial,
             reason,
             caveats: if for_tc.is_none() { plan::caveats(interface.ifindex, facts) } else { Vec::new() },
         }

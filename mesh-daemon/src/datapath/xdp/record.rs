@@ -28,6 +28,9 @@ pub struct Choice {
     /// Whether XDP is still there only because the driver does not let go of it. `reason` is then that for TC.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stuck: bool,
+    /// Whether a rule of a [`Trial`] has decided.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_on_trial: bool,
     /// One line.
     pub reason: String,
     /// What XDP does to traffic on this interface.
