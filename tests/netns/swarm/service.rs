@@ -147,8 +147,10 @@ fn check_talk(nodes: &Nodes) {
         let said = nodes.docker(0, &["exec", "my_front.1", "/bin/sh", "-c", &ask]).unwrap();
         assert!(said.starts_with("HTTP/1.1 200 OK") && said.contains("\"proto\":\"http\""), "{name}: {said}");
     }
-    // A task may have port 53, though it is where it asks for names.
-    let listen = "(nc -l -p 53 &); i=0; until echo heard | nc 127.0.0.1 53 || [ $i = 999 ]; do i=$((i+1)); done";
+    // A task may have port 53, though it is where it asks for names. The listener speaks, because nc ends at its peer's
+    // end of input, whether or not it has sent its own.
+    let listen = "(nc -l -p 53 -e /bin/sh -c 'echo heard' &); i=0; \
+                  until nc 127.0.0.1 53 </dev/null || [ $i = 999 ]; do i=$((i+1)); done";
     assert_eq!(nodes.docker(0, &["exec", "my_front.1", "/bin/sh", "-c", listen]).unwrap(), "heard");
 }
 
