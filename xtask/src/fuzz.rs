@@ -30,16 +30,35 @@ const OPTIONS: &[&str] = &["-max_len=8192", "-timeout=30", "-rss_limit_mb=2048",
 
 /// The targets of the eBPF programs start with this. They need root.
 const EBPF_PREFIX: &str = "ebpf_";
+const EBPF_LAYER: &str = "datapath";
 
 /// A test program with targets.
 struct Program {
     /// The layer of `cargo xtask test` that has it.
     layer: &'static str,
-    cargo_args: &'static [&'static str],
+    package: String,
+    /// Selects it among the package's targets.
+    selector: &'static str,
 }
 
-const DAEMON: Program = Program { layer: "unit", cargo_args: &["--package", "mesh-daemon", "--lib"] };
-const DATAPATH: Program = Program { layer: "datapath", cargo_args: &["--package", "mesh-tests", "--test", "datapath"] };
+/// The programs that have the target, or any. Building one takes minutes, so the sources are searched.
+fn programs(target: Option<&str>) -> Result<Vec<Program>> {
+    let mut programs = Vec::new();
+    if target.is_none_or(|target| target.starts_with(EBPF_PREFIX)) {
+        programs.push(Program { layer: EBPF_LAYER, package: "mesh-tests".to_owned(), selector: "--test=datapath" });
+    }
+    let files = command::read(command::program("git").args(["ls-files", "mesh-daemon/crates/*/fuzz.rs"]))?;
+    let declaration = target.map_or("#[test]".to_owned(), |target| format!("#[test]\nfn {target}("));
+    for file in files.lines() {
+        let source = fs::read_to_string(workspace::root().join(file)).with_context(|| format!("read {file}"))?;
+        let package = format!("mesh-{}", file.split('/').nth(2).unwrap_or_default());
+        if source.contains(&declaration) && programs.iter().all(|program| program.package != package) {
+            programs.push(Program { layer: "unit", package, selector: "--lib" });
+        }
+    }
+    ensure!(!programs.is_empty(), "no module named `fuzz` has a test \"{}\"", target.unwrap_or_default());
+    Ok(programs)
+}
 
 /// Arguments of `cargo xtask fuzz`.
 #[derive(Args)]
@@ -53,19 +72,15 @@ pub(crate) struct Fuzz {
 
 impl Fuzz {
     pub(crate) fn run(self) -> Result<()> {
-        let programs = match &self.target {
-            None => &[DAEMON, DATAPATH][..],
-            Some(target) if target.starts_with(EBPF_PREFIX) => &[DATAPATH],
-            Some(_) => &[DAEMON],
-        };
-        let loads_programs = programs.iter().any(|program| program.layer == DATAPATH.layer);
+        let programs = programs(self.target.as_deref())?;
+        let loads_programs = programs.iter().any(|program| program.layer == EBPF_LAYER);
         if loads_programs && !Uid::effective().is_root() {
             bail!("the eBPF targets need root: `sudo -E env PATH=\"$PATH\" cargo xtask fuzz`");
         }
         setup::ensure(if loads_programs { setup::Purpose::Demo } else { setup::Purpose::Build })?;
         let _bpffs = loads_programs.then(bpffs::ensure).transpose()?;
         let (library, mut failed) = (libfuzzer()?, Vec::new());
-        for program in programs {
+        for program in &programs {
             let executable = program.build(&library)?;
             let listed = command::read(command::program(&executable).arg("--list"))?;
             for (test, name) in select(&listed, self.target.as_deref())? {
@@ -107,7 +122,8 @@ impl Program {
     /// Compiles the instrumented test program and returns its path.
     fn build(&self, library: &Path) -> Result<PathBuf> {
         let mut cargo = command::cargo();
-        cargo.args(["rustc", "--profile=test", "--message-format=json-render-diagnostics"]).args(self.cargo_args);
+        cargo.args(["rustc", "--profile=test", "--message-format=json-render-diagnostics"]);
+        cargo.args(["--package", &self.package, self.selector]);
         cargo.arg("--").args(RUSTC_FLAGS).arg(format!("-Clink-arg={}", library.display())).arg("-Clink-arg=-lstdc++");
         println!("  $ {}", command::shell_line(&cargo));
         let messages = command::read(cargo.stderr(std::process::Stdio::inherit()))?;
@@ -162,6 +178,15 @@ mod tests {
         assert_eq!(select(listed, None).unwrap(), [("fuzz::a", "a"), ("dns::fuzz::b", "b")]);
         assert_eq!(select(listed, Some("b")).unwrap(), [("dns::fuzz::b", "b")]);
         assert_eq!(select(listed, Some("c")).unwrap_err().to_string(), "there is no target \"c\"; there are a, b");
+    }
+
+    #[test]
+    fn a_target_is_built_with_its_own_crate_only() {
+        let packages = |target| Vec::from_iter(programs(target).unwrap().into_iter().map(|program| program.package));
+        assert_eq!(packages(Some("dns_query")), ["mesh-dns"]);
+        assert_eq!(packages(Some("ebpf_any")), ["mesh-tests"]);
+        assert!(packages(None).contains(&"mesh-cluster".to_owned()));
+        assert!(programs(Some("nosuch")).is_err());
     }
 
     #[test]

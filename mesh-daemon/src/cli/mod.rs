@@ -1,158 +1,59 @@
-//! The `meshctl` commands, one file per noun.
-//!
-//! Messages, columns and exit codes follow the docker CLI. Cluster commands use the Docker API at `DOCKER_HOST`; data
-//! path commands read this node's BPF maps through `datapath`.
+//! `meshctl` on a node: the commands of `mesh_cli`, and those that read this machine's data path.
 
-mod audit;
-mod batch;
-mod client;
-mod columns;
-mod container;
-mod container_spec;
 mod datapath;
-mod digests;
-mod doctor;
-mod env_file;
-mod exec;
-mod firewall;
-mod formatter;
-#[cfg(test)]
-mod fuzz;
-mod help;
-mod image;
-mod info;
-mod input;
-mod key_value;
-pub mod man_pages;
 mod maps;
-mod network;
-mod node;
-mod payload;
-mod ports;
-mod registry;
-mod service;
-mod shlex;
-mod stack;
-mod stdcopy;
-mod swarm;
 mod sysdump;
-mod table;
-mod task;
-mod terminal;
-mod top;
-mod units;
-mod volume;
-
-use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::{FromArgMatches as _, Parser, Subcommand};
+use mesh_cli::client::{ApiError, Client};
+pub use mesh_cli::{ProgramExit, exit, man_pages};
+use mesh_cli::{columns, table};
 
-pub use batch::ProgramExit;
-use client::Client;
-use payload::PayloadKind;
+use crate::datapath::{Pins, pins};
+use crate::doctor::{self, Finding};
 
-/// The command line client for mesh.
-#[derive(Parser)]
-#[command(name = "meshctl", version)]
-struct Args {
-    /// Daemon socket to connect to (unix://PATH or tcp://ADDRESS:PORT).
-    #[arg(short = 'H', long, env = "DOCKER_HOST", default_value = client::DEFAULT_HOST, global = true)]
-    #[arg(help_heading = "Global Options")]
-    host: String,
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Subcommand)]
+#[derive(clap::Subcommand)]
 enum Command {
-    /// Manage Swarm.
-    #[command(subcommand)]
-    Swarm(swarm::Command),
-    /// Manage Swarm nodes.
-    #[command(subcommand)]
-    Node(node::Command),
-    /// Manage Swarm services.
-    #[command(subcommand)]
-    Service(service::Command),
-    /// Manage Swarm stacks.
-    #[command(subcommand)]
-    Stack(stack::Command),
-    /// Manage networks.
-    #[command(subcommand)]
-    Network(network::Command),
-    /// Manage Swarm secrets.
-    #[command(subcommand)]
-    Secret(payload::Command),
-    /// Manage Swarm configs.
-    #[command(subcommand)]
-    Config(payload::Command),
-    /// Manage images.
-    #[command(subcommand)]
-    Image(image::Command),
-    /// Manage the volumes of all nodes.
-    #[command(subcommand)]
-    Volume(volume::Command),
-    /// Manage firewall rules for published ports.
-    #[command(subcommand)]
-    Firewall(firewall::Command),
-    /// List containers.
-    Ps(container::Args),
-    /// Stop one or more running containers.
-    Stop(container::Stop),
-    /// Kill one or more running containers.
-    Kill(container::Kill),
-    /// Remove one or more containers.
-    Rm(container::Remove),
-    /// Fetch the logs of a service, task or container.
-    Logs(service::logs::Args),
-    /// Execute a command in a running container.
-    Exec(exec::Args),
-    /// Display a live stream of services, their tasks and traffic rates.
-    Top(top::Args),
-    /// Display system-wide information.
-    Info(info::Args),
-    /// Show who changed what through this node's API.
-    Audit(audit::Args),
     /// Check this node or the whole swarm for problems and suggest fixes.
-    Doctor(doctor::Args),
+    Doctor(Doctor),
     /// Collect this node's state, versions and logs for a bug report, without secrets.
     Sysdump(sysdump::Args),
     /// Inspect BPF maps.
     Maps(maps::Args),
     /// Inspect and trace the data path.
     Datapath(datapath::Args),
-    /// Generate the autocompletion script for a shell (`meshctl completion bash > /etc/bash_completion.d/meshctl`).
-    Completion {
-        /// Shell to generate the script for.
-        shell: clap_complete::Shell,
-    },
+}
+
+#[derive(clap::Args)]
+struct Doctor {
+    /// Directory for pinned BPF maps and programs, checked if the daemon is not running.
+    #[arg(long, env = "MESH_PIN_DIR", default_value = pins::DEFAULT_DIR)]
+    pin_dir: std::path::PathBuf,
+    #[command(flatten)]
+    output: mesh_cli::doctor::Args,
+}
+
+impl mesh_cli::Diagnostics for Command {
+    fn run(self, host: &str) -> Result<()> {
+        if matches!(self, Self::Maps(_) | Self::Datapath(_)) && !host.starts_with("unix://") {
+            columns::warn(&format!("WARNING: this command uses the data path of this machine, not that of {host}"));
+        }
+        match self {
+            Self::Doctor(args) => {
+                let findings = findings(&Client::new(host)?, &Pins::new(args.pin_dir))?;
+                mesh_cli::doctor::print(&findings, &args.output)
+            }
+            Self::Sysdump(args) => sysdump::run(|| Client::new(host), &args),
+            Self::Maps(args) => maps::run(args),
+            Self::Datapath(args) => datapath::run(args),
+        }
+    }
 }
 
 /// The clap definition of meshctl.
 #[must_use]
 pub fn command() -> clap::Command {
-    help::adapt(<Args as clap::CommandFactory>::command(), "")
-}
-
-/// Converts a program's result to its exit code, and prints an error with its causes on one line.
-#[expect(clippy::print_stderr, reason = "the only function that prints fatal errors")]
-pub fn exit(program: &str, result: Result<()>) -> ExitCode {
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) if error.is::<ProgramExit>() => {
-            error.downcast_ref::<ProgramExit>().map_or(ExitCode::FAILURE, |ended| ended.0.into())
-        }
-        // No prefix: scripts match on the docker CLI's text.
-        Err(error) if batch::is_bare(&error) => {
-            eprintln!("{error:#}");
-            ExitCode::FAILURE
-        }
-        Err(error) => {
-            eprintln!("{program}: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    mesh_cli::command::<Command>()
 }
 
 /// Runs meshctl.
@@ -160,39 +61,19 @@ pub fn exit(program: &str, result: Result<()>) -> ExitCode {
 /// # Errors
 /// The command fails.
 pub fn main() -> Result<()> {
-    let args = Args::from_arg_matches(&command().get_matches())?;
-    let client = || Client::new(&args.host);
-    if matches!(args.command, Command::Maps(_) | Command::Datapath(_)) && !args.host.starts_with("unix://") {
-        columns::warn(&format!("WARNING: this command uses the data path of this machine, not that of {}", args.host));
-    }
-    match args.command {
-        Command::Swarm(command) => swarm::run(&client()?, command),
-        Command::Node(command) => node::run(&client()?, command),
-        Command::Service(command) => service::run(&client()?, command),
-        Command::Stack(command) => stack::run(client, command),
-        Command::Network(command) => network::run(&client()?, command),
-        Command::Secret(command) => payload::run(&client()?, PayloadKind::Secret, command),
-        Command::Config(command) => payload::run(&client()?, PayloadKind::Config, command),
-        Command::Image(command) => image::run(&client()?, command),
-        Command::Volume(command) => volume::run(&client()?, command),
-        Command::Firewall(command) => firewall::run(&client()?, command),
-        Command::Ps(args) => container::run(&client()?, &args),
-        Command::Stop(stop) => container::stop(&client()?, &stop),
-        Command::Kill(kill) => container::kill(&client()?, &kill),
-        Command::Rm(remove) => container::remove(&client()?, &remove),
-        Command::Logs(args) => service::logs::any(&client()?, &args),
-        Command::Exec(args) => exec::run(&client()?, &args),
-        Command::Top(args) => top::run(&client()?, &args),
-        Command::Info(args) => info::run(&client()?, &args),
-        Command::Audit(args) => audit::run(&client()?, &args),
-        Command::Doctor(args) => doctor::run(&client()?, &args),
-        Command::Sysdump(args) => sysdump::run(client, &args),
-        Command::Maps(args) => maps::run(args),
-        Command::Datapath(args) => datapath::run(args),
-        Command::Completion { shell } => {
-            man_pages::complete(command(), shell);
-            Ok(())
+    mesh_cli::main::<Command>()
+}
+
+/// The daemon's findings, or else those of the host checks, which do not need it.
+fn findings(client: &Client, pins: &Pins) -> Result<Vec<Finding>> {
+    match client.get("/doctor") {
+        Err(error) if !error.is::<ApiError>() => {
+            let mut findings = doctor::machine(pins, None);
+            let fix = "start `meshd node` (the remaining checks need the daemon)";
+            findings.push(Finding::broken("daemon", format!("{error:#}"), fix));
+            Ok(findings)
         }
+        answered => answered,
     }
 }
 

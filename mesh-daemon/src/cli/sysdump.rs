@@ -15,8 +15,8 @@ use flate2::write::GzEncoder;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::client::Client;
 use super::columns::line;
+use mesh_cli::client::Client;
 
 /// API endpoints to collect, by file name.
 const API_REQUESTS: [(&str, &str); 14] = [

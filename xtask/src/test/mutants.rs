@@ -11,21 +11,25 @@ use crate::{command, setup, workspace};
 /// A mutant survives if this many seeds pass.
 const SEEDS: &str = "20";
 
-/// A file below `mesh-daemon/src`, a text that occurs once in it, and the replacement.
+/// A file below `mesh-daemon`, a text that occurs once in it, and the replacement.
 type Edit = (&'static str, &'static str, &'static str);
 
 /// By the number of the rule, from 1.
 const MUTANTS: [&[Edit]; 5] = [
     &[
-        ("node/roles.rs", "!has_vote && how == ReplicationState::Current", "!has_vote"),
-        ("cluster/raft/members.rs", "None if self.missing(", "None if false && self.missing("),
-        ("cluster/raft/members.rs", "matched.is_some_and(|matched| matched >= target)", "true"),
-        ("cluster/raft/members.rs", "Ok(true) if self.missing(", "Ok(true) if false && self.missing("),
+        ("src/node/roles.rs", "!has_vote && how == ReplicationState::Current", "!has_vote"),
+        ("crates/cluster/src/raft/members.rs", "None if self.missing(", "None if false && self.missing("),
+        ("crates/cluster/src/raft/members.rs", "matched.is_some_and(|matched| matched >= target)", "true"),
+        ("crates/cluster/src/raft/members.rs", "Ok(true) if self.missing(", "Ok(true) if false && self.missing("),
     ],
-    &[("manager/dispatcher/mod.rs", ".filter(|last_seen| *last_seen >= since)", "")],
-    &[("cluster/trust/authority.rs", "if self.is_ahead_of_records(peer)", "if self.registry.trusted().is_err()")],
-    &[("manager/mod.rs", "match store.commit_noop(term).await", "match Ok::<_, Error>(())")],
-    &[("cluster/raft/members.rs", "total - missing.len() < needed", "false")],
+    &[("crates/manager/src/dispatcher/mod.rs", ".filter(|last_seen| *last_seen >= since)", "")],
+    &[(
+        "crates/cluster/src/trust/authority.rs",
+        "if self.is_ahead_of_records(peer)",
+        "if self.registry.trusted().is_err()",
+    )],
+    &[("crates/manager/src/lib.rs", "match store.commit_noop(term).await", "match Ok::<_, Error>(())")],
+    &[("crates/cluster/src/raft/members.rs", "total - missing.len() < needed", "false")],
 ];
 
 pub(super) fn run(rules: &[u8]) -> Result<()> {
@@ -38,13 +42,16 @@ pub(super) fn run(rules: &[u8]) -> Result<()> {
     for (rule, edits) in (1..).zip(MUTANTS).filter(|(rule, _)| rules.is_empty() || rules.contains(rule)) {
         command::read(command::program("cp").args(["--parents", "--preserve", "-t"]).arg(&copy).args(files.lines()))?;
         for edit in edits {
-            let file = copy.join("mesh-daemon/src").join(edit.0);
+            let file = copy.join("mesh-daemon").join(edit.0);
             fs::write(&file, mutated(&copy, edit)?).with_context(|| format!("write {}", file.display()))?;
         }
         let mut cargo = command::cargo();
         cargo.current_dir(&copy).env("CARGO_TARGET_DIR", workspace::target()).env("MESH_SEEDS", SEEDS);
         // A setting of its own keeps a mutant from taking the place of the real build; dependencies are shared.
-        cargo.args(["test", "--config", "profile.dev.package.mesh-daemon.codegen-units=255"]);
+        cargo.arg("test");
+        for package in ["mesh-cluster", "mesh-manager", "mesh-daemon"] {
+            cargo.args(["--config", &format!("profile.dev.package.{package}.codegen-units=255")]);
+        }
         let output =
             cargo.args(["--package", "mesh-daemon", "--lib", "node::simulation"]).output().context("start cargo")?;
         let printed = String::from_utf8_lossy(&output.stdout);
@@ -64,7 +71,7 @@ pub(super) fn run(rules: &[u8]) -> Result<()> {
 
 /// The text of a file with an edit made.
 fn mutated(root: &Path, (file, old, new): &Edit) -> Result<String> {
-    let text = fs::read_to_string(root.join("mesh-daemon/src").join(file)).with_context(|| format!("read {file}"))?;
+    let text = fs::read_to_string(root.join("mesh-daemon").join(file)).with_context(|| format!("read {file}"))?;
     ensure!(text.matches(old).count() == 1, "{file} does not have `{old}` exactly once");
     Ok(text.replace(old, new))
 }

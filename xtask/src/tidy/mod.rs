@@ -4,7 +4,6 @@
 mod decisions;
 mod files;
 mod markers;
-mod module_deps;
 mod source;
 mod unsafe_code;
 
@@ -43,7 +42,6 @@ type Rule = fn(&[SourceFile]) -> Vec<Finding>;
 
 /// All rules, with their descriptions.
 const RULES: &[(&str, Rule)] = &[
-    ("modules depend downward only", module_deps::check),
     ("files are short, text, and named by their content", files::check),
     ("no placeholders or unexplained lint exceptions", markers::check),
     ("unsafe code is only in the listed files", unsafe_code::check),

@@ -110,14 +110,16 @@ impl Network for Host {
     async fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {
         let (port, backlog) = mpsc::channel(128);
         self.0.ports.lock().unwrap().insert(address, port);
-        Ok(Box::new(backlog))
+        Ok(Box::new(Backlog(backlog)))
     }
 }
 
+struct Backlog(mpsc::Receiver<Accepted>);
+
 #[async_trait]
-impl Listener for mpsc::Receiver<Accepted> {
+impl Listener for Backlog {
     async fn next(&mut self) -> io::Result<(Box<dyn Socket>, SocketAddr)> {
-        let (socket, from) = self.recv().await.ok_or(ErrorKind::NotConnected)?;
+        let (socket, from) = self.0.recv().await.ok_or(ErrorKind::NotConnected)?;
         Ok((Box::new(socket), from))
     }
 }

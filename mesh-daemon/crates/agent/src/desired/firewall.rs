@@ -1,0 +1,42 @@
+//! The firewall rules of the node and of its tasks' services, as the data path takes them.
+
+use std::collections::BTreeMap;
+
+use super::TaskNetwork;
+use mesh_datapath::desired::{EgressRules, Subnet};
+use mesh_model::assignment::Assignments;
+use mesh_model::firewall::{Action, EGRESS_LABELS, RuleSets, Rules};
+use mesh_model::id::TaskId;
+
+/// The banned and the admitted subnets: of clients, and of destinations.
+pub(crate) type FirewallSubnets = [[Vec<Subnet>; 2]; 2];
+
+pub(crate) fn firewall(rules: &RuleSets) -> FirewallSubnets {
+    let subnets = |rules: &Rules, wanted| {
+        let subnets = rules.iter().filter(|(_, action)| **action == wanted);
+        subnets.map(|(subnet, _)| Subnet { address: subnet.address, bits: subnet.prefix }).collect()
+    };
+    [&rules.ingress, &rules.egress].map(|rules| [Action::Ban, Action::Admit].map(|wanted| subnets(rules, wanted)))
+}
+
+/// The rules that labels give the links of local tasks. A task whose service is not known here has those that it was created with.
+pub(super) fn of_services(assignments: &Assignments, links: &BTreeMap<TaskId, TaskNetwork>) -> Vec<EgressRules> {
+    let mut by_labels: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for (task, linked) in links.iter().filter_map(|(id, linked)| Some((&assignments.tasks.get(id)?.task, linked))) {
+        let service = task.service_id.and_then(|id| assignments.services.get(&id));
+        let labels = service.map_or(&task.service_labels, |service| &service.labels);
+        let lists = EGRESS_LABELS.map(|label| labels.get(label));
+        if lists != [None; 2] {
+            by_labels.entry(lists).or_default().extend(linked.names.iter().cloned());
+        }
+    }
+    let subnets = |list: Option<&String>| {
+        list.into_iter().flat_map(|list| list.split(',')).filter_map(|part| Subnet::or_host(part.trim())).collect()
+    };
+    let rules = |([ban, admit], links): ([_; 2], _)| EgressRules {
+        links: Some(links),
+        ban: subnets(ban),
+        admit: subnets(admit),
+    };
+    by_labels.into_iter().map(rules).collect()
+}

@@ -1,0 +1,95 @@
+//! The parts of the desired state that depend on the host and its settings.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+use super::{INGRESS_VNI, NodeFacts, firewall};
+use crate::ipv6;
+use mesh_datapath::desired::{Bind, EgressRules, LocalNode, PortRange, Subnet};
+use mesh_datapath::esp::EspConfig;
+use mesh_datapath::{Desired, MAX_SERVICES};
+use mesh_model::assignment::Assignments;
+
+/// The source that tasks see for local clients if the node has no IPv4 address: the dummy address of RFC 7600.
+const DUMMY_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));
+
+/// A snapshot of the host's network configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Host {
+    /// The interface with the tunnel endpoint (VTEP).
+    pub uplink: String,
+    /// MTU of the uplink.
+    pub mtu: u32,
+    /// The largest MTU of any interface.
+    pub largest_mtu: u32,
+    /// MTU of the default route.
+    pub outside_mtu: u32,
+    /// Addresses at which published ports may answer.
+    pub addresses: Vec<IpAddr>,
+    /// Which of these addresses are used.
+    pub publishing: Publishing,
+}
+
+/// The addresses on which ports are published.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Publishing {
+    /// All addresses, unless a label binds the port.
+    Everywhere,
+    /// The uplink's addresses, unless a label binds the port.
+    AtUplink,
+    /// Only the uplink's addresses, regardless of labels.
+    OnlyAtUplink,
+    /// As `OnlyAtUplink`, and over IPv6 only if the port's network has IPv6: a NIC with a private IPv4 address may have
+    /// a public IPv6 one.
+    AsBeforeUpgrade,
+}
+
+pub(super) fn local_node(facts: &NodeFacts, assignments: &Assignments) -> LocalNode {
+    let [[ban, admit], [ban_egress, admit_egress]] = firewall(&facts.firewall);
+    let mut addresses = facts.host.addresses.clone();
+    // A task cannot reply to 127.0.0.1.
+    if facts.vtep.is_loopback() && !addresses.iter().any(IpAddr::is_ipv4) {
+        addresses.push(DUMMY_ADDRESS);
+    }
+    LocalNode {
+        name: facts.node.to_string(),
+        uplinks: vec![facts.host.uplink.clone()],
+        vtep: facts.vtep,
+        vxlan_port: facts.port,
+        ingress_vni: Some(INGRESS_VNI),
+        addresses,
+        masquerade_ports: PortRange::default(),
+        ban,
+        admit,
+        egress: vec![EgressRules { links: None, ban: ban_egress, admit: admit_egress }],
+        salt: facts.salt,
+        secrets: facts.secrets.clone(),
+        esp: EspConfig { udp_port: assignments.esp_udp_port(), ..facts.esp.clone() },
+    }
+}
+
+/// Restricts all ports as the settings require, and makes them reachable at `[::1]` on a node without IPv6.
+pub(super) fn publish(desired: &mut Desired, facts: &NodeFacts) {
+    let Desired { node, networks, services, endpoints, .. } = desired;
+    let (vips, mut count) = (services.iter().map(|service| service.vips.len()).sum::<usize>(), 0);
+    let derived: BTreeSet<_> =
+        networks.iter().filter(|it| it.gateways.contains(&ipv6::GATEWAY)).map(|it| &it.name).collect();
+    let stand_in = ipv6::of_node(facts.node);
+    let of_services = services.iter_mut().map(|it| (&it.network, &mut it.ports));
+    for (network, ports) in of_services.chain(endpoints.iter_mut().map(|it| (&it.network, &mut it.ports))) {
+        count += ports.len();
+        for port in ports {
+            port.is_strong_host =
+                matches!(facts.host.publishing, Publishing::OnlyAtUplink | Publishing::AsBeforeUpgrade);
+            port.is_ipv4_only = facts.host.publishing == Publishing::AsBeforeUpgrade && derived.contains(network);
+            if facts.host.publishing == Publishing::AtUplink && port.bind.is_empty() {
+                port.bind = vec![Bind::Interface(facts.host.uplink.clone()), Bind::Subnet(Subnet::host(stand_in))];
+            }
+        }
+    }
+    // Counts entries as `fit_ports` does.
+    let has_room = vips + count * (node.addresses.len() + 3) <= MAX_SERVICES as usize;
+    if has_room && !node.addresses.is_empty() && node.own_address(false).is_none() {
+        node.addresses.push(stand_in);
+    }
+}

@@ -1,0 +1,264 @@
+//! Remembers which volumes and directories of this node have files, so that no task starts on one that has lost them.
+//!
+//! The managers know where a slot has run. Only the node can see whether the data is still there: a volume may have been
+//! removed or emptied, or its disk may not be mounted. The ledger is kept outside the volumes, because a database refuses to
+//! initialise a directory that has any file. What a task deletes itself is no loss.
+
+mod directory;
+#[cfg(test)]
+mod tests;
+mod watch;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fmt, fs, io};
+
+use serde::{Deserialize, Serialize};
+
+pub(super) use self::directory::Lack;
+use self::directory::{Directory, Inspector};
+pub(super) use self::watch::{Ending, Watch};
+use mesh_base::atomic_file;
+use mesh_base::report::chain;
+use mesh_model::container::{Mount, MountKind};
+use mesh_model::home::bound_directory;
+use mesh_model::id::ServiceId;
+use mesh_runtime::Runtime;
+use mesh_runtime::images::Digest;
+
+/// Above this the oldest entries that no task uses are forgotten.
+const MAX_ENTRIES: usize = 16_384;
+
+/// The ledger of a node: an [entry](Ledger::files) for each service and each of its volumes or directories that has files.
+pub(super) struct Ledger {
+    folder: PathBuf,
+    runtime: Arc<dyn Runtime>,
+    inspector: Inspector,
+    /// The number of running tasks, by the file of an entry.
+    users: Mutex<BTreeMap<PathBuf, usize>>,
+    /// Serialises changes, because tasks may share a volume.
+    saving: tokio::sync::Mutex<()>,
+}
+
+/// The mounts of a task that may have data.
+pub(super) struct DataMounts {
+    pub(super) service: ServiceId,
+    /// Entries outlast their service, for a new one with this name.
+    pub(super) service_name: String,
+    pub(super) mounts: Vec<Mount>,
+    /// The task's count of forced updates.
+    pub(super) force_update: u64,
+    /// Whether its service has `mesh.volumes=wait`.
+    pub(super) is_exclusive: bool,
+}
+
+/// A file of the ledger.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Entry {
+    service: ServiceId,
+    /// Where the file system with the files was mounted.
+    mount_point: PathBuf,
+    /// The mount points of other file systems with files below a bind mount's source.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    below: Vec<PathBuf>,
+    /// Where the task had them.
+    #[serde(default)]
+    target: String,
+    /// The count of forced updates when they were last found missing. A higher one says that a restore is complete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    lost_at: Option<u64>,
+}
+
+/// A volume or directory without the files that it had.
+pub(super) struct Loss {
+    /// The service that had them.
+    pub(super) service: ServiceId,
+    /// Such as `volume data`.
+    what: String,
+    pub(super) how: Lack,
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.how {
+            Lack::Directory => write!(f, "{} is gone", self.what),
+            Lack::Files => write!(f, "{} is empty", self.what),
+            Lack::Disk(at) => write!(f, "{} lacks the disk that was mounted at {}", self.what, at.display()),
+            Lack::Access(why) => write!(f, "{} cannot be read: {why}", self.what),
+            Lack::Confirmation => write!(f, "files are back in {}", self.what),
+        }
+    }
+}
+
+impl Ledger {
+    pub(super) fn new(folder: PathBuf, runtime: Arc<dyn Runtime>) -> Self {
+        let (inspector, users, saving) = Default::default();
+        Self { folder, runtime, inspector, users, saving }
+    }
+
+    /// The mounts that have lost their files since a task last ran with them. A loss is recorded, so that no task starts in the
+    /// middle of a restore.
+    pub(super) async fn losses(&self, of: &DataMounts) -> Vec<Loss> {
+        let mut losses = Vec::new();
+        for (mount, file) in self.files(of).await {
+            let is_used = self.users().contains_key(&file);
+            let Some(entry) = Entry::read(&file, of).await else { continue };
+            // A running task may have emptied it. It keeps a disk that the host has unmounted, which its successor would lack.
+            let lack = self.lack(mount, &entry).await.filter(|it| !is_used || !matches!(it, Lack::Files));
+            let (service, is_own) = (entry.service, entry.service == of.service);
+            let is_unconfirmed = is_own && entry.lost_at >= Some(of.force_update);
+            if is_own && !is_unconfirmed && matches!(lack, Some(Lack::Directory | Lack::Files)) {
+                self.save(&file, Some(Entry { lost_at: Some(of.force_update), ..entry })).await;
+            }
+            let kind = if mount.kind == MountKind::Bind { "directory" } else { "volume" };
+            let lack = lack.or(is_unconfirmed.then_some(Lack::Confirmation));
+            losses.extend(lack.map(|how| Loss { service, what: format!("{kind} {}", mount.source), how }));
+        }
+        losses
+    }
+
+    /// The source of each mount that has had files, and where the service's last task had them.
+    pub(super) async fn targets<'a>(&self, of: &'a DataMounts) -> Vec<(&'a str, String)> {
+        let mut targets = Vec::new();
+        for (mount, file) in self.files(of).await {
+            targets.extend(Entry::read(&file, of).await.map(|it| (mount.source.as_str(), it.target)));
+        }
+        targets
+    }
+
+    /// Forgets the files of these mounts, for a task that runs with what they have now.
+    pub(super) async fn accept(&self, of: &DataMounts) {
+        for (_, file) in self.files(of).await {
+            self.save(&file, None).await;
+        }
+    }
+
+    /// What is wrong with a mount that has this entry.
+    async fn lack(&self, mount: &Mount, entry: &Entry) -> Option<Lack> {
+        let former = &entry.mount_point;
+        let lack = match self.locate(mount).await {
+            Location::Path(path) => self.inspector.look(&path).await.lack(former),
+            Location::Missing => Some(Lack::Directory),
+            Location::Hidden => return None,
+            Location::Unknown(error) => Some(Lack::Access(error)),
+        };
+        match lack {
+            // It may be on a disk that is missing.
+            Some(Lack::Directory) => {
+                self.inspector.look(former).await.lack(former).filter(|it| matches!(it, Lack::Disk(_))).or(lack)
+            }
+            Some(Lack::Files) | None => self.inspector.missing_disk(&entry.below).await.or(lack),
+            Some(Lack::Disk(_) | Lack::Access(_) | Lack::Confirmation) => lack,
+        }
+    }
+
+    async fn locate(&self, mount: &Mount) -> Location {
+        if mount.kind == MountKind::Bind {
+            return Location::Path(mount.source.clone().into());
+        }
+        let options = mount.volume.clone().unwrap_or_default();
+        let (path, driver_options) = if options.driver_options.is_empty() {
+            match self.runtime.find_volume(&mount.source).await {
+                Ok(Some((path, spec))) => (path, spec.options),
+                Ok(None) => return Location::Missing,
+                Err(error) => return Location::Unknown(chain(&error)),
+            }
+        } else {
+            (PathBuf::new(), options.driver_options)
+        };
+        let root =
+            if driver_options.is_empty() { Some(path) } else { bound_directory(&driver_options).map(PathBuf::from) };
+        root.map_or(Location::Hidden, |root| Location::Path(root.join(options.subpath)))
+    }
+
+    /// The files of the mounts' entries. Each has one by its service's name. Services with `wait` share a second by the place, because
+    /// one that takes over from another may have any name, and spell the path in another way.
+    async fn files<'a>(&self, of: &'a DataMounts) -> Vec<(&'a Mount, PathBuf)> {
+        let file = |name: String| self.folder.join(Digest::of(name.as_bytes()).hex());
+        let mut files = Vec::new();
+        for mount in &of.mounts {
+            let [source, device, subpath] = mount.location();
+            let location = format!("{}\0{device}\0{subpath}", source.trim_end_matches('/'));
+            files.push((mount, file(format!("{}\0{location}", of.service_name))));
+            if of.is_exclusive {
+                let place = self.directory(mount).await.map_or(location, |path| path.display().to_string());
+                files.push((mount, file(format!("\0{place}"))));
+            }
+        }
+        files
+    }
+
+    /// The directory of the host that a mount names, without symbolic links if it exists.
+    async fn directory(&self, mount: &Mount) -> Option<PathBuf> {
+        let [_, device, _] = mount.location();
+        if mount.kind != MountKind::Bind && device.is_empty() {
+            return None;
+        }
+        let Location::Path(path) = self.locate(mount).await else { return None };
+        let found = self.inspector.look(&path).await;
+        Some(if let Directory::Present { path, .. } = found { path } else { path.components().collect() })
+    }
+
+    /// Writes or removes an entry. After a failure, as on a full disk, the next look tries again.
+    async fn save(&self, file: &Path, entry: Option<Entry>) {
+        let _alone = self.saving.lock().await;
+        if read(file).await.is_ok_and(|known| known == entry) {
+            return;
+        }
+        let (folder, path, used) = (self.folder.clone(), file.to_owned(), self.users().keys().cloned().collect());
+        let saved = tokio::task::spawn_blocking(move || {
+            let Some(entry) = entry else { return fs::remove_file(path) };
+            atomic_file::private_folder(&folder)?;
+            atomic_file::write(&path, &serde_json::to_vec(&entry)?, 0o600)?;
+            forget_oldest(&folder, &used, MAX_ENTRIES)
+        });
+        if let Ok(Err(error)) = saved.await {
+            tracing::warn!(file = %file.display(), %error, "failed to record whether a volume has files");
+        }
+    }
+
+    fn users(&self) -> MutexGuard<'_, BTreeMap<PathBuf, usize>> {
+        self.users.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Where a mount's files are on the host.
+enum Location {
+    Path(PathBuf),
+    /// The volume does not exist.
+    Missing,
+    /// They are visible only while a container has them mounted.
+    Hidden,
+    /// The runtime has answered with this error.
+    Unknown(String),
+}
+
+impl Entry {
+    /// For files that are presumed, on no known disk.
+    fn unseen(service: ServiceId, target: String) -> Self {
+        Self { service, mount_point: "/".into(), below: Vec::new(), target, lost_at: None }
+    }
+
+    /// A damaged entry still says that the mount had files.
+    async fn read(file: &Path, of: &DataMounts) -> Option<Self> {
+        read(file).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to read a ledger entry: its volume is only checked for being empty");
+            Some(Self::unseen(of.service, String::new()))
+        })
+    }
+}
+
+async fn read(file: &Path) -> Result<Option<Entry>, String> {
+    let file = file.to_owned();
+    let read = tokio::task::spawn_blocking(move || atomic_file::read_json(&file).map_err(|error| chain(&error)));
+    read.await.map_err(|error| error.to_string())?
+}
+
+fn forget_oldest(folder: &Path, used: &BTreeSet<PathBuf>, limit: usize) -> io::Result<()> {
+    let mut files: Vec<_> = fs::read_dir(folder)?.flatten().map(|file| file.path()).collect();
+    let surplus = files.len().saturating_sub(limit);
+    files.retain(|file| surplus > 0 && !used.contains(file));
+    files.sort_by_cached_key(|file| fs::metadata(file).and_then(|it| it.modified()).ok());
+    files.into_iter().take(surplus).try_for_each(fs::remove_file)
+}

@@ -1,0 +1,108 @@
+//! Queues the latest status of each task until the managers acknowledge it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::Notify;
+
+use mesh_model::assignment::Report;
+use mesh_model::id::TaskId;
+use mesh_model::task::TaskStatus;
+
+/// Target size of a report. JSON escaping can grow text sixfold, and a manager accepts 4 MiB.
+const REPORT_BYTES: usize = 512 << 10;
+/// Estimated sizes of a status without its text and ports, and of a port.
+const STATUS_BYTES: usize = 512;
+const PORT_BYTES: usize = 256;
+
+/// Unacknowledged statuses. Only the latest of each task is kept, which bounds the queue.
+#[derive(Clone, Default)]
+pub(super) struct StatusReporter {
+    inner: Arc<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    waiting: Mutex<PendingStatus>,
+    queued: Notify,
+}
+
+#[derive(Default)]
+struct PendingStatus {
+    statuses: BTreeMap<TaskId, (u64, TaskStatus)>,
+    /// The latest status of each task that has a runner.
+    latest: BTreeMap<TaskId, TaskStatus>,
+    /// Sequence number of the latest status.
+    last: u64,
+}
+
+impl PendingStatus {
+    fn put(&mut self, task: TaskId, status: TaskStatus) {
+        self.last += 1;
+        self.statuses.insert(task, (self.last, status));
+    }
+}
+
+impl StatusReporter {
+    fn pending(&self) -> MutexGuard<'_, PendingStatus> {
+        self.inner.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn put(&self, task: TaskId, mut status: TaskStatus) {
+        status.cut_texts();
+        let mut waiting = self.pending();
+        waiting.latest.insert(task, status.clone());
+        waiting.put(task, status);
+        drop(waiting);
+        self.inner.queued.notify_one();
+    }
+
+    /// Queues the latest status again if the managers have an earlier state, as after a restore from a backup.
+    pub(super) fn compare(&self, task: TaskId, held: &TaskStatus) {
+        let mut waiting = self.pending();
+        if waiting.statuses.contains_key(&task) {
+            return;
+        }
+        let Some(latest) =
+            waiting.latest.get(&task).filter(|latest| latest.run == held.run && latest.state > held.state).cloned()
+        else {
+            return;
+        };
+        waiting.put(task, latest);
+        drop(waiting);
+        self.inner.queued.notify_one();
+    }
+
+    /// Drops the state of a task whose runner has ended.
+    pub(super) fn forget(&self, task: TaskId) {
+        self.pending().latest.remove(&task);
+    }
+
+    /// Waits until a status is queued.
+    pub(super) async fn wait_for_pending(&self) {
+        self.inner.queued.notified().await;
+    }
+
+    /// Returns up to `most` pending statuses that fit into one message, oldest first, with the highest sequence number.
+    pub(super) fn report(&self, most: usize) -> Option<(u64, Report)> {
+        let waiting = self.pending();
+        let mut all: Vec<_> =
+            waiting.statuses.iter().map(|(task, (number, status))| (*number, *task, status)).collect();
+        all.sort_unstable_by_key(|(number, ..)| *number);
+        let mut bytes = 0;
+        let fits = all.iter().take_while(|(.., status)| {
+            bytes += STATUS_BYTES + status.err.len() + status.ports.len() * PORT_BYTES;
+            bytes <= REPORT_BYTES
+        });
+        let fitting = fits.count().max(1);
+        all.truncate(most.min(fitting));
+        let (number, ..) = *all.last()?;
+        let statuses = all.into_iter().map(|(_, task, status)| (task, status.clone())).collect();
+        Some((number, Report { statuses }))
+    }
+
+    /// Drops all statuses up to this sequence number.
+    pub(super) fn acknowledge(&self, number: u64) {
+        self.pending().statuses.retain(|_, (of, _)| *of > number);
+    }
+}

@@ -1,0 +1,292 @@
+//! The agent's session with the leader's dispatcher. Reconnects for as long as the node runs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use tokio::sync::{mpsc, watch};
+
+use super::payloads::Leader;
+use super::reporter::StatusReporter;
+use super::snapshot::AgentSnapshot;
+use mesh_base::report::chain;
+use mesh_cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerClient, ManagerMessage, RpcError};
+use mesh_model::assignment::{Announcement, Batch, ItemKey, UnknownItem};
+
+/// Maximum number of statuses per report.
+const MAX_STATUSES: usize = 1000;
+/// Initial and maximum reconnect delay.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// "Unknown CA" failures since the last session after which the node counts as removed. During a root rotation a
+/// manager may briefly reject a certificate that another one signed.
+const MAX_UNKNOWN_CA_FAILURES: u32 = 10;
+/// Refusals as a duplicate since the last session after which this host no longer competes for the session. They span more time than
+/// the leader needs to see that the session of a rebooted host is dead.
+const MAX_DUPLICATE_REFUSALS: u32 = 10;
+/// Timeout for opening a session.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Capacity of the outgoing queue.
+const SEND_QUEUE: usize = 64;
+
+/// Manager addresses and connections (SwarmKit's remotes).
+pub trait Managers: Send + Sync {
+    /// Manager addresses as host and port, the likeliest leader first.
+    fn known(&self) -> Vec<String>;
+
+    /// Replaces the list by the leader's.
+    fn learn(&self, managers: Vec<ManagerAddr>);
+
+    /// Adds addresses from a follower, whose list may be stale.
+    fn add_candidates(&self, managers: Vec<ManagerAddr>);
+
+    /// Whether the host still has the address that the node advertises.
+    fn has_advertise_addr(&self) -> bool;
+
+    /// The connection to the manager at an address.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be made.
+    fn link(&self, address: &str) -> Result<ManagerClient, RpcError>;
+}
+
+/// Other nodes tried per round besides the known managers. Each can delay the next round.
+const MAX_CANDIDATES: usize = 2;
+
+/// A message from the session to the agent.
+#[derive(Debug)]
+pub(super) enum SessionMessage {
+    /// A complete set of assignments follows.
+    Reset,
+    /// The new version, the changes, and the items that keep their old value because they cannot be decoded.
+    Change(u64, Batch, Vec<ItemKey>),
+    /// The managers' record of this node (JSON).
+    NodeRecord(Bytes),
+    /// Gossip and IPsec keys (JSON).
+    Keys(Bytes),
+    /// Roots to trust (PEM), and whether to renew at once.
+    Renew(Bytes, bool),
+    /// A manager requests a stream.
+    Invitation(u64, Bytes, ManagerClient),
+}
+
+/// Keeps a session until the agent is dropped.
+#[derive(Clone)]
+pub(super) struct Session {
+    pub(super) managers: Arc<dyn Managers>,
+    pub(super) announcement: watch::Receiver<Announcement>,
+    pub(super) reporter: StatusReporter,
+    /// The version that the data path has applied.
+    pub(super) applied: watch::Receiver<u64>,
+    pub(super) messages: mpsc::Sender<SessionMessage>,
+    /// The manager of the session, while there is one.
+    pub(super) leader: watch::Sender<Leader>,
+    pub(super) snapshot: AgentSnapshot,
+    /// "Unknown CA" failures since the last session.
+    pub(super) unknown_ca_failures: u32,
+    /// Refusals as a duplicate since the last session.
+    pub(super) duplicate_refusals: u32,
+    /// The session to resume.
+    pub(super) name: String,
+    pub(super) version: u64,
+}
+
+impl Session {
+    /// Tries the managers in turn until the agent stops.
+    pub(super) async fn run(mut self) {
+        let mut wait = BACKOFF.0;
+        let mut last_error = String::new();
+        loop {
+            // Without its address the node would get tasks that are unreachable.
+            let managers = if self.managers.has_advertise_addr() { self.managers.known() } else { Vec::new() };
+            let guesses =
+                if self.snapshot.disconnected_warning().is_some() { self.candidates(&managers) } else { Vec::new() };
+            for manager in managers.iter().chain(&guesses) {
+                let began = tokio::time::Instant::now();
+                let rpc_error = match self.run_once(manager).await {
+                    Ok(()) => "the session ended".to_owned(),
+                    Err(_) if !self.managers.known().contains(manager) && guesses.contains(manager) => {
+                        last_error.clone()
+                    }
+                    Err(rpc_error) => {
+                        self.note_failure(&rpc_error);
+                        chain(&rpc_error)
+                    }
+                };
+                self.leader.send_replace(None);
+                self.snapshot.lose_session(&rpc_error);
+                if self.messages.is_closed() {
+                    return;
+                }
+                if began.elapsed() > BACKOFF.1 {
+                    wait = BACKOFF.0;
+                }
+                // Log each distinct reason once. While the leader refuses this node, the answers of its followers are no news.
+                if rpc_error != last_error && self.snapshot.refusal().is_none() {
+                    tracing::info!(%manager, reason = rpc_error, "no session with the manager");
+                    last_error = rpc_error;
+                }
+            }
+            tokio::time::sleep(wait).await;
+            wait = (wait * 2).min(BACKOFF.1);
+        }
+    }
+
+    fn note_failure(&mut self, rpc_error: &RpcError) {
+        self.unknown_ca_failures += u32::from(rpc_error.is_unknown_ca());
+        if rpc_error.is_node_removed() || self.unknown_ca_failures >= MAX_UNKNOWN_CA_FAILURES {
+            self.snapshot.put_removed(true);
+        }
+        let is_duplicate = rpc_error.code == Code::AlreadyExists;
+        self.duplicate_refusals = self.duplicate_refusals.saturating_add(is_duplicate.into());
+        if let Some(reason) = rpc_error.refusal().filter(|why| self.snapshot.refusal().as_deref() != Some(why)) {
+            tracing::warn!(reason, "the leader refuses this node");
+            self.snapshot.put_refusal(reason);
+        }
+    }
+
+    /// A random sample of other nodes: all managers may have been replaced while this node was down.
+    fn candidates(&self, known: &[String]) -> Vec<String> {
+        let Some(port) = known.iter().find_map(|address| address.rsplit(':').next()?.parse().ok()) else {
+            return Vec::new();
+        };
+        let others = self.snapshot.members().into_iter().filter_map(|member| member.gossip);
+        let others = others.map(|at| std::net::SocketAddr::new(at.ip(), port).to_string());
+        rand::seq::IteratorRandom::sample(
+            others.filter(|address| !known.contains(address)),
+            &mut rand::rng(),
+            MAX_CANDIDATES,
+        )
+    }
+
+    async fn run_once(&mut self, manager: &str) -> Result<(), RpcError> {
+        let link = self.managers.link(manager)?;
+        let (up, sent) = mpsc::channel(SEND_QUEUE);
+        let is_duplicate = self.duplicate_refusals >= MAX_DUPLICATE_REFUSALS;
+        let description = json(&Announcement { is_duplicate, ..self.announcement.borrow_and_update().clone() });
+        let (session, version) = (self.name.clone(), self.version);
+        let hello = Hello { description, session, version, fetches_payloads: true, source: None };
+        // Cannot fail: the queue is empty.
+        let _queued = up.try_send(AgentMessage::Hello(hello));
+        let sent = futures_util::stream::unfold(sent, |mut sent| async move { Some((sent.recv().await?, sent)) });
+        let mut down = link.session(sent, REGISTER_TIMEOUT).await?;
+        let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
+        heartbeat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // Statuses sent in the previous session may be lost.
+        let (mut reported, mut acknowledged) = (0, 0);
+        self.report(&up, &mut reported).await;
+        loop {
+            tokio::select! {
+                next = down.next() => match next {
+                    None => return Ok(()),
+                    Some(next) => {
+                        self.receive(next?, &link, &mut heartbeat).await?;
+                        // Send the statuses that did not fit into the previous report.
+                        self.report(&up, &mut reported).await;
+                    }
+                },
+                _ = heartbeat.tick() => {
+                    if !self.managers.has_advertise_addr() {
+                        return Err(RpcError::new(Code::Unavailable, "this node has lost its advertised address"));
+                    }
+                    send(&up, AgentMessage::Heartbeat).await;
+                }
+                () = self.reporter.wait_for_pending() => self.report(&up, &mut reported).await,
+                changed = self.applied.changed() => if changed.is_ok() {
+                    let version = *self.applied.borrow_and_update();
+                    // Each leader has its own versions: a version ahead of the session's belongs to the previous leader.
+                    if version > acknowledged && version <= self.version {
+                        acknowledged = version;
+                        send(&up, AgentMessage::Applied(version)).await;
+                    }
+                },
+                changed = self.announcement.changed() => if changed.is_ok() {
+                    let description = json(&*self.announcement.borrow_and_update());
+                    send(&up, AgentMessage::Description(description)).await;
+                },
+            }
+        }
+    }
+
+    async fn receive(
+        &mut self,
+        received: ManagerMessage,
+        link: &ManagerClient,
+        heartbeat: &mut tokio::time::Interval,
+    ) -> Result<(), RpcError> {
+        let message = match received {
+            ManagerMessage::Welcome { session, heartbeat_ms } => {
+                if session != self.name {
+                    (self.name, self.version) = (session, 0);
+                }
+                *heartbeat = tokio::time::interval(Duration::from_millis(heartbeat_ms.max(100).into()));
+                self.leader.send_replace(Some(Arc::new(link.clone())));
+                self.snapshot.put_removed(false);
+                self.snapshot.gain_session();
+                (self.unknown_ca_failures, self.duplicate_refusals) = (0, 0);
+                return Ok(());
+            }
+            ManagerMessage::Assignments { version, since, body } => {
+                let (batch, unread) = Batch::read(&body)
+                    .map_err(|error| RpcError::new(Code::Internal, format!("assignments: {error}")))?;
+                for UnknownItem { key, error } in &unread {
+                    tracing::warn!(item = ?key, %error, "skipping an assignment from a newer manager that this version cannot decode");
+                }
+                if since == 0 && self.messages.send(SessionMessage::Reset).await.is_err() {
+                    return Ok(());
+                }
+                // A session cannot resume from a partly received set.
+                if since == 0 {
+                    self.version = 0;
+                }
+                if !batch.more {
+                    self.version = version;
+                }
+                SessionMessage::Change(version, batch, unread.into_iter().filter_map(|unread| unread.key).collect())
+            }
+            ManagerMessage::Managers(managers) => {
+                if self.leader.borrow().is_some() {
+                    self.managers.learn(managers);
+                } else {
+                    self.managers.add_candidates(managers);
+                }
+                return Ok(());
+            }
+            ManagerMessage::StatusesTaken(number) => {
+                self.reporter.acknowledge(number);
+                return Ok(());
+            }
+            ManagerMessage::NetworkKeys(body) => SessionMessage::Keys(body),
+            ManagerMessage::Node(body) => SessionMessage::NodeRecord(body),
+            ManagerMessage::Renew { roots, now } => SessionMessage::Renew(roots, now),
+            ManagerMessage::Unknown => {
+                tracing::info!("skipping an unknown message from a newer manager");
+                return Ok(());
+            }
+            ManagerMessage::Invitation { relay, request } => SessionMessage::Invitation(relay, request, link.clone()),
+        };
+        // A send error means that the agent is shutting down.
+        let _gone = self.messages.send(message).await;
+        Ok(())
+    }
+
+    async fn report(&self, up: &mpsc::Sender<AgentMessage>, reported: &mut u64) {
+        while let Some((batch, report)) = self.reporter.report(MAX_STATUSES) {
+            if batch <= *reported {
+                return;
+            }
+            *reported = batch;
+            send(up, AgentMessage::Statuses { batch, body: json(&report) }).await;
+        }
+    }
+}
+
+/// Ignores errors: the receiving side detects a closed session.
+async fn send(up: &mpsc::Sender<AgentMessage>, what: AgentMessage) {
+    let _ended = up.send(what).await;
+}
+
+fn json(value: &impl serde::Serialize) -> Bytes {
+    serde_json::to_vec(value).unwrap_or_default().into()
+}

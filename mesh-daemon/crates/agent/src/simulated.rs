@@ -1,0 +1,53 @@
+//! An agent for simulations: the session is real, and tasks reach their desired state at once.
+
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, watch};
+
+use super::reporter::StatusReporter;
+use super::session::{Managers, Session, SessionMessage};
+use super::{AgentSnapshot, SESSION_QUEUE};
+use mesh_model::assignment::{Announcement, Assignments, NodeRecord};
+use mesh_model::state::TaskState;
+use mesh_model::task::TaskStatus;
+
+/// Runs until dropped, forwarding the node records that the leader sends.
+pub async fn run(managers: Arc<dyn Managers>, announcement: Announcement, own: mpsc::Sender<NodeRecord>) {
+    let (reporter, announcement, applied) =
+        (StatusReporter::default(), watch::Sender::new(announcement), watch::Sender::new(0));
+    let (messages, mut incoming) = mpsc::channel(SESSION_QUEUE);
+    let session = Session {
+        managers,
+        announcement: announcement.subscribe(),
+        reporter: reporter.clone(),
+        applied: applied.subscribe(),
+        messages,
+        leader: watch::Sender::new(None),
+        snapshot: AgentSnapshot::default(),
+        unknown_ca_failures: 0,
+        duplicate_refusals: 0,
+        name: String::new(),
+        version: 0,
+    };
+    let apply = async {
+        let mut assignments = Assignments::default();
+        while let Some(message) = incoming.recv().await {
+            match message {
+                SessionMessage::Reset => assignments = Assignments::default(),
+                SessionMessage::Change(version, batch, _) => {
+                    assignments.apply(batch);
+                    for task in assignments.tasks.values().map(|assigned| &assigned.task) {
+                        let state = task.desired_state.min(TaskState::Shutdown);
+                        if task.status.state < state {
+                            reporter.put(task.id, TaskStatus { state, ..TaskStatus::default() });
+                        }
+                    }
+                    applied.send_replace(version);
+                }
+                SessionMessage::NodeRecord(body) => drop(own.send(serde_json::from_slice(&body).unwrap()).await),
+                SessionMessage::Keys(_) | SessionMessage::Renew(..) | SessionMessage::Invitation(..) => {}
+            }
+        }
+    };
+    tokio::join!(session.run(), apply);
+}

@@ -1,0 +1,143 @@
+//! Keeps a task from starting without its slot's data unnoticed.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::{Shared, TaskCommand, TaskOutcome, TaskRunner};
+use crate::ledger::{DataMounts, Ending, Lack, Loss, Watch};
+use mesh_model::container::{ContainerSpec, MountKind};
+use mesh_model::expansion::expand_spec;
+use mesh_model::home::{VOLUMES_LABEL, WAITS_FOR_DATA};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_model::template::TemplateContext;
+
+/// The pause between two looks for missing data.
+const DATA_INTERVAL: Duration = Duration::from_secs(2);
+
+impl TaskRunner {
+    /// Waits while the task's volumes lack data that its service had, and says so in this state. A failure would use up restart
+    /// attempts. Called before the runtime creates and fills the volumes, and again before the start.
+    pub(super) async fn until_data(&mut self, state: TaskState) -> Result<(), TaskOutcome> {
+        let mut told = String::new();
+        loop {
+            let task = &self.assigned()?.task;
+            if task.is_restored {
+                // It may have ended long ago, and its data have moved: only the managers may place a successor.
+                return Err(TaskOutcome::State(TaskState::Failed, "was not running after a restore".to_owned(), 0));
+            }
+            let force = format!("run `docker service update --force {}`", task.service_name);
+            let give_up = format!("or set the label {VOLUMES_LABEL}=move to start without it");
+            let Some(loss) = self.check_data(task).await else { return Ok(()) };
+            let why = match loss.how {
+                Lack::Disk(_) => format!("{loss}; mount that, {give_up}"),
+                Lack::Access(_) => format!("{loss}; repair that, {give_up}"),
+                Lack::Directory | Lack::Files => format!("{loss}; restore the data and {force}, {give_up}"),
+                Lack::Confirmation => format!("{loss}; once all are, {force}"),
+            };
+            if told != why {
+                self.put(state.max(task.status.state), "preparing", &format!("{WAITS_FOR_DATA}: {why}"), 0);
+                told = why;
+            }
+            if let Ok(end) = tokio::time::timeout(DATA_INTERVAL, self.until_shutdown_desired()).await {
+                return Err(end);
+            }
+        }
+    }
+
+    /// The loss that the task must wait for. Without `mesh.volumes=wait` a loss only gives a notice. So does one since a removal of the
+    /// service, which is how users start afresh, unless a disk is missing or cannot be read.
+    async fn check_data(&mut self, task: &Task) -> Option<Loss> {
+        let mounts = data_mounts(&self.shared, task)?;
+        let mut losses = self.shared.ledger.losses(&mounts).await;
+        let is_own = |loss: &Loss| loss.service == mounts.service;
+        let must_wait = |loss: &Loss| is_own(loss) || matches!(loss.how, Lack::Disk(_) | Lack::Access(_));
+        if let Some(at) = losses.iter().position(|loss| task.is_exclusive() && must_wait(loss)) {
+            return Some(losses.swap_remove(at));
+        }
+        losses.retain(|loss| !matches!(loss.how, Lack::Access(_) | Lack::Confirmation));
+        if let Some(loss) = losses.iter().find(|loss| task.is_exclusive() || is_own(loss)) {
+            self.notice.get_or_insert(format!("started without its data: {loss}"));
+        }
+        None
+    }
+
+    /// Runs `life`, the rest of a started task's life, and records meanwhile which of its mounts have files.
+    pub(super) async fn with_ledger(
+        &mut self,
+        task: &Task,
+        life: impl AsyncFnOnce(&mut Self) -> Result<TaskOutcome, TaskOutcome>,
+    ) -> Result<TaskOutcome, TaskOutcome> {
+        if !task.spec.container.writes_shared_files() {
+            return life(self).await;
+        }
+        let (shared, mut commands, mut task) = (Arc::clone(&self.shared), self.commands.clone(), task.clone());
+        if let Some(mounts) = data_mounts(&shared, &task).filter(|_| self.notice.is_some()) {
+            shared.ledger.accept(&mounts).await;
+        }
+        let mut life = pin!(life(self));
+        loop {
+            let Some(mut mounts) = data_mounts(&shared, &task) else { return life.await };
+            // Most bind mounts hold no data. An entry from a time with `wait` is still checked.
+            mounts.mounts.retain(|mount| task.is_exclusive() || mount.kind != MountKind::Bind);
+            let mut watch = Watch::new(&shared.ledger, &mounts).await;
+            let outcome = tokio::select! {
+                outcome = &mut life => outcome,
+                never = watch.follow() => match never {},
+                Some(relabelled) = until_relabelled(&mut commands, &task) => {
+                    task = relabelled;
+                    // Entries from an earlier time with the label say nothing of what it runs with.
+                    if let Some(mounts) = data_mounts(&shared, &task).filter(|it| it.is_exclusive) {
+                        shared.ledger.accept(&mounts).await;
+                    }
+                    continue;
+                }
+            };
+            let ending = ending(&commands.borrow(), &task, &outcome);
+            watch.finish(ending).await;
+            return outcome;
+        }
+    }
+}
+
+/// A task's [data mounts](Task::data_mounts), with their templates expanded. None if it is of no service, or its templates fail.
+pub(super) fn data_mounts(shared: &Shared, task: &Task) -> Option<DataMounts> {
+    let service = task.service_id?;
+    let mut spec = ContainerSpec { mounts: task.data_mounts().cloned().collect(), ..ContainerSpec::default() };
+    if !spec.mounts.is_empty() {
+        expand_spec(&mut spec, &TemplateContext::new(task, &shared.announcement.borrow().description)).ok()?;
+    }
+    let (service_name, force_update) = (task.service_name.clone(), task.spec.force_update);
+    Some(DataMounts { service, service_name, mounts: spec.mounts, force_update, is_exclusive: task.is_exclusive() })
+}
+
+/// The task once it has another `mesh.volumes`, which decides on its data mounts.
+async fn until_relabelled(commands: &mut watch::Receiver<TaskCommand>, task: &Task) -> Option<Task> {
+    loop {
+        if let TaskCommand::SetDesired(now) = &*commands.borrow_and_update()
+            && now.task.service_labels.get(VOLUMES_LABEL) != task.service_labels.get(VOLUMES_LABEL)
+        {
+            return Some(Task::clone(&now.task));
+        }
+        commands.changed().await.ok()?;
+    }
+}
+
+fn ending(command: &TaskCommand, task: &Task, outcome: &Result<TaskOutcome, TaskOutcome>) -> Ending {
+    let is_stopped = match command {
+        TaskCommand::SetDesired(now) => now.task.desired_state > TaskState::Complete,
+        TaskCommand::Gone => true,
+    };
+    // Above 128 is a signal: many programs do not handle SIGTERM.
+    let has_failed = matches!(outcome, Ok(_) | Err(TaskOutcome::State(_, _, 1..=128)));
+    if task.job_iteration.is_some() || (is_stopped && !task.is_exclusive()) {
+        Ending::CleansUp
+    } else if is_stopped && !has_failed {
+        Ending::Orderly
+    } else {
+        Ending::Sudden
+    }
+}

@@ -1,0 +1,469 @@
+//! Drives one task from its assignment to its removal (SwarmKit's `taskManager`).
+//!
+//! Each task is one future that advances through the states, reports each, and checks for commands in between. A
+//! container started by a previous daemon is adopted in its current state.
+
+mod data;
+mod network;
+mod orphan;
+mod running;
+mod slot;
+mod standalone;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::sync::watch;
+
+use super::bridge_network;
+use super::container::container;
+use super::ledger::Ledger;
+use super::payloads::Payloads;
+use super::reporter::StatusReporter;
+use super::slots::Slots;
+use super::snapshot::AgentSnapshot;
+use super::throttle::{Permit, Throttle};
+use super::veth::{VethManager, VethSpec};
+use mesh_base::cidr::Cidr;
+use mesh_base::report::chain;
+use mesh_dns::SocketStore;
+use mesh_model::assignment::{Announcement, AssignedTask};
+use mesh_model::clock::Clock;
+use mesh_model::id::{ServiceId, TaskId};
+use mesh_model::places::Places;
+use mesh_model::service::Port;
+use mesh_model::state::TaskState;
+use mesh_model::task::{ContainerStatus, RestartCondition, TaskStatus};
+use mesh_model::template::TemplateContext;
+use mesh_runtime::{Container, ContainerId, Exit, NODE_NETNS, NetworkOrder, Runtime, State};
+
+/// After this a task says that it waits for the data path.
+const START_TIMEOUT: Duration = Duration::from_secs(15);
+/// Delay between attempts to remove a container.
+const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// A command to a task runner.
+#[derive(Debug, Clone)]
+pub(super) enum TaskCommand {
+    /// The current assignment.
+    SetDesired(Arc<AssignedTask>),
+    /// The task was deleted: remove all its resources.
+    Gone,
+}
+
+/// State shared by all task runners.
+pub(super) struct Shared {
+    pub(super) runtime: Arc<dyn Runtime>,
+    /// Cache of secrets and configs.
+    pub(super) payloads: Arc<Payloads>,
+    pub(super) veths: VethManager,
+    pub(super) throttle: Throttle,
+    pub(super) slots: Slots,
+    pub(super) ledger: Ledger,
+    pub(super) snapshot: AgentSnapshot,
+    pub(super) reporter: StatusReporter,
+    pub(super) clock: Clock,
+    pub(super) announcement: watch::Receiver<Announcement>,
+    pub(super) node_addresses: super::NodeAddresses,
+    /// Where network namespaces are pinned.
+    pub(super) namespaces: PathBuf,
+    /// The directory for the restart state of standalone containers.
+    pub(super) restarts: PathBuf,
+    pub(super) resolvers: SocketStore,
+    /// The attached tasks; an input to the desired state.
+    pub(super) links: watch::Sender<std::collections::BTreeMap<TaskId, TaskNetwork>>,
+    /// Computes a task's veths from the current assignments.
+    pub(super) veth_specs: VethSpecs,
+    /// Address allocator of the bridge network.
+    pub(super) own: Arc<bridge_network::BridgeAddresses>,
+    /// Computes the ports for the readiness check.
+    pub(super) targets: Targets,
+}
+
+/// Returns the ports on which a task should listen.
+pub(super) type Targets = Box<dyn Fn(&AssignedTask) -> Vec<u16> + Send + Sync>;
+
+/// Returns the veths that a task needs, given its addresses in the bridge network.
+pub(super) type VethSpecs = Box<dyn Fn(&AssignedTask, &[Cidr]) -> Result<Vec<VethSpec>, String> + Send + Sync>;
+
+/// The network state of an attached task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct TaskNetwork {
+    /// Host-side veth names, in the order of their numbers.
+    pub(super) names: Vec<String>,
+    /// Its network namespace.
+    pub(super) netns: PathBuf,
+    /// Its addresses in the bridge network, if any.
+    pub(super) own: Vec<Cidr>,
+    /// Its host-mode ports.
+    pub(super) ports: Vec<Port>,
+    /// The link to which its ports are pinned, if any.
+    pub(super) pinned_link: Option<String>,
+    /// Whether its egress links have the addresses of [`super::ipv6`].
+    pub(super) has_derived_ipv6: bool,
+    /// Whether it accepts connections.
+    pub(super) ready: bool,
+}
+
+impl TaskNetwork {
+    /// Returns whether the flag changed.
+    const fn set_ready(&mut self) -> bool {
+        !std::mem::replace(&mut self.ready, true)
+    }
+}
+
+/// Drives one task.
+pub(super) struct TaskRunner {
+    shared: Arc<Shared>,
+    id: TaskId,
+    commands: watch::Receiver<TaskCommand>,
+    /// The [run](TaskStatus::run) that it reports on.
+    run: u32,
+    veth_specs: Vec<VethSpec>,
+    container: Option<ContainerId>,
+    /// Where the prepared container can write.
+    places: Places,
+    /// That it starts without data which its slot had on this node.
+    notice: Option<String>,
+    pid: u32,
+    /// The task's host-mode ports.
+    ports: Vec<Port>,
+    /// The number of the link that keeps the ports and default routes while networks change.
+    pinned_link: Option<usize>,
+}
+
+/// How a task ended.
+enum TaskOutcome {
+    /// The state, error and exit code to report.
+    State(TaskState, String, i32),
+    /// The task was deleted.
+    Gone,
+}
+
+impl TaskRunner {
+    pub(super) fn new(shared: Arc<Shared>, id: TaskId, commands: watch::Receiver<TaskCommand>) -> Self {
+        Self {
+            shared,
+            id,
+            commands,
+            run: 0,
+            veth_specs: Vec::new(),
+            container: None,
+            places: Places::default(),
+            notice: None,
+            pid: 0,
+            ports: Vec::new(),
+            pinned_link: None,
+        }
+    }
+
+    /// Runs the task until it is deleted. `found` is an existing container to adopt.
+    pub(super) async fn run(mut self, found: Option<(ContainerId, State)>) {
+        if let Some((container, _)) = &found {
+            self.container = Some(container.clone());
+        }
+        let service = self.assigned().ok().and_then(|assigned| assigned.task.service_id);
+        if service.is_none() {
+            Box::pin(standalone::run(&mut self, found.map(|(_, state)| state))).await;
+            return self.clean(None).await;
+        }
+        let end = match self.until_end(found.map(|(_, state)| state)).await {
+            Ok(end) => end,
+            Err(end) => end,
+        };
+        if let TaskOutcome::State(state, text, code) = end {
+            let has_left = self.leave_slot().await;
+            self.detach_networks().await;
+            // The report lets a successor start on another node, which may see the same files.
+            if !has_left && self.assigned().is_ok_and(|it| it.task.spec.container.writes_shared_files()) {
+                self.until_slot_left().await;
+            }
+            // Keep the container for its logs; the namespace is no longer needed.
+            self.remove_namespace();
+            self.report_end(state, &text, code);
+            if !has_left {
+                self.until_slot_left().await;
+            }
+            self.until_gone().await;
+        }
+        self.clean(service).await;
+    }
+
+    async fn until_end(&mut self, found: Option<State>) -> Result<TaskOutcome, TaskOutcome> {
+        let assigned = self.assigned()?;
+        let ran_before = matches!(found, Some(State::Running { .. }));
+        if assigned.task.status.state.is_terminal() {
+            let end = TaskOutcome::State(assigned.task.status.state, assigned.task.status.err.clone(), 0);
+            // The task is terminal for the managers, so its container must not keep running.
+            return Err(if ran_before { self.stop(end).await } else { end });
+        }
+        if let Some(State::Exited(exit)) = found {
+            return Ok(ended(&exit));
+        }
+        let mut permit = None;
+        if found.is_none() {
+            let runs_once = assigned.task.spec.restart.condition == RestartCondition::None;
+            // One that keeps data may have to wait for that, and would count as running meanwhile.
+            if (runs_once || assigned.task.is_exclusive()) && assigned.task.status.state == TaskState::Running {
+                let why = "container was removed while the daemon was stopped";
+                return Err(TaskOutcome::State(TaskState::Failed, why.to_owned(), 0));
+            }
+            self.report(TaskState::Accepted, "accepted");
+            self.until_data(TaskState::Preparing).await?;
+            let permit = permit.insert(self.acquire_permit(&assigned).await?);
+            self.report(TaskState::Preparing, "preparing");
+            permit.during(self.prepare(&assigned)).await?;
+            self.report(TaskState::Ready, "prepared");
+        } else if !ran_before {
+            if assigned.task.status.state < TaskState::Starting {
+                self.shared.slots.release(self.id);
+            }
+            self.until_data(TaskState::Preparing).await?;
+            // Its secrets were in the previous daemon's memory, and a reboot has removed its namespace.
+            self.prepare(&assigned).await?;
+        }
+        if !ran_before {
+            // Release the permit while waiting for a restart delay or for the previous task to stop.
+            let is_due = self.assigned()?.task.desired_state >= TaskState::Running;
+            let is_free = is_due && self.enter_slot(&assigned).now_or_never().transpose()?.is_some();
+            let kept = permit.take().filter(|_| is_free);
+            self.until_desired(|command| command >= TaskState::Running).await?;
+            self.enter_slot(&assigned).await?;
+            if kept.is_none() {
+                self.until_data(TaskState::Ready).await?;
+            }
+            let mut permit = if let Some(permit) = kept { permit } else { self.acquire_permit(&assigned).await? };
+            self.report(TaskState::Starting, "starting");
+            permit.during(self.start(&assigned)).await?;
+        } else if let Some(State::Running { pid, .. }) = found {
+            self.pid = pid;
+            self.reattach_networks(&assigned, None).await?;
+        }
+        // The previous daemon may have stopped between starting the container and reporting it.
+        let is_new = !ran_before || assigned.task.status.state < TaskState::Running;
+        self.with_ledger(&assigned.task, async |runner| runner.serve(&assigned, is_new).await).await
+    }
+
+    /// The current assignment, or `Gone` if the task was deleted.
+    fn assigned(&self) -> Result<Arc<AssignedTask>, TaskOutcome> {
+        match &*self.commands.borrow() {
+            TaskCommand::SetDesired(assigned) => Ok(Arc::clone(assigned)),
+            TaskCommand::Gone => Err(TaskOutcome::Gone),
+        }
+    }
+
+    /// Waits until the desired state satisfies `enough`. Fails if the task is shut down first.
+    async fn until_desired(&mut self, enough: impl Fn(TaskState) -> bool) -> Result<(), TaskOutcome> {
+        loop {
+            let desired = self.assigned()?.task.desired_state;
+            if desired > TaskState::Complete {
+                return Err(TaskOutcome::State(TaskState::Shutdown, String::new(), 0));
+            }
+            if enough(desired) {
+                return Ok(());
+            }
+            self.next_command().await;
+        }
+    }
+
+    /// Waits until the task is to stop.
+    async fn until_shutdown_desired(&mut self) -> TaskOutcome {
+        match self.until_desired(|_| false).await {
+            Err(end) => end,
+            Ok(()) => TaskOutcome::Gone,
+        }
+    }
+
+    async fn acquire_permit(&mut self, assigned: &AssignedTask) -> Result<Permit, TaskOutcome> {
+        let shared = Arc::clone(&self.shared);
+        tokio::select! {
+            permit = shared.throttle.acquire(assigned.task.service_id) => Ok(permit),
+            end = self.until_shutdown_desired() => Err(end),
+        }
+    }
+
+    /// Creates the namespace and gathers all that the runtime needs.
+    async fn describe(&mut self, assigned: &AssignedTask) -> Result<Container, TaskOutcome> {
+        let shared = Arc::clone(&self.shared);
+        let rejected = |text: String| TaskOutcome::State(TaskState::Rejected, text, 0);
+        let node = shared.announcement.borrow().description.clone();
+        let facts = TemplateContext::new(&assigned.task, &node);
+        let space = match shared.runtime.network_order() {
+            _ if self.is_on_node(assigned).map_err(rejected)? => Some(NODE_NETNS.into()),
+            NetworkOrder::BeforeStart => Some(self.namespace().map_err(rejected)?),
+            NetworkOrder::AfterStart => None,
+        };
+        let own = self.bridge_addresses(assigned).map_err(rejected)?;
+        let id = self.id;
+        let report = |trouble: &str| {
+            let (timestamp, state) = (shared.clock.now(), TaskState::Preparing);
+            let (message, err) = ("preparing".to_owned(), trouble.to_owned());
+            shared.reporter.put(id, TaskStatus { timestamp, state, message, err, ..TaskStatus::default() });
+        };
+        let fetched = shared.payloads.of(&assigned.task.spec.container, report);
+        let contents = tokio::select! {
+            contents = fetched => contents.map_err(rejected)?,
+            end = self.until_shutdown_desired() => return Err(end),
+        };
+        let host_names = super::host_names::read(node.hostname, &shared.node_addresses, &assigned.task.spec.container);
+        let host_names = host_names.await.map_err(rejected)?;
+        container(assigned, &contents, &facts, &own, space, host_names).map_err(|unfit| rejected(unfit.to_string()))
+    }
+
+    async fn prepare(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
+        let shared = Arc::clone(&self.shared);
+        let rejected = |text: String| TaskOutcome::State(TaskState::Rejected, text, 0);
+        let container = self.describe(assigned).await?;
+        let prepared = tokio::select! {
+            prepared = shared.runtime.prepare(&container) => prepared,
+            end = self.until_shutdown_desired() => return Err(end),
+        };
+        self.container = Some(prepared.map_err(|error| rejected(chain(&error)))?);
+        self.find_places(assigned, &container).await.map_err(rejected)?;
+        self.check_succession(assigned, &container).await
+    }
+
+    async fn start(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
+        let shared = Arc::clone(&self.shared);
+        let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
+        if shared.runtime.network_order() == NetworkOrder::BeforeStart {
+            let path = self.path();
+            self.attach_networks(assigned, Some(path)).await?;
+            self.until_reachable().await?;
+        }
+        // Never cancelled: it would be unknown whether the container runs.
+        let started = shared.runtime.start(&container).await;
+        let started = started.map_err(|error| TaskOutcome::State(TaskState::Failed, chain(&error), 0))?;
+        self.pid = started.pid;
+        if shared.runtime.network_order() == NetworkOrder::AfterStart {
+            self.attach_started(assigned, started).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the data path has the task's links. Earlier packets would be lost and retransmitted a second later.
+    async fn until_reachable(&mut self) -> Result<(), TaskOutcome> {
+        let shared = Arc::clone(&self.shared);
+        let names = shared.links.borrow().get(&self.id).map(|linked| linked.names.clone()).unwrap_or_default();
+        let (id, waits) = (self.id, self.status(TaskState::Starting, "starting", "waits for the node's data path", 0));
+        let is_of_service = self.assigned()?.task.service_id.is_some();
+        let found = async {
+            let linked = || shared.snapshot.until_linked(&names, false);
+            if tokio::time::timeout(START_TIMEOUT, linked()).await.is_err() && is_of_service {
+                shared.reporter.put(id, waits);
+            }
+            linked().await;
+        };
+        tokio::select! {
+            () = found => Ok(()),
+            end = self.until_shutdown_desired() => Err(end),
+        }
+    }
+
+    /// Waits, with a timeout, for the first reconcile: until then the data path may still send clients to this task.
+    async fn until_followed(&self) {
+        let _followed = tokio::time::timeout(START_TIMEOUT, self.shared.snapshot.until_followed()).await;
+    }
+
+    /// Stops the container and returns `end` with its exit code.
+    async fn stop(&mut self, end: TaskOutcome) -> TaskOutcome {
+        let Some(container) = self.container.clone() else { return end };
+        self.until_followed().await;
+        match (self.shared.runtime.shutdown(&container, None).await, end) {
+            (Ok(exit), TaskOutcome::State(state, text, _)) => TaskOutcome::State(state, text, exit.code),
+            (Ok(_), TaskOutcome::Gone) => TaskOutcome::Gone,
+            (Err(error), end) => {
+                tracing::warn!(task = %self.id, error = chain(&error), "failed to stop the container");
+                end
+            }
+        }
+    }
+
+    fn report(&self, state: TaskState, message: &str) {
+        self.put(state, message, "", 0);
+    }
+
+    fn report_end(&self, state: TaskState, text: &str, code: i32) {
+        let message = match state {
+            TaskState::Complete => "finished",
+            TaskState::Shutdown => "shutdown",
+            TaskState::Rejected => "preparing",
+            _ => "started",
+        };
+        self.put(state, message, text, code);
+    }
+
+    fn put(&self, state: TaskState, message: &str, err: &str, exit_code: i32) {
+        tracing::debug!(task = %self.id, %state, err, "task");
+        self.shared.reporter.put(self.id, self.status(state, message, err, exit_code));
+    }
+
+    fn status(&self, state: TaskState, message: &str, err: &str, exit_code: i32) -> TaskStatus {
+        let container = self.container.as_ref().map(|id| ContainerStatus {
+            container_id: id.to_string(),
+            pid: if state < TaskState::Complete { self.pid } else { 0 },
+            exit_code,
+        });
+        TaskStatus {
+            timestamp: self.shared.clock.now(),
+            state,
+            message: message.to_owned(),
+            err: err.to_owned(),
+            container,
+            ports: if state == TaskState::Running { self.ports.clone() } else { Vec::new() },
+            applied_by: None,
+            run: self.run,
+            notice: self.notice.clone().filter(|_| self.pid != 0),
+        }
+    }
+
+    async fn until_gone(&mut self) {
+        loop {
+            if matches!(&*self.commands.borrow_and_update(), TaskCommand::Gone) {
+                return;
+            }
+            self.next_command().await;
+        }
+    }
+
+    /// Removes the container and the namespace, retrying until the container is gone.
+    async fn clean(&mut self, service: Option<ServiceId>) {
+        self.until_followed().await;
+        self.detach_networks().await;
+        let runtime = Arc::clone(&self.shared.runtime);
+        let remove = || match &self.container {
+            Some(container) => runtime.remove(container),
+            None => runtime.cancel_prepare(self.id),
+        };
+        loop {
+            let removed = self.shared.throttle.acquire(service).await.during(remove()).await;
+            let Err(error) = removed else { break };
+            tracing::warn!(task = %self.id, error = chain(&error), "failed to remove the container; retrying");
+            tokio::time::sleep(CLEANUP_RETRY_DELAY).await;
+        }
+        self.shared.slots.release(self.id);
+        self.remove_namespace();
+    }
+
+    /// Waits for the next command. A closed channel means that the daemon is stopping: this future will be dropped, and
+    /// the container is left for the next daemon.
+    async fn next_command(&mut self) {
+        if self.commands.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
+
+/// Maps a container's exit to a task state with SwarmKit's message.
+fn ended(exit: &Exit) -> TaskOutcome {
+    match (exit.code, &exit.error) {
+        (0, None) => TaskOutcome::State(TaskState::Complete, String::new(), 0),
+        (code, Some(error)) => TaskOutcome::State(TaskState::Failed, error.clone(), code),
+        (code, None) if exit.oom_killed => {
+            TaskOutcome::State(TaskState::Failed, format!("task: non-zero exit ({code}): out of memory"), code)
+        }
+        (code, None) => TaskOutcome::State(TaskState::Failed, format!("task: non-zero exit ({code})"), code),
+    }
+}

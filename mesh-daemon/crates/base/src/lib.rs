@@ -1,0 +1,8 @@
+//! What the other crates of the daemon share. It knows nothing of swarms or packets.
+
+pub mod atomic_file;
+pub mod cidr;
+pub mod finding;
+pub mod malloc;
+pub mod report;
+pub mod supervisor;

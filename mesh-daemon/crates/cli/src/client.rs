@@ -1,0 +1,325 @@
+//! Blocking HTTP client for the Docker API at `DOCKER_HOST`, with one connection per request.
+
+use std::fmt;
+use std::io::Read;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use futures_util::stream;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use hyper::body::{Body as _, Bytes, Frame, Incoming};
+use hyper::upgrade::Upgraded;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::types::ErrorBody;
+
+/// Default socket of meshd.
+pub(super) const DEFAULT_HOST: &str = "unix:///run/mesh/docker.sock";
+
+/// API version of requests, slightly above the version that `api::types` was recorded with.
+const VERSION: &str = "v1.47";
+
+/// An error response, displayed as the docker CLI does.
+#[derive(Debug)]
+pub struct ApiError {
+    pub(super) status: StatusCode,
+    pub(super) message: String,
+}
+
+impl fmt::Display for ApiError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Error response from daemon: {}", self.message)
+    }
+}
+
+impl std::error::Error for ApiError {}
+
+/// A request body.
+type Content = UnsyncBoxBody<Bytes, std::io::Error>;
+
+fn full_body(bytes: Bytes) -> Content {
+    Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
+}
+
+/// Chunk size of uploads.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// Streams a reader as a request body.
+fn streamed_body(from: impl Read + Send + 'static) -> Content {
+    let next = |mut from: Box<dyn Read + Send>| async move {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let read = from.read(&mut chunk).map(|length| {
+            chunk.truncate(length);
+            Bytes::from(chunk)
+        });
+        match read {
+            Ok(chunk) if chunk.is_empty() => None,
+            read => Some((read.map(Frame::data), from)),
+        }
+    };
+    StreamBody::new(stream::unfold(Box::new(from) as Box<dyn Read + Send>, next)).boxed_unsync()
+}
+
+enum Address {
+    Unix(PathBuf),
+    Tcp(String),
+}
+
+/// API client for one node.
+pub struct Client {
+    host: String,
+    address: Address,
+    runtime: tokio::runtime::Runtime,
+}
+
+impl Client {
+    /// Creates a client for `unix://PATH` or `tcp://HOST:PORT`.
+    pub fn new(host: &str) -> Result<Self> {
+        let address = match host.split_once("://") {
+            Some(("unix", path)) => Address::Unix(path.into()),
+            Some(("tcp" | "http", address)) => Address::Tcp(address.to_owned()),
+            _ => bail!("invalid host \"{host}\": expected unix://PATH or tcp://ADDRESS:PORT"),
+        };
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
+        Ok(Self { host: host.to_owned(), address, runtime })
+    }
+
+    /// Sends a GET and decodes the JSON response.
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        let body = self.get_raw(path)?;
+        serde_json::from_slice(&body).with_context(|| format!("decode the response to GET {path}"))
+    }
+
+    /// As [`Client::get`], with headers.
+    pub(super) fn get_with<T: DeserializeOwned>(&self, path: &str, headers: &[(&str, String)]) -> Result<T> {
+        let body = self.exchange(Method::GET, path, Bytes::new(), headers)?;
+        serde_json::from_slice(&body).with_context(|| format!("decode the response to GET {path}"))
+    }
+
+    /// Sends a GET and returns the raw response body.
+    pub fn get_raw(&self, path: &str) -> Result<Bytes> {
+        self.exchange(Method::GET, path, Bytes::new(), &[])
+    }
+
+    /// Posts JSON and decodes the JSON response.
+    pub(super) fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
+        self.post_with(path, body, &[])
+    }
+
+    /// As [`Client::post`], with headers.
+    pub(super) fn post_with<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+        headers: &[(&str, String)],
+    ) -> Result<T> {
+        let body = serde_json::to_vec(body).context("encode the request")?;
+        let response = self.exchange(Method::POST, path, body.into(), headers)?;
+        serde_json::from_slice(&response).with_context(|| format!("decode the response to POST {path}"))
+    }
+
+    /// Posts raw bytes and decodes the JSON response.
+    pub(super) fn post_bytes<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: Vec<u8>,
+        headers: &[(&str, String)],
+    ) -> Result<T> {
+        let response = self.exchange(Method::POST, path, body.into(), headers)?;
+        serde_json::from_slice(&response).with_context(|| format!("decode the response to POST {path}"))
+    }
+
+    /// Posts JSON and discards the response body.
+    pub(super) fn post_empty(&self, path: &str, body: &impl Serialize) -> Result<()> {
+        self.post_empty_with(path, body, &[])
+    }
+
+    /// As [`Client::post_empty`], with headers.
+    pub(super) fn post_empty_with(&self, path: &str, body: &impl Serialize, headers: &[(&str, String)]) -> Result<()> {
+        let body = serde_json::to_vec(body).context("encode the request")?;
+        self.exchange(Method::POST, path, body.into(), headers).map(drop)
+    }
+
+    /// Sends a POST without a body and returns the raw response body.
+    pub(super) fn post_raw(&self, path: &str) -> Result<Bytes> {
+        self.exchange(Method::POST, path, Bytes::new(), &[])
+    }
+
+    /// Removes an object.
+    pub(super) fn delete(&self, path: &str) -> Result<()> {
+        self.exchange(Method::DELETE, path, Bytes::new(), &[]).map(drop)
+    }
+
+    /// Passes each chunk of a streamed response to `take`, until the stream ends or `take` fails.
+    pub(super) fn stream(&self, path: &str, mut take: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
+        let response = self.runtime.block_on(self.send(Method::GET, path, full_body(Bytes::new()), &[]))?;
+        let mut body = response.into_body();
+        // `take` runs outside `block_on`, so it may send requests of its own.
+        while let Some(frame) = self.runtime.block_on(body.frame()) {
+            if let Ok(chunk) = frame.context("read the stream")?.into_data() {
+                take(&chunk)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Posts the content of a reader and returns the response body.
+    pub(super) fn upload(&self, path: &str, from: impl Read + Send + 'static) -> Result<Bytes> {
+        self.runtime.block_on(async {
+            let response = self.send(Method::POST, path, streamed_body(from), &[]).await?;
+            Ok(response.into_body().collect().await.context("read the response")?.to_bytes())
+        })
+    }
+
+    /// Hijacks the connection (HTTP upgrade) and passes the raw stream to `session`.
+    pub(super) fn hijack<T>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+        session: impl AsyncFnOnce(TokioIo<Upgraded>) -> Result<T>,
+    ) -> Result<T> {
+        let body = serde_json::to_vec(body).context("encode the request")?;
+        let headers = [("Connection", "Upgrade".to_owned()), ("Upgrade", "tcp".to_owned())];
+        self.runtime.block_on(async {
+            let response = self.send(Method::POST, path, full_body(body.into()), &headers).await?;
+            let stream = hyper::upgrade::on(response).await.context("upgrade the connection")?;
+            session(TokioIo::new(stream)).await
+        })
+    }
+
+    /// Installs a SIGINT handler: ctrl-C then ends [`Client::sleep_or_interrupt`] instead of the process.
+    pub(super) fn interrupts(&self) -> Result<Signal> {
+        let _within = self.runtime.enter();
+        signal(SignalKind::interrupt()).context("listen for ctrl-C")
+    }
+
+    /// Sleeps for `time`. Returns true if the user interrupted.
+    pub(super) fn sleep_or_interrupt(&self, interrupts: &mut Signal, time: Duration) -> bool {
+        self.runtime.block_on(async { tokio::time::timeout(time, interrupts.recv()).await.is_ok() })
+    }
+
+    /// As [`Client::post_raw`], for use inside [`Client::hijack`].
+    pub(super) async fn post_async(&self, path: &str) -> Result<()> {
+        self.send(Method::POST, path, full_body(Bytes::new()), &[]).await.map(drop)
+    }
+
+    fn exchange(&self, method: Method, path: &str, body: Bytes, headers: &[(&str, String)]) -> Result<Bytes> {
+        self.runtime.block_on(async {
+            let response = self.send(method, path, full_body(body), headers).await?;
+            Ok(response.into_body().collect().await.context("read the response")?.to_bytes())
+        })
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Content,
+        headers: &[(&str, String)],
+    ) -> Result<Response<Incoming>> {
+        let unreachable =
+            || format!("cannot connect to meshd at {} (check that it is running and that you have access)", self.host);
+        let mut request = Request::builder()
+            .method(&method)
+            .uri(format!("/{VERSION}{path}"))
+            .header("Host", "meshd")
+            .header("User-Agent", concat!("meshctl/", env!("CARGO_PKG_VERSION")));
+        if body.size_hint().upper() != Some(0) {
+            // Bodies of known length are JSON; streamed bodies are archives.
+            let kind = if body.size_hint().exact().is_some() { "application/json" } else { "application/x-tar" };
+            request = request.header("Content-Type", kind);
+        }
+        for (name, value) in headers {
+            request = request.header(*name, value);
+        }
+        let request = request.body(body).with_context(|| format!("invalid request for \"{path}\""))?;
+        let response = match &self.address {
+            Address::Unix(path) => {
+                exchange_over(UnixStream::connect(path).await.with_context(unreachable)?, request).await?
+            }
+            Address::Tcp(address) => {
+                exchange_over(TcpStream::connect(address).await.with_context(unreachable)?, request).await?
+            }
+        };
+        if response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            return Ok(response);
+        }
+        let status = response.status();
+        let body = response.into_body().collect().await.context("read the error response")?.to_bytes();
+        let mut message = match serde_json::from_slice::<ErrorBody>(&body) {
+            Ok(error) => error.message,
+            Err(_) => String::from_utf8_lossy(&body).trim().to_owned(),
+        };
+        if status == StatusCode::NOT_FOUND && message == "page not found" {
+            let (endpoint, host) = (path.split('?').next().unwrap_or(path), &self.host);
+            message += &format!(
+                ": the daemon at {host} does not support this command ({method} {endpoint}): \
+                 it is older than meshctl and needs an upgrade, or it is not meshd"
+            );
+        }
+        Err(ApiError { status, message }.into())
+    }
+}
+
+async fn exchange_over(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: Request<Content>,
+) -> Result<Response<Incoming>> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .context("open an HTTP connection to meshd")?;
+    // The connection lives as long as the response's body, on the client's own runtime.
+    #[expect(clippy::disallowed_methods, reason = "it ends with its socket, which the response holds")]
+    tokio::spawn(connection.with_upgrades());
+    sender.send_request(request).await.context("send the request to meshd")
+}
+
+/// Whether an error is a 404 response.
+pub(super) fn is_not_found(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<ApiError>().is_some_and(|error| error.status == StatusCode::NOT_FOUND)
+}
+
+/// Percent-encodes a path segment or query value.
+pub(super) fn escape(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        match byte {
+            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => escaped.push(byte.into()),
+            _ => escaped.push_str(&format!("%{byte:02X}")),
+        }
+    }
+    escaped
+}
+
+/// Encodes filters as `?filters=..`; empty if there are none.
+pub(super) fn filters(wanted: &[(&str, &str)]) -> String {
+    let mut keys = serde_json::Map::new();
+    for (key, value) in wanted {
+        let values = keys.entry(*key).or_insert_with(|| serde_json::json!({}));
+        values[*value] = true.into();
+    }
+    if keys.is_empty() {
+        String::new()
+    } else {
+        format!("?filters={}", escape(&serde_json::Value::from(keys).to_string()))
+    }
+}
+
+/// Splits `--filter KEY=VALUE`.
+pub(super) fn filter_pairs(given: &[String]) -> Result<Vec<(&str, &str)>> {
+    given
+        .iter()
+        .map(|filter| {
+            filter.split_once('=').with_context(|| format!("invalid filter \"{filter}\": expected KEY=VALUE"))
+        })
+        .collect()
+}

@@ -1,0 +1,205 @@
+//! The commands of `meshctl` that use the Docker API at `DOCKER_HOST`, one file per noun. They run on any Unix.
+//!
+//! Messages, columns and exit codes follow the docker CLI. The program on a node adds its own [`Diagnostics`].
+
+mod audit;
+mod batch;
+pub mod client;
+pub mod columns;
+mod container;
+mod container_spec;
+mod digests;
+pub mod doctor;
+mod env_file;
+mod exec;
+mod firewall;
+mod formatter;
+#[cfg(test)]
+mod fuzz;
+mod help;
+mod image;
+mod info;
+mod input;
+mod key_value;
+pub mod man_pages;
+mod network;
+mod node;
+mod payload;
+mod ports;
+mod registry;
+mod service;
+mod shlex;
+mod stack;
+mod stdcopy;
+mod swarm;
+pub mod table;
+mod task;
+mod terminal;
+mod top;
+mod units;
+mod volume;
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{FromArgMatches as _, Parser, Subcommand};
+
+pub use batch::ProgramExit;
+use client::Client;
+use mesh_api_types as types;
+use payload::PayloadKind;
+
+/// The commands that depend on where the program runs: on a node they also read its data path.
+pub trait Diagnostics: Subcommand {
+    /// Runs the command. `host` is the daemon's socket.
+    ///
+    /// # Errors
+    /// The command fails.
+    fn run(self, host: &str) -> Result<()>;
+}
+
+/// The diagnostics on a machine that is not a node.
+#[derive(Subcommand)]
+pub enum RemoteDiagnostics {
+    /// Check a node or the whole swarm for problems and suggest fixes.
+    Doctor(doctor::Args),
+}
+
+impl Diagnostics for RemoteDiagnostics {
+    fn run(self, host: &str) -> Result<()> {
+        let Self::Doctor(args) = self;
+        doctor::print(&Client::new(host)?.get::<Vec<_>>("/doctor")?, &args)
+    }
+}
+
+/// The command line client for mesh.
+#[derive(Parser)]
+#[command(name = "meshctl", version)]
+struct Args<D: Subcommand> {
+    /// Daemon socket to connect to (unix://PATH or tcp://ADDRESS:PORT).
+    #[arg(short = 'H', long, env = "DOCKER_HOST", default_value = client::DEFAULT_HOST, global = true)]
+    #[arg(help_heading = "Global Options")]
+    host: String,
+    #[command(subcommand)]
+    command: Command<D>,
+}
+
+#[derive(Subcommand)]
+enum Command<D: Subcommand> {
+    /// Manage Swarm.
+    #[command(subcommand)]
+    Swarm(swarm::Command),
+    /// Manage Swarm nodes.
+    #[command(subcommand)]
+    Node(node::Command),
+    /// Manage Swarm services.
+    #[command(subcommand)]
+    Service(service::Command),
+    /// Manage Swarm stacks.
+    #[command(subcommand)]
+    Stack(stack::Command),
+    /// Manage networks.
+    #[command(subcommand)]
+    Network(network::Command),
+    /// Manage Swarm secrets.
+    #[command(subcommand)]
+    Secret(payload::Command),
+    /// Manage Swarm configs.
+    #[command(subcommand)]
+    Config(payload::Command),
+    /// Manage images.
+    #[command(subcommand)]
+    Image(image::Command),
+    /// Manage the volumes of all nodes.
+    #[command(subcommand)]
+    Volume(volume::Command),
+    /// Manage firewall rules for published ports.
+    #[command(subcommand)]
+    Firewall(firewall::Command),
+    /// List containers.
+    Ps(container::Args),
+    /// Stop one or more running containers.
+    Stop(container::Stop),
+    /// Kill one or more running containers.
+    Kill(container::Kill),
+    /// Remove one or more containers.
+    Rm(container::Remove),
+    /// Fetch the logs of a service, task or container.
+    Logs(service::logs::Args),
+    /// Execute a command in a running container.
+    Exec(exec::Args),
+    /// Display a live stream of services, their tasks and traffic rates.
+    Top(top::Args),
+    /// Display system-wide information.
+    Info(info::Args),
+    /// Show who changed what through this node's API.
+    Audit(audit::Args),
+    #[command(flatten)]
+    Diagnostics(D),
+    /// Generate the autocompletion script for a shell (`meshctl completion bash > /etc/bash_completion.d/meshctl`).
+    Completion {
+        /// Shell to generate the script for.
+        shell: clap_complete::Shell,
+    },
+}
+
+/// The clap definition of meshctl.
+#[must_use]
+pub fn command<D: Diagnostics>() -> clap::Command {
+    help::adapt(<Args<D> as clap::CommandFactory>::command(), "")
+}
+
+/// Converts a program's result to its exit code, and prints an error with its causes on one line.
+#[expect(clippy::print_stderr, reason = "the only function that prints fatal errors")]
+pub fn exit(program: &str, result: Result<()>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) if error.is::<ProgramExit>() => {
+            error.downcast_ref::<ProgramExit>().map_or(ExitCode::FAILURE, |ended| ended.0.into())
+        }
+        // No prefix: scripts match on the docker CLI's text.
+        Err(error) if batch::is_bare(&error) => {
+            eprintln!("{error:#}");
+            ExitCode::FAILURE
+        }
+        Err(error) => {
+            eprintln!("{program}: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Runs meshctl.
+///
+/// # Errors
+/// The command fails.
+pub fn main<D: Diagnostics>() -> Result<()> {
+    let args = Args::<D>::from_arg_matches(&command::<D>().get_matches())?;
+    let client = || Client::new(&args.host);
+    match args.command {
+        Command::Swarm(command) => swarm::run(&client()?, command),
+        Command::Node(command) => node::run(&client()?, command),
+        Command::Service(command) => service::run(&client()?, command),
+        Command::Stack(command) => stack::run(client, command),
+        Command::Network(command) => network::run(&client()?, command),
+        Command::Secret(command) => payload::run(&client()?, PayloadKind::Secret, command),
+        Command::Config(command) => payload::run(&client()?, PayloadKind::Config, command),
+        Command::Image(command) => image::run(&client()?, command),
+        Command::Volume(command) => volume::run(&client()?, command),
+        Command::Firewall(command) => firewall::run(&client()?, command),
+        Command::Ps(args) => container::run(&client()?, &args),
+        Command::Stop(stop) => container::stop(&client()?, &stop),
+        Command::Kill(kill) => container::kill(&client()?, &kill),
+        Command::Rm(remove) => container::remove(&client()?, &remove),
+        Command::Logs(args) => service::logs::any(&client()?, &args),
+        Command::Exec(args) => exec::run(&client()?, &args),
+        Command::Top(args) => top::run(&client()?, &args),
+        Command::Info(args) => info::run(&client()?, &args),
+        Command::Audit(args) => audit::run(&client()?, &args),
+        Command::Diagnostics(command) => command.run(&args.host),
+        Command::Completion { shell } => {
+            man_pages::complete(command::<D>(), shell);
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! `meshctl service`: manages swarm services.
+
+mod container;
+pub(super) mod logs;
+mod opts;
+pub(super) mod progress;
+pub(super) mod update_flags;
+mod update_rm;
+
+use anyhow::{Context as _, Result, bail};
+use clap::Subcommand;
+
+use super::batch::{self, Batch};
+use super::client::{self, Client, escape, filters, is_not_found};
+use super::columns::{Listing, Style, line, warn};
+use super::digests::{Digests, Missing};
+use super::formatter::{image, short};
+use super::{registry, shlex, task};
+use crate::types;
+
+#[derive(Subcommand)]
+pub(super) enum Command {
+    /// Create a new service.
+    Create(Box<Create>),
+    /// List services.
+    Ls {
+        #[command(flatten)]
+        style: Style,
+    },
+    /// List the tasks of one or more services.
+    Ps {
+        /// Service names or IDs.
+        #[arg(required = true)]
+        services: Vec<String>,
+        #[command(flatten)]
+        style: task::PsStyle,
+    },
+    /// Display detailed information on one or more services.
+    Inspect(batch::InspectOpts),
+    /// Update a service.
+    Update(Box<Update>),
+    /// Scale one or multiple replicated services.
+    Scale {
+        /// Number of tasks per service (SERVICE=REPLICAS).
+        #[arg(required = true)]
+        scales: Vec<String>,
+        #[command(flatten)]
+        waiting: WaitOpts,
+    },
+    /// Revert changes to a service's configuration.
+    Rollback {
+        /// Service name or ID.
+        service: String,
+        #[command(flatten)]
+        waiting: WaitOpts,
+    },
+    /// Fetch the logs of a service or task.
+    Logs(logs::Args),
+    /// Remove one or more services.
+    Rm {
+        /// Service names or IDs.
+        #[arg(required = true)]
+        services: Vec<String>,
+    },
+}
+
+#[derive(clap::Args)]
+pub(super) struct Create {
+    /// Service image.
+    image: String,
+    /// Command and arguments.
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    args: Vec<String>,
+    /// Service name.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    name: String,
+    /// Service mode ("replicated", "global", "replicated-job", "global-job").
+    #[arg(long, default_value = "replicated")]
+    mode: String,
+    /// Number of job tasks to run concurrently (default equal to --replicas).
+    #[arg(long)]
+    max_concurrent: Option<u64>,
+    #[command(flatten)]
+    edits: opts::ServiceOpts,
+    #[command(flatten)]
+    how: ApplyOpts,
+}
+
+#[derive(clap::Args)]
+pub(super) struct Update {
+    /// Service name or ID.
+    service: String,
+    /// Service image tag.
+    #[arg(long)]
+    image: Option<String>,
+    /// Service command args.
+    #[arg(long)]
+    args: Option<String>,
+    /// Force update even if no changes require it.
+    #[arg(long)]
+    force: bool,
+    /// Rollback to previous specification.
+    #[arg(long)]
+    rollback: bool,
+    #[command(flatten)]
+    edits: opts::ServiceOpts,
+    #[command(flatten)]
+    removals: update_rm::UpdateRmOpts,
+    #[command(flatten)]
+    how: ApplyOpts,
+}
+
+/// Options for waiting until a service converges.
+#[derive(clap::Args)]
+pub(super) struct WaitOpts {
+    /// Exit immediately instead of waiting for the service to converge.
+    #[arg(short, long, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
+    detach: bool,
+    /// Suppress progress output.
+    #[arg(short, long)]
+    quiet: bool,
+}
+
+impl WaitOpts {
+    fn wait(&self, client: &Client, id: &str) -> Result<()> {
+        if self.detach { Ok(()) } else { progress::wait(client, id, self.quiet) }
+    }
+}
+
+/// Options for submitting a spec.
+#[derive(clap::Args)]
+pub(super) struct ApplyOpts {
+    #[command(flatten)]
+    waiting: WaitOpts,
+    /// Do not query the registry to resolve image digest and supported platforms.
+    #[arg(long)]
+    no_resolve_image: bool,
+    /// Send registry authentication details to swarm agents.
+    #[arg(long)]
+    with_registry_auth: bool,
+}
+
+pub(super) fn run(client: &Client, command: Command) -> Result<()> {
+    match command {
+        Command::Create(create) => self::create(client, *create),
+        Command::Ls { style } => ls(client, &style, Vec::new()),
+        Command::Ps { services, style } => ps(client, &services, &style),
+        Command::Inspect(services) => {
+            batch::inspect(client, &services.names, |name| format!("/services/{}", escape(name)))
+        }
+        Command::Update(update) => self::update(client, *update),
+        Command::Scale { scales, waiting } => scale(client, &scales, &waiting),
+        Command::Rollback { service, waiting } => roll_back(client, &service, &waiting),
+        Command::Logs(args) => logs::run(client, &args),
+        Command::Rm { services } => {
+            Batch::new(&services).for_each_printing(|name| client.delete(&format!("/services/{}", escape(name))))
+        }
+    }
+}
+
+pub(super) fn get(client: &Client, name: &str) -> Result<types::Service> {
+    client.get(&format!("/services/{}", escape(name)))
+}
+
+fn create(client: &Client, create: Create) -> Result<()> {
+    let mut spec = types::ServiceSpec { name: create.name, ..types::ServiceSpec::default() };
+    spec.mode = opts::mode(&create.mode, create.edits.replicas, create.max_concurrent)?;
+    let container = spec.task_template.container_spec.get_or_insert_with(types::ContainerSpec::default);
+    container.args = create.args;
+    container.image = create.image;
+    create.edits.put(client, &mut spec)?;
+    let auth = create.how.auth(&spec)?;
+    let digests = create.how.resolve(client, &mut spec, None, auth.as_deref())?;
+    let created: types::Created = client.post_with("/services/create", &spec, &registry::headers(auth.as_deref()))?;
+    created.warnings.iter().for_each(|line| warn(line));
+    digests.warn();
+    line(&created.id)?;
+    create.how.waiting.wait(client, &created.id)
+}
+
+impl ApplyOpts {
+    /// Credentials for the image's registry, if `--with-registry-auth` is set.
+    fn auth(&self, spec: &types::ServiceSpec) -> Result<Option<String>> {
+        let container = spec.task_template.container_spec.as_ref();
+        container.filter(|_| self.with_registry_auth).map_or(Ok(None), |container| registry::auth(&container.image))
+    }
+
+    /// Pins the image to a digest, or at least a tag. Fails if no node could get it.
+    fn resolve(
+        &self,
+        client: &Client,
+        spec: &mut types::ServiceSpec,
+        deployed: Option<&types::TaskSpec>,
+        auth: Option<&str>,
+    ) -> Result<Digests> {
+        let mut digests = Digests::default();
+        if self.no_resolve_image {
+            let container = spec.task_template.container_spec.get_or_insert_default();
+            container.image = registry::tagged(&container.image);
+        } else if let Some(Missing(why)) = digests.pin(client, spec, deployed, auth)? {
+            bail!("{why} (--no-resolve-image skips this check)");
+        }
+        Ok(digests)
+    }
+}
+
+/// Lists services, with the additional filters `more`.
+pub(super) fn ls(client: &Client, style: &Style, more: Vec<(&str, &str)>) -> Result<()> {
+    let mut wanted = client::filter_pairs(&style.filter)?;
+    wanted.extend(more);
+    let query = filters(&wanted).replace('?', "&");
+    let mut services: Vec<types::Service> = client.get(&format!("/services?status=true{query}"))?;
+    services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
+    style.print(
+        &services,
+        |service| short(&service.id),
+        |services| {
+            let mut list = Listing::new(["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"]);
+            for service in services {
+                let container = service.spec.task_template.container_spec.clone().unwrap_or_default();
+                let (mode, replicas) = count(service);
+                list.push([
+                    short(&service.id),
+                    service.spec.name.clone(),
+                    mode.to_owned(),
+                    replicas,
+                    image(&container.image).to_owned(),
+                    ports(service),
+                ]);
+            }
+            list
+        },
+    )
+}
+
+pub(super) fn count(service: &types::Service) -> (&'static str, String) {
+    let status = service.service_status.clone().unwrap_or_default();
+    let running = format!("{}/{}", status.running_tasks, status.desired_tasks);
+    let mode = &service.spec.mode;
+    let most = service.spec.task_template.placement.as_ref().map_or(0, |placement| placement.max_replicas);
+    let completed = |total: u64| format!("{running} ({}/{total} completed)", status.completed_tasks);
+    match (&mode.global, &mode.replicated_job, &mode.global_job) {
+        (Some(_), _, _) => ("global", running),
+        (_, Some(job), _) => ("replicated job", completed(job.total_completions.unwrap_or(0))),
+        (_, _, Some(_)) => ("global job", completed(status.completed_tasks + status.desired_tasks)),
+        (None, None, None) if most > 0 => ("replicated", format!("{running} (max {most} per node)")),
+        (None, None, None) => ("replicated", running),
+    }
+}
+
+fn ports(service: &types::Service) -> String {
+    let published = service.endpoint.ports.iter().filter(|port| port.publish_mode == "ingress");
+    let text = published.map(|port| format!("*:{}->{}/{}", port.published_port, port.target_port, port.protocol));
+    text.collect::<Vec<_>>().join(", ")
+}
+
+fn ps(client: &Client, names: &[String], style: &task::PsStyle) -> Result<()> {
+    let mut tasks = Vec::new();
+    let looked = batch::for_each(names, |name| {
+        let service = get(client, name).map_err(|error| match is_not_found(&error) {
+            true => batch::bare(format!("no such service: {name}")),
+            false => error,
+        })?;
+        let mut wanted = client::filter_pairs(&style.filter)?;
+        wanted.push(("service", &service.id));
+        tasks.extend(client.get::<Vec<types::Task>>(&format!("/tasks{}", filters(&wanted)))?);
+        Ok(())
+    });
+    if looked.is_ok() || !tasks.is_empty() {
+        task::print(client, tasks, style)?;
+    }
+    looked
+}
+
+/// Writes a changed spec back.
+pub(super) fn put(client: &Client, service: &types::Service, query: &str, headers: &[(&str, String)]) -> Result<()> {
+    let path = format!("/services/{}/update?version={}{query}", service.id, service.version.index);
+    let updated: types::Updated = client.post_with(&path, &service.spec, headers)?;
+    updated.warnings.iter().flatten().for_each(|line| warn(line));
+    Ok(())
+}
+
+fn update(client: &Client, update: Update) -> Result<()> {
+    if update.rollback {
+        return roll_back(client, &update.service, &update.how.waiting);
+    }
+    let mut service = get(client, &update.service)?;
+    let deployed = service.spec.task_template.clone();
+    let spec = &mut service.spec;
+    update.removals.put(client, spec)?;
+    update.edits.put(client, spec)?;
+    if let Some(replicas) = update.edits.replicas {
+        opts::scale(spec, replicas).map_err(batch::bare)?;
+    }
+    spec.task_template.force_update += u64::from(update.force);
+    let container = spec.task_template.container_spec.get_or_insert_with(types::ContainerSpec::default);
+    if let Some(args) = update.args {
+        container.args = shlex::split(&args).map_err(|why| anyhow::anyhow!("args \"{args}\": {why}"))?;
+    }
+    let mut digests = Digests::default();
+    if let Some(image) = update.image {
+        container.image = image;
+        let auth = update.how.auth(spec)?;
+        digests = update.how.resolve(client, spec, Some(&deployed), auth.as_deref())?;
+    }
+    let auth = update.how.auth(&service.spec)?;
+    put(client, &service, "", &registry::headers(auth.as_deref()))?;
+    digests.warn();
+    line(&update.service)?;
+    update.how.waiting.wait(client, &service.id)
+}
+
+fn scale(client: &Client, scales: &[String], waiting: &WaitOpts) -> Result<()> {
+    let mut changed = Vec::new();
+    let scaled = batch::for_each(scales, |scale| {
+        let (name, replicas) =
+            scale.split_once('=').with_context(|| format!("invalid scale \"{scale}\": expected SERVICE=REPLICAS"))?;
+        let replicas = replicas.parse().with_context(|| format!("{name}: invalid replicas value {replicas}"))?;
+        let mut service = get(client, name)?;
+        opts::scale(&mut service.spec, replicas).map_err(|why| batch::bare(format!("{name}: {why}")))?;
+        put(client, &service, "", &[])?;
+        line(format!("{name} scaled to {replicas}"))?;
+        changed.push(service.id);
+        Ok(())
+    });
+    changed.iter().try_for_each(|id| waiting.wait(client, id))?;
+    scaled
+}
+
+fn roll_back(client: &Client, name: &str, waiting: &WaitOpts) -> Result<()> {
+    let service = get(client, name)?;
+    if service.spec.mode.replicated_job.is_some() || service.spec.mode.global_job.is_some() {
+        bail!("a job cannot be rolled back");
+    }
+    put(client, &service, "&rollback=previous", &[])?;
+    line(name)?;
+    waiting.wait(client, &service.id)
+}

@@ -1,0 +1,76 @@
+//! Finds the credentials and digests of a stack's images, before anything is changed.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+
+use super::super::client::Client;
+use super::super::digests::{self, Digests, Missing};
+use super::super::registry;
+use super::compose::Stack;
+use super::desired::DesiredStack;
+use super::namespace::IMAGE;
+use super::objects::Declared;
+use crate::types::Service;
+
+/// Options for access to registries.
+#[derive(clap::Args)]
+pub(super) struct RegistryOpts {
+    /// Query the registry to resolve image digest and supported platforms.
+    #[arg(long, value_enum, default_value_t)]
+    resolve_image: Resolve,
+    /// Send registry authentication details to Swarm agents.
+    #[arg(long)]
+    with_registry_auth: bool,
+}
+
+/// When to resolve a tag to a digest. `Changed`: only if the file names another image than the deployed service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+enum Resolve {
+    #[default]
+    Always,
+    Changed,
+    Never,
+}
+
+/// The outcome of the lookups.
+#[derive(Default)]
+pub(super) struct Images {
+    /// The credentials to send, by service name.
+    pub(super) auths: BTreeMap<String, String>,
+    pub(super) digests: Digests,
+}
+
+/// Pins the images of `desired`, and reports those that no node could get. `existing` has the deployed services by name.
+pub(super) fn resolve(
+    client: &Client,
+    options: &RegistryOpts,
+    desired: &mut DesiredStack,
+    existing: &BTreeMap<String, Service>,
+    stack: &Stack,
+) -> Result<Images> {
+    let mut images = Images::default();
+    for (key, Declared { at, spec }) in &mut desired.services {
+        let image = &mut spec.task_template.container_spec.get_or_insert_default().image;
+        let auth = if options.with_registry_auth { registry::auth(image)? } else { None };
+        *image = registry::tagged(image);
+        let before = existing.get(&spec.name).map(|before| &before.spec);
+        let same = before.filter(|before| before.labels.get(IMAGE) == spec.labels.get(IMAGE));
+        let deployed = same.map(|before| &before.task_template);
+        let asks_registry = match options.resolve_image {
+            Resolve::Always => true,
+            Resolve::Changed => deployed.is_none(),
+            Resolve::Never => false,
+        };
+        if asks_registry && let Some(Missing(why)) = images.digests.pin(client, spec, deployed, auth.as_deref())? {
+            stack.diagnostics.error(at, format!("service {key}: {why} (--resolve-image never skips this check)"));
+        }
+        // A failed lookup must neither rerun a job nor let its dependents move to a newer image without it.
+        let is_held = stack.is_ordered() && !digests::image_of(&spec.task_template).contains('@');
+        if let Some(deployed) = deployed.filter(|_| !asks_registry || is_held) {
+            digests::keep(&mut spec.task_template, deployed);
+        }
+        images.auths.extend(auth.map(|auth| (spec.name.clone(), auth)));
+    }
+    Ok(images)
+}

@@ -1,0 +1,45 @@
+//! The stack namespace: the name prefix and the label of a stack's objects.
+
+use anyhow::Result;
+
+use super::super::batch;
+use crate::types::Labels;
+
+/// Label with the stack name, set on every object of the stack.
+pub(super) const NAMESPACE: &str = "com.docker.stack.namespace";
+
+/// Label with the image reference as written in the Compose file.
+pub(super) const IMAGE: &str = "com.docker.stack.image";
+
+/// A stack's name.
+pub(super) struct Namespace<'a>(&'a str);
+
+impl<'a> Namespace<'a> {
+    pub(super) fn new(name: &'a str) -> Result<Self> {
+        let quoted = name.contains(['"', '\'']) || name.contains(char::is_whitespace);
+        if name.is_empty() || quoted {
+            return Err(batch::bare(format!("invalid stack name: \"{name}\"")));
+        }
+        Ok(Self(name))
+    }
+
+    pub(super) fn text(&self) -> &'a str {
+        self.0
+    }
+
+    /// Prefixes a name with the stack name.
+    pub(super) fn of(&self, name: &str) -> String {
+        format!("{}_{name}", self.0)
+    }
+
+    /// Adds the namespace label.
+    pub(super) fn label(&self, mut labels: Labels) -> Labels {
+        labels.insert(NAMESPACE.to_owned(), self.0.to_owned());
+        labels
+    }
+
+    /// The label filter that selects the stack's objects.
+    pub(super) fn filter(&self) -> String {
+        format!("{NAMESPACE}={}", self.0)
+    }
+}

@@ -1,0 +1,123 @@
+//! Plans and submits the creation or update of one service of a stack.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+
+use super::super::batch;
+use super::super::client::Client;
+use super::super::columns::{line, warn};
+use super::super::registry;
+use super::readiness::{self, Readiness};
+use crate::types::{Created, Service, ServiceSpec};
+
+/// Compares specs with the deployed services.
+pub(super) struct Planner<'a> {
+    pub(super) client: &'a Client,
+    /// The deployed services by name.
+    pub(super) existing: &'a BTreeMap<String, Service>,
+    /// The registry credentials to send, by service name.
+    pub(super) auths: &'a BTreeMap<String, String>,
+    /// Whether some service waits for another, which no file of `docker stack` can ask for.
+    pub(super) is_ordered: bool,
+}
+
+/// A planned creation or update of a service.
+pub(super) struct ServiceChange<'a> {
+    before: Option<&'a Service>,
+    /// The version that an update replaces; 0 for a new service.
+    version: u64,
+    spec: ServiceSpec,
+    auth: Option<String>,
+    /// Whether it is a job that runs with every deployment, as with `docker stack deploy`.
+    runs_again: bool,
+}
+
+/// A service after its change.
+pub(super) struct Submitted {
+    pub(super) id: String,
+    pub(super) name: String,
+    /// Its version before the change; 0 if it is new.
+    pub(super) baseline: u64,
+    /// Its stored spec, if it needed no change.
+    pub(super) unchanged: Option<ServiceSpec>,
+}
+
+impl<'a> Planner<'a> {
+    /// Plans a change and prints it.
+    pub(super) fn plan(&self, spec: ServiceSpec) -> Result<ServiceChange<'a>> {
+        let runs_again = readiness::is_job(&spec);
+        ServiceChange { runs_again, ..self.change(spec)? }.announce()
+    }
+
+    /// As [`Planner::plan`], for a job that runs again only if it has changed or failed.
+    pub(super) fn plan_once(&self, spec: ServiceSpec) -> Result<ServiceChange<'a>> {
+        let mut change = self.change(spec)?;
+        // Any update runs a job again: a new token is no reason.
+        if let Some(before) = change.before.filter(|_| change.is_same_spec()) {
+            match readiness::query(self.client, &before.id, before.version.index, &before.spec)? {
+                Readiness::Failed(_) => change.spec.task_template.force_update += 1,
+                // It is retrying, and may need the new credentials.
+                Readiness::Pending(error) if !error.is_empty() => {}
+                Readiness::Ready | Readiness::Pending(_) => change.auth = None,
+            }
+        }
+        change.announce()
+    }
+
+    /// The version to update. Scaling during a wait is no conflict, but another task template is.
+    fn version(&self, before: &Service) -> Result<u64> {
+        if !self.is_ordered {
+            return Ok(before.version.index);
+        }
+        let now: Service = self.client.get(&format!("/services/{}", before.id))?;
+        Ok(if now.spec.task_template == before.spec.task_template { now.version.index } else { before.version.index })
+    }
+
+    /// Pairs a spec with its credentials and the deployed service.
+    fn change(&self, mut spec: ServiceSpec) -> Result<ServiceChange<'a>> {
+        let before = self.existing.get(&spec.name);
+        let version = before.map_or(Ok(0), |before| self.version(before))?;
+        spec.task_template.force_update = before.map_or(0, |before| before.spec.task_template.force_update);
+        Ok(ServiceChange { before, version, auth: self.auths.get(&spec.name).cloned(), spec, runs_again: false })
+    }
+}
+
+impl ServiceChange<'_> {
+    fn is_same_spec(&self) -> bool {
+        self.before.is_some_and(|before| before.spec.clone().with_defaults() == self.spec.clone().with_defaults())
+    }
+
+    fn is_needed(&self) -> bool {
+        self.auth.is_some() || self.runs_again || !self.is_same_spec()
+    }
+
+    fn announce(self) -> Result<Self> {
+        let name = &self.spec.name;
+        // The daemon stores credentials without an update, except that new ones run a job again.
+        let is_update = !self.is_same_spec() || (self.is_needed() && readiness::is_job(&self.spec));
+        line(match self.before {
+            None => format!("Creating service {name}"),
+            Some(before) if is_update => format!("Updating service {name} (id: {})", before.id),
+            Some(before) => format!("Unchanged service {name} (id: {})", before.id),
+        })?;
+        Ok(self)
+    }
+
+    pub(super) fn submit(self, client: &Client) -> Result<Submitted> {
+        let baseline = self.before.map_or(0, |before| before.version.index);
+        let mut response = Created::default();
+        if self.is_needed() {
+            let (verb, path) = match self.before {
+                None => ("create", "/services/create".to_owned()),
+                Some(before) => ("update", format!("/services/{}/update?version={}", before.id, self.version)),
+            };
+            let failed = |error| batch::bare(format!("failed to {verb} service {}: {error:#}", self.spec.name));
+            response = client.post_with(&path, &self.spec, &registry::headers(self.auth.as_deref())).map_err(failed)?;
+        }
+        response.warnings.iter().for_each(|line| warn(line));
+        let id = self.before.map_or(response.id, |before| before.id.clone());
+        let unchanged = self.before.filter(|_| !self.is_needed()).map(|before| before.spec.clone());
+        Ok(Submitted { id, name: self.spec.name, baseline, unchanged })
+    }
+}

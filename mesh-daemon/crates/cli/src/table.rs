@@ -1,0 +1,73 @@
+//! Output: rows of named cells as an aligned table (as the docker CLI prints them) or as JSON.
+
+use std::io::{self, Write};
+
+use anyhow::Result;
+use serde_json::{Map, Value};
+use tabwriter::TabWriter;
+
+/// Output format: aligned columns or text for people, or JSON.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+#[expect(missing_docs, reason = "clap would print the comments in every help text")]
+pub enum Output {
+    #[default]
+    Table,
+    Json,
+}
+
+/// A row: cells by column name, in order.
+pub type Row = Map<String, Value>;
+
+/// Writes rows that all have the same columns.
+pub fn write(out: &mut impl Write, rows: &[Row]) -> Result<()> {
+    let mut table = Table::new(out);
+    rows.iter().try_for_each(|row| table.push(row))?;
+    Ok(table.finish()?)
+}
+
+/// A table that is written row by row, and keeps only their text.
+pub struct Table<W> {
+    writer: TabWriter<W>,
+    has_header: bool,
+}
+
+impl<W: Write> Table<W> {
+    /// An empty table.
+    pub fn new(out: W) -> Self {
+        // Three spaces between columns, as in the docker CLI.
+        Self { writer: TabWriter::new(out).minwidth(0).padding(3), has_header: false }
+    }
+
+    /// Adds a row. The first one names the columns.
+    pub fn push(&mut self, row: &Row) -> io::Result<()> {
+        if !std::mem::replace(&mut self.has_header, true) {
+            let header: Vec<_> = row.keys().map(|name| name.to_uppercase().replace('_', " ")).collect();
+            writeln!(self.writer, "{}", header.join("\t"))?;
+        }
+        let cells: Vec<_> = row.values().map(cell).collect();
+        writeln!(self.writer, "{}", cells.join("\t"))
+    }
+
+    /// Aligns and writes the rows.
+    pub fn finish(mut self) -> io::Result<()> {
+        self.writer.flush()
+    }
+}
+
+fn cell(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+/// Runs `print` on stdout. A broken pipe (`| head`) is not an error.
+pub fn to_stdout(print: impl FnOnce(&mut io::StdoutLock<'_>) -> Result<()>) -> Result<()> {
+    let closed = |error: &anyhow::Error| {
+        error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
+    };
+    match print(&mut io::stdout().lock()) {
+        Err(error) if closed(&error) => Ok(()),
+        other => other,
+    }
+}

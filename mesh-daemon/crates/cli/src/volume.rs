@@ -1,0 +1,115 @@
+//! `meshctl volume`: the volumes of all nodes.
+
+use anyhow::{Result, ensure};
+use clap::Subcommand;
+use jiff::Timestamp;
+use serde::Serialize;
+
+use super::batch::{self, Batch};
+use super::client::{Client, escape, filter_pairs, filters};
+use super::columns::{Listing, Style, json, warn};
+use super::formatter::{ago, decimal};
+use crate::types;
+
+#[derive(Subcommand)]
+pub(super) enum Command {
+    /// List the volumes of all nodes.
+    Ls {
+        /// Only those of this node ("self" also works on a worker).
+        #[arg(long)]
+        node: Option<String>,
+        #[command(flatten)]
+        style: Style,
+    },
+    /// Display detailed information on one or more volumes, from each node that has them.
+    Inspect {
+        /// Only those of this node ("self" also works on a worker).
+        #[arg(long)]
+        node: Option<String>,
+        #[command(flatten)]
+        volumes: batch::InspectOpts,
+    },
+    /// Remove one or more volumes from one node.
+    Rm {
+        /// The node that has the volumes ("self" also works on a worker).
+        #[arg(long)]
+        node: String,
+        /// Do not fail if a volume does not exist.
+        #[arg(short, long)]
+        force: bool,
+        /// Volume names.
+        #[arg(required = true)]
+        volumes: Vec<String>,
+    },
+}
+
+/// A volume and its node.
+#[derive(Serialize)]
+struct PlacedVolume {
+    #[serde(rename = "Node")]
+    node: String,
+    #[serde(rename = "NodeID")]
+    node_id: String,
+    #[serde(flatten)]
+    volume: types::Volume,
+}
+
+pub(super) fn run(client: &Client, command: Command) -> Result<()> {
+    match command {
+        Command::Ls { node, style } => {
+            let all = fetch(client, node.as_deref(), &filter_pairs(&style.filter)?)?;
+            style.print(&all, |one| one.volume.name.clone(), list)
+        }
+        Command::Inspect { node, volumes } => {
+            let (all, mut found) = (fetch(client, node.as_deref(), &[])?, Vec::new());
+            let looked = batch::for_each(&volumes.names, |name| {
+                let before = found.len();
+                found.extend(all.iter().filter(|one| one.volume.name == name));
+                ensure!(found.len() > before, "get {name}: no such volume");
+                Ok(())
+            });
+            json(&found)?;
+            looked
+        }
+        Command::Rm { node, force, volumes } => {
+            let (node, query) = (escape(&node), if force { "?force=1" } else { "" });
+            Batch::new(&volumes)
+                .for_each_printing(|name| client.delete(&format!("/mesh/nodes/{node}/volumes/{}{query}", escape(name))))
+        }
+    }
+}
+
+/// The volumes by name, so that copies are next to each other. Warns of each node whose volumes are unknown.
+fn fetch(client: &Client, node: Option<&str>, wanted: &[(&str, &str)]) -> Result<Vec<PlacedVolume>> {
+    let query = match node {
+        Some(node) => format!("?node={}{}", escape(node), filters(wanted).replace('?', "&")),
+        None => filters(wanted),
+    };
+    let mut all = Vec::new();
+    for one in client.get::<Vec<types::NodeVolumes>>(&format!("/mesh/volumes{query}"))? {
+        if !one.error.is_empty() {
+            let text = format!("the volumes of node {} are unknown: {}", one.node, one.error);
+            ensure!(node.is_none(), text);
+            warn(&format!("WARNING: {text}"));
+        }
+        let placed = |volume| PlacedVolume { node: one.node.clone(), node_id: one.node_id.clone(), volume };
+        all.extend(one.volumes.into_iter().map(placed));
+    }
+    all.sort_by(|a, b| a.volume.name.cmp(&b.volume.name));
+    Ok(all)
+}
+
+fn list(all: &[PlacedVolume]) -> Listing {
+    let mut listing = Listing::new(["VOLUME NAME", "NODE", "DRIVER", "SIZE", "LAST USER", "LAST USED"]);
+    let now = Timestamp::now();
+    for PlacedVolume { node, volume, .. } in all {
+        let size = volume.usage_data.as_ref().and_then(|usage| {
+            Some(format!("{}{}", if usage.partial { ">" } else { "" }, decimal(usage.size.try_into().ok()?)))
+        });
+        let user = volume.last_user.clone().unwrap_or_default();
+        let used = if user.running { "in use".to_owned() } else { ago(&user.until, now) };
+        let size = size.unwrap_or_else(|| "N/A".to_owned());
+        listing.push([volume.name.clone(), node.clone(), volume.driver.clone(), size, user.name, used]);
+    }
+    listing
+}

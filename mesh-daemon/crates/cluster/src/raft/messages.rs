@@ -1,0 +1,139 @@
+//! Raft messages between managers, encoded as JSON.
+
+use std::net::SocketAddr;
+
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
+};
+use serde::{Deserialize, Serialize};
+
+use super::types::{Command, Outcome, RaftId, RaftMember, SnapshotMeta, Types, Vote};
+use mesh_model::payload::Payload;
+
+/// A request with its epoch and sender.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Envelope {
+    /// The sender's cluster epoch; a mismatch is refused.
+    pub(super) epoch: u64,
+    /// The sender.
+    pub(super) from: RaftId,
+    pub(super) request: Request,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Request {
+    Append(#[serde(with = "super::encoding")] AppendEntriesRequest<Types>),
+    Vote(#[serde(with = "super::encoding")] VoteRequest<Types>),
+    PreVote(#[serde(with = "super::encoding")] VoteRequest<Types>),
+    Snapshot(SnapshotChunk),
+    Transfer(#[serde(with = "super::encoding")] TransferLeaderRequest<Types>),
+    /// A liveness check.
+    Ping,
+    /// Like `Ping`, but answered after a durable write.
+    Sync,
+    Propose(Command),
+    /// Asks for the index that a linearizable read must wait for.
+    ReadIndex,
+    Change(MemberChange),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Reply {
+    Append(#[serde(with = "super::encoding")] AppendEntriesResponse<Types>),
+    Vote(#[serde(with = "super::encoding")] VoteResponse<Types>),
+    Snapshot(#[serde(with = "super::encoding")] SnapshotResponse<Types>),
+    /// A snapshot chunk was accepted, and more are expected.
+    Piece,
+    Transferred(#[serde(with = "super::encoding")] TransferLeaderResponse<Types>),
+    Pong,
+    Proposed(Outcome),
+    ReadIndex(u64),
+    Changed,
+    /// Redirects to the leader, if known.
+    NotLeader(Option<RaftId>),
+    /// Leadership was lost during the request; the outcome is unknown.
+    Interrupted,
+    /// The membership change was refused.
+    Refused(MemberChangeError),
+    /// The receiver has stopped or cannot handle the request.
+    Failed(String),
+}
+
+/// A chunk of a snapshot. Chunks are sent in order.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SnapshotChunk {
+    #[serde(with = "super::encoding")]
+    pub(super) vote: Vote,
+    #[serde(with = "super::encoding")]
+    pub(super) meta: SnapshotMeta,
+    pub(super) offset: u64,
+    pub(super) bytes: Payload,
+    pub(super) last: bool,
+}
+
+/// A partly received snapshot.
+pub(super) struct IncomingSnapshot {
+    pub(super) from: RaftId,
+    pub(super) vote: Vote,
+    pub(super) meta: SnapshotMeta,
+    pub(super) bytes: Vec<u8>,
+}
+
+/// A membership change.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum MemberChange {
+    /// Adds a learner.
+    Add(RaftId, RaftMember),
+    /// Makes a learner a voter.
+    Promote(RaftId),
+    /// Makes a voter a learner.
+    Demote(RaftId),
+    /// Removes a member.
+    Remove(RaftId),
+    /// Transfers leadership.
+    Lead(RaftId),
+    /// Changes a member's address.
+    Move(RaftId, RaftMember),
+    /// Leaves an interrupted joint consensus.
+    Settle,
+}
+
+/// Reasons to refuse a membership change.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum MemberChangeError {
+    /// No voter would remain.
+    #[error("attempting to demote the last manager of the swarm")]
+    LastManager,
+    /// There is no such manager.
+    #[error("manager {0} is not known")]
+    Unknown(RaftId),
+    /// The Raft id is in use.
+    #[error("the Raft id {0} belongs to another manager")]
+    NumberTaken(RaftId),
+    /// The leader cannot reach the manager.
+    #[error("manager at {0} does not answer the leader: is this port open there?")]
+    Silent(SocketAddr),
+    /// The remaining voters would have no quorum. The message is Docker's.
+    #[error(
+        "can't remove member from the raft: this would result in a loss of quorum, as {} does not answer",
+        .missing.join(" and ")
+    )]
+    LosesQuorum {
+        /// Address and node id of each unhealthy manager.
+        missing: Vec<String>,
+    },
+    /// The manager lags too far to become a voter or the leader.
+    #[error("manager {0} does not answer, or lags too far behind")]
+    Lags(RaftId),
+    /// Another change is in progress.
+    #[error("another Raft membership change is in progress")]
+    #[serde(rename = "Busy")]
+    InProgress,
+    /// openraft refused the change.
+    #[error("invalid Raft membership change: {0}")]
+    Impossible(String),
+}

@@ -1,0 +1,154 @@
+//! The RPC client: one connection per manager address, kept alive and reopened when it breaks.
+
+mod calls;
+mod dial;
+mod source;
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tonic::transport::{Channel, Endpoint};
+
+pub use self::calls::Checked;
+#[cfg(test)]
+pub(super) use self::dial::explain;
+use self::dial::{Dialler, ExpectedPeer};
+use self::source::Sources;
+use super::limits::{
+    DIAL_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_HEADERS, MAX_PEERS, MAX_STREAMS, STREAM_WINDOW_BYTES,
+};
+use super::network::{Network, tcp};
+use super::status::{Code, RpcError};
+use super::tls::{self, Credentials};
+use mesh_model::clock::Clock;
+use mesh_model::id::NodeId;
+
+/// A node's pool of connections to managers.
+///
+/// A connection keeps the certificate that it was opened with. After the [`Credentials`] change, the next call opens a
+/// new connection.
+pub struct Peers {
+    credentials: Arc<Credentials>,
+    network: Arc<dyn Network>,
+    sources: Arc<Sources>,
+    links: Mutex<Table>,
+}
+
+#[derive(Default)]
+struct Table {
+    links: HashMap<(String, Option<NodeId>), PeerEntry>,
+    uses: u64,
+}
+
+struct PeerEntry {
+    link: ManagerClient,
+    generation: u64,
+    used: u64,
+}
+
+/// A client for one manager. Cheap to clone; connects lazily.
+#[derive(Clone)]
+pub struct ManagerClient {
+    channel: Channel,
+}
+
+impl fmt::Debug for ManagerClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ManagerClient")
+    }
+}
+
+impl Peers {
+    /// Creates an empty pool that authenticates with these credentials.
+    pub fn new(credentials: Arc<Credentials>) -> Self {
+        Self::with_network(tcp(), credentials)
+    }
+
+    /// Like [`Peers::new`], over any network.
+    pub fn with_network(network: Arc<dyn Network>, credentials: Arc<Credentials>) -> Self {
+        Self { credentials, network, sources: Arc::default(), links: Mutex::default() }
+    }
+
+    /// The underlying network.
+    pub fn network(&self) -> &dyn Network {
+        &*self.network
+    }
+
+    /// The pooled client for the manager at `host:port`. If `node` is set, any other peer is rejected.
+    ///
+    /// # Errors
+    /// If the address is invalid.
+    pub fn to(&self, address: &str, node: Option<NodeId>) -> Result<ManagerClient, RpcError> {
+        let generation = self.credentials.generation();
+        let mut table = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        table.uses += 1;
+        let used = table.uses;
+        let key = (address.to_owned(), node);
+        if let Some(entry) = table.links.get_mut(&key).filter(|entry| entry.generation == generation) {
+            entry.used = used;
+            return Ok(entry.link.clone());
+        }
+        let link = self.dedicated(address, node)?;
+        if table.links.len() >= MAX_PEERS && !table.links.contains_key(&key) {
+            let oldest = table.links.iter().min_by_key(|(_, entry)| entry.used).map(|(key, _)| key.clone());
+            oldest.map(|oldest| table.links.remove(&oldest));
+        }
+        table.links.insert(key, PeerEntry { link: link.clone(), generation, used });
+        Ok(link)
+    }
+
+    /// Like [`Peers::to`], but with a new connection: pooled ones may predate a change of this node's addresses.
+    ///
+    /// # Errors
+    /// If the address is invalid.
+    pub fn dedicated(&self, address: &str, node: Option<NodeId>) -> Result<ManagerClient, RpcError> {
+        let live = self.credentials.live();
+        let expected = ExpectedPeer::Manager { cluster: live.own.cluster, node };
+        ManagerClient::new(Dialler::new(&self.network, address, live.client.clone(), expected).after(&self.sources))
+    }
+
+    /// Empties the pool. Idle connections close now, the others after their last call.
+    pub fn forget(&self) {
+        self.links.lock().unwrap_or_else(PoisonError::into_inner).links.clear();
+    }
+}
+
+impl ManagerClient {
+    /// A client that does not verify the server, for fetching the roots. Never send secrets over it.
+    ///
+    /// # Errors
+    /// If the address is invalid.
+    pub fn insecure(network: &Arc<dyn Network>, address: &str, clock: &Clock) -> Result<Self, RpcError> {
+        let config = tls::insecure(clock).map_err(|error| RpcError::new(Code::Internal, error.to_string()))?;
+        Self::new(Dialler::new(network, address, config, ExpectedPeer::Anybody))
+    }
+
+    /// A client without a certificate that verifies the server against these roots (PEM).
+    ///
+    /// # Errors
+    /// If the address or the roots are invalid.
+    pub fn anonymous(network: &Arc<dyn Network>, address: &str, roots: &str, clock: &Clock) -> Result<Self, RpcError> {
+        let config =
+            tls::anonymous(roots, clock).map_err(|error| RpcError::new(Code::InvalidArgument, error.to_string()))?;
+        Self::new(Dialler::new(network, address, config, ExpectedPeer::Unknown))
+    }
+
+    fn new(dialler: Dialler) -> Result<Self, RpcError> {
+        let bad = |error: tonic::transport::Error| {
+            let text = format!("invalid address \"{}\": expected host:port ({error})", dialler.address());
+            RpcError::new(Code::InvalidArgument, text)
+        };
+        // The scheme is a placeholder: the dialler does TLS.
+        let endpoint = Endpoint::from_shared(format!("http://{}", dialler.address()))
+            .map_err(bad)?
+            .connect_timeout(DIAL_TIMEOUT)
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .keep_alive_while_idle(true)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW_BYTES)
+            .http2_max_header_list_size(MAX_HEADERS);
+        Ok(Self { channel: endpoint.connect_with_connector_lazy(dialler.service()) })
+    }
+}

@@ -1,0 +1,177 @@
+//! RPC errors, and their conversion to and from a gRPC status.
+
+use std::fmt;
+use std::time::Duration;
+
+use tonic::Code as Grpc;
+
+use crate::ca::PeerError;
+
+/// The gRPC status codes, whose names appear in Swarm's messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Code {
+    /// The caller cancelled the call.
+    Cancelled,
+    /// The request is invalid in any state.
+    InvalidArgument,
+    /// The call timed out.
+    DeadlineExceeded,
+    /// The object does not exist.
+    NotFound,
+    /// The object already exists.
+    AlreadyExists,
+    /// The caller is not authorised.
+    PermissionDenied,
+    /// The caller has no valid credentials.
+    Unauthenticated,
+    /// A size, rate or count limit was reached.
+    ResourceExhausted,
+    /// The server is in the wrong state: not the leader, locked or paused.
+    FailedPrecondition,
+    /// A concurrent change won; retry from the start.
+    Aborted,
+    /// An offset is past the end.
+    OutOfRange,
+    /// This version does not support the call.
+    Unimplemented,
+    /// A server fault.
+    Internal,
+    /// The server is temporarily unreachable; retry.
+    Unavailable,
+    /// Data is lost.
+    DataLoss,
+    /// No other code applies.
+    Unknown,
+}
+
+/// Each code with tonic's equivalent and its printed name.
+const CODES: &[(Code, Grpc, &str)] = &[
+    (Code::Cancelled, Grpc::Cancelled, "Canceled"),
+    (Code::InvalidArgument, Grpc::InvalidArgument, "InvalidArgument"),
+    (Code::DeadlineExceeded, Grpc::DeadlineExceeded, "DeadlineExceeded"),
+    (Code::NotFound, Grpc::NotFound, "NotFound"),
+    (Code::AlreadyExists, Grpc::AlreadyExists, "AlreadyExists"),
+    (Code::PermissionDenied, Grpc::PermissionDenied, "PermissionDenied"),
+    (Code::Unauthenticated, Grpc::Unauthenticated, "Unauthenticated"),
+    (Code::ResourceExhausted, Grpc::ResourceExhausted, "ResourceExhausted"),
+    (Code::FailedPrecondition, Grpc::FailedPrecondition, "FailedPrecondition"),
+    (Code::Aborted, Grpc::Aborted, "Aborted"),
+    (Code::OutOfRange, Grpc::OutOfRange, "OutOfRange"),
+    (Code::Unimplemented, Grpc::Unimplemented, "Unimplemented"),
+    (Code::Internal, Grpc::Internal, "Internal"),
+    (Code::Unavailable, Grpc::Unavailable, "Unavailable"),
+    (Code::DataLoss, Grpc::DataLoss, "DataLoss"),
+    (Code::Unknown, Grpc::Unknown, "Unknown"),
+];
+
+impl fmt::Display for Code {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(CODES.iter().find(|(code, ..)| code == self).map_or("Unknown", |(_, _, name)| name))
+    }
+}
+
+/// An error from the peer or the transport. Formatted as in Swarm:
+/// `rpc error: code = InvalidArgument desc = A valid join token is necessary to join this cluster`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("rpc error: code = {code} desc = {text}")]
+pub struct RpcError {
+    /// The status code.
+    pub code: Code,
+    /// The message for users.
+    pub text: String,
+    unsent: bool,
+}
+
+/// Texts of a handshake that failed on an untrusted root: the peer's alerts (RFC 8446 section 6.2, as rustls names
+/// them), and the local error.
+const UNKNOWN_CA: [&str; 4] = [
+    "received fatal alert: DecryptError",
+    "received fatal alert: UnknownCA",
+    "received fatal alert: BadCertificate",
+    "certificate signed by unknown authority",
+];
+
+/// Suffix of the error that a manager returns to a removed node. Nodes match on it.
+pub const REMOVED: &str = "was removed from the swarm";
+/// Precedes the reason why a node may not have its addresses. Nodes match on it.
+pub const REFUSED: &str = "the node is refused: ";
+
+impl RpcError {
+    /// Whether the manager reports that this node was removed from the swarm.
+    pub fn is_node_removed(&self) -> bool {
+        self.code == Code::PermissionDenied && self.text.ends_with(REMOVED)
+    }
+
+    /// Why the leader refuses a session: the node's addresses belong to another, or another host is this node.
+    pub fn refusal(&self) -> Option<&str> {
+        if self.code == Code::AlreadyExists { Some(&self.text) } else { self.text.strip_prefix(REFUSED) }
+    }
+
+    /// Whether this node and the manager share no root. All members renew before an old root is dropped, so a node that
+    /// missed a rotation is no longer a member.
+    pub fn is_unknown_ca(&self) -> bool {
+        UNKNOWN_CA.iter().any(|words| self.text.contains(words))
+    }
+
+    /// Creates an error.
+    pub fn new(code: Code, text: impl Into<String>) -> Self {
+        Self { code, text: text.into(), unsent: false }
+    }
+
+    /// Whether the call failed before a connection existed. It is then safe to retry, even if it is not idempotent.
+    pub fn was_never_sent(&self) -> bool {
+        self.unsent
+    }
+}
+
+/// Errors of opening a connection.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DialError {
+    #[error("dial {address}")]
+    Connect {
+        address: String,
+        #[source]
+        source: std::io::Error,
+    },
+    #[error("{address}: {reason}")]
+    Handshake { address: String, reason: String },
+    #[error("{address}: invalid peer certificate")]
+    Peer {
+        address: String,
+        #[source]
+        source: PeerError,
+    },
+    #[error("{address} is {found}, not {wanted}")]
+    Another { address: String, found: String, wanted: String },
+    #[error("{address} could not be reached ({reason}); the next attempt is in {left:?}")]
+    Waiting { address: String, reason: String, left: Duration },
+}
+
+impl From<tonic::Status> for RpcError {
+    fn from(status: tonic::Status) -> Self {
+        let received =
+            CODES.iter().find(|(_, grpc, _)| *grpc == status.code()).map_or(Code::Unknown, |(code, ..)| *code);
+        // A status from the peer has no source, so a source means that the connection was lost.
+        let lost = matches!(received, Code::Cancelled | Code::Unknown) && std::error::Error::source(&status).is_some();
+        let code = if lost { Code::Unavailable } else { received };
+        // A local status says only "transport error"; its sources have the details.
+        let mut text = status.message().to_owned();
+        let (mut cause, mut unsent) = (std::error::Error::source(&status), false);
+        while let Some(because) = cause {
+            unsent |= because.is::<DialError>();
+            let detail = because.to_string();
+            if !text.contains(&detail) {
+                text = format!("{text}: {detail}");
+            }
+            cause = because.source();
+        }
+        Self { code, text, unsent }
+    }
+}
+
+impl From<RpcError> for tonic::Status {
+    fn from(rpc_error: RpcError) -> Self {
+        let code = CODES.iter().find(|(code, ..)| *code == rpc_error.code).map_or(Grpc::Unknown, |(_, grpc, _)| *grpc);
+        Self::new(code, rpc_error.text)
+    }
+}

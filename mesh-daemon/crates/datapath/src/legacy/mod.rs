@@ -1,0 +1,107 @@
+//! Migrates the pinned maps of another ABI version.
+//!
+//! Those maps have another pin path and may have other layouts. Members are copied by their names in BTF; new members
+//! are zero. A member whose meaning changes must get a new name. A pure rename belongs in [`mesh_common::aliases`].
+//!
+//! Conntrack is shared instead. The programs of both versions run together for a moment, and a copy would lack the connections that the
+//! old ones open after it.
+
+mod btf;
+mod elements;
+
+use std::io;
+
+use aya::maps::{Array, Map, MapData, MapType};
+use mesh_common::flow::FlowSet;
+use tracing::{info, warn};
+
+use self::btf::Shape;
+use self::elements::Pinned;
+use super::maps::{self, CAPTURED, EVENTS, FLOWS, GENERATION, WATCH};
+use super::{Pins, sys};
+use mesh_base::report::chain;
+
+/// Maps that are not copied: transient state, and conntrack.
+const NOT_COPIED: [&str; 5] = [GENERATION, WATCH, EVENTS, CAPTURED, FLOWS];
+
+/// A map could not be migrated.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LegacyError {
+    /// A system call failed.
+    #[error("{attempt}")]
+    Call {
+        /// What was tried.
+        attempt: &'static str,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The map's BTF cannot be parsed.
+    #[error("the map's BTF is invalid")]
+    Description,
+    /// The map type differs between the versions.
+    #[error("the map type has changed")]
+    Kind,
+}
+
+/// Makes the conntrack table of the newest other version this one's too. Comes before the maps are loaded. If it fails, that is logged,
+/// and the table starts empty.
+pub(super) fn share_flows(pins: &Pins) {
+    let Some(version) = pins.other_versions().pop().filter(|_| !pins.map(FLOWS).exists()) else { return };
+    let share = || -> Result<(), Box<dyn std::error::Error>> {
+        let flows = Array::<_, FlowSet>::try_from(Map::Array(MapData::from_pin(pins.map_of(version, FLOWS))?))?;
+        pins.create()?;
+        Ok(flows.pin(pins.map(FLOWS))?)
+    };
+    if let Err(error) = share() {
+        warn!(error = chain(&*error), "failed to adopt the flows of another ABI version");
+    }
+}
+
+/// Copies the other maps from the newest other version, if any. A map that fails is logged and starts empty.
+pub(super) fn migrate(pins: &Pins) {
+    // With this version in use, the other was stopped while it took over, and its maps must not replace those that programs read.
+    let Some(version) = pins.other_versions().pop().filter(|_| !pins.in_use().exists()) else { return };
+    info!(from = version, "migrating the maps of another ABI version");
+    for name in maps::pinned().filter(|name| !NOT_COPIED.contains(name)) {
+        if let Err(error) = migrate_one(pins, version, name) {
+            warn!(map = name, error = chain(&error), "failed to migrate a map");
+        }
+    }
+}
+
+fn migrate_one(pins: &Pins, version: u32, name: &str) -> Result<(), LegacyError> {
+    let path = pins.map_of(version, name);
+    if !path.exists() {
+        return Ok(());
+    }
+    let (old, new) = (Pinned::open(&path)?, Pinned::open(&pins.map(name))?);
+    if old.kind != new.kind {
+        return Err(LegacyError::Kind);
+    }
+    let ([old_key_shape, from], [key_shape, to]) = (old.shapes()?, new.shapes()?);
+    let is_array = matches!(new.kind, MapType::Array | MapType::PerCpuArray);
+    old.each(|key, value| {
+        let mut new_key = vec![0; new.key_size];
+        btf::convert(&old_key_shape, key, &key_shape, &mut new_key);
+        // The index is beyond the new, shorter array.
+        if is_array && sys::read(&new_key).is_none_or(|index: u32| index >= new.capacity) {
+            return Ok(());
+        }
+        let mut new_value = vec![0; new.value_buffer_len()];
+        let (old_each, new_each) = (value.len() / old.copies, new_value.len() / new.copies);
+        for (old, new) in value.chunks(old_each).zip(new_value.chunks_mut(new_each)) {
+            btf::convert(&from, old, &to, new);
+        }
+        new.put(&new_key, &new_value)
+    })
+}
+
+impl Pinned {
+    /// What its keys and values look like.
+    fn shapes(&self) -> Result<[Shape; 2], LegacyError> {
+        let described = self.btf()?;
+        let types = btf::Types::parse(&described).ok_or(LegacyError::Description)?;
+        let shape = |number| types.shape(number).ok_or(LegacyError::Description);
+        Ok([shape(self.key_type)?, shape(self.value_type)?])
+    }
+}

@@ -1,0 +1,56 @@
+//! The data path: reconciles the kernel's programs, maps and attachments with a desired state.
+//!
+//! [`Desired`] (plain data) and [`facts::Facts`] (the host's network) are rendered into [`tables::Tables`], compared
+//! with the applied tables, and only the differences are applied. Everything is pinned below one bpffs directory, so
+//! packets flow while no daemon runs, and the next one adopts what it finds.
+//!
+//! It knows nothing of Raft, tasks or Docker.
+
+pub mod attach;
+pub mod balancing;
+pub mod clsact;
+pub mod desired;
+pub mod doctor;
+mod egress;
+pub mod esp;
+pub mod ethtool;
+pub mod facts;
+pub mod features;
+pub mod file_driver;
+mod flow_cache;
+#[cfg(test)]
+mod fuzz;
+mod gro_device;
+mod legacy;
+pub mod loader;
+mod loopback;
+mod lro;
+pub mod maglev;
+mod map_types;
+pub mod maps;
+pub mod names;
+pub mod netlink;
+mod netlink_client;
+pub mod observability;
+pub mod pins;
+mod pmtu;
+pub mod port;
+pub mod preflight;
+mod program_log;
+pub mod reconcile;
+pub mod render;
+mod reserved;
+pub mod reset_guard;
+pub mod routes;
+pub mod sockets;
+pub mod status;
+pub mod subnet;
+mod sys;
+pub mod tables;
+pub mod toml_file;
+pub mod xdp;
+
+pub use desired::Desired;
+pub use mesh_common::addr::Mac;
+pub use mesh_common::limits::SERVICES as MAX_SERVICES;
+pub use pins::Pins;

@@ -1,0 +1,496 @@
+//! Reconciles the kernel with a desired state: the one place where plans become system calls.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
+
+use aya::Ebpf;
+use mesh_common::flow::{Flow, SERVICE_ENTRY, state};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use super::attach::{self, AttachError, AttachOptions, Target, TcMode};
+use super::balancing::Balancing;
+use super::clsact;
+use super::desired::Desired;
+use super::esp::{self, Esp, EspError};
+use super::facts::{Facts, Interface, Observer};
+use super::gro_device::{self, GroDevice};
+use super::legacy;
+use super::loader::{self, LoadError};
+use super::loopback;
+use super::lro;
+use super::maps::{self, Maps, MapsError};
+use super::names;
+use super::netlink::NetlinkError;
+use super::pins::Pins;
+use super::pmtu::PathMtus;
+use super::preflight::{Host, PreflightError};
+use super::program_log::{self, ProgramLog};
+use super::render::{Unresolved, render};
+use super::reserved::Reserved;
+use super::reset_guard::ResetGuard;
+use super::status::{self, Drains, Status};
+use super::tables::{Tables, plan};
+use super::xdp::{Hooks, Named};
+use mesh_base::malloc;
+use mesh_base::report::chain;
+
+/// Reconciliation failed.
+#[derive(Debug, thiserror::Error)]
+pub enum DatapathError {
+    /// The host lacks something.
+    #[error(transparent)]
+    Preflight(#[from] PreflightError),
+    /// An uplink does not exist.
+    #[error("uplink {name} does not exist; the interfaces here are {}", present.join(", "))]
+    NoUplink {
+        /// The name given.
+        name: String,
+        /// The names there are.
+        present: Vec<String>,
+    },
+    /// A netlink operation failed.
+    #[error(transparent)]
+    Netlink(#[from] NetlinkError),
+    /// The programs.
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    /// An attachment.
+    #[error(transparent)]
+    Attach(#[from] AttachError),
+    /// A map.
+    #[error(transparent)]
+    Maps(#[from] MapsError),
+    /// The programs' log.
+    #[error("open the log of the programs")]
+    Log(#[from] aya_log::Error),
+    /// Encryption.
+    #[error(transparent)]
+    Esp(#[from] EspError),
+    /// Old pins.
+    #[error("remove pins")]
+    Pins(#[source] std::io::Error),
+}
+
+/// A running data path.
+pub struct Datapath {
+    pins: Pins,
+    tc: TcMode,
+    clock: Clock,
+    ebpf: Ebpf,
+    log: ProgramLog,
+    maps: Maps,
+    observer: Observer,
+    /// What the maps hold.
+    tables: Tables,
+    reserved: Reserved,
+    /// Absent if the kernel refused it.
+    reset_guard: Option<ResetGuard>,
+    /// The inputs of the last render, if rendering them again would change nothing.
+    settled: Option<(Desired, Facts)>,
+    waiting: Vec<Unresolved>,
+    /// This daemon's attachments, with the interface's MTU at the time: XDP support can change with the MTU.
+    attached: BTreeMap<(&'static str, u32), u32>,
+    /// The uplinks of the state in force.
+    uplinks: Vec<String>,
+    hooks: Hooks,
+    /// Interfaces on whose clsact qdisc our filters were seen.
+    on_clsact: BTreeSet<u32>,
+    /// Interfaces that do not give up LRO.
+    keeps_lro: BTreeSet<u32>,
+    gro_device: GroDevice,
+    path_mtus: PathMtus,
+    /// The desired attachments when stale ones were last removed.
+    in_force: BTreeSet<(&'static str, u32)>,
+    /// Passes until the next recount of connections per backend.
+    recount_in: u32,
+    drains: Drains,
+    esp: Esp,
+    status: watch::Sender<Status>,
+}
+
+/// Passes between recounts. The programs' own connection counts miss some closes.
+const RECOUNT_PASSES: u32 = 10;
+
+/// Returns the Unix time in seconds.
+pub type Clock = fn() -> u64;
+
+impl Datapath {
+    /// Loads the programs and makes the kernel equal `desired`. What an earlier daemon left is
+    /// adopted. If this fails on a host where none was, nothing stays behind.
+    ///
+    /// # Errors
+    /// The host is unfit, an uplink is missing, or the kernel refuses something.
+    pub async fn start(
+        pins: Pins,
+        options: AttachOptions,
+        clock: Clock,
+        desired: &Desired,
+    ) -> Result<Self, DatapathError> {
+        Host::inspect(pins.root()).check(pins.root())?;
+        let mut observer = Observer::open()?;
+        let facts = observer.read(desired).await?;
+        check_uplinks(desired, &facts)?;
+        let fresh = !pins.root().exists();
+        let result = Self::load(pins.clone(), options, clock, observer, desired, &facts).await;
+        if result.is_err() && fresh {
+            remove(&pins).await?;
+        }
+        result
+    }
+
+    async fn load(
+        pins: Pins,
+        options: AttachOptions,
+        clock: Clock,
+        observer: Observer,
+        desired: &Desired,
+        facts: &Facts,
+    ) -> Result<Self, DatapathError> {
+        legacy::share_flows(&pins);
+        let mut ebpf = loader::load(&pins)?;
+        let (maps, log) = (Maps::take(&mut ebpf)?, program_log::take(&mut ebpf)?);
+        legacy::migrate(&pins);
+        let tables = maps.tables()?;
+        let mut datapath = Self {
+            pins,
+            tc: options.tc,
+            clock,
+            ebpf,
+            log,
+            maps,
+            observer,
+            reserved: Reserved::of(&tables),
+            reset_guard: None,
+            tables,
+            settled: None,
+            waiting: Vec::new(),
+            attached: BTreeMap::new(),
+            uplinks: desired.node.uplinks.clone(),
+            hooks: Hooks::new(options.xdp),
+            on_clsact: BTreeSet::new(),
+            keeps_lro: BTreeSet::new(),
+            gro_device: GroDevice::default(),
+            path_mtus: PathMtus::default(),
+            in_force: BTreeSet::new(),
+            recount_in: 0,
+            drains: Drains::default(),
+            esp: Esp::default(),
+            status: watch::Sender::default(),
+        };
+        // The previous daemon's programs use these maps during the seconds that the verifier needs for the new ones.
+        datapath.write(desired, facts, (datapath.clock)())?;
+        attach::load_tc(&mut datapath.ebpf)?;
+        names::pin(&mut datapath.ebpf, &datapath.pins)?;
+        loopback::open(&datapath.pins.memory());
+        datapath.apply(desired, facts).await?;
+        let failed = |error| warn!(error = chain(&error), "failed to guard against resets on new interfaces");
+        datapath.reset_guard = ResetGuard::attach(&mut datapath.ebpf).map_err(failed).ok();
+        datapath.maps.rerank_flows()?;
+        std::fs::create_dir_all(datapath.pins.in_use()).map_err(DatapathError::Pins)?;
+        datapath.pins.remove_other_versions().map_err(DatapathError::Pins)?;
+        malloc::trim();
+        Ok(datapath)
+    }
+
+    /// Reads the host's state again and applies `desired`.
+    ///
+    /// # Errors
+    /// The kernel refuses something. What was done until then stays; the next call goes on from it.
+    pub async fn reconcile(&mut self, desired: &Desired) -> Result<(), DatapathError> {
+        self.log.flush();
+        let mut facts = self.observer.read(desired).await?;
+        if self.uplinks != desired.node.uplinks {
+            check_uplinks(desired, &facts)?;
+            self.uplinks.clone_from(&desired.node.uplinks);
+        }
+        self.path_mtus.narrow(maps::take_path_mtus(&mut self.ebpf)?, &mut facts, tokio::time::Instant::now());
+        self.apply(desired, &facts).await?;
+        // Checked last, so that traffic with another path survives a vanished uplink.
+        check_uplinks(desired, &facts)
+    }
+
+    /// Maps before attachments: a program never runs on tables that know nothing of its interface.
+    async fn apply(&mut self, desired: &Desired, facts: &Facts) -> Result<(), DatapathError> {
+        let now = (self.clock)();
+        // Keys first: the maps send packets to a new peer at once.
+        let keys = self.esp.follow(self.observer.handle(), desired, facts).await;
+        let mut waiting = Vec::new();
+        if !self.settled.as_ref().is_some_and(|(before, then)| (before, then) == (desired, facts)) {
+            self.settled = None;
+            waiting = self.write(desired, facts, now)?;
+            let is_timed = desired.endpoints.iter().any(|endpoint| endpoint.drain_until.is_some());
+            self.settled = (waiting.is_empty() && !is_timed).then(|| (desired.clone(), facts.clone()));
+        }
+        waiting.extend(keys);
+        self.report(waiting);
+        self.gro_device.follow(self.observer.handle(), facts, &desired.node).await;
+        self.reserved.reconcile(&self.tables);
+        self.attach(desired, facts).await?;
+        self.publish_status(desired, facts, now)
+    }
+
+    /// Writes the maps; returns what is still unresolved.
+    fn write(&mut self, desired: &Desired, facts: &Facts, now: u64) -> Result<Vec<Unresolved>, DatapathError> {
+        let (tables, waiting) = render(&status::at(desired, now), facts, self.maps.flow_sets(), &self.tables);
+        let changes = plan(&self.tables, &tables);
+        if !changes.is_empty() {
+            info!(changes = changes.len(), endpoints = tables.endpoints.len(), "updating maps");
+        }
+        if let Some(guard) = &mut self.reset_guard
+            && let Err(error) = guard.follow(&mut self.ebpf, &self.tables, &facts.lost_addresses)
+        {
+            warn!(error = chain(&error), "failed to guard the connections of a lost address");
+        }
+        self.maps.write(changes, &mut self.tables)?;
+        self.reserved.follow(&self.tables);
+        Ok(waiting)
+    }
+
+    /// Publishes the applied version and the progress of drains.
+    fn publish_status(&mut self, desired: &Desired, facts: &Facts, now: u64) -> Result<(), DatapathError> {
+        let counts = desired.services.iter().any(|service| service.balancing == Balancing::LeastConnections);
+        let recount = counts && self.recount_in == 0;
+        self.recount_in = if recount { RECOUNT_PASSES } else { self.recount_in.saturating_sub(1) };
+        let mut flows = Vec::new();
+        if recount || Drains::any(desired) {
+            flows = self.maps.flows()?.into_iter().map(|(_, flow)| flow).collect();
+        }
+        if recount {
+            self.recount(&flows)?;
+        }
+        let draining = self.drains.poll(desired, facts, now, &flows);
+        let waiting = self.waiting.iter().map(Unresolved::to_string).collect();
+        let new = Status { version: desired.version, waiting, draining };
+        self.status.send_if_modified(|status| {
+            let is_new = *status != new;
+            *status = new;
+            is_new
+        });
+        Ok(())
+    }
+
+    /// Recounts the connections from this node to each backend from the flow table.
+    fn recount(&mut self, flows: &[Flow]) -> Result<(), DatapathError> {
+        let mut sent: BTreeMap<u32, u64> = self.tables.backends.keys().map(|number| (*number, 0)).collect();
+        let is_counted = |flow: &&Flow| flow.ifindex & SERVICE_ENTRY != 0 && flow.state & state::COUNTED != 0;
+        for flow in flows.iter().filter(is_counted).filter(|flow| maps::is_live(flow)) {
+            *sent.entry(flow.backend).or_default() += 1;
+        }
+        for (backend, sent) in sent {
+            self.maps.set_live(backend, sent)?;
+        }
+        Ok(())
+    }
+
+    async fn attach(&mut self, desired: &Desired, facts: &Facts) -> Result<(), DatapathError> {
+        let mut wanted = BTreeSet::new();
+        // Tunnels that end at an address of the loopback interface come in by the devices.
+        let uplinks: Vec<_> =
+            existing(&desired.node.uplinks, facts).filter(|(name, _)| *name != attach::LOOPBACK).collect();
+        self.hooks.plan_uplinks(&self.pins, &uplinks, facts);
+        if uplinks.iter().any(|(_, uplink)| self.hooks.wants_xdp(uplink.ifindex)) {
+            // Before any attachment, so that the programs of two versions run together only for a moment.
+            attach::load_xdp(&mut self.ebpf)?;
+        }
+        for (name, interface) in &uplinks {
+            self.prepare(name, interface);
+            for program in self.programs(interface) {
+                wanted.insert((program, interface.ifindex));
+                self.attach_one(program, target(name, interface))?;
+            }
+        }
+        let devices: Vec<_> = facts.devices(desired).collect();
+        self.hooks.plan_devices(&uplinks, &devices, facts);
+        for device in &devices {
+            self.prepare(device.0, device.1);
+            for program in self.programs(device.1) {
+                wanted.insert((program, device.1.ifindex));
+                self.attach_to_device(program, *device);
+            }
+        }
+        for (name, interface) in existing(desired.endpoints.iter().filter_map(|endpoint| endpoint.link.as_ref()), facts)
+        {
+            // Each is attached in front, so they go in reverse order.
+            for program in [attach::OUTWARD, attach::CONTAINER] {
+                wanted.insert((program, interface.ifindex));
+                self.attach_one(program, target(name, interface))?;
+            }
+        }
+        if let Some(interface) = facts.interfaces.get(attach::LOOPBACK) {
+            for program in [attach::HOST, attach::HOST_LEND] {
+                wanted.insert((program, interface.ifindex));
+                self.attach_one(program, target(attach::LOOPBACK, interface))?;
+            }
+        }
+        self.detect_lost_filters().await;
+        self.detach(facts, &wanted).await?;
+        self.hooks.record(&self.pins, &[uplinks, devices].concat(), facts);
+        Ok(())
+    }
+
+    /// Follows what others have changed on an interface by which clients or tunnels arrive.
+    fn prepare(&mut self, name: &str, interface: &Interface) {
+        let ifindex = interface.ifindex;
+        if !self.keeps_lro.contains(&ifindex) && !lro::disable(&self.pins.memory(), name, ifindex) {
+            self.keeps_lro.insert(ifindex);
+        }
+        if self.hooks.is_free_again(interface) {
+            self.attached.remove(&(attach::UNDERLAY, ifindex));
+        }
+    }
+
+    /// The programs of an interface by which clients or tunnels arrive, in reverse order: each is attached in front.
+    fn programs(&self, interface: &Interface) -> Vec<&'static str> {
+        let xdp = self.hooks.wants_xdp(interface.ifindex).then_some(attach::UNDERLAY);
+        [Some(attach::UNDERLAY_BULK), interface.is_l3.then_some(attach::FRAME), xdp].into_iter().flatten().collect()
+    }
+
+    /// A failure on an interface that is no uplink stops nothing else.
+    fn attach_to_device(&mut self, program: &'static str, (name, interface): Named<'_>) {
+        let Err(error) = self.attach_one(program, target(name, interface)) else { return };
+        // Recorded, so that the failure is not retried on every pass.
+        self.attached.insert((program, interface.ifindex), interface.mtu);
+        let error = chain(&error);
+        if program == attach::UNDERLAY {
+            self.hooks.set_refusal(interface.ifindex, Some(error));
+        } else {
+            warn!(interface = name, error, "failed to attach; published ports are unreachable on this interface");
+        }
+    }
+
+    /// Scripts that shape traffic begin by removing a card's qdiscs, and our filters go with them.
+    async fn detect_lost_filters(&mut self) {
+        let cards = self
+            .attached
+            .keys()
+            .filter(|(program, _)| self.tc.uses_clsact() && [attach::UNDERLAY_BULK, attach::HOST].contains(program));
+        for ifindex in cards.map(|(_, ifindex)| *ifindex).collect::<Vec<_>>() {
+            if clsact::has_ours(self.observer.handle(), ifindex).await {
+                self.on_clsact.insert(ifindex);
+            } else if self.on_clsact.remove(&ifindex) {
+                warn!(ifindex, "TC filters were removed from an interface; reattaching");
+                self.attached.retain(|(program, at), _| *at != ifindex || *program == attach::UNDERLAY);
+            }
+        }
+    }
+
+    /// Takes programs off what is not wanted any more, and off the hook that another mode used.
+    async fn detach(&mut self, facts: &Facts, wanted: &BTreeSet<(&'static str, u32)>) -> Result<(), DatapathError> {
+        if self.in_force == *wanted {
+            return Ok(());
+        }
+        let (pinned, on_clsact): (BTreeSet<_>, BTreeSet<_>) =
+            wanted.iter().partition(|(program, _)| *program == attach::UNDERLAY || !self.tc.uses_clsact());
+        self.hooks.clear(&self.pins, facts, |ifindex| wanted.contains(&(attach::UNDERLAY, ifindex)));
+        attach::clear(&self.pins, &pinned)?;
+        // This asks each interface. With TCX only an earlier daemon can have left something there.
+        if self.tc.uses_clsact() || self.in_force.is_empty() {
+            let on_clsact = on_clsact.into_iter().map(|(_, ifindex)| ifindex).collect();
+            clsact::remove(self.observer.handle(), facts, &on_clsact).await?;
+        }
+        self.attached.retain(|attachment, _| wanted.contains(attachment));
+        self.in_force = wanted.clone();
+        Ok(())
+    }
+
+    fn attach_one(&mut self, program: &'static str, target: Target<'_>) -> Result<(), DatapathError> {
+        if self.attached.insert((program, target.ifindex), target.mtu) == Some(target.mtu) {
+            return Ok(());
+        }
+        let result = match program {
+            attach::UNDERLAY => attach::native_xdp(&mut self.ebpf, &self.pins, target)
+                .map(|refusal| self.hooks.set_refusal(target.ifindex, refusal)),
+            _ => attach::ingress(&mut self.ebpf, &self.pins, self.tc, program, target),
+        };
+        let Err(error) = result else { return Ok(()) };
+        self.attached.remove(&(program, target.ifindex));
+        // The task exited after the interfaces were read; the next pass catches up.
+        if error.is_no_device() { Ok(()) } else { Err(error.into()) }
+    }
+
+    fn report(&mut self, waiting: Vec<Unresolved>) {
+        for news in waiting.iter().filter(|item| !self.waiting.contains(item)) {
+            match news {
+                Unresolved::Routes { .. } => warn!("{news}; tasks use less specific routes instead"),
+                _ => warn!("{news}; its traffic is dropped until then"),
+            }
+        }
+        self.waiting = waiting;
+    }
+
+    /// Subscribes to the status.
+    pub fn watch(&self) -> watch::Receiver<Status> {
+        self.status.subscribe()
+    }
+
+    /// The salt whose SAs another program flushed: the node needs a new one.
+    pub fn keys_flushed(&self) -> Option<NonZeroU32> {
+        self.esp.keys_flushed
+    }
+
+    /// The parts of the desired state that are not applied yet.
+    pub fn waiting(&self) -> &[Unresolved] {
+        &self.waiting
+    }
+
+    /// The size of packets that reach every node, from routes and from errors of routers.
+    pub fn path_mtu(&self) -> Option<u32> {
+        self.tables.nodes.values().map(|node| node.mtu).filter(|mtu| *mtu != 0).min()
+    }
+
+    /// Usage of the configuration maps: name, entries, capacity.
+    pub fn usage(&self) -> Vec<(&'static str, usize, u32)> {
+        self.tables.usage()
+    }
+
+    /// The open maps.
+    pub fn maps(&self) -> &Maps {
+        &self.maps
+    }
+}
+
+/// Detaches everything and removes every pin of a node.
+///
+/// # Errors
+/// Something could not be removed.
+pub async fn remove(pins: &Pins) -> Result<(), DatapathError> {
+    let observer = Observer::open()?;
+    let facts = observer.read_interfaces().await?;
+    for (ifindex, error) in attach::clear_xdp(pins, &facts, |_| false) {
+        warn!(ifindex, %error, "failed to detach the XDP program; bind the card's driver anew, or reboot");
+    }
+    clsact::remove(observer.handle(), &facts, &BTreeSet::new()).await?;
+    gro_device::remove(observer.handle(), &facts).await?;
+    esp::remove(observer.handle(), &facts).await?;
+    loopback::close(&pins.memory());
+    lro::restore(&pins.memory(), &facts);
+    // Of another version's maps nothing is known.
+    if let Ok(tables) = Maps::open(pins).and_then(|maps| maps.tables()) {
+        Reserved::of(&tables).end();
+    }
+    pins.remove().map_err(DatapathError::Pins)
+}
+
+fn target<'a>(name: &'a str, interface: &Interface) -> Target<'a> {
+    let Interface { ifindex, mtu, xdp_program, is_l3, .. } = *interface;
+    Target { name, ifindex, mtu, xdp_program, is_l3 }
+}
+
+/// The interfaces of these names that there are.
+fn existing<'a>(
+    names: impl IntoIterator<Item = &'a String>,
+    facts: &'a Facts,
+) -> impl Iterator<Item = (&'a str, &'a Interface)> {
+    names.into_iter().filter_map(|name| Some((name.as_str(), facts.interfaces.get(name)?)))
+}
+
+/// Every uplink must exist before anything is touched.
+fn check_uplinks(desired: &Desired, facts: &Facts) -> Result<(), DatapathError> {
+    match desired.node.uplinks.iter().find(|name| !facts.interfaces.contains_key(*name)) {
+        None => Ok(()),
+        Some(name) => {
+            Err(DatapathError::NoUplink { name: name.clone(), present: facts.interfaces.keys().cloned().collect() })
+        }
+    }
+}

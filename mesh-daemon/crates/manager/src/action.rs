@@ -1,0 +1,467 @@
+//! Actions: the store changes that controllers plan.
+//!
+//! Each action is checked against the state at the time of the write. A stale action is skipped; its controller plans
+//! again after every change.
+
+use mesh_model::cluster::Cluster;
+use mesh_model::history::{Monitored, Move, Rollout};
+use mesh_model::home::{Home, VOLUMES_LABEL};
+use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId};
+use mesh_model::meta::Version;
+use mesh_model::network::Network;
+use mesh_model::resources::GenericResource;
+use mesh_model::service::{Endpoint, JobStatus, Service, UpdateState, UpdateStatus};
+use mesh_model::state::{Actor, TaskState};
+use mesh_model::task::{NetworkAttachment, Task};
+use mesh_store::{Error, MAX_BYTES, Tx};
+
+use jiff::Timestamp;
+
+/// One planned change of the store.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Action {
+    /// Creates a task.
+    Create(Box<Task>),
+    /// Sets a task's desired state.
+    SetDesiredState {
+        /// The task.
+        task: TaskId,
+        /// The state.
+        state: TaskState,
+    },
+    /// Shuts a task down and creates its replacement.
+    Replace {
+        /// The task to shut down.
+        old: TaskId,
+        /// The replacement.
+        new: Box<Task>,
+    },
+    /// Shuts down a task that has ended and gets no successor.
+    GiveUp {
+        /// The task.
+        task: TaskId,
+        /// Its error, with the reason.
+        reason: String,
+    },
+    /// Deletes a task.
+    Remove(TaskId),
+    /// Sets a service's update status.
+    Update {
+        /// The service.
+        service: ServiceId,
+        /// The spec version that the status is about.
+        version: Version,
+        /// The new status.
+        status: UpdateStatus,
+    },
+    /// Stores the counts with which an update starts.
+    Rollout {
+        /// The service.
+        service: ServiceId,
+        /// The counts.
+        rollout: Rollout,
+    },
+    /// Records what an update has seen of a task, and counts a failure.
+    Monitor {
+        /// The task.
+        task: TaskId,
+        /// What was seen.
+        seen: Monitored,
+    },
+    /// Sets [`Task::is_left_behind`].
+    LeaveBehind {
+        /// The task.
+        task: TaskId,
+        /// The new value.
+        is_left: bool,
+    },
+    /// Gives a task its service's value of [`VOLUMES_LABEL`].
+    Relabel {
+        /// The task.
+        task: TaskId,
+        /// The value; None removes the label.
+        policy: Option<String>,
+    },
+    /// Gives a task its service's constraints.
+    Constrain {
+        /// The task.
+        task: TaskId,
+        /// The constraints, which its node meets.
+        constraints: Vec<String>,
+    },
+    /// Records a move of a service that is rebalanced.
+    Move {
+        /// The service.
+        service: ServiceId,
+        /// The move.
+        last: Move,
+    },
+    /// Records the homes of some slots.
+    Homes {
+        /// The service.
+        service: ServiceId,
+        /// The slots, with their new homes.
+        homes: Vec<(u64, Home)>,
+    },
+    /// Rolls a service back to its previous spec.
+    RollBack {
+        /// The service.
+        service: ServiceId,
+        /// The spec version that has failed.
+        version: Version,
+        /// The reason.
+        message: String,
+    },
+    /// Starts a job iteration.
+    Job {
+        /// The service.
+        service: ServiceId,
+        /// The iteration.
+        status: JobStatus,
+    },
+    /// Stores a network's VNI and subnets.
+    Network(Box<Network>),
+    /// Forgets a removed network whose last task has ended.
+    ReleaseNetwork(NetworkId),
+    /// Records a network's allocation error.
+    NetworkRefused {
+        /// The network.
+        network: NetworkId,
+        /// The reason.
+        reason: String,
+    },
+    /// Stores a service's allocated endpoint.
+    Endpoint {
+        /// The service.
+        service: ServiceId,
+        /// Its ports and addresses.
+        endpoint: Endpoint,
+    },
+    /// Records a service's allocation error.
+    ServiceRefused {
+        /// The service.
+        service: ServiceId,
+        /// The reason.
+        reason: String,
+    },
+    /// Stores a task's addresses and moves it to `Pending`.
+    Addresses {
+        /// The task.
+        task: TaskId,
+        /// Its addresses.
+        networks: Vec<NetworkAttachment>,
+        /// Its service's ports and addresses.
+        endpoint: Option<Endpoint>,
+    },
+    /// Stores the attachments of a standalone container whose networks have changed.
+    Reattach {
+        /// The task.
+        task: TaskId,
+        /// The version of the task that the allocator saw.
+        version: Version,
+        /// Its attachments, or the reason why its new networks are dropped.
+        networks: Result<Vec<NetworkAttachment>, String>,
+    },
+    /// Assigns a task to a node.
+    Assign {
+        /// The task.
+        task: TaskId,
+        /// The node.
+        node: NodeId,
+        /// The generic resources that it claims.
+        resources: Vec<GenericResource>,
+        /// The notice that its slot's data is on another node.
+        notice: Option<String>,
+    },
+    /// Records why a task waits.
+    SetMessage {
+        /// The task.
+        task: TaskId,
+        /// The reason.
+        reason: String,
+    },
+    /// Orphans a task whose node is removed or has been down for too long.
+    Orphan(TaskId),
+}
+
+impl Action {
+    /// Applies the action, unless it is stale.
+    ///
+    /// # Errors
+    ///
+    /// If the transaction exceeds its limits.
+    pub fn apply(&self, tx: &mut Tx, now: Timestamp) -> Result<(), Error> {
+        match self {
+            Self::Create(task) => create(tx, task),
+            Self::SetDesiredState { task, state } => set_desired_state(tx, *task, *state),
+            Self::Replace { old, new } => replace(tx, *old, new),
+            Self::GiveUp { task, reason } => give_up(tx, *task, reason),
+            Self::Remove(task) => ignore_not_found(tx.remove::<Task>(*task)),
+            // Each new status begins or ends a rollout.
+            Self::Update { service, version, status } => on_spec(tx, *service, *version, |service| {
+                (service.update_status, service.rollout) = (Some(status.clone()), None);
+            }),
+            Self::Rollout { service, rollout } => {
+                on_spec(tx, *service, rollout.version, |service| service.rollout = Some(*rollout))
+            }
+            Self::Monitor { task, seen } => monitor(tx, *task, *seen),
+            Self::LeaveBehind { task, is_left } => match tx.tasks().get(*task) {
+                Some(_) => tx.modify::<Task>(*task, |task| task.is_left_behind = *is_left),
+                None => Ok(()),
+            },
+            Self::Relabel { task, policy } => ignore_not_found(tx.modify::<Task>(*task, |task| {
+                task.service_labels.remove(VOLUMES_LABEL);
+                task.service_labels.extend(policy.clone().map(|policy| (VOLUMES_LABEL.to_owned(), policy)));
+            })),
+            Self::Constrain { task, constraints } => ignore_not_found(
+                tx.modify::<Task>(*task, |task| task.spec.placement.constraints.clone_from(constraints)),
+            ),
+            Self::Move { service, last } => on_service(tx, *service, |service| service.last_move = Some(*last)),
+            Self::Homes { service, homes } => on_service(tx, *service, |service| service.homes.extend(homes.clone())),
+            Self::RollBack { service, version, message } => {
+                on_spec(tx, *service, *version, |service| roll_back(service, message, now))
+            }
+            Self::Job { service, status } => on_service(tx, *service, |service| service.job_status = Some(*status)),
+            Self::Network(network) => allocate_network(tx, network),
+            Self::ReleaseNetwork(network) => release_network(tx, *network),
+            Self::NetworkRefused { network, reason } => refuse_network(tx, *network, reason),
+            Self::Endpoint { service, endpoint } => on_service(tx, *service, |service| {
+                service.endpoint = Some(endpoint.clone());
+                service.allocation_error.clear();
+            }),
+            Self::ServiceRefused { service, reason } => refuse_service(tx, *service, reason),
+            Self::Addresses { task, networks, endpoint } => {
+                move_task(tx, *task, Actor::Allocator, TaskState::Pending, now, |task| {
+                    task.networks.clone_from(networks);
+                    task.endpoint.clone_from(endpoint);
+                    "pending task scheduling".clone_into(&mut task.status.message);
+                    task.status.err.clear();
+                })
+            }
+            Self::Reattach { task, version, networks } => reattach(tx, *task, *version, networks),
+            Self::Assign { task, node, resources, notice } => {
+                move_task(tx, *task, Actor::Scheduler, TaskState::Assigned, now, |task| {
+                    task.node_id = Some(*node);
+                    task.generic_resources.clone_from(resources);
+                    task.notice.clone_from(notice);
+                    "scheduler assigned task to node".clone_into(&mut task.status.message);
+                    task.status.err.clear();
+                })
+            }
+            Self::SetMessage { task, reason } => match tx.tasks().get(*task) {
+                Some(there) if there.status.err != *reason => {
+                    tx.modify::<Task>(*task, |task| task.status.err.clone_from(reason))
+                }
+                Some(_) | None => Ok(()),
+            },
+            Self::Orphan(task) => move_task(tx, *task, Actor::Dispatcher, TaskState::Orphaned, now, |task| {
+                "node is down or was removed".clone_into(&mut task.status.message);
+            }),
+        }
+    }
+}
+
+impl Action {
+    /// The action that reports this one's failure to the user. Its text is the same on every retry.
+    #[must_use]
+    pub fn refused(&self, why: &Error) -> Option<Self> {
+        let reason = match (self, why) {
+            (Self::Endpoint { endpoint, .. }, Error::TooManyBytes { .. }) => {
+                format!(
+                    "its {} published ports do not fit into the {MAX_BYTES} bytes of a service",
+                    endpoint.ports.len()
+                )
+            }
+            (_, Error::TooManyBytes { .. }) => format!("more than the {MAX_BYTES} bytes that fit into one transaction"),
+            _ => why.to_string(),
+        };
+        match self {
+            Self::Create(new) | Self::Replace { new, .. } => {
+                new.service_id.map(|service| Self::ServiceRefused { service, reason })
+            }
+            Self::Endpoint { service, .. } | Self::RollBack { service, .. } | Self::Homes { service, .. } => {
+                Some(Self::ServiceRefused { service: *service, reason })
+            }
+            Self::Network(network) => Some(Self::NetworkRefused { network: network.id, reason }),
+            Self::Addresses { task, .. } | Self::Assign { task, .. } => Some(Self::SetMessage { task: *task, reason }),
+            Self::Reattach { task, version, networks } => {
+                networks.is_ok().then_some(Self::Reattach { task: *task, version: *version, networks: Err(reason) })
+            }
+            Self::SetDesiredState { .. }
+            | Self::GiveUp { .. }
+            | Self::Remove(_)
+            | Self::Rollout { .. }
+            | Self::Monitor { .. }
+            | Self::LeaveBehind { .. }
+            | Self::Relabel { .. }
+            | Self::Constrain { .. }
+            | Self::Move { .. }
+            | Self::ReleaseNetwork(_)
+            | Self::Update { .. }
+            | Self::Job { .. }
+            | Self::NetworkRefused { .. }
+            | Self::ServiceRefused { .. }
+            | Self::SetMessage { .. }
+            | Self::Orphan(_) => None,
+        }
+    }
+}
+
+fn create(tx: &mut Tx, task: &Task) -> Result<(), Error> {
+    if is_for_current_spec(tx, task) { tx.create(task.clone()) } else { Ok(()) }
+}
+
+/// A task that was planned for an outdated spec is skipped: the next pass creates a current one.
+fn is_for_current_spec(tx: &Tx, task: &Task) -> bool {
+    task.service_id.and_then(|id| tx.services().get(id)).is_some_and(|it| it.spec_version == task.spec_version)
+}
+
+fn replace(tx: &mut Tx, old: TaskId, new: &Task) -> Result<(), Error> {
+    // A slot with data may keep its spec.
+    let keeps_spec = |old: &Task| old.spec_version == new.spec_version && new.spec.container.writes_shared_files();
+    // Without its successor the old task would stop for nothing, and the slot would forget its restarts.
+    if !tx.tasks().get(old).is_some_and(|old| keeps_spec(old) || is_for_current_spec(tx, new)) {
+        return Ok(());
+    }
+    set_desired_state(tx, old, TaskState::Shutdown)?;
+    tx.create(new.clone())
+}
+
+fn give_up(tx: &mut Tx, task: TaskId, reason: &str) -> Result<(), Error> {
+    set_desired_state(tx, task, TaskState::Shutdown)?;
+    ignore_not_found(tx.modify::<Task>(task, |task| {
+        task.is_last_attempt = true;
+        reason.clone_into(&mut task.status.err);
+    }))
+}
+
+/// A task is marked in the transaction that counts it, so it counts once.
+fn monitor(tx: &mut Tx, id: TaskId, seen: Monitored) -> Result<(), Error> {
+    let Some(task) = tx.tasks().get(id).filter(|task| task.monitored != Some(seen)).cloned() else { return Ok(()) };
+    tx.modify::<Task>(id, |task| task.monitored = Some(seen))?;
+    let Some(service) = task.service_id.filter(|_| seen == Monitored::Failed) else { return Ok(()) };
+    on_spec(tx, service, task.spec_version, |service| {
+        if let Some(rollout) = &mut service.rollout {
+            (rollout.failures, rollout.last_failed) = (rollout.failures + 1, Some(id));
+        }
+    })
+}
+
+fn allocate_network(tx: &mut Tx, network: &Network) -> Result<(), Error> {
+    match tx.networks().get(network.id) {
+        Some(there) if !there.is_numbered() => {
+            tx.modify::<Network>(network.id, |there| copy_allocation(there, network))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+fn release_network(tx: &mut Tx, network: NetworkId) -> Result<(), Error> {
+    let Some(cluster) = tx.cluster().map(|cluster| cluster.id) else { return Ok(()) };
+    tx.modify::<Cluster>(cluster, |cluster| cluster.retired_networks.retain(|retired| retired.id != network))
+}
+
+/// Skips an unchanged error: each write would trigger another pass, which would write it again.
+fn refuse_network(tx: &mut Tx, network: NetworkId, reason: &str) -> Result<(), Error> {
+    match tx.networks().get(network) {
+        Some(there) if there.allocation_error != reason => {
+            tx.modify::<Network>(network, |network| reason.clone_into(&mut network.allocation_error))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Skips an unchanged error too.
+fn refuse_service(tx: &mut Tx, service: ServiceId, reason: &str) -> Result<(), Error> {
+    match tx.services().get(service) {
+        Some(there) if there.allocation_error != reason => {
+            on_service(tx, service, |service| reason.clone_into(&mut service.allocation_error))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+fn set_desired_state(tx: &mut Tx, task: TaskId, state: TaskState) -> Result<(), Error> {
+    let fits = |task: &Task| Actor::Orchestrator.may_set_desired(task.desired_state, state);
+    if tx.tasks().get(task).is_some_and(|task| fits(task)) {
+        return tx.modify::<Task>(task, |task| {
+            task.history.has_written = task.has_written();
+            task.desired_state = state;
+        });
+    }
+    Ok(())
+}
+
+fn reattach(
+    tx: &mut Tx,
+    task: TaskId,
+    version: Version,
+    networks: &Result<Vec<NetworkAttachment>, String>,
+) -> Result<(), Error> {
+    if tx.tasks().get(task).is_none_or(|task| task.meta.version != version) {
+        return Ok(());
+    }
+    tx.modify::<Task>(task, |task| match networks {
+        Ok(networks) => task.networks.clone_from(networks),
+        Err(reason) => {
+            task.spec.networks.retain(|spec| task.networks.iter().any(|has| has.network_id == spec.network_id));
+            task.options.allocation_error.clone_from(reason);
+        }
+    })
+}
+
+fn move_task(
+    tx: &mut Tx,
+    task: TaskId,
+    actor: Actor,
+    to: TaskState,
+    now: Timestamp,
+    change: impl FnOnce(&mut Task),
+) -> Result<(), Error> {
+    if !tx.tasks().get(task).is_some_and(|task| actor.may_move(task.status.state, to)) {
+        return Ok(());
+    }
+    tx.modify::<Task>(task, |task| {
+        task.status.state = to;
+        task.status.timestamp = now;
+        change(task);
+    })
+}
+
+fn on_service(tx: &mut Tx, service: ServiceId, change: impl FnOnce(&mut Service)) -> Result<(), Error> {
+    ignore_not_found(tx.modify(service, change))
+}
+
+/// Changes a service unless a user has replaced this version of its spec meanwhile.
+fn on_spec(tx: &mut Tx, id: ServiceId, version: Version, change: impl FnOnce(&mut Service)) -> Result<(), Error> {
+    let is_same = tx.services().get(id).is_some_and(|service| service.spec_version == version);
+    if is_same { tx.modify(id, change) } else { Ok(()) }
+}
+
+/// The same as a manual rollback, except for the message.
+fn roll_back(service: &mut Service, message: &str, now: Timestamp) {
+    let Some(previous) = service.previous_spec.take() else { return };
+    service.spec = *previous;
+    (service.previous_spec_version, service.rollout) = (None, None);
+    service.update_status = Some(UpdateStatus {
+        state: UpdateState::RollbackStarted,
+        started_at: Some(now),
+        completed_at: None,
+        message: message.to_owned(),
+    });
+}
+
+fn copy_allocation(there: &mut Network, network: &Network) {
+    there.vni = network.vni;
+    there.subnets.clone_from(&network.subnets);
+    there.driver_options.clone_from(&network.driver_options);
+    there.allocation_error.clear();
+}
+
+/// A deleted object needs no change.
+fn ignore_not_found(result: Result<(), Error>) -> Result<(), Error> {
+    match result {
+        Err(Error::NotFound { .. }) => Ok(()),
+        other => other,
+    }
+}

@@ -1,0 +1,272 @@
+//! Derives versioned assignments from the store (SwarmKit's `assignmentSet`).
+//!
+//! One set serves all sessions, so an item is built and encoded once. Every node receives all nodes, all networks and
+//! the services in the routing mesh. It receives other services and their tasks only if it runs a task of the service
+//! or in one of its networks.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::feed::{AssignmentChanges, Feed, Topic};
+use super::host_names::host_names;
+use mesh_model::assignment::{AssignedTask, Backend, Encryption, Item, ItemKey, PeerNode, ServiceEndpoint};
+use mesh_model::cluster::{Cluster, esp_udp_port};
+use mesh_model::format;
+use mesh_model::id::{NetworkId, NodeId, TaskId};
+use mesh_model::network::Network;
+use mesh_model::node::{Node, NodeState};
+use mesh_model::service::{PublishMode, Service};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_store::{AnyObject, Event, Key, Tables};
+
+/// A leader's versions start at its term shifted left by this many bits.
+const TERM_SHIFT: u32 = 32;
+
+/// The assignments of all nodes.
+#[derive(Debug, Default)]
+pub(super) struct AssignmentSet {
+    feed: Feed,
+    /// Draining tasks, with the version that marked them so.
+    draining: HashMap<TaskId, u64>,
+    /// The removed networks that nodes still have.
+    retired: Vec<NetworkId>,
+}
+
+/// Whether `node` has taken over the VTEP of `down`. Among nodes that are down, the highest id wins.
+fn follows(node: &Node, down: &Node) -> bool {
+    let is_later = node.status.state != NodeState::Down || node.id > down.id;
+    node.id != down.id && is_later && node.vteps.iter().any(|vtep| down.vteps.contains(vtep))
+}
+
+/// The topics of a service. The previous spec counts too, because its tasks run during an update.
+fn service_topics(service: &Service) -> Vec<Topic> {
+    let specs = || std::iter::once(&service.spec).chain(service.previous_spec.as_deref());
+    if specs().flat_map(|spec| &spec.endpoint.ports).any(|port| port.publish_mode == PublishMode::Ingress) {
+        return vec![Topic::All];
+    }
+    let networks = specs().flat_map(|spec| spec.networks()).map(|network| Topic::Network(network.network_id));
+    distinct(networks.chain([Topic::Service(service.id)]).collect())
+}
+
+/// The topics of a backend. A node that knows a service must know all its tasks, so that Maglev tables are identical.
+fn backend_topics(view: &Tables, task: &Task) -> Vec<Topic> {
+    let service = task.service_id.and_then(|service| view.services().get(service));
+    // Connections to the ports of a removed service must drain on every node.
+    let mut ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+    let without = || Vec::from_iter(ports.any(|port| port.publish_mode == PublishMode::Ingress).then_some(Topic::All));
+    let mut topics = service.map_or_else(without, |service| service_topics(service));
+    if topics != [Topic::All] {
+        topics.extend(task.networks.iter().map(|attachment| Topic::Network(attachment.network_id)));
+    }
+    distinct(topics)
+}
+
+fn distinct(mut topics: Vec<Topic>) -> Vec<Topic> {
+    topics.sort_unstable();
+    topics.dedup();
+    topics
+}
+
+impl AssignmentSet {
+    /// Rebuilds all items.
+    pub(super) fn rebuild(&mut self, view: &Tables) {
+        let feed = Feed::starting_at(self.feed.version.max(view.version().0) + 1);
+        *self = Self { feed, ..Self::default() };
+        self.retired_networks(view);
+        view.cluster().into_iter().for_each(|cluster| self.encryption(cluster));
+        view.networks().iter().for_each(|network| self.network(network));
+        view.nodes().iter().for_each(|node| self.node(view, node));
+        view.services().iter().for_each(|service| self.service(view, service));
+        view.tasks().iter().for_each(|task| self.task(view, task));
+    }
+
+    /// Raises the version above those of all previous leaders, so that an acknowledgement to one of them does not count here.
+    pub(super) fn start_term(&mut self, term: u64) {
+        let first = term << TERM_SHIFT;
+        if self.feed.version < first {
+            self.feed.version = first;
+            self.draining.values_mut().for_each(|since| *since = first);
+        }
+    }
+
+    /// Updates the items affected by a transaction.
+    pub(super) fn handle_event(&mut self, view: &Tables, events: &[Event]) {
+        self.feed.version = (self.feed.version + 1).max(view.version().0);
+        for event in events {
+            match (event, event.object()) {
+                (Event::Removed(_), AnyObject::Network(network)) => self.feed.remove(ItemKey::Network(network.id)),
+                (Event::Removed(_), AnyObject::Node(node)) => self.feed.remove(ItemKey::Member(node.id)),
+                (Event::Removed(_), AnyObject::Service(service)) => self.feed.remove(ItemKey::Service(service.id)),
+                (Event::Removed(_), AnyObject::Task(task)) => {
+                    self.feed.remove(ItemKey::Backend(task.id));
+                    self.feed.remove(ItemKey::Task(task.id));
+                    self.draining.remove(&task.id);
+                }
+                (_, AnyObject::Network(network)) => self.network(network),
+                (_, AnyObject::Node(node)) => {
+                    self.node(view, node);
+                    let is_down = |other: &&Arc<Node>| other.status.state == NodeState::Down && other.id != node.id;
+                    view.nodes().iter().filter(is_down).for_each(|other| self.node(view, other));
+                    // The node's state decides whether its tasks serve.
+                    view.tasks().by_key(Key::Node(node.id)).for_each(|task| self.task(view, task));
+                }
+                (_, AnyObject::Service(service)) => self.service(view, service),
+                (_, AnyObject::Task(task)) => self.task(view, task),
+                (_, AnyObject::Cluster(cluster)) => self.encryption(cluster),
+                (_, AnyObject::Secret(_) | AnyObject::Config(_)) => {}
+            }
+        }
+        if events.iter().any(|event| matches!(event.object(), AnyObject::Cluster(_))) {
+            self.retired_networks(view);
+        }
+    }
+
+    /// Keeps a removed network on the nodes while tasks stop in it.
+    fn retired_networks(&mut self, view: &Tables) {
+        // A leader of an earlier version reserves no VNI.
+        let has_vni = |retired: &&Network| view.networks().iter().all(|network| network.vni != retired.vni);
+        let now: Vec<_> = view.cluster().into_iter().flat_map(|it| &it.retired_networks).filter(has_vni).collect();
+        let before = std::mem::replace(&mut self.retired, now.iter().map(|network| network.id).collect());
+        for gone in before.into_iter().filter(|id| !self.retired.contains(id)) {
+            self.feed.remove(ItemKey::Network(gone));
+        }
+        now.into_iter().for_each(|network| self.network(network));
+    }
+
+    fn encryption(&mut self, cluster: &Cluster) {
+        let udp_port = esp_udp_port(&cluster.spec.annotations.labels).unwrap_or_default();
+        let item = (cluster.format >= format::PAIR_KEYS).then_some(Item::Encryption(Encryption { udp_port }));
+        self.feed.put(ItemKey::Encryption, &[Topic::All], item);
+    }
+
+    fn network(&mut self, network: &Network) {
+        let item = network.vni.is_some().then(|| Item::Network(Box::new(Network::clone(network))));
+        self.feed.put(ItemKey::Network(network.id), &[Topic::All], item);
+    }
+
+    fn node(&mut self, view: &Tables, node: &Node) {
+        let member = PeerNode {
+            id: node.id,
+            hostname: node.description.as_ref().map(|it| it.hostname.clone()).unwrap_or_default(),
+            vteps: node.vteps.clone(),
+            addresses: node.addresses.clone(),
+            gossip: node.gossip_addr,
+            salt: node.salt,
+            public_key: node.public_key.clone(),
+        };
+        // A down node's data path may still forward clients, so peers keep accepting its traffic, unless its host has
+        // rejoined as another node.
+        let is_there = node.status.state != NodeState::Down || !view.nodes().iter().any(|other| follows(other, node));
+        let item = is_there.then_some(Item::Member(member));
+        self.feed.put(ItemKey::Member(node.id), &[Topic::All], item);
+    }
+
+    fn service(&mut self, view: &Tables, service: &Service) {
+        let item = service.endpoint.as_ref().map(|endpoint| {
+            Item::Service(Box::new(ServiceEndpoint {
+                id: service.id,
+                name: service.spec.annotations.name.clone(),
+                labels: service.spec.annotations.labels.clone(),
+                mode: service.spec.endpoint.mode,
+                endpoint: endpoint.clone(),
+                networks: service.spec.networks().to_vec(),
+            }))
+        });
+        let (key, topics) = (ItemKey::Service(service.id), service_topics(service));
+        let before = self.feed.topics(key);
+        let has_moved = !before.is_empty() && before != topics;
+        self.feed.put(key, &topics, item);
+        if has_moved {
+            view.tasks().by_key(Key::Service(service.id)).for_each(|task| self.task(view, task));
+        }
+    }
+
+    fn task(&mut self, view: &Tables, task: &Task) {
+        let wanted = task.desired_state <= TaskState::Complete;
+        let speaks =
+            (TaskState::Assigned..=TaskState::Running).contains(&task.status.state) && !task.networks.is_empty();
+        let node = task.node_id.and_then(|node| view.nodes().get(node)).filter(|_| speaks);
+        // The task may still be running if only the daemon is gone.
+        let is_lost = node.is_some_and(|node| node.status.state == NodeState::Down);
+        let only_speaks = is_lost || task.status.state < TaskState::Running;
+        let is_known = || view.cluster().is_some_and(|cluster| cluster.format >= format::NON_SERVING_TASKS);
+        let backend = node.filter(|_| !only_speaks || is_known()).map(|node| {
+            Item::Backend(Backend {
+                id: task.id,
+                name: task.name(),
+                service: task.service_id,
+                node: node.id,
+                networks: task.networks.clone(),
+                draining: !wanted,
+                only_speaks,
+                host_names: if only_speaks { Vec::new() } else { host_names(task, node.description.as_ref()) },
+            })
+        });
+        self.feed.put(ItemKey::Backend(task.id), &backend_topics(view, task), backend);
+        let on_node = (TaskState::Assigned..=TaskState::Running).contains(&task.status.state);
+        let drained = match (on_node, wanted) {
+            (true, false) => self.drained(task),
+            _ => {
+                // A task that the managers gave up gets no traffic, so it needs no drain even if it still runs.
+                self.draining.remove(&task.id);
+                !wanted
+            }
+        };
+        // A terminal task stays assigned until it is deleted, so that the node keeps its logs. So does a renewed one.
+        let has_node = task.status.state >= TaskState::Assigned || task.status.run > 0;
+        let assigned = task.node_id.filter(|_| has_node).map(|_| {
+            Item::Task(Box::new(AssignedTask { task: task.clone(), secrets: Vec::new(), configs: Vec::new(), drained }))
+        });
+        self.feed.put(ItemKey::Task(task.id), task.node_id.map(Topic::Node).as_slice(), assigned);
+    }
+
+    /// Whether a stopping task is drained; starts its drain otherwise. A task that never served needs none.
+    fn drained(&mut self, task: &Task) -> bool {
+        let was = matches!(self.feed.item(ItemKey::Task(task.id)), Some(Item::Task(assigned)) if assigned.drained);
+        if was || task.status.state < TaskState::Running || task.networks.is_empty() {
+            return true;
+        }
+        self.draining.entry(task.id).or_insert(self.feed.version);
+        false
+    }
+
+    /// Completes the drains up to a version that all ready nodes have applied. Returns whether there were any.
+    pub(super) fn applied_everywhere(&mut self, version: u64) -> bool {
+        let ready: Vec<_> =
+            self.draining.iter().filter(|(_, since)| **since <= version).map(|(task, _)| *task).collect();
+        for task in &ready {
+            self.let_stop(*task);
+        }
+        !ready.is_empty()
+    }
+
+    /// The draining tasks, with the version at which each drain started.
+    pub(super) fn draining(&self) -> impl Iterator<Item = (TaskId, u64)> + '_ {
+        self.draining.iter().map(|(task, since)| (*task, *since))
+    }
+
+    /// Marks a task as drained, so that its node stops it.
+    pub(super) fn let_stop(&mut self, task: TaskId) {
+        self.draining.remove(&task);
+        let key = ItemKey::Task(task);
+        let Some(Item::Task(assigned)) = self.feed.item(key) else { return };
+        let (node, stops) = (assigned.task.node_id, AssignedTask { drained: true, ..(**assigned).clone() });
+        self.feed.version += 1;
+        self.feed.put(key, node.map(Topic::Node).as_slice(), Some(Item::Task(Box::new(stops))));
+    }
+
+    /// Forgets removed items once all nodes have `applied` their removal.
+    pub(super) fn compact(&mut self, applied: u64) {
+        self.feed.compact(applied);
+    }
+
+    pub(super) fn version(&self) -> u64 {
+        self.feed.version
+    }
+
+    /// The changes for a node after version `since`; everything if it is 0.
+    pub(super) fn changes_since(&self, node: NodeId, since: u64) -> AssignmentChanges {
+        self.feed.changes_since(node, since)
+    }
+}

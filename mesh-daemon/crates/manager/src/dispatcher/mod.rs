@@ -1,0 +1,574 @@
+//! The dispatcher: sends assignments to nodes and receives task statuses.
+//!
+//! Each node has one session with the leader. The leader sends incremental changes; the node reports statuses and the
+//! version that it has applied. An interrupted session resumes. A new leader sends a complete set, which restarts
+//! nothing because the agent compares it with its own state.
+//!
+//! A task is drained before it stops: its node stops it once all nodes have taken it out of load balancing, or after `MAX_DRAIN`.
+
+mod assignments;
+mod chunks;
+mod claims;
+mod duplicates;
+mod feed;
+mod host_names;
+mod liveness;
+mod payloads;
+mod session;
+mod status_updates;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use tokio::sync::{RwLock, mpsc, watch};
+use tokio::time::Instant;
+
+use self::assignments::AssignmentSet;
+use self::feed::AssignmentChanges;
+use self::liveness::{Heartbeats, RECENT_HEARTBEAT, evaluate, evaluate_isolated};
+use self::session::Session;
+use super::standalone;
+use mesh_cluster::ca::Peer;
+use mesh_cluster::rpc::{
+    self, AgentMessage, Code, ManagerAddr, ManagerMessage, PayloadChunk, Relays, RpcError, Stream, async_trait,
+};
+use mesh_model::clock::Clock;
+use mesh_model::cluster::{Cluster, DispatcherSpec};
+use mesh_model::id::{NodeId, TaskId};
+use mesh_model::meta::Version;
+use mesh_model::node::{Node, NodeState};
+use mesh_model::payload::PayloadId;
+use mesh_store::{Error, Store, Tables, WatchEvent};
+
+/// How long a drain waits for nodes that are silent or have not applied any version.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a drain waits for slow but live nodes, whose connections would be refused after the stop.
+const MAX_DRAIN: Duration = Duration::from_secs(10);
+/// Heartbeat interval, unless the cluster's period is shorter.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks of node liveness and drains.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between attempts to forget removed assignments.
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
+/// A timer this late means that the manager was stalled and could not receive heartbeats.
+const STALL_THRESHOLD: Duration = Duration::from_millis(500);
+/// A slower quorum read suggests that this manager was partitioned.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Extra time for nodes to reconnect after this manager was partitioned.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Capacity of a session's invitation queue.
+const MAX_INVITATIONS: usize = 64;
+/// Time for a node to accept an invitation.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of statuses per report.
+pub const MAX_STATUSES: usize = 10_000;
+
+/// Node liveness according to gossip.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Presence {
+    /// Nodes whose daemon is running.
+    pub alive: BTreeSet<NodeId>,
+    /// Dead nodes.
+    pub dead: BTreeSet<NodeId>,
+    /// Nodes whose daemon is restarting.
+    pub away: BTreeSet<NodeId>,
+}
+
+/// The dispatcher's record of a session.
+struct SessionState {
+    /// Distinguishes successive sessions of a node.
+    number: u64,
+    connected: bool,
+    /// The address that it comes from.
+    source: Option<IpAddr>,
+    /// The run of the daemon that has it.
+    boot_id: u64,
+    last_seen: Instant,
+    applied: u64,
+    invite: mpsc::Sender<ManagerMessage>,
+}
+
+struct Inner {
+    store: Store,
+    /// The term in which this manager leads.
+    leading: watch::Receiver<Option<u64>>,
+    /// The leader's address, for redirects.
+    leader: Box<dyn Fn() -> Option<String> + Send + Sync>,
+    clock: Clock,
+    /// Unique id of this run of the manager.
+    run: u64,
+    assignment_set: Mutex<AssignmentSet>,
+    common: Mutex<(Version, Arc<Common>)>,
+    changed: watch::Sender<u64>,
+    sessions: Mutex<Sessions>,
+    drains: Mutex<HashMap<TaskId, Instant>>,
+    /// Held while an announcement is judged and stored; exclusively if it claims an address.
+    claims: RwLock<()>,
+}
+
+/// Cluster state sent to all nodes besides assignments. It is built once per change and keeps its `Arc` while equal, so
+/// that a thousand sessions can compare it cheaply.
+#[derive(Default)]
+struct Common {
+    cluster: Option<Arc<Cluster>>,
+    managers: Vec<ManagerAddr>,
+}
+
+#[derive(Default)]
+struct Sessions {
+    last: u64,
+    of: HashMap<NodeId, SessionState>,
+    /// When this manager first saw each node.
+    known: HashMap<NodeId, Instant>,
+    /// When this leader last had no session but its own.
+    unreached_at: Option<Instant>,
+    /// Rate limit: the earliest time for each node's next description write.
+    describes_at: HashMap<NodeId, Instant>,
+    /// When a second host last tried to be each node.
+    duplicated_at: HashMap<NodeId, Instant>,
+}
+
+impl Sessions {
+    fn refresh(&mut self, view: &Tables) {
+        if self.known.len() > view.nodes().len() {
+            self.known.retain(|node, _| view.nodes().get(*node).is_some());
+            self.of.retain(|node, live| live.connected || self.known.contains_key(node));
+            self.describes_at.retain(|node, _| self.known.contains_key(node));
+            self.duplicated_at.retain(|node, _| self.known.contains_key(node));
+        }
+        for node in view.nodes().iter() {
+            self.known.entry(node.id).or_insert_with(Instant::now);
+        }
+    }
+
+    /// Whether any node but the leader's own has a session.
+    fn has_others(&self, leader: Option<NodeId>) -> bool {
+        self.of
+            .iter()
+            .any(|(node, live)| Some(*node) != leader && live.connected && live.last_seen.elapsed() < RECENT_HEARTBEAT)
+    }
+
+    /// The lowest applied version among live sessions that have applied any.
+    fn slowest(&self) -> Option<u64> {
+        let there = self.of.values().filter(|live| live.connected && live.last_seen.elapsed() < RECENT_HEARTBEAT);
+        there.map(|live| live.applied).filter(|applied| *applied > 0).min()
+    }
+}
+
+/// How long a drain of this version may take.
+fn drain_timeout(since: u64, slowest: Option<u64>) -> Duration {
+    if slowest.is_some_and(|applied| applied < since) { MAX_DRAIN } else { DRAIN_TIMEOUT }
+}
+
+/// The sessions of all nodes.
+#[derive(Clone)]
+pub struct Dispatcher {
+    inner: Arc<Inner>,
+    relays: Relays,
+}
+
+impl Dispatcher {
+    /// Creates a dispatcher. `run` must be unique to this run of the manager. The caller must drive [`Dispatcher::run`].
+    #[must_use]
+    pub fn new(
+        store: Store,
+        leading: watch::Receiver<Option<u64>>,
+        leader: impl Fn() -> Option<String> + Send + Sync + 'static,
+        clock: Clock,
+        relays: Relays,
+        run: u64,
+    ) -> Self {
+        let inner = Inner {
+            store,
+            leading,
+            leader: Box::new(leader),
+            clock,
+            run,
+            assignment_set: Mutex::default(),
+            common: Mutex::default(),
+            changed: watch::Sender::new(0),
+            sessions: Mutex::default(),
+            drains: Mutex::default(),
+            claims: RwLock::default(),
+        };
+        Self { inner: Arc::new(inner), relays }
+    }
+
+    /// Watches the store and completes drains, until the store closes.
+    pub async fn run(&self) {
+        let inner = &self.inner;
+        let (view, mut watch) = inner.store.watch();
+        inner.assignment_set().rebuild(&view);
+        inner.publish();
+        let [mut poll, mut compaction] = [POLL_INTERVAL, COMPACTION_INTERVAL].map(tokio::time::interval);
+        loop {
+            tokio::select! {
+                watch_event = watch.next() => match watch_event {
+                    None => return,
+                    Some(WatchEvent::Transaction(transaction)) => {
+                        inner.assignment_set().handle_event(&transaction.view, &transaction.events);
+                    }
+                    Some(WatchEvent::Resync) => {
+                        let view;
+                        (view, watch) = inner.store.watch();
+                        inner.assignment_set().rebuild(&view);
+                    }
+                },
+                _ = poll.tick() => inner.end_drains(),
+                _ = compaction.tick() => {
+                    // No node reads the feed of a follower.
+                    let is_read = inner.leading.borrow().is_some();
+                    let applied = if is_read { inner.applied_everywhere(&inner.sessions()) } else { u64::MAX };
+                    inner.assignment_set().compact(applied);
+                }
+            }
+            inner.publish();
+        }
+    }
+
+    /// Updates node states while this manager is leader. `presence` comes from gossip.
+    ///
+    /// # Errors
+    ///
+    /// If leadership is lost.
+    pub async fn supervise(&self, term: u64, presence: watch::Receiver<Presence>) -> Result<(), Error> {
+        let mut since = Instant::now();
+        loop {
+            let slept = Instant::now();
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let late = slept.elapsed().saturating_sub(POLL_INTERVAL);
+            if late > STALL_THRESHOLD {
+                self.inner.extend_deadline(late);
+                // Nodes could not register during the stall either.
+                since += late;
+            }
+            if self.inner.leading.borrow().is_none() {
+                // Sessions are being refused, so silence means nothing.
+                since = Instant::now() + RECONNECT_TIMEOUT;
+                continue;
+            }
+            let changes = self.inner.evaluate_all(since, &presence.borrow());
+            if changes.is_empty() {
+                continue;
+            }
+            // A partitioned leader gets no heartbeats. Confirm the quorum first, or the write would commit after the
+            // partition heals and reschedule healthy tasks.
+            let asked = Instant::now();
+            let is_verdict = changes.iter().any(|(_, state, _)| *state == NodeState::Down);
+            if is_verdict && (self.inner.store.fresh_view().await.is_err() || asked.elapsed() > RESPONSE_TIMEOUT) {
+                tracing::info!("other managers are slow or unreachable; suspending heartbeat timeouts");
+                since = Instant::now() + RECONNECT_TIMEOUT;
+                self.inner.release_leader();
+                continue;
+            }
+            let now = self.inner.clock.now();
+            let written = self.inner.store.batch(Some(term), &changes, |tx, (node, state, message)| {
+                if tx.nodes().get(*node).is_none() {
+                    return Ok(());
+                }
+                tracing::info!(%node, ?state, message, "node");
+                tx.modify::<Node>(*node, |node| {
+                    node.status.state = *state;
+                    (*message).clone_into(&mut node.status.message);
+                    node.status.since = Some(now);
+                })
+            });
+            match written.await {
+                Err((_, error @ Error::Rejected(mesh_store::Rejection::TermEnded { .. }))) => return Err(error),
+                Err((_, error)) => tracing::warn!(%error, "failed to update node states"),
+                Ok(()) => {}
+            }
+        }
+    }
+
+    /// Whether other nodes get through to this leader.
+    #[must_use]
+    pub fn is_reached(&self) -> bool {
+        self.inner.sessions().has_others(self.inner.leader_node())
+    }
+
+    /// Invites a node to open a stream: sends `down` and returns the node's output.
+    ///
+    /// # Errors
+    ///
+    /// If the node has no session here, or does not respond.
+    pub async fn stream(
+        &self,
+        node: NodeId,
+        request: bytes::Bytes,
+        down: Stream<bytes::Bytes>,
+    ) -> Result<Stream<bytes::Bytes>, RpcError> {
+        let invited = self.relays.invite(node)?;
+        let away = || RpcError::new(Code::Unavailable, format!("node {node} has no session with this manager"));
+        let invite = self.inner.sessions().of.get(&node).filter(|live| live.connected).map(|live| live.invite.clone());
+        let invitation = ManagerMessage::Invitation { relay: invited.number(), request };
+        invite.ok_or_else(away)?.send(invitation).await.map_err(|_| away())?;
+        invited.accept(down, RELAY_TIMEOUT).await
+    }
+}
+
+#[async_trait]
+impl rpc::Dispatcher for Dispatcher {
+    async fn session(&self, from: Peer, mut up: Stream<AgentMessage>) -> Result<Stream<ManagerMessage>, RpcError> {
+        let inner = &self.inner;
+        let leading = *inner.leading.borrow();
+        let Some(term) = leading else { return Ok(inner.redirect()) };
+        let first = up.next().await.transpose()?;
+        let Some(AgentMessage::Hello(hello)) = first else {
+            return Err(RpcError::new(Code::InvalidArgument, "the first message of a session must be Hello"));
+        };
+        let announcement = status_updates::description(&hello.description)?;
+        let (format, boot_id) = (announcement.description.format, announcement.boot_id);
+        if inner.leader_node() == Some(from.node) {
+            // A leader deposed during a partition must refuse its own agent, which then finds the new leader.
+            inner.store.fresh_view().await.map_err(|_| inner.not_leading())?;
+        }
+        inner.refuse_duplicate(from.node, &announcement, hello.source).await?;
+        inner.announce(from.node, announcement, hello.source).await?;
+        inner.assignment_set().start_term(term);
+        let (invite, invitations) = mpsc::channel(MAX_INVITATIONS);
+        let number = {
+            let mut sessions = inner.sessions();
+            sessions.last += 1;
+            let number = sessions.last;
+            // Received does not mean applied: wait for the node's acknowledgement.
+            let live = SessionState {
+                number,
+                connected: true,
+                source: hello.source,
+                boot_id,
+                last_seen: Instant::now(),
+                applied: 0,
+                invite,
+            };
+            sessions.of.insert(from.node, live);
+            number
+        };
+        Ok(Session::new(Arc::clone(inner), from.node, number, up, invitations, &hello, format).into_stream())
+    }
+
+    async fn payload(&self, from: Peer, id: PayloadId, offset: u64) -> Result<PayloadChunk, RpcError> {
+        payloads::chunk(&self.inner.store.view(), from.node, id, offset)
+    }
+
+    async fn standalone(&self, from: Peer, container_request: bytes::Bytes) -> Result<bytes::Bytes, RpcError> {
+        let container_request = session::read(&container_request, "standalone container")?;
+        let inner = &self.inner;
+        Ok(session::write(&standalone::execute(&inner.store, from.node, container_request, inner.clock.now()).await?))
+    }
+}
+
+#[async_trait]
+impl rpc::Relay for Dispatcher {
+    async fn open(&self, from: Peer, relay: u64, up: Stream<bytes::Bytes>) -> Result<Stream<bytes::Bytes>, RpcError> {
+        self.relays.open(from, relay, up).await
+    }
+
+    async fn reach(
+        &self,
+        node: NodeId,
+        request: bytes::Bytes,
+        down: Stream<bytes::Bytes>,
+    ) -> Result<Stream<bytes::Bytes>, RpcError> {
+        self.stream(node, request, down).await
+    }
+}
+
+impl Inner {
+    /// A follower's response: the manager list, then an error. The node may know no other manager, because it joined
+    /// through this one or the others are gone.
+    fn redirect(&self) -> Stream<ManagerMessage> {
+        let messages = [Ok(ManagerMessage::Managers(managers(&self.store.view()))), Err(self.not_leading())];
+        futures_util::stream::iter(messages).boxed()
+    }
+
+    fn assignment_set(&self) -> MutexGuard<'_, AssignmentSet> {
+        self.assignment_set.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn common(&self, view: &Tables) -> Arc<Common> {
+        let mut common = self.common.lock().unwrap_or_else(PoisonError::into_inner);
+        if common.0 < view.version() {
+            let (cluster, managers) = (view.cluster().cloned(), managers(view));
+            let is_same = match (&cluster, &common.1.cluster) {
+                (Some(now), Some(before)) => Arc::ptr_eq(now, before),
+                (now, before) => now.is_none() && before.is_none(),
+            };
+            common.0 = view.version();
+            if !is_same || managers != common.1.managers {
+                common.1 = Arc::new(Common { cluster, managers });
+            }
+        }
+        Arc::clone(&common.1)
+    }
+
+    fn sessions(&self) -> MutexGuard<'_, Sessions> {
+        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn publish(&self) {
+        let version = self.assignment_set().version();
+        self.changed.send_if_modified(|seen| {
+            let changed = *seen != version;
+            *seen = version;
+            changed
+        });
+    }
+
+    fn changes_since(&self, node: NodeId, since: u64) -> AssignmentChanges {
+        self.assignment_set().changes_since(node, since)
+    }
+
+    /// The session id, valid for one term of one leader. It includes the run, because terms restart after a restore.
+    fn name(&self) -> String {
+        self.leading.borrow().map_or_else(String::new, |term| format!("{term}-{:016x}", self.run))
+    }
+
+    fn heartbeat_ms(&self) -> u32 {
+        u32::try_from(period(&self.store.view()).min(HEARTBEAT_INTERVAL).as_millis()).unwrap_or(1000)
+    }
+
+    fn not_leading(&self) -> RpcError {
+        let leader = (self.leader)().unwrap_or_default();
+        RpcError::new(
+            Code::FailedPrecondition,
+            format!("this manager is not the leader; the leader is at \"{leader}\""),
+        )
+    }
+
+    fn record_heartbeat(&self, node: NodeId, number: u64) {
+        if let Some(live) = self.sessions().of.get_mut(&node).filter(|live| live.number == number) {
+            live.last_seen = Instant::now();
+        }
+    }
+
+    /// The leader according to the store.
+    fn leader_node(&self) -> Option<NodeId> {
+        let view = self.store.view();
+        let leads = |node: &&Arc<Node>| node.manager.as_ref().is_some_and(|manager| manager.leader);
+        view.nodes().iter().find(leads).map(|node| node.id)
+    }
+
+    /// Closes the session of the local agent, so that it looks for a newer leader.
+    fn release_leader(&self) {
+        if let Some(node) = self.leader_node() {
+            self.sessions().of.remove(&node);
+        }
+    }
+
+    /// Extends all heartbeat deadlines by the time that this manager was stalled.
+    fn extend_deadline(&self, late: Duration) {
+        let now = Instant::now();
+        self.sessions().of.values_mut().for_each(|live| live.last_seen = (live.last_seen + late).min(now));
+    }
+
+    fn ended(&self, node: NodeId, number: u64) {
+        if let Some(live) = self.sessions().of.get_mut(&node).filter(|live| live.number == number) {
+            (live.connected, live.last_seen) = (false, Instant::now());
+        }
+    }
+
+    fn applied(&self, node: NodeId, number: u64, version: u64) {
+        let everywhere = {
+            let mut sessions = self.sessions();
+            if let Some(live) = sessions.of.get_mut(&node).filter(|live| live.number == number) {
+                live.applied = live.applied.max(version);
+            }
+            // Fast path: every node acknowledges every change.
+            if self.assignment_set().draining().next().is_none() {
+                return;
+            }
+            self.applied_everywhere(&sessions)
+        };
+        if self.assignment_set().applied_everywhere(everywhere) {
+            self.publish();
+        }
+    }
+
+    /// The version that all ready nodes have applied. A ready node without a session counts as 0.
+    fn applied_everywhere(&self, sessions: &Sessions) -> u64 {
+        let view = self.store.view();
+        let there = view.nodes().iter().filter(|node| node.status.state == NodeState::Ready);
+        let applied =
+            there.map(|node| sessions.of.get(&node.id).filter(|live| live.connected).map_or(0, |live| live.applied));
+        applied.min().unwrap_or(u64::MAX)
+    }
+
+    /// Completes drains that timed out, or that only waited for a node that is no longer ready.
+    fn end_drains(&self) {
+        if self.assignment_set().draining().next().is_none() {
+            return self.drains.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        }
+        let (everywhere, slowest) = {
+            let sessions = self.sessions();
+            (self.applied_everywhere(&sessions), sessions.slowest())
+        };
+        let mut assignment_set = self.assignment_set();
+        assignment_set.applied_everywhere(everywhere);
+        let draining: HashMap<_, _> = assignment_set.draining().collect();
+        let mut drains = self.drains.lock().unwrap_or_else(PoisonError::into_inner);
+        drains.retain(|task, _| draining.contains_key(task));
+        for (task, version) in draining {
+            let begun = *drains.entry(task).or_insert_with(Instant::now);
+            if begun.elapsed() >= drain_timeout(version, slowest) {
+                assignment_set.let_stop(task);
+            }
+        }
+    }
+
+    fn evaluate_all(&self, since: Instant, presence: &Presence) -> Vec<(NodeId, NodeState, &'static str)> {
+        let view = self.store.view();
+        let period = period(&view);
+        let mut sessions = self.sessions();
+        sessions.refresh(&view);
+        if !sessions.has_others(self.leader_node()) {
+            sessions.unreached_at = Some(Instant::now());
+        }
+        let is_unreached = sessions.unreached_at.is_some_and(|at| at.elapsed() < RECONNECT_TIMEOUT);
+        let verdict = view.nodes().iter().filter_map(|node| {
+            let live = sessions.of.get(&node.id);
+            // Ignore heartbeats from an earlier term of this manager: the silence since then means nothing.
+            let last_seen = live.map(|live| live.last_seen).filter(|last_seen| *last_seen >= since);
+            let known = sessions.known.get(&node.id).copied().unwrap_or(since).max(since);
+            let heartbeats = Heartbeats {
+                connected: live.is_some_and(|live| live.connected),
+                silence: last_seen.map(|last_seen| last_seen.elapsed()),
+                dead: presence.dead.contains(&node.id),
+                away: presence.away.contains(&node.id),
+                known: known.elapsed(),
+                period,
+            };
+            // The leader is up, however late its own agent's heartbeats are.
+            let leads = node.manager.as_ref().is_some_and(|manager| manager.leader);
+            let verdict = if is_unreached && presence.alive.contains(&node.id) {
+                evaluate(node, heartbeats).map(evaluate_isolated).filter(|(state, _)| *state != node.status.state)
+            } else {
+                evaluate(node, heartbeats)
+            };
+            let verdict = verdict.filter(|(state, _)| *state != NodeState::Down || !leads);
+            let verdict = verdict.or_else(|| sessions.has_lost_duplicate(node).then_some((node.status.state, "")));
+            verdict.map(|(state, message)| (node.id, state, message))
+        });
+        verdict.collect()
+    }
+}
+
+/// The heartbeat period that is set for the swarm.
+fn period(view: &Tables) -> Duration {
+    let default = DispatcherSpec::default().heartbeat_period;
+    view.cluster().map_or(default, |cluster| cluster.spec.dispatcher.heartbeat_period)
+}
+
+/// The addresses of all managers.
+fn managers(view: &Tables) -> Vec<ManagerAddr> {
+    let managers = view.nodes().iter().filter_map(|node| {
+        let manager = node.manager.as_ref()?;
+        Some(ManagerAddr { node: node.id, address: manager.addr.to_string(), leader: manager.leader })
+    });
+    managers.collect()
+}

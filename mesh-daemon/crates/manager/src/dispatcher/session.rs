@@ -1,0 +1,302 @@
+//! One node's session: handles its messages and sends it updates.
+
+use std::borrow::Cow;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use serde::Serialize;
+use tokio::sync::{mpsc, watch};
+
+use super::chunks::{self, MAX_ITEM};
+use super::{Common, Inner, feed, payloads, status_updates};
+use mesh_cluster::ca;
+use mesh_cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerMessage, RpcError, Stream};
+use mesh_model::assignment::{Batch, Item, NodeRecord, Report};
+use mesh_model::cluster::{Cluster, PublishedAt};
+use mesh_model::format;
+use mesh_model::id::NodeId;
+use mesh_model::node::{Node, TlsDescription};
+use mesh_model::state::TaskState;
+use mesh_model::task::TaskStatus;
+
+/// The roots last sent and the TLS information announced by then. Certificates are parsed only when one of them changes.
+struct Trust {
+    roots: Bytes,
+    tls: TlsDescription,
+    renew: bool,
+}
+
+/// A session, driven as the stream of messages to the node.
+pub(super) struct Session {
+    inner: Arc<Inner>,
+    node: NodeId,
+    number: u64,
+    up: Stream<AgentMessage>,
+    changed: watch::Receiver<u64>,
+    invitations: mpsc::Receiver<ManagerMessage>,
+    outbox: VecDeque<ManagerMessage>,
+    /// Whether the node fetches secrets and configs itself.
+    fetches_payloads: bool,
+    /// The newest format that it reads.
+    format: u32,
+    /// Rejections of oversized tasks, not yet written to the store.
+    rejected: Report,
+    /// The last version sent.
+    sent: u64,
+    /// The last version checked for changes.
+    checked: u64,
+    /// The last version that the node applied.
+    applied: u64,
+    /// The cluster state and node last seen. Nothing needs sending while both are unchanged.
+    seen: Option<(Arc<Common>, Option<Arc<Node>>)>,
+    managers: Vec<ManagerAddr>,
+    own: Option<Bytes>,
+    keys: Option<Bytes>,
+    trust: Option<Trust>,
+}
+
+impl Session {
+    pub(super) fn new(
+        inner: Arc<Inner>,
+        node: NodeId,
+        number: u64,
+        up: Stream<AgentMessage>,
+        invitations: mpsc::Receiver<ManagerMessage>,
+        hello: &Hello,
+        format: u32,
+    ) -> Self {
+        let since = if hello.session == inner.name() { hello.version } else { 0 };
+        let changed = inner.changed.subscribe();
+        let welcome = ManagerMessage::Welcome { session: inner.name(), heartbeat_ms: inner.heartbeat_ms() };
+        let mut session = Self {
+            inner,
+            node,
+            number,
+            up,
+            changed,
+            invitations,
+            outbox: VecDeque::from([welcome]),
+            fetches_payloads: hello.fetches_payloads,
+            format,
+            rejected: Report::default(),
+            sent: since,
+            checked: since,
+            applied: 0,
+            seen: None,
+            managers: Vec::new(),
+            own: None,
+            keys: None,
+            trust: None,
+        };
+        session.send_updates();
+        session
+    }
+
+    /// Converts the session into its outgoing stream.
+    pub(super) fn into_stream(self) -> Stream<ManagerMessage> {
+        futures_util::stream::unfold(Some(self), |session| async move {
+            let mut session = session?;
+            let mut leading = session.inner.leading.clone();
+            // Losing leadership also interrupts a write, which may hang for the same reason.
+            let next = tokio::select! {
+                biased;
+                () = async { drop(leading.wait_for(Option::is_none).await) } => None,
+                next = session.next() => Some(next),
+            };
+            match next.unwrap_or_else(|| Err(session.inner.not_leading())) {
+                Ok(Some(down)) => Some((Ok(down), Some(session))),
+                Ok(None) => None,
+                Err(rpc_error) => Some((Err(rpc_error), None)),
+            }
+        })
+        .boxed()
+    }
+
+    async fn next(&mut self) -> Result<Option<ManagerMessage>, RpcError> {
+        loop {
+            if !self.rejected.statuses.is_empty() {
+                self.inner.report(self.node, std::mem::take(&mut self.rejected)).await?;
+            }
+            if let Some(down) = self.outbox.pop_front() {
+                return Ok(Some(down));
+            }
+            tokio::select! {
+                incoming = self.up.next() => match incoming {
+                    None => return Ok(None),
+                    Some(incoming) => self.handle_message(incoming?).await?,
+                },
+                changed = self.changed.changed() => {
+                    changed.map_err(|_| RpcError::new(Code::Unavailable, "this manager is shutting down"))?;
+                    self.send_updates();
+                }
+                invitation = self.invitations.recv() => match invitation {
+                    Some(invitation) => self.outbox.push_back(invitation),
+                    // A newer session has replaced this one.
+                    None => return Err(RpcError::new(Code::Aborted, "replaced by a newer session of this node")),
+                },
+            }
+        }
+    }
+
+    async fn handle_message(&mut self, incoming: AgentMessage) -> Result<(), RpcError> {
+        self.inner.record_heartbeat(self.node, self.number);
+        match incoming {
+            AgentMessage::Heartbeat => {}
+            AgentMessage::Applied(version) => {
+                self.applied = self.applied.max(version);
+                self.inner.applied(self.node, self.number, version);
+            }
+            AgentMessage::Statuses { batch, body } => {
+                let report: Report = read(&body, "statuses")?;
+                self.inner.report(self.node, report).await?;
+                self.outbox.push_back(ManagerMessage::StatusesTaken(batch));
+            }
+            AgentMessage::Description(body) => {
+                let source = self.inner.sessions().of.get(&self.node).and_then(|live| live.source);
+                self.inner.announce(self.node, status_updates::description(&body)?, source).await?;
+            }
+            AgentMessage::Unknown => tracing::debug!(node = %self.node, "skipping an unknown message from a node"),
+            AgentMessage::Hello(_) => return Err(RpcError::new(Code::InvalidArgument, "duplicate Hello in a session")),
+        }
+        Ok(())
+    }
+
+    /// Queues all pending updates for the node.
+    fn send_updates(&mut self) {
+        self.send_assignments();
+        let view = self.inner.store.view();
+        let (common, node) = (self.inner.common(&view), view.nodes().get(self.node).cloned());
+        if let Some((before, known)) = &self.seen
+            && Arc::ptr_eq(before, &common)
+            && known.as_ref().map(Arc::as_ptr) == node.as_ref().map(Arc::as_ptr)
+        {
+            return;
+        }
+        self.seen = Some((Arc::clone(&common), node.clone()));
+        if common.managers != self.managers {
+            self.managers.clone_from(&common.managers);
+            self.outbox.push_back(ManagerMessage::Managers(common.managers.clone()));
+        }
+        let Some(cluster) = &common.cluster else { return };
+        if let Some(node) = &node {
+            let own = write(&NodeRecord {
+                role: node.role,
+                data_path_port: cluster.data_path_port,
+                published_at: PublishedAt::of(&cluster.spec.annotations.labels).unwrap_or_default(),
+                first_published_at: cluster.first_published_at(),
+                firewall: cluster.firewall.clone(),
+                egress_firewall: cluster.egress_firewall.clone(),
+                raft_id: node.manager.as_ref().map(|manager| manager.raft_id),
+            });
+            if self.own.as_ref() != Some(&own) {
+                self.own = Some(own.clone());
+                self.outbox.push_back(ManagerMessage::Node(own));
+            }
+        }
+        self.send_trust(node.as_deref(), cluster);
+        let keys = write(&cluster.shared_keys);
+        if self.keys.as_ref() != Some(&keys) {
+            self.keys = Some(keys.clone());
+            self.outbox.push_back(ManagerMessage::NetworkKeys(keys));
+        }
+    }
+
+    /// Sends the trusted roots, and requests renewal if the node's certificate is from an outgoing root.
+    fn send_trust(&mut self, node: Option<&Node>, cluster: &Cluster) {
+        let Some(description) = node.and_then(|node| node.description.as_ref()) else { return };
+        let roots = Bytes::from(ca::roots(&cluster.root_ca));
+        if self.trust.as_ref().is_some_and(|entry| entry.roots == roots && entry.tls == description.tls) {
+            return;
+        }
+        let entry = self.trust.take().map(|entry| (entry.roots, entry.renew));
+        let renew = !ca::has_renewed(&cluster.root_ca, &description.tls);
+        // A concurrent renewal may have given the node older roots than those sent here.
+        let has_stale_roots = description.tls.trust_root.as_bytes() != &roots[..];
+        if has_stale_roots || entry.as_ref() != Some(&(roots.clone(), renew)) {
+            self.outbox.push_back(ManagerMessage::Renew { roots: roots.clone(), now: renew });
+        }
+        self.trust = Some(Trust { roots, tls: description.tls.clone(), renew });
+    }
+
+    fn send_assignments(&mut self) {
+        let changes = self.inner.changes_since(self.node, self.checked);
+        let version = changes.version;
+        if !changes.complete && changes.set.is_empty() && changes.gone.is_empty() {
+            self.advance_version(version);
+            return;
+        }
+        let view = self.inner.store.view();
+        let cut = chunks::split(&changes, |entry| match &**entry {
+            Item::Task(assigned) if !self.fetches_payloads => {
+                Cow::Owned(feed::json(&Item::Task(Box::new(payloads::with_payloads(&view, assigned)))))
+            }
+            Item::Task(assigned)
+                if self.format >= format::PROGRESS && !changes.complete && entry.base <= self.checked =>
+            {
+                Cow::Owned(feed::json(&assigned.progress()))
+            }
+            _ => Cow::Borrowed(entry.json()),
+        });
+        let mut since = if changes.complete { 0 } else { self.sent };
+        for body in cut.bodies {
+            self.outbox.push_back(ManagerMessage::Assignments { version, since, body });
+            since = version;
+        }
+        for (entry, bytes) in cut.oversized {
+            self.skip_oversized(&entry, bytes);
+        }
+        (self.sent, self.checked) = (version, version);
+    }
+
+    /// Skips an item that exceeds the message size. A task is rejected with the reason.
+    fn skip_oversized(&mut self, item: &Item, bytes: usize) {
+        let text = format!("the assignment has {bytes} bytes; the limit is {MAX_ITEM}");
+        tracing::warn!(node = %self.node, item = ?item.key(), text, "skipping an oversized assignment");
+        let Item::Task(assigned) = item else { return };
+        if assigned.task.status.state.is_on_node() {
+            let hint =
+                if self.fetches_payloads { "" } else { ": secrets and configs count until its meshd is updated" };
+            let status = TaskStatus {
+                timestamp: self.inner.clock.now(),
+                state: TaskState::Rejected,
+                message: "preparing".to_owned(),
+                err: format!("{text}{hint}"),
+                ..TaskStatus::default()
+            };
+            self.rejected.statuses.push((assigned.task.id, status));
+        }
+    }
+
+    /// Handles a version without changes for this node. An up-to-date node acknowledges it implicitly, so that one task
+    /// change does not cause a thousand messages. Any other node gets an empty batch to acknowledge.
+    fn advance_version(&mut self, version: u64) {
+        if version <= self.checked {
+            return;
+        }
+        self.checked = version;
+        if self.applied > 0 && self.applied >= self.sent {
+            self.inner.applied(self.node, self.number, version);
+            return;
+        }
+        let body = write(&Batch::default());
+        self.outbox.push_back(ManagerMessage::Assignments { version, since: self.sent, body });
+        self.sent = version;
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.inner.ended(self.node, self.number);
+    }
+}
+
+pub(super) fn read<T: serde::de::DeserializeOwned>(body: &[u8], what: &str) -> Result<T, RpcError> {
+    serde_json::from_slice(body).map_err(|error| RpcError::new(Code::InvalidArgument, format!("{what}: {error}")))
+}
+
+/// Encoding plain data cannot fail; the receiver would reject the empty fallback.
+pub(super) fn write(value: &impl Serialize) -> Bytes {
+    serde_json::to_vec(value).unwrap_or_default().into()
+}

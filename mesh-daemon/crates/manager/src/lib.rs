@@ -1,0 +1,182 @@
+//! The leader's controllers, which create, allocate and schedule tasks.
+//!
+//! [`lead`] watches the store, runs the [`Controllers`] on each change and writes their actions. Writes are fenced by
+//! the Raft term, so a deposed leader changes nothing. Controllers communicate only through the store:
+//!
+//! - [`allocator`] allocates subnets, ports and addresses (`New` to `Pending`)
+//! - [`orchestrator`] creates, restarts, updates and deletes tasks
+//! - [`scheduler`] assigns tasks to nodes (`Pending` to `Assigned`)
+//! - [`standalone`] handles standalone containers
+//!
+//! [`dispatcher`] sends the result to the nodes.
+//!
+//! A new leader starts with a full pass, which completes its predecessor's unfinished work.
+
+pub mod action;
+pub mod allocator;
+mod controller;
+pub mod dispatcher;
+mod former_targets;
+pub mod orchestrator;
+pub mod scheduler;
+pub mod standalone;
+mod task_ids;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use mesh_model::clock::Clock;
+use mesh_store::{Error, Rejection, Store, View, Watch, WatchEvent};
+
+use self::action::Action;
+pub use self::controller::{Controllers, Pass};
+pub use self::task_ids::Ids;
+
+/// Changes within this time are handled in one pass.
+const DEBOUNCE: Duration = Duration::from_millis(5);
+/// Maximum sleep before a timed pass, because the wall clock may jump.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Delay after a failed proposal.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Runs the controllers until the store closes or leadership is lost. Drop the future to stop at once.
+///
+/// # Errors
+///
+/// If leadership is lost.
+pub async fn lead(store: &Store, term: u64, clock: &Clock, ids: Ids) -> Result<(), Error> {
+    // An earlier run in this term may have a write in flight.
+    let (mut view, mut watch) = settled(store, term).await?;
+    let mut controllers = Controllers::new(ids);
+    controllers.resync(&view);
+    loop {
+        let now = clock.now();
+        let pass = controllers.pass(&view, now);
+        let idle = pass.actions.is_empty();
+        match write(store, term, &pass.actions, now).await {
+            Ok(WriteOutcome::All) => {}
+            Ok(WriteOutcome::Some) => controllers.refused(&store.view(), now),
+            Err(error) if has_ended(&error) => return Err(error),
+            Err(error) => {
+                tracing::warn!(%error, "outcome of a store write is unknown; resyncing");
+                tokio::time::sleep(RETRY_DELAY).await;
+                (view, watch) = settled(store, term).await?;
+                controllers.resync(&view);
+                continue;
+            }
+        }
+        let timeout = if idle { wait_time(pass.wake, clock.now()) } else { Some(DEBOUNCE) };
+        match next(&mut watch, timeout).await {
+            None => return Ok(()),
+            Some(watch_event) => follow(store, &mut controllers, &mut view, &mut watch, watch_event),
+        }
+    }
+}
+
+/// Returns a view once no proposal of this term is in flight. Planning on a view that misses one would create tasks twice.
+async fn settled(store: &Store, term: u64) -> Result<(View, Watch), Error> {
+    let mut is_logged = false;
+    loop {
+        match store.commit_noop(term).await {
+            Ok(()) => return Ok(store.watch()),
+            Err(error) if has_ended(&error) => return Err(error),
+            Err(error) if !is_logged => {
+                tracing::warn!(%error, "controllers are paused until the managers have a quorum")
+            }
+            Err(_) => {}
+        }
+        is_logged = true;
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+fn has_ended(error: &Error) -> bool {
+    matches!(error, Error::Rejected(Rejection::TermEnded { .. }))
+}
+
+/// Whether the error comes from Raft rather than from the action. The outcome of the write may be unknown.
+fn is_raft_error(error: &Error) -> bool {
+    matches!(error, Error::Propose(_)) || has_ended(error)
+}
+
+/// How much of a pass could be written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WriteOutcome {
+    All,
+    /// Some actions were rejected.
+    Some,
+}
+
+/// Writes actions in order. A failing action is skipped and reported to the user.
+///
+/// # Errors
+///
+/// If leadership or the quorum is lost. It is then unknown what was written.
+async fn write(store: &Store, term: u64, actions: &[Action], now: Timestamp) -> Result<WriteOutcome, Error> {
+    let (mut written, mut at) = (WriteOutcome::All, 0);
+    while let Err((done, error)) = store.batch(Some(term), &actions[at..], |tx, action| action.apply(tx, now)).await {
+        at += done;
+        if is_raft_error(&error) {
+            return Err(error);
+        }
+        let Some(action) = actions.get(at) else { break };
+        // A rejection covers the whole transaction, so retry this action alone.
+        let is_known = !matches!(error, Error::Rejected(_));
+        let outcome = if is_known { Err(error) } else { write_one(store, term, action, now).await? };
+        if let Err(error) = outcome {
+            written = WriteOutcome::Some;
+            tracing::warn!(%error, "failed to apply a controller action");
+            if let Some(report) = action.refused(&error)
+                && let Err(error) = write_one(store, term, &report, now).await?
+            {
+                tracing::warn!(%error, "failed to record why the action failed");
+            }
+        }
+        at += 1;
+    }
+    Ok(written)
+}
+
+/// Writes one action. The inner error is specific to the action.
+async fn write_one(store: &Store, term: u64, action: &Action, now: Timestamp) -> Result<Result<(), Error>, Error> {
+    match store.update_fenced(Some(term), |tx| action.apply(tx, now)).await {
+        Err(error) if is_raft_error(&error) => Err(error),
+        outcome => Ok(outcome),
+    }
+}
+
+/// Handles `first` and all other pending watch events.
+fn follow(store: &Store, controllers: &mut Controllers, view: &mut View, watch: &mut Watch, first: Option<WatchEvent>) {
+    let mut watch_event = first;
+    while let Some(one) = watch_event {
+        match one {
+            WatchEvent::Transaction(transaction) => {
+                *view = std::sync::Arc::clone(&transaction.view);
+                transaction.events.iter().for_each(|event| controllers.handle_event(view, event));
+            }
+            WatchEvent::Resync => {
+                (*view, *watch) = store.watch();
+                controllers.resync(view);
+            }
+        }
+        watch_event = watch.try_next();
+    }
+}
+
+fn wait_time(wake: Option<Timestamp>, now: Timestamp) -> Option<Duration> {
+    wake.map(|wake| Duration::try_from(wake.duration_since(now)).unwrap_or(Duration::ZERO).min(POLL_INTERVAL))
+}
+
+/// The next event: `Some(None)` on timeout, None when the store is closed.
+async fn next(watch: &mut Watch, timeout: Option<Duration>) -> Option<Option<WatchEvent>> {
+    match timeout {
+        None => watch.next().await.map(Some),
+        Some(timeout) => match tokio::time::timeout(timeout, watch.next()).await {
+            Ok(watch_event) => watch_event.map(Some),
+            Err(_) => Some(None),
+        },
+    }
+}

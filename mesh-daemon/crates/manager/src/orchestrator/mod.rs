@@ -1,0 +1,315 @@
+//! The orchestrator: reconciles a service's tasks with its spec.
+//!
+//! [`Orchestrator::plan`] is level-triggered and idempotent, so it recovers from lost events and writes. It depends only
+//! on the store and the time, so every leader decides alike: what it must remember, it writes to the store
+//! ([`mesh_model::history`]), ahead of the actions that follow from it.
+//!
+//! Order: `constraints`, `homes`, duplicate tasks (`surplus`), slots (`replicated`, `global`, `job`), the failures of an update
+//! (`monitor`), `restart` and `succession`, `update`, `rebalance`.
+
+mod constraints;
+mod global;
+mod homes;
+mod job;
+mod monitor;
+mod reaper;
+mod rebalance;
+mod replicated;
+mod reservations;
+mod restart;
+mod slot;
+mod succession;
+mod surplus;
+mod update;
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use jiff::Timestamp;
+
+use self::reservations::Reservations;
+use self::slot::{NodeFit, Slot, SlotId, node_fit};
+use self::succession::{Inherited, Start};
+pub(super) use self::succession::{later, left_behind};
+use super::action::Action;
+use super::task_ids::{Ids, TaskIds};
+use mesh_model::home::WAITS_FOR_TASK;
+use mesh_model::id::{ServiceId, TaskId};
+use mesh_model::service::{Service, ServiceMode, UpdateOrder};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_store::{Tables, is_current, template};
+
+/// Decides which tasks there should be.
+pub struct Orchestrator {
+    ids: TaskIds,
+}
+
+/// The result of planning one service.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The actions to apply.
+    pub actions: Vec<Action>,
+    /// When to plan again if nothing changes.
+    pub wake: Option<Timestamp>,
+}
+
+impl Plan {
+    fn wake_at(&mut self, time: Timestamp) {
+        self.wake = Some(self.wake.map_or(time, |wake| wake.min(time)));
+    }
+}
+
+/// Inputs shared by all planning steps.
+struct Context<'a> {
+    view: &'a Tables,
+    slots: &'a BTreeMap<SlotId, Slot>,
+    /// The tasks of other services that these slots may follow, once they are needed.
+    inherited: OnceCell<Inherited>,
+    reservations: Reservations,
+    /// The slots that get a task in this plan.
+    refilled: BTreeSet<SlotId>,
+    ids: &'a mut TaskIds,
+    now: Timestamp,
+}
+
+impl Context<'_> {
+    /// Builds a new task for a slot.
+    fn task(&mut self, service: &Service, slot_id: SlotId, desired: TaskState) -> Box<Task> {
+        let mut task = Task::new(self.ids.draw(self.view, self.now), Some(service.id), template(service));
+        task.spec_version = service.spec_version;
+        task.service_name.clone_from(&service.spec.annotations.name);
+        task.service_labels.clone_from(&service.spec.annotations.labels);
+        task.desired_state = desired;
+        "created".clone_into(&mut task.status.message);
+        task.status.timestamp = self.now;
+        task.job_iteration = service.spec.mode.is_job().then_some(service.spec_version);
+        task.starts_first = starts_first(service);
+        if let Some(before) = self.slots.get(&slot_id).and_then(Slot::newest) {
+            task.history = restart::inherit(service.spec_version, before, self.now);
+        }
+        self.refilled.insert(slot_id);
+        match slot_id {
+            SlotId::Slot(number) => task.slot = number,
+            SlotId::Node(node) => task.node_id = Some(node),
+        }
+        Box::new(task)
+    }
+
+    /// Builds the task that takes the place of `old`.
+    fn replacement(&mut self, service: &Service, slot_id: SlotId, old: &Task) -> Box<Task> {
+        let mut new = self.task(service, slot_id, TaskState::Ready);
+        if keeps_spec(self.view, service, old) {
+            (new.spec, new.spec_version, new.endpoint) = (old.spec.clone(), old.spec_version, old.endpoint.clone());
+            new.history = restart::inherit(old.spec_version, old, self.now);
+        }
+        new
+    }
+
+    /// Creates the task of a slot without a live one. It waits for the tasks that are still stopping there.
+    fn fill(&mut self, service: &Service, slot_id: SlotId) -> Action {
+        let mut task = self.task(service, slot_id, goal(service));
+        if !starts_first(service) && self.is_occupied(service, slot_id, &task) {
+            task.desired_state = TaskState::Ready;
+        }
+        Action::Create(task)
+    }
+
+    /// Whether a slot has a live task, or one that must not be restarted.
+    fn is_filled(&self, service: &Service, slot: &Slot) -> bool {
+        let ended = slot.newest().is_some_and(|task| {
+            // One that still runs was on a lost node, where it may have done its work.
+            task.desired_state == TaskState::Shutdown
+                && (task.status.state.is_terminal() || task.status.state == TaskState::Running)
+                && task.status.state != TaskState::Shutdown
+                && restart::is_given_up(service, task)
+        });
+        slot.is_live() || ended
+    }
+}
+
+impl Orchestrator {
+    /// Creates an orchestrator.
+    #[must_use]
+    pub fn new(ids: Ids) -> Self {
+        Self { ids: TaskIds::new(ids) }
+    }
+
+    /// Plans the actions for one service.
+    pub fn plan(&mut self, view: &Tables, id: ServiceId, now: Timestamp) -> Plan {
+        let mut plan = Plan::default();
+        let Some(service) = view.services().get(id) else {
+            let tasks = slot::tasks(view, id).filter(|task| task.desired_state < TaskState::Remove);
+            plan.actions.extend(tasks.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));
+            reaper::plan(view, id, 0, &mut plan);
+            return plan;
+        };
+        // Wait for the allocator. If it fails, tasks are still created, to show the error.
+        if service.endpoint.is_none() && service.allocation_error.is_empty() {
+            return plan;
+        }
+        let mut slots = slot::slots(view, service);
+        constraints::plan(view, service, &mut slots, &mut plan);
+        homes::plan(view, service, &slots, now, &mut plan);
+        succession::plan(view, service, slots.values(), &mut plan);
+        surplus::plan(view, service, &mut slots, &mut plan);
+        let (inherited, reservations, refilled) = Default::default();
+        let mut context = Context { view, slots: &slots, inherited, reservations, refilled, ids: &mut self.ids, now };
+        let staying = match service.spec.mode {
+            ServiceMode::Replicated { replicas } => {
+                replicated::plan(&mut context, service, &slots, replicas, &mut plan)
+            }
+            ServiceMode::Global => global::plan(&mut context, service, &slots, &mut plan),
+            ServiceMode::ReplicatedJob { max_concurrent, total_completions } => {
+                job::begin(&context, service, &slots, &mut plan);
+                job::replicated(&mut context, service, &slots, (max_concurrent, total_completions), &mut plan);
+                slots.values().collect()
+            }
+            ServiceMode::GlobalJob => {
+                job::begin(&context, service, &slots, &mut plan);
+                job::global(&mut context, service, &slots, &mut plan)
+            }
+        };
+        let updatable: Vec<_> = staying.iter().copied().filter(|slot| !global::is_paused(view, slot)).collect();
+        let progress = monitor::plan(&context, service, &updatable, &mut plan);
+        for slot in &staying {
+            replace_ended(&mut context, service, slot, &mut plan);
+            let live = slot.live().filter(|task| task.desired_state == TaskState::Ready);
+            for task in live {
+                match context.start(service, slot, task) {
+                    Start::Now => plan.actions.push(Action::SetDesiredState { task: task.id, state: goal(service) }),
+                    Start::At(time) => plan.wake_at(time),
+                    Start::After(before) => plan.actions.extend(say_it_waits(view, task, before)),
+                }
+            }
+        }
+        if !service.spec.mode.is_job() {
+            update::plan(&mut context, service, &updatable, progress, &mut plan);
+            rebalance::plan(&mut context, service, &staying, &mut plan);
+        }
+        let limit = view.cluster().map_or(5, |cluster| cluster.spec.orchestration.task_history_retention_limit);
+        reaper::plan(view, id, limit, &mut plan);
+        plan
+    }
+}
+
+/// The desired state of a service's started tasks.
+fn goal(service: &Service) -> TaskState {
+    if service.spec.mode.is_job() { TaskState::Complete } else { TaskState::Running }
+}
+
+/// Tells users why a prepared task does not start. The next report of its node replaces the text.
+fn say_it_waits(view: &Tables, task: &Task, before: TaskId) -> Option<Action> {
+    let is_kept = slot::has_full_disk(view, task) && view.tasks().get(before).is_some_and(|it| slot::is_live(it));
+    let reason = if is_kept {
+        "waits for free space on the node's disk".to_owned()
+    } else {
+        format!("{WAITS_FOR_TASK} {before} to end")
+    };
+    let is_new = task.status.state == TaskState::Ready && task.status.err != reason;
+    is_new.then_some(Action::SetMessage { task: task.id, reason })
+}
+
+/// Whether a new task of the service may run beside its predecessor.
+fn starts_first(service: &Service) -> bool {
+    service.update_config().order == UpdateOrder::StartFirst && !service.spec.mode.is_job()
+}
+
+/// Whether an outdated task passes its own spec on. A slot with data gets a new spec only from the update, which first
+/// prepares a successor: so a crash during an update that cannot work costs no more than any other.
+fn keeps_spec(view: &Tables, service: &Service, task: &Task) -> bool {
+    slot::guards_data(task) && !starts_first(service) && !service.spec.mode.is_job() && !is_current(view, service, task)
+}
+
+/// The slot's other live tasks, without the successors that `task` does not yet make way for.
+fn others<'a>(context: &Context<'_>, service: &Service, slot: &'a Slot, task: &Task) -> Vec<&'a Arc<Task>> {
+    let view = context.view;
+    let keeps = keeps_spec(view, service, task);
+    let is_awaited = |other: &Task| {
+        keeps
+            && other.desired_state == TaskState::Ready
+            && is_current(view, service, other)
+            && !context.is_due(service, other)
+    };
+    slot.live().filter(|other| other.id != task.id && !is_awaited(other)).collect()
+}
+
+/// Replaces tasks that are terminal, or whose node is lost, drained or too small.
+fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan: &mut Plan) {
+    let view = context.view;
+    for task in slot.live() {
+        if task.status.state.is_terminal() {
+            let is_over = task.status.state == TaskState::Complete || !job::is_of_run(service, task);
+            if is_over && service.spec.mode.is_job() {
+                continue;
+            }
+            replace(context, service, slot, task, plan);
+            continue;
+        }
+        match node_fit(view, task) {
+            NodeFit::Fine if context.reservations.holds(view, task) => {}
+            NodeFit::Lost => replace(context, service, slot, task, plan),
+            NodeFit::Fine | NodeFit::Left => leave(context, service, slot, task, plan),
+        }
+    }
+}
+
+fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task, plan: &mut Plan) {
+    // An update may have created the replacement already.
+    let has_other = !others(context, service, slot, task).is_empty();
+    let version = if keeps_spec(context.view, service, task) { task.spec_version } else { service.spec_version };
+    let restarts = !has_other && restart::should_restart(service, version, task, context.now);
+    let has_ended = task.status.state.is_terminal();
+    // The update or drain that started it beside its predecessor would try again at once, and for ever.
+    let is_newest = slot.live().last().is_some_and(|newest| newest.id == task.id);
+    let retry = later(task.meta.updated_at, task.spec.restart.delay);
+    if has_other && has_ended && is_newest && task.spec_version == service.spec_version && retry > context.now {
+        plan.wake_at(retry);
+        return;
+    }
+    if !restarts {
+        plan.actions.push(if has_other || !has_ended {
+            Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }
+        } else {
+            let why = restart::why_not(task);
+            let reason = if task.status.err.is_empty() { why } else { format!("{}; {why}", task.status.err) };
+            Action::GiveUp { task: task.id, reason }
+        });
+        return;
+    }
+    // The task failed before its start, e.g. on a missing image: still honour the restart delay.
+    let due = context.delayed(slot, task);
+    if has_ended && task.desired_state == TaskState::Ready && due > context.now {
+        plan.wake_at(due);
+        return;
+    }
+    let mut new = context.replacement(service, slot.slot_id, task);
+    new.history = restart::count(&new, task, context.now);
+    plan.actions.push(Action::Replace { old: task.id, new });
+}
+
+/// Moves a task off an ineligible node in the service's update order. With `start-first` it stays until its replacement
+/// runs or proves unschedulable.
+fn leave(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task, plan: &mut Plan) {
+    let others = others(context, service, slot, task);
+    let starts_first = starts_first(service);
+    let has_no_node = |other: &Task| other.status.state == TaskState::Pending && !other.status.err.is_empty();
+    if others.iter().any(|other| other.status.state == TaskState::Running || has_no_node(other))
+        || (!others.is_empty() && !starts_first)
+    {
+        plan.actions.push(Action::SetDesiredState { task: task.id, state: TaskState::Shutdown });
+    } else if others.is_empty() {
+        if starts_first {
+            plan.actions.push(Action::Create(context.task(service, slot.slot_id, TaskState::Running)));
+        } else {
+            let new = context.replacement(service, slot.slot_id, task);
+            plan.actions.push(Action::Replace { old: task.id, new });
+        }
+    }
+}
+
+/// Whether the task's node is down or removed.
+fn is_lost(view: &Tables, task: &Task) -> bool {
+    node_fit(view, task) == NodeFit::Lost
+}

@@ -1,0 +1,114 @@
+//! Rebalances services with the label `mesh.rebalance-seconds`: moves one task per interval, start-first unless
+//! it writes files. Slots with a home stay.
+//!
+//! A move starts only if the scheduler would choose a node with at least two fewer tasks of the service, so tasks never
+//! oscillate.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::super::action::Action;
+use super::super::scheduler::{Candidate, Decision, Failures, schedule};
+use super::slot::{NodeFit, Slot, node_fit};
+use super::{Context, Plan, later, starts_first};
+use mesh_model::history::Move;
+use mesh_model::id::NodeId;
+use mesh_model::meta::Labels;
+use mesh_model::service::{REBALANCE_LABEL, Service, ServiceMode, UpdateState};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_store::{Tables, is_current};
+
+/// Limit of the exponential backoff after failed moves.
+const MAX_BACKOFF_DOUBLINGS: u32 = 6;
+
+/// The interval between moves; None if rebalancing is off.
+pub(super) fn wait(labels: &Labels) -> Option<Duration> {
+    let seconds = labels.get(REBALANCE_LABEL)?.parse().ok()?;
+    (seconds > 0).then(|| Duration::from_secs(seconds))
+}
+
+/// Starts a move. Once the new task runs, `surplus` stops the old one.
+pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot], plan: &mut Plan) {
+    let asked = wait(&service.spec.annotations.labels);
+    let (Some(wait), ServiceMode::Replicated { .. }) = (asked, service.spec.mode) else { return };
+    if service.spec.home_policy().is_some() || !is_quiet(context.view, service, slots) {
+        return;
+    }
+    let failures = count_failures(service, slots);
+    let last_start = slots.iter().flat_map(|slot| slot.live()).map(|task| task.meta.updated_at).max();
+    let last_move = service.last_move.map(|last| last.begun);
+    let Some(last) = last_start.max(last_move) else { return };
+    let due = later(last, wait * 2_u32.pow(failures.min(MAX_BACKOFF_DOUBLINGS)));
+    if due > context.now {
+        plan.wake_at(due);
+        return;
+    }
+    // Poll, because a returning node does not mark this service dirty.
+    plan.wake_at(later(context.now, wait));
+    let Some(moving) = candidate(context.view, service, slots) else { return };
+    let alone = service.spec.task.container.writes_shared_files() && !starts_first(service);
+    let old = moving.live().next().filter(|_| alone).map(|old| old.id);
+    let new = context.task(service, moving.slot_id, if alone { TaskState::Ready } else { TaskState::Running });
+    plan.actions.push(Action::Move { service: service.id, last: Move { task: new.id, begun: context.now, failures } });
+    plan.actions.push(match old {
+        Some(old) => Action::Replace { old, new },
+        None => Action::Create(new),
+    });
+}
+
+/// Whether the service is stable: each slot has one running, current task on an eligible node.
+fn is_quiet(view: &Tables, service: &Service, slots: &[&Slot]) -> bool {
+    let changes = service
+        .update_status
+        .as_ref()
+        .is_some_and(|status| !matches!(status.state, UpdateState::Completed | UpdateState::RollbackCompleted));
+    let is_still = |slot: &&Slot| {
+        let mut live = slot.live();
+        let one = live.next().is_some_and(|task| {
+            task.status.state == TaskState::Running
+                && node_fit(view, task) == NodeFit::Fine
+                && is_current(view, service, task)
+        });
+        one && live.next().is_none()
+    };
+    !changes && slots.iter().all(is_still)
+}
+
+/// Consecutive failed moves, including the last one. It has worked if its task runs, or a later one does.
+fn count_failures(service: &Service, slots: &[&Slot]) -> u32 {
+    let Some(last) = service.last_move else { return 0 };
+    let has_worked = slots.iter().flat_map(|slot| slot.live()).any(|task| task.meta.created_at >= last.begun);
+    if has_worked { 0 } else { last.failures.saturating_add(1) }
+}
+
+/// The last slot on the fullest node, if the scheduler would move it to a node with at least two fewer tasks of the service.
+fn candidate<'a>(view: &Tables, service: &Service, slots: &[&'a Slot]) -> Option<&'a Slot> {
+    let mut on_node: BTreeMap<NodeId, Vec<&'a Slot>> = BTreeMap::new();
+    for slot in slots {
+        if let Some(node) = slot.live().next().and_then(|task| task.node_id) {
+            on_node.entry(node).or_default().push(slot);
+        }
+    }
+    let (from, fullest) = on_node.iter().max_by_key(|(node, slots)| (slots.len(), std::cmp::Reverse(**node)))?;
+    let slot = fullest.iter().max_by_key(|slot| slot.slot_id)?;
+    let moving = slot.live().next()?;
+    let to = target(view, service, moving)?;
+    let there = on_node.get(&to).map_or(0, Vec::len);
+    (to != *from && there + 2 <= fullest.len()).then_some(*slot)
+}
+
+/// The node that the scheduler would choose if the task were new.
+fn target(view: &Tables, service: &Service, moving: &Task) -> Option<NodeId> {
+    let others = view.tasks().iter().filter(|task| task.id != moving.id);
+    let mut nodes = Candidate::all(view.nodes().iter(), others);
+    let mut task = moving.clone();
+    task.node_id = None;
+    task.service_id = Some(service.id);
+    let decided = schedule(&mut nodes, &[Arc::new(task)], &Failures::default());
+    decided.into_iter().find_map(|decision| match decision {
+        Decision::Assign { node, .. } => Some(node),
+        Decision::Wait { .. } => None,
+    })
+}

@@ -1,0 +1,66 @@
+//! Replicated services: scales to the number of replicas.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_model::node::Node;
+use mesh_model::resources::Preference;
+use mesh_model::service::Service;
+use mesh_model::state::TaskState;
+use mesh_store::Tables;
+
+use super::super::action::Action;
+use super::super::scheduler::label_value;
+use super::slot::{Slot, SlotId};
+use super::{Context, Plan};
+
+/// Adds or removes slots to match `replicas`. Returns the remaining slots.
+pub(super) fn plan<'a>(
+    context: &mut Context<'_>,
+    service: &Service,
+    slots: &'a BTreeMap<SlotId, Slot>,
+    replicas: u64,
+    plan: &mut Plan,
+) -> Vec<&'a Slot> {
+    let mut filled: Vec<_> = slots.values().filter(|slot| context.is_filled(service, slot)).collect();
+    let wanted = usize::try_from(replicas).unwrap_or(usize::MAX);
+    if filled.len() > wanted {
+        // A slot that waits for its node must not lose to a later one, which runs on an empty volume.
+        if !service.spec.waits() {
+            // One with data counts as running between two of its tasks too.
+            let has_data = |slot: &Slot| matches!(slot.slot_id, SlotId::Slot(number) if service.home(number).is_some());
+            let (running, idle) = filled.into_iter().partition(|slot| slot.runs() || has_data(slot));
+            let preferences = &service.spec.task.placement.preferences;
+            filled = [running, idle].into_iter().flat_map(|slots| spread(context.view, preferences, slots)).collect();
+        }
+        for slot in filled.split_off(wanted) {
+            let tasks = slot.tasks.iter().filter(|task| task.desired_state < TaskState::Remove);
+            plan.actions.extend(tasks.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));
+        }
+    }
+    let taken: BTreeSet<_> = filled.iter().map(|slot| slot.slot_id).collect();
+    let free = (1..).map(SlotId::Slot).filter(|slot_id| !taken.contains(slot_id));
+    for slot_id in free.take(wanted.saturating_sub(filled.len())) {
+        plan.actions.push(context.fill(service, slot_id));
+    }
+    filled
+}
+
+/// Orders slots so that any number from the front is spread as the scheduler would: over the values of each preference, then over nodes.
+fn spread<'a>(view: &Tables, preferences: &[Preference], slots: Vec<&'a Slot>) -> Vec<&'a Slot> {
+    let mut groups: BTreeMap<Option<String>, Vec<&Slot>> = BTreeMap::new();
+    for slot in slots {
+        let node = slot.live().next().and_then(|task| view.nodes().get(task.node_id?));
+        let key = |node: &Node| match preferences.first() {
+            Some(Preference::Spread(label)) => label_value(node, label),
+            None => node.id.to_string(),
+        };
+        groups.entry(node.map(|node| key(node))).or_default().push(slot);
+    }
+    let inside = |group| match preferences.split_first() {
+        Some((_, rest)) => spread(view, rest, group),
+        None => group,
+    };
+    let mut ranked: Vec<_> = groups.into_values().flat_map(|group| inside(group).into_iter().enumerate()).collect();
+    ranked.sort_by_key(|(nth, slot)| (*nth, slot.slot_id));
+    ranked.into_iter().map(|(_, slot)| slot).collect()
+}

@@ -1,0 +1,129 @@
+//! Groups a service's tasks by slot.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mesh_model::id::{NodeId, ServiceId};
+use mesh_model::node::{Availability, NodeState};
+use mesh_model::problem::DISK_FULL;
+use mesh_model::service::Service;
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_store::{Key, Tables, node_matches};
+
+/// Identifies a slot, which one task fills at a time: a replica number, or a node for a global service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum SlotId {
+    /// A replica.
+    Slot(u64),
+    /// A node.
+    Node(NodeId),
+}
+
+/// A slot with its tasks, oldest first.
+#[derive(Debug, Clone)]
+pub(super) struct Slot {
+    pub(super) slot_id: SlotId,
+    pub(super) tasks: Vec<Arc<Task>>,
+}
+
+impl Slot {
+    /// Tasks whose desired state is before `Shutdown`.
+    pub(super) fn live(&self) -> impl Iterator<Item = &Arc<Task>> {
+        self.tasks.iter().filter(|task| is_live(task))
+    }
+
+    pub(super) fn newest(&self) -> Option<&Arc<Task>> {
+        self.tasks.last()
+    }
+
+    pub(super) fn is_live(&self) -> bool {
+        self.live().next().is_some()
+    }
+
+    pub(super) fn runs(&self) -> bool {
+        self.live().any(|task| task.status.state == TaskState::Running)
+    }
+
+    /// The task's predecessors, which may still hold resources that it needs.
+    pub(super) fn before<'a>(&'a self, task: &'a Task) -> impl Iterator<Item = &'a Arc<Task>> {
+        self.tasks.iter().filter(|other| order(other) < order(task))
+    }
+}
+
+pub(super) fn is_live(task: &Task) -> bool {
+    task.desired_state <= TaskState::Complete
+}
+
+/// Whether the task holds no resources: it is terminal, or was cancelled before assignment and will never get a status.
+pub(super) fn is_finished(task: &Task) -> bool {
+    task.status.state.is_terminal() || (!is_live(task) && task.status.state < TaskState::Assigned)
+}
+
+/// Whether the task has ended without being told to.
+pub(super) fn has_ended_by_itself(task: &Task) -> bool {
+    matches!(task.status.state, TaskState::Failed | TaskState::Rejected | TaskState::Complete)
+}
+
+/// Whether the task writes files, and its spec has been prepared on a node. It usually has no other replica.
+pub(super) fn guards_data(task: &Task) -> bool {
+    let is_prepared = task.status.state >= TaskState::Ready && task.status.state != TaskState::Rejected;
+    // The restart of a working spec may be rejected for a while, as on a full disk.
+    (is_prepared || task.history.was_prepared) && task.spec.container.writes_shared_files()
+}
+
+/// Whether the task's node has last said that its disk is full, also if it is silent now.
+/// A start may fail there although the preparation has worked.
+pub(super) fn has_full_disk(view: &Tables, task: &Task) -> bool {
+    let node = task.node_id.and_then(|node| view.nodes().get(node));
+    let description = node.and_then(|node| node.description.as_ref());
+    description.is_some_and(|it| it.problems.iter().any(|problem| problem.kind == DISK_FULL))
+}
+
+fn order(task: &Task) -> (mesh_model::meta::Version, jiff::Timestamp, mesh_model::id::TaskId) {
+    (task.spec_version, task.meta.created_at, task.id)
+}
+
+/// The slots of a service that have tasks.
+pub(super) fn slots(view: &Tables, service: &Service) -> BTreeMap<SlotId, Slot> {
+    let is_global = service.spec.mode.is_global();
+    let mut slots = BTreeMap::new();
+    for task in tasks(view, service.id) {
+        let slot_id = match task.node_id {
+            Some(node) if is_global => SlotId::Node(node),
+            _ => SlotId::Slot(task.slot),
+        };
+        let slot = slots.entry(slot_id).or_insert_with(|| Slot { slot_id, tasks: Vec::new() });
+        slot.tasks.push(Arc::clone(task));
+    }
+    for slot in slots.values_mut() {
+        slot.tasks.sort_by_key(|task| order(task));
+    }
+    slots
+}
+
+pub(super) fn tasks(view: &Tables, service: ServiceId) -> impl Iterator<Item = &Arc<Task>> {
+    view.tasks().by_key(Key::Service(service))
+}
+
+/// Whether a task can stay on its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NodeFit {
+    /// The node is eligible, or the task is unassigned.
+    Fine,
+    /// The node is down or removed.
+    Lost,
+    /// The node is drained or no longer meets the task's constraints.
+    Left,
+}
+
+pub(super) fn node_fit(view: &Tables, task: &Task) -> NodeFit {
+    let Some(id) = task.node_id else { return NodeFit::Fine };
+    match view.nodes().get(id) {
+        None => NodeFit::Lost,
+        Some(node) if node.status.state == NodeState::Down => NodeFit::Lost,
+        Some(node) if node.availability() == Availability::Drain => NodeFit::Left,
+        Some(node) if !node_matches(node, &task.spec.placement.constraints) => NodeFit::Left,
+        Some(_) => NodeFit::Fine,
+    }
+}

@@ -1,0 +1,205 @@
+//! Rolling updates and rollbacks: replaces tasks slot by slot, and acts on the failures that `monitor` counts.
+
+use std::sync::Arc;
+
+use jiff::Timestamp;
+
+use mesh_model::service::{FailureAction, Service, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_store::{Tables, is_current};
+
+use super::super::action::Action;
+use super::monitor::{Progress, earlier_failure};
+use super::slot::{Slot, guards_data, has_full_disk, is_finished, is_live};
+use super::{Context, Plan, later};
+
+/// Advances the service's update, if there is one.
+pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot], progress: Progress, plan: &mut Plan) {
+    let view = context.view;
+    let state = service.update_status.as_ref().map(|status| status.state);
+    let dirty: Vec<_> = slots.iter().copied().filter(|slot| is_dirty(view, service, slot)).collect();
+    match state {
+        // Only the user resumes a paused update.
+        Some(UpdateState::Paused | UpdateState::RollbackPaused) => return,
+        Some(UpdateState::Updating | UpdateState::RollbackStarted) => {}
+        None | Some(UpdateState::Completed | UpdateState::RollbackCompleted) => {
+            // A change that replaces no task also ends the status of an update that is half done.
+            let is_half_done = |slot: &&Slot| slot.live().any(|task| !is_current(view, service, task));
+            if !dirty.is_empty() || slots.iter().any(is_half_done) {
+                plan.actions.push(set_status(service, UpdateStatus::begun(context.now)));
+            }
+            return;
+        }
+    }
+    let is_rollback = state == Some(UpdateState::RollbackStarted);
+    let config = service.update_config();
+    if let Some(failed) = progress.failed {
+        let failed = failed.to_string();
+        if act_on_failure(service, &config, is_rollback, &failed, context.now, plan) {
+            return;
+        }
+    }
+    let pending: Vec<_> = slots.iter().copied().filter(|slot| is_in_progress(view, service, slot)).collect();
+    for slot in &pending {
+        finish(context, service, slot, plan);
+    }
+    if dirty.is_empty() && pending.is_empty() {
+        complete(service, progress, &config, is_rollback, context.now, plan);
+        return;
+    }
+    match progress.last_done.map(|last| later(last, config.delay)).filter(|next| *next > context.now) {
+        Some(next) => plan.wake_at(next),
+        None => begin(context, service, dirty, &pending, &config, plan),
+    }
+}
+
+fn set_status(service: &Service, status: UpdateStatus) -> Action {
+    Action::Update { service: service.id, version: service.spec_version, status }
+}
+
+/// Applies the failure action. Returns whether the update stops.
+fn act_on_failure(
+    service: &Service,
+    config: &UpdateConfig,
+    is_rollback: bool,
+    task: &str,
+    now: Timestamp,
+    plan: &mut Plan,
+) -> bool {
+    let why = |what: &str| format!("{what} due to failure or early termination of task {task}");
+    let pause = |state, what: &str| {
+        let started_at = service.update_status.as_ref().and_then(|status| status.started_at);
+        set_status(service, UpdateStatus { state, started_at, completed_at: Some(now), message: why(what) })
+    };
+    match config.failure_action {
+        FailureAction::Continue => return false,
+        // Never roll back a rollback.
+        FailureAction::Pause | FailureAction::Rollback if is_rollback => {
+            plan.actions.push(pause(UpdateState::RollbackPaused, "rollback paused"));
+        }
+        FailureAction::Rollback if service.previous_spec.is_some() => {
+            let (version, message) = (service.spec_version, why("update rolled back"));
+            plan.actions.push(Action::RollBack { service: service.id, version, message });
+        }
+        FailureAction::Pause | FailureAction::Rollback => {
+            plan.actions.push(pause(UpdateState::Paused, "update paused"));
+        }
+    }
+    true
+}
+
+fn complete(
+    service: &Service,
+    progress: Progress,
+    config: &UpdateConfig,
+    is_rollback: bool,
+    now: Timestamp,
+    plan: &mut Plan,
+) {
+    if let Some(last) = progress.last_done {
+        let end = later(last, config.monitor);
+        if end > now {
+            plan.wake_at(end);
+            return;
+        }
+    }
+    let (state, message) = if is_rollback {
+        (UpdateState::RollbackCompleted, "rollback completed")
+    } else {
+        (UpdateState::Completed, "update completed")
+    };
+    let started_at = service.update_status.as_ref().and_then(|status| status.started_at);
+    let status = UpdateStatus { state, started_at, completed_at: Some(now), message: message.to_owned() };
+    plan.actions.push(set_status(service, status));
+}
+
+/// Starts updating as many slots as the parallelism allows.
+///
+/// A slot for which no node has room holds up no other. While there is one, an old task stops only for a successor that is
+/// placed, so that a spec which fits nowhere costs no further replica.
+fn begin(
+    context: &mut Context<'_>,
+    service: &Service,
+    mut dirty: Vec<&Slot>,
+    pending: &[&Slot],
+    config: &UpdateConfig,
+    plan: &mut Plan,
+) {
+    let width =
+        if config.parallelism == 0 { usize::MAX } else { usize::try_from(config.parallelism).unwrap_or(usize::MAX) };
+    let unplaced = pending.iter().filter(|slot| is_unplaced(slot)).count();
+    // With `start-first` a failed slot is pending only to stop its old task, should a restart succeed.
+    let has_failed = |task: &Arc<Task>| task.starts_first && earlier_failure(service, task).is_some();
+    let busy = pending.iter().filter(|slot| !is_unplaced(slot) && !slot.live().any(has_failed));
+    let room = width.saturating_sub(busy.count());
+    // An old task that waits would take the room which the update makes.
+    dirty.sort_by_key(|slot| !is_unplaced(slot));
+    for slot in dirty.iter().take(room) {
+        if context.refilled.contains(&slot.slot_id) {
+            continue;
+        }
+        let new = |context: &mut Context<'_>, desired| context.task(service, slot.slot_id, desired);
+        let mut old: Vec<_> = slot.live().collect();
+        old.sort_by_key(|task| task.status.state != TaskState::Running);
+        match (config.order, old.split_first()) {
+            (_, None) => plan.actions.push(context.fill(service, slot.slot_id)),
+            (UpdateOrder::StartFirst, Some(_)) => plan.actions.push(Action::Create(new(context, TaskState::Running))),
+            (UpdateOrder::StopFirst, Some((first, others))) => {
+                // It stops only once its successor is placed and prepared.
+                let new = new(context, TaskState::Ready);
+                let may_wait = unplaced > 0 || context.is_held_up(service, &new);
+                let stays = guards_data(first) || (may_wait && first.status.state.is_on_node());
+                plan.actions.push(if stays { Action::Create(new) } else { Action::Replace { old: first.id, new } });
+                plan.actions.extend(
+                    others.iter().map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }),
+                );
+            }
+        }
+    }
+}
+
+/// Whether the scheduler has found no node for the slot.
+fn is_unplaced(slot: &Slot) -> bool {
+    let waits = |task: &Task| task.status.state == TaskState::Pending && !task.status.err.is_empty();
+    // A slot with data waits for its node, and others may hold the only other copies.
+    let is_free = |task: &Task| is_finished(task) || (waits(task) && !task.spec.container.writes_shared_files());
+    slot.live().any(|task| waits(task)) && slot.tasks.iter().all(|task| is_free(task))
+}
+
+/// Whether a task can follow the old ones of its slot: it runs, or with `stop-first` is prepared.
+pub(super) fn takes_over(view: &Tables, task: &Task) -> bool {
+    let is_prepared = task.status.state == TaskState::Ready && !task.starts_first && !has_full_disk(view, task);
+    task.status.state == TaskState::Running || is_prepared
+}
+
+/// Stops a slot's old tasks once the new one takes over.
+fn finish(context: &Context<'_>, service: &Service, slot: &Slot, plan: &mut Plan) {
+    let view = context.view;
+    let old = slot.live().filter(|task| !is_current(view, service, task));
+    if slot.live().any(|task| is_current(view, service, task) && context.is_due(service, task)) {
+        plan.actions.extend(old.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }));
+    }
+}
+
+/// Whether all live tasks of a slot are outdated, or its newest task if none is live.
+pub(super) fn is_dirty(view: &Tables, service: &Service, slot: &Slot) -> bool {
+    let mut live = slot.live().peekable();
+    if live.peek().is_some() {
+        live.all(|task| !is_current(view, service, task))
+    } else {
+        slot.newest().is_some_and(|task| !is_current(view, service, task))
+    }
+}
+
+/// Whether a slot's new task is still starting, or its old one still stopping.
+fn is_in_progress(view: &Tables, service: &Service, slot: &Slot) -> bool {
+    if is_dirty(view, service, slot) {
+        return false;
+    }
+    let (new, old): (Vec<_>, Vec<_>) = slot.tasks.iter().partition(|task| is_current(view, service, task));
+    let old_there = old.iter().any(|task| !is_finished(task) && !super::is_lost(view, task));
+    let starts = |task: &Task| is_live(task) && task.status.state != TaskState::Running;
+    let new_starts = new.iter().any(|task| starts(task) && earlier_failure(service, task).is_none());
+    old_there || new_starts
+}

@@ -1,0 +1,136 @@
+//! The scheduler: assigns pending tasks to nodes.
+//!
+//! [`schedule`] is pure. A task is assigned once and never moves; the orchestrator replaces tasks that no longer fit.
+//!
+//! Tasks of the same service and spec version are scheduled as a group. Nodes are filtered once, and only the chosen
+//! node is checked again, since each placement changes its resources, ports and replica count.
+
+mod candidate;
+mod failures;
+mod filter;
+mod homes;
+mod pass;
+mod resources;
+mod spread;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use self::filter::{FilterFailures, Filters};
+use self::spread::{Rank, Spread};
+use mesh_model::id::{NodeId, TaskId};
+use mesh_model::resources::GenericResource;
+use mesh_model::task::Task;
+
+pub use self::candidate::Candidate;
+pub use self::failures::Failures;
+pub use self::pass::decide;
+pub(super) use self::spread::label_value;
+
+/// The scheduling decision for a task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Decision {
+    /// The task is assigned to a node.
+    Assign {
+        /// The task.
+        task: TaskId,
+        /// Its node.
+        node: NodeId,
+        /// The generic resources that it claims.
+        resources: Vec<GenericResource>,
+    },
+    /// No node is suitable; the task stays pending.
+    Wait {
+        /// The task.
+        task: TaskId,
+        /// The message for users.
+        reason: String,
+    },
+}
+
+/// Schedules all pending tasks, updating `nodes` with each placement.
+pub fn schedule(nodes: &mut [Candidate], waiting: &[Arc<Task>], failures: &Failures) -> Vec<Decision> {
+    let mut decisions = Vec::with_capacity(waiting.len());
+    let indices: BTreeMap<NodeId, usize> =
+        nodes.iter().enumerate().map(|(index, candidate)| (candidate.node.id, index)).collect();
+    let mut groups: BTreeMap<_, Vec<&Arc<Task>>> = BTreeMap::new();
+    for task in waiting {
+        match task.node_id {
+            Some(node) => decisions.push(confirm(nodes, indices.get(&node).copied(), task)),
+            None => groups
+                .entry((task.service_id, task.spec_version, &task.spec.placement.constraints))
+                .or_default()
+                .push(task),
+        }
+    }
+    for group in groups.values_mut() {
+        group.sort_by_key(|task| (task.slot, task.id));
+        decisions.extend(place(nodes, group, failures, &[]));
+    }
+    decisions
+}
+
+/// Checks the preassigned node of a global task. Standalone containers bypass the filters: the user chose the node.
+fn confirm(nodes: &mut [Candidate], index: Option<usize>, task: &Task) -> Decision {
+    let mut refusals = FilterFailures::default();
+    if let Some(candidate) = index.and_then(|index| nodes.get_mut(index)) {
+        match task.service_id.and_then(|_| Filters::new(task).failed_filter(candidate)) {
+            None => {
+                let resources = candidate.place(task);
+                return Decision::Assign { task: task.id, node: candidate.node.id, resources };
+            }
+            Some(filter) => refusals.add(filter),
+        }
+    }
+    Decision::Wait { task: task.id, reason: refusals.explain() }
+}
+
+/// Spreads a group over all nodes but the `excluded`.
+fn place(nodes: &mut [Candidate], group: &[&Arc<Task>], failures: &Failures, excluded: &[NodeId]) -> Vec<Decision> {
+    let mut decisions = Vec::with_capacity(group.len());
+    let Some(first) = group.first() else { return decisions };
+    let preferences = &first.spec.placement.preferences;
+    let rank = |index: usize, candidate: &Candidate| -> Rank {
+        let failed = failures.too_many(candidate.node.id, first.service_id, first.spec_version);
+        let is_full = candidate.node.reported_problems().any(|problem| problem.kind == mesh_model::problem::DISK_FULL);
+        (failed || is_full, candidate.tasks_of(first.service_id), candidate.tasks, index)
+    };
+    let filters = Filters::new(first);
+    let mut spread = Spread::new();
+    for (index, candidate) in nodes.iter().enumerate() {
+        if filters.failed_filter(candidate).is_none() && !excluded.contains(&candidate.node.id) {
+            spread.add(preferences, &candidate.node, rank(index, candidate));
+        }
+    }
+    let mut left = group.iter();
+    let mut rest = None;
+    for task in left.by_ref() {
+        let mut placed = None;
+        spread.place(&mut |index| {
+            let candidate = nodes.get_mut(index)?;
+            if filters.failed_filter(candidate).is_some() {
+                return None;
+            }
+            let resources = candidate.place(task);
+            placed = Some(Decision::Assign { task: task.id, node: candidate.node.id, resources });
+            Some(rank(index, candidate))
+        });
+        match placed {
+            Some(decision) => decisions.push(decision),
+            None => {
+                rest = Some(task);
+                break;
+            }
+        }
+    }
+    // The rest of the group fails for the same reasons.
+    let Some(first) = rest else { return decisions };
+    let mut refusals = FilterFailures::default();
+    nodes.iter().filter_map(|candidate| filters.failed_filter(candidate)).for_each(|filter| refusals.add(filter));
+    let reason = refusals.explain();
+    let waiting = std::iter::once(first).chain(left);
+    decisions.extend(waiting.map(|task| Decision::Wait { task: task.id, reason: reason.clone() }));
+    decisions
+}

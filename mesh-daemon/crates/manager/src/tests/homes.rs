@@ -1,0 +1,538 @@
+//! Tests of slots with a local volume.
+
+use super::*;
+use mesh_model::container::{Mount, MountKind, VolumeOptions};
+use mesh_model::home::VOLUMES_LABEL;
+use mesh_model::node::Availability;
+use mesh_model::problem::{DISK_FULL, Problem};
+use mesh_model::service::REBALANCE_LABEL;
+
+pub(super) fn policy(value: &str) -> impl Fn(&mut ServiceSpec) + '_ {
+    move |spec| drop(spec.annotations.labels.insert(VOLUMES_LABEL.to_owned(), value.to_owned()))
+}
+
+/// Three nodes, and a database on the last, which the scheduler would not choose again.
+pub(super) fn database(change: impl Fn(&mut ServiceSpec)) -> Fixture {
+    let mut world = Fixture::new(3);
+    [1, 2].into_iter().for_each(|number| set(&mut world, number, Availability::Pause));
+    world.with_service(|spec| {
+        volume(spec);
+        change(spec);
+    });
+    [1, 2].into_iter().for_each(|number| set(&mut world, number, Availability::Active));
+    world
+}
+
+pub(super) fn set(world: &mut Fixture, number: u128, availability: Availability) {
+    world.on_node(number, |node| node.spec.availability = availability);
+}
+
+/// The node and the notice of the running task.
+pub(super) fn place(world: &Fixture) -> (u128, String) {
+    let task = &world.running()[0];
+    (task.node_id.unwrap().to_u128(), task.notice.clone().unwrap_or_default())
+}
+
+pub(super) fn pending(world: &Fixture) -> String {
+    world.tasks().iter().find(|task| task.status.state == TaskState::Pending).unwrap().status.err.clone()
+}
+
+#[test]
+fn a_slot_returns_to_its_node_after_an_update_a_crash_loop_and_a_scale_to_zero() {
+    // The stopping task holds the memory that its successor needs.
+    let mut world = database(|spec| spec.task.resources.reservations.memory_bytes = 6 << 30);
+    let old = world.running()[0].id;
+    world.stops_hang = true;
+    world.change(image("new"));
+    let new = world.tasks().into_iter().find(|task| task.id != old).unwrap();
+    assert_eq!((new.node_id, new.status.state), (Some(NodeId::from_u128(3)), TaskState::Ready));
+    world.stops_hang = false;
+    world.end(old, TaskState::Shutdown);
+    world.pass_time(6.0);
+    for _ in 0..7 {
+        world.end(world.running()[0].id, TaskState::Failed);
+        world.pass_time(5.1);
+    }
+    assert_eq!(place(&world), (3, String::new()));
+    world.change(replicas(0));
+    assert!(world.tasks().is_empty());
+    world.new_leader();
+    world.change(replicas(1));
+    assert_eq!(place(&world), (3, String::new()));
+}
+
+#[test]
+fn an_update_that_cannot_be_placed_or_prepared_leaves_the_task_running() {
+    let changes: [&dyn Fn(&mut ServiceSpec); 3] =
+        [&image(MISSING), &|spec| spec.task.resources.reservations.memory_bytes = 900 << 30, &|spec| {
+            spec.task.placement.constraints = vec!["node.labels.none==1".to_owned()]
+        }];
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut world = database(|spec| spec.task.resources.reservations.memory_bytes = 6 << 30);
+        let (old, spec) = (world.running()[0].id, world.store.view().services().get(SERVICE).unwrap().spec.clone());
+        world.change(change);
+        world.pass_time(20.0);
+        assert_eq!(world.running().iter().map(|task| task.id).collect::<Vec<_>>(), [old], "{number}");
+        world.change(|next| {
+            *next = spec.clone();
+            image("new")(next);
+        });
+        world.pass_time(10.0);
+        assert_eq!((&*world.running()[0].spec.container.image, place(&world)), ("new", (3, String::new())), "{number}");
+        assert_eq!(world.update_state(), Some(UpdateState::Completed));
+    }
+}
+
+#[test]
+fn a_task_that_ends_during_an_update_that_cannot_work_returns_with_its_spec() {
+    let changes: [&dyn Fn(&mut ServiceSpec); 2] =
+        [&image(MISSING), &|spec| spec.task.resources.reservations.memory_bytes = 900 << 30];
+    let ends: [&dyn Fn(&mut Fixture); 4] = [
+        &|world| world.end(world.running()[0].id, TaskState::Failed),
+        &|world| {
+            let crashed = world.running()[0].clone();
+            world.end(crashed.id, TaskState::Failed);
+            let is_restart = |task: &&Arc<Task>| task.desired_state == TaskState::Ready && task.spec == crashed.spec;
+            world.end(world.tasks().iter().find(is_restart).unwrap().id, TaskState::Rejected);
+            world.pass_time(6.0);
+        },
+        &|world| [Availability::Drain, Availability::Active].into_iter().for_each(|to| set(world, 3, to)),
+        &|world| {
+            [NodeState::Down, NodeState::Ready].into_iter().for_each(|to| world.on_node(3, |it| it.status.state = to))
+        },
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut world = database(|spec| {
+            policy("wait")(spec);
+            spec.task.resources.reservations.memory_bytes = 6 << 30;
+        });
+        let spec = world.running()[0].spec.clone();
+        world.change(change);
+        for (way, end) in ends.iter().cycle().take(8).enumerate() {
+            end(&mut world);
+            world.pass_time(6.0);
+            let running: Vec<_> = world.running().iter().map(|task| task.spec.clone()).collect();
+            assert!(running == [spec.clone()], "{number} {way}: {:?}", world.states());
+        }
+        world.change(|next| {
+            next.task = spec.clone();
+            image("new")(next);
+        });
+        assert_eq!((&*world.running()[0].spec.container.image, place(&world)), ("new", (3, String::new())));
+    }
+}
+
+#[test]
+fn an_update_that_cannot_work_leaves_a_slot_that_waits_for_its_node_with_its_spec() {
+    let mut world = database(policy("wait"));
+    set(&mut world, 3, Availability::Drain);
+    world.change(image(MISSING));
+    set(&mut world, 3, Availability::Active);
+    world.pass_time(6.0);
+    assert_eq!((&*world.running()[0].spec.container.image, place(&world).0), ("", 3));
+}
+
+#[test]
+fn a_change_of_a_label_does_not_stall_an_update() {
+    let mut world = database(|_| ());
+    world.change(|spec| {
+        image("new")(spec);
+        spec.task.placement.constraints = vec!["node.labels.fast==y".to_owned()];
+    });
+    world.change(policy("move"));
+    world.on_node(3, |node| drop(node.spec.annotations.labels.insert("fast".to_owned(), "y".to_owned())));
+    assert_eq!(world.running()[0].spec.container.image, "new");
+}
+
+#[test]
+fn a_task_without_the_volume_moves_no_home() {
+    let mut world = database(policy("wait"));
+    world.change(|spec| spec.task.container.mounts.clear());
+    assert_eq!(place(&world).0, 1);
+    world.change(volume);
+    assert_eq!(place(&world), (3, String::new()));
+}
+
+fn constraint(text: &str) -> impl Fn(&mut ServiceSpec) + '_ {
+    move |spec| spec.task.placement.constraints = vec![text.to_owned()]
+}
+
+#[test]
+fn a_constraint_that_replaced_no_task_holds_during_an_update_that_cannot_work() {
+    for is_pinned_first in [true, false] {
+        let mut world = database(|_| ());
+        let changes: [&dyn Fn(&mut ServiceSpec); 2] = [&constraint("node.hostname==node3"), &image(MISSING)];
+        for at in if is_pinned_first { [0, 1] } else { [1, 0] } {
+            world.change(changes[at]);
+            world.pass_time(6.0);
+        }
+        set(&mut world, 3, Availability::Drain);
+        world.pass_time(6.0);
+        assert!(world.running().is_empty(), "it has left its data");
+        set(&mut world, 3, Availability::Active);
+        world.pass_time(6.0);
+        assert_eq!(place(&world), (3, String::new()));
+    }
+}
+
+#[test]
+fn a_task_stays_when_its_node_loses_a_label_that_the_service_no_longer_needs() {
+    let mut world = database(|_| ());
+    world.on_node(3, |node| node.spec.annotations.labels = ["old", "new"].map(|it| (it.into(), "1".into())).into());
+    world.change(|spec| {
+        constraint("node.labels.old==1")(spec);
+        image("second")(spec);
+    });
+    world.pass_time(6.0);
+    let task = world.running()[0].id;
+    world.change(constraint("node.labels.new==1"));
+    world.on_node(3, |node| drop(node.spec.annotations.labels.remove("old")));
+    world.pass_time(6.0);
+    assert_eq!(world.running()[0].id, task);
+}
+
+#[test]
+fn an_update_that_cannot_work_keeps_the_prepared_task_of_the_one_before() {
+    let mut world = database(|_| ());
+    let old = world.running()[0].id;
+    world.stops_hang = true;
+    world.change(image("good"));
+    world.change(image(MISSING));
+    world.end(old, TaskState::Shutdown);
+    assert_eq!(world.running()[0].spec.container.image, "good");
+}
+
+#[test]
+fn an_update_waits_while_the_disk_of_the_home_is_full() {
+    let mut world = database(|_| ());
+    let old = world.running()[0].id;
+    world.on_node(3, |node| node.description.as_mut().unwrap().problems = vec![Problem::new(DISK_FULL, "")]);
+    world.change(image("new"));
+    assert_eq!(world.running()[0].id, old);
+    assert!(world.tasks().iter().any(|task| task.status.err == "waits for free space on the node's disk"));
+    for state in [NodeState::Unknown, NodeState::Ready] {
+        world.on_node(3, |node| node.status.state = state);
+        assert_eq!(world.running()[0].id, old, "while its node is {state:?}");
+    }
+    world.on_node(3, |node| node.description.as_mut().unwrap().problems.clear());
+    assert_eq!(world.running()[0].spec.container.image, "new");
+}
+
+#[test]
+fn a_crash_does_not_give_the_room_of_a_slot_to_a_waiting_service() {
+    let mut world = database(|spec| spec.task.resources.reservations.memory_bytes = 6 << 30);
+    let mut hog = ServiceSpec { annotations: Annotations::named("hog"), ..ServiceSpec::default() };
+    hog.task.resources.reservations.memory_bytes = 6 << 30;
+    hog.task.placement.constraints = vec!["node.hostname==node3".to_owned()];
+    world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), hog.clone())));
+    world.settle();
+    world.end(world.running()[0].id, TaskState::Failed);
+    world.pass_time(6.0);
+    assert_eq!((world.running()[0].service_id, place(&world)), (Some(SERVICE), (3, String::new())));
+}
+
+#[test]
+fn the_label_also_keeps_a_slot_with_its_bind_mount() {
+    let mut world = database(|spec| {
+        policy("wait")(spec);
+        (spec.task.container.mounts[0].kind, spec.task.container.mounts[0].source) =
+            (MountKind::Bind, "/srv".to_owned());
+    });
+    set(&mut world, 3, Availability::Drain);
+    assert_eq!(pending(&world), "waits for node node3, which has its data: the node is drained or paused");
+}
+
+#[test]
+fn a_slot_that_must_move_says_so_and_avoids_older_copies() {
+    let mut world = database(|_| ());
+    set(&mut world, 3, Availability::Drain);
+    let moved = (1, "data stayed on node node3: the volume here started without it".to_owned());
+    assert_eq!(place(&world), moved);
+    set(&mut world, 3, Availability::Active);
+    world.end(world.running()[0].id, TaskState::Failed);
+    world.pass_time(6.0);
+    assert_eq!(place(&world), moved, "a restart neither returns nor forgets");
+    world.change(|spec| spec.task.force_update += 1);
+    assert_eq!(place(&world), (1, String::new()), "a forced update acknowledges the move");
+    set(&mut world, 1, Availability::Drain);
+    set(&mut world, 1, Availability::Active);
+    world.write(|tx| tx.create(node(4)));
+    set(&mut world, 2, Availability::Drain);
+    assert_eq!(place(&world).0, 4, "1 and 3 have older copies");
+    set(&mut world, 4, Availability::Drain);
+    assert_eq!(
+        place(&world),
+        (1, "back on its earlier volume: what it wrote in between stayed on node node4".to_owned())
+    );
+}
+
+#[test]
+fn a_notice_of_the_managers_or_the_node_lasts_until_a_forced_update_has_worked() {
+    for is_of_node in [false, true] {
+        let mut world = database(|_| ());
+        if is_of_node {
+            let task = world.running()[0].id;
+            world.write(|tx| tx.modify::<Task>(task, |task| task.notice = Some("emptied".to_owned())));
+            world.end(task, TaskState::Failed);
+        } else {
+            set(&mut world, 3, Availability::Drain);
+        }
+        world.pass_time(6.0);
+        let noticed = place(&world);
+        assert_ne!(noticed.1, "");
+        let force = |spec: &mut ServiceSpec| spec.task.force_update += 1;
+        let fails =
+            |spec: &mut ServiceSpec| (spec.task.force_update, spec.task.container.image) = (1, MISSING.to_owned());
+        let returns =
+            |spec: &mut ServiceSpec| (spec.task.force_update, spec.task.container.image) = (0, "new".to_owned());
+        let changes: [&dyn Fn(&mut ServiceSpec); 5] = [&image("next"), &fails, &returns, &replicas(0), &replicas(1)];
+        for (step, change) in changes.into_iter().enumerate() {
+            world.change(change);
+            world.pass_time(10.0);
+            assert!(step == 3 || place(&world) == noticed, "{is_of_node} {step}");
+        }
+        world.change(force);
+        world.pass_time(10.0);
+        assert_eq!(place(&world), (noticed.0, String::new()));
+        assert_eq!(world.store.view().services().get(SERVICE).unwrap().homes[&1].moved, None, "an heir would get it");
+    }
+}
+
+#[test]
+fn a_slot_that_never_ran_elsewhere_returns_with_its_node() {
+    let mut world = database(|_| ());
+    world.fails.lock().unwrap().insert(String::new());
+    world.on_node(3, |node| node.status.state = NodeState::Down);
+    world.pass_time(6.0);
+    world.on_node(3, |node| node.status.state = NodeState::Ready);
+    world.pass_time(6.0);
+    world.fails.lock().unwrap().clear();
+    world.pass_time(6.0);
+    assert_eq!(place(&world), (3, String::new()));
+}
+
+#[test]
+fn with_the_label_a_slot_waits_for_its_node() {
+    let mut world = database(policy("wait"));
+    world.on_node(3, |node| node.status.state = NodeState::Down);
+    world.pass_time(10.0);
+    assert_eq!(pending(&world), "waits for node node3, which has its data: the node is down");
+    world.on_node(3, |node| node.status.state = NodeState::Ready);
+    assert_eq!(place(&world), (3, String::new()));
+    set(&mut world, 3, Availability::Drain);
+    assert!(pending(&world).ends_with("the node is drained or paused"));
+    world.write(|tx| tx.remove::<Node>(NodeId::from_u128(3)));
+    world.settle();
+    assert!(pending(&world).contains("the node was removed"));
+    world.change(policy("move"));
+    assert!(place(&world).1.starts_with("data stayed on node node3"));
+}
+
+#[test]
+fn a_task_that_keeps_its_spec_moves_only_where_the_service_may_run_now() {
+    for is_restored in [false, true] {
+        let mut world = database(policy("wait"));
+        world.change(image(MISSING));
+        world.pass_time(20.0);
+        assert_eq!(world.update_state(), Some(UpdateState::Paused));
+        if is_restored {
+            super::restore::restore(&mut world);
+            world.end(world.running()[0].id, TaskState::Failed);
+        } else {
+            set(&mut world, 3, Availability::Drain);
+        }
+        world.change(|spec| {
+            policy("move")(spec);
+            spec.task.placement.constraints = vec!["node.hostname==node2".to_owned()];
+        });
+        world.pass_time(20.0);
+        assert_eq!(place(&world), (2, "data stayed on node node3: the volume here started without it".to_owned()));
+    }
+}
+
+#[test]
+fn the_label_reaches_a_running_task() {
+    let mut world = database(|_| ());
+    let task = world.running()[0].id;
+    for (value, is_exclusive) in [("wait", true), ("move", false)] {
+        world.change(policy(value));
+        assert_eq!((world.running()[0].id, world.running()[0].is_exclusive()), (task, is_exclusive));
+    }
+}
+
+#[test]
+fn scaling_down_keeps_a_slot_that_waits_for_its_node() {
+    let mut world = database(policy("wait"));
+    set(&mut world, 3, Availability::Drain);
+    world.change(replicas(2));
+    world.change(replicas(1));
+    set(&mut world, 3, Availability::Active);
+    assert_eq!((world.running().len(), place(&world)), (1, (3, String::new())));
+}
+
+#[test]
+fn scaling_down_keeps_a_slot_with_data_while_it_restarts() {
+    let mut world = database(|_| ());
+    let first = world.running()[0].id;
+    world.change(replicas(2));
+    world.end(first, TaskState::Failed);
+    world.change(replicas(1));
+    world.pass_time(5.1);
+    assert_eq!((world.running().len(), place(&world)), (1, (3, String::new())));
+}
+
+#[test]
+fn a_restart_of_the_daemon_moves_no_slot() {
+    let mut world = database(|_| ());
+    world.on_node(3, |node| node.status.state = NodeState::Disconnected);
+    world.change(image("new"));
+    world.on_node(3, |node| node.status.state = NodeState::Ready);
+    assert_eq!(place(&world), (3, String::new()));
+}
+
+#[test]
+fn only_data_on_a_node_ties_a_slot_to_it() {
+    for (source, options, label, stays) in [
+        ("data", "", "move", true),
+        ("data-{{.Task.Slot}}", "", "move", true),
+        ("data", "type=none device=/srv o=ro,bind", "move", true),
+        ("data", "", "ignore", false),
+        ("", "", "wait", false),
+        ("data-{{.Task.ID}}", "", "wait", false),
+        ("data", "type=nfs device=:/export o=addr=192.0.2.9", "move", false),
+        ("data", "type=nfs device=:/export o=addr=192.0.2.9", "wait", true),
+        ("data", "type=ext4 device=/dev/sdb", "wait", true),
+        ("data", "type=tmpfs device=tmpfs", "move", false),
+    ] {
+        let pairs = options.split(' ').filter_map(|option| option.split_once('='));
+        let driver_options = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+        let options = VolumeOptions { driver_options, ..VolumeOptions::default() };
+        let mut world = database(|spec| {
+            policy(label)(spec);
+            let mount = &mut spec.task.container.mounts[0];
+            (mount.source, mount.volume) = (source.to_owned(), Some(options.clone()));
+        });
+        world.change(image("new"));
+        assert_eq!(place(&world), (if stays { 3 } else { 1 }, String::new()), "{source} {options:?} {label}");
+    }
+}
+
+#[test]
+fn rebalancing_leaves_slots_with_their_data() {
+    let mut world = database(|spec| {
+        replicas(4)(spec);
+        spec.annotations.labels.insert(REBALANCE_LABEL.to_owned(), "1".to_owned());
+    });
+    world.pass_time(10.0);
+    assert_eq!(world.on_nodes(), BTreeMap::from([(3, 4)]));
+}
+
+/// A service from a line: its name, its volumes and directories (`ro` is read-only, `NAME=PATH` has a directory or disk), and `wait`, `job`, `=N` for the replicas, `@N` for a constraint.
+fn described(line: &str) -> ServiceSpec {
+    let mut words = line.split(' ');
+    let mut spec = ServiceSpec { annotations: Annotations::named(words.next().unwrap()), ..ServiceSpec::default() };
+    for word in words {
+        match word.split_at(1) {
+            ("=", number) => replicas(number.parse().unwrap())(&mut spec),
+            ("@", number) => spec.task.placement.constraints = vec![format!("node.hostname==node{number}")],
+            _ if word == "job" => spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 },
+            _ if word == "wait" => policy(word)(&mut spec),
+            _ => {
+                let kind = if word.starts_with('/') { MountKind::Bind } else { MountKind::Volume };
+                let (source, device) = word.split_once('=').map_or((word, None), |(name, it)| (name, Some(it)));
+                let volume = device.map(|device| {
+                    let options = [("o", if device.starts_with("/dev/") { "rw" } else { "bind" }), ("device", device)]
+                        .map(|(key, value)| (key.to_owned(), value.to_owned()));
+                    VolumeOptions { driver_options: options.into_iter().collect(), ..VolumeOptions::default() }
+                });
+                let mount = Mount {
+                    kind,
+                    source: source.to_owned(),
+                    volume,
+                    read_only: word.ends_with("ro"),
+                    ..Mount::default()
+                };
+                spec.task.container.mounts.push(mount);
+            }
+        }
+    }
+    spec
+}
+
+/// Plays steps on services with volumes, and returns the node and the notice of the last one's first slot. A step is `-NAME` for
+/// a removal, or a [description](described) for a creation or an update. The first service begins on node 3.
+fn after(steps: &[&str]) -> (u128, String) {
+    let mut world = Fixture::new(3);
+    let mut id = SERVICE;
+    for (number, step) in (10..).zip(steps) {
+        let (spec, view, now) = (described(step.trim_start_matches('-')), world.store.view(), world.now());
+        let found = view.services().iter().find(|it| it.spec.annotations.name == spec.annotations.name).cloned();
+        id = found.as_ref().map_or(ServiceId::from_u128(number), |found| found.id);
+        [1, 2].into_iter().filter(|_| number == 10).for_each(|node| set(&mut world, node, Availability::Pause));
+        world.write(|tx| match &found {
+            Some(found) if step.starts_with('-') => {
+                tx.modify::<Cluster>(tx.cluster().unwrap().id, |cluster| cluster.keep_homes(found, now))?;
+                tx.remove::<Service>(id)
+            }
+            Some(_) => tx.modify::<Service>(id, |service| {
+                service.previous_spec = Some(std::mem::replace(&mut service.spec, spec.clone()).into());
+            }),
+            None => {
+                let homes = mesh_store::inherited_homes(tx, &spec, now);
+                tx.create(Service { homes, ..Service::new(id, spec.clone()) })
+            }
+        });
+        world.pass_time(10.0);
+        [1, 2].into_iter().for_each(|node| set(&mut world, node, Availability::Active));
+    }
+    let task = world.running().into_iter().find(|task| task.service_id == Some(id) && task.slot == 1).unwrap();
+    (task.node_id.unwrap().to_u128(), task.notice.clone().unwrap_or_default())
+}
+
+#[test]
+fn a_new_service_finds_the_latest_data_of_its_volumes_or_says_where_that_stayed() {
+    // Left to itself, the scheduler takes node 1. The last number is the node in the notice, or 0.
+    for (steps, node, stayed) in [
+        ("db data, -db, pg data", 3, 0),
+        ("db data, -db, pg data, pg data @2, -pg, db data", 2, 3),
+        ("db data wait, -db, tool data @2, -tool, db data wait", 3, 2),
+        ("db data wait, -db, tool data @2, -tool, pg data wait", 3, 2),
+        ("db data, -db, dump data job @2, -dump, db data", 3, 2),
+        ("db data dumps, -db, tool dumps @2, -tool, pg data dumps", 3, 2),
+        ("tool dumps, -tool, pg data dumps", 1, 3),
+        ("tool ro, -tool, pg ro", 1, 0),
+        ("db {{.Service.Name}}, -db, pg {{.Service.Name}}", 1, 0),
+        ("db {{.Service.Name}}, -db, pg db", 3, 0),
+        ("db data-1, -db, pg data-{{.Task.Slot}}", 3, 0),
+        ("db data-{{.Task.Slot}} =2, -db, pg data-2", 3, 0),
+        ("db /srv wait, -db, pg /srv/ wait", 3, 0),
+        ("db /srv wait, pg /srv wait", 3, 0),
+        ("db a=/srv wait, -db, pg b=/srv wait", 3, 0),
+        ("db a=/srv wait, pg b=/srv wait", 1, 3),
+        ("db a=/dev/sdb wait, -db, pg b=/dev/sdb wait", 3, 0),
+        ("db a=/dev/sdb wait, pg b=/dev/sdb wait", 3, 0),
+        ("db a=/dev/sdb wait, pg b=/dev/sdb wait @1", 1, 0),
+        ("db a /dev/shm wait, pg b /dev/shm wait", 1, 0),
+        ("db /srv wait, -db, pg /srv wait @1", 1, 3),
+        ("db a /ro wait, -db, pg b /ro wait", 1, 0),
+        ("db data wait, -db, pg data more wait", 3, 0),
+        ("db data /srv wait, -db, pg /srv wait", 3, 0),
+        ("a a dumps wait, b b dumps wait @2, -a, -b, c a dumps more wait", 3, 2),
+        ("db data, db data =0, pg data", 3, 0),
+        ("db data, db other, pg data", 3, 0),
+        ("db data wait, pg data wait", 3, 0),
+        ("db data, pg data", 1, 3),
+        ("db data wait, pg data", 1, 3),
+        ("db data, db data =0, pg data @1 more", 1, 3),
+        ("old data, old data =0, cur data, cur data @2, -cur, new data", 2, 3),
+        ("old data, old data =0, cur data, cur data @2, -cur, -old, new data", 2, 3),
+        ("old data, old data =0, cur data, cur data @2, old data", 3, 2),
+        ("old data, -old, cur data, cur data @2, -cur, new data more @3", 3, 2),
+        ("e3 data wait, e1 data wait @1", 1, 0),
+        ("e3 data wait @3, e1 data wait @1, -e3, -e1, e3 data wait @3", 3, 0),
+    ] {
+        let (found, notice) = after(&steps.split(", ").collect::<Vec<_>>());
+        let expected = if stayed == 0 { String::new() } else { format!("data stayed on node node{stayed}") };
+        assert_eq!((found, notice.split(':').next().unwrap()), (node, expected.as_str()), "{steps}");
+    }
+}

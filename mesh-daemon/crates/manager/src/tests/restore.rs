@@ -1,0 +1,316 @@
+//! Tests of slots whose homes are known from a backup, or from the volumes that nodes report.
+
+use super::homes::{database, pending, place, policy};
+use super::*;
+use mesh_store::{FoundVolume, FoundVolumes, UncertainData, add_found_homes};
+
+pub(super) fn restore(world: &mut Fixture) {
+    world.runtime.block_on(mesh_store::doubt_homes(&world.store, world.now())).unwrap();
+}
+
+#[test]
+fn a_restore_marks_more_services_and_tasks_than_fit_one_transaction() {
+    let mut world = database(replicas(mesh_store::MAX_CHANGES as u64 + 1));
+    let spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
+    for number in 2..=mesh_store::MAX_CHANGES as u128 + 2 {
+        let spec = ServiceSpec { annotations: Annotations::named(format!("db{number}")), ..spec.clone() };
+        world.write(|tx| tx.create(Service::new(ServiceId::from_u128(number), spec.clone())));
+    }
+    restore(&mut world);
+    assert!(world.store.view().services().iter().all(|service| service.restored.is_some()));
+    assert_eq!(world.tasks().iter().filter(|task| task.is_restored).count(), mesh_store::MAX_CHANGES + 1);
+}
+
+/// Updates the service as the API does, after a search that has found these uses of copies: node, user, and the second of its end.
+/// A user `VOLUME:NAME` has had another volume.
+fn update(world: &mut Fixture, copies: &[(u128, &str, i64)], change: impl Fn(&mut ServiceSpec)) {
+    try_update(world, copies, change).unwrap();
+}
+
+fn try_update(
+    world: &mut Fixture,
+    copies: &[(u128, &str, i64)],
+    change: impl Fn(&mut ServiceSpec),
+) -> Result<(), UncertainData> {
+    let (view, now) = (world.store.view(), world.now());
+    let mut service = Service::clone(view.services().get(SERVICE).unwrap());
+    let (name, volume) = (&service.spec.annotations.name, &service.spec.task.container.mounts[0].source);
+    let mut found: FoundVolumes = view.nodes().iter().map(|node| (node.id, Vec::new())).collect();
+    for (node, user, second) in copies {
+        let (user, copy) = (user.replace("SELF", name), found.entry(NodeId::from_u128(*node)).or_default());
+        let (volume, user) =
+            user.split_once(':').map_or((volume.clone(), user.clone()), |(it, by)| (it.into(), by.into()));
+        let mut uses = copy.pop_if(|earlier| earlier.name == volume).map(|earlier| earlier.uses).unwrap_or_default();
+        uses.push((user.clone(), Timestamp::from_second(*second).unwrap()));
+        let (is_empty, is_remote) = (user == "empty", user == "share");
+        copy.push(FoundVolume { name: volume, is_idle: true, is_empty, is_remote, user, uses });
+    }
+    change(&mut service.spec);
+    service.trust_search();
+    add_found_homes(&view, &mut service, &found, now)?;
+    world.write(|tx| tx.update(service.clone()));
+    world.pass_time(10.0);
+    Ok(())
+}
+
+/// Scales to 1 on a node.
+fn on(node: u128) -> impl Fn(&mut ServiceSpec) {
+    move |spec| {
+        replicas(1)(spec);
+        spec.task.placement.constraints = vec![format!("node.hostname==node{node}")];
+    }
+}
+
+fn force(spec: &mut ServiceSpec) {
+    spec.task.force_update += 1;
+}
+
+/// A service with the label that has never run.
+fn unused() -> Fixture {
+    database(|spec| {
+        policy("wait")(spec);
+        replicas(0)(spec);
+    })
+}
+
+#[test]
+fn after_a_restore_a_slot_returns_to_its_home_only_if_it_still_ran_there_or_the_user_says_so() {
+    for (lasts, waits) in [(1.0, true), (130.0, false)] {
+        let mut world = database(policy("wait"));
+        restore(&mut world);
+        world.pass_time(lasts);
+        world.end(world.running()[0].id, TaskState::Failed);
+        world.pass_time(200.0);
+        assert_eq!(world.running().is_empty(), waits);
+        if waits {
+            world.change(replicas(0));
+            world.change(replicas(1));
+            assert!(pending(&world).starts_with("waits after a restore"));
+            world.change(|spec| spec.task.force_update += 1);
+            world.pass_time(10.0);
+        }
+        assert_eq!(place(&world), (3, String::new()));
+    }
+}
+
+#[test]
+fn one_forced_update_ends_the_wait_that_a_new_service_has_inherited_from_a_restore() {
+    let mut world = database(policy("wait"));
+    let mut spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
+    world.change(|spec| (spec.task.force_update, spec.mode) = (5, ServiceMode::Replicated { replicas: 0 }));
+    restore(&mut world);
+    spec.annotations.name = "heir".to_owned();
+    let homes = mesh_store::inherited_homes(&world.store.view(), &spec, world.now());
+    assert_eq!(homes[&1].restored.map(|restored| restored.force_update), Some(0));
+}
+
+#[test]
+fn a_slot_finds_data_that_was_copied_to_a_node_while_it_had_no_task() {
+    let mut world = unused();
+    update(&mut world, &[(2, "import", 1)], replicas(1));
+    assert_eq!(place(&world), (2, String::new()));
+    for (from, to) in [(2, 3), (3, 2)] {
+        world.change(replicas(0));
+        update(&mut world, &[(to, "import", 2)], on(to));
+        assert_eq!(place(&world), (to, format!("its data was not on node node{from}: check the volume here")));
+    }
+}
+
+#[test]
+fn a_slot_whose_home_is_empty_takes_no_older_copy() {
+    for user in ["SELF.1.x", "SELF.2.x"] {
+        let mut world = database(policy("wait"));
+        world.change(replicas(0));
+        update(&mut world, &[(2, "import", 1)], on(2));
+        world.change(|spec| {
+            (spec.mode, spec.task.placement.constraints) = (ServiceMode::Replicated { replicas: 0 }, Vec::new())
+        });
+        update(&mut world, &[(3, user, 1), (2, "empty", 2)], replicas(1));
+        assert_eq!(place(&world).0, 2, "{user}");
+    }
+}
+
+#[test]
+fn a_first_placement_names_another_copy() {
+    let mut world = unused();
+    update(&mut world, &[(1, "SELF.1.x", 1), (2, "look", 2), (3, "empty", 3)], replicas(1));
+    assert_eq!(place(&world), (2, "node node1 has another copy; check the volume here".to_owned()));
+}
+
+#[test]
+fn only_a_constraint_leads_a_slot_from_its_home_to_a_copy() {
+    for copies in [[(2, "import", 1), (1, "empty", 2)], [(2, "import", 1), (3, "empty", 2)]] {
+        for node in [2, 3] {
+            let mut world = database(policy("wait"));
+            world.change(replicas(0));
+            let refusal = try_update(&mut world, &copies, replicas(1)).unwrap_err().to_string();
+            assert!(refusal.contains("on node node3, where its data was, and node node2 has a copy"), "{refusal}");
+            update(&mut world, &copies, on(node));
+            assert_eq!(place(&world).0, node, "{copies:?}");
+        }
+    }
+    let mut world = database(policy("wait"));
+    world.change(replicas(0));
+    update(&mut world, &[(2, "empty", 2), (3, "empty", 1)], replicas(1));
+    assert_eq!(place(&world).0, 3);
+}
+
+#[test]
+fn a_slot_finds_data_that_was_moved_to_the_node_of_a_removed_slot() {
+    let mut world = database(policy("wait"));
+    for count in [3, 1, 0] {
+        world.change(replicas(count));
+        world.pass_time(10.0);
+    }
+    update(&mut world, &[(1, "SELF.3.x", 1), (2, "import", 2)], on(2));
+    let notice = "its data was not on node node3: node node1 has another copy; check the volume here";
+    assert_eq!(place(&world), (2, notice.to_owned()));
+    world.change(|spec| {
+        (spec.mode, spec.task.placement.constraints) = (ServiceMode::Replicated { replicas: 3 }, Vec::new())
+    });
+    world.pass_time(10.0);
+    assert_eq!(world.running().iter().map(|task| task.node_id).collect::<std::collections::BTreeSet<_>>().len(), 3);
+}
+
+#[test]
+fn a_slot_whose_volume_is_gone_does_not_start_until_all_nodes_have_answered() {
+    let mut world = database(policy("wait"));
+    world.change(replicas(0));
+    let view = world.store.view();
+    let mut service = Service::clone(view.services().get(SERVICE).unwrap());
+    replicas(1)(&mut service.spec);
+    let found = [1, 3].map(|node| (NodeId::from_u128(node), Vec::new())).into();
+    let refusal = add_found_homes(&view, &mut service, &found, world.now()).unwrap_err().to_string();
+    assert!(refusal.contains("no longer on node node3, and node node2, which may have it, has not"), "{refusal}");
+}
+
+#[test]
+fn a_forced_update_after_a_restore_needs_the_answers_of_all_nodes() {
+    let mut world = database(policy("wait"));
+    restore(&mut world);
+    let view = world.store.view();
+    let mut service = Service::clone(view.services().get(SERVICE).unwrap());
+    // The backup's task still counts as running on the third.
+    let found = [1, 2].map(|node| (NodeId::from_u128(node), Vec::new())).into();
+    add_found_homes(&view, &mut service, &found, world.now()).unwrap();
+    force(&mut service.spec);
+    let refusal = add_found_homes(&view, &mut service, &found, world.now()).unwrap_err().to_string();
+    assert!(refusal.starts_with("node node3 has not answered, and may have data that is later"), "{refusal}");
+}
+
+#[test]
+fn a_first_placement_warns_of_a_node_that_has_not_answered() {
+    let (world, mut found) = (unused(), FoundVolumes::from([1, 3].map(|node| (NodeId::from_u128(node), Vec::new()))));
+    let view = world.store.view();
+    let mut service = Service::clone(view.services().get(SERVICE).unwrap());
+    replicas(1)(&mut service.spec);
+    let warning = add_found_homes(&view, &mut service, &found, world.now()).unwrap().unwrap();
+    assert!(warning.starts_with("WARNING: node node2 has not answered: if it has volume"), "{warning}");
+    found.insert(NodeId::from_u128(2), Vec::new());
+    assert_eq!(add_found_homes(&view, &mut service, &found, world.now()).unwrap(), None);
+}
+
+#[test]
+fn a_new_service_says_that_the_volume_of_its_predecessor_was_gone() {
+    let mut world = database(policy("wait"));
+    world.change(replicas(0));
+    let (view, now) = (world.store.view(), world.now());
+    let spec = view.services().get(SERVICE).unwrap().spec.clone();
+    let mut heir = Service::new(ServiceId::from_u128(2), spec);
+    (heir.spec.annotations.name, heir.spec.mode) = ("heir".to_owned(), ServiceMode::Replicated { replicas: 1 });
+    heir.homes = mesh_store::inherited_homes(&view, &heir.spec, now);
+    add_found_homes(&view, &mut heir, &view.nodes().iter().map(|node| (node.id, Vec::new())).collect(), now).unwrap();
+    world.write(|tx| tx.create(heir.clone()));
+    world.pass_time(10.0);
+    assert_eq!(place(&world), (3, "its data was not on node node3: it started with an empty volume".to_owned()));
+}
+
+#[test]
+fn after_a_restore_a_slot_without_a_home_waits_and_then_finds_its_data() {
+    let mut world = unused();
+    restore(&mut world);
+    update(&mut world, &[], replicas(1));
+    assert!(pending(&world).starts_with("waits after a restore: the backup names no node with its data"));
+    update(&mut world, &[(2, "SELF.1.x", 1)], force);
+    assert_eq!(place(&world), (2, String::new()));
+}
+
+#[test]
+fn a_scaling_passes_the_wait_after_a_restore_only_once_the_homes_are_confirmed() {
+    for (lasts, running) in [(1.0, 1), (130.0, 2)] {
+        let mut world = database(policy("wait"));
+        restore(&mut world);
+        world.pass_time(lasts);
+        update(&mut world, &[(3, "SELF.1.x", 1)], replicas(2));
+        assert_eq!(world.running().len(), running);
+    }
+}
+
+#[test]
+fn after_a_restore_a_slot_goes_where_it_ran_last() {
+    let doubt = "placed as a restored backup says: the volume on node node2 was used later";
+    let renamed = "mounts what a restored backup says: it has used volume new on node node3 later";
+    let cases: [(&[_], _, _); 8] = [
+        (&[(3, "new:SELF.1.y", 6)], 3, renamed),
+        (&[(2, "SELF.1.y", 6), (2, "new:SELF.1.y", 6)], 2, ""),
+        (&[(2, "SELF.1.y", 6)], 2, ""),
+        (&[(2, "SELF.1.y", 4)], 3, ""),
+        (&[(2, "SELF.2.y", 6)], 3, ""),
+        (&[(2, "backup", 6)], 3, doubt),
+        (&[(2, "SELF.1.y", 6), (3, "look", 7)], 2, ""),
+        (&[(2, "SELF.1.y", 6), (2, "look", 7)], 2, ""),
+    ];
+    for ((uses, node, notice), most) in cases.into_iter().flat_map(|case| [(case, 1), (case, 3)]) {
+        let mut world = database(policy("wait"));
+        for count in [most, 1] {
+            world.change(replicas(count));
+            world.pass_time(10.0);
+        }
+        restore(&mut world);
+        world.end(world.running()[0].id, TaskState::Failed);
+        update(&mut world, &[&[(3, "SELF.1.x", 5)], uses].concat(), force);
+        assert_eq!(place(&world), (node, notice.to_owned()), "{uses:?} {most}");
+    }
+}
+
+#[test]
+fn without_the_label_a_slot_says_that_a_backup_has_placed_it() {
+    let mut world = database(|_| ());
+    restore(&mut world);
+    world.end(world.running()[0].id, TaskState::Failed);
+    world.pass_time(10.0);
+    let placed = (3, "placed as a restored backup says: another node may have later data".to_owned());
+    assert_eq!(place(&world), placed);
+    world.pass_time(200.0);
+    world.end(world.running()[0].id, TaskState::Failed);
+    world.pass_time(10.0);
+    assert_eq!(place(&world), placed);
+}
+
+#[test]
+fn a_home_does_not_lose_a_disk_with_its_volume() {
+    let mut world = database(|spec| {
+        policy("wait")(spec);
+        let options = serde_json::json!({"driver_options": {"type": "ext4", "device": "/dev/sdb"}});
+        spec.task.container.mounts[0].volume = serde_json::from_value(options).unwrap();
+    });
+    world.change(replicas(0));
+    update(&mut world, &[(2, "import", 1)], replicas(1));
+    assert_eq!(place(&world), (3, String::new()));
+}
+
+#[test]
+fn a_share_that_another_node_has_mounted_is_not_a_copy() {
+    let mut world = unused();
+    update(&mut world, &[(3, "share", 1)], on(2));
+    assert_eq!(place(&world), (2, String::new()));
+}
+
+#[test]
+fn a_slot_does_not_start_empty_because_its_constraints_exclude_the_only_copy() {
+    let mut world = unused();
+    let refusal = try_update(&mut world, &[(3, "import", 1)], on(2)).unwrap_err();
+    assert!(refusal.to_string().contains("has data on node node3, which the service's constraints exclude"));
+    update(&mut world, &[(3, "import", 1), (2, "empty", 2)], on(2));
+    assert_eq!(place(&world), (2, "node node3 has another copy; check the volume here".to_owned()));
+}

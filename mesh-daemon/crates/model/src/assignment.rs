@@ -1,0 +1,418 @@
+//! Assignments: a node's own tasks, and the cluster state that its data path and DNS need.
+//!
+//! A node holds [`Assignments`], and the leader updates them with [`Batch`]es. For tasks of other nodes they contain
+//! only addressing.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::num::{NonZeroU16, NonZeroU32};
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::cluster::PublishedAt;
+use super::firewall::Rules;
+use super::id::{NetworkId, NodeId, ServiceId, TaskId};
+use super::meta::Labels;
+use super::network::Network;
+use super::node::{NodeDescription, Role};
+use super::payload::{Config, Payload, Secret};
+use super::service::{Endpoint, EndpointMode};
+use super::task::{NetworkAttachment, NetworkAttachmentSpec, Progress, Task, TaskStatus};
+use mesh_base::cidr::Cidr;
+
+/// A task that the node is to run.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct AssignedTask {
+    /// The task.
+    pub task: Task,
+    /// The secrets that its spec names; only for nodes that do not fetch payloads.
+    #[serde(default)]
+    pub secrets: Vec<Secret>,
+    /// The configs that its spec names; likewise.
+    #[serde(default)]
+    pub configs: Vec<Config>,
+    /// For a stopping task: whether all nodes have stopped sending it new connections.
+    pub drained: bool,
+}
+
+impl AssignedTask {
+    /// The incremental item for a node that already has the task.
+    #[must_use]
+    pub fn progress(&self) -> Item {
+        Item::Progress { id: self.task.id, progress: Box::new(self.task.progress()), drained: self.drained }
+    }
+}
+
+/// The addresses of a cluster node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerNode {
+    /// The node.
+    pub id: NodeId,
+    /// Its host name.
+    pub hostname: String,
+    /// Its tunnel endpoints, one per address family.
+    pub vteps: Vec<IpAddr>,
+    /// Addresses at which published ports answer.
+    #[serde(default)]
+    pub addresses: Vec<IpAddr>,
+    /// Its gossip address.
+    pub gossip: Option<SocketAddr>,
+    /// Its salt for IPsec key derivation. None if it cannot encrypt.
+    #[serde(default)]
+    pub salt: Option<NonZeroU32>,
+    /// Its X25519 public key for IPsec key derivation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_key: Option<Payload>,
+}
+
+/// The swarm's settings of encryption. They exist from [`super::format::PAIR_KEYS`] on, when all nodes also encrypt the
+/// traffic to published ports.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Encryption {
+    /// The UDP port that carries ESP, if any.
+    pub udp_port: Option<NonZeroU16>,
+}
+
+/// The parts of a service that load balancing and DNS need.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceEndpoint {
+    /// The service.
+    pub id: ServiceId,
+    /// Its name.
+    pub name: String,
+    /// Its labels, some of which configure load balancing.
+    pub labels: Labels,
+    /// VIP or DNS round robin.
+    pub mode: EndpointMode,
+    /// Its ports and virtual addresses.
+    pub endpoint: Endpoint,
+    /// Its networks and aliases.
+    pub networks: Vec<NetworkAttachmentSpec>,
+}
+
+/// The addresses of an assigned task.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backend {
+    /// The task.
+    pub id: TaskId,
+    /// Its name.
+    pub name: String,
+    /// Its service.
+    pub service: Option<ServiceId>,
+    /// Where it runs.
+    pub node: NodeId,
+    /// Its addresses.
+    pub networks: Vec<NetworkAttachment>,
+    /// Whether it keeps its connections but gets no new ones.
+    pub draining: bool,
+    /// Whether it is non-serving, because it is starting or its node is down. It can still open connections and receive replies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub only_speaks: bool,
+    /// Its host name and short container id, which resolve like its name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_names: Vec<String>,
+}
+
+/// A node's description, sent at the start of a session and on every change.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Announcement {
+    /// Host, resources, engine.
+    pub description: NodeDescription,
+    /// Its advertised address, without a port.
+    pub addr: String,
+    /// Its tunnel endpoints.
+    pub vteps: Vec<IpAddr>,
+    /// Addresses at which published ports answer.
+    pub addresses: Vec<IpAddr>,
+    /// Subnets that it has routes to.
+    pub subnets: Vec<Cidr>,
+    /// Its gossip address.
+    pub gossip: Option<SocketAddr>,
+    /// Its management address, used if it becomes a manager.
+    pub listens: Option<SocketAddr>,
+    /// Its salt for IPsec key derivation. None if it cannot encrypt.
+    pub salt: Option<NonZeroU32>,
+    /// Its X25519 public key for IPsec key derivation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub public_key: Option<Payload>,
+    /// Differs between runs of its daemon, and so between a node and a clone of it. 0 from older nodes.
+    pub boot_id: u64,
+    /// Whether another host has had the node's session for a while. This one then stays refused, and tries only to keep the warning up.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_duplicate: bool,
+}
+
+/// A batch of task status updates.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// The latest status of each task.
+    pub statuses: Vec<(TaskId, TaskStatus)>,
+}
+
+/// The managers' settings for one node.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeRecord {
+    /// Its role.
+    pub role: Role,
+    /// The VXLAN port.
+    pub data_path_port: u16,
+    /// Its Raft id, once it is promoted.
+    pub raft_id: Option<u64>,
+    /// Where ports are published, if set for the swarm.
+    pub published_at: Option<PublishedAt>,
+    /// The default for a joining node.
+    pub first_published_at: PublishedAt,
+    /// The swarm-wide firewall rules.
+    pub firewall: Rules,
+    /// Those for the destinations of tasks.
+    #[serde(skip_serializing_if = "Rules::is_empty")]
+    pub egress_firewall: Rules,
+}
+
+/// Identifies an assignment item.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ItemKey {
+    /// A network.
+    Network(NetworkId),
+    /// A node.
+    Member(NodeId),
+    /// A service.
+    Service(ServiceId),
+    /// The addresses of a task on any node.
+    Backend(TaskId),
+    /// A task of this node.
+    Task(TaskId),
+    /// The settings of encryption.
+    Encryption,
+}
+
+/// An assignment item.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Item {
+    /// A network.
+    Network(Box<Network>),
+    /// A node.
+    Member(PeerNode),
+    /// A service.
+    Service(Box<ServiceEndpoint>),
+    /// The addresses of a task on any node.
+    Backend(Backend),
+    /// A task of this node.
+    Task(Box<AssignedTask>),
+    /// The settings of encryption.
+    Encryption(Encryption),
+    /// An update of a task that this node already has.
+    Progress {
+        /// The task.
+        id: TaskId,
+        /// Its new state.
+        progress: Box<Progress>,
+        /// As [`AssignedTask::drained`].
+        drained: bool,
+    },
+}
+
+impl Item {
+    /// The item's key.
+    #[must_use]
+    pub fn key(&self) -> ItemKey {
+        match self {
+            Self::Network(network) => ItemKey::Network(network.id),
+            Self::Member(member) => ItemKey::Member(member.id),
+            Self::Service(service) => ItemKey::Service(service.id),
+            Self::Backend(backend) => ItemKey::Backend(backend.id),
+            Self::Task(assigned) => ItemKey::Task(assigned.task.id),
+            Self::Encryption(_) => ItemKey::Encryption,
+            Self::Progress { id, .. } => ItemKey::Task(*id),
+        }
+    }
+}
+
+/// A change of assignments.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Batch {
+    /// New and changed items.
+    pub set: Vec<Item>,
+    /// Removed items.
+    pub gone: Vec<ItemKey>,
+    /// Whether more chunks follow. The agent acts only after the last.
+    pub more: bool,
+}
+
+/// An item from a newer manager that this version cannot decode.
+#[derive(Debug)]
+pub struct UnknownItem {
+    /// Its key, if that can be decoded.
+    pub key: Option<ItemKey>,
+    /// The decoding error.
+    pub error: serde_json::Error,
+}
+
+/// A [`Batch`] with undecoded items.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RawBatch<'a> {
+    #[serde(borrow)]
+    set: Vec<&'a RawValue>,
+    #[serde(borrow)]
+    gone: Vec<&'a RawValue>,
+    more: bool,
+}
+
+impl Batch {
+    /// Decodes item by item, so that an unknown item does not fail the batch.
+    ///
+    /// # Errors
+    ///
+    /// If the JSON is not a batch.
+    pub fn read(json: &[u8]) -> Result<(Self, Vec<UnknownItem>), serde_json::Error> {
+        let RawBatch { set, gone, more } = serde_json::from_slice(json)?;
+        let (mut batch, mut unread) = (Self { more, ..Self::default() }, Vec::new());
+        for item in set {
+            match serde_json::from_str(item.get()) {
+                Ok(item) => batch.set.push(item),
+                Err(error) => unread.push(UnknownItem { key: key_of(item), error }),
+            }
+        }
+        for key in gone {
+            match serde_json::from_str(key.get()) {
+                Ok(key) => batch.gone.push(key),
+                // An item of an unknown kind was never stored.
+                Err(error) => unread.push(UnknownItem { key: None, error }),
+            }
+        }
+        Ok((batch, unread))
+    }
+}
+
+/// Decodes only the key of an item.
+fn key_of(item: &RawValue) -> Option<ItemKey> {
+    #[derive(Deserialize)]
+    struct Named<Id> {
+        id: Id,
+    }
+    #[derive(Deserialize)]
+    struct Task {
+        task: Named<TaskId>,
+    }
+    #[derive(Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    enum Kind {
+        Network(Named<NetworkId>),
+        Member(Named<NodeId>),
+        Service(Named<ServiceId>),
+        Backend(Named<TaskId>),
+        Task(Task),
+    }
+    match serde_json::from_str(item.get()).ok()? {
+        Kind::Network(network) => Some(ItemKey::Network(network.id)),
+        Kind::Member(member) => Some(ItemKey::Member(member.id)),
+        Kind::Service(service) => Some(ItemKey::Service(service.id)),
+        Kind::Backend(backend) => Some(ItemKey::Backend(backend.id)),
+        Kind::Task(assigned) => Some(ItemKey::Task(assigned.task.id)),
+    }
+}
+
+/// A node's current assignments.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Assignments {
+    /// Networks.
+    pub networks: BTreeMap<NetworkId, Network>,
+    /// Nodes.
+    pub members: BTreeMap<NodeId, PeerNode>,
+    /// Services that are published, or in a network of this node's tasks.
+    pub services: BTreeMap<ServiceId, ServiceEndpoint>,
+    /// Their tasks, and all other tasks in these networks.
+    pub backends: BTreeMap<TaskId, Backend>,
+    /// The tasks of this node.
+    pub tasks: BTreeMap<TaskId, AssignedTask>,
+    /// The settings of encryption.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<Encryption>,
+}
+
+impl Assignments {
+    /// Becomes equal to `newer`. Copies only what differs, because most changes are of a few tasks.
+    pub fn follow(&mut self, newer: &Self) {
+        fn follow<K: Ord + Copy, V: Clone + PartialEq>(own: &mut BTreeMap<K, V>, newer: &BTreeMap<K, V>) {
+            own.retain(|key, value| newer.get(key) == Some(value));
+            for (key, value) in newer {
+                own.entry(*key).or_insert_with(|| value.clone());
+            }
+        }
+        let Self { networks, members, services, backends, tasks, encryption } = self;
+        follow(networks, &newer.networks);
+        follow(members, &newer.members);
+        follow(services, &newer.services);
+        follow(backends, &newer.backends);
+        follow(tasks, &newer.tasks);
+        encryption.clone_from(&newer.encryption);
+    }
+
+    /// A copy with only the networks and the local tasks.
+    #[must_use]
+    pub fn local_only(&self) -> Self {
+        Self { networks: self.networks.clone(), tasks: self.tasks.clone(), ..Self::default() }
+    }
+
+    /// The UDP port that carries ESP, if any.
+    #[must_use]
+    pub fn esp_udp_port(&self) -> Option<NonZeroU16> {
+        self.encryption?.udp_port
+    }
+
+    /// Applies a batch.
+    pub fn apply(&mut self, batch: Batch) {
+        for key in batch.gone {
+            match key {
+                ItemKey::Network(id) => drop(self.networks.remove(&id)),
+                ItemKey::Member(id) => drop(self.members.remove(&id)),
+                ItemKey::Service(id) => drop(self.services.remove(&id)),
+                ItemKey::Backend(id) => drop(self.backends.remove(&id)),
+                ItemKey::Task(id) => drop(self.tasks.remove(&id)),
+                ItemKey::Encryption => self.encryption = None,
+            }
+        }
+        for item in batch.set {
+            match item {
+                Item::Network(network) => drop(self.networks.insert(network.id, *network)),
+                Item::Member(member) => drop(self.members.insert(member.id, member)),
+                Item::Service(service) => drop(self.services.insert(service.id, *service)),
+                Item::Backend(backend) => drop(self.backends.insert(backend.id, backend)),
+                Item::Task(assigned) => drop(self.tasks.insert(assigned.task.id, *assigned)),
+                Item::Encryption(encryption) => self.encryption = Some(encryption),
+                Item::Progress { id, progress, drained } => {
+                    if let Some(assigned) = self.tasks.get_mut(&id) {
+                        (assigned.task, assigned.drained) = (assigned.task.with_progress(*progress), drained);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Copies one item from the previous assignments.
+    pub fn keep_previous(&mut self, before: &Self, key: ItemKey) {
+        fn copy<Id: Ord + Copy, T: Clone>(from: &BTreeMap<Id, T>, to: &mut BTreeMap<Id, T>, id: Id) {
+            if let Some(item) = from.get(&id) {
+                to.insert(id, item.clone());
+            }
+        }
+        match key {
+            ItemKey::Network(id) => copy(&before.networks, &mut self.networks, id),
+            ItemKey::Member(id) => copy(&before.members, &mut self.members, id),
+            ItemKey::Service(id) => copy(&before.services, &mut self.services, id),
+            ItemKey::Backend(id) => copy(&before.backends, &mut self.backends, id),
+            ItemKey::Task(id) => copy(&before.tasks, &mut self.tasks, id),
+            ItemKey::Encryption => self.encryption = before.encryption,
+        }
+    }
+}

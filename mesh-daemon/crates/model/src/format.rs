@@ -1,0 +1,132 @@
+//! The cluster's format version, which covers the Raft log and the messages between nodes.
+//!
+//! | format | adds |
+//! |---|---|
+//! | 1 | f8e7b47 |
+//! | 2 | long port lists as [ranges](super::ports); non-serving tasks in assignments ([`NON_SERVING_TASKS`]) |
+//! | 3 | task state changes without the spec ([`PROGRESS`]) |
+//! | 4 | standalone containers that restart, change networks or bind ports to an address ([`CONTAINER_CHANGES`]); IPsec keys for each pair of nodes ([`PAIR_KEYS`]) |
+//!
+//! A cluster has the highest format that all its nodes read. The leader raises it and never lowers it, and no feature
+//! is used before its format. New fields need no new format: older managers [preserve](super::unknown) them.
+
+use super::cluster::{Cluster, PublishedAt};
+use super::node::{Node, NodeState};
+
+/// The newest format that this version reads.
+pub const FORMAT: u32 = 4;
+
+/// From this format on, standalone containers have [options](super::standalone::ContainerOptions) and accept
+/// [changes](super::standalone::ContainerChange).
+pub const CONTAINER_CHANGES: u32 = 4;
+
+/// From this format on, IPsec keys belong to [pairs of nodes](super::cluster::SharedKey::ESP_PAIRS), and the
+/// [settings of encryption](super::assignment::Encryption) apply.
+pub const PAIR_KEYS: u32 = 4;
+
+/// From this format on, the log and sessions carry a task's [progress](super::task::Progress) instead of the whole
+/// task. Unknown fields in it are not preserved, so a new field of the task status needs a new format.
+pub const PROGRESS: u32 = 3;
+
+/// From this format on, assignments include [non-serving](super::assignment::Backend::only_speaks) tasks. Older nodes
+/// would send them connections.
+pub const NON_SERVING_TASKS: u32 = 2;
+
+/// The format of clusters and nodes that declare none.
+pub(super) const fn first() -> u32 {
+    1
+}
+
+/// The highest format that all nodes read. Workers that are down do not count: an older one that returns decodes what it can.
+#[must_use]
+pub fn of_all<'a>(nodes: impl Iterator<Item = &'a Node>) -> u32 {
+    let there = nodes.filter(|node| node.manager.is_some() || node.status.state != NodeState::Down);
+    there.map(Node::format).min().unwrap_or_else(first).min(FORMAT)
+}
+
+impl Cluster {
+    /// Raises the format; never lowers it.
+    pub fn raise(&mut self, format: u32) {
+        self.had_first_format |= self.format == first();
+        self.format = self.format.max(format);
+    }
+
+    /// The default for new nodes. An upgrade must not expose ports on more addresses.
+    #[must_use]
+    pub fn first_published_at(&self) -> PublishedAt {
+        if self.had_first_format || self.format == first() { PublishedAt::DataPath } else { PublishedAt::All }
+    }
+
+    /// Checks that a node with this format can read the cluster's state.
+    ///
+    /// # Errors
+    ///
+    /// Its version is too old.
+    pub fn is_read_by(&self, format: u32) -> Result<(), String> {
+        if format >= self.format {
+            return Ok(());
+        }
+        Err(format!(
+            "this swarm has format {}, and meshd of this node reads up to {format}: install a newer one",
+            self.format
+        ))
+    }
+
+    /// Checks that a feature of this format may be used.
+    ///
+    /// # Errors
+    ///
+    /// If some nodes are too old; the message names them.
+    pub fn may_write<'a>(&self, format: u32, nodes: impl Iterator<Item = &'a Node>) -> Result<(), String> {
+        if self.format >= format {
+            return Ok(());
+        }
+        let old: Vec<_> = nodes.filter(|node| node.format() < format).map(Node::name).collect();
+        let old = if old.is_empty() { "all nodes".to_owned() } else { old.join(", ") };
+        Err(format!("it needs format {format} of the swarm, which has {}: install a newer meshd on {old}", self.format))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::{ClusterId, NodeId};
+    use crate::node::{NodeDescription, Role};
+
+    #[test]
+    fn a_cluster_has_the_highest_format_that_all_its_nodes_read() {
+        let node = |id, format, state| {
+            let mut node = Node::new(NodeId::from_u128(id), Role::Worker);
+            node.description =
+                Some(NodeDescription { format, hostname: format!("node{id}"), ..NodeDescription::default() });
+            node.status.state = state;
+            node
+        };
+        let mut nodes = vec![node(1, FORMAT, NodeState::Ready), node(2, FORMAT + 1, NodeState::Ready)];
+        assert_eq!(of_all(nodes.iter()), FORMAT);
+        nodes.push(node(3, 1, NodeState::Down));
+        assert_eq!(of_all(nodes.iter()), FORMAT, "it is down");
+        nodes[2].status.state = NodeState::Ready;
+        assert_eq!(of_all(nodes.iter()), 1);
+        let mut cluster = Cluster::new(ClusterId::from_u128(1));
+        cluster.format = 1;
+        let refused = cluster.may_write(2, nodes.iter()).unwrap_err();
+        assert!(refused.ends_with("install a newer meshd on node3"), "{refused}");
+        nodes.push(Node::new(NodeId::from_u128(4), Role::Worker));
+        assert_eq!(of_all(nodes.iter()), 1, "who has not spoken yet may be anything");
+        cluster.format = 2;
+        assert_eq!((cluster.may_write(2, nodes.iter()), cluster.is_read_by(2)), (Ok(()), Ok(())));
+        assert!(cluster.is_read_by(1).unwrap_err().contains("this swarm has format 2"));
+    }
+
+    #[test]
+    fn what_says_nothing_of_formats_has_the_first() {
+        let mut cluster = serde_json::to_value(Cluster::new(ClusterId::from_u128(1))).unwrap();
+        cluster.as_object_mut().unwrap().remove("format");
+        let mut cluster = serde_json::from_value::<Cluster>(cluster).unwrap();
+        assert_eq!(cluster.format, 1);
+        cluster.raise(FORMAT);
+        assert_eq!(cluster.first_published_at(), PublishedAt::DataPath);
+        assert_eq!(serde_json::from_str::<NodeDescription>("{}").unwrap().format, 1);
+    }
+}

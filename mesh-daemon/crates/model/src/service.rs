@@ -1,0 +1,474 @@
+//! Services: task template, mode, update policy and endpoint.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::history::{Move, Rollout};
+use super::home::{Home, Restored};
+use super::id::{NetworkId, ServiceId};
+use super::meta::{Annotations, Labels, Meta, Version};
+use super::task::{NetworkAttachmentSpec, TaskSpec};
+use mesh_base::cidr::Cidr;
+
+/// The label with the name of the stack that an object belongs to.
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+/// Service label that enables rebalancing: the seconds between moves.
+pub const REBALANCE_LABEL: &str = "mesh.rebalance-seconds";
+
+/// Service label that selects the load balancing algorithm.
+pub const BALANCING_LABEL: &str = "mesh.balancing";
+
+/// The values of [`BALANCING_LABEL`].
+pub const BALANCINGS: &[&str] = &["maglev", "round-robin", "least-connections", "client", "client-ip", "prefer-local"];
+
+/// Service label for the session affinity timeout, in seconds.
+pub const AFFINITY_LABEL: &str = "mesh.affinity-seconds";
+
+/// Service label that limits the new flows per second and node.
+pub const NEW_FLOWS_LABEL: &str = "mesh.new-flows-per-second";
+
+/// Service label that selects the return path of replies.
+pub const RETURN_LABEL: &str = "mesh.return-path";
+
+/// The values of [`RETURN_LABEL`].
+pub const RETURN_PATHS: &[&str] = &["tunnel", "direct", "dsr"];
+
+/// Prefix of per-port labels, such as `mesh.port.8080.allow`.
+pub const PORT_LABEL: &str = "mesh.port.";
+
+/// The name of a per-port label; `what` is `allow`, `deny` or `bind`. Its value is a comma-separated list.
+#[must_use]
+pub fn port_label(published: u16, what: &str) -> String {
+    format!("{PORT_LABEL}{published}.{what}")
+}
+
+/// Whether there is any per-port label.
+#[must_use]
+pub fn has_port_labels(labels: &Labels) -> bool {
+    let mut from = labels.range::<str, _>((Bound::Included(PORT_LABEL), Bound::Unbounded));
+    from.next().is_some_and(|(label, _)| label.starts_with(PORT_LABEL))
+}
+
+/// The user's settings for a service.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceSpec {
+    /// Name and labels.
+    pub annotations: Annotations,
+    /// The task template.
+    pub task: TaskSpec,
+    /// The service mode.
+    pub mode: ServiceMode,
+    /// The update policy. None: the defaults.
+    pub update: Option<UpdateConfig>,
+    /// The rollback policy. None: the defaults.
+    pub rollback: Option<UpdateConfig>,
+    /// Networks of the service, where those of the template are not given (old clients).
+    pub networks: Vec<NetworkAttachmentSpec>,
+    /// Endpoint mode and published ports.
+    pub endpoint: EndpointSpec,
+    /// The spec as the Docker API client sent it, so that unknown fields round-trip.
+    /// Only `api` reads it.
+    pub docker: Option<serde_json::Value>,
+}
+
+impl ServiceSpec {
+    /// The networks of its tasks: those of the template, else those of the service.
+    #[must_use]
+    pub fn networks(&self) -> &[NetworkAttachmentSpec] {
+        if self.task.networks.is_empty() { &self.networks } else { &self.task.networks }
+    }
+
+    /// The effective update policy.
+    #[must_use]
+    pub fn update(&self) -> UpdateConfig {
+        self.update.clone().unwrap_or_default()
+    }
+
+    /// The effective rollback policy.
+    #[must_use]
+    pub fn rollback(&self) -> UpdateConfig {
+        self.rollback.clone().unwrap_or_default()
+    }
+}
+
+/// How many tasks a service has, and whether they end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ServiceMode {
+    /// A fixed number of tasks.
+    Replicated {
+        /// The number of tasks.
+        replicas: u64,
+    },
+    /// One task on each eligible node.
+    Global,
+    /// A number of tasks that run to completion.
+    ReplicatedJob {
+        /// Maximum number of concurrent tasks.
+        max_concurrent: u64,
+        /// The number of tasks that must complete.
+        total_completions: u64,
+    },
+    /// One task on each eligible node that runs to completion.
+    GlobalJob,
+}
+
+impl Default for ServiceMode {
+    fn default() -> Self {
+        Self::Replicated { replicas: 1 }
+    }
+}
+
+impl ServiceMode {
+    /// Whether tasks run to completion.
+    #[must_use]
+    pub const fn is_job(self) -> bool {
+        match self {
+            Self::ReplicatedJob { .. } | Self::GlobalJob => true,
+            Self::Replicated { .. } | Self::Global => false,
+        }
+    }
+
+    /// Whether each eligible node has a task.
+    #[must_use]
+    pub const fn is_global(self) -> bool {
+        match self {
+            Self::Global | Self::GlobalJob => true,
+            Self::Replicated { .. } | Self::ReplicatedJob { .. } => false,
+        }
+    }
+}
+
+/// The policy of an update or rollback.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpdateConfig {
+    /// Slots updated at a time. 0: all.
+    pub parallelism: u64,
+    /// Delay between batches.
+    pub delay: Duration,
+    /// What to do when too many fail.
+    pub failure_action: FailureAction,
+    /// How long a new task is monitored for failure.
+    pub monitor: Duration,
+    /// The tolerated fraction of failed tasks.
+    pub max_failure_ratio: f32,
+    /// Stop-first or start-first.
+    pub order: UpdateOrder,
+}
+
+impl Default for UpdateConfig {
+    fn default() -> Self {
+        Self {
+            parallelism: 1,
+            delay: Duration::ZERO,
+            failure_action: FailureAction::Pause,
+            monitor: Duration::from_secs(5),
+            max_failure_ratio: 0.0,
+            order: UpdateOrder::StopFirst,
+        }
+    }
+}
+
+/// What to do when too many new tasks fail.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FailureAction {
+    /// Stop, until the user changes the service again.
+    #[default]
+    Pause,
+    /// Continue the update.
+    Continue,
+    /// Roll back to the previous spec. During a rollback, the same as `Pause`.
+    Rollback,
+}
+
+/// The order of operations when a task is replaced.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum UpdateOrder {
+    /// The old one stops, then the new one starts.
+    #[default]
+    StopFirst,
+    /// The new one runs, then the old one stops.
+    StartFirst,
+}
+
+/// How a service is reached.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EndpointSpec {
+    /// By a VIP or by the tasks' own addresses.
+    pub mode: EndpointMode,
+    /// Ports it publishes.
+    #[serde(with = "super::ports")]
+    pub ports: Vec<Port>,
+}
+
+/// What the name of a service resolves to.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EndpointMode {
+    /// Its virtual address.
+    #[default]
+    Vip,
+    /// The addresses of its tasks.
+    Dnsrr,
+}
+
+/// A published port.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Port {
+    /// An optional name.
+    pub name: String,
+    /// Protocol.
+    pub protocol: Protocol,
+    /// The port in the container.
+    pub target_port: u16,
+    /// The port that clients connect to. 0: chosen by the allocator, or in `Host` mode by the node.
+    pub published_port: u16,
+    /// Ingress or host mode.
+    pub publish_mode: PublishMode,
+    /// For a standalone container: the only address of its node at which the port answers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host_ip: Option<std::net::IpAddr>,
+}
+
+impl Port {
+    /// The address that clients are told: its own, or the wildcard.
+    #[must_use]
+    pub fn host_address(&self) -> std::net::IpAddr {
+        self.host_ip.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into())
+    }
+
+    /// Whether the port is bound to a loopback address.
+    #[must_use]
+    pub fn is_on_loopback(&self) -> bool {
+        self.host_ip.is_some_and(|address| address.is_loopback())
+    }
+}
+
+/// A transport protocol.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Protocol {
+    /// TCP.
+    #[default]
+    Tcp,
+    /// UDP.
+    Udp,
+    /// SCTP.
+    Sctp,
+}
+
+impl Protocol {
+    /// The lower-case name.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+            Self::Sctp => "sctp",
+        }
+    }
+}
+
+/// Which nodes answer at a published port.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PublishMode {
+    /// All nodes, through the routing mesh.
+    #[default]
+    Ingress,
+    /// Only the node of each task.
+    Host,
+}
+
+/// The allocated ports and VIPs of a service.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Endpoint {
+    /// The spec that they were allocated for.
+    pub spec: EndpointSpec,
+    /// Its ports, none of them 0 in mode `Ingress`.
+    #[serde(with = "super::ports")]
+    pub ports: Vec<Port>,
+    /// Its VIPs, one per network and address family.
+    pub vips: Vec<Vip>,
+    /// The highest replica count so far. Maglev tables never shrink, because that would remap connections.
+    pub most_tasks: u64,
+    /// The target ports of tasks that an update has not replaced yet, oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub former_targets: Vec<FormerTarget>,
+}
+
+/// The target that an ingress port had when some tasks were last up to date.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerTarget {
+    /// The spec version of those tasks.
+    pub spec_version: Version,
+    /// The port's protocol.
+    pub protocol: Protocol,
+    /// Its published number.
+    pub published_port: u16,
+    /// The port that those tasks listen on.
+    pub target_port: u16,
+}
+
+impl Endpoint {
+    /// A copy for a task, with host-mode ports only. Ingress ports belong to the service and may number thousands.
+    #[must_use]
+    pub fn of_task(&self) -> Self {
+        let host =
+            |ports: &[Port]| ports.iter().filter(|port| port.publish_mode == PublishMode::Host).cloned().collect();
+        let spec = EndpointSpec { mode: self.spec.mode, ports: host(&self.spec.ports) };
+        Self { spec, ports: host(&self.ports), vips: self.vips.clone(), most_tasks: self.most_tasks, ..Self::default() }
+    }
+}
+
+/// A virtual address of a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Vip {
+    /// The network.
+    pub network_id: NetworkId,
+    /// The address, with the prefix of its subnet.
+    pub address: Cidr,
+}
+
+/// The status of a service update.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpdateStatus {
+    /// The state.
+    pub state: UpdateState,
+    /// When it began.
+    pub started_at: Option<Timestamp>,
+    /// When it ended.
+    pub completed_at: Option<Timestamp>,
+    /// A message for users, such as `update in progress`.
+    pub message: String,
+}
+
+impl UpdateStatus {
+    /// The status of an update that begins now.
+    #[must_use]
+    pub fn begun(now: Timestamp) -> Self {
+        let message = "update in progress".to_owned();
+        Self { state: UpdateState::Updating, started_at: Some(now), completed_at: None, message }
+    }
+}
+
+/// The state of a service update.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UpdateState {
+    /// In progress.
+    #[default]
+    Updating,
+    /// Paused after too many failures.
+    Paused,
+    /// Completed.
+    Completed,
+    /// A rollback is in progress.
+    RollbackStarted,
+    /// The rollback is paused after failures.
+    RollbackPaused,
+    /// The rollback is completed.
+    RollbackCompleted,
+}
+
+/// The current iteration of a job.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobStatus {
+    /// The service version that started the iteration.
+    pub iteration: Version,
+    /// When it began.
+    pub last_execution: Option<Timestamp>,
+}
+
+/// A service.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Service {
+    /// Its id.
+    pub id: ServiceId,
+    /// Version and timestamps.
+    #[serde(default)]
+    pub meta: Meta,
+    /// The user's spec.
+    pub spec: ServiceSpec,
+    /// The service version that introduced this spec.
+    #[serde(default)]
+    pub spec_version: Version,
+    /// The previous spec, for rollbacks.
+    #[serde(default)]
+    pub previous_spec: Option<Box<ServiceSpec>>,
+    /// The version of `previous_spec`.
+    #[serde(default)]
+    pub previous_spec_version: Option<Version>,
+    /// Its ports and VIPs; None until allocated.
+    #[serde(default)]
+    pub endpoint: Option<Endpoint>,
+    /// The status of the last update.
+    #[serde(default)]
+    pub update_status: Option<UpdateStatus>,
+    /// The current iteration, if it is a job.
+    #[serde(default)]
+    pub job_status: Option<JobStatus>,
+    /// The allocation error; empty if there is none.
+    #[serde(default)]
+    pub allocation_error: String,
+    /// The counts of the update in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollout: Option<Rollout>,
+    /// The last move, if it is rebalanced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_move: Option<Move>,
+    /// Where its slots last ran with a local volume, by slot number.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub homes: BTreeMap<u64, Home>,
+    /// Set while slots without a home may have got one since a restored backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<Restored>,
+}
+
+impl Service {
+    /// A new, unallocated service.
+    #[must_use]
+    pub fn new(id: ServiceId, spec: ServiceSpec) -> Self {
+        Self {
+            id,
+            meta: Meta::default(),
+            spec,
+            spec_version: Version::default(),
+            previous_spec: None,
+            previous_spec_version: None,
+            endpoint: None,
+            update_status: None,
+            job_status: None,
+            allocation_error: String::new(),
+            rollout: None,
+            last_move: None,
+            homes: BTreeMap::new(),
+            restored: None,
+        }
+    }
+
+    /// The policy in force: the rollback's during a rollback, else the update's.
+    #[must_use]
+    pub fn update_config(&self) -> UpdateConfig {
+        let is_rollback = self.update_status.as_ref().is_some_and(|it| it.state == UpdateState::RollbackStarted);
+        if is_rollback { self.spec.rollback() } else { self.spec.update() }
+    }
+
+    /// Whether it has ingress-mode ports.
+    #[must_use]
+    pub fn publishes(&self) -> bool {
+        self.spec.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Ingress)
+    }
+}

@@ -1,0 +1,364 @@
+//! Tasks. A task is one run of a container on one node. It is never restarted; a new task takes its slot. Only the task
+//! of a standalone container can have [further runs](TaskStatus::run).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::container::ContainerSpec;
+use super::history::{Monitored, SlotHistory};
+use super::id::{NetworkId, NodeId, ServiceId, TaskId};
+use super::meta::{Annotations, Meta, Version};
+use super::payload::Payload;
+use super::resources::{GenericResource, Placement, ResourceRequirements};
+use super::service::{Endpoint, Port};
+use super::standalone::{Bridge, ContainerOptions};
+use super::state::TaskState;
+use mesh_base::cidr::Cidr;
+
+/// Length limit of a status error, in bytes.
+const MAX_ERROR: usize = 4096;
+/// Length limit of the other strings in a status.
+const MAX_WORD: usize = 256;
+
+/// The task template of a service.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TaskSpec {
+    /// The container spec.
+    pub container: ContainerSpec,
+    /// Limits and reservations.
+    pub resources: ResourceRequirements,
+    /// The restart policy.
+    pub restart: RestartPolicy,
+    /// Placement constraints and preferences.
+    pub placement: Placement,
+    /// The log driver. None: the runtime's default.
+    pub log_driver: Option<LogDriver>,
+    /// The networks it is in.
+    pub networks: Vec<NetworkAttachmentSpec>,
+    /// A counter that forces an update when raised.
+    pub force_update: u64,
+    /// The runtime asked for by name. Empty: containers.
+    pub runtime: String,
+    /// Registry credentials as Docker clients encode them. Sent to the task's node and never shown. Changing them
+    /// replaces no task.
+    pub registry_auth: Option<Payload>,
+    /// The spec as the Docker API client sent it, so that unknown fields round-trip.
+    /// Only `api` reads it.
+    pub docker: Option<serde_json::Value>,
+}
+
+/// A requested network attachment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkAttachmentSpec {
+    /// The network.
+    pub network_id: NetworkId,
+    /// Additional DNS names of the service in this network.
+    #[serde(default)]
+    pub aliases: Vec<String>,
+    /// Options to the network's driver.
+    #[serde(default)]
+    pub driver_options: BTreeMap<String, String>,
+    /// Addresses asked for; empty: any.
+    #[serde(default)]
+    pub addresses: Vec<std::net::IpAddr>,
+}
+
+/// Whether and when a terminal task is replaced.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestartPolicy {
+    /// Which exits cause a restart.
+    pub condition: RestartCondition,
+    /// Delay before the replacement starts.
+    pub delay: Duration,
+    /// Maximum number of restarts within the window. 0: no limit.
+    pub max_attempts: u64,
+    /// The window for `max_attempts`. 0: the lifetime of the slot.
+    pub window: Duration,
+}
+
+impl Default for RestartPolicy {
+    fn default() -> Self {
+        Self {
+            condition: RestartCondition::Any,
+            delay: Duration::from_secs(5),
+            max_attempts: 0,
+            window: Duration::ZERO,
+        }
+    }
+}
+
+/// Which exits cause a restart.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RestartCondition {
+    /// Never restart.
+    None,
+    /// Only if the task failed.
+    OnFailure,
+    /// Always; for a job, only if the task failed.
+    #[default]
+    Any,
+}
+
+/// A log driver and its options.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LogDriver {
+    /// `json-file`, `local`, `none`, ...
+    pub name: String,
+    /// Driver options.
+    pub options: BTreeMap<String, String>,
+}
+
+/// A task.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Task {
+    /// Its id.
+    pub id: TaskId,
+    /// Version and timestamps.
+    #[serde(default)]
+    pub meta: Meta,
+    /// Its own name and labels. An empty name: `SERVICE.SLOT.ID`, see [`Task::name`].
+    #[serde(default)]
+    pub annotations: Annotations,
+    /// The service's template when the task was made.
+    pub spec: TaskSpec,
+    /// Which version of the service's spec that was.
+    #[serde(default)]
+    pub spec_version: Version,
+    /// None: a standalone container, see [`standalone`](super::standalone).
+    pub service_id: Option<ServiceId>,
+    /// The name of the service when the task was made.
+    #[serde(default)]
+    pub service_name: String,
+    /// The labels of the service when the task was made.
+    #[serde(default)]
+    pub service_labels: super::meta::Labels,
+    /// The slot number, from 1. It is 0 for a global service, where the node identifies the slot.
+    #[serde(default)]
+    pub slot: u64,
+    /// Where it runs: chosen by the scheduler, or by the orchestrator of a global service.
+    #[serde(default)]
+    pub node_id: Option<NodeId>,
+    /// The desired state.
+    pub desired_state: TaskState,
+    /// The observed status.
+    #[serde(default)]
+    pub status: TaskStatus,
+    /// The networks it is in, once it has its addresses.
+    #[serde(default)]
+    pub networks: Vec<NetworkAttachment>,
+    /// The service's endpoint when the task was allocated.
+    #[serde(default)]
+    pub endpoint: Option<Endpoint>,
+    /// The generic resources assigned to it.
+    #[serde(default)]
+    pub generic_resources: Vec<GenericResource>,
+    /// For a job: the iteration that created it.
+    #[serde(default)]
+    pub job_iteration: Option<Version>,
+    /// For a standalone container: whether it is deleted on exit.
+    #[serde(default)]
+    pub auto_remove: bool,
+    /// For a standalone container: its further settings.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub options: ContainerOptions,
+    /// Whether it may start while earlier tasks of its slot run, because its service is updated start-first.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub starts_first: bool,
+    /// The restarts and failures of its predecessors.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub history: SlotHistory,
+    /// Whether it has ended and the restart policy gave it no successor.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_last_attempt: bool,
+    /// What an update has seen of it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub monitored: Option<Monitored>,
+    /// Whether it still runs at a place that its service's spec has left. Only its node knows that place by other names.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_left_behind: bool,
+    /// The [notice](super::home::Home::notice) that it runs without its slot's data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub notice: Option<String>,
+    /// Whether only a [backup](super::home::Restored) has placed it with its data. It may go on running, but must not start.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_restored: bool,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl Task {
+    /// A new, unallocated task.
+    #[must_use]
+    pub fn new(id: TaskId, service_id: Option<ServiceId>, spec: TaskSpec) -> Self {
+        Self {
+            id,
+            meta: Meta::default(),
+            annotations: Annotations::default(),
+            spec,
+            spec_version: Version::default(),
+            service_id,
+            service_name: String::new(),
+            service_labels: super::meta::Labels::new(),
+            slot: 0,
+            node_id: None,
+            desired_state: TaskState::Running,
+            status: TaskStatus::default(),
+            networks: Vec::new(),
+            endpoint: None,
+            generic_resources: Vec::new(),
+            job_iteration: None,
+            auto_remove: false,
+            options: ContainerOptions::default(),
+            starts_first: false,
+            history: SlotHistory::default(),
+            is_last_attempt: false,
+            monitored: None,
+            is_left_behind: false,
+            notice: None,
+            is_restored: false,
+        }
+    }
+
+    /// The number of its link to the node's bridge network, if it is in that network.
+    #[must_use]
+    pub fn bridge_link(&self) -> Option<usize> {
+        match self.options.bridge {
+            Bridge::Fallback => self.networks.is_empty().then_some(0),
+            Bridge::Link(number) => Some(number),
+            Bridge::Detached => None,
+        }
+    }
+
+    /// The lowest link number that it does not use.
+    #[must_use]
+    pub fn free_link(&self) -> usize {
+        let links = self.networks.iter().enumerate().map(|(index, network)| network.link.unwrap_or(index));
+        let used: Vec<_> = links.chain(self.bridge_link()).collect();
+        (0..used.len()).find(|number| !used.contains(number)).unwrap_or(used.len())
+    }
+
+    /// Its node, desired state and status.
+    #[must_use]
+    pub fn progress(&self) -> Progress {
+        Progress { node_id: self.node_id, desired_state: self.desired_state, status: self.status.clone() }
+    }
+
+    /// A copy with this progress.
+    #[must_use]
+    pub fn with_progress(&self, progress: Progress) -> Self {
+        let Progress { node_id, desired_state, status } = progress;
+        Self { node_id, desired_state, status, ..self.clone() }
+    }
+
+    /// Whether it differs from `before` only in progress and metadata.
+    #[must_use]
+    pub fn is_progress_of(&self, before: &Self) -> bool {
+        *self == Self { meta: self.meta.clone(), ..before.with_progress(self.progress()) }
+    }
+
+    /// The display name: `web.1.<id>`, or `web.<node id>.<id>` for a global service.
+    #[must_use]
+    pub fn name(&self) -> String {
+        if !self.annotations.name.is_empty() {
+            return self.annotations.name.clone();
+        }
+        match (self.node_id, self.public_slot()) {
+            (Some(node), 0) => format!("{}.{node}.{}", self.service_name, self.id),
+            (_, slot) => format!("{}.{slot}.{}", self.service_name, self.id),
+        }
+    }
+
+    /// The slot that users see. Docker counts the slots of jobs from 0, and its CLI relies on it.
+    #[must_use]
+    pub const fn public_slot(&self) -> u64 {
+        if self.job_iteration.is_some() { self.slot.saturating_sub(1) } else { self.slot }
+    }
+}
+
+/// The fields that change as a task advances: a few hundred bytes, regardless of the spec's size.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// Where it runs.
+    pub node_id: Option<NodeId>,
+    /// The desired state.
+    pub desired_state: TaskState,
+    /// The observed status.
+    pub status: TaskStatus,
+}
+
+/// The observed status of a task.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TaskStatus {
+    /// When the state was reached.
+    pub timestamp: Timestamp,
+    /// The state.
+    pub state: TaskState,
+    /// A short message, such as `started`.
+    pub message: String,
+    /// The error; empty if there is none.
+    pub err: String,
+    /// The container's status, once it exists.
+    pub container: Option<ContainerStatus>,
+    /// Its host-mode ports.
+    pub ports: Vec<Port>,
+    /// The node that reported this status, if any.
+    pub applied_by: Option<NodeId>,
+    /// How often a user has started a standalone container after its end. States advance within one run.
+    #[serde(skip_serializing_if = "is_default")]
+    pub run: u32,
+    /// In a node's report: that the task has started without data which it had there. The managers move it to [`Task::notice`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub notice: Option<String>,
+}
+
+impl TaskStatus {
+    /// Truncates all strings to their limits.
+    pub fn cut_texts(&mut self) {
+        let cut = |text: &mut String, bytes| text.truncate(text.floor_char_boundary(bytes));
+        cut(&mut self.err, MAX_ERROR);
+        cut(&mut self.message, MAX_WORD);
+        self.notice.iter_mut().for_each(|notice| cut(notice, MAX_WORD));
+        self.container.iter_mut().for_each(|container| cut(&mut container.container_id, MAX_WORD));
+        self.ports.iter_mut().for_each(|port| cut(&mut port.name, MAX_WORD));
+    }
+}
+
+/// The observed status of a container.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ContainerStatus {
+    /// The runtime's id.
+    pub container_id: String,
+    /// PID of the main process; 0 if there is none.
+    pub pid: u32,
+    /// Exit code of the main process.
+    pub exit_code: i32,
+}
+
+/// An allocated network attachment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkAttachment {
+    /// The network.
+    pub network_id: NetworkId,
+    /// The task's addresses with prefix length, one per family.
+    pub addresses: Vec<Cidr>,
+    /// The number of its link, as in `eth0`. None: its position among the task's networks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub link: Option<usize>,
+    /// DNS names in addition to the service name.
+    #[serde(default)]
+    pub aliases: Vec<String>,
+    /// Options to the network's driver.
+    #[serde(default)]
+    pub driver_options: BTreeMap<String, String>,
+}

@@ -1,0 +1,304 @@
+//! Container runtimes and the image store.
+//!
+//! [`Runtime`] has three implementations: [`oci`] drives an OCI runtime's command line, [`docker`] delegates to a Docker
+//! Engine, and [`fake`] simulates. Containers outlive the daemon, which finds them again with [`Runtime::list`]. This module
+//! knows nothing of services, networks or the cluster: callers pass fully resolved containers.
+
+mod anonymous_volumes;
+mod api_socket;
+mod container;
+mod disk_usage;
+pub mod docker;
+mod error;
+mod events;
+pub mod fake;
+mod health;
+pub mod images;
+mod locker;
+pub mod mount_table;
+mod name_files;
+pub mod netns;
+pub mod oci;
+mod pull_policy;
+mod secret_files;
+mod stats;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::sync::watch;
+
+use mesh_model::container::ContainerSpec;
+use mesh_model::id::TaskId;
+
+pub use anonymous_volumes::SERVICE_TASK_LABEL;
+pub use api_socket::DOCKER_SOCKETS;
+pub use api_socket::{ApiSocket, MountedSocket};
+pub use container::{
+    Attached, Container, ContainerId, Details, Exec, ExecSession, Exit, FileContent, FileStream, Health, HostPaths,
+    Input, LogLine, LogQuery, LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, SecurityLabels, Size, State,
+    Status, Stream, Volume, VolumeSpec,
+};
+pub use disk_usage::{LogUsage, TreeSize, VolumeUsage, VolumeUser};
+pub use docker::gate::Gate;
+pub use error::{ENGINE_HINT, RuntimeError};
+pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
+use images::{Credentials, Described, Export, ImageDetails, ImageSummary, RegistryOptions};
+pub use name_files::HostNames;
+pub use pull_policy::PullPolicy;
+pub use stats::{CpuDetails, DiskCounter, LinkCounters, Stats};
+
+/// The boxed future of a runtime operation.
+pub type RuntimeFuture<'a, T> = BoxFuture<'a, Result<T, RuntimeError>>;
+
+/// The description of a runtime that its node reports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Description {
+    /// `oci`, `docker` or `fake`.
+    pub name: &'static str,
+    /// Name and version of the underlying engine or OCI runtime.
+    pub engine: String,
+    /// Features that are unavailable on this node, one sentence each.
+    pub lacks: Vec<String>,
+    /// What confines containers, as in `SecurityOptions` of `docker info`. A Docker Engine reports its own.
+    pub security: Vec<String>,
+}
+
+/// When a container's network namespace is created.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NetworkOrder {
+    /// The caller creates it and passes it in [`Container::netns`].
+    BeforeStart,
+    /// The runtime creates it and returns it in [`Started::netns`].
+    AfterStart,
+}
+
+/// A started container.
+#[derive(Debug)]
+pub struct Started {
+    /// The host PID of the init process.
+    pub pid: u32,
+    /// Its network namespace.
+    pub netns: PathBuf,
+    /// Holds its program back until it is dropped, where the network comes [after the start](NetworkOrder::AfterStart).
+    pub gate: Option<Gate>,
+}
+
+/// The result of an operation that a runtime does not implement.
+fn unsupported<'a, T: Send + 'a>(runtime: &(impl Runtime + ?Sized), what: &'static str) -> RuntimeFuture<'a, T> {
+    let runtime = runtime.description().name;
+    Box::pin(std::future::ready(Err(RuntimeError::Unsupported { what, runtime })))
+}
+
+/// A container runtime. All operations are idempotent.
+pub trait Runtime: Send + Sync {
+    /// Describes the runtime.
+    fn description(&self) -> Description;
+
+    /// Why it can run no container now.
+    fn failure(&self) -> Option<String> {
+        None
+    }
+
+    /// When a container's network namespace is created.
+    fn network_order(&self) -> NetworkOrder;
+
+    /// Creates a container without starting it. Pulls the image as [`Container::pull`] says. After a restart of the daemon, a
+    /// container that has not started must be prepared again: only the daemon's memory had its secrets.
+    fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId>;
+
+    /// Fails if the start of a prepared container is known to fail. Changes nothing, so its predecessor may still run.
+    fn check_start<'a>(&'a self, _: &'a ContainerId, _: &'a Container) -> RuntimeFuture<'a, ()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Starts a container that was prepared. Fails if it has exited. After a failure it cannot start later.
+    fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started>;
+
+    /// Starts a container that may have exited, or been prepared before a reboot or with other addresses. It keeps its id,
+    /// image, writable layer, volumes and logs. By default a runtime starts a container only once.
+    fn relaunch<'a>(&'a self, id: &'a ContainerId, _: &'a Container) -> RuntimeFuture<'a, Started> {
+        self.start(id)
+    }
+
+    /// Renames a container. With an engine, the API proxies the request instead.
+    fn rename<'a>(&'a self, _: &'a ContainerId, _: &'a str) -> RuntimeFuture<'a, ()> {
+        unsupported(self, "renaming containers")
+    }
+
+    /// Waits until a container has exited, which means that its processes are gone and its volumes and secrets unmounted. Also
+    /// works before the start, except with an engine, to which the API proxies such requests.
+    fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit>;
+
+    /// Sends the stop signal, then SIGKILL after the grace period. `grace` overrides the container's own. After an error the
+    /// container may still run.
+    fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> RuntimeFuture<'a, Exit>;
+
+    /// Sends a signal, by name or number, to a container's init process.
+    fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> RuntimeFuture<'a, ()>;
+
+    /// Has the anonymous volumes of a standalone container removed with it, unless another container mounts them.
+    fn release_volumes(&self, _: &ContainerId) {}
+
+    /// Removes a container and its resources. Kills it if it is running.
+    fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()>;
+
+    /// Returns the status of a container.
+    fn inspect<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Status>;
+
+    /// Lists all containers, including those of an earlier daemon.
+    fn list(&self) -> RuntimeFuture<'_, Vec<Status>>;
+
+    /// Finds the container of a task.
+    fn of_task(&self, task: TaskId) -> RuntimeFuture<'_, Option<ContainerId>> {
+        Box::pin(async move {
+            let all = self.list().await?;
+            Ok(all.into_iter().find(|status| status.task == Some(task)).map(|status| status.id))
+        })
+    }
+
+    /// Removes the container, if any, that a cancelled [`Runtime::prepare`] has created.
+    fn cancel_prepare(&self, task: TaskId) -> RuntimeFuture<'_, ()> {
+        Box::pin(async move {
+            match self.of_task(task).await? {
+                Some(id) => self.remove(&id).await,
+                None => Ok(()),
+            }
+        })
+    }
+
+    /// Watches a container's health. The channel closes when the health checks end.
+    fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>>;
+
+    /// Returns a container's health log. With an engine, the API proxies the request instead.
+    fn probes<'a>(&'a self, _: &'a ContainerId) -> RuntimeFuture<'a, Probes> {
+        Box::pin(std::future::ready(Ok(Probes::default())))
+    }
+
+    /// Returns a container's effective configuration. `assigned` stands in if the runtime has not recorded the spec. With an
+    /// engine, the API proxies the request instead.
+    fn details<'a>(&'a self, _: &'a ContainerId, assigned: ContainerSpec) -> RuntimeFuture<'a, Details> {
+        Box::pin(std::future::ready(Ok(Details { places: assigned.places(), spec: assigned, ..Details::default() })))
+    }
+
+    /// Streams a container's logs.
+    fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream>;
+
+    /// Returns a container's current resource usage.
+    fn stats<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Stats>;
+
+    /// Runs an additional process in a container.
+    fn exec<'a>(&'a self, id: &'a ContainerId, exec: Exec) -> RuntimeFuture<'a, ExecSession>;
+
+    /// Attaches to a container's stdio, even before its start. With an engine, the API proxies the request instead.
+    fn attach<'a>(&'a self, _: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
+        unsupported(self, "attaching to containers")
+    }
+
+    /// As [`Runtime::attach`], but an exited container is attached from its [relaunch](Runtime::relaunch) on.
+    fn attach_ahead<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
+        self.attach(id)
+    }
+
+    /// Resizes a container's TTY.
+    fn resize<'a>(&'a self, _: &'a ContainerId, _: Size) -> RuntimeFuture<'a, ()> {
+        unsupported(self, "resizing a terminal")
+    }
+
+    /// Returns the metadata and a tar archive of a path in a container. With an engine, the API proxies the request instead.
+    fn read_files<'a>(&'a self, _: &'a ContainerId, _: &'a Path) -> RuntimeFuture<'a, (PathStat, FileStream)> {
+        unsupported(self, "copying files")
+    }
+
+    /// Extracts an archive into a container directory. Files belong to the container's user if requested, otherwise to the
+    /// owners in the archive.
+    fn write_files<'a>(
+        &'a self,
+        _: &'a ContainerId,
+        _: &'a Path,
+        _: FileStream,
+        _as_user: bool,
+    ) -> RuntimeFuture<'a, ()> {
+        unsupported(self, "copying files")
+    }
+
+    /// Lists the local images.
+    fn images(&self) -> RuntimeFuture<'_, Vec<ImageSummary>>;
+
+    /// Returns the details of a local image. With an engine, the API proxies the request instead.
+    fn image_details<'a>(&'a self, _: &'a str) -> RuntimeFuture<'a, ImageDetails> {
+        unsupported(self, "inspecting images")
+    }
+
+    /// Streams an archive for [`Runtime::load`] or Docker. With an engine, the API proxies the request instead.
+    fn save(&self, _: BTreeSet<Export>) -> RuntimeFuture<'_, FileStream> {
+        unsupported(self, "saving images")
+    }
+
+    /// How registries are reached. None if that is an engine's configuration.
+    fn registry_options(&self) -> Option<&RegistryOptions> {
+        None
+    }
+
+    /// Resolves a reference in its registry.
+    fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Described>;
+
+    /// Checks credentials against a registry (`HOST` or `HOST:PORT`). Returns the identity token to store in place of the
+    /// password, if there is one. With an engine, the API proxies the request instead.
+    fn login<'a>(&'a self, _: &'a str, _: &'a Credentials) -> RuntimeFuture<'a, Option<String>> {
+        unsupported(self, "registry login")
+    }
+
+    /// Pulls an image from its registry.
+    fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, ()>;
+
+    /// Loads the images of an archive and returns their names.
+    fn load<'a>(&'a self, archive: &'a Path) -> RuntimeFuture<'a, Vec<String>>;
+
+    /// Tags a local image. `name` is fully qualified and includes the tag.
+    fn tag<'a>(&'a self, reference: &'a str, name: &'a str) -> RuntimeFuture<'a, ()>;
+
+    /// Removes an image reference.
+    fn remove_image<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ()>;
+
+    /// Lists the local volumes. With an engine, the API proxies the request instead.
+    fn volumes(&self) -> RuntimeFuture<'_, Vec<Volume>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
+    /// The data directory and the settings of a volume, also with an engine. None if it does not exist.
+    fn find_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, Option<(PathBuf, VolumeSpec)>>;
+
+    /// As [`Runtime::volumes`], with sizes and last users. Takes a bounded time, after which sizes are partial.
+    fn volume_usage(&self) -> RuntimeFuture<'_, Vec<VolumeUsage>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
+    /// The bytes in each container's writable layer and logs. Bounded like [`Runtime::volume_usage`].
+    fn container_sizes<'a>(&'a self, ids: &'a [ContainerId]) -> RuntimeFuture<'a, Vec<u64>> {
+        Box::pin(std::future::ready(Ok(vec![0; ids.len()])))
+    }
+
+    /// The sum of all containers' logs. None if an engine keeps them.
+    fn log_usage(&self) -> Option<LogUsage> {
+        None
+    }
+
+    /// Creates an empty volume, unless it exists.
+    fn make_volume<'a>(&'a self, _: &'a str, _: VolumeSpec) -> RuntimeFuture<'a, ()> {
+        unsupported(self, "creating volumes")
+    }
+
+    /// Removes an unused volume and returns the bytes freed.
+    fn remove_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, u64> {
+        Box::pin(std::future::ready(Err(RuntimeError::NoVolume { name: name.to_owned() })))
+    }
+
+    /// Removes all of mesh's containers and their shared state when the node leaves the swarm. Keeps images and volumes.
+    fn leave(&self) -> RuntimeFuture<'_, ()>;
+
+    /// Removes unused images that a registry can give back, as far as the node's limits require, and returns their names.
+    fn collect_images(&self) -> RuntimeFuture<'_, Vec<String>>;
+}

@@ -1,0 +1,353 @@
+//! Gives slots the homes that the volumes on the nodes show, where the managers know none or only that of a backup.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::Timestamp;
+
+use super::volume_data::{homes_of_others, names, of_slot};
+use super::{Key, Tables, node_matches};
+use mesh_model::container::Mount;
+use mesh_model::home::{Home, MAX_HOMES};
+use mesh_model::id::{NodeId, ServiceId};
+use mesh_model::node::Node;
+use mesh_model::service::{Service, ServiceMode};
+use mesh_model::state::TaskState;
+
+/// The volumes of a service on each node that has answered.
+pub type FoundVolumes = BTreeMap<NodeId, Vec<FoundVolume>>;
+
+/// A volume that a node has reported.
+pub struct FoundVolume {
+    /// Its name.
+    pub name: String,
+    /// Whether it may have data, and no container uses it that is to go on running.
+    pub is_idle: bool,
+    /// Whether it is known to have no bytes, as one that `docker run` has created to look at it.
+    pub is_empty: bool,
+    /// Whether its options mount something that is not on the node, such as a share.
+    pub is_remote: bool,
+    /// The name of the task or container that used it last; empty if unknown.
+    pub user: String,
+    /// That user and the last task of each slot, with their ends; the greatest time while one runs. Without any, its creation.
+    pub uses: Vec<(String, Timestamp)>,
+}
+
+impl FoundVolume {
+    /// Whether it may have data that only this node has, and that nothing uses.
+    fn is_spare_copy(&self) -> bool {
+        self.is_idle && !self.is_empty && !self.is_remote
+    }
+
+    fn last_use(&self, counts: impl Fn(&str) -> bool) -> Option<Timestamp> {
+        self.uses.iter().filter(|(user, _)| counts(user)).map(|(_, end)| *end).max()
+    }
+}
+
+/// A slot could start on an empty or older volume, although another node may have its data.
+#[derive(Debug, thiserror::Error)]
+pub enum UncertainData {
+    /// The home has lost the volume or its files, and another node has a copy. Only the user knows whether that is the latest: the home
+    /// may just lack a disk.
+    #[error(
+        "volume {volume} is empty or gone on node {home}, where its data was, and node {other} has a copy: bring the data back, or \
+         constrain the service to the node whose volume it is to use"
+    )]
+    Copied {
+        /// The volume.
+        volume: String,
+        /// The slot's home.
+        home: String,
+        /// The node with the copy.
+        other: String,
+    },
+    /// The home has lost the volume, and a node has not answered.
+    #[error(
+        "volume {volume} is no longer on node {home}, and node {silent}, which may have it, has not answered: try again when \
+         that is ready, or create the volume on {home} to start without the data"
+    )]
+    Gone {
+        /// The volume.
+        volume: String,
+        /// The slot's home.
+        home: String,
+        /// The node that has not answered.
+        silent: String,
+    },
+    /// A slot has no home, and the only copy is on a node that it may not use.
+    #[error(
+        "volume {volume} has data on node {other}, which the service's constraints exclude: allow that node, or run \
+         `docker volume create {volume}` on an allowed one to start without the data"
+    )]
+    Excluded {
+        /// The volume.
+        volume: String,
+        /// The node with the copy.
+        other: String,
+    },
+    /// The home is known only from a backup. Has the node that has not answered.
+    #[error(
+        "node {0} has not answered, and may have data that is later than the restored backup: try again when it is ready, or \
+         remove it with `docker node rm` if it is lost"
+    )]
+    Restored(String),
+}
+
+/// The slots among the first `replicas` for which a search is of any use: they have no live task on a node, or only by a backup.
+#[must_use]
+pub fn unplaced_slots(view: &Tables, service: ServiceId, replicas: u64) -> Vec<u64> {
+    let live = view.tasks().by_key(Key::Service(service)).filter(|task| task.desired_state <= TaskState::Running);
+    let is_restored = |slot| view.services().get(service).and_then(|it| it.homes.get(slot)?.restored).is_some();
+    let live = live.filter(|task| !task.status.state.is_terminal());
+    let placed = live.filter(|task| task.node_id.is_some() && !is_restored(&task.slot));
+    let placed: BTreeSet<_> = placed.map(|task| task.slot).collect();
+    (1..=replicas.min(MAX_HOMES)).filter(|slot| !placed.contains(slot)).collect()
+}
+
+/// Leads unplaced slots to the node where their volume was last used, if the managers know no copy that still exists, or know it only
+/// from a backup. A container or the user has filled it, or a task that a restore has forgotten. Returns a warning if a slot has no
+/// data anywhere, unless on a node that has not answered.
+///
+/// # Errors
+/// See [`UncertainData`].
+pub fn add_found_homes(
+    view: &Tables,
+    service: &mut Service,
+    found: &FoundVolumes,
+    now: Timestamp,
+) -> Result<Option<String>, UncertainData> {
+    let ServiceMode::Replicated { replicas } = service.spec.mode else { return Ok(None) };
+    if found.is_empty() {
+        return Ok(None);
+    }
+    let name = &service.spec.annotations.name;
+    let volumes = names(name, service.spec.data_sources(), std::iter::empty());
+    let others = homes_of_others(view, name, &volumes);
+    let homes = service.homes.iter().rev();
+    let mut taken: BTreeMap<_, _> = homes.map(|(slot, home)| ((home.node, of_slot(&volumes, *slot)), *slot)).collect();
+    let mut warning = None;
+    for slot in unplaced_slots(view, service.id, replicas) {
+        let own = of_slot(&volumes, slot);
+        let search = Search { view, service, found, others: &others, taken: &taken, replicas, slot, own: &own };
+        let known = service.homes.get(&slot);
+        search.check_answers(known)?;
+        search.check_copies(known)?;
+        let Some((node, notice)) = search.outcome(known) else {
+            search.check_excluded(known)?;
+            warning = warning.or_else(|| search.warning().filter(|_| known.is_none()));
+            continue;
+        };
+        let moved = notice.map(|notice| (service.spec.task.force_update, notice));
+        let restored = known.map_or(service.restored, |home| home.restored);
+        let home = Home { restored, ..Home::after(known, node, moved).idle(now) };
+        if let Some(ceded) = taken.insert((node.id, own), slot).filter(|its| *its > replicas) {
+            service.homes.remove(&ceded);
+        }
+        service.homes.insert(slot, home);
+    }
+    Ok(warning)
+}
+
+/// The copies of a service's volumes on nodes where no service is known to have had them, as on one that has joined after the service
+/// began afresh elsewhere.
+#[must_use]
+pub fn stray_copies<'a>(view: &'a Tables, service: &Service, found: &'a FoundVolumes) -> Vec<(&'a Node, &'a str)> {
+    let name = &service.spec.annotations.name;
+    let volumes = names(name, service.spec.data_sources(), std::iter::empty());
+    // A home that has not answered may have joined anew, and the copy be the only one.
+    let answered = service.homes.iter().filter(|(_, home)| found.contains_key(&home.node));
+    let own: BTreeSet<_> = answered.flat_map(|(slot, _)| of_slot(&volumes, *slot)).collect();
+    let others = homes_of_others(view, name, &volumes);
+    let copies = found.iter().flat_map(|(node, volumes)| volumes.iter().map(move |it| (*node, it)));
+    copies
+        .filter(|(_, it)| it.is_spare_copy() && own.contains(&it.name))
+        .filter(|(node, _)| !service.homes.values().chain(others.iter().copied()).any(|home| home.has_been_on(*node)))
+        .filter_map(|(node, it)| Some((view.nodes().get(node)?.as_ref(), it.name.as_str())))
+        .collect()
+}
+
+/// What is known of the data of one slot.
+struct Search<'a> {
+    view: &'a Tables,
+    service: &'a Service,
+    found: &'a FoundVolumes,
+    /// The homes of other services with its volumes.
+    others: &'a [&'a Home],
+    /// The first slot that has its home on each copy.
+    taken: &'a BTreeMap<(NodeId, BTreeSet<String>), u64>,
+    replicas: u64,
+    slot: u64,
+    /// Its volumes.
+    own: &'a BTreeSet<String>,
+}
+
+/// A node for the slot, and a notice.
+type Outcome<'a> = Option<(&'a Node, Option<String>)>;
+
+impl<'a> Search<'a> {
+    fn check_answers(&self, known: Option<&Home>) -> Result<(), UncertainData> {
+        // The constraints are the backup's too, so any node counts.
+        let restored = known.map_or(self.service.restored, |home| home.restored);
+        if restored.is_some() && !self.service.is_doubted(self.slot, &self.service.spec.task) {
+            return self.silent().next().map_or(Ok(()), |node| Err(UncertainData::Restored(node.name().to_owned())));
+        }
+        let lost = known.filter(|home| self.is_gone(home) && self.idle_copy(known).is_none());
+        let silent = self.silent().find(|node| self.is_eligible(node));
+        let (Some(home), Some(node), Some(volume)) = (lost, silent, self.own.first()) else { return Ok(()) };
+        Err(UncertainData::Gone { volume: volume.clone(), home: home.hostname.clone(), silent: node.name().to_owned() })
+    }
+
+    /// A slot that waits leaves its home only if the constraints say so.
+    fn check_copies(&self, known: Option<&Home>) -> Result<(), UncertainData> {
+        let may_stay = |home: &&Home| self.view.nodes().get(home.node).is_some_and(|node| self.is_eligible(node));
+        let Some(home) = known.filter(|home| self.service.spec.waits() && may_stay(home) && self.is_gone(home)) else {
+            return Ok(());
+        };
+        let (Some(other), Some(volume)) = (self.idle_copy(known), self.own.first()) else { return Ok(()) };
+        Err(UncertainData::Copied {
+            volume: volume.clone(),
+            home: home.hostname.clone(),
+            other: other.name().to_owned(),
+        })
+    }
+
+    /// A slot that waits does not start empty beside data that no other service has.
+    fn check_excluded(&self, known: Option<&Home>) -> Result<(), UncertainData> {
+        let is_stray = |(node, it): &(&Node, &FoundVolume)| {
+            let is_of_other = self.others.iter().any(|other| other.has_been_on(node.id));
+            let is_own = self.slot_of(&it.user).is_none_or(|its| its == self.slot);
+            it.is_spare_copy() && is_own && !is_of_other && !self.is_eligible(node)
+        };
+        let has_volume = self.copies(None).any(|(node, _)| self.is_eligible(node));
+        match self.copies(None).find(is_stray).filter(|_| known.is_none() && self.service.spec.waits() && !has_volume) {
+            Some((node, it)) => Err(UncertainData::Excluded { volume: it.name.clone(), other: node.name().to_owned() }),
+            None => Ok(()),
+        }
+    }
+
+    /// For a slot without a home. It is no refusal, because a large swarm always has a node that is down.
+    fn warning(&self) -> Option<String> {
+        let (node, volume) = (self.silent().find(|node| self.is_eligible(node))?.name(), self.own.first()?);
+        let service = &self.service.spec.annotations.name;
+        Some(format!(
+            "WARNING: node {node} has not answered: if it has volume {volume}, service {service} may start without that data"
+        ))
+    }
+
+    /// The nodes that have not answered, if the slot waits for its data.
+    fn silent(&self) -> impl Iterator<Item = &'a Node> {
+        let nodes = self.view.nodes().iter().map(AsRef::as_ref);
+        nodes.filter(|node: &&Node| self.service.spec.waits() && !self.found.contains_key(&node.id))
+    }
+
+    fn is_eligible(&self, node: &Node) -> bool {
+        node_matches(node, &self.service.spec.task.placement.constraints)
+    }
+
+    /// None if the slot's home, or its lack of one, stands.
+    fn outcome(&self, known: Option<&Home>) -> Outcome<'a> {
+        // Nodes report no bind mounts, so a home without the volumes may still have data.
+        let has_directories = self.service.spec.data_directories().next().is_some();
+        match known {
+            Some(home) if self.is_gone(home) => {
+                let gone = |what: &str| Some(format!("its data was not on node {}: {what}", home.hostname));
+                let Some(node) = self.idle_copy(known).filter(|_| !has_directories) else {
+                    // The node sees what an existing service has lost, and the data may be back by then.
+                    let is_new = self.view.services().get(self.service.id).is_none();
+                    return Some((
+                        self.view.nodes().get(home.node).filter(|_| is_new)?,
+                        gone("it started with an empty volume"),
+                    ));
+                };
+                // Only the user knows whether a copy is the latest.
+                Some((node, gone(self.other_copy(known, node).as_deref().unwrap_or("check the volume here"))))
+            }
+            Some(home) => home.restored.and_then(|_| self.since_backup(home)),
+            None if self.others.iter().any(|other| has_directories || !self.is_gone(other)) => None,
+            None => self.idle_copy(None).map(|node| (node, self.other_copy(None, node))),
+        }
+    }
+
+    /// Names a copy beside the chosen one, whose last user may only have looked at it.
+    fn other_copy(&self, known: Option<&Home>, chosen: &Node) -> Option<String> {
+        let (other, _) = self.copies(known).find(|(node, it)| node.id != chosen.id && it.is_spare_copy())?;
+        Some(format!("node {} has another copy; check the volume here", other.name()))
+    }
+
+    /// Where the slot has run since it left the home of a backup. If only others have used a copy since, the home gets a notice.
+    fn since_backup(&self, home: &Home) -> Outcome<'a> {
+        let by_slot = |it: &FoundVolume| it.last_use(|user| self.slot_of(user) == Some(self.slot));
+        let at_home = self.on(home.node).filter_map(|it| by_slot(it).or_else(|| it.last_use(|_| true))).max()?;
+        let later = self.copies(Some(home)).filter(|(_, it)| by_slot(it) > Some(at_home));
+        let latest = later.max_by_key(|(_, it)| by_slot(it));
+        let notice = self.later_volume(latest.and_then(|(_, it)| by_slot(it)).unwrap_or(at_home));
+        if latest.is_some() || notice.is_some() {
+            return Some((
+                latest.map_or_else(|| self.view.nodes().get(home.node).map(AsRef::as_ref), |(node, _)| Some(node))?,
+                notice,
+            ));
+        }
+        let by_others = |it: &FoundVolume| it.last_use(|user| self.slot_of(user).is_none());
+        let (other, _) = self.copies(Some(home)).find(|(_, it)| by_others(it) > Some(at_home))?;
+        let notice = format!("placed as a restored backup says: the volume on node {} was used later", other.name());
+        Some((self.view.nodes().get(home.node)?, Some(notice)))
+    }
+
+    /// Names a volume that the backup's spec lacks, and that the slot has used since it left its own at `left`.
+    fn later_volume(&self, left: Timestamp) -> Option<String> {
+        let mut all = self.found.iter().flat_map(|(node, volumes)| volumes.iter().map(move |it| (node, it)));
+        let (node, volume) = all.find(|(_, it)| {
+            !self.own.contains(&it.name) && it.last_use(|user| self.slot_of(user) == Some(self.slot)) > Some(left)
+        })?;
+        let (volume, node) = (&volume.name, self.view.nodes().get(*node)?.name());
+        Some(format!("mounts what a restored backup says: it has used volume {volume} on node {node} later"))
+    }
+
+    /// The eligible node with the latest copy that is neither in use nor another slot's. An empty one is the last choice. A slot with a
+    /// home takes none that it has left behind itself, or that a removed slot has: the loss at its home may be a disk that is not mounted.
+    fn idle_copy(&self, known: Option<&Home>) -> Option<&'a Node> {
+        let fits = |(node, it): &(&Node, &FoundVolume)| {
+            let is_own = |its: u64| match known {
+                Some(home) => its == self.slot && !home.older.contains(&node.id),
+                None => its == self.slot || its > self.replicas,
+            };
+            it.is_idle && self.slot_of(&it.user).is_none_or(is_own) && self.is_eligible(node)
+        };
+        self.copies(known)
+            .filter(fits)
+            .max_by_key(|(_, it)| (!it.is_empty, it.last_use(|_| true)))
+            .map(|(node, _)| node)
+    }
+
+    /// The copies on nodes that are no slot's home. A slot that a scaling has removed cedes its home to one that has had another.
+    fn copies(&self, known: Option<&Home>) -> impl Iterator<Item = (&'a Node, &'a FoundVolume)> {
+        let is_free =
+            move |node: &&NodeId| self.holder(**node).is_none_or(|its| its > self.replicas && known.is_some());
+        let nodes = self.found.keys().filter(is_free).filter_map(|node| self.view.nodes().get(*node));
+        nodes.flat_map(|node| self.on(node.id).map(move |it| (node.as_ref(), it)))
+    }
+
+    fn on(&self, node: NodeId) -> impl Iterator<Item = &'a FoundVolume> {
+        self.found.get(&node).into_iter().flatten().filter(|it| self.own.contains(&it.name))
+    }
+
+    fn holder(&self, node: NodeId) -> Option<u64> {
+        self.taken.get(&(node, self.own.clone())).copied()
+    }
+
+    /// Whether the node has answered, and has none of the volumes, or empty ones beside a copy that is not. Only a node can expand most templates.
+    fn is_gone(&self, home: &Home) -> bool {
+        let is_literal = !self.own.is_empty() && self.own.iter().all(|volume| !volume.contains("{{"));
+        let is_elsewhere = || self.copies(Some(home)).any(|(_, it)| it.is_spare_copy());
+        // The data of a volume with a device outlasts the volume.
+        let has_no_device = |mount: &Mount| mount.is_passed_on() && mount.location()[1].is_empty();
+        is_literal
+            && self.service.spec.task.container.mounts.iter().any(has_no_device)
+            && self.found.contains_key(&home.node)
+            && self.on(home.node).all(|it| it.is_empty && it.is_idle && is_elsewhere())
+    }
+
+    /// The slot of a task of this service, by the name of its container.
+    fn slot_of(&self, user: &str) -> Option<u64> {
+        user.strip_prefix(&self.service.spec.annotations.name)?.strip_prefix('.')?.split('.').next()?.parse().ok()
+    }
+}

@@ -1,0 +1,29 @@
+//! Marks what a backup says about the places of data as [uncertain](mesh_model::home::Restored).
+
+use jiff::Timestamp;
+
+use super::{Error, Key, Store};
+use mesh_model::cluster::Cluster;
+use mesh_model::service::Service;
+use mesh_model::task::Task;
+
+/// Marks the homes, and the tasks that are placed on them. Takes as many transactions as that needs.
+///
+/// # Errors
+/// A write fails.
+pub async fn doubt_homes(store: &Store, now: Timestamp) -> Result<(), Error> {
+    let view = store.view();
+    if let Some(cluster) = view.cluster() {
+        store.update(|tx| tx.modify::<Cluster>(cluster.id, |cluster| cluster.doubt_homes(now))).await?;
+    }
+    let housed = view.services().iter().filter(|it| !it.homes.is_empty() || it.spec.home_policy().is_some());
+    let services: Vec<_> = housed.map(|service| service.id).collect();
+    let tasks = services.iter().flat_map(|service| view.tasks().by_key(Key::Service(*service)));
+    let placed = tasks.filter(|task| task.status.state.is_on_node() && task.spec.container.writes_shared_files());
+    let tasks: Vec<_> = placed.map(|task| task.id).collect();
+    let marked = async {
+        store.batch(None, &services, |tx, id| tx.modify::<Service>(*id, |service| service.doubt_homes(now))).await?;
+        store.batch(None, &tasks, |tx, id| tx.modify::<Task>(*id, |task| task.is_restored = true)).await
+    };
+    marked.await.map_err(|(_, error)| error)
+}
