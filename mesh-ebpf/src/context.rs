@@ -19,12 +19,13 @@ use mesh_common::endpoint::Link;
 use mesh_common::flow::state;
 use mesh_common::service::{Service, service_flag};
 
+use crate::cache::Miss;
+use crate::conntrack::flow_set::FlowEntry;
 use crate::decision::Decision;
-use crate::flow_cache::Miss;
-use crate::flow_set::FlowEntry;
-use crate::headers::Headers;
-use crate::lookup_cache::LookupCache;
-use crate::{maps, vxlan};
+use crate::kernel::lookup_cache::LookupCache;
+use crate::kernel::maps;
+use crate::output::vxlan;
+use crate::packet::headers::Headers;
 
 #[btf_map]
 static PACKET_CTX: PerCpuArray<PacketContext, 1> = PerCpuArray::new();

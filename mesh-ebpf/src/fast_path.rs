@@ -12,15 +12,16 @@ use mesh_common::header::{Ipv4Header, Ipv6Header, TcpHeader, UdpHeader, VxlanHea
 use mesh_common::node::NodeConfig;
 use mesh_common::{checksum, esp};
 
-use crate::action_table::origin;
+use crate::cache::action_table::origin;
+use crate::cache::{self, Miss, Table, flow_hash};
 use crate::decision::{Action, Operands, op, output};
-use crate::flow_cache::{self, Miss, Table, flow_hash};
-use crate::frame::{Frame, IpHeader};
-use crate::nat::End;
+use crate::kernel::maps;
+use crate::output::vxlan::TunnelRoute;
+use crate::output::{apply, ecn, hop, routing};
+use crate::packet::frame::{End, Frame, IpHeader};
 use crate::packet::{ChecksumDiff, HEADERS_LEN, Packet, TUNNEL_HEADERS_LEN, TcPacket};
-use crate::verdict::{Finish, Verdict};
-use crate::vxlan::TunnelRoute;
-use crate::{apply, ecn, events, hop, incident, maps, routing};
+use crate::report::verdict::{Finish, Verdict};
+use crate::report::{events, incident};
 
 /// The program's return code, or a [`Miss`] for the slow path, in one register.
 #[derive(Clone, Copy)]
@@ -178,7 +179,7 @@ fn classify<P: Packet, I: Table>(packet: &P, at: usize, frame: &Frame<I>, origin
     }
     // An earlier connection between the same ports may have needed no translation, which conntrack does not know.
     if flags & SYN_ACK == SYN_ACK {
-        flow_cache::invalidate(&frame.ip.addr(remote), frame.ports);
+        cache::invalidate(&frame.ip.addr(remote), frame.ports);
     }
     None
 }
@@ -194,7 +195,7 @@ fn native<P: Finish, I: Table>(mut packet: P, frame: &Frame<I>, source: u32, rem
         return Outcome::BYPASS;
     };
     let hash = flow_hash(&frame.ip.addr(remote), &frame.ports);
-    let (action, operands) = match flow_cache::lookup(frame, origin, hash) {
+    let (action, operands) = match cache::lookup(frame, origin, hash) {
         Ok(found) => found,
         Err(miss) => return Outcome::miss(miss),
     };
@@ -248,7 +249,7 @@ fn decap<P: Finish, O: IpHeader, I: Table>(mut packet: P, inner: &Frame<I>, vni:
         return Outcome::BYPASS;
     };
     let hash = flow_hash(&inner.ip.addr(remote), &inner.ports);
-    let (action, operands) = match flow_cache::lookup(inner, origin, hash) {
+    let (action, operands) = match cache::lookup(inner, origin, hash) {
         Ok(found) => found,
         Err(miss) => return Outcome::miss(miss),
     };

@@ -1,69 +1,46 @@
 //! The eBPF programs of mesh.
 //!
-//! A packet of a known flow takes the `fast_path`: one lookup in the flow cache. All others take the `slow_path`: a `from_*` module
-//! reads the tables and writes a decision, which `apply` carries out. docs/design/ebpf-constraints.md explains the use of `inline`.
+//! A packet of a known flow takes the `fast_path`: one lookup in the `cache`, then `output`. All others take the `slow_path`:
+//!
+//! ```text
+//! packet --> hooks --> lb --> conntrack --> output --> report
+//! parse     classify  select   track       rewrite    verdict
+//! ```
+//!
+//! Imports point along that way, and to `packet` and `kernel`. docs/design/ebpf-constraints.md explains the use of `inline`.
 #![no_std]
 #![no_main]
 #![feature(core_intrinsics)]
 #![feature(asm_experimental_arch)]
 #![expect(internal_features, reason = "compare-and-swap: see `maps::compare_exchange`")]
 
-mod action_table;
-mod admission;
-mod apply;
-mod backend_selector;
-mod bpf;
+mod cache;
 mod conntrack;
 mod context;
 mod decision;
-mod ecn;
-mod events;
 mod fast_path;
-mod flood;
-mod flow_cache;
-mod flow_set;
-mod frame;
-mod from_container;
-mod from_esp;
-mod from_host;
-mod from_overlay;
-mod from_stack;
-mod from_underlay;
-mod headers;
-mod hop;
-mod incident;
-mod l4_ports;
+mod hooks;
+mod kernel;
 mod lb;
-mod local_delivery;
-mod lookup_cache;
-mod maps;
-mod masquerade;
-mod mss;
-mod nat;
-mod neighbour;
+mod output;
 mod packet;
-mod persistence;
-mod pmtu;
-mod reject;
-mod resolver;
-mod routing;
-mod segmentation;
+mod report;
 mod slow_path;
-mod sockets;
-mod verdict;
-mod vxlan;
 
 use aya_ebpf::bindings::sk_action::SK_PASS;
 use aya_ebpf::macros::{classifier, sk_lookup, socket_filter, xdp};
 use aya_ebpf::programs::{SkBuffContext, SkLookupContext, TcContext, XdpContext};
 use mesh_common::drop::DropReason;
 
-use crate::flow_cache::Miss;
-use crate::from_container::{Container, Outward};
-use crate::from_host::{Host, HostSnat};
-use crate::from_underlay::Underlay;
+use crate::cache::Miss;
+use crate::hooks::container::{Container, Outward};
+use crate::hooks::host::{Host, HostSnat};
+use crate::hooks::underlay::Underlay;
+use crate::hooks::{esp, resolver, stack};
+use crate::kernel::maps;
+use crate::output::segmentation;
 use crate::packet::{TcPacket, XdpPacket};
-use crate::verdict::TC_NEXT;
+use crate::report::verdict::TC_NEXT;
 
 /// XDP on uplinks. Accepts multi-buffer frames.
 #[xdp(frags)]
@@ -81,8 +58,8 @@ fn underlay(ctx: XdpContext) -> u32 {
 #[inline(always)]
 fn underlay_bulk(ctx: TcContext) -> i32 {
     let packet = TcPacket::new(&ctx);
-    from_esp::prepare(packet);
-    if let Some(code) = segmentation::begin(packet) {
+    esp::prepare(packet);
+    if let Some(code) = segmentation::begin(packet, fast_path::is_tunnelled_udp) {
         return code.cast_signed();
     }
     fast_path::from_underlay(packet)
@@ -152,7 +129,7 @@ fn names(ctx: TcContext) -> i32 {
 #[sk_lookup]
 #[inline(always)]
 fn socket_lookup(ctx: SkLookupContext) -> u32 {
-    from_stack::decide(&ctx);
+    stack::decide(&ctx);
     SK_PASS
 }
 

@@ -4,12 +4,16 @@ use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::event::{hook, verdict};
 
+use crate::cache::{Miss, admission, flow_hash};
+use crate::conntrack::l4_ports;
 use crate::context::{Next, PacketContext};
 use crate::decision::{flag, op};
-use crate::flow_cache::{Miss, flow_hash};
+use crate::kernel::maps;
+use crate::lb;
+use crate::output::{apply, hop, reject, routing};
 use crate::packet::Packet;
-use crate::verdict::{Finish, Verdict};
-use crate::{admission, apply, events, hop, incident, l4_ports, lb, maps, reject, routing};
+use crate::report::verdict::{Finish, Verdict};
+use crate::report::{events, incident};
 
 /// The deciding part of a program.
 pub(crate) trait Hook<P: Packet> {

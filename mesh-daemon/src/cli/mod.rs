@@ -6,11 +6,11 @@ mod sysdump;
 
 use anyhow::Result;
 use mesh_cli::client::{ApiError, Client};
-pub use mesh_cli::{ProgramExit, exit, man_pages};
 use mesh_cli::{columns, table};
 
 use crate::datapath::{Pins, pins};
 use crate::doctor::{self, Finding};
+pub use mesh_cli::{ProgramExit, exit, man_pages};
 
 #[derive(clap::Subcommand)]
 enum Command {

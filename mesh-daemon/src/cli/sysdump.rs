@@ -13,10 +13,10 @@ use anyhow::{Context as _, Result};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use jiff::Timestamp;
+use mesh_cli::client::Client;
 use serde_json::Value;
 
 use super::columns::line;
-use mesh_cli::client::Client;
 
 /// API endpoints to collect, by file name.
 const API_REQUESTS: [(&str, &str); 14] = [

@@ -1,8 +1,10 @@
 //! Removes what outlives the daemon: containers, their networks, the data path and the port holder.
 
-use super::port_holder;
-use super::runtime::{self, Opened};
-use super::{Config, NodeError, Paths, now};
+use super::error::NodeError;
+use super::paths::Paths;
+use super::startup::config::Config;
+use super::startup::port_holder;
+use super::startup::runtime::{self, Opened, now};
 use crate::api;
 use crate::datapath::{Pins, reconcile};
 use crate::runtime::{Runtime as _, RuntimeWithEvents, netns};

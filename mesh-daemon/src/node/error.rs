@@ -2,17 +2,16 @@
 
 use std::path::PathBuf;
 
+use super::address::listen_addr::AddressError;
+use super::address::settings::SettingsError;
 use super::format::NewerError;
-use super::listen_addr::AddressError;
-use super::settings::SettingsError;
 use crate::agent::AgentError;
 use crate::api::{RemoteError, ServeError};
-use crate::cluster;
 use crate::cluster::gossip::{GossipError, KeyRingError};
 use crate::cluster::raft::{RecoveryError, StartError, StorageError};
 use crate::cluster::trust::{JoinError, KeyStoreError};
 use crate::runtime::RuntimeError;
-use crate::store;
+use crate::{cluster, store};
 
 /// Why a node cannot start or carry out a command.
 #[derive(Debug, thiserror::Error)]

@@ -4,83 +4,61 @@
 //! its stored state: `member` runs the agent and gossip, and on a manager also Raft, the management port and the
 //! controllers.
 
-mod api_backend;
-mod backups;
+mod address;
+mod backend;
 mod clean;
-mod covered_root;
+mod context;
 mod doctor;
-mod encryption;
 mod error;
-mod expired_cert;
-mod firewall;
 mod format;
-mod handover;
-mod host;
-mod invitation;
-mod listen_addr;
-mod listeners;
-mod local_role;
-mod logs;
 mod manager;
 mod member;
-mod permissions;
-pub mod port_holder;
-mod preflight;
-mod presence;
-mod problems;
-mod quarantine;
-mod recovery;
-mod registries;
-mod relay;
-mod relocation;
-mod remotes;
-mod repair;
-mod roles;
-mod rotation;
-mod runtime;
-mod settings;
+mod paths;
 #[cfg(test)]
 mod simulation;
-mod socket_mounts;
-mod storage_fault;
+mod startup;
+mod streams;
 mod swarm;
-mod unregistered;
-mod usage;
 
+use crate::node::startup::covered_root;
+use crate::node::startup::preflight;
+use crate::node::startup::runtime;
 use std::convert::Infallible;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, SystemTime};
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::api_backend::{ApiBackend, Command};
+use self::backend::registries::Registries;
+use self::backend::{ApiBackend, Command};
+use self::context::NodeContext;
+use self::member::storage_fault::StorageFault;
 use self::member::{Event, Member};
-use self::registries::Registries;
-use self::relay::NodeStreams;
-use self::storage_fault::StorageFault;
-use crate::agent;
+use self::paths::Paths;
+pub use self::startup::config::Config;
+pub use self::startup::port_holder;
+use self::startup::runtime::now;
+use self::streams::relay::NodeStreams;
 use crate::api::{self, Api, AuditLog, Error, LocalNode, LocalNodeState};
-use crate::cluster;
 use crate::cluster::ca::NodeFiles;
 use crate::cluster::trust::{KeyStore, LockedNode, Opened};
 use crate::model::clock::Clock;
-use crate::model::node::NodeDescription;
 pub use crate::model::resources::GenericResource;
 use crate::report::chain;
-use crate::runtime::{Runtime, RuntimeWithEvents};
-use crate::store::Store;
+use crate::runtime::RuntimeWithEvents;
 use crate::supervisor::{Component, Supervisor};
+use crate::{agent, cluster};
 
+pub use self::address::settings::PublishedAt;
 pub use self::clean::clean;
 pub use self::error::NodeError;
-pub use self::listeners::{Listeners, ReadOnly};
-pub use self::preflight::validate;
-pub use self::runtime::{RuntimeChoice, RuntimeKind};
-pub use self::settings::PublishedAt;
+pub use self::startup::listeners::{Listeners, ReadOnly};
+pub use self::startup::preflight::validate;
+pub use self::startup::runtime::{RuntimeChoice, RuntimeKind};
 pub use crate::agent::DatapathConfig;
 pub use crate::api::Remote;
 
@@ -92,125 +70,6 @@ pub const MAX_RESTART_GRACE_SECONDS: u64 = cluster::gossip::MAX_RESTART_GRACE.as
 const REMOVED: &str = "this node was removed from the swarm: run `docker swarm leave`, then join again";
 /// Capacity of the command queue.
 const COMMAND_QUEUE: usize = 16;
-
-/// Node settings.
-#[derive(Debug, Clone)]
-pub struct Config {
-    /// Directory for persistent state.
-    pub root: PathBuf,
-    /// Directory for state that a reboot clears.
-    pub run: PathBuf,
-    /// Where the Docker API and the metrics are served.
-    pub listeners: Listeners,
-    /// Size limit of each part of the audit log. Zero disables it.
-    pub audit_log_bytes: u64,
-    /// Data path settings.
-    pub packets: DatapathConfig,
-    /// The container runtime.
-    pub runtime: RuntimeChoice,
-    /// Restart grace period: how long tasks stay assigned while the daemon is stopped. Zero disables it.
-    pub absence: Duration,
-    /// The gossip port. None: the port chosen at init or join.
-    pub gossip_port: Option<u16>,
-    /// Where ports are published. None: the swarm's setting.
-    pub published_at: Option<PublishedAt>,
-    /// Generic resources that the node offers.
-    pub generic_resources: Vec<GenericResource>,
-    /// The wall clock.
-    pub clock: fn() -> SystemTime,
-}
-
-/// Locations of the node's files.
-#[derive(Clone)]
-struct Paths {
-    root: PathBuf,
-    run: PathBuf,
-}
-
-impl Paths {
-    fn make(config: &Config) -> Result<Self, NodeError> {
-        let paths = Self { root: config.root.clone(), run: config.run.clone() };
-        for folder in [paths.swarm(), paths.namespaces()] {
-            std::fs::create_dir_all(&folder).map_err(|source| NodeError::Folder { path: folder, source })?;
-        }
-        permissions::restrict(&paths);
-        Ok(paths)
-    }
-
-    fn swarm(&self) -> PathBuf {
-        self.root.join("swarm")
-    }
-
-    fn settings(&self) -> PathBuf {
-        self.swarm().join("node.json")
-    }
-
-    fn log(&self) -> PathBuf {
-        self.swarm().join("raft.redb")
-    }
-
-    fn backups(&self) -> PathBuf {
-        self.root.join("backups")
-    }
-
-    fn assignments(&self) -> PathBuf {
-        self.swarm().join("assignments.json")
-    }
-
-    fn restarts(&self) -> PathBuf {
-        self.root.join("restarts")
-    }
-
-    fn ledger(&self) -> PathBuf {
-        self.root.join("ledger")
-    }
-
-    /// The port holder's socket.
-    fn port_holder(&self) -> PathBuf {
-        self.run.join("hold.sock")
-    }
-
-    /// The private key for encrypted networks.
-    fn esp_key(&self) -> PathBuf {
-        self.run.join("esp.key")
-    }
-
-    fn namespaces(&self) -> PathBuf {
-        self.run.join("netns")
-    }
-}
-
-/// State shared by all components of a node.
-struct NodeContext {
-    paths: Paths,
-    gossip_port: Option<u16>,
-    firewall: firewall::Firewall,
-    clock: Clock,
-    packets: DatapathConfig,
-    absence: Duration,
-    published_at: Option<PublishedAt>,
-    runtime: Arc<dyn Runtime>,
-    engine: Option<PathBuf>,
-    oci_runtime: Option<PathBuf>,
-    socket_mounts: socket_mounts::SocketMounts,
-    /// The same runtime, wrapped to publish events.
-    runtime_with_events: Arc<RuntimeWithEvents>,
-    description: NodeDescription,
-    stores: watch::Sender<Option<Store>>,
-    /// Whether the machine is about to go down.
-    leaving: watch::Sender<bool>,
-    /// Held during `docker swarm leave`.
-    swarm_leave: tokio::sync::Mutex<()>,
-    doctor: watch::Sender<Option<Arc<doctor::Doctor>>>,
-    /// The agent's state.
-    snapshot: agent::AgentSnapshot,
-    /// Restarts failed components.
-    supervisor: Supervisor,
-    /// The managers that this node knows, while it is in a swarm.
-    remotes: watch::Sender<Option<Arc<remotes::Remotes>>>,
-    /// The local API, for container requests relayed by managers. Weak, because the API owns this context.
-    api: OnceLock<Weak<Api>>,
-}
 
 /// The node's swarm state.
 enum State {
@@ -227,7 +86,7 @@ enum State {
 ///
 /// If it cannot start, or a required component has stopped.
 pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeError> {
-    let paths = Paths::make(&config)?;
+    let paths = preflight::make_folders(&config)?;
     let _lock = preflight::lock(&config.root).await?;
     covered_root::check(&config.root)?;
     format::claim(&config.root)?;
@@ -287,11 +146,11 @@ async fn open_context(config: &Config, paths: Paths) -> Result<Arc<NodeContext>,
     let runtime::Opened { runtime, engine } = runtime::open(root, api, &config.runtime, now).await?;
     Ok(Arc::new(NodeContext {
         oci_runtime: config.runtime.program.clone(),
-        socket_mounts: socket_mounts::SocketMounts::new(config, Arc::clone(&runtime)),
-        description: swarm::description(runtime.as_ref(), config.generic_resources.clone()),
+        socket_mounts: startup::socket_mounts::SocketMounts::new(config, Arc::clone(&runtime)),
+        description: swarm::commands::description(runtime.as_ref(), config.generic_resources.clone()),
         paths,
         gossip_port: config.gossip_port,
-        firewall: firewall::Firewall::open(config.root.join("firewall.json")),
+        firewall: context::firewall::Firewall::open(config.root.join("firewall.json")),
         clock: Clock::new(config.clock),
         packets: config.packets.clone(),
         runtime_with_events: Arc::new(RuntimeWithEvents::new(Arc::clone(&runtime))),
@@ -341,12 +200,6 @@ async fn serve(supervisor: Supervisor, api: Arc<Api>, listener: api::Listener, s
         Ok::<_, Infallible>(())
     };
     supervisor.supervise(&listener.name(), &stop, begin).await;
-}
-
-/// The system time, for the runtime's timestamps.
-#[expect(clippy::disallowed_methods, reason = "the one clock of the process, which it hands to its parts")]
-fn now() -> Timestamp {
-    Timestamp::try_from(SystemTime::now()).unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
 /// A node and its swarm state.

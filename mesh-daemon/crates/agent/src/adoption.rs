@@ -7,9 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use mesh_model::id::TaskId;
+use tokio::time::Instant;
 
 /// Maximum wait for links to be rediscovered.
 const LINK_TIMEOUT: Duration = Duration::from_secs(5);

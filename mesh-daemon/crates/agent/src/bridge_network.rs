@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Mutex, PoisonError};
 
-use super::veth::VethSpec;
-use super::{Host, ipv6};
 use mesh_base::cidr::Cidr;
 use mesh_datapath::desired::{Network, Scope, Subnet};
+
+use super::veth::VethSpec;
+use super::{Host, ipv6};
 
 /// Its name in the data path. Too short to collide with a network id.
 pub(super) const NAME: &str = "own";

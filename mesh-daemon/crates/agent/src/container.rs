@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
-use super::payloads::{Content, Contents};
 use mesh_base::cidr::Cidr;
 use mesh_model::assignment::AssignedTask;
 use mesh_model::container::ContainerSpec;
@@ -16,6 +15,8 @@ use mesh_model::standalone::Bridge;
 use mesh_model::template::TemplateContext;
 use mesh_runtime::images::Credentials;
 use mesh_runtime::{Container, FileContent, HostNames, PullPolicy};
+
+use super::payloads::{Content, Contents};
 
 /// Address of the embedded DNS resolver in a task's namespace, as in Docker.
 pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);

@@ -3,15 +3,15 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use mesh_base::report::chain;
+use mesh_datapath::attach::AttachOptions;
+use mesh_datapath::reconcile::Datapath;
+use mesh_datapath::{Desired, Pins};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::snapshot::AgentSnapshot;
-use mesh_base::report::chain;
-use mesh_datapath::attach::AttachOptions;
-use mesh_datapath::reconcile::Datapath;
-use mesh_datapath::{Desired, Pins};
 
 /// Reconcile interval without changes: interfaces and neighbours may have changed in the kernel.
 const RESYNC_INTERVAL: Duration = Duration::from_millis(500);

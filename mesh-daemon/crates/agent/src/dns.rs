@@ -8,14 +8,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rand::SeedableRng as _;
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
-
-use super::AgentConfig;
-use super::container::custom_nameservers;
-use super::desired::GossipState;
-use super::task::TaskNetwork;
 use mesh_base::cidr::Cidr;
 use mesh_base::report::chain;
 use mesh_base::supervisor::Supervisor;
@@ -29,6 +21,14 @@ use mesh_model::network::HOST_ID;
 use mesh_model::service::{EndpointMode, STACK_LABEL};
 use mesh_model::task::Task;
 use mesh_runtime::netns;
+use rand::SeedableRng as _;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::AgentConfig;
+use super::container::custom_nameservers;
+use super::desired::GossipState;
+use crate::task_network::TaskNetwork;
 
 /// Poll interval while the data path loads.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -2,10 +2,11 @@
 
 use std::net::IpAddr;
 
-use super::NodeAddresses;
 use mesh_dns::{RESOLV_CONF, ResolvConf};
 use mesh_model::container::{ContainerSpec, DnsConfig, HOST_GATEWAY};
 use mesh_runtime::HostNames;
+
+use super::NodeAddresses;
 
 /// Reads the current settings. Fails if the spec uses `host-gateway` and the node has no address for it.
 pub(super) async fn read(hostname: String, node: &NodeAddresses, spec: &ContainerSpec) -> Result<HostNames, String> {

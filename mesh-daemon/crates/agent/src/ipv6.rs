@@ -4,11 +4,12 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use super::veth::VethSpec;
 use mesh_base::cidr::Cidr;
 use mesh_datapath::desired::Subnet;
 use mesh_model::id::NodeId;
 use mesh_model::task::{NetworkAttachment, Task};
+
+use super::veth::VethSpec;
 
 /// Unique local prefixes (RFC 4193), of tasks and of nodes.
 const TASKS: u128 = 0xfd6d_6573_6801 << 80;

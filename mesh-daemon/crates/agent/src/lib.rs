@@ -30,6 +30,7 @@ mod slots;
 mod snapshot;
 mod storage;
 mod task;
+mod task_network;
 #[cfg(test)]
 mod tests;
 mod throttle;
@@ -45,6 +46,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mesh_base::report::chain;
+use mesh_base::supervisor::Supervisor;
+use mesh_cluster::gossip;
+use mesh_cluster::rpc::ManagerClient;
+use mesh_datapath::esp::{EspConfig, Secret};
+use mesh_dns::SocketStore;
+use mesh_model::assignment::{Announcement, Assignments, ItemKey, NodeRecord};
+use mesh_model::clock::Clock;
+use mesh_model::cluster::{DATA_PATH_PORT, SharedKey};
+use mesh_model::firewall::RuleSets;
+use mesh_model::id::{NodeId, TaskId};
+use mesh_model::service::Protocol;
+use mesh_runtime::{Runtime, RuntimeError};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -59,19 +73,6 @@ use self::session::{Session, SessionMessage};
 use self::task::{Shared, Targets, VethSpecs};
 use self::veth::VethManager;
 use self::worker::Worker;
-use mesh_base::report::chain;
-use mesh_base::supervisor::Supervisor;
-use mesh_cluster::gossip;
-use mesh_cluster::rpc::ManagerClient;
-use mesh_datapath::esp::{EspConfig, Secret};
-use mesh_dns::SocketStore;
-use mesh_model::assignment::{Announcement, Assignments, ItemKey, NodeRecord};
-use mesh_model::clock::Clock;
-use mesh_model::cluster::{DATA_PATH_PORT, SharedKey};
-use mesh_model::firewall::RuleSets;
-use mesh_model::id::{NodeId, TaskId};
-use mesh_model::service::Protocol;
-use mesh_runtime::{Runtime, RuntimeError};
 
 pub use self::datapath::{DatapathConfig, DatapathDriver};
 pub use self::desired::{Host, Publishing, REASON_MAP_FULL, REASON_RESERVED};
@@ -337,7 +338,7 @@ async fn shared(
     config: &AgentConfig,
     reporter: StatusReporter,
     payloads: Arc<Payloads>,
-    links: watch::Sender<std::collections::BTreeMap<TaskId, task::TaskNetwork>>,
+    links: watch::Sender<std::collections::BTreeMap<TaskId, task_network::TaskNetwork>>,
 ) -> Result<Shared, AgentError> {
     *snapshot::lock(&config.snapshot.task_links) = Some(links.subscribe());
     let veths = VethManager::open().map_err(veth_error)?;

@@ -3,9 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
 use mesh_runtime::netns;
+use tokio::time::{Instant, sleep};
 
 /// Maximum wait while clients keep reading.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(10);

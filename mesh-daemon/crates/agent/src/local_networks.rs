@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::bridge_network;
-use super::snapshot::{AgentSnapshot, lock};
 use mesh_model::assignment::{Backend, PeerNode};
 use mesh_model::id::NetworkId;
 use mesh_model::local_network::{LocalLink, LocalNetworks};
+
+use super::bridge_network;
+use super::snapshot::{AgentSnapshot, lock};
 
 impl AgentSnapshot {
     /// The node's networks and task links; only the bridge network while no agent runs.

@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_model::service::{Port, Protocol};
+use mesh_runtime::netns;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -17,8 +19,6 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::veth::VethSpec;
-use mesh_model::service::{Port, Protocol};
-use mesh_runtime::netns;
 
 /// TCP connections and UDP clients of one container. Further connections are closed, and further datagrams dropped.
 const MAX_FLOWS: usize = 1024;

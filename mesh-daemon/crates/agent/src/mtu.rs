@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use tokio::sync::watch;
-
-use super::Host;
-use super::task::TaskNetwork;
-use super::veth::{self, Mtus};
 use mesh_base::report::chain;
 use mesh_datapath::Desired;
 use mesh_model::id::TaskId;
+use tokio::sync::watch;
+
+use super::Host;
+use super::veth::{self, Mtus};
+use crate::task_network::TaskNetwork;
 
 /// Checks each task once for each set of MTUs, until the agent stops. Adopted tasks may be from before the change.
 pub(super) async fn follow(

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::{OnceCell, watch};
-
 use mesh_cluster::rpc::{Code, ManagerClient, PayloadChunk, RpcError, async_trait};
 use mesh_model::assignment::AssignedTask;
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
 use mesh_model::payload::{Payload, PayloadId, PayloadSpec};
+use tokio::sync::{OnceCell, watch};
 
 /// Size limit of a payload; far above what managers accept.
 const MAX_BYTES: u64 = 16 << 20;

@@ -6,12 +6,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
 use mesh_datapath::sockets;
 use mesh_model::assignment::{AssignedTask, Assignments};
 use mesh_model::service::{Protocol, PublishMode};
 use mesh_runtime::netns;
+use tokio::time::{Instant, sleep};
 
 /// Maximum wait for the listeners.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);

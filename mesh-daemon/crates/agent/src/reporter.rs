@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::Notify;
-
 use mesh_model::assignment::Report;
 use mesh_model::id::TaskId;
 use mesh_model::task::TaskStatus;
+use tokio::sync::Notify;
 
 /// Target size of a report. JSON escaping can grow text sixfold, and a manager accepts 4 MiB.
 const REPORT_BYTES: usize = 512 << 10;

@@ -4,12 +4,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use mesh_base::atomic_file;
 use mesh_base::report::chain;
 use mesh_model::id::TaskId;
 use mesh_model::standalone::Restart;
+use serde::{Deserialize, Serialize};
 
 /// As in Docker, the delay doubles from the first value up to the second.
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);

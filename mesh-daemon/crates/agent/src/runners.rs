@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::{mpsc, oneshot, watch};
-
 use mesh_model::id::TaskId;
 use mesh_model::standalone::{Restarts, RunCommand, RunReply};
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// Commands queued for one runner. Further callers wait.
 const COMMAND_QUEUE: usize = 8;

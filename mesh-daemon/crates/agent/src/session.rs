@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use mesh_base::report::chain;
+use mesh_cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerClient, ManagerMessage, RpcError};
+use mesh_model::assignment::{Announcement, Batch, ItemKey, UnknownItem};
 use tokio::sync::{mpsc, watch};
 
 use super::payloads::Leader;
 use super::reporter::StatusReporter;
 use super::snapshot::AgentSnapshot;
-use mesh_base::report::chain;
-use mesh_cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerClient, ManagerMessage, RpcError};
-use mesh_model::assignment::{Announcement, Batch, ItemKey, UnknownItem};
 
 /// Maximum number of statuses per report.
 const MAX_STATUSES: usize = 1000;

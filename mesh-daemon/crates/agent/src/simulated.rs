@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use mesh_model::assignment::{Announcement, Assignments, NodeRecord};
+use mesh_model::state::TaskState;
+use mesh_model::task::TaskStatus;
 use tokio::sync::{mpsc, watch};
 
 use super::reporter::StatusReporter;
 use super::session::{Managers, Session, SessionMessage};
 use super::{AgentSnapshot, SESSION_QUEUE};
-use mesh_model::assignment::{Announcement, Assignments, NodeRecord};
-use mesh_model::state::TaskState;
-use mesh_model::task::TaskStatus;
 
 /// Runs until dropped, forwarding the node records that the leader sends.
 pub async fn run(managers: Arc<dyn Managers>, announcement: Announcement, own: mpsc::Sender<NodeRecord>) {

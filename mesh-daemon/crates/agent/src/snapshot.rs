@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use tokio::sync::watch;
-use tokio::time::{Duration, Instant};
-
-use super::desired::{self, Omitted};
 use mesh_dns::{Counters, Resolver};
 use mesh_model::assignment::{Assignments, PeerNode};
 use mesh_model::firewall::RuleSets;
 use mesh_model::id::{NetworkId, ServiceId, TaskId};
 use mesh_model::service::{Protocol, PublishMode};
 use mesh_model::task::Task;
+use tokio::sync::watch;
+use tokio::time::{Duration, Instant};
+
+use super::desired::{self, Omitted};
 
 /// Time without a session before a warning; longer than a leader election.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,7 +21,7 @@ const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Usage of a BPF map: name, entries, capacity.
 pub type MapUsage = (&'static str, usize, u32);
 
-type TaskLinks = watch::Receiver<BTreeMap<TaskId, super::task::TaskNetwork>>;
+type TaskLinks = watch::Receiver<BTreeMap<TaskId, crate::task_network::TaskNetwork>>;
 
 /// A shared handle to the agent's state.
 #[derive(Clone, Default)]

@@ -6,11 +6,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mesh_base::atomic_file::{self, ReadError};
+use mesh_model::assignment::Assignments;
 use tokio::sync::watch;
 
 use super::snapshot::AgentSnapshot;
-use mesh_base::atomic_file::{self, ReadError};
-use mesh_model::assignment::Assignments;
 
 /// Minimum time between writes.
 const SAVE_INTERVAL: Duration = Duration::from_millis(200);

@@ -6,13 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::watch;
-
-use super::adoption::Adoption;
-use super::payloads::{Leader, Payloads, Source};
-use super::reporter::StatusReporter;
-use super::snapshot::AgentSnapshot;
-use super::storage;
 use mesh_cluster::rpc::{Code, MAX_MESSAGE, PayloadChunk, RpcError, async_trait};
 use mesh_model::assignment::{AssignedTask, Assignments};
 use mesh_model::container::{ConfigReference, FileTarget};
@@ -21,6 +14,13 @@ use mesh_model::payload::{Config, Payload, PayloadId, PayloadSpec};
 use mesh_model::places::Places;
 use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec, TaskStatus};
+use tokio::sync::watch;
+
+use super::adoption::Adoption;
+use super::payloads::{Leader, Payloads, Source};
+use super::reporter::StatusReporter;
+use super::snapshot::AgentSnapshot;
+use super::storage;
 
 const CONFIG: ConfigId = ConfigId::from_u128(7);
 

@@ -8,10 +8,9 @@ use std::num::NonZero;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use mesh_model::id::ServiceId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
-
-use mesh_model::id::ServiceId;
 
 /// Permits per service and CPU. A start mostly waits for the disk and the data path.
 const PERMITS_PER_CPU: usize = 3;

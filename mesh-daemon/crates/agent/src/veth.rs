@@ -7,6 +7,12 @@ use std::net::IpAddr;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
+use mesh_base::cidr::Cidr;
+use mesh_base::report::chain;
+use mesh_datapath::{Mac, ethtool};
+use mesh_model::id::TaskId;
+use mesh_model::standalone::MAX_LINKS;
+use mesh_runtime::{RuntimeError, netns};
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
@@ -16,13 +22,6 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{Handle, IpVersion, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio::task::JoinSet;
-
-use mesh_base::cidr::Cidr;
-use mesh_base::report::chain;
-use mesh_datapath::{Mac, ethtool};
-use mesh_model::id::TaskId;
-use mesh_model::standalone::MAX_LINKS;
-use mesh_runtime::{RuntimeError, netns};
 
 /// A veth pair to create.
 #[derive(Debug, Clone, PartialEq, Eq)]

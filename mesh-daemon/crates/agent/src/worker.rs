@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use mesh_base::supervisor::Supervisor;
+use mesh_model::assignment::AssignedTask;
+use mesh_model::container::ContainerSpec;
+use mesh_model::id::TaskId;
+use mesh_runtime::{ContainerId, RuntimeError, State, Status};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::slots;
 use super::task::{Shared, TaskCommand, TaskRunner};
-use mesh_base::supervisor::Supervisor;
-use mesh_model::assignment::AssignedTask;
-use mesh_model::container::ContainerSpec;
-use mesh_model::id::TaskId;
-use mesh_runtime::{ContainerId, RuntimeError, State, Status};
 
 /// The label of a container with the name of its task.
 const TASK_NAME_LABEL: &str = "com.docker.swarm.task.name";

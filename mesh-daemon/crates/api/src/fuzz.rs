@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use mesh_fuzz::Target;
 
-use super::filters::Filters;
+use crate::http::filters::Filters;
 
 const KEYS: &[&str] = &["name", "label", "label!", "until", "dangling"];
 
@@ -31,7 +31,7 @@ fn api_filters() {
             assert!(filters.values("name").iter().all(|name| matches(name)));
         }
         if let Ok(until) = filters.until(Timestamp::UNIX_EPOCH) {
-            assert_eq!(super::logs::instant(&until.to_string(), Timestamp::UNIX_EPOCH), Ok(until));
+            assert_eq!(crate::http::time::instant(&until.to_string(), Timestamp::UNIX_EPOCH), Ok(until));
         }
     });
 }

@@ -14,48 +14,15 @@
 //! `types` defines Docker's JSON, `convert` maps it to the model, and each resource has a module of handlers. If a Docker
 //! Engine runs the tasks, requests for containers, images and volumes are proxied to it.
 
-mod access;
-mod audit;
-mod auth;
-mod backup;
-mod body;
-mod containers;
 mod convert;
-mod doctor;
-mod engine;
-mod error;
-mod events;
-mod filters;
-mod find_object;
-mod firewall;
 #[cfg(test)]
 mod fuzz;
-mod images;
-mod json_cache;
+mod http;
+mod local;
 mod logs;
-pub mod metrics;
-mod networks;
-mod node_volumes;
-mod nodes;
-mod problems;
-mod proxy;
-mod query;
-mod raw_query;
-mod remote_containers;
-mod router;
-mod secrets_configs;
 mod server;
-mod services;
-mod shape;
-mod stdcopy;
+mod status;
 mod swarm;
-mod system;
-mod tasks;
-mod tls;
-mod unsupported;
-mod usage;
-mod version;
-mod volumes;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -66,22 +33,6 @@ use axum::http::{Request, Response};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use jiff::Timestamp;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, watch};
-use tokio::time::Instant;
-use tokio_util::task::TaskTracker;
-
-pub use access::Access;
-use access::Caller;
-pub use audit::AuditLog;
-pub use error::runtime_error;
-pub use error::{Code, Error};
-pub use mesh_api_types as types;
-pub use server::{Listener, ServeError, check_unused, listen, listen_metrics, listen_remote, serve};
-pub use stdcopy::Output;
-pub use tls::{Remote, RemoteError};
-pub use version::{Version, VersionError};
-
 use mesh_base::cidr::Cidr;
 use mesh_base::finding::Finding;
 use mesh_model::assignment::PeerNode;
@@ -95,6 +46,29 @@ use mesh_model::task::{Task, TaskStatus};
 use mesh_runtime::images::Credentials;
 use mesh_runtime::{Runtime, RuntimeEvent};
 use mesh_store::{Store, Tx, View};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, watch};
+use tokio::time::Instant;
+use tokio_util::task::TaskTracker;
+
+use crate::local::containers;
+use crate::local::remote_containers::{self};
+use crate::server::access::{self, Caller};
+use crate::server::router;
+use crate::status::events::{self};
+use crate::swarm::json_cache::{self};
+
+pub use crate::http::error::runtime_error;
+pub use crate::http::error::{Code, Error};
+pub use crate::http::stdcopy::Output;
+pub use crate::http::version::{Version, VersionError};
+pub use crate::server::access::Access;
+pub use crate::server::audit::AuditLog;
+pub use crate::server::listener::{Listener, ServeError, check_unused, listen, listen_metrics, listen_remote, serve};
+pub use crate::server::tls::{Remote, RemoteError};
+pub use mesh_api_types as types;
+
+pub use self::status::metrics;
 
 /// Maximum number of hijacked connections: exec, attach and proxied ones.
 const MAX_ATTACHED: usize = 1024;
@@ -427,7 +401,7 @@ impl Api {
 
     /// Serves requests proxied by a manager until it disconnects. Only the endpoints in `router::answer_manager` are allowed.
     pub async fn serve_manager(self: Arc<Self>, connection: impl Connection) {
-        server::serve_http(connection, move |request| {
+        server::listener::serve_http(connection, move |request| {
             let api = Arc::clone(&self);
             async move {
                 let next = |request| router::answer_manager(&api, request);
@@ -499,7 +473,7 @@ impl Shared {
                 Err(error) => tracing::debug!(%error, "read barrier failed; serving a stale view"),
             }
         }
-        router::mark_stale();
+        crate::http::stale::mark_stale();
         Ok(store.view())
     }
 

@@ -3,11 +3,11 @@
 use std::io::Write as _;
 
 use anyhow::Result;
+use mesh_base::finding::{Finding, Level};
 use serde_json::json;
 
 use super::batch;
 use super::table::{self, Output, Row};
-use mesh_base::finding::{Finding, Level};
 
 /// Output options.
 #[derive(clap::Args)]

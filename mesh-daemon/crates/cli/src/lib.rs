@@ -43,11 +43,11 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{FromArgMatches as _, Parser, Subcommand};
-
-pub use batch::ProgramExit;
 use client::Client;
 use mesh_api_types as types;
 use payload::PayloadKind;
+
+pub use batch::ProgramExit;
 
 /// The commands that depend on where the program runs: on a node they also read its data path.
 pub trait Diagnostics: Subcommand {

@@ -3,11 +3,11 @@
 //! A backup contains every secret of the swarm, including the root CA key. With autolock it is encrypted with the
 //! unlock key, so the file alone reveals nothing.
 
+use mesh_store::View;
 use thiserror::Error;
 
 use super::ca::{UnlockError, UnlockKey, checksum};
 use super::raft::{self, RecoveredState, RecoveryError};
-use mesh_store::View;
 
 const PLAIN: &[u8] = b"mesh backup 1 plain\n";
 const SEALED: &[u8] = b"mesh backup 1 sealed\n";

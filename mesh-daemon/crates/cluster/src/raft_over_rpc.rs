@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mesh_store::Pending;
 
 use super::ca::Peer;
 use super::raft::{RaftId, RaftMember, Transport, TransportError};
 use super::rpc::{Code, Peers, Raft, RpcError, async_trait};
-use mesh_store::Pending;
 
 /// The `kind` of all Raft requests; other values are reserved.
 const REQUEST_KIND: u32 = 1;

@@ -9,13 +9,12 @@ use mesh_common::addr::{Addr, Mac};
 use mesh_common::limits;
 use serde::Deserialize;
 
-use super::balancing;
 pub use super::balancing::Balancing;
 pub use super::egress::EgressRules;
 use super::esp::{EspConfig, PublicKey, Secret};
-use super::maglev;
 pub use super::port::{Bind, Port, Protocol};
 pub use super::subnet::Subnet;
+use super::{balancing, maglev};
 
 /// The desired state of a node's data path.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]

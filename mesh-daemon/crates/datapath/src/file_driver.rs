@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mesh_base::report::chain;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tracing::{error, info};
@@ -16,7 +17,6 @@ use super::reconcile::{Clock, Datapath, DatapathError};
 use super::status::{self, Status, StatusError};
 use super::toml_file::{self, FileError};
 use super::{Desired, Pins};
-use mesh_base::report::chain;
 
 /// How often the file and the kernel are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -24,11 +24,10 @@ use mesh_common::service::{
 };
 use mesh_common::stats::{StatsLabel, TrafficStats};
 
-use super::Pins;
-use super::flow_cache;
 use super::map_types::{LpmKey, MapValue, SlotRanges, Table, Visit};
 use super::observability::stats::LabelledStats;
 use super::tables::{Change, Edit, Tables, for_each_table};
+use super::{Pins, flow_cache};
 
 /// Event counters.
 pub const COUNTERS: &str = "COUNTERS";

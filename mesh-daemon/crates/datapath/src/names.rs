@@ -4,15 +4,14 @@
 //! The data path pins the program. The caller that starts a resolver attaches it in the task's network namespace,
 //! with which it is removed.
 
-use std::fs;
-use std::io;
+use std::{fs, io};
 
 use aya::Ebpf;
 use aya::programs::tc::{self, NlOptions, TcAttachOptions};
 use aya::programs::{ProgramError, SchedClassifier, TcAttachType};
 
-use super::attach::{self, AttachError, HANDLE, LOOPBACK, NAMES, PRIORITY};
-use super::{Pins, attach::netlink_errno};
+use super::Pins;
+use super::attach::{self, AttachError, HANDLE, LOOPBACK, NAMES, PRIORITY, netlink_errno};
 
 pub use mesh_common::resolver::LISTEN_PORT;
 

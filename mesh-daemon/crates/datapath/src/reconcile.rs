@@ -4,23 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 
 use aya::Ebpf;
+use mesh_base::malloc;
+use mesh_base::report::chain;
 use mesh_common::flow::{Flow, SERVICE_ENTRY, state};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::attach::{self, AttachError, AttachOptions, Target, TcMode};
 use super::balancing::Balancing;
-use super::clsact;
 use super::desired::Desired;
 use super::esp::{self, Esp, EspError};
 use super::facts::{Facts, Interface, Observer};
 use super::gro_device::{self, GroDevice};
-use super::legacy;
 use super::loader::{self, LoadError};
-use super::loopback;
-use super::lro;
 use super::maps::{self, Maps, MapsError};
-use super::names;
 use super::netlink::NetlinkError;
 use super::pins::Pins;
 use super::pmtu::PathMtus;
@@ -32,8 +29,7 @@ use super::reset_guard::ResetGuard;
 use super::status::{self, Drains, Status};
 use super::tables::{Tables, plan};
 use super::xdp::{Hooks, Named};
-use mesh_base::malloc;
-use mesh_base::report::chain;
+use super::{clsact, legacy, loopback, lro, names};
 
 /// Reconciliation failed.
 #[derive(Debug, thiserror::Error)]

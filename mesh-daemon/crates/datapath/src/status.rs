@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use mesh_base::atomic_file;
 use mesh_common::flow::{Flow, SERVICE_ENTRY, state};
 use serde::Serialize;
 use tracing::info;
@@ -14,7 +15,6 @@ use tracing::info;
 use super::desired::{Desired, Endpoint, mac};
 use super::facts::Facts;
 use super::maps;
-use mesh_base::atomic_file;
 
 /// The applied state of this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

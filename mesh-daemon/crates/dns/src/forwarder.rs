@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use mesh_base::cidr::Cidr;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
 
 use super::ADDRESS;
 use super::exchange::{ID_BYTES, Namespace, Transport, exchange};
 use super::resolv_conf::HostServers;
-use mesh_base::cidr::Cidr;
 
 /// Concurrent upstream queries that the tasks of a node share, as in Docker. Further queries get SERVFAIL.
 const MAX_SHARED: usize = 1024;

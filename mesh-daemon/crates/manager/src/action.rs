@@ -3,6 +3,7 @@
 //! Each action is checked against the state at the time of the write. A stale action is skipped; its controller plans
 //! again after every change.
 
+use jiff::Timestamp;
 use mesh_model::cluster::Cluster;
 use mesh_model::history::{Monitored, Move, Rollout};
 use mesh_model::home::{Home, VOLUMES_LABEL};
@@ -14,8 +15,6 @@ use mesh_model::service::{Endpoint, JobStatus, Service, UpdateState, UpdateStatu
 use mesh_model::state::{Actor, TaskState};
 use mesh_model::task::{NetworkAttachment, Task};
 use mesh_store::{Error, MAX_BYTES, Tx};
-
-use jiff::Timestamp;
 
 /// One planned change of the store.
 #[derive(Debug, Clone, PartialEq)]

@@ -5,13 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-
-use super::action::Action;
-use super::allocator::Allocator;
-use super::orchestrator::{Orchestrator, later, left_behind};
-use super::scheduler::{Decision, decide};
-use super::standalone;
-use super::task_ids::Ids;
 use mesh_model::cluster::Cluster;
 use mesh_model::id::{NodeId, ServiceId, TaskId};
 use mesh_model::node::NodeState;
@@ -21,6 +14,13 @@ use mesh_model::standalone::{Bridge, Restart};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{AnyObject, Event, Key, Tables};
+
+use super::action::Action;
+use super::allocator::Allocator;
+use super::orchestrator::{Orchestrator, later, left_behind};
+use super::scheduler::{Decision, decide};
+use super::standalone;
+use super::task_ids::Ids;
 
 /// Tasks are orphaned after their node has been down for this long.
 const ORPHAN_TIMEOUT: Duration = Duration::from_hours(24);

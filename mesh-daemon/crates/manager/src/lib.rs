@@ -27,7 +27,6 @@ mod tests;
 use std::time::Duration;
 
 use jiff::Timestamp;
-
 use mesh_model::clock::Clock;
 use mesh_store::{Error, Rejection, Store, View, Watch, WatchEvent};
 

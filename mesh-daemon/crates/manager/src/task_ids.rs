@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-
 use mesh_model::id::TaskId;
 use mesh_model::mac::ROUTER;
 use mesh_store::Tables;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroU32};
 
+use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -19,7 +20,6 @@ use super::node::{NodeDescription, Role};
 use super::payload::{Config, Payload, Secret};
 use super::service::{Endpoint, EndpointMode};
 use super::task::{NetworkAttachment, NetworkAttachmentSpec, Progress, Task, TaskStatus};
-use mesh_base::cidr::Cidr;
 
 /// A task that the node is to run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

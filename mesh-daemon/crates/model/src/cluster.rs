@@ -5,6 +5,7 @@ use std::num::NonZeroU16;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
 use super::firewall::Rules;
@@ -16,7 +17,6 @@ use super::network::Network;
 use super::node::Node;
 use super::payload::Payload;
 use super::task::LogDriver;
-use mesh_base::cidr::Cidr;
 
 /// The default management port (TCP).
 pub const MANAGEMENT_PORT: u16 = 2377;

@@ -4,8 +4,9 @@
 
 use std::net::IpAddr;
 
-use crate::node::{Node, Role};
 use mesh_base::cidr::Cidr;
+
+use crate::node::{Node, Role};
 
 /// A condition that a node must meet.
 #[derive(Debug, Clone, PartialEq, Eq)]

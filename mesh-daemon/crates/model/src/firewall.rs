@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
 use mesh_base::cidr::Cidr;
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of rules of one node, in each direction.
 pub const MAX_NODE_RULES: usize = 16_384;

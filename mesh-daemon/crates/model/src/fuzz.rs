@@ -1,5 +1,6 @@
 //! Fuzz targets for the texts in a service's spec.
 
+use mesh_base::cidr::Cidr;
 use mesh_fuzz::Target;
 
 use super::constraint::Constraint;
@@ -8,7 +9,6 @@ use super::node::NodeDescription;
 use super::signal;
 use super::task::Task;
 use super::template::{Lookup, MAX_EXPANDED_BYTES, TemplateContext, fill};
-use mesh_base::cidr::Cidr;
 
 /// A template takes bounded memory, reveals only the secrets that it names, and any text can be quoted in one.
 #[test]

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use mesh_base::cidr::Cidr;
+
 use super::id::{NetworkId, TaskId};
 use super::network::Network;
 use super::service::Port;
-use mesh_base::cidr::Cidr;
 
 /// A node's networks, and the links of its tasks.
 #[derive(Debug, Clone, Default)]

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
 use super::id::NetworkId;
 use super::meta::{Annotations, Meta};
-use mesh_base::cidr::Cidr;
 
 /// Docker's driver option for the MTU of the underlay.
 pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";

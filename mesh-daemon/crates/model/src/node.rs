@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 
 use jiff::Timestamp;
+use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
 use super::format;
@@ -11,7 +12,6 @@ use super::id::NodeId;
 use super::meta::{Annotations, Labels, Meta, Version};
 use super::problem::Problem;
 use super::resources::{Platform, Resources};
-use mesh_base::cidr::Cidr;
 
 /// The user's settings for a node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

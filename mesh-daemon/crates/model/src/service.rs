@@ -5,6 +5,7 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
 use super::history::{Move, Rollout};
@@ -12,7 +13,6 @@ use super::home::{Home, Restored};
 use super::id::{NetworkId, ServiceId};
 use super::meta::{Annotations, Labels, Meta, Version};
 use super::task::{NetworkAttachmentSpec, TaskSpec};
-use mesh_base::cidr::Cidr;
 
 /// The label with the name of the stack that an object belongs to.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";

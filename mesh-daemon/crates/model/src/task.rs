@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
 use super::container::ContainerSpec;
@@ -16,7 +17,6 @@ use super::resources::{GenericResource, Placement, ResourceRequirements};
 use super::service::{Endpoint, Port};
 use super::standalone::{Bridge, ContainerOptions};
 use super::state::TaskState;
-use mesh_base::cidr::Cidr;
 
 /// Length limit of a status error, in bytes.
 const MAX_ERROR: usize = 4096;

@@ -1,5 +1,6 @@
 use std::net::IpAddr;
 
+use mesh_base::cidr::Cidr;
 use proptest::prelude::*;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -13,7 +14,6 @@ use super::payload::{Payload, PayloadSpec, Secret};
 use super::service::{EndpointSpec, Port, Protocol, PublishMode, Service, ServiceSpec, UpdateConfig};
 use super::state::{Actor, TaskState};
 use super::task::{RestartPolicy, Task, TaskSpec};
-use mesh_base::cidr::Cidr;
 
 /// Every pair of states.
 fn steps() -> impl Iterator<Item = (TaskState, TaskState)> {

@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
-use super::ContainerId;
 use mesh_model::meta::Labels;
+
+use super::ContainerId;
 
 /// The label that only containers of services have.
 pub const SERVICE_TASK_LABEL: &str = "com.docker.swarm.task";

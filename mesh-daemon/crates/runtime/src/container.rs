@@ -9,13 +9,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
-use tokio::io::AsyncWrite;
-use tokio::sync::mpsc;
-
-use super::PullPolicy;
-use super::RuntimeError;
-use super::images::Credentials;
 use mesh_model::container::{ContainerSpec, FileTarget, Mount};
 use mesh_model::id::TaskId;
 use mesh_model::meta::Labels;
@@ -23,6 +16,12 @@ use mesh_model::payload::Payload;
 use mesh_model::places::Places;
 use mesh_model::resources::ResourceRequirements;
 use mesh_model::task::LogDriver;
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncWrite;
+use tokio::sync::mpsc;
+
+use super::images::Credentials;
+use super::{PullPolicy, RuntimeError};
 
 /// The runtime's id of a container.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

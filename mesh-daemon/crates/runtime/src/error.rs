@@ -3,9 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mesh_base::atomic_file::ReadError;
+
 use super::ContainerId;
 use super::images::ImageError;
-use mesh_base::atomic_file::ReadError;
 
 /// The advice in a refusal of a feature that only a Docker Engine has.
 pub const ENGINE_HINT: &str = "that needs a node with `--runtime docker`";

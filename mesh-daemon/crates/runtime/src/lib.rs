@@ -28,10 +28,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::sync::watch;
-
+use images::{Credentials, Described, Export, ImageDetails, ImageSummary, RegistryOptions};
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
+use tokio::sync::watch;
 
 pub use anonymous_volumes::SERVICE_TASK_LABEL;
 pub use api_socket::DOCKER_SOCKETS;
@@ -45,7 +45,6 @@ pub use disk_usage::{LogUsage, TreeSize, VolumeUsage, VolumeUser};
 pub use docker::gate::Gate;
 pub use error::{ENGINE_HINT, RuntimeError};
 pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
-use images::{Credentials, Described, Export, ImageDetails, ImageSummary, RegistryOptions};
 pub use name_files::HostNames;
 pub use pull_policy::PullPolicy;
 pub use stats::{CpuDetails, DiskCounter, LinkCounters, Stats};

@@ -2,8 +2,9 @@
 
 use std::net::IpAddr;
 
-use super::Container;
 use mesh_model::container::{DnsConfig, HOST_GATEWAY};
+
+use super::Container;
 
 const LOCALHOST_LINES: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
     ff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";

@@ -8,11 +8,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use mesh_model::container::{ContainerSpec, clean_path};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount as mount_at, umount2};
 
 use super::{Container, ContainerId, FileContent, RuntimeError};
-use mesh_model::container::{ContainerSpec, clean_path};
 
 /// The directory of secrets with a relative target.
 const SECRETS: &str = "/run/secrets";

@@ -1,11 +1,11 @@
 //! Changes and proposals: the form of a transaction in the Raft log.
 
 use jiff::Timestamp;
+use mesh_model::meta::Version;
+use mesh_model::task::Progress;
 use serde::{Deserialize, Serialize};
 
 use super::object::{AnyObject, Kind};
-use mesh_model::meta::Version;
-use mesh_model::task::Progress;
 
 /// One change.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

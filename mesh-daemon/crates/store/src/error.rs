@@ -1,9 +1,10 @@
 //! Errors of store transactions.
 
+use mesh_model::state::TaskState;
+
 use super::object::Kind;
 use super::proposer::ProposeError;
 use super::{MAX_BYTES, MAX_CHANGES};
-use mesh_model::state::TaskState;
 
 /// Reasons why a transaction failed.
 #[derive(Debug, thiserror::Error)]

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
-
-use super::volume_data::{homes_of_others, names, of_slot};
-use super::{Key, Tables, node_matches};
 use mesh_model::container::Mount;
 use mesh_model::home::{Home, MAX_HOMES};
 use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::node::Node;
 use mesh_model::service::{Service, ServiceMode};
 use mesh_model::state::TaskState;
+
+use super::volume_data::{homes_of_others, names, of_slot};
+use super::{Key, Tables, node_matches};
 
 /// The volumes of a service on each node that has answered.
 pub type FoundVolumes = BTreeMap<NodeId, Vec<FoundVolume>>;

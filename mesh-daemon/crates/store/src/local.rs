@@ -1,9 +1,10 @@
 //! A proposer without consensus: one replica, no log, no disk.
 
+use mesh_model::meta::Version;
+
 use super::change::Proposal;
 use super::proposer::{Pending, ProposeError, Proposer};
 use super::replica::Replica;
-use mesh_model::meta::Version;
 
 /// Applies proposals directly in memory, for tests and simulation.
 pub struct Local {

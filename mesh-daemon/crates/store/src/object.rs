@@ -3,11 +3,6 @@
 use std::fmt;
 use std::sync::Arc;
 
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-use super::state::Tables;
-use super::table::Table;
 use mesh_model::cluster::Cluster;
 use mesh_model::id::{ClusterId, ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use mesh_model::meta::Meta;
@@ -16,6 +11,11 @@ use mesh_model::node::Node;
 use mesh_model::payload::{Config, Secret};
 use mesh_model::service::{Service, ServiceSpec};
 use mesh_model::task::{Task, TaskSpec};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::state::Tables;
+use super::table::Table;
 
 /// Calls a macro with every kind: variant, type of the object, type of its id, word, name of the table.
 macro_rules! for_each_kind {

@@ -3,9 +3,10 @@
 use std::future::Future;
 use std::pin::Pin;
 
+use mesh_model::meta::Version;
+
 use super::change::Proposal;
 use super::error::Rejection;
-use mesh_model::meta::Version;
 
 /// A boxed future.
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

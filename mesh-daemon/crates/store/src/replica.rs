@@ -3,6 +3,7 @@
 use std::io::{BufRead, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mesh_model::meta::Version;
 use tokio::sync::{broadcast, watch};
 
 use super::change::Proposal;
@@ -11,7 +12,6 @@ use super::snapshot::{self, SnapshotError};
 use super::state::Tables;
 use super::watch::{Transaction, Watch, WatchEvent};
 use super::{View, WATCH_BATCHES};
-use mesh_model::meta::Version;
 
 /// The tables of one manager. Only the state machine writes them.
 #[derive(Clone)]

@@ -1,11 +1,11 @@
 //! Marks what a backup says about the places of data as [uncertain](mesh_model::home::Restored).
 
 use jiff::Timestamp;
-
-use super::{Error, Key, Store};
 use mesh_model::cluster::Cluster;
 use mesh_model::service::Service;
 use mesh_model::task::Task;
+
+use super::{Error, Key, Store};
 
 /// Marks the homes, and the tasks that are placed on them. Takes as many transactions as that needs.
 ///

@@ -1,9 +1,10 @@
 //! Retries proposals that a leader change interrupted, so that a leadership transfer fails no write.
 
+use mesh_model::meta::Version;
+
 use super::change::{Change, Proposal};
 use super::object::AnyObject;
 use super::{Error, ProposeError, Rejection, Store, Tables};
-use mesh_model::meta::Version;
 
 /// Retries before the outcome is reported as unknown.
 const MAX_ATTEMPTS: u32 = 3;

@@ -2,13 +2,13 @@
 
 use std::io::{self, BufRead, Write};
 
+use mesh_model::format;
+use mesh_model::meta::Version;
 use serde::{Deserialize, Serialize};
 
 use super::error::Rejection;
 use super::object::AnyObject;
 use super::state::Tables;
-use mesh_model::format;
-use mesh_model::meta::Version;
 
 const FORMAT: u32 = 1;
 

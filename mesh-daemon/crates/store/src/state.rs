@@ -3,12 +3,6 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
-
-use super::change::{Change, Proposal};
-use super::error::Rejection;
-use super::object::{AnyObject, Kind, Object, for_each_kind};
-use super::table::Table;
-use super::watch::Event;
 use mesh_model::cluster::Cluster;
 use mesh_model::meta::{Meta, Version};
 use mesh_model::network::Network;
@@ -16,6 +10,12 @@ use mesh_model::node::Node;
 use mesh_model::payload::{Config, Secret};
 use mesh_model::service::Service;
 use mesh_model::task::Task;
+
+use super::change::{Change, Proposal};
+use super::error::Rejection;
+use super::object::{AnyObject, Kind, Object, for_each_kind};
+use super::table::Table;
+use super::watch::Event;
 
 macro_rules! tables {
     ($($variant:ident, $object:ident, $id:ident, $word:literal, $table:ident;)*) => {

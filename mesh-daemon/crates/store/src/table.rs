@@ -4,10 +4,10 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
+use mesh_model::id::DIGITS;
 
 use super::error::Rejection;
 use super::object::{Key, Object};
-use mesh_model::id::DIGITS;
 
 /// The objects of one kind. Clones share unchanged data.
 #[derive(Clone)]

@@ -3,9 +3,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use jiff::Timestamp;
-use proptest::prelude::*;
-
-use super::*;
 use mesh_model::cluster::Cluster;
 use mesh_model::format;
 use mesh_model::id::{ClusterId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
@@ -15,6 +12,9 @@ use mesh_model::payload::{Payload, PayloadSpec, Secret};
 use mesh_model::service::{Service, ServiceMode, ServiceSpec};
 use mesh_model::state::TaskState;
 use mesh_model::task::{NetworkAttachmentSpec, Task, TaskSpec};
+use proptest::prelude::*;
+
+use super::*;
 
 /// A clock that advances by a second on each read.
 fn store() -> Store {

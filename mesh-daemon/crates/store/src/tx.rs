@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use mesh_model::format;
+use mesh_model::meta::Version;
+
 use super::change::{Change, RawId};
 use super::error::{Error, Rejection};
 use super::object::{AnyObject, Kind, Object};
 use super::state::Tables;
 use super::{MAX_BYTES, MAX_CHANGES, View};
-use mesh_model::format;
-use mesh_model::meta::Version;
 
 /// A transaction. Its writes are visible only to its own reads until it commits.
 #[derive(Clone)]

@@ -1,10 +1,11 @@
 //! Whether a task matches its service's current spec. Used by the updater and by callers that wait for an update.
 
-use super::Tables;
 use mesh_model::constraint::Constraint;
 use mesh_model::node::Node;
 use mesh_model::service::{Port, PublishMode, Service};
 use mesh_model::task::{Task, TaskSpec};
+
+use super::Tables;
 
 /// The spec for the service's tasks, with the service's effective networks.
 #[must_use]

@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
-
-use super::{Tables, node_matches};
 use mesh_model::home::{Claim, FormerHomes, Home, MAX_HOMES, Restored, is_disk};
 use mesh_model::node::Node;
 use mesh_model::service::{Service, ServiceMode, ServiceSpec};
 use mesh_model::task::Task;
+
+use super::{Tables, node_matches};
 
 const SLOT: &str = "{{.Task.Slot}}";
 /// The time of the last use of a home that is in use.

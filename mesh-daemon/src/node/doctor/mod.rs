@@ -22,11 +22,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use self::swarm::{esp, held_by_writer, held_for_data, left_behind, ports, subnets, tunnels};
-use super::listen_addr;
-use super::relay::{NodeStreams, StreamRequest};
-use super::remotes::Remotes;
-use super::settings::PublishedAt;
-use super::socket_mounts::SocketMounts;
+use super::address::listen_addr;
+use super::address::remotes::Remotes;
+use super::address::settings::PublishedAt;
+use super::startup::socket_mounts::SocketMounts;
+use super::streams::relay::{NodeStreams, StreamRequest};
 use crate::agent;
 use crate::cluster::gossip::{Liveness, Members, NodeKey};
 use crate::cluster::rpc::{ManagerAddr, Peers, Stream};

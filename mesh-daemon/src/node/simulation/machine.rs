@@ -19,12 +19,13 @@ use crate::model::clock::Clock;
 use crate::model::cluster::Cluster;
 use crate::model::format::FORMAT;
 use crate::model::id::{ClusterId, NodeId};
-use crate::node::local_role::LocalRole;
+use crate::node::address::remotes::Remotes;
+use crate::node::address::settings::{KnownManager, Settings};
 use crate::node::manager::ManagerConfig;
-use crate::node::relay::NodeStreams;
-use crate::node::remotes::Remotes;
-use crate::node::settings::{KnownManager, Settings};
-use crate::node::{Paths, recovery};
+use crate::node::member::local_role::LocalRole;
+use crate::node::paths::Paths;
+use crate::node::streams::relay::NodeStreams;
+use crate::node::swarm::recovery;
 use crate::store::Store;
 use crate::supervisor::Supervisor;
 

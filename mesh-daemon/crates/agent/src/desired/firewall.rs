@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::TaskNetwork;
 use mesh_datapath::desired::{EgressRules, Subnet};
 use mesh_model::assignment::Assignments;
 use mesh_model::firewall::{Action, EGRESS_LABELS, RuleSets, Rules};
 use mesh_model::id::TaskId;
+
+use super::TaskNetwork;
 
 /// The banned and the admitted subnets: of clients, and of destinations.
 pub(crate) type FirewallSubnets = [[Vec<Subnet>; 2]; 2];

@@ -1,9 +1,10 @@
 //! Gives local tasks that an update has not replaced yet the target ports that they listen on.
 
-use super::carried;
 use mesh_datapath::Mac;
 use mesh_datapath::desired::Port;
 use mesh_model::assignment::{Assignments, ServiceEndpoint};
+
+use super::carried;
 
 /// Adds the service's former targets to its ports.
 pub(super) fn add(ports: &mut [Port], service: &ServiceEndpoint, assignments: &Assignments) {

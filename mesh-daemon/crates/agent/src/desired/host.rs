@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::{INGRESS_VNI, NodeFacts, firewall};
-use crate::ipv6;
 use mesh_datapath::desired::{Bind, EgressRules, LocalNode, PortRange, Subnet};
 use mesh_datapath::esp::EspConfig;
 use mesh_datapath::{Desired, MAX_SERVICES};
 use mesh_model::assignment::Assignments;
+
+use super::{INGRESS_VNI, NodeFacts, firewall};
+use crate::ipv6;
 
 /// The source that tasks see for local clients if the node has no IPv4 address: the dummy address of RFC 7600.
 const DUMMY_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));

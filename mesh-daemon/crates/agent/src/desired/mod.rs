@@ -11,14 +11,6 @@ use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use serde::de::DeserializeOwned;
-use serde::de::value::StrDeserializer;
-
-pub(super) use self::firewall::{FirewallSubnets, firewall};
-pub use self::host::{Host, Publishing};
-use super::task::TaskNetwork;
-use super::veth::{VethSpec, host_name};
-use super::{bridge_network, ipv6};
 use mesh_datapath::desired::{Bind, Endpoint, Member, Network, Port, Protocol, Scope, Service, Subnet};
 use mesh_datapath::esp::{self, EspConfig, PublicKey, Secret};
 use mesh_datapath::{Desired, MAX_SERVICES, Mac, maglev};
@@ -29,6 +21,15 @@ use mesh_model::meta::Labels;
 use mesh_model::network::{self, HOST_ID, Vni};
 use mesh_model::service::{self, AFFINITY_LABEL, BALANCING_LABEL, NEW_FLOWS_LABEL, PublishMode, RETURN_LABEL};
 use mesh_model::state::TaskState;
+use serde::de::DeserializeOwned;
+use serde::de::value::StrDeserializer;
+
+use super::veth::{VethSpec, host_name};
+use super::{bridge_network, ipv6};
+use crate::task_network::TaskNetwork;
+
+pub(super) use self::firewall::{FirewallSubnets, firewall};
+pub use self::host::{Host, Publishing};
 
 /// VNI of published-port traffic between nodes; below all allocated VNIs.
 pub(super) const INGRESS_VNI: u32 = 4095;

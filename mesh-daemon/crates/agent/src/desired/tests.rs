@@ -1,8 +1,9 @@
-use super::*;
 use mesh_datapath::desired::{Balancing, ReturnPath};
 use mesh_model::assignment::Encryption;
 use mesh_model::service::{BALANCINGS, RETURN_PATHS};
 use mesh_model::task::{NetworkAttachment, NetworkAttachmentSpec, Task, TaskSpec};
+
+use super::*;
 
 fn facts(vtep: &str, salt: u32) -> NodeFacts {
     NodeFacts {

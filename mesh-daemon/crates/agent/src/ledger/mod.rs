@@ -14,11 +14,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, fs, io};
 
-use serde::{Deserialize, Serialize};
-
-pub(super) use self::directory::Lack;
-use self::directory::{Directory, Inspector};
-pub(super) use self::watch::{Ending, Watch};
 use mesh_base::atomic_file;
 use mesh_base::report::chain;
 use mesh_model::container::{Mount, MountKind};
@@ -26,6 +21,12 @@ use mesh_model::home::bound_directory;
 use mesh_model::id::ServiceId;
 use mesh_runtime::Runtime;
 use mesh_runtime::images::Digest;
+use serde::{Deserialize, Serialize};
+
+use self::directory::{Directory, Inspector};
+
+pub(super) use self::directory::Lack;
+pub(super) use self::watch::{Ending, Watch};
 
 /// Above this the oldest entries that no task uses are forgotten.
 const MAX_ENTRIES: usize = 16_384;

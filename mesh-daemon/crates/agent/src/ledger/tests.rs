@@ -1,9 +1,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_runtime::fake::{FakeRuntime, Script};
+
 use super::watch::{EMPTY_DELAY, INIT_TIMEOUT};
 use super::*;
-use mesh_runtime::fake::{FakeRuntime, Script};
 
 /// A ledger, and a task with the directories `data` and `spool`, which have a file each.
 struct Fixture {

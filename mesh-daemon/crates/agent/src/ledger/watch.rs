@@ -4,12 +4,12 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mesh_model::container::Mount;
+use mesh_runtime::mount_table;
 use tokio::time::Instant;
 
 use super::directory::{Directory, Inode, Lack};
 use super::{DataMounts, Entry, Ledger, Location};
-use mesh_model::container::Mount;
-use mesh_runtime::mount_table;
 
 /// The pause between two looks at the directories of a running task doubles from the first of these to the second.
 const MIN_INTERVAL: Duration = Duration::from_millis(250);

@@ -12,14 +12,14 @@ mod spellings;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::sync::watch;
-
-use self::occupants::{Occupants, Phase};
-pub(super) use self::spellings::places_of;
 use mesh_model::assignment::AssignedTask;
 use mesh_model::id::TaskId;
 use mesh_model::places::Places;
 use mesh_runtime::State;
+use tokio::sync::watch;
+
+use self::occupants::{Occupants, Phase};
+pub(super) use self::spellings::places_of;
 
 /// How long a task goes on waiting after the holder of its place has gone: the managers stop a task before they assign its
 /// successor.

@@ -4,16 +4,16 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
-
-use super::{Shared, TaskCommand, TaskOutcome, TaskRunner};
-use crate::ledger::{DataMounts, Ending, Lack, Loss, Watch};
 use mesh_model::container::{ContainerSpec, MountKind};
 use mesh_model::expansion::expand_spec;
 use mesh_model::home::{VOLUMES_LABEL, WAITS_FOR_DATA};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_model::template::TemplateContext;
+use tokio::sync::watch;
+
+use super::{Shared, TaskCommand, TaskOutcome, TaskRunner};
+use crate::ledger::{DataMounts, Ending, Lack, Loss, Watch};
 
 /// The pause between two looks for missing data.
 const DATA_INTERVAL: Duration = Duration::from_secs(2);

@@ -15,17 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use tokio::sync::watch;
-
-use super::bridge_network;
-use super::container::container;
-use super::ledger::Ledger;
-use super::payloads::Payloads;
-use super::reporter::StatusReporter;
-use super::slots::Slots;
-use super::snapshot::AgentSnapshot;
-use super::throttle::{Permit, Throttle};
-use super::veth::{VethManager, VethSpec};
 use mesh_base::cidr::Cidr;
 use mesh_base::report::chain;
 use mesh_dns::SocketStore;
@@ -38,6 +27,18 @@ use mesh_model::state::TaskState;
 use mesh_model::task::{ContainerStatus, RestartCondition, TaskStatus};
 use mesh_model::template::TemplateContext;
 use mesh_runtime::{Container, ContainerId, Exit, NODE_NETNS, NetworkOrder, Runtime, State};
+use tokio::sync::watch;
+
+use super::bridge_network;
+use super::container::container;
+use super::ledger::Ledger;
+use super::payloads::Payloads;
+use super::reporter::StatusReporter;
+use super::slots::Slots;
+use super::snapshot::AgentSnapshot;
+use super::throttle::{Permit, Throttle};
+use super::veth::{VethManager, VethSpec};
+use crate::task_network::TaskNetwork;
 
 /// After this a task says that it waits for the data path.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
@@ -87,25 +88,6 @@ pub(super) type Targets = Box<dyn Fn(&AssignedTask) -> Vec<u16> + Send + Sync>;
 
 /// Returns the veths that a task needs, given its addresses in the bridge network.
 pub(super) type VethSpecs = Box<dyn Fn(&AssignedTask, &[Cidr]) -> Result<Vec<VethSpec>, String> + Send + Sync>;
-
-/// The network state of an attached task.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct TaskNetwork {
-    /// Host-side veth names, in the order of their numbers.
-    pub(super) names: Vec<String>,
-    /// Its network namespace.
-    pub(super) netns: PathBuf,
-    /// Its addresses in the bridge network, if any.
-    pub(super) own: Vec<Cidr>,
-    /// Its host-mode ports.
-    pub(super) ports: Vec<Port>,
-    /// The link to which its ports are pinned, if any.
-    pub(super) pinned_link: Option<String>,
-    /// Whether its egress links have the addresses of [`super::ipv6`].
-    pub(super) has_derived_ipv6: bool,
-    /// Whether it accepts connections.
-    pub(super) ready: bool,
-}
 
 impl TaskNetwork {
     /// Returns whether the flag changed.

@@ -3,11 +3,6 @@
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 
-use super::{Shared, TaskNetwork, TaskOutcome, TaskRunner};
-use crate::ipv6;
-use crate::linger::until_sent;
-use crate::ports::{self, UsedPorts};
-use crate::veth::{VethSpec, add_ipv6, egress_link, host_name, reroute};
 use mesh_base::cidr::Cidr;
 use mesh_base::report::chain;
 use mesh_model::assignment::AssignedTask;
@@ -15,6 +10,13 @@ use mesh_model::service::Port;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_runtime::{Gate, Started, netns};
+
+use super::{Shared, TaskOutcome, TaskRunner};
+use crate::ipv6;
+use crate::linger::until_sent;
+use crate::ports::{self, UsedPorts};
+use crate::task_network::TaskNetwork;
+use crate::veth::{VethSpec, add_ipv6, egress_link, host_name, reroute};
 
 /// How long an engine may take to notice the exit of a process.
 const EXIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);

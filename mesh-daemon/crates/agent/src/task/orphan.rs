@@ -2,12 +2,12 @@
 //!
 //! The container stops, because its addresses are free again. Its files and logs stay until a user removes it.
 
+use mesh_model::standalone::{Restarts, RunCommand};
+use mesh_runtime::{RuntimeError, SERVICE_TASK_LABEL, State};
 use tokio::sync::{mpsc, watch};
 
 use super::{TaskOutcome, TaskRunner};
 use crate::runners::Request;
-use mesh_model::standalone::{Restarts, RunCommand};
-use mesh_runtime::{RuntimeError, SERVICE_TASK_LABEL, State};
 
 /// Returns true if the task is assigned again, and false if the container is to be removed.
 pub(super) async fn keep(

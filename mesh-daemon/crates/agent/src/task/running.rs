@@ -3,14 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use super::{TaskCommand, TaskNetwork, TaskOutcome, TaskRunner, ended, network};
-use crate::readiness::until_listening;
 use mesh_base::report::chain;
 use mesh_model::assignment::AssignedTask;
 use mesh_model::state::TaskState;
 use mesh_runtime::Health;
+use tokio::time::Instant;
+
+use super::{TaskCommand, TaskOutcome, TaskRunner, ended, network};
+use crate::readiness::until_listening;
+use crate::task_network::TaskNetwork;
 
 /// Maximum wait for the managers to report a stopping task as drained. Longer than their own wait for slow nodes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);

@@ -3,9 +3,6 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::data::data_mounts;
-use super::{CLEANUP_RETRY_DELAY, TaskOutcome, TaskRunner};
-use crate::slots::places_of;
 use mesh_base::report::chain;
 use mesh_model::assignment::AssignedTask;
 use mesh_model::container::ContainerSpec;
@@ -13,6 +10,10 @@ use mesh_model::home::{VOLUMES_LABEL, WAITS_FOR_TASK};
 use mesh_model::state::TaskState;
 use mesh_model::task::TaskStatus;
 use mesh_runtime::{Container, RuntimeError, State};
+
+use super::data::data_mounts;
+use super::{CLEANUP_RETRY_DELAY, TaskOutcome, TaskRunner};
+use crate::slots::places_of;
 
 impl TaskRunner {
     /// Finds out where the prepared container can write. Fails if its service keeps data, and a part of that would not last.

@@ -8,6 +8,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_base::report::chain;
+use mesh_model::assignment::AssignedTask;
+use mesh_model::standalone::{Restart, Restarts, RunCommand, RunPhase, RunReply};
+use mesh_model::state::TaskState;
+use mesh_runtime::{ContainerId, Exit, NetworkOrder, State};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -16,11 +21,6 @@ use crate::loopback_proxy::LoopbackProxy;
 use crate::restart::{RestartState, state_file};
 use crate::runners::Request;
 use crate::veth::host_name;
-use mesh_base::report::chain;
-use mesh_model::assignment::AssignedTask;
-use mesh_model::standalone::{Restart, Restarts, RunCommand, RunPhase, RunReply};
-use mesh_model::state::TaskState;
-use mesh_runtime::{ContainerId, Exit, NetworkOrder, State};
 
 /// Maximum wait for the managers if the saved assignment is of an earlier run than the container.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(60);

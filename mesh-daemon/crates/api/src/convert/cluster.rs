@@ -1,10 +1,5 @@
 //! Converts the cluster object and its spec.
 
-use x509_parser::pem::parse_x509_pem;
-
-use super::{decode_original, duration, encode_original, nanos, time, version};
-use crate::error::Error;
-use crate::types;
 use mesh_model::cluster::{
     CaSpec, Cluster, ClusterSpec, DispatcherSpec, EncryptionSpec, ExternalCa, OrchestrationSpec, RaftSpec, RootCa,
     TaskDefaults,
@@ -12,6 +7,11 @@ use mesh_model::cluster::{
 use mesh_model::meta::Annotations;
 use mesh_model::payload::Payload;
 use mesh_model::task::LogDriver;
+use x509_parser::pem::parse_x509_pem;
+
+use super::{decode_original, duration, encode_original, nanos, time, version};
+use crate::http::error::Error;
+use crate::types;
 
 /// SwarmKit's minimum certificate lifetime.
 const MIN_CERT_EXPIRY_S: u64 = 3600;

@@ -1,15 +1,15 @@
 //! Converts Docker's container spec to the model.
 
-use serde::Deserialize as _;
-use serde_json::Value;
-
-use super::duration;
-use crate::error::Error;
-use crate::types;
 use mesh_model::container::{
     BindOptions, ConfigReference, ContainerSpec, DnsConfig, FileTarget, Healthcheck, Mount, MountKind, Privileges,
     Seccomp, SecretReference, SelinuxContext, TmpfsOptions, Ulimit, VolumeOptions,
 };
+use serde::Deserialize as _;
+use serde_json::Value;
+
+use super::duration;
+use crate::http::error::Error;
+use crate::types;
 
 pub(super) fn container_spec(spec: &types::ContainerSpec) -> Result<ContainerSpec, Error> {
     Ok(ContainerSpec {

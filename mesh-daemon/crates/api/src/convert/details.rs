@@ -5,17 +5,17 @@
 
 use std::path::PathBuf;
 
-use serde_json::{Map, Value, json};
-
-use super::{decode_original, encode_original};
-use crate::error::Error;
-use crate::{RuntimeFacts, types};
 use mesh_model::container::{ContainerSpec, Mount, MountKind, Ulimit};
 use mesh_model::network::{HOST, HOST_ID};
 use mesh_model::service::{Port, PublishMode};
 use mesh_model::task::Task;
 use mesh_runtime::docker::to_engine;
 use mesh_runtime::{Details, Status};
+use serde_json::{Map, Value, json};
+
+use super::{decode_original, encode_original};
+use crate::http::error::Error;
+use crate::{RuntimeFacts, types};
 
 /// Length of the id prefix that is the default hostname.
 const HOSTNAME: usize = 12;

@@ -6,6 +6,8 @@
 mod cluster;
 mod container;
 pub(super) mod details;
+pub(crate) mod event;
+pub(crate) mod name_generator;
 mod network;
 mod node;
 mod payload;
@@ -26,13 +28,13 @@ pub(super) use task::task;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use mesh_model::meta::Version;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::error::Error;
 use super::types;
-use mesh_model::meta::Version;
+use crate::http::error::Error;
 
 /// Converts nanoseconds to a duration. `what` names the field in the error for a negative value.
 fn duration(what: &str, nanos: i64) -> Result<Duration, Error> {

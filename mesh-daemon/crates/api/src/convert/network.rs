@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::{decode_original, encode_original, time};
-use crate::error::Error;
-use crate::types;
 use mesh_base::cidr::Cidr;
 use mesh_model::meta::Annotations;
 use mesh_model::network::{IpamConfig, Network, NetworkSpec, VNI_OPTION};
+
+use super::{decode_original, encode_original, time};
+use crate::http::error::Error;
+use crate::types;
 
 /// Converts a create request to a network spec.
 pub(crate) fn network_spec(request: &types::NetworkCreateRequest) -> Result<NetworkSpec, Error> {

@@ -1,12 +1,13 @@
 //! Converts nodes.
 
-use super::{decode_original, encode_original, time, version};
-use crate::error::Error;
-use crate::types;
 use mesh_model::meta::Annotations;
 use mesh_model::node::{
     Availability, ManagerStatus, Node, NodeDescription, NodeSpec, NodeState, Reachability, Role, TlsDescription,
 };
+
+use super::{decode_original, encode_original, time, version};
+use crate::http::error::Error;
+use crate::types;
 
 /// Converts a node spec to the model.
 pub(crate) fn node_spec(spec: &types::NodeSpec) -> Result<NodeSpec, Error> {

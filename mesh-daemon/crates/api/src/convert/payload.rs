@@ -1,10 +1,11 @@
 //! Converts secrets and configs.
 
-use super::{decode_original, encode_original, time, version};
-use crate::error::Error;
-use crate::types;
 use mesh_model::meta::{Annotations, Meta};
 use mesh_model::payload::{Config, Payload, PayloadSpec, Secret, Templating};
+
+use super::{decode_original, encode_original, time, version};
+use crate::http::error::Error;
+use crate::types;
 
 /// Converts the spec of a secret or config to the model.
 pub(crate) fn payload_spec(spec: &types::PayloadSpec) -> Result<PayloadSpec, Error> {

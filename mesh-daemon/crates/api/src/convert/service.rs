@@ -1,12 +1,13 @@
 //! Converts services to their API type.
 
-use super::{decode_original, time, version};
-use crate::types;
 use mesh_model::service::{
     Endpoint, EndpointMode, EndpointSpec, JobStatus, Port, PublishMode, Service, ServiceMode, ServiceSpec, UpdateState,
     UpdateStatus,
 };
 use mesh_model::task::TaskSpec;
+
+use super::{decode_original, time, version};
+use crate::types;
 
 /// Converts a service, without its task counts.
 pub(crate) fn service(service: &Service) -> types::Service {

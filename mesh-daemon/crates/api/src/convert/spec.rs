@@ -1,9 +1,5 @@
 //! Converts Docker's service spec to the model.
 
-use super::service::ports;
-use super::{container, duration, encode_original};
-use crate::error::{Code, Error};
-use crate::types;
 use mesh_model::meta::Annotations;
 use mesh_model::ports::are_many;
 use mesh_model::resources::{
@@ -14,6 +10,11 @@ use mesh_model::service::{
     UpdateOrder,
 };
 use mesh_model::task::{LogDriver, NetworkAttachmentSpec, RestartCondition, RestartPolicy, TaskSpec};
+
+use super::service::ports;
+use super::{container, duration, encode_original};
+use crate::http::error::{Code, Error};
+use crate::types;
 
 /// Converts a spec whose networks are already resolved to ids.
 pub(crate) fn service_spec(spec: &types::ServiceSpec) -> Result<ServiceSpec, Error> {

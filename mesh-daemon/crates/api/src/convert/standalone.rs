@@ -3,12 +3,6 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use serde_json::Value;
-
-use super::container::{healthcheck, mount, ulimit};
-use crate::error::Error;
-use crate::types;
-use crate::unsupported::OPTION_HINT;
 use mesh_model::container::{
     BindOptions, ContainerSpec, DnsConfig, HOST_GATEWAY, Mount, MountKind, Privileges, Relabel, Seccomp,
     SelinuxContext, TmpfsOptions, VolumeOptions,
@@ -19,6 +13,12 @@ use mesh_model::resources::{Limits, ResourceRequirements, Resources};
 use mesh_model::service::{Port, Protocol, PublishMode};
 use mesh_model::standalone::{Attachment, Bridge, ContainerOptions, NO_NETWORK, Restart, Standalone};
 use mesh_model::task::LogDriver;
+use serde_json::Value;
+
+use super::container::{healthcheck, mount, ulimit};
+use crate::http::error::Error;
+use crate::http::unsupported::OPTION_HINT;
+use crate::types;
 
 /// Fields that are safe to ignore: they concern only the client, or request the default behaviour.
 const IGNORED_FIELDS: &[&str] = &[

@@ -1,10 +1,11 @@
 //! Converts tasks to their API type.
 
+use mesh_model::resources::GenericResource;
+use mesh_model::task::{Task, TaskStatus};
+
 use super::service::{ports, task_spec};
 use super::{time, version};
 use crate::types;
-use mesh_model::resources::GenericResource;
-use mesh_model::task::{Task, TaskStatus};
 
 /// Converts a task. `network` looks up one of its networks, which may have been removed.
 pub(crate) fn task(task: &Task, network: impl Fn(mesh_model::id::NetworkId) -> Option<types::Network>) -> types::Task {

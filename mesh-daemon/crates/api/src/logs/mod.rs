@@ -11,19 +11,20 @@ use axum::extract::{Extension, Path, State};
 use axum::response::Response;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
-use jiff::{SignedDuration, Timestamp};
-
-use self::merge::{Merge, Source};
-use super::error::Error;
-use super::query::Params;
-use super::stdcopy as framing;
-use super::version::Version;
-use super::{LogLine, LogOptions, Shared, find_object};
+use jiff::Timestamp;
 use mesh_model::id::{ServiceId, TaskId};
 use mesh_model::service::Service;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{AnyObject, Event, Key, View, Watch, WatchEvent};
+
+use self::merge::{Merge, Source};
+use crate::http::error::Error;
+use crate::http::query::Params;
+use crate::http::time::instant;
+use crate::http::version::Version;
+use crate::http::{find_object, stdcopy as framing};
+use crate::{LogLine, LogOptions, Shared};
 
 type Api = State<Arc<Shared>>;
 
@@ -178,27 +179,6 @@ pub(super) fn options(params: &Params, now: Timestamp) -> Result<LogOptions, Err
     })
 }
 
-/// Parses a time: Unix seconds with a fraction, RFC 3339, or a duration before `now`.
-pub(super) fn instant(text: &str, now: Timestamp) -> Result<Timestamp, Error> {
-    let invalid = || Error::bad(format!("invalid timestamp \"{text}\": expected Unix seconds, RFC 3339 or a duration"));
-    let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
-    if let Ok(seconds) = seconds.parse::<i64>()
-        && fraction.bytes().all(|byte| byte.is_ascii_digit())
-    {
-        let digits: String = fraction.chars().chain(std::iter::repeat('0')).take(9).collect();
-        let nanos = digits.parse().map_err(|_| invalid())?;
-        return Timestamp::new(seconds, nanos).map_err(|_| invalid());
-    }
-    if let Ok(time) = text.parse() {
-        return Ok(time);
-    }
-    if let Ok(time) = text.parse::<jiff::civil::DateTime>() {
-        return jiff::tz::Offset::UTC.to_timestamp(time).map_err(|_| invalid());
-    }
-    let ago: SignedDuration = text.parse().map_err(|_| invalid())?;
-    now.checked_sub(ago).map_err(|_| invalid())
-}
-
 type Lines = BoxStream<'static, LogLine>;
 
 /// The log details by which the CLI attributes a line to its task and node.
@@ -231,29 +211,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instants_are_read_in_the_three_ways_that_clients_write_them() {
-        let now: Timestamp = "2026-11-24T04:00:00Z".parse().unwrap();
-        for (text, expected) in [
-            ("1795493066", "2026-11-24T04:04:26Z"),
-            ("1795493066.5", "2026-11-24T04:04:26.5Z"),
-            ("2026-11-24T03:00:00Z", "2026-11-24T03:00:00Z"),
-            ("2026-11-24T05:00:00+02:00", "2026-11-24T03:00:00Z"),
-            ("1h30m", "2026-11-24T02:30:00Z"),
-        ] {
-            assert_eq!(instant(text, now).unwrap().to_string(), expected);
-        }
-        for text in ["x", "-", "1.x"] {
-            assert!(instant(text, now).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_point_is_followed_by_the_digits_of_a_time_or_a_duration() {
-        assert_eq!(instant("1.5h", Timestamp::UNIX_EPOCH).unwrap().as_second(), -5400);
-        assert!(instant("1.-5", Timestamp::UNIX_EPOCH).is_err());
-    }
-
-    #[test]
     fn times_of_lines_have_nine_digits() {
         assert_eq!(nine_digits("2026-11-24T04:07:05.1Z".parse().unwrap()), "2026-11-24T04:07:05.100000000Z");
     }
@@ -264,7 +221,7 @@ mod tests {
         for (details, is_silent) in [("1", true), ("0", false)] {
             let words = [("stdout", "1"), ("details", details)].map(|(name, is)| (name.to_owned(), is.to_owned()));
             let request = LogRequest::of(&Params(words.into()), Timestamp::UNIX_EPOCH).unwrap();
-            let answer = request.answer(stream::pending().boxed(), super::super::version::MAX, false);
+            let answer = request.answer(stream::pending().boxed(), crate::http::version::MAX, false);
             let mut sent = answer.into_body().into_data_stream();
             let next = tokio::time::timeout(std::time::Duration::from_secs(60), sent.next()).await;
             assert_eq!(next.is_err(), is_silent, "details={details}");

@@ -7,13 +7,13 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use jiff::SignedDuration;
-
-use super::merge::Source;
-use crate::stdcopy::Output;
-use crate::{LogLine, LogOptions, Shared};
 use mesh_model::id::TaskId;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
+
+use super::merge::Source;
+use crate::http::stdcopy::Output;
+use crate::{LogLine, LogOptions, Shared};
 
 /// Delay before reopening a broken log stream.
 const RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -27,15 +27,14 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
-
-use super::client::{self, Client, filters};
-use super::columns::{Listing, Style, warn};
-use super::table::{Output, to_stdout};
-use super::{batch, columns, input, service as services, task};
-use crate::types;
-
 use compose::{Source, Stack};
 use namespace::{NAMESPACE, Namespace};
+
+use super::client::{self, Client, filters};
+use super::columns::{self, Listing, Style, warn};
+use super::table::{Output, to_stdout};
+use super::{batch, input, service as services, task};
+use crate::types;
 
 #[derive(Subcommand)]
 pub(super) enum Command {

@@ -3,12 +3,11 @@
 use super::super::container_spec::{address_first, capabilities};
 use super::super::payload::PayloadKind;
 use super::compose::{ComposeError, Node, Value};
-use super::deploy_section;
 use super::field_reader::Fields;
-use super::mounts;
 use super::namespace::IMAGE;
 use super::objects::{DEFAULT_NETWORK, HOST_NETWORK, payload_name};
 use super::service_reader::Reader;
+use super::{deploy_section, mounts};
 use crate::types::{
     ConfigReference, ContainerSpec, DnsConfig, EndpointSpec, FileTarget, Healthcheck, LogDriver,
     NetworkAttachmentConfig, PortConfig, Privileges, SecretReference, ServiceSpec, TaskSpec, Ulimit, rules,

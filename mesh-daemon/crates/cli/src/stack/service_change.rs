@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 
-use super::super::batch;
 use super::super::client::Client;
 use super::super::columns::{line, warn};
-use super::super::registry;
+use super::super::{batch, registry};
 use super::readiness::{self, Readiness};
 use crate::types::{Created, Service, ServiceSpec};
 

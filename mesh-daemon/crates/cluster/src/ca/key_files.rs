@@ -3,11 +3,11 @@
 //! Both files have mode 0600, are replaced atomically and end with a checksum. A damaged file is reported and left
 //! untouched, never regenerated.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use aws_lc_rs::digest;
+use mesh_base::atomic_file;
 use pem::Pem;
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData as _};
 use thiserror::Error;
@@ -17,7 +17,6 @@ use super::cipher::{CipherError, DataKey, MAX_DATA_KEYS};
 use super::peer::{Peer, PeerError};
 use super::root::{canonical_pem, certificates};
 use super::unlock::{UnlockError, UnlockKey};
-use mesh_base::atomic_file;
 
 const NODE_FILE: &str = "node.pem";
 const ROOTS_FILE: &str = "roots.pem";

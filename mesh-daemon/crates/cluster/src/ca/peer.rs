@@ -2,11 +2,10 @@
 
 use std::time::SystemTime;
 
-use thiserror::Error;
-use x509_parser::prelude::{FromDer, X509Certificate};
-
 use mesh_model::id::{ClusterId, NodeId};
 use mesh_model::node::Role;
+use thiserror::Error;
+use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// The organisational unit of certificates of this role.
 pub(super) fn unit(role: Role) -> &'static str {

@@ -5,6 +5,8 @@
 use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::digest;
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::node::Role;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType, DnValue,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
@@ -17,8 +19,6 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::peer::{KeyId, time, unit};
 use super::token::RootDigest;
-use mesh_model::id::{ClusterId, NodeId};
-use mesh_model::node::Role;
 
 /// The common name of the root, as in SwarmKit.
 const ROOT_NAME: &str = "swarm-ca";

@@ -11,6 +11,9 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
+use mesh_model::cluster::{JoinTokens, RootCa, RootRotation};
+use mesh_model::node::{Role, TlsDescription};
+use mesh_model::payload::Payload;
 use thiserror::Error;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -18,9 +21,6 @@ use super::cipher::CipherError;
 use super::peer::{KeyId, Peer};
 use super::root::{self, Root, RootError, Subject, certificates, root_digest};
 use super::token::JoinToken;
-use mesh_model::cluster::{JoinTokens, RootCa, RootRotation};
-use mesh_model::node::{Role, TlsDescription};
-use mesh_model::payload::Payload;
 
 /// Reasons to reject a requested rotation.
 #[derive(Debug, Error)]

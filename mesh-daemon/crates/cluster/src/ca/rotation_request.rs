@@ -4,9 +4,10 @@
 
 use std::time::{Duration, SystemTime};
 
+use mesh_model::cluster::{CaSpec, RootCa};
+
 use super::root::{Root, RootError};
 use super::root_rotation::{RotationError, TrustError, begin_rotation};
-use mesh_model::cluster::{CaSpec, RootCa};
 
 /// Minimum remaining validity of a supplied root.
 const MIN_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);

@@ -6,10 +6,10 @@ use std::fmt;
 use std::str::FromStr;
 
 use aws_lc_rs::{constant_time, rand};
+use mesh_model::base36;
 use thiserror::Error;
 
 use super::cipher::CipherError;
-use mesh_model::base36;
 
 const PREFIX: &str = "SWMTKN";
 const VERSION: &str = "1";

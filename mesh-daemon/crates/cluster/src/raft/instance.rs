@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_model::clock::Clock;
+use mesh_store::{Replica, Store};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, Instant as _, RaftMetrics, ServerState, SnapshotPolicy};
 use tokio::sync::{Semaphore, watch};
@@ -18,8 +20,6 @@ use super::state_machine::StateMachine;
 use super::storage::{Failure, Storage, StorageError};
 use super::transport::{RpcClient, Transport};
 use super::types::{RaftId, RaftMember, Types};
-use mesh_model::clock::Clock;
-use mesh_store::{Replica, Store};
 
 pub(super) type Engine = openraft::Raft<Types, StateMachine>;
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mesh_store::ProposeError;
 use openraft::ChangeMembers;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use tokio::time::{sleep, timeout};
@@ -13,7 +14,6 @@ use super::messages::{MemberChange, MemberChangeError, Reply, Request};
 use super::propose::{LeaderReply, PING_TIMEOUT};
 use super::server::WriteError;
 use super::types::{RaftId, RaftMember};
-use mesh_store::ProposeError;
 
 /// Time that a learner has to catch up before its promotion.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);

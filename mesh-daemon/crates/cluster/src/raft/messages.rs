@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use mesh_model::payload::Payload;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
@@ -9,7 +10,6 @@ use openraft::raft::{
 use serde::{Deserialize, Serialize};
 
 use super::types::{Command, Outcome, RaftId, RaftMember, SnapshotMeta, Types, Vote};
-use mesh_model::payload::Payload;
 
 /// A request with its epoch and sender.
 #[derive(Debug, Serialize, Deserialize)]

@@ -6,14 +6,14 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mesh_model::meta::Version;
+use mesh_store::{Pending, Proposal, ProposeError, Proposer};
 use tokio::time::{sleep, timeout};
 
 use super::instance::{MAX_PENDING, Raft};
 use super::messages::{MemberChangeError, Reply, Request};
 use super::transport::TransportError;
 use super::types::{Command, Outcome, RaftId, RaftMember};
-use mesh_model::meta::Version;
-use mesh_store::{Pending, Proposal, ProposeError, Proposer};
 
 /// Delay between attempts while there is no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(20);

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
+use mesh_store::{Replica, Tables};
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::{sleep, timeout};
 
 use super::instance::{Engine, Follower};
 use super::storage::Storage;
-use mesh_store::{Replica, Tables};
 
 /// A log of this size is compacted if it is also twice the size of the snapshot and of the live payloads.
 const COMPACTION_THRESHOLD_BYTES: u64 = 32 << 20;

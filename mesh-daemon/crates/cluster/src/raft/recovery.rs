@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, Write};
 
+use mesh_store::{Replica, SnapshotError, View};
 use openraft::vote::RaftLeaderId;
 use openraft::{LogIdOptionExt, Membership};
 
@@ -11,7 +12,6 @@ use super::log::{COMMITTED, PURGED, VOTE};
 use super::state_machine::{SNAPSHOT_META, StateMachine};
 use super::storage::{Storage, StorageError};
 use super::types::{Entry, LogId, RaftId, RaftMember, SnapshotMeta, StoredMembership, Types, Vote};
-use mesh_store::{Replica, SnapshotError, View};
 
 type LeaderId = openraft::alias::LeaderIdOf<Types>;
 

@@ -4,12 +4,12 @@ use std::io;
 
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
+use mesh_store::{Proposal, Rejection, Replica, SnapshotError, View};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
 use super::storage::{Storage, StorageError};
 use super::types::{Entry, LogId, Outcome, Snapshot, SnapshotMeta, StoredMembership, Types};
-use mesh_store::{Proposal, Rejection, Replica, SnapshotError, View};
 
 pub(super) const SNAPSHOT_META: &str = "snapshot-meta";
 

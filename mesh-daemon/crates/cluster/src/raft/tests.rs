@@ -7,6 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use mesh_model::id::ServiceId;
+use mesh_model::meta::Annotations;
+use mesh_model::payload::Payload;
+use mesh_model::service::{Service, ServiceSpec};
+use mesh_store::{AnyObject, Change, Pending, Proposal, Replica};
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -20,11 +25,6 @@ use super::state_machine::StateMachine;
 use super::types::{Command, Entry, LogId, SnapshotMeta, Types, Vote};
 use super::*;
 use crate::ca::{Cipher, DataKey};
-use mesh_model::id::ServiceId;
-use mesh_model::meta::Annotations;
-use mesh_model::payload::Payload;
-use mesh_model::service::{Service, ServiceSpec};
-use mesh_store::{AnyObject, Change, Pending, Proposal, Replica};
 
 fn cipher(key: u8) -> Arc<Cipher> {
     Arc::new(Cipher::new(vec![DataKey::from_bytes([key; 32])]).unwrap())

@@ -6,6 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mesh_model::payload::Payload;
+use mesh_store::Pending;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
@@ -19,8 +21,6 @@ use openraft::{RaftMetrics, RaftNetworkFactory, RaftNetworkV2};
 use super::epoch::Epoch;
 use super::messages::{Envelope, Reply, Request, SnapshotChunk};
 use super::types::{RaftId, RaftMember, Snapshot, Types, Vote};
-use mesh_model::payload::Payload;
-use mesh_store::Pending;
 
 /// Minimum timeout of append and vote requests, overriding openraft's. With a slow disk, a shorter one causes endless retries.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);

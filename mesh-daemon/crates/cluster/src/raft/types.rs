@@ -3,12 +3,11 @@
 use std::fmt;
 use std::net::{Ipv6Addr, SocketAddr};
 
-use openraft::impls::leader_id_std;
-use serde::{Deserialize, Serialize};
-
 use mesh_model::id::NodeId;
 use mesh_model::meta::Version;
 use mesh_store::{Proposal, Rejection};
+use openraft::impls::leader_id_std;
+use serde::{Deserialize, Serialize};
 
 /// A manager's Raft id. Never reused within a cluster: a manager that returns without its storage gets a new one.
 pub type RaftId = u64;

@@ -1,14 +1,13 @@
 //! Conversions between protobuf messages and the types of the service traits.
 
+use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use mesh_model::node::Role;
+use mesh_model::payload::{Payload, PayloadId};
 
 use super::proto::{self, agent_message, manager_message, payload_request, relay_chunk};
 use super::service_traits::{AgentMessage, Hello, ManagerAddr, ManagerMessage, PayloadChunk, Stream};
 use super::status::{Code, RpcError};
-use bytes::Bytes;
-
-use mesh_model::node::Role;
-use mesh_model::payload::{Payload, PayloadId};
 
 fn incomplete(what: &str) -> RpcError {
     RpcError::new(Code::InvalidArgument, format!("{what} is empty or of a kind that this version does not support"))

@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mesh_model::id::NodeId;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::service_traits::Stream;
 use super::status::{Code, RpcError};
 use crate::ca::Peer;
-use mesh_model::id::NodeId;
 
 /// Maximum pending invitations.
 const MAX_WAITING: usize = 1024;

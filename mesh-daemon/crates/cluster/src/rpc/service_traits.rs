@@ -4,13 +4,13 @@ use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
+use mesh_model::id::NodeId;
+use mesh_model::node::Role;
+use mesh_model::payload::{Payload, PayloadId};
 use tonic::async_trait;
 
 use super::status::RpcError;
 use crate::ca::Peer;
-use mesh_model::id::NodeId;
-use mesh_model::node::Role;
-use mesh_model::payload::{Payload, PayloadId};
 
 /// A stream from or to a peer. It ends with the connection, at the latest.
 pub type Stream<T> = BoxStream<'static, Result<T, RpcError>>;

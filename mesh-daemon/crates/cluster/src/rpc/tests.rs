@@ -1,6 +1,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use mesh_model::clock::Clock;
+use mesh_model::id::{ClusterId, NodeId};
 use rustls::client::Resumption;
 use rustls::server::ServerSessionMemoryCache;
 use rustls::{ClientConfig, HandshakeKind, ServerConfig};
@@ -12,8 +14,6 @@ use super::client::explain;
 use super::{AgentMessage, Code, Credentials, ManagerMessage, RpcError, proto};
 use crate::ca::Keys;
 use crate::trust::bootstrap;
-use mesh_model::clock::Clock;
-use mesh_model::id::{ClusterId, NodeId};
 
 fn credentials() -> Credentials {
     of_swarm(1)

@@ -7,6 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use mesh_model::clock::Clock;
+use mesh_model::cluster::RootCa;
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::node::{Availability, Certificate, CertificateState, Role};
 use tokio::time::Instant;
 
 use super::rate_limit::JoinRateLimit;
@@ -14,10 +18,6 @@ use crate::ca::{self, JoinToken, Keys, Peer, PeerError, RootDigest, RootError, S
 use crate::rpc::{
     Authorizer, CertRequest, CertStatus, Code, IssuedCert, JoinProof, REMOVED, RpcError, Trust, async_trait,
 };
-use mesh_model::clock::Clock;
-use mesh_model::cluster::RootCa;
-use mesh_model::id::{ClusterId, NodeId};
-use mesh_model::node::{Availability, Certificate, CertificateState, Role};
 
 /// Size of the cache of recent joins. A retry with the same CSR gets the same certificate, since a reply may be lost.
 const MAX_RECENT: usize = 256;

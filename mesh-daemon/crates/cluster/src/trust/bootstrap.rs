@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use thiserror::Error;
-
-use super::join::Joined;
-use crate::ca::{self, KeyFileError, Keys, Subject, TrustError};
 use mesh_model::clock::Clock;
 use mesh_model::cluster::RootCa;
 use mesh_model::id::{ClusterId, NodeId};
 use mesh_model::node::Role;
+use thiserror::Error;
+
+use super::join::Joined;
+use crate::ca::{self, KeyFileError, Keys, Subject, TrustError};
 
 /// Errors of bootstrapping a cluster.
 #[derive(Debug, Error)]

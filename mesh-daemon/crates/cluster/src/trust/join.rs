@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_model::clock::Clock;
 use thiserror::Error;
 
 use crate::ca::{InvalidToken, JoinToken, KeyFileError, Keys, RootDigest, root_digest};
 use crate::rpc::{Code, ManagerClient, Network, RpcError};
-use mesh_model::clock::Clock;
 
 /// Errors of joining. The messages follow Docker's.
 #[derive(Debug, Error)]

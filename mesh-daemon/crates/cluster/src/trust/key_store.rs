@@ -4,13 +4,13 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use mesh_model::clock::Clock;
+use mesh_model::node::Certificate;
 use thiserror::Error;
 
 use super::join::Joined;
 use crate::ca::{Cipher, CipherError, KeyFileError, Keys, LockedKeys, NodeFiles, Peer, Stored, UnlockError, UnlockKey};
 use crate::rpc::{Credentials, TlsError};
-use mesh_model::clock::Clock;
-use mesh_model::node::Certificate;
 
 /// Errors of loading or changing a node's keys.
 #[derive(Debug, Error)]

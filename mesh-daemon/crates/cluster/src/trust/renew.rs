@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_model::clock::Clock;
 use thiserror::Error;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -11,7 +12,6 @@ use tokio_util::sync::CancellationToken;
 use super::key_store::{KeyStore, KeyStoreError};
 use crate::ca::{KeyFileError, Keys, renew_at, retry_after};
 use crate::rpc::{IssuedCert, ManagerAddr, Peers, RpcError};
-use mesh_model::clock::Clock;
 
 /// Timeout of a call to one manager.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,12 +1,13 @@
 //! Implements [`Registry`] for the store.
 
-use super::authority::{ClusterTrust, JoiningNode, RegisteredNode, Registry};
-use crate::ca::{self, Peer};
-use crate::rpc::{Code, RpcError, async_trait};
 use mesh_model::cluster::Cluster;
 use mesh_model::id::NodeId;
 use mesh_model::node::{Certificate, Node};
 use mesh_store::{Error, Store, Tx};
+
+use super::authority::{ClusterTrust, JoiningNode, RegisteredNode, Registry};
+use crate::ca::{self, Peer};
+use crate::rpc::{Code, RpcError, async_trait};
 
 /// Reads from the local replica and writes through Raft.
 #[async_trait]

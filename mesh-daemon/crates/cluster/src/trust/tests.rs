@@ -3,18 +3,18 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
-use tokio::time::Instant;
-
-use super::rate_limit::JoinRateLimit;
-use super::{Authority, Registry as _, bootstrap};
-use crate::ca::{self, Keys, Peer, Subject};
-use crate::rpc::{Authorizer as _, CertRequest, Code, JoinProof, Trust as _};
 use mesh_model::clock::Clock;
 use mesh_model::cluster::{Cluster, RemovedNode};
 use mesh_model::format::FORMAT;
 use mesh_model::id::{ClusterId, NodeId};
 use mesh_model::node::{Availability, Node, Role};
 use mesh_store::Store;
+use tokio::time::Instant;
+
+use super::rate_limit::JoinRateLimit;
+use super::{Authority, Registry as _, bootstrap};
+use crate::ca::{self, Keys, Peer, Subject};
+use crate::rpc::{Authorizer as _, CertRequest, Code, JoinProof, Trust as _};
 
 fn address(text: &str) -> IpAddr {
     text.parse().unwrap()

@@ -7,11 +7,11 @@ pub mod netfilter;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-pub use mesh_base::finding::{Finding, Level};
-
 use crate::Pins;
 use crate::features::{self, Feature};
 use crate::preflight::{Host, PreflightError};
+
+pub use mesh_base::finding::{Finding, Level};
 
 /// Below this free space a manager may fail to write its Raft log.
 const MIN_FREE_BYTES: u64 = 16 << 20;

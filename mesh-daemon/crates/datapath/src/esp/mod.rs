@@ -17,22 +17,23 @@ use std::io;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 
-pub use mesh_common::esp::{FIRST_VNI, UDP_LEN, encrypted_ingress, max_inner_len};
+use keys::{Agreements, Association, Change, Key};
 use rtnetlink::{Handle, LinkMessageBuilder, LinkXfrm};
 use tracing::info;
+use xfrm::Xfrm;
 
 use super::desired::{Desired, LocalNode, Member};
 use super::facts::Facts;
-pub use super::facts::esp_device::{Device, NAME};
 use super::netlink::{NetlinkError, request};
 use super::render::Unresolved;
+
+pub use super::facts::esp_device::{Device, NAME};
 pub use config::{EspConfig, PrivateKey, PublicKey};
 pub use keys::Secret;
-use keys::{Agreements, Association, Change, Key};
+pub use mesh_common::esp::{FIRST_VNI, UDP_LEN, encrypted_ingress, max_inner_len};
 pub use peers::mark;
 pub(super) use peers::{Peers, has_encrypted_ports};
 pub use support::salt;
-use xfrm::Xfrm;
 
 /// How far a replaced SA skips ahead: more packets than the old one can send between being read and being removed.
 const SEQUENCE_GAP: u64 = 1 << 24;

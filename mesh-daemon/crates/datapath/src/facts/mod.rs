@@ -19,13 +19,14 @@ use netlink_packet_route::route::{RouteFlags, RouteMessage};
 use rtnetlink::Handle;
 use tokio::time::Instant;
 
-pub use self::changes::Changes;
 use self::esp_device::Device;
 use super::desired::{Desired, Member, PortRange};
 use super::netlink::{Netlink, NetlinkError, request};
 use super::reserved;
 use super::routes::{self, EgressRoute, Scope};
 use super::subnet::Subnet;
+
+pub use self::changes::Changes;
 
 /// Name of the idle VXLAN device that enables GRO for tunnels.
 pub(super) const GRO_DEVICE: &str = "mesh-gro";

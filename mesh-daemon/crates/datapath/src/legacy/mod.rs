@@ -12,6 +12,7 @@ mod elements;
 use std::io;
 
 use aya::maps::{Array, Map, MapData, MapType};
+use mesh_base::report::chain;
 use mesh_common::flow::FlowSet;
 use tracing::{info, warn};
 
@@ -19,7 +20,6 @@ use self::btf::Shape;
 use self::elements::Pinned;
 use super::maps::{self, CAPTURED, EVENTS, FLOWS, GENERATION, WATCH};
 use super::{Pins, sys};
-use mesh_base::report::chain;
 
 /// Maps that are not copied: transient state, and conntrack.
 const NOT_COPIED: [&str; 5] = [GENERATION, WATCH, EVENTS, CAPTURED, FLOWS];

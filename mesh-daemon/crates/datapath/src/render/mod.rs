@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use mesh_common::ABI_VERSION;
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
-use mesh_common::limits;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey, network_flag, node_flag};
+use mesh_common::{ABI_VERSION, limits};
 
 use super::desired::{self, Desired, PortRange, Scope, addr};
 use super::facts::Facts;

@@ -13,9 +13,8 @@ use proptest::prelude::*;
 use super::{Unresolved, render};
 use crate::desired::{Member, addr};
 use crate::facts::{Facts, Interface, Path as EgressRoute};
-use crate::status;
 use crate::tables::{Tables, plan};
-use crate::{Desired, toml_file};
+use crate::{Desired, status, toml_file};
 
 const FLOW_SETS: u32 = 1024;
 

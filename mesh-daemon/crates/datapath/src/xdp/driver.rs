@@ -3,7 +3,8 @@
 use std::io;
 
 use netlink_packet_core::NlasIterator;
-use netlink_sys::{Socket, protocols::NETLINK_GENERIC};
+use netlink_sys::Socket;
+use netlink_sys::protocols::NETLINK_GENERIC;
 
 use super::super::ethtool;
 

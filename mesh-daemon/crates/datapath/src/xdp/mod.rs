@@ -12,15 +12,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tracing::{info, warn};
 
-pub(super) use self::driver::netdev_family;
 use self::driver::{Driver, XdpFeatures};
 use self::plan::{Card, Kernel};
-pub use self::policy::{XdpMode, XdpRule, named_interfaces};
-pub use self::record::{Choice, Trial, choices};
-use super::Pins;
-use super::attach;
 use super::facts::{Facts, Interface};
 use super::features::Feature;
+use super::{Pins, attach};
+
+pub(super) use self::driver::netdev_family;
+pub use self::policy::{XdpMode, XdpRule, named_interfaces};
+pub use self::record::{Choice, Trial, choices};
 
 /// An interface and its name.
 pub(super) type Named<'a> = (&'a str, &'a Interface);

@@ -13,9 +13,6 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use self::address::{Addresses, first_usable};
-use self::port::Ports;
-use self::subnet::Subnets;
 use mesh_base::cidr::Cidr;
 use mesh_model::cluster::Cluster;
 use mesh_model::id::{NetworkId, ServiceId, TaskId};
@@ -24,6 +21,10 @@ use mesh_model::service::{Endpoint, EndpointMode, Service, ServiceMode, Vip};
 use mesh_model::standalone::Bridge;
 use mesh_model::state::TaskState;
 use mesh_model::task::{NetworkAttachment, NetworkAttachmentSpec, Task};
+
+use self::address::{Addresses, first_usable};
+use self::port::Ports;
+use self::subnet::Subnets;
 
 pub use self::port::{DYNAMIC, PortError};
 

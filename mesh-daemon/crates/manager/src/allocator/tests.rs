@@ -1,9 +1,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use proptest::prelude::*;
-
-use super::{AllocateError, Allocator, DYNAMIC, PortError};
 use mesh_base::cidr::Cidr;
 use mesh_model::cluster::Cluster;
 use mesh_model::id::{ClusterId, NetworkId, ServiceId, TaskId};
@@ -12,6 +9,9 @@ use mesh_model::network::{IpamConfig, Network, NetworkSpec, Vni};
 use mesh_model::service::{Endpoint, EndpointMode, Port, Protocol, PublishMode, Service, ServiceSpec};
 use mesh_model::state::TaskState;
 use mesh_model::task::{NetworkAttachmentSpec, Task, TaskSpec};
+use proptest::prelude::*;
+
+use super::{AllocateError, Allocator, DYNAMIC, PortError};
 
 fn cluster() -> Cluster {
     Cluster::new(ClusterId::from_u128(0xab_cdef_0123 << 88))

@@ -7,8 +7,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::feed::{AssignmentChanges, Feed, Topic};
-use super::host_names::host_names;
 use mesh_model::assignment::{AssignedTask, Backend, Encryption, Item, ItemKey, PeerNode, ServiceEndpoint};
 use mesh_model::cluster::{Cluster, esp_udp_port};
 use mesh_model::format;
@@ -19,6 +17,9 @@ use mesh_model::service::{PublishMode, Service};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{AnyObject, Event, Key, Tables};
+
+use super::feed::{AssignmentChanges, Feed, Topic};
+use super::host_names::host_names;
 
 /// A leader's versions start at its term shifted left by this many bits.
 const TERM_SHIFT: u32 = 32;

@@ -4,13 +4,13 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mesh_cluster::rpc::MAX_MESSAGE;
+use mesh_model::assignment::ItemKey;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::feed::{AssignmentChanges, EncodedItem};
 use super::session::write;
-use mesh_cluster::rpc::MAX_MESSAGE;
-use mesh_model::assignment::ItemKey;
 
 /// Target size of a message.
 const CHUNK_BYTES: usize = 1 << 20;

@@ -6,16 +6,16 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use super::claims::Claim;
-use super::liveness::RECENT_HEARTBEAT;
-use super::{Inner, Sessions};
 use mesh_cluster::rpc::{Code, RpcError};
 use mesh_model::assignment::Announcement;
 use mesh_model::id::NodeId;
 use mesh_model::node::{Node, NodeState};
 use mesh_model::problem::DUPLICATE_MESSAGE;
+use tokio::time::Instant;
+
+use super::claims::Claim;
+use super::liveness::RECENT_HEARTBEAT;
+use super::{Inner, Sessions};
 
 /// Time without an attempt after which a duplicate counts as gone. A refused host tries again every second.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(10);

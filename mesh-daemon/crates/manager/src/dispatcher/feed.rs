@@ -5,10 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
 
-use serde_json::value::RawValue;
-
 use mesh_model::assignment::{Item, ItemKey};
 use mesh_model::id::{NetworkId, NodeId, ServiceId};
+use serde_json::value::RawValue;
 
 /// Tombstones kept before compaction. A node that is further behind gets a complete set.
 const MAX_TOMBSTONES: usize = 65_536;

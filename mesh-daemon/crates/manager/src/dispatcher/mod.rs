@@ -25,14 +25,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use tokio::sync::{RwLock, mpsc, watch};
-use tokio::time::Instant;
-
-use self::assignments::AssignmentSet;
-use self::feed::AssignmentChanges;
-use self::liveness::{Heartbeats, RECENT_HEARTBEAT, evaluate, evaluate_isolated};
-use self::session::Session;
-use super::standalone;
 use mesh_cluster::ca::Peer;
 use mesh_cluster::rpc::{
     self, AgentMessage, Code, ManagerAddr, ManagerMessage, PayloadChunk, Relays, RpcError, Stream, async_trait,
@@ -44,6 +36,14 @@ use mesh_model::meta::Version;
 use mesh_model::node::{Node, NodeState};
 use mesh_model::payload::PayloadId;
 use mesh_store::{Error, Store, Tables, WatchEvent};
+use tokio::sync::{RwLock, mpsc, watch};
+use tokio::time::Instant;
+
+use self::assignments::AssignmentSet;
+use self::feed::AssignmentChanges;
+use self::liveness::{Heartbeats, RECENT_HEARTBEAT, evaluate, evaluate_isolated};
+use self::session::Session;
+use super::standalone;
 
 /// How long a drain waits for nodes that are silent or have not applied any version.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,11 +6,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use serde::Serialize;
-use tokio::sync::{mpsc, watch};
-
-use super::chunks::{self, MAX_ITEM};
-use super::{Common, Inner, feed, payloads, status_updates};
 use mesh_cluster::ca;
 use mesh_cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerMessage, RpcError, Stream};
 use mesh_model::assignment::{Batch, Item, NodeRecord, Report};
@@ -20,6 +15,11 @@ use mesh_model::id::NodeId;
 use mesh_model::node::{Node, TlsDescription};
 use mesh_model::state::TaskState;
 use mesh_model::task::TaskStatus;
+use serde::Serialize;
+use tokio::sync::{mpsc, watch};
+
+use super::chunks::{self, MAX_ITEM};
+use super::{Common, Inner, feed, payloads, status_updates};
 
 /// The roots last sent and the TLS information announced by then. Certificates are parsed only when one of them changes.
 struct Trust {

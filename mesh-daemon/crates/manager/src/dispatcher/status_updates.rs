@@ -5,11 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tokio::time::Instant;
-
-use super::claims::{self, Claim, Grant, LiveSession};
-use super::liveness::RECENT_HEARTBEAT;
-use super::{Inner, MAX_STATUSES, session};
 use mesh_cluster::rpc::{Code, REFUSED, RpcError};
 use mesh_model::assignment::{Announcement, Report};
 use mesh_model::id::{NodeId, TaskId};
@@ -17,6 +12,11 @@ use mesh_model::node::{Node, NodeState};
 use mesh_model::state::Actor;
 use mesh_model::task::{Task, TaskStatus};
 use mesh_store::{Error, Tx};
+use tokio::time::Instant;
+
+use super::claims::{self, Claim, Grant, LiveSession};
+use super::liveness::RECENT_HEARTBEAT;
+use super::{Inner, MAX_STATUSES, session};
 
 /// Size limit of a description; enough for thousands of addresses.
 pub(super) const MAX_DESCRIPTION: usize = 256 << 10;

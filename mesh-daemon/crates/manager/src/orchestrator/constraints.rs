@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::slot::{Slot, SlotId, is_live};
-use super::{Action, Plan};
 use mesh_model::service::Service;
 use mesh_store::{Tables, node_matches};
+
+use super::slot::{Slot, SlotId, is_live};
+use super::{Action, Plan};
 
 /// Changes `slots` too, for the later steps of the plan.
 pub(super) fn plan(view: &Tables, service: &Service, slots: &mut BTreeMap<SlotId, Slot>, plan: &mut Plan) {

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-
-use super::slot::{Slot, SlotId};
-use super::{Action, Plan, later};
 use mesh_model::home::{Home, MAX_HOMES};
 use mesh_model::node::NodeState;
 use mesh_model::service::Service;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Tables, data_notice};
+
+use super::slot::{Slot, SlotId};
+use super::{Action, Plan, later};
 
 /// Longer than nodes have to reconnect to a new leader.
 const CONFIRM_DELAY: Duration = Duration::from_mins(2);

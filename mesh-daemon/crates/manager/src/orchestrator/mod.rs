@@ -27,6 +27,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use mesh_model::home::WAITS_FOR_TASK;
+use mesh_model::id::{ServiceId, TaskId};
+use mesh_model::service::{Service, ServiceMode, UpdateOrder};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_store::{Tables, is_current, template};
 
 use self::reservations::Reservations;
 use self::slot::{NodeFit, Slot, SlotId, node_fit};
@@ -34,12 +40,6 @@ use self::succession::{Inherited, Start};
 pub(super) use self::succession::{later, left_behind};
 use super::action::Action;
 use super::task_ids::{Ids, TaskIds};
-use mesh_model::home::WAITS_FOR_TASK;
-use mesh_model::id::{ServiceId, TaskId};
-use mesh_model::service::{Service, ServiceMode, UpdateOrder};
-use mesh_model::state::TaskState;
-use mesh_model::task::Task;
-use mesh_store::{Tables, is_current, template};
 
 /// Decides which tasks there should be.
 pub struct Orchestrator {

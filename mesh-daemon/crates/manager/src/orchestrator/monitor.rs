@@ -3,15 +3,15 @@
 //! All times come from the managers, because worker clocks may be wrong.
 
 use jiff::Timestamp;
-
-use super::slot::{Slot, has_ended_by_itself, is_live};
-use super::update::is_dirty;
-use super::{Action, Context, Plan, later};
 use mesh_model::history::{Monitored, Rollout};
 use mesh_model::id::TaskId;
 use mesh_model::service::{FailureAction, Service, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
+
+use super::slot::{Slot, has_ended_by_itself, is_live};
+use super::update::is_dirty;
+use super::{Action, Context, Plan, later};
 
 /// How an update is doing.
 #[derive(Debug, Clone, Copy, Default)]

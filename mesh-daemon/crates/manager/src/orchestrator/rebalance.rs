@@ -8,10 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::action::Action;
-use super::super::scheduler::{Candidate, Decision, Failures, schedule};
-use super::slot::{NodeFit, Slot, node_fit};
-use super::{Context, Plan, later, starts_first};
 use mesh_model::history::Move;
 use mesh_model::id::NodeId;
 use mesh_model::meta::Labels;
@@ -19,6 +15,11 @@ use mesh_model::service::{REBALANCE_LABEL, Service, ServiceMode, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Tables, is_current};
+
+use super::super::action::Action;
+use super::super::scheduler::{Candidate, Decision, Failures, schedule};
+use super::slot::{NodeFit, Slot, node_fit};
+use super::{Context, Plan, later, starts_first};
 
 /// Limit of the exponential backoff after failed moves.
 const MAX_BACKOFF_DOUBLINGS: u32 = 6;

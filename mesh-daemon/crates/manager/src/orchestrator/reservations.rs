@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::slot::is_live;
 use mesh_model::id::{NodeId, TaskId};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Key, Tables};
+
+use super::slot::is_live;
 
 /// The tasks in excess on each node that one plan has looked at.
 #[derive(Default)]

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-
 use mesh_model::history::SlotHistory;
 use mesh_model::meta::Version;
 use mesh_model::service::Service;

@@ -4,10 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-
-use super::slot::{Slot, SlotId, is_finished, is_live};
-use super::update::takes_over;
-use super::{Action, Context, Plan, is_lost};
 use mesh_model::container::ContainerSpec;
 use mesh_model::home::VOLUMES_LABEL;
 use mesh_model::id::TaskId;
@@ -17,6 +13,10 @@ use mesh_model::service::Service;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::Tables;
+
+use super::slot::{Slot, SlotId, is_finished, is_live};
+use super::update::takes_over;
+use super::{Action, Context, Plan, is_lost};
 
 /// The time that a node gets for a stop besides the grace period: for the drain, SIGKILL and the report.
 const STOP_TIMEOUT: Duration = Duration::from_mins(1);

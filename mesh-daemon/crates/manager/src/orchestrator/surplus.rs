@@ -8,14 +8,15 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::job::is_of_run;
-use super::rebalance::wait;
-use super::slot::{NodeFit, Slot, SlotId, is_live, node_fit};
-use super::{Action, Plan};
 use mesh_model::service::Service;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Tables, is_current};
+
+use super::job::is_of_run;
+use super::rebalance::wait;
+use super::slot::{NodeFit, Slot, SlotId, is_live, node_fit};
+use super::{Action, Plan};
 
 /// Stops surplus tasks, and updates `slots` for the later planning steps.
 pub(super) fn plan(view: &Tables, service: &Service, slots: &mut BTreeMap<SlotId, Slot>, plan: &mut Plan) {

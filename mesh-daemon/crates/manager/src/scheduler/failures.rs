@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-
 use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::meta::Version;
 use mesh_model::state::TaskState;

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use super::filter::{Filter, Filters};
-use super::{Candidate, Decision, Failures, place};
 use mesh_model::home::{Home, Policy, WAITS_AFTER_RESTORE, WAITS_FOR_HOME};
 use mesh_model::node::NodeState;
 use mesh_model::service::Service;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Key, Tables};
+
+use super::filter::{Filter, Filters};
+use super::{Candidate, Decision, Failures, place};
 
 /// Decides on the tasks whose slots have a home, and takes them out of `waiting`. They come first, so that no other
 /// task takes the room that their predecessors have left.

@@ -18,11 +18,12 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use self::filter::{FilterFailures, Filters};
-use self::spread::{Rank, Spread};
 use mesh_model::id::{NodeId, TaskId};
 use mesh_model::resources::GenericResource;
 use mesh_model::task::Task;
+
+use self::filter::{FilterFailures, Filters};
+use self::spread::{Rank, Spread};
 
 pub use self::candidate::Candidate;
 pub use self::failures::Failures;

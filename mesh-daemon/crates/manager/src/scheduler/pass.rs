@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
-
-use super::homes::schedule_homes;
-use super::{Candidate, Decision, Failures, schedule};
 use mesh_model::id::{NodeId, ServiceId, TaskId};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Key, Tables};
+
+use super::homes::schedule_homes;
+use super::{Candidate, Decision, Failures, schedule};
 
 /// Decides on pending tasks. The live tasks of a stop-first slot run in turn, so they share their resources and host
 /// ports, which no other task may have: those come first, and the others follow in the next pass.

@@ -3,9 +3,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use proptest::prelude::*;
-
-use super::{Candidate, Decision, Failures, schedule};
 use mesh_model::constraint::{Constraint, InvalidConstraint};
 use mesh_model::id::{NodeId, ServiceId, TaskId};
 use mesh_model::node::{Availability, Node, NodeDescription, NodeState, Role};
@@ -14,6 +11,9 @@ use mesh_model::resources::{GenericResource, Platform, Preference, Resources};
 use mesh_model::service::{Endpoint, Port, PublishMode};
 use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec};
+use proptest::prelude::*;
+
+use super::{Candidate, Decision, Failures, schedule};
 
 const SERVICE: ServiceId = ServiceId::from_u128(7);
 

@@ -1,8 +1,6 @@
 //! Changes of existing standalone containers. A new network enters the spec here; the allocator then adds its addresses.
 
 use jiff::Timestamp;
-
-use super::{attachment, check_quota, owned_task, ports_are_free, refused};
 use mesh_cluster::rpc::{Code, RpcError};
 use mesh_model::id::{NetworkId, NodeId, TaskId};
 use mesh_model::network::HOST_ID;
@@ -10,6 +8,8 @@ use mesh_model::standalone::{Attachment, BRIDGE, Bridge, ContainerChange, MAX_LI
 use mesh_model::state::TaskState;
 use mesh_model::task::{NetworkAttachment, Task, TaskStatus};
 use mesh_store::{Error, Store, Tables, Tx};
+
+use super::{attachment, check_quota, owned_task, ports_are_free, refused};
 
 /// Applies a change in one transaction.
 pub(super) async fn execute(

@@ -7,9 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-
-use super::action::Action;
-use super::task_ids::is_mac_taken;
 use mesh_cluster::rpc::{Code, RpcError};
 use mesh_model::format;
 use mesh_model::id::{NodeId, TaskId};
@@ -20,6 +17,9 @@ use mesh_model::standalone::{Attachment, ContainerOptions, ContainerRequest, MIN
 use mesh_model::state::TaskState;
 use mesh_model::task::{NetworkAttachmentSpec, RestartCondition, RestartPolicy, Task, TaskSpec, TaskStatus};
 use mesh_store::{Error, Key, Object as _, Store, Tables, Tx, WatchEvent};
+
+use super::action::Action;
+use super::task_ids::is_mac_taken;
 
 /// A watch returns the current status after this time.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,11 +1,12 @@
 //! Tests of slots with a local volume.
 
-use super::*;
 use mesh_model::container::{Mount, MountKind, VolumeOptions};
 use mesh_model::home::VOLUMES_LABEL;
 use mesh_model::node::Availability;
 use mesh_model::problem::{DISK_FULL, Problem};
 use mesh_model::service::REBALANCE_LABEL;
+
+use super::*;
 
 pub(super) fn policy(value: &str) -> impl Fn(&mut ServiceSpec) + '_ {
     move |spec| drop(spec.annotations.labels.insert(VOLUMES_LABEL.to_owned(), value.to_owned()))

@@ -1,10 +1,10 @@
 //! Tests that a new leader decides as the old one would have.
 
+use mesh_model::node::Availability;
+use mesh_model::service::{FailureAction, UpdateConfig, UpdateOrder};
 use proptest::prelude::*;
 
 use super::*;
-use mesh_model::node::Availability;
-use mesh_model::service::{FailureAction, UpdateConfig, UpdateOrder};
 
 const BROKEN: &str = "broken";
 

@@ -2,9 +2,10 @@
 
 use std::sync::atomic::AtomicBool;
 
-use super::*;
 use mesh_model::service::Port;
 use mesh_store::{Change, Key, Local, Pending, Proposal, ProposeError, Proposer, Replica};
+
+use super::*;
 
 /// Times out the first proposal that creates tasks, then commits it with the next one.
 struct LateProposer {

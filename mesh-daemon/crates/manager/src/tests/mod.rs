@@ -21,8 +21,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use jiff::Timestamp;
-
-use super::Controllers;
 use mesh_model::clock::Clock;
 use mesh_model::cluster::Cluster;
 use mesh_model::container::Mount;
@@ -34,6 +32,8 @@ use mesh_model::service::{Service, ServiceMode, ServiceSpec, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{AnyObject, Error, Event, Store, Tx, View, Watch, WatchEvent};
+
+use super::Controllers;
 
 const SERVICE: ServiceId = ServiceId::from_u128(1);
 /// An image that cannot be pulled.

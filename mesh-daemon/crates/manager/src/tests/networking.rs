@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Fixture, MISSING, SERVICE, image, replicas};
 use mesh_model::id::NetworkId;
 use mesh_model::meta::Annotations;
 use mesh_model::network::{Network, NetworkSpec};
 use mesh_model::problem::{NO_ENCRYPTION, Problem};
 use mesh_model::service::{Port, ServiceSpec, UpdateConfig, UpdateOrder};
 use mesh_model::task::{NetworkAttachmentSpec, Task};
+
+use super::{Fixture, MISSING, SERVICE, image, replicas};
 
 #[test]
 fn outdated_tasks_keep_their_target_port_until_they_are_replaced() {

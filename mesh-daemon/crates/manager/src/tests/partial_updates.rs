@@ -1,9 +1,10 @@
 //! Tests of updates that go on although a slot fails or cannot follow.
 
-use super::*;
 use mesh_model::node::Availability;
 use mesh_model::service::{FailureAction, UpdateConfig, UpdateOrder};
 use mesh_model::task::RestartCondition;
+
+use super::*;
 
 #[test]
 fn a_broken_change_goes_on_if_it_is_to() {

@@ -1,11 +1,12 @@
 //! Property tests over random sequences of cluster events.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use mesh_model::id::TaskId;
 use mesh_model::node::{Availability, NodeState};
 use mesh_model::service::UpdateState;
 use mesh_model::state::TaskState;
 use proptest::prelude::*;
-use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Fixture, SERVICE, image, replicas};
 

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{Fixture, image, replicas};
 use mesh_model::node::{Availability, NodeState};
 use mesh_model::service::{REBALANCE_LABEL, ServiceSpec};
 use mesh_model::state::TaskState;
+
+use super::{Fixture, image, replicas};
 
 fn moving(count: u64, seconds: &'static str) -> impl Fn(&mut ServiceSpec) {
     move |spec| {

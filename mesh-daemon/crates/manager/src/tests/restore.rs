@@ -1,8 +1,9 @@
 //! Tests of slots whose homes are known from a backup, or from the volumes that nodes report.
 
+use mesh_store::{FoundVolume, FoundVolumes, UncertainData, add_found_homes};
+
 use super::homes::{database, pending, place, policy};
 use super::*;
-use mesh_store::{FoundVolume, FoundVolumes, UncertainData, add_found_homes};
 
 pub(super) fn restore(world: &mut Fixture) {
     world.runtime.block_on(mesh_store::doubt_homes(&world.store, world.now())).unwrap();

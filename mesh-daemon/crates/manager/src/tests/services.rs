@@ -1,5 +1,9 @@
 //! Scenario tests of service orchestration.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use mesh_base::cidr::Cidr;
 use mesh_model::id::{NetworkId, NodeId, ServiceId};
 use mesh_model::meta::Annotations;
@@ -11,9 +15,6 @@ use mesh_model::service::{
 use mesh_model::state::TaskState;
 use mesh_model::task::{NetworkAttachmentSpec, RestartCondition};
 use mesh_store::Key;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use super::{Fixture, MISSING, SERVICE, image, node, replicas};
 

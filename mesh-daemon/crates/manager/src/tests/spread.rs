@@ -1,8 +1,9 @@
 //! Tests that updates and scaling keep a service spread, and get past replicas without a node.
 
-use super::*;
 use mesh_model::resources::Preference;
 use mesh_model::service::{UpdateConfig, UpdateOrder};
+
+use super::*;
 
 fn order(order: UpdateOrder) -> Option<UpdateConfig> {
     Some(UpdateConfig { order, ..UpdateConfig::default() })

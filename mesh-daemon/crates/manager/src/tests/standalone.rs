@@ -1,12 +1,13 @@
 //! Tests of standalone containers.
 
-use super::*;
-use crate::standalone::execute;
 use mesh_cluster::rpc::{Code, RpcError};
 use mesh_model::network::NetworkSpec;
 use mesh_model::service::{Port, PublishMode};
 use mesh_model::standalone::{Attachment, ContainerChange, ContainerRequest, Standalone};
 use mesh_model::task::TaskStatus;
+
+use super::*;
+use crate::standalone::execute;
 
 const ID: TaskId = TaskId::from_u128(7);
 

@@ -1,9 +1,10 @@
 //! Tests of when a task follows its predecessor, and of what the predecessor keeps until then.
 
-use super::*;
 use mesh_model::node::Availability;
 use mesh_model::service::{FailureAction, Port, UpdateConfig, UpdateOrder};
 use mesh_model::task::RestartCondition;
+
+use super::*;
 
 /// A cluster whose one task will not stop.
 fn hanging(change: impl Fn(&mut ServiceSpec)) -> Fixture {

@@ -1,7 +1,8 @@
 //! Tests of slots with duplicate tasks.
 
-use super::*;
 use mesh_model::service::{UpdateConfig, UpdateOrder};
+
+use super::*;
 
 /// Adds a duplicate task to a slot.
 fn double(world: &mut Fixture, task: &Task, id: u128, change: impl Fn(&mut Task)) -> TaskId {

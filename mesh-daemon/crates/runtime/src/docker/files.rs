@@ -5,11 +5,12 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
+use mesh_base::report::chain;
+use mesh_model::id::TaskId;
+
 use super::DockerRuntime;
 use crate::secret_files::{self, MemoryFiles, MountedFile};
 use crate::{Container, RuntimeError, State, Status};
-use mesh_base::report::chain;
-use mesh_model::id::TaskId;
 
 impl DockerRuntime {
     pub(super) fn describe_files(

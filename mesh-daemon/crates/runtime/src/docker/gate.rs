@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 
 use bollard::Docker;
 use bollard::models::{ContainerCreateBody, ContainerInspectResponse, Mount, MountType};
+use mesh_base::atomic_file;
+use mesh_model::id::TaskId;
 use nix::errno::Errno;
 use nix::sys::statvfs::{FsFlags, statvfs};
 use rustix::fs::{OFlags, XattrFlags};
@@ -18,8 +20,6 @@ use serde_json::Value;
 
 use crate::oci::{find_init, open_below};
 use crate::{Container, RuntimeError, Status};
-use mesh_base::atomic_file;
-use mesh_model::id::TaskId;
 
 const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/gate"));
 /// Where the engine mounts its init. A mount of the container takes precedence.

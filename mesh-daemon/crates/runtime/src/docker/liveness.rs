@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use bollard::Docker;
-use tokio::sync::watch;
-
 use mesh_base::report::chain;
+use tokio::sync::watch;
 
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);

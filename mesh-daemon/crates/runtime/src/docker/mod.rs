@@ -28,6 +28,8 @@ use bollard::query_parameters::{
 };
 use futures_util::stream::{self, StreamExt as _};
 use jiff::Timestamp;
+use mesh_model::container::ContainerSpec;
+use mesh_model::id::TaskId;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -42,8 +44,6 @@ use super::{
     ApiSocket, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, Health, LogQuery, LogStream,
     NetworkOrder, Output, Runtime, RuntimeError, RuntimeFuture, Started, State, Stats, Status, Stream,
 };
-use mesh_model::container::ContainerSpec;
-use mesh_model::id::TaskId;
 
 /// Timeout of an engine request. A wait for a container is retried after it.
 const REQUEST_TIMEOUT_SECONDS: u64 = 120;

@@ -1,9 +1,9 @@
 //! Asks the engine where a container can write files that others may see.
 
 use bollard::Docker;
+use mesh_model::container::ContainerSpec;
 
 use crate::{ContainerId, Details, RuntimeError};
-use mesh_model::container::ContainerSpec;
 
 /// The spec, with its places and those that only the engine knows: a volume's stored options, and the mounts of a container
 /// that an earlier daemon has created.

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bollard::models::ContainerCreateBody;
+use mesh_model::container::{Healthcheck, Mount, MountKind, Privileges, Seccomp};
 use serde_json::{Value, json};
 
 use crate::secret_files::MountedFile;
 use crate::{ApiSocket, Container, RuntimeError, name_files};
-use mesh_model::container::{Healthcheck, Mount, MountKind, Privileges, Seccomp};
 
 /// The label that marks mesh's containers on the engine.
 pub const TASK: &str = "mesh.task";

@@ -11,6 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mesh_model::container::ContainerSpec;
+use mesh_model::id::TaskId;
 use oci_spec::distribution::Reference;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
@@ -22,8 +24,6 @@ use super::{
     LogStream, NetworkOrder, PathStat, Probes, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats,
     Status, Volume, VolumeSpec,
 };
-use mesh_model::container::ContainerSpec;
-use mesh_model::id::TaskId;
 
 /// How far a subscriber may lag before it loses events.
 const EVENT_QUEUE: usize = 1024;

@@ -1,11 +1,11 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
+use mesh_model::container::ContainerSpec;
+use mesh_model::id::TaskId;
 
 use super::*;
 use crate::fake::{FakeRuntime, Script};
-use mesh_model::container::ContainerSpec;
-use mesh_model::id::TaskId;
 
 fn container() -> Container {
     let spec = ContainerSpec { image: "a".to_owned(), ..ContainerSpec::default() };

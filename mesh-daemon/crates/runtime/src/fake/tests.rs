@@ -1,6 +1,7 @@
-use super::*;
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
+
+use super::*;
 
 fn container(number: u128) -> Container {
     let spec = ContainerSpec { image: "a".to_owned(), stop_grace: Some(ticks(10)), ..ContainerSpec::default() };

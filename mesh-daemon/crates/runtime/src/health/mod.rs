@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use mesh_model::container::Healthcheck;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::images::ImageHealthcheck;
 use super::{Health, Probe, Probes};
-use mesh_model::container::Healthcheck;
 
 /// A probe's output is truncated to this size.
 pub(super) const OUTPUT_BYTES: usize = 4096;

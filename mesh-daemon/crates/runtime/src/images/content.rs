@@ -5,11 +5,11 @@ use std::io::{Read, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use mesh_base::atomic_file;
 use sha2::{Digest as _, Sha256};
 
 use super::ImageError;
 use super::digest::Digest;
-use mesh_base::atomic_file;
 
 /// Maximum size of a manifest, index or configuration, which are read into memory.
 pub(super) const DOCUMENT_BYTES: u64 = 4 << 20;

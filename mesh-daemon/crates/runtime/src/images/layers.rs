@@ -8,6 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use mesh_base::atomic_file;
 use serde::{Deserialize, Serialize};
 
 use super::ImageError;
@@ -16,7 +17,6 @@ use super::digest::Digest;
 use super::manifest::{Layer, malformed};
 use super::unpack::LayerBlob;
 use super::unpacker::{UnpackRequest, Unpacker};
-use mesh_base::atomic_file;
 
 /// Names have only 128 bits of the digest, because many must fit in the overlay mount options.
 const NAME_DIGITS: usize = 32;

@@ -5,6 +5,8 @@ use std::fs;
 use std::path::PathBuf;
 
 use jiff::Timestamp;
+use mesh_base::atomic_file::{self, ReadError};
+use mesh_base::report::chain;
 use oci_spec::distribution::Reference;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -12,8 +14,6 @@ use serde_json::Value;
 use super::ImageError;
 use super::digest::Digest;
 use super::manifest::malformed;
-use mesh_base::atomic_file::{self, ReadError};
-use mesh_base::report::chain;
 
 /// Maximum number of references on a node.
 const MAX_REFERENCES: usize = 10_000;

@@ -8,12 +8,12 @@ use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use mesh_base::report::chain;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
 use super::ImageError;
 use super::unpack::{LayerBlob, unpack};
-use mesh_base::report::chain;
 
 /// How the helper process is started.
 #[derive(Clone, Debug)]

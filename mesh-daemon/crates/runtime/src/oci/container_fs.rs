@@ -12,6 +12,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, lchown};
 use std::path::{Component, Path, PathBuf};
 
+use mesh_base::report::chain;
 use nix::sched::{CloneFlags, setns};
 use rustix::fs::{CWD, Mode, OFlags, fstat, openat, readlinkat, stat};
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,6 @@ use tar::{Builder, EntryType, Header};
 
 use super::copy_mounts;
 use crate::PathStat;
-use mesh_base::report::chain;
 
 /// The name of GNU tar's pseudo-entry for long names.
 const LONG_NAME_ENTRY: &[u8] = b"././@LongLink";

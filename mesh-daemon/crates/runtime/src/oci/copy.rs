@@ -7,6 +7,8 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use futures_util::stream::{self, StreamExt as _};
+use mesh_base::report::chain;
+use mesh_model::container::MountKind;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 
@@ -15,8 +17,6 @@ use super::mounting::{self, Holds, VolumeMount};
 use super::state_dir::{self, Phase, Record, StateDir};
 use super::{Inner, blocking, details, rootfs};
 use crate::{ContainerId, FileStream, PathStat, RuntimeError, SERVICE_TASK_LABEL, State};
-use mesh_base::report::chain;
-use mesh_model::container::MountKind;
 
 /// Maximum size of the reply, which holds up to two paths.
 const MAX_REPLY_BYTES: u64 = 64 << 10;

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use mesh_model::container::{ContainerSpec, Healthcheck, Mount};
+use mesh_model::meta::Labels;
+use mesh_model::places::Places;
 use serde::{Deserialize, Serialize};
 
 use super::state_dir::{self, Running, StateDir};
@@ -9,9 +12,6 @@ use super::volumes::{DATA, Volumes};
 use super::{bundle, logs, mounting};
 use crate::images::{ImageConfig, ImageHealthcheck};
 use crate::{Container, Details, HostPaths, RuntimeError};
-use mesh_model::container::{ContainerSpec, Healthcheck, Mount};
-use mesh_model::meta::Labels;
-use mesh_model::places::Places;
 
 const FILE: &str = "details.json";
 

@@ -13,6 +13,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::{BoxFuture, FusedFuture as _, Shared};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
+use mesh_base::report::chain;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
@@ -30,7 +31,6 @@ use super::terminal::{console_socket, terminal_of, window};
 use super::{Inner, bundle, details, rootfs, state_dir};
 use crate::health::{NOT_ENDED, OUTPUT_BYTES};
 use crate::{ContainerId, Exec, ExecSession, Input, Output, RuntimeError, Size, Stream};
-use mesh_base::report::chain;
 
 /// Maximum number of pending terminal resizes.
 const RESIZE_QUEUE: usize = 8;

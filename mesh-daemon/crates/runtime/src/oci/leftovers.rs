@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_base::report::chain;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::state_dir::{self, Phase, StateDir};
 use super::{Inner, blocking, mounting, shim_session};
 use crate::{ContainerId, RuntimeError};
-use mesh_base::report::chain;
 
 /// How long a process may take to exit after SIGKILL.
 pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(10);

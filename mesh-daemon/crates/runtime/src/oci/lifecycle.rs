@@ -7,6 +7,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_base::atomic_file;
+use mesh_base::report::chain;
+use mesh_model::id::TaskId;
+use mesh_model::signal;
 use nix::sys::stat::Mode;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
@@ -26,10 +30,6 @@ use crate::health::{self, Check};
 use crate::images::{Digest, Image};
 use crate::pull_policy::PullPolicy;
 use crate::{Container, ContainerId, Exec, Exit, Health, Probe, RuntimeError, SecurityLabels, State};
-use mesh_base::atomic_file;
-use mesh_base::report::chain;
-use mesh_model::id::TaskId;
-use mesh_model::signal;
 
 /// Fallback interval for checking a shim whose exit the FIFO did not signal.
 const SHIM_POLL_INTERVAL: Duration = Duration::from_secs(5);

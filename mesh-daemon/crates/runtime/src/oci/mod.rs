@@ -45,6 +45,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use mesh_base::report::chain;
+use mesh_model::container::ContainerSpec;
+use mesh_model::id::TaskId;
+use mesh_model::meta::Labels;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -71,10 +75,6 @@ use super::{
     LogStream, LogUsage, NetworkOrder, PathStat, Probes, Runtime, RuntimeError, RuntimeFuture, Size, Started, State,
     Stats, Status, Volume, VolumeSpec, VolumeUsage,
 };
-use mesh_base::report::chain;
-use mesh_model::container::ContainerSpec;
-use mesh_model::id::TaskId;
-use mesh_model::meta::Labels;
 
 /// Settings of the embedded runtime.
 #[derive(Clone, Debug)]

@@ -14,8 +14,8 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use super::bundle::{Accounts, Bind};
 use super::state_dir::StateDir;
 use crate::images::ImageStore;
-use crate::secret_files::MemoryFiles;
-use crate::{Container, RuntimeError, name_files, secret_files};
+use crate::secret_files::{self, MemoryFiles};
+use crate::{Container, RuntimeError, name_files};
 
 /// Maximum size read from /etc/passwd and /etc/group.
 const ACCOUNT_BYTES: u64 = 1 << 20;

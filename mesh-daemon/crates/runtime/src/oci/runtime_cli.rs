@@ -6,11 +6,11 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_model::signal::{self, InvalidSignal};
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 
 use crate::{ContainerId, RuntimeError};
-use mesh_model::signal::{self, InvalidSignal};
 
 /// No command takes this long on a healthy node.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);

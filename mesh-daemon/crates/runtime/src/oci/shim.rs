@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use jiff::Timestamp;
+use mesh_base::report::chain;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -29,7 +30,6 @@ use super::state_dir::{self, Running, StateDir};
 use super::stdio::{StdioFds, Streams};
 use super::terminal::{console_socket, terminal_of};
 use crate::{Exit, RuntimeError, Stream};
-use mesh_base::report::chain;
 
 /// The shim's first status line. Any line other than this and [`STARTED`] is an error message.
 pub(super) const MOUNTED: &str = "mounted";

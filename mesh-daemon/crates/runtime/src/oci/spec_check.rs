@@ -1,10 +1,11 @@
 //! The rules of the embedded runtime that depend on neither the node nor the image. Pure.
 
 pub use super::bundle::check_process;
+use mesh_model::task::TaskSpec;
+
 use super::logs::Limits;
 use super::{bundle, volumes};
 use crate::RuntimeError;
-use mesh_model::task::TaskSpec;
 
 /// Checks a task whose templates are expanded.
 pub fn check(task: &TaskSpec) -> Result<(), RuntimeError> {

@@ -5,6 +5,8 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_base::atomic_file;
+use mesh_base::report::chain;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{ChildStdout, Command};
 
@@ -13,8 +15,6 @@ use super::shim::{MOUNTED, STARTED};
 use super::state_dir::{self, Phase, Record, StateDir};
 use super::{Inner, blocking};
 use crate::{ContainerId, Exit, RuntimeError, Started, State};
-use mesh_base::atomic_file;
-use mesh_base::report::chain;
 
 /// The limit for mounting and filling a container's volumes. mount.nfs alone retries for two minutes.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(600);

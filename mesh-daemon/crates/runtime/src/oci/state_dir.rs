@@ -5,6 +5,10 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
+use mesh_base::atomic_file::{self, ReadError};
+use mesh_base::report::chain;
+use mesh_model::id::TaskId;
+use mesh_model::meta::Labels;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -12,10 +16,6 @@ use crate::health::Check;
 use crate::images::Digest;
 use crate::secret_files::MemoryFiles;
 use crate::{ContainerId, Exit, RuntimeError, State};
-use mesh_base::atomic_file::{self, ReadError};
-use mesh_base::report::chain;
-use mesh_model::id::TaskId;
-use mesh_model::meta::Labels;
 
 /// Only root may read these files, because they contain environment variables.
 const MODE: u32 = 0o600;

@@ -4,10 +4,10 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
+use mesh_base::atomic_file;
 use rustix::termios::Winsize;
 
 use crate::Size;
-use mesh_base::atomic_file;
 
 /// A free path for a console socket in the OCI runtime's state directory, which only root may enter. The container's own
 /// directory would exceed the 107 bytes of a socket path.

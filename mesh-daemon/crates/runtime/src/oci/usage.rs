@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use jiff::Timestamp;
+use mesh_base::report::chain;
 
 use super::state_dir::{self, Phase, Record, StateDir};
 use super::{Inner, blocking};
 use crate::{ContainerId, RuntimeError, State, VolumeUsage, VolumeUser};
-use mesh_base::report::chain;
 
 /// The file beside a volume's data with the last of its removed users.
 const LAST_USER: &str = "last-user.json";

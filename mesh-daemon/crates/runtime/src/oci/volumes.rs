@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mesh_model::container::{Mount, MountKind, Relabel};
 use serde_json::Value;
 
 use super::bundle::Bind;
@@ -12,9 +13,7 @@ use super::local_driver;
 use super::mounting::{self, VolumeMount};
 use super::state_dir::{self, Record, StateDir};
 use crate::images::{Digest, ImageConfig};
-use crate::mount_table;
-use crate::{Container, ContainerId, RuntimeError, Volume, VolumeSpec};
-use mesh_model::container::{Mount, MountKind, Relabel};
+use crate::{Container, ContainerId, RuntimeError, Volume, VolumeSpec, mount_table};
 
 /// The volumes of a node.
 #[derive(Clone, Debug)]

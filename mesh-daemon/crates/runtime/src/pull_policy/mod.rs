@@ -11,12 +11,12 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use mesh_base::report::chain;
 use oci_spec::distribution::Reference;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::images::{Credentials, DOCKER_HUB, Origin};
 use super::locker::Locker;
-use mesh_base::report::chain;
 
 /// How long a task waits to learn whether its tag has moved. The pull that may follow has no such limit.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);

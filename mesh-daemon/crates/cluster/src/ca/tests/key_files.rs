@@ -1,9 +1,10 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
+use mesh_model::node::Role;
+
 use super::{DAY, now, root, subject};
 use crate::ca::{CipherError, DataKey, KeyFileError, Keys, MAX_DATA_KEYS, NodeFiles, Stored, UnlockError, UnlockKey};
-use mesh_model::node::Role;
 
 fn keys() -> Keys {
     let (key, csr) = Keys::request().unwrap();

@@ -10,9 +10,10 @@ mod token;
 
 use std::time::{Duration, SystemTime};
 
-use crate::ca::{Root, Subject};
 use mesh_model::id::{ClusterId, NodeId};
 use mesh_model::node::Role;
+
+use crate::ca::{Root, Subject};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 

@@ -1,11 +1,11 @@
 use std::time::{Duration, SystemTime};
 
+use mesh_model::node::Role;
 use rcgen::{CertificateParams, DnType, IsCa, KeyPair, PKCS_ECDSA_P384_SHA384};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{DAY, now, root, subject};
 use crate::ca::{Keys, Peer, PeerError, Root, renew_at, root_digest};
-use mesh_model::node::Role;
 
 fn leaf(pem: &str) -> Peer {
     Peer::from_certificate(pem::parse(pem).unwrap().contents()).unwrap()

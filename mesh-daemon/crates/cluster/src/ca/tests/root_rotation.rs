@@ -1,10 +1,11 @@
+use mesh_model::cluster::RootCa;
+use mesh_model::node::Role;
+
 use super::{DAY, now, root, subject};
 use crate::ca::{
     JoinToken, Keys, Peer, TrustError, begin_rotation, bootstrap, finish_rotation, has_renewed, is_current, issue,
     issuer_of, role_of_token, roots, rotate_token,
 };
-use mesh_model::cluster::RootCa;
-use mesh_model::node::Role;
 
 fn token(text: &str) -> JoinToken {
     text.parse().unwrap()

@@ -1,3 +1,6 @@
+use mesh_model::cluster::{CaSpec, ExternalCa, RootCa};
+use mesh_model::node::Role;
+use mesh_model::payload::Payload;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, DnValue, IsCa, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
@@ -7,9 +10,6 @@ use crate::ca::{
     Keys, Peer, Root, apply, begin_rotation, bootstrap, finish_rotation, has_renewed, is_current, issue, issuer_of,
     roots,
 };
-use mesh_model::cluster::{CaSpec, ExternalCa, RootCa};
-use mesh_model::node::Role;
-use mesh_model::payload::Payload;
 
 fn spec(certificate: &str, key: &str, force_rotate: u64) -> CaSpec {
     let signing_ca_key = Payload(key.as_bytes().to_vec());

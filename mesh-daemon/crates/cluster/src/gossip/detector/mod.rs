@@ -12,7 +12,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use effects::Rebroadcast;
 use foca::{AccumulatingRuntime, BroadcastHandler, Codec as _, Foca, PostcardCodec, Timer};
+use graceful_restart::GracefulRestarts;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 
@@ -24,8 +26,6 @@ use super::member::{Identity, Members, Peer};
 use super::message::{BroadcastKey, Frame, MemberEntry, MemberState, Sync};
 use super::timers::{Event, TimerQueue};
 use super::{KeyRingError, Liveness, MAX_DIRECT_FANOUT, MAX_MEMBERS, Member, NodeKey, state_sync};
-use effects::Rebroadcast;
-use graceful_restart::GracefulRestarts;
 
 pub use graceful_restart::{MAX_RESTART_GRACE, PortState};
 pub use push_pull::Exchange;

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
+use mesh_store::Pending;
 use redb::{
     Database, DatabaseError, Durability, ReadTransaction, ReadableDatabase, ReadableTable, StorageBackend,
     TableDefinition, WriteTransaction,
@@ -25,7 +26,6 @@ pub(super) use self::transaction::StorageTransaction;
 use super::encoding::Encode;
 use super::types::Entry;
 use crate::ca::Cipher;
-use mesh_store::Pending;
 
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");

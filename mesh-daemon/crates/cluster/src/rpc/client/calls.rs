@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use mesh_model::format::FORMAT;
+use mesh_model::id::NodeId;
+use mesh_model::payload::PayloadId;
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -14,9 +17,6 @@ use crate::rpc::limits::{MAX_MESSAGE, MAX_RAFT_MESSAGE};
 use crate::rpc::proto::{self, relay_chunk};
 use crate::rpc::service_traits::{AgentMessage, CertStatus, IssuedCert, ManagerMessage, PayloadChunk, Stream};
 use crate::rpc::status::{Code, RpcError};
-use mesh_model::format::FORMAT;
-use mesh_model::id::NodeId;
-use mesh_model::payload::PayloadId;
 
 /// The reply to a health check.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,6 +5,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use mesh_base::report;
+use mesh_model::id::{ClusterId, NodeId};
+use mesh_model::node::Role;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::time::Instant;
@@ -17,9 +20,6 @@ use crate::ca::Peer;
 use crate::rpc::limits::{MAX_DIAL_BACKOFF, MIN_DIAL_BACKOFF};
 use crate::rpc::network::{Network, Socket};
 use crate::rpc::status::DialError;
-use mesh_base::report;
-use mesh_model::id::{ClusterId, NodeId};
-use mesh_model::node::Role;
 
 /// The TLS server name: a SAN of every manager certificate.
 const MANAGER: &str = "swarm-manager";

@@ -8,11 +8,10 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mesh_model::clock::Clock;
+use mesh_model::id::NodeId;
 use tonic::transport::{Channel, Endpoint};
 
-pub use self::calls::Checked;
-#[cfg(test)]
-pub(super) use self::dial::explain;
 use self::dial::{Dialler, ExpectedPeer};
 use self::source::Sources;
 use super::limits::{
@@ -21,8 +20,10 @@ use super::limits::{
 use super::network::{Network, tcp};
 use super::status::{Code, RpcError};
 use super::tls::{self, Credentials};
-use mesh_model::clock::Clock;
-use mesh_model::id::NodeId;
+
+pub use self::calls::Checked;
+#[cfg(test)]
+pub(super) use self::dial::explain;
 
 /// A node's pool of connections to managers.
 ///

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use mesh_model::node::Role;
 use rustls_pki_types::CertificateDer;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
@@ -32,7 +33,6 @@ use super::status::RpcError;
 use super::tls::Credentials;
 use crate::ca::Peer;
 use crate::unauthenticated::{HandshakeLimit, HandshakePermit};
-use mesh_model::node::Role;
 
 /// Checks a valid certificate against the cluster state: the node may have been removed or changed its role. Called
 /// often, so it must answer from memory.

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
+use mesh_model::id::NodeId;
+use mesh_model::node::Role;
 use tokio::time::timeout;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming, async_trait};
@@ -15,8 +17,6 @@ use crate::rpc::limits::{CALL_TIMEOUT, MAX_MESSAGE, MAX_RAFT_MESSAGE, MAX_TRUST_
 use crate::rpc::proto::{self, relay_chunk};
 use crate::rpc::service_traits::{self, AgentMessage, CertRequest, JoinProof};
 use crate::rpc::status::{Code, RpcError};
-use mesh_model::id::NodeId;
-use mesh_model::node::Role;
 
 /// All services of a manager.
 pub(super) fn routes(services: Services, own: NodeId) -> Routes {

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use super::*;
-use crate::dispatcher::status_updates::{DESCRIPTION_INTERVAL, MAX_DESCRIPTION};
 use mesh_model::assignment::{AssignedTask, Report};
 use mesh_model::format;
 use mesh_model::id::ServiceId;
 use mesh_model::service::{Service, ServiceSpec};
 use mesh_model::task::{NetworkAttachmentSpec, TaskStatus};
+
+use super::*;
+use crate::dispatcher::status_updates::{DESCRIPTION_INTERVAL, MAX_DESCRIPTION};
 
 impl Fixture {
     /// Makes a service in one network, or changes it.

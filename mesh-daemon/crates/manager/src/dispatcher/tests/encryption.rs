@@ -1,6 +1,7 @@
-use super::Fixture;
 use mesh_model::cluster::{Cluster, ESP_UDP_PORT_LABEL};
 use mesh_model::id::ClusterId;
+
+use super::Fixture;
 
 #[test]
 fn the_settings_of_encryption_reach_nodes_with_their_format() {

@@ -1,10 +1,11 @@
 //! The host names that are announced with a task.
 
-use super::super::host_names::host_names;
-use super::{Fixture, attached};
 use mesh_model::id::{ServiceId, TaskId};
 use mesh_model::node::NodeDescription;
 use mesh_model::state::TaskState;
+
+use super::super::host_names::host_names;
+use super::{Fixture, attached};
 
 #[test]
 fn a_running_task_is_announced_with_its_host_name_and_short_id() {

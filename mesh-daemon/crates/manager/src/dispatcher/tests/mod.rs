@@ -7,12 +7,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use proptest::prelude::*;
-use tokio::sync::watch;
-
-use super::assignments::AssignmentSet;
-use super::liveness::{Heartbeats, evaluate};
-use super::{DRAIN_TIMEOUT, Dispatcher, MAX_DRAIN, Presence, drain_timeout, payloads};
 use mesh_base::cidr::Cidr;
 use mesh_cluster::ca::{KeyId, Peer};
 use mesh_cluster::rpc::{self, AgentMessage, Code, Hello, MAX_MESSAGE, ManagerMessage, Relays};
@@ -27,6 +21,12 @@ use mesh_model::service::{Endpoint, Port};
 use mesh_model::state::TaskState;
 use mesh_model::task::{NetworkAttachment, Task, TaskSpec};
 use mesh_store::{Store, WatchEvent};
+use proptest::prelude::*;
+use tokio::sync::watch;
+
+use super::assignments::AssignmentSet;
+use super::liveness::{Heartbeats, evaluate};
+use super::{DRAIN_TIMEOUT, Dispatcher, MAX_DRAIN, Presence, drain_timeout, payloads};
 
 fn node_id(number: u128) -> NodeId {
     NodeId::from_u128(number)

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use mesh_base::report::chain;
 use oci_spec::distribution::Reference;
 use reqwest::{Method, StatusCode};
 use tokio::time::Instant;
@@ -24,7 +25,6 @@ use self::session::{Session, SessionKey};
 use self::tls::CertFiles;
 use super::content::Content;
 use super::{Credentials, Digest, ImageError, blocking};
-use mesh_base::report::chain;
 
 pub use options::{DOCKER_HUB, Mirror, RegistryOptions};
 pub use pull::Described;

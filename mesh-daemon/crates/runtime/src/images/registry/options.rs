@@ -4,11 +4,11 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use mesh_base::cidr::Cidr;
 use reqwest::Url;
 
 use super::auth::address;
 use crate::images::ImageError;
-use mesh_base::cidr::Cidr;
 
 /// Docker Hub's name in references.
 pub const DOCKER_HUB: &str = "docker.io";

@@ -2,9 +2,8 @@
 
 use std::net::IpAddr;
 
-use reqwest::{Proxy, Url};
-
 use mesh_base::cidr::Cidr;
+use reqwest::{Proxy, Url};
 
 /// The proxies of this process.
 pub(super) fn from_environment() -> Proxy {

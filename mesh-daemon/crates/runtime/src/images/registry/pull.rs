@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use mesh_base::report::chain;
 use oci_spec::distribution::Reference;
 use oci_spec::image::ImageManifest;
 use reqwest::{Method, Response, StatusCode, header};
@@ -16,7 +17,6 @@ use super::session::Session;
 use crate::images::content::{Content, DOCUMENT_BYTES};
 use crate::images::manifest::{self, Document, Search};
 use crate::images::{Digest, ImageError, blocking};
-use mesh_base::report::chain;
 
 /// Total time for the download of a manifest.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(120);

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use mesh_base::report::chain;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, RwLockWriteGuard};
 
 use super::content::Content;
@@ -18,14 +19,12 @@ use super::digest::Digest;
 use super::import::{self, ImportedImage};
 use super::layers::Layers;
 use super::manifest::{self, Image};
-use super::recover;
 use super::references::{self, Named, Origin, References};
 use super::registry::{RegistryClient, RegistryOptions};
 use super::unpacker::Unpacker;
-use super::{ImageError, blocking};
+use super::{ImageError, blocking, recover};
 use crate::locker::Locker;
 use crate::pull_policy::TagChecks;
-use mesh_base::report::chain;
 
 pub use export::Export;
 pub use list::{ImageDetails, ImageSummary};

@@ -9,15 +9,15 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
+use mesh_model::container::ContainerSpec;
 use serde_json::{Value, json};
+
+use crate::images::ImageConfig;
+use crate::{Container, RuntimeError, SecurityLabels};
 
 pub(crate) use process::Accounts;
 pub(super) use process::{command, environment, exec_process};
 pub(super) use resources::Host;
-
-use crate::images::ImageConfig;
-use crate::{Container, RuntimeError, SecurityLabels};
-use mesh_model::container::ContainerSpec;
 
 /// As Docker masks them.
 const MASKED: &[&str] = &[

@@ -1,10 +1,10 @@
 //! Resource limits and tmpfs mounts in runtime-spec format.
 
+use mesh_model::container::{Mount, MountKind, Ulimit};
+use mesh_model::resources::ResourceRequirements;
 use serde_json::{Value, json};
 
 use crate::RuntimeError;
-use mesh_model::container::{Mount, MountKind, Ulimit};
-use mesh_model::resources::ResourceRequirements;
 
 /// The CFS period in microseconds; the same as Docker's.
 const PERIOD_US: i64 = 100_000;

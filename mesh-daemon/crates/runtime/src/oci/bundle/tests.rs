@@ -1,7 +1,8 @@
-use super::*;
-use crate::Exec;
 use mesh_model::container::{ContainerSpec, Mount, MountKind, Seccomp, TmpfsOptions, Ulimit};
 use mesh_model::id::TaskId;
+
+use super::*;
+use crate::Exec;
 
 fn words(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()

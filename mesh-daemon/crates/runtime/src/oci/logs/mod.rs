@@ -15,14 +15,15 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use mesh_model::task::LogDriver;
 use serde::{Deserialize, Serialize};
+
+use self::open_files::{OpenFiles, if_present};
+use crate::{LogLine, LogQuery, RuntimeError, Stream};
 
 pub(super) use self::lines::Lines;
 pub(super) use self::node_limit::enforce_node_limit;
-use self::open_files::{OpenFiles, if_present};
 pub(super) use self::reader::LogReaders;
-use crate::{LogLine, LogQuery, RuntimeError, Stream};
-use mesh_model::task::LogDriver;
 
 /// Longer lines are split, as in Docker.
 pub(super) const LINE_BYTES: usize = 16 << 10;

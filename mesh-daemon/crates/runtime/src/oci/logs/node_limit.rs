@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::Weak;
 use std::time::Duration;
 
+use mesh_base::report::chain;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::open_files::if_present;
@@ -18,7 +19,6 @@ use crate::disk_usage::DiskSpace;
 use crate::oci::state_dir::{Phase, StateDir};
 use crate::oci::{Inner, blocking};
 use crate::{LogUsage, RuntimeError, State};
-use mesh_base::report::chain;
 
 /// A check costs one `stat` per log file. Between checks only each container's own limits apply.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
-use crate::oci::runtime_cli::{find, run};
 use mesh_model::container::Privileges;
+
+use crate::oci::runtime_cli::{find, run};
 
 const PROFILE: &str = "mesh-default";
 

@@ -5,12 +5,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use mesh_model::container::{Relabel, SelinuxContext};
 use serde::{Deserialize, Serialize};
 
 use super::relabel::relabel;
 use crate::RuntimeError;
 use crate::oci::state_dir::{self, StateDir};
-use mesh_model::container::{Relabel, SelinuxContext};
 
 /// The MCS categories of a policy, c0 to c1023.
 const CATEGORIES: u32 = 1024;

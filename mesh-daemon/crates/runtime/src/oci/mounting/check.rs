@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use mesh_model::container::{Mount, MountKind};
 use nix::errno::Errno;
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, TMPFS_MAGIC, statfs};
 use rustix::fs::{StatVfsMountFlags, statvfs};
@@ -10,7 +11,6 @@ use rustix::fs::{StatVfsMountFlags, statvfs};
 use super::{DATA, VolumeMount, volumes_of};
 use crate::RuntimeError;
 use crate::oci::state_dir::StateDir;
-use mesh_model::container::{Mount, MountKind};
 
 /// A file system is full if it has less than this and less than a hundredth free.
 const MIN_FREE_BYTES: u64 = 16 << 20;

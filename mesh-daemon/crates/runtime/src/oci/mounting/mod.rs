@@ -13,14 +13,13 @@ use std::os::fd::{AsFd, AsRawFd as _};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
+use mesh_model::meta::Labels;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::check::check;
 use self::fill::RootAttributes;
-pub(super) use self::shared::release_unused;
 use self::shared::{Hold, SharedMount};
 use super::local_driver;
 use super::rootfs::{self, open_below, open_inside};
@@ -28,7 +27,9 @@ use super::state_dir::{self, StateDir};
 use super::volumes::DATA;
 use crate::RuntimeError;
 use crate::images::Digest;
-use mesh_model::meta::Labels;
+
+pub(super) use self::check::check;
+pub(super) use self::shared::release_unused;
 
 /// A volume as one container mounts it.
 #[derive(Clone, Debug, Serialize, Deserialize)]

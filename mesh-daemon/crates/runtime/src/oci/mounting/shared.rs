@@ -9,15 +9,14 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{Mode, OFlags};
-
-use crate::RuntimeError;
-use crate::images::Digest;
-use crate::mount_table;
-use crate::oci::volumes::UNTRIED;
-use crate::oci::{local_driver, rootfs};
 use mesh_base::report::chain;
 use mesh_model::meta::Labels;
+use rustix::fs::{Mode, OFlags};
+
+use crate::images::Digest;
+use crate::oci::volumes::UNTRIED;
+use crate::oci::{local_driver, rootfs};
+use crate::{RuntimeError, mount_table};
 
 /// The directory of the mount points, beside that of the volumes.
 const MOUNTS: &str = "mounts";

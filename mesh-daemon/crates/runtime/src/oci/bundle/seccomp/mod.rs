@@ -9,12 +9,12 @@ mod custom;
 use std::collections::BTreeSet;
 use std::env::consts::ARCH;
 
+use mesh_model::container::Seccomp;
 use nix::errno::Errno;
 use serde_json::{Value, json};
 
 use super::resources::Host;
 use crate::RuntimeError;
-use mesh_model::container::Seccomp;
 
 /// By Rust's name of an architecture: Docker's name, and libseccomp's for its ABIs, the native one first.
 const ARCHITECTURES: &[(&str, &str, &[&str])] = &[

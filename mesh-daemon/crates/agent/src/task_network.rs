@@ -1,0 +1,25 @@
+//! What a task's runner tells the rest of the agent about its links.
+
+use std::path::PathBuf;
+
+use mesh_base::cidr::Cidr;
+use mesh_model::service::Port;
+
+/// The network state of an attached task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct TaskNetwork {
+    /// Host-side veth names, in the order of their numbers.
+    pub(super) names: Vec<String>,
+    /// Its network namespace.
+    pub(super) netns: PathBuf,
+    /// Its addresses in the bridge network, if any.
+    pub(super) own: Vec<Cidr>,
+    /// Its host-mode ports.
+    pub(super) ports: Vec<Port>,
+    /// The link to which its ports are pinned, if any.
+    pub(super) pinned_link: Option<String>,
+    /// Whether its egress links have the addresses of [`crate::ipv6`].
+    pub(super) has_derived_ipv6: bool,
+    /// Whether it accepts connections.
+    pub(super) ready: bool,
+}

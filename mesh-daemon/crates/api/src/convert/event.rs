@@ -1,0 +1,201 @@
+//! Converts store changes and runtime events to Docker events. Update events list the changed attributes.
+
+use jiff::Timestamp;
+use mesh_model::node::Node;
+use mesh_model::service::{Service, ServiceMode};
+use mesh_runtime::{ContainerAction, Health, ImageAction, RuntimeEvent, Status};
+use mesh_store::{AnyObject, Event};
+
+use crate::convert;
+use crate::types::{self, Labels};
+
+/// Returns None for tasks and the cluster object, for which Docker has no events.
+pub(crate) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
+    let object = event.object();
+    let (action, at) = match event {
+        Event::Created(_) => ("create", object.meta().created_at),
+        Event::Changed { .. } => ("update", object.meta().updated_at),
+        Event::Removed(_) => ("remove", now),
+    };
+    let (kind, id, name) = named(object)?;
+    let mut attributes = Labels::from([("name".to_owned(), name)]);
+    match event {
+        Event::Changed { before: AnyObject::Node(before), after: AnyObject::Node(after) } => {
+            changed_attributes(&mut attributes, &of_node(before), &of_node(after));
+        }
+        Event::Changed { before: AnyObject::Service(before), after: AnyObject::Service(after) } => {
+            let moved = left_behind(before, after);
+            if moved.is_none() && is_bookkeeping(before, after) {
+                return None;
+            }
+            attributes.extend(moved.map(|notice| ("volumes".to_owned(), notice)));
+            changed_attributes(&mut attributes, &of_service(before), &of_service(after));
+        }
+        Event::Created(_) | Event::Changed { .. } | Event::Removed(_) => {}
+    }
+    Some(types::Event {
+        kind: kind.to_owned(),
+        action: action.to_owned(),
+        actor: types::Actor { id, attributes, ..types::Actor::default() },
+        scope: "swarm".to_owned(),
+        time: at.as_second(),
+        time_nano: i64::try_from(at.as_nanosecond()).unwrap_or(i64::MAX),
+        ..types::Event::default()
+    })
+}
+
+/// The notices of the slots that have just moved away from their data.
+fn left_behind(before: &Service, after: &Service) -> Option<String> {
+    let moved =
+        after.homes.iter().filter(|(slot, home)| before.homes.get(slot).is_none_or(|it| it.moved != home.moved));
+    let notices = moved.filter_map(|(slot, home)| Some(format!("slot {slot}: {}", home.moved.as_ref()?.1)));
+    Some(notices.collect::<Vec<_>>().join("; ")).filter(|notices| !notices.is_empty())
+}
+
+/// Whether the leader only recorded an empty endpoint, the start of a job, or what it must remember. SwarmKit writes
+/// none of these.
+fn is_bookkeeping(before: &Service, after: &Service) -> bool {
+    let remembers = (before.rollout, before.last_move, &before.homes) != (after.rollout, after.last_move, &after.homes);
+    let is_noted = remembers && (&before.update_status, &before.endpoint) == (&after.update_status, &after.endpoint);
+    let is_empty = after.endpoint.as_ref().is_some_and(|it| it.ports.is_empty() && it.vips.is_empty());
+    (before.spec_version, before.previous_spec_version) == (after.spec_version, after.previous_spec_version)
+        && ((before.endpoint.is_none() && is_empty) || before.job_status != after.job_status || is_noted)
+}
+
+/// Builds a volume event.
+pub(crate) fn volume(name: &str, action: &str, now: Timestamp) -> types::Event {
+    let attributes = Labels::from([("driver".to_owned(), "local".to_owned())]);
+    let event = local("volume", action, name.to_owned(), String::new(), attributes, now);
+    types::Event { status: String::new(), id: String::new(), ..event }
+}
+
+/// Converts an event of a local container or image.
+pub(crate) fn runtime_event(change: RuntimeEvent, now: Timestamp) -> types::Event {
+    match change {
+        RuntimeEvent::Container(one, act) => container(&one, &action(&act), &more(&act), now),
+        RuntimeEvent::Image(name, act) => {
+            let action = match act {
+                ImageAction::Pulled => "pull",
+                ImageAction::Loaded => "load",
+                ImageAction::Tagged => "tag",
+                ImageAction::Untagged => "untag",
+            };
+            let name = mesh_runtime::images::familiar(&name);
+            let untied = name.split('@').next().unwrap_or_default();
+            let plain = untied.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(untied, |(of, _)| of);
+            let attributes = Labels::from([("name".to_owned(), plain.to_owned())]);
+            local("image", action, name, String::new(), attributes, now)
+        }
+    }
+}
+
+/// Builds a container event. Its attributes are the labels, image and name, plus `more`.
+pub(crate) fn container(one: &Status, action: &str, more: &[(&str, String)], now: Timestamp) -> types::Event {
+    let mut attributes = one.labels.clone();
+    attributes.insert("image".to_owned(), one.image.clone());
+    attributes.insert("name".to_owned(), one.name.clone());
+    attributes.extend(more.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
+    local("container", action, one.id.to_string(), one.image.clone(), attributes, now)
+}
+
+/// Builds the `connect` or `disconnect` event of the network with this id and name.
+pub(crate) fn attachment(one: &Status, action: &str, id: String, name: &str, now: Timestamp) -> types::Event {
+    let driver = match name {
+        "bridge" | "host" => name,
+        "none" => "null",
+        _ => "overlay",
+    };
+    let attributes = [("container", one.id.0.as_str()), ("name", name), ("type", driver)];
+    let attributes = attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+    let event = local("network", action, id, String::new(), attributes, now);
+    types::Event { status: String::new(), id: String::new(), ..event }
+}
+
+/// Builds a local-scope event, with the legacy fields that clients before API 1.22 read.
+fn local(kind: &str, action: &str, id: String, from: String, attributes: Labels, now: Timestamp) -> types::Event {
+    types::Event {
+        status: action.to_owned(),
+        id: id.clone(),
+        from,
+        kind: kind.to_owned(),
+        action: action.to_owned(),
+        actor: types::Actor { id, attributes, ..types::Actor::default() },
+        scope: "local".to_owned(),
+        time: now.as_second(),
+        time_nano: i64::try_from(now.as_nanosecond()).unwrap_or(i64::MAX),
+        ..types::Event::default()
+    }
+}
+
+fn action(act: &ContainerAction) -> String {
+    let word = match act {
+        ContainerAction::Created => "create",
+        ContainerAction::Started => "start",
+        ContainerAction::Killed(_) => "kill",
+        ContainerAction::Died(_) => "die",
+        ContainerAction::Stopped => "stop",
+        ContainerAction::Removed => "destroy",
+        ContainerAction::Health(Health::Healthy) => "health_status: healthy",
+        ContainerAction::Health(Health::Unhealthy { .. }) => "health_status: unhealthy",
+        ContainerAction::Health(Health::Starting) => "health_status: starting",
+        ContainerAction::Health(Health::None) => "health_status: none",
+    };
+    word.to_owned()
+}
+
+fn more(act: &ContainerAction) -> Vec<(&'static str, String)> {
+    match act {
+        ContainerAction::Killed(signal) => {
+            let number = mesh_model::signal::parse(signal).map(|number| number.to_string());
+            vec![("signal", number.unwrap_or_else(|_| signal.clone()))]
+        }
+        ContainerAction::Died(code) => vec![("exitCode", code.to_string())],
+        ContainerAction::Created
+        | ContainerAction::Started
+        | ContainerAction::Stopped
+        | ContainerAction::Removed
+        | ContainerAction::Health(_) => Vec::new(),
+    }
+}
+
+fn named(object: &AnyObject) -> Option<(&'static str, String, String)> {
+    match object {
+        AnyObject::Service(service) => Some(("service", service.id.to_string(), service.spec.annotations.name.clone())),
+        AnyObject::Node(node) => Some(("node", node.id.to_string(), node.name().to_owned())),
+        AnyObject::Network(network) => Some(("network", network.id.to_string(), network.spec.annotations.name.clone())),
+        AnyObject::Secret(secret) => Some(("secret", secret.id.to_string(), secret.spec.annotations.name.clone())),
+        AnyObject::Config(config) => Some(("config", config.id.to_string(), config.spec.annotations.name.clone())),
+        AnyObject::Task(_) | AnyObject::Cluster(_) => None,
+    }
+}
+
+/// Adds `KEY.new` and `KEY.old` for each changed attribute.
+fn changed_attributes(attributes: &mut Labels, before: &[(&str, String)], after: &[(&str, String)]) {
+    for ((key, old), (_, new)) in before.iter().zip(after).filter(|(before, after)| before != after) {
+        attributes.insert(format!("{key}.new"), new.clone());
+        if !old.is_empty() {
+            attributes.insert(format!("{key}.old"), old.clone());
+        }
+    }
+}
+
+fn of_node(node: &Node) -> [(&'static str, String); 5] {
+    let reachability = node.manager.as_ref().map_or("", |manager| convert::reachability(manager.reachability));
+    let leader = node.manager.as_ref().map(|manager| manager.leader.to_string()).unwrap_or_default();
+    [
+        ("state", convert::node_state(node.status.state).to_owned()),
+        ("role", convert::role_name(node.spec.role).to_owned()),
+        ("availability", convert::availability_name(node.spec.availability).to_owned()),
+        ("reachability", reachability.to_owned()),
+        ("leader", leader),
+    ]
+}
+
+fn of_service(service: &Service) -> [(&'static str, String); 3] {
+    let replicas = match service.spec.mode {
+        ServiceMode::Replicated { replicas } => replicas.to_string(),
+        ServiceMode::Global | ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => String::new(),
+    };
+    let update = service.update_status.as_ref().map_or("", |status| convert::update_state(status.state));
+    [("replicas", replicas), ("image", service.spec.task.container.image.clone()), ("updatestate", update.to_owned())]
+}

@@ -1,0 +1,276 @@
+//! Container stop, kill, remove, prune and wait.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, Request, State as AxumState};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use futures_util::stream;
+use mesh_model::id::TaskId;
+use mesh_model::signal;
+use mesh_model::standalone::{ContainerRequest, RunCommand, RunPhase};
+use mesh_runtime::{ContainerAction, ContainerId, RuntimeError, RuntimeEvent, State, Status};
+use serde_json::{Value, json};
+use tokio::sync::broadcast;
+use tokio::sync::broadcast::error::RecvError;
+
+use super::{Api, find, find_running, is_service, runs};
+use crate::http::error::Error;
+use crate::http::query::Params;
+use crate::local::engine;
+use crate::{LocalNodeState, Shared, runtime_error, types};
+
+/// Stands in for an unlimited grace period.
+const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+/// How long a container may take to exit after SIGKILL.
+const KILL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval at which `wait` checks whether a pending restart was cancelled.
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The exit code of a container that was removed before it ran.
+const REMOVED_CODE: i32 = 137;
+
+/// Sends the stop signal, then SIGKILL after the grace period. `t` overrides that period, in seconds; a negative value waits for ever.
+pub(crate) async fn stop(
+    AxumState(api): Api,
+    Path(name): Path<String>,
+    params: Params,
+    request: Request,
+) -> Result<Response, Error> {
+    let one = find(&api, &name).await?;
+    let grace = params.get("t").map(grace).transpose()?;
+    let signal = stop_signal(&params)?;
+    let was_active = cancel_restarts(&api, &one).await;
+    let mut response = if was_active { StatusCode::NO_CONTENT } else { StatusCode::NOT_MODIFIED }.into_response();
+    if is_running(&api, &one.id).await {
+        match api.cluster.engine() {
+            Some(socket) => response = engine::forward(&api, &socket, request).await?,
+            None => shutdown(&api, &one, signal, grace).await?,
+        }
+    }
+    until_released(&api, &one).await;
+    Ok(response)
+}
+
+/// The parameter that overrides the container's stop signal.
+pub(super) fn stop_signal(params: &Params) -> Result<Option<&str>, Error> {
+    let name = params.get("signal").unwrap_or_default();
+    signal::check_optional(name).map_err(|error| Error::bad(error.to_string()))?;
+    Ok(Some(name).filter(|name| !name.is_empty()))
+}
+
+/// Stops a container. Signal and grace period default to its own.
+pub(super) async fn shutdown(
+    api: &Shared,
+    one: &Status,
+    signal: Option<&str>,
+    mut grace: Option<Duration>,
+) -> Result<(), Error> {
+    // If the signal cannot be sent, the container has exited or gets its own.
+    if let Some(signal) = signal
+        && api.runtime().kill(&one.id, signal).await.is_ok()
+    {
+        let spec = one.task.and_then(|task| api.cluster.local_task(task)).map(|task| task.spec.container.stop_grace());
+        let period = grace.or(spec).unwrap_or(mesh_model::container::STOP_GRACE);
+        if tokio::time::timeout(period, code(api, &one.id)).await.is_ok() {
+            return Ok(());
+        }
+        grace = Some(Duration::ZERO);
+    }
+    api.runtime().shutdown(&one.id, grace).await.map(drop).map_err(|error| runtime_error(&error))
+}
+
+/// Keeps the restart policy from undoing a stop. Returns whether the container was running or about to restart.
+async fn cancel_restarts(api: &Shared, one: &Status) -> bool {
+    let reply = runs::command(api, one, RunCommand::CancelRestarts).await;
+    reply.map_or(matches!(one.state, State::Running { .. }), |reply| reply.phase == RunPhase::Active)
+}
+
+/// Waits until an exited standalone container has released its ports, for the user's next container.
+async fn until_released(api: &Shared, one: &Status) {
+    runs::command(api, one, RunCommand::Query).await;
+}
+
+/// Whether a standalone container runs or is about to restart.
+async fn is_active(api: &Shared, one: &Status) -> bool {
+    runs::command(api, one, RunCommand::Query).await.is_some_and(|reply| reply.phase == RunPhase::Active)
+}
+
+async fn is_running(api: &Shared, id: &ContainerId) -> bool {
+    matches!(api.runtime().inspect(id).await, Ok(Status { state: State::Running { .. }, .. }))
+}
+
+pub(super) fn grace(text: &str) -> Result<Duration, Error> {
+    let seconds: i64 = text
+        .parse()
+        .map_err(|_| Error::bad(format!("invalid stop timeout \"{text}\": expected a number of seconds")))?;
+    Ok(u64::try_from(seconds).map_or(MAX_TIMEOUT, |seconds| Duration::from_secs(seconds).min(MAX_TIMEOUT)))
+}
+
+/// Sends a signal. After SIGKILL the response waits for the exit.
+pub(crate) async fn kill(AxumState(api): Api, Path(name): Path<String>, params: Params) -> Result<StatusCode, Error> {
+    let one = find(&api, &name).await?;
+    let signal = params.get("signal").unwrap_or("KILL");
+    let number = signal::parse(signal).map_err(|error| Error::bad(error.to_string()))?;
+    let is = |name: &str| signal::parse(name).is_ok_and(|other| other == number);
+    let task = one.task.and_then(|task| api.cluster.local_task(task));
+    // Any other signal, such as one that reloads a configuration, leaves the restart policy in force.
+    let is_stop = is("KILL") || is("TERM") || task.is_some_and(|task| is(&task.spec.container.stop_signal));
+    let was_restarting = is_stop && cancel_restarts(&api, &one).await && !is_running(&api, &one.id).await;
+    if !was_restarting {
+        find_running(&api, &one.id.0).await?;
+        api.runtime().kill(&one.id, signal).await.map_err(|error| runtime_error(&error))?;
+    }
+    if is("KILL") {
+        let late = |_| Error::internal(format!("container {} has not exited {KILL_TIMEOUT:?} after SIGKILL", one.name));
+        tokio::time::timeout(KILL_TIMEOUT, code(&api, &one.id)).await.map_err(late)?;
+        until_released(&api, &one).await;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Removes stopped containers. Their tasks stay in `service ps`, but lose their logs.
+pub(crate) async fn prune(AxumState(api): Api, params: Params) -> Result<Json<Value>, Error> {
+    let filters = params.filters(crate::http::filters::PRUNE)?;
+    let until = filters.until(api.cluster.now())?;
+    let (mut removed, mut bytes) = (Vec::new(), 0);
+    for one in api.runtime().list().await.map_err(|error| runtime_error(&error))? {
+        // A created container of a service is about to start.
+        let is_stopped = matches!(one.state, State::Exited(_)) || (one.state == State::Created && !is_service(&one));
+        if is_stopped && one.created <= until && filters.prunes(&one.labels) && !is_active(&api, &one).await {
+            let sizes = api.runtime().container_sizes(std::slice::from_ref(&one.id)).await;
+            remove_container(&api, &one).await?;
+            bytes += sizes.into_iter().flatten().sum::<u64>();
+            removed.push(one.id.to_string());
+        }
+    }
+    Ok(Json(json!({"ContainersDeleted": removed, "SpaceReclaimed": bytes})))
+}
+
+pub(crate) async fn remove(AxumState(api): Api, Path(name): Path<String>, params: Params) -> Result<StatusCode, Error> {
+    let one = find(&api, &name).await?;
+    if matches!(one.state, State::Running { .. }) || runs::restarts(&api, &one).is_pending {
+        if !params.flag("force") {
+            let message = format!(
+                "cannot remove container \"/{}\": container is running: stop the container before removing or force remove",
+                one.name
+            );
+            return Err(Error::Refused { status: StatusCode::CONFLICT, message });
+        }
+        cancel_restarts(&api, &one).await;
+        // The container may have exited in the meantime.
+        let _ended = api.runtime().kill(&one.id, "KILL").await;
+    }
+    if params.flag("v") {
+        api.runtime().release_volumes(&one.id);
+    }
+    remove_container(&api, &one).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn remove_container(api: &Shared, one: &Status) -> Result<(), Error> {
+    match one.task.filter(|_| !is_service(one)) {
+        Some(task) => {
+            runs::command(api, one, RunCommand::Release).await;
+            remove_standalone(api, task, &one.id).await
+        }
+        None => api.runtime().remove(&one.id).await.map_err(|error| runtime_error(&error)),
+    }
+}
+
+/// Sends the headers at once and the exit code later, because `docker run` calls this before it starts the container.
+pub(crate) async fn wait(AxumState(api): Api, Path(name): Path<String>, params: Params) -> Result<Response, Error> {
+    let condition = params.get("condition").unwrap_or("not-running");
+    if !matches!(condition, "not-running" | "next-exit" | "removed") {
+        return Err(Error::bad(format!("invalid condition: \"{condition}\"")));
+    }
+    // Subscribe before the lookup, so that no exit or removal is missed.
+    let mut events = api.cluster.runtime_events();
+    let one = find(&api, &name).await?;
+    let is_restarting = runs::restarts(&api, &one).is_pending;
+    let ended = condition == "not-running" && one.state == State::Created && !is_restarting;
+    let is_stopped = runs::task_of(&one).is_some() && matches!(one.state, State::Exited(_));
+    let (awaits_start, awaits_removal) = (is_stopped && condition == "next-exit", condition == "removed");
+    let line = stream::once(async move {
+        let last_exit = async {
+            while runs::restarts(&api, &one).is_pending && !is_running(&api, &one.id).await {
+                tokio::time::sleep(RESTART_POLL_INTERVAL).await;
+            }
+            if ended { 0 } else { code(&api, &one.id).await }
+        };
+        // A restart replaces the exit status, but only after the event.
+        let code = tokio::select! {
+            biased;
+            code = next_exit(&one.id, &mut events) => code,
+            code = last_exit, if !awaits_start => code,
+        };
+        if awaits_removal {
+            removed(&api, &one.id, events).await;
+        }
+        let answer = types::WaitResponse { status_code: code, ..types::WaitResponse::default() };
+        Ok::<_, Infallible>(serde_json::to_string(&answer).unwrap_or_default() + "\n")
+    });
+    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(line)).into_response())
+}
+
+async fn next_exit(id: &ContainerId, events: &mut broadcast::Receiver<RuntimeEvent>) -> i32 {
+    loop {
+        match events.recv().await {
+            Ok(RuntimeEvent::Container(one, ContainerAction::Died(code))) if one.id == *id => return code,
+            Ok(RuntimeEvent::Container(one, ContainerAction::Removed)) if one.id == *id => {
+                return if let State::Exited(exit) = one.state { exit.code } else { REMOVED_CODE };
+            }
+            Ok(_) | Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return REMOVED_CODE,
+        }
+    }
+}
+
+async fn code(api: &Shared, id: &ContainerId) -> i32 {
+    api.runtime().wait(id).await.map_or(REMOVED_CODE, |exit| exit.code)
+}
+
+/// Waits until a container is removed. The caller must subscribe to `events` before it requests the removal.
+async fn removed(api: &Shared, id: &ContainerId, mut events: broadcast::Receiver<RuntimeEvent>) {
+    while exists(api, id).await {
+        loop {
+            match events.recv().await {
+                Ok(RuntimeEvent::Container(one, ContainerAction::Removed)) if one.id == *id => break,
+                Ok(_) => {}
+                // The removal may be among the missed events.
+                Err(RecvError::Lagged(_)) => break,
+                Err(RecvError::Closed) => return,
+            }
+        }
+    }
+}
+
+async fn exists(api: &Shared, id: &ContainerId) -> bool {
+    !matches!(api.runtime().inspect(id).await, Err(RuntimeError::Unknown { .. }))
+}
+
+#[test]
+fn a_grace_is_in_seconds_and_less_than_none_is_for_ever() {
+    assert_eq!(grace("3").ok(), Some(Duration::from_secs(3)));
+    assert_eq!(grace("-1").ok(), Some(MAX_TIMEOUT));
+    assert_eq!(grace("99999999999").ok(), Some(MAX_TIMEOUT));
+    assert!(grace("soon").is_err());
+}
+
+/// Removes a container and its task, and waits until the container is gone.
+async fn remove_standalone(api: &Shared, task: TaskId, id: &ContainerId) -> Result<(), Error> {
+    let events = api.cluster.runtime_events();
+    match api.cluster.standalone(ContainerRequest::Remove(task)).await {
+        // Not found: the task is already deleted, and the agent will remove the container.
+        Ok(_) | Err(Error::Refused { status: StatusCode::NOT_FOUND, .. }) => {}
+        // Nothing else will remove it, and lack of disk space may be the cause of the error state.
+        Err(_) if api.cluster.local().node_state == LocalNodeState::Error => {
+            return api.runtime().remove(id).await.map_err(|error| runtime_error(&error));
+        }
+        Err(error) => return Err(error),
+    }
+    removed(api, id, events).await;
+    Ok(())
+}

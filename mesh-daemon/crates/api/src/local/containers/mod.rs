@@ -1,0 +1,153 @@
+//! `/containers`: this node's containers, served here unless a Docker Engine runs them. Each is a task, either of a service
+//! or standalone (`docker run`).
+
+mod archive;
+mod attach;
+mod change;
+mod control;
+mod detach;
+pub(crate) mod endpoints;
+mod exec;
+mod hijacked;
+mod inspect;
+mod list;
+mod logs;
+mod restart_report;
+mod runs;
+mod size;
+mod standalone;
+mod stats;
+pub(crate) mod summary;
+mod top;
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State as AxumState};
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use mesh_model::task::Task;
+use mesh_runtime::{ContainerId, Details, State, Status};
+use serde_json::{Value, json};
+
+use crate::http::error::Error;
+use crate::{Shared, runtime_error};
+
+pub(crate) use self::archive::{read as read_files, stat as stat_files, write as write_files};
+pub(crate) use self::attach::{attach, resize};
+pub(crate) use self::change::{connect, disconnect, rename, update};
+pub(crate) use self::control::{kill, prune, remove, stop, wait};
+pub(crate) use self::endpoints::complete;
+pub(crate) use self::exec::{
+    Execs, create as create_exec, inspect as inspect_exec, resize as resize_exec, start as start_exec,
+};
+pub(crate) use self::inspect::inspect;
+pub(crate) use self::list::{all, list};
+pub(crate) use self::logs::logs;
+pub(crate) use self::runs::{restart, start, start_with_daemon};
+pub(crate) use self::standalone::create;
+pub(crate) use self::stats::stats;
+pub(crate) use self::top::top;
+
+type Api = AxumState<Arc<Shared>>;
+
+/// An empty list, for object types that mesh does not have.
+pub(crate) async fn no_list() -> Json<Value> {
+    Json(json!([]))
+}
+
+/// There is no build cache, but `docker system prune` prunes it as its last step.
+pub(crate) async fn no_cache() -> Json<Value> {
+    Json(json!({"CachesDeleted": null, "SpaceReclaimed": 0}))
+}
+
+/// `/plugins/NAME/json`: names have slashes.
+pub(crate) async fn no_plugin(Path(rest): Path<String>) -> Error {
+    let name = rest.rsplit_once('/').map_or(rest.as_str(), |(name, _)| name);
+    absent(format!("plugin \"{name}\" not found"))
+}
+
+fn absent(message: String) -> Error {
+    Error::Refused { status: StatusCode::NOT_FOUND, message }
+}
+
+/// The 101 response that hijacks the connection.
+fn hijack() -> Response {
+    let mut response = StatusCode::SWITCHING_PROTOCOLS.into_response();
+    let headers = response.headers_mut();
+    headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+    headers.insert(header::UPGRADE, HeaderValue::from_static("tcp"));
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/vnd.docker.raw-stream"));
+    response
+}
+
+/// A 501 error for an operation that mesh does not implement.
+pub(crate) fn unsupported(what: &str) -> Error {
+    Error::Refused { status: StatusCode::NOT_IMPLEMENTED, message: format!("this node does not {what}") }
+}
+
+/// Fallback for unsupported `/containers/ID/ACTION` requests.
+pub(crate) async fn unsupported_action(
+    AxumState(api): Api,
+    Path((name, act)): Path<(String, String)>,
+) -> Result<(), Error> {
+    let container = find(&api, &name).await?;
+    Err(crate::http::unsupported::needs_engine(&match is_service(&container) {
+        true => format!("{act} containers ({} belongs to a service)", container.name),
+        false => format!("{act} containers"),
+    }))
+}
+
+/// Whether `name` refers to a standalone container.
+pub(crate) async fn is_standalone(api: &Shared, name: &str) -> bool {
+    find(api, name).await.is_ok_and(|one| one.task.is_some() && !is_service(&one))
+}
+
+/// Names of this node's standalone containers, running or not.
+pub(crate) async fn standalone_names(api: &Shared) -> Result<Vec<String>, Error> {
+    let all = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
+    Ok(all.into_iter().filter(|one| one.task.is_some() && !is_service(one)).map(|one| one.name).collect())
+}
+
+/// Whether the container belongs to a service.
+fn is_service(one: &Status) -> bool {
+    one.labels.contains_key(mesh_runtime::SERVICE_TASK_LABEL)
+}
+
+/// Finds a container by id, name or id prefix.
+async fn find(api: &Shared, name: &str) -> Result<Status, Error> {
+    let plain = name.strip_prefix('/').unwrap_or(name);
+    // Fast path: most requests use the full id, which needs no listing.
+    if let Ok(one) = api.runtime().inspect(&ContainerId(plain.to_owned())).await {
+        return Ok(one);
+    }
+    let all = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
+    if let Some(one) = all.iter().find(|one| one.id.0 == plain || one.name == plain) {
+        return Ok(one.clone());
+    }
+    let mut begins = all.into_iter().filter(|one| !plain.is_empty() && one.id.0.starts_with(plain));
+    match (begins.next(), begins.count()) {
+        (Some(one), 0) => Ok(one),
+        (Some(_), more) => Err(Error::Ambiguous { what: "container", name: name.to_owned(), matches: more + 1 }),
+        (None, _) => Err(Error::NoContainer(name.to_owned())),
+    }
+}
+
+/// Like [`find`], but fails unless the container is running.
+async fn find_running(api: &Shared, name: &str) -> Result<Status, Error> {
+    let one = find(api, name).await?;
+    match one.state {
+        State::Running { .. } => Ok(one),
+        State::Created | State::Exited(_) => {
+            let message = format!("container {} is not running", one.id);
+            Err(Error::Refused { status: StatusCode::CONFLICT, message })
+        }
+    }
+}
+
+/// A container's task, while it is assigned to this node, and its effective configuration.
+async fn task_and_details(api: &Shared, one: &Status) -> Result<(Option<Task>, Details), Error> {
+    let task = one.task.and_then(|task| api.cluster.local_task(task));
+    let assigned = task.as_ref().map(|task| task.spec.container.clone()).unwrap_or_default();
+    Ok((task, api.runtime().details(&one.id, assigned).await.map_err(|error| runtime_error(&error))?))
+}

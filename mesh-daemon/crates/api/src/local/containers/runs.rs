@@ -1,0 +1,201 @@
+//! Starts and restarts standalone containers. A new run is requested from the managers; all within a run is up to the agent.
+
+use std::time::Duration;
+
+use axum::extract::{Path, State as AxumState};
+use axum::http::StatusCode;
+use futures_util::future::join_all;
+use mesh_model::id::TaskId;
+use mesh_model::standalone::{ContainerChange, ContainerRequest, Restart, Restarts, RunCommand, RunPhase, RunReply};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_runtime::{ContainerAction, RuntimeEvent, State, Status};
+use tokio::time::{Instant, sleep};
+
+use super::control::{grace, shutdown, stop_signal};
+use super::standalone::wait_for_state;
+use super::{Api, find, is_service, unsupported};
+use crate::convert::event;
+use crate::http::error::Error;
+use crate::http::query::Params;
+use crate::{LocalNodeState, Shared};
+
+/// Maximum wait for the agent to adopt a container, or to receive a change from the managers.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Poll interval during that wait.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Delay between attempts to start a container with the daemon, while no manager is reachable.
+const START_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The task of a standalone container.
+pub(super) fn task_of(one: &Status) -> Option<TaskId> {
+    one.task.filter(|_| !is_service(one))
+}
+
+/// Finds a standalone container. `act` names what is refused for the container of a service.
+pub(super) async fn find_standalone(api: &Shared, name: &str, act: &str) -> Result<(Status, TaskId), Error> {
+    let one = find(api, name).await?;
+    match task_of(&one) {
+        Some(task) => Ok((one, task)),
+        None => Err(unsupported(&format!("{act} service containers directly: {} belongs to a service", one.name))),
+    }
+}
+
+/// What the container's restart policy has done.
+pub(super) fn restarts(api: &Shared, one: &Status) -> Restarts {
+    let restarts = task_of(one).map(|task| api.cluster.restarts(task)).unwrap_or_default();
+    Restarts { is_pending: restarts.is_pending && !matches!(one.state, State::Running { .. }), ..restarts }
+}
+
+/// Sends the agent a command. None for the container of a service, and for one that no agent drives.
+pub(super) async fn command(api: &Shared, one: &Status, command: RunCommand) -> Option<RunReply> {
+    let (task, deadline) = (task_of(one)?, Instant::now() + AGENT_TIMEOUT);
+    loop {
+        let reply = api.cluster.command(task, command).await;
+        // An agent that has just started may not have adopted the container yet.
+        let has_agent = matches!(api.cluster.local().node_state, LocalNodeState::Worker | LocalNodeState::Manager);
+        let is_final = reply.is_some() || !has_agent || api.cluster.restarts(task).is_orphaned;
+        if is_final || Instant::now() > deadline || api.runtime().inspect(&one.id).await.is_err() {
+            return reply;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until the agent has applied a version of the task that satisfies the condition.
+pub(super) async fn until_applied(
+    api: &Shared,
+    one: &Status,
+    is_applied: impl Fn(&Task) -> bool,
+) -> Result<RunReply, Error> {
+    let deadline = Instant::now() + AGENT_TIMEOUT;
+    while let Some(reply) = command(api, one, RunCommand::Query).await {
+        if is_applied(&reply.assigned.task) {
+            return Ok(reply);
+        }
+        if Instant::now() > deadline {
+            break;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    if restarts(api, one).is_orphaned {
+        let advice = "save its files with `docker cp`, remove it and run it again";
+        let message = format!("container {} is no longer known to the swarm: {advice}", one.name);
+        return Err(Error::Refused { status: StatusCode::CONFLICT, message });
+    }
+    Err(Error::unavailable(format!("container {} is being removed, or this node cannot reach its managers", one.name)))
+}
+
+/// The phase and the task of a container, once the agent has acted on an earlier exit.
+pub(super) async fn current(api: &Shared, one: &Status) -> Result<RunReply, Error> {
+    until_applied(api, one, |_| true).await
+}
+
+/// `POST /containers/ID/start`: responds once the process is running or has failed to start.
+pub(crate) async fn start(AxumState(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
+    let (one, _) = find_standalone(&api, &name, "start").await?;
+    start_run(&api, &one).await
+}
+
+/// `POST /containers/ID/restart`.
+pub(crate) async fn restart(
+    AxumState(api): Api,
+    Path(name): Path<String>,
+    params: Params,
+) -> Result<StatusCode, Error> {
+    let (one, _) = find_standalone(&api, &name, "restart").await?;
+    let grace = params.get("t").map(grace).transpose()?;
+    let signal = stop_signal(&params)?;
+    let RunReply { phase, assigned } = current(&api, &one).await?;
+    if phase != RunPhase::Active {
+        start_run(&api, &one).await?;
+    } else if signal.is_some() {
+        if assigned.task.auto_remove {
+            return Err(Error::bad("cannot restart a container that has --rm with --signal: use its own stop signal"));
+        }
+        command(&api, &one, RunCommand::CancelRestarts).await;
+        shutdown(&api, &one, signal, grace).await?;
+        start_run(&api, &one).await?;
+    } else if command(&api, &one, RunCommand::Restart(grace)).await.is_none_or(|it| it.phase != RunPhase::Active) {
+        let ended = until_applied(&api, &one, |task| task.status.state.is_terminal()).await?;
+        let why = Some(ended.assigned.task.status.err.as_str()).filter(|why| !why.is_empty());
+        return Err(Error::internal(format!("cannot restart container {name}: {}", why.unwrap_or("it was stopped"))));
+    }
+    api.events.add(event::container(&one, "restart", &[], api.cluster.now()));
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn start_run(api: &Shared, one: &Status) -> Result<StatusCode, Error> {
+    let mut events = api.cluster.runtime_events();
+    let RunReply { phase, assigned } = current(api, one).await?;
+    let task = &assigned.task;
+    match phase {
+        RunPhase::Active => return Ok(StatusCode::NOT_MODIFIED),
+        RunPhase::Waiting if task.status.err.is_empty() => {}
+        RunPhase::Waiting | RunPhase::Ended => renew(api, one, task).await?,
+    }
+    api.cluster.standalone(ContainerRequest::Start(task.id)).await?;
+    // A failure before the process exists shows only in the task status.
+    let over = wait_for_state(api, task.id, TaskState::Complete);
+    tokio::pin!(over);
+    loop {
+        tokio::select! {
+            // Prefer the start event: a short-lived container may have exited already.
+            biased;
+            event = events.recv() => match event {
+                Ok(RuntimeEvent::Container(of, ContainerAction::Started)) if of.id == one.id => break,
+                Ok(_) => {}
+                // The start may be among the missed events.
+                Err(_) => match api.runtime().inspect(&one.id).await {
+                    Ok(now) if now.state == one.state || now.state == State::Created => {}
+                    _ => break,
+                },
+            },
+            status = &mut over => return Err(Error::bad(status?.err)),
+        }
+    }
+    if task.endpoint.as_ref().is_some_and(|endpoint| !endpoint.ports.is_empty()) {
+        // Clients ask for the ports next, which come with the status. The start has succeeded in any case.
+        let _removed = until_applied(api, one, |task| task.status.state >= TaskState::Running).await;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Begins the next run, and waits until it has its addresses.
+async fn renew(api: &Shared, one: &Status, task: &Task) -> Result<(), Error> {
+    if task.auto_remove {
+        let message = format!("container {} is being removed and cannot be started", one.name);
+        return Err(Error::Refused { status: StatusCode::CONFLICT, message });
+    }
+    let ended = task.status.run;
+    api.cluster.standalone(ContainerRequest::Change(task.id, ContainerChange::Renew(ended))).await?;
+    let is_allocated = |Task { status, .. }: &Task| {
+        status.run != ended && (status.state >= TaskState::Assigned || !status.err.is_empty())
+    };
+    let renewed = until_applied(api, one, is_allocated).await?;
+    let status = &renewed.assigned.task.status;
+    if status.state < TaskState::Assigned { Err(Error::internal(status.err.clone())) } else { Ok(()) }
+}
+
+/// Starts the stopped containers whose policy is `always`, as dockerd does when it starts.
+pub(crate) async fn start_with_daemon(api: &Shared) {
+    let all = api.runtime().list().await.unwrap_or_default();
+    let stopped = all.iter().filter(|one| task_of(one).is_some() && matches!(one.state, State::Exited(_)));
+    join_all(stopped.map(|one| start_if_always(api, one))).await;
+}
+
+async fn start_if_always(api: &Shared, one: &Status) {
+    // Ends when somebody else starts or removes the container.
+    while api.runtime().inspect(&one.id).await.is_ok_and(|now| now.state == one.state) {
+        let started = match current(api, one).await {
+            Ok(reply) if reply.assigned.task.options.restart != Restart::Always => return,
+            Ok(_) => start_run(api, one).await,
+            Err(error) => Err(error),
+        };
+        match started {
+            Ok(_) => return,
+            Err(error) if error.status() == StatusCode::SERVICE_UNAVAILABLE => sleep(START_BACKOFF).await,
+            Err(error) => return tracing::warn!(container = one.name, %error, "failed to start a container"),
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! `/volumes`: this node's volumes, served here unless a Docker Engine has them. Tasks create them on first use.
+
+use std::sync::Arc;
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::{Extension, Json};
+use mesh_runtime::{RuntimeError, Volume, VolumeSpec, VolumeUsage, VolumeUser};
+use serde_json::{Value, json};
+
+use crate::convert::event;
+use crate::http::body;
+use crate::http::error::Error;
+use crate::http::query::Params;
+use crate::http::version::{PRUNE_SPARES_NAMED, Version};
+use crate::{Shared, runtime_error, types};
+
+type Api = State<Arc<Shared>>;
+
+fn to_api(volume: &Volume) -> types::Volume {
+    types::Volume {
+        name: volume.name.clone(),
+        driver: "local".to_owned(),
+        mountpoint: volume.path.display().to_string(),
+        created_at: volume.made.to_string(),
+        labels: volume.spec.labels.clone(),
+        options: volume.spec.options.clone(),
+        scope: "local".to_owned(),
+        ..types::Volume::default()
+    }
+}
+
+pub(crate) async fn all(api: &Shared) -> Result<Vec<Volume>, Error> {
+    api.runtime().volumes().await.map_err(|error| runtime_error(&error))
+}
+
+/// This node's volumes, with their sizes and last users.
+pub(crate) async fn with_usage(api: &Shared) -> Result<Vec<types::Volume>, Error> {
+    let user = |user: VolumeUser| types::VolumeUser {
+        container_id: user.id.0,
+        name: user.name,
+        running: user.until.is_none(),
+        until: user.until.map(crate::convert::time).unwrap_or_default(),
+        ..types::VolumeUser::default()
+    };
+    let described = |VolumeUsage { volume, size, last_user, last_tasks }| types::Volume {
+        usage_data: Some(types::VolumeUsageData {
+            size: size.map_or(-1, |size| i64::try_from(size.bytes).unwrap_or(i64::MAX)),
+            ref_count: i64::try_from(volume.containers.len()).unwrap_or(i64::MAX),
+            partial: size.is_some_and(|size| size.is_partial),
+            ..types::VolumeUsageData::default()
+        }),
+        last_user: last_user.map(user),
+        last_tasks: last_tasks.into_iter().map(user).collect(),
+        ..to_api(&volume)
+    };
+    let all = api.runtime().volume_usage().await.map_err(|error| runtime_error(&error))?;
+    Ok(all.into_iter().map(described).collect())
+}
+
+/// The filters of a list, as a test of a volume and whether it is dangling.
+pub(crate) fn filter(params: &Params) -> Result<impl Fn(&types::Volume, bool) -> bool + use<>, Error> {
+    let filters = params.filters(&["name", "dangling", "driver", "label"])?;
+    let (dangling, is_named) = (filters.truth("dangling")?, filters.pattern("name")?);
+    Ok(move |volume: &types::Volume, is_dangling| {
+        is_named(&volume.name)
+            && filters.any("driver", |driver| driver == volume.driver)
+            && filters.labels("label", &volume.labels)
+            && dangling.is_none_or(|dangling| dangling == is_dangling)
+    })
+}
+
+pub(crate) async fn list(State(api): Api, params: Params) -> Result<Json<Value>, Error> {
+    let fits = filter(&params)?;
+    let listed = |volume: &Volume| Some(to_api(volume)).filter(|it| fits(it, volume.containers.is_empty()));
+    let volumes: Vec<_> = all(&api).await?.iter().filter_map(listed).collect();
+    Ok(Json(json!({"Volumes": volumes, "Warnings": null})))
+}
+
+pub(crate) async fn inspect(State(api): Api, Path(name): Path<String>) -> Result<Json<types::Volume>, Error> {
+    let found = all(&api).await?.iter().find(|volume| volume.name == name).map(to_api);
+    let absent = || Error::Refused { status: StatusCode::NOT_FOUND, message: format!("get {name}: no such volume") };
+    found.map(Json).ok_or_else(absent)
+}
+
+/// `docker volume create`, which stacks with `external` volumes need.
+pub(crate) async fn create(
+    State(api): Api,
+    sent: axum::body::Body,
+) -> Result<(StatusCode, Json<types::Volume>), Error> {
+    let wanted: types::VolumeCreateRequest = body::parse(&body::read(sent).await?)?;
+    if !matches!(wanted.driver.as_str(), "" | "local") {
+        return Err(crate::http::unsupported::needs_engine("create volumes with a driver other than local"));
+    }
+    let (mut name, mut spec) = (wanted.name, VolumeSpec { labels: wanted.labels, options: wanted.driver_opts });
+    if name.is_empty() {
+        name = format!("{:032x}{:032x}", api.cluster.random(), api.cluster.random());
+        spec.labels.insert(VolumeSpec::ANONYMOUS.to_owned(), String::new());
+    }
+    api.runtime().make_volume(&name, spec).await.map_err(|error| runtime_error(&error))?;
+    api.events.add(event::volume(&name, "create", api.cluster.now()));
+    Ok((StatusCode::CREATED, inspect(State(api), Path(name)).await?))
+}
+
+pub(crate) async fn remove(State(api): Api, Path(name): Path<String>, params: Params) -> Result<StatusCode, Error> {
+    match destroy(&api, &name).await {
+        Ok(_) => Ok(StatusCode::NO_CONTENT),
+        Err(RuntimeError::NoVolume { .. }) if params.flag("force") => Ok(StatusCode::NO_CONTENT),
+        Err(error) => Err(runtime_error(&error)),
+    }
+}
+
+/// Removes a volume and returns the bytes freed.
+async fn destroy(api: &Shared, name: &str) -> Result<u64, RuntimeError> {
+    let bytes = api.runtime().remove_volume(name).await?;
+    api.events.add(event::volume(name, "destroy", api.cluster.now()));
+    Ok(bytes)
+}
+
+/// Removes unused volumes; named ones only on request.
+pub(crate) async fn prune(
+    State(api): Api,
+    Extension(version): Extension<Version>,
+    params: Params,
+) -> Result<Json<Value>, Error> {
+    let (mut removed, mut bytes) = (Vec::new(), 0);
+    let filters = params.filters(&["all", "label", "label!"])?;
+    let named_too = filters.truth("all")?.unwrap_or(version < PRUNE_SPARES_NAMED);
+    for Volume { name, containers, spec, .. } in all(&api).await? {
+        if containers.is_empty()
+            && (named_too || spec.labels.contains_key(VolumeSpec::ANONYMOUS))
+            && filters.prunes(&spec.labels)
+        {
+            bytes += match destroy(&api, &name).await {
+                // Another request came first.
+                Err(RuntimeError::NoVolume { .. } | RuntimeError::VolumeInUse { .. }) => continue,
+                freed => freed.map_err(|error| runtime_error(&error))?,
+            };
+            removed.push(name);
+        }
+    }
+    Ok(Json(json!({"VolumesDeleted": removed, "SpaceReclaimed": bytes})))
+}

@@ -1,0 +1,15 @@
+//! `/doctor`: runs diagnostics on all reachable nodes. A mesh extension.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use mesh_base::finding::Finding;
+
+use crate::Shared;
+use crate::http::error::Error;
+
+pub(crate) async fn findings(State(api): State<Arc<Shared>>) -> Result<Json<Vec<Finding>>, Error> {
+    let (findings, of_volumes) = tokio::join!(api.cluster.doctor(), crate::swarm::node_volumes::findings(&api));
+    Ok(Json([findings?, of_volumes].concat()))
+}

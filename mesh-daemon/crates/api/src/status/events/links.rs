@@ -1,0 +1,20 @@
+//! The network events that accompany the start and the exit of a container.
+
+use mesh_model::local_network::LocalNetworks;
+use mesh_runtime::{ContainerAction, RuntimeEvent};
+
+use crate::Shared;
+use crate::local::containers::endpoints;
+
+/// Records `connect` or `disconnect` for each network of a container that starts or exits.
+pub(super) fn record(api: &Shared, event: &RuntimeEvent) {
+    let (one, action) = match event {
+        RuntimeEvent::Container(one, ContainerAction::Started) => (one, "connect"),
+        RuntimeEvent::Container(one, ContainerAction::Died(_)) => (one, "disconnect"),
+        RuntimeEvent::Container(..) | RuntimeEvent::Image(..) => return,
+    };
+    let Some(task) = one.task.and_then(|task| api.cluster.local_task(task)) else { return };
+    for (name, endpoint) in endpoints::networks(api, &LocalNetworks::default(), &task) {
+        api.events.add(crate::convert::event::attachment(one, action, endpoint.network_id, &name, api.cluster.now()));
+    }
+}

@@ -1,0 +1,347 @@
+//! `/metrics`: this node's metrics in the OpenMetrics 1.0 text format.
+//!
+//! Both the response and docs/reference/metrics.md are generated from `METRICS`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{self, Write as _};
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use mesh_store::View;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
+use serde::{Deserialize, Serialize};
+
+use crate::http::error::{Error, runtime_error};
+use crate::http::stale::is_stale;
+use crate::local::containers::summary;
+use crate::swarm::problems;
+use crate::swarm::services::task_count;
+use crate::{Shared, convert};
+
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// A node's data path counters since its maps were created.
+#[derive(Clone, Debug, Default)]
+pub struct Counts {
+    /// Dropped packets by reason.
+    pub drops: Vec<(&'static str, u64)>,
+    /// Event counters of the eBPF programs.
+    pub counters: Vec<(&'static str, u64)>,
+    /// Traffic by service name.
+    pub services: BTreeMap<String, ServiceCounts>,
+    /// Name, used entries and capacity of each map.
+    pub map_usage: Vec<(&'static str, usize, u32)>,
+    /// DNS queries by outcome, since the daemon started.
+    pub dns_queries: Vec<(&'static str, u64)>,
+}
+
+/// Traffic of one service on this node. Nodes report it to managers, which may run another version.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceCounts {
+    /// Packets received for the service.
+    pub packets: u64,
+    /// Bytes received, including link-layer headers.
+    pub bytes: u64,
+    /// Reply packets from tasks to clients.
+    pub replies: u64,
+    /// Bytes of the reply packets.
+    pub reply_bytes: u64,
+    /// Flows delivered to tasks.
+    pub flows: u64,
+}
+
+/// The values of one scrape.
+#[derive(Debug, Default)]
+struct MetricsSnapshot {
+    packets: Counts,
+    /// Local containers by state.
+    containers: BTreeMap<&'static str, u64>,
+    /// Kills of the OOM killer by service.
+    oom_kills: BTreeMap<String, u64>,
+    /// None if an engine keeps the logs.
+    logs: Option<mesh_runtime::LogUsage>,
+    /// Number of warnings on this node.
+    warnings: u64,
+    /// Lost entries of the audit log, by log.
+    audit_lost: Vec<(&'static str, u64)>,
+    /// Expiry of the node certificate in Unix seconds; None outside a swarm.
+    certificate_end: Option<u64>,
+    /// None unless this node is a manager.
+    swarm: Option<Swarm>,
+}
+
+/// Values that only managers export.
+#[derive(Debug, Default)]
+struct Swarm {
+    is_leader: bool,
+    /// Whether the swarm has a leader.
+    has_leader: bool,
+    /// Managers by reachability.
+    managers: BTreeMap<&'static str, u64>,
+    /// Nodes by state.
+    nodes: BTreeMap<&'static str, u64>,
+    /// Pairs of node name and problem kind.
+    problems: BTreeSet<(String, String)>,
+    /// Running and desired tasks by service name.
+    services: BTreeMap<String, (u64, u64)>,
+}
+
+/// Label values and the sample value.
+type Series<'a> = (Vec<&'a str>, u64);
+
+struct Metric {
+    name: &'static str,
+    /// Without a final full stop: the encoder adds one.
+    help: &'static str,
+    kind: MetricType,
+    labels: &'static [&'static str],
+    read: fn(&MetricsSnapshot) -> Vec<Series<'_>>,
+}
+
+const fn counter(
+    name: &'static str,
+    labels: &'static [&'static str],
+    help: &'static str,
+    read: fn(&MetricsSnapshot) -> Vec<Series<'_>>,
+) -> Metric {
+    Metric { name, help, kind: MetricType::Counter, labels, read }
+}
+
+const fn gauge(
+    name: &'static str,
+    labels: &'static [&'static str],
+    help: &'static str,
+    read: fn(&MetricsSnapshot) -> Vec<Series<'_>>,
+) -> Metric {
+    Metric { name, help, kind: MetricType::Gauge, labels, read }
+}
+
+const METRICS: &[Metric] = &[
+    gauge("mesh_build_info", &["version"], "Always 1; the label is the version of meshd", build_info),
+    gauge("mesh_version", &["version"], "Alias of `mesh_build_info`", build_info),
+    counter("mesh_dropped_packets", &["reason"], "Packets dropped by the data path (drop-reasons.md)", |values| {
+        values.packets.drops.iter().map(|(reason, count)| (vec![*reason], *count)).collect()
+    }),
+    counter("mesh_packet_path", &["event"], "Events counted by the data path (counters.md)", |values| {
+        values.packets.counters.iter().map(|(event, count)| (vec![*event], *count)).collect()
+    }),
+    counter("mesh_service_packets", &["service"], "Packets received on this node for a service", |values| {
+        of_services(values, |counts| counts.packets)
+    }),
+    counter("mesh_service_bytes", &["service"], "Bytes received for a service, including the link layer", |values| {
+        of_services(values, |counts| counts.bytes)
+    }),
+    counter("mesh_service_replies", &["service"], "Reply packets from this node's tasks to clients", |values| {
+        of_services(values, |counts| counts.replies)
+    }),
+    counter("mesh_service_reply_bytes", &["service"], "Bytes of reply packets, including the link layer", |values| {
+        of_services(values, |counts| counts.reply_bytes)
+    }),
+    counter("mesh_service_flows", &["service"], "TCP connections and UDP flows to this node's tasks", |values| {
+        of_services(values, |counts| counts.flows)
+    }),
+    counter(
+        "mesh_dns_queries",
+        &["outcome"],
+        "DNS queries of this node's tasks since the daemon started: \
+         answered, forwarded, failed (upstream), refused (over a limit), malformed",
+        |values| values.packets.dns_queries.iter().map(|(outcome, count)| (vec![*outcome], *count)).collect(),
+    ),
+    gauge("mesh_map_entries", &["map"], "Entries in use in an eBPF map (maps-abi.md)", |values| {
+        values.packets.map_usage.iter().map(|(map, used, _)| (vec![*map], *used as u64)).collect()
+    }),
+    gauge("mesh_map_limit", &["map"], "Maximum number of entries in an eBPF map", |values| {
+        values.packets.map_usage.iter().map(|(map, _, limit)| (vec![*map], u64::from(*limit))).collect()
+    }),
+    gauge("mesh_containers", &["state"], "Containers on this node, by `docker ps` state", |values| {
+        values.containers.iter().map(|(state, count)| (vec![*state], *count)).collect()
+    }),
+    counter(
+        "mesh_container_oom_kills",
+        &["service"],
+        "Processes that the OOM killer has killed on this node since the daemon started; \
+         with `--runtime docker`, containers that have ended after such a kill",
+        |values| values.oom_kills.iter().map(|(service, count)| (vec![service.as_str()], *count)).collect(),
+    ),
+    gauge("mesh_container_log_bytes", &[], "Size of all container logs (embedded runtime only)", |values| {
+        values.logs.iter().map(|logs| (vec![], logs.bytes)).collect()
+    }),
+    counter(
+        "mesh_container_log_trimmed_bytes",
+        &[],
+        "Bytes of container logs removed for `--log-limit` since the daemon started",
+        |values| values.logs.iter().map(|logs| (vec![], logs.trimmed_bytes)).collect(),
+    ),
+    gauge("mesh_warnings", &[], "Warnings about this node in `docker info`", |values| vec![(vec![], values.warnings)]),
+    counter("mesh_audit_entries_lost", &["log"], "Entries that the audit log could not write", |values| {
+        values.audit_lost.iter().map(|(log, count)| (vec![*log], *count)).collect()
+    }),
+    gauge(
+        "mesh_certificate_end_seconds",
+        &[],
+        "Expiry of this node's certificate as Unix time; it is renewed long before",
+        |values| values.certificate_end.iter().map(|end| (vec![], *end)).collect(),
+    ),
+    gauge("mesh_manager_is_leader", &[], "1 if this manager is the Raft leader (managers only)", is_leader),
+    gauge("mesh_manager_leads", &[], "Alias of `mesh_manager_is_leader`", is_leader),
+    gauge("mesh_has_leader", &[], "1 if the swarm has a leader and accepts writes (managers only)", |values| {
+        values.swarm.iter().map(|swarm| (vec![], u64::from(swarm.has_leader))).collect()
+    }),
+    gauge("mesh_managers", &["reachability"], "Managers by reachability (managers only)", |values| {
+        let managers = values.swarm.iter().flat_map(|swarm| &swarm.managers);
+        managers.map(|(state, count)| (vec![*state], *count)).collect()
+    }),
+    gauge("mesh_nodes", &["state"], "Nodes of the swarm by state (managers only)", |values| {
+        let nodes = values.swarm.iter().flat_map(|swarm| &swarm.nodes);
+        nodes.map(|(state, count)| (vec![*state], *count)).collect()
+    }),
+    gauge(
+        "mesh_node_problem",
+        &["node", "problem"],
+        "1 while a node has a problem (managers only): \
+         silent, unreachable, behind, no_vote, certificate, disk_full, datapath, no_encryption, daemon, duplicate, engine",
+        |values| {
+            let problems = values.swarm.iter().flat_map(|swarm| &swarm.problems);
+            problems.map(|(node, kind)| (vec![node.as_str(), kind.as_str()], 1)).collect()
+        },
+    ),
+    gauge("mesh_service_tasks_running", &["service"], "Running tasks of a service (managers only)", |values| {
+        of_swarm(values, |(running, _)| running)
+    }),
+    gauge(
+        "mesh_service_tasks_desired",
+        &["service"],
+        "Tasks of a service that should run, without those that have completed for good (managers only)",
+        desired_tasks,
+    ),
+    gauge("mesh_service_tasks_wanted", &["service"], "Alias of `mesh_service_tasks_desired`", desired_tasks),
+];
+
+fn build_info(_: &MetricsSnapshot) -> Vec<Series<'_>> {
+    vec![(vec![env!("CARGO_PKG_VERSION")], 1)]
+}
+
+fn is_leader(values: &MetricsSnapshot) -> Vec<Series<'_>> {
+    values.swarm.iter().map(|swarm| (vec![], u64::from(swarm.is_leader))).collect()
+}
+
+fn desired_tasks(values: &MetricsSnapshot) -> Vec<Series<'_>> {
+    of_swarm(values, |(_, desired)| desired)
+}
+
+fn of_services(values: &MetricsSnapshot, count: fn(&ServiceCounts) -> u64) -> Vec<Series<'_>> {
+    values.packets.services.iter().map(|(name, counts)| (vec![name.as_str()], count(counts))).collect()
+}
+
+fn of_swarm(values: &MetricsSnapshot, count: fn((u64, u64)) -> u64) -> Vec<Series<'_>> {
+    let services = values.swarm.iter().flat_map(|swarm| &swarm.services);
+    services.map(|(name, tasks)| (vec![name.as_str()], count(*tasks))).collect()
+}
+
+impl Collector for MetricsSnapshot {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        for metric in METRICS {
+            let series = (metric.read)(self);
+            if series.is_empty() {
+                continue;
+            }
+            let mut family = encoder.encode_descriptor(metric.name, metric.help, None, metric.kind)?;
+            for (about, value) in series {
+                let labels: Vec<(&str, &str)> = metric.labels.iter().copied().zip(about).collect();
+                let mut one = family.encode_family(&labels)?;
+                match metric.kind {
+                    MetricType::Counter => one.encode_counter::<NoLabelSet, _, u64>(&value, None)?,
+                    _ => one.encode_gauge(&value)?,
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(crate) async fn text(State(api): State<Arc<Shared>>) -> Result<Response, Error> {
+    let mut registry = Registry::default();
+    registry.register_collector(Box::new(collect(&api).await?));
+    let mut page = String::new();
+    text::encode(&mut page, &registry).map_err(|error| Error::internal(error.to_string()))?;
+    Ok(([(header::CONTENT_TYPE, OPEN_METRICS)], page).into_response())
+}
+
+async fn collect(api: &Shared) -> Result<MetricsSnapshot, Error> {
+    let mut containers = BTreeMap::new();
+    let all = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
+    for one in &all {
+        *containers.entry(summary::state(&one.state)).or_default() += 1;
+    }
+    // Without a quorum a manager exports its stale replica.
+    let swarm = api.view().await.ok().map(|view| swarm(api, &view));
+    let warnings = u64::try_from(api.cluster.warnings().len()).unwrap_or(u64::MAX);
+    let end = api.cluster.local().certificate_end;
+    let certificate_end = end.and_then(|end| u64::try_from(end.as_second()).ok());
+    let audit_lost = api.audit.as_ref().map(crate::AuditLog::lost).unwrap_or_default();
+    Ok(MetricsSnapshot {
+        packets: api.cluster.counts().await?,
+        containers,
+        oom_kills: api.events.oom.by_service(&all),
+        logs: api.runtime().log_usage(),
+        warnings,
+        audit_lost,
+        certificate_end,
+        swarm,
+    })
+}
+
+fn swarm(api: &Shared, view: &View) -> Swarm {
+    let own = api.cluster.local().node_id.and_then(|id| view.nodes().get(id));
+    let mut swarm = Swarm {
+        has_leader: !is_stale(),
+        is_leader: !is_stale() && own.and_then(|node| node.manager.as_ref()).is_some_and(|manager| manager.leader),
+        ..Swarm::default()
+    };
+    // Both values come from the nodes, and the encoder does not escape them.
+    let label = |text: &str| text.replace(['"', '\\', '\n'], "_");
+    for (node, problem) in problems::all(api, view) {
+        swarm.problems.insert((label(&problems::name(node)), label(&problem.kind)));
+    }
+    for node in view.nodes().iter() {
+        if let Some(manager) = &node.manager {
+            *swarm.managers.entry(convert::reachability(manager.reachability)).or_default() += 1;
+        }
+        *swarm.nodes.entry(convert::node_state(node.status.state)).or_default() += 1;
+    }
+    for service in view.services().iter() {
+        let tasks = task_count::tasks(view, service);
+        let counts = (tasks.running_tasks, task_count::expected(view, service, &tasks));
+        swarm.services.insert(service.spec.annotations.name.clone(), counts);
+    }
+    swarm
+}
+
+/// Generates docs/reference/metrics.md.
+#[must_use]
+pub fn page() -> String {
+    let mut page = String::from(
+        "# Metrics\n\n\
+         Generated by the `prometheus` test of the cli layer; do not edit.\n\n\
+         `meshd node --metrics-addr ADDRESS:PORT` serves `/metrics` as OpenMetrics 1.0 text, without authentication: choose an address\n\
+         that only Prometheus can reach. The API socket serves it too. Counters start at 0 when the data path is first loaded,\n\
+         and survive daemon restarts.\n\n\
+         | metric | kind | labels | meaning |\n|---|---|---|---|\n",
+    );
+    for metric in METRICS {
+        let (kind, suffix) = match metric.kind {
+            MetricType::Counter => ("counter", "_total"),
+            _ => ("gauge", ""),
+        };
+        let labels: Vec<_> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
+        // Writing to a String cannot fail.
+        let _ = writeln!(page, "| `{}{suffix}` | {kind} | {} | {}. |", metric.name, labels.join(", "), metric.help);
+    }
+    page
+}

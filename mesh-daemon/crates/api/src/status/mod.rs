@@ -1,0 +1,8 @@
+//! What describes the node and the swarm as a whole: `docker info`, events, metrics and diagnostics.
+
+pub(crate) mod auth;
+pub(crate) mod doctor;
+pub(crate) mod events;
+pub mod metrics;
+pub(crate) mod system;
+pub(crate) mod usage;

@@ -1,0 +1,106 @@
+//! The previous spec of a service: when an update replaces it, and how long it keeps what it refers to in use.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use mesh_model::service::{Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus};
+use mesh_model::state::TaskState;
+use mesh_model::task::{Task, TaskSpec};
+use mesh_store::{Key, Tables, is_current};
+
+use crate::http::error::Error;
+
+/// Gives a service its new spec. If that changes nothing but the credentials, the previous spec stays, so that a repeated
+/// deployment can still be rolled back, and an update in progress goes on. A service with data also keeps it in place of one that has
+/// not worked, so that a rollback leads to a running task.
+pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, now: Timestamp) {
+    let would_run = |previous: &&ServiceSpec| previous.mode != ServiceMode::Replicated { replicas: 0 };
+    let keeps_previous = service.spec.task.container.writes_shared_files()
+        && service
+            .previous_spec
+            .as_deref()
+            .filter(would_run)
+            .is_some_and(|previous| has_other_tasks(previous, &service.spec))
+        && !has_worked(view, service, now);
+    let before = std::mem::replace(&mut service.spec, spec);
+    if settings(&before) != settings(&service.spec) {
+        // Swarm replaces the tasks for new ports, so clients wait for an update to complete. Here none may be outdated.
+        let has_new_ports = before.endpoint != service.spec.endpoint && !service.spec.mode.is_job();
+        if !keeps_previous {
+            service.previous_spec_version = Some(service.spec_version);
+            service.previous_spec = Some(Box::new(before));
+        }
+        service.update_status = has_new_ports.then(|| UpdateStatus::begun(now));
+    }
+    // Any update resumes a paused one, and clients would take the outcome of an earlier one for its own.
+    service
+        .update_status
+        .take_if(|status| !matches!(status.state, UpdateState::Updating | UpdateState::RollbackStarted));
+}
+
+fn has_other_tasks(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+    one.endpoint != other.endpoint || settings(one).task != settings(other).task
+}
+
+/// Whether tasks show that the service's spec works.
+fn has_worked(view: &Tables, service: &Service, now: Timestamp) -> bool {
+    let tasks = view.tasks().by_key(Key::Service(service.id));
+    let (current, others): (Vec<_>, Vec<_>) = tasks.partition(|task| is_current(view, service, task));
+    let runs = |task: &Task| task.status.state == TaskState::Running;
+    match service.update_status.as_ref().map(|status| status.state) {
+        // The cause may have passed. But a task that keeps crashing runs now and then too.
+        Some(UpdateState::Paused | UpdateState::RollbackPaused) => {
+            let age = |task: &Task| Duration::try_from(now.duration_since(task.status.timestamp)).unwrap_or_default();
+            current.iter().any(|task| runs(task) && age(task) > service.spec.update().monitor)
+                && !others.iter().any(|task| runs(task))
+        }
+        Some(UpdateState::Updating | UpdateState::RollbackStarted) | None => current.iter().any(|task| runs(task)),
+        // An update of no replicas completes too.
+        Some(UpdateState::Completed | UpdateState::RollbackCompleted) => current.iter().any(|task| has_started(task)),
+    }
+}
+
+/// Whether the task has got beyond its preparation.
+pub(crate) fn has_started(task: &Task) -> bool {
+    task.status.state >= TaskState::Running && task.status.state != TaskState::Rejected
+}
+
+/// A spec without its credentials and the client's spelling of it.
+fn settings(spec: &ServiceSpec) -> ServiceSpec {
+    let task = TaskSpec { registry_auth: None, docker: None, ..spec.task.clone() };
+    ServiceSpec { task, docker: None, ..spec.clone() }
+}
+
+/// Refuses to remove an object while an unfinished update may roll back to a spec that `uses` it.
+pub(crate) fn check_unneeded(
+    view: &Tables,
+    kind: &str,
+    name: &str,
+    uses: impl Fn(&ServiceSpec) -> bool,
+) -> Result<(), Error> {
+    let mut users = view.services().iter().filter(|service| service.previous_spec.as_deref().is_some_and(&uses));
+    let Some(user) = users.find(|service| !service.spec.mode.is_job() && is_updating(view, service)) else {
+        return Ok(());
+    };
+    Err(Error::invalid(format!(
+        "{kind} '{name}' is in use by service {}, whose update may roll back to it: remove it once the update has completed",
+        user.spec.annotations.name
+    )))
+}
+
+fn is_updating(view: &Tables, service: &Service) -> bool {
+    match service.update_status.as_ref().map(|status| status.state) {
+        Some(UpdateState::Updating | UpdateState::Paused) => true,
+        Some(
+            UpdateState::Completed
+            | UpdateState::RollbackStarted
+            | UpdateState::RollbackPaused
+            | UpdateState::RollbackCompleted,
+        ) => false,
+        // The leader has not begun it yet.
+        None => {
+            let mut tasks = view.tasks().by_key(Key::Service(service.id));
+            tasks.any(|task| task.desired_state <= TaskState::Running && !is_current(view, service, task))
+        }
+    }
+}

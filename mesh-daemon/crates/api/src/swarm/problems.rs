@@ -1,0 +1,48 @@
+//! Node problems, as a manager reports them in warnings and metrics.
+
+use std::sync::Arc;
+
+use mesh_model::listener;
+use mesh_model::node::Node;
+use mesh_model::problem::Problem;
+use mesh_model::service::Service;
+use mesh_store::Tables;
+
+use crate::Shared;
+use crate::http::stale::is_stale;
+
+/// Maximum number of problems that `docker info` lists.
+const MAX_LINES: usize = 20;
+
+/// The problems of all nodes. Empty without a leader, because node records are then stale.
+pub(crate) fn all<'a>(api: &Shared, view: &'a Tables) -> Vec<(&'a Node, Problem)> {
+    let Some(cluster) = view.cluster().filter(|_| !is_stale()) else { return Vec::new() };
+    let (now, mut all) = (api.cluster.now(), Vec::new());
+    for node in view.nodes().iter() {
+        let observed = node.observed_problems(now, cluster.spec.ca.node_cert_expiry);
+        let observed = observed.chain(node.manager_problem(|node| api.cluster.has_vote(node.id)));
+        all.extend(observed.chain(node.reported_problems().cloned()).map(|problem| (&**node, problem)));
+    }
+    all
+}
+
+/// Formats problems for `docker info`, except those that this node already reports itself.
+pub(crate) fn warnings(api: &Shared, view: &Tables) -> Vec<String> {
+    let (own, mut all) = (api.cluster.local().node_id, all(api, view));
+    all.retain(|(node, problem)| Some(node.id) != own || !node.reported_problems().any(|it| it == problem));
+    let lines = all.iter().map(|(node, problem)| format!("WARNING: node {}: {}", name(node), problem.message));
+    let more = all.len().checked_sub(MAX_LINES).filter(|more| *more > 0);
+    let more = more.map(|more| format!("WARNING: and {more} more: see `meshctl doctor`"));
+    lines.take(MAX_LINES).chain(more).chain(shadowed(view.services().iter(), view)).collect()
+}
+
+/// Warns of published ports that shadow a listener on a host.
+pub(crate) fn shadowed<'a>(services: impl Iterator<Item = &'a Arc<Service>>, view: &'a Tables) -> Vec<String> {
+    let lines = listener::shadowed(services.map(|service| &service.spec), view.nodes().iter().map(AsRef::as_ref));
+    lines.into_iter().map(|line| format!("WARNING: {line}")).collect()
+}
+
+/// Falls back to the id: a node that has never connected has no name.
+pub(crate) fn name(node: &Node) -> String {
+    if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() }
+}

@@ -1,0 +1,215 @@
+//! Warnings about specs that endanger a service's data.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use mesh_model::container::{Mount, MountKind};
+use mesh_model::home::{Claim, Home, VOLUMES_LABEL, is_disk};
+use mesh_model::node::Node;
+use mesh_model::service::{Service, ServiceMode, ServiceSpec, UpdateOrder};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_store::{Key, Tables, data_elsewhere, node_matches};
+
+use crate::swarm::previous_spec::has_started;
+
+/// The warnings for a service that has just been stored.
+pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item = String> {
+    let spec = &service.spec;
+    [
+        two_writers(spec),
+        misplaced_label(spec),
+        loses_label(service),
+        waits_in_vain(spec),
+        unstable_device(spec),
+        shares_data(view, service),
+        shares_with_container(view, service),
+        leaves_data(view, service),
+        moves_target(service),
+        leaves_former_data(view, service),
+        misses_data(view, service),
+    ]
+    .into_iter()
+    .flatten()
+}
+
+/// Warns if another service writes to the same volume or directory, and either has asked to stay with it.
+fn shares_data(view: &Tables, service: &Service) -> Option<String> {
+    let waits = |service: &Service| service.spec.waits();
+    let is_data = |mount: &&Mount| !mount.read_only && (mount.is_passed_on() || mount.kind == MountKind::Bind);
+    let is_same = |mount: &&Mount| !mount.source.contains(".Service.") && !mount.source.ends_with(".sock");
+    let own: Vec<_> = service.spec.task.container.mounts.iter().filter(is_data).filter(is_same).collect();
+    let mut others = view.services().iter().filter(|other| other.id != service.id && (waits(service) || waits(other)));
+    own.first().and_then(|_| {
+        others.find_map(|other| {
+            let mut mounts = other.spec.task.container.mounts.iter().filter(is_data);
+            let (source, is_on_any_node) =
+                mounts.find_map(|mount| own.iter().find_map(|own| common_place(own, mount)))?;
+            let or = if waits(service) && waits(other) { ", or one waits for the other" } else { "" };
+            let nodes = if is_on_any_node { "on nodes that share it" } else { "on one node" };
+            let name = &other.spec.annotations.name;
+            Some(format!("WARNING: service {name} writes to {source} too: {nodes} the two corrupt a database{or}"))
+        })
+    })
+}
+
+/// The volume, directory or device to which two mounts both write, and whether several nodes may have that one.
+fn common_place<'a>(own: &'a Mount, other: &Mount) -> Option<(&'a str, bool)> {
+    let ([source, device, subpath], [its_source, its_device, its_subpath]) = (own.location(), other.location());
+    let is_nested = Path::new(subpath).starts_with(its_subpath) || Path::new(its_subpath).starts_with(subpath);
+    let options = |mount: &Mount| mount.volume.as_ref().map(|it| it.driver_options.clone());
+    let is_same_device = device == its_device && device.contains('/') && !device.contains(".Service.");
+    // An export has its server in the other options.
+    let is_shared = is_same_device && (is_disk(device) || is_nested && options(own) == options(other));
+    let place = if source == its_source && is_nested { source } else { Some(device).filter(|_| is_shared)? };
+    Some((place, is_shared))
+}
+
+/// Warns if a running standalone container writes to the data of a service that has asked to stay with it.
+fn shares_with_container(view: &Tables, service: &Service) -> Option<String> {
+    let places = Some(service.spec.task.container.places()).filter(|_| service.spec.waits())?;
+    let is_running = |task: &&Arc<Task>| task.service_id.is_none() && task.status.state == TaskState::Running;
+    let container =
+        view.tasks().iter().filter(is_running).find(|task| task.spec.container.places().overlap(&places))?;
+    let (name, node) = (&service.spec.annotations.name, view.nodes().get(container.node_id?)?.name());
+    Some(format!(
+        "WARNING: container {} on node {node} writes to a volume or directory of service {name}: on one node the two corrupt a database, and on another the service lacks that data",
+        container.name()
+    ))
+}
+
+/// Warns if the last update has taken a volume with data from the service, or has put another device or subpath under its name.
+fn leaves_data(view: &Tables, service: &Service) -> Option<String> {
+    let previous = service.previous_spec.as_ref()?;
+    let (mounts, home) = (&service.spec.task.container.mounts, service.homes.values().next());
+    let has = |mounts: &[Mount], left: &Mount| mounts.iter().any(|mount| mount.location() == left.location());
+    let tasks = || view.tasks().by_key(Key::Service(service.id));
+    // A scaling to 0 leaves no tasks to tell.
+    let was_idle = home.is_some() && previous.mode == ServiceMode::Replicated { replicas: 0 };
+    let was_used =
+        |left: &Mount| was_idle || tasks().any(|task| has_started(task) && has(&task.spec.container.mounts, left));
+    let name = &service.spec.annotations.name;
+    let mut left = previous.task.container.mounts.iter().filter(|left| !has(mounts, left) && was_used(left));
+    left.find_map(|left @ Mount { source, .. }| {
+        if left.is_passed_on() && !left.read_only && mounts.iter().any(|mount| mount.source == *source) {
+            return Some(format!(
+                "WARNING: service {name} now mounts another device or subpath as volume {source}: its data is not copied there"
+            ));
+        }
+        let node = &home.filter(|_| previous.data_sources().any(|other| other == source))?.hostname;
+        Some(format!("WARNING: service {name} no longer mounts {source}, whose data stays on node {node}"))
+    })
+}
+
+/// Warns if the last update has left the path of a volume with data uncovered. The program then starts afresh there.
+fn moves_target(service: &Service) -> Option<String> {
+    let previous = service.previous_spec.as_ref().filter(|_| !service.homes.is_empty())?;
+    let (mounts, name) = (&service.spec.task.container.mounts, &service.spec.annotations.name);
+    let had_data = |old: &&Mount| !old.read_only && previous.data_sources().any(|source| source == old.source);
+    let is_bare = |old: &&Mount| !mounts.iter().any(|mount| mount.is_at(&old.target));
+    previous.task.container.mounts.iter().filter(had_data).filter(is_bare).find_map(|old| {
+        let new = mounts.iter().find(|mount| mount.location() == old.location())?;
+        Some(format!(
+            "WARNING: service {name} now mounts {} at {}: a program that looks for its data at {} starts without it",
+            new.source, new.target, old.target
+        ))
+    })
+}
+
+/// Warns if a service returns under its name without a volume in which it has kept data.
+fn leaves_former_data(view: &Tables, service: &Service) -> Option<String> {
+    let (name, mounts) = (&service.spec.annotations.name, &service.spec.task.container.mounts);
+    let mut former = view.cluster().filter(|_| service.previous_spec.is_none())?.former_homes.iter();
+    let former = former.find(|former| former.service == *name && former.claim == Claim::Labelled && former.wrote)?;
+    let source =
+        former.volumes.iter().find(|had| !had.starts_with('/') && mounts.iter().all(|it| it.source != **had))?;
+    let node = &former.homes.values().next()?.hostname;
+    Some(format!("WARNING: service {name} no longer mounts {source}, whose data stays on node {node}"))
+}
+
+/// Warns if the service has just got a volume whose data another has written on another node.
+fn misses_data(view: &Tables, service: &Service) -> Option<String> {
+    let is_own = |home: &Home| service.homes.values().any(|own| own.node == home.node);
+    let had = |volume: &str| {
+        let mut before = service.previous_spec.iter().flat_map(|spec| data_elsewhere(view, spec, 1, None, is_own));
+        before.any(|data| data.volume == volume)
+    };
+    service.spec.home_policy()?;
+    // After an update the home says nothing of a volume that is new.
+    let own = service.homes.get(&1).filter(|_| service.previous_spec.is_none());
+    let data = data_elsewhere(view, &service.spec, 1, own, is_own).find(|data| !had(&data.volume))?;
+    let (name, volume, node) = (&service.spec.annotations.name, &data.volume, &data.home.hostname);
+    let is_allowed = |other: &&Arc<Node>| node_matches(other, &service.spec.task.placement.constraints);
+    view.nodes().iter().filter(is_allowed).any(|other| other.id != data.home.node).then(|| {
+        format!("WARNING: the data of volume {volume} is on node {node}: service {name} finds it only with a constraint to that node")
+    })
+}
+
+/// Warns if the last update has dropped `wait`, as does a stack file that lacks a label which was added by hand.
+fn loses_label(service: &Service) -> Option<String> {
+    let (name, labels) = (&service.spec.annotations.name, &service.spec.annotations.labels);
+    (service.previous_spec.as_ref()?.waits() && !labels.contains_key(VOLUMES_LABEL)).then(|| {
+        format!("WARNING: service {name} no longer has the label {VOLUMES_LABEL}=wait, and may move without its data")
+    })
+}
+
+/// Warns if the label is one of the containers and not of the service.
+fn misplaced_label(spec: &ServiceSpec) -> Option<String> {
+    let is_misplaced =
+        spec.task.container.labels.contains_key(VOLUMES_LABEL) && !spec.annotations.labels.contains_key(VOLUMES_LABEL);
+    let name = &spec.annotations.name;
+    is_misplaced.then(|| {
+        format!("WARNING: container label {VOLUMES_LABEL} has no effect: give it to service {name}, with --label or deploy.labels")
+    })
+}
+
+/// Warns if `mesh.volumes=wait` does not give each slot data of its own.
+fn waits_in_vain(spec: &ServiceSpec) -> Option<String> {
+    if !spec.waits() {
+        return None;
+    }
+    let name = &spec.annotations.name;
+    if spec.data_sources().next().is_none() {
+        return Some(format!(
+            "WARNING: label {VOLUMES_LABEL} has no effect: service {name} has no named volume and no bind mount"
+        ));
+    }
+    if spec.mode.is_global() {
+        return Some(format!(
+            "WARNING: label {VOLUMES_LABEL} does not keep service {name} with its data: it is global, so its tasks follow its constraints"
+        ));
+    }
+    let ServiceMode::Replicated { replicas } = spec.mode else { return None };
+    let device = |mount: &Mount| mount.volume.as_ref()?.driver_options.get("device").cloned();
+    let mut devices = spec.task.container.mounts.iter().filter(|mount| !mount.read_only).filter_map(device);
+    if let Some(disk) = devices.find(|it| replicas > 1 && is_disk(it) && !it.contains("{{")) {
+        return Some(format!(
+            "WARNING: all replicas of service {name} mount {disk}, which corrupts it if their nodes share that disk"
+        ));
+    }
+    let may_share_node = replicas > 1 && spec.task.placement.max_replicas != 1;
+    let is_shared = |mount: &&Mount| mount.is_passed_on() && !mount.read_only && !mount.source.contains(".Task.Slot");
+    let volume = &spec.task.container.mounts.iter().find(is_shared).filter(|_| may_share_node)?.source;
+    Some(format!(
+        "WARNING: replicas of service {name} on one node have the same volume {volume}, so all but one wait, and each other node has a volume of its own: name it {volume}-{{{{.Task.Slot}}}}, or allow one replica per node"
+    ))
+}
+
+/// Warns of a disk by the name that the kernel gives it in the order of detection. A node cannot tell another disk from it.
+fn unstable_device(spec: &ServiceSpec) -> Option<String> {
+    let is_unstable =
+        |path: &&str| ["/dev/sd", "/dev/vd", "/dev/xvd", "/dev/nvme"].iter().any(|it| path.starts_with(it));
+    let device = spec.data_directories().find(is_unstable)?;
+    Some(format!("WARNING: {device} may be another disk after a reboot: name it by its link in /dev/disk/by-uuid"))
+}
+
+/// Warns if an update or rollback runs a slot's old and new task on one volume.
+fn two_writers(spec: &ServiceSpec) -> Option<String> {
+    let orders = [("update", spec.update().order), ("rollback", spec.rollback().order)];
+    let (what, _) = orders.into_iter().find(|(_, order)| *order == UpdateOrder::StartFirst && !spec.mode.is_job())?;
+    let mount = spec.task.container.mounts.iter().find(|mount| mount.is_passed_on() && !mount.read_only)?;
+    Some(format!(
+        "WARNING: service {} has the {what} order start-first, so its old and new task write to volume {} at the same time, which corrupts a database: use stop-first, or mount the volume read-only",
+        spec.annotations.name, mount.source
+    ))
+}

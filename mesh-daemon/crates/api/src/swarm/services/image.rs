@@ -1,0 +1,68 @@
+//! `POST /mesh/validate/image`: whether a service's image can be had, from its registry or on a node.
+//!
+//! Only certain absence is an error. A registry or a node that gives no answer may have the image.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, Request, StatusCode, header};
+use futures_util::{StreamExt as _, stream};
+use mesh_model::id::NodeId;
+use mesh_runtime::images::Credentials;
+use mesh_store::node_matches;
+
+use super::{Api, auth};
+use crate::http::error::Error;
+use crate::http::{body, proxy};
+use crate::{Shared, types};
+
+/// Timeout for the answer of one node.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of nodes that are asked at a time.
+const MAX_IN_FLIGHT: usize = 32;
+
+/// Takes a service spec, of which the name, the image and the constraints count.
+pub(crate) async fn dry_run(State(api): Api, headers: HeaderMap, body: Body) -> Result<StatusCode, Error> {
+    let spec: types::ServiceSpec = body::parse(&body::read(body).await?)?;
+    let view = api.view().await?;
+    let image = spec.task_template.container_spec.unwrap_or_default().image;
+    let deployed = view.services().by_name(&spec.name).next();
+    // Those that the nodes would get.
+    let auth = auth::from_headers(&headers)?.or_else(|| deployed?.spec.task.registry_auth.clone());
+    let credentials = auth.and_then(|auth| Credentials::of_docker(&auth.0).ok()).unwrap_or_default();
+    let Err(error) = api.cluster.image(image.clone(), credentials).await else { return Ok(StatusCode::NO_CONTENT) };
+    // Docker Hub denies access to a repository that does not exist. A new service may wait for its login or its image.
+    let is_denied = error.status() == StatusCode::FORBIDDEN && deployed.is_some();
+    let constraints = spec.task_template.placement.unwrap_or_default().constraints;
+    let eligible = view.nodes().iter().filter(|node| node.takes_tasks() && node_matches(node, &constraints));
+    let eligible: Vec<_> = eligible.map(|node| node.id).collect();
+    if (error.status() == StatusCode::NOT_FOUND || is_denied) && all_lack(&api, eligible, &image).await {
+        return Err(Error::bad(format!("{error}, and no node that can run the service has the image")));
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Whether there are nodes, and each says that it lacks the image.
+async fn all_lack(api: &Shared, nodes: Vec<NodeId>, image: &str) -> bool {
+    let ask = |node| tokio::time::timeout(NODE_TIMEOUT, lacks(api, node, image));
+    !nodes.is_empty()
+        && stream::iter(nodes)
+            .map(ask)
+            .buffer_unordered(MAX_IN_FLIGHT)
+            .all(|answer| std::future::ready(answer == Ok(Some(true))))
+            .await
+}
+
+/// None if the node does not say.
+async fn lacks(api: &Shared, node: NodeId, image: &str) -> Option<bool> {
+    let request = Request::get(format!("/images/{image}/json")).header(header::HOST, "docker").body(Body::empty());
+    let connection = api.cluster.reach(node).await.ok()?;
+    let answer = proxy::send_request(&api.tasks, connection, request.ok()?).await.ok()?;
+    if answer.status() != StatusCode::NOT_FOUND {
+        return answer.status().is_success().then_some(false);
+    }
+    let error: types::ErrorBody = body::parse(&body::read(answer.into_body()).await.ok()?).ok()?;
+    // An older node shows managers no images.
+    (error.message != Error::NoPage.to_string()).then_some(true)
+}

@@ -1,0 +1,360 @@
+//! `/services`: list, inspect, create, update, roll back and remove.
+
+mod auth;
+mod conflicts;
+mod data;
+mod defaults;
+pub(crate) mod image;
+mod rejection;
+pub(crate) mod task_count;
+mod validate;
+
+use crate::swarm::previous_spec;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use mesh_model::cluster::Cluster;
+use mesh_model::id::ServiceId;
+use mesh_model::meta::Version;
+use mesh_model::network::Network;
+use mesh_model::service::{
+    JobStatus, PORT_LABEL, PublishMode, Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus,
+};
+use mesh_store::{self as store, Tx};
+
+use super::networks::is_host;
+use super::node_volumes::search;
+use super::{json_cache, problems};
+use crate::convert::{self, name_generator};
+use crate::http::error::{Code, Error};
+use crate::http::query::Params;
+use crate::http::{body, find_object};
+use crate::swarm::ignored;
+use crate::{Shared, types};
+
+type Api = State<Arc<Shared>>;
+
+const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
+
+pub(crate) async fn list(State(api): Api, params: Params) -> Result<json_cache::Json, Error> {
+    let filters = params.filters(FILTERS)?;
+    filters.check("mode", |mode| ["replicated", "global", "replicated-job", "global-job"].contains(&mode))?;
+    let status = params.flag("status");
+    let view = api.view().await?;
+    let fits = |service: &Service| {
+        let mode = match service.spec.mode {
+            ServiceMode::Replicated { .. } => "replicated",
+            ServiceMode::Global => "global",
+            ServiceMode::ReplicatedJob { .. } => "replicated-job",
+            ServiceMode::GlobalJob => "global-job",
+        };
+        filters.prefix("id", &service.id.to_string())
+            && filters.prefix("name", &service.spec.annotations.name)
+            && filters.labels("label", &service.spec.annotations.labels)
+            && filters.any("mode", |wanted| wanted == mode)
+            && filters.any("runtime", |wanted| wanted == "container")
+    };
+    let to_json =
+        |service: &Arc<Service>| api.json_cache.service(service, status.then(|| task_count::tasks(&view, service)));
+    json_cache::Json::list(view.services().iter().filter(|service| fits(service)).map(to_json))
+}
+
+pub(crate) async fn inspect(State(api): Api, Path(name): Path<String>, params: Params) -> Result<Response, Error> {
+    let view = api.view().await?;
+    let service = find_object::find::<Service>(&view, &name)?;
+    if !params.flag("insertDefaults") {
+        return Ok(json_cache::Json::of(api.json_cache.service(&service, None)?).into_response());
+    }
+    let mut service = convert::service(&service);
+    defaults::insert(&mut service.spec);
+    Ok(Json(service).into_response())
+}
+
+pub(crate) async fn create(
+    State(api): Api,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<(StatusCode, Json<types::Created>), Error> {
+    let auth = auth::from_headers(&headers)?;
+    let spec: types::ServiceSpec = body::parse(&body::read(body).await?)?;
+    // "Not a manager" takes precedence over validation errors.
+    api.store()?;
+    let mut spec = spec.with_defaults();
+    let is_named = !spec.name.is_empty();
+    if !is_named {
+        spec.name = name_generator::from(api.cluster.random());
+    }
+    validate::spec(&spec)?;
+    let id = ServiceId::from_u128(api.cluster.random());
+    let found = search(&api, id, &spec).await;
+    let now = api.cluster.now();
+    let warning = api
+        .update(|tx| {
+            let mut spec = resolve(tx, &spec)?;
+            spec.task.registry_auth.clone_from(&auth);
+            validate::health_test(&spec, None)?;
+            conflicts::check(tx, None, &spec)?;
+            conflicts::check_ingress(tx, &spec)?;
+            rejection::check(tx, &spec, None)?;
+            let mut service = Service::new(id, spec);
+            service.homes = mesh_store::inherited_homes(tx, &service.spec, now);
+            let warning = store::add_found_homes(tx, &mut service, &found, now)
+                .map_err(|error| Error::precondition(error.to_string()))?;
+            if service.spec.mode.is_job() {
+                service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });
+            }
+            conflicts::check_size(&service)?;
+            tx.create(service)?;
+            Ok(warning)
+        })
+        .await?;
+    let warnings = warnings(&api, &id.to_string()).into_iter().chain(warning).collect();
+    let created = types::Created { id: id.to_string(), warnings, ..types::Created::default() };
+    Ok((StatusCode::CREATED, Json(created)))
+}
+
+/// Warnings about a service that was just created or updated.
+fn warnings(api: &Shared, name: &str) -> Vec<String> {
+    let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
+    let Ok(service) = find_object::find::<Service>(&view, name) else { return Vec::new() };
+    let (ports, labels) = (&service.spec.endpoint.ports, service.spec.annotations.labels.keys());
+    let number = |label: &str| label.strip_prefix(PORT_LABEL)?.split('.').next()?.parse::<u16>().ok();
+    // Port 0 is allocated later, and may then match the label.
+    let is_idle = |number| ports.iter().all(|port| ![0, number].contains(&port.published_port));
+    let idle = labels.filter(|label| number(label).is_some_and(is_idle));
+    let idle = idle.map(|label| format!("WARNING: label {label} has no effect: it must name a published port"));
+    let misplaced = service.spec.task.container.labels.keys().filter(|label| label.starts_with(PORT_LABEL));
+    let misplaced = misplaced.map(|label| {
+        format!(
+            "WARNING: container label {label} has no effect: use a service label (--label, or deploy.labels in Compose)"
+        )
+    });
+    let networks = service.spec.networks();
+    let is_internal = |id| view.networks().get(id).is_some_and(|network| network.spec.internal);
+    let is_closed = !networks.is_empty()
+        && networks.iter().all(|network| is_internal(network.network_id))
+        && !ports.is_empty()
+        && ports.iter().all(|port| port.publish_mode == PublishMode::Host);
+    let closed = "WARNING: ports in host mode will not answer: all networks of the service are internal";
+    // The docker CLI does not print the warning of `network create`.
+    let attached = networks.iter().filter_map(|network| view.networks().get(network.network_id));
+    idle.chain(misplaced)
+        .chain(attached.flat_map(|network| ignored::of_network(&network.spec)))
+        .chain(is_closed.then(|| closed.to_owned()))
+        .chain(problems::shadowed([&service].into_iter(), &view))
+        .chain(rejection::warning(&service, &view))
+        .chain(data::warnings(&view, &service))
+        .chain(ignored::warnings(&convert::service(&service).spec, rejection::has_embedded_runtime(&view)))
+        .collect()
+}
+
+/// Checks a spec without storing it. The objects that it refers to need not exist, and other services may still hold its
+/// ports, because a client changes both before it submits the spec.
+pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, Error> {
+    let mut spec = body::parse::<types::ServiceSpec>(&body::read(body).await?)?.with_defaults();
+    let view = api.store()?.view();
+    validate::spec(&spec)?;
+    check_host(&spec)?;
+    // A network that does not exist yet may have egress.
+    let networks = spec.task_template.networks.iter().chain(&spec.networks);
+    let mut networks = networks.map(|attachment| find_object::find::<Network>(&view, &attachment.target));
+    let needs_ingress = networks.all(|network| network.is_ok_and(|network| network.spec.internal));
+    spec.networks.clear();
+    spec.task_template.networks.clear();
+    if let Some(container) = &mut spec.task_template.container_spec {
+        container.secrets.clear();
+        container.configs.clear();
+    }
+    let spec = convert::service_spec(&spec)?;
+    validate::health_test(&spec, None)?;
+    rejection::check(&view, &spec, view.services().by_name(&spec.annotations.name).next().map(Arc::as_ref))?;
+    if needs_ingress {
+        conflicts::check_ingress(&view, &spec)?;
+    }
+    let ports = spec.endpoint.ports.iter().map(|port| ((port.protocol, port.published_port), port));
+    conflicts::check_reserved_ports(&ports.collect(), &view)?;
+    conflicts::check_size(&Service::new(ServiceId::from_u128(1), spec))?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Resolves network names to ids and converts the spec.
+fn resolve(tx: &mut Tx, spec: &types::ServiceSpec) -> Result<ServiceSpec, Error> {
+    check_host(spec)?;
+    let mut spec = spec.clone();
+    let networks = spec.task_template.networks.iter_mut().chain(&mut spec.networks);
+    for attachment in networks {
+        if is_host(&attachment.target) {
+            let host = Network::host();
+            attachment.target = host.id.to_string();
+            if tx.networks().get(host.id).is_none() {
+                tx.create(host)?;
+            }
+            continue;
+        }
+        let network = find_object::find::<Network>(tx, &attachment.target)?;
+        if network.spec.ingress {
+            return Err(Error::invalid(format!(
+                "Service cannot be explicitly attached to the ingress network \"{}\"",
+                network.spec.annotations.name
+            )));
+        }
+        attachment.target = network.id.to_string();
+    }
+    convert::service_spec(&spec)
+}
+
+/// Tasks in the `host` network have only the node's interfaces.
+fn check_host(spec: &types::ServiceSpec) -> Result<(), Error> {
+    if !spec.task_template.networks.iter().chain(&spec.networks).any(|attachment| is_host(&attachment.target)) {
+        return Ok(());
+    }
+    let networks = spec.task_template.networks.len().max(spec.networks.len());
+    let publishes = spec.endpoint_spec.iter().flat_map(|of| &of.ports).any(|port| port.publish_mode != "host");
+    if networks > 1 {
+        return Err(Error::invalid("a service in the host network cannot join other networks"));
+    }
+    if publishes {
+        return Err(Error::invalid(
+            "a service in the host network cannot publish ports: its tasks listen directly on their nodes' addresses",
+        ));
+    }
+    Ok(())
+}
+
+pub(crate) async fn update(
+    State(api): Api,
+    Path(name): Path<String>,
+    params: Params,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<types::Updated>, Error> {
+    let auth = auth::AuthChange::new(&headers, &params)?;
+    let spec: types::ServiceSpec = body::parse(&body::read(body).await?)?;
+    api.store()?;
+    let version = params.version("service")?;
+    let is_rollback = match params.get("rollback") {
+        // From version 29 on, the docker CLI sends `none` with every ordinary update.
+        None | Some("none") => false,
+        Some("previous") => true,
+        Some(other) => return Err(Error::bad(format!("unrecognized rollback option {other}"))),
+    };
+    let spec = spec.with_defaults();
+    if !is_rollback {
+        validate::spec(&spec)?;
+    }
+    let found = match find_object::find::<Service>(&api.store()?.view(), &name).ok() {
+        Some(service) => {
+            let previous = is_rollback.then(|| convert::service(&service).previous_spec).flatten();
+            search(&api, service.id, previous.as_ref().unwrap_or(&spec)).await
+        }
+        None => store::FoundVolumes::new(),
+    };
+    let now = api.cluster.now();
+    let warning = api
+        .update(|tx| {
+            let service = to_change(tx, &name, version)?;
+            let mut service =
+                if is_rollback { roll_back(tx, service, now)? } else { replace(tx, service, &spec, &auth, now)? };
+            service.trust_search();
+            let warning = store::add_found_homes(tx, &mut service, &found, now)
+                .map_err(|error| Error::precondition(error.to_string()))?;
+            tx.update(service)?;
+            Ok(warning)
+        })
+        .await?;
+    let warnings: Vec<_> = warnings(&api, &name).into_iter().chain(warning).collect();
+    let warnings = Some(warnings).filter(|lines| !lines.is_empty());
+    Ok(Json(types::Updated { warnings, ..types::Updated::default() }))
+}
+
+/// Returns the service for modification, unless its spec has changed since `version`.
+///
+/// Progress of a rolling update also raises the version, but is no reason to reject the request.
+fn to_change(tx: &Tx, name: &str, version: Version) -> Result<Service, Error> {
+    let service = find_object::find::<Service>(tx, name)?;
+    if version < service.spec_version || version > service.meta.version {
+        return Err(store::Error::OutOfSequence.into());
+    }
+    Ok(Service::clone(&service))
+}
+
+fn replace(
+    tx: &mut Tx,
+    mut service: Service,
+    spec: &types::ServiceSpec,
+    auth: &auth::AuthChange,
+    now: jiff::Timestamp,
+) -> Result<Service, Error> {
+    let mut spec = resolve(tx, spec)?;
+    spec.task.registry_auth = auth.of(&service);
+    let refuse = |desc: &str| Err(Error::Rpc { code: Code::Unimplemented, desc: desc.to_owned() });
+    if service.spec.annotations.name != spec.annotations.name {
+        return refuse("renaming services is not supported");
+    }
+    if std::mem::discriminant(&service.spec.mode) != std::mem::discriminant(&spec.mode) {
+        return refuse("service mode change is not allowed");
+    }
+    validate::health_test(&spec, Some(&service))?;
+    conflicts::check(tx, Some(service.id), &spec)?;
+    conflicts::check_ingress(tx, &spec)?;
+    rejection::check(tx, &spec, Some(&service))?;
+    restart_job(&mut service, now);
+    if service.spec.mode.is_job() && is_repeated(&service.spec, &spec) {
+        // Only a new spec is a new iteration. This one is not worth a rollback.
+        service.spec.task.force_update = service.spec.task.force_update.wrapping_add(1);
+    } else {
+        previous_spec::set_spec(tx, &mut service, spec, now);
+    }
+    conflicts::check_size(&service)?;
+    Ok(service)
+}
+
+/// Whether a client has sent the stored spec once more. Its own `ForceUpdate` is compared in the original text.
+fn is_repeated(stored: &ServiceSpec, sent: &ServiceSpec) -> bool {
+    let mut sent = sent.clone();
+    sent.task.force_update = stored.task.force_update;
+    sent == *stored
+}
+
+/// Every update of a job runs it again, also one that changes nothing.
+fn restart_job(service: &mut Service, now: jiff::Timestamp) {
+    if let Some(job) = &mut service.job_status {
+        *job = JobStatus { iteration: service.meta.version, last_execution: Some(now) };
+    }
+}
+
+fn roll_back(tx: &Tx, mut service: Service, now: jiff::Timestamp) -> Result<Service, Error> {
+    let Some(previous) = service.previous_spec.take() else {
+        return Err(Error::precondition(format!("service {} does not have a previous spec", service.id)));
+    };
+    conflicts::check(tx, Some(service.id), &previous)?;
+    conflicts::check_ingress(tx, &previous)?;
+    rejection::check(tx, &previous, Some(&service))?;
+    let before = std::mem::replace(&mut service.spec, *previous);
+    restart_job(&mut service, now);
+    service.previous_spec_version = Some(service.spec_version);
+    service.previous_spec = Some(Box::new(before));
+    service.update_status = Some(UpdateStatus {
+        state: UpdateState::RollbackStarted,
+        started_at: Some(now),
+        completed_at: None,
+        message: "manually requested rollback".to_owned(),
+    });
+    Ok(service)
+}
+
+pub(crate) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
+    api.update(|tx| {
+        let service = find_object::find::<Service>(tx, &name)?;
+        if let Some(cluster) = tx.cluster().map(|cluster| cluster.id).filter(|_| !service.homes.is_empty()) {
+            tx.modify::<Cluster>(cluster, |cluster| cluster.keep_homes(&service, api.cluster.now()))?;
+        }
+        Ok(tx.remove::<Service>(service.id)?)
+    })
+    .await?;
+    Ok(StatusCode::OK)
+}

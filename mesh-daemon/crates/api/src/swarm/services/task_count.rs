@@ -1,0 +1,57 @@
+//! Running and desired task counts of a service: `2/2` in `docker service ls`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_model::node::NodeState;
+use mesh_model::service::{Service, ServiceMode};
+use mesh_model::state::TaskState;
+use mesh_model::task::RestartCondition;
+use mesh_store::{Key, Tables};
+
+use crate::types::ServiceStatus;
+
+pub(crate) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus {
+    let (mut status, mut nodes) = (ServiceStatus::default(), BTreeSet::new());
+    let iteration = service.job_status.map(|job| job.iteration);
+    for task in tables.tasks().by_key(Key::Service(service.id)) {
+        let is_down = |id| tables.nodes().get(id).is_some_and(|node| node.status.state == NodeState::Down);
+        let of_now = iteration.is_none() || task.job_iteration == iteration;
+        match task.status.state {
+            // The last status from a node that is down is stale.
+            TaskState::Running if !task.node_id.is_some_and(is_down) => status.running_tasks += 1,
+            TaskState::Complete if of_now => status.completed_tasks += 1,
+            _ => {}
+        }
+        let wanted = match service.spec.mode {
+            // A node also counts while its task is in a crash loop and the replacement waits.
+            ServiceMode::Global => task.desired_state <= TaskState::Running && nodes.insert(task.node_id),
+            ServiceMode::GlobalJob | ServiceMode::ReplicatedJob { .. } => {
+                of_now && task.desired_state == TaskState::Complete && !task.status.state.is_terminal()
+            }
+            ServiceMode::Replicated { .. } => false,
+        };
+        status.desired_tasks += u64::from(wanted);
+    }
+    match service.spec.mode {
+        ServiceMode::Replicated { replicas } => status.desired_tasks = replicas,
+        ServiceMode::ReplicatedJob { max_concurrent, .. } => status.desired_tasks = max_concurrent,
+        ServiceMode::Global | ServiceMode::GlobalJob => {}
+    }
+    status
+}
+
+/// The tasks that should run now. Unlike the desired tasks of `status`, they exclude those whose work is done.
+pub(crate) fn expected(tables: &Tables, service: &Service, status: &ServiceStatus) -> u64 {
+    match service.spec.mode {
+        ServiceMode::ReplicatedJob { max_concurrent, total_completions } => {
+            max_concurrent.min(total_completions.saturating_sub(status.completed_tasks))
+        }
+        ServiceMode::Replicated { replicas } if service.spec.task.restart.condition != RestartCondition::Any => {
+            let mut tasks: Vec<_> = tables.tasks().by_key(Key::Service(service.id)).collect();
+            tasks.sort_by_key(|task| task.meta.created_at);
+            let last: BTreeMap<_, _> = tasks.iter().map(|task| (task.slot, task.status.state)).collect();
+            replicas.saturating_sub(last.values().filter(|state| **state == TaskState::Complete).count() as u64)
+        }
+        ServiceMode::Replicated { .. } | ServiceMode::Global | ServiceMode::GlobalJob => status.desired_tasks,
+    }
+}

@@ -1,0 +1,370 @@
+//! The backend of the Docker API: implements its operations on this node.
+
+pub(crate) mod registries;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use jiff::Timestamp;
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
+
+use self::registries::Registries;
+use super::context::NodeContext;
+use super::doctor;
+use super::startup::runtime;
+use super::streams::relay::{self, NodeStreams, StreamRequest};
+use super::streams::{logs, usage};
+use crate::api::metrics::Counts;
+use crate::api::{
+    ApiFuture, Cluster, Connection, Error, Init, Join, LocalNode, LocalNodeState, LogLine, LogOptions, Restore,
+    RuntimeFacts, types,
+};
+use crate::cluster::rpc::Code;
+use crate::doctor::Finding;
+use crate::manager::standalone;
+use crate::model::assignment::PeerNode;
+use crate::model::firewall::{Direction, RuleChange, Rules};
+use crate::model::id::{NetworkId, NodeId, TaskId};
+use crate::model::local_network::LocalNetworks;
+use crate::model::node::{Node, NodeState};
+use crate::model::standalone::{ContainerRequest, Restarts, RunCommand, RunReply};
+use crate::model::task::{Task, TaskStatus};
+use crate::report::chain;
+use crate::runtime::images::{Credentials, Described};
+use crate::runtime::{Runtime, RuntimeEvent, RuntimeWithEvents, State};
+use crate::store::Store;
+
+/// A request from the API to the node's main loop.
+pub(crate) enum Command {
+    Init(Box<Init>, oneshot::Sender<Result<NodeId, Error>>),
+    Join(Join, oneshot::Sender<Result<(), Error>>),
+    Leave(oneshot::Sender<Result<(), Error>>),
+    Restore(Box<Restore>, oneshot::Sender<Result<NodeId, Error>>),
+    Unlock(String, oneshot::Sender<Result<(), Error>>),
+}
+
+/// The API's handle to the node.
+pub(crate) struct ApiBackend {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) commands: mpsc::Sender<Command>,
+    pub(crate) local: watch::Receiver<LocalNode>,
+    pub(crate) node_streams: watch::Receiver<Option<NodeStreams>>,
+    pub(crate) registries: Registries,
+}
+
+/// The label on every container of a service.
+const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
+/// Time for the managers to learn that the node is draining.
+const DRAIN_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
+/// Poll interval while waiting for a drain.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Maximum wait for the data path to apply firewall rules.
+const FIREWALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of a command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl ApiBackend {
+    fn node_streams(&self) -> Result<NodeStreams, Error> {
+        self.node_streams.borrow().clone().ok_or_else(|| Error::internal("this node is not a manager"))
+    }
+
+    fn send_command<T: Send + 'static>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Command,
+    ) -> ApiFuture<'_, T> {
+        let (answer, answered) = oneshot::channel();
+        let command = command(answer);
+        Box::pin(async move {
+            let stopping = || Error::internal("this node is shutting down");
+            self.commands.send(command).await.map_err(|_| stopping())?;
+            let answer = tokio::time::timeout(COMMAND_TIMEOUT, answered).await;
+            answer
+                .map_err(|_| Error::internal(format!("timed out after {COMMAND_TIMEOUT:?}")))?
+                .map_err(|_| stopping())?
+        })
+    }
+}
+
+impl Cluster for ApiBackend {
+    fn now(&self) -> Timestamp {
+        self.context.clock.now()
+    }
+
+    fn random(&self) -> u128 {
+        rand::random()
+    }
+
+    fn local(&self) -> LocalNode {
+        self.local.borrow().clone()
+    }
+
+    fn stores(&self) -> watch::Receiver<Option<Store>> {
+        self.context.stores.subscribe()
+    }
+
+    fn runtime(&self) -> RuntimeFacts {
+        runtime::facts(self.context.runtime.as_ref(), &self.context.paths.root)
+    }
+
+    fn init(&self, init: Init) -> ApiFuture<'_, NodeId> {
+        self.send_command(|answer| Command::Init(Box::new(init), answer))
+    }
+
+    fn join(&self, join: Join) -> ApiFuture<'_, ()> {
+        self.send_command(|answer| Command::Join(join, answer))
+    }
+
+    fn leave<'a>(&'a self, demotion: BoxFuture<'a, ()>) -> ApiFuture<'a, ()> {
+        Box::pin(async move {
+            let _held = self.context.swarm_leave.lock().await;
+            demotion.await;
+            self.send_command(Command::Leave).await
+        })
+    }
+
+    fn restore(&self, restore: Restore) -> ApiFuture<'_, NodeId> {
+        self.send_command(|answer| Command::Restore(Box::new(restore), answer))
+    }
+
+    fn local_task(&self, task: TaskId) -> Option<Task> {
+        self.context.snapshot.local_task(task)
+    }
+
+    fn network_name(&self, network: NetworkId) -> Option<String> {
+        self.context.snapshot.network_name(network)
+    }
+
+    fn local_networks(&self) -> LocalNetworks {
+        self.context.snapshot.local_networks()
+    }
+
+    fn network_peers(&self, network: NetworkId) -> Vec<PeerNode> {
+        self.context.snapshot.network_peers(network)
+    }
+
+    fn has_vote(&self, node: NodeId) -> bool {
+        self.node_streams.borrow().as_ref().is_some_and(|node_streams| node_streams.vote(node).is_some())
+    }
+
+    fn check_demotion(&self, node: NodeId) -> ApiFuture<'_, ()> {
+        Box::pin(async move {
+            let checked = self.node_streams()?.check_demotion(node).await;
+            checked.map_err(|rpc_error| Error::precondition(rpc_error.to_string()))
+        })
+    }
+
+    fn unlock(&self, key: String) -> ApiFuture<'_, ()> {
+        self.send_command(|answer| Command::Unlock(key, answer))
+    }
+
+    fn logs(&self, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>> {
+        Box::pin(async move {
+            let view = self.context.stores.borrow().as_ref().map(Store::view);
+            let node = view.and_then(|view| view.tasks().get(task).and_then(|task| task.node_id));
+            let node = node.ok_or_else(|| Error::internal(format!("task {task} has no node yet")))?;
+            let wanted = StreamRequest::Logs(logs::LogRequest::new(task, &options));
+            let (reader, silence) = logs::reader();
+            let chunks = self.node_streams()?.stream(node, &wanted, silence).await;
+            Ok(logs::decode(chunks.map_err(|rpc_error| Error::unavailable(rpc_error.text))?, reader))
+        })
+    }
+
+    fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>> {
+        Box::pin(async move {
+            let joined = relay::to_containers(&self.node_streams()?, node).await;
+            joined.map_err(|rpc_error| Error::unavailable(rpc_error.text))
+        })
+    }
+
+    fn standalone(&self, container_request: ContainerRequest) -> ApiFuture<'_, TaskStatus> {
+        Box::pin(async move {
+            let (store, remotes) = (self.context.stores.borrow().clone(), self.context.remotes.borrow().clone());
+            let done = match (store, self.local().node_id, remotes) {
+                (Some(store), Some(node), _) => standalone::execute(&store, node, container_request, self.now()).await,
+                (None, _, Some(remotes)) => remotes.standalone(&container_request).await,
+                _ => {
+                    let local = self.local();
+                    let is_broken = local.node_state == LocalNodeState::Error;
+                    return Err(if is_broken { local.rpc_error() } else { Error::NotInSwarm });
+                }
+            };
+            done.map_err(|rpc_error| {
+                let (status, message) = match rpc_error.code {
+                    Code::NotFound => (StatusCode::NOT_FOUND, rpc_error.text),
+                    Code::PermissionDenied => (StatusCode::FORBIDDEN, rpc_error.to_string()),
+                    Code::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, rpc_error.to_string()),
+                    Code::AlreadyExists => (StatusCode::INTERNAL_SERVER_ERROR, rpc_error.text),
+                    _ if rpc_error.text.contains("unknown variant") => (
+                        StatusCode::NOT_IMPLEMENTED,
+                        "the managers are too old for this request: upgrade them".to_owned(),
+                    ),
+                    _ => return Error::internal(rpc_error.to_string()),
+                };
+                Error::Refused { status, message }
+            })
+        })
+    }
+
+    fn command(&self, task: TaskId, command: RunCommand) -> BoxFuture<'_, Option<RunReply>> {
+        Box::pin(async move {
+            let has_agent = matches!(self.local().node_state, LocalNodeState::Worker | LocalNodeState::Manager);
+            // An agent that starts meanwhile either loads the record or gets the command.
+            if command == RunCommand::CancelRestarts && !has_agent {
+                crate::agent::record_stop(&self.context.paths.restarts(), task).await;
+            }
+            self.context.snapshot.runners.command(task, command).await
+        })
+    }
+
+    fn restarts(&self, task: TaskId) -> Restarts {
+        self.context.snapshot.runners.restarts(task)
+    }
+
+    fn image(&self, reference: String, credentials: Credentials) -> ApiFuture<'_, types::Distribution> {
+        Box::pin(async move {
+            let asked = self.context.runtime.describe(&reference, &credentials);
+            self.registries.describe(&reference, asked).await.map(distribution)
+        })
+    }
+
+    fn drain(&self, timeout: Option<Duration>) -> ApiFuture<'_, Vec<String>> {
+        Box::pin(async move {
+            self.context.leaving.send_replace(timeout.is_some());
+            let Some(timeout) = timeout else { return Ok(Vec::new()) };
+            tracing::info!("draining this node until the daemon restarts");
+            let end = tokio::time::Instant::now() + timeout;
+            // The managers may assign more tasks until they know.
+            tokio::time::sleep(DRAIN_PROPAGATION_DELAY.min(timeout)).await;
+            loop {
+                let here = self.context.runtime.list().await.map_err(|error| Error::internal(chain(&error)))?;
+                // Standalone containers do not move.
+                let of_services = here.into_iter().filter(|container| container.labels.contains_key(SERVICE_LABEL));
+                let running = of_services.filter(|container| matches!(container.state, State::Running { .. }));
+                let running: Vec<_> = running.map(|container| container.name).collect();
+                if running.is_empty() || tokio::time::Instant::now() >= end {
+                    return Ok(running);
+                }
+                tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+            }
+        })
+    }
+
+    fn firewall(&self, direction: Direction) -> [Rules; 2] {
+        self.context.firewall.rules(direction)
+    }
+
+    fn change_firewall(&self, change: RuleChange) -> ApiFuture<'_, ()> {
+        Box::pin(async move {
+            self.context.firewall.change(&change).await.map_err(Error::bad)?;
+            let enforced = tokio::time::timeout(
+                FIREWALL_TIMEOUT,
+                self.context.snapshot.until_enforced(&self.context.firewall.merged),
+            );
+            enforced
+                .await
+                .map_err(|_| Error::unavailable("the rules are stored, but not applied yet: see `meshctl doctor`"))
+        })
+    }
+
+    fn doctor(&self) -> ApiFuture<'_, Vec<Finding>> {
+        Box::pin(async move {
+            let doctor = self.context.doctor.borrow().clone();
+            let (store, node_streams) = (self.context.stores.borrow().clone(), self.node_streams.borrow().clone());
+            let mut findings = match (doctor, store, node_streams) {
+                (None, _, _) => {
+                    let mut findings = doctor::check_local(
+                        self.context.packets.pins.clone(),
+                        self.context.oci_runtime.clone(),
+                        self.context.paths.swarm(),
+                    )
+                    .await;
+                    findings.extend(doctor::parts(&self.context.supervisor, &self.context.snapshot));
+                    findings
+                }
+                (Some(doctor), Some(store), Some(node_streams)) => match store.fresh_view().await {
+                    Ok(view) => doctor.all(&view, &node_streams).await,
+                    Err(error) => doctor.without_quorum(&error).await,
+                },
+                (Some(doctor), _, _) => doctor.check_local().await,
+            };
+            let local = self.local();
+            if local.node_state == LocalNodeState::Error {
+                let fix = if local.passes {
+                    "the node recovers automatically once the cause is gone"
+                } else {
+                    "run `docker swarm leave --force`, then join again; if no other manager is left, run `meshctl swarm restore`"
+                };
+                findings.push(Finding { node: host_name(&findings), ..Finding::broken("swarm", local.error, fix) });
+            }
+            if local.node_state == LocalNodeState::Locked {
+                let found = "this manager is locked: its keys are encrypted by autolock";
+                findings.push(Finding::broken("swarm", found, "run `docker swarm unlock` and enter the unlock key"));
+            }
+            Ok(findings)
+        })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let problems = self.context.problems().into_iter().map(|problem| problem.message);
+        problems.chain(self.context.snapshot.disconnected_warning()).chain(self.context.snapshot.omitted()).collect()
+    }
+
+    fn containers(&self) -> Arc<dyn Runtime> {
+        Arc::<RuntimeWithEvents>::clone(&self.context.runtime_with_events)
+    }
+
+    fn runtime_events(&self) -> broadcast::Receiver<RuntimeEvent> {
+        self.context.runtime_with_events.subscribe()
+    }
+
+    fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>> {
+        Box::pin(async move {
+            let node_streams = self.node_streams()?;
+            let view = self.context.stores.borrow().as_ref().map(Store::view);
+            let ready = |node: &&Arc<Node>| node.status.state == NodeState::Ready;
+            let nodes = view.iter().flat_map(|view| view.nodes().iter().filter(ready)).map(|node| node.id);
+            Ok(usage::request_usage(&node_streams, nodes.collect()).await)
+        })
+    }
+
+    fn counts(&self) -> ApiFuture<'_, Counts> {
+        let (pins, snapshot) = (self.context.packets.pins.clone(), self.context.snapshot.clone());
+        Box::pin(async move {
+            let counted = tokio::task::spawn_blocking(move || usage::all(&pins, &snapshot)).await;
+            let failed = |error: &dyn std::error::Error| Error::internal(format!("read data path counters: {error}"));
+            counted.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
+        })
+    }
+
+    fn engine(&self) -> Option<PathBuf> {
+        self.context.engine.clone()
+    }
+}
+
+/// The host name recorded in local findings.
+fn host_name(findings: &[Finding]) -> String {
+    findings.first().map(|finding| finding.node.clone()).unwrap_or_default()
+}
+
+fn distribution(described: Described) -> types::Distribution {
+    let platform = |(os, architecture): (String, String)| types::ImagePlatform {
+        architecture,
+        os,
+        ..types::ImagePlatform::default()
+    };
+    types::Distribution {
+        descriptor: types::ImageDescriptor {
+            media_type: described.media_type,
+            digest: described.digest.to_string(),
+            size: i64::try_from(described.size).unwrap_or(i64::MAX),
+            ..types::ImageDescriptor::default()
+        },
+        platforms: described.platforms.into_iter().map(platform).collect(),
+        ..types::Distribution::default()
+    }
+}

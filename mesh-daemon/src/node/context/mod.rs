@@ -1,0 +1,55 @@
+//! The state that the components of a node share.
+
+pub(crate) mod firewall;
+pub(crate) mod problems;
+
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::address::remotes;
+use super::doctor;
+use super::paths::Paths;
+use super::startup::socket_mounts;
+use crate::agent::{self, DatapathConfig};
+use crate::api::Api;
+use crate::model::clock::Clock;
+use crate::model::cluster::PublishedAt;
+use crate::model::node::NodeDescription;
+use crate::runtime::{Runtime, RuntimeWithEvents};
+use crate::store::Store;
+use crate::supervisor::Supervisor;
+
+/// State shared by all components of a node.
+pub(crate) struct NodeContext {
+    pub(crate) paths: Paths,
+    pub(crate) gossip_port: Option<u16>,
+    pub(crate) firewall: firewall::Firewall,
+    pub(crate) clock: Clock,
+    pub(crate) packets: DatapathConfig,
+    pub(crate) absence: Duration,
+    pub(crate) published_at: Option<PublishedAt>,
+    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) engine: Option<PathBuf>,
+    pub(crate) oci_runtime: Option<PathBuf>,
+    pub(crate) socket_mounts: socket_mounts::SocketMounts,
+    /// The same runtime, wrapped to publish events.
+    pub(crate) runtime_with_events: Arc<RuntimeWithEvents>,
+    pub(crate) description: NodeDescription,
+    pub(crate) stores: watch::Sender<Option<Store>>,
+    /// Whether the machine is about to go down.
+    pub(crate) leaving: watch::Sender<bool>,
+    /// Held during `docker swarm leave`.
+    pub(crate) swarm_leave: tokio::sync::Mutex<()>,
+    pub(crate) doctor: watch::Sender<Option<Arc<doctor::Doctor>>>,
+    /// The agent's state.
+    pub(crate) snapshot: agent::AgentSnapshot,
+    /// Restarts failed components.
+    pub(crate) supervisor: Supervisor,
+    /// The managers that this node knows, while it is in a swarm.
+    pub(crate) remotes: watch::Sender<Option<Arc<remotes::Remotes>>>,
+    /// The local API, for container requests relayed by managers. Weak, because the API owns this context.
+    pub(crate) api: OnceLock<Weak<Api>>,
+}

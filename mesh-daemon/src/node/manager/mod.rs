@@ -1,0 +1,378 @@
+//! Runs a manager: Raft, the store, the management port and, on the leader, the controllers.
+
+pub(crate) mod backups;
+pub(crate) mod handover;
+pub(crate) mod presence;
+pub(crate) mod roles;
+pub(crate) mod rotation;
+pub(crate) mod unregistered;
+
+use std::convert::Infallible;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::address::remotes::{Remotes, Serving};
+use super::error::NodeError;
+use super::paths::Paths;
+use super::streams::relay::NodeStreams;
+use crate::cluster::ca::UnlockKey;
+use crate::cluster::raft::{Raft, RaftMember, StartError, Status, Storage, StorageError, Timing};
+use crate::cluster::rpc::{Peers, Relays, Server, Services};
+use crate::cluster::trust::{Authority, KeyStore};
+use crate::cluster::{RpcTransport, gossip};
+use crate::manager::dispatcher::{Dispatcher, Presence};
+use crate::model::clock::Clock;
+use crate::model::cluster::{Cluster, SharedKey};
+use crate::model::id::{NodeId, TaskId};
+use crate::model::payload::Payload;
+use crate::store::{Store, View};
+use crate::supervisor::Supervisor;
+
+/// Rotation interval of gossip and IPsec keys.
+const KEY_ROTATION_INTERVAL: Duration = Duration::from_hours(12);
+/// The same while IPsec secrets remain from which any node can derive all keys.
+const KEY_UPGRADE_INTERVAL: Duration = Duration::from_hours(1);
+/// Keys kept per subsystem.
+const KEYRING_SIZE: usize = 3;
+/// Interval between checks for a due key rotation.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
+/// Delay before the leader components restart.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// A running manager.
+pub(super) struct Manager {
+    pub(super) raft: Raft,
+    pub(super) store: Store,
+    /// Opens streams to nodes through the leader.
+    pub(super) node_streams: NodeStreams,
+    disk: Storage,
+    stop: CancellationToken,
+    tasks: JoinSet<()>,
+}
+
+/// Dependencies of a manager.
+#[derive(Clone)]
+pub(super) struct ManagerConfig {
+    pub(super) key_store: Arc<KeyStore>,
+    pub(super) peers: Arc<Peers>,
+    pub(super) remotes: Arc<Remotes>,
+    pub(super) members: watch::Receiver<Arc<gossip::Members>>,
+    pub(super) clock: Clock,
+    pub(super) supervisor: Supervisor,
+}
+
+impl Manager {
+    /// Opens the Raft log and the management port.
+    pub(super) async fn start(parts: ManagerConfig, paths: &Paths, raft_id: u64) -> Result<Self, NodeError> {
+        let settings = parts.remotes.settings();
+        let (path, key_store) = (paths.log(), Arc::clone(&parts.key_store));
+        let is_known = settings.raft_id == Some(raft_id);
+        let opened = tokio::task::spawn_blocking(move || -> Result<Storage, NodeError> {
+            if is_known {
+                check_log_exists(&path)?;
+            }
+            Ok(Storage::open(&path, key_store.cipher()?)?)
+        });
+        let disk = opened.await.map_err(|_| NodeError::Stopping)??;
+        let listener = parts.peers.network().listen(settings.listen).await;
+        let listener = listener.map_err(|source| NodeError::Listen { address: settings.listen, source })?;
+        let (file, ending) = (disk.clone(), disk.clone());
+        let wire = Arc::new(RpcTransport::new(Arc::clone(&parts.peers)));
+        let raft = Raft::start(raft_id, disk, wire, Timing::default()).await?;
+        let store = raft.store(parts.clock.clone());
+        let relays = Relays::new(rand::random::<u64>);
+        let (leads, leading) = watch::channel(None);
+        let remotes = Arc::clone(&parts.remotes);
+        let leader = move || remotes.manager_addrs().into_iter().find(|reach| reach.leader).map(|reach| reach.address);
+        let (clock, run) = (parts.clock.clone(), rand::random());
+        let dispatcher = Dispatcher::new(store.clone(), leading, leader, clock, relays.clone(), run);
+        let remotes = Arc::clone(&parts.remotes);
+        let named = move || remotes.manager_addrs().into_iter().map(|reach| reach.node).collect();
+        let draw = || NodeId::random(&mut rand::rng());
+        let authority = Arc::new(Authority::new(Arc::new(store.clone()), parts.clock.clone(), draw, named));
+        let services = Services {
+            trust: Arc::clone(&authority) as _,
+            raft: Arc::new(raft.clone()),
+            dispatcher: Arc::new(dispatcher.clone()),
+            relay: Arc::new(dispatcher.clone()),
+            health: Arc::new(Serving { raft: raft.clone() }),
+        };
+        let server = Arc::new(Server::new(parts.key_store.credentials(), authority, services));
+        let stop = CancellationToken::new();
+        let mut tasks = JoinSet::new();
+        tasks.spawn(server.serve(listener, stop.clone()));
+        let following = dispatcher.clone();
+        tasks.spawn(async move { following.run().await });
+        tasks.spawn(backups::run(store.clone(), paths.backups(), parts.clock.clone()));
+        let leader = Leader {
+            raft: raft.clone(),
+            store: store.clone(),
+            dispatcher: dispatcher.clone(),
+            members: parts.members,
+            clock: parts.clock,
+            leads,
+            supervisor: parts.supervisor.clone(),
+        };
+        tasks.spawn(leader.run());
+        let (locking, backups) = (store.clone(), paths.backups());
+        tasks.spawn(async move {
+            // Supervised so that the user sees a failure: the previous key is still needed then.
+            let begin =
+                || follow_autolock(locking.clone(), Arc::clone(&parts.key_store), file.clone(), backups.clone());
+            parts
+                .supervisor
+                .supervise("the unlock key rotation (keep the previous key)", &CancellationToken::new(), begin)
+                .await;
+        });
+        let node_streams = NodeStreams::new(dispatcher, raft.clone(), parts.peers);
+        Ok(Self { raft, store, node_streams, disk: ending, stop, tasks })
+    }
+
+    /// Bootstraps Raft with this manager as the only voter.
+    pub(super) async fn bootstrap(&self, own: NodeId, addr: std::net::SocketAddr, epoch: u64) -> Result<(), NodeError> {
+        let mut status = self.raft.watch();
+        let leads = async {
+            self.raft.bootstrap(RaftMember { node_id: own, addr }, epoch).await?;
+            match self.raft.watch().until(|status| status.leads().is_some()).await {
+                Some(_) => Ok(()),
+                None => Err(NodeError::Stopping),
+            }
+        };
+        tokio::select! {
+            leads = leads => leads,
+            // Fail at once if Raft stops, e.g. on a full disk.
+            Some(Status { stopped: Some(why), .. }) = status.until(|status| status.stopped.is_some()) => {
+                Err(StartError::Engine(why).into())
+            }
+        }
+    }
+
+    /// Waits until a component ends, which is always a failure, and returns the cause.
+    pub(super) async fn wait_for_failure(&mut self) -> String {
+        match self.tasks.join_next().await {
+            Some(Err(error)) => error.to_string(),
+            // Components only return when Raft stops.
+            Some(Ok(())) => "Raft has stopped".to_owned(),
+            None => std::future::pending().await,
+        }
+    }
+
+    pub(super) async fn stop(mut self) {
+        self.stop.cancel();
+        self.disk.end();
+        self.tasks.shutdown().await;
+        self.raft.stop().await;
+    }
+}
+
+/// A lost log must not be silently recreated: Raft relies on the votes and entries that it held.
+pub(super) fn check_log_exists(path: &Path) -> Result<(), StorageError> {
+    let what = match std::fs::metadata(path) {
+        Ok(file) if file.len() == 0 => "it is empty",
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => "it is missing",
+        // Opening the log reports other problems.
+        Ok(_) | Err(_) => return Ok(()),
+    };
+    Err(StorageError::Damaged { path: path.to_owned(), what: what.to_owned() })
+}
+
+/// The components that run only on the leader.
+struct Leader {
+    raft: Raft,
+    store: Store,
+    dispatcher: Dispatcher,
+    members: watch::Receiver<Arc<gossip::Members>>,
+    clock: Clock,
+    /// The term in which the dispatcher accepts sessions.
+    leads: watch::Sender<Option<u64>>,
+    supervisor: Supervisor,
+}
+
+impl Leader {
+    /// Starts and stops the components as leadership changes.
+    async fn run(self) {
+        let mut status = self.raft.watch();
+        let mut term = None;
+        let mut duties: JoinSet<()> = JoinSet::new();
+        let this = Arc::new(self);
+        while let Some(now) = status.next().await {
+            if now.leads() == term {
+                continue;
+            }
+            // Stop the previous term's components first.
+            duties.shutdown().await;
+            term = now.leads();
+            if term.is_none() {
+                this.leads.send_replace(None);
+            }
+            if let Some(term) = term {
+                tracing::info!(term, "this manager is now the leader");
+                let duty = Arc::clone(&this);
+                duties.spawn(async move {
+                    // Restarts failed components until the term ends.
+                    let lead = || async {
+                        duty.lead(term).await;
+                        Ok::<_, Infallible>(())
+                    };
+                    loop {
+                        duty.supervisor.supervise("the leader of the swarm", &CancellationToken::new(), lead).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
+                    }
+                });
+            }
+        }
+    }
+
+    async fn lead(&self, term: u64) {
+        // Apply all entries of earlier terms first. Otherwise decisions would use stale state, and a new manager could
+        // be told that it is a worker.
+        if let Err(error) = self.store.fresh_view().await {
+            return tracing::warn!(%error, "leader failed to catch up with the Raft log");
+        }
+        self.leads.send_replace(Some(term));
+        let ids = Box::new(|| TaskId::random(&mut rand::rng()));
+        let (presence, members) = (watch::Sender::new(Presence::default()), self.members.clone());
+        let ended = tokio::select! {
+            ended = crate::manager::lead(&self.store, term, &self.clock, ids) => ended,
+            ended = self.dispatcher.supervise(term, presence.subscribe()) => ended,
+            ended = roles::lead(&self.raft, &self.store, term) => ended,
+            ended = rotation::lead(&self.store, term, &self.clock) => ended,
+            ended = maintain(&self.store, term, &self.clock) => ended,
+            () = handover::lead(&self.raft, &self.dispatcher, &self.leads, term) => Ok(()),
+            () = presence::watch(members, &self.store, &presence) => Ok(()),
+        };
+        if let Err(error) = ended {
+            tracing::info!(%error, term, "leader components stopped");
+        }
+    }
+}
+
+/// Delay before reading the unlock key again when there is no quorum.
+const AUTOLOCK_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
+
+/// Applies the cluster's autolock setting to the local keys whenever it changes.
+async fn follow_autolock(
+    store: Store,
+    key_store: Arc<KeyStore>,
+    disk: Storage,
+    backups: std::path::PathBuf,
+) -> Result<(), NodeError> {
+    let (mut view, mut watch) = store.watch();
+    let mut locked = None;
+    loop {
+        let differs = |view: &View| view.cluster().is_some_and(|cluster| locked.as_ref() != Some(&cluster.unlock_key));
+        if differs(&view) {
+            // A new manager replays the log from the start. Skip old unlock keys: a crash would leave it locked with a
+            // key that the user no longer has.
+            let Ok(now) = store.fresh_view().await else {
+                tokio::time::sleep(AUTOLOCK_RETRY_DELAY).await;
+                continue;
+            };
+            view = now;
+        }
+        if let Some(cluster) = view.cluster().filter(|_| differs(&view)) {
+            let wanted = cluster.unlock_key.clone();
+            let key = <[u8; 32]>::try_from(wanted.0.as_slice()).ok().map(UnlockKey::from_bytes);
+            if key.is_some() {
+                let (folder, id) = (backups.clone(), cluster.id);
+                let removes = tokio::task::spawn_blocking(move || backups::remove_unencrypted(&folder, id));
+                removes.await.map_err(|_| NodeError::Stopping)?;
+            }
+            lock(&key_store, &disk, key).await?;
+            locked = Some(wanted);
+        }
+        match watch.next().await {
+            Some(crate::store::WatchEvent::Transaction(transaction)) => view = Arc::clone(&transaction.view),
+            Some(crate::store::WatchEvent::Resync) => (view, watch) = store.watch(),
+            None => return Ok(()),
+        }
+    }
+}
+
+/// Sets the unlock key. This also rotates the data encryption key, so the log is re-encrypted before the old key is dropped.
+async fn lock(key_store: &Arc<KeyStore>, disk: &Storage, key: Option<UnlockKey>) -> Result<(), NodeError> {
+    let locks = Arc::clone(key_store);
+    tokio::task::spawn_blocking(move || locks.lock(key)).await.map_err(|_| NodeError::Stopping)??;
+    if key_store.has_old_keys() {
+        disk.rotate_key().await.map_err(NodeError::Seal)?;
+        let forgets = Arc::clone(key_store);
+        tokio::task::spawn_blocking(move || forgets.forget_old()).await.map_err(|_| NodeError::Stopping)??;
+    }
+    Ok(())
+}
+
+/// Rotates gossip and IPsec keys when they are due.
+async fn maintain(store: &Store, term: u64, clock: &Clock) -> Result<(), crate::store::Error> {
+    loop {
+        let now = clock.now();
+        let done = store.update_fenced(Some(term), |tx| {
+            let Some(cluster) = tx.cluster().cloned() else { return Ok(()) };
+            let Some(keys) = renewed(&cluster.shared_keys, cluster.format, now) else { return Ok(()) };
+            tx.modify::<Cluster>(cluster.id, |cluster| cluster.shared_keys = keys)
+        });
+        match done.await {
+            Err(error @ crate::store::Error::Rejected(crate::store::Rejection::TermEnded { .. })) => return Err(error),
+            Err(error) => tracing::warn!(%error, "failed to rotate the network keys"),
+            Ok(()) => {}
+        }
+        tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+    }
+}
+
+/// Adds a key for each subsystem whose newest is old or missing. None if nothing is due.
+pub(super) fn renewed(keys: &[SharedKey], format: u32, now: Timestamp) -> Option<Vec<SharedKey>> {
+    let mut all = Vec::new();
+    let mut is_new = false;
+    let esp = if format >= crate::model::format::PAIR_KEYS { SharedKey::ESP_PAIRS } else { SharedKey::ESP };
+    for (subsystem, ring) in
+        [(SharedKey::GOSSIP, &[SharedKey::GOSSIP][..]), (esp, &[SharedKey::ESP, SharedKey::ESP_PAIRS])]
+    {
+        let mut keys: Vec<_> = keys.iter().filter(|key| ring.contains(&key.subsystem.as_str())).cloned().collect();
+        let is_upgrading = keys.iter().any(|key| key.subsystem != subsystem);
+        let interval = if is_upgrading { KEY_UPGRADE_INTERVAL } else { KEY_ROTATION_INTERVAL };
+        let newest = keys.iter().max_by_key(|key| key.generation);
+        let is_fresh = |key: &SharedKey| now.duration_since(key.created_at).unsigned_abs() < interval;
+        if !newest.is_some_and(is_fresh) {
+            let (generation, secret) = (newest.map_or(1, |key| key.generation + 1), rand::random::<[u8; 32]>());
+            let key = Payload(secret.to_vec());
+            keys.push(SharedKey { subsystem: subsystem.to_owned(), generation, key, created_at: now });
+            is_new = true;
+        }
+        all.extend(keys.split_off(keys.len().saturating_sub(KEYRING_SIZE)));
+    }
+    is_new.then_some(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_ipsec_secrets_leave_the_ring_one_by_one_once_all_nodes_know_keys_of_pairs() {
+        const OLD: &str = SharedKey::ESP;
+        const NEW: &str = SharedKey::ESP_PAIRS;
+        let mut keys = Vec::new();
+        for (hour, format, expected) in [
+            (0, 3, &[(OLD, 1)][..]),
+            (11, 3, &[(OLD, 1)]),
+            (12, 3, &[(OLD, 1), (OLD, 2)]),
+            (12, 4, &[(OLD, 1), (OLD, 2)]),
+            (13, 4, &[(OLD, 1), (OLD, 2), (NEW, 3)]),
+            (14, 4, &[(OLD, 2), (NEW, 3), (NEW, 4)]),
+            (15, 4, &[(NEW, 3), (NEW, 4), (NEW, 5)]),
+            (26, 4, &[(NEW, 3), (NEW, 4), (NEW, 5)]),
+            (27, 4, &[(NEW, 4), (NEW, 5), (NEW, 6)]),
+        ] {
+            keys = renewed(&keys, format, Timestamp::from_second(hour * 3600).unwrap()).unwrap_or(keys);
+            let ring = keys.iter().filter(|key| key.subsystem != SharedKey::GOSSIP);
+            assert_eq!(ring.map(|key| (&*key.subsystem, key.generation)).collect::<Vec<_>>(), expected, "at {hour}");
+        }
+        assert!(renewed(&[], 4, Timestamp::UNIX_EPOCH).unwrap().iter().all(|key| key.subsystem != OLD), "a new swarm");
+    }
+}

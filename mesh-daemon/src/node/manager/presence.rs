@@ -1,0 +1,67 @@
+//! Tells the leader which nodes are alive, dead or restarting.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::gossip::{self, NodeKey};
+use crate::manager::dispatcher::Presence;
+use crate::model::id::NodeId;
+use crate::model::node::Node;
+use crate::store::Store;
+
+/// The default restart grace period (`--restart-grace`).
+const RESTART_GRACE: Duration = Duration::from_secs(60);
+/// Interval and timeout of TCP probes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of concurrent probes.
+const MAX_IN_FLIGHT: usize = 64;
+
+/// Publishes liveness from gossip. Gossip does not know a node whose daemon stopped before this one started, so such
+/// nodes are probed directly for one grace period.
+pub(crate) async fn watch(
+    mut members: watch::Receiver<Arc<gossip::Members>>,
+    store: &Store,
+    presence: &watch::Sender<Presence>,
+) {
+    let (began, mut held) = (Instant::now(), BTreeSet::new());
+    loop {
+        let now = members.borrow_and_update().clone();
+        let of = |these: &[gossip::Liveness]| -> BTreeSet<_> {
+            let them = now.iter().filter(|(_, member)| these.contains(&member.liveness));
+            them.map(|(node, _)| NodeId::from_u128(node.0)).collect()
+        };
+        use gossip::Liveness::{Alive, Away, Down, Suspect};
+        let mut away = of(&[Away]);
+        away.extend(held.iter().filter(|node: &&NodeId| !now.contains_key(&NodeKey(node.to_u128()))));
+        presence.send_replace(Presence { alive: of(&[Alive, Suspect]), dead: of(&[Down]), away });
+        let looks = began.elapsed() < RESTART_GRACE;
+        tokio::select! {
+            changed = members.changed() => if changed.is_err() {
+                return;
+            },
+            found = restarting_nodes(&now, store), if looks => held = found,
+            () = sleep(POLL_INTERVAL), if !looks && !held.is_empty() => held.clear(),
+        }
+    }
+}
+
+/// Nodes unknown to gossip whose gossip port accepts connections.
+async fn restarting_nodes(members: &gossip::Members, store: &Store) -> BTreeSet<NodeId> {
+    sleep(POLL_INTERVAL).await;
+    let view = store.view();
+    let leads = |node: &Node| node.manager.as_ref().is_some_and(|manager| manager.leader);
+    let unknown = view.nodes().iter().filter(|node| !leads(node) && !members.contains_key(&NodeKey(node.id.to_u128())));
+    let targets: Vec<_> = unknown.filter_map(|node| Some((node.id, node.gossip_addr?))).collect();
+    // No async closure: rustc 1.95 crashes on one here in incremental builds.
+    let looks = targets.into_iter().map(|(node, address)| async move {
+        let taken = timeout(POLL_INTERVAL, TcpStream::connect(address)).await;
+        matches!(taken, Ok(Ok(_))).then_some(node)
+    });
+    stream::iter(looks).buffer_unordered(MAX_IN_FLIGHT).filter_map(std::future::ready).collect().await
+}

@@ -1,0 +1,348 @@
+//! The leader's side of promotion and demotion (SwarmKit's role manager).
+//!
+//! A promoted node first receives a Raft id in its session, obtains a manager certificate and opens its log. It
+//! replicates as a learner and becomes a voter once it has caught up. An earlier vote could deadlock the swarm: writes
+//! might need the new voter, whose certificate needs a write. Demotion takes the same steps in reverse.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::unregistered::Unregistered;
+use crate::cluster::raft::{Follower, Raft, RaftId, RaftMember, Status};
+use crate::model::cluster::Cluster;
+use crate::model::format;
+use crate::model::id::NodeId;
+use crate::model::node::{ManagerStatus, Node, Reachability, Role};
+use crate::store::{Error, Rejection, Store, Tables};
+
+/// Poll interval without store changes, to notice a learner catching up.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// A manager that has not answered for this long is shown as unreachable.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A follower counts as responding if it did so within this time.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Lag in log entries above which a manager is shown as behind and a learner is not promoted.
+const MAX_LAG: u64 = 500;
+
+/// A manager's replication state, which decides its reachability and its promotion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReplicationState {
+    /// Briefly unresponsive: its status stays unchanged.
+    Unclear,
+    /// Unresponsive.
+    Silent,
+    /// Catching up.
+    Behind,
+    /// Up to date.
+    Current,
+}
+
+/// One step of a role change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum RoleAction {
+    /// Completes an interrupted joint consensus.
+    FinishJointConsensus,
+    /// Allocates a Raft id.
+    AllocateId(NodeId, RaftMember),
+    /// Adds a learner.
+    Add(u64, RaftMember),
+    /// Updates a member's address.
+    Relocate(u64, RaftMember),
+    /// Promotes a learner to voter.
+    Promote(u64),
+    /// Removes a manager from Raft and makes it a worker.
+    Drop(NodeId, u64),
+    /// Demotes a node that has no Raft id yet.
+    Demote(NodeId),
+    /// Removes a Raft member whose node is gone.
+    Forget(u64),
+    /// Updates the manager status.
+    SetStatus(NodeId, ManagerStatus),
+    /// Raises the cluster's format to one that all nodes read.
+    Raise(u32),
+}
+
+/// Runs while this manager leads.
+///
+/// # Errors
+///
+/// If leadership is lost.
+pub(crate) async fn lead(raft: &Raft, store: &Store, term: u64) -> Result<(), Error> {
+    let (_, mut watch) = store.watch();
+    let (mut silent, mut unregistered) = (BTreeMap::new(), Unregistered::default());
+    loop {
+        let (view, status) = (store.view(), raft.status());
+        let following = follow(&view, &status, &raft.followers(), &mut silent, Instant::now());
+        for step in plan(&view, &status, &following) {
+            if let Err(error) = execute(raft, store, term, &step).await {
+                if matches!(error, Error::Rejected(Rejection::TermEnded { .. })) {
+                    return Err(error);
+                }
+                tracing::debug!(%error, ?step, "role change failed; retrying");
+            }
+        }
+        unregistered.reap(store, Some(term), Instant::now()).await;
+        // Plan again on a change or a timeout.
+        let _noticed = tokio::time::timeout(POLL_INTERVAL, watch.next()).await;
+        while watch.try_next().is_some() {}
+    }
+}
+
+/// The replication state of each manager. `silent` records since when each unresponsive one has been so.
+fn follow(
+    view: &Tables,
+    status: &Status,
+    followers: &BTreeMap<RaftId, Follower>,
+    silent: &mut BTreeMap<RaftId, Instant>,
+    now: Instant,
+) -> BTreeMap<RaftId, ReplicationState> {
+    let managers = view.nodes().iter().filter_map(|node| node.manager.as_ref().map(|manager| manager.raft_id));
+    let mut how = |id| {
+        if status.leader == Some(id) {
+            return ReplicationState::Current;
+        }
+        match followers.get(&id) {
+            Some(Follower { matched, silent: Some(since) }) if *since < RESPONSE_TIMEOUT => {
+                silent.remove(&id);
+                let lacks = status.last.saturating_sub(matched.unwrap_or(0));
+                if lacks > MAX_LAG { ReplicationState::Behind } else { ReplicationState::Current }
+            }
+            _ if now - *silent.entry(id).or_insert(now) < UNREACHABLE_TIMEOUT => ReplicationState::Unclear,
+            _ => ReplicationState::Silent,
+        }
+    };
+    let following: BTreeMap<_, _> = managers.map(|id| (id, how(id))).collect();
+    silent.retain(|id, _| following.contains_key(id));
+    following
+}
+
+/// Compares the desired roles with the Raft membership.
+pub(crate) fn plan(view: &Tables, status: &Status, following: &BTreeMap<RaftId, ReplicationState>) -> Vec<RoleAction> {
+    let mut actions = Vec::from_iter(status.is_changing.then_some(RoleAction::FinishJointConsensus));
+    for node in view.nodes().iter() {
+        match (node.spec.role, &node.manager) {
+            (Role::Manager, None) => {
+                if let Some(addr) = node.listens {
+                    actions.push(RoleAction::AllocateId(node.id, RaftMember { node_id: node.id, addr }));
+                }
+            }
+            (Role::Manager, Some(manager)) => {
+                let raft_id = manager.raft_id;
+                let how = following.get(&raft_id).copied().unwrap_or(ReplicationState::Unclear);
+                let has_vote = status.voters.contains_key(&raft_id);
+                let member = RaftMember { node_id: node.id, addr: node.listens.unwrap_or(manager.addr) };
+                let known = status.voters.get(&raft_id).or_else(|| status.learners.get(&raft_id));
+                if known.is_none() {
+                    actions.push(RoleAction::Add(raft_id, member));
+                } else if known != Some(&member) {
+                    actions.push(RoleAction::Relocate(raft_id, member));
+                } else if !has_vote && how == ReplicationState::Current {
+                    actions.push(RoleAction::Promote(raft_id));
+                }
+                let updated = manager_status(manager, status.leader == Some(raft_id), has_vote, how);
+                let updated = ManagerStatus { addr: member.addr, ..updated };
+                if updated != *manager {
+                    actions.push(RoleAction::SetStatus(node.id, updated));
+                }
+            }
+            (Role::Worker, Some(manager)) => actions.push(RoleAction::Drop(node.id, manager.raft_id)),
+            // Its promotion never started.
+            (Role::Worker, None) if node.role == Role::Manager => actions.push(RoleAction::Demote(node.id)),
+            (Role::Worker, None) => {}
+        }
+    }
+    let known = |raft_id: u64| {
+        view.nodes().iter().any(|node| node.manager.as_ref().is_some_and(|manager| manager.raft_id == raft_id))
+    };
+    let members = status.voters.keys().chain(status.learners.keys());
+    actions.extend(members.filter(|raft_id| !known(**raft_id)).map(|raft_id| RoleAction::Forget(*raft_id)));
+    let format = format::of_all(view.nodes().iter().map(AsRef::as_ref));
+    actions.extend(view.cluster().filter(|cluster| cluster.format < format).map(|_| RoleAction::Raise(format)));
+    actions
+}
+
+/// The status shown to users. Reachable means that the manager could become leader.
+fn manager_status(manager: &ManagerStatus, leader: bool, has_vote: bool, how: ReplicationState) -> ManagerStatus {
+    let silent = |hint: &str| format!("manager does not answer the leader at {}{hint}", manager.addr);
+    let (reachability, message) = match how {
+        ReplicationState::Unclear => (manager.reachability, manager.message.clone()),
+        ReplicationState::Silent if has_vote => (Reachability::Unreachable, silent("")),
+        ReplicationState::Silent => (Reachability::Unreachable, silent(": is this port open there?")),
+        ReplicationState::Behind => (Reachability::Unknown, "manager is catching up with the log".to_owned()),
+        ReplicationState::Current if has_vote => (Reachability::Reachable, String::new()),
+        ReplicationState::Current => (Reachability::Unknown, String::new()),
+    };
+    ManagerStatus { leader, reachability, message, ..manager.clone() }
+}
+
+async fn execute(raft: &Raft, store: &Store, term: u64, step: &RoleAction) -> Result<(), Error> {
+    match step {
+        RoleAction::FinishJointConsensus => {
+            raft.finish_joint_consensus().await.map_err(|error| Error::Refused(error.to_string()))
+        }
+        RoleAction::AllocateId(id, member) => {
+            let done = store.update_fenced(Some(term), |tx| {
+                let Some(cluster) = tx.cluster().map(|cluster| cluster.id) else { return Ok(()) };
+                let mut raft_id = 0;
+                tx.modify::<Cluster>(cluster, |cluster| {
+                    cluster.last_raft_id += 1;
+                    raft_id = cluster.last_raft_id;
+                })?;
+                tx.modify::<Node>(*id, |node| {
+                    node.role = Role::Manager;
+                    node.manager = Some(ManagerStatus {
+                        raft_id,
+                        addr: member.addr,
+                        leader: false,
+                        reachability: Reachability::Unknown,
+                        message: String::new(),
+                    });
+                })
+            });
+            done.await
+        }
+        RoleAction::Add(raft_id, member) => {
+            raft.add(*raft_id, *member).await.map_err(|error| Error::Refused(error.to_string()))
+        }
+        RoleAction::Relocate(raft_id, member) => {
+            raft.relocate(*raft_id, *member).await.map_err(|error| Error::Refused(error.to_string()))
+        }
+        RoleAction::Promote(raft_id) => raft.promote(*raft_id).await.map_err(|error| Error::Refused(error.to_string())),
+        RoleAction::Drop(id, raft_id) => {
+            leave(raft, *raft_id).await?;
+            let done = store.update_fenced(Some(term), |tx| {
+                tx.modify::<Node>(*id, |node| (node.role, node.manager) = (Role::Worker, None))
+            });
+            done.await
+        }
+        RoleAction::Demote(id) => {
+            store.update_fenced(Some(term), |tx| tx.modify::<Node>(*id, |node| node.role = Role::Worker)).await
+        }
+        RoleAction::Forget(raft_id) => leave(raft, *raft_id).await,
+        RoleAction::SetStatus(id, status) => {
+            store
+                .update_fenced(Some(term), |tx| tx.modify::<Node>(*id, |node| node.manager = Some(status.clone())))
+                .await
+        }
+        RoleAction::Raise(format) => {
+            tracing::info!(
+                format,
+                "all nodes are upgraded: raising the swarm's format, which older versions cannot read"
+            );
+            let done = store.update_fenced(Some(term), |tx| {
+                let Some(cluster) = tx.cluster().map(|cluster| cluster.id) else { return Ok(()) };
+                tx.modify::<Cluster>(cluster, |cluster| cluster.raise(*format))
+            });
+            done.await
+        }
+    }
+}
+
+async fn leave(raft: &Raft, raft_id: u64) -> Result<(), Error> {
+    let left = async {
+        if raft.status().voters.contains_key(&raft_id) {
+            raft.demote(raft_id).await?;
+        }
+        raft.remove(raft_id).await
+    };
+    left.await.map_err(|error| Error::Refused(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use jiff::Timestamp;
+
+    use super::*;
+    use crate::model::clock::Clock;
+    use crate::model::id::NodeId;
+    use crate::store::{Store, View};
+
+    fn member(id: u64) -> RaftMember {
+        let last = u8::try_from(id).unwrap();
+        RaftMember { node_id: NodeId::from_u128(id.into()), addr: ([192, 0, 2, last], 2377).into() }
+    }
+
+    /// Manager 1 leads with a log of a thousand entries; manager 2 has a Raft id.
+    async fn two_managers() -> View {
+        let store = Store::local(Clock::new(|| Timestamp::UNIX_EPOCH));
+        let manager = |id: u64| {
+            let RaftMember { node_id, addr } = member(id);
+            let mut node = Node::new(node_id, Role::Manager);
+            let reachability = if id == 1 { Reachability::Reachable } else { Reachability::Unknown };
+            node.manager =
+                Some(ManagerStatus { raft_id: id, addr, leader: id == 1, reachability, message: String::new() });
+            node
+        };
+        store.update(|tx| [1, 2].into_iter().try_for_each(|id| tx.create(manager(id)))).await.unwrap();
+        store.view()
+    }
+
+    fn status(voters: &[u64], learners: &[u64]) -> Status {
+        let members = |ids: &[u64]| ids.iter().map(|id| (*id, member(*id))).collect::<BTreeMap<_, _>>();
+        Status {
+            id: 1,
+            term: 1,
+            leader: Some(1),
+            is_leader: true,
+            voters: members(voters),
+            learners: members(learners),
+            is_changing: false,
+            applied: 1000,
+            last: 1000,
+            snapshot: 0,
+            stopped: None,
+        }
+    }
+
+    /// The actions for manager 2 and its status, after ten seconds of observation.
+    fn decided(view: &Tables, status: &Status, follower: Option<Follower>) -> (Vec<RoleAction>, Option<ManagerStatus>) {
+        let followers: BTreeMap<_, _> = follower.map(|follower| (2, follower)).into_iter().collect();
+        let (begin, mut silent) = (Instant::now(), BTreeMap::new());
+        follow(view, status, &followers, &mut silent, begin);
+        let following = follow(view, status, &followers, &mut silent, begin + Duration::from_secs(10));
+        let (updated, actions): (Vec<_>, Vec<_>) =
+            plan(view, status, &following).into_iter().partition(|it| matches!(it, RoleAction::SetStatus(..)));
+        let updated = updated.into_iter().find_map(|it| match it {
+            RoleAction::SetStatus(id, status) if id == member(2).node_id => Some(status),
+            _ => None,
+        });
+        (actions, updated)
+    }
+
+    #[tokio::test]
+    async fn a_vote_is_given_to_who_answers_and_has_the_log() {
+        let view = two_managers().await;
+        let learner = status(&[1], &[2]);
+        let answers = |matched| Some(Follower { matched, silent: Some(Duration::from_millis(50)) });
+        let silent = Some(Follower { matched: Some(1000), silent: Some(Duration::from_secs(9)) });
+        let rows = [
+            (&status(&[1], &[]), None, vec![RoleAction::Add(2, member(2))], Reachability::Unreachable),
+            (&learner, Some(Follower { matched: None, silent: None }), vec![], Reachability::Unreachable),
+            (&learner, silent, vec![], Reachability::Unreachable),
+            (&learner, answers(Some(20)), vec![], Reachability::Unknown),
+            (&learner, answers(Some(999)), vec![RoleAction::Promote(2)], Reachability::Unknown),
+            (&status(&[1, 2], &[]), answers(Some(999)), vec![], Reachability::Reachable),
+            (&status(&[1, 2], &[]), answers(Some(20)), vec![], Reachability::Unknown),
+            (&status(&[1, 2], &[]), silent, vec![], Reachability::Unreachable),
+        ];
+        for (status, follower, actions, reachability) in rows {
+            let (done, updated) = decided(&view, status, follower);
+            assert_eq!(done, actions, "{follower:?}");
+            let updated = updated.map_or(Reachability::Unknown, |updated| updated.reachability);
+            assert_eq!(updated, reachability, "{follower:?} {status:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_short_silence_changes_nothing_that_is_shown() {
+        let view: View = Arc::clone(&two_managers().await);
+        let voters = status(&[1, 2], &[]);
+        let following = follow(&view, &voters, &BTreeMap::new(), &mut BTreeMap::new(), Instant::now());
+        assert_eq!(plan(&view, &voters, &following), []);
+    }
+}

@@ -1,0 +1,79 @@
+//! Removes nodes that got a certificate and never registered, as after a join that crashed or lost its reply. They have
+//! no host name and never had a task.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::model::cluster::Cluster;
+use crate::model::id::NodeId;
+use crate::model::node::Node;
+use crate::store::Store;
+
+/// Long enough for a machine that reboots during its join.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// When this leader first saw each unregistered node.
+#[derive(Default)]
+pub(crate) struct Unregistered(BTreeMap<NodeId, Instant>);
+
+impl Unregistered {
+    /// Removes the nodes whose timeout has passed. The next call retries a failure.
+    pub(crate) async fn reap(&mut self, store: &Store, term: Option<u64>, now: Instant) {
+        let view = store.view();
+        let first_seen = |id| (id, self.0.get(&id).copied().unwrap_or(now));
+        self.0 = view.nodes().iter().filter(|node| is_unregistered(node)).map(|node| first_seen(node.id)).collect();
+        for (id, since) in &self.0 {
+            if now - *since < REGISTRATION_TIMEOUT {
+                continue;
+            }
+            let removed = store.update_fenced(term, |tx| {
+                let Some(node) = tx.nodes().get(*id).filter(|node| is_unregistered(node)).cloned() else {
+                    return Ok(());
+                };
+                if let Some(cluster) = tx.cluster().map(|cluster| cluster.id) {
+                    tx.modify::<Cluster>(cluster, |cluster| cluster.remember_removed(&node, node.meta.updated_at))?;
+                }
+                tx.remove::<Node>(*id)
+            });
+            match removed.await {
+                Ok(()) => tracing::info!(node = %id, "removed a node that never completed its join"),
+                Err(error) => tracing::debug!(node = %id, %error, "failed to remove an unregistered node; retrying"),
+            }
+        }
+    }
+}
+
+fn is_unregistered(node: &Node) -> bool {
+    node.description.is_none() && node.manager.is_none()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::clock::Clock;
+    use crate::model::node::{NodeDescription, Role};
+
+    #[tokio::test]
+    async fn only_a_node_that_never_registers_is_removed() {
+        let store = Store::local(Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
+        let [lost, slow] = [1, 2].map(NodeId::from_u128);
+        store
+            .update(|tx| [lost, slow].into_iter().try_for_each(|id| tx.create(Node::new(id, Role::Worker))))
+            .await
+            .unwrap();
+        let (mut unregistered, start) = (Unregistered::default(), Instant::now());
+        let ids = || store.view().nodes().iter().map(|node| node.id).collect::<Vec<_>>();
+        for now in [start, start + REGISTRATION_TIMEOUT / 2] {
+            unregistered.reap(&store, None, now).await;
+            assert_eq!(ids().len(), 2);
+        }
+        store
+            .update(|tx| tx.modify::<Node>(slow, |node| node.description = Some(NodeDescription::default())))
+            .await
+            .unwrap();
+        unregistered.reap(&store, None, start + REGISTRATION_TIMEOUT).await;
+        assert_eq!(ids(), [slow]);
+    }
+}

@@ -1,0 +1,535 @@
+//! Runs a swarm member: certificates, agent, gossip and, depending on its role, the manager.
+
+pub(crate) mod encryption;
+pub(crate) mod expired_cert;
+pub(crate) mod host;
+pub(crate) mod invitation;
+pub(crate) mod local_role;
+pub(crate) mod storage_fault;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use self::local_role::LocalRole;
+use super::address::listen_addr;
+use super::address::remotes::Remotes;
+use super::address::settings::Settings;
+use super::context::NodeContext;
+use super::doctor;
+use super::error::NodeError;
+use super::manager::ManagerConfig;
+use super::startup::port_holder::{self, PortHolder};
+use crate::agent::{self, Agent, AgentEvent, Managers as _};
+use crate::cluster::ca;
+use crate::cluster::gossip::{self, Detector, Endpoint, KeyRing, LocalIdentity, NodeKey, RingKey, Timing};
+use crate::cluster::rpc::{ManagerAddr, Peers};
+use crate::cluster::trust::KeyStore;
+use crate::dns::SocketStore;
+use crate::model::assignment::Announcement;
+use crate::model::cluster::{DATA_PATH_PORT, SharedKey};
+use crate::model::firewall::RuleSets;
+use crate::model::problem::Problem;
+use crate::model::service::Protocol;
+
+/// Maximum number of concurrent streams to managers.
+const MAX_STREAMS: usize = 256;
+/// Number of the random placeholder key that gossip uses until the cluster's keys arrive.
+const NO_KEY: u32 = 0;
+/// Interval for updating gossip peers and checking the certificate.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before renewing again: the signing manager may not have known of the root rotation yet.
+const RENEW_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Time for a graceful shutdown: the kernel may still be loading the data path.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An event for the member to handle.
+pub(super) enum Event {
+    /// An event from the agent.
+    Agent(AgentEvent),
+    /// Periodic maintenance is due.
+    Tick,
+}
+
+/// A node in a swarm.
+pub(super) struct Member {
+    pub(super) key_store: Arc<KeyStore>,
+    pub(super) remotes: Arc<Remotes>,
+    pub(super) role: LocalRole,
+    /// The next renewal attempt, while the managers request one.
+    renew_again: Option<tokio::time::Instant>,
+    /// The next check for an expired manager certificate.
+    signs_at: tokio::time::Instant,
+    context: Arc<NodeContext>,
+    gossip: gossip::Handle,
+    holder: Option<PortHolder>,
+    agent_events: mpsc::Receiver<AgentEvent>,
+    /// The node description sent to the managers.
+    announcement: watch::Sender<Announcement>,
+    stop: CancellationToken,
+    tasks: JoinSet<Result<(), NodeError>>,
+    streams: JoinSet<()>,
+    tick: tokio::time::Interval,
+}
+
+fn gossip_port(context: &NodeContext, settings: &Settings) -> u16 {
+    context.gossip_port.or(settings.gossip_port).unwrap_or(gossip::PORT)
+}
+
+/// The management and gossip ports.
+fn reserved_ports(context: &NodeContext, settings: &Settings) -> Vec<(Protocol, u16)> {
+    let gossip = gossip_port(context, settings);
+    vec![(Protocol::Tcp, settings.listen.port()), (Protocol::Tcp, gossip), (Protocol::Udp, gossip)]
+}
+
+/// The first problem of each kind.
+fn problems(context: &NodeContext) -> Vec<Problem> {
+    let mut problems = context.problems();
+    problems.dedup_by(|one, other| one.kind == other.kind);
+    problems
+}
+
+/// Builds the node's addresses and announcement, and spawns the tasks that keep them current.
+async fn local_node(
+    context: &NodeContext,
+    key_store: &Arc<KeyStore>,
+    remotes: &Arc<Remotes>,
+    tasks: &mut JoinSet<Result<(), NodeError>>,
+    stop: &CancellationToken,
+) -> Result<(agent::NodeAddresses, watch::Sender<Announcement>), NodeError> {
+    let settings = remotes.settings();
+    let uplink = listen_addr::interface_of(settings.data_path)?.ok_or(NodeError::Moved(settings.data_path))?;
+    let machine = host::read(&settings, context.published_at, &listen_addr::all_addresses()?, &uplink).await;
+    let (reserved, known) = (reserved_ports(context, &settings), Arc::clone(remotes));
+    let reserved =
+        move || [&reserved[..], &[(Protocol::Udp, known.settings().data_path_port.unwrap_or(DATA_PATH_PORT))]].concat();
+    // Subscribe before building the announcement, so that no change is missed.
+    let changes = key_store.credentials().changes();
+    let (mut scanner, mut announced) =
+        (host::Scanner::default(), announcement(context, key_store, &settings, &machine));
+    let esp = encryption::announce(context, &settings, &mut announced).await;
+    // An update that waits for free space would go on if the first announcement named no problem.
+    announced.description.problems = problems(context);
+    announced.description.listeners = scanner.scan(reserved()).await;
+    let (announced, (machine, host)) = (watch::Sender::new(announced), watch::channel(machine));
+    tasks.spawn(until(
+        stop.clone(),
+        host::follow(Arc::clone(remotes), context.published_at, machine, announced.clone()),
+    ));
+    tasks.spawn(until(stop.clone(), scanner.follow(reserved, announced.clone())));
+    tasks.spawn(announce_trust(Arc::clone(key_store), changes, announced.clone(), stop.clone()));
+    tasks.spawn(announce_leaving(context.leaving.subscribe(), announced.clone(), stop.clone()));
+    let node_addresses = agent::NodeAddresses {
+        node: key_store.credentials().identity().node,
+        vtep: settings.data_path,
+        host,
+        firewall: context.firewall.merged.subscribe(),
+        port: settings.data_path_port,
+        reserved_ports: reserved_ports(context, &settings),
+        esp,
+    };
+    Ok((node_addresses, announced))
+}
+
+async fn until(stop: CancellationToken, part: impl Future<Output = NodeError>) -> Result<(), NodeError> {
+    stop.run_until_cancelled(part).await.map_or(Ok(()), Err)
+}
+
+/// Builds the initial announcement.
+fn announcement(context: &NodeContext, key_store: &KeyStore, settings: &Settings, here: &agent::Host) -> Announcement {
+    let mut description = context.description.clone();
+    description.tls = ca::issuer_of(&key_store.chain(), &key_store.credentials().roots()).unwrap_or_default();
+    Announcement {
+        description,
+        addr: settings.advertise.ip().to_string(),
+        vteps: vec![settings.vtep()],
+        addresses: here.addresses.clone(),
+        subnets: listen_addr::subnets(),
+        gossip: Some(std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(context, settings))),
+        listens: Some(settings.advertise),
+        boot_id: settings.life,
+        ..Announcement::default()
+    }
+}
+
+impl Member {
+    /// Starts everything except the manager.
+    pub(super) async fn start(
+        context: Arc<NodeContext>,
+        key_store: Arc<KeyStore>,
+        before: Settings,
+    ) -> Result<Self, NodeError> {
+        let mut settings = before.clone().relocated(&listen_addr::all_addresses()?);
+        let Settings { advertise, data_path, .. } = settings;
+        if (advertise, data_path) != (before.advertise, before.data_path) {
+            tracing::warn!(%advertise, %data_path, "this node's address has changed; using the new one");
+        }
+        // Peers treat a boot id that does not increase as a replay.
+        let now = context.clock.now().as_millisecond();
+        settings.life = u64::try_from(now).unwrap_or(0).max(settings.life + 1);
+        let own = key_store.credentials().identity();
+        let peers = Arc::new(Peers::new(key_store.credentials()));
+        let remotes = Arc::new(Remotes::new(Arc::clone(&peers), context.paths.settings(), settings.clone()));
+        context.remotes.send_replace(Some(Arc::clone(&remotes)));
+        let endpoint = bind_gossip(&context, &settings, own.node.to_u128()).await?;
+        let gossip = endpoint.handle();
+        let (holder, resolvers) = start_port_holder(&context, &endpoint).await;
+        let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
+        let (here, announcement) = local_node(&context, &key_store, &remotes, &mut tasks, &stop).await?;
+        let (agent, agent_events) = Agent::new(agent::AgentConfig {
+            node_addresses: here,
+            runtime: Arc::clone(&context.runtime_with_events) as _,
+            clock: context.clock.clone(),
+            managers: Arc::clone(&remotes) as _,
+            announcement: announcement.subscribe(),
+            gossip: gossip.clone(),
+            packets: context.packets.clone(),
+            state: context.paths.assignments(),
+            restarts: context.paths.restarts(),
+            ledger: context.paths.ledger(),
+            namespaces: context.paths.namespaces(),
+            resolvers,
+            snapshot: context.snapshot.clone(),
+            supervisor: context.supervisor.clone(),
+        });
+        let parts = ManagerConfig {
+            key_store: Arc::clone(&key_store),
+            peers,
+            remotes: Arc::clone(&remotes),
+            members: gossip.members(),
+            clock: context.clock.clone(),
+            supervisor: context.supervisor.clone(),
+        };
+        context.doctor.send_replace(Some(Arc::new(doctor(&context, parts.clone()))));
+        let role = LocalRole::new(parts, context.paths.clone(), context.stores.clone());
+        let (renewing, stopping) = (Arc::clone(&role.renewal), stop.clone());
+        tasks.spawn(async move {
+            renewing.run(stopping).await;
+            Ok(())
+        });
+        let stopping = stop.clone();
+        tasks.spawn(async move { Ok(endpoint.run(stopping).await?) });
+        let stopping = stop.clone();
+        tasks.spawn(async move { Ok(agent.run(stopping).await?) });
+        Ok(Self {
+            key_store,
+            remotes,
+            role,
+            renew_again: None,
+            signs_at: tokio::time::Instant::now(),
+            context,
+            gossip,
+            holder,
+            agent_events,
+            announcement,
+            stop,
+            tasks,
+            streams: JoinSet::new(),
+            tick: tokio::time::interval(TICK_INTERVAL),
+        })
+    }
+
+    /// Waits for the next event. Cancel-safe.
+    ///
+    /// # Errors
+    ///
+    /// If a required component has stopped.
+    pub(super) async fn next(&mut self) -> Result<Event, NodeError> {
+        loop {
+            tokio::select! {
+                event = self.agent_events.recv() => return match event {
+                    Some(event) => Ok(Event::Agent(event)),
+                    None => self.ended().await,
+                },
+                Some(ended) = self.tasks.join_next() => {
+                    return match ended {
+                        Ok(Ok(())) => Err(NodeError::Stopping),
+                        Ok(Err(error)) => Err(error),
+                        Err(error) => Err(NodeError::Broken(error.to_string())),
+                    };
+                }
+                cause = self.role.wait_for_failure() => return Err(NodeError::Broken(cause)),
+                Some(_) = self.streams.join_next() => {}
+                _ = self.tick.tick() => return Ok(Event::Tick),
+            }
+        }
+    }
+
+    /// Handles an event. Not cancel-safe: a role change could be left incomplete.
+    ///
+    /// # Errors
+    ///
+    /// If a role change fails.
+    pub(super) async fn handle_event(&mut self, event: Event) -> Result<(), NodeError> {
+        match event {
+            Event::Agent(event) => self.handle_agent_event(event).await,
+            Event::Tick => {
+                self.add_peers();
+                self.find_moved_managers();
+                self.announce_problems();
+                let now = tokio::time::Instant::now();
+                if self.renew_again.is_some_and(|at| at <= now) {
+                    self.renew_again = Some(now + RENEW_RETRY_DELAY);
+                    self.role.renewal.renew_now();
+                }
+                self.renew_expired(now).await;
+                if let Some(holder) = &mut self.holder {
+                    holder.ensure_running();
+                }
+                // Retry a failed save of the settings.
+                self.remotes.update(|_| {});
+                self.local_role().tick().await
+            }
+        }
+    }
+
+    async fn renew_expired(&mut self, now: tokio::time::Instant) {
+        let Some(manager) = self.role.manager.as_ref().filter(|_| self.signs_at <= now) else { return };
+        match expired_cert::renew(&self.key_store, &manager.store, &self.context.clock).await {
+            // A regular renewal records the certificate in the store.
+            Ok(true) => self.role.renewal.renew_now(),
+            Ok(false) => {}
+            Err(error) => {
+                self.signs_at = now + RENEW_RETRY_DELAY;
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "failed to renew this manager's expired certificate"
+                );
+            }
+        }
+    }
+
+    /// Announces only when the kinds of problem change: messages may change every second, and each announcement is a store write.
+    fn announce_problems(&self) {
+        let problems = problems(&self.context);
+        self.announcement.send_if_modified(|announced| {
+            let announced = &mut announced.description.problems;
+            let is_new = !announced.iter().map(|it| &it.kind).eq(problems.iter().map(|it| &it.kind));
+            if is_new {
+                *announced = problems;
+            }
+            is_new
+        });
+    }
+
+    /// Learns new manager addresses from gossip: a sole manager that moved has no session in which to send its address.
+    fn find_moved_managers(&self) {
+        let members = Arc::clone(&self.gossip.members().borrow());
+        let moved = self.remotes.manager_addrs().into_iter().filter_map(|reach| {
+            let member =
+                members.get(&NodeKey(reach.node.to_u128())).filter(|it| it.liveness == gossip::Liveness::Alive)?;
+            let known: std::net::SocketAddr = reach.address.parse().ok()?;
+            let now = std::net::SocketAddr::new(member.address.ip(), known.port());
+            (now != known).then(|| ManagerAddr { address: now.to_string(), ..reach })
+        });
+        self.remotes.add_candidates(moved.collect());
+    }
+
+    async fn ended(&mut self) -> Result<Event, NodeError> {
+        match self.tasks.join_next().await {
+            Some(Ok(Err(error))) => Err(error),
+            Some(Err(error)) => Err(NodeError::Broken(error.to_string())),
+            Some(Ok(Ok(()))) | None => Err(NodeError::Stopping),
+        }
+    }
+
+    async fn handle_agent_event(&mut self, event: AgentEvent) -> Result<(), NodeError> {
+        match event {
+            AgentEvent::NodeRecord(own) => {
+                let rules = RuleSets { ingress: own.firewall.clone(), egress: own.egress_firewall.clone() };
+                self.context.firewall.follow(rules).await;
+                self.remotes.update(|settings| {
+                    // The first record after joining.
+                    if settings.data_path_port.replace(own.data_path_port).is_none() {
+                        settings.published_at = own.first_published_at;
+                    }
+                    settings.swarm_published_at = own.published_at;
+                });
+                self.local_role().set_desired(own).await?;
+            }
+            AgentEvent::Keys(keys) => self.rotate(&keys),
+            AgentEvent::Renew(roots, now) => self.trust(roots, now).await,
+            AgentEvent::Invitation(number, request, link) if self.streams.len() < MAX_STREAMS => {
+                self.streams.spawn(invitation::accept(Arc::clone(&self.context), number, request, link));
+            }
+            AgentEvent::Invitation(..) => {
+                tracing::warn!("refusing a stream to a manager: limit of {MAX_STREAMS} reached")
+            }
+            AgentEvent::KeysFlushed => self.announcement.send_modify(|announced| announced.salt = Some(rand::random())),
+        }
+        Ok(())
+    }
+
+    fn rotate(&self, keys: &[SharedKey]) {
+        match ring(keys) {
+            Some(ring) => self.gossip.rotate(ring),
+            None => tracing::warn!("no usable gossip key"),
+        }
+    }
+
+    async fn trust(&mut self, roots: Bytes, now: bool) {
+        if let Ok(roots) = String::from_utf8(roots.to_vec()) {
+            let key_store = Arc::clone(&self.key_store);
+            let trusted = tokio::task::spawn_blocking(move || key_store.trust(&roots)).await;
+            if let Ok(Err(error)) = trusted {
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "failed to update the trusted root certificates"
+                );
+            }
+        }
+        self.renew_again = now.then(|| tokio::time::Instant::now() + RENEW_RETRY_DELAY);
+        if now {
+            self.role.renewal.renew_now();
+        }
+    }
+
+    /// Adds the assigned members to gossip, which then needs no discovery.
+    fn add_peers(&self) {
+        let own = self.key_store.credentials().identity().node;
+        let others = self.context.snapshot.members().into_iter().filter(|member| member.id != own);
+        let peers: Vec<_> = others
+            .filter_map(|member| {
+                Some(gossip::Peer { node: NodeKey(member.id.to_u128()), address: member.gossip?, generation: None })
+            })
+            .collect();
+        self.gossip.add_peers(&peers);
+    }
+
+    /// The role, told whether the node is about to leave.
+    fn local_role(&mut self) -> &mut LocalRole {
+        self.role.keeps_backups = self.context.swarm_leave.try_lock().is_err();
+        &mut self.role
+    }
+
+    /// Stops for a restart. Containers, the data path and the port holder keep running.
+    pub(super) async fn stop(mut self) {
+        self.end().await;
+    }
+
+    /// Leaves the swarm, so that peers do not wait for a restart.
+    pub(super) async fn leave(mut self) {
+        if let Some(holder) = self.holder.take() {
+            holder.end();
+        }
+        self.gossip.leave();
+        self.end().await;
+    }
+
+    async fn end(&mut self) {
+        self.context.doctor.send_replace(None);
+        self.context.remotes.send_replace(None);
+        self.role.stop().await;
+        self.stop.cancel();
+        // Let the components send their last messages.
+        let ended = async { while self.tasks.join_next().await.is_some() {} };
+        let _in_time = tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await;
+        self.tasks.shutdown().await;
+        self.context.snapshot.end();
+    }
+}
+
+/// Keeps the TLS information in the announcement up to date.
+async fn announce_trust(
+    key_store: Arc<KeyStore>,
+    mut changes: watch::Receiver<u64>,
+    announcement: watch::Sender<Announcement>,
+    stop: CancellationToken,
+) -> Result<(), NodeError> {
+    let credentials = key_store.credentials();
+    while let Some(Ok(())) = stop.run_until_cancelled(changes.changed()).await {
+        let tls = ca::issuer_of(&key_store.chain(), &credentials.roots()).unwrap_or_default();
+        announcement.send_if_modified(|announced| {
+            let is_other = announced.description.tls != tls;
+            announced.description.tls = tls;
+            is_other
+        });
+    }
+    Ok(())
+}
+
+/// Keeps the `leaving` flag in the announcement up to date.
+async fn announce_leaving(
+    mut leaving: watch::Receiver<bool>,
+    announcement: watch::Sender<Announcement>,
+    stop: CancellationToken,
+) -> Result<(), NodeError> {
+    loop {
+        let is_leaving = *leaving.borrow_and_update();
+        announcement.send_if_modified(|announced| {
+            std::mem::replace(&mut announced.description.leaving, is_leaving) != is_leaving
+        });
+        let Some(Ok(())) = stop.run_until_cancelled(leaving.changed()).await else { return Ok(()) };
+    }
+}
+
+/// Builds the state for `meshctl doctor`.
+fn doctor(context: &NodeContext, parts: ManagerConfig) -> doctor::Doctor {
+    doctor::Doctor {
+        pins: context.packets.pins.clone(),
+        oci_runtime: context.oci_runtime.clone(),
+        xdp: context.packets.attach.xdp.clone(),
+        key_store: parts.key_store,
+        remotes: parts.remotes,
+        peers: parts.peers,
+        members: parts.members,
+        clock: parts.clock,
+        assignments: context.paths.assignments(),
+        hostname: context.description.hostname.clone(),
+        supervisor: context.supervisor.clone(),
+        snapshot: context.snapshot.clone(),
+        published_at: context.published_at,
+        socket_mounts: context.socket_mounts.clone(),
+    }
+}
+
+/// Takes the DNS sockets from the previous port holder and starts a new one.
+async fn start_port_holder(context: &NodeContext, endpoint: &Endpoint) -> (Option<PortHolder>, SocketStore) {
+    let socket = context.paths.port_holder();
+    let earlier = socket.clone();
+    let taken = tokio::task::spawn_blocking(move || port_holder::take_over(&earlier)).await;
+    let resolvers = SocketStore::new(taken.unwrap_or_default());
+    if context.absence.is_zero() {
+        return (None, resolvers);
+    }
+    let holder = match endpoint.clone_listener() {
+        Ok(listener) => {
+            Some(PortHolder::start(listener, resolvers.clone(), socket, &context.paths.assignments(), context.absence))
+        }
+        Err(error) => {
+            tracing::warn!(%error, "no port holder: other nodes will treat a daemon restart as a node failure");
+            None
+        }
+    };
+    (holder, resolvers)
+}
+
+fn ring(keys: &[SharedKey]) -> Option<KeyRing> {
+    let mut keys: Vec<_> = keys.iter().filter(|key| key.subsystem == SharedKey::GOSSIP).collect();
+    keys.sort_by_key(|key| std::cmp::Reverse(key.generation));
+    let keys = keys.into_iter().filter_map(|key| {
+        Some(RingKey { number: u32::try_from(key.generation).ok()?, secret: key.key.0.as_slice().try_into().ok()? })
+    });
+    KeyRing::new(keys.collect()).ok()
+}
+
+/// Opens the gossip port.
+pub(super) async fn bind_gossip(context: &NodeContext, settings: &Settings, node: u128) -> Result<Endpoint, NodeError> {
+    use rand::SeedableRng as _;
+    let mut rng = rand::rngs::StdRng::from_rng(&mut rand::rng());
+    let me = LocalIdentity { node: NodeKey(node), boot_id: settings.life };
+    let ring = KeyRing::new(vec![RingKey { number: NO_KEY, secret: rand::random() }])?;
+    let address = std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(context, settings));
+    let detector = Detector::new(me, address, Timing::default(), ring, rand::rngs::StdRng::from_rng(&mut rng))?;
+    let unspecified: std::net::IpAddr = if settings.advertise.is_ipv4() {
+        std::net::Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        std::net::Ipv6Addr::UNSPECIFIED.into()
+    };
+    Ok(Endpoint::bind(std::net::SocketAddr::new(unspecified, gossip_port(context, settings)), detector).await?)
+}

@@ -1,0 +1,54 @@
+//! Where the node keeps its files.
+
+use std::path::PathBuf;
+
+/// Locations of the node's files.
+#[derive(Clone)]
+pub(crate) struct Paths {
+    pub(crate) root: PathBuf,
+    pub(crate) run: PathBuf,
+}
+
+impl Paths {
+    pub(crate) fn swarm(&self) -> PathBuf {
+        self.root.join("swarm")
+    }
+
+    pub(crate) fn settings(&self) -> PathBuf {
+        self.swarm().join("node.json")
+    }
+
+    pub(crate) fn log(&self) -> PathBuf {
+        self.swarm().join("raft.redb")
+    }
+
+    pub(crate) fn backups(&self) -> PathBuf {
+        self.root.join("backups")
+    }
+
+    pub(crate) fn assignments(&self) -> PathBuf {
+        self.swarm().join("assignments.json")
+    }
+
+    pub(crate) fn restarts(&self) -> PathBuf {
+        self.root.join("restarts")
+    }
+
+    pub(crate) fn ledger(&self) -> PathBuf {
+        self.root.join("ledger")
+    }
+
+    /// The port holder's socket.
+    pub(crate) fn port_holder(&self) -> PathBuf {
+        self.run.join("hold.sock")
+    }
+
+    /// The private key for encrypted networks.
+    pub(crate) fn esp_key(&self) -> PathBuf {
+        self.run.join("esp.key")
+    }
+
+    pub(crate) fn namespaces(&self) -> PathBuf {
+        self.run.join("netns")
+    }
+}

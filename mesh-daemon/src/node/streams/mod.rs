@@ -1,0 +1,5 @@
+//! Streams between a manager and a node: logs, traffic counts and requests for containers.
+
+pub(crate) mod logs;
+pub(crate) mod relay;
+pub(crate) mod usage;

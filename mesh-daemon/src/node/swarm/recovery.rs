@@ -1,0 +1,259 @@
+//! Disaster recovery: `--force-new-cluster` and restore from a backup.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::api::{Init, Restore};
+use crate::cluster::backup::{self, BackupError};
+use crate::cluster::ca::{self, NodeFiles, UnlockKey};
+use crate::cluster::raft::{RaftMember, RecoveredState, Storage, StorageError};
+use crate::cluster::trust::{self, KeyStore};
+use crate::model::cluster::Cluster;
+use crate::model::id::NodeId;
+use crate::model::node::{Certificate, ManagerStatus, Node as Object, Reachability, Role};
+use crate::node::address::listen_addr;
+use crate::node::address::settings::{KnownManager, Settings};
+use crate::node::error::NodeError;
+use crate::node::manager::renewed;
+use crate::node::{Node, State};
+use crate::store::{Local, Store, Tx, doubt_homes};
+
+/// Maximum wait for the old Raft log to be closed.
+const LOG_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay between attempts to open it.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+impl Node {
+    /// Continues as the only manager with the local state, removing the other managers. On failure the node resumes as it was.
+    pub(crate) async fn force_new_cluster(&mut self, init: &Init) -> Result<NodeId, NodeError> {
+        let member = match std::mem::replace(&mut self.state, State::Outside) {
+            State::Member(member) if member.role.manager.is_some() => member,
+            other => {
+                self.state = other;
+                return Err(NodeError::NotManager);
+            }
+        };
+        let (key_store, mut settings) = (Arc::clone(&member.key_store), member.remotes.settings());
+        let own = key_store.credentials().identity().node;
+        member.stop().await;
+        let begun = match settings.set_addresses(&init.listen_addr, &init.advertise_addr, &init.data_path_addr).await {
+            Ok(()) => self.recover(&key_store, own, settings).await,
+            Err(error) => Err(error.into()),
+        };
+        self.enter(key_store).await.or_else(|error| self.enter_error_state(error))?;
+        begun?;
+        self.until_it_leads().await;
+        Ok(own)
+    }
+
+    /// Restores a backup with this node as the only manager. A host at the address of a manager in the backup takes its
+    /// identity, so that workers find and trust it. A failure leaves nothing behind.
+    pub(crate) async fn restore(&mut self, restore: Restore) -> Result<NodeId, NodeError> {
+        if self.broken().is_some() {
+            return self.restore_over(restore).await;
+        }
+        self.is_outside()?;
+        let restored = self.restored(restore).await;
+        if restored.is_err() {
+            self.reset().await;
+        }
+        restored
+    }
+
+    pub(crate) async fn restored(&mut self, restore: Restore) -> Result<NodeId, NodeError> {
+        let clock = self.context.clock.clone();
+        let advertise = listen_addr::advertise(&restore.advertise_addr, &restore.listen_addr, None)?;
+        let key = restore.unlock_key.as_deref().map(str::parse::<UnlockKey>).transpose();
+        let key = key.map_err(BackupError::from)?;
+        let recovered = blocking(move || Ok(backup::read(&restore.backup, key.as_ref())?)).await?;
+        let view = recovered.replica.view();
+        let cluster = view.cluster().ok_or(BackupError::Foreign)?;
+        let is_at = |node: &&Arc<Object>| node.manager.as_ref().is_some_and(|manager| manager.addr == advertise);
+        let own = view.nodes().iter().find(is_at).map_or_else(|| NodeId::random(&mut rand::rng()), |node| node.id);
+        let joined =
+            trust::bootstrap_existing(&cluster.root_ca, cluster.id, own, cluster.spec.ca.node_cert_expiry, &clock)?;
+        let raft_id = cluster.last_raft_id + 1;
+        let settings = Settings {
+            data_path_port: Some(cluster.data_path_port),
+            raft_id: Some(raft_id),
+            managers: vec![KnownManager::new(Some(own), advertise.to_string(), true)],
+            published_at: cluster.first_published_at(),
+            ..Settings::chosen(&restore.listen_addr, advertise, &restore.data_path_addr).await?
+        };
+        // Save settings first: keys without settings are an error state.
+        settings.save(&self.context.paths.settings())?;
+        let key_store = KeyStore::adopt(NodeFiles::new(self.context.paths.swarm()), joined, clock)?;
+        let (epoch, key_store) = (rand::random(), Arc::new(key_store));
+        let node = only_manager(own, raft_id, advertise, key_store.to_record());
+        let now = self.context.clock.now();
+        let edit = |tx: &mut Tx| {
+            keep_only_self(tx, &node, now)?;
+            replace_credentials(tx, now)
+        };
+        let store = self.to_amend(&recovered);
+        store.update(edit).await?;
+        doubt_homes(&store, now).await?;
+        let disk = self.open_log(&key_store).await?;
+        blocking(move || Ok(recovered.begin(&disk, raft_id, RaftMember { node_id: own, addr: advertise }, epoch)?))
+            .await?;
+        self.enter(key_store).await?;
+        self.until_it_leads().await;
+        Ok(own)
+    }
+
+    /// A store that edits the state before Raft starts; otherwise the leader would try to reach the lost managers.
+    fn to_amend(&self, recovered: &RecoveredState) -> Store {
+        let replica = recovered.replica.clone();
+        Store::new(replica.clone(), Arc::new(Local::new(replica)), self.context.clock.clone())
+    }
+
+    async fn recover(&self, key_store: &Arc<KeyStore>, own: NodeId, mut settings: Settings) -> Result<(), NodeError> {
+        let raft_id = settings.raft_id.ok_or(NodeError::NotManager)?;
+        settings.managers = vec![KnownManager::new(Some(own), settings.advertise.to_string(), true)];
+        let (addr, epoch) = (settings.advertise, rand::random());
+        let disk = self.open_log(key_store).await?;
+        let log = disk.clone();
+        let recovered = blocking(move || Ok(RecoveredState::of_log(&log)?)).await?;
+        let (node, now) = (only_manager(own, raft_id, addr, key_store.to_record()), self.context.clock.now());
+        self.to_amend(&recovered).update(|tx| keep_only_self(tx, &node, now)).await?;
+        blocking(move || Ok(recovered.begin(&disk, raft_id, RaftMember { node_id: own, addr }, epoch)?)).await?;
+        Ok(settings.save(&self.context.paths.settings())?)
+    }
+
+    /// Opens the Raft log, waiting for its lock.
+    async fn open_log(&self, key_store: &Arc<KeyStore>) -> Result<Storage, NodeError> {
+        let deadline = tokio::time::Instant::now() + LOG_RELEASE_TIMEOUT;
+        loop {
+            let (path, key_store) = (self.context.paths.log(), Arc::clone(key_store));
+            let open = move || -> Result<Storage, NodeError> { Ok(Storage::open(&path, key_store.cipher()?)?) };
+            match blocking(open).await {
+                Err(NodeError::Storage(StorageError::Locked { .. })) if tokio::time::Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                opened => return opened,
+            }
+        }
+    }
+
+    /// Waits for leadership, so that the caller's next request succeeds.
+    async fn until_it_leads(&self) {
+        let State::Member(member) = &self.state else { return };
+        if let Some(manager) = &member.role.manager {
+            let leads = async { manager.raft.watch().until(|status| status.leads().is_some()).await };
+            // After a timeout, that request reports the problem.
+            let _late = tokio::time::timeout(LOG_RELEASE_TIMEOUT, leads).await;
+        }
+    }
+}
+
+/// Runs disk I/O on a blocking thread.
+pub(crate) async fn blocking<T: Send + 'static>(
+    what: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
+) -> Result<T, NodeError> {
+    tokio::task::spawn_blocking(what).await.map_err(|_| NodeError::Stopping)?
+}
+
+/// The node object of a sole manager.
+pub(crate) fn only_manager(id: NodeId, raft_id: u64, addr: SocketAddr, certificate: Certificate) -> Object {
+    let reachability = Reachability::Reachable;
+    let manager = ManagerStatus { raft_id, addr, leader: true, reachability, message: String::new() };
+    Object { manager: Some(manager), certificate, ..Object::new(id, Role::Manager) }
+}
+
+/// Makes `own` the only manager, creating the node if needed. The other managers are removed, as by `docker node rm --force`.
+fn keep_only_self(tx: &mut Tx, own: &Object, now: jiff::Timestamp) -> Result<(), crate::store::Error> {
+    let others: Vec<_> =
+        tx.nodes().iter().filter(|node| node.id != own.id && node.manager.is_some()).map(Arc::clone).collect();
+    let Some(cluster) = tx.cluster().map(|cluster| cluster.id) else {
+        let why = "this manager has not received the swarm's state yet: there is nothing to recover from";
+        return Err(crate::store::Error::Refused(why.to_owned()));
+    };
+    let raft_id = own.manager.as_ref().map_or(0, |manager| manager.raft_id);
+    tx.modify::<Cluster>(cluster, |cluster| {
+        cluster.last_raft_id = cluster.last_raft_id.max(raft_id);
+        others.iter().for_each(|node| cluster.remember_removed(node, now));
+    })?;
+    others.iter().try_for_each(|node| tx.remove::<Object>(node.id))?;
+    // A manager that just joined may not have replicated its own node yet.
+    if tx.nodes().get(own.id).is_none() {
+        return tx.create(own.clone());
+    }
+    tx.modify::<Object>(own.id, |there| {
+        (there.role, there.spec.role) = (Role::Manager, Role::Manager);
+        there.manager.clone_from(&own.manager);
+        there.listens = own.manager.as_ref().map(|manager| manager.addr);
+        there.certificate.clone_from(&own.certificate);
+    })
+}
+
+/// Replaces the join tokens and the gossip and IPsec keys: those of a backup may have been revoked since. Nodes
+/// authenticate by certificate, and receive the new keys in their session.
+fn replace_credentials(tx: &mut Tx, now: jiff::Timestamp) -> Result<(), crate::store::Error> {
+    let Some((id, format, mut root_ca)) =
+        tx.cluster().map(|cluster| (cluster.id, cluster.format, cluster.root_ca.clone()))
+    else {
+        return Ok(());
+    };
+    for role in [Role::Worker, Role::Manager] {
+        let rotated = ca::rotate_token(&mut root_ca, role);
+        rotated.map_err(|error| crate::store::Error::Refused(crate::report::chain(&error)))?;
+    }
+    let keys = renewed(&[], format, now).unwrap_or_default();
+    tx.modify::<Cluster>(id, |cluster| (cluster.root_ca, cluster.shared_keys) = (root_ca, keys))
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+
+    use super::*;
+    use crate::model::clock::Clock;
+    use crate::model::id::ClusterId;
+
+    #[tokio::test]
+    async fn no_token_or_shared_key_of_a_backup_survives() {
+        let (now, store) = (Timestamp::UNIX_EPOCH, Store::local(Clock::new(|| Timestamp::UNIX_EPOCH)));
+        let mut before = Cluster::new(ClusterId::from_u128(1));
+        ca::rotate_token(&mut before.root_ca, Role::Worker).unwrap();
+        ca::rotate_token(&mut before.root_ca, Role::Manager).unwrap();
+        before.shared_keys =
+            renewed(&renewed(&[], before.format, now).unwrap(), before.format, now + Duration::from_hours(13)).unwrap();
+        store.update(|tx| tx.create(before.clone())).await.unwrap();
+        store.update(|tx| replace_credentials(tx, now)).await.unwrap();
+        let after = Arc::clone(store.view().cluster().unwrap());
+        let roles = |of: &Cluster| {
+            let tokens = &of.root_ca.join_tokens;
+            [&tokens.worker, &tokens.manager].map(|token| ca::role_of_token(&after.root_ca, &token.parse().unwrap()))
+        };
+        assert_eq!((roles(&before), roles(&after)), ([None, None], [Some(Role::Worker), Some(Role::Manager)]));
+        assert_eq!(renewed(&after.shared_keys, after.format, now), None, "every subsystem has a key");
+        assert!(after.shared_keys.iter().all(|new| before.shared_keys.iter().all(|old| old.key != new.key)));
+    }
+
+    #[tokio::test]
+    async fn a_manager_stands_alone_whether_it_has_received_its_own_record_or_not() {
+        let (id, addr) = (NodeId::from_u128, SocketAddr::from(([192, 0, 2, 3], 2377)));
+        let own = only_manager(id(3), 7, addr, Certificate::default());
+        for as_what in [None, Some(Role::Worker), Some(Role::Manager)] {
+            let store = Store::local(Clock::new(|| Timestamp::UNIX_EPOCH));
+            let stand = async || store.update(|tx| keep_only_self(tx, &own, Timestamp::UNIX_EPOCH)).await;
+            let refused = stand().await.unwrap_err().to_string();
+            assert!(refused.contains("nothing to recover from"), "{refused}");
+            let former = only_manager(id(1), 6, addr, Certificate::default());
+            let made = store.update(|tx| {
+                tx.create(Cluster::new(ClusterId::from_u128(1)))?;
+                tx.create(former.clone())?;
+                tx.create(Object::new(id(2), Role::Worker))?;
+                as_what.map_or(Ok(()), |role| tx.create(Object::new(id(3), role)))
+            });
+            made.await.unwrap();
+            stand().await.unwrap();
+            let view = store.view();
+            let nodes: Vec<_> = view.nodes().iter().map(|node| (node.id, node.role, node.manager.clone())).collect();
+            assert_eq!(nodes, [(id(2), Role::Worker, None), (id(3), Role::Manager, own.manager.clone())]);
+            let cluster = view.cluster().unwrap();
+            assert_eq!((cluster.last_raft_id, cluster.removed_nodes.len()), (7, 1), "known as {as_what:?}");
+        }
+    }
+}

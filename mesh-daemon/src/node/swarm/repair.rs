@@ -1,0 +1,170 @@
+//! Handles damaged swarm files: reconstructs lost settings, or restores a backup over them. Nothing is deleted unless
+//! the user asks.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::quarantine::Quarantine;
+use super::recovery::blocking;
+use crate::agent;
+use crate::api::Restore;
+use crate::atomic_file::ReadError;
+use crate::cluster::ca::Peer;
+use crate::cluster::raft::{RecoveredState, Storage};
+use crate::cluster::trust::KeyStore;
+use crate::model::cluster::MANAGEMENT_PORT;
+use crate::model::id::NodeId;
+use crate::model::node::Role;
+use crate::node::address::listen_addr;
+use crate::node::address::settings::{KnownManager, Settings, SettingsError};
+use crate::node::error::NodeError;
+use crate::node::manager::check_log_exists;
+use crate::node::member::storage_fault::StorageFault;
+use crate::node::{Node, State};
+
+/// Timeout for connecting to another manager.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of members to try as managers.
+const MAX_PROBED: usize = 64;
+
+impl Node {
+    /// The storage fault that keeps the node out of its swarm, if any.
+    pub(crate) fn broken(&self) -> Option<&str> {
+        match &self.state {
+            State::Broken(fault) => Some(&fault.why),
+            State::Member(member) => member.role.fault.as_ref().map(|fault| fault.why.as_str()),
+            State::Outside | State::Locked(_) => None,
+        }
+    }
+
+    /// Enters the error state if a restart would not help. Other errors are returned.
+    pub(crate) fn enter_error_state(&mut self, error: NodeError) -> Result<(), NodeError> {
+        if !error.is_permanent() {
+            return Err(error);
+        }
+        let fault = StorageFault::of(&error);
+        if self.broken() != Some(&fault.why) {
+            tracing::error!(why = fault.why, "failed to rejoin the swarm");
+        }
+        self.state = State::Broken(fault);
+        Ok(())
+    }
+
+    /// Loads the settings. If they are lost, rebuilds them from the Raft log, or on a worker from the saved assignments.
+    pub(crate) async fn settings(&self, key_store: &Arc<KeyStore>) -> Result<Settings, NodeError> {
+        let path = self.context.paths.settings();
+        let lost = match Settings::load(&path) {
+            Ok(Some(settings)) => return Ok(settings),
+            Ok(None) => NodeError::NoSettings(path),
+            Err(error @ SettingsError::Read(ReadError::Damaged { .. })) => error.into(),
+            Err(error) => return Err(error.into()),
+        };
+        let own = key_store.credentials().identity();
+        let found = match own.role {
+            Role::Manager => {
+                let (log, key_store) = (self.context.paths.log(), Arc::clone(key_store));
+                blocking(move || of_log(&log, &key_store, own.node)).await?
+            }
+            Role::Worker => self.of_assignments(&own),
+        };
+        let settings = found.ok_or(lost)?;
+        let advertise = settings.advertise;
+        tracing::warn!(%advertise, "reconstructed the node's lost swarm settings; using the default listen address");
+        Ok(settings)
+    }
+
+    /// Rebuilds the settings from the saved assignments.
+    fn of_assignments(&self, own: &Peer) -> Option<Settings> {
+        let members = agent::load_assignments(&self.context.paths.assignments()).ok()?.members;
+        let port = MANAGEMENT_PORT;
+        let address = |ip: IpAddr| SocketAddr::new(ip, port);
+        let here = members.values().find(|member| member.id == own.node)?;
+        let advertise = address(here.gossip?.ip());
+        let others = members.values().filter(|member| member.id != own.node);
+        let managers = others.filter_map(|member| {
+            Some(KnownManager::new(Some(member.id), address(member.gossip?.ip()).to_string(), false))
+        });
+        let data_path = here.vteps.first().copied().unwrap_or(advertise.ip());
+        let managers = managers.take(MAX_PROBED).collect();
+        let listen = listen_addr::listen("", port).ok()?;
+        let gossip_port = here.gossip.map(|at| at.port());
+        Some(Settings { managers, gossip_port, ..Settings::new(listen, advertise, data_path) })
+    }
+
+    /// Restores a backup over damaged files, which come back on failure.
+    pub(crate) async fn restore_over(&mut self, restore: Restore) -> Result<NodeId, NodeError> {
+        let known = match &self.state {
+            State::Member(member) => Some(member.remotes.settings()),
+            _ => Settings::load(&self.context.paths.settings()).ok().flatten(),
+        };
+        if let Some(known) = known
+            && let Some(manager) = other_manager(known).await
+        {
+            return Err(NodeError::OthersAnswer(manager));
+        }
+        self.pause().await;
+        let quarantine = self.quarantine();
+        let folder_error = |source| NodeError::Folder { path: self.context.paths.swarm(), source };
+        let restored = match quarantine.stash().map_err(folder_error) {
+            Ok(()) => self.restored(restore).await,
+            Err(error) => Err(error),
+        };
+        match &restored {
+            Ok(_) => {
+                if let Err(error) = quarantine.replace() {
+                    tracing::warn!(%error, "failed to remove the files that the backup replaced");
+                }
+            }
+            Err(_) => {
+                self.pause().await;
+                self.resume().await?;
+            }
+        }
+        restored
+    }
+
+    /// Stops the member and keeps its files.
+    async fn pause(&mut self) {
+        if let State::Member(member) = std::mem::replace(&mut self.state, State::Outside) {
+            member.stop().await;
+        }
+    }
+
+    pub(crate) fn quarantine(&self) -> Quarantine {
+        Quarantine::of(self.context.paths.swarm())
+    }
+}
+
+/// The address of another known manager that accepts connections.
+pub(crate) async fn other_manager(settings: Settings) -> Option<String> {
+    let own = settings.advertise.to_string();
+    let others = settings.managers.into_iter().map(|manager| manager.address).filter(|address| *address != own);
+    let answers = others.map(|address| async move {
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect(&address)).await;
+        matches!(connected, Ok(Ok(_))).then_some(address)
+    });
+    futures_util::future::join_all(answers).await.into_iter().flatten().next()
+}
+
+/// Rebuilds the settings from the Raft log.
+fn of_log(path: &Path, key_store: &KeyStore, own: NodeId) -> Result<Option<Settings>, NodeError> {
+    check_log_exists(path)?;
+    let recovered = RecoveredState::of_log(&Storage::open(path, key_store.cipher()?)?)?;
+    let view = recovered.replica.view();
+    let Some((node, cluster)) = view.nodes().get(own).zip(view.cluster()) else { return Ok(None) };
+    let Some(manager) = &node.manager else { return Ok(None) };
+    let known = view.nodes().iter().filter_map(|node| {
+        let manager = node.manager.as_ref()?;
+        Some(KnownManager::new(Some(node.id), manager.addr.to_string(), manager.leader))
+    });
+    let data_path = node.vteps.first().copied().unwrap_or(manager.addr.ip());
+    Ok(Some(Settings {
+        data_path_port: Some(cluster.data_path_port),
+        raft_id: Some(manager.raft_id),
+        managers: known.collect(),
+        gossip_port: node.gossip_addr.map(|at| at.port()),
+        ..Settings::new(listen_addr::listen("", manager.addr.port())?, manager.addr, data_path)
+    }))
+}

@@ -1,0 +1,234 @@
+//! Load balancing: decides which backend gets a packet to a service.
+//!
+//! A packet to a remote backend travels in VXLAN with its original destination; the inner destination MAC names the task. Only the
+//! backend's node translates it.
+
+pub(crate) mod backend_selector;
+pub(crate) mod flood;
+pub(crate) mod local_delivery;
+pub(crate) mod persistence;
+
+use mesh_common::addr::{Addr, Mac};
+use mesh_common::cache::Dependency;
+use mesh_common::counter::Counter;
+use mesh_common::drop::DropReason;
+use mesh_common::endpoint::Endpoint;
+use mesh_common::flow::state;
+use mesh_common::maglev;
+use mesh_common::service::{ServiceKey, Slot, SlotRange, service_flag};
+
+use self::backend_selector::{Basis, Scope, Selection};
+use crate::conntrack::sockets;
+use crate::context::{Frontend, Next, PacketContext, Task};
+use crate::decision::{flag, op};
+use crate::kernel::maps;
+use crate::output::vxlan;
+use crate::packet::Packet;
+use crate::packet::headers::Headers;
+
+/// Looks up a service into `ctx.frontend`.
+#[inline(always)]
+pub(crate) fn lookup_service(ctx: &mut PacketContext, key: &ServiceKey) -> bool {
+    ctx.frontend.dependency = Dependency::service(key);
+    let Some(service) = ctx.lookups.service(key) else { return false };
+    ctx.frontend.service = *service;
+    true
+}
+
+/// Looks up the packet's destination port among those published on `addr`.
+#[inline(always)]
+pub(crate) fn lookup_published(ctx: &mut PacketContext, addr: Addr) -> bool {
+    let headers = &ctx.headers;
+    headers.has_ports()
+        && lookup_service(ctx, &ServiceKey::published(addr, headers.ip.proto, headers.transport.ports.dst))
+}
+
+/// Checks the client against the ACL of a published port.
+#[inline(always)]
+pub(crate) fn check_acl(ctx: &PacketContext) -> Result<(), DropReason> {
+    let acl = ctx.frontend.service.acl;
+    if acl == 0 || maps::acl_allows(acl.into(), &ctx.headers.ip.src) { Ok(()) } else { Err(DropReason::NotAdmitted) }
+}
+
+/// Whether the packet belongs to a connection of a host process. Publishing a port does not cut these.
+#[inline(always)]
+pub(crate) fn is_host_connection<P: Packet>(packet: &P, ctx: &PacketContext) -> bool {
+    let headers = &ctx.headers;
+    ctx.frontend.is_published()
+        && headers.is_tcp()
+        && !headers.is_syn()
+        && sockets::has_connection(packet.context(), headers)
+}
+
+/// Selects the backend of a packet that enters the cluster at this node.
+#[inline(always)]
+pub(crate) fn balance<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<(), DropReason> {
+    persistence::prefetch(&ctx.headers, &ctx.frontend);
+    ctx.decision.action.ops |= op::COUNT_SERVICE;
+    ctx.decision.action.service_stats = ctx.frontend.service.stats_id;
+    let Some((index, slot)) = slot(ctx, ctx.frontend.service.ingress_slots()) else {
+        return if is_host_connection(packet, ctx) { Ok(()) } else { Err(DropReason::NoBackend) };
+    };
+    let selection = select(&ctx.headers, &ctx.frontend, slot.current);
+    if selection.is(Basis::Slot) {
+        if is_host_connection(packet, ctx) {
+            return Ok(());
+        }
+        ctx.frontend.dependency = Dependency::slot(index);
+    }
+    if selection.is(Basis::New) || selection.is(Basis::Slot) && ctx.frontend.has(service_flag::STATEFUL) {
+        ctx.decision.set_transient();
+    }
+    // An affinity lasts from the client's last packet.
+    if ctx.frontend.has(service_flag::CLIENT_AFFINITY) {
+        ctx.decision.flags |= flag::EVERY_TICK;
+    }
+    let is_current = selection.backend() == slot.current;
+    match send_to(packet, ctx, selection) {
+        // The service has other backends, but that of this connection is gone.
+        Err(DropReason::NoBackend) if !is_current => Err(DropReason::UnknownFlow),
+        other => other,
+    }
+}
+
+/// Delivers a packet to `ctx.task`, which the ingress node selected.
+#[inline(always)]
+pub(crate) fn accept(ctx: &mut PacketContext) -> Result<(), DropReason> {
+    if ctx.frontend.ingress & state::DSR == 0 {
+        ctx.decision.mss_node = ctx.frontend.tunnel_to(ctx.frontend.reply_to);
+    }
+    deliver(ctx, Selection::new(ctx.task.backend, Basis::Slot))
+}
+
+/// Tracks the packet's flow to `ctx.task`, and decides its delivery.
+#[inline(never)]
+pub(crate) fn track(ctx: &mut PacketContext) -> Result<(), DropReason> {
+    let PacketContext { headers, frontend, task, decision, .. } = ctx;
+    local_delivery::track(headers, frontend, task, decision)?;
+    local_delivery::deliver(headers, frontend, task, decision)
+}
+
+/// The same with the client's port translated.
+#[inline(always)]
+pub(crate) fn track_translated(ctx: &mut PacketContext) -> Result<(), DropReason> {
+    let PacketContext { headers, frontend, task, decision, .. } = ctx;
+    local_delivery::deliver_translated(headers, frontend, task, decision)?;
+    persistence::record_translated(headers, frontend, task.backend);
+    Ok(())
+}
+
+/// The flow's Maglev slot, which is the same on every node, and its index in `SLOTS`.
+#[inline(always)]
+fn slot(ctx: &PacketContext, slots: SlotRange) -> Option<(u32, Slot)> {
+    if slots.len == 0 {
+        return None;
+    }
+    let tuple = ctx.headers.tuple();
+    let hash = if ctx.frontend.has(service_flag::CLIENT_AFFINITY) { tuple.client_hash() } else { tuple.hash() };
+    let index = slots.at + maglev::slot(hash, slots.len);
+    Some((index, maps::slot(index)?))
+}
+
+/// The backend that the connection got under the policy of its time, or else one by the current policy.
+#[inline(always)]
+fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selection {
+    let is_per_flow = frontend.has(service_flag::ROUND_ROBIN | service_flag::LEAST_CONNECTIONS);
+    let mut selection = Selection::new(slot, Basis::Slot);
+    if frontend.has(service_flag::STATEFUL) {
+        selection =
+            backend_selector::select(headers, frontend, slot, if is_per_flow { Scope::Flow } else { Scope::Client });
+    }
+    if !headers.is_tcp() {
+        return selection;
+    }
+    if is_per_flow && !selection.is(Basis::Slot) {
+        if selection.is(Basis::New) {
+            persistence::remove_earlier(headers, frontend, selection.backend());
+        }
+        return selection;
+    }
+    selection = persistence::select(headers, frontend, selection.backend());
+    if selection.is(Basis::Slot) && frontend.has(service_flag::FORMER_TARGET) {
+        let backend = backend_by_former_target();
+        if backend != 0 {
+            return Selection::new(backend, Basis::Recorded);
+        }
+    }
+    if is_per_flow || !selection.is(Basis::Slot) {
+        return selection;
+    }
+    backend_selector::select(headers, frontend, selection.backend(), Scope::Flow)
+}
+
+/// The backend of a connection that was recorded before its target port changed; 0 if there is none.
+#[inline(never)]
+#[unsafe(no_mangle)]
+#[expect(unsafe_code, reason = "a global function, which the verifier checks once and not at each call")]
+extern "C" fn backend_by_former_target() -> u32 {
+    let Some(PacketContext { headers, frontend, .. }) = PacketContext::current() else { return 0 };
+    persistence::recorded_backend(headers, frontend, frontend.former_target(headers, &Mac::ZERO).to_ne_bytes())
+}
+
+/// A connection that the slot's current backend does not know may belong to the previous one.
+#[inline(never)]
+pub(crate) fn try_previous_backend<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<(), DropReason> {
+    let Frontend { service, ingress, .. } = &ctx.frontend;
+    let slots = if ingress & state::LOCAL_INGRESS != 0 { service.ingress_slots() } else { service.cluster_slots() };
+    let (_, slot) = slot(ctx, slots).ok_or(DropReason::NoBackend)?;
+    // Only the current backend passes a packet on, so there is no loop.
+    if slot.current != ctx.task.backend || slot.previous == 0 {
+        return Err(DropReason::UnknownFlow);
+    }
+    // The ingress node has looked for the connection itself, and its rejection could not return through this node.
+    let previous_node = maps::backend(slot.previous).map_or(Endpoint::LOCAL, |backend| backend.node);
+    if previous_node != Endpoint::LOCAL && ctx.lookups.vtep(ctx.headers.ip.dst) == Some(previous_node) {
+        return Err(DropReason::UnknownFlow);
+    }
+    maps::count(Counter::HandedOn);
+    ctx.decision.set_transient();
+    send_to(packet, ctx, Selection::new(slot.previous, Basis::Slot))
+}
+
+#[inline(always)]
+fn send_to<P: Packet>(packet: &P, ctx: &mut PacketContext, selection: Selection) -> Result<(), DropReason> {
+    ctx.next = Next::Apply;
+    let backend = maps::backend(selection.backend()).ok_or(DropReason::NoBackend)?;
+    if backend.node == Endpoint::LOCAL {
+        ctx.task = Task {
+            ifindex: backend.ifindex,
+            mac: backend.mac,
+            addr: backend.addr_of_family(&ctx.headers.ip.dst),
+            backend: selection.backend(),
+            stats_id: backend.stats_id,
+            port: [0; 2],
+        };
+        return deliver(ctx, selection);
+    }
+    let PacketContext { headers, frontend, decision, .. } = ctx;
+    decision.set_mac(backend.mac);
+    decision.depends_on(frontend.dependency, Dependency::task(backend.mac));
+    // A client of a VIP stays the source, so that a rejection finds its way back.
+    if frontend.is_published() {
+        decision.action.ops |= op::FROM_ROUTER;
+    }
+    vxlan::decide(packet, headers.ip.frame_len(), decision, frontend.tunnel_to(backend.node), headers.vni)?;
+    decision.count_departure(Counter::Forwarded);
+    Ok(())
+}
+
+#[inline(always)]
+fn deliver(ctx: &mut PacketContext, selection: Selection) -> Result<(), DropReason> {
+    let PacketContext { headers, frontend, task, decision, .. } = ctx;
+    if task.addr == Addr::ZERO {
+        return Err(DropReason::NoBackend);
+    }
+    task.port = match frontend.former_target(headers, &task.mac) {
+        0 => frontend.service.port_for(headers.transport.ports.dst),
+        former => former.to_ne_bytes(),
+    };
+    if !selection.is(Basis::Tracked) {
+        ctx.next = Next::Track;
+        return Ok(());
+    }
+    local_delivery::deliver(headers, frontend, task, decision)
+}

@@ -1,0 +1,161 @@
+//! VXLAN encapsulation (RFC 7348). The route is read from `NODES` for each packet, so cached actions follow its changes.
+
+use mesh_common::drop::DropReason;
+use mesh_common::header::{
+    EthHeader, Ipv4Header, Ipv6Header, OuterV4, OuterV6, UdpHeader, VxlanHeader, ether_type, proto,
+};
+use mesh_common::node::{Node, node_flag};
+use mesh_common::parse::ETH_LEN;
+use mesh_common::{checksum, esp};
+
+use super::{ecn, segmentation};
+use crate::decision::{Action, Decision, output};
+use crate::kernel::maps;
+use crate::packet::Packet;
+
+/// TTL of generated packets (RFC 1700).
+pub(crate) const TTL: u8 = 64;
+
+/// Or'ed with a node number: the tunnel is encrypted although its network is not. It is the same bit in a VNI.
+pub(crate) const ENCRYPT: u32 = esp::FIRST_VNI;
+
+/// More than VXLAN and ESP add over IPv6.
+const MAX_OVERHEAD: u32 = 160;
+
+/// Decides to send a frame of `len` bytes in VXLAN, and checks that the tunnel is usable and wide enough.
+#[inline(always)]
+pub(crate) fn decide<P: Packet>(
+    packet: &P,
+    len: u32,
+    decision: &mut Decision,
+    node: u32,
+    vni: u32,
+) -> Result<(), DropReason> {
+    let Decision { action, operands, .. } = decision;
+    (action.output, operands.node, action.target) = (output::TUNNEL, node as u16, vni | node & ENCRYPT);
+    action.port_or_mtu = maps::node_config()?.vxlan_port;
+    if TunnelRoute::of(action, operands.node)?.fits(packet, action, packet.len_hinted(len)) {
+        Ok(())
+    } else {
+        Err(DropReason::TooBig)
+    }
+}
+
+/// The largest IP packet that fits into a tunnel; unlimited while the route is unknown.
+#[inline(always)]
+pub(crate) fn max_inner_len(node: u32, vni: u32) -> u32 {
+    let vni = vni | node & ENCRYPT;
+    maps::node(node & !ENCRYPT).filter(|node| node.ifindex != 0).map_or(u32::MAX, |node| inner_mtu(node, vni))
+}
+
+#[inline(always)]
+fn inner_mtu(node: &Node, vni: u32) -> u32 {
+    let is_v4 = node.vtep.is_v4();
+    let outer = if is_v4 { size_of::<OuterV4>() } else { size_of::<OuterV6>() };
+    let mtu =
+        if esp::is_encrypted(vni) { esp::max_inner_len(node.mtu.saturating_sub(udp_len()), is_v4) } else { node.mtu };
+    mtu.saturating_sub(outer as u32)
+}
+
+/// The length of the UDP header around ESP, if there is one. Without a branch, for the verifier.
+#[inline(always)]
+fn udp_len() -> u32 {
+    let flags = maps::node_config().map_or(0, |config| config.flags);
+    u32::from(flags & node_flag::ESP_IN_UDP) / (u32::from(node_flag::ESP_IN_UDP) / esp::UDP_LEN)
+}
+
+/// A usable route to another node.
+pub(crate) struct TunnelRoute {
+    ifindex: u32,
+    node: &'static Node,
+}
+
+impl TunnelRoute {
+    #[inline(always)]
+    pub(crate) fn of(action: &Action, node: u16) -> Result<Self, DropReason> {
+        let node = maps::node(node.into()).filter(|node| node.ifindex != 0).ok_or(DropReason::NoNeighbour)?;
+        if !esp::is_encrypted(action.target) {
+            return Ok(Self { ifindex: node.ifindex, node });
+        }
+        // The XFRM interface drops what it has no key for.
+        match maps::node_config()?.esp {
+            0 => Err(DropReason::NotEncrypted),
+            ifindex => Ok(Self { ifindex, node }),
+        }
+    }
+
+    /// Whether a frame of `len` bytes fits, or else each of its segments.
+    #[inline(always)]
+    pub(crate) fn fits<P: Packet>(&self, packet: &P, action: &Action, len: u32) -> bool {
+        // Most frames fit whatever the tunnel adds.
+        len + MAX_OVERHEAD <= self.node.mtu || {
+            let mtu = inner_mtu(self.node, action.target);
+            len.wrapping_sub(ETH_LEN as u32) <= mtu || segmentation::fits(packet, mtu)
+        }
+    }
+
+    /// Encapsulates a frame of `len` bytes; returns the interface to send it from. The source port follows the flow's `hash`, so
+    /// that routers and receive queues spread flows and keep each in order (RFC 7348 section 5).
+    #[inline(always)]
+    pub(crate) fn encap<P: Packet>(
+        &self,
+        packet: &mut P,
+        action: &Action,
+        len: u32,
+        hash: u32,
+    ) -> Result<u32, DropReason> {
+        let (node, class) = (self.node, ecn::class(packet)?);
+        let len = len as u16 + (size_of::<UdpHeader>() + size_of::<VxlanHeader>()) as u16;
+        let eth = |ether_type| EthHeader { dst: node.next_hop, src: node.source_mac, ether_type };
+        // The checksum is zero: RFC 7348 section 5, and RFC 6935 section 5 for IPv6.
+        let udp = || UdpHeader {
+            src: node.source_port(hash),
+            dst: action.port_or_mtu,
+            len: len.to_be_bytes(),
+            checksum: [0; 2],
+        };
+        let vxlan = || VxlanHeader::new(action.target);
+        if node.vtep.is_v4() {
+            packet.encap(
+                #[inline(always)]
+                || OuterV4 { eth: eth(ether_type::IPV4), ip: ipv4(node, len, class), udp: udp(), vxlan: vxlan() },
+            )?;
+        } else {
+            packet.encap(
+                #[inline(always)]
+                || OuterV6 { eth: eth(ether_type::IPV6), ip: ipv6(node, len, class), udp: udp(), vxlan: vxlan() },
+            )?;
+        }
+        Ok(self.ifindex)
+    }
+}
+
+#[inline(always)]
+fn ipv4(node: &Node, payload_len: u16, tos: u8) -> Ipv4Header {
+    let mut ip = Ipv4Header {
+        version_ihl: 0x45,
+        tos,
+        total_len: (payload_len + size_of::<Ipv4Header>() as u16).to_be_bytes(),
+        id: [0; 2],
+        fragment: [0x40, 0], // don't fragment: see `pmtu`
+        ttl: TTL,
+        proto: proto::UDP,
+        checksum: [0; 2],
+        src: node.source.low4(),
+        dst: node.vtep.low4(),
+    };
+    ip.checksum = checksum::finish(checksum::ipv4(&ip));
+    ip
+}
+
+#[inline(always)]
+fn ipv6(node: &Node, payload_len: u16, class: u8) -> Ipv6Header {
+    Ipv6Header {
+        version_flow: (6 << 28 | u32::from(class) << 20).to_be_bytes(),
+        payload_len: payload_len.to_be_bytes(),
+        proto: proto::UDP,
+        hop_limit: TTL,
+        src: node.source.bytes(),
+        dst: node.vtep.bytes(),
+    }
+}

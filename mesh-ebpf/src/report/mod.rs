@@ -1,0 +1,5 @@
+//! A packet's verdict, and what the daemon learns of it.
+
+pub(crate) mod events;
+pub(crate) mod incident;
+pub(crate) mod verdict;
