@@ -148,12 +148,12 @@ pub unsafe trait Shared: Copy + 'static {}
 
 macro_rules! plain {
     ($($ty:ty),*) => { $(
-        // SAFETY: an integer has no padding and no invalid bit pattern.
+        // SAFETY: an integer, also in a transparent wrapper, has no padding and no invalid bit pattern.
         #[expect(unsafe_code, reason = "see the trait")]
         unsafe impl Shared for $ty {}
     )* };
 }
-plain!(u8, u16, u32, u64);
+plain!(u8, u16, u32, u64, crate::flow_view::Detail);
 
 macro_rules! numbers {
     ($($ty:ty),*) => { $(
@@ -182,7 +182,7 @@ macro_rules! numbered_enum {
     (
         $(#[$doc:meta])*
         pub enum $name:ident {
-            $( $(#[doc = $text:literal])+ $variant:ident = $number:literal ),* $(,)?
+            $( $(#[doc = $text:literal])+ $variant:ident = $number:literal $(as $shown:ident)? ),* $(,)?
         }
     ) => {
         $(#[$doc])*
@@ -201,9 +201,9 @@ macro_rules! numbered_enum {
                 count
             };
 
-            /// The name in the source, as counters and JSON spell it.
+            /// The name in counters and JSON: that of the source, unless `as` gives an earlier one that scripts know.
             pub const fn name(self) -> &'static str {
-                match self { $( Self::$variant => stringify!($variant) ),* }
+                match self { $( Self::$variant => [$(stringify!($shown),)? stringify!($variant)][0] ),* }
             }
 
             /// What it means, for people.

@@ -23,6 +23,7 @@ const RENAMED: &[(&str, &str)] = &[
     ("near", "local_slots"),
     ("near_at", "local_slots_at"),
     ("on", "mask"),
+    ("origin", "detail"),
     ("origin", "reply_to"),
     ("own4", "snat4"),
     ("own6", "snat6"),
@@ -35,7 +36,7 @@ const RENAMED: &[(&str, &str)] = &[
     ("turn", "rr_next"),
 ];
 
-/// Maps, as (pinned name, alias).
+/// Maps, as (pinned name, name in the source and the object).
 pub const MAPS: &[(&str, &str)] = &[
     ("GUESTS", "ACL"),
     ("LABELS", "STATS_LABELS"),
@@ -45,7 +46,7 @@ pub const MAPS: &[(&str, &str)] = &[
     ("TALLIES", "STATS"),
 ];
 
-/// Drop reasons, as (name in metrics and JSON, alias).
+/// Drop reasons, as (name in metrics and JSON, name in the source).
 pub const DROP_REASONS: &[(&str, &str)] = &[
     ("GroupTraffic", "Multicast"),
     ("Nested", "NestedVxlan"),
@@ -64,4 +65,9 @@ pub fn former_name(name: &str) -> &str {
 /// The name that an alias stands for, ignoring case; `text` itself if it is no alias.
 pub fn resolve<'a>(aliases: &[(&'a str, &str)], text: &'a str) -> &'a str {
     aliases.iter().find(|(_, alias)| alias.eq_ignore_ascii_case(text)).map_or(text, |(name, _)| name)
+}
+
+/// The name in the eBPF object of the map that is pinned under this name.
+pub fn in_object(pinned: &str) -> &str {
+    MAPS.iter().find(|(name, _)| *name == pinned).map_or(pinned, |(_, in_object)| in_object)
 }

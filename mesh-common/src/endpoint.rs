@@ -55,9 +55,9 @@ shared! {
         pub vni: u32,
         /// Its link-layer address.
         pub mac: Mac,
-        /// Index into `TALLIES` for a task of a service; else 0.
+        /// Index into `STATS` for a task of a service; else 0.
         pub stats_id: u16,
-        /// Number of the ACL in `GUESTS` that has its own rules for egress; 0 for none.
+        /// Number of the ACL in `ACL` that has its own rules for egress; 0 for none.
         pub egress_acl: u16,
         /// Largest IP packet that its link takes, bytes.
         pub mtu: u16,

@@ -87,9 +87,9 @@ pub mod hook {
     /// TC, a task's link.
     pub const CONTAINER: u8 = 2;
     /// TC, a task's link, second program.
-    pub const OUTWARD: u8 = 3;
+    pub const EGRESS: u8 = 3;
     /// TC, the loopback interface.
-    pub const HOST_LEND: u8 = 4;
+    pub const HOST_SNAT: u8 = 4;
     /// TC, the loopback interface, second program.
     pub const HOST: u8 = 5;
 }

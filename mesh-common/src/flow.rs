@@ -5,6 +5,7 @@
 use core::hint::black_box;
 
 use crate::addr::Addr;
+use crate::flow_view::Detail;
 use crate::header::proto;
 use crate::maglev::{address, finish, mix};
 
@@ -30,8 +31,8 @@ shared! {
         pub proto: u8,
         /// Bits of [`state`].
         pub state: u8,
-        /// Return path: the ingress node. With [`state::LOCAL_INGRESS`], the client's interface or the network of a VIP.
-        pub reply_to: u32,
+        /// What this kind of entry holds besides; read through one of the views of `flow_view`.
+        pub detail: Detail,
         /// Tick of the last packet; see [`TICK_SHIFT`].
         pub last_seen: u32,
         /// Index into `BACKENDS`.
@@ -114,8 +115,6 @@ impl FlowSet {
 pub const TICK_SHIFT: u32 = 8;
 
 /// Bit of [`Flow::ifindex`]: the entry records the backend that this ingress node selected. The other bits are a hash of the frontend.
-/// With client affinity, `reply_to` is the time of the last packet in seconds since boot. With [`state::CLIENT_FIN`], it is the
-/// client's last sequence number.
 pub const SERVICE_ENTRY: u32 = 1 << 31;
 
 /// Distinguishes the key of a fragment entry from that of a service entry.
@@ -141,7 +140,7 @@ pub mod state {
     pub const HAIRPIN: u8 = 128;
     /// The client's port is translated ([`super::translated_port`]). Published flows are never hairpins, so this pair is free.
     pub const PORT_TRANSLATED: u8 = PUBLISHED | HAIRPIN;
-    /// In a [`super::SERVICE_ENTRY`]: the connection is counted in `LIVE`.
+    /// In a [`super::SERVICE_ENTRY`]: the connection is counted in `CONNECTIONS`.
     pub const COUNTED: u8 = HAIRPIN;
     /// A masqueraded flow. The ingress node itself never uses DSR, so this pair is free.
     pub const EGRESS: u8 = LOCAL_INGRESS | DSR;

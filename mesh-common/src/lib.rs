@@ -15,6 +15,7 @@ pub mod endpoint;
 pub mod esp;
 pub mod event;
 pub mod flow;
+pub mod flow_view;
 pub mod header;
 pub mod layouts;
 pub mod limits;
@@ -28,7 +29,7 @@ pub mod stats;
 
 /// Version of the layouts in this crate. It is part of the pin path, so that an upgrade never misreads a map. `cargo xtask gen` refuses
 /// a layout change without a new version.
-pub const ABI_VERSION: u32 = 12;
+pub const ABI_VERSION: u32 = 13;
 
 #[cfg(test)]
 extern crate std;

@@ -14,7 +14,7 @@ pub const ESP_SENDERS: u32 = ENDPOINTS + 2 * NODES;
 /// Interfaces of local tasks.
 pub const LINKS: u32 = 8_192;
 /// Local addresses on all interfaces. Further ones are treated as remote.
-pub const LOCALS: u32 = 1_024;
+pub const LOCAL_ADDRS: u32 = 1_024;
 /// Host routes. Above it the daemon omits those with the longest prefixes, and reports that.
 pub const ROUTES: u32 = 2 * NEIGHBOURS;
 /// Overlay subnets, and the host's routes by an interface or from an address. Above it the daemon omits routes likewise.
@@ -28,11 +28,11 @@ pub const SERVICES: u32 = 131_072;
 /// Former target ports during updates: one per port, and one per port and link of an outdated local task. Further tasks get the new target.
 pub const TARGET_PORTS: u32 = 65_536;
 /// Prefixes of all ACLs. Above it the desired state is refused.
-pub const GUESTS: u32 = 65_536;
+pub const ACL: u32 = 65_536;
 /// Slots of all Maglev tables together, 8 bytes each.
 pub const SLOTS: u32 = 4_194_304;
 /// Scheduler states: one per slot range of the minimum length.
-pub const PACES: u32 = SLOTS / crate::service::MIN_SLOT_RANGE;
+pub const LB_STATES: u32 = SLOTS / crate::service::MIN_SLOT_RANGE;
 /// Backends of all services.
 pub const BACKENDS: u32 = 131_072;
 /// Conntrack sets of [`crate::flow::WAYS`] flows; a power of two. A full set overflows into a sibling or evicts a flow (`FlowEvicted`).
@@ -47,6 +47,6 @@ pub const FLOW_ACTIONS: u32 = 65_536;
 pub const NEW_FLOWS_PER_SECOND: u32 = 125_000;
 
 /// Services and local tasks with their own statistics, 40 bytes each per CPU. Further ones share element 0.
-pub const TALLIES: u32 = 16_384;
+pub const STATS: u32 = 16_384;
 
 const _: () = assert!(crate::counter::Counter::COUNT <= COUNTED && crate::drop::DropReason::COUNT <= COUNTED);

@@ -160,7 +160,7 @@ pub mod node_flag {
     pub const SHARED_PORT: u16 = 1;
     /// The one uplink has members, as a bond does: whatever XDP sees came by it, although the kernel names the member.
     pub const SOLE_UPLINK: u16 = 2;
-    /// ACL 0 in `GUESTS` applies to all published ports.
+    /// ACL 0 in `ACL` applies to all published ports.
     pub const FIREWALL: u16 = 4;
     /// Every task's link is a veth whose peer is in another namespace, as `bpf_redirect_peer` requires.
     pub const PEER_LINKS: u16 = 8;

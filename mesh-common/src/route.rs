@@ -50,7 +50,7 @@ pub mod scope {
     }
 }
 
-/// A value of `LOCALS`: these bits, and the interface by which packets from the address prefer to leave, or 0.
+/// A value of `LOCAL_ADDRS`: these bits, and the interface by which packets from the address prefer to leave, or 0.
 pub mod local_flag {
     /// Policy rules give it routes of its own: see [`super::scope::source`].
     pub const OWN_ROUTES: u32 = 1 << 31;

@@ -41,9 +41,9 @@ shared! {
         pub target_port: [u8; 2],
         /// Bits of [`service_flag`].
         pub flags: u16,
-        /// Index into `TALLIES`.
+        /// Index into `STATS`.
         pub stats_id: u16,
-        /// Number of its ACL in `GUESTS`; 0 allows all clients.
+        /// Number of its ACL in `ACL`; 0 allows all clients.
         pub acl: u16,
     }
 
@@ -57,7 +57,7 @@ shared! {
         pub proto: u32,
     }
 
-    /// Key of `GUESTS` (`struct bpf_lpm_trie_key`), whose value is 1 to allow a source and 0 to deny it. The longest
+    /// Key of `ACL` (`struct bpf_lpm_trie_key`), whose value is 1 to allow a source and 0 to deny it. The longest
     /// prefix wins, and each ACL has a default entry. Rules for egress have the values of [`egress_rule`]. Also the key
     /// of `SCOPED_ROUTES`.
     pub struct AclKey {
@@ -97,13 +97,13 @@ shared! {
         pub mac: Mac,
         /// Bits of [`backend_flag`].
         pub flags: u16,
-        /// Index into `TALLIES` for a local task; else 0.
+        /// Index into `STATS` for a local task; else 0.
         pub stats_id: u16,
         /// For a local task, the `stats_id` of the service whose published ports may be forwarded to it; 0 for any.
         pub service: u16,
     }
 
-    /// Element of `PACE`, one for each [`MIN_SLOT_RANGE`] slots: the scheduler state of a service, indexed by its first
+    /// Element of `LB_STATE`, one for each [`MIN_SLOT_RANGE`] slots: the scheduler state of a service, indexed by its first
     /// slot. The programs write it.
     pub struct SchedulerState {
         /// The round-robin counter.

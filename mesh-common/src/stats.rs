@@ -7,7 +7,7 @@ use crate::abi::{Field, Value};
 use crate::addr::Mac;
 
 shared! {
-    /// Element of the per-CPU array `TALLIES`. Number 0 is shared by all that have no element of their own.
+    /// Element of the per-CPU array `STATS`. Number 0 is shared by all that have no element of their own.
     pub struct TrafficStats {
         /// Frames received: by a service's frontends on this node, or by a task's link.
         pub packets: u64,
@@ -21,7 +21,7 @@ shared! {
         pub flows: u64,
     }
 
-    /// Element of `LABELS`: the owner of the `TALLIES` element with the same index. No program reads it.
+    /// Element of `STATS_LABELS`: the owner of the `STATS` element with the same index. No program reads it.
     pub struct StatsLabel {
         /// Name of the service.
         pub service: Name,

@@ -17,6 +17,7 @@ use mesh_common::addr::{Addr, Mac};
 use mesh_common::cache::Dependency;
 use mesh_common::endpoint::Link;
 use mesh_common::flow::state;
+use mesh_common::flow_view::ReplyRoute;
 use mesh_common::service::{Service, service_flag};
 
 use crate::cache::Miss;
@@ -83,8 +84,7 @@ pub(crate) struct Frontend {
     pub(crate) dependency: Dependency,
     /// [`state::PUBLISHED`], [`state::LOCAL_INGRESS`] and [`state::DSR`] of the flow.
     pub(crate) ingress: u8,
-    /// The ingress node. With `LOCAL_INGRESS`: the client's interface, or the network of a VIP.
-    pub(crate) reply_to: u32,
+    pub(crate) reply_route: ReplyRoute,
 }
 
 impl Frontend {

@@ -33,7 +33,7 @@ use aya_ebpf::programs::{SkBuffContext, SkLookupContext, TcContext, XdpContext};
 use mesh_common::drop::DropReason;
 
 use crate::cache::Miss;
-use crate::hooks::container::{Container, Outward};
+use crate::hooks::container::{Container, Egress};
 use crate::hooks::host::{Host, HostSnat};
 use crate::hooks::underlay::Underlay;
 use crate::hooks::{esp, resolver, stack};
@@ -95,7 +95,7 @@ fn container(ctx: TcContext) -> i32 {
 #[classifier]
 #[inline(always)]
 fn outward(ctx: TcContext) -> i32 {
-    slow_path::run::<Outward, _>(TcPacket::new(&ctx), Miss::NONE).cast_signed()
+    slow_path::run::<Egress, _>(TcPacket::new(&ctx), Miss::NONE).cast_signed()
 }
 
 /// Source NAT on `lo` for local clients of a published port. A backend on another node could not reply to 127.0.0.1.

@@ -82,11 +82,11 @@ pub(crate) fn check(node: &Node, hook: Hook, row: &str, packet: impl Into<Vec<u8
     let mut outcome = node.run(hook, &frame).unwrap_or_else(|error| panic!("{row} at {hook:?}: {error:#}"));
     if matches!(outcome.action, Action::Redirect | Action::Tx) && outcome.drops.is_empty() {
         let is_hop = match hook {
-            Hook::Container(_) | Hook::Outward(_) => {
+            Hook::Container(_) | Hook::Egress(_) => {
                 outcome.frame[inner(&outcome.frame)..].starts_with(&ROUTER)
                     && outcome.counters.contains_key(&Counter::Reply)
             }
-            Hook::Host | Hook::HostLend => false,
+            Hook::Host | Hook::HostSnat => false,
             _ => inner(&frame) == 0,
         };
         if is_hop {

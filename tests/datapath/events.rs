@@ -56,7 +56,7 @@ fn a_packet_that_is_lost_is_reported_with_reason_network_interface_and_ends() {
             let rows: [(Packet, Hook, u8, DropReason, u32); 6] = [
                 (stranger, XDP, verdict::DROPPED, UnknownVtep, RED),
                 (unknown, XDP, verdict::DROPPED, UnknownService, RED),
-                (from(nowhere), Hook::Outward(link(0)), verdict::REFUSED, NoRoute, RED),
+                (from(nowhere), Hook::Egress(link(0)), verdict::REFUSED, NoRoute, RED),
                 (from(empty).macs([2, 9, 9, 9, 9, 9], ROUTER), task, verdict::DROPPED, SpoofedMac, RED),
                 (from(empty), task, verdict::REFUSED, NoBackend, RED),
                 (lost, BULK, verdict::REFUSED, UnknownFlow, crate::fixtures::INGRESS),
@@ -71,8 +71,8 @@ fn a_packet_that_is_lost_is_reported_with_reason_network_interface_and_ends() {
                         (hook::UNDERLAY_BULK, ifindex)
                     }
                     Hook::Container(ifindex) => (hook::CONTAINER, ifindex),
-                    Hook::Outward(ifindex) => (hook::OUTWARD, ifindex),
-                    Hook::HostLend => (hook::HOST_LEND, LOOPBACK),
+                    Hook::Egress(ifindex) => (hook::EGRESS, ifindex),
+                    Hook::HostSnat => (hook::HOST_SNAT, LOOPBACK),
                     Hook::Host => (hook::HOST, LOOPBACK),
                 };
                 assert_eq!((event.hook, event.ifindex), (program, ifindex), "{row}");

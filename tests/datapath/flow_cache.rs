@@ -77,7 +77,7 @@ fn conversations(family: Family, protocol: Protocol, uplink: Hook, port: u16) ->
 /// Runs a frame through the programs of its interface, in their order.
 fn send(node: &Node, hook: Hook, frame: &[u8]) -> (Action, Vec<u8>) {
     match (node.once(hook, frame).unwrap(), hook) {
-        ((Action::Pass, _), Hook::Container(link)) => node.once(Hook::Outward(link), frame).unwrap(),
+        ((Action::Pass, _), Hook::Container(link)) => node.once(Hook::Egress(link), frame).unwrap(),
         ((Action::Pass, _), XDP) => node.once(BULK, frame).unwrap(),
         (result, _) => result,
     }

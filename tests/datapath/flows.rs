@@ -8,8 +8,9 @@ use harness::packet::{tcp, udp};
 use harness::prog_test_run::{Hook, Node};
 use mesh_common::counter::Counter;
 use mesh_common::counter::Counter::{FlowEvicted, FlowNew, Local, Reply};
-use mesh_common::drop::DropReason::{PortTaken, UnknownFlow};
+use mesh_common::drop::DropReason::{PortConflict, UnknownFlow};
 use mesh_common::flow::{Flow, FlowKey, FlowSet, NewFlowRate, WAYS, score, state};
+use mesh_common::flow_view::ReplyRoute;
 use mesh_common::header::proto;
 use mesh_common::limits;
 use mesh_daemon::datapath::balancing::Balancing;
@@ -251,7 +252,7 @@ fn a_task_that_fills_a_set_evicts_its_own_connections() {
     let key = |peer: Client| FlowKey { backend_port: 4000_u16.to_be_bytes(), ..peer.key() };
     for peer in clients_of(node, 0, key).take(2) {
         let syn = tcp("10.0.0.11:4000", &*peer.end()).syn().macs(mac(11), ROUTER).build();
-        let sent = node.once(Hook::Outward(link(1)), &syn).unwrap().1;
+        let sent = node.once(Hook::Egress(link(1)), &syn).unwrap().1;
         let snat = at(&V4.node(0), u16::from_be_bytes([sent[34], sent[35]]));
         node.once(BULK, &tcp(&*peer.end(), &*snat).syn().ack(1).macs(CLIENT_MAC, uplink_mac(0)).build()).unwrap();
         node.once(from_task(1), &tcp("10.0.0.11:4000", &*peer.end()).ack(1).macs(mac(11), ROUTER).build()).unwrap();
@@ -296,7 +297,11 @@ fn a_port_that_is_used_again_is_a_new_flow_in_the_same_entry() {
     client.opens(node, NEW);
     let flows = node.flows().unwrap();
     assert_eq!(flows.len(), 1);
-    assert_eq!((flows[0].state, flows[0].reply_to), (fresh, 10), "of the interface that the client is behind");
+    assert_eq!(
+        (flows[0].state, ReplyRoute::from(flows[0].detail).interface()),
+        (fresh, 10),
+        "of the interface that the client is behind"
+    );
     client.sends(node, |packet| packet.ack(2));
 }
 
@@ -352,7 +357,7 @@ fn connections_from_one_port_to_two_addresses_do_not_meet() {
     let answer = |packet: Packet| packet.syn().ack(2).macs(mac(TASK), ROUTER);
     let expect = redirects(answer(tcp(&*at(SECOND, 8080), &*client.end()))).counting(&[Reply]);
     check(node, from_task(0), "the second hears", answer(tcp("10.0.0.21:80", &*translated.end())), &expect);
-    let refused = reset(THIRD, |packet| packet.seq(0).ack(1)).refused(PortTaken);
+    let refused = reset(THIRD, |packet| packet.seq(0).ack(1)).refused(PortConflict);
     check(node, XDP, "a third opens", to(THIRD).seq(0).syn(), &refused);
 
     let goes_on = |what: &str| {
@@ -368,7 +373,7 @@ fn connections_from_one_port_to_two_addresses_do_not_meet() {
     goes_on("the first begins anew");
     // Its port is taken by the second flow, and its translated port by the first.
     let reset = tcp("192.0.2.1:8080", &*translated.end()).seq(0).ack(1).rst().window(0).id(0).ttl(64);
-    let refused = turns_back(reset.macs(uplink_mac(0), CLIENT_MAC)).refused(PortTaken);
+    let refused = turns_back(reset.macs(uplink_mac(0), CLIENT_MAC)).refused(PortConflict);
     check(node, XDP, "one from the translated port", translated.request().seq(0).syn(), &refused);
 }
 

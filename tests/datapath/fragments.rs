@@ -93,7 +93,7 @@ fn a_task_sends_long_datagrams_to_the_outside() {
         let [sent, _] = exchange(false, &family.host(CLIENT), &family.client(7), 53);
         let fragments = fragments(&sent.macs(mac(CLIENT), ROUTER), 1000);
         assert_eq!(node.run(from_task(0), &fragments[0].build()).unwrap().action, Action::Pass);
-        let first = node.run(Hook::Outward(link(0)), &fragments[0].build()).unwrap();
+        let first = node.run(Hook::Egress(link(0)), &fragments[0].build()).unwrap();
         assert_eq!(first.action, Action::Redirect, "{first:?}");
         for fragment in &fragments[1..] {
             let outcome = node.run(from_task(0), &fragment.build()).unwrap();

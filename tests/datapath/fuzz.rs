@@ -76,7 +76,7 @@ fn run(node: &Node, hook: Hook, frame: &[u8]) -> Option<Outcome> {
     let is_right = match action {
         Action::Drop => dropped >= 1,
         // `host_lend` translates for `host`.
-        Action::Pass => dropped == 0 && (outcome.frame == frame || matches!(hook, Hook::HostLend | Hook::Host)),
+        Action::Pass => dropped == 0 && (outcome.frame == frame || matches!(hook, Hook::HostSnat | Hook::Host)),
         Action::Redirect | Action::Tx => dropped <= 1 && (!is_valid(frame) || is_valid(&outcome.frame)),
     };
     assert!(is_right, "{}", report(hook, frame, &outcome));
@@ -167,7 +167,7 @@ fn ebpf_loopback() {
     let ends = [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("192.0.2.1", "192.0.2.1"), ("192.0.2.7", "192.0.2.1")];
     let seeds = ends.into_iter().flat_map(|(src, dst)| with_macs(traffic(src, dst, (8080, 5353)), [0; 6], [0; 6]));
     Target::new(seeds).mutations(MUTATIONS / 2).run(move |frame| {
-        check_foreign_passes(node(&site), [Hook::HostLend, Hook::Host], frame);
+        check_foreign_passes(node(&site), [Hook::HostSnat, Hook::Host], frame);
     });
 }
 
@@ -198,7 +198,7 @@ fn ebpf_task() {
         let node = self::node(&site);
         for _ in 0..2 {
             let mut outcomes =
-                [from_task(0), Hook::Outward(link(0))].into_iter().map_while(|hook| run(node, hook, frame)).peekable();
+                [from_task(0), Hook::Egress(link(0))].into_iter().map_while(|hook| run(node, hook, frame)).peekable();
             if outcomes.peek().is_none() {
                 return;
             }

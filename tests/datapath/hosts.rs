@@ -6,6 +6,7 @@ use harness::packet::{arp_reply, arp_request, udp};
 use harness::prog_test_run::{Action, Hook};
 use mesh_common::counter::Counter::{DecapTc, DecapXdp, ErrorSuppressed, Local, NeighbourAnswered};
 use mesh_common::drop::DropReason::{Congested, UnknownNeighbour};
+use mesh_common::flow_view::ReplyRoute;
 
 use crate::check::{check, drops, left_to_the_host, redirects, turns_back};
 use crate::fixtures::{
@@ -43,7 +44,7 @@ fn a_socket_has_one_outside_port_for_all_its_peers_and_none_that_a_program_has()
     let outside_port = |peer: u8| {
         let sent = udp("10.0.0.11:4000", &*at(&V4.client(peer), 3000 + u16::from(peer))).macs(mac(11), ROUTER).build();
         site.nodes[0].run(from_task(0), &sent).unwrap();
-        site.topology.source_port(&site.nodes[0].run(Hook::Outward(link(0)), &sent).unwrap().frame)
+        site.topology.source_port(&site.nodes[0].run(Hook::Egress(link(0)), &sent).unwrap().frame)
     };
     let ports = || Vec::from_iter((1..20).map(outside_port).collect::<BTreeSet<_>>());
     let [first] = ports()[..] else { panic!("several ports") };
@@ -94,7 +95,10 @@ fn a_client_that_comes_by_a_member_of_a_bond_is_answered_by_the_bond() {
     let site = site();
     let ask = udp("198.51.100.7:1", "192.0.2.1:5353").macs(CLIENT_MAC, uplink_mac(0));
     site.nodes[0].run(Hook::Underlay(UPLINK + 2), &ask.build()).unwrap();
-    assert_eq!(site.nodes[0].flows().unwrap().iter().map(|flow| flow.reply_to).collect::<Vec<_>>(), [UPLINK]);
+    assert_eq!(
+        site.nodes[0].flows().unwrap().iter().map(|flow| ReplyRoute::from(flow.detail).interface()).collect::<Vec<_>>(),
+        [UPLINK]
+    );
 }
 
 #[test]

@@ -7,7 +7,7 @@ use harness::packet::{icmp_echo, icmp_echo_reply, icmp_error, ip, tcp, udp};
 use harness::prog_test_run::Hook;
 use mesh_common::counter::Counter::{ErrorReturned, FlowNew, FromHost, Local, Masqueraded, Reply, Unmasqueraded};
 use mesh_common::drop::DropReason::{
-    self, EgressBanned, Fragment, Internal, NoRoute, OtherNetwork, PortsExhausted, UnknownFlow,
+    self, EgressBanned, ForeignNetwork, Fragment, Internal, NoRoute, PortsExhausted, UnknownFlow,
 };
 use mesh_daemon::datapath::desired::PortRange;
 use mesh_daemon::datapath::desired::{Port, Protocol};
@@ -48,7 +48,7 @@ fn a_task_leaves_with_the_nodes_address_and_gets_its_answer() {
             let outside = at(&family.client(CLIENT), 443);
             let sent = ask(&task, &outside).macs(mac(11), ROUTER);
             check(node, from_task(0), row, sent.clone(), &passes());
-            let seen = node.run(Hook::Outward(link(0)), &sent.clone().build()).unwrap();
+            let seen = node.run(Hook::Egress(link(0)), &sent.clone().build()).unwrap();
             let port = source_port(family, &seen.frame);
             assert!((61_000..=65_535).contains(&port), "{row}: {port}, {:?}", seen.drops);
             let snat = at(&own, port);
@@ -83,7 +83,7 @@ fn an_echo_leaves_with_an_identifier_of_its_own() {
         let (task, own, outside) = (family.host(11), family.node(0), family.client(CLIENT));
         let sent = icmp_echo(task.as_str(), outside.as_str()).echo(77, 1).macs(mac(11), ROUTER);
         check(node, from_task(0), "echo", sent.clone(), &passes());
-        let seen = node.run(Hook::Outward(link(0)), &sent.build()).unwrap().frame;
+        let seen = node.run(Hook::Egress(link(0)), &sent.build()).unwrap().frame;
         let identifier = family_identifier(family, &seen);
         let want = icmp_echo(own.as_str(), outside.as_str()).echo(identifier, 1).ttl(63).macs(mac(11), ROUTER);
         assert_eq!(seen, want.build());
@@ -107,8 +107,8 @@ fn refusals() -> Vec<(&'static str, usize, Family, String, DropReason)> {
         of("from an internal network", 1, Internal, "198.51.100.7", "2001:db8:c::7"),
         of("to this node, from an internal network", 1, Internal, &V4.node(0), &V6.node(0)),
         of("to where no uplink leads", 0, NoRoute, "203.0.113.9", "2001:db8:f::9"),
-        of("to nobody in the own network", 0, OtherNetwork, "10.0.0.99", "fd00::99"),
-        of("to the gateway", 0, OtherNetwork, &V4.host(GATEWAY), &V6.host(GATEWAY)),
+        of("to nobody in the own network", 0, ForeignNetwork, "10.0.0.99", "fd00::99"),
+        of("to the gateway", 0, ForeignNetwork, &V4.host(GATEWAY), &V6.host(GATEWAY)),
         of("to a banned subnet", 0, EgressBanned, "198.51.100.200", "2001:db8:b::1"),
         of("to this node, which the task is banned from", 0, EgressBanned, &V4.node(0), &V6.node(0)),
     ];
@@ -127,7 +127,7 @@ fn what_may_not_leave_is_rejected_with_the_reason() {
         let host = [11, 12][task];
         let from = family.host(host);
         let (src, dst) = (at(&from, 4000), at(&to, 53));
-        let hook = if reason == EgressBanned { from_task(task) } else { Hook::Outward(link(task)) };
+        let hook = if reason == EgressBanned { from_task(task) } else { Hook::Egress(link(task)) };
         let refused = |answer: Packet| redirects(answer.id(0).ttl(64).macs(ROUTER, mac(host))).refused(reason);
 
         let syn = tcp(&*src, &*dst).seq(1000).syn().macs(mac(host), ROUTER);
@@ -170,12 +170,12 @@ fn what_names_no_one_host_is_dropped_without_a_word() {
     for (row, from, to) in rows {
         let packet = udp(from, to).macs(mac(11), ROUTER);
         check(node, from_task(0), row, packet.clone(), &passes());
-        check(node, Hook::Outward(link(0)), row, packet, &drops(NoRoute));
+        check(node, Hook::Egress(link(0)), row, packet, &drops(NoRoute));
     }
     // The middle of a connection that nobody here knows: a reset.
     let middle = tcp("10.0.0.11:1", "198.51.100.7:443").ack(5).seq(3).macs(mac(11), ROUTER);
     let reset = tcp("198.51.100.7:443", "10.0.0.11:1").rst().seq(5).id(0).window(0).macs(ROUTER, mac(11));
-    check(node, Hook::Outward(link(0)), "unknown", middle, &redirects(reset).refused(UnknownFlow));
+    check(node, Hook::Egress(link(0)), "unknown", middle, &redirects(reset).refused(UnknownFlow));
     // A later piece has no ports by which its answer would find back.
     let part = ip("10.0.0.11", "198.51.100.7", 17, [7; 64]).fragment(64, false).macs(mac(11), ROUTER);
     check(node, from_task(0), "a piece", part, &drops(Fragment));
@@ -189,9 +189,9 @@ fn a_node_without_an_address_of_the_family_says_that_there_is_no_way() {
     let from = at(&V6.host(11), 4000);
     let syn = tcp(&*from, "[2001:db8:c::7]:443").seq(1000).syn().macs(mac(11), ROUTER);
     let reset = tcp("[2001:db8:c::7]:443", &*from).rst().window(0).seq(0).ack(1001).id(0).macs(ROUTER, mac(11));
-    check(&site.nodes[0], Hook::Outward(link(0)), "no v6", syn, &redirects(reset).refused(NoRoute));
+    check(&site.nodes[0], Hook::Egress(link(0)), "no v6", syn, &redirects(reset).refused(NoRoute));
     let syn = tcp("10.0.0.11:4000", "198.51.100.7:443").syn().macs(mac(11), ROUTER);
-    let seen = site.nodes[0].run(Hook::Outward(link(0)), &syn.build()).unwrap();
+    let seen = site.nodes[0].run(Hook::Egress(link(0)), &syn.build()).unwrap();
     assert_eq!(seen.drops, [].into(), "v4 leaves");
 }
 
@@ -209,7 +209,7 @@ fn errors_about_a_flow_reach_the_task_it_is_of() {
             [("tcp", |src, dst| tcp(src, dst).syn()), ("udp", |src, dst| udp(src, dst).payload(*b"hi"))];
         for (row, ask) in asks {
             let sent = ask(&from, &to).macs(mac(11), ROUTER);
-            let seen = node.run(Hook::Outward(link(0)), &sent.clone().build()).unwrap().frame;
+            let seen = node.run(Hook::Egress(link(0)), &sent.clone().build()).unwrap().frame;
             let snat = at(&own, source_port(family, &seen));
             let on_the_wire = ask(&snat, &to).build();
             // As the task sent it, but for a checksum among the eight bytes behind the header.
@@ -256,13 +256,13 @@ fn when_every_snat_port_is_in_use_the_next_flow_is_refused() {
     let node = &site.nodes[0];
     let ask = |port: u16, to: &str| tcp(&*at("10.0.0.11", port), to).seq(1000).syn().macs(mac(11), ROUTER);
     let leaves = |port, to| {
-        let seen = node.run(Hook::Outward(link(0)), &ask(port, to).build()).unwrap();
+        let seen = node.run(Hook::Egress(link(0)), &ask(port, to).build()).unwrap();
         assert_eq!((source_port(V4, &seen.frame), seen.drops), (61_000, [].into()), "{port} {to}");
     };
     leaves(4000, "198.51.100.7:443");
     let reset = tcp("198.51.100.7:443", "10.0.0.11:4001").rst().window(0).seq(0).ack(1001).id(0);
     let refused = redirects(reset.macs(ROUTER, mac(11))).refused(PortsExhausted);
-    check(node, Hook::Outward(link(0)), "one more", ask(4001, "198.51.100.7:443"), &refused);
+    check(node, Hook::Egress(link(0)), "one more", ask(4001, "198.51.100.7:443"), &refused);
     // To another end the port is free; and here too, once the first flow is over.
     leaves(4001, "198.51.100.8:443");
     let reset = tcp("10.0.0.11:4000", "198.51.100.7:443").rst().macs(mac(11), ROUTER);
@@ -275,7 +275,7 @@ fn when_every_snat_port_is_in_use_the_next_flow_is_refused() {
     leaves(4001, "198.51.100.7:443");
     let reset = tcp("198.51.100.7:443", "10.0.0.11:4002").rst().window(0).seq(0).ack(1001).id(0);
     let refused = redirects(reset.macs(ROUTER, mac(11))).refused(PortsExhausted);
-    check(node, Hook::Outward(link(0)), "one more", ask(4002, "198.51.100.7:443"), &refused);
+    check(node, Hook::Egress(link(0)), "one more", ask(4002, "198.51.100.7:443"), &refused);
 }
 
 /// The peer still has a connection of the port's last user, which the task's reset ends.
@@ -284,7 +284,7 @@ fn a_syn_that_is_sent_again_after_a_reset_keeps_its_snat_port() {
     let site = site();
     let (node, peer) = (&site.nodes[0], "198.51.100.7:443");
     let sent = |port| tcp(&*at("10.0.0.11", port), peer).macs(mac(11), ROUTER);
-    let leaves = |port| source_port(V4, &node.run(Hook::Outward(link(0)), &sent(port).syn().build()).unwrap().frame);
+    let leaves = |port| source_port(V4, &node.run(Hook::Egress(link(0)), &sent(port).syn().build()).unwrap().frame);
     let mut used = BTreeSet::new();
     for port in 4000..4010 {
         let snat = leaves(port);
@@ -304,7 +304,7 @@ fn the_snat_ports_of_a_removed_task_are_free() {
     let mut site = Site::new(topology, 1);
     let drops_of = |site: &Site, task: usize, host| {
         let sent = udp(&*at(&V4.host(host), 4000), "198.51.100.7:3128").macs(mac(host), ROUTER).build();
-        site.nodes[0].run(Hook::Outward(link(task)), &sent).unwrap().drops
+        site.nodes[0].run(Hook::Egress(link(task)), &sent).unwrap().drops
     };
     assert_eq!(drops_of(&site, 1, 12), [].into());
     assert_eq!(drops_of(&site, 0, 11), [(PortsExhausted, 1)].into());
@@ -335,7 +335,7 @@ fn a_task_that_takes_all_its_snat_ports_leaves_some_to_another() {
             let host = [11, 12][task];
             let open = |port| {
                 let sent = ask(&at(&V4.host(host), port), "198.51.100.7:3128").macs(mac(host), ROUTER).build();
-                source_port(V4, &site.nodes[0].once(Hook::Outward(link(task)), &sent).unwrap().1)
+                source_port(V4, &site.nodes[0].once(Hook::Egress(link(task)), &sent).unwrap().1)
             };
             (4000..4000 + flows).map(open).filter(|port| *port >= 61_000).collect::<BTreeSet<_>>()
         };
@@ -357,7 +357,7 @@ fn a_nodes_own_process_connects_by_each_of_its_names() {
         let task = at(&family.host(TASK), 80);
         // By the node's address the process keeps its port.
         let connect = segment(&at(&own, 5000), &at(&own, 8080)).syn().macs(zero, zero);
-        check(node, Hook::HostLend, "own", connect.clone(), &passes());
+        check(node, Hook::HostSnat, "own", connect.clone(), &passes());
         let delivered = segment(&at(&own, 5000), &task).syn().macs(ROUTER, mac(TASK));
         let counted = [FromHost, Local, FlowNew];
         check(node, Hook::Host, "own", connect, &redirects(delivered).counting(&counted));
@@ -367,7 +367,7 @@ fn a_nodes_own_process_connects_by_each_of_its_names() {
 
         // By the loopback address it is given both.
         let connect = segment(&at(loopback, 5000), &at(loopback, 8080)).syn().macs(zero, zero);
-        let snat = node.run(Hook::HostLend, &connect.clone().build()).unwrap();
+        let snat = node.run(Hook::HostSnat, &connect.clone().build()).unwrap();
         let port = source_port(family, &snat.frame);
         let want = segment(&at(&own, port), &at(&own, 8080)).syn().macs(zero, zero);
         assert_eq!(snat.frame, want.build(), "{:?}", snat.drops);
@@ -379,7 +379,7 @@ fn a_nodes_own_process_connects_by_each_of_its_names() {
         assert_eq!(seen.frame, want.build());
         // What is not published is nobody's but the host's.
         let other = segment(&at(loopback, 5000), &at(loopback, 8081)).syn().macs(zero, zero);
-        check(node, Hook::HostLend, "not published", other.clone(), &passes());
+        check(node, Hook::HostSnat, "not published", other.clone(), &passes());
         check(node, Hook::Host, "not published", other, &passes());
     }
 }
@@ -399,7 +399,7 @@ fn a_service_that_publishes_the_snat_ports_gets_its_clients_and_nobodys_answers(
     for (say, hook) in talks {
         let (node, server) = (&site.nodes[0], at(&V4.client(CLIENT), 443));
         let sent = say(&at(&V4.host(11), 4000), &server).macs(mac(11), ROUTER).build();
-        let snat = at(&V4.node(0), source_port(V4, &node.run(Hook::Outward(link(0)), &sent).unwrap().frame));
+        let snat = at(&V4.node(0), source_port(V4, &node.run(Hook::Egress(link(0)), &sent).unwrap().frame));
         for (from, task) in [(server, 11), (at(&V4.client(CLIENT), 444), TASK)] {
             let seen = node.run(hook, &say(&from, &snat).macs(CLIENT_MAC, uplink_mac(0)).build()).unwrap();
             // The last byte of the destination address.

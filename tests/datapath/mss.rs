@@ -123,7 +123,7 @@ fn without_a_tunnel_it_fits_the_route_of_what_leaves() {
         let fits: u16 = if family == V4 { 1460 } else { 1440 };
         assert_eq!(options(family, 0, &back), [&SENT[0].1[..2], &fits.to_be_bytes(), &SENT[0].1[4..]].concat());
         let opens = tcp(&*at(&family.host(CLIENT), PORT), &*client).syn().mss(8960).macs(mac(CLIENT), ROUTER);
-        let leaves = through(&[(node, from_task(0)), (node, Hook::Outward(link(0)))], opens);
+        let leaves = through(&[(node, from_task(0)), (node, Hook::Egress(link(0)))], opens);
         assert_eq!(options(family, 0, &leaves)[2..4], fits.to_be_bytes());
     }
 }

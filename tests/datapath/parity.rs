@@ -353,7 +353,7 @@ fn nothing_leaves_a_task_that_does_not_speak_for_itself() {
             prop_assume!(is_run_by_tc(&frame));
             let mut outcome = site.nodes[0].run(from_task(0), &frame).unwrap();
             if outcome.action == Action::Pass {
-                outcome = site.nodes[0].run(Hook::Outward(link(0)), &frame).unwrap();
+                outcome = site.nodes[0].run(Hook::Egress(link(0)), &frame).unwrap();
             }
             let seen = format!("{}\n{outcome:?}", harness::describe(&frame));
             // The programs are the whole way out of a task: nothing is left to the host.

@@ -8,6 +8,7 @@ use mesh_common::addr::Addr;
 use mesh_common::counter::Counter::{DecapTc, DecapXdp, FlowNew, Forwarded, Local, Reply, ReplyForwarded};
 use mesh_common::drop::DropReason::{SpoofedReply, UnknownService};
 use mesh_common::flow::state;
+use mesh_common::flow_view::ReplyRoute;
 use mesh_daemon::datapath::desired::{ReturnPath, addr};
 
 use crate::check::{check, drops, left_to_the_host, passes, redirects, turns_back};
@@ -118,7 +119,7 @@ fn a_flow_remembers_its_original_destination_and_ingress() {
             assert_eq!(flow.state, state::PUBLISHED);
             let vtep = ip(underlay.node(0));
             let number = home.tables().vteps.iter().find(|(key, _)| key.addr == vtep).map(|(_, number)| *number);
-            assert_eq!(Some(flow.reply_to), number);
+            assert_eq!(Some(ReplyRoute::from(flow.detail).node()), number);
             assert_eq!(entry.flows().unwrap(), [], "only the backend's node remembers");
         }
     }
@@ -221,7 +222,8 @@ fn replies_follow_a_client_to_another_interface() {
     let site = Site::new(Topology::new(V4, &[web(0, TASK), web(0, TASK + 1)]).with_web(), 1);
     let node = &site.nodes[0];
     let sent = from_outside(tcp(&*at(&V4.client(7), PORT), "192.0.2.1:8080"));
-    let returns_by = || node.flows().unwrap().iter().map(|flow| flow.reply_to).collect::<Vec<_>>();
+    let returns_by =
+        || node.flows().unwrap().iter().map(|flow| ReplyRoute::from(flow.detail).node()).collect::<Vec<_>>();
     node.run(XDP, &sent.clone().syn().build()).unwrap();
     // Any interface of the test's namespace will do as the second uplink.
     for uplink in [UPLINK, link(1), UPLINK] {

@@ -28,7 +28,7 @@ pub(crate) fn rules(task: Option<usize>, ban: &str, admit: &str) -> EgressRules 
 fn send(site: &Site, task: usize, packet: harness::Packet) -> Outcome {
     let (node, frame) = (&site.nodes[0], packet.macs(mac(HOSTS[task]), ROUTER).build());
     let first = node.run(from_task(task), &frame).unwrap();
-    if first.action == Action::Pass { node.run(Hook::Outward(link(task)), &frame).unwrap() } else { first }
+    if first.action == Action::Pass { node.run(Hook::Egress(link(task)), &frame).unwrap() } else { first }
 }
 
 /// Why a task's datagram does not leave, if it does not.

@@ -20,7 +20,7 @@ pub(crate) struct Loaded {
     pub(crate) ebpf: Ebpf,
     pub(crate) maps: Maps,
     pub(crate) tables: Tables,
-    /// High-water marks of `LIVE` and `PACE`: the elements to clear.
+    /// High-water marks of `CONNECTIONS` and `LB_STATE`: the elements to clear.
     used: (u32, u32),
 }
 
@@ -82,13 +82,13 @@ impl Loaded {
         self.pin(pins)?;
         let (backends, paces) = self.used;
         forget(pins)?;
-        clear::<u64>(pins, maps::LIVE, backends)?;
-        clear::<SchedulerState>(pins, maps::PACE, paces)?;
+        clear::<u64>(pins, maps::CONNECTIONS, backends)?;
+        clear::<SchedulerState>(pins, maps::LB_STATE, paces)?;
         set_per_cpu(pins, "ERRORS", 0_u64)?;
         set_per_cpu(pins, "ADMISSIONS", [0_u32; 3])?;
         set_per_cpu(pins, maps::NEW_FLOW_RATE, NewFlowRate::ZERO)?;
         // The others are cleared when their numbers are allocated.
-        set_per_cpu(pins, maps::TALLIES, TrafficStats::ZERO)
+        set_per_cpu(pins, maps::STATS, TrafficStats::ZERO)
     }
 }
 

@@ -84,9 +84,9 @@ pub enum Hook {
     /// `container`, at the host side of a task's veth.
     Container(u32),
     /// `outward`, after `container`.
-    Outward(u32),
+    Egress(u32),
     /// `host_lend`, at the loopback interface.
-    HostLend,
+    HostSnat,
     /// `host`, after `host_lend`.
     Host,
 }
@@ -316,8 +316,8 @@ impl Node {
             Hook::Decrypted(ifindex) => self.run_tc(attach::UNDERLAY_BULK, (ifindex, esp::MARK), frame, &mut out)?,
             Hook::Marked(ifindex, mark) => self.run_tc(attach::UNDERLAY_BULK, (ifindex, mark), frame, &mut out)?,
             Hook::Container(ifindex) => self.run_tc(attach::CONTAINER, (ifindex, 0), frame, &mut out)?,
-            Hook::Outward(ifindex) => self.run_tc(attach::OUTWARD, (ifindex, 0), frame, &mut out)?,
-            Hook::HostLend => self.run_tc(attach::HOST_LEND, (LOOPBACK, 0), frame, &mut out)?,
+            Hook::Egress(ifindex) => self.run_tc(attach::EGRESS, (ifindex, 0), frame, &mut out)?,
+            Hook::HostSnat => self.run_tc(attach::HOST_SNAT, (LOOPBACK, 0), frame, &mut out)?,
             Hook::Host => self.run_tc(attach::HOST, (LOOPBACK, 0), frame, &mut out)?,
         };
         out.truncate(usize::try_from(len)?);

@@ -115,7 +115,7 @@ fn collect(record: &dyn Record, output: Output, row: &mut Row) {
             Value::Bytes([a, b]) => json!(u16::from_be_bytes([*a, *b])),
             // Four bytes are an IPv4 address in every shared type.
             Value::Bytes([a, b, c, d]) => json!(format_addr(Addr::v4([*a, *b, *c, *d]))),
-            Value::Bytes(bytes) => json!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()),
+            Value::Bytes(bytes) => json!(hex::encode(bytes)),
             Value::Text(text) => json!(text),
             Value::Name(text) => json!(text),
             Value::Record(inner) => return collect(inner, output, row),

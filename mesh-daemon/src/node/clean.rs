@@ -20,7 +20,7 @@ pub async fn clean(config: Config) -> Result<(), NodeError> {
     // The DNS sockets that it hands over are no longer needed.
     drop(port_holder::take_over(&paths.port_holder()));
     let Opened { runtime, .. } = runtime::open(&paths.root, &config.listeners.socket, &config.runtime, now).await?;
-    machine(&paths, &RuntimeWithEvents::new(runtime), &config.packets.pins).await;
+    machine(&paths, &RuntimeWithEvents::new(runtime), &config.datapath.pins).await;
     Ok(())
 }
 

@@ -20,9 +20,6 @@ mod startup;
 mod streams;
 mod swarm;
 
-use crate::node::startup::covered_root;
-use crate::node::startup::preflight;
-use crate::node::startup::runtime;
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -48,6 +45,7 @@ use crate::cluster::ca::NodeFiles;
 use crate::cluster::trust::{KeyStore, LockedNode, Opened};
 use crate::model::clock::Clock;
 pub use crate::model::resources::GenericResource;
+use crate::node::startup::{covered_root, preflight, runtime};
 use crate::report::chain;
 use crate::runtime::RuntimeWithEvents;
 use crate::supervisor::{Component, Supervisor};
@@ -64,7 +62,7 @@ pub use crate::api::Remote;
 
 /// Readiness is reported to the service manager after this time, even without a data path.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Upper limit of [`Config::absence`]: peers wait no longer.
+/// Upper limit of [`Config::restart_grace`]: peers wait no longer.
 pub const MAX_RESTART_GRACE_SECONDS: u64 = cluster::gossip::MAX_RESTART_GRACE.as_secs();
 /// The error shown on a removed node.
 const REMOVED: &str = "this node was removed from the swarm: run `docker swarm leave`, then join again";
@@ -152,9 +150,9 @@ async fn open_context(config: &Config, paths: Paths) -> Result<Arc<NodeContext>,
         gossip_port: config.gossip_port,
         firewall: context::firewall::Firewall::open(config.root.join("firewall.json")),
         clock: Clock::new(config.clock),
-        packets: config.packets.clone(),
+        datapath: config.datapath.clone(),
         runtime_with_events: Arc::new(RuntimeWithEvents::new(Arc::clone(&runtime))),
-        absence: config.absence,
+        restart_grace: config.restart_grace,
         published_at: config.published_at,
         runtime,
         engine,
@@ -331,7 +329,7 @@ impl Node {
                 return LocalNode {
                     node_state: LocalNodeState::Error,
                     error,
-                    passes: fault.is_transient(),
+                    is_transient: fault.is_transient(),
                     ..LocalNode::default()
                 };
             }
@@ -347,7 +345,7 @@ impl Node {
                 (None, None) => LocalNodeState::Worker,
             },
             error: if is_removed { REMOVED.to_owned() } else { error },
-            passes: member.role.fault.as_ref().is_some_and(StorageFault::is_transient),
+            is_transient: member.role.fault.as_ref().is_some_and(StorageFault::is_transient),
             is_removed,
             node_id: Some(own.node),
             certificate_end: Timestamp::try_from(own.not_after).ok(),

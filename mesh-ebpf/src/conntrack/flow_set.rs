@@ -11,6 +11,7 @@ use core::mem::offset_of;
 
 use mesh_common::addr::Addr;
 use mesh_common::flow::{self, Flow, FlowKey, FlowSet, WAYS, score, state};
+use mesh_common::flow_view::{Detail, Owner, ReplyRoute};
 use mesh_common::limits;
 
 use crate::kernel::bpf::{jiffies, opaque};
@@ -25,13 +26,19 @@ const LOCKED: u8 = 1;
 pub(crate) struct FlowEntry {
     pub(crate) orig_dst: Addr,
     pub(crate) orig_port: [u8; 2],
-    pub(crate) reply_to: u32,
+    pub(crate) detail: Detail,
     pub(crate) state: u8,
     pub(crate) last_seen: u32,
     pub(crate) backend: u32,
 }
 
 impl FlowEntry {
+    /// Of a flow to a local task, or the internal entry of a masqueraded one.
+    #[inline(always)]
+    pub(crate) fn reply_route(&self) -> ReplyRoute {
+        self.detail.into()
+    }
+
     /// Whether the packet goes to the flow's original destination.
     #[inline(always)]
     pub(crate) fn has_destination_of(&self, headers: &Headers) -> bool {
@@ -124,7 +131,7 @@ impl Matcher for ByOrigDst<'_> {
         let ports = number(ports.src) | number(self.backend_port) << 16;
         // A VIP belongs to one network; a published port answers on any interface.
         let of_vip = (opaque((self.ingress / state::PUBLISHED).into()) as u32 & 1).wrapping_sub(1);
-        let network = (flow.reply_to ^ self.headers.vni) & of_vip;
+        let network = (ReplyRoute::from(flow.detail).network() ^ self.headers.vni) & of_vip;
         (word::<u64>(flow, 0) ^ ip.src.halves[0])
             | (word::<u64>(flow, 1) ^ ip.src.halves[1])
             | (word::<u64>(flow, 2) ^ ip.dst.halves[0])
@@ -346,7 +353,8 @@ impl FlowSetRef {
     fn owner(&self, way: usize) -> u64 {
         let flow = self.peek(way);
         // The external entry of a masqueraded flow has interface 0.
-        u64::from(flow.ifindex) | u64::from(flow.reply_to) & flow::is_zero(flow.ifindex.into()).wrapping_neg()
+        u64::from(flow.ifindex)
+            | u64::from(Owner::from(flow.detail).ifindex) & flow::is_zero(flow.ifindex.into()).wrapping_neg()
     }
 
     /// The flow in a way; `None` for way 0 and while another CPU writes it.
@@ -362,7 +370,7 @@ impl FlowSetRef {
             let entry = FlowEntry {
                 orig_dst: (&raw const (*flow).orig_dst).read_volatile(),
                 orig_port: (&raw const (*flow).orig_port).cast::<u16>().read_volatile().to_ne_bytes(),
-                reply_to: (&raw const (*flow).reply_to).read_volatile(),
+                detail: (&raw const (*flow).detail).read_volatile(),
                 state: (&raw const (*flow).state).read_volatile(),
                 last_seen: (&raw const (*flow).last_seen).read_volatile(),
                 backend: (&raw const (*flow).backend).read_volatile(),
@@ -395,9 +403,9 @@ impl FlowSetRef {
     }
 
     #[inline(always)]
-    pub(crate) fn set_reply_to(&self, way: usize, reply_to: u32) {
+    pub(crate) fn set_detail(&self, way: usize, detail: Detail) {
         // SAFETY: a single field of a map element.
-        unsafe { (&raw mut (*self.line(way)).reply_to).write_volatile(reply_to) }
+        unsafe { (&raw mut (*self.line(way)).detail).write_volatile(detail) }
     }
 
     #[inline(always)]
@@ -452,7 +460,7 @@ fn copy(from: &Flow, to: &mut Flow) {
     (to.orig_dst.halves[0], to.orig_dst.halves[1]) = from.orig_dst.halves.into();
     (to.ifindex, to.client_port, to.backend_port) = (from.ifindex, from.client_port, from.backend_port);
     (to.orig_port, to.proto, to.state) = (from.orig_port, from.proto, from.state);
-    (to.reply_to, to.last_seen, to.backend) = (from.reply_to, from.last_seen, from.backend);
+    (to.detail, to.last_seen, to.backend) = (from.detail, from.last_seen, from.backend);
 }
 
 /// The position of a flow whose tag is ambiguous or that has overflowed; 0 for none.

@@ -6,6 +6,7 @@
 
 use mesh_common::drop::DropReason;
 use mesh_common::flow::{Flow, FlowKey};
+use mesh_common::flow_view::SourcePort;
 use mesh_common::header::{Ports, TcpHeader, proto, tcp_flag};
 use mesh_common::parse::{self, ETH_LEN, Transport};
 
@@ -77,7 +78,7 @@ fn from_fragment<P: Packet>(packet: &P, headers: &mut Headers) -> bool {
         return false;
     }
     let Some(first) = conntrack::lookup(&key) else { return false };
-    let ports = Ports { src: (first.reply_to as u16).to_ne_bytes(), dst: first.orig_port };
+    let ports = Ports { src: SourcePort::from(first.detail).bytes(), dst: first.orig_port };
     // Only the first fragment can open a flow.
     headers.transport = Transport { ports, tcp_flags: tcp_flag::ACK };
     first.orig_dst == headers.ip.dst
@@ -101,7 +102,7 @@ fn insert_fragment(headers: &Headers) {
         || Flow {
             orig_dst: headers.ip.dst,
             orig_port: ports.dst,
-            reply_to: u16::from_ne_bytes(ports.src).into(),
+            detail: SourcePort::new(ports.src).into(),
             ..conntrack::new_flow(key)
         },
     );

@@ -11,6 +11,7 @@ use mesh_common::cache::Dependency;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::flow::{self, Flow, FlowKey, state};
+use mesh_common::flow_view::{Owner, ReplyRoute};
 use mesh_common::header::{proto, tcp_flag};
 use mesh_common::node::{LOOPBACK, UNUSABLE_PORT};
 use mesh_common::route::{Route, scope};
@@ -39,17 +40,17 @@ pub(crate) fn egress_route(headers: &Headers, flow: &mut FlowEntry) -> Result<()
     }
     if maps::is_local(dst) {
         // Like a host process, it uses the destination as source.
-        (flow.orig_dst, flow.reply_to) = (dst, LOOPBACK);
+        (flow.orig_dst, flow.detail) = (dst, ReplyRoute::by_interface(LOOPBACK).into());
         return Ok(());
     }
     if maps::scoped_route(scope::network(headers.vni), &dst).is_some() {
-        return Err(DropReason::OtherNetwork);
+        return Err(DropReason::ForeignNetwork);
     }
     let route = maps::route(&dst).ok_or(DropReason::NoRoute)?;
     if route.ifindex == 0 || route.source.addr() == Addr::ZERO {
         return Err(DropReason::NoRoute);
     }
-    (flow.orig_dst, flow.reply_to) = (route.source.addr(), route.ifindex);
+    (flow.orig_dst, flow.detail) = (route.source.addr(), ReplyRoute::by_interface(route.ifindex).into());
     Ok(())
 }
 
@@ -137,7 +138,8 @@ extern "C" fn is_port_free(high: u64, low: u64, rest: u64, proto: u32) -> usize 
         return 0;
     }
     let Some((set, way)) = conntrack::locate(&key) else { return 0 };
-    let Flow { state, last_seen, reply_to: owner, .. } = *set.peek(way);
+    let Flow { state, last_seen, detail, .. } = *set.peek(way);
+    let owner = Owner::from(detail).ifindex;
     let has_ended = way == 0 || flow::is_port_reusable(key.proto, state, last_seen, bpf::tick());
     usize::from(has_ended || owner != LOOPBACK && maps::link(owner).is_none())
 }
@@ -159,7 +161,7 @@ fn insert_external(headers: &Headers, flow: &FlowEntry, peer: &Addr, ifindex: u3
         orig_dst: headers.ip.src,
         orig_port: headers.transport.ports.src,
         state: state::EGRESS,
-        reply_to: ifindex,
+        detail: Owner { ifindex }.into(),
         ..conntrack::new_flow(&key)
     };
     if conntrack::create(&key, entry) {
@@ -171,8 +173,8 @@ fn insert_external(headers: &Headers, flow: &FlowEntry, peer: &Addr, ifindex: u3
 fn insert_internal(headers: &Headers, flow: &FlowEntry, peer: &Addr, ifindex: u32) {
     let key = headers.key_towards(*peer, ifindex);
     let entry = || {
-        let FlowEntry { orig_dst, orig_port, state, reply_to, .. } = *flow;
-        Flow { orig_dst, orig_port, state, reply_to, ..conntrack::new_flow(&key) }
+        let FlowEntry { orig_dst, orig_port, state, detail, .. } = *flow;
+        Flow { orig_dst, orig_port, state, detail, ..conntrack::new_flow(&key) }
     };
     if conntrack::create(&key, entry) {
         maps::count(Counter::FlowNew);
@@ -197,13 +199,14 @@ pub(crate) fn owns_port(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> boo
 /// Datagrams follow a changed route. A connection cannot change its address, and ends when that is gone for good.
 #[inline(always)]
 fn is_route_current(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
-    if flow.reply_to == LOOPBACK {
+    if flow.reply_route().interface() == LOOPBACK {
         return true;
     }
     if headers.is_tcp() {
         return maps::local_flags(&flow.orig_dst).is_some();
     }
-    let is_same = |route: &Route| route.ifindex == flow.reply_to && route.source.addr() == flow.orig_dst;
+    let is_same =
+        |route: &Route| route.ifindex == flow.reply_route().interface() && route.source.addr() == flow.orig_dst;
     maps::route(peer).is_some_and(is_same) && !maps::is_local(*peer)
 }
 
@@ -252,10 +255,11 @@ pub(crate) fn reverse_snat(headers: &Headers, flow: &FlowEntry, decision: &mut D
         }
     }
     decision.translate(op::DNAT, flow.orig_dst, flow.orig_port);
-    if flow.reply_to != LOOPBACK {
-        let link = maps::link(flow.reply_to).ok_or(DropReason::UnknownLink)?;
-        decision.route_to_task(flow.reply_to, link.mac);
-        decision.depends_on(Dependency::link(flow.reply_to), Dependency::NODE);
+    let owner = Owner::from(flow.detail).ifindex;
+    if owner != LOOPBACK {
+        let link = maps::link(owner).ok_or(DropReason::UnknownLink)?;
+        decision.route_to_task(owner, link.mac);
+        decision.depends_on(Dependency::link(owner), Dependency::NODE);
     } else if flow.orig_dst.is_loopback() {
         // The client connected to the same loopback address.
         decision.translate_peer_addr(flow.orig_dst);
@@ -267,7 +271,7 @@ pub(crate) fn reverse_snat(headers: &Headers, flow: &FlowEntry, decision: &mut D
 fn refresh_internal(headers: &Headers, flow: &FlowEntry) {
     let key = FlowKey {
         client: headers.ip.src,
-        ifindex: flow.reply_to,
+        ifindex: Owner::from(flow.detail).ifindex,
         client_port: if headers.has_ports() { headers.transport.ports.src } else { flow.orig_port },
         backend_port: flow.orig_port,
         proto: headers.ip.proto,

@@ -8,6 +8,7 @@ pub(crate) mod sockets;
 use mesh_common::cache::MAX_AGE;
 use mesh_common::counter::Counter;
 use mesh_common::flow::{self, Flow, FlowKey, SERVICE_ENTRY, WAYS, score, state};
+use mesh_common::flow_view::LastSequence;
 use mesh_common::header::{Ports, proto, tcp_flag};
 
 use self::flow_set::{FlowEntry, FlowSetRef};
@@ -88,11 +89,11 @@ pub(crate) fn refresh(set: &FlowSetRef, way: usize, flow: &FlowEntry, bits: u8) 
     }
 }
 
-/// Records a client's packet in a service entry whose `reply_to` is free. A closed one notes the sequence number for [`is_superseded`].
+/// Records a client's packet in a service entry that needs no return path. A closed one notes the sequence number for [`is_superseded`].
 #[inline(always)]
 pub(crate) fn refresh_service_entry(set: &FlowSetRef, way: usize, flow: &FlowEntry, mut bits: u8, sequence: u32) {
     if bits & state::RESET != 0 && sequence != 0 {
-        set.set_reply_to(way, sequence);
+        set.set_detail(way, LastSequence { sequence }.into());
         bits |= state::CLIENT_FIN;
     }
     refresh(set, way, flow, bits);
@@ -104,7 +105,8 @@ pub(crate) fn refresh_service_entry(set: &FlowSetRef, way: usize, flow: &FlowEnt
 pub(crate) fn is_superseded(flow: &FlowEntry, sequence: u32) -> bool {
     flow.is(state::CLIENT_FIN)
         && sequence != 0
-        && sequence.wrapping_sub(flow.reply_to).wrapping_add(MAX_IN_FLIGHT) > 2 * MAX_IN_FLIGHT
+        && sequence.wrapping_sub(LastSequence::from(flow.detail).sequence).wrapping_add(MAX_IN_FLIGHT)
+            > 2 * MAX_IN_FLIGHT
         && has_ended(flow)
 }
 

@@ -9,6 +9,7 @@ use mesh_common::drop::DropReason;
 use mesh_common::endpoint::Endpoint;
 use mesh_common::event::hook;
 use mesh_common::flow::{self, state};
+use mesh_common::flow_view::ReplyRoute;
 use mesh_common::header::{EthHeader, proto};
 use mesh_common::node::{LOOPBACK, NodeConfig, network_flag};
 use mesh_common::parse::Bytes as _;
@@ -28,7 +29,7 @@ use crate::slow_path::Hook;
 pub(crate) struct Container;
 
 /// The program `outward`, which gets the packets that `container` passes: those that need a SNAT port.
-pub(crate) struct Outward;
+pub(crate) struct Egress;
 
 /// Whom a task's packet is for.
 #[derive(Clone, Copy)]
@@ -83,8 +84,8 @@ impl Hook<TcPacket> for Container {
     }
 }
 
-impl Hook<TcPacket> for Outward {
-    const ID: u8 = hook::OUTWARD;
+impl Hook<TcPacket> for Egress {
+    const ID: u8 = hook::EGRESS;
     const BALANCES: bool = false;
 
     #[inline(always)]
@@ -128,7 +129,7 @@ fn classify(packet: &mut TcPacket, ctx: &mut PacketContext) -> Result<Destinatio
     let resolved = l4_ports::resolve(packet, &mut ctx.headers);
     let (headers, link) = (&ctx.headers, &ctx.link);
     if headers.eth.dst.is_group() {
-        return Err(DropReason::GroupTraffic);
+        return Err(DropReason::Multicast);
     }
     let src = &headers.ip.src;
     if *src != link.addr4 && *src != link.addr6 && *src != link.mac.link_local() || headers.is_third_party_error() {
@@ -149,7 +150,7 @@ fn classify(packet: &mut TcPacket, ctx: &mut PacketContext) -> Result<Destinatio
     }
     // Masqueraded, a task's VXLAN would look like that of a node.
     if config.is_vxlan_port(headers.ip.proto, headers.transport.ports.dst) {
-        return Err(DropReason::Nested);
+        return Err(DropReason::NestedVxlan);
     }
     if !lb::lookup_service(ctx, &ServiceKey::vip(link.vni, headers.ip.dst)) {
         // The router may have answered ARP for the address before a task got it.
@@ -162,7 +163,7 @@ fn classify(packet: &mut TcPacket, ctx: &mut PacketContext) -> Result<Destinatio
 #[inline(always)]
 fn to_service(ctx: &mut PacketContext) -> Destination {
     ctx.decision.count_arrival(Counter::Vip);
-    (ctx.frontend.ingress, ctx.frontend.reply_to) = (state::LOCAL_INGRESS, ctx.link.vni);
+    (ctx.frontend.ingress, ctx.frontend.reply_route) = (state::LOCAL_INGRESS, ReplyRoute::in_network(ctx.link.vni));
     Destination::Service
 }
 
@@ -227,7 +228,7 @@ fn along_flow(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReas
     }
     // The ingress node refuses such clients, but the flow may have come in a forged tunnel.
     if maps::node_config()?.is_vxlan_port(headers.ip.proto, peer_port) {
-        return Err(DropReason::Nested);
+        return Err(DropReason::NestedVxlan);
     }
     to_external(packet, ctx)
 }
@@ -238,7 +239,7 @@ fn to_external(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropRea
     let PacketContext { headers, flow, decision, .. } = ctx;
     // `has_port` may have named the first.
     decision.depends_on(decision.dependencies[0], Dependency::NODE);
-    if flow.is(state::LOCAL_INGRESS) && flow.reply_to == LOOPBACK {
+    if flow.is(state::LOCAL_INGRESS) && flow.reply_route().interface() == LOOPBACK {
         // Egress to this node may be for a published port, so it is not marked as final.
         decision.send(output::TO_HOST, if flow.is(state::EGRESS) { 0 } else { MARK });
         return Ok(());
@@ -247,7 +248,13 @@ fn to_external(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropRea
     decision.action.ops |= op::HOP;
     if flow.is(state::LOCAL_INGRESS) {
         decision.depends_on(decision.dependencies[0], Dependency::ROUTES);
-        return routing::to_peer(decision, &flow.orig_dst, &headers.ip.dst, flow.reply_to, flow.is(state::EGRESS));
+        return routing::to_peer(
+            decision,
+            &flow.orig_dst,
+            &headers.ip.dst,
+            flow.reply_route().interface(),
+            flow.is(state::EGRESS),
+        );
     }
     // The client's packets come through a tunnel, also with DSR.
     let config = maps::node_config()?;
@@ -270,7 +277,8 @@ fn select_reply_tunnel(config: &NodeConfig, ctx: &mut PacketContext) {
     decision.depends_on(Dependency::service(&key), Dependency::NODE);
     let is_encrypted =
         lookups.service(&key).map_or(config.esp != 0, |service| service.flags & service_flag::ENCRYPTED != 0);
-    decision.mss_node = if is_encrypted { flow.reply_to | vxlan::ENCRYPT } else { flow.reply_to };
+    let node = flow.reply_route().node();
+    decision.mss_node = if is_encrypted { node | vxlan::ENCRYPT } else { node };
 }
 
 /// Sends the frame to the task that has its destination MAC.

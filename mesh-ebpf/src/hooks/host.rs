@@ -4,6 +4,7 @@ use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::event::hook;
 use mesh_common::flow::state;
+use mesh_common::flow_view::ReplyRoute;
 use mesh_common::node::LOOPBACK;
 use mesh_common::parse::ETH_LEN;
 
@@ -35,7 +36,7 @@ enum Class {
 }
 
 impl Hook<TcPacket> for HostSnat {
-    const ID: u8 = hook::HOST_LEND;
+    const ID: u8 = hook::HOST_SNAT;
     const BALANCES: bool = false;
 
     #[inline(always)]
@@ -117,8 +118,9 @@ fn classify_l4(ctx: &mut PacketContext) -> Class {
         return Class::Other;
     }
     ctx.headers.vni = config.ingress_vni;
-    (ctx.frontend.ingress, ctx.frontend.reply_to) = (state::PUBLISHED | state::LOCAL_INGRESS, LOOPBACK);
-    (ctx.flow.orig_dst, ctx.flow.reply_to) = (addr, LOOPBACK);
+    (ctx.frontend.ingress, ctx.frontend.reply_route) =
+        (state::PUBLISHED | state::LOCAL_INGRESS, ReplyRoute::by_interface(LOOPBACK));
+    (ctx.flow.orig_dst, ctx.flow.detail) = (addr, ReplyRoute::by_interface(LOOPBACK).into());
     ctx.decision.reject_via = RejectVia::Host;
     if ctx.headers.ip.src == addr { Class::Request } else { Class::NeedsSnat }
 }

@@ -8,6 +8,7 @@ use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::Endpoint;
 use mesh_common::flow::state;
+use mesh_common::flow_view::ReplyRoute;
 use mesh_common::header::{UdpHeader, VxlanHeader, proto};
 use mesh_common::node::{NodeConfig, network_flag};
 use mesh_common::service::{ServiceKey, service_flag};
@@ -89,7 +90,7 @@ pub(crate) fn decide<P: Packet>(
     }
     ecn::decapsulate(packet, outer_len)?;
     if ctx.headers.eth.dst.is_group() {
-        return Err(DropReason::GroupTraffic);
+        return Err(DropReason::Multicast);
     }
     // Checked anew: the verifier of Linux 6.1 forgets the bound on the way through the stack.
     packet.decap(black_box(outer_len))?;
@@ -146,7 +147,7 @@ fn check_network<P: Packet>(packet: &P, config: &NodeConfig, ctx: &mut PacketCon
 fn lookup_task<P: Packet>(ctx: &mut PacketContext) -> Result<(), DropReason> {
     let mac = ctx.headers.eth.dst;
     if mac.is_group() {
-        return Err(DropReason::GroupTraffic);
+        return Err(DropReason::Multicast);
     }
     let endpoint = ctx.lookups.endpoint(ctx.headers.vni, mac);
     let endpoint = endpoint.filter(|endpoint| endpoint.node == Endpoint::LOCAL).ok_or(DropReason::UnknownEndpoint)?;
@@ -194,7 +195,7 @@ fn to_service<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCo
         // A packet for the previous backend comes from a third node. Its destination names the ingress node.
         node = ctx.lookups.vtep(ctx.headers.ip.dst).unwrap_or(node);
     }
-    (ctx.frontend.ingress, ctx.frontend.reply_to) = (ingress, node);
+    (ctx.frontend.ingress, ctx.frontend.reply_route) = (ingress, ReplyRoute::to_node(node));
     (ctx.decision.reject_via, ctx.decision.reject_node) = (RejectVia::Tunnel, ctx.frontend.tunnel_to(node));
     lb::accept(ctx)
 }
@@ -226,7 +227,7 @@ fn to_client<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCon
             return Err(DropReason::NotEncrypted);
         }
         if config.is_vxlan_port(ip.proto, headers.transport.ports.dst) {
-            return Err(DropReason::Nested);
+            return Err(DropReason::NestedVxlan);
         }
         decision.depends_on(Dependency::service(&key), Dependency::ROUTES);
         let encrypt = if service.flags & service_flag::ENCRYPTED == 0 { 0 } else { vxlan::ENCRYPT };

@@ -5,6 +5,7 @@ use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::event::hook;
 use mesh_common::flow::state;
+use mesh_common::flow_view::ReplyRoute;
 use mesh_common::node::{NodeConfig, node_flag};
 use mesh_common::service::{AclKey, service_flag};
 
@@ -85,7 +86,8 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut Packet
         return Ok(());
     }
     ctx.headers.vni = config.ingress_vni;
-    (ctx.frontend.ingress, ctx.frontend.reply_to) = (state::PUBLISHED | state::LOCAL_INGRESS, ifindex);
+    (ctx.frontend.ingress, ctx.frontend.reply_route) =
+        (state::PUBLISHED | state::LOCAL_INGRESS, ReplyRoute::by_interface(ifindex));
     forward(&mut ctx.decision);
     if let Err(reason) = check_client(ctx, config) {
         return if lb::is_host_connection(packet, ctx) { Ok(()) } else { Err(reason) };
@@ -127,7 +129,7 @@ fn check_client(ctx: &PacketContext, config: &NodeConfig) -> Result<(), DropReas
     }
     // The reply to a forged client would be a tunnel from this node, with a payload that the task or the client chooses.
     if config.is_vxlan_port(ctx.headers.ip.proto, ctx.headers.transport.ports.src) {
-        return Err(DropReason::Nested);
+        return Err(DropReason::NestedVxlan);
     }
     lb::check_acl(ctx)
 }

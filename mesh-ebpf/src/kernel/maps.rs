@@ -56,17 +56,17 @@ static LOST_PORTS: HashMap<ServiceKey, [u8; 2], { limits::SERVICES as usize }, N
 #[btf_map]
 static TARGET_PORTS: HashMap<TargetKey, u16, { limits::TARGET_PORTS as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
-static GUESTS: LpmTrie<AclAddr, u32, { limits::GUESTS as usize }> = LpmTrie::new();
+static ACL: LpmTrie<AclAddr, u32, { limits::ACL as usize }> = LpmTrie::new();
 #[btf_map]
 static SLOTS: Array<Slot, { limits::SLOTS as usize }> = Array::new();
 #[btf_map]
 static BACKENDS: Array<Backend, { limits::BACKENDS as usize }> = Array::new();
 #[btf_map]
-static PACE: Array<SchedulerState, { limits::PACES as usize }> = Array::new();
+static LB_STATE: Array<SchedulerState, { limits::LB_STATES as usize }> = Array::new();
 #[btf_map]
-static LIVE: Array<u64, { limits::BACKENDS as usize }> = Array::new();
+static CONNECTIONS: Array<u64, { limits::BACKENDS as usize }> = Array::new();
 #[btf_map]
-static LOCALS: HashMap<Addr, u32, { limits::LOCALS as usize }, NO_PREALLOC> = HashMap::new();
+static LOCAL_ADDRS: HashMap<Addr, u32, { limits::LOCAL_ADDRS as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
 static ROUTES: LpmTrie<PackedAddr, Route, { limits::ROUTES as usize }> = LpmTrie::new();
 #[btf_map]
@@ -81,10 +81,10 @@ static PATH_MTUS: HashMap<Addr, u32, { limits::NODES as usize }, NO_PREALLOC> = 
 #[btf_map]
 static ERRORS: PerCpuArray<u64, 3> = PerCpuArray::new();
 #[btf_map]
-static TALLIES: PerCpuArray<TrafficStats, { limits::TALLIES as usize }> = PerCpuArray::new();
-/// Names for `TALLIES`. Only user space reads them.
+static STATS: PerCpuArray<TrafficStats, { limits::STATS as usize }> = PerCpuArray::new();
+/// Names for `STATS`. Only user space reads them.
 #[btf_map]
-static LABELS: Array<StatsLabel, { limits::TALLIES as usize }> = Array::new();
+static STATS_LABELS: Array<StatsLabel, { limits::STATS as usize }> = Array::new();
 #[btf_map]
 static COUNTERS: PerCpuArray<u64, { limits::COUNTED as usize }> = PerCpuArray::new();
 #[btf_map]
@@ -194,7 +194,7 @@ pub(crate) fn acl_allows(list: u32, addr: &Addr) -> bool {
 /// The value of an ACL's longest prefix for the address; 0 if it has none.
 #[inline(never)]
 pub(crate) fn acl_value(list: u32, addr: &Addr) -> u32 {
-    GUESTS.get(&Key::new(AclKey::WHOLE, AclAddr { list, addr: PackedAddr::new(*addr) })).map_or(0, |value| *value)
+    ACL.get(&Key::new(AclKey::WHOLE, AclAddr { list, addr: PackedAddr::new(*addr) })).map_or(0, |value| *value)
 }
 
 /// A slot of a service.
@@ -213,7 +213,7 @@ pub(crate) fn is_local(addr: Addr) -> bool {
 #[inline(always)]
 pub(crate) fn local_flags(addr: &Addr) -> Option<u32> {
     // SAFETY: as in `vtep`.
-    unsafe { LOCALS.get(addr) }.copied()
+    unsafe { LOCAL_ADDRS.get(addr) }.copied()
 }
 
 /// The host's route to a remote address.
@@ -259,7 +259,7 @@ pub(crate) fn backend(number: u32) -> Option<&'static Backend> {
 /// Advances the round-robin position of the slot range at `slots_at`; returns the previous one.
 #[inline(always)]
 pub(crate) fn next_round_robin(slots_at: u32) -> u64 {
-    let Some(pace) = PACE.get_ptr_mut(slots_at / MIN_SLOT_RANGE) else { return 0 };
+    let Some(pace) = LB_STATE.get_ptr_mut(slots_at / MIN_SLOT_RANGE) else { return 0 };
     // SAFETY: an aligned word of a map element.
     let (word, rr_next) = unsafe { (&raw mut (*pace).rr_next, (&raw const (*pace).rr_next).read_volatile()) };
     // Two racing CPUs select the same backend, which is harmless.
@@ -272,7 +272,7 @@ pub(crate) fn next_round_robin(slots_at: u32) -> u64 {
 /// The limit is approximate: CPUs that start a second at once may lose a few counts.
 #[inline(always)]
 pub(crate) fn is_rate_limited(slots_at: u32, new_flow_limit: u32, second: u32) -> bool {
-    let Some(pace) = PACE.get_ptr_mut(slots_at / MIN_SLOT_RANGE) else { return false };
+    let Some(pace) = LB_STATE.get_ptr_mut(slots_at / MIN_SLOT_RANGE) else { return false };
     // SAFETY: an aligned word of a map element, which all CPUs increment atomically.
     unsafe {
         let word = &raw mut (*pace).new_flow_limit;
@@ -309,13 +309,13 @@ pub(crate) fn report_path_mtu(vtep: &Addr, mtu: u32) -> bool {
 /// Open connections from this ingress node to a backend.
 #[inline(always)]
 pub(crate) fn connections(number: u32) -> i64 {
-    LIVE.get(number).map_or(0, |count| count.cast_signed())
+    CONNECTIONS.get(number).map_or(0, |count| count.cast_signed())
 }
 
 /// Adjusts [`connections`].
 #[inline(always)]
 pub(crate) fn add_connections(number: u32, more: i64) {
-    if let Some(count) = LIVE.get_ptr_mut(number) {
+    if let Some(count) = CONNECTIONS.get_ptr_mut(number) {
         // SAFETY: as in `is_rate_limited`.
         unsafe { atomic_xadd::<u64, u64, { SeqCst }>(count, more.cast_unsigned()) };
     }
@@ -370,7 +370,7 @@ pub(crate) fn store_ordered(word: *mut u64, value: u64) {
 /// Counts a frame towards a service or a task.
 #[inline(always)]
 pub(crate) fn count_request(number: u16, bytes: u32) {
-    if let Some(stats) = TALLIES.get_ptr_mut(u32::from(number)) {
+    if let Some(stats) = STATS.get_ptr_mut(u32::from(number)) {
         // SAFETY: as in `count_by_index`.
         unsafe {
             (*stats).packets += 1;
@@ -382,7 +382,7 @@ pub(crate) fn count_request(number: u16, bytes: u32) {
 /// Counts a frame of a task to a client of its service.
 #[inline(always)]
 pub(crate) fn count_reply(number: u16, bytes: u32) {
-    if let Some(stats) = TALLIES.get_ptr_mut(u32::from(number)) {
+    if let Some(stats) = STATS.get_ptr_mut(u32::from(number)) {
         // SAFETY: as in `count_by_index`.
         unsafe {
             (*stats).replies += 1;
@@ -394,7 +394,7 @@ pub(crate) fn count_reply(number: u16, bytes: u32) {
 /// Counts a new flow towards a service or a task.
 #[inline(always)]
 pub(crate) fn count_new_flow(number: u16) {
-    if let Some(stats) = TALLIES.get_ptr_mut(u32::from(number)) {
+    if let Some(stats) = STATS.get_ptr_mut(u32::from(number)) {
         // SAFETY: as in `count_by_index`.
         unsafe { (*stats).flows += 1 }
     }

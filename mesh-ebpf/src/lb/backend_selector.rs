@@ -4,6 +4,7 @@
 use mesh_common::addr::Mac;
 use mesh_common::counter::Counter;
 use mesh_common::flow::{Flow, FlowKey, state};
+use mesh_common::flow_view::LastUse;
 use mesh_common::header::tcp_flag;
 use mesh_common::maglev;
 use mesh_common::service::{backend_flag, service_flag};
@@ -82,7 +83,7 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32, scope: S
                 release(&flow);
             }
             if scope == Scope::Client && flow.last_seen != bpf::tick() {
-                set.set_reply_to(way, bpf::second());
+                set.set_detail(way, LastUse { second: bpf::second() }.into());
             }
             conntrack::refresh_service_entry(&set, way, &flow, bits, headers.tcp_sequence);
             return Selection::new(flow.backend, Basis::Recorded);
@@ -115,7 +116,7 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32, scope: S
             orig_dst: headers.ip.dst,
             orig_port: headers.transport.ports.dst,
             state: if is_counted { state::COUNTED } else { 0 },
-            reply_to: bpf::second(),
+            detail: LastUse { second: bpf::second() }.into(),
             backend,
             ..conntrack::new_flow(&key(bpf::reload(headers), scope))
         },
@@ -152,7 +153,7 @@ pub(crate) fn is_sticky(headers: &Headers, frontend: &Frontend, flow: &FlowEntry
         return false;
     }
     if scope == Scope::Client {
-        return bpf::second().wrapping_sub(flow.reply_to) < frontend.service.affinity;
+        return bpf::second().wrapping_sub(LastUse::from(flow.detail).second) < frontend.service.affinity;
     }
     // A retransmitted SYN follows the first, unless that backend seems unreachable. A SYN after a reply is a new connection.
     !headers.is_tcp() || !flow.is(state::SEEN_REPLY) && bpf::tick().wrapping_sub(flow.last_seen) < SYN_TIMEOUT

@@ -25,7 +25,7 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 /// Refreshes or creates the packet's flow.
 ///
 /// # Errors
-/// `UnknownFlow` for the middle of an unknown connection, `PortTaken` if the client's port has a live flow to the task through another
+/// `UnknownFlow` for the middle of an unknown connection, `PortConflict` if the client's port has a live flow to the task through another
 /// frontend. After either, [`deliver_translated`] may succeed.
 #[inline(always)]
 pub(crate) fn track(
@@ -43,7 +43,7 @@ pub(crate) fn track(
                 headers.is_syn() && flow::blocks_port_reuse(flow.state, flow.last_seen, tick())
             };
             if is_in_use {
-                return Err(DropReason::PortTaken);
+                return Err(DropReason::PortConflict);
             }
         } else if !headers.is_syn() {
             refresh(&set, way, &flow, headers, frontend);
@@ -78,7 +78,7 @@ pub(crate) fn deliver_translated(
     task: &Task,
     decision: &mut Decision,
 ) -> Result<(), DropReason> {
-    let reason = if headers.is_midstream() { DropReason::UnknownFlow } else { DropReason::PortTaken };
+    let reason = if headers.is_midstream() { DropReason::UnknownFlow } else { DropReason::PortConflict };
     let client_port = flow::translated_port(headers.transport.ports.src);
     // Backends may trust privileged ports.
     if !frontend.is_published() || u16::from_be_bytes(client_port) < FIRST_UNPRIVILEGED_PORT {
@@ -193,7 +193,7 @@ fn new_flow(headers: &Headers, frontend: &Frontend, task: &Task) -> Flow {
     Flow {
         orig_dst: headers.ip.dst,
         orig_port: headers.transport.ports.dst,
-        reply_to: frontend.reply_to,
+        detail: frontend.reply_route.into(),
         backend: task.backend,
         ..conntrack::new_flow(&key(headers, frontend, task))
     }
@@ -209,7 +209,7 @@ fn create(
 ) -> Result<(), DropReason> {
     let service = &frontend.service;
     if service.new_flow_limit != 0 && maps::is_rate_limited(service.slots_at, service.new_flow_limit, bpf::second()) {
-        return Err(DropReason::OverBudget);
+        return Err(DropReason::RateLimited);
     }
     maps::count_new_flow(service.stats_id);
     maps::count_new_flow(task.stats_id);
@@ -227,9 +227,9 @@ fn refresh(set: &FlowSetRef, way: usize, flow: &FlowEntry, headers: &Headers, fr
     if bits == flow.state && now == flow.last_seen {
         return;
     }
-    set.set_reply_to(way, frontend.reply_to);
+    set.set_detail(way, frontend.reply_route.into());
     set.touch(way, bits, now);
-    if placed != flow.state || frontend.reply_to != flow.reply_to {
+    if placed != flow.state || frontend.reply_route != flow.reply_route() {
         conntrack::invalidate(set.peek(way));
     }
 }

@@ -47,7 +47,7 @@ pub(crate) fn lookup_published(ctx: &mut PacketContext, addr: Addr) -> bool {
 #[inline(always)]
 pub(crate) fn check_acl(ctx: &PacketContext) -> Result<(), DropReason> {
     let acl = ctx.frontend.service.acl;
-    if acl == 0 || maps::acl_allows(acl.into(), &ctx.headers.ip.src) { Ok(()) } else { Err(DropReason::NotAdmitted) }
+    if acl == 0 || maps::acl_allows(acl.into(), &ctx.headers.ip.src) { Ok(()) } else { Err(DropReason::AclDenied) }
 }
 
 /// Whether the packet belongs to a connection of a host process. Publishing a port does not cut these.
@@ -95,7 +95,7 @@ pub(crate) fn balance<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<
 #[inline(always)]
 pub(crate) fn accept(ctx: &mut PacketContext) -> Result<(), DropReason> {
     if ctx.frontend.ingress & state::DSR == 0 {
-        ctx.decision.mss_node = ctx.frontend.tunnel_to(ctx.frontend.reply_to);
+        ctx.decision.mss_node = ctx.frontend.tunnel_to(ctx.frontend.reply_route.node());
     }
     deliver(ctx, Selection::new(ctx.task.backend, Basis::Slot))
 }

@@ -50,7 +50,7 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selec
         };
         if applies {
             if is_service_entry {
-                // The entry of a VIP needs `reply_to`. Its client has no other node to go to.
+                // The entry of a VIP needs its return path. Its client has no other node to go to.
                 let sequence = if frontend.is_published() { headers.tcp_sequence } else { 0 };
                 let bits = flow.state | backend_selector::state_bits(headers);
                 conntrack::refresh_service_entry(&set, way, &flow, bits, sequence);
@@ -58,8 +58,8 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selec
                 let bits = flow.state | conntrack::state_bits(Direction::Original, headers.transport.tcp_flags);
                 conntrack::refresh(&set, way, &flow, bits);
                 // Replies follow the client to another interface, as when a bridge takes the address or a VLAN is made anew.
-                if flow.reply_to != frontend.reply_to {
-                    set.set_reply_to(way, frontend.reply_to);
+                if flow.reply_route() != frontend.reply_route {
+                    set.set_detail(way, frontend.reply_route.into());
                     conntrack::invalidate(set.peek(way));
                 }
             }
@@ -155,7 +155,7 @@ fn insert(headers: &Headers, frontend: &Frontend, backend: u32, set: FlowSetRef,
             orig_dst: headers.ip.dst,
             orig_port: headers.transport.ports.dst,
             state: frontend.ingress & (state::PUBLISHED | state::LOCAL_INGRESS),
-            reply_to: frontend.reply_to,
+            detail: frontend.reply_route.into(),
             backend,
             ..conntrack::new_flow(&key(headers, frontend))
         },

@@ -103,7 +103,7 @@ fn no_alert_fires_on_a_healthy_swarm_and_each_on_a_broken_one() {
     };
     nodes.until("no alert fires", are_silent).unwrap();
 
-    // Nearly as many addresses as LOCALS holds.
+    // Nearly as many addresses as LOCAL_ADDRS holds.
     let add = |number: u32| format!("address add 198.18.{}.{}/32 dev many", number / 250, 1 + number % 250);
     let link = ["link add many type veth peer name more".to_owned(), "link set many up".to_owned()];
     nodes.nodes[1].ns().ip(&link.into_iter().chain((0..950).map(add)).collect::<Vec<_>>()).unwrap();

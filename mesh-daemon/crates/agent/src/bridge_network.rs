@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Mutex, PoisonError};
 
 use mesh_base::cidr::Cidr;
 use mesh_datapath::desired::{Network, Scope, Subnet};
+use parking_lot::Mutex;
 
 use super::veth::VethSpec;
 use super::{Host, ipv6};
@@ -53,7 +53,7 @@ impl BridgeAddresses {
 
     /// Returns the addresses of a link, allocating them if needed. Empty if the subnet is exhausted.
     pub(super) fn allocate(&self, link: &str) -> Vec<Cidr> {
-        let mut allocated = self.allocated.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut allocated = self.allocated.lock();
         let number = allocated.numbers.get(link).copied().or_else(|| {
             let from = (allocated.last.saturating_add(1)).clamp(*TASKS.start(), *TASKS.end());
             let taken: BTreeSet<u16> = allocated.numbers.values().copied().collect();
@@ -67,12 +67,12 @@ impl BridgeAddresses {
 
     /// Releases the addresses of a link.
     pub(super) fn release(&self, link: &str) {
-        self.allocated.lock().unwrap_or_else(PoisonError::into_inner).numbers.remove(link);
+        self.allocated.lock().numbers.remove(link);
     }
 
     /// The alias that records the link's allocation.
     pub(super) fn alias(&self, link: &str) -> Option<String> {
-        let allocated = self.allocated.lock().unwrap_or_else(PoisonError::into_inner);
+        let allocated = self.allocated.lock();
         allocated.numbers.get(link).map(|number| format!("{ALIAS}{number}"))
     }
 }
@@ -123,7 +123,7 @@ pub(super) fn network(mtu: u32) -> Network {
         vni: VNI,
         mtu,
         gateways: gateways(),
-        subnets: [SUBNET4, SUBNET6].map(|subnet| Subnet { address: subnet.address, bits: subnet.prefix }).to_vec(),
+        subnets: vec![SUBNET4, SUBNET6],
         internal: false,
         scope: Scope::Local,
     }

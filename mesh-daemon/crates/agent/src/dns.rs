@@ -70,7 +70,7 @@ impl TaskDns {
             served: BTreeMap::new(),
             servers: JoinSet::new(),
             socket_store: config.resolvers.clone(),
-            pins: config.packets.pins.clone(),
+            pins: config.datapath.pins.clone(),
             supervisor: config.supervisor.clone(),
         }
     }

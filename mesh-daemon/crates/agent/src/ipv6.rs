@@ -16,7 +16,7 @@ const TASKS: u128 = 0xfd6d_6573_6801 << 80;
 const NODES: u128 = 0xfd6d_6573_6802 << 80;
 
 /// The subnet of all derived task addresses.
-pub(super) const SUBNET: Subnet = Subnet { address: address(TASKS), bits: 64 };
+pub(super) const SUBNET: Subnet = Subnet { address: address(TASKS), prefix: 64 };
 /// The gateway of that subnet.
 pub(super) const GATEWAY: IpAddr = address(TASKS | 1);
 

@@ -42,7 +42,7 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -59,6 +59,7 @@ use mesh_model::firewall::RuleSets;
 use mesh_model::id::{NodeId, TaskId};
 use mesh_model::service::Protocol;
 use mesh_runtime::{Runtime, RuntimeError};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -124,7 +125,7 @@ pub struct AgentConfig {
     /// Gossip membership.
     pub gossip: gossip::Handle,
     /// Data path settings.
-    pub packets: DatapathConfig,
+    pub datapath: DatapathConfig,
     /// The file for saved assignments.
     pub state: PathBuf,
     /// The directory for the restart state of standalone containers.
@@ -216,13 +217,13 @@ impl Agent {
         let links = watch::Sender::new(std::collections::BTreeMap::new());
         let shared = Arc::new(shared(&config, reporter.clone(), Arc::clone(&payloads), links.clone()).await?);
         let mut worker = Worker::new(shared, config.supervisor.clone()).await?;
-        let (packets, applied, mut keys_flushed) = DatapathDriver::new(config.packets.clone(), config.snapshot.clone());
+        let (driver, applied, mut keys_flushed) = DatapathDriver::new(config.datapath.clone(), config.snapshot.clone());
         let (messages, mut incoming) = mpsc::channel(SESSION_QUEUE);
         let mut applied_version = AppliedVersion::new(applied.clone());
         let session = session(&config, reporter, applied, messages, leader);
         let (wanted, wants) = watch::channel(None);
         let ending = CancellationToken::new();
-        let mut components = supervise(&config, session, packets, wants.clone(), &ending);
+        let mut components = supervise(&config, session, driver, wants.clone(), &ending);
         components.spawn(mtu::follow(host.clone(), links.subscribe(), wants));
         let ending = ending.drop_guard();
         let (mut running, mut saver) = Running::begin(&config, payloads);
@@ -283,7 +284,7 @@ impl Agent {
 fn supervise(
     config: &AgentConfig,
     session: Session,
-    packets: DatapathDriver,
+    driver: DatapathDriver,
     wants: watch::Receiver<Option<mesh_datapath::Desired>>,
     ending: &CancellationToken,
 ) -> JoinSet<()> {
@@ -294,7 +295,7 @@ fn supervise(
     });
     let (supervisor, stop) = (config.supervisor.clone(), ending.clone());
     datapath::run_blocking(&mut running, async move {
-        supervisor.supervise("the data path", &stop, || done(packets.run(wants.clone()))).await;
+        supervisor.supervise("the data path", &stop, || done(driver.run(wants.clone()))).await;
     });
     let (supervisor, stop, runtime) = (config.supervisor.clone(), ending.clone(), Arc::clone(&config.runtime));
     running.spawn(async move {
@@ -509,7 +510,7 @@ fn veth_specs(config: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -
         (Arc::clone(&config.snapshot.assignments), config.node_addresses.clone(), config.announcement.borrow().salt);
     Box::new(move |assigned, addresses| {
         let facts = facts(&node_addresses, salt, &[]);
-        let assignments = assignments.lock().unwrap_or_else(PoisonError::into_inner);
+        let assignments = assignments.lock();
         let mut all = desired::veth_specs(assigned, &assignments, &facts)?;
         if let Some(number) = assigned.task.bridge_link().filter(|_| !addresses.is_empty()) {
             let task = assigned.task.id;
@@ -525,7 +526,7 @@ fn veth_specs(config: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -
 
 fn targets(assignments: Arc<Mutex<Assignments>>) -> Targets {
     Box::new(move |assigned| {
-        let assignments = assignments.lock().unwrap_or_else(PoisonError::into_inner);
+        let assignments = assignments.lock();
         readiness::targets(assigned, &assignments)
     })
 }

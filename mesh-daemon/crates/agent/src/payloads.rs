@@ -1,7 +1,7 @@
 //! In-memory cache of secret and config data. An entry is fetched when the first task needs it and dropped with the last.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_cluster::rpc::{Code, ManagerClient, PayloadChunk, RpcError, async_trait};
@@ -9,6 +9,7 @@ use mesh_model::assignment::AssignedTask;
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
 use mesh_model::payload::{Payload, PayloadId, PayloadSpec};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, watch};
 
 /// Size limit of a payload; far above what managers accept.
@@ -77,7 +78,7 @@ impl Payloads {
     }
 
     fn entries(&self) -> MutexGuard<'_, BTreeMap<PayloadId, Arc<PayloadEntry>>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 
     /// Evicts entries that none of `tasks` uses. Older managers send payloads inline with each task; those move into the cache.

@@ -1,11 +1,12 @@
 //! Queues the latest status of each task until the managers acknowledge it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mesh_model::assignment::Report;
 use mesh_model::id::TaskId;
 use mesh_model::task::TaskStatus;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// Target size of a report. JSON escaping can grow text sixfold, and a manager accepts 4 MiB.
@@ -44,7 +45,7 @@ impl PendingStatus {
 
 impl StatusReporter {
     fn pending(&self) -> MutexGuard<'_, PendingStatus> {
-        self.inner.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.waiting.lock()
     }
 
     pub(super) fn put(&self, task: TaskId, mut status: TaskStatus) {

@@ -1,10 +1,11 @@
 //! Carries commands from the API to the runners of standalone containers.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mesh_model::id::TaskId;
 use mesh_model::standalone::{Restarts, RunCommand, RunReply};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Commands queued for one runner. Further callers wait.
@@ -21,7 +22,7 @@ pub struct Runners(Arc<Mutex<Handles>>);
 
 impl Runners {
     fn handles(&self) -> MutexGuard<'_, Handles> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Adds a runner, and forgets those that have ended.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use mesh_dns::{Counters, Resolver};
 use mesh_model::assignment::{Assignments, PeerNode};
@@ -10,6 +10,7 @@ use mesh_model::firewall::RuleSets;
 use mesh_model::id::{NetworkId, ServiceId, TaskId};
 use mesh_model::service::{Protocol, PublishMode};
 use mesh_model::task::Task;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 
@@ -281,5 +282,5 @@ impl AgentSnapshot {
 }
 
 pub(super) fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    value.lock().unwrap_or_else(PoisonError::into_inner)
+    value.lock()
 }

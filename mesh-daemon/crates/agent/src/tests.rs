@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mesh_cluster::rpc::{Code, MAX_MESSAGE, PayloadChunk, RpcError, async_trait};
@@ -14,6 +14,7 @@ use mesh_model::payload::{Config, Payload, PayloadId, PayloadSpec};
 use mesh_model::places::Places;
 use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec, TaskStatus};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::adoption::Adoption;
@@ -94,9 +95,9 @@ async fn an_unavailable_payload_is_named_and_unreachable_managers_are_waited_for
     let (payloads, leads, _) = self::payloads(Manager { refuses: Some(Code::Unavailable), ..Manager::default() });
     let minute = Duration::from_mins(1);
     let reports = Mutex::new(Vec::new());
-    let report = |trouble: &str| reports.lock().unwrap().push(trouble.to_owned());
+    let report = |trouble: &str| reports.lock().push(trouble.to_owned());
     assert!(tokio::time::timeout(minute, payloads.of(&container, report)).await.is_err(), "it waits");
-    assert_eq!(*reports.lock().unwrap(), ["config \"settings\": rpc error: code = Unavailable desc = no"]);
+    assert_eq!(*reports.lock(), ["config \"settings\": rpc error: code = Unavailable desc = no"]);
     leads.send_replace(None);
     assert!(tokio::time::timeout(minute, payloads.of(&container, |_| {})).await.is_err(), "it waits");
     // An older leader sends configs inline.

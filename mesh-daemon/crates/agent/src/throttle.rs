@@ -5,10 +5,11 @@
 
 use std::collections::HashMap;
 use std::num::NonZero;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_model::id::ServiceId;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
@@ -39,7 +40,7 @@ impl Throttle {
     /// Waits for a permit, in FIFO order.
     pub(super) async fn acquire(&self, service: Option<ServiceId>) -> Permit {
         let own = {
-            let mut services = self.services.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut services = self.services.lock();
             services.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
             Arc::clone(services.entry(service).or_insert_with(|| Arc::new(Semaphore::new(self.per_service))))
         };

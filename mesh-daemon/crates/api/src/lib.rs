@@ -25,7 +25,7 @@ mod status;
 mod swarm;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -46,17 +46,18 @@ use mesh_model::task::{Task, TaskStatus};
 use mesh_runtime::images::Credentials;
 use mesh_runtime::{Runtime, RuntimeEvent};
 use mesh_store::{Store, Tx, View};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, watch};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use crate::local::containers;
-use crate::local::remote_containers::{self};
+use crate::local::remote_containers;
 use crate::server::access::{self, Caller};
 use crate::server::router;
-use crate::status::events::{self};
-use crate::swarm::json_cache::{self};
+use crate::status::events;
+use crate::swarm::json_cache;
 
 pub use crate::http::error::runtime_error;
 pub use crate::http::error::{Code, Error};
@@ -205,7 +206,7 @@ pub struct LocalNode {
     /// Why the node cannot participate; empty if it can.
     pub error: String,
     /// Whether the error may clear by itself.
-    pub passes: bool,
+    pub is_transient: bool,
     /// Whether the node was removed from its swarm.
     pub is_removed: bool,
     /// The node id, once assigned.
@@ -221,7 +222,7 @@ pub struct LocalNode {
 impl LocalNode {
     /// The response to swarm requests while [`LocalNode::error`] is set.
     pub fn rpc_error(self) -> Error {
-        match self.passes {
+        match self.is_transient {
             _ if self.is_removed => Error::unavailable(self.error),
             true => Error::Waiting(self.error),
             false => Error::Broken(self.error),
@@ -462,7 +463,7 @@ impl Shared {
     /// A view that includes all acknowledged writes or, without a quorum, the local replica.
     async fn view(&self) -> Result<View, Error> {
         let store = self.store()?;
-        let no_leader_at = || self.no_leader_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let no_leader_at = || self.no_leader_at.lock();
         // A command may read dozens of times, and each would wait for the leader.
         let is_backing_off = no_leader_at().is_some_and(|at| at.elapsed() < NO_LEADER_BACKOFF);
         if !is_backing_off {
@@ -481,15 +482,15 @@ impl Shared {
     async fn update<R>(&self, run: impl Fn(&mut Tx) -> Result<R, Error>) -> Result<R, Error> {
         let rejection = Mutex::new(None);
         let keep = |error| {
-            *rejection.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+            *rejection.lock() = Some(error);
             mesh_store::Error::Refused(String::new())
         };
         let done = self.store()?.update(|tx| run(tx).map_err(keep)).await;
         if done.is_ok() {
-            *self.no_leader_at.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.no_leader_at.lock() = None;
         }
         done.map_err(|error| {
-            let refused = rejection.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let refused = rejection.lock().take();
             match (error, refused) {
                 (mesh_store::Error::Refused(_), Some(refused)) => refused,
                 (error, _) => error.into(),

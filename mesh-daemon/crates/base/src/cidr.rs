@@ -1,9 +1,11 @@
-//! Addresses in CIDR notation, such as `10.0.9.3/24`.
+//! Addresses in CIDR notation, such as `10.0.9.3/24`. The arithmetic is ipnet's. Its parser is not used, because it takes `010`
+//! for ten, where the C library reads eight.
 
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// An address with a prefix length. Host bits may be set, so it can be a subnet (`10.0.9.0/24`) or an address in one
@@ -28,40 +30,44 @@ impl Cidr {
     /// An address in a network of this prefix; None if the prefix is longer than the address.
     #[must_use]
     pub fn new(address: IpAddr, prefix: u8) -> Option<Self> {
-        (prefix <= bits(address)).then_some(Self { address, prefix })
+        IpNet::new(address, prefix).ok().map(Self::from)
+    }
+
+    /// The subnet of one address.
+    #[must_use]
+    pub fn host(address: IpAddr) -> Self {
+        IpNet::from(address).into()
+    }
+
+    fn net(self) -> Option<IpNet> {
+        IpNet::new(self.address, self.prefix).ok()
     }
 
     /// Parses a subnet or a single address.
     #[must_use]
     pub fn or_host(text: &str) -> Option<Self> {
-        let host = |address: IpAddr| Self { address, prefix: bits(address) };
-        text.parse().ok().or_else(|| text.parse().ok().map(host))
+        text.parse().ok().or_else(|| text.parse().ok().map(Self::host))
     }
 
     /// The first address of the network, with the same prefix.
     #[must_use]
     pub fn network(self) -> Self {
-        let host = u32::from(bits(self.address).saturating_sub(self.prefix));
-        let address = match self.address {
-            IpAddr::V4(v4) => IpAddr::V4((u32::from(v4) & u32::MAX.checked_shl(host).unwrap_or(0)).into()),
-            IpAddr::V6(v6) => IpAddr::V6((u128::from(v6) & u128::MAX.checked_shl(host).unwrap_or(0)).into()),
-        };
-        Self { address, prefix: self.prefix }
+        self.net().map_or(self, |net| Self { address: net.network(), ..self })
     }
 
     /// The network, as IPv4 if it is IPv4-mapped. Two spellings of one subnet are then equal.
     #[must_use]
     pub fn canonical(self) -> Self {
         let Self { address, prefix } = self.network();
-        let unmapped = address.to_canonical();
-        Self { address: unmapped, prefix: prefix.saturating_sub(bits(address) - bits(unmapped)) }
+        let address = address.to_canonical();
+        let mapping = Self::host(self.address).prefix - Self::host(address).prefix;
+        Self { address, prefix: prefix.saturating_sub(mapping) }
     }
 
     /// Whether the subnet contains the address.
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
-        let same_family = self.address.is_ipv4() == address.is_ipv4();
-        same_family && self.network().address == Self { address, prefix: self.prefix }.network().address
+        self.net().is_some_and(|net| net.contains(&address))
     }
 
     /// Whether two networks have an address in common.
@@ -71,8 +77,10 @@ impl Cidr {
     }
 }
 
-fn bits(address: IpAddr) -> u8 {
-    if address.is_ipv4() { 32 } else { 128 }
+impl From<IpNet> for Cidr {
+    fn from(net: IpNet) -> Self {
+        Self { address: net.addr(), prefix: net.prefix_len() }
+    }
 }
 
 impl fmt::Display for Cidr {

@@ -2,9 +2,9 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::Result;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 
 use super::client::{ApiError, Client};
@@ -76,7 +76,7 @@ pub(super) fn in_parallel<T, W, D: Send>(
     end: impl Fn(W) -> Result<D> + Sync,
 ) -> Result<Vec<D>> {
     fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-        shared.lock().unwrap_or_else(PoisonError::into_inner)
+        shared.lock()
     }
     let (todo, done) = (Mutex::new((items.into_iter().enumerate(), begin)), Mutex::new(Vec::new()));
     let has_failed = AtomicBool::new(false);
@@ -93,7 +93,7 @@ pub(super) fn in_parallel<T, W, D: Send>(
         }
     };
     std::thread::scope(|scope| (0..MAX_IN_FLIGHT).for_each(|_| drop(scope.spawn(work))));
-    let mut done = done.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut done = done.into_inner();
     done.sort_by_key(|(at, _)| *at);
     let (done, mut failures): (Vec<_>, Vec<_>) = done.into_iter().map(|(_, done)| done).partition(Result::is_ok);
     match failures.len() {

@@ -1,7 +1,17 @@
-//! Splits a command line into words, as a shell does.
+//! Splits a command line into words, as the docker CLI does. The crate `shlex` follows POSIX instead, and would keep the backslash
+//! of `"a\.b"`.
+
+/// A line that ends too early, in the docker CLI's words.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum SplitError {
+    #[error("EOF found when expecting closing quote")]
+    Quote,
+    #[error("EOF found after escape character")]
+    Escape,
+}
 
 /// Splits a line. Quotes group words, a backslash escapes a character, `#` starts a comment.
-pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
+pub(super) fn split(line: &str) -> Result<Vec<String>, SplitError> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut letters = line.chars();
@@ -13,7 +23,7 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
                     match letters.next() {
                         Some('\'') => break,
                         Some(letter) => word.push(letter),
-                        None => return Err("EOF found when expecting closing quote".to_owned()),
+                        None => return Err(SplitError::Quote),
                     }
                 }
             }
@@ -24,12 +34,12 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
                         Some('"') => break,
                         Some('\\') => word.extend(letters.next()),
                         Some(letter) => word.push(letter),
-                        None => return Err("EOF found when expecting closing quote".to_owned()),
+                        None => return Err(SplitError::Quote),
                     }
                 }
             }
             '\\' => {
-                let kept = letters.next().ok_or("EOF found after escape character")?;
+                let kept = letters.next().ok_or(SplitError::Escape)?;
                 word.get_or_insert_default().push(kept);
             }
             '#' if word.is_none() => drop(letters.by_ref().find(|letter| *letter == '\n')),
@@ -49,6 +59,7 @@ fn a_line_is_cut_as_a_shell_cuts() {
         ("sh -c 'echo \"x y\"'", vec!["sh", "-c", "echo \"x y\""]),
         (r#"a"b c"d "e\"f" g\ h"#, vec!["ab cd", "e\"f", "g h"]),
         ("a '' # c", vec!["a", ""]),
+        (r#""a\.b""#, vec!["a.b"]),
         ("a#b", vec!["a#b"]),
         ("", vec![]),
     ] {

@@ -5,9 +5,10 @@
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -45,7 +46,7 @@ impl HandshakeLimit {
     #[must_use]
     pub fn admit(&self, from: IpAddr) -> Option<HandshakePermit> {
         let address = source_prefix(from);
-        let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.taken.lock();
         taken.retain(|pending| !pending.gone.is_cancelled());
         let has_its_share = taken.iter().filter(|pending| pending.address == address).count() >= self.max_of_address;
         if has_its_share || taken.len() >= self.max {

@@ -29,17 +29,17 @@ pub const FRAME: &str = "frame";
 /// The TC program of tasks' links.
 pub const CONTAINER: &str = "container";
 /// The egress program of tasks' links; runs after [`CONTAINER`].
-pub const OUTWARD: &str = "outward";
+pub const EGRESS: &str = "outward";
 /// The TC program for source NAT on the loopback interface.
-pub const HOST_LEND: &str = "host_lend";
-/// The TC program that runs after [`HOST_LEND`].
+pub const HOST_SNAT: &str = "host_lend";
+/// The TC program that runs after [`HOST_SNAT`].
 pub const HOST: &str = "host";
 /// The TC program of tasks' own loopback interfaces.
-pub const NAMES: &str = "names";
+pub const DNS_REDIRECT: &str = "names";
 /// The loopback interface.
 pub const LOOPBACK: &str = "lo";
 /// The TC programs.
-const TC_PROGRAMS: [&str; 7] = [UNDERLAY_BULK, FRAME, CONTAINER, OUTWARD, HOST_LEND, HOST, NAMES];
+const TC_PROGRAMS: [&str; 7] = [UNDERLAY_BULK, FRAME, CONTAINER, EGRESS, HOST_SNAT, HOST, DNS_REDIRECT];
 
 /// The refusal of an interface that is taken.
 pub(super) const OTHER_PROGRAM: &str = "it runs another XDP program";
@@ -304,7 +304,7 @@ pub fn ingress(
 
 fn clsact(program: &mut SchedClassifier, name: &'static str, target: Target<'_>) -> Result<(), AttachError> {
     let attach = |source| attach_error(name, target.name, source);
-    let is_second = name == OUTWARD || name == HOST || name == UNDERLAY_BULK && target.is_l3;
+    let is_second = name == EGRESS || name == HOST || name == UNDERLAY_BULK && target.is_l3;
     let priority = if is_second { SECOND_PRIORITY } else { PRIORITY };
     match tc::qdisc_add_clsact(target.name) {
         Ok(()) => {}

@@ -9,12 +9,13 @@ use mesh_common::addr::{Addr, Mac};
 use mesh_common::limits;
 use serde::Deserialize;
 
+use super::esp::{EspConfig, PublicKey, Secret};
+use super::{balancing, maglev};
+
 pub use super::balancing::Balancing;
 pub use super::egress::EgressRules;
-use super::esp::{EspConfig, PublicKey, Secret};
 pub use super::port::{Bind, Port, Protocol};
 pub use super::subnet::Subnet;
-use super::{balancing, maglev};
 
 /// The desired state of a node's data path.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -419,7 +420,7 @@ impl Desired {
         // The old and the new ACL coexist during an update.
         let egress: usize = self.node.egress.iter().map(EgressRules::acl_entries).sum();
         let firewall = self.node.ban.len() + self.node.admit.len() + egress;
-        limit("services", firewall + all.map(Port::acl_entries).sum::<usize>(), limits::GUESTS / 2)?;
+        limit("services", firewall + all.map(Port::acl_entries).sum::<usize>(), limits::ACL / 2)?;
         let keys = vips.len() + ports.len() * (self.node.published_on().len() + 2);
         limit("services", keys, limits::SERVICES)
     }

@@ -34,13 +34,13 @@ pub const COUNTERS: &str = "COUNTERS";
 /// The conntrack table.
 pub const FLOWS: &str = "FLOWS";
 /// Open connections per backend.
-pub const LIVE: &str = "LIVE";
+pub const CONNECTIONS: &str = "LIVE";
 /// Round-robin positions and new-flow counts.
-pub const PACE: &str = "PACE";
+pub const LB_STATE: &str = "PACE";
 /// Drop counters.
 pub const DROPS: &str = "DROPS";
 /// Traffic statistics per service and task.
-pub const TALLIES: &str = "TALLIES";
+pub const STATS: &str = "TALLIES";
 /// Settings of `trace` and `capture`.
 pub const WATCH: &str = "WATCH";
 /// Perf buffers of `trace`.
@@ -151,7 +151,7 @@ macro_rules! define {
         }
 
         /// The names of all maps that can be printed.
-        pub const NAMES: &[&str] = &[ $( $name, )* FLOWS, LIVE, PACE, COUNTERS, DROPS, TALLIES ];
+        pub const NAMES: &[&str] = &[ $( $name, )* FLOWS, CONNECTIONS, LB_STATE, COUNTERS, DROPS, STATS ];
 
         /// Name and capacity of the configuration maps.
         pub const CAPACITIES: &[(&str, u32)] = &[ $( ($name, $capacity) ),* ];
@@ -163,11 +163,11 @@ macro_rules! define {
                     generation: typed(take(GENERATION)?, GENERATION)?,
                     cache_versions: None,
                     flows: typed(take(FLOWS)?, FLOWS)?,
-                    live: typed(take(LIVE)?, LIVE)?,
-                    pace: typed(take(PACE)?, PACE)?,
+                    live: typed(take(CONNECTIONS)?, CONNECTIONS)?,
+                    pace: typed(take(LB_STATE)?, LB_STATE)?,
                     counters: typed(take(COUNTERS)?, COUNTERS)?,
                     drops: typed(take(DROPS)?, DROPS)?,
-                    traffic_stats: typed(take(TALLIES)?, TALLIES)?,
+                    traffic_stats: typed(take(STATS)?, STATS)?,
                 })
             }
 
@@ -219,11 +219,11 @@ macro_rules! define {
             pub fn dump(&self, name: &str, visit: Visit<'_>) -> Result<(), MapsError> {
                 match name {
                     FLOWS => self.dump_flows(visit)?,
-                    TALLIES => for row in self.traffic_stats()? {
+                    STATS => for row in self.traffic_stats()? {
                         visit(&MapValue("number", &row.number), &row);
                     },
-                    LIVE => self.dump_live(visit)?,
-                    PACE => Table::dump(&self.pace, visit).map_err(|source| MapsError::Read { name: PACE, source })?,
+                    CONNECTIONS => self.dump_live(visit)?,
+                    LB_STATE => Table::dump(&self.pace, visit).map_err(|source| MapsError::Read { name: LB_STATE, source })?,
                     $(
                         $name => Table::<$key, $value>::dump(&self.$field, visit).map_err(|source| MapsError::Read { name: $name, source })?,
                     )*
@@ -248,7 +248,7 @@ impl Maps {
     /// # Errors
     /// One is missing or of another type.
     pub fn take(ebpf: &mut Ebpf) -> Result<Self, MapsError> {
-        let mut take = |name| ebpf.take_map(name).ok_or(MapsError::Missing(name));
+        let mut take = |name| ebpf.take_map(aliases::in_object(name)).ok_or(MapsError::Missing(name));
         let versions = typed(take(CACHE_VERSIONS_SECTION)?, CACHE_VERSIONS)?;
         Ok(Self { cache_versions: Some(versions), ..Self::build(take)? })
     }
@@ -306,8 +306,8 @@ impl Maps {
     /// A map cannot be read or written.
     pub fn copy_state(&mut self, from: &Self, tables: &Tables) -> Result<(), MapsError> {
         let paces: BTreeSet<_> = tables.slots.keys().map(|at| at / MIN_SLOT_RANGE).collect();
-        copy(&from.pace, &mut self.pace, PACE, paces)?;
-        copy(&from.live, &mut self.live, LIVE, tables.backends.keys().copied())?;
+        copy(&from.pace, &mut self.pace, LB_STATE, paces)?;
+        copy(&from.live, &mut self.live, CONNECTIONS, tables.backends.keys().copied())?;
         copy(&from.flows, &mut self.flows, FLOWS, 0..from.flows.len())
     }
 
@@ -329,7 +329,9 @@ impl Maps {
     /// Dumps the load of each backend: its local flows, and the connections that this ingress node sent to it.
     fn dump_live(&self, visit: Visit<'_>) -> Result<(), MapsError> {
         let mut load = BTreeMap::<u32, BackendLoad>::new();
-        for (backend, sent) in Table::read(&self.live).map_err(|source| MapsError::Read { name: LIVE, source })? {
+        for (backend, sent) in
+            Table::read(&self.live).map_err(|source| MapsError::Read { name: CONNECTIONS, source })?
+        {
             load.entry(backend).or_default().sent = sent;
         }
         for (_, flow) in self.flows()?.iter().filter(|(_, flow)| flow.ifindex & SERVICE_ENTRY == 0) {
@@ -357,7 +359,7 @@ impl Maps {
     /// The map cannot be written.
     pub fn set_live(&mut self, backend: u32, sent: u64) -> Result<(), MapsError> {
         let capacity = self.live.len();
-        self.live.set(backend, sent, 0).map_err(|source| MapsError::Write { name: LIVE, capacity, source })
+        self.live.set(backend, sent, 0).map_err(|source| MapsError::Write { name: CONNECTIONS, capacity, source })
     }
 
     /// The number of sets of flows.
@@ -379,11 +381,11 @@ impl Maps {
     }
 
     fn clear_stats(&mut self, number: u32) -> Result<(), MapsError> {
-        let write = |source| MapsError::Write { name: TALLIES, capacity: self.traffic_stats.len(), source };
+        let write = |source| MapsError::Write { name: STATS, capacity: self.traffic_stats.len(), source };
         let cpus = aya::util::nr_cpus().map_err(|(_, error)| write(error.into()))?;
         let values = PerCpuValues::try_from(vec![TrafficStats::ZERO; cpus]).map_err(|error| write(error.into()))?;
         let capacity = self.traffic_stats.len();
-        self.traffic_stats.set(number, values, 0).map_err(|source| MapsError::Write { name: TALLIES, capacity, source })
+        self.traffic_stats.set(number, values, 0).map_err(|source| MapsError::Write { name: STATS, capacity, source })
     }
 
     /// Statistics per service and local task, summed over all CPUs. Those beyond the limit share number 0.
@@ -395,7 +397,7 @@ impl Maps {
         let rest = [(0, StatsLabel::ZERO)];
         let rows = rest.into_iter().chain(labels).map(|(number, label)| {
             let values =
-                self.traffic_stats.get(&number, 0).map_err(|source| MapsError::Read { name: TALLIES, source })?;
+                self.traffic_stats.get(&number, 0).map_err(|source| MapsError::Read { name: STATS, source })?;
             Ok(LabelledStats::sum(number, label, values.iter()))
         });
         rows.collect()
@@ -473,7 +475,7 @@ impl EventMaps {
     /// # Errors
     /// One is missing or of another type.
     pub fn take(ebpf: &mut Ebpf, number: u32) -> Result<Self, MapsError> {
-        Self::build(number, |name| ebpf.take_map(name).ok_or(MapsError::Missing(name)))
+        Self::build(number, |name| ebpf.take_map(aliases::in_object(name)).ok_or(MapsError::Missing(name)))
     }
 
     fn build(number: u32, mut take: impl FnMut(&'static str) -> Result<Map, MapsError>) -> Result<Self, MapsError> {

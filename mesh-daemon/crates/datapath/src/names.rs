@@ -11,7 +11,7 @@ use aya::programs::tc::{self, NlOptions, TcAttachOptions};
 use aya::programs::{ProgramError, SchedClassifier, TcAttachType};
 
 use super::Pins;
-use super::attach::{self, AttachError, HANDLE, LOOPBACK, NAMES, PRIORITY, netlink_errno};
+use super::attach::{self, AttachError, DNS_REDIRECT, HANDLE, LOOPBACK, PRIORITY, netlink_errno};
 
 pub use mesh_common::resolver::LISTEN_PORT;
 
@@ -20,13 +20,13 @@ pub use mesh_common::resolver::LISTEN_PORT;
 /// # Errors
 /// It is not loaded, or the pin cannot be made.
 pub(super) fn pin(ebpf: &mut Ebpf, pins: &Pins) -> Result<(), AttachError> {
-    let (program, pin) = (attach::classifier(ebpf, NAMES)?, pins.program(NAMES));
+    let (program, pin) = (attach::classifier(ebpf, DNS_REDIRECT)?, pins.program(DNS_REDIRECT));
     match fs::remove_file(&pin) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(AttachError::Clear(error)),
         _ => {}
     }
     program.pin(&pin).map_err(|source| AttachError::Pin {
-        program: NAMES,
+        program: DNS_REDIRECT,
         interface: LOOPBACK.to_owned(),
         source: Box::new(source),
     })
@@ -34,7 +34,7 @@ pub(super) fn pin(ebpf: &mut Ebpf, pins: &Pins) -> Result<(), AttachError> {
 
 /// Whether there is a program to attach.
 pub fn is_pinned(pins: &Pins) -> bool {
-    pins.program(NAMES).exists()
+    pins.program(DNS_REDIRECT).exists()
 }
 
 /// Attaches the program to the loopback interface of this thread's network namespace, if it is not there.
@@ -42,7 +42,7 @@ pub fn is_pinned(pins: &Pins) -> bool {
 /// # Errors
 /// There is none yet, or the kernel refuses.
 pub fn attach(pins: &Pins) -> Result<(), ProgramError> {
-    let mut program = SchedClassifier::from_pin(pins.program(NAMES))?;
+    let mut program = SchedClassifier::from_pin(pins.program(DNS_REDIRECT))?;
     let is_pinned = |error: &tc::TcError| netlink_errno(error) == Some(nix::libc::EEXIST);
     match tc::qdisc_add_clsact(LOOPBACK) {
         Err(error) if !is_pinned(&error) => return Err(error.into()),

@@ -1,5 +1,6 @@
 //! A published port: its bind addresses and its ACL.
 
+use crate::subnet::ToPrefix;
 use std::net::IpAddr;
 
 use mesh_common::addr::Mac;
@@ -65,7 +66,7 @@ pub enum Bind {
 impl From<String> for Bind {
     fn from(text: String) -> Self {
         // As for a socket, 0.0.0.0 is all of IPv4.
-        let any = text.parse().ok().filter(IpAddr::is_unspecified).map(|address| Subnet { address, bits: 0 });
+        let any = text.parse().ok().filter(IpAddr::is_unspecified).map(|address| Subnet { address, prefix: 0 });
         any.or_else(|| Subnet::or_host(&text)).map_or(Self::Interface(text), Self::Subnet)
     }
 }
@@ -102,9 +103,9 @@ impl Port {
             return Err("a port must not be 0".to_owned());
         }
         let twice =
-            self.allow.iter().find(|allowed| self.deny.iter().any(|denied| denied.prefix() == allowed.prefix()));
+            self.allow.iter().find(|allowed| self.deny.iter().any(|denied| denied.to_prefix() == allowed.to_prefix()));
         match twice {
-            Some(Subnet { address, bits }) => Err(format!("{address}/{bits} is both allowed and denied")),
+            Some(subnet) => Err(format!("{subnet} is both allowed and denied")),
             None => Ok(()),
         }
     }

@@ -308,13 +308,13 @@ impl Datapath {
         for (name, interface) in existing(desired.endpoints.iter().filter_map(|endpoint| endpoint.link.as_ref()), facts)
         {
             // Each is attached in front, so they go in reverse order.
-            for program in [attach::OUTWARD, attach::CONTAINER] {
+            for program in [attach::EGRESS, attach::CONTAINER] {
                 wanted.insert((program, interface.ifindex));
                 self.attach_one(program, target(name, interface))?;
             }
         }
         if let Some(interface) = facts.interfaces.get(attach::LOOPBACK) {
-            for program in [attach::HOST, attach::HOST_LEND] {
+            for program in [attach::HOST, attach::HOST_SNAT] {
                 wanted.insert((program, interface.ifindex));
                 self.attach_one(program, target(attach::LOOPBACK, interface))?;
             }

@@ -3,10 +3,11 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mesh_base::cidr::Cidr;
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
 
@@ -74,7 +75,7 @@ impl TaskQueries {
 
     /// Equal queries share one exchange. This also ends the loop through a server that forwards back to this resolver.
     fn join(&self, body: &[u8], transport: Transport) -> Arc<PendingQuery> {
-        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.pending.lock();
         pending.retain(|query| query.upgrade().is_some_and(|query| !query.response.initialized()));
         let equal = pending.iter().filter_map(Weak::upgrade).find(|it| it.transport == transport && it.body == body);
         equal.unwrap_or_else(|| {

@@ -2,13 +2,14 @@
 
 use std::net::IpAddr;
 use std::str::FromStr as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
@@ -258,7 +259,7 @@ impl Resolver {
             Kind::Task => (TASK_TTL, found.addresses),
         };
         if found.kind == Kind::Task && addresses.len() > 1 {
-            addresses.shuffle(&mut *self.rng.lock().unwrap_or_else(PoisonError::into_inner));
+            addresses.shuffle(&mut *self.rng.lock());
         }
         let record = |address| {
             let data = match (address, query.query_type) {

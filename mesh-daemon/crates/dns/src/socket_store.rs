@@ -10,9 +10,10 @@ use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
 use std::mem::MaybeUninit;
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
     recvmsg, sendmsg,
@@ -31,7 +32,7 @@ pub type TaskSockets = BTreeMap<u128, Sockets>;
 /// Holder side: stores and releases sockets as the daemon directs, until it disconnects.
 pub fn follow(daemon: &UnixStream, held: &Mutex<TaskSockets>) {
     while let Ok(Some((task, sockets))) = receive(daemon) {
-        let mut held = held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = held.lock();
         let _former = match sockets {
             Some(sockets) => held.insert(task, sockets),
             None => held.remove(&task),
@@ -47,7 +48,7 @@ pub fn send_all(next: &UnixStream, held: &Mutex<TaskSockets>) -> io::Result<()> 
     next.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     (&mut &*next).read_exact(&mut [0])?;
     next.set_write_timeout(Some(TRANSFER_TIMEOUT))?;
-    let held = held.lock().unwrap_or_else(PoisonError::into_inner);
+    let held = held.lock();
     held.iter().try_for_each(|(task, sockets)| send(next, *task, Some(sockets), SendFlags::empty()))
 }
 
@@ -122,7 +123,7 @@ impl SocketStore {
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

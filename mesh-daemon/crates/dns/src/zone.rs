@@ -4,9 +4,9 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use mesh_base::cidr::Cidr;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Maximum names per network: enough for ten thousand services with their aliases and tasks.
 pub(super) const MAX_NAMES: usize = 1 << 20;
@@ -267,11 +267,11 @@ impl Zone {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, HashMap<NetworkKey, Network>> {
-        self.networks.read().unwrap_or_else(PoisonError::into_inner)
+        self.networks.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, HashMap<NetworkKey, Network>> {
-        self.networks.write().unwrap_or_else(PoisonError::into_inner)
+        self.networks.write()
     }
 }
 

@@ -2,9 +2,9 @@
 //! may hold its only data, so they stay unless the user asks (`rm -v`, `--rm`).
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 
 use mesh_model::meta::Labels;
+use parking_lot::Mutex;
 
 use super::ContainerId;
 
@@ -17,11 +17,11 @@ pub(super) struct ReleasedVolumes(Mutex<BTreeSet<ContainerId>>);
 
 impl ReleasedVolumes {
     pub(super) fn insert(&self, id: &ContainerId) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id.clone());
+        self.0.lock().insert(id.clone());
     }
 
     /// Whether the volumes go with a container that is being removed.
     pub(super) fn take(&self, id: &ContainerId, labels: &Labels) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(id) || labels.contains_key(SERVICE_TASK_LABEL)
+        self.0.lock().remove(id) || labels.contains_key(SERVICE_TASK_LABEL)
     }
 }

@@ -1,8 +1,9 @@
 //! Locks by name, like moby's `locker`. Different names do not block each other.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 /// A set of named locks.
@@ -17,7 +18,7 @@ impl Locker {
     /// Acquires the lock for `name`.
     pub(super) async fn lock(&self, name: impl Into<String>) -> LockGuard {
         let lock = {
-            let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.0.lock();
             // Drop the locks that have no holder and no waiter.
             all.retain(|_, lock| Arc::strong_count(lock) > 1);
             all.entry(name.into()).or_default().clone()

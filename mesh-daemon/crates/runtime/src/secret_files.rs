@@ -6,11 +6,11 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use mesh_model::container::{ContainerSpec, clean_path};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount as mount_at, umount2};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Container, ContainerId, FileContent, RuntimeError};
 
@@ -48,7 +48,7 @@ pub(super) struct PendingFiles(Mutex<HashMap<ContainerId, MemoryFiles>>);
 
 impl PendingFiles {
     fn all(&self) -> MutexGuard<'_, HashMap<ContainerId, MemoryFiles>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn insert(&self, id: &ContainerId, files: MemoryFiles) {

@@ -1,9 +1,10 @@
 //! One manager's copy of the tables, updated from the Raft log.
 
 use std::io::{BufRead, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use mesh_model::meta::Version;
+use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
 
 use super::change::Proposal;
@@ -40,11 +41,11 @@ impl Replica {
     /// The current view.
     #[must_use]
     pub fn view(&self) -> View {
-        Arc::clone(&self.shared.view.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.shared.view.lock())
     }
 
     pub(super) fn watch(&self) -> (View, Watch) {
-        let view = self.shared.view.lock().unwrap_or_else(PoisonError::into_inner);
+        let view = self.shared.view.lock();
         (Arc::clone(&view), Watch::new(self.shared.watch_events.subscribe()))
     }
 
@@ -54,7 +55,7 @@ impl Replica {
     ///
     /// If the transaction conflicts with the current state; no replica changes.
     pub fn apply(&self, proposal: &Proposal) -> Result<Version, Rejection> {
-        let mut view = self.shared.view.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut view = self.shared.view.lock();
         let mut next = Tables::clone(&view);
         let events = next.apply(proposal)?;
         let version = next.version();
@@ -81,7 +82,7 @@ impl Replica {
     pub fn restore(&self, reader: impl BufRead) -> Result<(), SnapshotError> {
         let tables = snapshot::load(reader)?;
         let version = tables.version();
-        let mut view = self.shared.view.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut view = self.shared.view.lock();
         *view = Arc::new(tables);
         self.notify(version, WatchEvent::Resync);
         Ok(())

@@ -460,13 +460,13 @@ fn unstamped(objects: Vec<AnyObject>) -> Vec<AnyObject> {
 struct LossyProposer {
     local: Local,
     /// Whether each of them commits.
-    lost: std::sync::Mutex<Vec<bool>>,
+    lost: parking_lot::Mutex<Vec<bool>>,
 }
 
 impl Proposer for LossyProposer {
     fn propose(&self, proposal: Proposal) -> Pending<'_, Result<Version, ProposeError>> {
         Box::pin(async move {
-            let lost = self.lost.lock().unwrap().pop();
+            let lost = self.lost.lock().pop();
             match lost {
                 None => self.local.propose(proposal).await,
                 Some(happens) => {
@@ -498,7 +498,7 @@ async fn a_write_whose_leader_is_lost_happens_once() {
         let replica = Replica::default();
         let seconds = AtomicI64::new(0);
         let tick = move || Timestamp::from_second(seconds.fetch_add(1, Ordering::Relaxed)).unwrap();
-        let lost = std::sync::Mutex::new(lost.iter().rev().copied().collect());
+        let lost = parking_lot::Mutex::new(lost.iter().rev().copied().collect());
         let proposer = Arc::new(LossyProposer { local: Local::new(replica.clone()), lost });
         let store = Store::new(replica, Arc::clone(&proposer) as _, Clock::new(tick));
         let id = ServiceId::from_u128(1);
@@ -511,7 +511,7 @@ async fn a_write_whose_leader_is_lost_happens_once() {
         assert_eq!(store.version().0, 1, "it happened once");
         // An update and a removal.
         for change in [true, false] {
-            proposer.lost.lock().unwrap().push(true);
+            proposer.lost.lock().push(true);
             let before = store.version().0;
             let done = store.update(|tx| match change {
                 true => tx.modify::<Service>(id, |it| it.allocation_error = "x".into()).map(drop),

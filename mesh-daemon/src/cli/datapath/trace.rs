@@ -118,8 +118,8 @@ pub(super) fn program(number: u8) -> &'static str {
         hook::UNDERLAY => attach::UNDERLAY,
         hook::UNDERLAY_BULK => attach::UNDERLAY_BULK,
         hook::CONTAINER => attach::CONTAINER,
-        hook::OUTWARD => attach::OUTWARD,
-        hook::HOST_LEND => attach::HOST_LEND,
+        hook::EGRESS => attach::EGRESS,
+        hook::HOST_SNAT => attach::HOST_SNAT,
         hook::HOST => attach::HOST,
         _ => "?",
     }

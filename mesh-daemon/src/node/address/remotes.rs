@@ -2,10 +2,11 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::listen_addr;
 use super::settings::{KnownManager, Settings};
@@ -57,12 +58,12 @@ impl Remotes {
     }
 
     pub(crate) fn settings(&self) -> Settings {
-        self.settings.lock().unwrap_or_else(PoisonError::into_inner).settings.clone()
+        self.settings.lock().settings.clone()
     }
 
     /// Changes and saves the settings; also retries a failed save.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Settings)) {
-        let mut state = self.settings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.settings.lock();
         let before = state.settings.clone();
         change(&mut state.settings);
         if state.is_written && state.settings == before {

@@ -47,7 +47,8 @@ pub(crate) struct Settings {
     /// The Raft id, if the node is a manager.
     pub(crate) raft_id: Option<u64>,
     /// The gossip boot id, which grows with every start.
-    pub(crate) life: u64,
+    #[serde(rename = "life")]
+    pub(crate) boot_id: u64,
     /// The last known managers.
     pub(crate) managers: Vec<KnownManager>,
     /// Where ports are published, unless the swarm or a daemon flag overrides it.
@@ -94,7 +95,7 @@ impl Settings {
             public_data_path: None,
             data_path_port: None,
             raft_id: None,
-            life: 0,
+            boot_id: 0,
             managers: Vec::new(),
             published_at: PublishedAt::DataPath,
             swarm_published_at: None,

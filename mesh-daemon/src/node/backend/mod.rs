@@ -278,7 +278,7 @@ impl Cluster for ApiBackend {
             let mut findings = match (doctor, store, node_streams) {
                 (None, _, _) => {
                     let mut findings = doctor::check_local(
-                        self.context.packets.pins.clone(),
+                        self.context.datapath.pins.clone(),
                         self.context.oci_runtime.clone(),
                         self.context.paths.swarm(),
                     )
@@ -294,7 +294,7 @@ impl Cluster for ApiBackend {
             };
             let local = self.local();
             if local.node_state == LocalNodeState::Error {
-                let fix = if local.passes {
+                let fix = if local.is_transient {
                     "the node recovers automatically once the cause is gone"
                 } else {
                     "run `docker swarm leave --force`, then join again; if no other manager is left, run `meshctl swarm restore`"
@@ -333,7 +333,7 @@ impl Cluster for ApiBackend {
     }
 
     fn counts(&self) -> ApiFuture<'_, Counts> {
-        let (pins, snapshot) = (self.context.packets.pins.clone(), self.context.snapshot.clone());
+        let (pins, snapshot) = (self.context.datapath.pins.clone(), self.context.snapshot.clone());
         Box::pin(async move {
             let counted = tokio::task::spawn_blocking(move || usage::all(&pins, &snapshot)).await;
             let failed = |error: &dyn std::error::Error| Error::internal(format!("read data path counters: {error}"));

@@ -2,11 +2,11 @@
 //! unreachable registry is skipped for a while.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::http::StatusCode;
 use oci_spec::distribution::Reference;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::api::{Error, runtime_error};
@@ -60,12 +60,12 @@ impl Registries {
     }
 
     fn is_backing_off(&self, registry: &str) -> bool {
-        let silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let silent = self.silent.lock();
         silent.get(registry).is_some_and(|since| since.elapsed() < UNREACHABLE_BACKOFF)
     }
 
     fn back_off(&self, registry: String) {
-        let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut silent = self.silent.lock();
         silent.retain(|_, since| since.elapsed() < UNREACHABLE_BACKOFF);
         if silent.len() < MAX_UNREACHABLE {
             silent.insert(registry, Instant::now());

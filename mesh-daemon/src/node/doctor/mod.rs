@@ -442,7 +442,7 @@ impl Doctor {
 /// The uplink or the interface of a default route, if it is a bridge.
 async fn bridged_card(uplink: &str) -> Option<String> {
     let facts = facts::Observer::open().ok()?.list(&BTreeSet::new()).await.ok()?;
-    let leads_out = |ifindex| facts.routes.iter().any(|(to, way)| to.bits == 0 && way.ifindex == ifindex);
+    let leads_out = |ifindex| facts.routes.iter().any(|(to, way)| to.prefix == 0 && way.ifindex == ifindex);
     let mut bridges = facts.interfaces.iter().filter(|(_, it)| facts.bridges.contains(&it.ifindex));
     bridges.find(|(name, it)| *name == uplink || leads_out(it.ifindex)).map(|(name, _)| name.clone())
 }

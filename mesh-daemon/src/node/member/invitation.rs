@@ -24,7 +24,7 @@ pub(crate) async fn accept(context: Arc<NodeContext>, number: u64, request: Byte
             link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
         }
         Ok(StreamRequest::Usage) => link
-            .relay(number, usage::counted(context.packets.pins.clone()), OPEN_TIMEOUT)
+            .relay(number, usage::counted(context.datapath.pins.clone()), OPEN_TIMEOUT)
             .await
             .map(|down| (down, None)),
         Ok(StreamRequest::Containers) => {

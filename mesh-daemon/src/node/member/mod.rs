@@ -152,7 +152,7 @@ fn announcement(context: &NodeContext, key_store: &KeyStore, settings: &Settings
         subnets: listen_addr::subnets(),
         gossip: Some(std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(context, settings))),
         listens: Some(settings.advertise),
-        boot_id: settings.life,
+        boot_id: settings.boot_id,
         ..Announcement::default()
     }
 }
@@ -171,7 +171,7 @@ impl Member {
         }
         // Peers treat a boot id that does not increase as a replay.
         let now = context.clock.now().as_millisecond();
-        settings.life = u64::try_from(now).unwrap_or(0).max(settings.life + 1);
+        settings.boot_id = u64::try_from(now).unwrap_or(0).max(settings.boot_id + 1);
         let own = key_store.credentials().identity();
         let peers = Arc::new(Peers::new(key_store.credentials()));
         let remotes = Arc::new(Remotes::new(Arc::clone(&peers), context.paths.settings(), settings.clone()));
@@ -188,7 +188,7 @@ impl Member {
             managers: Arc::clone(&remotes) as _,
             announcement: announcement.subscribe(),
             gossip: gossip.clone(),
-            packets: context.packets.clone(),
+            datapath: context.datapath.clone(),
             state: context.paths.assignments(),
             restarts: context.paths.restarts(),
             ledger: context.paths.ledger(),
@@ -471,9 +471,9 @@ async fn announce_leaving(
 /// Builds the state for `meshctl doctor`.
 fn doctor(context: &NodeContext, parts: ManagerConfig) -> doctor::Doctor {
     doctor::Doctor {
-        pins: context.packets.pins.clone(),
+        pins: context.datapath.pins.clone(),
         oci_runtime: context.oci_runtime.clone(),
-        xdp: context.packets.attach.xdp.clone(),
+        xdp: context.datapath.attach.xdp.clone(),
         key_store: parts.key_store,
         remotes: parts.remotes,
         peers: parts.peers,
@@ -494,13 +494,17 @@ async fn start_port_holder(context: &NodeContext, endpoint: &Endpoint) -> (Optio
     let earlier = socket.clone();
     let taken = tokio::task::spawn_blocking(move || port_holder::take_over(&earlier)).await;
     let resolvers = SocketStore::new(taken.unwrap_or_default());
-    if context.absence.is_zero() {
+    if context.restart_grace.is_zero() {
         return (None, resolvers);
     }
     let holder = match endpoint.clone_listener() {
-        Ok(listener) => {
-            Some(PortHolder::start(listener, resolvers.clone(), socket, &context.paths.assignments(), context.absence))
-        }
+        Ok(listener) => Some(PortHolder::start(
+            listener,
+            resolvers.clone(),
+            socket,
+            &context.paths.assignments(),
+            context.restart_grace,
+        )),
         Err(error) => {
             tracing::warn!(%error, "no port holder: other nodes will treat a daemon restart as a node failure");
             None
@@ -522,7 +526,7 @@ fn ring(keys: &[SharedKey]) -> Option<KeyRing> {
 pub(super) async fn bind_gossip(context: &NodeContext, settings: &Settings, node: u128) -> Result<Endpoint, NodeError> {
     use rand::SeedableRng as _;
     let mut rng = rand::rngs::StdRng::from_rng(&mut rand::rng());
-    let me = LocalIdentity { node: NodeKey(node), boot_id: settings.life };
+    let me = LocalIdentity { node: NodeKey(node), boot_id: settings.boot_id };
     let ring = KeyRing::new(vec![RingKey { number: NO_KEY, secret: rand::random() }])?;
     let address = std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(context, settings));
     let detector = Detector::new(me, address, Timing::default(), ring, rand::rngs::StdRng::from_rng(&mut rng))?;

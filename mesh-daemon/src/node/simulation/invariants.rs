@@ -19,7 +19,7 @@ const STABLE_POLLS: usize = 6;
 
 impl Simulation {
     pub(super) fn check_votes(&self) {
-        let faults = self.net.faults.lock().unwrap();
+        let faults = self.net.faults.lock();
         for voter in self.consoles().flat_map(|(_, console)| console.raft.status().voters.into_values()) {
             let is_closed = faults.get(&voter.addr.ip()) == Some(&Link::Closed);
             assert!(!is_closed, "rule 1: {} has a vote, and has never answered", voter.addr);

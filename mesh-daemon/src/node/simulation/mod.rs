@@ -116,7 +116,7 @@ impl Simulation {
     }
 
     fn impair(&self, machine: usize, link: Link) {
-        self.net.faults.lock().unwrap().insert(self.machines[machine].address.ip(), link);
+        self.net.faults.lock().insert(self.machines[machine].address.ip(), link);
     }
 
     async fn play(&mut self, command: Command, fault: Fault) {
@@ -149,7 +149,7 @@ impl Simulation {
         if has_quorum && matches!(fault, Fault::None | Fault::ClosedPort | Fault::Dead(_)) {
             self.check_quorum().await;
         }
-        self.net.faults.lock().unwrap().clear();
+        self.net.faults.lock().clear();
         for machine in &mut self.machines {
             machine.start().await;
         }
@@ -255,7 +255,7 @@ async fn a_leader_whose_port_is_closed_gives_the_lead_away_and_no_task_up() {
     sleep(Duration::from_secs(40)).await;
     assert_ne!(world.leader().unwrap().0, closed);
     world.check_quorum().await;
-    world.net.faults.lock().unwrap().clear();
+    world.net.faults.lock().clear();
     world.settle().await;
 }
 

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf, duplex, split};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -45,7 +46,7 @@ pub(super) struct Host(pub(super) Arc<Net>, pub(super) IpAddr);
 
 impl Net {
     fn fault(&self, host: IpAddr) -> Option<Link> {
-        self.faults.lock().unwrap().get(&host).copied()
+        self.faults.lock().get(&host).copied()
     }
 
     fn is_open(&self, from: IpAddr, to: IpAddr) -> bool {
@@ -85,12 +86,12 @@ impl Network for Host {
         let (net, from, to) = (Arc::clone(&self.0), self.1, to.parse::<SocketAddr>().unwrap());
         net.cross(from, to.ip()).await;
         let is_open = net.is_open(from, to.ip());
-        let port = net.ports.lock().unwrap().get(&to).filter(|_| is_open).cloned();
+        let port = net.ports.lock().get(&to).filter(|_| is_open).cloned();
         let ((client, near), (far, server)) = (duplex(WINDOW), duplex(WINDOW));
         port.and_then(|port| port.try_send((server, (from, 40_000).into())).ok())
             .ok_or(ErrorKind::ConnectionRefused)?;
         let (near, far) = (split(near), split(far));
-        self.0.connections.lock().unwrap().spawn(async move {
+        self.0.connections.lock().spawn(async move {
             let carried = async {
                 tokio::join!(net.forward([from, to.ip()], near.0, far.1), net.forward([to.ip(), from], far.0, near.1))
             };
@@ -109,7 +110,7 @@ impl Network for Host {
 
     async fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {
         let (port, backlog) = mpsc::channel(128);
-        self.0.ports.lock().unwrap().insert(address, port);
+        self.0.ports.lock().insert(address, port);
         Ok(Box::new(Backlog(backlog)))
     }
 }

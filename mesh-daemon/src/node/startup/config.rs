@@ -21,11 +21,11 @@ pub struct Config {
     /// Size limit of each part of the audit log. Zero disables it.
     pub audit_log_bytes: u64,
     /// Data path settings.
-    pub packets: DatapathConfig,
+    pub datapath: DatapathConfig,
     /// The container runtime.
     pub runtime: RuntimeChoice,
     /// Restart grace period: how long tasks stay assigned while the daemon is stopped. Zero disables it.
-    pub absence: Duration,
+    pub restart_grace: Duration,
     /// The gossip port. None: the port chosen at init or join.
     pub gossip_port: Option<u16>,
     /// Where ports are published. None: the swarm's setting.

@@ -13,8 +13,10 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::agent;
 use crate::dns::{self, SocketStore, TaskSockets};
@@ -45,7 +47,7 @@ pub enum PortHolderError {
 /// # Errors
 ///
 /// If the handover socket cannot be bound.
-pub fn run(socket: &Path, assignments: &Path, absence: Duration) -> Result<(), PortHolderError> {
+pub fn run(socket: &Path, assignments: &Path, restart_grace: Duration) -> Result<(), PortHolderError> {
     // Leave the daemon's process group to escape its signals. Fails harmlessly for a group leader.
     let _ = nix::unistd::setsid();
     let failed = |source| PortHolderError::Listen { path: socket.to_owned(), source };
@@ -60,7 +62,7 @@ pub fn run(socket: &Path, assignments: &Path, absence: Duration) -> Result<(), P
             dns::follow(&daemon.into(), &holds);
         }
         let (since, tasks) = (Instant::now(), processes(&assignments).unwrap_or_default());
-        while since.elapsed() < absence && (tasks.is_empty() || tasks.iter().any(|pid| is_alive(*pid))) {
+        while since.elapsed() < restart_grace && (tasks.is_empty() || tasks.iter().any(|pid| is_alive(*pid))) {
             std::thread::sleep(POLL_INTERVAL);
         }
         let _sent = by_time.send(None);
@@ -106,7 +108,7 @@ pub(crate) struct PortHolder {
     resolvers: SocketStore,
     assignments: PathBuf,
     socket: PathBuf,
-    absence: Duration,
+    restart_grace: Duration,
     /// Runs at least as long as `resolvers` holds the other end of its stdin.
     running: Option<Child>,
 }
@@ -118,11 +120,11 @@ impl PortHolder {
         resolvers: SocketStore,
         socket: PathBuf,
         assignments: &Path,
-        absence: Duration,
+        restart_grace: Duration,
     ) -> Self {
         // The holder has another working directory.
         let assignments = std::path::absolute(assignments).unwrap_or_default();
-        let mut holder = Self { listener, resolvers, assignments, socket, absence, running: None };
+        let mut holder = Self { listener, resolvers, assignments, socket, restart_grace, running: None };
         holder.ensure_running();
         holder
     }
@@ -152,7 +154,7 @@ impl PortHolder {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("meshd").arg("hold").arg("--socket").arg(&self.socket);
         command.arg("--assignments").arg(&self.assignments);
-        command.arg("--seconds").arg(self.absence.as_secs().to_string());
+        command.arg("--seconds").arg(self.restart_grace.as_secs().to_string());
         command.stdin(OwnedFd::from(theirs)).stdout(listener).stderr(Stdio::null()).current_dir("/");
         let child = command.spawn().map_err(PortHolderError::Start)?;
         self.resolvers.by(ours);

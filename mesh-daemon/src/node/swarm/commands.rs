@@ -202,7 +202,7 @@ impl Node {
         if let State::Member(member) = std::mem::replace(&mut self.state, State::Outside) {
             member.leave().await;
         }
-        clean::machine(&context.paths, &context.runtime_with_events, &context.packets.pins).await;
+        clean::machine(&context.paths, &context.runtime_with_events, &context.datapath.pins).await;
         context.firewall.follow(Default::default()).await;
         if let Err(error) = self.quarantine().remove() {
             tracing::warn!(%error, "failed to remove quarantined files");

@@ -15,7 +15,7 @@ pub(crate) type FirewallSubnets = [[Vec<Subnet>; 2]; 2];
 pub(crate) fn firewall(rules: &RuleSets) -> FirewallSubnets {
     let subnets = |rules: &Rules, wanted| {
         let subnets = rules.iter().filter(|(_, action)| **action == wanted);
-        subnets.map(|(subnet, _)| Subnet { address: subnet.address, bits: subnet.prefix }).collect()
+        subnets.map(|(subnet, _)| *subnet).collect()
     };
     [&rules.ingress, &rules.egress].map(|rules| [Action::Ban, Action::Admit].map(|wanted| subnets(rules, wanted)))
 }

@@ -2,6 +2,7 @@
 //!
 //! Pure: the same assignments and facts give the same state, and the shared parts are identical on all nodes.
 
+use mesh_datapath::subnet::ToPrefix;
 mod firewall;
 mod former_targets;
 mod host;
@@ -354,8 +355,7 @@ fn members(assignments: &Assignments, facts: &NodeFacts) -> Vec<Member> {
 }
 
 fn overlay(network: &network::Network, assignments: &Assignments, facts: &NodeFacts) -> Option<Network> {
-    let own =
-        network.subnets.iter().map(|it| (it.gateway, Subnet { address: it.subnet.address, bits: it.subnet.prefix }));
+    let own = network.subnets.iter().map(|it| (it.gateway, it.subnet));
     let derives = !network.spec.internal && network.subnets.iter().all(|subnet| subnet.gateway.is_ipv4());
     let (gateways, subnets) = own.chain(derives.then_some((ipv6::GATEWAY, ipv6::SUBNET))).unzip();
     Some(Network {
@@ -451,7 +451,7 @@ fn port(port: &service::Port, labels: Option<&Labels>) -> Option<Port> {
     let subnets = |what| parts(what).filter_map(Subnet::or_host).collect::<Vec<_>>();
     let (mut allow, deny) = (subnets("allow"), subnets("deny"));
     // The API rejects a prefix that is both allowed and denied. Here it would invalidate the whole desired state.
-    allow.retain(|allowed| deny.iter().all(|denied| denied.prefix() != allowed.prefix()));
+    allow.retain(|allowed| deny.iter().all(|denied| denied.to_prefix() != allowed.to_prefix()));
     let bind = parts("bind").map(|part| Bind::from(part.to_owned())).collect();
     Some(Port { allow, deny, bind, ..Port::new(protocol, port.published_port, port.target_port) })
 }

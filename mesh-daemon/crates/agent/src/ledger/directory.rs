@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
 
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinHandle;
 
 /// Maximum wait for a look at a directory, which hangs while a share's server is away.
@@ -93,7 +93,7 @@ impl Inspector {
     }
 
     fn hanging(&self) -> MutexGuard<'_, BTreeMap<PathBuf, JoinHandle<Directory>>> {
-        let mut hanging = self.hanging.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hanging = self.hanging.lock();
         hanging.retain(|_, thread| !thread.is_finished());
         hanging
     }

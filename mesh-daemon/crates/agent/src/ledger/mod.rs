@@ -11,7 +11,7 @@ mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::{fmt, fs, io};
 
 use mesh_base::atomic_file;
@@ -21,6 +21,7 @@ use mesh_model::home::bound_directory;
 use mesh_model::id::ServiceId;
 use mesh_runtime::Runtime;
 use mesh_runtime::images::Digest;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use self::directory::{Directory, Inspector};
@@ -220,7 +221,7 @@ impl Ledger {
     }
 
     fn users(&self) -> MutexGuard<'_, BTreeMap<PathBuf, usize>> {
-        self.users.lock().unwrap_or_else(PoisonError::into_inner)
+        self.users.lock()
     }
 }
 

@@ -6,7 +6,7 @@
 //! tasks.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
@@ -16,6 +16,7 @@ use mesh_model::service::Service;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Key, Object as _, Store, View};
+use parking_lot::Mutex;
 
 use crate::http::error::Error;
 use crate::http::version::{BASE, Version};
@@ -34,7 +35,7 @@ pub(crate) struct Execs(Mutex<VecDeque<(String, NodeId)>>);
 
 impl Execs {
     fn add(&self, id: String, node: NodeId) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if all.len() >= MAX_EXECS {
             // The instance still exists on its node.
             all.pop_front();
@@ -43,7 +44,7 @@ impl Execs {
     }
 
     fn node(&self, id: &str) -> Option<NodeId> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.lock();
         all.iter().find(|(known, _)| known == id).map(|(_, node)| *node)
     }
 }

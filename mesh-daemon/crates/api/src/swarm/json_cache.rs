@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use axum::body::Bytes;
 use axum::http::header;
@@ -17,6 +17,7 @@ use mesh_model::node::Node;
 use mesh_model::service::Service;
 use mesh_model::task::Task;
 use mesh_store::Tables;
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::http::error::Error;
@@ -59,7 +60,7 @@ impl<Id: Hash + Eq, Object, Context> ObjectCache<Id, Object, Context> {
         is_current: impl FnOnce(&Context) -> bool,
         build: impl FnOnce() -> (Context, T),
     ) -> Result<Bytes, Error> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let cached = state.entries.get(&id).filter(|entry| entry.object.as_ptr() == Arc::as_ptr(object));
         if let Some(entry) = cached.filter(|entry| is_current(&entry.context)) {
             return Ok(entry.text.clone());
@@ -67,7 +68,7 @@ impl<Id: Hash + Eq, Object, Context> ObjectCache<Id, Object, Context> {
         drop(state);
         let (context, converted) = build();
         let text = Bytes::from(json(&converted)?);
-        state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state = self.state.lock();
         state.bytes += text.len();
         let entry = CacheEntry { object: Arc::downgrade(object), context, text: text.clone() };
         if let Some(before) = state.entries.insert(id, entry) {
@@ -218,7 +219,7 @@ mod tests {
         text(0, &lasting, 0);
         for id in 1..1000 {
             text(id, &Arc::new(id), id);
-            assert!(texts.state.lock().unwrap().entries.len() <= MIN_SWEEP_ENTRIES);
+            assert!(texts.state.lock().entries.len() <= MIN_SWEEP_ENTRIES);
         }
         assert_eq!(text(0, &lasting, 1), "0", "it is built again");
         assert_eq!(text(0, &Arc::new(0), 1), "1", "another object of that id gets the old text");

@@ -7,11 +7,11 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::{digest, hkdf, rand};
+use parking_lot::Mutex;
 use thiserror::Error;
 
 const FORMAT: u8 = 1;
@@ -134,7 +134,7 @@ impl Cipher {
     /// As [`Cipher::new`]; the old keys stay in use.
     pub fn replace_keys(&self, keys: Vec<DataKey>) -> Result<(), CipherError> {
         self.ring.store(std::sync::Arc::new(Ring::new(keys)?));
-        self.opened.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.opened.lock().clear();
         Ok(())
     }
 
@@ -177,7 +177,7 @@ impl Cipher {
     }
 
     fn opening(&self, head: &Head) -> Result<std::sync::Arc<LessSafeKey>, CipherError> {
-        let mut opened = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut opened = self.opened.lock();
         if let Some(known) = opened.iter().find(|known| known.key == head.key && known.salt == head.salt) {
             return Ok(known.opening.clone());
         }

@@ -342,5 +342,5 @@ fn verify_checksum(text: &str) -> Result<&str, &'static str> {
 /// The SHA-256 that ends a key file or a backup, in hexadecimal.
 pub(crate) fn checksum(bytes: &[u8]) -> String {
     let hash = digest::digest(&digest::SHA256, bytes);
-    hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(hash.as_ref())
 }

@@ -70,7 +70,7 @@ impl Peer {
             role: role.ok_or(PeerError::Unit(unit))?,
             cluster: id(subject.iter_organization(), "organisation")?,
             issuer: authority(&certificate),
-            serial: certificate.raw_serial().iter().map(|byte| format!("{byte:02x}")).collect(),
+            serial: hex::encode(certificate.raw_serial()),
             not_before: time(certificate.validity().not_before.timestamp()),
             not_after: time(certificate.validity().not_after.timestamp()),
         })

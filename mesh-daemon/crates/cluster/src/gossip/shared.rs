@@ -1,8 +1,9 @@
 //! The detector and its published views, shared by the endpoint, its handles and the TCP probes.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -20,7 +21,7 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn detector(&self) -> MutexGuard<'_, Detector> {
-        self.detector.lock().unwrap_or_else(PoisonError::into_inner)
+        self.detector.lock()
     }
 
     pub(super) fn now(&self) -> Duration {

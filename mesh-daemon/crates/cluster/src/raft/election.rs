@@ -4,11 +4,12 @@
 //! the longest recent gap between heartbeats, clamped between [`Timing::election`](super::Timing::election) and
 //! [`MAX_TIMEOUT`]. The gap left by a dead leader counts too: its successor gets more time for some minutes.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::instance::Engine;
@@ -34,7 +35,7 @@ struct LeaderContact {
 
 impl ElectionTimeout {
     fn contact(&self) -> MutexGuard<'_, LeaderContact> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records a message from the leader of `term`.

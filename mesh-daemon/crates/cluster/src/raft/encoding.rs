@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
 use openraft::{EntryPayload, Membership};
@@ -198,36 +198,6 @@ impl Encode for AppendEntriesRequest<Types> {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum EncodedAppendResponse {
-    Success,
-    PartialSuccess(Option<EncodedLogId>),
-    Conflict,
-    HigherVote(EncodedVote),
-}
-
-impl Encode for AppendEntriesResponse<Types> {
-    type As = EncodedAppendResponse;
-
-    fn to_encoded(&self) -> EncodedAppendResponse {
-        match self {
-            Self::Success => EncodedAppendResponse::Success,
-            Self::PartialSuccess(last) => EncodedAppendResponse::PartialSuccess(last.to_encoded()),
-            Self::Conflict => EncodedAppendResponse::Conflict,
-            Self::HigherVote(vote) => EncodedAppendResponse::HigherVote(vote.to_encoded()),
-        }
-    }
-
-    fn from_encoded(encoded: EncodedAppendResponse) -> Result<Self, String> {
-        Ok(match encoded {
-            EncodedAppendResponse::Success => Self::Success,
-            EncodedAppendResponse::PartialSuccess(last) => Self::PartialSuccess(Option::from_encoded(last)?),
-            EncodedAppendResponse::Conflict => Self::Conflict,
-            EncodedAppendResponse::HigherVote(vote) => Self::HigherVote(Vote::from_encoded(vote)?),
-        })
-    }
-}
-
-#[derive(Serialize, Deserialize)]
 pub(super) struct EncodedVoteRequest {
     vote: EncodedVote,
     last_log_id: Option<EncodedLogId>,
@@ -240,14 +210,15 @@ impl Encode for VoteRequest<Types> {
 
     fn to_encoded(&self) -> EncodedVoteRequest {
         let (vote, last_log_id) = (self.vote.to_encoded(), self.last_log_id.to_encoded());
-        EncodedVoteRequest { vote, last_log_id, leadership_transfer: self.leadership_transfer }
+        EncodedVoteRequest { vote, last_log_id, leadership_transfer: self.leadership_transfer_from.is_some() }
     }
 
     fn from_encoded(
         EncodedVoteRequest { vote, last_log_id, leadership_transfer }: EncodedVoteRequest,
     ) -> Result<Self, String> {
         let (vote, last_log_id) = (Vote::from_encoded(vote)?, Option::from_encoded(last_log_id)?);
-        Ok(Self { vote, last_log_id, leadership_transfer })
+        // The wire does not name the former leader: `server` puts its vote here.
+        Ok(Self { vote, last_log_id, leadership_transfer_from: leadership_transfer.then_some(vote) })
     }
 }
 

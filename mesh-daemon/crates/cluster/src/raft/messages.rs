@@ -1,11 +1,11 @@
 //! Raft messages between managers, encoded as JSON.
 
+use crate::raft::types::LogId;
 use std::net::SocketAddr;
 
 use mesh_model::payload::Payload;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::{Deserialize, Serialize};
 
@@ -39,10 +39,24 @@ pub(super) enum Request {
     Change(MemberChange),
 }
 
+/// A follower's answer to entries. The leader knows which it has sent, so `Success` and `Conflict` name none.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum AppendReply {
+    Success,
+    PartialSuccess(#[serde(with = "super::encoding")] Option<LogId>),
+    Conflict,
+    HigherVote(#[serde(with = "super::encoding")] Vote),
+}
+
+/// The last entry that a follower has once it has accepted the request.
+pub(super) fn last_of(request: &AppendEntriesRequest<Types>) -> Option<LogId> {
+    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Reply {
-    Append(#[serde(with = "super::encoding")] AppendEntriesResponse<Types>),
+    Append(AppendReply),
     Vote(#[serde(with = "super::encoding")] VoteResponse<Types>),
     Snapshot(#[serde(with = "super::encoding")] SnapshotResponse<Types>),
     /// A snapshot chunk was accepted, and more are expected.

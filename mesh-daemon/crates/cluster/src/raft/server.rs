@@ -8,8 +8,11 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::{ReadPolicy, Snapshot as Complete};
 
 use super::instance::Raft;
+use super::messages::{AppendReply, last_of};
 use super::messages::{Envelope, IncomingSnapshot, Reply, Request, SnapshotChunk};
 use super::types::{Command, Outcome, RaftId, Types};
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::raft::StreamAppendError;
 
 /// Maximum size of an incoming snapshot.
 const MAX_SNAPSHOT_BYTES: usize = 4 * 1024 * 1024 * 1024;
@@ -42,9 +45,23 @@ impl Raft {
             Request::Append(request) => {
                 self.inner.election_timeout.record_contact(request.vote.leader_id().term);
                 let _no_snapshot = self.inner.installing.read().await;
-                replied(engine.append_entries(request).await, Reply::Append)
+                let last = last_of(&request);
+                replied(engine.append_entries(request).await, |result| {
+                    Reply::Append(match result.map_err(StreamAppendError::from) {
+                        Ok(matched) if matched == last => AppendReply::Success,
+                        Ok(matched) => AppendReply::PartialSuccess(matched),
+                        Err(StreamAppendError::Conflict(_)) => AppendReply::Conflict,
+                        Err(StreamAppendError::HigherVote(vote)) => AppendReply::HigherVote(vote),
+                    })
+                })
             }
-            Request::Vote(request) => replied(engine.vote(request).await, Reply::Vote),
+            Request::Vote(mut request) => {
+                // A term has one leader, so only that of the term before the candidate's can have handed over to it.
+                let (own, term) = (engine.metrics().borrow_watched().vote, request.vote.leader_id().term);
+                let former = Some(own).filter(|own| own.leader_id().term + 1 == term);
+                request.leadership_transfer_from = request.leadership_transfer_from.and(former);
+                replied(engine.vote(request).await, Reply::Vote)
+            }
             Request::PreVote(request) => replied(engine.pre_vote(request).await, Reply::Vote),
             Request::Snapshot(chunk) => self.receive_chunk(from, chunk).await,
             Request::Transfer(request) => replied(engine.handle_transfer_leader(request).await, Reply::Transferred),
@@ -115,8 +132,8 @@ impl Raft {
             return Reply::Failed("a snapshot chunk is missing".to_owned());
         };
         drop(incoming_snapshot);
-        // openraft panics if a snapshot is queued while entries can be applied (its issue 2116), and loses track of a
-        // log that extends beyond the snapshot. So first send it a heartbeat that commits the snapshot's last entry:
+        // A snapshot must not overtake entries that can be applied, nor replace a log that extends beyond it.
+        // So first send it a heartbeat that commits the snapshot's last entry:
         // the reply comes when the queue is empty, and a log that has this entry is applied instead of the snapshot
         // (Raft paper, section 7).
         let _no_entries = self.inner.installing.write().await;

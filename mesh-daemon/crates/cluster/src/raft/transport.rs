@@ -12,15 +12,17 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, RaftNetworkFactory, RaftNetworkV2};
 
 use super::epoch::Epoch;
+use super::messages::{AppendReply, last_of};
 use super::messages::{Envelope, Reply, Request, SnapshotChunk};
 use super::types::{RaftId, RaftMember, Snapshot, Types, Vote};
+use openraft::raft::StreamAppendError;
 
 /// Minimum timeout of append and vote requests, overriding openraft's. With a slow disk, a shorter one causes endless retries.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -147,9 +149,16 @@ impl RaftNetworkV2<Types> for PeerConnection {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        let (previous, last) = (request.prev_log_id, last_of(&request));
         match self.request(Request::Append(request), option.hard_ttl().max(CALL_TIMEOUT)).await? {
-            Reply::Append(answer) => Ok(answer),
+            Reply::Append(AppendReply::Success) => Ok(Ok(last)),
+            Reply::Append(AppendReply::PartialSuccess(matched)) => Ok(Ok(matched)),
+            Reply::Append(AppendReply::Conflict) => match previous {
+                Some(previous) => Ok(Err(StreamAppendError::Conflict(previous).into())),
+                None => Err(failed("the follower reports a conflict before the first entry".to_owned())),
+            },
+            Reply::Append(AppendReply::HigherVote(vote)) => Ok(Err(StreamAppendError::HigherVote(vote).into())),
             other => Err(self.unexpected(other)),
         }
     }

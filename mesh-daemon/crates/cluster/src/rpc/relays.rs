@@ -4,11 +4,12 @@
 //! opens a stream with the invitation's number.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use mesh_model::id::NodeId;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -55,7 +56,7 @@ impl Relays {
     /// # Errors
     /// If too many invitations are waiting.
     pub fn invite(&self, node: NodeId) -> Result<Invitation, RpcError> {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting.lock();
         if waiting.len() >= MAX_WAITING {
             return Err(RpcError::new(
                 Code::ResourceExhausted,
@@ -78,7 +79,7 @@ impl Relays {
     pub async fn open(&self, from: Peer, relay: u64, up: Stream<Bytes>) -> Result<Stream<Bytes>, RpcError> {
         let gone = || RpcError::new(Code::NotFound, "the stream invitation is unknown or has expired");
         let waiting = {
-            let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut waiting = self.waiting.lock();
             match waiting.get(&relay) {
                 Some(invitation) if invitation.node == from.node => waiting.remove(&relay),
                 // Another node's invitation counts as unknown.
@@ -112,6 +113,6 @@ impl Invitation {
 
 impl Drop for Invitation {
     fn drop(&mut self) {
-        self.relays.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.number);
+        self.relays.waiting.lock().remove(&self.number);
     }
 }

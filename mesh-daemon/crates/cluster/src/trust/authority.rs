@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use mesh_model::clock::Clock;
 use mesh_model::cluster::RootCa;
 use mesh_model::id::{ClusterId, NodeId};
 use mesh_model::node::{Availability, Certificate, CertificateState, Role};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::rate_limit::JoinRateLimit;
@@ -135,7 +136,7 @@ impl Authority {
         self.registry
             .admit(JoiningNode { node: to.node, role, availability, certificate, from, data_path, format })
             .await?;
-        let mut known = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.recent.lock();
         if known.len() == MAX_RECENT {
             known.pop_front();
         }
@@ -144,7 +145,7 @@ impl Authority {
     }
 
     fn cached_cert(&self, recent: &RecentJoin) -> Option<IssuedCert> {
-        let known = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.recent.lock();
         let (_, issued) = known.iter().find(|(known, _)| known == recent)?;
         let there = matches!(self.registry.node(issued.node), RegisteredNode::Known { .. });
         there.then(|| issued.clone())

@@ -2,10 +2,11 @@
 //!
 //! Each change is written to disk before it takes effect. Calls block, so async code uses `spawn_blocking`.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use mesh_model::clock::Clock;
 use mesh_model::node::Certificate;
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 
 use super::join::Joined;
@@ -130,7 +131,7 @@ impl KeyStore {
     }
 
     fn state(&self) -> MutexGuard<'_, KeyState> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock()
     }
 
     /// The TLS credentials for this node's connections.

@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::rpc::{Code, RpcError};
@@ -30,7 +30,7 @@ impl JoinRateLimit {
     /// # Errors
     /// After too many failures; it says how long to wait.
     pub(super) fn may_try(&self, from: IpAddr, now: Instant) -> Result<(), RpcError> {
-        let refilled_at = self.refilled_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let refilled_at = self.refilled_at.lock();
         let Some(until) = refilled_at.get(&source_prefix(from)) else {
             return Ok(());
         };
@@ -47,7 +47,7 @@ impl JoinRateLimit {
     /// Records an attempt with a wrong token.
     pub(super) fn failed(&self, from: IpAddr, now: Instant) {
         let address = source_prefix(from);
-        let mut refilled_at = self.refilled_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refilled_at = self.refilled_at.lock();
         if refilled_at.len() >= MAX_ADDRESSES && !refilled_at.contains_key(&address) {
             refilled_at.retain(|_, until| *until > now);
             if refilled_at.len() >= MAX_ADDRESSES {

@@ -197,7 +197,7 @@ fn a_node_behind_a_nat_has_the_keys_of_its_public_address() {
 }
 
 #[test]
-fn who_cannot_encrypt_gets_no_key() {
+fn a_node_that_cannot_encrypt_gets_no_key() {
     let (own, unable) = (Node(1, Some(7), &[1, 10]), Node(2, None, &[]));
     assert!(Kernel::default().follow(&[own, unable]).is_empty());
     assert!(Kernel::default().follow(&[unable, own]).is_empty());

@@ -1,6 +1,7 @@
 //! Loads the embedded eBPF object, and pins its maps or adopts pinned ones.
 
 use aya::{Ebpf, EbpfLoader};
+use mesh_common::aliases;
 
 use super::{Pins, features, maps};
 
@@ -52,7 +53,7 @@ fn load_with(pins: &Pins, pinned: impl Iterator<Item = &'static str>) -> Result<
     let mut loader = EbpfLoader::new();
     loader.override_global("HELPERS", &helpers, true);
     for name in pinned {
-        loader.map_pin_path(name, pins.map(name));
+        loader.map_pin_path(aliases::in_object(name), pins.map(name));
     }
     loader.load(OBJECT).map_err(|source| LoadError::Object(Box::new(source)))
 }

@@ -12,8 +12,8 @@ use mesh_common::stats::TrafficStats;
 
 use super::OBJECT;
 use crate::maps::{
-    CACHE_VERSIONS_SECTION, CAPTURED, COUNTERS, DROPS, EVENTS, FLOWS, GENERATION, LIVE, LOST_PORTS, NEW_FLOW_RATE,
-    PACE, PATH_MTUS, SINK, TALLIES, WATCH,
+    CACHE_VERSIONS_SECTION, CAPTURED, CONNECTIONS, COUNTERS, DROPS, EVENTS, FLOWS, GENERATION, LB_STATE, LOST_PORTS,
+    NEW_FLOW_RATE, PATH_MTUS, SINK, STATS, WATCH,
 };
 use crate::tables::{SHAPES, Shape};
 
@@ -37,9 +37,9 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     let flows = Shape { key: 4, value: size_of::<FlowSet>() as u32, capacity: limits::FLOW_SETS };
     let mut shapes: BTreeMap<_, _> = SHAPES.iter().copied().collect();
     let live = Shape { key: 4, value: 8, capacity: limits::BACKENDS };
-    let pace = Shape { key: 4, value: size_of::<SchedulerState>() as u32, capacity: limits::PACES };
-    shapes.extend([(FLOWS, flows), (LIVE, live), (PACE, pace), (COUNTERS, counted), (DROPS, counted)]);
-    let traffic_stats = Shape { key: 4, value: size_of::<TrafficStats>() as u32, capacity: limits::TALLIES };
+    let pace = Shape { key: 4, value: size_of::<SchedulerState>() as u32, capacity: limits::LB_STATES };
+    shapes.extend([(FLOWS, flows), (CONNECTIONS, live), (LB_STATE, pace), (COUNTERS, counted), (DROPS, counted)]);
+    let traffic_stats = Shape { key: 4, value: size_of::<TrafficStats>() as u32, capacity: limits::STATS };
     let watch = Shape { key: 4, value: size_of::<EventConfig>() as u32, capacity: consumer::COUNT };
     // Sized by the number of CPUs at load time.
     let buffers = Shape { key: 4, value: 4, capacity: 0 };
@@ -48,8 +48,8 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     shapes.insert(SINK, Shape { key: 4, value: 4, capacity: 1 });
     shapes.insert(CACHE_VERSIONS_SECTION, Shape { key: 4, value: size_of::<CacheVersions>() as u32, capacity: 1 });
     shapes.insert(GENERATION, Shape { key: 4, value: 8, capacity: 1 });
-    shapes.extend([(TALLIES, traffic_stats), (WATCH, watch), (EVENTS, buffers), (CAPTURED, buffers)]);
-    shapes
+    shapes.extend([(STATS, traffic_stats), (WATCH, watch), (EVENTS, buffers), (CAPTURED, buffers)]);
+    shapes.into_iter().map(|(name, shape)| (mesh_common::aliases::in_object(name), shape)).collect()
 }
 
 #[test]

@@ -252,7 +252,7 @@ fn describe_pass(program: &str) -> &'static str {
         "passed to TC, which decides after GRO"
     } else if program == attach::CONTAINER {
         "passed to program `outward`: no endpoint or flow matches"
-    } else if program == attach::HOST_LEND {
+    } else if program == attach::HOST_SNAT {
         "passed to program `host`"
     } else {
         "passed to the host stack: not mesh traffic"

@@ -12,7 +12,7 @@ use mesh_common::header::{proto, tcp_flag};
 use mesh_common::node::{LOOPBACK, VtepKey};
 
 use super::super::Pins;
-use super::super::attach::{CONTAINER, HOST, HOST_LEND, OUTWARD, UNDERLAY, UNDERLAY_BULK};
+use super::super::attach::{CONTAINER, EGRESS, HOST, HOST_SNAT, UNDERLAY, UNDERLAY_BULK};
 use super::super::desired::addr;
 use super::super::maps::{Maps, MapsError};
 use super::super::tables::Tables;
@@ -148,12 +148,12 @@ pub fn explain(
     };
     let vni = dissect::Frame::read(&bytes, u16::from_be_bytes(config.vxlan_port)).vni;
     let programs: &[&'static str] = match entry {
-        Ingress::Link(_) => &[CONTAINER, OUTWARD],
+        Ingress::Link(_) => &[CONTAINER, EGRESS],
         // XDP sees it encrypted, and passes it.
         Ingress::Node(..) if vni.is_some_and(is_encrypted) => &[UNDERLAY_BULK],
         Ingress::Uplink(by) | Ingress::Node(by, _) if !pins.link(UNDERLAY, by).exists() => &[UNDERLAY_BULK],
         Ingress::Uplink(_) | Ingress::Node(..) => &[UNDERLAY, UNDERLAY_BULK],
-        Ingress::Loopback => &[HOST_LEND, HOST],
+        Ingress::Loopback => &[HOST_SNAT, HOST],
     };
     let mut last: Option<TestRunResult> = None;
     for program in programs {
@@ -164,7 +164,7 @@ pub fn explain(
         let ran = sandbox.run(program, ifindex, &bytes)?;
         let attached_match = attached_match(&attached, program, ifindex, sandbox.tag(program)?);
         lines.extend(decision::program(&context, program, attached_match, &ran));
-        if *program == HOST_LEND && ran.frame != bytes {
+        if *program == HOST_SNAT && ran.frame != bytes {
             // It goes on as another packet.
             bytes.clone_from(&ran.frame);
             context.packet = dissect::Frame::read(&bytes, 0).packet.unwrap_or(packet);

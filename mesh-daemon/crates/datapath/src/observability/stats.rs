@@ -6,7 +6,7 @@ use mesh_common::stats::{StatsLabel, TrafficStats};
 /// Statistics with their label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LabelledStats {
-    /// Index into `TALLIES`.
+    /// Index into `STATS`.
     pub number: u32,
     /// The service or task.
     pub label: StatsLabel,

@@ -106,7 +106,7 @@ fn a_filter_that_is_none_says_what_is_expected() {
 #[test]
 fn a_filter_accepts_the_alias_of_a_drop_reason() {
     let parse = |name: &str| Filter::parse(&format!("reason={name}")).unwrap();
-    assert_eq!(parse("ratelimited"), Filter::Reason(DropReason::OverBudget));
+    assert_eq!(parse("ratelimited"), Filter::Reason(DropReason::RateLimited));
     for (name, alias) in mesh_common::aliases::DROP_REASONS {
         assert_eq!(parse(alias), parse(name));
     }

@@ -1,6 +1,7 @@
 //! Renders the ACLs of published ports and of egress. Equal ACLs are shared, an unchanged one keeps its number, and a number in use
 //! is never reassigned.
 
+use crate::subnet::ToPrefix;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_common::addr::Addr;
@@ -26,8 +27,8 @@ pub(super) fn render_firewall(node: &LocalNode, tables: &mut Tables) {
     }
     // All of IPv4 is one prefix of IPv6, and no part of `::/0` to a user.
     let everybody = [Prefix::ZERO, Prefix::new(Addr::v4([0; 4]), 0)];
-    let admitted = everybody.into_iter().chain(node.admit.iter().map(|subnet| subnet.prefix()));
-    let list = admitted.map(|prefix| (prefix, 1)).chain(node.ban.iter().map(|subnet| (subnet.prefix(), 0)));
+    let admitted = everybody.into_iter().chain(node.admit.iter().map(|subnet| subnet.to_prefix()));
+    let list = admitted.map(|prefix| (prefix, 1)).chain(node.ban.iter().map(|subnet| (subnet.to_prefix(), 0)));
     tables.acl.extend(list.map(|(prefix, may)| (AclKey::new(FIREWALL.into(), prefix), may)));
 }
 
@@ -36,7 +37,7 @@ pub(super) fn render_egress(node: &LocalNode, facts: &Facts, acls: &mut AclIds, 
     for rules in node.egress.iter().filter(|rules| !rules.is_empty()) {
         let mut list = List::from([(Prefix::new(Addr::v4([0; 4]), 0), 0)]);
         for (subnets, bans) in [(&rules.admit, false), (&rules.ban, true)] {
-            let prefixes = subnets.iter().map(|subnet| subnet.prefix());
+            let prefixes = subnets.iter().map(|subnet| subnet.to_prefix());
             list.extend(prefixes.map(|prefix| (prefix, egress_rule(&prefix, rules.links.is_some(), bans))));
         }
         let Some(links) = &rules.links else {
@@ -62,7 +63,7 @@ pub(super) fn strong_host(port: &Port, orig_dst: Addr, facts: &Facts, tables: &m
     if is_named && !port.is_strong_host || facts.interfaces_with(*ip).any(takes_nothing) {
         return 0;
     }
-    let key = |ifindex| AclKey::new(AclKey::INTERFACE | ifindex, Subnet::host(*ip).prefix());
+    let key = |ifindex| AclKey::new(AclKey::INTERFACE | ifindex, Subnet::host(*ip).to_prefix());
     tables.acl.extend(facts.interfaces_with(*ip).map(|ifindex| (key(ifindex), 1)));
     service_flag::STRONG_HOST
 }
@@ -94,14 +95,14 @@ impl AclIds {
         // The default is to allow, unless there is an allow list.
         let everybody = Prefix::ZERO;
         let mut list = List::from([(everybody, u32::from(port.allow.is_empty()))]);
-        list.extend(port.deny.iter().map(|subnet| (subnet.prefix(), 0)));
-        list.extend(port.allow.iter().map(|subnet| (subnet.prefix(), 1)));
+        list.extend(port.deny.iter().map(|subnet| (subnet.to_prefix(), 0)));
+        list.extend(port.allow.iter().map(|subnet| (subnet.to_prefix(), 1)));
         self.insert(list, tables)
     }
 
     fn insert(&mut self, list: List, tables: &mut Tables) -> u16 {
         let free = (1..u16::MAX).find(|number| !self.taken.contains(number));
-        // Fails closed when numbers run out: that ACL is empty. The limit of `GUESTS` prevents this case.
+        // Fails closed when numbers run out: that ACL is empty. The limit of `ACL` prevents this case.
         let number = *self.numbers.entry(list.clone()).or_insert(free.unwrap_or(u16::MAX));
         self.taken.insert(number);
         tables.acl.extend(list.into_iter().map(|(prefix, may)| (AclKey::new(number.into(), prefix), may)));

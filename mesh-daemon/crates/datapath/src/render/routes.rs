@@ -1,5 +1,6 @@
 //! Renders the host's addresses and routes, and the addresses of each network, which its tasks do not look for outside.
 
+use crate::subnet::ToPrefix;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -15,7 +16,7 @@ use super::super::subnet::Subnet;
 use super::super::tables::Tables;
 use super::Unresolved;
 
-/// Fills in `LOCALS`, `ROUTES`, `SCOPED_ROUTES` and `GATEWAYS`.
+/// Fills in `LOCAL_ADDRS`, `ROUTES`, `SCOPED_ROUTES` and `GATEWAYS`.
 pub(super) fn render(
     desired: &Desired,
     facts: &Facts,
@@ -43,14 +44,14 @@ pub(super) fn render(
     // All of IPv4 is one prefix of IPv6, whose default route is not for it.
     let all_v4 = Prefix::new(Addr::v4([0; 4]), 0);
     tables.routes.insert(all_v4, Route::ZERO);
-    tables.routes.extend(facts.routes.iter().map(|(to, way)| (to.prefix(), route(way))));
+    tables.routes.extend(facts.routes.iter().map(|(to, way)| (to.to_prefix(), route(way))));
     for ((scope, to), way) in &facts.scoped_routes {
         let list = match scope {
             Scope::Interface(ifindex) => *ifindex,
             Scope::Source(from) => scope::source(&addr(*from)),
         };
         tables.scoped_routes.entry(AclKey::new(list, all_v4)).or_insert(Route::ZERO);
-        tables.scoped_routes.insert(AclKey::new(list, to.prefix()), route(way));
+        tables.scoped_routes.insert(AclKey::new(list, to.to_prefix()), route(way));
     }
     let overlay = overlay(desired);
     left_out += keep_shortest(&mut tables.routes, limits::ROUTES as usize);
@@ -88,7 +89,7 @@ fn locals(facts: &Facts) -> BTreeMap<Addr, u32> {
         (addr(*ip), own_routes | if facts.gateways.contains(ifindex) { *ifindex } else { 0 })
     });
     let lost = facts.lost_addresses.iter().map(|ip| (addr(*ip), local_flag::LOST));
-    present.chain(lost).take(limits::LOCALS as usize).collect()
+    present.chain(lost).take(limits::LOCAL_ADDRS as usize).collect()
 }
 
 /// The addresses of each network: its subnets, and what is named outside of those.
@@ -107,5 +108,5 @@ fn overlay(desired: &Desired) -> BTreeSet<AclKey> {
         Some((*network, Subnet::host(*ip)))
     };
     let all = subnets.chain(gateways.chain(vips).chain(tasks).filter_map(alone));
-    all.map(|(network, subnet)| AclKey::new(scope::network(network.vni), subnet.prefix())).collect()
+    all.map(|(network, subnet)| AclKey::new(scope::network(network.vni), subnet.to_prefix())).collect()
 }

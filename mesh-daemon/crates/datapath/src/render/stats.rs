@@ -1,4 +1,4 @@
-//! Allocates indices into `TALLIES`. A service or task keeps its index, and none in use is reassigned in the same pass.
+//! Allocates indices into `STATS`. A service or task keeps its index, and none in use is reassigned in the same pass.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +38,7 @@ impl StatsIds {
         while self.taken.contains(&self.next) {
             self.next += 1;
         }
-        let number = Some(self.next).filter(|number| *number < limits::TALLIES)?;
+        let number = Some(self.next).filter(|number| *number < limits::STATS)?;
         self.next += 1;
         Some(number)
     }

@@ -262,7 +262,7 @@ proptest! {
 
 #[test]
 fn a_plan_between_two_tables_that_fit_a_map_never_overfills_it() {
-    let capacity = mesh_common::limits::LOCALS;
+    let capacity = mesh_common::limits::LOCAL_ADDRS;
     let [mut tables, wanted] = [0, capacity / 2].map(|first| Tables {
         locals: (first..first + capacity).map(|number| (Addr::v4(number.to_be_bytes()), 1)).collect(),
         ..Tables::default()

@@ -19,7 +19,7 @@ const LOCAL_TABLE: u8 = 255;
 /// The first of the tables that every host has: default, main and local.
 const FIRST_STANDARD_TABLE: u32 = 253;
 /// The part of a default route for which the kernel prefers another source address (RFC 6724 section 2.1).
-const UNIQUE_LOCAL: Subnet = Subnet { address: IpAddr::V6(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0)), bits: 7 };
+const UNIQUE_LOCAL: Subnet = Subnet { address: IpAddr::V6(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0)), prefix: 7 };
 
 /// What the routes and rules of both families name.
 #[derive(Default, PartialEq, Eq)]
@@ -77,10 +77,10 @@ impl Listing {
         for attribute in &rule.attributes {
             match *attribute {
                 RuleAttribute::Destination(address) => {
-                    self.by_interface.entry(0).or_default().insert(Subnet { address, bits: rule.header.dst_len });
+                    self.by_interface.entry(0).or_default().insert(Subnet { address, prefix: rule.header.dst_len });
                 }
                 RuleAttribute::Source(address) => {
-                    self.sources.insert(Subnet { address, bits: if is_inverted { 0 } else { rule.header.src_len } });
+                    self.sources.insert(Subnet { address, prefix: if is_inverted { 0 } else { rule.header.src_len } });
                 }
                 _ => {}
             }
@@ -91,14 +91,14 @@ impl Listing {
         let header = &route.header;
         let is_v4 = header.address_family == AddressFamily::Inet;
         let address = if is_v4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        let mut to = Subnet { address, bits: header.destination_prefix_length };
+        let mut to = Subnet { address, prefix: header.destination_prefix_length };
         let (mut table, mut interfaces) = (u32::from(header.table), Vec::new());
         for attribute in &route.attributes {
             match attribute {
                 RouteAttribute::Destination(address) => to.address = ip(address).unwrap_or(to.address),
                 RouteAttribute::Source(address) => {
                     self.sources
-                        .extend(ip(address).map(|address| Subnet { address, bits: header.source_prefix_length }));
+                        .extend(ip(address).map(|address| Subnet { address, prefix: header.source_prefix_length }));
                 }
                 RouteAttribute::Table(number) => table = *number,
                 RouteAttribute::Oif(ifindex) => interfaces.push(*ifindex),
@@ -120,9 +120,9 @@ impl Listing {
         }
         let is_alive = !header.flags.intersects(RouteFlags::Dead | RouteFlags::Linkdown);
         let leads_out = is_alive && (to.address.is_unspecified() || addr(to.address).is_of_one_host());
-        let is_own_gateway = to.bits == 0 && !(FIRST_STANDARD_TABLE..=LOCAL_TABLE.into()).contains(&table);
+        let is_own_gateway = to.prefix == 0 && !(FIRST_STANDARD_TABLE..=LOCAL_TABLE.into()).contains(&table);
         for ifindex in interfaces {
-            let unique_local = (!is_v4 && to.bits == 0).then_some(UNIQUE_LOCAL);
+            let unique_local = (!is_v4 && to.prefix == 0).then_some(UNIQUE_LOCAL);
             self.by_interface.entry(ifindex).or_default().extend([to].into_iter().chain(unique_local));
             self.routed.extend(leads_out.then_some(ifindex));
             self.gateways.extend((leads_out && is_own_gateway).then_some(ifindex));

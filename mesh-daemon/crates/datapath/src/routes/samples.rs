@@ -23,7 +23,7 @@ impl Range {
             IpAddr::V4(v4) => v4.to_bits().into(),
             IpAddr::V6(v6) => v6.to_bits(),
         };
-        let range = Self { is_v6: subnet.address.is_ipv6(), first, bits: subnet.bits, is_hole };
+        let range = Self { is_v6: subnet.address.is_ipv6(), first, bits: subnet.prefix, is_hole };
         Self { first: first & !range.host_bits(), ..range }
     }
 
@@ -53,7 +53,7 @@ pub(super) fn of(prefixes: impl Iterator<Item = Subnet>, holes: &BTreeSet<Subnet
             }
             free = free.max(inner.last().checked_add(1).filter(|next| *next <= range.last())?);
         }
-        Some((Subnet { address: range.address(range.first), bits: range.bits }, range.address(free)))
+        Some((Subnet { address: range.address(range.first), prefix: range.bits }, range.address(free)))
     };
     all.iter().filter(|range| !range.is_hole).filter_map(sample).collect()
 }

@@ -1,6 +1,7 @@
 //! Rows of texts and addresses.
 
 use super::Subnet;
+use crate::subnet::ToPrefix;
 
 #[test]
 fn a_subnet_knows_its_addresses() {
@@ -34,7 +35,7 @@ fn what_is_no_subnet_is_refused() {
 /// The kernel refuses a prefix of more than 128 bits, and that would stop every pass.
 #[test]
 fn an_ipv4_mapped_subnet_has_the_prefix_of_its_ipv4_subnet() {
-    let prefix = |text| Subnet::or_host(text).unwrap().prefix();
+    let prefix = |text| Subnet::or_host(text).unwrap().to_prefix();
     for (mapped, plain) in
         [("::ffff:10.0.9.1", "10.0.9.1"), ("::ffff:10.0.9.0/120", "10.0.9.0/24"), ("::ffff:0:0/64", "::/64")]
     {

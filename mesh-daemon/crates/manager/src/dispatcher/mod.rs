@@ -21,7 +21,7 @@ mod tests;
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -36,6 +36,7 @@ use mesh_model::meta::Version;
 use mesh_model::node::{Node, NodeState};
 use mesh_model::payload::PayloadId;
 use mesh_store::{Error, Store, Tables, WatchEvent};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{RwLock, mpsc, watch};
 use tokio::time::Instant;
 
@@ -388,11 +389,11 @@ impl Inner {
     }
 
     fn assignment_set(&self) -> MutexGuard<'_, AssignmentSet> {
-        self.assignment_set.lock().unwrap_or_else(PoisonError::into_inner)
+        self.assignment_set.lock()
     }
 
     fn common(&self, view: &Tables) -> Arc<Common> {
-        let mut common = self.common.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut common = self.common.lock();
         if common.0 < view.version() {
             let (cluster, managers) = (view.cluster().cloned(), managers(view));
             let is_same = match (&cluster, &common.1.cluster) {
@@ -408,7 +409,7 @@ impl Inner {
     }
 
     fn sessions(&self) -> MutexGuard<'_, Sessions> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sessions.lock()
     }
 
     fn publish(&self) {
@@ -502,7 +503,7 @@ impl Inner {
     /// Completes drains that timed out, or that only waited for a node that is no longer ready.
     fn end_drains(&self) {
         if self.assignment_set().draining().next().is_none() {
-            return self.drains.lock().unwrap_or_else(PoisonError::into_inner).clear();
+            return self.drains.lock().clear();
         }
         let (everywhere, slowest) = {
             let sessions = self.sessions();
@@ -511,7 +512,7 @@ impl Inner {
         let mut assignment_set = self.assignment_set();
         assignment_set.applied_everywhere(everywhere);
         let draining: HashMap<_, _> = assignment_set.draining().collect();
-        let mut drains = self.drains.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut drains = self.drains.lock();
         drains.retain(|task, _| draining.contains_key(task));
         for (task, version) in draining {
             let begun = *drains.entry(task).or_insert_with(Instant::now);

@@ -302,12 +302,12 @@ fn a_notice_of_the_managers_or_the_node_lasts_until_a_forced_update_has_worked()
 #[test]
 fn a_slot_that_never_ran_elsewhere_returns_with_its_node() {
     let mut world = database(|_| ());
-    world.fails.lock().unwrap().insert(String::new());
+    world.fails.lock().insert(String::new());
     world.on_node(3, |node| node.status.state = NodeState::Down);
     world.pass_time(6.0);
     world.on_node(3, |node| node.status.state = NodeState::Ready);
     world.pass_time(6.0);
-    world.fails.lock().unwrap().clear();
+    world.fails.lock().clear();
     world.pass_time(6.0);
     assert_eq!(place(&world), (3, String::new()));
 }

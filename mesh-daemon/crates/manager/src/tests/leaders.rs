@@ -27,7 +27,7 @@ fn the_limit_of_attempts_holds_under_any_leader_until_the_service_is_updated() {
     for (history, window) in [(5, 0), (0, 0), (5, 20)] {
         let mut world = Fixture::new(2);
         keep_history(&mut world, history);
-        world.fails.lock().unwrap().insert(BROKEN.to_owned());
+        world.fails.lock().insert(BROKEN.to_owned());
         world.with_service(|spec| {
             image(BROKEN)(spec);
             (spec.task.restart.max_attempts, spec.task.restart.window) = (2, Duration::from_secs(window));
@@ -210,7 +210,7 @@ proptest! {
         let mut worlds = [false, true].map(|is_forgetful| {
             let mut world = Fixture { is_forgetful, ..Fixture::new(3) };
             keep_history(&mut world, history);
-            world.fails.lock().unwrap().insert(BROKEN.to_owned());
+            world.fails.lock().insert(BROKEN.to_owned());
             world.with_service(|new| *new = spec.clone());
             world
         });

@@ -19,10 +19,10 @@ impl Proposer for LateProposer {
         let makes_tasks = |change: &Change| matches!(change, Change::Put { object: AnyObject::Task(_), seen: None });
         Box::pin(async move {
             if proposal.changes.iter().any(makes_tasks) && !self.has_been.swap(true, Ordering::Relaxed) {
-                self.log.lock().unwrap().push(proposal);
+                self.log.lock().push(proposal);
                 return Err(ProposeError::Late { waited_ms: 1400 });
             }
-            for earlier in self.log.lock().unwrap().drain(..) {
+            for earlier in self.log.lock().drain(..) {
                 self.replica.apply(&earlier).unwrap();
             }
             Ok(self.replica.apply(&proposal)?)

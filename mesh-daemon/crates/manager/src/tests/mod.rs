@@ -16,8 +16,8 @@ mod succession;
 mod surplus;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -32,6 +32,7 @@ use mesh_model::service::{Service, ServiceMode, ServiceSpec, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{AnyObject, Error, Event, Store, Tx, View, Watch, WatchEvent};
+use parking_lot::Mutex;
 
 use super::Controllers;
 
@@ -178,7 +179,7 @@ impl Fixture {
     fn agents(&mut self) -> bool {
         let view = self.store.view();
         let now = self.now() - self.behind;
-        let fails = self.fails.lock().unwrap().clone();
+        let fails = self.fails.lock().clone();
         let is_failing = |task: &Task| {
             fails.contains(&task.spec.container.image) && self.fails_in_slot.is_none_or(|slot| slot == task.slot)
         };

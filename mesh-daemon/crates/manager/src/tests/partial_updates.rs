@@ -9,7 +9,7 @@ use super::*;
 #[test]
 fn a_broken_change_goes_on_if_it_is_to() {
     let mut world = Fixture::new(3);
-    world.fails.lock().unwrap().insert("broken".into());
+    world.fails.lock().insert("broken".into());
     world.with_service(|spec| {
         replicas(2)(spec);
         spec.task.restart.condition = RestartCondition::None;
@@ -38,7 +38,7 @@ fn a_slot_that_keeps_failing_counts_once_and_holds_up_no_other() {
             replicas(4)(spec);
             spec.update = Some(update.clone());
         });
-        world.fails.lock().unwrap().insert("new".into());
+        world.fails.lock().insert("new".into());
         world.fails_in_slot = Some(2);
         world.change(image("new"));
         world.pass_time(90.0);
@@ -67,7 +67,7 @@ fn an_update_leaves_the_task_of_a_paused_node_until_that_is_active() {
 fn slots_at_their_limit_of_attempts_are_updated_like_any_other() {
     for (name, running, state) in [("new", 3, UpdateState::Completed), ("worse", 0, UpdateState::Paused)] {
         let mut world = Fixture::new(1);
-        world.fails.lock().unwrap().extend(["bad".into(), "worse".into()]);
+        world.fails.lock().extend(["bad".into(), "worse".into()]);
         world.with_service(|spec| {
             replicas(3)(spec);
             image("bad")(spec);

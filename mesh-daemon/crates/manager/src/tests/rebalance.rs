@@ -81,7 +81,7 @@ fn a_move_that_fails_leaves_the_task_where_it_was_and_is_tried_less_and_less() {
     world.with_service(moving(4, "10"));
     let before: Vec<_> = world.running().iter().map(|task| task.id).collect();
     // From now on no task of the image starts.
-    world.fails.lock().unwrap().insert(String::new());
+    world.fails.lock().insert(String::new());
     world.on_node(2, |node| node.spec.availability = Availability::Active);
     world.pass_time(300.0);
     let after: Vec<_> = world.running().iter().map(|task| task.id).collect();

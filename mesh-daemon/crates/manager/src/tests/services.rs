@@ -112,7 +112,7 @@ fn a_task_that_is_not_to_be_restarted_keeps_its_slot() {
 #[test]
 fn restarts_end_at_their_limit() {
     let mut world = Fixture::new(1);
-    world.fails.lock().unwrap().insert("broken".into());
+    world.fails.lock().insert("broken".into());
     world.with_service(|spec| {
         image("broken")(spec);
         spec.task.restart.max_attempts = 3;
@@ -123,7 +123,7 @@ fn restarts_end_at_their_limit() {
     assert!(world.tasks().iter().all(|task| task.desired_state == TaskState::Shutdown));
     world.change(|spec| drop(spec.annotations.labels.insert("team".to_owned(), "a".to_owned())));
     assert_eq!(world.tasks().len(), 4, "a label changes no task");
-    world.fails.lock().unwrap().clear();
+    world.fails.lock().clear();
     world.change(|spec| spec.task.force_update += 1);
     world.pass_time(2.0);
     assert_eq!(world.running().len(), 1);
@@ -132,7 +132,7 @@ fn restarts_end_at_their_limit() {
 #[test]
 fn history_is_bounded() {
     let mut world = Fixture::new(1);
-    world.fails.lock().unwrap().insert("broken".into());
+    world.fails.lock().insert("broken".into());
     world.with_service(|spec| {
         image("broken")(spec);
         spec.task.restart.delay = Duration::from_millis(500);
@@ -304,7 +304,7 @@ fn a_change_is_watched_for_its_time_by_the_managers_clock() {
 #[test]
 fn a_broken_change_pauses_and_waits_for_its_user() {
     let mut world = Fixture::new(3);
-    world.fails.lock().unwrap().insert("broken".into());
+    world.fails.lock().insert("broken".into());
     world.with_service(replicas(3));
     world.change(image("broken"));
     world.pass_time(30.0);
@@ -321,7 +321,7 @@ fn a_broken_change_pauses_and_waits_for_its_user() {
 #[test]
 fn a_broken_change_goes_back_if_it_is_to() {
     let mut world = Fixture::new(3);
-    world.fails.lock().unwrap().insert("broken".into());
+    world.fails.lock().insert("broken".into());
     world.with_service(|spec| {
         replicas(3)(spec);
         image("good")(spec);
@@ -527,7 +527,7 @@ fn a_clock_that_is_set_back_does_not_hold_up_a_restart() {
 }
 
 #[test]
-fn the_ports_of_a_telephone_exchange_are_published() {
+fn a_large_range_of_ports_is_published() {
     let mut world = Fixture::new(1);
     let port = |number| Port { target_port: number, published_port: number, ..Port::default() };
     world.with_service(|spec| spec.endpoint.ports = (10_000..=20_000).map(port).collect());
@@ -542,11 +542,11 @@ fn the_ports_of_a_telephone_exchange_are_published() {
 #[test]
 fn a_paused_change_goes_on_when_it_is_given_again() {
     let mut world = Fixture::new(3);
-    world.fails.lock().unwrap().insert("late".into());
+    world.fails.lock().insert("late".into());
     world.with_service(replicas(3));
     world.change(image("late"));
     world.pass_time(30.0);
-    world.fails.lock().unwrap().clear();
+    world.fails.lock().clear();
     world.pass_time(30.0);
     assert_eq!(world.update_state(), Some(UpdateState::Paused));
     world.change(image("late"));

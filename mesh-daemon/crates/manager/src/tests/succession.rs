@@ -352,12 +352,12 @@ fn a_start_first_drain_whose_new_task_fails_tries_again_after_the_restart_delay(
         spec.task.restart.delay = Duration::from_secs(5);
     });
     let old = world.running().remove(0);
-    world.fails.lock().unwrap().insert(old.spec.container.image.clone());
+    world.fails.lock().insert(old.spec.container.image.clone());
     world.write(|tx| tx.modify::<Node>(old.node_id.unwrap(), |node| node.spec.availability = Availability::Drain));
     world.pass_time(12.0);
     let failed = world.log.iter().filter(|(_, state)| *state == TaskState::Failed).map(|(task, _)| task);
     assert_eq!((failed.collect::<BTreeSet<_>>().len(), world.running()[0].id), (3, old.id));
-    world.fails.lock().unwrap().clear();
+    world.fails.lock().clear();
     world.pass_time(5.0);
     assert_ne!(world.running()[0].node_id, old.node_id);
 }

@@ -6,9 +6,9 @@ use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bollard::models::ContainerInspectResponse;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{ContainerId, name_files};
 
@@ -26,7 +26,7 @@ impl PendingAddresses {
     }
 
     fn all(&self) -> MutexGuard<'_, HashMap<ContainerId, Vec<IpAddr>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

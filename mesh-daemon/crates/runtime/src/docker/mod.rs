@@ -15,7 +15,6 @@ pub mod to_engine;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bollard::Docker;
@@ -30,6 +29,7 @@ use futures_util::stream::{self, StreamExt as _};
 use jiff::Timestamp;
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -292,7 +292,7 @@ impl DockerRuntime {
         let first = self.status(id).await?;
         let (sender, receiver) = watch::channel(first.health);
         let (docker, id) = (self.docker.clone(), id.clone());
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(async move {
             let filters = HashMap::from([("container".to_owned(), vec![id.0.clone()])]);

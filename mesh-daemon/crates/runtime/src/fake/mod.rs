@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use jiff::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -121,7 +122,7 @@ impl FakeRuntime {
     }
 
     fn all(&self) -> MutexGuard<'_, BTreeMap<ContainerId, Arc<Fake>>> {
-        self.containers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.containers.lock()
     }
 
     fn get(&self, id: &ContainerId) -> Result<Arc<Fake>, RuntimeError> {
@@ -358,7 +359,7 @@ impl Runtime for FakeRuntime {
                     sender.send_replace(fake.health_at(Instant::now(), &now));
                 }
             };
-            let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut tasks = self.tasks.lock();
             while tasks.try_join_next().is_some() {}
             tasks.spawn(waking);
             Ok(receiver)

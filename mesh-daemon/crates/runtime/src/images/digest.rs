@@ -24,12 +24,7 @@ impl Digest {
     }
 
     pub(super) fn from_hash(hash: Sha256) -> Self {
-        let mut hex = String::with_capacity(DIGITS);
-        for byte in hash.finalize() {
-            // Writing to a string does not fail.
-            let _ = write!(hex, "{byte:02x}");
-        }
-        Self(hex)
+        Self(hex::encode(hash.finalize()))
     }
 
     /// The digits alone.

@@ -1,9 +1,10 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tar::EntryType;
 use tempfile::TempDir;
@@ -104,7 +105,7 @@ impl Fixture {
         ImageStore::open(
             options.clone(),
             clock,
-            Box::new(move || InUse { manifests: in_use.lock().unwrap().clone(), has_unknown: false }),
+            Box::new(move || InUse { manifests: in_use.lock().clone(), has_unknown: false }),
         )
         .unwrap()
     }
@@ -259,13 +260,13 @@ async fn beyond_the_limit_what_was_used_longest_ago_goes_and_what_is_in_use_stay
     // A use makes `a` younger than `c`.
     bed.store.ensure(&lease, "a:1", &Credentials::Anonymous).await.unwrap();
     drop(lease);
-    bed.used.lock().unwrap().insert(b, "web.1".to_owned());
+    bed.used.lock().insert(b, "web.1".to_owned());
     let removed = bed.store.collect().await.unwrap();
     assert_eq!(removed, ["docker.io/library/c:1", "docker.io/library/a:1"]);
     assert_eq!((bed.names().await, bed.blobs()), (vec!["docker.io/library/b:1".to_owned()], 3));
     let error = bed.store.remove("b:1").await.unwrap_err().to_string();
     assert_eq!(error, "image \"b:1\" is used by container web.1");
-    bed.used.lock().unwrap().clear();
+    bed.used.lock().clear();
     bed.store.remove("b:1").await.unwrap();
     assert_eq!(bed.blobs(), 0);
     assert!(matches!(bed.store.remove("b:1").await, Err(ImageError::Unknown { .. })));

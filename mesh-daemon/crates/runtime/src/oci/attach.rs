@@ -11,12 +11,12 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::net::UnixStream;
 
@@ -30,7 +30,7 @@ pub(super) type AttachSockets = Mutex<HashMap<ContainerId, UnixListener>>;
 
 impl Inner {
     fn attach_sockets(&self) -> MutexGuard<'_, HashMap<ContainerId, UnixListener>> {
-        self.attach_sockets.lock().unwrap_or_else(PoisonError::into_inner)
+        self.attach_sockets.lock()
     }
 
     /// Takes or binds the attach socket, to pass it to the shim.

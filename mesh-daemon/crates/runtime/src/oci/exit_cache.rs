@@ -1,7 +1,8 @@
 //! Exit statuses of recently removed containers, for a `wait` that races with the removal.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{ContainerId, Exit, RuntimeError};
 
@@ -13,7 +14,7 @@ pub(super) struct ExitCache(Mutex<VecDeque<(ContainerId, Exit)>>);
 
 impl ExitCache {
     fn all(&self) -> MutexGuard<'_, VecDeque<(ContainerId, Exit)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn add(&self, id: &ContainerId, exit: Exit) {

@@ -40,8 +40,8 @@ mod volumes;
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -49,6 +49,7 @@ use mesh_base::report::chain;
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
 use mesh_model::meta::Labels;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -307,12 +308,12 @@ impl Inner {
     }
 
     fn health_watches(&self) -> MutexGuard<'_, HashMap<ContainerId, watch::Receiver<Health>>> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+        self.health.lock()
     }
 
     /// Spawns a background task, which is aborted when the runtime is dropped.
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(work);
     }

@@ -6,10 +6,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use jiff::Timestamp;
 use mesh_base::report::chain;
+use parking_lot::Mutex;
 
 use super::state_dir::{self, Phase, Record, StateDir};
 use super::{Inner, blocking};
@@ -116,7 +117,7 @@ fn last_tasks(file: &Path, users: &[VolumeUser]) -> Vec<VolumeUser> {
 
 /// Writes a user, unless the files have later ones.
 fn save(file: &Path, user: &VolumeUser) -> Result<(), RuntimeError> {
-    let _alone = SAVING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = SAVING.lock();
     if user.until.is_none() {
         return Ok(());
     }

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use mesh_model::container::{Mount, MountKind, Relabel};
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::bundle::Bind;
@@ -150,7 +151,7 @@ impl Volumes {
 
     /// Creates a volume's directory and stores its spec. An existing volume keeps its own. Returns whether it was stored.
     fn register(&self, volume: &Path, spec: &VolumeSpec) -> Result<bool, RuntimeError> {
-        let _alone = self.making.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.making.lock();
         fs::create_dir_all(volume).map_err(RuntimeError::file("create", volume))?;
         let corrects = !spec.options.is_empty() && volume.join(UNTRIED).exists();
         if !corrects && (*spec == VolumeSpec::default() || volume.join(DATA).exists() || volume.join(SPEC).exists()) {

@@ -7,12 +7,12 @@
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use mesh_base::report::chain;
 use oci_spec::distribution::Reference;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::images::{Credentials, DOCKER_HUB, Origin};
@@ -125,12 +125,12 @@ impl TagChecks {
     }
 
     fn is_covered(&self, scope: &CheckScope, arrived: Instant) -> bool {
-        let covered = self.covered_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let covered = self.covered_until.lock();
         covered.get(scope).is_some_and(|until| arrived < *until)
     }
 
     fn cover(&self, scope: CheckScope, until: Instant) {
-        let mut covered = self.covered_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut covered = self.covered_until.lock();
         covered.retain(|_, until| until.elapsed() < FAILURE_BACKOFF);
         if covered.len() < MAX_CHECKS {
             covered.insert(scope, until);

@@ -17,20 +17,17 @@ use serde_json::{Value, json};
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
+use super::shutdown::{REMOVED_CODE, code, grace, shutdown, stop_signal};
 use super::{Api, find, find_running, is_service, runs};
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::local::engine;
 use crate::{LocalNodeState, Shared, runtime_error, types};
 
-/// Stands in for an unlimited grace period.
-const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 /// How long a container may take to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval at which `wait` checks whether a pending restart was cancelled.
 const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The exit code of a container that was removed before it ran.
-const REMOVED_CODE: i32 = 137;
 
 /// Sends the stop signal, then SIGKILL after the grace period. `t` overrides that period, in seconds; a negative value waits for ever.
 pub(crate) async fn stop(
@@ -54,34 +51,6 @@ pub(crate) async fn stop(
     Ok(response)
 }
 
-/// The parameter that overrides the container's stop signal.
-pub(super) fn stop_signal(params: &Params) -> Result<Option<&str>, Error> {
-    let name = params.get("signal").unwrap_or_default();
-    signal::check_optional(name).map_err(|error| Error::bad(error.to_string()))?;
-    Ok(Some(name).filter(|name| !name.is_empty()))
-}
-
-/// Stops a container. Signal and grace period default to its own.
-pub(super) async fn shutdown(
-    api: &Shared,
-    one: &Status,
-    signal: Option<&str>,
-    mut grace: Option<Duration>,
-) -> Result<(), Error> {
-    // If the signal cannot be sent, the container has exited or gets its own.
-    if let Some(signal) = signal
-        && api.runtime().kill(&one.id, signal).await.is_ok()
-    {
-        let spec = one.task.and_then(|task| api.cluster.local_task(task)).map(|task| task.spec.container.stop_grace());
-        let period = grace.or(spec).unwrap_or(mesh_model::container::STOP_GRACE);
-        if tokio::time::timeout(period, code(api, &one.id)).await.is_ok() {
-            return Ok(());
-        }
-        grace = Some(Duration::ZERO);
-    }
-    api.runtime().shutdown(&one.id, grace).await.map(drop).map_err(|error| runtime_error(&error))
-}
-
 /// Keeps the restart policy from undoing a stop. Returns whether the container was running or about to restart.
 async fn cancel_restarts(api: &Shared, one: &Status) -> bool {
     let reply = runs::command(api, one, RunCommand::CancelRestarts).await;
@@ -100,13 +69,6 @@ async fn is_active(api: &Shared, one: &Status) -> bool {
 
 async fn is_running(api: &Shared, id: &ContainerId) -> bool {
     matches!(api.runtime().inspect(id).await, Ok(Status { state: State::Running { .. }, .. }))
-}
-
-pub(super) fn grace(text: &str) -> Result<Duration, Error> {
-    let seconds: i64 = text
-        .parse()
-        .map_err(|_| Error::bad(format!("invalid stop timeout \"{text}\": expected a number of seconds")))?;
-    Ok(u64::try_from(seconds).map_or(MAX_TIMEOUT, |seconds| Duration::from_secs(seconds).min(MAX_TIMEOUT)))
 }
 
 /// Sends a signal. After SIGKILL the response waits for the exit.
@@ -228,10 +190,6 @@ async fn next_exit(id: &ContainerId, events: &mut broadcast::Receiver<RuntimeEve
     }
 }
 
-async fn code(api: &Shared, id: &ContainerId) -> i32 {
-    api.runtime().wait(id).await.map_or(REMOVED_CODE, |exit| exit.code)
-}
-
 /// Waits until a container is removed. The caller must subscribe to `events` before it requests the removal.
 async fn removed(api: &Shared, id: &ContainerId, mut events: broadcast::Receiver<RuntimeEvent>) {
     while exists(api, id).await {
@@ -249,14 +207,6 @@ async fn removed(api: &Shared, id: &ContainerId, mut events: broadcast::Receiver
 
 async fn exists(api: &Shared, id: &ContainerId) -> bool {
     !matches!(api.runtime().inspect(id).await, Err(RuntimeError::Unknown { .. }))
-}
-
-#[test]
-fn a_grace_is_in_seconds_and_less_than_none_is_for_ever() {
-    assert_eq!(grace("3").ok(), Some(Duration::from_secs(3)));
-    assert_eq!(grace("-1").ok(), Some(MAX_TIMEOUT));
-    assert_eq!(grace("99999999999").ok(), Some(MAX_TIMEOUT));
-    assert!(grace("soon").is_err());
 }
 
 /// Removes a container and its task, and waits until the container is gone.

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use axum::Json;
 use axum::body::{Body, Bytes};
@@ -17,6 +17,7 @@ use futures_util::{Stream, StreamExt as _};
 use hyper_util::rt::TokioIo;
 use mesh_base::report::chain;
 use mesh_runtime::{ContainerId, Exec, ExecSession, Output, RuntimeError, Size, Status};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot};
 use tracing::debug;
 
@@ -60,7 +61,7 @@ enum Phase {
 
 impl Execs {
     fn all(&self) -> MutexGuard<'_, BTreeMap<String, ExecInstance>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Ids of a container's exec instances.

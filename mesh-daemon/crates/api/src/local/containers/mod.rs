@@ -14,6 +14,7 @@ mod list;
 mod logs;
 mod restart_report;
 mod runs;
+mod shutdown;
 mod size;
 mod standalone;
 mod stats;

@@ -12,7 +12,7 @@ use mesh_model::task::Task;
 use mesh_runtime::{ContainerAction, RuntimeEvent, State, Status};
 use tokio::time::{Instant, sleep};
 
-use super::control::{grace, shutdown, stop_signal};
+use super::shutdown::{grace, shutdown, stop_signal};
 use super::standalone::wait_for_state;
 use super::{Api, find, is_service, unsupported};
 use crate::convert::event;

@@ -7,7 +7,7 @@ mod links;
 mod oom;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use axum::extract::{Extension, State};
@@ -18,6 +18,7 @@ use futures_util::stream::{self, BoxStream};
 use jiff::Timestamp;
 use mesh_runtime::{ContainerAction, RuntimeEvent};
 use mesh_store::WatchEvent;
+use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use tokio_stream::wrappers::BroadcastStream;
 
@@ -71,7 +72,7 @@ impl Journal {
     pub(crate) fn add(&self, event: types::Event) {
         let event = Arc::new(event);
         // Send under the lock, so that a subscriber gets each event exactly once: from the history or live.
-        let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = self.history.lock();
         if history.len() == MAX_HISTORY {
             history.pop_front();
         }
@@ -81,7 +82,7 @@ impl Journal {
     }
 
     fn subscribe(&self) -> (Vec<Arc<types::Event>>, broadcast::Receiver<Arc<types::Event>>) {
-        let history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let history = self.history.lock();
         (history.iter().cloned().collect(), self.live.subscribe())
     }
 }

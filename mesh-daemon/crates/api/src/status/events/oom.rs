@@ -3,10 +3,10 @@
 //! The kernel counts them by cgroup and in all. The cgroups are read only when the sum has risen, so an idle node reads one file.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mesh_runtime::{ContainerId, State, Status};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::Shared;
 
@@ -41,7 +41,7 @@ impl OomKills {
     }
 
     fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -8,13 +8,14 @@ mod push_pull;
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use effects::Rebroadcast;
 use foca::{AccumulatingRuntime, BroadcastHandler, Codec as _, Foca, PostcardCodec, Timer};
 use graceful_restart::GracefulRestarts;
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 
@@ -134,7 +135,7 @@ impl BroadcastHandler<Identity> for BroadcastReceiver {
 }
 
 fn lock(broadcast_state: &Mutex<BroadcastState>) -> MutexGuard<'_, BroadcastState> {
-    broadcast_state.lock().unwrap_or_else(PoisonError::into_inner)
+    broadcast_state.lock()
 }
 
 /// One node's failure detector. See [the module](super).

@@ -8,11 +8,12 @@ mod transaction;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use mesh_store::Pending;
+use parking_lot::{Mutex, RwLock};
 use redb::{
     Database, DatabaseError, Durability, ReadTransaction, ReadableDatabase, ReadableTable, StorageBackend,
     TableDefinition, WriteTransaction,
@@ -273,10 +274,10 @@ impl Storage {
         let (slot, file) = (Arc::clone(&answer), Arc::clone(&self.file));
         let run = move || {
             let done = job(&file);
-            *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(done);
+            *slot.lock() = Some(done);
         };
         self.work.run(Box::new(run)).await;
-        let done = answer.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let done = answer.lock().take();
         let path = self.file.path.clone();
         let panicked = || Err(StorageError::Damaged { path, what: "the storage operation panicked".to_owned() });
         done.unwrap_or_else(panicked).inspect_err(|error| self.file.record_failure(error))
@@ -374,7 +375,7 @@ impl File {
     /// Reopens the file after the disk was full. Only the next write shows whether there is space.
     fn reopen(&self) -> Result<(), StorageError> {
         let Some(opener) = self.opener.as_ref().filter(|_| self.is_full()) else { return Ok(()) };
-        let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
+        let mut database = self.database.write();
         // Another waiting writer may have reopened the file and be using it.
         if self.needs_reopen.load(Ordering::Acquire) {
             // Drop the old handle first: it holds the file lock.
@@ -398,13 +399,13 @@ impl File {
     }
 
     fn begin_read(&self) -> Result<ReadTransaction, StorageError> {
-        let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        let database = self.database.read();
         let database = database.as_ref().ok_or_else(|| StorageError::Full { path: self.path.clone() })?;
         database.begin_read().map_err(|error| self.failed(error))
     }
 
     fn begin_write(&self) -> Result<WriteTransaction, StorageError> {
-        let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        let database = self.database.read();
         let database = database.as_ref().ok_or_else(|| StorageError::Full { path: self.path.clone() })?;
         database.begin_write().map_err(|error| self.failed(error))
     }

@@ -8,9 +8,9 @@ use std::io;
 use std::ops::Bound;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use redb::backends::FileBackend;
 use redb::{BackendError, DatabaseError, StorageBackend};
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
@@ -109,7 +109,7 @@ impl StorageBackend for Reserved {
 
     fn sync_data(&self) -> io::Result<()> {
         self.file.sync_data()?;
-        let mut refill_at = self.refill_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refill_at = self.refill_at.lock();
         if *refill_at <= Instant::now() {
             *refill_at = Instant::now() + REFILL_INTERVAL;
             if let Err(error) = self.refill() {

@@ -1,13 +1,14 @@
 //! Opens one connection: TCP, TLS and a check of the peer's identity. After a failure it backs off, and calls fail
 //! immediately with the last error.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use mesh_base::report;
 use mesh_model::id::{ClusterId, NodeId};
 use mesh_model::node::Role;
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::time::Instant;
@@ -94,7 +95,7 @@ impl Dialler {
     async fn dial(&self) -> Result<Tls, DialError> {
         self.may_try()?;
         let dialled = self.connect().await;
-        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed = self.failed.lock();
         *failed = dialled.as_ref().err().map(|error| {
             let wait = failed.as_ref().map_or(MIN_DIAL_BACKOFF, |failed| (failed.wait * 2).min(MAX_DIAL_BACKOFF));
             if wait == MAX_DIAL_BACKOFF {
@@ -106,7 +107,7 @@ impl Dialler {
     }
 
     fn may_try(&self) -> Result<(), DialError> {
-        let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let failed = self.failed.lock();
         let Some(failed) = failed.as_ref() else {
             return Ok(());
         };

@@ -6,10 +6,11 @@ mod source;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use mesh_model::clock::Clock;
 use mesh_model::id::NodeId;
+use parking_lot::Mutex;
 use tonic::transport::{Channel, Endpoint};
 
 use self::dial::{Dialler, ExpectedPeer};
@@ -82,7 +83,7 @@ impl Peers {
     /// If the address is invalid.
     pub fn to(&self, address: &str, node: Option<NodeId>) -> Result<ManagerClient, RpcError> {
         let generation = self.credentials.generation();
-        let mut table = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.links.lock();
         table.uses += 1;
         let used = table.uses;
         let key = (address.to_owned(), node);
@@ -111,7 +112,7 @@ impl Peers {
 
     /// Empties the pool. Idle connections close now, the others after their last call.
     pub fn forget(&self) {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner).links.clear();
+        self.links.lock().links.clear();
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::rpc::limits::MAX_PEERS;
 
@@ -13,7 +14,7 @@ pub(super) struct Sources(Mutex<HashMap<String, IpAddr>>);
 
 impl Sources {
     fn all(&self) -> MutexGuard<'_, HashMap<String, IpAddr>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn of(&self, manager: &str) -> Option<IpAddr> {

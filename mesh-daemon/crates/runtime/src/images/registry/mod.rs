@@ -12,11 +12,12 @@ mod tests;
 mod tls;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_base::report::chain;
 use oci_spec::distribution::Reference;
+use parking_lot::{Mutex, MutexGuard};
 use reqwest::{Method, StatusCode};
 use tokio::time::Instant;
 
@@ -170,7 +171,7 @@ impl RegistryClient {
     }
 
     fn sessions(&self) -> MutexGuard<'_, BTreeMap<SessionKey, CachedSession>> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sessions.lock()
     }
 }
 

@@ -114,7 +114,7 @@ async fn a_pull_follows_a_redirect_a_short_pause_and_nested_indexes_and_fetches_
     let (log, outermost) = (Arc::clone(&asked), top.clone());
     let real = serve(&mut tasks, move |path, headers| {
         let token = headers.get("authorization").map(|value| value.to_str().unwrap());
-        let (name, mut log) = (path.rsplit('/').next().unwrap(), log.lock().unwrap());
+        let (name, mut log) = (path.rsplit('/').next().unwrap(), log.lock());
         match (path, token) {
             ("/token", None) => return json!({"token": "public"}).to_string().into_response(),
             (_, Some("Bearer public")) => log.push(name.to_owned()),
@@ -139,7 +139,7 @@ async fn a_pull_follows_a_redirect_a_short_pause_and_nested_indexes_and_fetches_
     for requests in [7, 8] {
         let (manifest, index) = client.pull(&content, &reference, &user).await.unwrap();
         assert_eq!((json!(manifest), json!(index)), (plain["digest"].clone(), json!(top)));
-        assert_eq!(asked.lock().unwrap().len(), requests);
+        assert_eq!(asked.lock().len(), requests);
     }
 }
 

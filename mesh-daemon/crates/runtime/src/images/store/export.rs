@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -51,7 +51,7 @@ impl ImageStore {
         let plan = move || images.iter().try_fold(ArchivePlan::default(), |plan, image| store.plan_export(plan, image));
         let ArchivePlan { blobs, descriptors, images } = blocking(plan).await?;
         let protected = Arc::new(blobs.clone());
-        let mut exports = self.0.exports.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut exports = self.0.exports.lock();
         exports.retain(|export| export.strong_count() > 0);
         exports.push(Arc::downgrade(&protected));
 

@@ -7,11 +7,12 @@ mod pull;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use jiff::Timestamp;
 use mesh_base::report::chain;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, RwLockWriteGuard};
 
 use super::content::Content;
@@ -327,7 +328,7 @@ impl ImageStore {
     }
 
     fn references(&self) -> MutexGuard<'_, References> {
-        self.0.references.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.references.lock()
     }
 }
 
@@ -335,7 +336,7 @@ impl Inner {
     /// The mark phase: all blobs and layers reachable from references and containers. A corrupt image marks nothing, but
     /// sets `has_unknown` if containers use it. An I/O error aborts, because the image could refer to anything.
     fn needed(&self, used: &InUse) -> Result<Needed, ImageError> {
-        let references = self.references.lock().unwrap_or_else(PoisonError::into_inner);
+        let references = self.references.lock();
         let (named, unknown): (Vec<Named>, _) =
             (references.iter().map(|(_, named)| named.clone()).collect(), references.unknown());
         drop(references);
@@ -372,7 +373,7 @@ impl Inner {
         } else {
             self.layers.retain(&needed.parts)?;
         }
-        for export in self.exports.lock().unwrap_or_else(PoisonError::into_inner).iter().filter_map(Weak::upgrade) {
+        for export in self.exports.lock().iter().filter_map(Weak::upgrade) {
             needed.parts.extend(export.keys().cloned());
         }
         let blobs = self.content.list()?;

@@ -5,9 +5,9 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
 
 use mesh_model::container::Privileges;
+use parking_lot::Mutex;
 
 use crate::oci::runtime_cli::{find, run};
 
@@ -46,7 +46,7 @@ impl AppArmor {
 
     /// Says why new containers run without the profile, if they do.
     pub(in crate::oci) fn warning(&self) -> Option<String> {
-        let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
+        let failure = self.failure.lock();
         failure.as_ref().map(|why| format!("containers run without an AppArmor profile: {why}"))
     }
 
@@ -63,7 +63,7 @@ impl AppArmor {
         }
         let failure = failure.filter(|_| !self.is_loaded());
         let is_loaded = failure.is_none();
-        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
+        *self.failure.lock() = failure;
         is_loaded
     }
 

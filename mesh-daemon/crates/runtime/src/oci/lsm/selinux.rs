@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use mesh_model::container::{Relabel, SelinuxContext};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::relabel::relabel;
@@ -102,7 +102,7 @@ impl Selinux {
             Err(_) if wanted == SelinuxContext::default() => return Ok(None),
             Err(why) => return Err(refused(format!("cannot be applied on this node: {why}"))),
         };
-        let _alone = self.allocating.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.allocating.lock();
         let SelinuxContext { user, role, kind, mut level, disable: _ } = wanted;
         if level.is_empty() {
             level = free_level(directory).ok_or_else(|| refused("all MCS categories are in use".to_owned()))?;
