@@ -25,6 +25,27 @@ pub enum NodeError {
         #[source]
         source: std::io::Error,
     },
+    /// A file of the swarm directory could not be moved or removed.
+    #[error("{action} in {}", folder.display())]
+    SwarmFiles {
+        /// What was tried.
+        action: &'static str,
+        /// The directory.
+        folder: PathBuf,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// Automatic backups could not be removed.
+    #[error("remove the backups in {}", folder.display())]
+    Backups {
+        /// Their directory.
+        folder: PathBuf,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// A command has brought the node into the error state, for this reason.
+    #[error("{0}")]
+    Fault(String),
     /// Two daemons would write the same files.
     #[error("{} is in use by another meshd: stop that one, or choose another --root", .0.display())]
     RootInUse(PathBuf),
@@ -193,6 +214,9 @@ impl NodeError {
             | Self::Listen { .. }
             | Self::NoSettings(_) => true,
             Self::Folder { .. }
+            | Self::SwarmFiles { .. }
+            | Self::Backups { .. }
+            | Self::Fault(_)
             | Self::RootInUse(_)
             | Self::CoveredRoot { .. }
             | Self::Format(_)
@@ -227,4 +251,11 @@ impl From<AddressError> for NodeError {
     fn from(error: AddressError) -> Self {
         Self::Address(Box::new(error))
     }
+}
+
+/// Runs disk I/O on a blocking thread.
+pub(crate) async fn blocking<T: Send + 'static>(
+    what: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
+) -> Result<T, NodeError> {
+    tokio::task::spawn_blocking(what).await.map_err(|_| NodeError::Stopping)?
 }

@@ -2,6 +2,10 @@
 
 use std::path::PathBuf;
 
+pub(crate) const SETTINGS_FILE: &str = "node.json";
+pub(crate) const LOG_FILE: &str = "raft.redb";
+pub(crate) const ASSIGNMENTS_FILE: &str = "assignments.json";
+
 /// Locations of the node's files.
 #[derive(Clone)]
 pub(crate) struct Paths {
@@ -15,11 +19,11 @@ impl Paths {
     }
 
     pub(crate) fn settings(&self) -> PathBuf {
-        self.swarm().join("node.json")
+        self.swarm().join(SETTINGS_FILE)
     }
 
     pub(crate) fn log(&self) -> PathBuf {
-        self.swarm().join("raft.redb")
+        self.swarm().join(LOG_FILE)
     }
 
     pub(crate) fn backups(&self) -> PathBuf {
@@ -27,7 +31,7 @@ impl Paths {
     }
 
     pub(crate) fn assignments(&self) -> PathBuf {
-        self.swarm().join("assignments.json")
+        self.swarm().join(ASSIGNMENTS_FILE)
     }
 
     pub(crate) fn restarts(&self) -> PathBuf {

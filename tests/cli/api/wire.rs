@@ -172,7 +172,7 @@ fn addresses_are_with_their_prefix() {
     let spec = json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "a"}},
         "EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}});
     assert_eq!(manager.post("/services/create", &spec).status, 201);
-    std::thread::sleep(std::time::Duration::from_millis(500));
+    manager.served.settle().unwrap();
     let service = manager.get("/services/web").json();
     let task = manager.get("/tasks").json()[0].clone();
     for address in [&service["Endpoint"]["VirtualIPs"][0]["Addr"], &task["NetworksAttachments"][0]["Addresses"][0]] {

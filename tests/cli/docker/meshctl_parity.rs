@@ -88,8 +88,7 @@ fn meshctl_says_what_docker_says() {
         let made = docker(&served, folder.path(), &argv(line), stdin);
         assert_eq!(made.code, 0, "{line}: {}", made.err);
     }
-    // Until the tasks run.
-    std::thread::sleep(std::time::Duration::from_millis(600));
+    served.settle().unwrap();
     let meshctl = harness::program("meshctl").unwrap();
     let mut wrong = Vec::new();
     for line in COMMANDS.lines() {

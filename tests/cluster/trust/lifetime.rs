@@ -175,7 +175,5 @@ async fn a_locked_manager_starts_with_its_unlock_key_only_and_reads_what_it_seal
     let keeper = locked.unlock(&second).unwrap();
     assert_eq!(keeper.cipher().unwrap().open(b"log/1", &anew).unwrap(), b"before");
     keeper.lock(None).unwrap();
-    assert!(matches!(KeyStore::open(files(), clock.clone()), Ok(Opened::Ready(_))));
-    files().remove().unwrap();
-    assert!(matches!(KeyStore::open(files(), clock), Ok(Opened::Nothing)));
+    assert!(matches!(KeyStore::open(files(), clock), Ok(Opened::Ready(_))));
 }

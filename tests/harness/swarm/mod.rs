@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result};
-use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
 use jiff::Timestamp;
+use mesh_daemon::api::LocalState as _;
 use mesh_daemon::api::{
     self, Api, ApiFuture, Cluster, Connection, Init, Join, LocalNode, LocalNodeState, LogLine, LogOptions, Output,
     RuntimeFacts, types,
@@ -172,7 +172,7 @@ fn plugins() -> Vec<Plugin> {
     of("Log", log).chain(of("Network", network)).chain(of("Volume", "local")).collect()
 }
 
-impl Cluster for FakeCluster {
+impl api::LocalState for FakeCluster {
     fn now(&self) -> Timestamp {
         Timestamp::now()
     }
@@ -189,25 +189,13 @@ impl Cluster for FakeCluster {
         self.stores.subscribe()
     }
 
-    fn runtime(&self) -> RuntimeFacts {
-        RuntimeFacts { name: "fake".to_owned(), version: "1".to_owned(), ..RuntimeFacts::default() }
-    }
-
-    fn local_task(&self, task: TaskId) -> Option<Task> {
-        let view = self.stores().borrow().as_ref().map(Store::view)?;
-        view.tasks().get(task).map(|task| Task::clone(task))
-    }
-
-    fn network_name(&self, network: NetworkId) -> Option<String> {
-        let view = self.stores().borrow().as_ref().map(Store::view)?;
-        view.networks().get(network).map(|network| network.spec.annotations.name.clone())
-    }
-
     fn has_vote(&self, node: NodeId) -> bool {
         let view = self.stores.borrow().as_ref().map(Store::view);
         view.is_some_and(|view| view.nodes().get(node).is_some_and(|node| node.spec.role == Role::Manager))
     }
+}
 
+impl api::Membership for FakeCluster {
     fn check_demotion(&self, _: NodeId) -> ApiFuture<'_, ()> {
         async { Ok(()) }.boxed()
     }
@@ -263,9 +251,8 @@ impl Cluster for FakeCluster {
         .boxed()
     }
 
-    fn leave<'a>(&'a self, demotion: BoxFuture<'a, ()>) -> ApiFuture<'a, ()> {
+    fn leave(&self) -> ApiFuture<'_, ()> {
         async move {
-            demotion.await;
             self.stores.send_replace(None);
             *self.local.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = LocalNode::default();
             Ok(())
@@ -285,53 +272,14 @@ impl Cluster for FakeCluster {
         .boxed()
     }
 
-    fn logs(&self, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>> {
-        async move {
-            if *self.lost.lock().unwrap_or_else(std::sync::PoisonError::into_inner) == Some(task) {
-                return Err(api::Error::unavailable("its node does not answer"));
-            }
-            let all = self.output.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
-            let wanted = |line: &LogLine| match line.output {
-                Output::Stdout => options.stdout,
-                Output::Stderr => options.stderr,
-            };
-            let mut lines: Vec<_> =
-                all.into_iter().filter(wanted).filter(|line| Some(line.at) >= options.since).collect();
-            let skip = options.tail.map_or(0, |tail| lines.len().saturating_sub(usize::try_from(tail).unwrap_or(0)));
-            lines.drain(..skip);
-            let past = stream::iter(lines);
-            let held = Arc::clone(&self.followed);
-            let future = stream::pending().inspect(move |_| drop(Arc::clone(&held)));
-            Ok(if options.follow { past.chain(future).boxed() } else { past.boxed() })
-        }
-        .boxed()
-    }
-
-    fn firewall(&self, _: firewall::Direction) -> [firewall::Rules; 2] {
-        Default::default()
-    }
-
-    fn change_firewall(&self, _: firewall::RuleChange) -> ApiFuture<'_, ()> {
-        async { Err(api::Error::unavailable("this node has no packet path")) }.boxed()
-    }
-
     fn drain(&self, _: Option<std::time::Duration>) -> ApiFuture<'_, Vec<String>> {
         async { Ok(Vec::new()) }.boxed()
     }
+}
 
-    fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>> {
-        async move {
-            let peers = self.peers.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
-            let socket = peers.get(&node).ok_or_else(|| api::Error::unavailable(format!("{node} is far away")))?;
-            let stream = tokio::net::UnixStream::connect(socket).await;
-            let stream = stream.map_err(|error| api::Error::unavailable(error.to_string()))?;
-            Ok(Box::new(stream) as Box<dyn Connection>)
-        }
-        .boxed()
-    }
-
-    fn standalone(&self, _wish: ContainerRequest) -> ApiFuture<'_, TaskStatus> {
-        async { Err(api::Error::internal("not supported by the fake cluster")) }.boxed()
+impl api::Containers for FakeCluster {
+    fn runtime(&self) -> RuntimeFacts {
+        RuntimeFacts { name: "fake".to_owned(), version: "1".to_owned(), ..RuntimeFacts::default() }
     }
 
     fn image(&self, reference: String, _who: Credentials) -> ApiFuture<'_, types::Distribution> {
@@ -357,19 +305,6 @@ impl Cluster for FakeCluster {
         .boxed()
     }
 
-    fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>> {
-        async { Ok(Vec::new()) }.boxed()
-    }
-
-    fn counts(&self) -> ApiFuture<'_, api::metrics::Counts> {
-        let counts = self.counts.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
-        async { Ok(counts) }.boxed()
-    }
-
-    fn doctor(&self) -> ApiFuture<'_, Vec<mesh_daemon::doctor::Finding>> {
-        async { Ok(Vec::new()) }.boxed()
-    }
-
     fn containers(&self) -> Arc<dyn Runtime> {
         Arc::<RuntimeWithEvents>::clone(&self.runtime)
     }
@@ -380,6 +315,82 @@ impl Cluster for FakeCluster {
 
     fn engine(&self) -> Option<PathBuf> {
         self.engine.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+    }
+}
+
+impl api::LocalTasks for FakeCluster {
+    fn local_task(&self, task: TaskId) -> Option<Task> {
+        let view = self.stores().borrow().as_ref().map(Store::view)?;
+        view.tasks().get(task).map(|task| Task::clone(task))
+    }
+
+    fn network_name(&self, network: NetworkId) -> Option<String> {
+        let view = self.stores().borrow().as_ref().map(Store::view)?;
+        view.networks().get(network).map(|network| network.spec.annotations.name.clone())
+    }
+
+    fn standalone(&self, _wish: ContainerRequest) -> ApiFuture<'_, TaskStatus> {
+        async { Err(api::Error::internal("not supported by the fake cluster")) }.boxed()
+    }
+}
+
+impl api::Peers for FakeCluster {
+    fn logs(&self, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>> {
+        async move {
+            if *self.lost.lock().unwrap_or_else(std::sync::PoisonError::into_inner) == Some(task) {
+                return Err(api::Error::unavailable("its node does not answer"));
+            }
+            let all = self.output.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
+            let wanted = |line: &LogLine| match line.output {
+                Output::Stdout => options.stdout,
+                Output::Stderr => options.stderr,
+            };
+            let mut lines: Vec<_> =
+                all.into_iter().filter(wanted).filter(|line| Some(line.at) >= options.since).collect();
+            let skip = options.tail.map_or(0, |tail| lines.len().saturating_sub(usize::try_from(tail).unwrap_or(0)));
+            lines.drain(..skip);
+            let past = stream::iter(lines);
+            let held = Arc::clone(&self.followed);
+            let future = stream::pending().inspect(move |_| drop(Arc::clone(&held)));
+            Ok(if options.follow { past.chain(future).boxed() } else { past.boxed() })
+        }
+        .boxed()
+    }
+
+    fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>> {
+        async move {
+            let peers = self.peers.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
+            let socket = peers.get(&node).ok_or_else(|| api::Error::unavailable(format!("{node} is far away")))?;
+            let stream = tokio::net::UnixStream::connect(socket).await;
+            let stream = stream.map_err(|error| api::Error::unavailable(error.to_string()))?;
+            Ok(Box::new(stream) as Box<dyn Connection>)
+        }
+        .boxed()
+    }
+
+    fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>> {
+        async { Ok(Vec::new()) }.boxed()
+    }
+}
+
+impl api::Firewall for FakeCluster {
+    fn firewall(&self, _: firewall::Direction) -> [firewall::Rules; 2] {
+        Default::default()
+    }
+
+    fn change_firewall(&self, _: firewall::RuleChange) -> ApiFuture<'_, ()> {
+        async { Err(api::Error::unavailable("this node has no packet path")) }.boxed()
+    }
+}
+
+impl api::Diagnostics for FakeCluster {
+    fn counts(&self) -> ApiFuture<'_, api::metrics::Counts> {
+        let counts = self.counts.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
+        async { Ok(counts) }.boxed()
+    }
+
+    fn doctor(&self) -> ApiFuture<'_, Vec<mesh_daemon::doctor::Finding>> {
+        async { Ok(Vec::new()) }.boxed()
     }
 }
 
@@ -401,6 +412,15 @@ impl Served {
     /// The socket cannot be made.
     pub fn new(folder: &Path) -> Result<Self> {
         Self::with_audit_log(folder, None)
+    }
+
+    /// Returns once all services have their addresses and their running tasks.
+    ///
+    /// # Errors
+    /// There is no swarm.
+    pub fn settle(&self) -> Result<()> {
+        let (runtime, store) = self.runtime.as_ref().zip(self.cluster.store()).context("no swarm")?;
+        Ok(runtime.block_on(settle(&store))?)
     }
 
     /// As [`Served::new`], and records requests.

@@ -18,6 +18,7 @@ mod failure;
 mod fault_injection;
 mod hosts;
 mod images;
+mod intent;
 mod listen_addr;
 mod membership;
 mod memory;

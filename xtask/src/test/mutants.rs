@@ -17,7 +17,7 @@ type Edit = (&'static str, &'static str, &'static str);
 /// By the number of the rule, from 1.
 const MUTANTS: [&[Edit]; 5] = [
     &[
-        ("src/node/roles.rs", "!has_vote && how == ReplicationState::Current", "!has_vote"),
+        ("src/node/manager/roles.rs", "!has_vote && how == ReplicationState::Current", "!has_vote"),
         ("crates/cluster/src/raft/members.rs", "None if self.missing(", "None if false && self.missing("),
         ("crates/cluster/src/raft/members.rs", "matched.is_some_and(|matched| matched >= target)", "true"),
         ("crates/cluster/src/raft/members.rs", "Ok(true) if self.missing(", "Ok(true) if false && self.missing("),

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use mesh_base::cidr::Cidr;
-use mesh_datapath::desired::{Network, Scope, Subnet};
+use mesh_datapath::desired::{Network, Scope};
 use parking_lot::Mutex;
 
 use super::veth::VethSpec;

@@ -50,7 +50,7 @@ impl DatapathDriver {
 
     /// Reconciles until the sender of the desired state is dropped.
     pub(super) async fn run(&self, mut wanted: watch::Receiver<Option<Desired>>) {
-        let _permit = self.snapshot.packets.lock().await;
+        let _permit = self.snapshot.datapath.lock().await;
         let mut datapath: Option<Datapath> = None;
         let (mut last_error, mut failures) = (String::new(), 0_u32);
         loop {
@@ -93,12 +93,10 @@ impl DatapathDriver {
                         let links = desired.endpoints.iter().filter_map(|endpoint| {
                             endpoint.link.clone().map(|link| (link, endpoint.service.is_some()))
                         });
-                        self.snapshot.put_linked(links.collect());
                         let egress =
                             desired.node.egress.into_iter().find(|rules| rules.links.is_none()).unwrap_or_default();
-                        self.snapshot
-                            .firewall
-                            .send_replace(Some([[desired.node.ban, desired.node.admit], [egress.ban, egress.admit]]));
+                        let firewall = [[desired.node.ban, desired.node.admit], [egress.ban, egress.admit]];
+                        self.snapshot.put_applied(links.collect(), firewall);
                         // Notify even if unchanged: a new session has not reported this version yet.
                         self.applied.send_replace(desired.version);
                     }

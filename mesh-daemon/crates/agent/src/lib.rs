@@ -59,7 +59,6 @@ use mesh_model::firewall::RuleSets;
 use mesh_model::id::{NodeId, TaskId};
 use mesh_model::service::Protocol;
 use mesh_runtime::{Runtime, RuntimeError};
-use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -78,9 +77,8 @@ use self::worker::Worker;
 pub use self::datapath::{DatapathConfig, DatapathDriver};
 pub use self::desired::{Host, Publishing, REASON_MAP_FULL, REASON_RESERVED};
 pub use self::restart::record_stop;
-pub use self::runners::Runners;
 pub use self::session::Managers;
-pub use self::snapshot::{AgentSnapshot, MapUsage};
+pub use self::snapshot::{AgentSnapshot, MapUsage, Removal, Standing};
 pub use self::storage::load as load_assignments;
 pub use self::veth::{VethError, remove_links};
 
@@ -232,8 +230,9 @@ impl Agent {
         let mut links = links.subscribe();
         let mut names = TaskDns::new(&config);
         let (mut members, mut gone) = (config.gossip.members(), config.gossip.removed_tasks());
-        let (mut removed, mut inbox) = (config.snapshot.watch_removed(), Vec::new());
+        let mut inbox = Vec::new();
         loop {
+            let standing = running.follow_standing(&mut worker);
             let gossip_state = gossip_state(&members.borrow_and_update(), &gone.borrow_and_update());
             let linked = links.borrow_and_update().clone();
             names.follow(&running.assignments, &gossip_state, &linked, applied_version.has(running.version));
@@ -242,7 +241,7 @@ impl Agent {
                 let salt = announcement.borrow_and_update().salt;
                 let facts = NodeFacts { port, ..facts(&config.node_addresses, salt, &running.keys) };
                 // Other nodes drop traffic from a removed node, so its published ports would be black holes.
-                let alone = removed.borrow_and_update().then(|| running.assignments.local_only());
+                let alone = standing.removal.map(|_| running.assignments.local_only());
                 let assignments = alone.as_ref().unwrap_or(&running.assignments);
                 let (now, omitted) = desired(assignments, &facts, &linked, &gossip_state, running.version);
                 config.snapshot.put_omitted(omitted);
@@ -258,7 +257,7 @@ impl Agent {
                 Ok(()) = links.changed() => tokio::time::sleep(DEBOUNCE).await,
                 Ok(()) = members.changed() => {}
                 Ok(()) = gone.changed() => {}
-                Ok(()) = removed.changed() => {}
+                () = config.snapshot.until_standing_differs(standing) => {}
                 Ok(()) = announcement.changed() => {}
                 Ok(()) = host.changed() => {}
                 Ok(()) = firewall.changed() => {}
@@ -341,7 +340,7 @@ async fn shared(
     payloads: Arc<Payloads>,
     links: watch::Sender<std::collections::BTreeMap<TaskId, task_network::TaskNetwork>>,
 ) -> Result<Shared, AgentError> {
-    *snapshot::lock(&config.snapshot.task_links) = Some(links.subscribe());
+    config.snapshot.write(|status| status.task_links = Some(links.subscribe()));
     let veths = VethManager::open().map_err(veth_error)?;
     let own = Arc::new(bridge_network::BridgeAddresses::of(veths.aliases().await.map_err(veth_error)?));
     Ok(Shared {
@@ -362,7 +361,7 @@ async fn shared(
         links,
         veth_specs: veth_specs(config, Arc::clone(&own)),
         own,
-        targets: targets(Arc::clone(&config.snapshot.assignments)),
+        targets: targets(config.snapshot.clone()),
     })
 }
 
@@ -417,6 +416,24 @@ impl Running {
         (running, saver)
     }
 
+    /// Gives up all tasks if the node is dismissed.
+    fn follow_standing(&mut self, worker: &mut Worker) -> Standing {
+        let standing = self.snapshot.standing();
+        if standing.is_dismissed && !(self.fresh && self.assignments.tasks.is_empty()) {
+            self.assignments.tasks.clear();
+            self.fresh = true;
+            self.apply(worker);
+        }
+        standing
+    }
+
+    fn apply(&mut self, worker: &mut Worker) {
+        self.payloads.follow(&mut self.assignments.tasks);
+        self.snapshot.put_assignments(&self.assignments);
+        worker.follow(&self.assignments.tasks, self.fresh);
+        self.changed.send_replace(());
+    }
+
     /// Updates tasks only once, after the last complete change.
     async fn handle_messages(
         &mut self,
@@ -429,10 +446,7 @@ impl Running {
         for (at, message) in inbox.drain(..).enumerate() {
             self.handle_message(message, events).await;
             if last == Some(at) {
-                self.payloads.follow(&mut self.assignments.tasks);
-                self.snapshot.put_assignments(&self.assignments);
-                worker.follow(&self.assignments.tasks, self.fresh);
-                self.changed.send_replace(());
+                self.apply(worker);
             }
         }
     }
@@ -506,12 +520,11 @@ fn veth_error(error: VethError) -> AgentError {
 }
 
 fn veth_specs(config: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -> VethSpecs {
-    let (assignments, node_addresses, salt) =
-        (Arc::clone(&config.snapshot.assignments), config.node_addresses.clone(), config.announcement.borrow().salt);
+    let (snapshot, node_addresses, salt) =
+        (config.snapshot.clone(), config.node_addresses.clone(), config.announcement.borrow().salt);
     Box::new(move |assigned, addresses| {
         let facts = facts(&node_addresses, salt, &[]);
-        let assignments = assignments.lock();
-        let mut all = desired::veth_specs(assigned, &assignments, &facts)?;
+        let mut all = desired::veth_specs(assigned, &snapshot.read().assignments, &facts)?;
         if let Some(number) = assigned.task.bridge_link().filter(|_| !addresses.is_empty()) {
             let task = assigned.task.id;
             let (mac, alias) = (task.mac(number), own.alias(&veth::host_name(task, number)));
@@ -524,11 +537,8 @@ fn veth_specs(config: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -
     })
 }
 
-fn targets(assignments: Arc<Mutex<Assignments>>) -> Targets {
-    Box::new(move |assigned| {
-        let assignments = assignments.lock();
-        readiness::targets(assigned, &assignments)
-    })
+fn targets(snapshot: AgentSnapshot) -> Targets {
+    Box::new(move |assigned| readiness::targets(assigned, &snapshot.read().assignments))
 }
 
 fn gossip_state(members: &gossip::Members, gone: &gossip::RemovedTasks) -> GossipState {

@@ -1,42 +1,31 @@
-//! Carries commands from the API to the runners of standalone containers.
-
-use std::collections::BTreeMap;
-use std::sync::Arc;
+//! Carries commands from the API to the runners of standalone containers, and their state back.
 
 use mesh_model::id::TaskId;
 use mesh_model::standalone::{Restarts, RunCommand, RunReply};
-use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::snapshot::{AgentSnapshot, Request};
 
 /// Commands queued for one runner. Further callers wait.
 const COMMAND_QUEUE: usize = 8;
 
-/// A command, and the channel for its reply.
-pub(super) type Request = (RunCommand, oneshot::Sender<RunReply>);
+/// A runner's entry in the agent's status, until this is dropped.
+pub(super) struct Registration {
+    snapshot: AgentSnapshot,
+    task: TaskId,
+    sender: mpsc::Sender<Request>,
+}
 
-type Handles = BTreeMap<TaskId, (mpsc::Sender<Request>, watch::Receiver<Restarts>)>;
-
-/// The runners of this node's standalone containers.
-#[derive(Clone, Default)]
-pub struct Runners(Arc<Mutex<Handles>>);
-
-impl Runners {
-    fn handles(&self) -> MutexGuard<'_, Handles> {
-        self.0.lock()
+impl AgentSnapshot {
+    pub(super) fn register(&self, task: TaskId) -> (mpsc::Receiver<Request>, Registration) {
+        let (sender, requests) = mpsc::channel(COMMAND_QUEUE);
+        self.write(|status| drop(status.runners.insert(task, (sender.clone(), Restarts::default()))));
+        (requests, Registration { snapshot: self.clone(), task, sender })
     }
 
-    /// Adds a runner, and forgets those that have ended.
-    pub(super) fn register(&self, task: TaskId) -> (mpsc::Receiver<Request>, watch::Sender<Restarts>) {
-        let ((sender, requests), restarts) = (mpsc::channel(COMMAND_QUEUE), watch::Sender::default());
-        let mut handles = self.handles();
-        handles.retain(|_, (sender, _)| !sender.is_closed());
-        handles.insert(task, (sender, restarts.subscribe()));
-        (requests, restarts)
-    }
-
-    /// Sends a command and waits for the reply. None if the task has no runner.
+    /// Sends a command to the runner of a standalone container and waits for the reply. None if the task has no runner.
     pub async fn command(&self, task: TaskId, command: RunCommand) -> Option<RunReply> {
-        let sender = self.handles().get(&task)?.0.clone();
+        let sender = self.read().runners.get(&task)?.0.clone();
         let (reply, replied) = oneshot::channel();
         sender.send((command, reply)).await.ok()?;
         replied.await.ok()
@@ -45,8 +34,24 @@ impl Runners {
     /// What the restart policy of a task has done.
     #[must_use]
     pub fn restarts(&self, task: TaskId) -> Restarts {
-        let handles = self.handles();
-        let live = handles.get(&task).filter(|(sender, _)| !sender.is_closed());
-        live.map(|(_, restarts)| *restarts.borrow()).unwrap_or_default()
+        self.read().runners.get(&task).map(|(_, restarts)| *restarts).unwrap_or_default()
+    }
+}
+
+impl Registration {
+    /// Wakes those who wait for the runner, also if `restarts` is the same.
+    pub(super) fn publish(&self, restarts: Restarts) {
+        self.snapshot.write(|status| {
+            if let Some((_, published)) = status.runners.get_mut(&self.task) {
+                *published = restarts;
+            }
+        });
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        // A runner that is aborted late must not remove the entry of the next agent's.
+        self.snapshot.write(|status| status.runners.retain(|_, (sender, _)| !sender.same_channel(&self.sender)));
     }
 }

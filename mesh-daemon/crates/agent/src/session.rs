@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::payloads::Leader;
 use super::reporter::StatusReporter;
-use super::snapshot::AgentSnapshot;
+use super::snapshot::{AgentSnapshot, Removal};
 
 /// Maximum number of statuses per report.
 const MAX_STATUSES: usize = 1000;
@@ -135,8 +135,10 @@ impl Session {
 
     fn note_failure(&mut self, rpc_error: &RpcError) {
         self.unknown_ca_failures += u32::from(rpc_error.is_unknown_ca());
-        if rpc_error.is_node_removed() || self.unknown_ca_failures >= MAX_UNKNOWN_CA_FAILURES {
-            self.snapshot.put_removed(true);
+        if rpc_error.is_node_removed_by_user() {
+            self.snapshot.put_removal(Removal::ByUser);
+        } else if rpc_error.is_node_removed() || self.unknown_ca_failures >= MAX_UNKNOWN_CA_FAILURES {
+            self.snapshot.put_removal(Removal::Other);
         }
         let is_duplicate = rpc_error.code == Code::AlreadyExists;
         self.duplicate_refusals = self.duplicate_refusals.saturating_add(is_duplicate.into());
@@ -222,7 +224,6 @@ impl Session {
                 }
                 *heartbeat = tokio::time::interval(Duration::from_millis(heartbeat_ms.max(100).into()));
                 self.leader.send_replace(Some(Arc::new(link.clone())));
-                self.snapshot.put_removed(false);
                 self.snapshot.gain_session();
                 (self.unknown_ca_failures, self.duplicate_refusals) = (0, 0);
                 return Ok(());

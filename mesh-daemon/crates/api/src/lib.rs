@@ -2,7 +2,7 @@
 //!
 //! # Usage
 //!
-//! 1. Implement [`Cluster`], which provides all that the API needs besides the store.
+//! 1. Implement the traits of [`Cluster`], which provide all that the API needs besides the store.
 //! 2. Call `Api::new(cluster, audit)` once for the lifetime of the daemon, in a swarm or not.
 //! 3. Call `listen(path, "mesh")`, then run [`serve`] and [`Api::follow`] until the node stops.
 //!
@@ -14,6 +14,7 @@
 //! `types` defines Docker's JSON, `convert` maps it to the model, and each resource has a module of handlers. If a Docker
 //! Engine runs the tasks, requests for containers, images and volumes are proxied to it.
 
+mod backend;
 mod convert;
 #[cfg(test)]
 mod fuzz;
@@ -24,41 +25,25 @@ mod server;
 mod status;
 mod swarm;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use axum::http::{Request, Response};
-use futures_util::future::BoxFuture;
-use futures_util::stream::BoxStream;
-use jiff::Timestamp;
-use mesh_base::cidr::Cidr;
-use mesh_base::finding::Finding;
-use mesh_model::assignment::PeerNode;
-use mesh_model::cluster::ClusterSpec;
-use mesh_model::firewall::{Direction, RuleChange, Rules};
-use mesh_model::id::{NetworkId, NodeId, TaskId};
-use mesh_model::local_network::LocalNetworks;
-use mesh_model::node::Availability;
-use mesh_model::standalone::{ContainerRequest, Restarts, RunCommand, RunReply};
-use mesh_model::task::{Task, TaskStatus};
-use mesh_runtime::images::Credentials;
-use mesh_runtime::{Runtime, RuntimeEvent};
+use mesh_runtime::Runtime;
 use mesh_store::{Store, Tx, View};
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
-use crate::local::containers;
-use crate::local::remote_containers;
+use crate::local::{containers, remote_containers};
 use crate::server::access::{self, Caller};
 use crate::server::router;
 use crate::status::events;
 use crate::swarm::json_cache;
 
+pub use crate::backend::*;
 pub use crate::http::error::runtime_error;
 pub use crate::http::error::{Code, Error};
 pub use crate::http::stdcopy::Output;
@@ -76,283 +61,6 @@ const MAX_ATTACHED: usize = 1024;
 /// After a read found no leader, further reads skip the read barrier for this long.
 const NO_LEADER_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The boxed future of a fallible API operation.
-pub type ApiFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
-
-/// A byte stream that can carry HTTP.
-pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection for T {}
-
-/// The backend of the API: all that it needs from the node besides the store.
-pub trait Cluster: Send + Sync + 'static {
-    /// The current time.
-    fn now(&self) -> Timestamp;
-
-    /// Returns 128 cryptographically random bits, for ids, keys and tokens.
-    fn random(&self) -> u128;
-
-    /// This node's swarm membership.
-    fn local(&self) -> LocalNode;
-
-    /// The store, while this node is a manager and unlocked.
-    fn stores(&self) -> watch::Receiver<Option<Store>>;
-
-    /// Describes the container runtime.
-    fn runtime(&self) -> RuntimeFacts;
-
-    /// Creates a swarm or, with `force_new_cluster`, makes this node the only manager of its current one. On return,
-    /// [`Cluster::stores`] and [`Cluster::local`] reflect the change.
-    fn init(&self, init: Init) -> ApiFuture<'_, NodeId>;
-
-    /// Joins a swarm. When this returns, the node is a member.
-    fn join(&self, join: Join) -> ApiFuture<'_, ()>;
-
-    /// Leaves the swarm after `demotion`, which keeps the node's backups. The caller has already checked membership and whether this
-    /// is the last manager.
-    fn leave<'a>(&'a self, demotion: BoxFuture<'a, ()>) -> ApiFuture<'a, ()>;
-
-    /// Restores a swarm from a backup, with this node as its only manager. On return, [`Cluster::stores`] and
-    /// [`Cluster::local`] reflect the change.
-    fn restore(&self, restore: Restore) -> ApiFuture<'_, NodeId>;
-
-    /// Whether the node is a Raft voter.
-    fn has_vote(&self, node: NodeId) -> bool;
-
-    /// Fails if demoting the node would lose the quorum.
-    fn check_demotion(&self, node: NodeId) -> ApiFuture<'_, ()>;
-
-    /// Unlocks the state of a manager that has restarted: `key` as `SWMKEY-1-..`.
-    fn unlock(&self, key: String) -> ApiFuture<'_, ()>;
-
-    /// Streams a task's logs from the node that runs it.
-    fn logs(&self, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>>;
-
-    /// Connects to another node's Docker API, served there by [`Api::serve_manager`]. Works only on managers.
-    fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>>;
-
-    /// Sends the managers a request about a local standalone container, and returns its task status.
-    fn standalone(&self, container_request: ContainerRequest) -> ApiFuture<'_, TaskStatus>;
-
-    /// Sends this node's agent a command about a standalone container. None if no agent drives the container.
-    fn command(&self, _: TaskId, _: RunCommand) -> BoxFuture<'_, Option<RunReply>> {
-        Box::pin(std::future::ready(None))
-    }
-
-    /// What the restart policy of a local standalone container has done.
-    fn restarts(&self, _: TaskId) -> Restarts {
-        Restarts::default()
-    }
-
-    /// Resolves an image in its registry. The error has the status 404 or 403 only if that is the registry's answer.
-    fn image(&self, reference: String, credentials: Credentials) -> ApiFuture<'_, types::Distribution>;
-
-    /// Drains this node before a host shutdown, and returns the tasks that remain after `timeout`. A `timeout` of None
-    /// cancels the drain.
-    fn drain(&self, timeout: Option<Duration>) -> ApiFuture<'_, Vec<String>>;
-
-    /// This node's firewall rules, and the swarm-wide rules that it last received.
-    fn firewall(&self, direction: Direction) -> [Rules; 2];
-
-    /// Changes this node's firewall rules. They are in effect on return.
-    fn change_firewall(&self, change: RuleChange) -> ApiFuture<'_, ()>;
-
-    /// Runs diagnostics: of all nodes on a manager, otherwise of this node.
-    fn doctor(&self) -> ApiFuture<'_, Vec<Finding>>;
-
-    /// This node's current warnings, one line each.
-    fn warnings(&self) -> Vec<String> {
-        Vec::new()
-    }
-
-    /// Looks up a task in this node's assignments.
-    fn local_task(&self, task: TaskId) -> Option<Task>;
-
-    /// The name of a network in this node's assignments.
-    fn network_name(&self, network: NetworkId) -> Option<String>;
-
-    /// The networks and task links that exist on this node.
-    fn local_networks(&self) -> LocalNetworks {
-        LocalNetworks::default()
-    }
-
-    /// The nodes that take part in one of this node's networks.
-    fn network_peers(&self, _: NetworkId) -> Vec<PeerNode> {
-        Vec::new()
-    }
-
-    /// The container runtime.
-    fn containers(&self) -> Arc<dyn Runtime>;
-
-    /// Subscribes to container and image events.
-    fn runtime_events(&self) -> broadcast::Receiver<RuntimeEvent>;
-
-    /// Traffic by service, from every node that responds in time.
-    fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>>;
-
-    /// This node's data path counters; empty if no data path is loaded.
-    fn counts(&self) -> ApiFuture<'_, metrics::Counts>;
-
-    /// The socket of the Docker Engine that runs this node's tasks, if any. Requests for containers, images and volumes are
-    /// proxied to it.
-    fn engine(&self) -> Option<PathBuf>;
-}
-
-/// This node's swarm membership.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LocalNode {
-    /// The membership state.
-    pub node_state: LocalNodeState,
-    /// Why the node cannot participate; empty if it can.
-    pub error: String,
-    /// Whether the error may clear by itself.
-    pub is_transient: bool,
-    /// Whether the node was removed from its swarm.
-    pub is_removed: bool,
-    /// The node id, once assigned.
-    pub node_id: Option<NodeId>,
-    /// Expiry of the node certificate.
-    pub certificate_end: Option<Timestamp>,
-    /// The advertised address, without a port.
-    pub addr: String,
-    /// The managers it knows: id, address and port.
-    pub managers: Vec<(NodeId, String)>,
-}
-
-impl LocalNode {
-    /// The response to swarm requests while [`LocalNode::error`] is set.
-    pub fn rpc_error(self) -> Error {
-        match self.is_transient {
-            _ if self.is_removed => Error::unavailable(self.error),
-            true => Error::Waiting(self.error),
-            false => Error::Broken(self.error),
-        }
-    }
-}
-
-/// A node's membership state, like Docker's `LocalNodeState`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum LocalNodeState {
-    /// Not in a swarm.
-    #[default]
-    Outside,
-    /// A manager whose state is locked.
-    Locked,
-    /// A member that cannot participate because of its state on disk; see [`LocalNode::error`]. Other managers may still
-    /// assign it tasks.
-    Error,
-    /// A worker.
-    Worker,
-    /// A manager.
-    Manager,
-}
-
-/// Parameters of `swarm init`.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Init {
-    /// Listen address and port.
-    pub listen_addr: String,
-    /// Advertised address or interface, with an optional port. Detected if empty.
-    pub advertise_addr: String,
-    /// Address of the VXLAN tunnel endpoint. Defaults to the advertised address.
-    pub data_path_addr: String,
-    /// The VXLAN UDP port.
-    pub data_path_port: u16,
-    /// Whether to create a single-manager swarm from this manager's state.
-    pub force_new_cluster: bool,
-    /// The swarm's settings.
-    pub spec: ClusterSpec,
-    /// The initial availability of this node.
-    pub availability: Availability,
-    /// Address pools for network subnets. Defaults to 10.0.0.0/8.
-    pub default_address_pools: Vec<Cidr>,
-    /// Prefix length of the subnets allocated from the pools.
-    pub subnet_size: u8,
-}
-
-/// Parameters of `swarm restore`.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Restore {
-    /// Content of the backup file.
-    pub backup: Bytes,
-    /// The key of an encrypted backup: `SWMKEY-1-..`.
-    pub unlock_key: Option<String>,
-    /// Listen address and port.
-    pub listen_addr: String,
-    /// Advertised address or interface, with an optional port. Detected if empty.
-    pub advertise_addr: String,
-    /// Address of the VXLAN tunnel endpoint. Defaults to the advertised address.
-    pub data_path_addr: String,
-}
-
-/// Parameters of `swarm join`.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Join {
-    /// Listen address and port.
-    pub listen_addr: String,
-    /// Advertised address or interface, with an optional port. Detected if empty.
-    pub advertise_addr: String,
-    /// Address of the VXLAN tunnel endpoint. Defaults to the advertised address.
-    pub data_path_addr: String,
-    /// Manager addresses, each with an optional port.
-    pub remotes: Vec<String>,
-    /// A well-formed join token: `SWMTKN-1-..`.
-    pub token: String,
-    /// The initial availability of this node.
-    pub availability: Availability,
-}
-
-/// Details of the container runtime, for `docker info` and `docker version`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RuntimeFacts {
-    /// `docker` or the OCI runtime's name.
-    pub name: String,
-    /// The runtime's version.
-    pub version: String,
-    /// The storage driver of root file systems.
-    pub storage_driver: String,
-    /// The data directory of images and containers.
-    pub root: String,
-    /// `cgroupfs` or `systemd`.
-    pub cgroup_driver: String,
-    /// `1` or `2`.
-    pub cgroup_version: String,
-    /// The default log driver.
-    pub log_driver: String,
-    /// What confines containers, such as `name=apparmor`.
-    pub security_options: Vec<String>,
-    /// What the runtime cannot do on this host.
-    pub warnings: Vec<String>,
-}
-
-/// Selects log lines.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LogOptions {
-    /// Include stdout.
-    pub stdout: bool,
-    /// Include stderr.
-    pub stderr: bool,
-    /// Keep streaming new lines.
-    pub follow: bool,
-    /// Omit lines before this time.
-    pub since: Option<Timestamp>,
-    /// Omit lines after this time.
-    pub until: Option<Timestamp>,
-    /// Maximum number of past lines; None for all.
-    pub tail: Option<u64>,
-}
-
-/// A chunk of output, usually one line with its line feed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogLine {
-    /// When it was written.
-    pub at: Timestamp,
-    /// The stream it was written to.
-    pub output: Output,
-    /// The bytes.
-    pub bytes: Bytes,
-}
-
 /// The API of one node.
 pub struct Api {
     router: axum::Router,
@@ -361,7 +69,13 @@ pub struct Api {
 
 /// State shared by all handlers.
 struct Shared {
-    cluster: Arc<dyn Cluster>,
+    node: Arc<dyn LocalState>,
+    membership: Arc<dyn Membership>,
+    containers: Arc<dyn Containers>,
+    agent: Arc<dyn LocalTasks>,
+    peers: Arc<dyn Peers>,
+    firewall: Arc<dyn Firewall>,
+    diagnostics: Arc<dyn Diagnostics>,
     audit: Option<AuditLog>,
     readers: access::ReaderLimits,
     events: events::Journal,
@@ -381,7 +95,13 @@ impl Api {
     #[must_use]
     pub fn new(cluster: Arc<dyn Cluster>, audit: Option<AuditLog>) -> Arc<Self> {
         let shared = Arc::new(Shared {
-            cluster,
+            node: Arc::clone(&cluster) as _,
+            membership: Arc::clone(&cluster) as _,
+            containers: Arc::clone(&cluster) as _,
+            agent: Arc::clone(&cluster) as _,
+            peers: Arc::clone(&cluster) as _,
+            firewall: Arc::clone(&cluster) as _,
+            diagnostics: Arc::clone(&cluster) as _,
             audit,
             readers: access::ReaderLimits::default(),
             events: events::Journal::default(),
@@ -428,7 +148,7 @@ impl Api {
 impl Shared {
     /// The container runtime.
     fn runtime(&self) -> Arc<dyn Runtime> {
-        self.cluster.containers()
+        self.containers.containers()
     }
 
     /// Acquires a permit for a hijacked connection.
@@ -439,7 +159,7 @@ impl Shared {
 
     /// Returns the store, or the reason why this node cannot serve swarm requests.
     fn store(&self) -> Result<Store, Error> {
-        let (store, local) = (self.cluster.stores().borrow().clone(), self.cluster.local());
+        let (store, local) = (self.node.stores().borrow().clone(), self.node.local());
         if let Some(store) = store {
             // The node was removed while it was down, so its replica is outdated.
             if local.node_state == LocalNodeState::Error {
@@ -447,7 +167,7 @@ impl Shared {
             }
             // A manager that is not a voter yet may have an incomplete replica.
             let is_new = local.node_state == LocalNodeState::Manager
-                && local.node_id.is_some_and(|own| !self.cluster.has_vote(own));
+                && local.node_id.is_some_and(|own| !self.node.has_vote(own));
             return if is_new { Err(Error::Worker) } else { Ok(store) };
         }
         Err(match local.node_state {

@@ -78,6 +78,26 @@ pub fn put(from: &Path, to: &Path) -> io::Result<()> {
     sync_folder(to)
 }
 
+/// Removes a file if it exists, and what an interrupted replacement has left of it.
+///
+/// # Errors
+/// Either exists and cannot be removed.
+pub fn remove(path: &Path) -> io::Result<()> {
+    [&temp_path(path), path].into_iter().try_for_each(|path| unless_absent(fs::remove_file(path)))
+}
+
+/// Removes a directory with its content, if it exists.
+///
+/// # Errors
+/// It exists and cannot be removed.
+pub fn remove_folder(path: &Path) -> io::Result<()> {
+    unless_absent(fs::remove_dir_all(path))
+}
+
+fn unless_absent(removed: io::Result<()>) -> io::Result<()> {
+    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
 /// Creates a directory and its missing parents with mode 0700. An existing directory gets that mode.
 ///
 /// # Errors
@@ -118,7 +138,7 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ReadErro
 fn replace(path: &Path, bytes: &[u8], mode: u32, steps: &[WriteStep]) -> io::Result<()> {
     let temp = temp_path(path);
     // A temporary file left by a crash may have another mode.
-    remove(&temp)?;
+    unless_absent(fs::remove_file(&temp))?;
     let write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temp)?;
         steps.iter().try_for_each(|step| match step {
@@ -130,7 +150,7 @@ fn replace(path: &Path, bytes: &[u8], mode: u32, steps: &[WriteStep]) -> io::Res
     };
     write().inspect_err(|_| {
         // Free the space, as the disk may be full. The first error is the one to report.
-        let _ = remove(&temp);
+        let _ = unless_absent(fs::remove_file(&temp));
     })
 }
 
@@ -139,13 +159,6 @@ fn temp_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".new");
     name.into()
-}
-
-fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
 }
 
 /// A rename is durable only after the parent directory is synced.

@@ -23,7 +23,6 @@
 //! 5. On a role change the node renews its certificate, then does or undoes step 4. `Peers` reconnects automatically.
 //! 6. The leader completes a root rotation, which [`ca::apply`] starts: when [`ca::has_renewed`] holds for all
 //!    nodes, [`ca::finish_rotation`]. When the unlock key changes, each manager calls [`trust::KeyStore::lock`].
-//! 7. The node leaves: [`ca::NodeFiles::remove`].
 
 pub mod backup;
 pub mod ca;

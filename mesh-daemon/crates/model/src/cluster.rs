@@ -307,6 +307,9 @@ pub struct RemovedNode {
     pub node_id: NodeId,
     /// Expiry of its certificate, after which the entry can be dropped.
     pub until: Timestamp,
+    /// Whether `docker node rm` removed it. Only then does the node stop its tasks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_by_user: bool,
 }
 
 /// The cluster.
@@ -390,13 +393,19 @@ impl Cluster {
         }
     }
 
+    /// As [`Cluster::remember_removed`], for `docker node rm`.
+    pub fn remember_removed_by_user(&mut self, node: &Node, now: Timestamp) {
+        self.remember_removed(node, now);
+        self.removed_nodes.iter_mut().filter(|it| it.node_id == node.id).for_each(|it| it.is_by_user = true);
+    }
+
     /// Blocks a removed node's certificate until it expires.
     pub fn remember_removed(&mut self, node: &Node, now: Timestamp) {
         self.removed_nodes.retain(|removed| removed.until > now);
         // Without a recorded expiry, block it indefinitely.
         let until = node.certificate.not_after.unwrap_or(Timestamp::MAX);
         if until > now {
-            self.removed_nodes.push(RemovedNode { node_id: node.id, until });
+            self.removed_nodes.push(RemovedNode { node_id: node.id, until, is_by_user: false });
         }
         if self.removed_nodes.len() > MAX_REMOVED {
             self.removed_nodes.sort_by_key(|removed| std::cmp::Reverse(removed.until));

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::listen_addr;
-use super::settings::{KnownManager, Settings};
+use super::settings::{KnownManager, Settings, SettingsError};
 use crate::agent::Managers;
 use crate::cluster::raft::Raft;
 use crate::cluster::rpc::{self, Code, ManagerAddr, ManagerClient, Peers, RpcError, async_trait};
@@ -77,6 +77,14 @@ impl Remotes {
             tracing::warn!(error = error as &dyn std::error::Error, "failed to save the node's swarm settings");
         }
         (state.is_written, state.is_logged) = (written.is_ok(), written.is_err());
+    }
+
+    /// Unlike other settings, this one changes only if it can be saved.
+    pub(crate) fn save_raft_id(&self, raft_id: Option<u64>) -> Result<(), SettingsError> {
+        let mut state = self.settings.lock();
+        Settings { raft_id, ..state.settings.clone() }.save(&self.path)?;
+        state.settings.raft_id = raft_id;
+        Ok(())
     }
 
     /// Sends a standalone container request to the managers in turn.

@@ -15,13 +15,15 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use self::registries::Registries;
 use super::context::NodeContext;
 use super::doctor;
+use super::membership::files::SwarmFiles;
+use super::membership::intent::Intent;
 use super::startup::runtime;
 use super::streams::relay::{self, NodeStreams, StreamRequest};
 use super::streams::{logs, usage};
 use crate::api::metrics::Counts;
 use crate::api::{
-    ApiFuture, Cluster, Connection, Error, Init, Join, LocalNode, LocalNodeState, LogLine, LogOptions, Restore,
-    RuntimeFacts, types,
+    self, ApiFuture, Connection, Error, Init, Join, LocalNode, LocalNodeState, LocalState as _, LogLine, LogOptions,
+    Restore, RuntimeFacts, types,
 };
 use crate::cluster::rpc::Code;
 use crate::doctor::Finding;
@@ -56,6 +58,9 @@ pub(crate) struct ApiBackend {
     pub(crate) registries: Registries,
 }
 
+/// Shown while a leave waits for a quorum.
+const RESIGNING: &str = "this manager leaves the swarm as soon as the others have taken its vote back; `docker swarm leave --force` \
+    does not wait for that";
 /// The label on every container of a service.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
 /// Time for the managers to learn that the node is draining.
@@ -90,7 +95,7 @@ impl ApiBackend {
     }
 }
 
-impl Cluster for ApiBackend {
+impl api::LocalState for ApiBackend {
     fn now(&self) -> Timestamp {
         self.context.clock.now()
     }
@@ -107,10 +112,12 @@ impl Cluster for ApiBackend {
         self.context.stores.subscribe()
     }
 
-    fn runtime(&self) -> RuntimeFacts {
-        runtime::facts(self.context.runtime.as_ref(), &self.context.paths.root)
+    fn has_vote(&self, node: NodeId) -> bool {
+        self.node_streams.borrow().as_ref().is_some_and(|node_streams| node_streams.vote(node).is_some())
     }
+}
 
+impl api::Membership for ApiBackend {
     fn init(&self, init: Init) -> ApiFuture<'_, NodeId> {
         self.send_command(|answer| Command::Init(Box::new(init), answer))
     }
@@ -119,18 +126,74 @@ impl Cluster for ApiBackend {
         self.send_command(|answer| Command::Join(join, answer))
     }
 
-    fn leave<'a>(&'a self, demotion: BoxFuture<'a, ()>) -> ApiFuture<'a, ()> {
-        Box::pin(async move {
-            let _held = self.context.swarm_leave.lock().await;
-            demotion.await;
-            self.send_command(Command::Leave).await
-        })
+    fn leave(&self) -> ApiFuture<'_, ()> {
+        self.send_command(Command::Leave)
     }
 
     fn restore(&self, restore: Restore) -> ApiFuture<'_, NodeId> {
         self.send_command(|answer| Command::Restore(Box::new(restore), answer))
     }
 
+    fn check_demotion(&self, node: NodeId) -> ApiFuture<'_, ()> {
+        Box::pin(async move {
+            let checked = self.node_streams()?.check_demotion(node).await;
+            checked.map_err(|rpc_error| Error::precondition(rpc_error.to_string()))
+        })
+    }
+
+    fn unlock(&self, key: String) -> ApiFuture<'_, ()> {
+        self.send_command(|answer| Command::Unlock(key, answer))
+    }
+
+    fn drain(&self, timeout: Option<Duration>) -> ApiFuture<'_, Vec<String>> {
+        Box::pin(async move {
+            self.context.leaving.send_replace(timeout.is_some());
+            let Some(timeout) = timeout else { return Ok(Vec::new()) };
+            tracing::info!("draining this node until the daemon restarts");
+            let end = tokio::time::Instant::now() + timeout;
+            // The managers may assign more tasks until they know.
+            tokio::time::sleep(DRAIN_PROPAGATION_DELAY.min(timeout)).await;
+            loop {
+                let here = self.context.runtime.list().await.map_err(|error| Error::internal(chain(&error)))?;
+                // Standalone containers do not move.
+                let of_services = here.into_iter().filter(|container| container.labels.contains_key(SERVICE_LABEL));
+                let running = of_services.filter(|container| matches!(container.state, State::Running { .. }));
+                let running: Vec<_> = running.map(|container| container.name).collect();
+                if running.is_empty() || tokio::time::Instant::now() >= end {
+                    return Ok(running);
+                }
+                tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+            }
+        })
+    }
+}
+
+impl api::Containers for ApiBackend {
+    fn runtime(&self) -> RuntimeFacts {
+        runtime::facts(self.context.runtime.as_ref(), &self.context.paths.root)
+    }
+
+    fn image(&self, reference: String, credentials: Credentials) -> ApiFuture<'_, types::Distribution> {
+        Box::pin(async move {
+            let asked = self.context.runtime.describe(&reference, &credentials);
+            self.registries.describe(&reference, asked).await.map(distribution)
+        })
+    }
+
+    fn containers(&self) -> Arc<dyn Runtime> {
+        Arc::<RuntimeWithEvents>::clone(&self.context.runtime_with_events)
+    }
+
+    fn runtime_events(&self) -> broadcast::Receiver<RuntimeEvent> {
+        self.context.runtime_with_events.subscribe()
+    }
+
+    fn engine(&self) -> Option<PathBuf> {
+        self.context.engine.clone()
+    }
+}
+
+impl api::LocalTasks for ApiBackend {
     fn local_task(&self, task: TaskId) -> Option<Task> {
         self.context.snapshot.local_task(task)
     }
@@ -145,40 +208,6 @@ impl Cluster for ApiBackend {
 
     fn network_peers(&self, network: NetworkId) -> Vec<PeerNode> {
         self.context.snapshot.network_peers(network)
-    }
-
-    fn has_vote(&self, node: NodeId) -> bool {
-        self.node_streams.borrow().as_ref().is_some_and(|node_streams| node_streams.vote(node).is_some())
-    }
-
-    fn check_demotion(&self, node: NodeId) -> ApiFuture<'_, ()> {
-        Box::pin(async move {
-            let checked = self.node_streams()?.check_demotion(node).await;
-            checked.map_err(|rpc_error| Error::precondition(rpc_error.to_string()))
-        })
-    }
-
-    fn unlock(&self, key: String) -> ApiFuture<'_, ()> {
-        self.send_command(|answer| Command::Unlock(key, answer))
-    }
-
-    fn logs(&self, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>> {
-        Box::pin(async move {
-            let view = self.context.stores.borrow().as_ref().map(Store::view);
-            let node = view.and_then(|view| view.tasks().get(task).and_then(|task| task.node_id));
-            let node = node.ok_or_else(|| Error::internal(format!("task {task} has no node yet")))?;
-            let wanted = StreamRequest::Logs(logs::LogRequest::new(task, &options));
-            let (reader, silence) = logs::reader();
-            let chunks = self.node_streams()?.stream(node, &wanted, silence).await;
-            Ok(logs::decode(chunks.map_err(|rpc_error| Error::unavailable(rpc_error.text))?, reader))
-        })
-    }
-
-    fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>> {
-        Box::pin(async move {
-            let joined = relay::to_containers(&self.node_streams()?, node).await;
-            joined.map_err(|rpc_error| Error::unavailable(rpc_error.text))
-        })
     }
 
     fn standalone(&self, container_request: ContainerRequest) -> ApiFuture<'_, TaskStatus> {
@@ -217,43 +246,59 @@ impl Cluster for ApiBackend {
             if command == RunCommand::CancelRestarts && !has_agent {
                 crate::agent::record_stop(&self.context.paths.restarts(), task).await;
             }
-            self.context.snapshot.runners.command(task, command).await
+            self.context.snapshot.command(task, command).await
         })
     }
 
-    fn restarts(&self, task: TaskId) -> Restarts {
-        self.context.snapshot.runners.restarts(task)
-    }
-
-    fn image(&self, reference: String, credentials: Credentials) -> ApiFuture<'_, types::Distribution> {
+    fn changed(&self) -> BoxFuture<'static, ()> {
+        let (agent, mut local) = (self.context.snapshot.changed(), self.local.clone());
+        local.mark_unchanged();
         Box::pin(async move {
-            let asked = self.context.runtime.describe(&reference, &credentials);
-            self.registries.describe(&reference, asked).await.map(distribution)
-        })
-    }
-
-    fn drain(&self, timeout: Option<Duration>) -> ApiFuture<'_, Vec<String>> {
-        Box::pin(async move {
-            self.context.leaving.send_replace(timeout.is_some());
-            let Some(timeout) = timeout else { return Ok(Vec::new()) };
-            tracing::info!("draining this node until the daemon restarts");
-            let end = tokio::time::Instant::now() + timeout;
-            // The managers may assign more tasks until they know.
-            tokio::time::sleep(DRAIN_PROPAGATION_DELAY.min(timeout)).await;
-            loop {
-                let here = self.context.runtime.list().await.map_err(|error| Error::internal(chain(&error)))?;
-                // Standalone containers do not move.
-                let of_services = here.into_iter().filter(|container| container.labels.contains_key(SERVICE_LABEL));
-                let running = of_services.filter(|container| matches!(container.state, State::Running { .. }));
-                let running: Vec<_> = running.map(|container| container.name).collect();
-                if running.is_empty() || tokio::time::Instant::now() >= end {
-                    return Ok(running);
-                }
-                tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+            tokio::select! {
+                () = agent => {}
+                // Whether an agent runs at all.
+                Ok(()) = local.changed() => {}
             }
         })
     }
 
+    fn restarts(&self, task: TaskId) -> Restarts {
+        self.context.snapshot.restarts(task)
+    }
+}
+
+impl api::Peers for ApiBackend {
+    fn logs(&self, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>> {
+        Box::pin(async move {
+            let view = self.context.stores.borrow().as_ref().map(Store::view);
+            let node = view.and_then(|view| view.tasks().get(task).and_then(|task| task.node_id));
+            let node = node.ok_or_else(|| Error::internal(format!("task {task} has no node yet")))?;
+            let wanted = StreamRequest::Logs(logs::LogRequest::new(task, &options));
+            let (reader, silence) = logs::reader();
+            let chunks = self.node_streams()?.stream(node, &wanted, silence).await;
+            Ok(logs::decode(chunks.map_err(|rpc_error| Error::unavailable(rpc_error.text))?, reader))
+        })
+    }
+
+    fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>> {
+        Box::pin(async move {
+            let joined = relay::to_containers(&self.node_streams()?, node).await;
+            joined.map_err(|rpc_error| Error::unavailable(rpc_error.text))
+        })
+    }
+
+    fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>> {
+        Box::pin(async move {
+            let node_streams = self.node_streams()?;
+            let view = self.context.stores.borrow().as_ref().map(Store::view);
+            let ready = |node: &&Arc<Node>| node.status.state == NodeState::Ready;
+            let nodes = view.iter().flat_map(|view| view.nodes().iter().filter(ready)).map(|node| node.id);
+            Ok(usage::request_usage(&node_streams, nodes.collect()).await)
+        })
+    }
+}
+
+impl api::Firewall for ApiBackend {
     fn firewall(&self, direction: Direction) -> [Rules; 2] {
         self.context.firewall.rules(direction)
     }
@@ -270,7 +315,9 @@ impl Cluster for ApiBackend {
                 .map_err(|_| Error::unavailable("the rules are stored, but not applied yet: see `meshctl doctor`"))
         })
     }
+}
 
+impl api::Diagnostics for ApiBackend {
     fn doctor(&self) -> ApiFuture<'_, Vec<Finding>> {
         Box::pin(async move {
             let doctor = self.context.doctor.borrow().clone();
@@ -311,25 +358,9 @@ impl Cluster for ApiBackend {
 
     fn warnings(&self) -> Vec<String> {
         let problems = self.context.problems().into_iter().map(|problem| problem.message);
+        let is_resigning = SwarmFiles::new(self.context.paths.swarm()).intent() == Intent::Resigning;
+        let problems = problems.chain(is_resigning.then(|| RESIGNING.to_owned()));
         problems.chain(self.context.snapshot.disconnected_warning()).chain(self.context.snapshot.omitted()).collect()
-    }
-
-    fn containers(&self) -> Arc<dyn Runtime> {
-        Arc::<RuntimeWithEvents>::clone(&self.context.runtime_with_events)
-    }
-
-    fn runtime_events(&self) -> broadcast::Receiver<RuntimeEvent> {
-        self.context.runtime_with_events.subscribe()
-    }
-
-    fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>> {
-        Box::pin(async move {
-            let node_streams = self.node_streams()?;
-            let view = self.context.stores.borrow().as_ref().map(Store::view);
-            let ready = |node: &&Arc<Node>| node.status.state == NodeState::Ready;
-            let nodes = view.iter().flat_map(|view| view.nodes().iter().filter(ready)).map(|node| node.id);
-            Ok(usage::request_usage(&node_streams, nodes.collect()).await)
-        })
     }
 
     fn counts(&self) -> ApiFuture<'_, Counts> {
@@ -339,10 +370,6 @@ impl Cluster for ApiBackend {
             let failed = |error: &dyn std::error::Error| Error::internal(format!("read data path counters: {error}"));
             counted.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
         })
-    }
-
-    fn engine(&self) -> Option<PathBuf> {
-        self.context.engine.clone()
     }
 }
 

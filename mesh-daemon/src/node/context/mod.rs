@@ -41,8 +41,6 @@ pub(crate) struct NodeContext {
     pub(crate) stores: watch::Sender<Option<Store>>,
     /// Whether the machine is about to go down.
     pub(crate) leaving: watch::Sender<bool>,
-    /// Held during `docker swarm leave`.
-    pub(crate) swarm_leave: tokio::sync::Mutex<()>,
     pub(crate) doctor: watch::Sender<Option<Arc<doctor::Doctor>>>,
     /// The agent's state.
     pub(crate) snapshot: agent::AgentSnapshot,

@@ -169,7 +169,7 @@ impl Doctor {
     /// Local checks on a manager without a quorum: other nodes are only reachable through the leader.
     pub(super) async fn without_quorum(&self, why: &store::Error) -> Vec<Finding> {
         let mut findings = self.report(false).await.findings;
-        let fix = if self.snapshot.is_removed() {
+        let fix = if self.snapshot.standing().removal.is_some() {
             "this node was removed from the swarm: run `docker swarm leave`, then join again"
         } else {
             "start the missing managers or restore their network; if a majority is permanently lost, run `docker swarm init --force-new-cluster`"
@@ -355,7 +355,7 @@ impl Doctor {
                     Ok(checked) => checked,
                     Err(rpc_error) => {
                         // The node's own leader has not removed it, so this manager has split off.
-                        let fix = if rpc_error.is_node_removed() && !self.snapshot.is_removed() {
+                        let fix = if rpc_error.is_node_removed() && self.snapshot.standing().removal.is_none() {
                             "that manager has formed a separate swarm: run `docker swarm leave --force` on it, then join again"
                         } else if rpc_error.is_node_removed() {
                             "run `docker swarm leave --force`, then join again"

@@ -12,15 +12,11 @@ use jiff::Timestamp;
 
 use crate::atomic_file;
 use crate::cluster::backup::{self, BackupError};
-use crate::model::clock::Clock;
 use crate::model::format::FORMAT;
 use crate::model::id::ClusterId;
-use crate::store::{Store, View};
+use crate::node::error::NodeError;
+use crate::store::View;
 
-/// Interval between checks for a due backup. Short, because enabling autolock deletes all that there are.
-const POLL_INTERVAL: Duration = Duration::from_mins(1);
-/// Delay when there is no quorum or no cluster object yet.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Time between backups.
 const BACKUP_INTERVAL: Duration = Duration::from_hours(1);
 /// How many of each kind are kept.
@@ -40,20 +36,10 @@ enum Error {
     },
 }
 
-/// Makes backups while this node is a manager.
-pub(crate) async fn run(store: Store, folder: PathBuf, clock: Clock) {
-    loop {
-        // A manager that is still catching up would back up stale or empty state.
-        let Some(view) = store.fresh_view().await.ok().filter(|view| view.cluster().is_some()) else {
-            tokio::time::sleep(RETRY_DELAY).await;
-            continue;
-        };
-        let (folder, now) = (folder.clone(), clock.now());
-        let kept = tokio::task::spawn_blocking(move || back_up_if_due(&view, &folder, now, &program())).await;
-        if let Ok(Err(error)) = kept {
-            tracing::warn!(error = &error as &dyn std::error::Error, "automatic backup failed");
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+/// Writes a backup if one is due. A failure is logged, and the next call tries again.
+pub(crate) fn back_up(view: &View, folder: &Path, now: Timestamp) {
+    if let Err(error) = back_up_if_due(view, folder, now, &program()) {
+        tracing::warn!(error = &error as &dyn std::error::Error, "automatic backup failed");
     }
 }
 
@@ -63,20 +49,17 @@ pub(crate) fn exist(folder: &Path, cluster: ClusterId) -> bool {
 }
 
 /// Removes the backups of a swarm.
-pub(crate) fn remove(folder: &Path, cluster: ClusterId) -> io::Result<()> {
-    match fs::remove_dir_all(folder.join(cluster.to_string())) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+pub(crate) fn remove(folder: &Path, cluster: ClusterId) -> Result<(), NodeError> {
+    let folder = folder.join(cluster.to_string());
+    atomic_file::remove_folder(&folder).map_err(|source| NodeError::Backups { folder, source })
 }
 
 /// Removes a swarm's unencrypted backups, before its keys are locked.
-pub(crate) fn remove_unencrypted(folder: &Path, cluster: ClusterId) {
-    match remove_open(&folder.join(cluster.to_string())) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%error, "failed to remove unencrypted backups");
-        }
-        _ => {}
+pub(crate) fn remove_unencrypted(folder: &Path, cluster: ClusterId) -> Result<(), NodeError> {
+    let folder = folder.join(cluster.to_string());
+    match remove_open(&folder) {
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(NodeError::Backups { folder, source }),
+        _ => Ok(()),
     }
 }
 
@@ -156,8 +139,10 @@ fn remove_open(folder: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::clock::Clock;
     use crate::model::cluster::Cluster;
     use crate::model::payload::Payload;
+    use crate::store::Store;
 
     fn at(hours: i64) -> Timestamp {
         Timestamp::from_second(1_800_000_000 + hours * 3600).unwrap()

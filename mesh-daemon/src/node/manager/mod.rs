@@ -3,6 +3,7 @@
 pub(crate) mod backups;
 pub(crate) mod handover;
 pub(crate) mod presence;
+mod resignation;
 pub(crate) mod roles;
 pub(crate) mod rotation;
 pub(crate) mod unregistered;
@@ -13,16 +14,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use self::resignation::ResignError;
 use super::address::remotes::{Remotes, Serving};
 use super::error::NodeError;
 use super::paths::Paths;
 use super::streams::relay::NodeStreams;
-use crate::cluster::ca::UnlockKey;
-use crate::cluster::raft::{Raft, RaftMember, StartError, Status, Storage, StorageError, Timing};
+use crate::cluster::raft::{Raft, Storage, StorageError, Timing};
 use crate::cluster::rpc::{Peers, Relays, Server, Services};
 use crate::cluster::trust::{Authority, KeyStore};
 use crate::cluster::{RpcTransport, gossip};
@@ -40,36 +41,46 @@ const KEY_ROTATION_INTERVAL: Duration = Duration::from_hours(12);
 const KEY_UPGRADE_INTERVAL: Duration = Duration::from_hours(1);
 /// Keys kept per subsystem.
 const KEYRING_SIZE: usize = 3;
-/// Interval between checks for a due key rotation.
+/// Interval between checks for a due key rotation or backup.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
-/// Delay before the leader components restart.
+/// Delay before the leader components restart, and between reads without a quorum.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A running manager.
-pub(super) struct Manager {
-    pub(super) raft: Raft,
-    pub(super) store: Store,
+pub(crate) struct Manager {
+    pub(crate) raft: Raft,
+    pub(crate) store: Store,
     /// Opens streams to nodes through the leader.
-    pub(super) node_streams: NodeStreams,
-    disk: Storage,
+    pub(crate) node_streams: NodeStreams,
+    pub(crate) disk: Storage,
+    confirmed: mpsc::Receiver<View>,
+    resigning: JoinSet<Result<(), ResignError>>,
     stop: CancellationToken,
     tasks: JoinSet<()>,
 }
 
+/// What a manager tells its node.
+pub(crate) enum ManagerEvent {
+    /// A view that a quorum has confirmed, for sealing and backups.
+    Confirmed(View),
+    /// The outcome of [`Manager::resign`].
+    Resigned(Result<(), ResignError>),
+}
+
 /// Dependencies of a manager.
 #[derive(Clone)]
-pub(super) struct ManagerConfig {
-    pub(super) key_store: Arc<KeyStore>,
-    pub(super) peers: Arc<Peers>,
-    pub(super) remotes: Arc<Remotes>,
-    pub(super) members: watch::Receiver<Arc<gossip::Members>>,
-    pub(super) clock: Clock,
-    pub(super) supervisor: Supervisor,
+pub(crate) struct ManagerConfig {
+    pub(crate) key_store: Arc<KeyStore>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) remotes: Arc<Remotes>,
+    pub(crate) members: watch::Receiver<Arc<gossip::Members>>,
+    pub(crate) clock: Clock,
+    pub(crate) supervisor: Supervisor,
 }
 
 impl Manager {
     /// Opens the Raft log and the management port.
-    pub(super) async fn start(parts: ManagerConfig, paths: &Paths, raft_id: u64) -> Result<Self, NodeError> {
+    pub(crate) async fn start(parts: ManagerConfig, paths: &Paths, raft_id: u64) -> Result<Self, NodeError> {
         let settings = parts.remotes.settings();
         let (path, key_store) = (paths.log(), Arc::clone(&parts.key_store));
         let is_known = settings.raft_id == Some(raft_id);
@@ -82,9 +93,8 @@ impl Manager {
         let disk = opened.await.map_err(|_| NodeError::Stopping)??;
         let listener = parts.peers.network().listen(settings.listen).await;
         let listener = listener.map_err(|source| NodeError::Listen { address: settings.listen, source })?;
-        let (file, ending) = (disk.clone(), disk.clone());
         let wire = Arc::new(RpcTransport::new(Arc::clone(&parts.peers)));
-        let raft = Raft::start(raft_id, disk, wire, Timing::default()).await?;
+        let raft = Raft::start(raft_id, disk.clone(), wire, Timing::default()).await?;
         let store = raft.store(parts.clock.clone());
         let relays = Relays::new(rand::random::<u64>);
         let (leads, leading) = watch::channel(None);
@@ -109,7 +119,8 @@ impl Manager {
         tasks.spawn(server.serve(listener, stop.clone()));
         let following = dispatcher.clone();
         tasks.spawn(async move { following.run().await });
-        tasks.spawn(backups::run(store.clone(), paths.backups(), parts.clock.clone()));
+        let (confirms, confirmed) = mpsc::channel(1);
+        tasks.spawn(confirm_views(store.clone(), confirms));
         let leader = Leader {
             raft: raft.clone(),
             store: store.clone(),
@@ -117,62 +128,52 @@ impl Manager {
             members: parts.members,
             clock: parts.clock,
             leads,
-            supervisor: parts.supervisor.clone(),
+            supervisor: parts.supervisor,
         };
         tasks.spawn(leader.run());
-        let (locking, backups) = (store.clone(), paths.backups());
-        tasks.spawn(async move {
-            // Supervised so that the user sees a failure: the previous key is still needed then.
-            let begin =
-                || follow_autolock(locking.clone(), Arc::clone(&parts.key_store), file.clone(), backups.clone());
-            parts
-                .supervisor
-                .supervise("the unlock key rotation (keep the previous key)", &CancellationToken::new(), begin)
-                .await;
-        });
         let node_streams = NodeStreams::new(dispatcher, raft.clone(), parts.peers);
-        Ok(Self { raft, store, node_streams, disk: ending, stop, tasks })
+        Ok(Self { raft, store, node_streams, disk, confirmed, resigning: JoinSet::new(), stop, tasks })
     }
 
-    /// Bootstraps Raft with this manager as the only voter.
-    pub(super) async fn bootstrap(&self, own: NodeId, addr: std::net::SocketAddr, epoch: u64) -> Result<(), NodeError> {
-        let mut status = self.raft.watch();
-        let leads = async {
-            self.raft.bootstrap(RaftMember { node_id: own, addr }, epoch).await?;
-            match self.raft.watch().until(|status| status.leads().is_some()).await {
-                Some(_) => Ok(()),
-                None => Err(NodeError::Stopping),
-            }
-        };
+    /// Begins to give up the vote of this node.
+    pub(crate) fn resign(&mut self, own: NodeId) {
+        self.resigning.spawn(resignation::resign(
+            own,
+            self.raft.clone(),
+            self.store.clone(),
+            self.node_streams.clone(),
+        ));
+    }
+
+    /// Waits for the next event. Cancel-safe.
+    ///
+    /// # Errors
+    ///
+    /// If a component has ended, which is always a failure.
+    pub(crate) async fn next(&mut self) -> Result<ManagerEvent, NodeError> {
+        let failed = |error: tokio::task::JoinError| NodeError::Broken(error.to_string());
         tokio::select! {
-            leads = leads => leads,
-            // Fail at once if Raft stops, e.g. on a full disk.
-            Some(Status { stopped: Some(why), .. }) = status.until(|status| status.stopped.is_some()) => {
-                Err(StartError::Engine(why).into())
+            Some(view) = self.confirmed.recv() => Ok(ManagerEvent::Confirmed(view)),
+            Some(resigned) = self.resigning.join_next() => resigned.map(ManagerEvent::Resigned).map_err(failed),
+            // Components only return when Raft stops.
+            ended = self.tasks.join_next() => {
+                ended.transpose().map_err(failed)?;
+                Err(NodeError::Broken("Raft has stopped".to_owned()))
             }
         }
     }
 
-    /// Waits until a component ends, which is always a failure, and returns the cause.
-    pub(super) async fn wait_for_failure(&mut self) -> String {
-        match self.tasks.join_next().await {
-            Some(Err(error)) => error.to_string(),
-            // Components only return when Raft stops.
-            Some(Ok(())) => "Raft has stopped".to_owned(),
-            None => std::future::pending().await,
-        }
-    }
-
-    pub(super) async fn stop(mut self) {
+    pub(crate) async fn stop(mut self) {
         self.stop.cancel();
         self.disk.end();
+        self.resigning.shutdown().await;
         self.tasks.shutdown().await;
         self.raft.stop().await;
     }
 }
 
 /// A lost log must not be silently recreated: Raft relies on the votes and entries that it held.
-pub(super) fn check_log_exists(path: &Path) -> Result<(), StorageError> {
+pub(crate) fn check_log_exists(path: &Path) -> Result<(), StorageError> {
     let what = match std::fs::metadata(path) {
         Ok(file) if file.len() == 0 => "it is empty",
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => "it is missing",
@@ -253,58 +254,34 @@ impl Leader {
     }
 }
 
-/// Delay before reading the unlock key again when there is no quorum.
-const AUTOLOCK_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
-
-/// Applies the cluster's autolock setting to the local keys whenever it changes.
-async fn follow_autolock(
-    store: Store,
-    key_store: Arc<KeyStore>,
-    disk: Storage,
-    backups: std::path::PathBuf,
-) -> Result<(), NodeError> {
-    let (mut view, mut watch) = store.watch();
-    let mut locked = None;
+/// Sends a current view at intervals, and whenever the unlock key changes.
+///
+/// A new manager replays the log from its start. A view from that time would make a stale backup, or seal the keys with an
+/// unlock key that the user no longer has.
+async fn confirm_views(store: Store, confirmed: mpsc::Sender<View>) {
+    let unlock_key = |view: &View| view.cluster().map(|cluster| cluster.unlock_key.clone());
     loop {
-        let differs = |view: &View| view.cluster().is_some_and(|cluster| locked.as_ref() != Some(&cluster.unlock_key));
-        if differs(&view) {
-            // A new manager replays the log from the start. Skip old unlock keys: a crash would leave it locked with a
-            // key that the user no longer has.
-            let Ok(now) = store.fresh_view().await else {
-                tokio::time::sleep(AUTOLOCK_RETRY_DELAY).await;
-                continue;
-            };
-            view = now;
+        let Some(view) = store.fresh_view().await.ok().filter(|view| view.cluster().is_some()) else {
+            tokio::time::sleep(RETRY_DELAY).await;
+            continue;
+        };
+        let key = unlock_key(&view);
+        if confirmed.send(view).await.is_err() {
+            return;
         }
-        if let Some(cluster) = view.cluster().filter(|_| differs(&view)) {
-            let wanted = cluster.unlock_key.clone();
-            let key = <[u8; 32]>::try_from(wanted.0.as_slice()).ok().map(UnlockKey::from_bytes);
-            if key.is_some() {
-                let (folder, id) = (backups.clone(), cluster.id);
-                let removes = tokio::task::spawn_blocking(move || backups::remove_unencrypted(&folder, id));
-                removes.await.map_err(|_| NodeError::Stopping)?;
+        let changed = async {
+            let (_, mut watch) = store.watch();
+            while unlock_key(&store.view()) == key {
+                if let crate::store::WatchEvent::Resync = watch.next().await? {
+                    (_, watch) = store.watch();
+                }
             }
-            lock(&key_store, &disk, key).await?;
-            locked = Some(wanted);
-        }
-        match watch.next().await {
-            Some(crate::store::WatchEvent::Transaction(transaction)) => view = Arc::clone(&transaction.view),
-            Some(crate::store::WatchEvent::Resync) => (view, watch) = store.watch(),
-            None => return Ok(()),
+            Some(())
+        };
+        if tokio::time::timeout(MAINTENANCE_INTERVAL, changed).await == Ok(None) {
+            return;
         }
     }
-}
-
-/// Sets the unlock key. This also rotates the data encryption key, so the log is re-encrypted before the old key is dropped.
-async fn lock(key_store: &Arc<KeyStore>, disk: &Storage, key: Option<UnlockKey>) -> Result<(), NodeError> {
-    let locks = Arc::clone(key_store);
-    tokio::task::spawn_blocking(move || locks.lock(key)).await.map_err(|_| NodeError::Stopping)??;
-    if key_store.has_old_keys() {
-        disk.rotate_key().await.map_err(NodeError::Seal)?;
-        let forgets = Arc::clone(key_store);
-        tokio::task::spawn_blocking(move || forgets.forget_old()).await.map_err(|_| NodeError::Stopping)??;
-    }
-    Ok(())
 }
 
 /// Rotates gossip and IPsec keys when they are due.
@@ -326,7 +303,7 @@ async fn maintain(store: &Store, term: u64, clock: &Clock) -> Result<(), crate::
 }
 
 /// Adds a key for each subsystem whose newest is old or missing. None if nothing is due.
-pub(super) fn renewed(keys: &[SharedKey], format: u32, now: Timestamp) -> Option<Vec<SharedKey>> {
+pub(crate) fn renewed(keys: &[SharedKey], format: u32, now: Timestamp) -> Option<Vec<SharedKey>> {
     let mut all = Vec::new();
     let mut is_new = false;
     let esp = if format >= crate::model::format::PAIR_KEYS { SharedKey::ESP_PAIRS } else { SharedKey::ESP };

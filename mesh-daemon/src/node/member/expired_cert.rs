@@ -23,7 +23,7 @@ pub(crate) async fn renew(key_store: &Arc<KeyStore>, store: &Store, clock: &Cloc
     let is_manager = match store.node(own.node) {
         RegisteredNode::Known { role, .. } => role == Role::Manager,
         RegisteredNode::Unknown => true,
-        RegisteredNode::Removed => false,
+        RegisteredNode::Removed | RegisteredNode::RemovedByUser => false,
     };
     let Some(cluster) = store.view().cluster().filter(|_| is_manager).cloned() else { return Ok(false) };
     let joined = bootstrap_existing(&cluster.root_ca, cluster.id, own.node, cluster.spec.ca.node_cert_expiry, clock)?;

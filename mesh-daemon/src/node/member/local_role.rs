@@ -1,35 +1,39 @@
-//! Starts or stops the local manager as the leader promotes or demotes this node. `roles` is the leader's side;
-//! docs/design/managers.md has the rules of both.
+//! The local manager, and the steps of a [plan](crate::node::membership::plan) that concern it. `manager::roles` is the leader's
+//! side of a role change; docs/design/managers.md has the rules of both.
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use super::storage_fault::StorageFault;
-use crate::cluster::raft;
+use crate::cluster::ca::UnlockKey;
 use crate::cluster::rpc::ManagerAddr;
-use crate::cluster::trust::Renewal;
+use crate::cluster::trust::{KeyStore, KeyStoreError, Renewal};
 use crate::model::assignment::NodeRecord;
 use crate::model::node::Role;
-use crate::node::error::NodeError;
-use crate::node::manager::{Manager, ManagerConfig, backups};
+use crate::node::error::{NodeError, blocking};
+use crate::node::manager::{Manager, ManagerConfig, ManagerEvent, backups};
+use crate::node::membership::plan::{Autolock, ManagerState, MemberFacts, Resignation, RoleStep, Session};
 use crate::node::paths::Paths;
-use crate::store::Store;
+use crate::report::chain;
+use crate::store::{Store, View};
 
 /// A node's role, and its manager while it is one.
 pub(crate) struct LocalRole {
     pub(crate) manager: Option<Manager>,
     pub(crate) fault: Option<StorageFault>,
-    /// The node is demoted in order to leave, which may precede a restore.
-    pub(crate) keeps_backups: bool,
-    /// A demotion has not yet been completed with a worker's certificate, which lets it remove the backups.
-    is_stepping_down: bool,
-    /// The latest node record from the leader.
-    held: Option<NodeRecord>,
-    parts: ManagerConfig,
-    paths: Paths,
+    /// Role and Raft id of the latest node record from the leader.
+    pub(crate) record: Option<(Role, Option<u64>)>,
+    pub(crate) resignation: Resignation,
     /// Also obtains the certificate for a new role. The owner of this struct runs it.
     pub(crate) renewal: Arc<Renewal>,
+    /// The swarm as the manager has last confirmed it, until seal and backups follow it.
+    view: Option<View>,
+    /// The backup that is being written. Steps that remove backups wait for it.
+    backup: JoinSet<()>,
+    parts: ManagerConfig,
+    paths: Paths,
     /// Publishes the store to the API.
     stores: watch::Sender<Option<Store>>,
 }
@@ -46,97 +50,147 @@ impl LocalRole {
                 .collect()
         };
         let renewal = Arc::new(Renewal::new(key_store, peers, clock, managers, rand::random::<f64>));
+        let (resignation, backup) = (Resignation::Due, JoinSet::new());
         Self {
             manager: None,
             fault: None,
-            keeps_backups: false,
-            is_stepping_down: false,
-            held: None,
+            record: None,
+            resignation,
+            renewal,
+            view: None,
+            backup,
             parts,
             paths,
-            renewal,
             stores,
         }
     }
 
-    /// Applies a node record from the leader.
-    pub(crate) async fn set_desired(&mut self, own: NodeRecord) -> Result<(), NodeError> {
-        self.is_stepping_down = (own.role, own.raft_id) == (Role::Worker, None);
-        self.held = Some(own);
-        if self.is_stepping_down {
-            self.step_down().await;
-        }
-        self.follow().await
-    }
-
-    /// Retries a role change: the certificate may have arrived, or disk space been freed.
-    pub(crate) async fn tick(&mut self) -> Result<(), NodeError> {
-        let is_worker = self.parts.key_store.credentials().identity().role == Role::Worker;
-        if self.is_stepping_down && is_worker && !self.keeps_backups {
-            self.is_stepping_down = false;
-            self.step_down().await;
-        }
-        if self.fault.is_some()
-            && let Some(raft_id) = self.parts.remotes.settings().raft_id
-        {
-            self.try_to_manage(raft_id).await?;
-        }
-        self.follow().await
-    }
-
-    /// Waits until a manager component fails, and returns the cause.
-    pub(crate) async fn wait_for_failure(&mut self) -> String {
-        match &mut self.manager {
-            Some(manager) => manager.wait_for_failure().await,
-            None => std::future::pending().await,
+    /// All that a plan needs but the agent's part.
+    pub(crate) fn facts(&self) -> MemberFacts {
+        let key_store = &self.parts.key_store;
+        let identity = key_store.credentials().identity();
+        let autolock = self.view.as_ref().map(|_| match self.unlock_key() {
+            key if key_store.is_sealed_with(key.as_ref()) => Autolock::Applied,
+            Some(_) => Autolock::NewKey,
+            None => Autolock::Disabled,
+        });
+        MemberFacts {
+            certificate: identity.role,
+            record: self.record,
+            session: Session::None,
+            is_dismissed: false,
+            raft_id: self.parts.remotes.settings().raft_id,
+            manager: match (&self.manager, &self.fault) {
+                (Some(_), _) => ManagerState::Running,
+                (None, Some(fault)) if !fault.is_due() => ManagerState::Faulty,
+                (None, _) => ManagerState::Stopped,
+            },
+            resignation: self.resignation,
+            has_backups: backups::exist(&self.paths.backups(), identity.cluster),
+            is_sealed: key_store.is_sealed(),
+            has_old_keys: key_store.has_old_keys(),
+            autolock,
         }
     }
 
-    /// Stops the manager and keeps its Raft log.
-    pub(crate) async fn stop(&mut self) {
-        self.stores.send_replace(None);
-        if let Some(manager) = self.manager.take() {
-            manager.stop().await;
+    fn unlock_key(&self) -> Option<UnlockKey> {
+        self.view.as_ref()?.cluster()?.unlock_key.0.as_slice().try_into().ok().map(UnlockKey::from_bytes)
+    }
+
+    /// Takes a node record from the leader.
+    pub(crate) fn set_record(&mut self, own: &NodeRecord) {
+        self.record = Some((own.role, own.raft_id));
+        self.renew_for_role();
+    }
+
+    /// Called every second.
+    pub(crate) fn tick(&mut self) {
+        if self.resignation == Resignation::Failed {
+            self.resignation = Resignation::Due;
+        }
+        self.renew_for_role();
+    }
+
+    /// Requests renewal until the roles match: the manager that signed last may not have known of the change.
+    fn renew_for_role(&self) {
+        if self.record.is_some_and(|(role, _)| role != self.parts.key_store.credentials().identity().role) {
+            self.renewal.renew_now();
         }
     }
 
-    /// Whether a node record has arrived.
-    pub(crate) fn is_known(&self) -> bool {
-        self.held.is_some()
-    }
-
-    /// Starts the manager with this Raft id, unless it is running.
-    pub(crate) async fn manage(&mut self, raft_id: u64) -> Result<&Manager, NodeError> {
-        if self.was_another(raft_id) {
-            self.step_down().await;
-        }
-        if self.manager.is_none() {
-            let manager = Manager::start(self.parts.clone(), &self.paths, raft_id).await?;
-            self.parts.remotes.update(|settings| settings.raft_id = Some(raft_id));
-            self.stores.send_replace(Some(manager.store.clone()));
-            self.manager = Some(manager);
-        }
-        self.manager.as_ref().ok_or(NodeError::Stopping)
-    }
-
-    /// Whether the node was demoted and promoted while it was down, which makes its log obsolete. Raft ids only grow,
-    /// so a lower one is a stale message.
-    fn was_another(&self, raft_id: u64) -> bool {
-        self.parts.remotes.settings().raft_id.is_some_and(|former| former < raft_id)
-    }
-
-    /// As [`LocalRole::manage`], but records a storage fault and lets the rest of the node run.
+    /// Waits until the manager has changed the facts. Cancel-safe.
     ///
     /// # Errors
     ///
-    /// On any other failure.
-    pub(crate) async fn try_to_manage(&mut self, raft_id: u64) -> Result<(), NodeError> {
-        let is_one = self.manager.is_some() || !self.fault.as_ref().is_none_or(StorageFault::is_due);
-        if is_one && !self.was_another(raft_id) {
-            return Ok(());
+    /// If one of its components has ended.
+    pub(crate) async fn changed(&mut self) -> Result<(), NodeError> {
+        let Some(manager) = &mut self.manager else { return std::future::pending().await };
+        match manager.next().await? {
+            ManagerEvent::Confirmed(view) => self.view = Some(view),
+            ManagerEvent::Resigned(Ok(())) => self.resignation = Resignation::Done,
+            ManagerEvent::Resigned(Err(error)) => {
+                tracing::warn!(
+                    error = chain(&error),
+                    "failed to demote this manager before leaving; it may remain a Raft voter"
+                );
+                self.resignation = Resignation::Failed;
+            }
         }
-        match self.manage(raft_id).await.map(drop) {
-            Ok(()) => self.fault = None,
+        Ok(())
+    }
+
+    pub(crate) async fn apply(&mut self, step: RoleStep) -> Result<(), NodeError> {
+        let (own, folder) = (self.parts.key_store.credentials().identity(), self.paths.backups());
+        if matches!(step, RoleStep::RemoveBackups | RoleStep::RemoveUnencryptedBackups) {
+            self.backup.join_next().await;
+        }
+        match (step, &mut self.manager) {
+            (RoleStep::StartManager(raft_id), _) => self.start(raft_id).await?,
+            (RoleStep::StopManager, _) => self.stop().await,
+            (RoleStep::SaveRaftId(raft_id), _) => self.parts.remotes.save_raft_id(raft_id)?,
+            (RoleStep::RemoveBackups, _) => blocking(move || backups::remove(&folder, own.cluster)).await?,
+            (RoleStep::RemoveUnencryptedBackups, _) => {
+                blocking(move || backups::remove_unencrypted(&folder, own.cluster)).await?;
+            }
+            (RoleStep::BackUp, _) => {
+                self.backup.try_join_next();
+                // With a disk so slow that the last one is still being written, this one is skipped.
+                if let Some(view) = self.view.take().filter(|_| self.backup.is_empty()) {
+                    let now = self.parts.clock.now();
+                    self.backup.spawn_blocking(move || backups::back_up(&view, &folder, now));
+                }
+            }
+            (RoleStep::Seal, _) => {
+                let key = self.unlock_key();
+                self.change_keys(move |keys| keys.lock(key)).await?;
+            }
+            (RoleStep::Unseal, _) => self.change_keys(|keys| keys.lock(None)).await?,
+            (RoleStep::DropOldKeys, _) => self.change_keys(KeyStore::forget_old).await?,
+            (RoleStep::Reencrypt, Some(manager)) => manager.disk.rotate_key().await.map_err(NodeError::Seal)?,
+            (RoleStep::Resign, Some(manager)) => {
+                manager.resign(own.node);
+                self.resignation = Resignation::Running;
+            }
+            (RoleStep::Reencrypt | RoleStep::Resign, None) => return Err(NodeError::NotManager),
+        }
+        Ok(())
+    }
+
+    async fn change_keys(
+        &self,
+        change: impl FnOnce(&KeyStore) -> Result<(), KeyStoreError> + Send + 'static,
+    ) -> Result<(), NodeError> {
+        let key_store = Arc::clone(&self.parts.key_store);
+        blocking(move || Ok(change(&key_store)?)).await
+    }
+
+    /// Records a storage fault, and lets the rest of the node run.
+    async fn start(&mut self, raft_id: u64) -> Result<(), NodeError> {
+        match Manager::start(self.parts.clone(), &self.paths, raft_id).await {
+            Ok(manager) => {
+                self.stores.send_replace(Some(manager.store.clone()));
+                (self.manager, self.fault) = (Some(manager), None);
+            }
             Err(error) if error.is_permanent() => {
                 let now = StorageFault::of(&error);
                 if self.fault.as_ref().is_none_or(|fault| fault.why != now.why) {
@@ -149,47 +203,12 @@ impl LocalRole {
         Ok(())
     }
 
-    /// Stops the manager and removes its data, also that of a demotion which was interrupted, or of an earlier membership.
-    async fn step_down(&mut self) {
-        let identity = self.parts.key_store.credentials().identity();
-        let fault = self.fault.take();
-        let was_manager = self.manager.is_some() || fault.is_some() || self.parts.remotes.settings().raft_id.is_some();
-        // A node that joins as a manager is a worker at first, and keeps its backups.
-        let has_backups = identity.role == Role::Worker && backups::exist(&self.paths.backups(), identity.cluster);
-        if !was_manager && !has_backups && !self.paths.log().exists() && !self.parts.key_store.is_sealed() {
-            return;
-        }
-        self.stop().await;
-        self.parts.remotes.update(|settings| settings.raft_id = None);
-        // A worker must not store the swarm's secrets. The managers have their own backups.
-        if !self.keeps_backups
-            && let Err(error) = backups::remove(&self.paths.backups(), identity.cluster)
-        {
-            tracing::warn!(%error, "failed to remove backups after demotion");
-        }
-        if let Err(error) = raft::remove_log(&self.paths.log()) {
-            tracing::warn!(%error, "failed to remove the Raft log after demotion");
-        }
-        // Last, because the data key opens the log.
-        let key_store = Arc::clone(&self.parts.key_store);
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || key_store.lock(None)).await {
-            // The next start would wait for an unlock key, which workers do not use.
-            tracing::error!(error = &error as &dyn std::error::Error, "failed to unlock the keys after demotion");
-        }
-    }
-
-    /// Starts the manager once the certificate has that role, and requests renewal until the roles match: the manager
-    /// that signed last may not have known of the change.
-    async fn follow(&mut self) -> Result<(), NodeError> {
-        let Some(held) = &self.held else { return Ok(()) };
-        if held.role != self.parts.key_store.credentials().identity().role {
-            self.renewal.renew_now();
-            return Ok(());
-        }
-        match (held.role, held.raft_id) {
-            (Role::Manager, Some(raft_id)) => self.try_to_manage(raft_id).await,
-            // A worker, or in transition: wait for the next node record.
-            (Role::Manager, None) | (Role::Worker, _) => Ok(()),
+    /// Stops the manager and keeps its files.
+    pub(crate) async fn stop(&mut self) {
+        self.stores.send_replace(None);
+        (self.fault, self.view) = (None, None);
+        if let Some(manager) = self.manager.take() {
+            manager.stop().await;
         }
     }
 }

@@ -49,18 +49,20 @@ const RENEW_RETRY_DELAY: Duration = Duration::from_secs(10);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An event for the member to handle.
-pub(super) enum Event {
+pub(crate) enum Event {
     /// An event from the agent.
     Agent(AgentEvent),
+    /// The manager has changed what the next plan depends on.
+    Role,
     /// Periodic maintenance is due.
     Tick,
 }
 
 /// A node in a swarm.
-pub(super) struct Member {
-    pub(super) key_store: Arc<KeyStore>,
-    pub(super) remotes: Arc<Remotes>,
-    pub(super) role: LocalRole,
+pub(crate) struct Member {
+    pub(crate) key_store: Arc<KeyStore>,
+    pub(crate) remotes: Arc<Remotes>,
+    pub(crate) role: LocalRole,
     /// The next renewal attempt, while the managers request one.
     renew_again: Option<tokio::time::Instant>,
     /// The next check for an expired manager certificate.
@@ -159,7 +161,7 @@ fn announcement(context: &NodeContext, key_store: &KeyStore, settings: &Settings
 
 impl Member {
     /// Starts everything except the manager.
-    pub(super) async fn start(
+    pub(crate) async fn start(
         context: Arc<NodeContext>,
         key_store: Arc<KeyStore>,
         before: Settings,
@@ -239,7 +241,7 @@ impl Member {
     /// # Errors
     ///
     /// If a required component has stopped.
-    pub(super) async fn next(&mut self) -> Result<Event, NodeError> {
+    pub(crate) async fn next(&mut self) -> Result<Event, NodeError> {
         loop {
             tokio::select! {
                 event = self.agent_events.recv() => return match event {
@@ -253,21 +255,17 @@ impl Member {
                         Err(error) => Err(NodeError::Broken(error.to_string())),
                     };
                 }
-                cause = self.role.wait_for_failure() => return Err(NodeError::Broken(cause)),
+                changed = self.role.changed() => return changed.map(|()| Event::Role),
                 Some(_) = self.streams.join_next() => {}
                 _ = self.tick.tick() => return Ok(Event::Tick),
             }
         }
     }
 
-    /// Handles an event. Not cancel-safe: a role change could be left incomplete.
-    ///
-    /// # Errors
-    ///
-    /// If a role change fails.
-    pub(super) async fn handle_event(&mut self, event: Event) -> Result<(), NodeError> {
+    pub(crate) async fn handle_event(&mut self, event: Event) {
         match event {
             Event::Agent(event) => self.handle_agent_event(event).await,
+            Event::Role => {}
             Event::Tick => {
                 self.add_peers();
                 self.find_moved_managers();
@@ -283,7 +281,7 @@ impl Member {
                 }
                 // Retry a failed save of the settings.
                 self.remotes.update(|_| {});
-                self.local_role().tick().await
+                self.role.tick();
             }
         }
     }
@@ -338,7 +336,7 @@ impl Member {
         }
     }
 
-    async fn handle_agent_event(&mut self, event: AgentEvent) -> Result<(), NodeError> {
+    async fn handle_agent_event(&mut self, event: AgentEvent) {
         match event {
             AgentEvent::NodeRecord(own) => {
                 let rules = RuleSets { ingress: own.firewall.clone(), egress: own.egress_firewall.clone() };
@@ -350,7 +348,7 @@ impl Member {
                     }
                     settings.swarm_published_at = own.published_at;
                 });
-                self.local_role().set_desired(own).await?;
+                self.role.set_record(&own);
             }
             AgentEvent::Keys(keys) => self.rotate(&keys),
             AgentEvent::Renew(roots, now) => self.trust(roots, now).await,
@@ -362,7 +360,6 @@ impl Member {
             }
             AgentEvent::KeysFlushed => self.announcement.send_modify(|announced| announced.salt = Some(rand::random())),
         }
-        Ok(())
     }
 
     fn rotate(&self, keys: &[SharedKey]) {
@@ -401,19 +398,13 @@ impl Member {
         self.gossip.add_peers(&peers);
     }
 
-    /// The role, told whether the node is about to leave.
-    fn local_role(&mut self) -> &mut LocalRole {
-        self.role.keeps_backups = self.context.swarm_leave.try_lock().is_err();
-        &mut self.role
-    }
-
     /// Stops for a restart. Containers, the data path and the port holder keep running.
-    pub(super) async fn stop(mut self) {
+    pub(crate) async fn stop(mut self) {
         self.end().await;
     }
 
     /// Leaves the swarm, so that peers do not wait for a restart.
-    pub(super) async fn leave(mut self) {
+    pub(crate) async fn leave(mut self) {
         if let Some(holder) = self.holder.take() {
             holder.end();
         }
@@ -523,7 +514,7 @@ fn ring(keys: &[SharedKey]) -> Option<KeyRing> {
 }
 
 /// Opens the gossip port.
-pub(super) async fn bind_gossip(context: &NodeContext, settings: &Settings, node: u128) -> Result<Endpoint, NodeError> {
+pub(crate) async fn bind_gossip(context: &NodeContext, settings: &Settings, node: u128) -> Result<Endpoint, NodeError> {
     use rand::SeedableRng as _;
     let mut rng = rand::rngs::StdRng::from_rng(&mut rand::rng());
     let me = LocalIdentity { node: NodeKey(node), boot_id: settings.boot_id };

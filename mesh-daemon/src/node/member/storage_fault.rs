@@ -24,6 +24,11 @@ impl StorageFault {
         Self { why: chain(error), again: is_transient(error).then(|| Instant::now() + RETRY_DELAY) }
     }
 
+    /// One that is due for another attempt after `delay`.
+    pub(crate) fn transient(why: String, delay: Duration) -> Self {
+        Self { why, again: Some(Instant::now() + delay) }
+    }
+
     /// Whether the fault may clear without intervention.
     pub(crate) fn is_transient(&self) -> bool {
         self.again.is_some()

@@ -4,9 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::{Node, State};
 use crate::api::{Init, Restore};
 use crate::cluster::backup::{self, BackupError};
-use crate::cluster::ca::{self, NodeFiles, UnlockKey};
+use crate::cluster::ca::{self, UnlockKey};
 use crate::cluster::raft::{RaftMember, RecoveredState, Storage, StorageError};
 use crate::cluster::trust::{self, KeyStore};
 use crate::model::cluster::Cluster;
@@ -14,9 +15,11 @@ use crate::model::id::NodeId;
 use crate::model::node::{Certificate, ManagerStatus, Node as Object, Reachability, Role};
 use crate::node::address::listen_addr;
 use crate::node::address::settings::{KnownManager, Settings};
-use crate::node::error::NodeError;
+use crate::node::error::{NodeError, blocking};
 use crate::node::manager::renewed;
-use crate::node::{Node, State};
+use crate::node::member::bind_gossip;
+use crate::node::membership::files::Staging;
+use crate::node::membership::plan::File;
 use crate::store::{Local, Store, Tx, doubt_homes};
 
 /// Maximum wait for the old Raft log to be closed.
@@ -27,41 +30,25 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 impl Node {
     /// Continues as the only manager with the local state, removing the other managers. On failure the node resumes as it was.
     pub(crate) async fn force_new_cluster(&mut self, init: &Init) -> Result<NodeId, NodeError> {
-        let member = match std::mem::replace(&mut self.state, State::Outside) {
-            State::Member(member) if member.role.manager.is_some() => member,
-            other => {
-                self.state = other;
-                return Err(NodeError::NotManager);
-            }
-        };
+        let member = self.member().filter(|member| member.role.manager.is_some()).ok_or(NodeError::NotManager)?;
         let (key_store, mut settings) = (Arc::clone(&member.key_store), member.remotes.settings());
         let own = key_store.credentials().identity().node;
-        member.stop().await;
-        let begun = match settings.set_addresses(&init.listen_addr, &init.advertise_addr, &init.data_path_addr).await {
-            Ok(()) => self.recover(&key_store, own, settings).await,
-            Err(error) => Err(error.into()),
-        };
-        self.enter(key_store).await.or_else(|error| self.enter_error_state(error))?;
-        begun?;
+        settings.set_addresses(&init.listen_addr, &init.advertise_addr, &init.data_path_addr).await?;
+        self.state = State::Stopped(self.stop().await);
+        let recovered = self.recover(key_store, own, settings).await;
+        self.reconcile().await?;
+        recovered?;
         self.until_it_leads().await;
         Ok(own)
     }
 
     /// Restores a backup with this node as the only manager. A host at the address of a manager in the backup takes its
-    /// identity, so that workers find and trust it. A failure leaves nothing behind.
+    /// identity, so that workers find and trust it. Damaged files stay until the new ones are complete.
     pub(crate) async fn restore(&mut self, restore: Restore) -> Result<NodeId, NodeError> {
-        if self.broken().is_some() {
-            return self.restore_over(restore).await;
+        match self.fault() {
+            Some(_) => self.check_no_other_manager().await?,
+            None => self.is_outside()?,
         }
-        self.is_outside()?;
-        let restored = self.restored(restore).await;
-        if restored.is_err() {
-            self.reset().await;
-        }
-        restored
-    }
-
-    pub(crate) async fn restored(&mut self, restore: Restore) -> Result<NodeId, NodeError> {
         let clock = self.context.clock.clone();
         let advertise = listen_addr::advertise(&restore.advertise_addr, &restore.listen_addr, None)?;
         let key = restore.unlock_key.as_deref().map(str::parse::<UnlockKey>).transpose();
@@ -77,14 +64,14 @@ impl Node {
         let settings = Settings {
             data_path_port: Some(cluster.data_path_port),
             raft_id: Some(raft_id),
-            managers: vec![KnownManager::new(Some(own), advertise.to_string(), true)],
             published_at: cluster.first_published_at(),
             ..Settings::chosen(&restore.listen_addr, advertise, &restore.data_path_addr).await?
         };
-        // Save settings first: keys without settings are an error state.
-        settings.save(&self.context.paths.settings())?;
-        let key_store = KeyStore::adopt(NodeFiles::new(self.context.paths.swarm()), joined, clock)?;
-        let (epoch, key_store) = (rand::random(), Arc::new(key_store));
+        if self.member().is_none() {
+            drop(bind_gossip(&self.context, &settings, 0).await?);
+        }
+        let staging = self.files.stage()?;
+        let key_store = Arc::new(KeyStore::adopt(staging.keys(), joined, clock)?);
         let node = only_manager(own, raft_id, advertise, key_store.to_record());
         let now = self.context.clock.now();
         let edit = |tx: &mut Tx| {
@@ -94,31 +81,26 @@ impl Node {
         let store = self.to_amend(&recovered);
         store.update(edit).await?;
         doubt_homes(&store, now).await?;
-        let disk = self.open_log(&key_store).await?;
-        blocking(move || Ok(recovered.begin(&disk, raft_id, RaftMember { node_id: own, addr: advertise }, epoch)?))
-            .await?;
-        self.enter(key_store).await?;
+        commit(staging, key_store, recovered, settings).await?;
+        self.reconcile().await?;
         self.until_it_leads().await;
         Ok(own)
     }
 
     /// A store that edits the state before Raft starts; otherwise the leader would try to reach the lost managers.
-    fn to_amend(&self, recovered: &RecoveredState) -> Store {
+    pub(super) fn to_amend(&self, recovered: &RecoveredState) -> Store {
         let replica = recovered.replica.clone();
         Store::new(replica.clone(), Arc::new(Local::new(replica)), self.context.clock.clone())
     }
 
-    async fn recover(&self, key_store: &Arc<KeyStore>, own: NodeId, mut settings: Settings) -> Result<(), NodeError> {
+    async fn recover(&self, key_store: Arc<KeyStore>, own: NodeId, settings: Settings) -> Result<(), NodeError> {
         let raft_id = settings.raft_id.ok_or(NodeError::NotManager)?;
-        settings.managers = vec![KnownManager::new(Some(own), settings.advertise.to_string(), true)];
-        let (addr, epoch) = (settings.advertise, rand::random());
-        let disk = self.open_log(key_store).await?;
-        let log = disk.clone();
+        let log = self.open_log(&key_store).await?;
         let recovered = blocking(move || Ok(RecoveredState::of_log(&log)?)).await?;
-        let (node, now) = (only_manager(own, raft_id, addr, key_store.to_record()), self.context.clock.now());
+        let (node, now) =
+            (only_manager(own, raft_id, settings.advertise, key_store.to_record()), self.context.clock.now());
         self.to_amend(&recovered).update(|tx| keep_only_self(tx, &node, now)).await?;
-        blocking(move || Ok(recovered.begin(&disk, raft_id, RaftMember { node_id: own, addr }, epoch)?)).await?;
-        Ok(settings.save(&self.context.paths.settings())?)
+        commit(self.files.stage()?, key_store, recovered, settings).await
     }
 
     /// Opens the Raft log, waiting for its lock.
@@ -137,9 +119,8 @@ impl Node {
     }
 
     /// Waits for leadership, so that the caller's next request succeeds.
-    async fn until_it_leads(&self) {
-        let State::Member(member) = &self.state else { return };
-        if let Some(manager) = &member.role.manager {
+    pub(super) async fn until_it_leads(&self) {
+        if let Some(manager) = self.manager() {
             let leads = async { manager.raft.watch().until(|status| status.leads().is_some()).await };
             // After a timeout, that request reports the problem.
             let _late = tokio::time::timeout(LOG_RELEASE_TIMEOUT, leads).await;
@@ -147,11 +128,24 @@ impl Node {
     }
 }
 
-/// Runs disk I/O on a blocking thread.
-pub(crate) async fn blocking<T: Send + 'static>(
-    what: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
-) -> Result<T, NodeError> {
-    tokio::task::spawn_blocking(what).await.map_err(|_| NodeError::Stopping)?
+/// Stages the log and the settings of a swarm whose only manager is this node, and commits all staged files.
+pub(crate) async fn commit(
+    staging: Staging,
+    key_store: Arc<KeyStore>,
+    state: RecoveredState,
+    mut settings: Settings,
+) -> Result<(), NodeError> {
+    let member = RaftMember { node_id: key_store.credentials().identity().node, addr: settings.advertise };
+    let raft_id = settings.raft_id.ok_or(NodeError::NotManager)?;
+    settings.managers = vec![KnownManager::new(Some(member.node_id), member.addr.to_string(), true)];
+    blocking(move || {
+        let log = Storage::open(&staging.path(File::Log), key_store.cipher()?)?;
+        state.begin(&log, raft_id, member, rand::random())?;
+        drop(log);
+        settings.save(&staging.path(File::Settings))?;
+        staging.commit()
+    })
+    .await
 }
 
 /// The node object of a sole manager.

@@ -1,15 +1,12 @@
-//! Handles damaged swarm files: reconstructs lost settings, or restores a backup over them. Nothing is deleted unless
-//! the user asks.
+//! Handles damaged swarm files: reconstructs lost settings, and decides whether a backup may replace them.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::quarantine::Quarantine;
-use super::recovery::blocking;
+use super::Node;
 use crate::agent;
-use crate::api::Restore;
 use crate::atomic_file::ReadError;
 use crate::cluster::ca::Peer;
 use crate::cluster::raft::{RecoveredState, Storage};
@@ -19,10 +16,8 @@ use crate::model::id::NodeId;
 use crate::model::node::Role;
 use crate::node::address::listen_addr;
 use crate::node::address::settings::{KnownManager, Settings, SettingsError};
-use crate::node::error::NodeError;
+use crate::node::error::{NodeError, blocking};
 use crate::node::manager::check_log_exists;
-use crate::node::member::storage_fault::StorageFault;
-use crate::node::{Node, State};
 
 /// Timeout for connecting to another manager.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,28 +25,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_PROBED: usize = 64;
 
 impl Node {
-    /// The storage fault that keeps the node out of its swarm, if any.
-    pub(crate) fn broken(&self) -> Option<&str> {
-        match &self.state {
-            State::Broken(fault) => Some(&fault.why),
-            State::Member(member) => member.role.fault.as_ref().map(|fault| fault.why.as_str()),
-            State::Outside | State::Locked(_) => None,
-        }
-    }
-
-    /// Enters the error state if a restart would not help. Other errors are returned.
-    pub(crate) fn enter_error_state(&mut self, error: NodeError) -> Result<(), NodeError> {
-        if !error.is_permanent() {
-            return Err(error);
-        }
-        let fault = StorageFault::of(&error);
-        if self.broken() != Some(&fault.why) {
-            tracing::error!(why = fault.why, "failed to rejoin the swarm");
-        }
-        self.state = State::Broken(fault);
-        Ok(())
-    }
-
     /// Loads the settings. If they are lost, rebuilds them from the Raft log, or on a worker from the saved assignments.
     pub(crate) async fn settings(&self, key_store: &Arc<KeyStore>) -> Result<Settings, NodeError> {
         let path = self.context.paths.settings();
@@ -93,47 +66,18 @@ impl Node {
         Some(Settings { managers, gossip_port, ..Settings::new(listen, advertise, data_path) })
     }
 
-    /// Restores a backup over damaged files, which come back on failure.
-    pub(crate) async fn restore_over(&mut self, restore: Restore) -> Result<NodeId, NodeError> {
-        let known = match &self.state {
-            State::Member(member) => Some(member.remotes.settings()),
-            _ => Settings::load(&self.context.paths.settings()).ok().flatten(),
+    /// A restore over damaged files would create a second swarm beside a manager that still runs.
+    pub(super) async fn check_no_other_manager(&self) -> Result<(), NodeError> {
+        let known = match self.member() {
+            Some(member) => Some(member.remotes.settings()),
+            None => Settings::load(&self.context.paths.settings()).ok().flatten(),
         };
         if let Some(known) = known
             && let Some(manager) = other_manager(known).await
         {
             return Err(NodeError::OthersAnswer(manager));
         }
-        self.pause().await;
-        let quarantine = self.quarantine();
-        let folder_error = |source| NodeError::Folder { path: self.context.paths.swarm(), source };
-        let restored = match quarantine.stash().map_err(folder_error) {
-            Ok(()) => self.restored(restore).await,
-            Err(error) => Err(error),
-        };
-        match &restored {
-            Ok(_) => {
-                if let Err(error) = quarantine.replace() {
-                    tracing::warn!(%error, "failed to remove the files that the backup replaced");
-                }
-            }
-            Err(_) => {
-                self.pause().await;
-                self.resume().await?;
-            }
-        }
-        restored
-    }
-
-    /// Stops the member and keeps its files.
-    async fn pause(&mut self) {
-        if let State::Member(member) = std::mem::replace(&mut self.state, State::Outside) {
-            member.stop().await;
-        }
-    }
-
-    pub(crate) fn quarantine(&self) -> Quarantine {
-        Quarantine::of(self.context.paths.swarm())
+        Ok(())
     }
 }
 

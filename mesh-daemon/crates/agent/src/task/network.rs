@@ -126,8 +126,7 @@ impl TaskRunner {
         let space = space.unwrap_or_else(|| self.current_namespace());
         let names =
             self.shared.veths.connect(self.id, &space, &veth_specs).await.map_err(|error| failed(chain(&error)))?;
-        let publishes =
-            assigned.task.service_id.is_some_and(|id| self.shared.snapshot.publishing.borrow().contains(&id));
+        let publishes = assigned.task.service_id.is_some_and(|id| self.shared.snapshot.read().publishing.contains(&id));
         let has_ports = publishes || ports::requested(&assigned.task).next().is_some();
         let has_derived_ipv6 = has_ports && derive_ipv6(assigned, &veth_specs, &space).await;
         let pinned_link = self.pinned_link.map(|number| host_name(self.id, number));
@@ -243,7 +242,7 @@ pub(super) async fn follow_ports(shared: &Shared, assigned: &AssignedTask) -> In
     let task = &assigned.task;
     let lacking = shared.links.borrow().get(&task.id).filter(|it| !it.has_derived_ipv6).map(|it| it.netns.clone());
     if let Some((service, space)) = task.service_id.zip(lacking)
-        && shared.snapshot.publishing.subscribe().wait_for(|ids| ids.contains(&service)).await.is_ok()
+        && let () = shared.snapshot.until(|status| status.publishing.contains(&service)).await
         && let Ok(veth_specs) = (shared.veth_specs)(assigned, &[])
         && derive_ipv6(assigned, &veth_specs, &space).await
     {

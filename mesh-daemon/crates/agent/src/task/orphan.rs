@@ -4,16 +4,17 @@
 
 use mesh_model::standalone::{Restarts, RunCommand};
 use mesh_runtime::{RuntimeError, SERVICE_TASK_LABEL, State};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 
 use super::{TaskOutcome, TaskRunner};
-use crate::runners::Request;
+use crate::runners::Registration;
+use crate::snapshot::Request;
 
 /// Returns true if the task is assigned again, and false if the container is to be removed.
 pub(super) async fn keep(
     task: &mut TaskRunner,
     requests: &mut mpsc::Receiver<Request>,
-    published: &watch::Sender<Restarts>,
+    published: &Registration,
 ) -> bool {
     let Some(id) = task.container.clone() else { return false };
     match task.shared.runtime.inspect(&id).await {
@@ -31,7 +32,7 @@ pub(super) async fn keep(
     task.detach_networks().await;
     task.remove_namespace();
     tracing::warn!(container = %id, "the swarm has lost a standalone container; keeping it stopped until `docker rm`");
-    published.send_replace(Restarts { is_orphaned: true, ..Restarts::default() });
+    published.publish(Restarts { is_orphaned: true, ..Restarts::default() });
     while task.assigned().is_err() {
         tokio::select! {
             () = task.next_command() => {}

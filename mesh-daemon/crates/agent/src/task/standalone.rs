@@ -13,13 +13,14 @@ use mesh_model::assignment::AssignedTask;
 use mesh_model::standalone::{Restart, Restarts, RunCommand, RunPhase, RunReply};
 use mesh_model::state::TaskState;
 use mesh_runtime::{ContainerId, Exit, NetworkOrder, State};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{START_TIMEOUT, TaskOutcome, TaskRunner, ended, orphan};
 use crate::loopback_proxy::LoopbackProxy;
 use crate::restart::{RestartState, state_file};
-use crate::runners::Request;
+use crate::runners::Registration;
+use crate::snapshot::Request;
 use crate::veth::host_name;
 
 /// Maximum wait for the managers if the saved assignment is of an earlier run than the container.
@@ -40,14 +41,14 @@ struct ContainerRunner<'a> {
     restarters: Vec<oneshot::Sender<RunReply>>,
     state: RestartState,
     state_file: PathBuf,
-    published: &'a watch::Sender<Restarts>,
+    published: &'a Registration,
     proxy: LoopbackProxy,
 }
 
 /// Runs the container until it is to be removed. `found` is the state of an existing container.
 pub(super) async fn run(task: &mut TaskRunner, mut found: Option<State>) {
     let state_file = state_file(&task.shared.restarts, task.id);
-    let (mut requests, published) = task.shared.snapshot.runners.register(task.id);
+    let (mut requests, published) = task.shared.snapshot.register(task.id);
     loop {
         if let Ok(assigned) = task.assigned() {
             let mut runner = ContainerRunner {
@@ -309,7 +310,7 @@ impl ContainerRunner<'_> {
     async fn until_renewed(&mut self) -> Result<(), TaskOutcome> {
         self.reply_to_restarters(RunPhase::Ended);
         loop {
-            self.assigned = self.task.assigned()?;
+            self.take_assignment()?;
             if self.assigned.task.status.run != self.task.run {
                 return Ok(());
             }
@@ -319,9 +320,19 @@ impl ContainerRunner<'_> {
         }
     }
 
+    /// Replies carry the assignment, so those who wait for one are woken.
+    fn take_assignment(&mut self) -> Result<(), TaskOutcome> {
+        let latest = self.task.assigned()?;
+        if !Arc::ptr_eq(&latest, &self.assigned) {
+            self.assigned = latest;
+            self.publish();
+        }
+        Ok(())
+    }
+
     /// Takes the latest assignment. Fails if it ends the run.
     fn refresh(&mut self) -> Result<(), TaskOutcome> {
-        self.assigned = self.task.assigned()?;
+        self.take_assignment()?;
         let task = &self.assigned.task;
         self.task.run = task.status.run;
         // A container outlasts a long partition from the managers.
@@ -427,7 +438,7 @@ impl ContainerRunner<'_> {
     }
 
     fn publish(&self) {
-        self.published.send_replace(Restarts {
+        self.published.publish(Restarts {
             count: self.state.count,
             is_pending: self.state.is_pending,
             is_orphaned: false,

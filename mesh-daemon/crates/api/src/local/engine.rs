@@ -74,7 +74,7 @@ pub(crate) async fn networks(api: &Shared) -> Vec<types::Network> {
 
 /// Reads a JSON document from the engine. None if there is no engine or the request fails.
 pub(crate) async fn read<T: serde::de::DeserializeOwned>(api: &Shared, path: &str) -> Option<T> {
-    let socket = api.cluster.engine()?;
+    let socket = api.containers.engine()?;
     let read = async {
         let answer = send_request(api, &socket, get(path)?).await?;
         if !answer.status().is_success() {
@@ -91,7 +91,7 @@ pub(crate) async fn events(
     version: Version,
     query: Option<&str>,
 ) -> Option<BoxStream<'static, Result<Bytes, std::io::Error>>> {
-    let socket: PathBuf = api.cluster.engine()?;
+    let socket: PathBuf = api.containers.engine()?;
     let query = query.map(|query| format!("?{query}")).unwrap_or_default();
     let path = format!("{}/events{query}", prefix(api, &socket, version).await.ok()?);
     let answer = send_request(api, &socket, get(&path).ok()?).await.ok()?;

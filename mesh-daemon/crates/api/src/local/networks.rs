@@ -42,7 +42,7 @@ pub(crate) fn overlay(here: &LocalNetworks, network: &Network) -> types::Network
 
 /// The networks of scope `local`: the engine's or, without an engine, the predefined ones.
 pub(crate) async fn node_scoped(api: &Shared, here: &LocalNetworks) -> Vec<types::Network> {
-    if api.cluster.engine().is_some() {
+    if api.containers.engine().is_some() {
         return engine::networks(api).await;
     }
     let subnet = |gateway: &Cidr| types::IpamConfig {
@@ -93,7 +93,7 @@ pub(crate) async fn add_members(api: &Shared, here: &LocalNetworks, network: &mu
         ..types::NetworkPeer::default()
     };
     let overlay = id.filter(|id| *id != HOST_ID);
-    network.peers = overlay.into_iter().flat_map(|id| api.cluster.network_peers(id)).map(peer).collect();
+    network.peers = overlay.into_iter().flat_map(|id| api.agent.network_peers(id)).map(peer).collect();
     // `service create` inspects its networks, and must work while this node's runtime does not.
     let all = api
         .runtime()
@@ -110,7 +110,7 @@ fn member(api: &Shared, here: &LocalNetworks, network: Option<NetworkId>, one: &
     let task = one.task?;
     let link = here.links.get(&(task, network));
     let is_on_host = |task: mesh_model::task::Task| task.networks.iter().any(|it| it.network_id == HOST_ID);
-    if link.is_none() && !(network == Some(HOST_ID) && api.cluster.local_task(task).is_some_and(is_on_host)) {
+    if link.is_none() && !(network == Some(HOST_ID) && api.agent.local_task(task).is_some_and(is_on_host)) {
         return None;
     }
     let addresses = || link.into_iter().flat_map(|link| &link.addresses);

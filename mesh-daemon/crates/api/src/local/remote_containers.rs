@@ -79,15 +79,11 @@ pub(crate) fn proxy_target(api: &Shared, path: &str) -> Option<ProxyTarget> {
         return api.remote_execs.node(exec).map(|node| ProxyTarget::There(node, path.to_owned()));
     }
     let (name, rest) = of_container(path)?;
-    let view = api.cluster.stores().borrow().as_ref().map(Store::view)?;
+    let view = api.node.stores().borrow().as_ref().map(Store::view)?;
     let task = find(&view, name)?;
     let (node, container) = (task.node_id?, &task.status.container.as_ref()?.container_id);
     let path = format!("/containers/{container}{rest}");
-    Some(if api.cluster.local().node_id == Some(node) {
-        ProxyTarget::Here(path)
-    } else {
-        ProxyTarget::There(node, path)
-    })
+    Some(if api.node.local().node_id == Some(node) { ProxyTarget::Here(path) } else { ProxyTarget::There(node, path) })
 }
 
 /// Finds the task of a container name or id.
@@ -133,7 +129,7 @@ pub(crate) async fn forward(
         request.headers_mut().remove(header::CONNECTION);
     }
     let makes_exec = request.method() == Method::POST && path.starts_with("/containers/") && path.ends_with("/exec");
-    let connection = api.cluster.reach(node).await?;
+    let connection = api.peers.reach(node).await?;
     let failed = |error| Error::unavailable(format!("node {node} is unreachable: {error}"));
     let answer = proxy::forward(api, connection, request, failed).await?;
     if !makes_exec || answer.status() != StatusCode::CREATED {

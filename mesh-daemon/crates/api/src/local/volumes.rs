@@ -94,11 +94,11 @@ pub(crate) async fn create(
     }
     let (mut name, mut spec) = (wanted.name, VolumeSpec { labels: wanted.labels, options: wanted.driver_opts });
     if name.is_empty() {
-        name = format!("{:032x}{:032x}", api.cluster.random(), api.cluster.random());
+        name = format!("{:032x}{:032x}", api.node.random(), api.node.random());
         spec.labels.insert(VolumeSpec::ANONYMOUS.to_owned(), String::new());
     }
     api.runtime().make_volume(&name, spec).await.map_err(|error| runtime_error(&error))?;
-    api.events.add(event::volume(&name, "create", api.cluster.now()));
+    api.events.add(event::volume(&name, "create", api.node.now()));
     Ok((StatusCode::CREATED, inspect(State(api), Path(name)).await?))
 }
 
@@ -113,7 +113,7 @@ pub(crate) async fn remove(State(api): Api, Path(name): Path<String>, params: Pa
 /// Removes a volume and returns the bytes freed.
 async fn destroy(api: &Shared, name: &str) -> Result<u64, RuntimeError> {
     let bytes = api.runtime().remove_volume(name).await?;
-    api.events.add(event::volume(name, "destroy", api.cluster.now()));
+    api.events.add(event::volume(name, "destroy", api.node.now()));
     Ok(bytes)
 }
 

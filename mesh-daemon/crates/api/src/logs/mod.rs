@@ -37,7 +37,7 @@ pub(super) async fn of_service(
     Extension(version): Extension<Version>,
     params: Params,
 ) -> Result<Response, Error> {
-    let request = LogRequest::of(&params, api.cluster.now())?;
+    let request = LogRequest::of(&params, api.node.now())?;
     let view = api.view().await?;
     let service = find_object::find::<Service>(&view, &name)?;
     let (view, watch) = api.store()?.watch();
@@ -68,7 +68,7 @@ pub(super) async fn of_task(
     Extension(version): Extension<Version>,
     params: Params,
 ) -> Result<Response, Error> {
-    let request = LogRequest::of(&params, api.cluster.now())?;
+    let request = LogRequest::of(&params, api.node.now())?;
     let view = api.view().await?;
     let task = find_object::find::<Task>(&view, &name)?;
     let lines = request.lines(&api, &task).filter_map(std::future::ready).boxed();

@@ -88,10 +88,10 @@ impl Reader {
 
     /// Reports a new error as a log line of this task, so that the logs of other nodes keep flowing.
     async fn open(&mut self, options: LogOptions) -> Option<LogLine> {
-        let opened = self.api.cluster.logs(self.task, options).await;
+        let opened = self.api.peers.logs(self.task, options).await;
         let was_unreachable = std::mem::replace(&mut self.is_unreachable, opened.is_err());
         let error = opened.map(|output| self.output = Some(output)).err().filter(|_| !was_unreachable)?;
-        Some(LogLine { at: self.api.cluster.now(), output: Output::Stderr, bytes: format!("{error}\n").into() })
+        Some(LogLine { at: self.api.node.now(), output: Output::Stderr, bytes: format!("{error}\n").into() })
     }
 
     fn may_log_more(&self) -> bool {

@@ -184,7 +184,7 @@ pub(crate) async fn answer_manager(api: &Api, mut request: Request<Body>) -> Res
 async fn handle_locally(api: &Api, mut request: Request<Body>) -> Response<Body> {
     let shared = &api.shared;
     if let Some(socket) =
-        shared.cluster.engine().filter(|_| engine::is_engine_path(request.method(), request.uri().path()))
+        shared.containers.engine().filter(|_| engine::is_engine_path(request.method(), request.uri().path()))
     {
         request = match engine_routes::is_swarm_request(shared, request).await {
             Ok((true, request)) => request,
@@ -234,7 +234,7 @@ pub(crate) fn set_common_headers(shared: &Shared, response: &mut Response<Body>)
     put("server", concat!("mesh/", env!("CARGO_PKG_VERSION"), " (linux)"));
     put(
         "swarm",
-        match shared.cluster.local().node_state {
+        match shared.node.local().node_state {
             LocalNodeState::Outside => "inactive",
             LocalNodeState::Locked => "locked",
             LocalNodeState::Error => "error",

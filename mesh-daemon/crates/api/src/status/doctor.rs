@@ -10,6 +10,6 @@ use crate::Shared;
 use crate::http::error::Error;
 
 pub(crate) async fn findings(State(api): State<Arc<Shared>>) -> Result<Json<Vec<Finding>>, Error> {
-    let (findings, of_volumes) = tokio::join!(api.cluster.doctor(), crate::swarm::node_volumes::findings(&api));
+    let (findings, of_volumes) = tokio::join!(api.diagnostics.doctor(), crate::swarm::node_volumes::findings(&api));
     Ok(Json([findings?, of_volumes].concat()))
 }

@@ -281,12 +281,12 @@ async fn collect(api: &Shared) -> Result<MetricsSnapshot, Error> {
     }
     // Without a quorum a manager exports its stale replica.
     let swarm = api.view().await.ok().map(|view| swarm(api, &view));
-    let warnings = u64::try_from(api.cluster.warnings().len()).unwrap_or(u64::MAX);
-    let end = api.cluster.local().certificate_end;
+    let warnings = u64::try_from(api.diagnostics.warnings().len()).unwrap_or(u64::MAX);
+    let end = api.node.local().certificate_end;
     let certificate_end = end.and_then(|end| u64::try_from(end.as_second()).ok());
     let audit_lost = api.audit.as_ref().map(crate::AuditLog::lost).unwrap_or_default();
     Ok(MetricsSnapshot {
-        packets: api.cluster.counts().await?,
+        packets: api.diagnostics.counts().await?,
         containers,
         oom_kills: api.events.oom.by_service(&all),
         logs: api.runtime().log_usage(),
@@ -298,7 +298,7 @@ async fn collect(api: &Shared) -> Result<MetricsSnapshot, Error> {
 }
 
 fn swarm(api: &Shared, view: &View) -> Swarm {
-    let own = api.cluster.local().node_id.and_then(|id| view.nodes().get(id));
+    let own = api.node.local().node_id.and_then(|id| view.nodes().get(id));
     let mut swarm = Swarm {
         has_leader: !is_stale(),
         is_leader: !is_stale() && own.and_then(|node| node.manager.as_ref()).is_some_and(|manager| manager.leader),

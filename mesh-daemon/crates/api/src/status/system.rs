@@ -70,7 +70,7 @@ impl Host {
 
 pub(crate) async fn version(State(api): Api, headers: HeaderMap) -> Json<types::VersionResponse> {
     let host = Host::read();
-    let runtime = api.cluster.runtime();
+    let runtime = api.containers.runtime();
     let component = |name: &str, version: &str, details: &[(&str, &str)]| types::Component {
         name: name.to_owned(),
         version: version.to_owned(),
@@ -129,7 +129,7 @@ async fn counted(api: &Shared) -> (u64, u64, u64) {
 
 /// With an engine, storage and cgroups are the engine's: monitoring tools find the containers by them.
 async fn runtime_facts(api: &Shared) -> RuntimeFacts {
-    let facts = api.cluster.runtime();
+    let facts = api.containers.runtime();
     let Some(of) = crate::local::engine::read::<types::SystemInfo>(api, "/info").await else { return facts };
     RuntimeFacts {
         storage_driver: of.driver,
@@ -148,7 +148,7 @@ pub(crate) async fn info(State(api): Api) -> Json<types::SystemInfo> {
     let _known = api.view().await;
     let swarm = swarm_info(&api);
     let of_node =
-        api.cluster.warnings().into_iter().chain(runtime.warnings).map(|warning| format!("WARNING: {warning}"));
+        api.diagnostics.warnings().into_iter().chain(runtime.warnings).map(|warning| format!("WARNING: {warning}"));
     let warnings: Vec<_> = swarm.warnings.iter().cloned().chain(of_node).collect();
     let warnings = (!warnings.is_empty()).then_some(warnings);
     let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
@@ -179,7 +179,7 @@ pub(crate) async fn info(State(api): Api) -> Json<types::SystemInfo> {
         bridge_nf_iptables: true,
         bridge_nf_ip6tables: true,
         oom_kill_disable: true,
-        system_time: convert::time(api.cluster.now()),
+        system_time: convert::time(api.node.now()),
         logging_driver: runtime.log_driver,
         cgroup_driver: runtime.cgroup_driver,
         cgroup_version: runtime.cgroup_version,
@@ -213,7 +213,7 @@ const NO_LEADER: &str = "The swarm does not have a leader. It's possible that to
 
 /// Reads only the local replica, because `info` must work without a quorum.
 fn swarm_info(api: &Shared) -> types::SwarmInfo {
-    let local = api.cluster.local();
+    let local = api.node.local();
     let (state, error) = match local.node_state {
         LocalNodeState::Outside => ("inactive", ""),
         LocalNodeState::Error => ("error", local.error.as_str()),
@@ -243,10 +243,8 @@ fn swarm_info(api: &Shared) -> types::SwarmInfo {
     info.managers = managers as u64;
     info.cluster = view.cluster().map(|cluster| convert::cluster(cluster, Tokens::Hidden));
     // An unreachable non-voter does not affect the quorum.
-    let silent = view
-        .nodes()
-        .iter()
-        .filter(|node| crate::swarm::membership::is_unreachable(node) && api.cluster.has_vote(node.id));
+    let silent =
+        view.nodes().iter().filter(|node| crate::swarm::membership::is_unreachable(node) && api.node.has_vote(node.id));
     info.warnings = warnings(answering + silent.count(), answering);
     info.warnings.extend(crate::swarm::problems::warnings(api, &view));
     info
@@ -296,7 +294,7 @@ pub(crate) async fn distribution(
         Err(_) => return Err(Error::bad("invalid reference format")),
     }
     let credentials = crate::local::images::credentials(&headers)?;
-    Ok(Json(api.cluster.image(name.to_owned(), credentials).await?))
+    Ok(Json(api.containers.image(name.to_owned(), credentials).await?))
 }
 
 #[cfg(test)]

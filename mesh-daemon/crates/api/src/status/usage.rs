@@ -11,5 +11,5 @@ use crate::{Shared, types};
 pub(crate) async fn list(State(api): State<Arc<Shared>>) -> Result<Json<Vec<types::NodeUsage>>, Error> {
     // Return the usual error if this node is not a manager.
     api.store()?;
-    Ok(Json(api.cluster.usage().await?))
+    Ok(Json(api.peers.usage().await?))
 }

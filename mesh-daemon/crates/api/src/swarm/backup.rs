@@ -40,14 +40,14 @@ pub(crate) async fn restore(
 ) -> Result<Json<String>, Error> {
     // Read the body first: a client that is rejected while it still sends sees a broken connection instead of the error.
     let backup = body::read_up_to(body, MAX_BYTES).await?;
-    if !matches!(api.cluster.local().node_state, LocalNodeState::Outside | LocalNodeState::Error) {
+    if !matches!(api.node.local().node_state, LocalNodeState::Outside | LocalNodeState::Error) {
         return Err(already_member());
     }
     let given = |name: &str| params.get(name).unwrap_or_default().to_owned();
     check_address("advertise", &given("advertiseAddr"))?;
     check_address("data path", &given("dataPathAddr"))?;
     let unlock_key = headers.get(UNLOCK_KEY).and_then(|key| key.to_str().ok()).map(str::to_owned);
-    let node = api.cluster.restore(Restore {
+    let node = api.membership.restore(Restore {
         backup,
         unlock_key,
         listen_addr: listen_addr(given("listenAddr")),

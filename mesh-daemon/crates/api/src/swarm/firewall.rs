@@ -22,7 +22,7 @@ fn of_swarm(cluster: &Cluster, direction: Direction) -> &Rules {
 }
 
 pub(crate) async fn list(State(api): State<Arc<Shared>>, direction: Direction) -> Json<Vec<types::FirewallRule>> {
-    let [node, received] = api.cluster.firewall(direction);
+    let [node, received] = api.firewall.firewall(direction);
     let stored = api.view().await.ok().and_then(|view| Some(of_swarm(view.cluster()?, direction).clone()));
     let rules = [("swarm", stored.unwrap_or(received)), ("node", node)].into_iter().flat_map(|(scope, rules)| {
         rules.into_iter().map(move |(subnet, action)| types::FirewallRule {
@@ -64,12 +64,12 @@ pub(crate) async fn change(
         })
         .await?;
     } else {
-        let [node, swarm] = api.cluster.firewall(direction);
+        let [node, swarm] = api.firewall.firewall(direction);
         let is_swarms = |subnet: &&Cidr| action.is_none() && swarm.contains_key(subnet) && !node.contains_key(subnet);
         if let Some(subnet) = change.subnets.iter().find(is_swarms) {
             return Err(Error::bad(format!("the rule for {subnet} is swarm-wide: remove it with --all-nodes")));
         }
-        api.cluster.change_firewall(change).await?;
+        api.firewall.change_firewall(change).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }

@@ -15,7 +15,6 @@ use mesh_model::node::{Availability, Node, Reachability, Role};
 use mesh_model::payload::Payload;
 use mesh_store::Tables;
 
-use super::nodes;
 use crate::convert::{self, Tokens};
 use crate::http::body;
 use crate::http::error::Error;
@@ -36,7 +35,7 @@ pub(crate) async fn inspect(State(api): Api) -> Result<Json<types::Swarm>, Error
 
 pub(crate) async fn init(State(api): Api, body: Body) -> Result<Json<String>, Error> {
     let request: types::InitRequest = body::parse(&body::read(body).await?)?;
-    let local = api.cluster.local();
+    let local = api.node.local();
     match local.node_state {
         LocalNodeState::Outside => {}
         LocalNodeState::Manager if request.force_new_cluster => {}
@@ -62,7 +61,7 @@ pub(crate) async fn init(State(api): Api, body: Body) -> Result<Json<String>, Er
         0 => SUBNET_SIZE,
         size => u8::try_from(size).map_err(|_| Error::bad(format!("invalid subnet size {size}")))?,
     };
-    let node = api.cluster.init(Init {
+    let node = api.membership.init(Init {
         listen_addr: listen_addr(request.listen_addr),
         advertise_addr: request.advertise_addr,
         data_path_addr: request.data_path_addr,
@@ -128,7 +127,7 @@ pub(crate) fn check_address(what: &str, given: &str) -> Result<(), Error> {
 
 pub(crate) async fn join(State(api): Api, body: Body) -> Result<StatusCode, Error> {
     let request: types::JoinRequest = body::parse(&body::read(body).await?)?;
-    let local = api.cluster.local();
+    let local = api.node.local();
     match local.node_state {
         LocalNodeState::Outside => {}
         LocalNodeState::Error => return Err(local.rpc_error()),
@@ -150,7 +149,7 @@ pub(crate) async fn join(State(api): Api, body: Body) -> Result<StatusCode, Erro
         token: request.join_token,
         availability: availability(&request.availability)?,
     };
-    api.cluster.join(join).await?;
+    api.membership.join(join).await?;
     Ok(StatusCode::OK)
 }
 
@@ -168,7 +167,7 @@ fn is_token(token: &str) -> bool {
 
 pub(crate) async fn leave(State(api): Api, params: Params) -> Result<StatusCode, Error> {
     let force = params.flag("force");
-    let local = api.cluster.local();
+    let local = api.node.local();
     match local.node_state {
         LocalNodeState::Outside => return Err(Error::unavailable("This node is not part of a swarm")),
         LocalNodeState::Error if !force && !local.is_removed => return Err(local.rpc_error()),
@@ -180,12 +179,7 @@ pub(crate) async fn leave(State(api): Api, params: Params) -> Result<StatusCode,
         LocalNodeState::Worker | LocalNodeState::Error if !force => keep_containers(&api).await?,
         LocalNodeState::Manager | LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Error => {}
     }
-    let demotion = async {
-        if let (LocalNodeState::Manager, Some(node)) = (local.node_state, local.node_id) {
-            nodes::remove_voter(&api, node).await;
-        }
-    };
-    api.cluster.leave(Box::pin(demotion)).await?;
+    api.membership.leave().await?;
     Ok(StatusCode::OK)
 }
 
@@ -213,7 +207,7 @@ async fn manager_leaves(api: &Shared, own: Option<NodeId>) -> Error {
     let (left, voters) = (answering.saturating_sub(1), managers.saturating_sub(1));
     // Probe the other managers, because a very recent failure is not recorded yet.
     let is_safe = match own.filter(|_| voters > 0) {
-        Some(own) => api.cluster.check_demotion(own).await.is_ok(),
+        Some(own) => api.membership.check_demotion(own).await.is_ok(),
         None => true,
     };
     let left = if is_safe { left } else { left.min(voters / 2) };
@@ -249,8 +243,8 @@ pub(crate) async fn update(State(api): Api, params: Params, body: Body) -> Resul
     let spec = convert::cluster_spec(&spec)?;
     let (worker, manager) = (params.flag("rotateWorkerToken"), params.flag("rotateManagerToken"));
     let rotate_key = params.flag("rotateManagerUnlockKey");
-    let random = [(); 4].map(|()| api.cluster.random());
-    let now = std::time::SystemTime::try_from(api.cluster.now());
+    let random = [(); 4].map(|()| api.node.random());
+    let now = std::time::SystemTime::try_from(api.node.now());
     let now = now.map_err(|error| Error::internal(format!("invalid system time on this node: {error}")))?;
     api.update(|tx| {
         let mut cluster = mesh_model::cluster::Cluster::clone(tx.cluster().ok_or(Error::NotInSwarm)?);
@@ -303,7 +297,7 @@ fn new_key(random: [u128; 2]) -> Payload {
 }
 
 async fn set_unlock_key(api: &Shared) -> Result<(), Error> {
-    let random = [api.cluster.random(), api.cluster.random()];
+    let random = [api.node.random(), api.node.random()];
     api.update(|tx| {
         let cluster = tx.cluster().ok_or(Error::NotInSwarm)?;
         let (id, locked) = (cluster.id, !cluster.unlock_key.0.is_empty());
@@ -327,7 +321,7 @@ pub(crate) async fn unlock_key(State(api): Api) -> Result<Json<types::UnlockRequ
 
 pub(crate) async fn unlock(State(api): Api, body: Body) -> Result<StatusCode, Error> {
     let request: types::UnlockRequest = body::parse(&body::read(body).await?)?;
-    match api.cluster.local().node_state {
+    match api.node.local().node_state {
         LocalNodeState::Locked => {}
         LocalNodeState::Outside => return Err(Error::NotInSwarm),
         LocalNodeState::Worker | LocalNodeState::Manager | LocalNodeState::Error => {
@@ -338,7 +332,7 @@ pub(crate) async fn unlock(State(api): Api, body: Body) -> Result<StatusCode, Er
     if key.is_none_or(|key| key.is_empty()) {
         return Err(Error::internal("invalid unlock key"));
     }
-    api.cluster.unlock(request.unlock_key).await?;
+    api.membership.unlock(request.unlock_key).await?;
     Ok(StatusCode::OK)
 }
 

@@ -51,7 +51,7 @@ pub(crate) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<typ
     let fits = volumes::filter(&params)?;
     let mut all = match params.get("node") {
         Some("self") => {
-            let node_id = api.cluster.local().node_id.map(|id| id.to_string()).unwrap_or_default();
+            let node_id = api.node.local().node_id.map(|id| id.to_string()).unwrap_or_default();
             let (node, volumes) = (crate::local::hostname(), own_volumes(&api, "").await?);
             vec![types::NodeVolumes { node_id, node, volumes, ..types::NodeVolumes::default() }]
         }
@@ -174,7 +174,7 @@ pub(crate) async fn own(State(api): Api, params: Params) -> Result<Json<Vec<type
 /// The volumes whose names begin with one of the comma-separated `prefixes`. The embedded runtime measures nothing if it has none.
 async fn own_volumes(api: &Shared, prefixes: &str) -> Result<Vec<types::Volume>, Error> {
     let is_wanted = |name: &str| prefixes.split(',').any(|prefix| name.starts_with(prefix));
-    let mut all = match api.cluster.engine() {
+    let mut all = match api.containers.engine() {
         Some(_) => engine_volumes(api).await?,
         None if volumes::all(api).await?.iter().any(|volume| is_wanted(&volume.name)) => {
             volumes::with_usage(api).await?
@@ -215,7 +215,7 @@ pub(crate) async fn remove(
     let other = if node == "self" { None } else { other_node(&api, &*find::<Node>(&*api.view().await?, &node)?)? };
     // The name as the client has escaped it.
     let path = format!("/volumes/{}", request.uri().path().rsplit('/').next().unwrap_or_default());
-    match (other, api.cluster.engine()) {
+    match (other, api.containers.engine()) {
         (Some(other), _) => relay(&api, other, &path, request).await,
         (None, Some(socket)) => {
             crate::http::uri::set_path(&mut request, &path)?;
@@ -228,7 +228,7 @@ pub(crate) async fn remove(
 /// The id of a node that can be asked, or None for this node.
 fn other_node(api: &Shared, node: &Node) -> Result<Option<NodeId>, Error> {
     match node.status.state {
-        _ if api.cluster.local().node_id == Some(node.id) => Ok(None),
+        _ if api.node.local().node_id == Some(node.id) => Ok(None),
         NodeState::Down => Err(Error::unavailable("the node is down")),
         NodeState::Unknown | NodeState::Ready | NodeState::Disconnected => Ok(Some(node.id)),
     }

@@ -66,20 +66,20 @@ pub(crate) async fn drain(State(api): Api, params: Params) -> Result<axum::Json<
     let seconds = given.ok().filter(|seconds| *seconds <= MAX_DRAIN_SECONDS);
     let seconds =
         seconds.ok_or_else(|| Error::bad(format!("timeout must be a number of seconds up to {MAX_DRAIN_SECONDS}")))?;
-    let local = api.cluster.local();
+    let local = api.node.local();
     match local.node_state {
         LocalNodeState::Outside => return Err(Error::NotInSwarm),
         LocalNodeState::Error => return Err(local.rpc_error()),
         // A locked manager has no session and no tasks that could move.
         LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Manager => {}
     }
-    let left = api.cluster.drain(Some(Duration::from_secs(seconds))).await?;
+    let left = api.membership.drain(Some(Duration::from_secs(seconds))).await?;
     Ok(axum::Json(types::Drained { left, ..types::Drained::default() }))
 }
 
 /// Cancels a drain.
 pub(crate) async fn undrain(State(api): Api) -> Result<StatusCode, Error> {
-    api.cluster.drain(None).await?;
+    api.membership.drain(None).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -118,7 +118,7 @@ pub(crate) async fn update(
     let view = api.view().await?;
     let known = find_object::find::<Node>(&view, &name)?;
     if known.spec.role == Role::Manager && spec.role == Role::Worker {
-        api.cluster.check_demotion(known.id).await?;
+        api.membership.check_demotion(known.id).await?;
     }
     api.update(|tx| {
         let mut node = Node::clone(&*find_object::find::<Node>(tx, &name)?);
@@ -142,40 +142,13 @@ pub(crate) async fn update(
         // Wait, because the user may at once rely on a new manager or stop a former one. After a timeout, `docker node ls`
         // shows the pending change.
         let follows = async {
-            while api.cluster.has_vote(known.id) != is_manager {
+            while api.node.has_vote(known.id) != is_manager {
                 tokio::time::sleep(ROLE_POLL_INTERVAL).await;
             }
         };
         let _late = tokio::time::timeout(ROLE_CHANGE_TIMEOUT, follows).await;
     }
     Ok(StatusCode::OK)
-}
-
-/// Demotes a leaving manager if the others keep a quorum. Otherwise it would still count as a Raft voter.
-pub(crate) async fn remove_voter(api: &Shared, id: NodeId) {
-    let demotion = async {
-        // A manager that was just promoted accepts no writes yet.
-        while api.store().is_err() && api.cluster.has_vote(id) {
-            tokio::time::sleep(ROLE_POLL_INTERVAL).await;
-        }
-        api.cluster.check_demotion(id).await?;
-        let demoted = api.update(|tx| {
-            check_demotion(tx, id)?;
-            Ok(tx.modify::<Node>(id, |node| node.spec.role = Role::Worker)?)
-        });
-        demoted.await?;
-        while api.cluster.has_vote(id) {
-            tokio::time::sleep(ROLE_POLL_INTERVAL).await;
-        }
-        Ok::<_, Error>(())
-    };
-    match tokio::time::timeout(ROLE_CHANGE_TIMEOUT, demotion).await {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => {
-            tracing::warn!(%error, "failed to demote this manager before leaving; it remains a Raft voter")
-        }
-        Err(_) => tracing::warn!("timed out demoting this manager before leaving; it may remain a Raft voter"),
-    }
 }
 
 fn check_demotion(tx: &mut Tx, id: NodeId) -> Result<(), Error> {
@@ -192,12 +165,12 @@ fn check_demotion(tx: &mut Tx, id: NodeId) -> Result<(), Error> {
 
 pub(crate) async fn remove(State(api): Api, Path(name): Path<String>, params: Params) -> Result<StatusCode, Error> {
     let force = params.flag("force");
-    let now = api.cluster.now();
+    let now = api.node.now();
     api.update(|tx| {
         let node = find_object::find::<Node>(tx, &name)?;
         let id = node.id;
         // A manager that never became a voter needs no demotion.
-        if (node.spec.role == Role::Manager || node.role == Role::Manager) && api.cluster.has_vote(id) {
+        if (node.spec.role == Role::Manager || node.role == Role::Manager) && api.node.has_vote(id) {
             return Err(Error::precondition(format!(
                 "node {id} is a cluster manager and is a member of the raft cluster. It must be demoted to worker before removal"
             )));
@@ -206,7 +179,7 @@ pub(crate) async fn remove(State(api): Api, Path(name): Path<String>, params: Pa
             return Err(Error::precondition(format!("node {id} is not down and can't be removed")));
         }
         if let Some(cluster) = tx.cluster().map(|cluster| cluster.id) {
-            tx.modify::<Cluster>(cluster, |cluster| cluster.remember_removed(&node, now))?;
+            tx.modify::<Cluster>(cluster, |cluster| cluster.remember_removed_by_user(&node, now))?;
         }
         Ok(tx.remove::<Node>(id)?)
     })

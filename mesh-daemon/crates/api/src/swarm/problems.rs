@@ -17,10 +17,10 @@ const MAX_LINES: usize = 20;
 /// The problems of all nodes. Empty without a leader, because node records are then stale.
 pub(crate) fn all<'a>(api: &Shared, view: &'a Tables) -> Vec<(&'a Node, Problem)> {
     let Some(cluster) = view.cluster().filter(|_| !is_stale()) else { return Vec::new() };
-    let (now, mut all) = (api.cluster.now(), Vec::new());
+    let (now, mut all) = (api.node.now(), Vec::new());
     for node in view.nodes().iter() {
         let observed = node.observed_problems(now, cluster.spec.ca.node_cert_expiry);
-        let observed = observed.chain(node.manager_problem(|node| api.cluster.has_vote(node.id)));
+        let observed = observed.chain(node.manager_problem(|node| api.node.has_vote(node.id)));
         all.extend(observed.chain(node.reported_problems().cloned()).map(|problem| (&**node, problem)));
     }
     all
@@ -28,7 +28,7 @@ pub(crate) fn all<'a>(api: &Shared, view: &'a Tables) -> Vec<(&'a Node, Problem)
 
 /// Formats problems for `docker info`, except those that this node already reports itself.
 pub(crate) fn warnings(api: &Shared, view: &Tables) -> Vec<String> {
-    let (own, mut all) = (api.cluster.local().node_id, all(api, view));
+    let (own, mut all) = (api.node.local().node_id, all(api, view));
     all.retain(|(node, problem)| Some(node.id) != own || !node.reported_problems().any(|it| it == problem));
     let lines = all.iter().map(|(node, problem)| format!("WARNING: node {}: {}", name(node), problem.message));
     let more = all.len().checked_sub(MAX_LINES).filter(|more| *more > 0);

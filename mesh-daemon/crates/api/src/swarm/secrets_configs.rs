@@ -65,7 +65,7 @@ pub(crate) async fn create_secret(State(api): Api, body: Body) -> Result<(Status
     api.store()?;
     let spec = convert::payload_spec(&spec)?;
     check_secret(&spec, &api.store()?.view())?;
-    let id = SecretId::from_u128(api.cluster.random());
+    let id = SecretId::from_u128(api.node.random());
     api.update(|tx| Ok(tx.create(Secret::new(id, spec.clone()))?)).await?;
     Ok(created(id.to_string()))
 }
@@ -75,7 +75,7 @@ pub(crate) async fn create_config(State(api): Api, body: Body) -> Result<(Status
     api.store()?;
     let spec = PayloadSpec { driver: None, ..convert::payload_spec(&spec)? };
     check_config(&spec, &api.store()?.view())?;
-    let id = ConfigId::from_u128(api.cluster.random());
+    let id = ConfigId::from_u128(api.node.random());
     api.update(|tx| Ok(tx.create(Config::new(id, spec.clone()))?)).await?;
     Ok(created(id.to_string()))
 }

@@ -18,8 +18,10 @@ use super::peer::{Peer, PeerError};
 use super::root::{canonical_pem, certificates};
 use super::unlock::{UnlockError, UnlockKey};
 
-const NODE_FILE: &str = "node.pem";
-const ROOTS_FILE: &str = "roots.pem";
+/// Name of the file with the certificate and the private keys.
+pub const NODE_FILE: &str = "node.pem";
+/// Name of the file with the trusted roots.
+pub const ROOTS_FILE: &str = "roots.pem";
 const PRIVATE_KEY: &str = "PRIVATE KEY";
 const DATA_KEY: &str = "MESH DATA KEY";
 const SEALED_KEYS: &str = "MESH SEALED KEYS";
@@ -282,23 +284,6 @@ impl NodeFiles {
             return Err(KeyFileError::Damaged { path, what: "the new roots are not certificates" });
         };
         self.replace(&path, &canonical_pem(&roots))
-    }
-
-    /// Deletes both files, when the node leaves the swarm.
-    ///
-    /// # Errors
-    /// If a file is there and cannot be removed.
-    pub fn remove(&self) -> Result<(), KeyFileError> {
-        for name in [NODE_FILE, ROOTS_FILE] {
-            let path = self.folder.join(name);
-            match fs::remove_file(&path) {
-                Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                    return Err(KeyFileError::Write { path, source });
-                }
-                _ => {}
-            }
-        }
-        Ok(())
     }
 
     /// Appends a checksum and replaces the file atomically.

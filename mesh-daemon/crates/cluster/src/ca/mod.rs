@@ -17,7 +17,7 @@ mod unlock;
 pub(super) use cipher::nonce;
 pub use cipher::{Cipher, CipherError, DataKey, MAX_DATA_KEYS};
 pub(super) use key_files::checksum;
-pub use key_files::{KeyFileError, Keys, LockedKeys, NodeFiles, Stored};
+pub use key_files::{KeyFileError, Keys, LockedKeys, NODE_FILE, NodeFiles, ROOTS_FILE, Stored};
 pub use peer::{KeyId, Peer, PeerError};
 pub use renew::{renew_at, retry_after};
 pub use root::{Root, RootError, Subject, root_digest};

@@ -42,7 +42,8 @@ pub fn backup(view: &View, writer: impl Write) -> Result<(), RecoveryError> {
 }
 
 /// Recovered cluster state. The caller may change its objects before [`RecoveredState::begin`], since nothing is
-/// replicated yet.
+/// replicated yet. The default has none, for a new swarm.
+#[derive(Default)]
 pub struct RecoveredState {
     /// The recovered objects.
     pub replica: Replica,

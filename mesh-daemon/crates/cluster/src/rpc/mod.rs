@@ -34,7 +34,7 @@ pub use service_traits::{
     AgentMessage, CertRequest, CertStatus, Dispatcher, Health, Hello, IssuedCert, JoinProof, ManagerAddr,
     ManagerMessage, PayloadChunk, Raft, Relay, Stream, Trust,
 };
-pub use status::{Code, REFUSED, REMOVED, RpcError};
+pub use status::{Code, REFUSED, REMOVED, REMOVED_BY_USER, RpcError};
 pub use tls::{Credentials, TlsError};
 /// Re-exported for implementations of the service traits.
 pub use tonic::async_trait;

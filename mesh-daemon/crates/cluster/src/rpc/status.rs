@@ -93,6 +93,8 @@ const UNKNOWN_CA: [&str; 4] = [
 
 /// Suffix of the error that a manager returns to a removed node. Nodes match on it.
 pub const REMOVED: &str = "was removed from the swarm";
+/// Prefix of that error after `docker node rm`.
+pub const REMOVED_BY_USER: &str = "Permission denied after `docker node rm`";
 /// Precedes the reason why a node may not have its addresses. Nodes match on it.
 pub const REFUSED: &str = "the node is refused: ";
 
@@ -100,6 +102,11 @@ impl RpcError {
     /// Whether the manager reports that this node was removed from the swarm.
     pub fn is_node_removed(&self) -> bool {
         self.code == Code::PermissionDenied && self.text.ends_with(REMOVED)
+    }
+
+    /// Whether that was `docker node rm`, and not a recovery.
+    pub fn is_node_removed_by_user(&self) -> bool {
+        self.is_node_removed() && self.text.starts_with(REMOVED_BY_USER)
     }
 
     /// Why the leader refuses a session: the node's addresses belong to another, or another host is this node.

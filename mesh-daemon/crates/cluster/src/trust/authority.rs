@@ -1,5 +1,6 @@
 //! The CA server: issues certificates for joins and renewals, and authorises peers on the management port.
 
+use crate::rpc::REMOVED_BY_USER;
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -63,8 +64,10 @@ pub enum RegisteredNode {
         /// The expiry of its latest certificate.
         not_after: Option<Timestamp>,
     },
-    /// The node was removed.
+    /// The node was removed by a recovery, or never completed its join.
     Removed,
+    /// The node was removed by `docker node rm`.
+    RemovedByUser,
     /// No record; the node may just have joined through another manager.
     Unknown,
 }
@@ -196,6 +199,9 @@ impl Authority {
                 let text = format!("Permission denied: node {} {REMOVED}", peer.node);
                 Err(RpcError::new(Code::PermissionDenied, text))
             }
+            RegisteredNode::RemovedByUser => {
+                Err(RpcError::new(Code::PermissionDenied, format!("{REMOVED_BY_USER}: node {} {REMOVED}", peer.node)))
+            }
             RegisteredNode::Unknown => {
                 let text = format!("node {} is not known to this manager, or not yet", peer.node);
                 Err(RpcError::new(Code::Unavailable, text))
@@ -249,7 +255,7 @@ impl Authority {
     fn is_ahead_of_records(&self, peer: &Peer) -> bool {
         let named = (self.named)();
         match self.registry.node(peer.node) {
-            RegisteredNode::Removed => false,
+            RegisteredNode::Removed | RegisteredNode::RemovedByUser => false,
             _ if named.contains(&peer.node) => true,
             // With an empty replica, a removed manager that kept its certificate could take this one over.
             _ if self.registry.trusted().is_err() => named.is_empty(),

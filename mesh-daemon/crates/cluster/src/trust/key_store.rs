@@ -232,6 +232,12 @@ impl KeyStore {
         self.state().lock.is_some()
     }
 
+    /// Whether the key file is sealed with this key, or open for None.
+    #[must_use]
+    pub fn is_sealed_with(&self, key: Option<&UnlockKey>) -> bool {
+        self.state().lock.as_ref() == key
+    }
+
     /// Drops all data keys but the newest. Call it after re-encrypting all data.
     ///
     /// # Errors

@@ -22,11 +22,12 @@ impl Registry for Store {
 
     fn node(&self, node: NodeId) -> RegisteredNode {
         let view = self.view();
-        let removed =
-            |node| view.cluster().is_some_and(|cluster| cluster.removed_nodes.iter().any(|it| it.node_id == node));
-        match view.nodes().get(node) {
-            Some(known) => RegisteredNode::Known { role: known.role, not_after: known.certificate.not_after },
-            None if removed(node) => RegisteredNode::Removed,
+        if let Some(known) = view.nodes().get(node) {
+            return RegisteredNode::Known { role: known.role, not_after: known.certificate.not_after };
+        }
+        match view.cluster().and_then(|cluster| cluster.removed_nodes.iter().find(|it| it.node_id == node)) {
+            Some(removed) if removed.is_by_user => RegisteredNode::RemovedByUser,
+            Some(_) => RegisteredNode::Removed,
             None => RegisteredNode::Unknown,
         }
     }

@@ -122,7 +122,7 @@ async fn a_managers_store_is_its_registry() {
     assert_eq!(recorded(&store).certificate.role, Role::Manager);
     assert_ne!(recorded(&store).certificate.serial, peer.serial);
 
-    let removed = RemovedNode { node_id: node, until: Timestamp::MAX };
+    let removed = RemovedNode { node_id: node, until: Timestamp::MAX, is_by_user: false };
     store.update(|tx| tx.remove::<Node>(node)).await.unwrap();
     assert_eq!(authority.admits(&peer).unwrap_err().code, Code::Unavailable);
     let forget = |cluster: &mut Cluster| cluster.removed_nodes.push(removed.clone());
@@ -170,7 +170,7 @@ async fn records_decide_who_is_a_manager_unless_its_certificate_is_newer() {
     // It was demoted since, and has been a worker for a while: its old certificate opens nothing.
     store.update(|tx| tx.modify::<Node>(peer_id, |node| *node = record(120))).await.unwrap();
     assert_eq!(authority(vec![founder]).admits(&manager), Ok(Role::Worker));
-    let removed = RemovedNode { node_id: peer_id, until: Timestamp::MAX };
+    let removed = RemovedNode { node_id: peer_id, until: Timestamp::MAX, is_by_user: false };
     let forget = |cluster: &mut Cluster| cluster.removed_nodes.push(removed.clone());
     store.update(|tx| tx.remove::<Node>(peer_id)).await.unwrap();
     store.update(|tx| tx.modify::<Cluster>(cluster, forget)).await.unwrap();

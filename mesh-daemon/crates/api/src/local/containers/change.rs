@@ -81,7 +81,7 @@ pub(crate) async fn rename(
     let name = standalone::name(&api, &params).await?;
     change(&api, task, ContainerChange::Rename(name.clone())).await?;
     until_applied(&api, &one, |task| task.annotations.name == name).await?;
-    if let Some(socket) = api.cluster.engine() {
+    if let Some(socket) = api.containers.engine() {
         // The engine has containers of its own, one of which may have the name.
         let response = engine::forward(&api, &socket, request).await;
         if !response.as_ref().is_ok_and(|response| response.status().is_success()) {
@@ -91,7 +91,7 @@ pub(crate) async fn rename(
     }
     api.runtime().rename(&one.id, &name).await.map_err(|error| runtime_error(&error))?;
     let old = [("oldName", format!("/{}", one.name))];
-    api.events.add(convert::event::container(&Status { name, ..one }, "rename", &old, api.cluster.now()));
+    api.events.add(convert::event::container(&Status { name, ..one }, "rename", &old, api.node.now()));
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -106,12 +106,12 @@ pub(crate) async fn update(AxumState(api): Api, Path(name): Path<String>, reques
         change(&api, task, ContainerChange::Restart(policy)).await?;
         until_applied(&api, &one, |task| task.options.restart == policy).await?;
     }
-    api.events.add(convert::event::container(&one, "update", &[], api.cluster.now()));
+    api.events.add(convert::event::container(&one, "update", &[], api.node.now()));
     Ok(Json(json!({"Warnings": null})))
 }
 
 async fn change(api: &Shared, task: TaskId, change: ContainerChange) -> Result<(), Error> {
-    api.cluster.standalone(ContainerRequest::Change(task, change)).await.map(drop)
+    api.agent.standalone(ContainerRequest::Change(task, change)).await.map(drop)
 }
 
 /// The managers know the bridge network only by its name.
@@ -123,7 +123,7 @@ fn bridge_by_name(network: String) -> String {
 /// Finds one of the task's swarm networks by name, id or id prefix.
 fn attached(api: &Shared, task: &Task, network: &str) -> Option<NetworkId> {
     let ids = || task.spec.networks.iter().map(|spec| spec.network_id);
-    let name = |id: NetworkId| api.cluster.network_name(id).or_else(|| task.options.network_names.get(&id).cloned());
+    let name = |id: NetworkId| api.agent.network_name(id).or_else(|| task.options.network_names.get(&id).cloned());
     let named = ids().find(|id| name(*id).is_some_and(|name| name == network));
     named.or_else(|| ids().find(|id| network.len() >= MIN_ID_PREFIX && id.to_string().starts_with(network)))
 }
@@ -132,7 +132,7 @@ fn attached(api: &Shared, task: &Task, network: &str) -> Option<NetworkId> {
 fn publish(api: &Shared, one: &Status, action: &str, network: Option<NetworkId>) {
     if matches!(one.state, State::Running { .. }) {
         let id = network.map_or_else(|| predefined_id(BRIDGE), |id| id.to_string());
-        let name = network.and_then(|id| api.cluster.network_name(id)).unwrap_or_else(|| BRIDGE.to_owned());
-        api.events.add(convert::event::attachment(one, action, id, &name, api.cluster.now()));
+        let name = network.and_then(|id| api.agent.network_name(id)).unwrap_or_else(|| BRIDGE.to_owned());
+        api.events.add(convert::event::attachment(one, action, id, &name, api.node.now()));
     }
 }

@@ -26,8 +26,6 @@ use crate::{LocalNodeState, Shared, runtime_error, types};
 
 /// How long a container may take to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Interval at which `wait` checks whether a pending restart was cancelled.
-const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Sends the stop signal, then SIGKILL after the grace period. `t` overrides that period, in seconds; a negative value waits for ever.
 pub(crate) async fn stop(
@@ -42,7 +40,7 @@ pub(crate) async fn stop(
     let was_active = cancel_restarts(&api, &one).await;
     let mut response = if was_active { StatusCode::NO_CONTENT } else { StatusCode::NOT_MODIFIED }.into_response();
     if is_running(&api, &one.id).await {
-        match api.cluster.engine() {
+        match api.containers.engine() {
             Some(socket) => response = engine::forward(&api, &socket, request).await?,
             None => shutdown(&api, &one, signal, grace).await?,
         }
@@ -77,7 +75,7 @@ pub(crate) async fn kill(AxumState(api): Api, Path(name): Path<String>, params: 
     let signal = params.get("signal").unwrap_or("KILL");
     let number = signal::parse(signal).map_err(|error| Error::bad(error.to_string()))?;
     let is = |name: &str| signal::parse(name).is_ok_and(|other| other == number);
-    let task = one.task.and_then(|task| api.cluster.local_task(task));
+    let task = one.task.and_then(|task| api.agent.local_task(task));
     // Any other signal, such as one that reloads a configuration, leaves the restart policy in force.
     let is_stop = is("KILL") || is("TERM") || task.is_some_and(|task| is(&task.spec.container.stop_signal));
     let was_restarting = is_stop && cancel_restarts(&api, &one).await && !is_running(&api, &one.id).await;
@@ -96,7 +94,7 @@ pub(crate) async fn kill(AxumState(api): Api, Path(name): Path<String>, params: 
 /// Removes stopped containers. Their tasks stay in `service ps`, but lose their logs.
 pub(crate) async fn prune(AxumState(api): Api, params: Params) -> Result<Json<Value>, Error> {
     let filters = params.filters(crate::http::filters::PRUNE)?;
-    let until = filters.until(api.cluster.now())?;
+    let until = filters.until(api.node.now())?;
     let (mut removed, mut bytes) = (Vec::new(), 0);
     for one in api.runtime().list().await.map_err(|error| runtime_error(&error))? {
         // A created container of a service is about to start.
@@ -149,7 +147,7 @@ pub(crate) async fn wait(AxumState(api): Api, Path(name): Path<String>, params: 
         return Err(Error::bad(format!("invalid condition: \"{condition}\"")));
     }
     // Subscribe before the lookup, so that no exit or removal is missed.
-    let mut events = api.cluster.runtime_events();
+    let mut events = api.containers.runtime_events();
     let one = find(&api, &name).await?;
     let is_restarting = runs::restarts(&api, &one).is_pending;
     let ended = condition == "not-running" && one.state == State::Created && !is_restarting;
@@ -157,8 +155,10 @@ pub(crate) async fn wait(AxumState(api): Api, Path(name): Path<String>, params: 
     let (awaits_start, awaits_removal) = (is_stopped && condition == "next-exit", condition == "removed");
     let line = stream::once(async move {
         let last_exit = async {
+            let mut changed = runs::next_change(&api);
             while runs::restarts(&api, &one).is_pending && !is_running(&api, &one.id).await {
-                tokio::time::sleep(RESTART_POLL_INTERVAL).await;
+                changed.await;
+                changed = runs::next_change(&api);
             }
             if ended { 0 } else { code(&api, &one.id).await }
         };
@@ -211,12 +211,12 @@ async fn exists(api: &Shared, id: &ContainerId) -> bool {
 
 /// Removes a container and its task, and waits until the container is gone.
 async fn remove_standalone(api: &Shared, task: TaskId, id: &ContainerId) -> Result<(), Error> {
-    let events = api.cluster.runtime_events();
-    match api.cluster.standalone(ContainerRequest::Remove(task)).await {
+    let events = api.containers.runtime_events();
+    match api.agent.standalone(ContainerRequest::Remove(task)).await {
         // Not found: the task is already deleted, and the agent will remove the container.
         Ok(_) | Err(Error::Refused { status: StatusCode::NOT_FOUND, .. }) => {}
         // Nothing else will remove it, and lack of disk space may be the cause of the error state.
-        Err(_) if api.cluster.local().node_state == LocalNodeState::Error => {
+        Err(_) if api.node.local().node_state == LocalNodeState::Error => {
             return api.runtime().remove(id).await.map_err(|error| runtime_error(&error));
         }
         Err(error) => return Err(error),

@@ -32,7 +32,7 @@ pub(crate) fn networks(api: &Shared, local: &LocalNetworks, task: &Task) -> BTre
         if id == HOST_ID {
             return predefined(HOST, types::ContainerNetwork::default());
         }
-        (api.cluster.network_name(id).unwrap_or_else(|| id.to_string()), overlay(local, task, attachment))
+        (api.agent.network_name(id).unwrap_or_else(|| id.to_string()), overlay(local, task, attachment))
     };
     let mut all: BTreeMap<_, _> = task.networks.iter().map(attached).collect();
     if task.bridge_link().is_some() {
@@ -118,7 +118,7 @@ pub(crate) async fn complete(api: &Shared, response: Response<Body>) -> Result<R
     let Ok(mut answer) = serde_json::from_slice::<Value>(&bytes) else {
         return Ok(Response::from_parts(head, bytes.into()));
     };
-    let local = api.cluster.local_networks();
+    let local = api.agent.local_networks();
     let containers = match &mut answer {
         Value::Array(list) => list.as_mut_slice(),
         one => std::slice::from_mut(one),
@@ -126,7 +126,7 @@ pub(crate) async fn complete(api: &Shared, response: Response<Body>) -> Result<R
     containers.iter_mut().for_each(mesh_runtime::docker::gate::hide);
     for one in containers.iter_mut().filter(|one| one["NetworkSettings"]["Networks"].get("none").is_some()) {
         let id = one.get("Config").unwrap_or(one)["Labels"][TASK].as_str().and_then(|id| id.parse().ok());
-        let Some(task) = id.and_then(|id| api.cluster.local_task(id)) else { continue };
+        let Some(task) = id.and_then(|id| api.agent.local_task(id)) else { continue };
         one["NetworkSettings"]["Networks"] = json!(networks(api, &local, &task));
         let Some(ports) = local.ports.get(&task.id) else { continue };
         if let Some(config) = one.get("Config") {

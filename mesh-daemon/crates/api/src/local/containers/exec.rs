@@ -139,7 +139,7 @@ pub(crate) async fn create(
         tty: wanted.tty.then(|| size.unwrap_or(SIZE)),
         stdin: wanted.attach_stdin,
     };
-    let id = format!("{:032x}{:032x}", api.cluster.random(), api.cluster.random());
+    let id = format!("{:032x}{:032x}", api.node.random(), api.node.random());
     let event = format!("exec_create: {} ", exec.command.join(" "));
     api.execs.add(id.clone(), one.clone(), exec, keys)?;
     publish_event(&api, &one, &event, &[("execID", id.clone())]);
@@ -237,7 +237,7 @@ fn end(api: &Shared, id: &str, exit: Result<i32, RuntimeError>) {
 
 /// For `docker events`.
 fn publish_event(api: &Shared, one: &Status, action: &str, more: &[(&str, String)]) {
-    api.events.add(event::container(one, action, more, api.cluster.now()));
+    api.events.add(event::container(one, action, more, api.node.now()));
 }
 
 /// Parses the terminal size from the query.

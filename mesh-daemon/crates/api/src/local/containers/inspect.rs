@@ -24,7 +24,7 @@ pub(crate) async fn inspect(
     let config = convert::details::config(&one, &details, task.as_ref());
     let host = convert::details::host_config(&details.spec, task.as_ref());
     let (paths, text) = (&details.paths, |path: &std::path::Path| path.display().to_string());
-    let facts = api.cluster.runtime();
+    let facts = api.containers.runtime();
     let probes = api.runtime().probes(&one.id).await.map_err(|error| runtime_error(&error))?;
     let mut words = one.command.iter().cloned();
     let exec_ids = api.execs.of(&one.id);
@@ -108,7 +108,7 @@ fn network_settings(
     task: Option<&Task>,
     config: &types::ContainerConfig,
 ) -> types::DetailsNetworks {
-    let local = api.cluster.local_networks();
+    let local = api.agent.local_networks();
     let networks = task.map(|task| endpoints::networks(api, &local, task)).unwrap_or_default();
     let State::Running { pid, .. } = one.state else {
         return types::DetailsNetworks { networks, ..Default::default() };

@@ -95,7 +95,7 @@ async fn select(api: &Shared, filters: &Filters) -> Result<Vec<Status>, Error> {
 }
 
 async fn summaries(api: &Shared, containers: &[Status]) -> Result<Vec<ContainerSummary>, Error> {
-    let (now, local, mut listed) = (api.cluster.now(), api.cluster.local_networks(), Vec::new());
+    let (now, local, mut listed) = (api.node.now(), api.agent.local_networks(), Vec::new());
     for one in containers {
         let (task, details) = task_and_details(api, one).await?;
         let (task, mut entry) = (task.as_ref(), summary::summary(one, now));

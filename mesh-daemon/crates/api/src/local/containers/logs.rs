@@ -23,9 +23,9 @@ pub(crate) async fn logs(
     Extension(version): Extension<Version>,
     params: Params,
 ) -> Result<Response, Error> {
-    let LogOptions { stdout, stderr, follow, since, until, tail } = swarm_logs::options(&params, api.cluster.now())?;
+    let LogOptions { stdout, stderr, follow, since, until, tail } = swarm_logs::options(&params, api.node.now())?;
     let one = find(&api, &name).await?;
-    let task = one.task.and_then(|task| api.cluster.local_task(task));
+    let task = one.task.and_then(|task| api.agent.local_task(task));
     if task.is_some_and(|task| task.spec.log_driver.as_ref().is_some_and(|driver| driver.name == "none")) {
         let message = "configured logging driver does not support reading".to_owned();
         return Err(Error::Refused { status: StatusCode::NOT_IMPLEMENTED, message });

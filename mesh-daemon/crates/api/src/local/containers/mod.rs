@@ -148,7 +148,7 @@ async fn find_running(api: &Shared, name: &str) -> Result<Status, Error> {
 
 /// A container's task, while it is assigned to this node, and its effective configuration.
 async fn task_and_details(api: &Shared, one: &Status) -> Result<(Option<Task>, Details), Error> {
-    let task = one.task.and_then(|task| api.cluster.local_task(task));
+    let task = one.task.and_then(|task| api.agent.local_task(task));
     let assigned = task.as_ref().map(|task| task.spec.container.clone()).unwrap_or_default();
     Ok((task, api.runtime().details(&one.id, assigned).await.map_err(|error| runtime_error(&error))?))
 }

@@ -10,7 +10,7 @@ use mesh_model::standalone::{ContainerChange, ContainerRequest, Restart, Restart
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_runtime::{ContainerAction, RuntimeEvent, State, Status};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::shutdown::{grace, shutdown, stop_signal};
 use super::standalone::wait_for_state;
@@ -22,8 +22,6 @@ use crate::{LocalNodeState, Shared};
 
 /// Maximum wait for the agent to adopt a container, or to receive a change from the managers.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Poll interval during that wait.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Delay between attempts to start a container with the daemon, while no manager is reachable.
 const START_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -43,22 +41,34 @@ pub(super) async fn find_standalone(api: &Shared, name: &str, act: &str) -> Resu
 
 /// What the container's restart policy has done.
 pub(super) fn restarts(api: &Shared, one: &Status) -> Restarts {
-    let restarts = task_of(one).map(|task| api.cluster.restarts(task)).unwrap_or_default();
+    let restarts = task_of(one).map(|task| api.agent.restarts(task)).unwrap_or_default();
     Restarts { is_pending: restarts.is_pending && !matches!(one.state, State::Running { .. }), ..restarts }
+}
+
+/// Resolves at the next change in the agent or the runtime. Call it before looking at either, so that none is missed.
+pub(super) fn next_change(api: &Shared) -> impl Future<Output = ()> + use<> {
+    let (agent, mut events) = (api.agent.changed(), api.containers.runtime_events());
+    async move {
+        tokio::select! {
+            () = agent => {}
+            _ = events.recv() => {}
+        }
+    }
 }
 
 /// Sends the agent a command. None for the container of a service, and for one that no agent drives.
 pub(super) async fn command(api: &Shared, one: &Status, command: RunCommand) -> Option<RunReply> {
     let (task, deadline) = (task_of(one)?, Instant::now() + AGENT_TIMEOUT);
     loop {
-        let reply = api.cluster.command(task, command).await;
+        let changed = next_change(api);
+        let reply = api.agent.command(task, command).await;
         // An agent that has just started may not have adopted the container yet.
-        let has_agent = matches!(api.cluster.local().node_state, LocalNodeState::Worker | LocalNodeState::Manager);
-        let is_final = reply.is_some() || !has_agent || api.cluster.restarts(task).is_orphaned;
-        if is_final || Instant::now() > deadline || api.runtime().inspect(&one.id).await.is_err() {
+        let has_agent = matches!(api.node.local().node_state, LocalNodeState::Worker | LocalNodeState::Manager);
+        let is_final = reply.is_some() || !has_agent || api.agent.restarts(task).is_orphaned;
+        if is_final || api.runtime().inspect(&one.id).await.is_err() || Instant::now() >= deadline {
             return reply;
         }
-        sleep(POLL_INTERVAL).await;
+        let _late = timeout_at(deadline, changed).await;
     }
 }
 
@@ -69,14 +79,16 @@ pub(super) async fn until_applied(
     is_applied: impl Fn(&Task) -> bool,
 ) -> Result<RunReply, Error> {
     let deadline = Instant::now() + AGENT_TIMEOUT;
-    while let Some(reply) = command(api, one, RunCommand::Query).await {
+    loop {
+        let changed = api.agent.changed();
+        let Some(reply) = command(api, one, RunCommand::Query).await else { break };
         if is_applied(&reply.assigned.task) {
             return Ok(reply);
         }
-        if Instant::now() > deadline {
+        if Instant::now() >= deadline {
             break;
         }
-        sleep(POLL_INTERVAL).await;
+        let _late = timeout_at(deadline, changed).await;
     }
     if restarts(api, one).is_orphaned {
         let advice = "save its files with `docker cp`, remove it and run it again";
@@ -121,12 +133,12 @@ pub(crate) async fn restart(
         let why = Some(ended.assigned.task.status.err.as_str()).filter(|why| !why.is_empty());
         return Err(Error::internal(format!("cannot restart container {name}: {}", why.unwrap_or("it was stopped"))));
     }
-    api.events.add(event::container(&one, "restart", &[], api.cluster.now()));
+    api.events.add(event::container(&one, "restart", &[], api.node.now()));
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn start_run(api: &Shared, one: &Status) -> Result<StatusCode, Error> {
-    let mut events = api.cluster.runtime_events();
+    let mut events = api.containers.runtime_events();
     let RunReply { phase, assigned } = current(api, one).await?;
     let task = &assigned.task;
     match phase {
@@ -134,7 +146,7 @@ async fn start_run(api: &Shared, one: &Status) -> Result<StatusCode, Error> {
         RunPhase::Waiting if task.status.err.is_empty() => {}
         RunPhase::Waiting | RunPhase::Ended => renew(api, one, task).await?,
     }
-    api.cluster.standalone(ContainerRequest::Start(task.id)).await?;
+    api.agent.standalone(ContainerRequest::Start(task.id)).await?;
     // A failure before the process exists shows only in the task status.
     let over = wait_for_state(api, task.id, TaskState::Complete);
     tokio::pin!(over);
@@ -168,7 +180,7 @@ async fn renew(api: &Shared, one: &Status, task: &Task) -> Result<(), Error> {
         return Err(Error::Refused { status: StatusCode::CONFLICT, message });
     }
     let ended = task.status.run;
-    api.cluster.standalone(ContainerRequest::Change(task.id, ContainerChange::Renew(ended))).await?;
+    api.agent.standalone(ContainerRequest::Change(task.id, ContainerChange::Renew(ended))).await?;
     let is_allocated = |Task { status, .. }: &Task| {
         status.run != ended && (status.state >= TaskState::Assigned || !status.err.is_empty())
     };

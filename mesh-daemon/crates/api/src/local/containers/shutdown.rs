@@ -32,7 +32,7 @@ pub(super) async fn shutdown(
     if let Some(signal) = signal
         && api.runtime().kill(&one.id, signal).await.is_ok()
     {
-        let spec = one.task.and_then(|task| api.cluster.local_task(task)).map(|task| task.spec.container.stop_grace());
+        let spec = one.task.and_then(|task| api.agent.local_task(task)).map(|task| task.spec.container.stop_grace());
         let period = grace.or(spec).unwrap_or(mesh_model::container::STOP_GRACE);
         if tokio::time::timeout(period, code(api, &one.id)).await.is_ok() {
             return Ok(());

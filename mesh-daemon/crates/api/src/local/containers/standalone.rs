@@ -28,10 +28,8 @@ pub(crate) async fn create(
     let warnings = body::parse(&request).map(|all| convert::ignored_options(&all)).unwrap_or_default();
     let mut request: types::ContainerCreateRequest = body::parse(&request)?;
     // A manager in the error state can still run containers through the other managers.
-    if !matches!(
-        api.cluster.local().node_state,
-        LocalNodeState::Worker | LocalNodeState::Manager | LocalNodeState::Error
-    ) {
+    if !matches!(api.node.local().node_state, LocalNodeState::Worker | LocalNodeState::Manager | LocalNodeState::Error)
+    {
         return Err(Error::unavailable(
             "this node must be part of a swarm to run containers: create one with \"docker swarm init\", or join one",
         ));
@@ -39,14 +37,14 @@ pub(crate) async fn create(
     // On 404 the client pulls the image and retries.
     request.image = images::known(&api, &request.image).await?;
     let name = name(&api, &params).await?;
-    let id = TaskId::from_u128(api.cluster.random());
+    let id = TaskId::from_u128(api.node.random());
     let options = convert::container_options(&request.host_config)?;
     let wanted = Box::new(convert::standalone(id, name, request)?);
     spec_check::check_process(&wanted.container).map_err(|error| Error::bad(error.to_string()))?;
     let is_plain = options == ContainerOptions::default() && wanted.ports.iter().all(|port| port.host_ip.is_none());
     let container_request =
         if is_plain { ContainerRequest::Make(wanted) } else { ContainerRequest::MakeWith(wanted, options) };
-    api.cluster.standalone(container_request).await.map_err(|error| match error {
+    api.agent.standalone(container_request).await.map_err(|error| match error {
         // The client would mistake a 404 for a missing image.
         Error::Refused { status: StatusCode::NOT_FOUND, message } => Error::bad(message),
         other => other,
@@ -57,8 +55,8 @@ pub(crate) async fn create(
             Ok((StatusCode::CREATED, Json(types::ContainerCreated { id, warnings, ..Default::default() })))
         }
         other => {
-            api.cluster.command(id, RunCommand::Release).await;
-            let _gone = api.cluster.standalone(ContainerRequest::Remove(id)).await;
+            api.agent.command(id, RunCommand::Release).await;
+            let _gone = api.agent.standalone(ContainerRequest::Remove(id)).await;
             Err(Error::internal(other?.err))
         }
     }
@@ -67,7 +65,7 @@ pub(crate) async fn create(
 /// Validates the requested name, or generates one.
 pub(super) async fn name(api: &Shared, params: &Params) -> Result<String, Error> {
     let Some(name) = params.get("name").filter(|name| !name.is_empty()) else {
-        return Ok(crate::convert::name_generator::from(api.cluster.random()));
+        return Ok(crate::convert::name_generator::from(api.node.random()));
     };
     let name = name.strip_prefix('/').unwrap_or(name);
     let mut bytes = name.bytes();
@@ -91,7 +89,7 @@ pub(super) async fn name(api: &Shared, params: &Params) -> Result<String, Error>
 /// Waits until the task reaches the state `least` or reports an error.
 pub(super) async fn wait_for_state(api: &Shared, task: TaskId, least: TaskState) -> Result<TaskStatus, Error> {
     loop {
-        let status = api.cluster.standalone(ContainerRequest::Watch(task, least)).await?;
+        let status = api.agent.standalone(ContainerRequest::Watch(task, least)).await?;
         if status.state >= least || !status.err.is_empty() {
             return Ok(status);
         }

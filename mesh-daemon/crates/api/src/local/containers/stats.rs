@@ -57,7 +57,7 @@ async fn sample(
     let before = before.unwrap_or_default();
     Ok(types::StatsResponse {
         os_type: "linux".to_owned(),
-        read: convert::time(api.cluster.now()),
+        read: convert::time(api.node.now()),
         preread: if before.read.is_empty() { super::inspect::NEVER.to_owned() } else { before.read },
         name: format!("/{}", one.name),
         id: one.id.to_string(),

@@ -26,7 +26,7 @@ pub(crate) async fn list(
     let filters = params.filters(FILTERS)?;
     let images = all(&api).await?;
     let parts = params.flag("shared-size").then(|| parts(&images));
-    let rows = filter(&images, &filters, api.cluster.now())?.into_iter().map(|(image, row)| match &parts {
+    let rows = filter(&images, &filters, api.node.now())?.into_iter().map(|(image, row)| match &parts {
         Some(parts) => types::ImageSummary { shared_size: shared(image, parts), ..row },
         None => row,
     });

@@ -26,9 +26,9 @@ const MAX_BYTES: u64 = 32 << 30;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn load(State(api): Api, body: Body) -> Result<Response, Error> {
-    let root = api.cluster.runtime().root;
+    let root = api.containers.runtime().root;
     let folder = if root.is_empty() { std::env::temp_dir() } else { PathBuf::from(root) };
-    let file = unnamed(&folder, api.cluster.random()).map_err(|error| {
+    let file = unnamed(&folder, api.node.random()).map_err(|error| {
         Error::internal(format!("failed to create a file for the archive in {}: {error}", folder.display()))
     })?;
     let mut file = tokio::fs::File::from_std(file);

@@ -56,7 +56,7 @@ pub(super) fn names_to_remove(image: &ImageSummary, name: &str) -> Option<Vec<St
 /// Removes the images that no container uses: those without a tag, or all with `dangling=false`.
 pub(crate) async fn prune(State(api): Api, params: Params) -> Result<Json<Value>, Error> {
     let filters = params.filters(&[PRUNE, &["dangling"]].concat())?;
-    let (takes_tagged, until) = (filters.truth("dangling")? == Some(false), filters.until(api.cluster.now())?);
+    let (takes_tagged, until) = (filters.truth("dangling")? == Some(false), filters.until(api.node.now())?);
     let containers = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
     let in_use: BTreeSet<_> = containers.into_iter().map(|container| container.image_id).collect();
     let (images, mut report) = (all(&api).await?, Vec::new());

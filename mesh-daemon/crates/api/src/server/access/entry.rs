@@ -64,7 +64,7 @@ impl<'a> PendingEntry<'a> {
             (!values.is_empty()).then(|| ((*wanted).to_owned(), cut(&values.join(","))))
         });
         let entry = AuditEntry {
-            time: convert::time(api.cluster.now()),
+            time: convert::time(api.node.now()),
             node: node(api),
             listener: caller.listener.to_owned(),
             who: caller.identity.clone(),
@@ -157,7 +157,7 @@ fn published(port: &Value) -> String {
 }
 
 fn node(api: &Shared) -> String {
-    api.cluster.local().node_id.map(|id| id.to_string()).unwrap_or_default()
+    api.node.local().node_id.map(|id| id.to_string()).unwrap_or_default()
 }
 
 /// Ignores case, as the handlers do.

@@ -13,8 +13,8 @@ pub(super) fn record(api: &Shared, event: &RuntimeEvent) {
         RuntimeEvent::Container(one, ContainerAction::Died(_)) => (one, "disconnect"),
         RuntimeEvent::Container(..) | RuntimeEvent::Image(..) => return,
     };
-    let Some(task) = one.task.and_then(|task| api.cluster.local_task(task)) else { return };
+    let Some(task) = one.task.and_then(|task| api.agent.local_task(task)) else { return };
     for (name, endpoint) in endpoints::networks(api, &LocalNetworks::default(), &task) {
-        api.events.add(crate::convert::event::attachment(one, action, endpoint.network_id, &name, api.cluster.now()));
+        api.events.add(crate::convert::event::attachment(one, action, endpoint.network_id, &name, api.node.now()));
     }
 }

@@ -93,7 +93,7 @@ pub(crate) async fn follow(api: &Shared) {
 }
 
 async fn follow_containers(api: &Shared) {
-    let mut events = api.cluster.runtime_events();
+    let mut events = api.containers.runtime_events();
     let mut polls = tokio::time::interval(oom::POLL_INTERVAL);
     polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -109,10 +109,10 @@ async fn follow_containers(api: &Shared) {
         }
         match event {
             // The engine reports its own container events.
-            Ok(_) if api.cluster.engine().is_some() => {}
+            Ok(_) if api.containers.engine().is_some() => {}
             Ok(event) => {
                 links::record(api, &event);
-                api.events.add(describe::runtime_event(event, api.cluster.now()));
+                api.events.add(describe::runtime_event(event, api.node.now()));
             }
             Err(broadcast::error::RecvError::Lagged(lost)) => {
                 tracing::debug!(lost, "event journal lagged and lost container events")
@@ -123,7 +123,7 @@ async fn follow_containers(api: &Shared) {
 }
 
 async fn follow_store(api: &Shared) {
-    let mut stores = api.cluster.stores();
+    let mut stores = api.node.stores();
     loop {
         let store = stores.borrow_and_update().clone();
         let Some(store) = store else {
@@ -138,7 +138,7 @@ async fn follow_store(api: &Shared) {
             tokio::select! {
                 watch_event = watch.next() => match watch_event {
                     Some(WatchEvent::Transaction(transaction)) => {
-                        let now = api.cluster.now();
+                        let now = api.node.now();
                         let described = transaction.events.iter().filter_map(|event| describe::event(event, now));
                         described.for_each(|event| api.events.add(event));
                     }
@@ -162,7 +162,7 @@ pub(crate) async fn stream(
     params: Params,
 ) -> Result<Response, Error> {
     let filters = params.filters(FILTERS)?;
-    let now = api.cluster.now();
+    let now = api.node.now();
     let time = |name: &str| params.get(name).map(|text| crate::http::time::instant(text, now)).transpose();
     let (since, until) = (time("since")?, time("until")?);
     if let (Some(since), Some(until)) = (since, until)

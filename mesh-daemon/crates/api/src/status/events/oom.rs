@@ -50,7 +50,7 @@ pub(super) async fn poll(api: &Shared) {
     let vmstat = std::fs::read_to_string("/proc/vmstat").unwrap_or_default();
     let all = vmstat.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok()).unwrap_or(0);
     let before = api.events.oom.counts().all.replace(all);
-    if before.unwrap_or(0) == all || api.cluster.engine().is_some() {
+    if before.unwrap_or(0) == all || api.containers.engine().is_some() {
         return;
     }
     for one in api.runtime().list().await.unwrap_or_default() {
@@ -83,8 +83,8 @@ fn note(api: &Shared, one: &Status, kills: u64) {
     }
     *counts.by_service.entry(service_of(one)).or_default() += new;
     // The engine reports its own container events.
-    if api.cluster.engine().is_none() {
-        api.events.add(crate::convert::event::container(one, "oom", &[], api.cluster.now()));
+    if api.containers.engine().is_none() {
+        api.events.add(crate::convert::event::container(one, "oom", &[], api.node.now()));
     }
 }
 

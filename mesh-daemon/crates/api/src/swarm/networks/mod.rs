@@ -54,7 +54,7 @@ pub(crate) async fn list(
     let filters = params.filters(FILTERS)?;
     filters.check("type", |kind| ["builtin", "custom"].contains(&kind))?;
     let (dangling, is_named, has_id) = (filters.truth("dangling")?, filters.pattern("name")?, filters.pattern("id")?);
-    let here = api.cluster.local_networks();
+    let here = api.agent.local_networks();
     let view = if api.store().is_ok() { Some(api.view().await?) } else { None };
     let mut networks: Vec<_> = match &view {
         // The node-local `host` network is listed in place of the swarm's.
@@ -96,7 +96,7 @@ pub(crate) async fn inspect(
     Extension(version): Extension<Version>,
     params: Params,
 ) -> Result<Json<types::Network>, Error> {
-    let here = api.cluster.local_networks();
+    let here = api.agent.local_networks();
     let mut network = find(&api, &here, name, &params).await?;
     local::add_members(&api, &here, &mut network).await;
     for_version(&mut network, version);
@@ -182,7 +182,7 @@ fn checked_spec(api: &Shared, mut request: types::NetworkCreateRequest) -> Resul
         ));
     }
     // dockerd responds with 500 here, and clients print only the message.
-    if api.store().is_err() && api.cluster.local().node_state == LocalNodeState::Outside {
+    if api.store().is_err() && api.node.local().node_state == LocalNodeState::Outside {
         return Err(Error::internal(Error::NotInSwarm.to_string()));
     }
     convert::network_spec(&request)
@@ -201,11 +201,11 @@ pub(crate) async fn create(State(api): Api, sent: Request) -> Result<Response, E
     let (head, bytes) = sent.into_parts();
     let bytes = body::read(bytes).await?;
     let request: types::NetworkCreateRequest = body::parse(&bytes)?;
-    if let Some(socket) = api.cluster.engine().filter(|_| !["", "overlay"].contains(&request.driver.as_str())) {
+    if let Some(socket) = api.containers.engine().filter(|_| !["", "overlay"].contains(&request.driver.as_str())) {
         return engine::forward(&api, &socket, Request::from_parts(head, Body::from(bytes))).await;
     }
     let spec = checked_spec(&api, request)?;
-    let id = NetworkId::from_u128(api.cluster.random());
+    let id = NetworkId::from_u128(api.node.random());
     api.update(|tx| {
         if spec.is_encrypted() {
             check_encrypted(&spec, tx)?;
@@ -302,8 +302,8 @@ pub(crate) async fn remove(State(api): Api, Path(name): Path<String>, sent: Requ
         let message = format!("{name} is a pre-defined network and cannot be removed");
         return Err(Error::Refused { status: StatusCode::FORBIDDEN, message });
     }
-    let found = find(&api, &api.cluster.local_networks(), name.clone(), &Params(Default::default())).await;
-    match (found, api.cluster.engine()) {
+    let found = find(&api, &api.agent.local_networks(), name.clone(), &Params(Default::default())).await;
+    match (found, api.containers.engine()) {
         (Ok(network), Some(socket)) if network.scope == "local" => return engine::forward(&api, &socket, sent).await,
         (Err(error), _) if api.store().is_err() => return Err(error),
         _ => {}
@@ -384,7 +384,7 @@ fn check_unused(tables: &Tables, network: &Network) -> Result<(), Error> {
 /// Removes unused networks, except the ingress network, which must be removed by name.
 pub(crate) async fn prune(State(api): Api, params: Params) -> Result<Json<serde_json::Value>, Error> {
     let filters = params.filters(PRUNE)?;
-    let until = filters.until(api.cluster.now())?;
+    let until = filters.until(api.node.now())?;
     let mut removed = Vec::new();
     if api.store().is_ok() {
         let view = api.view().await?;

@@ -31,7 +31,7 @@ pub(crate) async fn dry_run(State(api): Api, headers: HeaderMap, body: Body) -> 
     // Those that the nodes would get.
     let auth = auth::from_headers(&headers)?.or_else(|| deployed?.spec.task.registry_auth.clone());
     let credentials = auth.and_then(|auth| Credentials::of_docker(&auth.0).ok()).unwrap_or_default();
-    let Err(error) = api.cluster.image(image.clone(), credentials).await else { return Ok(StatusCode::NO_CONTENT) };
+    let Err(error) = api.containers.image(image.clone(), credentials).await else { return Ok(StatusCode::NO_CONTENT) };
     // Docker Hub denies access to a repository that does not exist. A new service may wait for its login or its image.
     let is_denied = error.status() == StatusCode::FORBIDDEN && deployed.is_some();
     let constraints = spec.task_template.placement.unwrap_or_default().constraints;
@@ -57,7 +57,7 @@ async fn all_lack(api: &Shared, nodes: Vec<NodeId>, image: &str) -> bool {
 /// None if the node does not say.
 async fn lacks(api: &Shared, node: NodeId, image: &str) -> Option<bool> {
     let request = Request::get(format!("/images/{image}/json")).header(header::HOST, "docker").body(Body::empty());
-    let connection = api.cluster.reach(node).await.ok()?;
+    let connection = api.peers.reach(node).await.ok()?;
     let answer = proxy::send_request(&api.tasks, connection, request.ok()?).await.ok()?;
     if answer.status() != StatusCode::NOT_FOUND {
         return answer.status().is_success().then_some(false);

@@ -9,7 +9,6 @@ mod rejection;
 pub(crate) mod task_count;
 mod validate;
 
-use crate::swarm::previous_spec;
 use std::sync::Arc;
 
 use axum::Json;
@@ -33,7 +32,7 @@ use crate::convert::{self, name_generator};
 use crate::http::error::{Code, Error};
 use crate::http::query::Params;
 use crate::http::{body, find_object};
-use crate::swarm::ignored;
+use crate::swarm::{ignored, previous_spec};
 use crate::{Shared, types};
 
 type Api = State<Arc<Shared>>;
@@ -86,12 +85,12 @@ pub(crate) async fn create(
     let mut spec = spec.with_defaults();
     let is_named = !spec.name.is_empty();
     if !is_named {
-        spec.name = name_generator::from(api.cluster.random());
+        spec.name = name_generator::from(api.node.random());
     }
     validate::spec(&spec)?;
-    let id = ServiceId::from_u128(api.cluster.random());
+    let id = ServiceId::from_u128(api.node.random());
     let found = search(&api, id, &spec).await;
-    let now = api.cluster.now();
+    let now = api.node.now();
     let warning = api
         .update(|tx| {
             let mut spec = resolve(tx, &spec)?;
@@ -253,7 +252,7 @@ pub(crate) async fn update(
         }
         None => store::FoundVolumes::new(),
     };
-    let now = api.cluster.now();
+    let now = api.node.now();
     let warning = api
         .update(|tx| {
             let service = to_change(tx, &name, version)?;
@@ -351,7 +350,7 @@ pub(crate) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<
     api.update(|tx| {
         let service = find_object::find::<Service>(tx, &name)?;
         if let Some(cluster) = tx.cluster().map(|cluster| cluster.id).filter(|_| !service.homes.is_empty()) {
-            tx.modify::<Cluster>(cluster, |cluster| cluster.keep_homes(&service, api.cluster.now()))?;
+            tx.modify::<Cluster>(cluster, |cluster| cluster.keep_homes(&service, api.node.now()))?;
         }
         Ok(tx.remove::<Service>(service.id)?)
     })

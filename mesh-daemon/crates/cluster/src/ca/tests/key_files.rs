@@ -32,9 +32,6 @@ fn what_is_kept_comes_back_and_is_for_its_owner_only() {
     let mode = |path: &str| fs::metadata(folder.path().join(path)).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode("certificates"), 0o700);
     assert_eq!(mode("certificates/node.pem"), 0o600);
-    files.remove().unwrap();
-    assert!(matches!(files.load(), Ok(Stored::Nothing)));
-    files.remove().unwrap();
 }
 
 #[test]
