@@ -71,3 +71,8 @@ pub fn resolve<'a>(aliases: &[(&'a str, &str)], text: &'a str) -> &'a str {
 pub fn in_object(pinned: &str) -> &str {
     MAPS.iter().find(|(name, _)| *name == pinned).map_or(pinned, |(_, in_object)| in_object)
 }
+
+/// The key of a field in the JSON of `meshctl maps dump`, beside its [`former_name`].
+pub fn json_key(name: &str) -> &str {
+    if name == "detail" { "reply_to" } else { name }
+}

@@ -272,7 +272,9 @@ fn main() -> ExitCode {
 /// Builds the log filter from `RUST_LOG`, which may enable openraft again.
 fn filter(wanted: Option<String>) -> EnvFilter {
     let wanted = wanted.filter(|wanted| !wanted.trim().is_empty()).unwrap_or_else(|| DEFAULT_LOG_LEVEL.to_owned());
-    EnvFilter::try_new(format!("{BASE_LOG_FILTER},{wanted}"))
+    // The library re-exports the crate `mesh_agent` as `mesh_daemon::agent`, and a target matches by its prefix.
+    let of_crates = wanted.replace("mesh_daemon::", "mesh_").replace("mesh_daemon", "mesh_");
+    EnvFilter::try_new(format!("{BASE_LOG_FILTER},{of_crates},{wanted}"))
         .unwrap_or_else(|_| EnvFilter::new(format!("{BASE_LOG_FILTER},{DEFAULT_LOG_LEVEL}")))
 }
 

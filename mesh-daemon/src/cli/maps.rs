@@ -122,7 +122,7 @@ fn collect(record: &dyn Record, output: Output, row: &mut Row) {
         };
         // Scripts know a renamed field by its former name: tables keep that heading, JSON has both keys.
         if matches!(output, Output::Json) {
-            row.insert(name.to_owned(), cell.clone());
+            row.insert(aliases::json_key(name).to_owned(), cell.clone());
         }
         row.insert(aliases::former_name(name).to_owned(), cell);
     });

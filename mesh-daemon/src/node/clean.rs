@@ -7,6 +7,7 @@ use super::startup::port_holder;
 use super::startup::runtime::{self, Opened, now};
 use crate::api;
 use crate::datapath::{Pins, reconcile};
+use crate::report::chain;
 use crate::runtime::{Runtime as _, RuntimeWithEvents, netns};
 
 /// Stops everything that a stopped daemon left running. Stored state is kept, so the node keeps its identity.
@@ -32,7 +33,7 @@ pub(super) async fn machine(paths: &Paths, with_events: &RuntimeWithEvents, pins
     if let Err(error) = tokio::fs::remove_dir_all(paths.restarts()).await
         && error.kind() != std::io::ErrorKind::NotFound
     {
-        tracing::warn!(%error, "failed to remove the restart state of containers");
+        tracing::warn!(error = chain(&error), "failed to remove the restart state of containers");
     }
     let spaces = std::fs::read_dir(paths.namespaces()).into_iter().flatten().flatten();
     let spaces: Vec<_> = spaces.collect();

@@ -157,7 +157,7 @@ async fn notify_ready(member: Option<agent::AgentSnapshot>) {
         let _followed = tokio::time::timeout(READY_TIMEOUT, snapshot.until_followed()).await;
     }
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::warn!(%error, "failed to notify the service manager");
+        tracing::warn!(error = chain(&error), "failed to notify the service manager");
     }
 }
 

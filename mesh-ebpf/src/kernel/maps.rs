@@ -1,6 +1,6 @@
 //! The maps that several modules use, each with a safe lookup.
 //!
-//! Names and capacities are the contract with `mesh-daemon/src/datapath/maps.rs`; a test compares the two.
+//! Names and capacities are the contract with `mesh-daemon/crates/datapath/src/maps.rs`; a test compares the two.
 #![expect(unsafe_code, reason = "map elements are raw pointers; the wrappers below are safe")]
 
 use core::intrinsics::AtomicOrdering::SeqCst;

@@ -17,18 +17,18 @@ const ALLOWED: &[(&str, &str)] = &[
     ("mesh-daemon/crates/datapath/src/sys.rs", "commands of the raw system call that aya does not have"),
     ("mesh-daemon/crates/base/src/malloc.rs", "tunes and trims the C library's allocator"),
     ("mesh-ebpf/recipe.rs", "sets a variable of its own environment, which edition 2024 calls unsafe"),
-    ("mesh-ebpf/src/maps.rs", "lookups give raw pointers into maps"),
-    ("mesh-ebpf/src/packet.rs", "packet memory is raw pointers; helpers of the kernel are foreign functions"),
-    ("mesh-ebpf/src/action_table.rs", "an action is a raw pointer that other processors write through too"),
-    ("mesh-ebpf/src/admission.rs", "the filter is a raw pointer that other processors write through too"),
-    ("mesh-ebpf/src/bpf.rs", "helpers of the kernel are foreign functions"),
-    ("mesh-ebpf/src/flow_cache.rs", "an entry is a raw pointer that other processors write through too"),
-    ("mesh-ebpf/src/frame.rs", "a promise about layout"),
+    ("mesh-ebpf/src/kernel/maps.rs", "lookups give raw pointers into maps"),
+    ("mesh-ebpf/src/packet/mod.rs", "packet memory is raw pointers; helpers of the kernel are foreign functions"),
+    ("mesh-ebpf/src/cache/action_table.rs", "an action is a raw pointer that other processors write through too"),
+    ("mesh-ebpf/src/cache/admission.rs", "the filter is a raw pointer that other processors write through too"),
+    ("mesh-ebpf/src/kernel/bpf.rs", "helpers of the kernel are foreign functions"),
+    ("mesh-ebpf/src/cache/mod.rs", "an entry is a raw pointer that other processors write through too"),
+    ("mesh-ebpf/src/packet/frame.rs", "a promise about layout"),
     ("mesh-common/src/cache.rs", "a promise about layout"),
-    ("mesh-ebpf/src/flow_set.rs", "a set of flows is a raw pointer that other processors write through too"),
-    ("mesh-ebpf/src/sockets.rs", "helpers of the kernel lend a socket"),
-    ("tests/bench-ebpf/src/balancer.rs", "as mesh-ebpf/src/maps.rs and packet.rs"),
-    ("tests/bench-ebpf/src/main.rs", "as mesh-ebpf/src/maps.rs and packet.rs"),
+    ("mesh-ebpf/src/conntrack/flow_set.rs", "a set of flows is a raw pointer that other processors write through too"),
+    ("mesh-ebpf/src/conntrack/sockets.rs", "helpers of the kernel lend a socket"),
+    ("tests/bench-ebpf/src/balancer.rs", "as mesh-ebpf/src/kernel/maps.rs and packet/mod.rs"),
+    ("tests/bench-ebpf/src/main.rs", "as mesh-ebpf/src/kernel/maps.rs and packet/mod.rs"),
     ("tests/fuzz/heap.rs", "an allocator that counts"),
     ("tests/fuzz/libfuzzer.rs", "libFuzzer has a C interface"),
     ("tests/harness/bytecode.rs", "loads tiny programs by the raw system call"),
@@ -60,8 +60,8 @@ mod tests {
     #[test]
     fn unsafe_code_outside_the_list_is_a_finding() {
         let code = "fn a() {\n  unsafe { b() }\n}\nunsafe impl C for D {}";
-        assert_eq!(lines("mesh-ebpf/src/lb.rs", code), [2, 4]);
-        assert!(lines("mesh-ebpf/src/packet.rs", code).is_empty());
+        assert_eq!(lines("mesh-ebpf/src/lb/mod.rs", code), [2, 4]);
+        assert!(lines("mesh-ebpf/src/packet/mod.rs", code).is_empty());
     }
 
     #[test]

@@ -33,6 +33,15 @@ use crate::task_network::TaskNetwork;
 /// Poll interval while the data path loads.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Why a task's resolver has no sockets.
+#[derive(Debug, thiserror::Error)]
+enum BindError {
+    #[error(transparent)]
+    Namespace(#[from] mesh_runtime::RuntimeError),
+    #[error("bind the port")]
+    Port(#[source] std::io::Error),
+}
+
 /// The DNS record of a service or task in one network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Record {
@@ -165,7 +174,9 @@ impl TaskDns {
         if !is_early {
             match open() {
                 Ok(sockets) => first = Some(sockets),
-                Err(error) => return tracing::warn!(%task, error, "dns: failed to start the task's resolver"),
+                Err(error) => {
+                    return tracing::warn!(%task, error = chain(&error), "dns: failed to start the task's resolver");
+                }
             }
         }
         let (stop, supervisor) = (CancellationToken::new(), self.supervisor.clone());
@@ -178,7 +189,11 @@ impl TaskDns {
             let begin = || {
                 let sockets = first.take().map_or_else(&open, Ok);
                 let (resolver, view, until) = (Arc::clone(&resolver), Arc::clone(&view), until.clone());
-                async move { dns::serve(sockets?, resolver, view, until).await.map_err(|error| chain(&error)) }
+                async move {
+                    dns::serve(sockets.map_err(|error| chain(&error))?, resolver, view, until)
+                        .await
+                        .map_err(|error| chain(&error))
+                }
             };
             supervisor.supervise(&format!("the resolver of task {task}"), &until, begin).await;
         });
@@ -232,7 +247,7 @@ async fn until_datapath_ready(pins: &Pins) {
 }
 
 /// Binds a resolver's sockets in the task's network namespace.
-fn bind(netns: &Path, pins: &Pins) -> Result<Sockets, String> {
+fn bind(netns: &Path, pins: &Pins) -> Result<Sockets, BindError> {
     let bound = netns::enter(netns, || -> std::io::Result<Sockets> {
         let port = match datapath::names::attach(pins) {
             Ok(()) => datapath::names::LISTEN_PORT,
@@ -249,7 +264,7 @@ fn bind(netns: &Path, pins: &Pins) -> Result<Sockets, String> {
         let tcp = std::net::TcpListener::bind(address)?;
         Ok(Sockets { udp, tcp })
     });
-    bound.map_err(|error| chain(&error))?.map_err(|error| error.to_string())
+    bound?.map_err(BindError::Port)
 }
 
 fn key(network: NetworkId) -> NetworkKey {

@@ -273,7 +273,7 @@ impl Agent {
         drop((worker, wanted, running, ending));
         components.shutdown().await;
         if let Some(Err(error)) = saver.join_next().await {
-            tracing::error!(%error, "failed to save assignments");
+            tracing::error!(error = chain(&error), "failed to save assignments");
         }
         Ok(())
     }
@@ -482,14 +482,14 @@ impl Running {
                     self.port = Some(own.data_path_port);
                     emit(AgentEvent::NodeRecord(own)).await;
                 }
-                Err(error) => tracing::warn!(%error, "failed to decode the node record"),
+                Err(error) => tracing::warn!(error = chain(&error), "failed to decode the node record"),
             },
             SessionMessage::Keys(body) => match serde_json::from_slice::<Vec<SharedKey>>(&body) {
                 Ok(keys) => {
                     self.keys.clone_from(&keys);
                     emit(AgentEvent::Keys(keys)).await;
                 }
-                Err(error) => tracing::warn!(%error, "failed to decode the network keys"),
+                Err(error) => tracing::warn!(error = chain(&error), "failed to decode the network keys"),
             },
             SessionMessage::Renew(roots, now) => emit(AgentEvent::Renew(roots, now)).await,
             SessionMessage::Invitation(number, request, link) => {

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_base::report::chain;
 use mesh_model::service::{Port, Protocol};
 use mesh_runtime::netns;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
@@ -31,6 +32,15 @@ const UDP_TIMEOUT: Duration = Duration::from_secs(30);
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay after a socket error, such as a lack of file descriptors.
 const ERROR_BACKOFF: Duration = Duration::from_millis(100);
+
+/// A port could not be bound.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to listen on {local}/{}", protocol.as_str())]
+pub(super) struct ListenError {
+    local: SocketAddr,
+    protocol: Protocol,
+    source: std::io::Error,
+}
 
 /// The listeners of one container.
 #[derive(Default)]
@@ -57,12 +67,12 @@ impl LoopbackProxy {
     }
 
     /// Listens on those of `ports` that have a loopback address.
-    pub(super) async fn open(&mut self, ports: &[Port], netns: &Path) -> Result<(), String> {
+    pub(super) async fn open(&mut self, ports: &[Port], netns: &Path) -> Result<(), ListenError> {
         let flows = Arc::new(Semaphore::new(MAX_FLOWS));
         for port in ports {
             let Some(ip) = port.host_ip.filter(IpAddr::is_loopback) else { continue };
             let local = SocketAddr::new(ip, port.published_port);
-            let failed = |error| format!("failed to listen on {local}/{}: {error}", port.protocol.as_str());
+            let failed = |source| ListenError { local, protocol: port.protocol, source };
             let (address, flows, closing) = (self.address.subscribe(), Arc::clone(&flows), self.closing.clone());
             let target = Target { netns: netns.to_owned(), address, port: port.target_port, flows };
             if port.protocol == Protocol::Udp {
@@ -163,13 +173,13 @@ fn reap(flows: &mut JoinSet<io::Result<()>>) -> usize {
     let before = flows.len();
     while let Some(ended) = flows.try_join_next() {
         if let Ok(Err(error)) = ended {
-            tracing::debug!(%error, "loopback proxy: failed to relay a flow");
+            tracing::debug!(error = chain(&error), "loopback proxy: failed to relay a flow");
         }
     }
     before - flows.len()
 }
 
 async fn back_off(error: io::Error) {
-    tracing::warn!(%error, "loopback proxy: failed to accept a client");
+    tracing::warn!(error = chain(&error), "loopback proxy: failed to accept a client");
     sleep(ERROR_BACKOFF).await;
 }

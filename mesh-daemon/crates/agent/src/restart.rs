@@ -85,7 +85,7 @@ impl RestartState {
             atomic_file::write(&path, &serde_json::to_vec(&self)?, 0o600)
         };
         if let Err(error) = tokio::task::spawn_blocking(write).await.map_err(io::Error::other).flatten() {
-            tracing::warn!(%error, "failed to save a restart state");
+            tracing::warn!(error = chain(&error), "failed to save a restart state");
         }
     }
 }

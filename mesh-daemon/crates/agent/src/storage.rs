@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mesh_base::atomic_file::{self, ReadError};
+use mesh_base::report::chain;
 use mesh_model::assignment::Assignments;
 use tokio::sync::watch;
 
@@ -66,7 +67,7 @@ pub(super) async fn save_on_change(path: PathBuf, snapshot: AgentSnapshot, mut c
             continue;
         };
         if last_error.replace(error.kind()) != Some(error.kind()) {
-            tracing::warn!(%error, "failed to save assignments; retrying");
+            tracing::warn!(error = chain(&error), "failed to save assignments; retrying");
         }
         if changed.has_changed().is_err() {
             return;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
+use mesh_base::report::chain;
 use mesh_base::supervisor::Supervisor;
 use mesh_model::assignment::AssignedTask;
 use mesh_model::container::ContainerSpec;
@@ -108,7 +109,7 @@ impl Worker {
                 self.runners.remove(&id);
                 self.shared.reporter.forget(id);
             }
-            Some(Err(error)) if error.is_panic() => tracing::error!(%error, "task runner panicked"),
+            Some(Err(error)) if error.is_panic() => tracing::error!(error = chain(&error), "task runner panicked"),
             Some(Err(_)) => {}
             None => std::future::pending().await,
         }

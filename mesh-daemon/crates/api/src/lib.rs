@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Request, Response};
+use mesh_base::report::chain;
 use mesh_runtime::Runtime;
 use mesh_store::{Store, Tx, View};
 use parking_lot::Mutex;
@@ -191,7 +192,7 @@ impl Shared {
             *no_leader_at() = read.is_err().then(Instant::now);
             match read {
                 Ok(view) => return Ok(view),
-                Err(error) => tracing::debug!(%error, "read barrier failed; serving a stale view"),
+                Err(error) => tracing::debug!(error = chain(&error), "read barrier failed; serving a stale view"),
             }
         }
         crate::http::stale::mark_stale();

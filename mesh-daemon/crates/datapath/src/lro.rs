@@ -7,6 +7,7 @@
 use std::fs;
 use std::path::Path;
 
+use mesh_base::report::chain;
 use tracing::{info, warn};
 
 use super::ethtool::{self, GRO_LIST, LRO};
@@ -24,7 +25,9 @@ pub(super) fn disable(memory: &Path, interface: &str, ifindex: u32) -> bool {
             .and_then(|()| ethtool::set_features(interface, &[], &[feature]))
         {
             Ok(()) => info!(interface, feature, "switched an offload off"),
-            Err(error) => warn!(interface, feature, %error, "failed to switch an offload off; uploads may stall"),
+            Err(error) => {
+                warn!(interface, feature, error = chain(&error), "failed to switch an offload off; uploads may stall")
+            }
         }
         are_off &= is_off(feature);
     }
@@ -41,7 +44,7 @@ pub(super) fn restore(memory: &Path, facts: &Facts) {
                 && (feature != LRO || !forwards(interface))
                 && let Err(error) = ethtool::set_features(interface, &[feature], &[])
             {
-                warn!(interface, feature, %error, "failed to switch an offload on again");
+                warn!(interface, feature, error = chain(&error), "failed to switch an offload on again");
             }
         }
     }

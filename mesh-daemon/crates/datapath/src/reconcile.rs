@@ -454,7 +454,11 @@ pub async fn remove(pins: &Pins) -> Result<(), DatapathError> {
     let observer = Observer::open()?;
     let facts = observer.read_interfaces().await?;
     for (ifindex, error) in attach::clear_xdp(pins, &facts, |_| false) {
-        warn!(ifindex, %error, "failed to detach the XDP program; bind the card's driver anew, or reboot");
+        warn!(
+            ifindex,
+            error = chain(&error),
+            "failed to detach the XDP program; bind the card's driver anew, or reboot"
+        );
     }
     clsact::remove(observer.handle(), &facts, &BTreeSet::new()).await?;
     gro_device::remove(observer.handle(), &facts).await?;

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mesh_base::report::chain;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -29,7 +30,7 @@ impl ResolvConf {
     /// Reads a file. As in the C library, an unreadable file counts as empty.
     pub async fn read(path: &Path) -> Self {
         let bytes = tokio::fs::read(path).await.unwrap_or_else(|error| {
-            tracing::debug!(%error, path = %path.display(), "dns: failed to read the resolver configuration");
+            tracing::debug!(error = chain(&error), path = %path.display(), "dns: failed to read the resolver configuration");
             Vec::new()
         });
         Self::parse(&String::from_utf8_lossy(&bytes))

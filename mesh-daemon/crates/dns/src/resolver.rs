@@ -9,6 +9,7 @@ use arc_swap::ArcSwap;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use mesh_base::report::chain;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
@@ -200,7 +201,7 @@ impl Resolver {
             }
             Err(ForwardError::Busy) => self.refuse(message),
             Err(error @ (ForwardError::NoServer | ForwardError::Unanswered { .. })) => {
-                tracing::debug!(%error, "dns: failed to forward query");
+                tracing::debug!(error = chain(&error), "dns: failed to forward query");
                 add(&self.counters.failed);
                 failure(message, unanswered_code)
             }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_base::report::chain;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
@@ -124,12 +125,12 @@ impl Task {
                 let task = self.clone();
                 work.spawn(async move {
                     if let Err(error) = task.serve_tcp(stream).await {
-                        tracing::trace!(%error, "dns: TCP connection ended");
+                        tracing::trace!(error = chain(&error), "dns: TCP connection ended");
                     }
                 });
             }
             Err(error) => {
-                tracing::debug!(%error, "dns: failed to accept connection");
+                tracing::debug!(error = chain(&error), "dns: failed to accept connection");
                 work.spawn(tokio::time::sleep(ACCEPT_BACKOFF));
             }
         }
@@ -162,7 +163,7 @@ async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
 
 fn send(socket: &UdpSocket, answer: &[u8], to: SocketAddr) {
     if let Err(error) = socket.try_send_to(answer, to) {
-        tracing::trace!(%error, %to, "dns: failed to send response");
+        tracing::trace!(error = chain(&error), %to, "dns: failed to send response");
     }
 }
 

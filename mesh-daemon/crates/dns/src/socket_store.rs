@@ -13,6 +13,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_base::report::chain;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
@@ -132,7 +133,10 @@ impl Inner {
         if let Some(holder) = &self.holder
             && let Err(error) = send(holder, task, sockets, SendFlags::DONTWAIT)
         {
-            tracing::debug!(%error, "dns: failed to update the socket holder; a task's queries will fail during the next restart");
+            tracing::debug!(
+                error = chain(&error),
+                "dns: failed to update the socket holder; a task's queries will fail during the next restart"
+            );
         }
     }
 }

@@ -27,6 +27,7 @@ mod tests;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use mesh_base::report::chain;
 use mesh_model::clock::Clock;
 use mesh_store::{Error, Rejection, Store, View, Watch, WatchEvent};
 
@@ -60,7 +61,7 @@ pub async fn lead(store: &Store, term: u64, clock: &Clock, ids: Ids) -> Result<(
             Ok(WriteOutcome::Some) => controllers.refused(&store.view(), now),
             Err(error) if has_ended(&error) => return Err(error),
             Err(error) => {
-                tracing::warn!(%error, "outcome of a store write is unknown; resyncing");
+                tracing::warn!(error = chain(&error), "outcome of a store write is unknown; resyncing");
                 tokio::time::sleep(RETRY_DELAY).await;
                 (view, watch) = settled(store, term).await?;
                 controllers.resync(&view);
@@ -83,7 +84,7 @@ async fn settled(store: &Store, term: u64) -> Result<(View, Watch), Error> {
             Ok(()) => return Ok(store.watch()),
             Err(error) if has_ended(&error) => return Err(error),
             Err(error) if !is_logged => {
-                tracing::warn!(%error, "controllers are paused until the managers have a quorum")
+                tracing::warn!(error = chain(&error), "controllers are paused until the managers have a quorum")
             }
             Err(_) => {}
         }
@@ -127,11 +128,11 @@ async fn write(store: &Store, term: u64, actions: &[Action], now: Timestamp) -> 
         let outcome = if is_known { Err(error) } else { write_one(store, term, action, now).await? };
         if let Err(error) = outcome {
             written = WriteOutcome::Some;
-            tracing::warn!(%error, "failed to apply a controller action");
+            tracing::warn!(error = chain(&error), "failed to apply a controller action");
             if let Some(report) = action.refused(&error)
                 && let Err(error) = write_one(store, term, &report, now).await?
             {
-                tracing::warn!(%error, "failed to record why the action failed");
+                tracing::warn!(error = chain(&error), "failed to record why the action failed");
             }
         }
         at += 1;

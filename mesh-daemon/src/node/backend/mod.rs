@@ -305,7 +305,7 @@ impl api::Firewall for ApiBackend {
 
     fn change_firewall(&self, change: RuleChange) -> ApiFuture<'_, ()> {
         Box::pin(async move {
-            self.context.firewall.change(&change).await.map_err(Error::bad)?;
+            self.context.firewall.change(&change).await.map_err(|error| Error::bad(chain(&error)))?;
             let enforced = tokio::time::timeout(
                 FIREWALL_TIMEOUT,
                 self.context.snapshot.until_enforced(&self.context.firewall.merged),

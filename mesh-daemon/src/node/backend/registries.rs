@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::api::{Error, runtime_error};
+use crate::report::chain;
 use crate::runtime::RuntimeError;
 use crate::runtime::images::Described;
 
@@ -52,7 +53,7 @@ impl Registries {
             }
             Err(_) => (silence(format!("did not answer within {RESOLVE_TIMEOUT:?}")), true),
         };
-        tracing::info!(image, %error, "failed to resolve the image");
+        tracing::info!(image, error = chain(&error), "failed to resolve the image");
         if is_silent {
             self.back_off(registry.to_owned());
         }

@@ -10,6 +10,15 @@ use crate::atomic_file;
 use crate::model::firewall::{Direction, MAX_NODE_RULES, RuleChange, RuleSets, Rules};
 use crate::report::chain;
 
+/// Why a change of the rules failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FirewallError {
+    #[error("{0}")]
+    Refused(String),
+    #[error("the rules apply only until the daemon restarts: write {}", .0.display())]
+    Write(PathBuf, #[source] std::io::Error),
+}
+
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct Stored {
@@ -54,10 +63,10 @@ impl Firewall {
     }
 
     /// Changes the node's rules.
-    pub(crate) async fn change(&self, change: &RuleChange) -> Result<(), String> {
+    pub(crate) async fn change(&self, change: &RuleChange) -> Result<(), FirewallError> {
         let apply = |mut now: Stored| {
             let rules = if change.direction == Direction::Ingress { &mut now.node } else { &mut now.node_egress };
-            *rules = change.applied_to(rules, MAX_NODE_RULES)?;
+            *rules = change.applied_to(rules, MAX_NODE_RULES).map_err(FirewallError::Refused)?;
             Ok(now)
         };
         self.update(apply).await
@@ -66,12 +75,12 @@ impl Firewall {
     /// Replaces the swarm's rules.
     pub(crate) async fn follow(&self, RuleSets { ingress: swarm, egress: swarm_egress }: RuleSets) {
         if let Err(error) = self.update(|now| Ok(Stored { swarm, swarm_egress, ..now })).await {
-            tracing::warn!(error, "failed to save the swarm's firewall rules");
+            tracing::warn!(error = chain(&error), "failed to save the swarm's firewall rules");
         }
     }
 
     /// Applies before saving: the flood being banned may have filled the disk.
-    async fn update(&self, change: impl FnOnce(Stored) -> Result<Stored, String>) -> Result<(), String> {
+    async fn update(&self, change: impl FnOnce(Stored) -> Result<Stored, FirewallError>) -> Result<(), FirewallError> {
         let turn = self.path.lock().await;
         let now = change(self.stored.borrow().clone())?;
         if self.stored.send_replace(now.clone()) == now {
@@ -81,8 +90,6 @@ impl Firewall {
         let path = turn.clone();
         let written = tokio::task::spawn_blocking(move || atomic_file::write(&path, &serde_json::to_vec(&now)?, 0o600));
         let written = written.await.unwrap_or_else(|error| Err(error.into()));
-        written.map_err(|error| {
-            format!("the rules apply only until the daemon restarts: write {}: {error}", turn.display())
-        })
+        written.map_err(|error| FirewallError::Write(turn.clone(), error))
     }
 }

@@ -6,6 +6,7 @@
 
 mod hooks;
 mod probe;
+mod request;
 mod swarm;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +22,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use self::request::request_report;
 use self::swarm::{esp, held_by_writer, held_for_data, left_behind, ports, subnets, tunnels};
 use super::address::listen_addr;
 use super::address::remotes::Remotes;
@@ -39,6 +41,7 @@ use crate::model::clock::Clock;
 use crate::model::cluster::DATA_PATH_PORT;
 use crate::model::id::NodeId;
 use crate::model::node::{Node, NodeState};
+use crate::report::chain;
 use crate::store::{self, Tables};
 use crate::supervisor::Supervisor;
 
@@ -48,8 +51,6 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(8);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of members to probe; larger clusters need other monitoring.
 const MAX_MEMBERS: usize = 64;
-/// Size limit of a report.
-const MAX_REPORT: usize = 1 << 20;
 /// Clock skew above which a warning is given. Certificates tolerate an hour.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(2);
 
@@ -191,7 +192,7 @@ impl Doctor {
         let asked = view.nodes().iter().map(|node| async move {
             let asked =
                 if node.id == own { Ok(self.report(true).await) } else { request_report(node.id, node_streams).await };
-            (Arc::clone(node), asked, self.clock.now())
+            (Arc::clone(node), asked.map_err(|error| chain(&error)), self.clock.now())
         });
         let answers = futures_util::future::join_all(asked).await;
         let (mut findings, mut reports, mut silent) = (Vec::new(), Vec::new(), Vec::new());
@@ -468,28 +469,6 @@ async fn tcp(address: SocketAddr) -> Finding {
     };
     let fix = "check that its daemon is running and the port is open between the nodes";
     Finding::broken("7946/tcp", format!("{address}: {why}"), fix)
-}
-
-async fn request_report(node: NodeId, node_streams: &NodeStreams) -> Result<Report, String> {
-    let asked = async {
-        let nothing = futures_util::stream::pending().boxed();
-        let mut chunks =
-            node_streams.stream(node, &StreamRequest::Doctor, nothing).await.map_err(|rpc_error| rpc_error.text)?;
-        let mut body = Vec::new();
-        while let Some(chunk) = chunks.next().await {
-            body.extend_from_slice(&chunk.map_err(|rpc_error| rpc_error.text)?);
-            if body.len() > MAX_REPORT {
-                return Err(format!("its report is longer than {MAX_REPORT} bytes"));
-            }
-        }
-        Ok(body)
-    };
-    let body =
-        tokio::time::timeout(NODE_TIMEOUT, asked).await.map_err(|_| format!("no report within {NODE_TIMEOUT:?}"))??;
-    if body.is_empty() {
-        return Err("the connection closed before its report arrived: try again".to_owned());
-    }
-    serde_json::from_slice(&body).map_err(|error| format!("failed to decode its report: {error}"))
 }
 
 fn named(mut findings: Vec<Finding>, node: &str) -> Vec<Finding> {

@@ -13,6 +13,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, ipproto, socket_
 
 use crate::datapath::observability::event_reader::EventReader;
 use crate::datapath::{Pins, xdp};
+use crate::report::chain;
 
 /// Below the allocated VNIs.
 const VNI: u32 = 7;
@@ -36,11 +37,12 @@ pub(super) async fn exchange(
 ) -> Option<BTreeMap<IpAddr, u32>> {
     let is_attached = !xdp::choices(&pins).is_empty();
     let opened = tokio::task::spawn_blocking(move || EventReader::drops(&pins)).await.ok()?;
-    let mut listener =
-        opened.inspect_err(|error| tracing::debug!(%error, "failed to listen for tunnel probes")).ok()?;
+    let mut listener = opened
+        .inspect_err(|error| tracing::debug!(error = chain(&error), "failed to listen for tunnel probes"))
+        .ok()?;
     tokio::time::sleep(START_DELAY).await;
     if let Err(error) = send(own, port, mtu, &others) {
-        tracing::info!(%error, %own, "failed to send tunnel probes");
+        tracing::info!(error = chain(&error), %own, "failed to send tunnel probes");
     }
     tokio::time::sleep(RECEIVE_TIMEOUT).await;
     let mut received = BTreeMap::new();
@@ -86,8 +88,9 @@ pub(super) async fn exchange_esp(
     udp_port: Option<NonZeroU16>,
     others: Vec<IpAddr>,
 ) -> Option<BTreeSet<IpAddr>> {
-    let socket =
-        esp_socket(own).inspect_err(|error| tracing::debug!(%error, "failed to listen for ESP probes")).ok()?;
+    let socket = esp_socket(own)
+        .inspect_err(|error| tracing::debug!(error = chain(&error), "failed to listen for ESP probes"))
+        .ok()?;
     let udp = match udp_port {
         Some(_) => Some(tokio::net::UdpSocket::bind(SocketAddr::new(own, 0)).await.ok()?),
         None => None,

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::raft::{Raft, RaftId};
 use crate::manager::dispatcher::Dispatcher;
+use crate::report::chain;
 
 /// Long enough for nodes to find a new leader, and shorter than the heartbeat timeout.
 const UNREACHED_TIMEOUT: Duration = Duration::from_secs(7);
@@ -42,7 +43,7 @@ pub(crate) async fn lead(raft: &Raft, dispatcher: &Dispatcher, leads: &watch::Se
         if let Some(next) = others.last().filter(|_| others.len() >= quorum && reached.elapsed() >= UNREACHED_TIMEOUT) {
             tracing::warn!("no node reaches this leader; transferring leadership (is its management port open?)");
             if let Err(error) = raft.transfer_leadership(*next).await {
-                tracing::debug!(%error, "leadership transfer not confirmed");
+                tracing::debug!(error = chain(&error), "leadership transfer not confirmed");
             }
             reached = Instant::now();
         }

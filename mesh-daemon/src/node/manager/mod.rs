@@ -32,6 +32,7 @@ use crate::model::clock::Clock;
 use crate::model::cluster::{Cluster, SharedKey};
 use crate::model::id::{NodeId, TaskId};
 use crate::model::payload::Payload;
+use crate::report::chain;
 use crate::store::{Store, View};
 use crate::supervisor::Supervisor;
 
@@ -234,7 +235,7 @@ impl Leader {
         // Apply all entries of earlier terms first. Otherwise decisions would use stale state, and a new manager could
         // be told that it is a worker.
         if let Err(error) = self.store.fresh_view().await {
-            return tracing::warn!(%error, "leader failed to catch up with the Raft log");
+            return tracing::warn!(error = chain(&error), "leader failed to catch up with the Raft log");
         }
         self.leads.send_replace(Some(term));
         let ids = Box::new(|| TaskId::random(&mut rand::rng()));
@@ -249,7 +250,7 @@ impl Leader {
             () = presence::watch(members, &self.store, &presence) => Ok(()),
         };
         if let Err(error) = ended {
-            tracing::info!(%error, term, "leader components stopped");
+            tracing::info!(error = chain(&error), term, "leader components stopped");
         }
     }
 }
@@ -295,7 +296,7 @@ async fn maintain(store: &Store, term: u64, clock: &Clock) -> Result<(), crate::
         });
         match done.await {
             Err(error @ crate::store::Error::Rejected(crate::store::Rejection::TermEnded { .. })) => return Err(error),
-            Err(error) => tracing::warn!(%error, "failed to rotate the network keys"),
+            Err(error) => tracing::warn!(error = chain(&error), "failed to rotate the network keys"),
             Ok(()) => {}
         }
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;

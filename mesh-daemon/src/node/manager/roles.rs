@@ -15,6 +15,7 @@ use crate::model::cluster::Cluster;
 use crate::model::format;
 use crate::model::id::NodeId;
 use crate::model::node::{ManagerStatus, Node, Reachability, Role};
+use crate::report::chain;
 use crate::store::{Error, Rejection, Store, Tables};
 
 /// Poll interval without store changes, to notice a learner catching up.
@@ -80,7 +81,7 @@ pub(crate) async fn lead(raft: &Raft, store: &Store, term: u64) -> Result<(), Er
                 if matches!(error, Error::Rejected(Rejection::TermEnded { .. })) {
                     return Err(error);
                 }
-                tracing::debug!(%error, ?step, "role change failed; retrying");
+                tracing::debug!(error = chain(&error), ?step, "role change failed; retrying");
             }
         }
         unregistered.reap(store, Some(term), Instant::now()).await;

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use crate::model::cluster::Cluster;
 use crate::model::id::NodeId;
 use crate::model::node::Node;
+use crate::report::chain;
 use crate::store::Store;
 
 /// Long enough for a machine that reboots during its join.
@@ -39,7 +40,9 @@ impl Unregistered {
             });
             match removed.await {
                 Ok(()) => tracing::info!(node = %id, "removed a node that never completed its join"),
-                Err(error) => tracing::debug!(node = %id, %error, "failed to remove an unregistered node; retrying"),
+                Err(error) => {
+                    tracing::debug!(node = %id, error = chain(&error), "failed to remove an unregistered node; retrying")
+                }
             }
         }
     }

@@ -35,6 +35,7 @@ use crate::model::cluster::{DATA_PATH_PORT, SharedKey};
 use crate::model::firewall::RuleSets;
 use crate::model::problem::Problem;
 use crate::model::service::Protocol;
+use crate::report::chain;
 
 /// Maximum number of concurrent streams to managers.
 const MAX_STREAMS: usize = 256;
@@ -497,7 +498,10 @@ async fn start_port_holder(context: &NodeContext, endpoint: &Endpoint) -> (Optio
             context.restart_grace,
         )),
         Err(error) => {
-            tracing::warn!(%error, "no port holder: other nodes will treat a daemon restart as a node failure");
+            tracing::warn!(
+                error = chain(&error),
+                "no port holder: other nodes will treat a daemon restart as a node failure"
+            );
             None
         }
     };

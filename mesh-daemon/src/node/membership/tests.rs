@@ -187,7 +187,8 @@ impl Owner for World {
 
 /// A node with tasks, whose files are these.
 fn world(files: &str, durable: Durable) -> World {
-    let folder = tempfile::tempdir().unwrap();
+    // In memory, because thousands of runs each sync their files.
+    let folder = tempfile::tempdir_in("/dev/shm").unwrap();
     let (swarm_files, durable) = (SwarmFiles::new(folder.path().to_owned()), Durable { has_tasks: true, ..durable });
     let world = World { folder, files: swarm_files, durable, member: None, steps_left: 0 };
     for file in files.split_terminator(", ") {

@@ -15,6 +15,7 @@ use rustix::mount::{OpenTreeFlags, open_tree};
 use crate::atomic_file;
 use crate::node::error::NodeError;
 use crate::node::paths::Paths;
+use crate::report::chain;
 
 /// The file that marks an older copy.
 const MARK: &str = "covered";
@@ -31,16 +32,16 @@ pub(crate) fn mark(paths: &Paths) {
     for above in root.ancestors().skip(1) {
         // This view has no mounts below `above`. A user namespace refuses it.
         let view = open_tree(CWD, above, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC);
-        let Ok(view) =
-            view.inspect_err(|error| tracing::debug!(%error, "failed to look for a covered copy of the root"))
-        else {
+        let Ok(view) = view.inspect_err(|error| {
+            tracing::debug!(error = chain(&error), "failed to look for a covered copy of the root")
+        }) else {
             continue;
         };
         let Ok(below) = root.strip_prefix(above) else { continue };
         let copy = PathBuf::from(format!("/proc/self/fd/{}", view.as_raw_fd())).join(below);
         if let Err(error) = mark_copy(&Paths { root: copy, ..paths.clone() }, &root) {
             let root = root.display();
-            tracing::warn!(%root, %error, "failed to mark the older copy below the root's disk: remove that copy");
+            tracing::warn!(%root, error = chain(&error), "failed to mark the older copy below the root's disk: remove that copy");
         }
     }
 }

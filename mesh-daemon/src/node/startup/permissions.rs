@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use crate::atomic_file::{private_folder, set_mode};
 use crate::node::paths::Paths;
+use crate::report::chain;
 
 const STICKY: u32 = 0o1000;
 /// Levels of subdirectories in the node's own state; the quarantine and the backups have one.
@@ -58,7 +59,7 @@ fn make_private(path: &Path, depth: u32) {
 
 fn warn(path: &Path, result: io::Result<()>) {
     if let Some(error) = result.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
-        tracing::warn!(%error, path = %path.display(), "failed to restrict the mode: local users may have access");
+        tracing::warn!(error = chain(&error), path = %path.display(), "failed to restrict the mode: local users may have access");
     }
 }
 

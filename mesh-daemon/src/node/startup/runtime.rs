@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use jiff::Timestamp;
 
 use crate::node::error::NodeError;
+use crate::report::chain;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::images::RegistryOptions;
 use crate::runtime::oci::{OciOptions, OciRuntime, SelinuxLabelling};
@@ -89,7 +90,7 @@ pub(crate) async fn claim(
         }
     }
     if let Err(error) = tokio::fs::write(note, chosen).await {
-        tracing::warn!(%error, "runtime: failed to write {}", note.display());
+        tracing::warn!(error = chain(&error), "runtime: failed to write {}", note.display());
     }
     Ok(())
 }

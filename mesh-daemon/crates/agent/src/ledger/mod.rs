@@ -216,7 +216,7 @@ impl Ledger {
             forget_oldest(&folder, &used, MAX_ENTRIES)
         });
         if let Ok(Err(error)) = saved.await {
-            tracing::warn!(file = %file.display(), %error, "failed to record whether a volume has files");
+            tracing::warn!(file = %file.display(), error = chain(&error), "failed to record whether a volume has files");
         }
     }
 
@@ -245,16 +245,19 @@ impl Entry {
     /// A damaged entry still says that the mount had files.
     async fn read(file: &Path, of: &DataMounts) -> Option<Self> {
         read(file).await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to read a ledger entry: its volume is only checked for being empty");
+            tracing::warn!(
+                error = chain(&error),
+                "failed to read a ledger entry: its volume is only checked for being empty"
+            );
             Some(Self::unseen(of.service, String::new()))
         })
     }
 }
 
-async fn read(file: &Path) -> Result<Option<Entry>, String> {
-    let file = file.to_owned();
-    let read = tokio::task::spawn_blocking(move || atomic_file::read_json(&file).map_err(|error| chain(&error)));
-    read.await.map_err(|error| error.to_string())?
+async fn read(file: &Path) -> Result<Option<Entry>, atomic_file::ReadError> {
+    let path = file.to_owned();
+    let read = tokio::task::spawn_blocking(move || atomic_file::read_json(&path)).await;
+    read.map_err(|error| atomic_file::ReadError::Io { path: file.to_owned(), source: error.into() })?
 }
 
 fn forget_oldest(folder: &Path, used: &BTreeSet<PathBuf>, limit: usize) -> io::Result<()> {

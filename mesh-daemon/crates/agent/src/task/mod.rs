@@ -273,11 +273,11 @@ impl TaskRunner {
         let node = shared.announcement.borrow().description.clone();
         let facts = TemplateContext::new(&assigned.task, &node);
         let space = match shared.runtime.network_order() {
-            _ if self.is_on_node(assigned).map_err(rejected)? => Some(NODE_NETNS.into()),
-            NetworkOrder::BeforeStart => Some(self.namespace().map_err(rejected)?),
+            _ if self.is_on_node(assigned).map_err(|error| rejected(chain(&error)))? => Some(NODE_NETNS.into()),
+            NetworkOrder::BeforeStart => Some(self.namespace().map_err(|error| rejected(chain(&error)))?),
             NetworkOrder::AfterStart => None,
         };
-        let own = self.bridge_addresses(assigned).map_err(rejected)?;
+        let own = self.bridge_addresses(assigned).map_err(|error| rejected(chain(&error)))?;
         let id = self.id;
         let report = |trouble: &str| {
             let (timestamp, state) = (shared.clock.now(), TaskState::Preparing);

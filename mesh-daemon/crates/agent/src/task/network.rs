@@ -21,6 +21,25 @@ use crate::veth::{VethSpec, add_ipv6, egress_link, host_name, reroute};
 /// How long an engine may take to notice the exit of a process.
 const EXIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
+/// Why a task cannot have its networks.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NetworkError {
+    /// Its assignment contradicts its networks.
+    #[error("{0}")]
+    Links(String),
+    #[error("no free address in the node's bridge network")]
+    NoAddress,
+    /// Says who has the port.
+    #[error("{0}")]
+    PortTaken(String),
+    #[error("a thread of the daemon panicked")]
+    Thread(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Namespace(#[from] mesh_runtime::RuntimeError),
+    #[error(transparent)]
+    Veth(#[from] crate::veth::VethError),
+}
+
 /// Fails if a process of the host has one of the task's ports. Those of other tasks may be free by its start.
 pub(super) async fn check_ports(shared: &Shared, task: &Task) -> Result<(), String> {
     let is_held = |port: &&Port| {
@@ -42,25 +61,26 @@ impl TaskRunner {
     }
 
     /// Whether the task is in the `host` network and needs no veth.
-    pub(super) fn is_on_node(&self, assigned: &AssignedTask) -> Result<bool, String> {
-        Ok(!assigned.task.networks.is_empty() && (self.shared.veth_specs)(assigned, &[])?.is_empty())
+    pub(super) fn is_on_node(&self, assigned: &AssignedTask) -> Result<bool, NetworkError> {
+        Ok(!assigned.task.networks.is_empty()
+            && (self.shared.veth_specs)(assigned, &[]).map_err(NetworkError::Links)?.is_empty())
     }
 
     /// Creates the task's network namespace if it does not exist.
-    pub(super) fn namespace(&self) -> Result<PathBuf, String> {
+    pub(super) fn namespace(&self) -> Result<PathBuf, NetworkError> {
         let path = self.path();
         if !netns::exists(&path) {
             // A reboot can leave a stale mount point.
-            netns::remove(&path).and_then(|()| netns::create(&path)).map_err(|error| chain(&error))?;
+            netns::remove(&path).and_then(|()| netns::create(&path))?;
         }
         Ok(path)
     }
 
     /// Allocates bridge network addresses if the task is in that network.
-    pub(super) fn bridge_addresses(&self, assigned: &AssignedTask) -> Result<Vec<Cidr>, String> {
+    pub(super) fn bridge_addresses(&self, assigned: &AssignedTask) -> Result<Vec<Cidr>, NetworkError> {
         let Some(number) = assigned.task.bridge_link() else { return Ok(Vec::new()) };
         let given = self.shared.own.allocate(&host_name(self.id, number));
-        if given.is_empty() { Err("no free address in the node's bridge network".to_owned()) } else { Ok(given) }
+        if given.is_empty() { Err(NetworkError::NoAddress) } else { Ok(given) }
     }
 
     /// Attaches a running container. Stops it on failure, so that it does not run beside its replacement.
@@ -116,7 +136,7 @@ impl TaskRunner {
         assigned: &AssignedTask,
         space: Option<PathBuf>,
     ) -> Result<(), TaskOutcome> {
-        let failed = |text: String| TaskOutcome::State(TaskState::Failed, text, 0);
+        let failed = |error: NetworkError| TaskOutcome::State(TaskState::Failed, chain(&error), 0);
         if self.is_on_node(assigned).map_err(failed)? {
             return Ok(());
         }
@@ -125,7 +145,7 @@ impl TaskRunner {
         self.veth_specs.clone_from(&veth_specs);
         let space = space.unwrap_or_else(|| self.current_namespace());
         let names =
-            self.shared.veths.connect(self.id, &space, &veth_specs).await.map_err(|error| failed(chain(&error)))?;
+            self.shared.veths.connect(self.id, &space, &veth_specs).await.map_err(|error| failed(error.into()))?;
         let publishes = assigned.task.service_id.is_some_and(|id| self.shared.snapshot.read().publishing.contains(&id));
         let has_ports = publishes || ports::requested(&assigned.task).next().is_some();
         let has_derived_ipv6 = has_ports && derive_ipv6(assigned, &veth_specs, &space).await;
@@ -136,19 +156,18 @@ impl TaskRunner {
         Ok(())
     }
 
-    fn wanted_links(&self, assigned: &AssignedTask, own: &[Cidr]) -> Result<Vec<VethSpec>, String> {
-        let mut links = (self.shared.veth_specs)(assigned, own)?;
+    fn wanted_links(&self, assigned: &AssignedTask, own: &[Cidr]) -> Result<Vec<VethSpec>, NetworkError> {
+        let mut links = (self.shared.veth_specs)(assigned, own).map_err(NetworkError::Links)?;
         links.iter_mut().for_each(|link| link.is_pinned = self.pinned_link == Some(link.number));
         Ok(links)
     }
 
     /// Allocates the task's host ports and publishes its links in one step, so that two tasks cannot get the same port.
     /// Fails if a task or host process uses one of them.
-    async fn link(&self, assigned: &AssignedTask, linked: TaskNetwork) -> Result<Vec<Port>, String> {
-        let lost = |_| "a thread of the daemon panicked".to_owned();
+    async fn link(&self, assigned: &AssignedTask, linked: TaskNetwork) -> Result<Vec<Port>, NetworkError> {
         let taken = match ports::requested(&assigned.task).next() {
             Some(_) => {
-                let taken = tokio::task::spawn_blocking(UsedPorts::by_processes).await.map_err(lost)?;
+                let taken = tokio::task::spawn_blocking(UsedPorts::by_processes).await?;
                 taken.and_by_services(self.shared.snapshot.published())
             }
             None => UsedPorts::default(),
@@ -164,7 +183,9 @@ impl TaskRunner {
         });
         match given {
             Ok(ports) => Ok(ports),
-            Err(refused) => Err(tokio::task::spawn_blocking(move || refused.describe()).await.map_err(lost)?),
+            Err(refused) => {
+                Err(NetworkError::PortTaken(tokio::task::spawn_blocking(move || refused.describe()).await?))
+            }
         }
     }
 
@@ -194,7 +215,7 @@ impl TaskRunner {
     }
 
     /// Adds and removes links of a running container to match its assignment. Its other links and its ports stay.
-    pub(super) async fn change_networks(&mut self, assigned: &AssignedTask) -> Result<(), String> {
+    pub(super) async fn change_networks(&mut self, assigned: &AssignedTask) -> Result<(), NetworkError> {
         let own = self.bridge_addresses(assigned)?;
         let wanted = self.wanted_links(assigned, &own)?;
         let stays =
@@ -208,7 +229,7 @@ impl TaskRunner {
         self.remove_links(&gone).await;
         self.veth_specs.clone_from(&wanted);
         let netns = self.current_namespace();
-        let names = self.shared.veths.connect(self.id, &netns, &wanted).await.map_err(|error| chain(&error))?;
+        let names = self.shared.veths.connect(self.id, &netns, &wanted).await?;
         let has_derived_ipv6 = !self.ports.is_empty() && derive_ipv6(assigned, &wanted, &netns).await;
         let additions = ipv6::additions(&assigned.task, &wanted).filter(|_| has_derived_ipv6).unwrap_or_default();
         let routed = reroute(&netns, &wanted, &additions).await;
@@ -216,7 +237,7 @@ impl TaskRunner {
         let linked =
             TaskNetwork { names, netns, own, ports: self.ports.clone(), pinned_link, has_derived_ipv6, ready: false };
         self.shared.links.send_modify(|links| drop(links.insert(self.id, linked)));
-        routed.map_err(|error| chain(&error))
+        Ok(routed?)
     }
 
     pub(super) fn remove_namespace(&self) {

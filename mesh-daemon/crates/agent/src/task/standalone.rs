@@ -380,7 +380,10 @@ impl ContainerRunner<'_> {
     async fn attach(&mut self, space: Option<PathBuf>) -> Result<(), TaskOutcome> {
         self.task.attach_networks(&self.assigned, space).await?;
         self.proxy.aim(&self.task.veth_specs);
-        self.proxy.open(&self.task.ports, &self.task.current_namespace()).await.map_err(failed)?;
+        self.proxy
+            .open(&self.task.ports, &self.task.current_namespace())
+            .await
+            .map_err(|error| failed(chain(&error)))?;
         self.task.until_reachable().await
     }
 
@@ -393,7 +396,7 @@ impl ContainerRunner<'_> {
             return Ok(());
         }
         if let Err(error) = self.task.change_networks(&self.assigned).await {
-            tracing::error!(task = %self.task.id, error, "failed to change the container's networks");
+            tracing::error!(task = %self.task.id, error = chain(&error), "failed to change the container's networks");
         }
         self.set_state(RestartState { pinned_link: self.task.pinned_link, ..self.state }).await;
         self.proxy.aim(&self.task.veth_specs);

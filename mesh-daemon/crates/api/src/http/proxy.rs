@@ -4,6 +4,7 @@ use axum::body::Body;
 use axum::http::{Request, Response, StatusCode, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use mesh_base::report::chain;
 use tokio_util::task::TaskTracker;
 use tracing::debug;
 
@@ -43,7 +44,7 @@ pub(crate) async fn send_request(
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(connection)).await?;
     tasks.spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
-            debug!(%error, "API proxy: upstream connection failed");
+            debug!(error = chain(&error), "API proxy: upstream connection failed");
         }
     });
     let answer = sender.send_request(request).await?;
@@ -54,10 +55,10 @@ pub(crate) async fn send_request(
 async fn join(client: OnUpgrade, other: OnUpgrade) {
     let (client, other) = match futures_util::future::try_join(client, other).await {
         Ok(both) => both,
-        Err(error) => return debug!(%error, "API proxy: failed to upgrade the connection"),
+        Err(error) => return debug!(error = chain(&error), "API proxy: failed to upgrade the connection"),
     };
     let copied = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(other)).await;
     if let Err(error) = copied {
-        debug!(%error, "API proxy: hijacked stream failed");
+        debug!(error = chain(&error), "API proxy: hijacked stream failed");
     }
 }

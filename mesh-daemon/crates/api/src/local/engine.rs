@@ -7,6 +7,7 @@ use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, Method, Request, Response, header};
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
+use mesh_base::report::chain;
 use tokio::net::UnixStream;
 use tracing::debug;
 
@@ -82,7 +83,7 @@ pub(crate) async fn read<T: serde::de::DeserializeOwned>(api: &Shared, path: &st
         }
         crate::http::body::parse::<T>(&crate::http::body::read(answer.into_body()).await?)
     };
-    read.await.inspect_err(|error| debug!(%error, path, "failed to query the container engine")).ok()
+    read.await.inspect_err(|error| debug!(error = chain(&error), path, "failed to query the container engine")).ok()
 }
 
 /// The engine's events, for the same query.

@@ -22,6 +22,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use mesh_base::report::chain;
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -250,7 +251,7 @@ where
         async move { Ok::<_, Infallible>(answered.await) }
     });
     if let Err(error) = http().serve_connection(TokioIo::new(connection), answer).with_upgrades().await {
-        debug!(%error, "Docker API: connection from a manager failed");
+        debug!(error = chain(&error), "Docker API: connection from a manager failed");
     }
 }
 
@@ -308,7 +309,7 @@ async fn accept(
             match listener.accept().await {
                 Ok(accepted) => return Some((accepted, permit)),
                 Err(error) => {
-                    warn!(%error, "Docker API: failed to accept a connection");
+                    warn!(error = chain(&error), "Docker API: failed to accept a connection");
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
@@ -367,6 +368,6 @@ async fn connection(
         }
     };
     if let Err(error) = ended {
-        debug!(%error, "Docker API: connection failed");
+        debug!(error = chain(&error), "Docker API: connection failed");
     }
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_base::report::chain;
 use mesh_cluster::unauthenticated::{HandshakeLimit, HandshakePermit};
 use nix::sys::socket::{setsockopt, sockopt};
 use rustls::crypto::aws_lc_rs::default_provider;
@@ -187,7 +188,7 @@ impl PendingHandshake {
                 Some((stream, caller))
             }
             Some(Err(error)) => {
-                debug!(%from, %error, "Docker API: TLS handshake failed");
+                debug!(%from, error = chain(&error), "Docker API: TLS handshake failed");
                 None
             }
             None => {

@@ -8,6 +8,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_base::report::chain;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
@@ -252,7 +253,7 @@ impl Endpoint {
                 Transmit::Datagram { to, packet } => {
                     // A full socket buffer is treated as packet loss.
                     if let Err(error) = self.udp.try_send_to(&packet, to) {
-                        tracing::trace!(%error, %to, "membership: failed to send a packet");
+                        tracing::trace!(error = chain(&error), %to, "membership: failed to send a packet");
                     }
                 }
                 Transmit::Exchange { with } if asked.len() < MAX_EXCHANGES => {
@@ -285,7 +286,7 @@ impl Endpoint {
                 });
             }
             Err(error) => {
-                tracing::debug!(%error, "membership: failed to accept a connection");
+                tracing::debug!(error = chain(&error), "membership: failed to accept a connection");
                 served.spawn(tokio::time::sleep(ACCEPT_BACKOFF));
             }
         }
@@ -317,7 +318,7 @@ fn is_peer_error(error: &io::Error) -> bool {
 fn finish(done: Option<io::Result<()>>, with: SocketAddr, shared: &Shared) {
     match done {
         Some(Ok(())) => {}
-        Some(Err(error)) => tracing::debug!(%error, %with, "membership: push/pull failed"),
+        Some(Err(error)) => tracing::debug!(error = chain(&error), %with, "membership: push/pull failed"),
         None => tracing::debug!(%with, "membership: push/pull timed out"),
     }
     shared.wake.notify_one();

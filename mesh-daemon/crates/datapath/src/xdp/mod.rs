@@ -10,6 +10,7 @@ mod record;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mesh_base::report::chain;
 use tracing::{info, warn};
 
 use self::driver::{Driver, XdpFeatures};
@@ -95,7 +96,7 @@ impl Hooks {
         for (ifindex, error) in
             attach::clear_xdp(pins, facts, |ifindex| wanted(ifindex) || self.stuck.contains(&ifindex))
         {
-            warn!(ifindex, %error, "failed to detach the XDP program");
+            warn!(ifindex, error = chain(&error), "failed to detach the XDP program");
             self.stuck.insert(ifindex);
         }
     }
@@ -110,7 +111,7 @@ impl Hooks {
         }
         let before = self.recorded.take().unwrap_or_default();
         if let Err(error) = record::write(pins, &choices) {
-            warn!(%error, "failed to record the hooks; `datapath status` cannot give their reasons");
+            warn!(error = chain(&error), "failed to record the hooks; `datapath status` cannot give their reasons");
         }
         for (_, choice) in choices.iter().filter(|(ifindex, choice)| before.get(ifindex) != Some(choice)) {
             let Choice { interface, mtu, reason, .. } = choice;

@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use mesh_base::report::chain;
 use mesh_cluster::ca::Peer;
 use mesh_cluster::rpc::{
     self, AgentMessage, Code, ManagerAddr, ManagerMessage, PayloadChunk, Relays, RpcError, Stream, async_trait,
@@ -281,7 +282,7 @@ impl Dispatcher {
             });
             match written.await {
                 Err((_, error @ Error::Rejected(mesh_store::Rejection::TermEnded { .. }))) => return Err(error),
-                Err((_, error)) => tracing::warn!(%error, "failed to update node states"),
+                Err((_, error)) => tracing::warn!(error = chain(&error), "failed to update node states"),
                 Ok(()) => {}
             }
         }

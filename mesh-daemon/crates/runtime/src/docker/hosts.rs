@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use bollard::models::ContainerInspectResponse;
+use mesh_base::report::chain;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{ContainerId, name_files};
@@ -39,6 +40,6 @@ pub(super) fn add_own_name(container: &ContainerInspectResponse, addresses: &[Ip
     if Path::new(path).ends_with(format!("{id}/hosts"))
         && let Err(error) = OpenOptions::new().append(true).open(path).and_then(|mut it| it.write_all(lines.as_bytes()))
     {
-        tracing::warn!(container = id, %error, "failed to add the container's name to its /etc/hosts");
+        tracing::warn!(container = id, error = chain(&error), "failed to add the container's name to its /etc/hosts");
     }
 }

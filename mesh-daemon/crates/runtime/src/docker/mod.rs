@@ -27,6 +27,7 @@ use bollard::query_parameters::{
 };
 use futures_util::stream::{self, StreamExt as _};
 use jiff::Timestamp;
+use mesh_base::report::chain;
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
 use parking_lot::Mutex;
@@ -180,7 +181,7 @@ impl DockerRuntime {
             && !matches!(**source, EngineError::DockerResponseServerError { .. })
             && let Err(error) = self.remove_container(id).await
         {
-            tracing::warn!(container = %id, %error, "failed to remove a container whose start got no answer");
+            tracing::warn!(container = %id, error = chain(&error), "failed to remove a container whose start got no answer");
         }
         started
     }
@@ -258,13 +259,13 @@ impl DockerRuntime {
         let grace = grace.unwrap_or(Duration::from_secs(own));
         // The container may have exited, or the signal may be invalid; SIGKILL follows if needed.
         if let Err(error) = self.signal(id, config.stop_signal.as_deref().unwrap_or("SIGTERM")).await {
-            tracing::debug!(container = %id, %error, "failed to send the stop signal");
+            tracing::debug!(container = %id, error = chain(&error), "failed to send the stop signal");
         }
         if let Ok(exit) = tokio::time::timeout(grace, self.ended(id)).await {
             return exit;
         }
         if let Err(error) = self.signal(id, "SIGKILL").await {
-            tracing::debug!(container = %id, %error, "failed to send SIGKILL");
+            tracing::debug!(container = %id, error = chain(&error), "failed to send SIGKILL");
         }
         let late = |_| RuntimeError::Timeout { act: "kill", id: id.clone(), seconds: KILL_TIMEOUT.as_secs() };
         tokio::time::timeout(KILL_TIMEOUT, self.ended(id)).await.map_err(late)?

@@ -7,6 +7,8 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::{fs, io};
 
+use mesh_base::report::chain;
+
 use super::state_dir::StateDir;
 
 /// Links the data directory and its existing containers.
@@ -28,6 +30,6 @@ pub(super) fn link(directory: &StateDir) {
 
 fn warn(result: io::Result<()>) {
     if let Some(error) = result.err().filter(|error| error.kind() != io::ErrorKind::AlreadyExists) {
-        tracing::warn!(%error, "failed to create the links by which cAdvisor finds containers");
+        tracing::warn!(error = chain(&error), "failed to create the links by which cAdvisor finds containers");
     }
 }

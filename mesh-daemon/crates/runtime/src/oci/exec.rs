@@ -74,7 +74,7 @@ impl Inner {
 }
 
 /// Runs a health probe and returns its exit code and output. An error means that the node could not run it.
-pub(super) async fn probe(ready: Result<Ready, RuntimeError>, limit: Duration) -> Result<(i32, String), String> {
+pub(super) async fn probe(ready: Result<Ready, RuntimeError>, limit: Duration) -> Result<(i32, String), RuntimeError> {
     let probed = match ready {
         Ok(ready) => ready.probe(limit).await,
         Err(error) => Err(error),
@@ -83,7 +83,7 @@ pub(super) async fn probe(ready: Result<Ready, RuntimeError>, limit: Duration) -
         // The container's own faults, such as a user that it has deleted, or its limit of processes.
         Err(error @ RuntimeError::Spec { .. }) => Ok((NOT_ENDED, chain(&error))),
         Err(RuntimeError::Refused { reason, .. }) if !is_node_fault(&reason) => Ok((NOT_ENDED, reason)),
-        other => other.map_err(|error| chain(&error)),
+        other => other,
     }
 }
 

@@ -384,7 +384,7 @@ impl Inner {
             async move {
                 let begun = clock();
                 let probed = match ready {
-                    Some(ready) => exec::probe(ready, limit).await,
+                    Some(ready) => exec::probe(ready, limit).await.map_err(|error| mesh_base::report::chain(&error)),
                     None => Err("the daemon is shutting down".to_owned()),
                 };
                 if !matches!(probed, Ok((0, _))) && has_exited(&directory) {

@@ -14,6 +14,19 @@ use crate::images::Digest;
 
 /// The options of CIFS and Ceph whose values are secret.
 const SECRET_OPTIONS: &[&str] = &["pass", "pass2", "password", "password2", "secret"];
+
+/// Why a device or share could not be mounted.
+#[derive(Debug, thiserror::Error)]
+enum MountError {
+    #[error("resolve \"{0}\"")]
+    Resolve(String, #[source] std::io::Error),
+    #[error("\"{0}\" has no address")]
+    NoAddress(String),
+    #[error("{}", .0.desc())]
+    Kernel(nix::errno::Errno),
+    #[error(transparent)]
+    Program(super::runtime_cli::ProgramError),
+}
 /// The options that mount(8) turns into flags, and does not pass to the file system.
 const FLAGS: &[(&str, MsFlags)] = &[
     ("ro", MsFlags::MS_RDONLY),
@@ -58,11 +71,11 @@ pub(super) fn mount(at: &Path, options: &BTreeMap<String, String>) -> Result<(),
     let [kind, device, list] = ["type", "device", "o"].map(|name| options.get(name).map_or("", String::as_str));
     // Every local user can read the arguments of a process.
     let mount = if value_of(list, SECRET_OPTIONS).is_some() { by_system_call } else { by_program };
-    mount(kind, device, list, at).map_err(|why| wrong(format!("{device}: {why}")))
+    mount(kind, device, list, at).map_err(|why| wrong(format!("{device}: {}", mesh_base::report::chain(&why))))
 }
 
 /// Runs mount(8), which knows the helpers of all file systems.
-fn by_program(kind: &str, device: &str, options: &str, at: &Path) -> Result<(), String> {
+fn by_program(kind: &str, device: &str, options: &str, at: &Path) -> Result<(), MountError> {
     let (device, options) = share(device, options);
     let mut mount = Command::new("mount");
     for (flag, value) in [("-t", kind), ("-o", &options)] {
@@ -70,25 +83,25 @@ fn by_program(kind: &str, device: &str, options: &str, at: &Path) -> Result<(), 
             mount.args([flag, value]);
         }
     }
-    run(mount.arg("--").arg(device).arg(at).stdin(Stdio::null()))
+    run(mount.arg("--").arg(device).arg(at).stdin(Stdio::null())).map_err(MountError::Program)
 }
 
 /// Calls mount(2), as Docker does.
-fn by_system_call(kind: &str, device: &str, options: &str, at: &Path) -> Result<(), String> {
+fn by_system_call(kind: &str, device: &str, options: &str, at: &Path) -> Result<(), MountError> {
     let resolve = |host: &str| {
-        let first = (host, 0).to_socket_addrs().map_err(|error| format!("resolve \"{host}\": {error}"))?.next();
-        first.map(|address| address.ip()).ok_or_else(|| format!("\"{host}\" has no address"))
+        let first = (host, 0).to_socket_addrs().map_err(|error| MountError::Resolve(host.to_owned(), error))?.next();
+        first.map(|address| address.ip()).ok_or_else(|| MountError::NoAddress(host.to_owned()))
     };
     let (flags, data) = for_kernel(device, options, resolve)?;
-    nix::mount::mount(Some(device), at, Some(kind), flags, Some(data.as_str())).map_err(|errno| errno.desc().to_owned())
+    nix::mount::mount(Some(device), at, Some(kind), flags, Some(data.as_str())).map_err(MountError::Kernel)
 }
 
 /// Splits options into the flags and the data of mount(2). The kernel resolves no names, so the data gets the server's address.
 fn for_kernel(
     device: &str,
     options: &str,
-    resolve: impl Fn(&str) -> Result<IpAddr, String>,
-) -> Result<(MsFlags, String), String> {
+    resolve: impl Fn(&str) -> Result<IpAddr, MountError>,
+) -> Result<(MsFlags, String), MountError> {
     const ADDRESS: &[&str] = &["addr", "ip"];
     let host = value_of(options, ADDRESS).or_else(|| device.strip_prefix("//")?.split('/').next());
     let mut data: Vec<_> =
@@ -146,12 +159,14 @@ fn shares_are_mounted_as_docker_users_write_them() {
 
 #[test]
 fn the_kernel_gets_flags_and_the_servers_address() {
-    let resolve = |host: &str| if host == "files" { Ok([10, 0, 0, 9].into()) } else { Err(host.to_owned()) };
+    let resolve = |host: &str| {
+        if host == "files" { Ok([10, 0, 0, 9].into()) } else { Err(MountError::NoAddress(host.to_owned())) }
+    };
     for (device, options, flags, data) in [
         ("//files/a", "username=b,password=c,,d", MsFlags::empty(), "addr=10.0.0.9,username=b,password=c,,d"),
         ("//other/a", "ro,pass=c,addr=files,_netdev", MsFlags::MS_RDONLY, "addr=10.0.0.9,pass=c"),
         ("10.0.0.1:/", "name=b,noatime,secret=c==", MsFlags::MS_NOATIME, "name=b,secret=c=="),
     ] {
-        assert_eq!(for_kernel(device, options, resolve), Ok((flags, data.to_owned())));
+        assert_eq!(for_kernel(device, options, resolve).unwrap(), (flags, data.to_owned()));
     }
 }

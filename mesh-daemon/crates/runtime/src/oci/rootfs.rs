@@ -6,6 +6,7 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use mesh_base::report::chain;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
@@ -65,7 +66,7 @@ pub(super) fn mount_root(
     stacked.map_err(|errno| RuntimeError::file("mount the layers of the image on", &target)(errno.into()))?;
     if let Err(error) = add_docker_files(&target) {
         // Most programs run without them.
-        tracing::warn!(container = %directory.id(), %error, "failed to create /.dockerenv or the files in /etc");
+        tracing::warn!(container = %directory.id(), error = chain(&error), "failed to create /.dockerenv or the files in /etc");
     }
     // The container's user must be able to enter the root, whatever the mode of the upper directory.
     match fs::set_permissions(&target, Permissions::from_mode(0o755)) {

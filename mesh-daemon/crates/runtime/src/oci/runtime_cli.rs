@@ -21,6 +21,16 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Stands for a message that the OCI runtime has not written.
 const NO_MESSAGE: &str = "the OCI runtime failed without an error message";
 
+/// Why a program of the host failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ProgramError {
+    #[error(transparent)]
+    Start(std::io::Error),
+    /// The first line of its error output.
+    #[error("{0}")]
+    Failed(String),
+}
+
 /// The OCI runtime's binary and state directory.
 #[derive(Clone, Debug)]
 pub(super) struct RuntimeCli {
@@ -163,12 +173,12 @@ pub(crate) fn find_init() -> Option<PathBuf> {
 }
 
 /// Runs a program to its end. The error is its first line of stderr, or the reason why it did not start.
-pub(super) fn run(program: &mut std::process::Command) -> Result<(), String> {
-    let output = program.stdout(Stdio::null()).output().map_err(|error| error.to_string())?;
+pub(super) fn run(program: &mut std::process::Command) -> Result<(), ProgramError> {
+    let output = program.stdout(Stdio::null()).output().map_err(ProgramError::Start)?;
     if output.status.success() {
         return Ok(());
     }
-    Err(String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned())
+    Err(ProgramError::Failed(String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned()))
 }
 
 #[cfg(test)]

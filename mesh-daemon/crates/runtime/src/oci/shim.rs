@@ -31,6 +31,20 @@ use super::stdio::{StdioFds, Streams};
 use super::terminal::{console_socket, terminal_of};
 use crate::{Exit, RuntimeError, Stream};
 
+/// Why a container's process did not start.
+#[derive(Debug, thiserror::Error)]
+enum StartError {
+    /// The OCI runtime's message.
+    #[error("{0}")]
+    Refused(String),
+    #[error("the OCI runtime wrote no PID to {}", .0.display())]
+    NoPid(std::path::PathBuf),
+    #[error("start {}", .0.display())]
+    Program(std::path::PathBuf, #[source] io::Error),
+    #[error("set up the container's input and output")]
+    Stdio(#[source] io::Error),
+}
+
 /// The shim's first status line. Any line other than this and [`STARTED`] is an error message.
 pub(super) const MOUNTED: &str = "mounted";
 /// The shim's last status line.
@@ -116,7 +130,7 @@ impl Shim {
         nix::sys::prctl::set_child_subreaper(true).map_err(system("become the subreaper for"))?;
         match self.start(&config, attach_socket) {
             Ok((pid, streams)) => self.supervise(&config, pid, streams, liveness, holds),
-            Err(error) => self.abort_start(&config, &error, holds),
+            Err(error) => self.abort_start(&config, &chain(&error), holds),
         }
     }
 
@@ -130,7 +144,7 @@ impl Shim {
         Ok((lock, fifo.map_err(RuntimeError::file("open", &alive_path))?))
     }
 
-    fn start(&self, config: &ShimConfig, attach_socket: UnixListener) -> Result<(u32, Streams), String> {
+    fn start(&self, config: &ShimConfig, attach_socket: UnixListener) -> Result<(u32, Streams), StartError> {
         let (succeeded, mut ends) = self.spawn(config)?;
         if !succeeded {
             // The OCI runtime wrote its error to the container's stderr pipe.
@@ -138,30 +152,29 @@ impl Shim {
             if let Some((_, reader)) = ends.outputs.last_mut() {
                 let _ = reader.take(64 << 10).read_to_string(&mut message);
             }
-            return Err(error_message(&message));
+            return Err(StartError::Refused(error_message(&message)));
         }
         let pid_file = self.directory.path.join("pid");
-        let missing = |_| format!("the OCI runtime wrote no PID to {}", pid_file.display());
+        let missing = |_| StartError::NoPid(pid_file.clone());
         let pid = read_pid(&pid_file).map_err(missing)?;
         let log = Lines::new(config.log.map(|limits| Writer::new(self.directory.logs(), limits)), self.clock);
-        Ok((pid, Streams::new(ends, log, attach_socket).map_err(|error| error.to_string())?))
+        Ok((pid, Streams::new(ends, log, attach_socket).map_err(StartError::Stdio)?))
     }
 
     /// Runs the OCI runtime to start the container. Returns whether it succeeded, and the shim's ends of stdio.
-    fn spawn(&self, config: &ShimConfig) -> Result<(bool, StdioFds), String> {
-        let text = |error: io::Error| error.to_string();
+    fn spawn(&self, config: &ShimConfig) -> Result<(bool, StdioFds), StartError> {
         let mut command = Command::new(&config.program);
         command.arg("--root").arg(&config.state).args(["run", "--detach", "--bundle"]).arg(self.directory.bundle());
         command.arg("--pid-file").arg(self.directory.path.join("pid"));
-        let (stderr, stderr_end) = io::pipe().map_err(text)?;
+        let (stderr, stderr_end) = io::pipe().map_err(StartError::Stdio)?;
         command.stderr(stderr_end);
         if config.tty {
             return self.spawn_on_terminal(config, command, stderr);
         }
-        let (stdout, stdout_end) = io::pipe().map_err(text)?;
+        let (stdout, stdout_end) = io::pipe().map_err(StartError::Stdio)?;
         command.stdout(stdout_end);
         let input = if config.stdin {
-            let (theirs, ours) = io::pipe().map_err(text)?;
+            let (theirs, ours) = io::pipe().map_err(StartError::Stdio)?;
             command.stdin(theirs);
             Some(File::from(OwnedFd::from(ours)))
         } else {
@@ -169,10 +182,10 @@ impl Shim {
             None
         };
         command.arg(&config.id);
-        let mut child = spawn(&mut command).map_err(|error| format!("start {}: {error}", config.program.display()))?;
+        let mut child = spawn(&mut command).map_err(|error| StartError::Program(config.program.clone(), error))?;
         // Closes the shim's copies of the container's pipe ends.
         drop(command);
-        let succeeded = child.wait().map_err(text)?.success();
+        let succeeded = child.wait().map_err(StartError::Stdio)?.success();
         let outputs = [(Stream::Stdout, stdout), (Stream::Stderr, stderr)];
         let outputs = outputs.map(|(stream, pipe)| (stream, OwnedFd::from(pipe).into())).into();
         Ok((succeeded, StdioFds { outputs, input, input_once: config.stdin_once }))
@@ -184,10 +197,9 @@ impl Shim {
         config: &ShimConfig,
         mut command: Command,
         stderr: PipeReader,
-    ) -> Result<(bool, StdioFds), String> {
-        let text = |error: io::Error| error.to_string();
-        let socket = console_socket(&config.state, 0).map_err(text)?;
-        let listener = UnixListener::bind(&socket).map_err(text)?;
+    ) -> Result<(bool, StdioFds), StartError> {
+        let socket = console_socket(&config.state, 0).map_err(StartError::Stdio)?;
+        let listener = UnixListener::bind(&socket).map_err(StartError::Stdio)?;
         command.arg("--console-socket").arg(&socket).arg(&config.id).stdin(Stdio::null()).stdout(Stdio::null());
         let spawned = spawn(&mut command);
         drop(command);
@@ -198,12 +210,12 @@ impl Shim {
             _ => Ok(None),
         };
         let _ = fs::remove_file(&socket);
-        let succeeded = waited.map_err(|error| format!("start {}: {error}", config.program.display()))?;
-        let Some(terminal) = terminal.map_err(text)?.map(File::from) else {
+        let succeeded = waited.map_err(|error| StartError::Program(config.program.clone(), error))?;
+        let Some(terminal) = terminal.map_err(StartError::Stdio)?.map(File::from) else {
             let outputs = vec![(Stream::Stderr, OwnedFd::from(stderr).into())];
             return Ok((succeeded, StdioFds { outputs, input: None, input_once: false }));
         };
-        let input = config.stdin.then(|| terminal.try_clone()).transpose().map_err(text)?;
+        let input = config.stdin.then(|| terminal.try_clone()).transpose().map_err(StartError::Stdio)?;
         // A TTY's input is never closed, so the next client can continue.
         Ok((succeeded, StdioFds { outputs: vec![(Stream::Stdout, terminal)], input, input_once: false }))
     }

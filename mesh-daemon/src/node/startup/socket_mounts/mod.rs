@@ -20,6 +20,17 @@ use crate::runtime::{DOCKER_SOCKETS, MountedSocket, Runtime, State};
 /// How long `doctor` waits for the list of containers.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Why the containers could not be examined.
+#[derive(Debug, thiserror::Error)]
+enum ExamineError {
+    #[error(transparent)]
+    List(#[from] crate::runtime::RuntimeError),
+    #[error(transparent)]
+    Thread(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Timeout(#[from] tokio::time::error::Elapsed),
+}
+
 /// Keeps the mounts of a node's sockets working, and reports those that do not.
 #[derive(Clone)]
 pub(crate) struct SocketMounts {
@@ -49,13 +60,15 @@ impl SocketMounts {
                 for ContainerMount { container, pid, entry } in stale(socket, containers) {
                     match remount::replace(pid, &entry, socket) {
                         Ok(()) => tracing::info!(container, "mounted the new API socket"),
-                        Err(error) => tracing::warn!(container, %error, "failed to mount the new API socket"),
+                        Err(error) => {
+                            tracing::warn!(container, error = chain(&error), "failed to mount the new API socket")
+                        }
                     }
                 }
             }
         });
         if let Err(error) = renewed.await {
-            tracing::warn!(error, "failed to find the containers that mount the API socket");
+            tracing::warn!(error = chain(&error), "failed to find the containers that mount the API socket");
         }
     }
 
@@ -73,9 +86,10 @@ impl SocketMounts {
             });
             dead.chain(foreign).collect()
         });
-        let found = tokio::time::timeout(CHECK_TIMEOUT, found).await.unwrap_or_else(|late| Err(late.to_string()));
-        found
-            .unwrap_or_else(|why| vec![Finding::warning("api socket", format!("failed to list containers: {why}"), "")])
+        let found = tokio::time::timeout(CHECK_TIMEOUT, found).await.unwrap_or_else(|late| Err(late.into()));
+        found.unwrap_or_else(|why| {
+            vec![Finding::warning("api socket", format!("failed to list containers: {}", chain(&why)), "")]
+        })
     }
 
     fn of_docker(&self, containers: &[(String, u32)]) -> Vec<ContainerMount> {
@@ -90,14 +104,14 @@ impl SocketMounts {
     async fn with_containers<T: Send + 'static>(
         self,
         work: impl FnOnce(&Self, &[(String, u32)]) -> T + Send + 'static,
-    ) -> Result<T, String> {
-        let all = self.runtime.list().await.map_err(|error| chain(&error))?;
+    ) -> Result<T, ExamineError> {
+        let all = self.runtime.list().await?;
         let running = all.into_iter().filter_map(|status| match status.state {
             State::Running { pid, .. } => Some((status.name, pid)),
             State::Created | State::Exited(_) => None,
         });
         let running: Vec<_> = running.collect();
-        tokio::task::spawn_blocking(move || work(&self, &running)).await.map_err(|error| error.to_string())
+        tokio::task::spawn_blocking(move || work(&self, &running)).await.map_err(Into::into)
     }
 }
 

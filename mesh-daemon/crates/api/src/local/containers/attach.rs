@@ -8,6 +8,7 @@ use axum::http::{StatusCode, header};
 use axum::response::Response;
 use futures_util::{StreamExt as _, future, stream};
 use hyper_util::rt::TokioIo;
+use mesh_base::report::chain;
 use mesh_runtime::{LogQuery, Stream};
 use tracing::debug;
 
@@ -73,7 +74,7 @@ pub(crate) async fn attach(
             Ok(client) => {
                 copy_streams(TokioIo::new(client), input, &mut output, (one.tty && stdin).then_some(keys)).await
             }
-            Err(error) => debug!(%error, "attach: failed to upgrade the connection"),
+            Err(error) => debug!(error = chain(&error), "attach: failed to upgrade the connection"),
         }
         drop(permit);
     });

@@ -187,7 +187,7 @@ pub(crate) async fn start(
         if let Some((upgrade, _permit)) = upgrade.filter(|_| !how.detach) {
             match upgrade.await {
                 Ok(client) => copy_streams(TokioIo::new(client), input, &mut output, keys).await,
-                Err(error) => debug!(%error, "exec: failed to upgrade the connection"),
+                Err(error) => debug!(error = chain(&error), "exec: failed to upgrade the connection"),
             }
         }
         // The process keeps running after the client disconnects.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::body::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
+use mesh_base::report::chain;
 use mesh_runtime::Input;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tracing::debug;
@@ -55,7 +56,8 @@ pub(super) async fn copy_streams(
 /// Copies until the output ends or the client disconnects.
 async fn copy_output(output: &mut Output, to: &mut (impl AsyncWrite + Unpin)) {
     while let Some(chunk) = output.next().await {
-        let Ok(bytes) = chunk.inspect_err(|error| debug!(%error, "failed to read container output")) else {
+        let Ok(bytes) = chunk.inspect_err(|error| debug!(error = chain(&error), "failed to read container output"))
+        else {
             return;
         };
         if to.write_all(&bytes).await.is_err() || to.flush().await.is_err() {

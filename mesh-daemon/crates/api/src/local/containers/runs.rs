@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::extract::{Path, State as AxumState};
 use axum::http::StatusCode;
 use futures_util::future::join_all;
+use mesh_base::report::chain;
 use mesh_model::id::TaskId;
 use mesh_model::standalone::{ContainerChange, ContainerRequest, Restart, Restarts, RunCommand, RunPhase, RunReply};
 use mesh_model::state::TaskState;
@@ -207,7 +208,9 @@ async fn start_if_always(api: &Shared, one: &Status) {
         match started {
             Ok(_) => return,
             Err(error) if error.status() == StatusCode::SERVICE_UNAVAILABLE => sleep(START_BACKOFF).await,
-            Err(error) => return tracing::warn!(container = one.name, %error, "failed to start a container"),
+            Err(error) => {
+                return tracing::warn!(container = one.name, error = chain(&error), "failed to start a container");
+            }
         }
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use mesh_base::report::chain;
 use mesh_runtime::RuntimeError;
 use mesh_runtime::images::{ImageError, ImageSummary, is_placeholder, repository};
 use serde_json::{Value, json};
@@ -69,7 +70,7 @@ pub(crate) async fn prune(State(api): Api, params: Params) -> Result<Json<Value>
             // The image may have come into use or been removed in the meantime.
             Ok(()) | Err(RuntimeError::Image(ImageError::InUse { .. } | ImageError::Unknown { .. })) => {}
             Err(error @ RuntimeError::Image(ImageError::Busy { .. })) => {
-                tracing::warn!(%error, "image prune: skipping an image")
+                tracing::warn!(error = chain(&error), "image prune: skipping an image")
             }
             Err(error) => return Err(runtime_error(&error)),
         }

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use mesh_base::report::chain;
 use nix::unistd::{Uid, User};
 use tokio::sync::{mpsc, oneshot};
 
@@ -155,7 +156,7 @@ impl Writer {
     fn count_loss(&self, error: &io::Error) {
         self.lost.fetch_add(1, Ordering::Relaxed);
         if !self.is_failing {
-            tracing::warn!(%error, path = %self.files.path(0).display(), "audit log: failed to write; entries are lost");
+            tracing::warn!(error = chain(&error), path = %self.files.path(0).display(), "audit log: failed to write; entries are lost");
         }
     }
 }

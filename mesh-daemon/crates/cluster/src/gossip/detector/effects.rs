@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foca::{OwnedNotification, Timer};
+use mesh_base::report::chain;
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 
@@ -122,7 +123,7 @@ impl Detector {
 
     pub(super) fn count(&mut self, done: Result<(), foca::Error>) {
         if let Err(error) = done {
-            tracing::debug!(%error, "membership: protocol step failed");
+            tracing::debug!(error = chain(&error), "membership: protocol step failed");
             self.counters.protocol_errors += 1;
         }
     }

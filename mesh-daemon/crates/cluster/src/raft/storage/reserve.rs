@@ -10,6 +10,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use mesh_base::report::chain;
 use parking_lot::Mutex;
 use redb::backends::FileBackend;
 use redb::{BackendError, DatabaseError, StorageBackend};
@@ -113,7 +114,7 @@ impl StorageBackend for Reserved {
         if *refill_at <= Instant::now() {
             *refill_at = Instant::now() + REFILL_INTERVAL;
             if let Err(error) = self.refill() {
-                tracing::debug!(path = %self.ballast.display(), %error, "cannot reserve disk space for the Raft log");
+                tracing::debug!(path = %self.ballast.display(), error = chain(&error), "cannot reserve disk space for the Raft log");
             }
         }
         Ok(())

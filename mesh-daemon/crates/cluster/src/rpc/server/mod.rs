@@ -13,6 +13,7 @@ use std::sync::Arc;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use mesh_base::report::chain;
 use mesh_model::node::Role;
 use rustls_pki_types::CertificateDer;
 use tokio::task::JoinSet;
@@ -116,7 +117,7 @@ impl Server {
         let acceptor = TlsAcceptor::from(self.credentials.live().server.clone());
         let tls = match permit.run(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)).await {
             Some(Ok(tls)) => tls,
-            Some(Err(error)) => return tracing::debug!(%from, %error, "handshake failed"),
+            Some(Err(error)) => return tracing::debug!(%from, error = chain(&error), "handshake failed"),
             None => return tracing::debug!(%from, "handshake timed out"),
         };
         let Ok(peer) = self.authenticate(&tls) else {
@@ -175,7 +176,7 @@ impl Server {
             .max_header_list_size(MAX_HEADERS)
             .serve_connection(TokioIo::new(tls), TowerToHyperService::new(service));
         if let Err(error) = connection.await {
-            tracing::debug!(%error, "management connection failed");
+            tracing::debug!(error = chain(&error), "management connection failed");
         }
     }
 
@@ -204,7 +205,7 @@ impl Server {
 
 /// Backs off if file descriptors are exhausted, since the next `accept` would fail immediately.
 async fn pause_if_exhausted(error: &io::Error) {
-    tracing::warn!(%error, "cannot accept a management connection");
+    tracing::warn!(error = chain(&error), "cannot accept a management connection");
     let transient = matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::Interrupted

@@ -13,6 +13,19 @@ use crate::oci::runtime_cli::{find, run};
 
 const PROFILE: &str = "mesh-default";
 
+/// Why the profile could not be loaded.
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error("securityfs is not mounted on /sys/kernel/security")]
+    NoSecurityfs,
+    #[error("apparmor_parser is not installed")]
+    NoParser,
+    #[error("pipe the profile to apparmor_parser")]
+    Pipe(#[source] io::Error),
+    #[error(transparent)]
+    Parser(crate::oci::runtime_cli::ProgramError),
+}
+
 /// AppArmor on a host whose kernel has it enabled.
 pub(in crate::oci) struct AppArmor {
     /// The kernel's list of loaded profiles.
@@ -57,7 +70,7 @@ impl AppArmor {
 
     /// Returns whether the kernel has a profile of this name afterwards.
     fn load(&self) -> bool {
-        let failure = self.run_parser().err();
+        let failure = self.run_parser().err().map(|error| mesh_base::report::chain(&error));
         if let Some(why) = &failure {
             tracing::warn!(why, "failed to load the AppArmor profile of containers");
         }
@@ -67,19 +80,19 @@ impl AppArmor {
         is_loaded
     }
 
-    fn run_parser(&self) -> Result<(), String> {
+    fn run_parser(&self) -> Result<(), LoadError> {
         if !self.profiles.exists() {
-            return Err("securityfs is not mounted on /sys/kernel/security".to_owned());
+            return Err(LoadError::NoSecurityfs);
         }
-        let parser = (self.find_parser)().ok_or("apparmor_parser is not installed")?;
+        let parser = (self.find_parser)().ok_or(LoadError::NoParser)?;
         let input = || -> io::Result<_> {
             let (reader, mut writer) = io::pipe()?;
             // The text fits into the smallest pipe, one page.
             writer.write_all(text().as_bytes())?;
             Ok(reader)
         };
-        let input = input().map_err(|error| error.to_string())?;
-        run(Command::new(parser).args(["--replace", "--skip-cache", "--quiet"]).stdin(input))
+        let input = input().map_err(LoadError::Pipe)?;
+        run(Command::new(parser).args(["--replace", "--skip-cache", "--quiet"]).stdin(input)).map_err(LoadError::Parser)
     }
 }
 
