@@ -144,6 +144,7 @@ fn a_daemon_starts_over_torn_files_and_on_a_full_disk() {
     nodes.docker(0, &["rm", "-f", &container]).unwrap();
     nodes.docker(0, &["swarm", "leave", "--force"]).unwrap();
     assert_eq!(info(&nodes, "{{.Swarm.LocalNodeState}}"), "inactive");
-    assert_eq!(std::fs::read_dir(nodes.nodes[0].state_dir()).unwrap().count(), 0);
+    let left = std::fs::read_dir(nodes.nodes[0].state_dir()).unwrap().map(|file| file.unwrap().file_name());
+    assert_eq!(left.collect::<Vec<_>>(), ["intent.settled"]);
     nodes.docker(0, &["swarm", "init", "--advertise-addr", &address]).unwrap();
 }

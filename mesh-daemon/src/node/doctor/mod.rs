@@ -28,7 +28,7 @@ use super::address::listen_addr;
 use super::address::remotes::Remotes;
 use super::address::settings::PublishedAt;
 use super::startup::socket_mounts::SocketMounts;
-use super::streams::relay::{NodeStreams, StreamRequest};
+use super::streams::relay::NodeStreams;
 use crate::agent;
 use crate::cluster::gossip::{Liveness, Members, NodeKey};
 use crate::cluster::rpc::{ManagerAddr, Peers, Stream};
