@@ -368,7 +368,7 @@ fn check_stop(nodes: &Nodes, node: &Node, id: &str) {
     assert_refused(node, &["logs", &second], "No such container");
 }
 
-/// Why a container is not well is told by the last five looks at it.
+/// The last five health checks show why a container is unhealthy.
 #[track_caller]
 fn check_health(nodes: &Nodes, node: &Node) {
     let health = ["--health-cmd", "echo why; exit 3", "--health-interval", "100ms", "--health-retries", "1000"];

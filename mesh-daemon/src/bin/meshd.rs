@@ -155,8 +155,8 @@ enum Command {
         remove: bool,
     },
     /// Reap a process that the OCI runtime starts in a container (internal).
-    #[command(hide = true)]
-    Attend {
+    #[command(name = "attend", hide = true)]
+    ReapExec {
         /// File that the runtime writes the PID to.
         pid_file: PathBuf,
         /// Runtime command that starts the process.
@@ -177,8 +177,8 @@ enum Command {
         seconds: u64,
     },
     /// Read or write files in a container (internal).
-    #[command(hide = true)]
-    Inside {
+    #[command(name = "inside", hide = true)]
+    CopyFiles {
         /// Request in JSON format.
         order: String,
     },
@@ -290,10 +290,10 @@ fn start(args: Args) -> Result<()> {
     if let Command::Shim { directory } = &args.command {
         return Ok(shim::run(directory, Timestamp::now)?);
     }
-    if let Command::Attend { pid_file, command } = &args.command {
+    if let Command::ReapExec { pid_file, command } = &args.command {
         return Err(cli::ProgramExit(shim::supervise(pid_file, command)?).into());
     }
-    if let Command::Inside { order } = &args.command {
+    if let Command::CopyFiles { order } = &args.command {
         return Ok(container_fs::run(order)?);
     }
     if let Command::Unpack { memory, request } = &args.command {
@@ -336,9 +336,9 @@ async fn run(args: Args) -> Result<()> {
             features::disable(&args.disable_feature);
             run_node(args.config(pins)).await
         }
-        Command::Attend { .. }
+        Command::ReapExec { .. }
         | Command::Hold { .. }
-        | Command::Inside { .. }
+        | Command::CopyFiles { .. }
         | Command::Pages { .. }
         | Command::Shim { .. }
         | Command::Unpack { .. } => Ok(()),

@@ -28,7 +28,7 @@ struct DiskState {
 #[derive(Clone)]
 pub(super) struct SimDisk {
     platter: Arc<Mutex<DiskState>>,
-    chance: SeededRng,
+    rng: SeededRng,
     slow_ms: Arc<AtomicU64>,
 }
 
@@ -40,8 +40,8 @@ pub(super) struct Handle {
 }
 
 impl SimDisk {
-    pub(super) fn new(chance: SeededRng) -> Self {
-        Self { platter: Arc::default(), chance, slow_ms: Arc::default() }
+    pub(super) fn new(rng: SeededRng) -> Self {
+        Self { platter: Arc::default(), rng, slow_ms: Arc::default() }
     }
 
     /// A handle for a new life.
@@ -61,12 +61,12 @@ impl SimDisk {
         let mut left = std::mem::take(&mut platter.synced);
         for (at, bytes) in std::mem::take(&mut platter.pending) {
             match bytes {
-                None if self.chance.percent(50) => left.resize(at as usize, 0),
+                None if self.rng.percent(50) => left.resize(at as usize, 0),
                 None => {}
                 Some(bytes) => {
                     for (number, sector) in bytes.chunks(SECTOR).enumerate() {
                         let at = at as usize + number * SECTOR;
-                        if self.chance.percent(50) && at + sector.len() <= left.len() {
+                        if self.rng.percent(50) && at + sector.len() <= left.len() {
                             left[at..at + sector.len()].copy_from_slice(sector);
                         }
                     }
@@ -139,7 +139,7 @@ impl Executor for Handle {
     fn run(&self, job: Box<dyn FnOnce() + Send>) -> Pending<'_, ()> {
         Box::pin(async move {
             let slow = self.disk.slow_ms.load(Ordering::Relaxed);
-            let micros = self.disk.chance.of(100..1000 + slow * 1000);
+            let micros = self.disk.rng.of(100..1000 + slow * 1000);
             tokio::time::sleep(Duration::from_micros(micros)).await;
             job();
         })

@@ -15,8 +15,8 @@ use super::simulation::{EPOCH, Simulation, cipher, config, member, name, write};
 
 #[test]
 fn raft_one_manager_is_a_cluster_and_finds_its_state_again() {
-    simulate(1, |chance| async {
-        let mut sim = Simulation::with_voters(chance, 1).await;
+    simulate(1, |rng| async {
+        let mut sim = Simulation::with_voters(rng, 1).await;
         for number in 0..200 {
             write(&sim.up[&1].store, number).await.unwrap();
         }
@@ -33,8 +33,8 @@ fn raft_one_manager_is_a_cluster_and_finds_its_state_again() {
 #[test]
 fn raft_a_crash_at_any_write_loses_nothing_acknowledged() {
     for seed in 0..30 {
-        simulate(seed, |chance| async move {
-            let mut sim = Simulation::with_voters(chance.clone(), 1).await;
+        simulate(seed, |rng| async move {
+            let mut sim = Simulation::with_voters(rng.clone(), 1).await;
             let mut acknowledged = 0;
             for _ in 0..8 {
                 let store = sim.up[&1].store.clone();
@@ -43,7 +43,7 @@ fn raft_a_crash_at_any_write_loses_nothing_acknowledged() {
                         acknowledged += 1;
                     }
                 };
-                let moment = Duration::from_micros(chance.of(0..20_000));
+                let moment = Duration::from_micros(rng.of(0..20_000));
                 let _ = timeout(moment, writing).await; // it ends when the power does
                 sim.crash(1);
                 sim.start(1).await;
@@ -62,8 +62,8 @@ fn raft_a_crash_at_any_write_loses_nothing_acknowledged() {
 #[test]
 fn raft_writes_go_on_within_2_s_of_the_leaders_crash() {
     for seed in 0..20 {
-        simulate(seed, |chance| async {
-            let mut sim = Simulation::with_voters(chance, 3).await;
+        simulate(seed, |rng| async {
+            let mut sim = Simulation::with_voters(rng, 3).await;
             let leader = sim.wait_for_leader().await;
             sim.crash(leader);
             let began = Instant::now();
@@ -80,8 +80,8 @@ fn raft_writes_go_on_within_2_s_of_the_leaders_crash() {
 
 #[test]
 fn raft_without_a_quorum_the_error_names_who_is_missing_within_2_s_and_reads_go_on() {
-    simulate(3, |chance| async {
-        let mut sim = Simulation::with_voters(chance, 3).await;
+    simulate(3, |rng| async {
+        let mut sim = Simulation::with_voters(rng, 3).await;
         write(&sim.up[&1].store, 1).await.unwrap();
         sim.converge().await;
         sim.crash(2);
@@ -101,8 +101,8 @@ fn raft_without_a_quorum_the_error_names_who_is_missing_within_2_s_and_reads_go_
 
 #[test]
 fn raft_a_manager_joins_gets_a_vote_and_leaves_asked_of_any_manager() {
-    simulate(4, |chance| async {
-        let mut sim = Simulation::with_voters(chance, 3).await;
+    simulate(4, |rng| async {
+        let mut sim = Simulation::with_voters(rng, 3).await;
         let follower = *sim.up.keys().find(|id| sim.leader() != Some(**id)).unwrap();
         sim.start(4).await;
         let asked = sim.up[&follower].raft.clone();
@@ -125,13 +125,13 @@ fn raft_a_manager_joins_gets_a_vote_and_leaves_asked_of_any_manager() {
 fn raft_a_change_of_votes_that_broke_off_halfway_is_ended_and_any_one_of_three_may_die() {
     let halfway = &std::cell::Cell::new(0);
     for seed in 0..20 {
-        simulate(seed, |chance| async move {
-            let mut sim = Simulation::with_voters(chance.clone(), 2).await;
+        simulate(seed, |rng| async move {
+            let mut sim = Simulation::with_voters(rng.clone(), 2).await;
             sim.start(3).await;
             let leader = sim.wait_for_leader().await;
             let asked = sim.up[&leader].raft.clone();
             asked.add(3, member(3)).await.unwrap();
-            let moment = Duration::from_micros(chance.of(0..20_000));
+            let moment = Duration::from_micros(rng.of(0..20_000));
             let _ = timeout(moment, asked.promote(3)).await; // it ends when the power does
             sim.crash(leader);
             sim.start(leader).await;
@@ -142,7 +142,7 @@ fn raft_a_change_of_votes_that_broke_off_halfway_is_ended_and_any_one_of_three_m
             sim.up[&leader].raft.promote(3).await.unwrap();
             sim.converge().await;
             assert!(sim.statuses().all(|it| !it.is_changing && it.voters.len() == 3));
-            sim.crash(chance.of(1..4));
+            sim.crash(rng.of(1..4));
             sim.wait_for_leader().await;
             sim.converge().await;
             let store = sim.up.values().next().unwrap().store.clone();
@@ -154,8 +154,8 @@ fn raft_a_change_of_votes_that_broke_off_halfway_is_ended_and_any_one_of_three_m
 
 #[test]
 fn raft_a_leader_that_ended_its_own_demotion_can_be_promoted_again() {
-    simulate(1, |chance| async {
-        let sim = Simulation::with_voters(chance, 3).await;
+    simulate(1, |rng| async {
+        let sim = Simulation::with_voters(rng, 3).await;
         let leader = sim.wait_for_leader().await;
         let (asked, demoted) = (&sim.up[&leader].raft, leader % 3 + 1);
         sim.disks.values().for_each(|disk| disk.slow(80));
@@ -178,8 +178,8 @@ fn raft_a_leader_that_ended_its_own_demotion_can_be_promoted_again() {
 
 #[test]
 fn raft_the_leader_that_loses_its_vote_gives_the_lead_away_first() {
-    simulate(5, |chance| async {
-        let sim = Simulation::with_voters(chance, 3).await;
+    simulate(5, |rng| async {
+        let sim = Simulation::with_voters(rng, 3).await;
         let leader = sim.wait_for_leader().await;
         let began = Instant::now();
         sim.up[&leader].raft.demote(leader).await.unwrap();
@@ -194,8 +194,8 @@ fn raft_the_leader_that_loses_its_vote_gives_the_lead_away_first() {
 
 #[test]
 fn raft_the_last_manager_is_not_demoted() {
-    simulate(6, |chance| async {
-        let sim = Simulation::with_voters(chance, 1).await;
+    simulate(6, |rng| async {
+        let sim = Simulation::with_voters(rng, 1).await;
         let error = sim.up[&1].raft.demote(1).await.unwrap_err();
         assert_eq!(error.to_string(), "attempting to demote the last manager of the swarm");
     });
@@ -203,8 +203,8 @@ fn raft_the_last_manager_is_not_demoted() {
 
 #[test]
 fn raft_the_lead_is_handed_over_without_an_election() {
-    simulate(7, |chance| async {
-        let sim = Simulation::with_voters(chance, 3).await;
+    simulate(7, |rng| async {
+        let sim = Simulation::with_voters(rng, 3).await;
         let leader = sim.wait_for_leader().await;
         let next = *sim.up.keys().find(|id| **id != leader).unwrap();
         let began = Instant::now();
@@ -216,8 +216,8 @@ fn raft_the_lead_is_handed_over_without_an_election() {
 
 #[test]
 fn raft_who_lags_behind_the_log_catches_up_by_a_snapshot() {
-    simulate(8, |chance| async {
-        let mut sim = Simulation::with_voters(chance, 3).await;
+    simulate(8, |rng| async {
+        let mut sim = Simulation::with_voters(rng, 3).await;
         sim.crash(3);
         let leader = sim.wait_for_leader().await;
         for number in 0..400 {
@@ -232,8 +232,8 @@ fn raft_who_lags_behind_the_log_catches_up_by_a_snapshot() {
 
 #[test]
 fn raft_who_has_lost_the_lead_writes_nothing_more_in_its_term() {
-    simulate(9, |chance| async {
-        let sim = Simulation::with_voters(chance, 3).await;
+    simulate(9, |rng| async {
+        let sim = Simulation::with_voters(rng, 3).await;
         let leader = sim.wait_for_leader().await;
         let term = sim.up[&leader].raft.status().leads();
         let store = &sim.up[&leader].store;
@@ -249,8 +249,8 @@ fn raft_who_has_lost_the_lead_writes_nothing_more_in_its_term() {
 
 #[test]
 fn raft_a_forced_new_cluster_has_all_its_writes_and_the_others_cannot_disturb_it() {
-    simulate(10, |chance| async {
-        let mut sim = Simulation::with_voters(chance, 3).await;
+    simulate(10, |rng| async {
+        let mut sim = Simulation::with_voters(rng, 3).await;
         for number in 0..100 {
             write(&sim.up[&1].store, number).await.unwrap();
         }
@@ -283,13 +283,13 @@ fn raft_a_forced_new_cluster_has_all_its_writes_and_the_others_cannot_disturb_it
 
 #[test]
 fn raft_a_backup_becomes_a_cluster_elsewhere() {
-    simulate(11, |chance| async {
-        let sim = Simulation::with_voters(chance.clone(), 1).await;
+    simulate(11, |rng| async {
+        let sim = Simulation::with_voters(rng.clone(), 1).await;
         write(&sim.up[&1].store, 1).await.unwrap();
         let mut bytes = Vec::new();
         backup(&sim.up[&1].store.view(), &mut bytes).unwrap();
-        let mut elsewhere = Simulation::new(chance.clone());
-        let platter = SimDisk::new(chance);
+        let mut elsewhere = Simulation::new(rng.clone());
+        let platter = SimDisk::new(rng);
         let handle = platter.open();
         let disk = Storage::simulated(handle.clone(), Path::new("new"), cipher(), Arc::new(handle)).unwrap();
         RecoveredState::of_backup(&bytes[..]).unwrap().begin(&disk, 1, member(1), EPOCH + 5).unwrap();
@@ -305,8 +305,8 @@ fn raft_a_backup_becomes_a_cluster_elsewhere() {
 /// With a vote it would be needed for each write, and it has never said a word.
 #[test]
 fn raft_who_never_answered_gets_no_vote_and_can_be_removed() {
-    simulate(12, |chance| async {
-        let mut sim = Simulation::with_voters(chance, 1).await;
+    simulate(12, |rng| async {
+        let mut sim = Simulation::with_voters(rng, 1).await;
         let leader = sim.up[&1].raft.clone();
         let refused = leader.add(2, member(2)).await.unwrap_err();
         assert_eq!(
@@ -328,8 +328,8 @@ fn raft_who_never_answered_gets_no_vote_and_can_be_removed() {
 
 #[test]
 fn raft_no_manager_is_demoted_that_the_last_quorum_needs() {
-    simulate(13, |chance| async {
-        let mut sim = Simulation::with_voters(chance, 3).await;
+    simulate(13, |rng| async {
+        let mut sim = Simulation::with_voters(rng, 3).await;
         let leader = sim.wait_for_leader().await;
         let [dead, alive] = [1, 2, 3].into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..] else { panic!() };
         sim.crash(dead);
@@ -351,8 +351,8 @@ fn raft_no_manager_is_demoted_that_the_last_quorum_needs() {
 /// A machine that is busy speaks in bursts. Nobody else must lead for that, but once or twice until they know it.
 #[test]
 fn raft_a_leader_that_is_late_now_and_then_stays_one() {
-    simulate(5, |chance| async {
-        let sim = Simulation::with_voters(chance, 3).await;
+    simulate(5, |rng| async {
+        let sim = Simulation::with_voters(rng, 3).await;
         let mut leaders = Vec::new();
         for _ in 0..60 {
             let leader = sim.wait_for_leader().await;
@@ -378,8 +378,8 @@ fn raft_a_leader_that_is_late_now_and_then_stays_one() {
 /// Large configs that are gone do not stay in the log.
 #[test]
 fn raft_a_log_of_large_entries_is_cut_long_before_it_has_many() {
-    simulate(6, |chance| async {
-        let mut sim = Simulation::new(chance);
+    simulate(6, |rng| async {
+        let mut sim = Simulation::new(rng);
         sim.timing.snapshot_entries = 10_000;
         sim.start(1).await;
         sim.up[&1].raft.bootstrap(member(1), EPOCH).await.unwrap();
@@ -404,8 +404,8 @@ fn raft_a_log_of_large_entries_is_cut_long_before_it_has_many() {
 
 #[test]
 fn raft_a_manager_whose_disk_hangs_does_not_count_when_another_is_to_go() {
-    simulate(14, |chance| async {
-        let sim = Simulation::with_voters(chance, 3).await;
+    simulate(14, |rng| async {
+        let sim = Simulation::with_voters(rng, 3).await;
         sim.converge().await;
         sim.disks[&3].slow(1 << 32);
         for asked in [1, 3] {

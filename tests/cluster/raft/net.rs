@@ -29,7 +29,7 @@ struct State {
 #[derive(Clone)]
 pub(super) struct Net {
     state: Arc<Mutex<State>>,
-    chance: SeededRng,
+    rng: SeededRng,
 }
 
 /// A manager's end of the network, in one life.
@@ -40,9 +40,9 @@ pub(super) struct Wire {
 }
 
 impl Net {
-    pub(super) fn new(chance: SeededRng) -> Self {
+    pub(super) fn new(rng: SeededRng) -> Self {
         let state = State { late_ms: 2, ..State::default() };
-        Self { state: Arc::new(Mutex::new(state)), chance }
+        Self { state: Arc::new(Mutex::new(state)), rng }
     }
 
     pub(super) fn wire(&self, from: RaftId, life: u64) -> Wire {
@@ -72,7 +72,7 @@ impl Net {
 
     fn delay(&self) -> Duration {
         let late_ms = self.state.lock().unwrap().late_ms;
-        Duration::from_micros(self.chance.of(100..late_ms * 1000))
+        Duration::from_micros(self.rng.of(100..late_ms * 1000))
     }
 
     /// Whether a message comes through now.
@@ -81,14 +81,14 @@ impl Net {
             let state = self.state.lock().unwrap();
             (state.cut.contains(&(from, to)), state.loss)
         };
-        !cut && !self.chance.percent(loss)
+        !cut && !self.rng.percent(loss)
     }
 
     fn manager(&self, id: RaftId) -> Option<Raft> {
         self.state.lock().unwrap().managers.get(&id).map(|(_, raft)| raft.clone())
     }
 
-    fn lives(&self, id: RaftId, life: u64) -> bool {
+    fn is_running(&self, id: RaftId, life: u64) -> bool {
         self.state.lock().unwrap().managers.get(&id).is_some_and(|(there, _)| *there == life)
     }
 }
@@ -99,14 +99,14 @@ impl Transport for Wire {
         Box::pin(async move {
             let net = &self.net;
             sleep(net.delay()).await;
-            if !net.lives(self.from, self.life) || !net.passes(self.from, target) {
+            if !net.is_running(self.from, self.life) || !net.passes(self.from, target) {
                 return std::future::pending().await; // a lost packet: nobody says so
             }
             let Some(there) = net.manager(target) else {
                 return Err(TransportError::Unreached { addr, why: "connection refused".to_owned() });
             };
             let twice = net.state.lock().unwrap().twice;
-            if net.chance.percent(twice) {
+            if net.rng.percent(twice) {
                 there.handle(&question).await;
             }
             let answer = there.handle(&question).await;

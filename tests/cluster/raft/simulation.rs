@@ -22,9 +22,9 @@ use super::history::History;
 use super::net::Net;
 use super::{SeededRng, play_seeds, simulate};
 
-/// The cluster's life.
+/// The cluster's epoch.
 pub(super) const EPOCH: u64 = 42;
-/// So long it is disturbed: many short lives meet more than a few long ones.
+/// How long faults are injected. Many short runs find more than a few long ones.
 const FAULT_DURATION: Duration = Duration::from_secs(6);
 /// The one object that all clients write.
 pub(super) const REGISTER: ServiceId = ServiceId::from_u128(1);
@@ -35,15 +35,15 @@ pub(super) struct RunningManager {
     pub(super) store: Store,
 }
 
-/// The whole of it.
+/// The managers, their disks and their network.
 pub(super) struct Simulation {
-    pub(super) chance: SeededRng,
+    pub(super) rng: SeededRng,
     pub(super) net: Net,
     pub(super) disks: BTreeMap<RaftId, SimDisk>,
     pub(super) up: BTreeMap<RaftId, RunningManager>,
     pub(super) timing: Timing,
-    born: Instant,
-    lives: u64,
+    started_at: Instant,
+    starts: u64,
     ending: JoinSet<()>,
 }
 
@@ -61,17 +61,17 @@ pub(super) fn cipher() -> Arc<Cipher> {
 }
 
 impl Simulation {
-    pub(super) fn new(chance: SeededRng) -> Self {
+    pub(super) fn new(rng: SeededRng) -> Self {
         let deadline = Duration::from_secs(5);
         let timing = Timing { snapshot_entries: 60, kept_entries: 20, deadline, ..Timing::default() };
-        let net = Net::new(chance.clone());
+        let net = Net::new(rng.clone());
         let (disks, up) = (BTreeMap::new(), BTreeMap::new());
-        Self { chance, net, disks, up, timing, born: Instant::now(), lives: 0, ending: JoinSet::new() }
+        Self { rng, net, disks, up, timing, started_at: Instant::now(), starts: 0, ending: JoinSet::new() }
     }
 
     /// A cluster of so many managers that all have a vote, and the register.
-    pub(super) async fn with_voters(chance: SeededRng, count: u64) -> Self {
-        let mut sim = Self::new(chance);
+    pub(super) async fn with_voters(rng: SeededRng, count: u64) -> Self {
+        let mut sim = Self::new(rng);
         for id in 1..=count {
             sim.start(id).await;
         }
@@ -87,13 +87,13 @@ impl Simulation {
 
     /// Starts a manager on its disk.
     pub(super) async fn start(&mut self, id: RaftId) {
-        let disk = self.disks.entry(id).or_insert_with(|| SimDisk::new(self.chance.clone()));
+        let disk = self.disks.entry(id).or_insert_with(|| SimDisk::new(self.rng.clone()));
         let handle = disk.open();
         let disk = Storage::simulated(handle.clone(), &name(id), cipher(), Arc::new(handle)).unwrap();
-        self.lives += 1;
-        let wire = Arc::new(self.net.wire(id, self.lives));
+        self.starts += 1;
+        let wire = Arc::new(self.net.wire(id, self.starts));
         let raft = Raft::start(id, disk, wire, self.timing.clone()).await.unwrap();
-        self.net.plug(raft.clone(), self.lives);
+        self.net.plug(raft.clone(), self.starts);
         let store = raft.store(Clock::new(|| Timestamp::UNIX_EPOCH));
         self.up.insert(id, RunningManager { raft, store });
     }
@@ -201,20 +201,20 @@ fn value(view: &View) -> String {
 
 /// One client: writes and reads at whichever manager, until the time is over.
 async fn client(sim: Arc<tokio::sync::Mutex<Simulation>>, history: Arc<Mutex<History>>, number: u128, until: Instant) {
-    let start = sim.lock().await.born;
-    let chance = sim.lock().await.chance.clone();
+    let start = sim.lock().await.started_at;
+    let rng = sim.lock().await.rng.clone();
     let mut count = 0;
     while Instant::now() < until {
-        sleep(Duration::from_millis(chance.of(1..200))).await;
+        sleep(Duration::from_millis(rng.of(1..200))).await;
         let store = {
             let sim = sim.lock().await;
             let ids: Vec<_> = sim.up.keys().copied().collect();
-            let id = chance.pick(&ids);
+            let id = rng.pick(&ids);
             id.map(|id| (id, sim.up[&id].store.clone()))
         };
         let Some((at, store)) = store else { continue };
         let began = start.elapsed();
-        let reads = chance.percent(30);
+        let reads = rng.percent(30);
         if reads {
             if let Ok(view) = store.fresh_view().await {
                 history.lock().unwrap().read(began, start.elapsed(), (at, view.version().0), value(&view));
@@ -236,15 +236,15 @@ async fn client(sim: Arc<tokio::sync::Mutex<Simulation>>, history: Arc<Mutex<His
 
 /// Does one thing to the cluster.
 async fn disturb(sim: &mut Simulation) {
-    let chance = sim.chance.clone();
-    let roll = chance.of(0..14);
+    let rng = sim.rng.clone();
+    let roll = rng.of(0..14);
     let all: Vec<RaftId> = sim.disks.keys().copied().collect();
-    let one = chance.pick(&all).unwrap();
-    let other = chance.pick(&all).unwrap();
+    let one = rng.pick(&all).unwrap();
+    let other = rng.pick(&all).unwrap();
     match roll {
         0 => {
             let mut side = all.clone();
-            chance.shuffle(&mut side);
+            rng.shuffle(&mut side);
             let (left, right) = side.split_at(all.len() / 2);
             for (a, b) in left.iter().flat_map(|a| right.iter().map(move |b| (*a, *b))) {
                 sim.net.cut(a, b);
@@ -269,7 +269,7 @@ async fn disturb(sim: &mut Simulation) {
         11 | 12 => {
             // Who asks, or who leads, may fail before it is done.
             let Some(asked) = sim.up.get(&other).map(|up| up.raft.clone()) else { return };
-            let gets_vote = chance.percent(60);
+            let gets_vote = rng.percent(60);
             sim.ending.spawn(async move {
                 let change = async { if gets_vote { asked.promote(one).await } else { asked.demote(one).await } };
                 let _broken_off = timeout(Duration::from_secs(2), change).await;
@@ -280,16 +280,16 @@ async fn disturb(sim: &mut Simulation) {
     // Who is down comes back, sooner or later.
     let down: Vec<RaftId> = all.into_iter().filter(|id| !sim.up.contains_key(id)).collect();
     for id in down {
-        if chance.percent(50) {
+        if rng.percent(50) {
             sim.start(id).await;
         }
     }
 }
 
 /// Plays one seed to its end.
-async fn play(chance: SeededRng) -> (usize, usize) {
-    let voters = chance.of(1..3) * 2 + 1;
-    let sim = Simulation::with_voters(chance.clone(), voters).await;
+async fn play(rng: SeededRng) -> (usize, usize) {
+    let voters = rng.of(1..3) * 2 + 1;
+    let sim = Simulation::with_voters(rng.clone(), voters).await;
     let sim = Arc::new(tokio::sync::Mutex::new(sim));
     let history = Arc::new(Mutex::new(History::default()));
     let until = Instant::now() + FAULT_DURATION;
@@ -298,7 +298,7 @@ async fn play(chance: SeededRng) -> (usize, usize) {
         clients.spawn(client(Arc::clone(&sim), Arc::clone(&history), number, until));
     }
     while Instant::now() < until {
-        sleep(Duration::from_millis(chance.of(50..800))).await;
+        sleep(Duration::from_millis(rng.of(50..800))).await;
         let mut sim = sim.lock().await;
         disturb(&mut sim).await;
         for (term, id) in sim.statuses().filter_map(|it| it.leads().map(|term| (term, it.id))) {
@@ -335,7 +335,7 @@ async fn play(chance: SeededRng) -> (usize, usize) {
 fn raft_managers_lose_no_acknowledged_write_and_agree_again_whatever_befalls_them() {
     let played = play_seeds(Duration::from_secs(25), |seed| {
         let mut done = (0, 0);
-        simulate(seed, |chance| async { done = play(chance).await });
+        simulate(seed, |rng| async { done = play(rng).await });
         done
     });
     let (runs, writes) = (played.len(), played.iter().map(|(writes, _)| writes).sum::<usize>());

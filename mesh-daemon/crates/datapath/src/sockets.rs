@@ -33,7 +33,7 @@ pub fn listening() -> Vec<Listening> {
     [listening_tcp(), from_proc("udp"), from_proc("udp6")].concat()
 }
 
-/// Those of TCP. To print the end of `/proc/net/tcp` the kernel walks its hash table of connections, which all namespaces share: 5 ms
+/// The TCP listeners. To print the end of `/proc/net/tcp` the kernel walks its hash table of connections, which all namespaces share: 5 ms
 /// on an idle machine with 24 GB. That file is therefore only for a kernel without `tcp_diag`.
 pub fn listening_tcp() -> Vec<Listening> {
     let of = |(table, family)| from_sock_diag(table, family).unwrap_or_else(|_| from_proc(table));

@@ -99,13 +99,13 @@ pub(crate) fn container(one: &Status, action: &str, more: &[(&str, String)], now
 }
 
 /// Builds the `connect` or `disconnect` event of the network with this id and name.
-pub(crate) fn attachment(one: &Status, action: &str, id: String, name: &str, now: Timestamp) -> types::Event {
+pub(crate) fn attachment(container: &Status, action: &str, id: String, name: &str, now: Timestamp) -> types::Event {
     let driver = match name {
         "bridge" | "host" => name,
         "none" => "null",
         _ => "overlay",
     };
-    let attributes = [("container", one.id.0.as_str()), ("name", name), ("type", driver)];
+    let attributes = [("container", container.id.0.as_str()), ("name", name), ("type", driver)];
     let attributes = attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
     let event = local("network", action, id, String::new(), attributes, now);
     types::Event { status: String::new(), id: String::new(), ..event }

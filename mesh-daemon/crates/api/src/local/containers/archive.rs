@@ -55,8 +55,8 @@ pub(crate) async fn read(AxumState(api): Api, Path(name): Path<String>, params: 
 
 async fn open(api: &Shared, name: &str, params: &Params) -> Result<(PathStat, FileStream), Error> {
     let path = path(params)?;
-    let one = find(api, name).await?;
-    api.runtime().read_files(&one.id, &path).await.map_err(|error| runtime_error(&error))
+    let container = find(api, name).await?;
+    api.runtime().read_files(&container.id, &path).await.map_err(|error| runtime_error(&error))
 }
 
 /// `PUT`: extracts a tar archive into a directory.
@@ -67,9 +67,12 @@ pub(crate) async fn write(
     body: Body,
 ) -> Result<StatusCode, Error> {
     let path = path(&params)?;
-    let one = find(&api, &name).await?;
+    let container = find(&api, &name).await?;
     let as_user = params.flag("copyUIDGID");
-    api.runtime().write_files(&one.id, &path, bounded(body), as_user).await.map_err(|error| runtime_error(&error))?;
+    api.runtime()
+        .write_files(&container.id, &path, bounded(body), as_user)
+        .await
+        .map_err(|error| runtime_error(&error))?;
     Ok(StatusCode::OK)
 }
 

@@ -83,7 +83,7 @@ pub(crate) async fn attach(
 
 pub(crate) async fn resize(AxumState(api): Api, Path(name): Path<String>, params: Params) -> Result<StatusCode, Error> {
     let size = size(&params)?;
-    let one = find_running(&api, &name).await?;
-    api.runtime().resize(&one.id, size).await.map_err(|error| runtime_error(&error))?;
+    let container = find_running(&api, &name).await?;
+    api.runtime().resize(&container.id, size).await.map_err(|error| runtime_error(&error))?;
     Ok(StatusCode::OK)
 }

@@ -24,34 +24,34 @@ use crate::{Shared, convert, runtime_error, types};
 /// `POST /networks/ID/connect`.
 pub(crate) async fn connect(AxumState(api): Api, Path(network): Path<String>, request: Body) -> Result<(), Error> {
     let request: types::NetworkConnectRequest = body::parse(&body::read(request).await?)?;
-    let (one, task) = find_standalone(&api, &request.container, "connect").await?;
+    let (container, task) = find_standalone(&api, &request.container, "connect").await?;
     let network = bridge_by_name(network);
     let wanted = convert::container_attachment(&network, request.endpoint_config.unwrap_or_default())?;
     if network == BRIDGE && !(wanted.aliases.is_empty() && wanted.addresses.is_empty()) {
         return Err(Error::bad("the bridge network supports neither aliases nor fixed addresses"));
     }
-    let before = current(&api, &one).await?.assigned.task.meta.version;
+    let before = current(&api, &container).await?.assigned.task.meta.version;
     change(&api, task, ContainerChange::Connect(wanted)).await?;
     let is_connected = |task: &Task| match attached(&api, task, &network) {
         Some(id) => task.networks.iter().any(|has| has.network_id == id) || !task.status.state.is_on_node(),
         None => network == BRIDGE && task.bridge_link().is_some(),
     };
     let is_refused = |task: &Task| task.meta.version != before && !task.options.allocation_error.is_empty();
-    let applied = until_applied(&api, &one, |task| is_connected(task) || is_refused(task)).await?;
+    let applied = until_applied(&api, &container, |task| is_connected(task) || is_refused(task)).await?;
     let task = &applied.assigned.task;
     if !is_connected(task) {
         return Err(Error::bad(task.options.allocation_error.clone()));
     }
-    publish(&api, &one, "connect", attached(&api, task, &network));
+    publish(&api, &container, "connect", attached(&api, task, &network));
     Ok(())
 }
 
 /// `POST /networks/ID/disconnect`.
 pub(crate) async fn disconnect(AxumState(api): Api, Path(network): Path<String>, request: Body) -> Result<(), Error> {
     let request: types::NetworkConnectRequest = body::parse(&body::read(request).await?)?;
-    let (one, task) = find_standalone(&api, &request.container, "disconnect").await?;
+    let (container, task) = find_standalone(&api, &request.container, "disconnect").await?;
     let network = bridge_by_name(network);
-    let before = current(&api, &one).await?.assigned;
+    let before = current(&api, &container).await?.assigned;
     // Docker requires this step before the first `connect`.
     if network == NO_NETWORK && before.task.spec.networks.is_empty() && before.task.bridge_link().is_none() {
         return Ok(());
@@ -62,8 +62,8 @@ pub(crate) async fn disconnect(AxumState(api): Api, Path(network): Path<String>,
         Some(id) => task.spec.networks.iter().all(|spec| spec.network_id != id),
         None => task.bridge_link().is_none(),
     };
-    until_applied(&api, &one, is_disconnected).await?;
-    publish(&api, &one, "disconnect", id);
+    until_applied(&api, &container, is_disconnected).await?;
+    publish(&api, &container, "disconnect", id);
     Ok(())
 }
 
@@ -74,39 +74,39 @@ pub(crate) async fn rename(
     params: Params,
     request: Request,
 ) -> Result<Response, Error> {
-    let (one, task) = find_standalone(&api, &name, "rename").await?;
+    let (container, task) = find_standalone(&api, &name, "rename").await?;
     if params.get("name").is_none_or(str::is_empty) {
         return Err(Error::bad("the new name of a container cannot be empty"));
     }
     let name = standalone::name(&api, &params).await?;
     change(&api, task, ContainerChange::Rename(name.clone())).await?;
-    until_applied(&api, &one, |task| task.annotations.name == name).await?;
+    until_applied(&api, &container, |task| task.annotations.name == name).await?;
     if let Some(socket) = api.containers.engine() {
         // The engine has containers of its own, one of which may have the name.
         let response = engine::forward(&api, &socket, request).await;
         if !response.as_ref().is_ok_and(|response| response.status().is_success()) {
-            change(&api, task, ContainerChange::Rename(one.name)).await?;
+            change(&api, task, ContainerChange::Rename(container.name)).await?;
         }
         return response;
     }
-    api.runtime().rename(&one.id, &name).await.map_err(|error| runtime_error(&error))?;
-    let old = [("oldName", format!("/{}", one.name))];
+    api.runtime().rename(&container.id, &name).await.map_err(|error| runtime_error(&error))?;
+    let old = [("oldName", format!("/{}", container.name))];
     api.events.add(convert::event::container(&Status { name, ..one }, "rename", &old, api.node.now()));
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 /// `POST /containers/ID/update`.
 pub(crate) async fn update(AxumState(api): Api, Path(name): Path<String>, request: Body) -> Result<Json<Value>, Error> {
-    let (one, task) = find_standalone(&api, &name, "update").await?;
+    let (container, task) = find_standalone(&api, &name, "update").await?;
     let request: types::ContainerUpdateRequest = body::parse(&body::read(request).await?)?;
     if let Some(policy) = convert::container_update(&request)? {
-        if policy != Restart::No && current(&api, &one).await?.assigned.task.auto_remove {
+        if policy != Restart::No && current(&api, &container).await?.assigned.task.auto_remove {
             return Err(Error::bad("a container with AutoRemove (--rm) cannot have a restart policy"));
         }
         change(&api, task, ContainerChange::Restart(policy)).await?;
-        until_applied(&api, &one, |task| task.options.restart == policy).await?;
+        until_applied(&api, &container, |task| task.options.restart == policy).await?;
     }
-    api.events.add(convert::event::container(&one, "update", &[], api.node.now()));
+    api.events.add(convert::event::container(&container, "update", &[], api.node.now()));
     Ok(Json(json!({"Warnings": null})))
 }
 
@@ -129,10 +129,10 @@ fn attached(api: &Shared, task: &Task, network: &str) -> Option<NetworkId> {
 }
 
 /// Publishes the event of a swarm network, or of the bridge network. Only a running container gains or loses a link.
-fn publish(api: &Shared, one: &Status, action: &str, network: Option<NetworkId>) {
-    if matches!(one.state, State::Running { .. }) {
+fn publish(api: &Shared, container: &Status, action: &str, network: Option<NetworkId>) {
+    if matches!(container.state, State::Running { .. }) {
         let id = network.map_or_else(|| predefined_id(BRIDGE), |id| id.to_string());
         let name = network.and_then(|id| api.agent.network_name(id)).unwrap_or_else(|| BRIDGE.to_owned());
-        api.events.add(convert::event::attachment(one, action, id, &name, api.node.now()));
+        api.events.add(convert::event::attachment(container, action, id, &name, api.node.now()));
     }
 }

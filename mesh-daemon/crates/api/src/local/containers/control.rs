@@ -34,35 +34,35 @@ pub(crate) async fn stop(
     params: Params,
     request: Request,
 ) -> Result<Response, Error> {
-    let one = find(&api, &name).await?;
+    let container = find(&api, &name).await?;
     let grace = params.get("t").map(grace).transpose()?;
     let signal = stop_signal(&params)?;
-    let was_active = cancel_restarts(&api, &one).await;
+    let was_active = cancel_restarts(&api, &container).await;
     let mut response = if was_active { StatusCode::NO_CONTENT } else { StatusCode::NOT_MODIFIED }.into_response();
-    if is_running(&api, &one.id).await {
+    if is_running(&api, &container.id).await {
         match api.containers.engine() {
             Some(socket) => response = engine::forward(&api, &socket, request).await?,
-            None => shutdown(&api, &one, signal, grace).await?,
+            None => shutdown(&api, &container, signal, grace).await?,
         }
     }
-    until_released(&api, &one).await;
+    until_released(&api, &container).await;
     Ok(response)
 }
 
 /// Keeps the restart policy from undoing a stop. Returns whether the container was running or about to restart.
-async fn cancel_restarts(api: &Shared, one: &Status) -> bool {
-    let reply = runs::command(api, one, RunCommand::CancelRestarts).await;
-    reply.map_or(matches!(one.state, State::Running { .. }), |reply| reply.phase == RunPhase::Active)
+async fn cancel_restarts(api: &Shared, container: &Status) -> bool {
+    let reply = runs::command(api, container, RunCommand::CancelRestarts).await;
+    reply.map_or(matches!(container.state, State::Running { .. }), |reply| reply.phase == RunPhase::Active)
 }
 
 /// Waits until an exited standalone container has released its ports, for the user's next container.
-async fn until_released(api: &Shared, one: &Status) {
-    runs::command(api, one, RunCommand::Query).await;
+async fn until_released(api: &Shared, container: &Status) {
+    runs::command(api, container, RunCommand::Query).await;
 }
 
 /// Whether a standalone container runs or is about to restart.
-async fn is_active(api: &Shared, one: &Status) -> bool {
-    runs::command(api, one, RunCommand::Query).await.is_some_and(|reply| reply.phase == RunPhase::Active)
+async fn is_active(api: &Shared, container: &Status) -> bool {
+    runs::command(api, container, RunCommand::Query).await.is_some_and(|reply| reply.phase == RunPhase::Active)
 }
 
 async fn is_running(api: &Shared, id: &ContainerId) -> bool {
@@ -96,47 +96,52 @@ pub(crate) async fn prune(AxumState(api): Api, params: Params) -> Result<Json<Va
     let filters = params.filters(crate::http::filters::PRUNE)?;
     let until = filters.until(api.node.now())?;
     let (mut removed, mut bytes) = (Vec::new(), 0);
-    for one in api.runtime().list().await.map_err(|error| runtime_error(&error))? {
+    for container in api.runtime().list().await.map_err(|error| runtime_error(&error))? {
         // A created container of a service is about to start.
-        let is_stopped = matches!(one.state, State::Exited(_)) || (one.state == State::Created && !is_service(&one));
-        if is_stopped && one.created <= until && filters.prunes(&one.labels) && !is_active(&api, &one).await {
-            let sizes = api.runtime().container_sizes(std::slice::from_ref(&one.id)).await;
-            remove_container(&api, &one).await?;
+        let is_stopped = matches!(container.state, State::Exited(_))
+            || (container.state == State::Created && !is_service(&container));
+        if is_stopped
+            && container.created <= until
+            && filters.prunes(&container.labels)
+            && !is_active(&api, &container).await
+        {
+            let sizes = api.runtime().container_sizes(std::slice::from_ref(&container.id)).await;
+            remove_container(&api, &container).await?;
             bytes += sizes.into_iter().flatten().sum::<u64>();
-            removed.push(one.id.to_string());
+            removed.push(container.id.to_string());
         }
     }
     Ok(Json(json!({"ContainersDeleted": removed, "SpaceReclaimed": bytes})))
 }
 
 pub(crate) async fn remove(AxumState(api): Api, Path(name): Path<String>, params: Params) -> Result<StatusCode, Error> {
-    let one = find(&api, &name).await?;
-    if matches!(one.state, State::Running { .. }) || runs::restarts(&api, &one).is_pending {
+    let container = find(&api, &name).await?;
+    if matches!(container.state, State::Running { .. }) || runs::restarts(&api, &container).is_pending {
         if !params.flag("force") {
             let message = format!(
                 "cannot remove container \"/{}\": container is running: stop the container before removing or force remove",
-                one.name
+                container.name
             );
             return Err(Error::Refused { status: StatusCode::CONFLICT, message });
         }
-        cancel_restarts(&api, &one).await;
+        cancel_restarts(&api, &container).await;
         // The container may have exited in the meantime.
-        let _ended = api.runtime().kill(&one.id, "KILL").await;
+        let _ended = api.runtime().kill(&container.id, "KILL").await;
     }
     if params.flag("v") {
-        api.runtime().release_volumes(&one.id);
+        api.runtime().release_volumes(&container.id);
     }
-    remove_container(&api, &one).await?;
+    remove_container(&api, &container).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn remove_container(api: &Shared, one: &Status) -> Result<(), Error> {
-    match one.task.filter(|_| !is_service(one)) {
+async fn remove_container(api: &Shared, container: &Status) -> Result<(), Error> {
+    match container.task.filter(|_| !is_service(container)) {
         Some(task) => {
-            runs::command(api, one, RunCommand::Release).await;
-            remove_standalone(api, task, &one.id).await
+            runs::command(api, container, RunCommand::Release).await;
+            remove_standalone(api, task, &container.id).await
         }
-        None => api.runtime().remove(&one.id).await.map_err(|error| runtime_error(&error)),
+        None => api.runtime().remove(&container.id).await.map_err(|error| runtime_error(&error)),
     }
 }
 
@@ -148,28 +153,28 @@ pub(crate) async fn wait(AxumState(api): Api, Path(name): Path<String>, params: 
     }
     // Subscribe before the lookup, so that no exit or removal is missed.
     let mut events = api.containers.runtime_events();
-    let one = find(&api, &name).await?;
-    let is_restarting = runs::restarts(&api, &one).is_pending;
-    let ended = condition == "not-running" && one.state == State::Created && !is_restarting;
-    let is_stopped = runs::task_of(&one).is_some() && matches!(one.state, State::Exited(_));
+    let container = find(&api, &name).await?;
+    let is_restarting = runs::restarts(&api, &container).is_pending;
+    let ended = condition == "not-running" && container.state == State::Created && !is_restarting;
+    let is_stopped = runs::task_of(&container).is_some() && matches!(container.state, State::Exited(_));
     let (awaits_start, awaits_removal) = (is_stopped && condition == "next-exit", condition == "removed");
     let line = stream::once(async move {
         let last_exit = async {
             let mut changed = runs::next_change(&api);
-            while runs::restarts(&api, &one).is_pending && !is_running(&api, &one.id).await {
+            while runs::restarts(&api, &container).is_pending && !is_running(&api, &container.id).await {
                 changed.await;
                 changed = runs::next_change(&api);
             }
-            if ended { 0 } else { code(&api, &one.id).await }
+            if ended { 0 } else { code(&api, &container.id).await }
         };
         // A restart replaces the exit status, but only after the event.
         let code = tokio::select! {
             biased;
-            code = next_exit(&one.id, &mut events) => code,
+            code = next_exit(&container.id, &mut events) => code,
             code = last_exit, if !awaits_start => code,
         };
         if awaits_removal {
-            removed(&api, &one.id, events).await;
+            removed(&api, &container.id, events).await;
         }
         let answer = types::WaitResponse { status_code: code, ..types::WaitResponse::default() };
         Ok::<_, Infallible>(serde_json::to_string(&answer).unwrap_or_default() + "\n")
@@ -180,9 +185,9 @@ pub(crate) async fn wait(AxumState(api): Api, Path(name): Path<String>, params: 
 async fn next_exit(id: &ContainerId, events: &mut broadcast::Receiver<RuntimeEvent>) -> i32 {
     loop {
         match events.recv().await {
-            Ok(RuntimeEvent::Container(one, ContainerAction::Died(code))) if one.id == *id => return code,
-            Ok(RuntimeEvent::Container(one, ContainerAction::Removed)) if one.id == *id => {
-                return if let State::Exited(exit) = one.state { exit.code } else { REMOVED_CODE };
+            Ok(RuntimeEvent::Container(container, ContainerAction::Died(code))) if container.id == *id => return code,
+            Ok(RuntimeEvent::Container(container, ContainerAction::Removed)) if container.id == *id => {
+                return if let State::Exited(exit) = container.state { exit.code } else { REMOVED_CODE };
             }
             Ok(_) | Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => return REMOVED_CODE,
@@ -195,7 +200,7 @@ async fn removed(api: &Shared, id: &ContainerId, mut events: broadcast::Receiver
     while exists(api, id).await {
         loop {
             match events.recv().await {
-                Ok(RuntimeEvent::Container(one, ContainerAction::Removed)) if one.id == *id => break,
+                Ok(RuntimeEvent::Container(container, ContainerAction::Removed)) if container.id == *id => break,
                 Ok(_) => {}
                 // The removal may be among the missed events.
                 Err(RecvError::Lagged(_)) => break,

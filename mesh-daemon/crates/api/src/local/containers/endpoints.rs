@@ -121,19 +121,21 @@ pub(crate) async fn complete(api: &Shared, response: Response<Body>) -> Result<R
     let local = api.agent.local_networks();
     let containers = match &mut answer {
         Value::Array(list) => list.as_mut_slice(),
-        one => std::slice::from_mut(one),
+        container => std::slice::from_mut(container),
     };
     containers.iter_mut().for_each(mesh_runtime::docker::gate::hide);
-    for one in containers.iter_mut().filter(|one| one["NetworkSettings"]["Networks"].get("none").is_some()) {
-        let id = one.get("Config").unwrap_or(one)["Labels"][TASK].as_str().and_then(|id| id.parse().ok());
+    for container in
+        containers.iter_mut().filter(|container| container["NetworkSettings"]["Networks"].get("none").is_some())
+    {
+        let id = container.get("Config").unwrap_or(container)["Labels"][TASK].as_str().and_then(|id| id.parse().ok());
         let Some(task) = id.and_then(|id| api.agent.local_task(id)) else { continue };
-        one["NetworkSettings"]["Networks"] = json!(networks(api, &local, &task));
+        container["NetworkSettings"]["Networks"] = json!(networks(api, &local, &task));
         let Some(ports) = local.ports.get(&task.id) else { continue };
-        if let Some(config) = one.get("Config") {
+        if let Some(config) = container.get("Config") {
             let exposed = config["ExposedPorts"].as_object().cloned().unwrap_or_default();
-            one["NetworkSettings"]["Ports"] = port_map(&exposed, ports).into();
+            container["NetworkSettings"]["Ports"] = port_map(&exposed, ports).into();
         } else {
-            one["Ports"] = json!(summary::ports(&Map::new(), ports));
+            container["Ports"] = json!(summary::ports(&Map::new(), ports));
         }
     }
     head.headers.remove(header::CONTENT_LENGTH);

@@ -127,7 +127,7 @@ pub(crate) async fn create(
     if wanted.privileged {
         return Err(crate::http::unsupported::needs_engine("run an exec with --privileged"));
     }
-    let one = find_running(&api, &name).await?;
+    let container = find_running(&api, &name).await?;
     let keys = Keys::parse(Some(&wanted.detach_keys))?;
     let keys = (wanted.tty && wanted.attach_stdin).then_some(keys);
     let size = wanted.console_size.map(|[rows, columns]| Size { rows, columns }).filter(|size| size.rows > 0);
@@ -141,8 +141,8 @@ pub(crate) async fn create(
     };
     let id = format!("{:032x}{:032x}", api.node.random(), api.node.random());
     let event = format!("exec_create: {} ", exec.command.join(" "));
-    api.execs.add(id.clone(), one.clone(), exec, keys)?;
-    publish_event(&api, &one, &event, &[("execID", id.clone())]);
+    api.execs.add(id.clone(), container.clone(), exec, keys)?;
+    publish_event(&api, &container, &event, &[("execID", id.clone())]);
     Ok((StatusCode::CREATED, Json(types::ExecCreated { id, ..types::ExecCreated::default() })))
 }
 
@@ -230,14 +230,14 @@ fn end(api: &Shared, id: &str, exit: Result<i32, RuntimeError>) {
         debug!(error = chain(&error), "exec: failed to start the process");
         NOT_STARTED
     });
-    if let Some(one) = api.execs.end(id, code) {
-        publish_event(api, &one, "exec_die", &[("execID", id.to_owned()), ("exitCode", code.to_string())]);
+    if let Some(container) = api.execs.end(id, code) {
+        publish_event(api, &container, "exec_die", &[("execID", id.to_owned()), ("exitCode", code.to_string())]);
     }
 }
 
 /// For `docker events`.
-fn publish_event(api: &Shared, one: &Status, action: &str, more: &[(&str, String)]) {
-    api.events.add(event::container(one, action, more, api.node.now()));
+fn publish_event(api: &Shared, container: &Status, action: &str, more: &[(&str, String)]) {
+    api.events.add(event::container(container, action, more, api.node.now()));
 }
 
 /// Parses the terminal size from the query.

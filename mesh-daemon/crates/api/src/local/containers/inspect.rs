@@ -19,23 +19,23 @@ pub(crate) async fn inspect(
     Path(name): Path<String>,
     params: Params,
 ) -> Result<Json<types::ContainerDetails>, Error> {
-    let one = find(&api, &name).await?;
-    let (task, details) = task_and_details(&api, &one).await?;
-    let config = convert::details::config(&one, &details, task.as_ref());
+    let container = find(&api, &name).await?;
+    let (task, details) = task_and_details(&api, &container).await?;
+    let config = convert::details::config(&container, &details, task.as_ref());
     let host = convert::details::host_config(&details.spec, task.as_ref());
     let (paths, text) = (&details.paths, |path: &std::path::Path| path.display().to_string());
     let facts = api.containers.runtime();
-    let probes = api.runtime().probes(&one.id).await.map_err(|error| runtime_error(&error))?;
-    let mut words = one.command.iter().cloned();
-    let exec_ids = api.execs.of(&one.id);
+    let probes = api.runtime().probes(&container.id).await.map_err(|error| runtime_error(&error))?;
+    let mut words = container.command.iter().cloned();
+    let exec_ids = api.execs.of(&container.id);
     let mut details = types::ContainerDetails {
-        id: one.id.to_string(),
-        created: convert::time(one.created),
+        id: container.id.to_string(),
+        created: convert::time(container.created),
         path: words.next().unwrap_or_default(),
         args: words.collect(),
-        state: state(&one, details.started, probes),
-        image: one.image_id.clone(),
-        name: format!("/{}", one.name),
+        state: state(&container, details.started, probes),
+        image: container.image_id.clone(),
+        name: format!("/{}", container.name),
         driver: facts.storage_driver.clone(),
         platform: "linux".to_owned(),
         exec_ids: (!exec_ids.is_empty()).then_some(exec_ids),
@@ -53,20 +53,20 @@ pub(crate) async fn inspect(
         },
         mounts: convert::details::mounts(&details, &host),
         host_config: convert::details::with_defaults(host, &facts),
-        network_settings: network_settings(&api, &one, task.as_ref(), &config),
+        network_settings: network_settings(&api, &container, task.as_ref(), &config),
         config,
         ..types::ContainerDetails::default()
     };
-    details.state.oom_killed |= api.events.oom.has_hit(&one.id);
-    super::restart_report::in_details(&api, &one, task.as_ref(), &mut details);
+    details.state.oom_killed |= api.events.oom.has_hit(&container.id);
+    super::restart_report::in_details(&api, &container, task.as_ref(), &mut details);
     if params.flag("size") {
         (details.size_rw, details.size_root_fs) =
-            size::measure(&api, &[(&one.id.0, &one.image_id)]).await?.pop().unzip();
+            size::measure(&api, &[(&container.id.0, &container.image_id)]).await?.pop().unzip();
     }
     Ok(Json(details))
 }
 
-fn state(one: &Status, started: Option<Timestamp>, probes: Probes) -> types::ContainerState {
+fn state(container: &Status, started: Option<Timestamp>, probes: Probes) -> types::ContainerState {
     let probe = |probe: Probe| types::HealthProbe {
         start: convert::time(probe.begun),
         end: convert::time(probe.ended),
@@ -74,20 +74,20 @@ fn state(one: &Status, started: Option<Timestamp>, probes: Probes) -> types::Con
         output: probe.output,
         ..types::HealthProbe::default()
     };
-    let health = (one.health != Health::None).then(|| types::ContainerHealth {
-        status: summary::health(&one.health).to_owned(),
+    let health = (container.health != Health::None).then(|| types::ContainerHealth {
+        status: summary::health(&container.health).to_owned(),
         failing_streak: probes.failing.into(),
         log: probes.last.into_iter().map(probe).collect(),
         ..types::ContainerHealth::default()
     });
     let base = types::ContainerState {
-        status: summary::state(&one.state).to_owned(),
+        status: summary::state(&container.state).to_owned(),
         started_at: started.map_or_else(|| NEVER.to_owned(), convert::time),
         finished_at: NEVER.to_owned(),
         health,
         ..types::ContainerState::default()
     };
-    match &one.state {
+    match &container.state {
         State::Created => base,
         State::Running { pid, since } => {
             types::ContainerState { running: true, pid: *pid, started_at: convert::time(*since), ..base }
@@ -104,13 +104,13 @@ fn state(one: &Status, started: Option<Timestamp>, probes: Probes) -> types::Con
 
 fn network_settings(
     api: &Shared,
-    one: &Status,
+    container: &Status,
     task: Option<&Task>,
     config: &types::ContainerConfig,
 ) -> types::DetailsNetworks {
     let local = api.agent.local_networks();
     let networks = task.map(|task| endpoints::networks(api, &local, task)).unwrap_or_default();
-    let State::Running { pid, .. } = one.state else {
+    let State::Running { pid, .. } = container.state else {
         return types::DetailsNetworks { networks, ..Default::default() };
     };
     // The top-level addresses are those in the bridge network.

@@ -54,9 +54,11 @@ pub(crate) async fn list(AxumState(api): Api, params: Params) -> Result<Json<Vec
     // A limit or a filter on the state implies `all`.
     let all = params.flag("all") || limit.is_some() || filters.has("status") || filters.has("exited");
     let mut found = select(&api, &filters).await?;
-    found.retain(|one| all || matches!(one.state, State::Running { .. }) || runs::restarts(&api, one).is_pending);
+    found.retain(|container| {
+        all || matches!(container.state, State::Running { .. }) || runs::restarts(&api, container).is_pending
+    });
     let mut listed = summaries(&api, &found).await?;
-    listed.retain(|one| matches_summary(one, &filters));
+    listed.retain(|container| matches_summary(container, &filters));
     listed.truncate(limit.unwrap_or(usize::MAX));
     if params.flag("size") {
         size::add(&api, &mut listed).await?;
@@ -70,25 +72,26 @@ async fn select(api: &Shared, filters: &Filters) -> Result<Vec<Status>, Error> {
     let mut found = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
     if let Some(name) = filters.values("before").last() {
         let created = find(api, name).await?.created;
-        found.retain(|one| one.created < created);
+        found.retain(|container| container.created < created);
     }
     if let Some(name) = filters.values("since").last() {
         let created = find(api, name).await?.created;
-        found.retain(|one| one.created > created);
+        found.retain(|container| container.created > created);
     }
     let mut image_ids = Vec::new();
     for name in filters.values("ancestor") {
         // An unknown image matches nothing.
         image_ids.extend(images::find(api, name).await.ok().map(|image| image.id.to_string()));
     }
-    found.retain(|one| {
-        filters.prefix("id", &one.id.0)
-            && is_task.is_none_or(|is_task| is_task == is_service(one))
-            && (is_named(&one.name) || is_named(&format!("/{}", one.name)))
-            && filters.any("health", |wanted| wanted == summary::health(&one.health))
-            && (image_ids.contains(&one.image_id) || filters.values("ancestor").is_empty())
-            && filters.any("exited", |code| matches!(&one.state, State::Exited(exit) if code.parse() == Ok(exit.code)))
-            && filters.labels("label", &one.labels)
+    found.retain(|container| {
+        filters.prefix("id", &container.id.0)
+            && is_task.is_none_or(|is_task| is_task == is_service(container))
+            && (is_named(&container.name) || is_named(&format!("/{}", container.name)))
+            && filters.any("health", |wanted| wanted == summary::health(&container.health))
+            && (image_ids.contains(&container.image_id) || filters.values("ancestor").is_empty())
+            && filters
+                .any("exited", |code| matches!(&container.state, State::Exited(exit) if code.parse() == Ok(exit.code)))
+            && filters.labels("label", &container.labels)
     });
     found.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
     Ok(found)
@@ -96,34 +99,36 @@ async fn select(api: &Shared, filters: &Filters) -> Result<Vec<Status>, Error> {
 
 async fn summaries(api: &Shared, containers: &[Status]) -> Result<Vec<ContainerSummary>, Error> {
     let (now, local, mut listed) = (api.node.now(), api.agent.local_networks(), Vec::new());
-    for one in containers {
-        let (task, details) = task_and_details(api, one).await?;
-        let (task, mut entry) = (task.as_ref(), summary::summary(one, now));
-        if matches!(one.state, State::Running { .. }) {
-            let exposed = details::config(one, &details, task).exposed_ports;
+    for container in containers {
+        let (task, details) = task_and_details(api, container).await?;
+        let (task, mut entry) = (task.as_ref(), summary::summary(container, now));
+        if matches!(container.state, State::Running { .. }) {
+            let exposed = details::config(container, &details, task).exposed_ports;
             entry.ports = summary::ports(&exposed, endpoints::published(&local, task));
         }
         let host = details::host_config(&details.spec, task);
         entry.mounts = details::mounts(&details, &host);
         entry.host_config.network_mode = host.network_mode;
         entry.network_settings.networks = task.map(|task| endpoints::networks(api, &local, task)).unwrap_or_default();
-        listed.push(restart_report::in_summary(api, one, entry));
+        listed.push(restart_report::in_summary(api, container, entry));
     }
     Ok(listed)
 }
 
-fn matches_summary(one: &ContainerSummary, filters: &Filters) -> bool {
+fn matches_summary(container: &ContainerSummary, filters: &Filters) -> bool {
     let has_port = |key: &str, number: fn(&ContainerPort) -> u16| {
         let mut wanted = filters.values(key).iter().filter_map(|text| port_range(text));
-        wanted.any(|(range, protocol)| one.ports.iter().any(|it| it.kind == protocol && range.contains(&number(it))))
+        wanted.any(|(range, protocol)| {
+            container.ports.iter().any(|it| it.kind == protocol && range.contains(&number(it)))
+        })
     };
-    let networks = &one.network_settings.networks;
-    filters.any("status", |wanted| wanted == one.state)
+    let networks = &container.network_settings.networks;
+    filters.any("status", |wanted| wanted == container.state)
         && filters.any("network", |wanted| {
             networks.contains_key(wanted) || networks.values().any(|it| it.network_id.starts_with(wanted))
         })
         && filters.any("volume", |wanted| {
-            one.mounts.iter().any(|it| it.destination == wanted || wanted == if it.name.is_empty() { &it.source } else { &it.name })
+            container.mounts.iter().any(|it| it.destination == wanted || wanted == if it.name.is_empty() { &it.source } else { &it.name })
         })
         // As in dockerd, one of the two port filters suffices.
         && (!(filters.has("publish") || filters.has("expose"))

@@ -101,34 +101,38 @@ pub(crate) async fn unsupported_action(
 
 /// Whether `name` refers to a standalone container.
 pub(crate) async fn is_standalone(api: &Shared, name: &str) -> bool {
-    find(api, name).await.is_ok_and(|one| one.task.is_some() && !is_service(&one))
+    find(api, name).await.is_ok_and(|container| container.task.is_some() && !is_service(&container))
 }
 
 /// Names of this node's standalone containers, running or not.
 pub(crate) async fn standalone_names(api: &Shared) -> Result<Vec<String>, Error> {
     let all = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
-    Ok(all.into_iter().filter(|one| one.task.is_some() && !is_service(one)).map(|one| one.name).collect())
+    Ok(all
+        .into_iter()
+        .filter(|container| container.task.is_some() && !is_service(container))
+        .map(|container| container.name)
+        .collect())
 }
 
 /// Whether the container belongs to a service.
-fn is_service(one: &Status) -> bool {
-    one.labels.contains_key(mesh_runtime::SERVICE_TASK_LABEL)
+fn is_service(container: &Status) -> bool {
+    container.labels.contains_key(mesh_runtime::SERVICE_TASK_LABEL)
 }
 
 /// Finds a container by id, name or id prefix.
 async fn find(api: &Shared, name: &str) -> Result<Status, Error> {
     let plain = name.strip_prefix('/').unwrap_or(name);
     // Fast path: most requests use the full id, which needs no listing.
-    if let Ok(one) = api.runtime().inspect(&ContainerId(plain.to_owned())).await {
-        return Ok(one);
+    if let Ok(container) = api.runtime().inspect(&ContainerId(plain.to_owned())).await {
+        return Ok(container);
     }
     let all = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
-    if let Some(one) = all.iter().find(|one| one.id.0 == plain || one.name == plain) {
-        return Ok(one.clone());
+    if let Some(container) = all.iter().find(|container| container.id.0 == plain || container.name == plain) {
+        return Ok(container.clone());
     }
-    let mut begins = all.into_iter().filter(|one| !plain.is_empty() && one.id.0.starts_with(plain));
+    let mut begins = all.into_iter().filter(|container| !plain.is_empty() && container.id.0.starts_with(plain));
     match (begins.next(), begins.count()) {
-        (Some(one), 0) => Ok(one),
+        (Some(container), 0) => Ok(container),
         (Some(_), more) => Err(Error::Ambiguous { what: "container", name: name.to_owned(), matches: more + 1 }),
         (None, _) => Err(Error::NoContainer(name.to_owned())),
     }
@@ -136,19 +140,19 @@ async fn find(api: &Shared, name: &str) -> Result<Status, Error> {
 
 /// Like [`find`], but fails unless the container is running.
 async fn find_running(api: &Shared, name: &str) -> Result<Status, Error> {
-    let one = find(api, name).await?;
-    match one.state {
-        State::Running { .. } => Ok(one),
+    let container = find(api, name).await?;
+    match container.state {
+        State::Running { .. } => Ok(container),
         State::Created | State::Exited(_) => {
-            let message = format!("container {} is not running", one.id);
+            let message = format!("container {} is not running", container.id);
             Err(Error::Refused { status: StatusCode::CONFLICT, message })
         }
     }
 }
 
 /// A container's task, while it is assigned to this node, and its effective configuration.
-async fn task_and_details(api: &Shared, one: &Status) -> Result<(Option<Task>, Details), Error> {
-    let task = one.task.and_then(|task| api.agent.local_task(task));
+async fn task_and_details(api: &Shared, container: &Status) -> Result<(Option<Task>, Details), Error> {
+    let task = container.task.and_then(|task| api.agent.local_task(task));
     let assigned = task.as_ref().map(|task| task.spec.container.clone()).unwrap_or_default();
-    Ok((task, api.runtime().details(&one.id, assigned).await.map_err(|error| runtime_error(&error))?))
+    Ok((task, api.runtime().details(&container.id, assigned).await.map_err(|error| runtime_error(&error))?))
 }

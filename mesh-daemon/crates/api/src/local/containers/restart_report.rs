@@ -13,8 +13,12 @@ const RESTARTING: &str = "restarting";
 const START_FAILED: i32 = 128;
 
 /// Completes a list entry.
-pub(super) fn in_summary(api: &Shared, one: &Status, mut summary: types::ContainerSummary) -> types::ContainerSummary {
-    if restarts(api, one).is_pending {
+pub(super) fn in_summary(
+    api: &Shared,
+    container: &Status,
+    mut summary: types::ContainerSummary,
+) -> types::ContainerSummary {
+    if restarts(api, container).is_pending {
         RESTARTING.clone_into(&mut summary.state);
         summary.status = format!("Restarting{}", summary.status.strip_prefix("Exited").unwrap_or_default());
     }

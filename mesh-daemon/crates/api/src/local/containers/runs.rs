@@ -27,23 +27,25 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
 const START_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The task of a standalone container.
-pub(super) fn task_of(one: &Status) -> Option<TaskId> {
-    one.task.filter(|_| !is_service(one))
+pub(super) fn task_of(container: &Status) -> Option<TaskId> {
+    container.task.filter(|_| !is_service(container))
 }
 
 /// Finds a standalone container. `act` names what is refused for the container of a service.
 pub(super) async fn find_standalone(api: &Shared, name: &str, act: &str) -> Result<(Status, TaskId), Error> {
-    let one = find(api, name).await?;
-    match task_of(&one) {
-        Some(task) => Ok((one, task)),
-        None => Err(unsupported(&format!("{act} service containers directly: {} belongs to a service", one.name))),
+    let container = find(api, name).await?;
+    match task_of(&container) {
+        Some(task) => Ok((container, task)),
+        None => {
+            Err(unsupported(&format!("{act} service containers directly: {} belongs to a service", container.name)))
+        }
     }
 }
 
 /// What the container's restart policy has done.
-pub(super) fn restarts(api: &Shared, one: &Status) -> Restarts {
-    let restarts = task_of(one).map(|task| api.agent.restarts(task)).unwrap_or_default();
-    Restarts { is_pending: restarts.is_pending && !matches!(one.state, State::Running { .. }), ..restarts }
+pub(super) fn restarts(api: &Shared, container: &Status) -> Restarts {
+    let restarts = task_of(container).map(|task| api.agent.restarts(task)).unwrap_or_default();
+    Restarts { is_pending: restarts.is_pending && !matches!(container.state, State::Running { .. }), ..restarts }
 }
 
 /// Resolves at the next change in the agent or the runtime. Call it before looking at either, so that none is missed.
@@ -58,15 +60,15 @@ pub(super) fn next_change(api: &Shared) -> impl Future<Output = ()> + use<> {
 }
 
 /// Sends the agent a command. None for the container of a service, and for one that no agent drives.
-pub(super) async fn command(api: &Shared, one: &Status, command: RunCommand) -> Option<RunReply> {
-    let (task, deadline) = (task_of(one)?, Instant::now() + AGENT_TIMEOUT);
+pub(super) async fn command(api: &Shared, container: &Status, command: RunCommand) -> Option<RunReply> {
+    let (task, deadline) = (task_of(container)?, Instant::now() + AGENT_TIMEOUT);
     loop {
         let changed = next_change(api);
         let reply = api.agent.command(task, command).await;
         // An agent that has just started may not have adopted the container yet.
         let has_agent = matches!(api.node.local().node_state, LocalNodeState::Worker | LocalNodeState::Manager);
         let is_final = reply.is_some() || !has_agent || api.agent.restarts(task).is_orphaned;
-        if is_final || api.runtime().inspect(&one.id).await.is_err() || Instant::now() >= deadline {
+        if is_final || api.runtime().inspect(&container.id).await.is_err() || Instant::now() >= deadline {
             return reply;
         }
         let _late = timeout_at(deadline, changed).await;
@@ -76,13 +78,13 @@ pub(super) async fn command(api: &Shared, one: &Status, command: RunCommand) -> 
 /// Waits until the agent has applied a version of the task that satisfies the condition.
 pub(super) async fn until_applied(
     api: &Shared,
-    one: &Status,
+    container: &Status,
     is_applied: impl Fn(&Task) -> bool,
 ) -> Result<RunReply, Error> {
     let deadline = Instant::now() + AGENT_TIMEOUT;
     loop {
         let changed = api.agent.changed();
-        let Some(reply) = command(api, one, RunCommand::Query).await else { break };
+        let Some(reply) = command(api, container, RunCommand::Query).await else { break };
         if is_applied(&reply.assigned.task) {
             return Ok(reply);
         }
@@ -91,23 +93,26 @@ pub(super) async fn until_applied(
         }
         let _late = timeout_at(deadline, changed).await;
     }
-    if restarts(api, one).is_orphaned {
+    if restarts(api, container).is_orphaned {
         let advice = "save its files with `docker cp`, remove it and run it again";
-        let message = format!("container {} is no longer known to the swarm: {advice}", one.name);
+        let message = format!("container {} is no longer known to the swarm: {advice}", container.name);
         return Err(Error::Refused { status: StatusCode::CONFLICT, message });
     }
-    Err(Error::unavailable(format!("container {} is being removed, or this node cannot reach its managers", one.name)))
+    Err(Error::unavailable(format!(
+        "container {} is being removed, or this node cannot reach its managers",
+        container.name
+    )))
 }
 
 /// The phase and the task of a container, once the agent has acted on an earlier exit.
-pub(super) async fn current(api: &Shared, one: &Status) -> Result<RunReply, Error> {
-    until_applied(api, one, |_| true).await
+pub(super) async fn current(api: &Shared, container: &Status) -> Result<RunReply, Error> {
+    until_applied(api, container, |_| true).await
 }
 
 /// `POST /containers/ID/start`: responds once the process is running or has failed to start.
 pub(crate) async fn start(AxumState(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
-    let (one, _) = find_standalone(&api, &name, "start").await?;
-    start_run(&api, &one).await
+    let (container, _) = find_standalone(&api, &name, "start").await?;
+    start_run(&api, &container).await
 }
 
 /// `POST /containers/ID/restart`.
@@ -116,36 +121,37 @@ pub(crate) async fn restart(
     Path(name): Path<String>,
     params: Params,
 ) -> Result<StatusCode, Error> {
-    let (one, _) = find_standalone(&api, &name, "restart").await?;
+    let (container, _) = find_standalone(&api, &name, "restart").await?;
     let grace = params.get("t").map(grace).transpose()?;
     let signal = stop_signal(&params)?;
-    let RunReply { phase, assigned } = current(&api, &one).await?;
+    let RunReply { phase, assigned } = current(&api, &container).await?;
     if phase != RunPhase::Active {
-        start_run(&api, &one).await?;
+        start_run(&api, &container).await?;
     } else if signal.is_some() {
         if assigned.task.auto_remove {
             return Err(Error::bad("cannot restart a container that has --rm with --signal: use its own stop signal"));
         }
-        command(&api, &one, RunCommand::CancelRestarts).await;
-        shutdown(&api, &one, signal, grace).await?;
-        start_run(&api, &one).await?;
-    } else if command(&api, &one, RunCommand::Restart(grace)).await.is_none_or(|it| it.phase != RunPhase::Active) {
-        let ended = until_applied(&api, &one, |task| task.status.state.is_terminal()).await?;
+        command(&api, &container, RunCommand::CancelRestarts).await;
+        shutdown(&api, &container, signal, grace).await?;
+        start_run(&api, &container).await?;
+    } else if command(&api, &container, RunCommand::Restart(grace)).await.is_none_or(|it| it.phase != RunPhase::Active)
+    {
+        let ended = until_applied(&api, &container, |task| task.status.state.is_terminal()).await?;
         let why = Some(ended.assigned.task.status.err.as_str()).filter(|why| !why.is_empty());
         return Err(Error::internal(format!("cannot restart container {name}: {}", why.unwrap_or("it was stopped"))));
     }
-    api.events.add(event::container(&one, "restart", &[], api.node.now()));
+    api.events.add(event::container(&container, "restart", &[], api.node.now()));
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn start_run(api: &Shared, one: &Status) -> Result<StatusCode, Error> {
+async fn start_run(api: &Shared, container: &Status) -> Result<StatusCode, Error> {
     let mut events = api.containers.runtime_events();
-    let RunReply { phase, assigned } = current(api, one).await?;
+    let RunReply { phase, assigned } = current(api, container).await?;
     let task = &assigned.task;
     match phase {
         RunPhase::Active => return Ok(StatusCode::NOT_MODIFIED),
         RunPhase::Waiting if task.status.err.is_empty() => {}
-        RunPhase::Waiting | RunPhase::Ended => renew(api, one, task).await?,
+        RunPhase::Waiting | RunPhase::Ended => renew(api, container, task).await?,
     }
     api.agent.standalone(ContainerRequest::Start(task.id)).await?;
     // A failure before the process exists shows only in the task status.
@@ -156,11 +162,11 @@ async fn start_run(api: &Shared, one: &Status) -> Result<StatusCode, Error> {
             // Prefer the start event: a short-lived container may have exited already.
             biased;
             event = events.recv() => match event {
-                Ok(RuntimeEvent::Container(of, ContainerAction::Started)) if of.id == one.id => break,
+                Ok(RuntimeEvent::Container(of, ContainerAction::Started)) if of.id == container.id => break,
                 Ok(_) => {}
                 // The start may be among the missed events.
-                Err(_) => match api.runtime().inspect(&one.id).await {
-                    Ok(now) if now.state == one.state || now.state == State::Created => {}
+                Err(_) => match api.runtime().inspect(&container.id).await {
+                    Ok(now) if now.state == container.state || now.state == State::Created => {}
                     _ => break,
                 },
             },
@@ -169,15 +175,15 @@ async fn start_run(api: &Shared, one: &Status) -> Result<StatusCode, Error> {
     }
     if task.endpoint.as_ref().is_some_and(|endpoint| !endpoint.ports.is_empty()) {
         // Clients ask for the ports next, which come with the status. The start has succeeded in any case.
-        let _removed = until_applied(api, one, |task| task.status.state >= TaskState::Running).await;
+        let _removed = until_applied(api, container, |task| task.status.state >= TaskState::Running).await;
     }
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Begins the next run, and waits until it has its addresses.
-async fn renew(api: &Shared, one: &Status, task: &Task) -> Result<(), Error> {
+async fn renew(api: &Shared, container: &Status, task: &Task) -> Result<(), Error> {
     if task.auto_remove {
-        let message = format!("container {} is being removed and cannot be started", one.name);
+        let message = format!("container {} is being removed and cannot be started", container.name);
         return Err(Error::Refused { status: StatusCode::CONFLICT, message });
     }
     let ended = task.status.run;
@@ -185,7 +191,7 @@ async fn renew(api: &Shared, one: &Status, task: &Task) -> Result<(), Error> {
     let is_allocated = |Task { status, .. }: &Task| {
         status.run != ended && (status.state >= TaskState::Assigned || !status.err.is_empty())
     };
-    let renewed = until_applied(api, one, is_allocated).await?;
+    let renewed = until_applied(api, container, is_allocated).await?;
     let status = &renewed.assigned.task.status;
     if status.state < TaskState::Assigned { Err(Error::internal(status.err.clone())) } else { Ok(()) }
 }
@@ -193,8 +199,9 @@ async fn renew(api: &Shared, one: &Status, task: &Task) -> Result<(), Error> {
 /// Starts the stopped containers whose policy is `always`, as dockerd does when it starts.
 pub(crate) async fn start_with_daemon(api: &Shared) {
     let all = api.runtime().list().await.unwrap_or_default();
-    let stopped = all.iter().filter(|one| task_of(one).is_some() && matches!(one.state, State::Exited(_)));
-    join_all(stopped.map(|one| start_if_always(api, one))).await;
+    let stopped =
+        all.iter().filter(|container| task_of(container).is_some() && matches!(container.state, State::Exited(_)));
+    join_all(stopped.map(|container| start_if_always(api, container))).await;
 }
 
 async fn start_if_always(api: &Shared, one: &Status) {

@@ -24,22 +24,23 @@ pub(super) fn stop_signal(params: &Params) -> Result<Option<&str>, Error> {
 /// Stops a container. Signal and grace period default to its own.
 pub(super) async fn shutdown(
     api: &Shared,
-    one: &Status,
+    container: &Status,
     signal: Option<&str>,
     mut grace: Option<Duration>,
 ) -> Result<(), Error> {
     // If the signal cannot be sent, the container has exited or gets its own.
     if let Some(signal) = signal
-        && api.runtime().kill(&one.id, signal).await.is_ok()
+        && api.runtime().kill(&container.id, signal).await.is_ok()
     {
-        let spec = one.task.and_then(|task| api.agent.local_task(task)).map(|task| task.spec.container.stop_grace());
+        let spec =
+            container.task.and_then(|task| api.agent.local_task(task)).map(|task| task.spec.container.stop_grace());
         let period = grace.or(spec).unwrap_or(mesh_model::container::STOP_GRACE);
-        if tokio::time::timeout(period, code(api, &one.id)).await.is_ok() {
+        if tokio::time::timeout(period, code(api, &container.id)).await.is_ok() {
             return Ok(());
         }
         grace = Some(Duration::ZERO);
     }
-    api.runtime().shutdown(&one.id, grace).await.map(drop).map_err(|error| runtime_error(&error))
+    api.runtime().shutdown(&container.id, grace).await.map(drop).map_err(|error| runtime_error(&error))
 }
 
 pub(super) fn grace(text: &str) -> Result<Duration, Error> {

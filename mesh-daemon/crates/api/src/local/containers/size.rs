@@ -12,7 +12,8 @@ pub(super) async fn measure(api: &Shared, containers: &[(&str, &str)]) -> Result
     let ids: Vec<_> = containers.iter().map(|(id, _)| ContainerId((*id).to_owned())).collect();
     let own = api.runtime().container_sizes(&ids).await.map_err(|error| runtime_error(&error))?;
     let images = api.runtime().images().await.map_err(|error| runtime_error(&error))?;
-    let images: std::collections::BTreeMap<_, _> = images.iter().map(|one| (one.id.to_string(), one.bytes())).collect();
+    let images: std::collections::BTreeMap<_, _> =
+        images.iter().map(|container| (container.id.to_string(), container.bytes())).collect();
     let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     let sizes = containers.iter().zip(own).map(|((_, image), own)| {
         (signed(own), signed(own.saturating_add(images.get(*image).copied().unwrap_or_default())))
@@ -22,10 +23,11 @@ pub(super) async fn measure(api: &Shared, containers: &[(&str, &str)]) -> Result
 
 /// Adds the sizes to the entries of a list.
 pub(super) async fn add(api: &Shared, listed: &mut [ContainerSummary]) -> Result<(), Error> {
-    let containers: Vec<_> = listed.iter().map(|one| (one.id.as_str(), one.image_id.as_str())).collect();
+    let containers: Vec<_> =
+        listed.iter().map(|container| (container.id.as_str(), container.image_id.as_str())).collect();
     let sizes = measure(api, &containers).await?;
-    for (one, sizes) in listed.iter_mut().zip(sizes) {
-        (one.size_rw, one.size_root_fs) = sizes;
+    for (container, sizes) in listed.iter_mut().zip(sizes) {
+        (container.size_rw, container.size_root_fs) = sizes;
     }
     Ok(())
 }

@@ -24,22 +24,22 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const TICK_NS: u64 = 10_000_000;
 
 pub(crate) async fn stats(AxumState(api): Api, Path(name): Path<String>, params: Params) -> Result<Response, Error> {
-    let one = find_running(&api, &name).await?;
+    let container = find_running(&api, &name).await?;
     let (once, at_once) = (params.get("stream").is_some() && !params.flag("stream"), params.flag("one-shot"));
-    let first = sample(&api, &one, None).await?;
+    let first = sample(&api, &container, None).await?;
     let json = [(header::CONTENT_TYPE, "application/json")];
     if once && at_once {
         return Ok((json, text(&first)).into_response());
     }
     if once {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        return Ok((json, text(&sample(&api, &one, Some(first)).await?)).into_response());
+        return Ok((json, text(&sample(&api, &container, Some(first)).await?)).into_response());
     }
     // Ends with the container.
-    let samples = stream::unfold((Arc::clone(&api), one, first), |(api, one, before)| async move {
+    let samples = stream::unfold((Arc::clone(&api), container, first), |(api, container, before)| async move {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        let next = sample(&api, &one, Some(before)).await.ok()?;
-        Some((text(&next), (api, one, next)))
+        let next = sample(&api, &container, Some(before)).await.ok()?;
+        Some((text(&next), (api, container, next)))
     });
     Ok((json, Body::from_stream(samples.map(Ok::<_, std::convert::Infallible>))).into_response())
 }
@@ -50,17 +50,17 @@ fn text(answer: &types::StatsResponse) -> String {
 
 async fn sample(
     api: &Shared,
-    one: &Status,
+    container: &Status,
     before: Option<types::StatsResponse>,
 ) -> Result<types::StatsResponse, Error> {
-    let stats = api.runtime().stats(&one.id).await.map_err(|error| runtime_error(&error))?;
+    let stats = api.runtime().stats(&container.id).await.map_err(|error| runtime_error(&error))?;
     let before = before.unwrap_or_default();
     Ok(types::StatsResponse {
         os_type: "linux".to_owned(),
         read: convert::time(api.node.now()),
         preread: if before.read.is_empty() { super::inspect::NEVER.to_owned() } else { before.read },
-        name: format!("/{}", one.name),
-        id: one.id.to_string(),
+        name: format!("/{}", container.name),
+        id: container.id.to_string(),
         precpu_stats: before.cpu_stats,
         ..answer(&stats, &HostStats::read())
     })

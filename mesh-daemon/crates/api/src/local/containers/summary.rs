@@ -46,28 +46,28 @@ pub(super) fn ports(exposed: &Map<String, Value>, published: &[Port]) -> Vec<Con
 }
 
 /// The part of a list entry that the container's status holds.
-pub(super) fn summary(one: &Status, now: Timestamp) -> ContainerSummary {
+pub(super) fn summary(container: &Status, now: Timestamp) -> ContainerSummary {
     ContainerSummary {
-        id: one.id.to_string(),
-        names: vec![format!("/{}", one.name)],
-        image: one.image.clone(),
-        image_id: one.image_id.clone(),
-        command: one.command.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" "),
-        created: one.created.as_second(),
-        labels: one.labels.clone(),
-        state: state(&one.state).to_owned(),
-        status: status(one, now),
+        id: container.id.to_string(),
+        names: vec![format!("/{}", container.name)],
+        image: container.image.clone(),
+        image_id: container.image_id.clone(),
+        command: container.command.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" "),
+        created: container.created.as_second(),
+        labels: container.labels.clone(),
+        state: state(&container.state).to_owned(),
+        status: status(container, now),
         ..ContainerSummary::default()
     }
 }
 
 /// `Up 9 seconds (healthy)`.
-fn status(one: &Status, now: Timestamp) -> String {
+fn status(container: &Status, now: Timestamp) -> String {
     let since = |then: Timestamp| human_duration(now.duration_since(then).as_secs().max(0));
-    match &one.state {
+    match &container.state {
         State::Created => "Created".to_owned(),
         State::Running { since: begin, .. } => {
-            let health = match &one.health {
+            let health = match &container.health {
                 Health::None => "",
                 Health::Starting => " (health: starting)",
                 Health::Healthy => " (healthy)",

@@ -16,8 +16,8 @@ use crate::types::TopResponse;
 const MAX_PROCESSES: usize = 4096;
 
 pub(crate) async fn top(AxumState(api): Api, UrlPath(name): UrlPath<String>) -> Result<Json<TopResponse>, Error> {
-    let one = find_running(&api, &name).await?;
-    let State::Running { pid, .. } = one.state else { return Err(Error::NoContainer(name)) };
+    let container = find_running(&api, &name).await?;
+    let State::Running { pid, .. } = container.state else { return Err(Error::NoContainer(name)) };
     let read = tokio::task::spawn_blocking(move || processes(pid)).await;
     let processes =
         read.map_err(|_| Error::internal("failed to list processes: the worker thread ended unexpectedly"))?;

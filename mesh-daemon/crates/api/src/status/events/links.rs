@@ -8,13 +8,19 @@ use crate::local::containers::endpoints;
 
 /// Records `connect` or `disconnect` for each network of a container that starts or exits.
 pub(super) fn record(api: &Shared, event: &RuntimeEvent) {
-    let (one, action) = match event {
-        RuntimeEvent::Container(one, ContainerAction::Started) => (one, "connect"),
-        RuntimeEvent::Container(one, ContainerAction::Died(_)) => (one, "disconnect"),
+    let (container, action) = match event {
+        RuntimeEvent::Container(container, ContainerAction::Started) => (container, "connect"),
+        RuntimeEvent::Container(container, ContainerAction::Died(_)) => (container, "disconnect"),
         RuntimeEvent::Container(..) | RuntimeEvent::Image(..) => return,
     };
-    let Some(task) = one.task.and_then(|task| api.agent.local_task(task)) else { return };
+    let Some(task) = container.task.and_then(|task| api.agent.local_task(task)) else { return };
     for (name, endpoint) in endpoints::networks(api, &LocalNetworks::default(), &task) {
-        api.events.add(crate::convert::event::attachment(one, action, endpoint.network_id, &name, api.node.now()));
+        api.events.add(crate::convert::event::attachment(
+            container,
+            action,
+            endpoint.network_id,
+            &name,
+            api.node.now(),
+        ));
     }
 }

@@ -104,8 +104,8 @@ async fn follow_containers(api: &Shared) {
                 continue;
             }
         };
-        if let Ok(RuntimeEvent::Container(one, ContainerAction::Died(_))) = &event {
-            oom::ended(api, one);
+        if let Ok(RuntimeEvent::Container(container, ContainerAction::Died(_))) = &event {
+            oom::ended(api, container);
         }
         match event {
             // The engine reports its own container events.

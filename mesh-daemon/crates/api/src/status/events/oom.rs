@@ -53,43 +53,43 @@ pub(super) async fn poll(api: &Shared) {
     if before.unwrap_or(0) == all || api.containers.engine().is_some() {
         return;
     }
-    for one in api.runtime().list().await.unwrap_or_default() {
-        let kills = api.runtime().stats(&one.id).await.map_or(0, |stats| stats.oom_kills);
+    for container in api.runtime().list().await.unwrap_or_default() {
+        let kills = api.runtime().stats(&container.id).await.map_or(0, |stats| stats.oom_kills);
         if kills > 0 && before.is_none() {
-            api.events.oom.counts().by_container.insert(one.id, kills);
+            api.events.oom.counts().by_container.insert(container.id, kills);
         } else if kills > 0 {
-            note(api, &one, kills);
+            note(api, &container, kills);
         }
     }
 }
 
 /// Notes the last kills of a container, which the event of its exit follows.
-pub(super) fn ended(api: &Shared, one: &Status) {
-    if let State::Exited(exit) = &one.state {
-        note(api, one, exit.oom_kills.max(exit.oom_killed.into()));
+pub(super) fn ended(api: &Shared, container: &Status) {
+    if let State::Exited(exit) = &container.state {
+        note(api, container, exit.oom_kills.max(exit.oom_killed.into()));
     }
-    api.events.oom.counts().by_container.remove(&one.id);
+    api.events.oom.counts().by_container.remove(&container.id);
 }
 
-fn note(api: &Shared, one: &Status, kills: u64) {
+fn note(api: &Shared, container: &Status, kills: u64) {
     let mut counts = api.events.oom.counts();
-    let new = kills.saturating_sub(counts.by_container.get(&one.id).copied().unwrap_or(0));
+    let new = kills.saturating_sub(counts.by_container.get(&container.id).copied().unwrap_or(0));
     if new == 0 {
         return;
     }
-    counts.by_container.insert(one.id.clone(), kills);
+    counts.by_container.insert(container.id.clone(), kills);
     if counts.by_service.len() >= MAX_SERVICES {
         counts.by_service.pop_first();
     }
-    *counts.by_service.entry(service_of(one)).or_default() += new;
+    *counts.by_service.entry(service_of(container)).or_default() += new;
     // The engine reports its own container events.
     if api.containers.engine().is_none() {
-        api.events.add(crate::convert::event::container(one, "oom", &[], api.node.now()));
+        api.events.add(crate::convert::event::container(container, "oom", &[], api.node.now()));
     }
 }
 
 /// Empty for a standalone container, also if it gives itself the label with what is no name.
-fn service_of(one: &Status) -> String {
-    let name = one.labels.get("com.docker.swarm.service.name");
+fn service_of(container: &Status) -> String {
+    let name = container.labels.get("com.docker.swarm.service.name");
     name.filter(|name| crate::types::rules::service_name(name).is_ok()).cloned().unwrap_or_default()
 }
