@@ -1,7 +1,7 @@
 //! A node completes the change of membership that it has begun, and stops its tasks only if a user has asked for that.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use harness::nodes::Nodes;
 
@@ -45,6 +45,28 @@ fn a_manager_that_crashes_twice_in_its_leave_gives_up_its_vote_and_keeps_its_bac
     assert_eq!((left, backups(&nodes, 1) > 0), (vec!["intent.settled".into()], true));
     // The other of two managers still has a quorum.
     docker(&nodes, "network create -d overlay after");
+}
+
+#[test]
+fn a_promotion_completes_if_the_daemon_dies_while_it_creates_the_log() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 1);
+    let folder = nodes.nodes[1].state_dir();
+    let has_log = || ["raft.redb", "staged/raft.redb"].iter().any(|name| folder.join(name).exists());
+    let promotion = nodes.nodes[0].command(&["node", "promote", "node2"]);
+    std::thread::scope(|scope| {
+        // It may or may not outlast its wait for the vote.
+        scope.spawn(|| promotion.attempt().unwrap());
+        // Without a pause, because the log has no header for only a moment.
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while !has_log() {
+            assert!(Instant::now() < deadline, "it creates no log");
+            std::thread::yield_now();
+        }
+        nodes.nodes[1].kill().unwrap();
+    });
+    nodes.nodes[1].start().unwrap();
+    nodes.until("it manages", |nodes| nodes.docker(1, &["node", "ls"]).map(|_| true)).unwrap();
 }
 
 #[test]

@@ -21,6 +21,8 @@ use tokio_util::sync::CancellationToken;
 use self::resignation::ResignError;
 use super::address::remotes::{Remotes, Serving};
 use super::error::NodeError;
+use super::membership::files::SwarmFiles;
+use super::membership::plan::{File, FileStep};
 use super::paths::Paths;
 use super::streams::relay::NodeStreams;
 use crate::cluster::raft::{Raft, Storage, StorageError, Timing};
@@ -83,11 +85,13 @@ impl Manager {
     /// Opens the Raft log and the management port.
     pub(crate) async fn start(parts: ManagerConfig, paths: &Paths, raft_id: u64) -> Result<Self, NodeError> {
         let settings = parts.remotes.settings();
-        let (path, key_store) = (paths.log(), Arc::clone(&parts.key_store));
+        let (path, files, key_store) = (paths.log(), SwarmFiles::new(paths.swarm()), Arc::clone(&parts.key_store));
         let is_known = settings.raft_id == Some(raft_id);
         let opened = tokio::task::spawn_blocking(move || -> Result<Storage, NodeError> {
             if is_known {
                 check_log_exists(&path)?;
+            } else if !path.exists() {
+                create_log(&files, &key_store)?;
             }
             Ok(Storage::open(&path, key_store.cipher()?)?)
         });
@@ -171,6 +175,13 @@ impl Manager {
         self.tasks.shutdown().await;
         self.raft.stop().await;
     }
+}
+
+/// Creates an empty log atomically. In place, a crash would leave a file that counts as damaged.
+fn create_log(files: &SwarmFiles, key_store: &KeyStore) -> Result<(), NodeError> {
+    let staging = files.stage()?;
+    drop(Storage::open(&staging.path(File::Log), key_store.cipher()?)?);
+    files.apply(FileStep::Install(File::Log))
 }
 
 /// A lost log must not be silently recreated: Raft relies on the votes and entries that it held.

@@ -1,12 +1,15 @@
 //! Raft membership changes. Any manager accepts them and forwards them to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_store::ProposeError;
-use openraft::ChangeMembers;
+use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::raft::Precondition;
+use openraft::{ChangeMembers, EntryPayload, Membership};
 use tokio::time::{sleep, timeout};
 
 use super::instance::{Raft, StartError};
@@ -243,10 +246,33 @@ impl Raft {
     }
 
     async fn commit(&self, change: ChangeMembers<RaftId, RaftMember>, retain: bool) -> Reply {
+        if let Err(error) = self.enter_joint_consensus(&change).await {
+            return refused(error);
+        }
         match self.inner.engine.change_membership(change, retain).await {
             Ok(_) => Reply::Changed,
             Err(error) => refused(error),
         }
+    }
+
+    /// openraft would change one voter in a single step. Managers of earlier versions take two, and so all do: a leader must be able to
+    /// complete what any other has begun.
+    async fn enter_joint_consensus(&self, change: &ChangeMembers<RaftId, RaftMember>) -> Result<(), WriteError> {
+        let stored = Arc::clone(&self.inner.engine.metrics().borrow_watched().membership_config);
+        let [before] = &stored.membership().get_joint_config()[..] else { return Ok(()) };
+        let after = match change {
+            ChangeMembers::AddVoterIds(ids) => before | ids,
+            ChangeMembers::RemoveVoters(ids) => before - ids,
+            _ => return Ok(()),
+        };
+        let nodes: BTreeMap<_, _> = stored.membership().nodes().map(|(id, member)| (*id, *member)).collect();
+        // The change itself says why it is invalid.
+        let Some(joint) = Membership::new(vec![before.clone(), after.clone()], nodes).ok().filter(|_| after != *before)
+        else {
+            return Ok(());
+        };
+        let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *stored.log_id() };
+        self.inner.engine.append_membership(joint, EntryPayload::Blank, [unchanged]).await.map(drop)
     }
 
     /// Transfers leadership so that this manager can be removed. The caller retries at the new leader.
@@ -280,9 +306,12 @@ fn refused(error: WriteError) -> Reply {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(to)) => Reply::NotLeader(to.leader_id),
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => Reply::Interrupted,
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(
-            ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
-        )) => Reply::Refused(MemberChangeError::InProgress),
+        RaftError::APIError(
+            ClientWriteError::PreconditionFailed(_)
+            | ClientWriteError::ChangeMembershipError(
+                ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+            ),
+        ) => Reply::Refused(MemberChangeError::InProgress),
         RaftError::APIError(error) => Reply::Refused(MemberChangeError::Impossible(error.to_string())),
         RaftError::Fatal(error) => Reply::Failed(error.to_string()),
     }

@@ -91,7 +91,7 @@ pub(crate) async fn rename(
     }
     api.runtime().rename(&container.id, &name).await.map_err(|error| runtime_error(&error))?;
     let old = [("oldName", format!("/{}", container.name))];
-    api.events.add(convert::event::container(&Status { name, ..one }, "rename", &old, api.node.now()));
+    api.events.add(convert::event::container(&Status { name, ..container }, "rename", &old, api.node.now()));
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
