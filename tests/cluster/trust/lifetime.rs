@@ -147,7 +147,7 @@ async fn a_locked_manager_starts_with_its_unlock_key_only_and_reads_what_it_seal
     let clock = TestClock::new().clock();
     assert!(matches!(KeyStore::open(files(), clock.clone()), Ok(Opened::Nothing)));
     let (_, joined) = bootstrap(ClusterId::from_u128(1), NodeId::from_u128(2), DAY, &clock).unwrap();
-    let keeper = KeyStore::adopt(files(), joined, clock.clone()).unwrap();
+    let keeper = KeyStore::adopt(files(), joined, None, clock.clone()).unwrap();
     let cipher = keeper.cipher().unwrap();
     let before = cipher.seal(b"log/1", b"before").unwrap();
     let (first, second) = (UnlockKey::generate().unwrap(), UnlockKey::generate().unwrap());

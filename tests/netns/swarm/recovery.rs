@@ -1,5 +1,9 @@
 //! Disaster recovery after the loss of the managers.
 
+use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
 use harness::nodes::Nodes;
 
 use super::{IMAGE, NAMED, TARGET, agree, identities, is_served, names, swarm, turn};
@@ -67,6 +71,23 @@ fn the_last_manager_of_three_goes_on_alone_and_takes_others_in_again() {
     agree(&nodes, 1);
 }
 
+/// Runs `act`, and checks that a crash at no moment of it would leave the keys in `folder` unsealed.
+fn with_keys_sealed<T>(folder: &Path, act: impl FnOnce() -> T) -> T {
+    let (running, ended) = mpsc::channel::<()>();
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            while ended.recv_timeout(Duration::from_millis(1)) == Err(RecvTimeoutError::Timeout) {
+                for name in ["staged/node.pem", "node.pem"] {
+                    let keys = std::fs::read_to_string(folder.join(name)).unwrap_or_default();
+                    assert!(!keys.contains("PRIVATE KEY") && !keys.contains("DATA KEY"), "{name} is not sealed");
+                }
+            }
+        });
+        let _running = running;
+        act()
+    })
+}
+
 #[test]
 fn a_swarm_is_begun_again_from_its_backup_and_its_workers_come_by_themselves() {
     let _turn = turn();
@@ -101,7 +122,7 @@ fn a_swarm_is_begun_again_from_its_backup_and_its_workers_come_by_themselves() {
     let wrong = format!("SWMKEY-1-{}", "A".repeat(43));
     assert!(restore(&["--unlock"], &wrong).stderr.contains("invalid key provided"));
     assert!(nodes.nodes[0].refused(&["node", "ls"]).unwrap().contains("This node is not a swarm manager"));
-    let said = restore(&["--unlock"], &key);
+    let said = with_keys_sealed(&nodes.nodes[0].state_dir(), || restore(&["--unlock"], &key));
     assert!(said.status.success(), "{said}");
     let known = said.stdout.split_once("HOSTNAME").unwrap().1;
     assert!(known.contains(&node_id(&nodes, 1)) && known.contains("node2") && !known.contains("node1"), "{said}");

@@ -54,7 +54,7 @@ impl Node {
         let life = init.spec.ca.node_cert_expiry;
         let (root_ca, joined) = trust::bootstrap(cluster_id, node_id, life, &context.clock)?;
         let staging = self.files.stage()?;
-        let key_store = Arc::new(KeyStore::adopt(staging.keys(), joined, context.clock.clone())?);
+        let key_store = Arc::new(KeyStore::adopt(staging.keys(), joined, None, context.clock.clone())?);
         let mut cluster = Cluster::new(cluster_id);
         cluster.root_ca = RootCa { last_forced_rotation: init.spec.ca.force_rotate, ..root_ca };
         cluster.data_path_port = init.data_path_port;
@@ -118,7 +118,7 @@ impl Node {
         )
         .await?;
         settings.managers = remotes.into_iter().map(|address| KnownManager::new(None, address, false)).collect();
-        let role = KeyStore::adopt(staging.keys(), joined, context.clock.clone())?.credentials().identity().role;
+        let role = KeyStore::adopt(staging.keys(), joined, None, context.clock.clone())?.credentials().identity().role;
         settings.save(&staging.path(File::Settings))?;
         staging.commit()?;
         let admitted = self.until_admitted(role).await;

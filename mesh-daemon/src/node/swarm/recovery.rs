@@ -71,7 +71,8 @@ impl Node {
             drop(bind_gossip(&self.context, &settings, 0).await?);
         }
         let staging = self.files.stage()?;
-        let key_store = Arc::new(KeyStore::adopt(staging.keys(), joined, clock)?);
+        let lock = cluster.unlock_key.0.as_slice().try_into().ok().map(UnlockKey::from_bytes);
+        let key_store = Arc::new(KeyStore::adopt(staging.keys(), joined, lock.clone(), clock)?);
         let node = only_manager(own, raft_id, advertise, key_store.to_record());
         let now = self.context.clock.now();
         let edit = |tx: &mut Tx| {
@@ -83,6 +84,10 @@ impl Node {
         doubt_homes(&store, now).await?;
         commit(staging, key_store, recovered, settings).await?;
         self.reconcile().await?;
+        if let (State::Locked(locked), Some(key)) = (&self.state, &lock) {
+            self.state = State::Stopped(Some(Arc::new(locked.unlock(key)?)));
+            self.reconcile().await?;
+        }
         self.until_it_leads().await;
         Ok(own)
     }

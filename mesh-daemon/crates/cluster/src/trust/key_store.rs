@@ -104,15 +104,20 @@ impl KeyStore {
         }
     }
 
-    /// Saves and uses the credentials from a join or bootstrap.
+    /// Saves and uses the credentials from a join or bootstrap. With `lock`, they never reach the disk unsealed.
     ///
     /// # Errors
     /// If they are invalid or cannot be written.
-    pub fn adopt(files: NodeFiles, joined: Joined, clock: Clock) -> Result<Self, KeyStoreError> {
-        let key_store = Self::with(files, joined.keys, joined.roots, None, clock)?;
+    pub fn adopt(
+        files: NodeFiles,
+        joined: Joined,
+        lock: Option<UnlockKey>,
+        clock: Clock,
+    ) -> Result<Self, KeyStoreError> {
+        let key_store = Self::with(files, joined.keys, joined.roots, lock, clock)?;
         let held = key_store.state();
         key_store.files.save_roots(&held.roots)?;
-        key_store.files.save(&held.keys, None)?;
+        key_store.files.save(&held.keys, held.lock.as_ref())?;
         drop(held);
         Ok(key_store)
     }
