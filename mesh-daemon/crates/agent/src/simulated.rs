@@ -44,7 +44,10 @@ pub async fn run(managers: Arc<dyn Managers>, announcement: Announcement, own: m
                     }
                     applied.send_replace(version);
                 }
-                SessionMessage::NodeRecord(body) => drop(own.send(serde_json::from_slice(&body).unwrap()).await),
+                SessionMessage::NodeRecord(body) => {
+                    let Ok(record) = serde_json::from_slice(&body) else { continue };
+                    drop(own.send(record).await);
+                }
                 SessionMessage::Keys(_) | SessionMessage::Renew(..) | SessionMessage::Invitation(..) => {}
             }
         }
