@@ -209,7 +209,8 @@ fn under(machine: &[&str], telling: &[SmokeTests], passed: &[String]) -> Vec<Com
 /// The commands that build the programs which tests start, and the tests.
 pub(super) fn build(layers: &[Layer]) -> [Command; 2] {
     let (mut programs, mut tests) = (host::cargo("build"), host::cargo("test"));
-    programs.args(["--bin", "meshd", "--bin", "meshctl", "--bin", "whoami"]);
+    // mesh-cli has a `meshctl` of its own, for laptops.
+    programs.args(["--exclude", "mesh-cli", "--bin", "meshd", "--bin", "meshctl", "--bin", "whoami"]);
     tests.arg("--no-run").args(layers.iter().flat_map(|layer| layer.targets()));
     [programs, tests]
 }
