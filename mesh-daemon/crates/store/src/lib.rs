@@ -104,6 +104,12 @@ impl Store {
         Ok(self.view())
     }
 
+    /// Tells the replicas of this process apart: a manager that starts again has a new one.
+    #[must_use]
+    pub fn replica_id(&self) -> u64 {
+        self.replica.id()
+    }
+
     /// The current view, and a watch of all later transactions.
     #[must_use]
     pub fn watch(&self) -> (View, Watch) {

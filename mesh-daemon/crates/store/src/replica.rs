@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, Write};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use mesh_model::meta::Version;
 use parking_lot::Mutex;
@@ -21,6 +22,7 @@ pub struct Replica {
 }
 
 struct Shared {
+    id: u64,
     view: Mutex<View>,
     watch_events: broadcast::Sender<WatchEvent>,
     version: watch::Sender<Version>,
@@ -28,7 +30,9 @@ struct Shared {
 
 impl Default for Replica {
     fn default() -> Self {
+        static REPLICAS: AtomicU64 = AtomicU64::new(0);
         let shared = Shared {
+            id: REPLICAS.fetch_add(1, Ordering::Relaxed),
             view: Mutex::default(),
             watch_events: broadcast::Sender::new(WATCH_BATCHES),
             version: watch::Sender::new(Version::default()),
@@ -38,6 +42,10 @@ impl Default for Replica {
 }
 
 impl Replica {
+    pub(super) fn id(&self) -> u64 {
+        self.shared.id
+    }
+
     /// The current view.
     #[must_use]
     pub fn view(&self) -> View {

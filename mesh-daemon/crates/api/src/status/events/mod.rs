@@ -17,7 +17,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use jiff::Timestamp;
 use mesh_runtime::{ContainerAction, RuntimeEvent};
-use mesh_store::WatchEvent;
+use mesh_store::{Store, Watch, WatchEvent};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use tokio_stream::wrappers::BroadcastStream;
@@ -59,12 +59,19 @@ const FILTERS: &[&str] = &[
 pub(crate) struct Journal {
     history: Arc<Mutex<VecDeque<Arc<types::Event>>>>,
     live: broadcast::Sender<Arc<types::Event>>,
+    /// The replica that is watched, and its watch until [`follow`] takes it.
+    watched: Arc<Mutex<Option<(u64, Option<Watch>)>>>,
     pub(crate) oom: Arc<oom::OomKills>,
 }
 
 impl Default for Journal {
     fn default() -> Self {
-        Self { history: Arc::default(), live: broadcast::Sender::new(EVENT_QUEUE), oom: Arc::default() }
+        Self {
+            history: Arc::default(),
+            watched: Arc::default(),
+            live: broadcast::Sender::new(EVENT_QUEUE),
+            oom: Arc::default(),
+        }
     }
 }
 
@@ -79,6 +86,21 @@ impl Journal {
         history.push_back(Arc::clone(&event));
         // Fails only if there is no subscriber.
         let _ = self.live.send(event);
+    }
+
+    /// Records the store's transactions from now on. A request calls it before it writes, since [`follow`] may not have run yet.
+    pub(crate) fn watch(&self, store: &Store) {
+        let mut watched = self.watched.lock();
+        if watched.as_ref().is_none_or(|(replica, _)| *replica != store.replica_id()) {
+            *watched = Some((store.replica_id(), Some(store.watch().1)));
+        }
+    }
+
+    fn take_watch(&self, store: &Store) -> Watch {
+        self.watch(store);
+        let mut watched = self.watched.lock();
+        let begun = watched.as_mut().filter(|(replica, _)| *replica == store.replica_id());
+        begun.and_then(|(_, watch)| watch.take()).unwrap_or_else(|| store.watch().1)
     }
 
     fn subscribe(&self) -> (Vec<Arc<types::Event>>, broadcast::Receiver<Arc<types::Event>>) {
@@ -132,7 +154,7 @@ async fn follow_store(api: &Shared) {
             }
             continue;
         };
-        let (_, mut watch) = store.watch();
+        let mut watch = api.events.take_watch(&store);
         drop(store);
         loop {
             tokio::select! {
@@ -266,6 +288,17 @@ mod tests {
             scope: "local".to_owned(),
             ..types::Event::default()
         }
+    }
+
+    #[tokio::test]
+    async fn a_write_before_the_follower_has_run_is_not_lost() {
+        let (journal, store) =
+            (Journal::default(), Store::local(mesh_model::clock::Clock::new(|| Timestamp::UNIX_EPOCH)));
+        journal.watch(&store);
+        let cluster = mesh_model::cluster::Cluster::new(mesh_model::id::ClusterId::from_u128(1));
+        store.update(|tx| tx.create(cluster.clone())).await.unwrap();
+        journal.watch(&store);
+        assert!(matches!(journal.take_watch(&store).try_next(), Some(WatchEvent::Transaction(_))));
     }
 
     #[test]
