@@ -102,6 +102,17 @@ fn ports_answer_only_at_their_address(nodes: &Nodes) {
 
 fn networks_change(nodes: &Nodes) {
     assert_refused(nodes, "network connect --ip 10.200.0.1 front box", "is not available in network front");
+    let change = |line| nodes.nodes[WORKER].command(&words(line)).attempt().unwrap().stderr;
+    for _ in 0..5 {
+        std::thread::scope(|scope| {
+            let connect = scope.spawn(|| change("network connect front box"));
+            while !connect.is_finished() {
+                change("network disconnect front box");
+            }
+            assert_eq!(connect.join().unwrap(), "", "a disconnect has overtaken it");
+        });
+        change("network disconnect front box");
+    }
     docker(nodes, "network connect --alias shop front box");
     until_reached(nodes, MANAGER, "peer", "shop");
     docker(nodes, "network disconnect bridge box");

@@ -81,6 +81,7 @@ struct Shared {
     readers: access::ReaderLimits,
     events: events::Journal,
     execs: containers::Execs,
+    change_locks: containers::ChangeLocks,
     remote_execs: remote_containers::Execs,
     json_cache: json_cache::JsonCache,
     /// Limits hijacked connections, which outlive their request.
@@ -107,6 +108,7 @@ impl Api {
             readers: access::ReaderLimits::default(),
             events: events::Journal::default(),
             execs: containers::Execs::default(),
+            change_locks: containers::ChangeLocks::default(),
             remote_execs: remote_containers::Execs::default(),
             json_cache: json_cache::JsonCache::default(),
             attached: Arc::new(Semaphore::new(MAX_ATTACHED)),
@@ -162,6 +164,7 @@ impl Shared {
     fn store(&self) -> Result<Store, Error> {
         let (store, local) = (self.node.stores().borrow().clone(), self.node.local());
         if let Some(store) = store {
+            self.events.watch(&store);
             // The node was removed while it was down, so its replica is outdated.
             if local.node_state == LocalNodeState::Error {
                 return Err(local.rpc_error());

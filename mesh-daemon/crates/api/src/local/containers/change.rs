@@ -1,6 +1,9 @@
 //! Changes of standalone containers: `network connect`, `network disconnect`, `rename` and `update`. Each is stored by the
 //! managers, and in effect on this node when the response is sent.
 
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Request, State as AxumState};
@@ -11,6 +14,7 @@ use mesh_model::standalone::{BRIDGE, ContainerChange, ContainerRequest, MIN_ID_P
 use mesh_model::task::Task;
 use mesh_runtime::{State, Status};
 use serde_json::{Value, json};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::runs::{current, find_standalone, until_applied};
 use super::{Api, standalone};
@@ -21,10 +25,25 @@ use crate::local::engine;
 use crate::local::networks::predefined_id;
 use crate::{Shared, convert, runtime_error, types};
 
+/// One change of a container at a time: a change waits to see its effect, which a later one may undo.
+#[derive(Default)]
+pub(crate) struct ChangeLocks(parking_lot::Mutex<HashMap<TaskId, Weak<Mutex<()>>>>);
+
+impl ChangeLocks {
+    fn lock(&self, task: TaskId) -> impl Future<Output = OwnedMutexGuard<()>> + use<> {
+        let mut locks = self.0.lock();
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = locks.get(&task).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(task, Arc::downgrade(&lock));
+        lock.lock_owned()
+    }
+}
+
 /// `POST /networks/ID/connect`.
 pub(crate) async fn connect(AxumState(api): Api, Path(network): Path<String>, request: Body) -> Result<(), Error> {
     let request: types::NetworkConnectRequest = body::parse(&body::read(request).await?)?;
     let (container, task) = find_standalone(&api, &request.container, "connect").await?;
+    let _turn = api.change_locks.lock(task).await;
     let network = bridge_by_name(network);
     let wanted = convert::container_attachment(&network, request.endpoint_config.unwrap_or_default())?;
     if network == BRIDGE && !(wanted.aliases.is_empty() && wanted.addresses.is_empty()) {
@@ -50,6 +69,7 @@ pub(crate) async fn connect(AxumState(api): Api, Path(network): Path<String>, re
 pub(crate) async fn disconnect(AxumState(api): Api, Path(network): Path<String>, request: Body) -> Result<(), Error> {
     let request: types::NetworkConnectRequest = body::parse(&body::read(request).await?)?;
     let (container, task) = find_standalone(&api, &request.container, "disconnect").await?;
+    let _turn = api.change_locks.lock(task).await;
     let network = bridge_by_name(network);
     let before = current(&api, &container).await?.assigned;
     // Docker requires this step before the first `connect`.
@@ -75,6 +95,7 @@ pub(crate) async fn rename(
     request: Request,
 ) -> Result<Response, Error> {
     let (container, task) = find_standalone(&api, &name, "rename").await?;
+    let _turn = api.change_locks.lock(task).await;
     if params.get("name").is_none_or(str::is_empty) {
         return Err(Error::bad("the new name of a container cannot be empty"));
     }
@@ -98,6 +119,7 @@ pub(crate) async fn rename(
 /// `POST /containers/ID/update`.
 pub(crate) async fn update(AxumState(api): Api, Path(name): Path<String>, request: Body) -> Result<Json<Value>, Error> {
     let (container, task) = find_standalone(&api, &name, "update").await?;
+    let _turn = api.change_locks.lock(task).await;
     let request: types::ContainerUpdateRequest = body::parse(&body::read(request).await?)?;
     if let Some(policy) = convert::container_update(&request)? {
         if policy != Restart::No && current(&api, &container).await?.assigned.task.auto_remove {

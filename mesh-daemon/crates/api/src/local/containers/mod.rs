@@ -31,6 +31,7 @@ use mesh_model::task::Task;
 use mesh_runtime::{ContainerId, Details, State, Status};
 use serde_json::{Value, json};
 
+pub(crate) use self::change::ChangeLocks;
 use crate::http::error::Error;
 use crate::{Shared, runtime_error};
 
