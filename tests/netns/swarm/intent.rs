@@ -3,10 +3,11 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use harness::clients::ask;
 use harness::nodes::Nodes;
 
 use super::slots::{SLOW_TO_STOP, assert_log, create, docker};
-use super::{swarm, turn};
+use super::{IMAGE, TARGET, swarm, turn};
 
 #[track_caller]
 fn until_state(nodes: &Nodes, at: usize, state: &str) {
@@ -77,6 +78,11 @@ fn node_rm_stops_a_node_s_tasks_and_a_new_cluster_does_not() {
     fs::write(removed.join("secret"), "hunter2").unwrap();
     docker(&nodes, &format!("secret create key {}", removed.join("secret").display()));
     create(&nodes, "--name web --constraint node.hostname==node2", &left_out, SLOW_TO_STOP);
+    docker(
+        &nodes,
+        &format!("service create -d --name shop -p 8080:{TARGET} --constraint node.hostname==node2 {IMAGE}"),
+    );
+    nodes.until_running(0, "shop", 1).unwrap();
     let options = "--name db --secret key --mount src=data,dst=/data --constraint node.hostname==node3";
     create(&nodes, options, &removed, SLOW_TO_STOP);
     [&left_out, &removed].into_iter().for_each(|out| assert_log(&nodes, out, "start"));
@@ -97,5 +103,6 @@ fn node_rm_stops_a_node_s_tasks_and_a_new_cluster_does_not() {
     // Longer than a node takes to act on its removal, and its task to stop.
     std::thread::sleep(Duration::from_secs(5));
     assert_log(&nodes, &left_out, "start");
+    ask(&nodes.bed.clients[0].ns, harness::Transport::Tcp, nodes.nodes[1].host.ip4, 8080).unwrap();
     assert!(backups(&nodes, 1) > 0 && nodes.nodes[1].state_dir().join("raft.redb").exists());
 }

@@ -240,7 +240,7 @@ impl Agent {
             if let (true, Some(port)) = (is_adopted, running.port) {
                 let salt = announcement.borrow_and_update().salt;
                 let facts = NodeFacts { port, ..facts(&config.node_addresses, salt, &running.keys) };
-                // Other nodes drop traffic from a removed node, so its published ports would be black holes.
+                // Other nodes drop traffic from a removed node, so only its own tasks can serve its clients.
                 let alone = standing.removal.map(|_| running.assignments.local_only());
                 let assignments = alone.as_ref().unwrap_or(&running.assignments);
                 let (now, omitted) = desired(assignments, &facts, &linked, &gossip_state, running.version);

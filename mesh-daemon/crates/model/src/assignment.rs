@@ -3,7 +3,7 @@
 //! A node holds [`Assignments`], and the leader updates them with [`Batch`]es. For tasks of other nodes they contain
 //! only addressing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroU32};
 
@@ -358,10 +358,14 @@ impl Assignments {
         encryption.clone_from(&newer.encryption);
     }
 
-    /// A copy with only the networks and the local tasks.
+    /// A copy with only the networks, the local tasks and their services.
     #[must_use]
     pub fn local_only(&self) -> Self {
-        Self { networks: self.networks.clone(), tasks: self.tasks.clone(), ..Self::default() }
+        let mut local = Self { members: BTreeMap::new(), ..self.clone() };
+        local.backends.retain(|task, _| self.tasks.contains_key(task));
+        let services: BTreeSet<_> = self.tasks.values().filter_map(|assigned| assigned.task.service_id).collect();
+        local.services.retain(|service, _| services.contains(service));
+        local
     }
 
     /// The UDP port that carries ESP, if any.
