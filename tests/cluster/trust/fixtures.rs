@@ -173,9 +173,9 @@ impl TestManager {
         let (ca, joined) = bootstrap(cluster, manager, 90 * DAY, &hands.clock()).unwrap();
         let disk = tempfile::tempdir().unwrap();
         let files = NodeFiles::new(disk.path().join("manager"));
-        let own = Arc::new(KeyStore::adopt(files, joined, None, hands.clock()).unwrap());
+        let own = Arc::new(KeyStore::adopt(files, joined, hands.clock()).unwrap());
         let records = Arc::new(Records {
-            trusted: Mutex::new(ClusterTrust { cluster, ca, validity: 90 * DAY }),
+            trusted: Mutex::new(ClusterTrust { cluster, ca, validity: 90 * DAY, lock: None }),
             nodes: Mutex::new(HashMap::from([(manager, known(Role::Manager))])),
             newcomers: Mutex::default(),
             certificates: Mutex::default(),
@@ -238,7 +238,7 @@ impl TestManager {
                 .await?;
         let node = joined.keys.identity().unwrap().node;
         let files = NodeFiles::new(self.disk.path().join(node.to_string()));
-        let keeper = Arc::new(KeyStore::adopt(files, joined, None, self.hands.clock()).unwrap());
+        let keeper = Arc::new(KeyStore::adopt(files, joined, self.hands.clock()).unwrap());
         let peers = Arc::new(Peers::new(keeper.credentials()));
         Ok(Member { node, keeper, peers })
     }

@@ -87,7 +87,8 @@ async fn a_certificate_that_has_ended_opens_nothing() {
     let own = fixture.own.credentials().identity();
     let to = Subject { node: own.node, role: Role::Manager, cluster: own.cluster };
     let chain = issue(&ca, &csr, &to, fixture.hands.clock().system_time(), DAY).unwrap();
-    fixture.own.renewed(&key, &chain, &fixture.own.credentials().roots()).unwrap();
+    let (keys, roots) = (Keys { key, chain, data_keys: Vec::new() }, fixture.own.credentials().roots());
+    fixture.own.renewed(mesh_daemon::cluster::trust::Joined { keys, roots, lock: None }).unwrap();
     member.peers.forget();
     let refusal = fixture.link(&member).check(WAIT_TIMEOUT).await.unwrap_err();
     assert_eq!(refusal.code, Code::Unauthenticated, "{refusal}");
@@ -147,7 +148,7 @@ async fn a_locked_manager_starts_with_its_unlock_key_only_and_reads_what_it_seal
     let clock = TestClock::new().clock();
     assert!(matches!(KeyStore::open(files(), clock.clone()), Ok(Opened::Nothing)));
     let (_, joined) = bootstrap(ClusterId::from_u128(1), NodeId::from_u128(2), DAY, &clock).unwrap();
-    let keeper = KeyStore::adopt(files(), joined, None, clock.clone()).unwrap();
+    let keeper = KeyStore::adopt(files(), joined, clock.clone()).unwrap();
     let cipher = keeper.cipher().unwrap();
     let before = cipher.seal(b"log/1", b"before").unwrap();
     let (first, second) = (UnlockKey::generate().unwrap(), UnlockKey::generate().unwrap());

@@ -72,7 +72,7 @@ fn the_last_manager_of_three_goes_on_alone_and_takes_others_in_again() {
 }
 
 /// Runs `act`, and checks that a crash at no moment of it would leave the keys in `folder` unsealed.
-fn with_keys_sealed<T>(folder: &Path, act: impl FnOnce() -> T) -> T {
+pub(super) fn with_keys_sealed<T>(folder: &Path, act: impl FnOnce() -> T) -> T {
     let (running, ended) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
         scope.spawn(move || {

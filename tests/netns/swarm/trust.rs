@@ -263,6 +263,33 @@ fn a_manager_that_locks_its_keys_has_no_unencrypted_backup() {
     assert!(!has_plain_backup());
 }
 
+#[test]
+fn under_autolock_no_key_of_a_new_manager_reaches_the_disk_unsealed() {
+    let _turn = turn();
+    let nodes = super::swarm(3, 1);
+    nodes.docker(0, &["swarm", "update", "--autolock=true"]).unwrap();
+    nodes.docker(1, &["swarm", "leave"]).unwrap();
+    let token = nodes.docker(0, &["swarm", "join-token", "-q", "manager"]).unwrap();
+    let manager = nodes.docker(0, &["info", "--format", "{{.Swarm.NodeAddr}}"]).unwrap();
+    let join = || nodes.docker(1, &["swarm", "join", "--token", &token, &manager]).unwrap();
+    super::recovery::with_keys_sealed(&nodes.nodes[1].state_dir(), join);
+
+    let worker = nodes.docker(2, &["info", "--format", "{{.Swarm.NodeID}}"]).unwrap();
+    let file = nodes.nodes[2].state_dir().join("node.pem");
+    let as_worker = std::fs::read_to_string(&file).unwrap();
+    nodes.docker(0, &["node", "promote", &worker]).unwrap();
+    let begun = std::time::Instant::now();
+    let as_manager = loop {
+        assert!(begun.elapsed().as_secs() < 30, "the worker has not renewed its certificate");
+        match std::fs::read_to_string(&file).unwrap() {
+            keys if keys == as_worker => std::thread::sleep(std::time::Duration::from_millis(1)),
+            keys => break keys,
+        }
+    };
+    assert!(!as_manager.contains("PRIVATE KEY"));
+    nodes.until("it is a manager", |nodes| Ok(nodes.docker(2, &["node", "ls"]).is_ok())).unwrap();
+}
+
 /// A worker that starts with the files of a manager removes them.
 #[track_caller]
 fn check_interrupted_demotion(nodes: &mut Nodes) {

@@ -28,7 +28,7 @@ pub(crate) async fn renew(key_store: &Arc<KeyStore>, store: &Store, clock: &Cloc
     let Some(cluster) = store.view().cluster().filter(|_| is_manager).cloned() else { return Ok(false) };
     let joined = bootstrap_existing(&cluster.root_ca, cluster.id, own.node, cluster.spec.ca.node_cert_expiry, clock)?;
     let key_store = Arc::clone(key_store);
-    let kept = move || key_store.renewed(&joined.keys.key, &joined.keys.chain, &joined.roots);
+    let kept = move || key_store.renewed(joined);
     tokio::task::spawn_blocking(kept).await.map_err(|_| NodeError::Stopping)??;
     tracing::warn!("this manager's certificate had expired; issued a new one locally");
     Ok(true)

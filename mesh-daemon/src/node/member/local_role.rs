@@ -94,7 +94,7 @@ impl LocalRole {
     }
 
     fn unlock_key(&self) -> Option<UnlockKey> {
-        self.view.as_ref()?.cluster()?.unlock_key.0.as_slice().try_into().ok().map(UnlockKey::from_bytes)
+        UnlockKey::from_slice(&self.view.as_ref()?.cluster()?.unlock_key.0)
     }
 
     /// Takes a node record from the leader.

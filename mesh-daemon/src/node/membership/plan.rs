@@ -204,8 +204,10 @@ fn next_intent(intent: Intent, files: &Listing, member: &MemberFacts) -> Intent 
         Intent::Promoting(own) if is_worker || is_superseded(Some(own)) => Intent::Demoting,
         Intent::Settled if is_superseded(member.raft_id) => Intent::Demoting,
         Intent::Settled if is_worker && was_manager(files, member) => Intent::Demoting,
-        // A node that joins as a manager is a worker at first, and keeps its backups.
-        Intent::Settled if is_worker && member.has_backups && member.certificate == Role::Worker => Intent::Demoting,
+        // A node that joins as a manager is a worker at first, and keeps its seal and its backups.
+        Intent::Settled if is_worker && keeps_swarm_data(files, member) && member.certificate == Role::Worker => {
+            Intent::Demoting
+        }
         Intent::Settled if member.raft_id.is_none() && member.certificate == Role::Manager => {
             promoted_as.map_or(intent, Intent::Promoting)
         }
@@ -220,11 +222,11 @@ fn next_intent(intent: Intent, files: &Listing, member: &MemberFacts) -> Intent 
 }
 
 fn was_manager(files: &Listing, member: &MemberFacts) -> bool {
-    member.manager != ManagerState::Stopped || member.raft_id.is_some() || files.has_log || member.is_sealed
+    member.manager != ManagerState::Stopped || member.raft_id.is_some() || files.has_log
 }
 
 fn keeps_swarm_data(files: &Listing, member: &MemberFacts) -> bool {
-    was_manager(files, member) || member.has_backups
+    was_manager(files, member) || member.is_sealed || member.has_backups
 }
 
 fn follow(intent: Intent, files: &Listing, member: &MemberFacts) -> Vec<Step> {

@@ -110,7 +110,7 @@ impl Machine {
 
     fn stage(&mut self, joined: Joined) -> (Staging, KeyStore, Settings) {
         let staging = SwarmFiles::new(self.paths().swarm()).stage().unwrap();
-        let key_store = KeyStore::adopt(staging.keys(), joined, None, self.clock.clone()).unwrap();
+        let key_store = KeyStore::adopt(staging.keys(), joined, self.clock.clone()).unwrap();
         self.node = Some(key_store.credentials().identity().node);
         // The session checks that the host has the data path address.
         (staging, key_store, Settings::new(self.address, self.address, [127, 0, 0, 1].into()))

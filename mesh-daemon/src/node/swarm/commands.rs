@@ -7,6 +7,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Node, State, recovery, repair};
 use crate::api::{Init, Join, LocalNodeState};
+use crate::cluster::ca::UnlockKey;
 use crate::cluster::raft::RecoveredState;
 use crate::cluster::rpc;
 use crate::cluster::trust::{self, KeyStore, KeyStoreError};
@@ -54,7 +55,7 @@ impl Node {
         let life = init.spec.ca.node_cert_expiry;
         let (root_ca, joined) = trust::bootstrap(cluster_id, node_id, life, &context.clock)?;
         let staging = self.files.stage()?;
-        let key_store = Arc::new(KeyStore::adopt(staging.keys(), joined, None, context.clock.clone())?);
+        let key_store = Arc::new(KeyStore::adopt(staging.keys(), joined, context.clock.clone())?);
         let mut cluster = Cluster::new(cluster_id);
         cluster.root_ca = RootCa { last_forced_rotation: init.spec.ca.force_rotate, ..root_ca };
         cluster.data_path_port = init.data_path_port;
@@ -118,10 +119,11 @@ impl Node {
         )
         .await?;
         settings.managers = remotes.into_iter().map(|address| KnownManager::new(None, address, false)).collect();
-        let role = KeyStore::adopt(staging.keys(), joined, None, context.clock.clone())?.credentials().identity().role;
+        let lock = joined.lock.clone();
+        let role = KeyStore::adopt(staging.keys(), joined, context.clock.clone())?.credentials().identity().role;
         settings.save(&staging.path(File::Settings))?;
         staging.commit()?;
-        let admitted = self.until_admitted(role).await;
+        let admitted = self.until_admitted(role, lock.as_ref()).await;
         // Only a refusal that outlasts the wait counts: a reinstalled host is refused until its former session times out.
         let refusal = context.snapshot.refusal().filter(|_| self.member().is_some_and(|it| it.role.record.is_none()));
         match refusal.map_or(admitted, |why| Err(NodeError::Refused(why))) {
@@ -133,7 +135,8 @@ impl Node {
 
     /// Waits until a worker has registered with the leader, and so can get tasks, or a manager is a voter. A slow admission continues
     /// in the background.
-    async fn until_admitted(&mut self, role: Role) -> Result<(), NodeError> {
+    async fn until_admitted(&mut self, role: Role, lock: Option<&UnlockKey>) -> Result<(), NodeError> {
+        self.resume_with(lock).await?;
         self.complete().await?;
         let deadline = Instant::now() + PROMOTION_TIMEOUT;
         let is_over = |node: &Self| match role {

@@ -9,6 +9,7 @@ use crate::api::{Init, Restore};
 use crate::cluster::backup::{self, BackupError};
 use crate::cluster::ca::{self, UnlockKey};
 use crate::cluster::raft::{RaftMember, RecoveredState, Storage, StorageError};
+use crate::cluster::trust::Joined;
 use crate::cluster::trust::{self, KeyStore};
 use crate::model::cluster::Cluster;
 use crate::model::id::NodeId;
@@ -71,8 +72,8 @@ impl Node {
             drop(bind_gossip(&self.context, &settings, 0).await?);
         }
         let staging = self.files.stage()?;
-        let lock = cluster.unlock_key.0.as_slice().try_into().ok().map(UnlockKey::from_bytes);
-        let key_store = Arc::new(KeyStore::adopt(staging.keys(), joined, lock.clone(), clock)?);
+        let lock = UnlockKey::from_slice(&cluster.unlock_key.0);
+        let key_store = Arc::new(KeyStore::adopt(staging.keys(), Joined { lock: lock.clone(), ..joined }, clock)?);
         let node = only_manager(own, raft_id, advertise, key_store.to_record());
         let now = self.context.clock.now();
         let edit = |tx: &mut Tx| {
@@ -83,13 +84,19 @@ impl Node {
         store.update(edit).await?;
         doubt_homes(&store, now).await?;
         commit(staging, key_store, recovered, settings).await?;
+        self.resume_with(lock.as_ref()).await?;
+        self.until_it_leads().await;
+        Ok(own)
+    }
+
+    /// Applies the plan for staged files, and unlocks their keys if `lock` has sealed them.
+    pub(super) async fn resume_with(&mut self, lock: Option<&UnlockKey>) -> Result<(), NodeError> {
         self.reconcile().await?;
-        if let (State::Locked(locked), Some(key)) = (&self.state, &lock) {
+        if let (State::Locked(locked), Some(key)) = (&self.state, lock) {
             self.state = State::Stopped(Some(Arc::new(locked.unlock(key)?)));
             self.reconcile().await?;
         }
-        self.until_it_leads().await;
-        Ok(own)
+        Ok(())
     }
 
     /// A store that edits the state before Raft starts; otherwise the leader would try to reach the lost managers.

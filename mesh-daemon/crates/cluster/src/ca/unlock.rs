@@ -38,6 +38,15 @@ impl UnlockKey {
         Self(DataKey::from_bytes(bytes))
     }
 
+    /// The key in these bytes. None for the empty value of a swarm without autolock.
+    pub fn from_slice(bytes: &[u8]) -> Option<Self> {
+        bytes.try_into().ok().map(Self::from_bytes)
+    }
+
+    pub(crate) fn to_vec(&self) -> Vec<u8> {
+        self.0.bytes().to_vec()
+    }
+
     /// A new key.
     ///
     /// # Errors

@@ -11,6 +11,7 @@ use tonic::async_trait;
 
 use super::status::RpcError;
 use crate::ca::Peer;
+use crate::ca::UnlockKey;
 
 /// A stream from or to a peer. It ends with the connection, at the latest.
 pub type Stream<T> = BoxStream<'static, Result<T, RpcError>>;
@@ -66,6 +67,8 @@ pub struct IssuedCert {
     pub chain: Bytes,
     /// PEM: all roots to trust.
     pub roots: Bytes,
+    /// The unlock key, if the certificate is a manager's and the swarm has one.
+    pub lock: Option<UnlockKey>,
 }
 
 /// The status of a node's certificate.

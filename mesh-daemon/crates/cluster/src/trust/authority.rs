@@ -16,7 +16,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::rate_limit::JoinRateLimit;
-use crate::ca::{self, JoinToken, Keys, Peer, PeerError, RootDigest, RootError, Subject, TrustError, root_digest};
+use crate::ca::{
+    self, JoinToken, Keys, Peer, PeerError, RootDigest, RootError, Subject, TrustError, UnlockKey, root_digest,
+};
 use crate::rpc::{
     Authorizer, CertRequest, CertStatus, Code, IssuedCert, JoinProof, REMOVED, RpcError, Trust, async_trait,
 };
@@ -52,6 +54,8 @@ pub struct ClusterTrust {
     pub ca: RootCa,
     /// The validity period of node certificates.
     pub validity: Duration,
+    /// The unlock key, under autolock.
+    pub lock: Option<UnlockKey>,
 }
 
 /// The registry's record of a node.
@@ -188,7 +192,8 @@ impl Authority {
         let chain = ca::issue(&trusted.ca, csr, to, self.clock.system_time(), trusted.validity).map_err(refuse)?;
         let certificate = to_record(&chain, csr).map_err(|error| RpcError::new(Code::Internal, error.to_string()))?;
         let roots = Bytes::from(ca::roots(&trusted.ca));
-        Ok((IssuedCert { node: to.node, chain: Bytes::from(chain), roots }, certificate))
+        let lock = trusted.lock.clone().filter(|_| to.role == Role::Manager);
+        Ok((IssuedCert { node: to.node, chain: Bytes::from(chain), roots, lock }, certificate))
     }
 
     /// The role that a peer should have.

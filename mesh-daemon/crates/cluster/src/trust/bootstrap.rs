@@ -51,5 +51,5 @@ pub fn bootstrap_existing(
     let (key, csr) = Keys::request()?;
     let to = Subject { node, role: Role::Manager, cluster };
     let chain = ca::issue(trust, &csr, &to, clock.system_time(), validity)?;
-    Ok(Joined { keys: Keys { chain, key, data_keys: Vec::new() }, roots: ca::roots(trust) })
+    Ok(Joined { keys: Keys { chain, key, data_keys: Vec::new() }, roots: ca::roots(trust), lock: None })
 }

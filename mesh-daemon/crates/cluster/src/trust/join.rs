@@ -8,7 +8,7 @@ use std::time::Duration;
 use mesh_model::clock::Clock;
 use thiserror::Error;
 
-use crate::ca::{InvalidToken, JoinToken, KeyFileError, Keys, RootDigest, root_digest};
+use crate::ca::{InvalidToken, JoinToken, KeyFileError, Keys, RootDigest, UnlockKey, root_digest};
 use crate::rpc::{Code, ManagerClient, Network, RpcError};
 
 /// Errors of joining. The messages follow Docker's.
@@ -59,6 +59,8 @@ pub struct Joined {
     pub keys: Keys,
     /// The trusted roots, PEM.
     pub roots: String,
+    /// The key that seals them on disk, for a manager under autolock.
+    pub lock: Option<UnlockKey>,
 }
 
 /// Joins through the first of `addresses` (`host:port`) that answers. `deadline` applies to each of the two calls per
@@ -120,7 +122,7 @@ impl JoinAttempt<'_> {
         if !keys.key_matches_certificate() || keys.identity().map(|own| own.node) != Ok(issued.node) {
             return Err(wrong("a certificate of another key or node"));
         }
-        Ok(Joined { keys, roots: text(&issued.roots)? })
+        Ok(Joined { keys, roots: text(&issued.roots)?, lock: issued.lock })
     }
 
     /// Selects the root with the token's digest. Other roots are accepted only later, from the verified manager.

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use mesh_model::clock::Clock;
-use mesh_model::node::Certificate;
+use mesh_model::node::{Certificate, Role};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 
@@ -104,17 +104,12 @@ impl KeyStore {
         }
     }
 
-    /// Saves and uses the credentials from a join or bootstrap. With `lock`, they never reach the disk unsealed.
+    /// Saves and uses the credentials from a join or bootstrap.
     ///
     /// # Errors
     /// If they are invalid or cannot be written.
-    pub fn adopt(
-        files: NodeFiles,
-        joined: Joined,
-        lock: Option<UnlockKey>,
-        clock: Clock,
-    ) -> Result<Self, KeyStoreError> {
-        let key_store = Self::with(files, joined.keys, joined.roots, lock, clock)?;
+    pub fn adopt(files: NodeFiles, joined: Joined, clock: Clock) -> Result<Self, KeyStoreError> {
+        let key_store = Self::with(files, joined.keys, joined.roots, joined.lock, clock)?;
         let held = key_store.state();
         key_store.files.save_roots(&held.roots)?;
         key_store.files.save(&held.keys, held.lock.as_ref())?;
@@ -172,19 +167,28 @@ impl KeyStore {
         Ok(cipher)
     }
 
-    /// Installs a renewed certificate with its key and roots.
+    /// Installs a renewed certificate with its key and roots. Its lock seals the key file of a worker that is promoted; a manager
+    /// follows the log instead, since the issuer may lag behind.
     ///
     /// # Errors
     /// If they are invalid or cannot be written; the old ones stay in use.
-    pub fn renewed(&self, key: &str, chain: &str, roots: &str) -> Result<(), KeyStoreError> {
+    pub fn renewed(&self, renewed: Joined) -> Result<(), KeyStoreError> {
         let mut held = self.state();
-        let keys = Keys { key: key.to_owned(), chain: chain.to_owned(), data_keys: held.keys.data_keys.clone() };
+        let mut keys = Keys { data_keys: held.keys.data_keys.clone(), ..renewed.keys };
+        let lock = renewed.lock.filter(|_| self.credentials.identity().role == Role::Worker);
+        if lock.is_some() && !keys.data_keys.is_empty() {
+            // The data key of its earlier time as a manager has been on disk unsealed.
+            keys.renew_data_key()?;
+        }
+        let lock = lock.or_else(|| held.lock.clone());
         // Roots first: they include the old root while it is needed, so a crash in between leaves a working state.
-        self.files.save_roots(roots)?;
-        self.files.save(&keys, held.lock.as_ref())?;
-        self.credentials.install(&keys, roots)?;
-        held.keys = keys;
-        roots.clone_into(&mut held.roots);
+        self.files.save_roots(&renewed.roots)?;
+        self.files.save(&keys, lock.as_ref())?;
+        self.credentials.install(&keys, &renewed.roots)?;
+        if let Some(cipher) = &held.cipher {
+            cipher.replace_keys(keys.data_keys.clone())?;
+        }
+        (held.keys, held.roots, held.lock) = (keys, renewed.roots, lock);
         Ok(())
     }
 

@@ -9,6 +9,7 @@ use thiserror::Error;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::join::Joined;
 use super::key_store::{KeyStore, KeyStoreError};
 use crate::ca::{KeyFileError, Keys, renew_at, retry_after};
 use crate::rpc::{IssuedCert, ManagerAddr, Peers, RpcError};
@@ -133,7 +134,8 @@ impl Renewal {
             return Err(RenewError::Answer { address });
         };
         let key_store = self.key_store.clone();
-        let taken = tokio::task::spawn_blocking(move || key_store.renewed(&key, &chain, &roots)).await;
+        let renewed = Joined { keys: Keys { key, chain, data_keys: Vec::new() }, roots, lock: issued.lock };
+        let taken = tokio::task::spawn_blocking(move || key_store.renewed(renewed)).await;
         match taken {
             Ok(taken) => taken.map_err(RenewError::Keep),
             // The runtime is shutting down: the next start renews.

@@ -17,7 +17,8 @@ impl Registry for Store {
         let missing = || RpcError::new(Code::Unavailable, "this manager has not received the cluster state yet");
         let cluster = view.cluster().ok_or_else(missing)?;
         let validity = cluster.spec.ca.node_cert_expiry;
-        Ok(ClusterTrust { cluster: cluster.id, ca: cluster.root_ca.clone(), validity })
+        let lock = ca::UnlockKey::from_slice(&cluster.unlock_key.0);
+        Ok(ClusterTrust { cluster: cluster.id, ca: cluster.root_ca.clone(), validity, lock })
     }
 
     fn node(&self, node: NodeId) -> RegisteredNode {

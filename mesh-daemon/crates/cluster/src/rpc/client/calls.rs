@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::ManagerClient;
+use crate::ca::UnlockKey;
 use crate::rpc::convert;
 use crate::rpc::limits::{MAX_MESSAGE, MAX_RAFT_MESSAGE};
 use crate::rpc::proto::{self, relay_chunk};
@@ -84,8 +85,8 @@ impl ManagerClient {
 
     async fn issue(&self, request: proto::IssueRequest, deadline: Duration) -> Result<IssuedCert, RpcError> {
         let mut client = proto::trust_client::TrustClient::new(self.channel.clone());
-        let proto::IssueReply { node, chain, roots } = within(deadline, client.issue(request)).await?;
-        Ok(IssuedCert { node: convert::id(&node)?, chain, roots })
+        let proto::IssueReply { node, chain, roots, unlock_key } = within(deadline, client.issue(request)).await?;
+        Ok(IssuedCert { node: convert::id(&node)?, chain, roots, lock: UnlockKey::from_slice(&unlock_key) })
     }
 
     /// Fetches the status of this node's certificate.

@@ -97,7 +97,13 @@ impl proto::trust_server::Trust for TrustService {
             .map_err(|_| RpcError::new(Code::InvalidArgument, "certificate signing request is not PEM"))?;
         answer(async {
             let issued = self.0.issue(CertRequest { csr, proof, from }).await?;
-            Ok(proto::IssueReply { node: issued.node.to_string(), chain: issued.chain, roots: issued.roots })
+            let unlock_key = issued.lock.map(|key| key.to_vec().into()).unwrap_or_default();
+            Ok(proto::IssueReply {
+                node: issued.node.to_string(),
+                chain: issued.chain,
+                roots: issued.roots,
+                unlock_key,
+            })
         })
         .await
     }
