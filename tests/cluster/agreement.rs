@@ -59,6 +59,7 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
             vxlan_port: 4789,
             ingress_vni: Some(INGRESS),
             addresses: Vec::new(),
+            floating: Vec::new(),
             masquerade_ports: PortRange::default(),
             ban: Vec::new(),
             admit: Vec::new(),

@@ -225,6 +225,7 @@ impl Topology {
                 vxlan_port: 4789,
                 ingress_vni: Some(INGRESS),
                 addresses: published_on(me).into_iter().chain(self.more_addresses.iter().copied()).collect(),
+                floating: Vec::new(),
                 masquerade_ports: self.masquerade_ports,
                 ban: self.ban.clone(),
                 admit: self.admit.clone(),

@@ -6,7 +6,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use harness::clients::{ask_http, url};
+use harness::clients::{ask_http, curl, url};
+use harness::floating::FLOATING;
 use harness::topology::PUBLIC_CLIENT;
 use harness::{Capture, describe};
 
@@ -64,6 +65,7 @@ pub(crate) fn play(cli: Cli, end: End) -> Result<()> {
     power_off(&mut demo)?;
     power_on(&mut demo)?;
     update(&demo)?;
+    lose_the_manager(&mut demo)?;
     take_down(&demo)?;
     drop(demo);
     println!("Daemons, containers, namespaces, pins and mounts are gone. {:.0} s.", begun.elapsed().as_secs_f64());
@@ -219,6 +221,36 @@ fn update(demo: &Environment) -> Result<()> {
     })?;
     ensure!(asked.failed == 0, "{} of {} requests failed during the update", asked.failed, asked.requests);
     println!("{} requests in {:.1} s, 0 failed.", asked.requests, asked.seconds());
+    Ok(())
+}
+
+fn lose_the_manager(demo: &mut Environment) -> Result<()> {
+    heading("One address for all nodes; its holder, the only manager, loses power");
+    let meshctl = |demo: &Environment, at: usize, line: &str| -> Result<()> {
+        let said = demo.node(at)?.meshctl(&line.split(' ').collect::<Vec<_>>())?;
+        println!("node{}$ meshctl {line}\n{said}", at + 1);
+        Ok(())
+    };
+    // The constraint makes the manager the first holder.
+    meshctl(demo, 0, &format!("address add {FLOATING}/24 --constraint node.role==manager"))?;
+    meshctl(demo, 0, &format!("address add {FLOATING}/24"))?;
+    demo.nodes.until_standby(0)?;
+    meshctl(demo, 0, "address ls")?;
+    let client = demo.client()?.ns.clone();
+    println!("  curl http://{FLOATING}/ -> {} answers", ask_http(&client, FLOATING, PUBLISHED)?.name);
+    let (nodes, begun) = (&mut demo.nodes, Instant::now());
+    nodes.nodes[0].power_off(&nodes.bed)?;
+    let answers = |_: &_| curl(&client, &url(FLOATING, PUBLISHED), &["--connect-timeout", "0.1"]).map(|_| true);
+    nodes.until("the address answers", answers)?;
+    let outage = begun.elapsed().as_secs_f64();
+    (0..20).try_for_each(|_| ask_http(&client, FLOATING, PUBLISHED).map(drop))?;
+    println!("The address answers again after {outage:.1} s; 20 requests, 0 failed. The swarm has no manager.");
+    meshctl(demo, 1, "address ls")?;
+    let nodes = &mut demo.nodes;
+    nodes.nodes[0].plug(&nodes.bed)?;
+    nodes.nodes[0].start()?;
+    nodes.until_standby(0)?;
+    println!("node1 is back, and on standby.");
     Ok(())
 }
 

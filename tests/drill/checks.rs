@@ -19,11 +19,12 @@ pub(crate) const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 type Check = (&'static str, fn(&mut Cluster, &Step) -> Result<()>);
 
 /// In the order in which a swarm converges.
-pub(crate) const CHECKS: [Check; 10] = [
+pub(crate) const CHECKS: [Check; 11] = [
     ("missing nodes, lagging managers", nodes_are_ready),
     ("slots with no task or two", slots_have_one_task),
     ("directories with no writer or two", data_checks::directories_have_one_writer),
     ("inconsistent maps", tables_agree),
+    ("needless moves of the floating address", address_stays),
     ("writes lost", writes_stay),
     ("rows lost", data_checks::rows_stay),
     ("data left behind needlessly or silently", data_checks::moves_are_reported),
@@ -60,6 +61,17 @@ fn tables_agree(cluster: &mut Cluster, _: &Step) -> Result<()> {
     };
     cluster.nodes.until("all nodes answer", |nodes| Ok(nodes.nodes.iter().all(answers)))?;
     cluster.requests.end_outages();
+    Ok(())
+}
+
+/// Only a step that takes its holder away, or lets a node find all others dead, may move it.
+fn address_stays(cluster: &mut Cluster, step: &Step) -> Result<()> {
+    let (before, now) = (cluster.floating, cluster.find_holder()?);
+    let is_of_holder = before.is_some_and(|(holder, _)| holder == step.node);
+    let may_move =
+        step.kind == Kind::OneWay || is_of_holder && (step.kind.takes_the_node_away() || step.kind == Kind::Flap);
+    ensure!(may_move || before == Some(now), "holder and number of moves were {before:?}, and are {now:?}");
+    cluster.floating = Some(now);
     Ok(())
 }
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use harness::floating::FLOATING;
 use harness::nodes::{Direction, Node, NodeOptions, Nodes};
 use harness::process::Cmd;
 use harness::{Plan, Testbed, image};
@@ -28,7 +29,7 @@ const MIN_FULL_TIME: Duration = Duration::from_secs(4);
 /// How long requests may fail after a node failure.
 const NODE_FAILURE_GRACE: Duration = Duration::from_secs(8);
 /// How long requests may fail after tasks are killed on a healthy node.
-const TASK_FAILURE_GRACE: Duration = Duration::from_secs(3);
+pub(crate) const TASK_FAILURE_GRACE: Duration = Duration::from_secs(3);
 const DAY: i64 = 24 * 3600;
 
 /// A task that should run.
@@ -46,6 +47,8 @@ pub(crate) struct Cluster {
     /// The indices of the managers.
     pub(crate) managers: BTreeSet<usize>,
     pub(crate) requests: Requests,
+    /// The holder of the floating address after the last step, and how often any node had taken it. None before the swarm has one.
+    pub(crate) floating: Option<(usize, usize)>,
     pub(crate) replicas: usize,
     pub(crate) data: Data,
     /// The tasks of all services after the last step.
@@ -82,6 +85,7 @@ impl Cluster {
             nodes,
             managers: (0..3).collect(),
             requests,
+            floating: None,
             replicas,
             data,
             tasks: BTreeSet::new(),
@@ -91,7 +95,27 @@ impl Cluster {
             folder: tempfile::tempdir()?,
         };
         cluster.tasks = cluster.identities(NODES)?;
+        if meshd.is_none() {
+            cluster.add_address()?;
+        }
         Ok(cluster)
+    }
+
+    /// Gives the swarm a floating address, and a client of it.
+    pub(crate) fn add_address(&mut self) -> Result<()> {
+        let add = |nodes: &Nodes| {
+            nodes.nodes[self.at(NODES)].meshctl(&["address", "add", &FLOATING.to_string()]).map(|_| true)
+        };
+        self.nodes.until("the swarm takes a floating address", add)?;
+        self.floating = Some(self.find_holder()?);
+        self.requests.add_client(&self.nodes.bed.clients[0].ns, FLOATING, PORT);
+        Ok(())
+    }
+
+    pub(crate) fn find_holder(&self) -> Result<(usize, usize)> {
+        self.nodes.until_standby(self.at(NODES))?;
+        let takes = self.nodes.nodes.iter().map(|node| Ok(node.log()?.matches("taking a floating address").count()));
+        Ok((self.nodes.holder(FLOATING)?, takes.sum::<Result<_>>()?))
     }
 
     /// A manager that the step does not affect.
@@ -194,6 +218,11 @@ impl Cluster {
                 self.node(node)?.start()?;
                 self.until_replaced(node, |task| task.service == "db")
             }
+            Kind::Quorum => crate::quorum::lose(self, step),
+            Kind::Idle => {
+                std::thread::sleep(pause);
+                Ok(())
+            }
             Kind::Configs | Kind::Ports | Kind::Missing | Kind::Loop => self.visit(step),
         }
     }
@@ -252,7 +281,7 @@ impl Cluster {
             self.node(node)?.install(Some(meshd.clone()))?;
             self.write_during(self.at(node), Duration::from_secs(2))?;
         }
-        Ok(())
+        if self.floating.is_none() { self.add_address() } else { Ok(()) }
     }
 
     fn send_invalid_input(&mut self, at: usize) -> Result<()> {

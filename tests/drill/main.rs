@@ -1,6 +1,6 @@
 //! The drill, a chaos test: real daemons under load go through a year's faults and operations in minutes.
 //!
-//! `drill SEED SECONDS [KIND..]` plays the named steps on the database's node, and then draws one step after the other
+//! `drill SEED SECONDS [KIND[=SECONDS]..]` plays the named steps, such as `quorum=7200`, on the database's node, and then draws one step after the other
 //! from the seed. After each step the swarm must be healthy: every node ready, each task once, no acknowledged write or
 //! row lost, the data paths of all nodes as the managers say. No request may fail but for a reason that the step names.
 //! With `MESH_RELEASED`, the swarm is made by that daemon and upgraded first.
@@ -12,6 +12,7 @@ mod cluster;
 mod data;
 mod data_checks;
 mod inputs;
+mod quorum;
 mod requests;
 mod steps;
 
@@ -34,18 +35,22 @@ fn main() -> Result<()> {
         word.parse().with_context(|| format!("{what} {word:?}"))
     };
     let (seed, seconds) = (number("seed")?, number("seconds")?);
-    let mut first: VecDeque<Kind> = words.map(|word| Kind::named(&word)).collect::<Result<_>>()?;
+    let named = |word: String| {
+        let (kind, much) = word.split_once('=').unwrap_or((&word, "0"));
+        Ok((Kind::named(kind)?, much.parse().with_context(|| format!("the seconds of {word:?}"))?))
+    };
+    let mut first: VecDeque<(Kind, u64)> = words.map(named).collect::<Result<_>>()?;
     let (mut chance, home) = (StdRng::seed_from_u64(seed), usize::try_from(seed)? % NODES);
     println!("seed {seed}: five nodes, three of them managers, the database on node{}, for {seconds} s", home + 1);
     let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
     let mut cluster = Cluster::new(released.as_ref(), home)?;
     if released.is_some() {
-        first.push_front(Kind::Upgrade);
+        first.push_front((Kind::Upgrade, 0));
     }
     let (begun, mut played, mut kinds, mut outcome) = (Instant::now(), 0, Vec::new(), Ok(()));
     while outcome.is_ok() && (begun.elapsed().as_secs() < seconds || !first.is_empty()) {
         let step = match first.pop_front() {
-            Some(kind) => Step { kind, node: home, much: 0 }.aimed(&cluster)?,
+            Some((kind, much)) => Step { kind, node: home, much }.aimed(&cluster)?,
             None => steps::draw(&mut chance, &cluster)?,
         };
         played += 1;

@@ -1,6 +1,6 @@
 //! External clients that query every node ten times a second, and the windows in which failures are tolerated.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
@@ -55,14 +55,18 @@ pub(crate) struct RequestStats {
 impl Requests {
     /// Starts sending requests to a port of these nodes.
     pub(crate) fn begin(from: &Netns, nodes: &[Ipv4Addr], port: u16) -> Self {
-        let (stop, asked, failed) = (Arc::new(AtomicBool::new(false)), Arc::default(), Arc::default());
-        let client = |(at, node): (usize, &Ipv4Addr)| {
-            let (from, node) = (from.clone(), *node);
-            let (stop, asked, failed) = (Arc::clone(&stop), Arc::clone(&asked), Arc::clone(&failed));
-            std::thread::spawn(move || follow(&from, (at, node, port), &stop, &asked, &failed))
-        };
-        let clients = nodes.iter().enumerate().map(client).collect();
-        Self { begun: Instant::now(), stop, asked, failed, outages: Vec::new(), clients }
+        let (stop, asked, failed) = Default::default();
+        let mut requests =
+            Self { begun: Instant::now(), stop, asked, failed, outages: Vec::new(), clients: Vec::new() };
+        nodes.iter().for_each(|node| requests.add_client(from, (*node).into(), port));
+        requests
+    }
+
+    /// Starts sending requests to one more address.
+    pub(crate) fn add_client(&mut self, from: &Netns, address: IpAddr, port: u16) {
+        let (from, target) = (from.clone(), (self.clients.len(), address, port));
+        let (stop, asked, failed) = (Arc::clone(&self.stop), Arc::clone(&self.asked), Arc::clone(&self.failed));
+        self.clients.push(std::thread::spawn(move || follow(&from, target, &stop, &asked, &failed)));
     }
 
     /// From now on requests may fail at any node, for a while.
@@ -98,7 +102,7 @@ impl Requests {
         };
         let say = |failed: &Failed| {
             let since = failed.from.duration_since(self.begun).as_secs_f64();
-            format!("at {since:.1} s, node{}: {}", failed.at + 1, failed.why)
+            format!("at {since:.1} s: {}", failed.why)
         };
         let expected = failed.len() - failed.iter().filter(is_unexpected).count();
         let mut reported: Vec<_> = failed.iter().filter(is_unexpected).map(say).take(MAX_REPORTED).collect();
@@ -115,7 +119,7 @@ impl Drop for Requests {
 
 fn follow(
     client: &Netns,
-    (at, node, port): (usize, Ipv4Addr, u16),
+    (at, node, port): (usize, IpAddr, u16),
     stop: &AtomicBool,
     asked: &AtomicU64,
     failed: &Mutex<Vec<Failed>>,

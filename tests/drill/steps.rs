@@ -56,6 +56,10 @@ pub(crate) enum Kind {
     Update,
     /// The leader's daemon is killed while the database is updated.
     Leader,
+    /// No leader is elected for a while, and meanwhile tasks crash and daemons restart.
+    Quorum,
+    /// Nothing happens but the load.
+    Idle,
     /// A service with megabytes of configs comes and goes.
     Configs,
     /// A service with thousands of ports comes and goes.
@@ -66,7 +70,7 @@ pub(crate) enum Kind {
     Loop,
 }
 
-const KINDS: [Kind; 25] = [
+const KINDS: [Kind; 27] = [
     Kind::Tasks,
     Kind::OutOfMemory,
     Kind::Upgrade,
@@ -88,6 +92,8 @@ const KINDS: [Kind; 25] = [
     Kind::Scale,
     Kind::Update,
     Kind::Leader,
+    Kind::Quorum,
+    Kind::Idle,
     Kind::Configs,
     Kind::Ports,
     Kind::Missing,
@@ -113,7 +119,7 @@ pub(crate) struct Step {
     pub(crate) kind: Kind,
     /// The node that it happens to.
     pub(crate) node: usize,
-    /// The magnitude, 0 to 9: seconds or tasks, depending on the kind.
+    /// The magnitude, 0 to 9 if it is drawn: seconds or tasks, depending on the kind.
     pub(crate) much: u64,
 }
 
@@ -148,6 +154,8 @@ impl Step {
             | Kind::Disk
             | Kind::Promote
             | Kind::Demote
+            | Kind::Quorum
+            | Kind::Idle
             | Kind::Configs
             | Kind::Ports
             | Kind::Missing

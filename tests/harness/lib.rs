@@ -13,6 +13,7 @@ pub mod clients;
 pub mod consistency;
 pub mod disk;
 pub mod dockerd;
+pub mod floating;
 pub mod image;
 pub mod load_generator;
 mod loaded;

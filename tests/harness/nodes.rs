@@ -404,7 +404,8 @@ impl Node {
     /// Simulates a power cut. The link goes down before the processes are killed, so peers get no notice.
     pub fn power_off(&mut self, bed: &Testbed) -> Result<()> {
         self.unplug(bed)?;
-        self.kill_all()
+        self.kill_all()?;
+        self.host.ns.ip(&["address flush dynamic".to_owned()])
     }
 
     /// The network namespaces of its tasks.

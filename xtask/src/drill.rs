@@ -13,7 +13,7 @@ pub(crate) struct Drill {
     /// Random seeds, each with a swarm of its own, all at once. The same seed gives the same steps.
     #[arg(default_values_t = [1])]
     seeds: Vec<u64>,
-    /// Kinds of steps to begin with, on the database's node.
+    /// Kinds of steps to begin with, on the database's node. `quorum=7200` lasts two hours, and so does `idle=7200`.
     #[arg(long, value_name = "KIND", value_delimiter = ',')]
     first: Vec<String>,
     /// Duration in minutes.

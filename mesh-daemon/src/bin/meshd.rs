@@ -73,6 +73,15 @@ struct NodeArgs {
     /// Address and port to serve /metrics on, without authentication (see docs/reference/metrics.md).
     #[arg(long, value_name = "ADDRESS:PORT")]
     metrics_addr: Option<SocketAddr>,
+    /// Address and port to serve /health on, without authentication, for a load balancer in front of the nodes.
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    health_addr: Option<SocketAddr>,
+    /// Seconds for which /health is negative before `meshctl node drain` moves tasks (only with --health-addr).
+    #[arg(long, value_name = "SECONDS", default_value_t = 10)]
+    health_drain_delay: u16,
+    /// Program that leads a cloud's traffic to this node when it takes a floating address; its arguments are the address and the interface.
+    #[arg(long, value_name = "PATH")]
+    address_hook: Option<PathBuf>,
     /// OCI runtime for containers (default: the first installed of runc, crun, youki).
     #[arg(long)]
     oci_runtime: Option<PathBuf>,
@@ -367,7 +376,10 @@ impl NodeArgs {
                     logs: self.read_only_logs,
                 },
                 metrics: self.metrics_addr,
+                health: self.health_addr,
             },
+            drain_delay: Duration::from_secs(self.health_addr.map_or(0, |_| self.health_drain_delay.into())),
+            address_hook: self.address_hook,
             audit_log_bytes: u64::from(self.audit_log_size) << 20,
             runtime: node::RuntimeChoice {
                 kind: self.runtime,

@@ -4,6 +4,7 @@
 mod backends;
 mod client;
 mod failures;
+mod floating;
 mod large;
 mod row;
 mod scale;
@@ -31,6 +32,7 @@ const IDLE_DELAY: Duration = Duration::from_secs(5);
 pub(crate) fn run(effort: Effort) -> Result<String> {
     let mut rows = of_five(effort)?;
     rows.extend(of_one(effort)?);
+    rows.extend(floating::rows(effort).context("floating addresses")?);
     Ok(table(&rows))
 }
 

@@ -182,6 +182,7 @@ fn desired(size: Size) -> Result<Desired> {
             vxlan_port: 4789,
             ingress_vni: Some(4096),
             addresses: vec![VTEP.parse()?, "2001:db8::1".parse()?],
+            floating: Vec::new(),
             masquerade_ports: PortRange::default(),
             ban: Vec::new(),
             admit: Vec::new(),

@@ -53,7 +53,10 @@ const ENDPOINTS: &[(&str, &str)] = &[
         "GET /mesh/volumes, /mesh/node/volumes; DELETE /mesh/nodes/{id}/volumes/{name}",
         "served: volumes by node, for meshctl volume",
     ),
-    ("GET /doctor, /swarm/backup; POST /swarm/restore; POST, DELETE /mesh/drain", "served: mesh's own, for meshctl"),
+    (
+        "GET /doctor, /health, /swarm/backup; POST /swarm/restore; POST, DELETE /mesh/drain; GET, POST, DELETE /mesh/addresses",
+        "served: mesh's own, for meshctl",
+    ),
     ("POST /auth", "engine; else served"),
     ("/build, /commit, /session, /grpc", "engine; else 404"),
 ];

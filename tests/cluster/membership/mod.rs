@@ -10,7 +10,7 @@ mod net;
 
 use std::time::Duration;
 
-use mesh_daemon::cluster::gossip::{BroadcastPayload, Liveness, MAX_RESTART_GRACE, Rejected, TaskKey};
+use mesh_daemon::cluster::gossip::{Liveness, MAX_RESTART_GRACE, Rejected};
 use net::{MS, Net, key_of, peer, ring};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -186,31 +186,36 @@ fn nodes_that_know_one_address_each_become_a_cluster_despite_loss() {
 fn a_broadcast_reaches_all_nodes_even_when_gossip_is_lost() {
     let mut net = Net::joined(30, 23);
     net.loss = 0.4;
-    for task in 0..200 {
-        net.act(task % 30, |detector, now| {
-            detector.broadcast(BroadcastPayload::Gone(TaskKey(task as u128)), now).unwrap()
-        });
+    for number in 0..210 {
+        net.act(usize::from(number) % 30, |detector, now| detector.broadcast(vec![number / 30], now).unwrap());
         net.run_for(MS);
     }
-    net.act(3, |detector, now| detector.broadcast(BroadcastPayload::Draining(true), now).unwrap());
-    net.act(3, |detector, now| detector.broadcast(BroadcastPayload::Metadata(b"eth0".to_vec()), now).unwrap());
     net.loss = 0.0;
-    let known = |net: &mut Net| {
-        (0..30).all(|node| net.nodes[node].removed_tasks().len() == 200)
-            && (0..30).filter(|node| *node != 3).all(|node| {
-                let members = net.nodes[node].members();
-                members[&key_of(3)].draining && *members[&key_of(3)].metadata == *b"eth0"
-            })
-    };
+    let known = |net: &mut Net| net.nodes.iter_mut().all(|node| node.members().values().all(|it| *it.metadata == [6]));
     assert!(net.run_until(20 * SECOND, known).is_some());
 }
 
 #[test]
-fn that_a_task_is_gone_is_known_by_all_at_once_where_they_are_few() {
+fn a_broadcast_reaches_a_small_cluster_at_once() {
     let mut net = Net::joined(50, 29);
-    net.act(7, |detector, now| detector.broadcast(BroadcastPayload::Gone(TaskKey(1)), now).unwrap());
-    let took = net.run_until(SECOND, |net| net.nodes.iter_mut().all(|node| node.removed_tasks().len() == 1));
+    net.act(7, |detector, now| detector.broadcast(vec![1], now).unwrap());
+    let took = net.run_until(SECOND, |net| {
+        net.nodes.iter_mut().all(|node| node.members().get(&key_of(7)).is_none_or(|it| *it.metadata == [1]))
+    });
     assert!(took.is_some_and(|took| took <= 5 * MS), "{took:?}");
+}
+
+#[test]
+fn a_peer_that_was_never_heard_is_probed_and_joins_once_it_answers() {
+    let mut net = Net::new(2, 30);
+    net.passes = Box::new(|_, _| false);
+    net.act(0, |detector, now| detector.add_peers(&[peer(1, None)], now));
+    net.run_for(SECOND);
+    assert_eq!(net.belief(0, 1), None);
+    net.act(0, mesh_daemon::cluster::gossip::Detector::probe_unheard);
+    assert!(net.run_until(SECOND, |net| net.belief(0, 1) == Some(Liveness::Down)).is_some());
+    net.passes = Box::new(|_, _| true);
+    assert!(net.run_until(5 * SECOND, Net::all_alive).is_some());
 }
 
 #[test]

@@ -383,6 +383,20 @@ impl api::Firewall for FakeCluster {
     }
 }
 
+impl api::Ingress for FakeCluster {
+    fn addresses(&self) -> Vec<types::FloatingAddress> {
+        Vec::new()
+    }
+
+    fn survey(&self, _: NodeId, _: std::net::IpAddr) -> ApiFuture<'_, mesh_daemon::model::floating::Survey> {
+        async { Err(api::Error::unavailable("this node has no links")) }.boxed()
+    }
+
+    fn unfit_for_clients(&self) -> Option<&'static str> {
+        None
+    }
+}
+
 impl api::Diagnostics for FakeCluster {
     fn counts(&self) -> ApiFuture<'_, api::metrics::Counts> {
         let counts = self.counts.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();

@@ -16,6 +16,7 @@ mod egress;
 mod encrypted;
 mod failure;
 mod fault_injection;
+mod floating;
 mod hosts;
 mod images;
 mod intent;
@@ -36,6 +37,7 @@ mod slots;
 mod standalone;
 mod standalone_lifecycle;
 mod trust;
+mod unmanaged;
 mod update;
 mod upgrade;
 mod vpn;
@@ -189,9 +191,12 @@ struct Traffic {
 
 impl Traffic {
     fn begin(nodes: &Nodes, entries: &[usize], port: u16) -> Self {
+        Self::to(nodes, entries.iter().map(|entry| nodes.nodes[*entry].host.ip4.into()).collect(), port)
+    }
+
+    fn to(nodes: &Nodes, entries: Vec<IpAddr>, port: u16) -> Self {
         let stop = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
         let (client, stopped) = (nodes.bed.clients[0].ns.clone(), std::sync::Arc::clone(&stop));
-        let entries: Vec<_> = entries.iter().map(|entry| nodes.nodes[*entry].host.ip4).collect();
         let asking = std::thread::spawn(move || {
             let (mut asked, mut lost) = (0, Vec::new());
             for entry in entries.iter().cycle() {

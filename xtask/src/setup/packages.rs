@@ -127,7 +127,16 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
             package("e2fsprogs", "/usr/sbin/mkfs.ext4", "tests make disks for volumes, and disks to fill"),
         ],
     ),
-    (Purpose::All, &[package("wrk", "/usr/bin/wrk", "benchmarks measure requests and their latency")]),
+    (
+        Purpose::All,
+        &[
+            package("wrk", "/usr/bin/wrk", "benchmarks measure requests and their latency"),
+            with_service(
+                package("keepalived", "/usr/sbin/keepalived", "benchmarks compare failover with it"),
+                "keepalived",
+            ),
+        ],
+    ),
     (
         Purpose::Dist,
         &[

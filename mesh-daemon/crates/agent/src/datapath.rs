@@ -96,6 +96,7 @@ impl DatapathDriver {
                         let egress =
                             desired.node.egress.into_iter().find(|rules| rules.links.is_none()).unwrap_or_default();
                         let firewall = [[desired.node.ban, desired.node.admit], [egress.ban, egress.admit]];
+                        self.snapshot.put_served(desired.node.floating);
                         self.snapshot.put_applied(links.collect(), firewall);
                         // Notify even if unchanged: a new session has not reported this version yet.
                         self.applied.send_replace(desired.version);

@@ -298,7 +298,7 @@ fn records(assignments: &Assignments, gossip_state: &GossipState) -> Records {
     for backend in assignments.backends.values() {
         if backend.draining
             || backend.only_speaks
-            || gossip_state.gone.contains(&backend.id)
+            || gossip_state.stopped.contains(&backend.id)
             || gossip_state.dead.contains(&backend.node)
         {
             continue;

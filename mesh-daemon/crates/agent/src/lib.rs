@@ -1,9 +1,11 @@
 //! The agent: runs the tasks assigned to this node, sets up their networking and DNS, and reports their status.
 //!
 //! [`Agent::run`] keeps a session with the leader (`session`), stores the [`Assignments`] (`storage`), drives each task
-//! (`worker`, `task`) and derives the data path's state (`desired`). All of this continues without managers. After a
+//! (`worker`, `task`) and derives the data path's state (`desired`). All of this continues without managers, by
+//! gossip (`peers`, `floating`). After a
 //! restart the agent adopts the running containers and the data path.
 
+mod address_status;
 mod adoption;
 mod applied_version;
 mod bridge_network;
@@ -11,6 +13,7 @@ mod container;
 mod datapath;
 mod desired;
 mod dns;
+mod floating;
 mod host_names;
 mod ipv6;
 mod ledger;
@@ -18,12 +21,15 @@ mod linger;
 mod local_networks;
 mod loopback_proxy;
 mod mtu;
+mod node_report;
 mod payloads;
+mod peers;
 mod ports;
 mod readiness;
 mod reporter;
 mod restart;
 mod runners;
+mod running;
 mod session;
 pub mod simulated;
 mod slots;
@@ -37,7 +43,6 @@ mod throttle;
 mod veth;
 mod worker;
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::num::{NonZeroU32, NonZeroUsize};
@@ -45,14 +50,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use mesh_base::report::chain;
 use mesh_base::supervisor::Supervisor;
 use mesh_cluster::gossip;
-use mesh_cluster::rpc::ManagerClient;
 use mesh_datapath::esp::{EspConfig, Secret};
 use mesh_dns::SocketStore;
-use mesh_model::assignment::{Announcement, Assignments, ItemKey, NodeRecord};
+use mesh_model::assignment::Announcement;
 use mesh_model::clock::Clock;
 use mesh_model::cluster::{DATA_PATH_PORT, SharedKey};
 use mesh_model::firewall::RuleSets;
@@ -65,18 +68,25 @@ use tokio_util::sync::CancellationToken;
 
 use self::adoption::Adoption;
 use self::applied_version::AppliedVersion;
-use self::desired::{GossipState, NodeFacts, desired};
+use self::desired::{NodeFacts, desired};
 use self::dns::TaskDns;
+use self::floating::{Eligibility, Floating};
+use self::node_report::Broadcaster;
 use self::payloads::{Leader, Payloads};
+use self::peers::Peers;
 use self::reporter::StatusReporter;
+use self::running::Running;
 use self::session::{Session, SessionMessage};
 use self::task::{Shared, Targets, VethSpecs};
 use self::veth::VethManager;
 use self::worker::Worker;
 
+pub use self::address_status::{AddressStatus, HolderStatus};
 pub use self::datapath::{DatapathConfig, DatapathDriver};
 pub use self::desired::{Host, Publishing, REASON_MAP_FULL, REASON_RESERVED};
+pub use self::floating::{FloatingConfig, survey};
 pub use self::restart::record_stop;
+pub use self::running::AgentEvent;
 pub use self::session::Managers;
 pub use self::snapshot::{AgentSnapshot, MapUsage, Removal, Standing};
 pub use self::storage::load as load_assignments;
@@ -122,6 +132,10 @@ pub struct AgentConfig {
     pub announcement: watch::Receiver<Announcement>,
     /// Gossip membership.
     pub gossip: gossip::Handle,
+    /// Whether the user is draining this node.
+    pub draining: watch::Receiver<bool>,
+    /// Settings for floating addresses.
+    pub floating: FloatingConfig,
     /// Data path settings.
     pub datapath: DatapathConfig,
     /// The file for saved assignments.
@@ -140,21 +154,6 @@ pub struct AgentConfig {
     pub supervisor: Supervisor,
 }
 
-/// An event from the agent to the rest of the node.
-#[derive(Debug)]
-pub enum AgentEvent {
-    /// The managers' record of this node.
-    NodeRecord(NodeRecord),
-    /// Gossip and IPsec keys.
-    Keys(Vec<SharedKey>),
-    /// Roots to trust (PEM), and whether to renew the certificate at once.
-    Renew(Bytes, bool),
-    /// A manager requests a stream: relay id, request, and the connection to use.
-    Invitation(u64, Bytes, ManagerClient),
-    /// Another program flushed the IPsec keys: the node should announce a new salt.
-    KeysFlushed,
-}
-
 /// Why an agent cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
@@ -170,26 +169,6 @@ pub enum AgentError {
 pub struct Agent {
     config: AgentConfig,
     events: mpsc::Sender<AgentEvent>,
-}
-
-/// Mutable state of a running agent.
-struct Running {
-    assignments: Assignments,
-    /// A complete set of assignments whose chunks are still arriving.
-    coming: Option<Assignments>,
-    /// Whether the assignments come from a manager rather than from disk.
-    fresh: bool,
-    /// Items from a newer manager that this version cannot decode.
-    unread: BTreeSet<ItemKey>,
-    payloads: Arc<Payloads>,
-    /// Triggers saving the assignments.
-    changed: watch::Sender<()>,
-    version: u64,
-    /// The VXLAN port, from the managers.
-    port: Option<u16>,
-    /// The swarm's keys. Empty until the managers send them.
-    keys: Vec<SharedKey>,
-    snapshot: AgentSnapshot,
 }
 
 impl Agent {
@@ -218,34 +197,39 @@ impl Agent {
         let (driver, applied, mut keys_flushed) = DatapathDriver::new(config.datapath.clone(), config.snapshot.clone());
         let (messages, mut incoming) = mpsc::channel(SESSION_QUEUE);
         let mut applied_version = AppliedVersion::new(applied.clone());
-        let session = session(&config, reporter, applied, messages, leader);
+        let session = session(&config, reporter.clone(), applied, messages, leader);
         let (wanted, wants) = watch::channel(None);
         let ending = CancellationToken::new();
         let mut components = supervise(&config, session, driver, wants.clone(), &ending);
         components.spawn(mtu::follow(host.clone(), links.subscribe(), wants));
+        let (mut peers, eligibility) = start_gossip(&config, &mut components, &ending);
         let ending = ending.drop_guard();
-        let (mut running, mut saver) = Running::begin(&config, payloads);
+        let (mut running, mut saver) =
+            Running::begin(&config.state, config.node_addresses.port, config.snapshot.clone(), payloads);
         let mut adoption = Adoption::new(worker.running_before());
         worker.follow(&running.assignments.tasks, false);
         let mut links = links.subscribe();
         let mut names = TaskDns::new(&config);
-        let (mut members, mut gone) = (config.gossip.members(), config.gossip.removed_tasks());
         let mut inbox = Vec::new();
         loop {
             let standing = running.follow_standing(&mut worker);
-            let gossip_state = gossip_state(&members.borrow_and_update(), &gone.borrow_and_update());
             let linked = links.borrow_and_update().clone();
-            names.follow(&running.assignments, &gossip_state, &linked, applied_version.has(running.version));
+            running.follow_restarts(&linked, &reporter, &mut worker);
+            let mut gossip_state = peers.follow(&running.assignments, standing.has_session);
             let is_adopted = adoption.is_complete(&running.assignments.tasks, running.fresh, &linked);
-            if let (true, Some(port)) = (is_adopted, running.port) {
+            gossip_state
+                .stopped
+                .extend(is_adopted.then(|| peers.report(&running.assignments, &linked)).unwrap_or_default());
+            names.follow(&running.assignments, &gossip_state, &linked, applied_version.has(running.version));
+            let assignments = running.in_force(standing);
+            let is_known = running.fresh || !running.assignments.members.is_empty();
+            set_if_changed(&eligibility, is_known.then(|| Eligibility::of(&assignments, config.node_addresses.node)));
+            if let (true, Some(port)) = (is_adopted && peers.is_settled(), running.port) {
                 let salt = announcement.borrow_and_update().salt;
                 let facts = NodeFacts { port, ..facts(&config.node_addresses, salt, &running.keys) };
-                // Other nodes drop traffic from a removed node, so only its own tasks can serve its clients.
-                let alone = standing.removal.map(|_| running.assignments.local_only());
-                let assignments = alone.as_ref().unwrap_or(&running.assignments);
-                let (now, omitted) = desired(assignments, &facts, &linked, &gossip_state, running.version);
+                let (now, omitted) = desired(&assignments, &facts, &linked, &gossip_state, running.version);
                 config.snapshot.put_omitted(omitted);
-                set_desired(&wanted, now);
+                set_if_changed(&wanted, Some(now));
             }
             stop.run_until_cancelled(tokio::time::sleep(storage::throttle_delay(&running.assignments))).await;
             tokio::select! {
@@ -255,8 +239,7 @@ impl Agent {
                 },
                 // Link changes come in bursts: handle them in one pass.
                 Ok(()) = links.changed() => tokio::time::sleep(DEBOUNCE).await,
-                Ok(()) = members.changed() => {}
-                Ok(()) = gone.changed() => {}
+                () = peers.changed() => {}
                 () = config.snapshot.until_standing_differs(standing) => {}
                 Ok(()) = announcement.changed() => {}
                 Ok(()) = host.changed() => {}
@@ -301,6 +284,30 @@ fn supervise(
         supervisor.supervise("the image garbage collector", &stop, || done(collect_images(Arc::clone(&runtime)))).await;
     });
     running
+}
+
+/// Starts the component for floating addresses, and returns its input with the view of the peers.
+fn start_gossip(
+    config: &AgentConfig,
+    components: &mut JoinSet<()>,
+    ending: &CancellationToken,
+) -> (Peers, watch::Sender<Option<Eligibility>>) {
+    let (own, broadcaster) = (config.node_addresses.node, Broadcaster::new(config.gossip.clone()));
+    let eligibility = watch::Sender::new(None);
+    let floating = Floating {
+        own,
+        config: config.floating.clone(),
+        gossip: config.gossip.clone(),
+        broadcaster: broadcaster.clone(),
+        snapshot: config.snapshot.clone(),
+        eligibility: eligibility.subscribe(),
+        draining: config.draining.clone(),
+    };
+    let (supervisor, stop) = (config.supervisor.clone(), ending.clone());
+    components.spawn(async move {
+        supervisor.supervise("the holder of floating addresses", &stop, || floating.clone().run()).await;
+    });
+    (Peers::new(own, config.gossip.clone(), config.draining.clone(), broadcaster), eligibility)
 }
 
 /// Adapts an infallible component for the supervisor.
@@ -354,6 +361,7 @@ async fn shared(
         reporter,
         clock: config.clock.clone(),
         announcement: config.announcement.clone(),
+        draining: config.draining.clone(),
         node_addresses: config.node_addresses.clone(),
         namespaces: config.namespaces.clone(),
         restarts: config.restarts.clone(),
@@ -379,124 +387,9 @@ async fn collect_images(runtime: Arc<dyn Runtime>) {
     }
 }
 
-/// Publishes the desired state if it changed.
-fn set_desired(wanted: &watch::Sender<Option<mesh_datapath::Desired>>, now: mesh_datapath::Desired) {
-    let now = Some(now);
-    wanted.send_if_modified(|wanted| {
-        let is_other = *wanted != now;
-        *wanted = now;
-        is_other
-    });
-}
-
-impl Running {
-    /// Starts from the saved assignments; if they are lost, the managers send them again. Changes are saved until this
-    /// is dropped.
-    fn begin(config: &AgentConfig, payloads: Arc<Payloads>) -> (Self, JoinSet<()>) {
-        let assignments = storage::load(&config.state).unwrap_or_else(|error| {
-            tracing::warn!(error = chain(&error), "failed to load saved assignments; waiting for the managers");
-            Assignments::default()
-        });
-        config.snapshot.put_assignments(&assignments);
-        let (changed, changes) = watch::channel(());
-        let mut saver = JoinSet::new();
-        saver.spawn(storage::save_on_change(config.state.clone(), config.snapshot.clone(), changes));
-        let running = Self {
-            assignments,
-            coming: None,
-            fresh: false,
-            unread: BTreeSet::new(),
-            payloads,
-            changed,
-            version: 0,
-            port: config.node_addresses.port,
-            keys: Vec::new(),
-            snapshot: config.snapshot.clone(),
-        };
-        (running, saver)
-    }
-
-    /// Gives up all tasks if the node is dismissed.
-    fn follow_standing(&mut self, worker: &mut Worker) -> Standing {
-        let standing = self.snapshot.standing();
-        if standing.is_dismissed && !(self.fresh && self.assignments.tasks.is_empty()) {
-            self.assignments.tasks.clear();
-            self.fresh = true;
-            self.apply(worker);
-        }
-        standing
-    }
-
-    fn apply(&mut self, worker: &mut Worker) {
-        self.payloads.follow(&mut self.assignments.tasks);
-        self.snapshot.put_assignments(&self.assignments);
-        worker.follow(&self.assignments.tasks, self.fresh);
-        self.changed.send_replace(());
-    }
-
-    /// Updates tasks only once, after the last complete change.
-    async fn handle_messages(
-        &mut self,
-        inbox: &mut Vec<SessionMessage>,
-        events: &mpsc::Sender<AgentEvent>,
-        worker: &mut Worker,
-    ) {
-        let last =
-            inbox.iter().rposition(|message| matches!(message, SessionMessage::Change(_, batch, _) if !batch.more));
-        for (at, message) in inbox.drain(..).enumerate() {
-            self.handle_message(message, events).await;
-            if last == Some(at) {
-                self.apply(worker);
-            }
-        }
-    }
-
-    async fn handle_message(&mut self, message: SessionMessage, events: &mpsc::Sender<AgentEvent>) {
-        // A send error means that the node is shutting down.
-        let emit = async |what: AgentEvent| drop(events.send(what).await);
-        match message {
-            SessionMessage::Reset => {
-                self.coming = Some(Assignments::default());
-                self.unread.clear();
-            }
-            SessionMessage::Change(version, batch, unread) => {
-                self.unread.extend(unread);
-                let more = batch.more;
-                match &mut self.coming {
-                    Some(coming) => coming.apply(batch),
-                    None => self.assignments.apply(batch),
-                }
-                if more {
-                    return;
-                }
-                let unread = std::mem::take(&mut self.unread);
-                if let Some(mut coming) = self.coming.take() {
-                    unread.into_iter().for_each(|key| coming.keep_previous(&self.assignments, key));
-                    (self.assignments, self.fresh) = (coming, true);
-                }
-                self.version = version;
-            }
-            SessionMessage::NodeRecord(body) => match serde_json::from_slice::<NodeRecord>(&body) {
-                Ok(own) => {
-                    // Constant for the lifetime of a swarm.
-                    self.port = Some(own.data_path_port);
-                    emit(AgentEvent::NodeRecord(own)).await;
-                }
-                Err(error) => tracing::warn!(error = chain(&error), "failed to decode the node record"),
-            },
-            SessionMessage::Keys(body) => match serde_json::from_slice::<Vec<SharedKey>>(&body) {
-                Ok(keys) => {
-                    self.keys.clone_from(&keys);
-                    emit(AgentEvent::Keys(keys)).await;
-                }
-                Err(error) => tracing::warn!(error = chain(&error), "failed to decode the network keys"),
-            },
-            SessionMessage::Renew(roots, now) => emit(AgentEvent::Renew(roots, now)).await,
-            SessionMessage::Invitation(number, request, link) => {
-                emit(AgentEvent::Invitation(number, request, link)).await
-            }
-        }
-    }
+/// Publishes a value if it changed.
+fn set_if_changed<T: PartialEq>(sender: &watch::Sender<T>, now: T) {
+    sender.send_if_modified(|value| std::mem::replace(value, now) != *value);
 }
 
 fn facts(node_addresses: &NodeAddresses, salt: Option<NonZeroU32>, keys: &[SharedKey]) -> NodeFacts {
@@ -539,13 +432,4 @@ fn veth_specs(config: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -
 
 fn targets(snapshot: AgentSnapshot) -> Targets {
     Box::new(move |assigned| readiness::targets(assigned, &snapshot.read().assignments))
-}
-
-fn gossip_state(members: &gossip::Members, gone: &gossip::RemovedTasks) -> GossipState {
-    let dead: BTreeSet<_> = members
-        .iter()
-        .filter(|(_, member)| member.liveness == gossip::Liveness::Down)
-        .map(|(node, _)| NodeId::from_u128(node.0))
-        .collect();
-    GossipState { dead, gone: gone.keys().map(|task| TaskId::from_u128(task.0)).collect() }
 }

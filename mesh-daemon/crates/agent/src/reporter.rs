@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mesh_model::assignment::Report;
 use mesh_model::id::TaskId;
-use mesh_model::task::TaskStatus;
+use mesh_model::task::{ContainerStatus, TaskStatus};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -71,6 +71,11 @@ impl StatusReporter {
         waiting.put(task, latest);
         drop(waiting);
         self.inner.queued.notify_one();
+    }
+
+    /// The container of a task, as last reported.
+    pub(super) fn container(&self, task: TaskId) -> Option<ContainerStatus> {
+        self.pending().latest.get(&task)?.container.clone()
     }
 
     /// Drops the state of a task whose runner has ended.

@@ -1,19 +1,21 @@
 //! The agent's status: one value, which its components write and the rest of the node reads or waits on.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::sync::{Arc, Weak};
 
 use mesh_dns::{Counters, Resolver};
 use mesh_model::assignment::{Assignments, PeerNode};
 use mesh_model::firewall::RuleSets;
-use mesh_model::id::{NetworkId, ServiceId, TaskId};
+use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use mesh_model::service::{Protocol, PublishMode};
 use mesh_model::standalone::{Restarts, RunCommand, RunReply};
 use mesh_model::task::Task;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Duration, Instant};
 
+use super::address_status::AddressStatus;
 use super::desired::{self, Omitted};
 
 /// Time without a session before a warning; longer than a leader election.
@@ -51,6 +53,9 @@ pub(super) struct AgentStatus {
     linked: Option<BTreeMap<String, bool>>,
     /// The banned and admitted subnets in the data path. None until this agent's first reconcile.
     firewall: Option<desired::FirewallSubnets>,
+    /// The floating addresses whose frontends the data path has.
+    served: Vec<IpAddr>,
+    addresses: Vec<AddressStatus>,
     map_usage: Vec<MapUsage>,
     path_mtu: Option<u32>,
     omitted: Omitted,
@@ -191,6 +196,53 @@ impl AgentSnapshot {
     pub(super) fn gain_session(&self) {
         let standing = Standing { has_session: true, ..Standing::default() };
         self.write(|status| (status.standing, status.disconnected_at, status.refusal) = (standing, None, None));
+    }
+
+    /// Whether no manager has answered this node for so long. One that refuses it has answered.
+    pub(super) fn is_unmanaged_for(&self, time: Duration) -> bool {
+        let status = self.read();
+        let is_refused = status.refusal.is_some() || status.standing.removal.is_some();
+        !is_refused && status.disconnected_at.as_ref().is_some_and(|(since, _)| since.elapsed() >= time)
+    }
+
+    /// The floating addresses that any node is eligible for.
+    #[must_use]
+    pub fn addresses(&self) -> Vec<AddressStatus> {
+        self.read().addresses.clone()
+    }
+
+    pub(super) fn put_addresses(&self, addresses: Vec<AddressStatus>) {
+        self.set(|status| &mut status.addresses, addresses);
+    }
+
+    /// Waits until this node holds no address that another node is ready to take, or has begun to.
+    pub async fn until_handed_over(&self, own: NodeId) {
+        let is_pending = |address: &AddressStatus| {
+            let has_successor = !address.standby.is_empty() || address.holders.len() > 1;
+            has_successor && address.holders.iter().any(|holder| holder.node == own)
+        };
+        self.until(|status| !status.addresses.iter().any(is_pending)).await;
+    }
+
+    pub(super) fn serves(&self, floating: IpAddr) -> bool {
+        self.read().served.contains(&floating)
+    }
+
+    pub(super) fn put_served(&self, floating: Vec<IpAddr>) {
+        self.set(|status| &mut status.served, floating);
+    }
+
+    /// Why this node should get no clients.
+    #[must_use]
+    pub fn unfit_for_clients(&self, own: NodeId) -> Option<&'static str> {
+        let status = self.read();
+        let reasons = [
+            (status.standing.removal.is_some(), "this node was removed from its swarm"),
+            (status.datapath_failure.is_some(), "the data path is not working"),
+            (status.firewall.is_none(), "the data path is starting"),
+            (status.assignments.members.get(&own).is_some_and(|own| own.is_drained), "this node is drained"),
+        ];
+        reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
     }
 
     /// A task of this node.

@@ -20,6 +20,8 @@ pub(super) struct TaskNetwork {
     pub(super) pinned_link: Option<String>,
     /// Whether its egress links have the addresses of [`crate::ipv6`].
     pub(super) has_derived_ipv6: bool,
+    /// Whether its node has restarted it. The assignments then list it as a backend before it is ready.
+    pub(super) is_restarted: bool,
     /// Whether it accepts connections.
     pub(super) ready: bool,
 }

@@ -1,5 +1,6 @@
 //! What the API needs from the node, as one trait for each concern, and the values that they exchange.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use mesh_base::finding::Finding;
 use mesh_model::assignment::PeerNode;
 use mesh_model::cluster::ClusterSpec;
 use mesh_model::firewall::{Direction, RuleChange, Rules};
+use mesh_model::floating::Survey;
 use mesh_model::id::{NetworkId, NodeId, TaskId};
 use mesh_model::local_network::LocalNetworks;
 use mesh_model::node::Availability;
@@ -37,9 +39,12 @@ pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection for T {}
 
 /// The backend of the API: all that it needs from the node besides the store.
-pub trait Cluster: LocalState + Membership + Containers + LocalTasks + Peers + Firewall + Diagnostics {}
+pub trait Cluster:
+    LocalState + Membership + Containers + LocalTasks + Peers + Firewall + Ingress + Diagnostics
+{
+}
 
-impl<T: LocalState + Membership + Containers + LocalTasks + Peers + Firewall + Diagnostics> Cluster for T {}
+impl<T: LocalState + Membership + Containers + LocalTasks + Peers + Firewall + Ingress + Diagnostics> Cluster for T {}
 
 /// What every part of the API needs of the node.
 pub trait LocalState: Send + Sync + 'static {
@@ -162,6 +167,18 @@ pub trait Firewall: Send + Sync + 'static {
 
     /// Changes this node's firewall rules. They are in effect on return.
     fn change_firewall(&self, change: RuleChange) -> ApiFuture<'_, ()>;
+}
+
+/// How clients reach the swarm.
+pub trait Ingress: Send + Sync + 'static {
+    /// The floating addresses with their holders, as this node knows them from gossip.
+    fn addresses(&self) -> Vec<types::FloatingAddress>;
+
+    /// Asks a node what its links say of an address. Works only on managers.
+    fn survey(&self, node: NodeId, address: IpAddr) -> ApiFuture<'_, Survey>;
+
+    /// Why a load balancer should send this node no clients.
+    fn unfit_for_clients(&self) -> Option<&'static str>;
 }
 
 /// What is wrong with the node, and its counters.

@@ -51,7 +51,9 @@ pub use crate::http::stdcopy::Output;
 pub use crate::http::version::{Version, VersionError};
 pub use crate::server::access::Access;
 pub use crate::server::audit::AuditLog;
-pub use crate::server::listener::{Listener, ServeError, check_unused, listen, listen_metrics, listen_remote, serve};
+pub use crate::server::listener::{
+    Listener, ServeError, check_unused, listen, listen_health, listen_metrics, listen_remote, serve,
+};
 pub use crate::server::tls::{Remote, RemoteError};
 pub use mesh_api_types as types;
 
@@ -76,6 +78,7 @@ struct Shared {
     agent: Arc<dyn LocalTasks>,
     peers: Arc<dyn Peers>,
     firewall: Arc<dyn Firewall>,
+    ingress: Arc<dyn Ingress>,
     diagnostics: Arc<dyn Diagnostics>,
     audit: Option<AuditLog>,
     readers: access::ReaderLimits,
@@ -103,6 +106,7 @@ impl Api {
             agent: Arc::clone(&cluster) as _,
             peers: Arc::clone(&cluster) as _,
             firewall: Arc::clone(&cluster) as _,
+            ingress: Arc::clone(&cluster) as _,
             diagnostics: Arc::clone(&cluster) as _,
             audit,
             readers: access::ReaderLimits::default(),

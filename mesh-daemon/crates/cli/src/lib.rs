@@ -13,6 +13,7 @@ pub mod doctor;
 mod env_file;
 mod exec;
 mod firewall;
+mod floating;
 mod formatter;
 #[cfg(test)]
 mod fuzz;
@@ -113,6 +114,9 @@ enum Command<D: Subcommand> {
     /// Manage the volumes of all nodes.
     #[command(subcommand)]
     Volume(volume::Command),
+    /// Manage floating addresses, which keep answering when a node fails.
+    #[command(subcommand)]
+    Address(floating::Command),
     /// Manage firewall rules for published ports.
     #[command(subcommand)]
     Firewall(firewall::Command),
@@ -186,6 +190,7 @@ pub fn main<D: Diagnostics>() -> Result<()> {
         Command::Config(command) => payload::run(&client()?, PayloadKind::Config, command),
         Command::Image(command) => image::run(&client()?, command),
         Command::Volume(command) => volume::run(&client()?, command),
+        Command::Address(command) => floating::run(&client()?, command),
         Command::Firewall(command) => firewall::run(&client()?, command),
         Command::Ps(args) => container::run(&client()?, &args),
         Command::Stop(stop) => container::stop(&client()?, &stop),

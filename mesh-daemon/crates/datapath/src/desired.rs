@@ -58,6 +58,9 @@ pub struct LocalNode {
     /// Addresses that published ports answer on; the VTEP address if left out.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
+    /// Further addresses that they answer on, whether the node has them or not.
+    #[serde(skip)]
+    pub floating: Vec<IpAddr>,
     /// Source NAT ports, for the egress of tasks and for host processes that connect to services.
     #[serde(default)]
     pub masquerade_ports: PortRange,
@@ -421,7 +424,7 @@ impl Desired {
         let egress: usize = self.node.egress.iter().map(EgressRules::acl_entries).sum();
         let firewall = self.node.ban.len() + self.node.admit.len() + egress;
         limit("services", firewall + all.map(Port::acl_entries).sum::<usize>(), limits::ACL / 2)?;
-        let keys = vips.len() + ports.len() * (self.node.published_on().len() + 2);
+        let keys = vips.len() + ports.len() * (self.node.published_on().len() + self.node.floating.len() + 2);
         limit("services", keys, limits::SERVICES)
     }
 

@@ -17,6 +17,7 @@ pub mod ethtool;
 pub mod facts;
 pub mod features;
 pub mod file_driver;
+pub mod floating;
 mod flow_cache;
 #[cfg(test)]
 mod fuzz;

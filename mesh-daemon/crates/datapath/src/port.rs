@@ -7,6 +7,7 @@ use mesh_common::addr::Mac;
 use mesh_common::header::proto;
 use serde::{Deserialize, Deserializer, de};
 
+use super::desired::LocalNode;
 use super::facts::Facts;
 use super::subnet::Subnet;
 
@@ -116,8 +117,16 @@ impl Port {
         if named == 0 { 0 } else { named + 1 }
     }
 
-    /// Does it answer at this address of the node?
-    pub(super) fn answers_at(&self, address: IpAddr, facts: &Facts) -> bool {
+    /// The addresses of a node at which it answers.
+    pub(super) fn addresses<'a>(&'a self, node: &'a LocalNode, facts: &'a Facts) -> impl Iterator<Item = IpAddr> {
+        let uplinks = || node.uplinks.iter().filter_map(|name| facts.interfaces.get(name));
+        let is_at_uplink = move |ip| facts.interfaces_with(ip).any(|at| uplinks().any(|it| it.ifindex == at));
+        // A node with the strong host model publishes only at its uplinks.
+        let floating = node.floating.iter().filter(move |ip| !self.is_strong_host || is_at_uplink(**ip));
+        node.published_on().iter().chain(floating).copied().filter(|ip| self.answers_at(*ip, facts))
+    }
+
+    fn answers_at(&self, address: IpAddr, facts: &Facts) -> bool {
         let has = |bind: &Bind| match bind {
             Bind::Subnet(subnet) => subnet.contains(address),
             Bind::Interface(name) => {

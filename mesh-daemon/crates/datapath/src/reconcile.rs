@@ -463,6 +463,7 @@ pub async fn remove(pins: &Pins) -> Result<(), DatapathError> {
     clsact::remove(observer.handle(), &facts, &BTreeSet::new()).await?;
     gro_device::remove(observer.handle(), &facts).await?;
     esp::remove(observer.handle(), &facts).await?;
+    crate::floating::release_all();
     loopback::close(&pins.memory());
     lro::restore(&pins.memory(), &facts);
     // Of another version's maps nothing is known.

@@ -64,6 +64,12 @@ pub struct PeerNode {
     /// Its X25519 public key for IPsec key derivation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_key: Option<Payload>,
+    /// The floating addresses that it is eligible for.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub floating: Vec<Cidr>,
+    /// Whether its availability is `drain`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_drained: bool,
 }
 
 /// The swarm's settings of encryption. They exist from [`super::format::PAIR_KEYS`] on, when all nodes also encrypt the

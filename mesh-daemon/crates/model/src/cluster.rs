@@ -9,6 +9,7 @@ use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
 use super::firewall::Rules;
+use super::floating::FloatingAddress;
 use super::format::FORMAT;
 use super::home::FormerHomes;
 use super::id::{ClusterId, NodeId};
@@ -288,7 +289,7 @@ pub struct SharedKey {
 }
 
 impl SharedKey {
-    /// Gossip encryption. Senders use the newest key.
+    /// Gossip encryption. Senders use the second newest key, which a node also has if it has missed a rotation.
     pub const GOSSIP: &str = "gossip";
     /// Encrypted networks, before [`super::format::PAIR_KEYS`]: any node can derive all their keys from it.
     pub const ESP: &str = "esp";
@@ -359,6 +360,9 @@ pub struct Cluster {
     /// Those for the destinations of tasks.
     #[serde(default, skip_serializing_if = "Rules::is_empty")]
     pub egress_firewall: Rules,
+    /// The floating addresses, in the order of their addition.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub floating_addresses: Vec<FloatingAddress>,
     /// The homes of removed services, the latest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_homes: Vec<FormerHomes>,
@@ -386,6 +390,7 @@ impl Cluster {
             last_raft_id: 0,
             format: FORMAT,
             had_first_format: false,
+            floating_addresses: Vec::new(),
             former_homes: Vec::new(),
             retired_networks: Vec::new(),
             firewall: Rules::new(),

@@ -51,6 +51,12 @@ impl Constraint {
         Ok(Self { key: key.to_owned(), equal, value: value.to_owned() })
     }
 
+    /// Whether it asks for one node by its id or host name.
+    #[must_use]
+    pub fn names_one_node(&self) -> bool {
+        self.equal && ["node.id", "node.hostname"].iter().any(|key| self.key.eq_ignore_ascii_case(key))
+    }
+
     /// Whether the node meets the constraint. An unknown key matches no node.
     #[must_use]
     pub fn matches(&self, node: &Node) -> bool {

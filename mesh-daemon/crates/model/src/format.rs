@@ -6,6 +6,7 @@
 //! | 2 | long port lists as [ranges](super::ports); non-serving tasks in assignments ([`NON_SERVING_TASKS`]) |
 //! | 3 | task state changes without the spec ([`PROGRESS`]) |
 //! | 4 | standalone containers that restart, change networks or bind ports to an address ([`CONTAINER_CHANGES`]); IPsec keys for each pair of nodes ([`PAIR_KEYS`]) |
+//! | 5 | floating addresses ([`FLOATING_ADDRESSES`]) |
 //!
 //! A cluster has the highest format that all its nodes read. The leader raises it and never lowers it, and no feature
 //! is used before its format. New fields need no new format: older managers [preserve](super::unknown) them.
@@ -14,7 +15,10 @@ use super::cluster::{Cluster, PublishedAt};
 use super::node::{Node, NodeState};
 
 /// The newest format that this version reads.
-pub const FORMAT: u32 = 4;
+pub const FORMAT: u32 = 5;
+
+/// From this format on, there may be [floating addresses](super::floating). An older leader would withdraw them from all nodes.
+pub const FLOATING_ADDRESSES: u32 = 5;
 
 /// From this format on, standalone containers have [options](super::standalone::ContainerOptions) and accept
 /// [changes](super::standalone::ContainerChange).

@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::Cluster;
+use super::constraint::Constraint;
 use super::container::{ContainerSpec, Mount, MountKind, VolumeOptions};
 use super::id::NodeId;
 use super::meta::Labels;
@@ -255,6 +256,17 @@ impl Task {
     #[must_use]
     pub fn is_exclusive(&self) -> bool {
         self.service_labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "wait")
+    }
+
+    /// Whether the managers would start no successor on another node. Only a constraint on a node's id or name shows that: labels can
+    /// change.
+    #[must_use]
+    pub fn is_pinned(&self) -> bool {
+        let names_node = |text: &String| Constraint::parse(text).is_ok_and(|constraint| constraint.names_one_node());
+        let is_global = self.slot == 0;
+        is_global
+            || self.spec.placement.constraints.iter().any(names_node)
+            || (self.is_exclusive() && self.data_mounts().next().is_some())
     }
 
     /// The mounts in which it may keep data: writable named volumes and bind mounts.

@@ -21,6 +21,7 @@ pub mod constraint;
 pub mod container;
 pub mod expansion;
 pub mod firewall;
+pub mod floating;
 pub mod format;
 #[cfg(test)]
 mod fuzz;

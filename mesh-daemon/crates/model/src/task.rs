@@ -1,5 +1,5 @@
-//! Tasks. A task is one run of a container on one node. It is never restarted; a new task takes its slot. Only the task
-//! of a standalone container can have [further runs](TaskStatus::run).
+//! Tasks. A task is one run of a container on one node. When it ends, a new task takes its slot; its node restarts it only while no manager
+//! can do that. Only the task of a standalone container can have [further runs](TaskStatus::run).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -246,6 +246,8 @@ fn ranges_of_ports_that_contradict_themselves_are_refused() {
 fn what_a_node_cannot_read_costs_only_itself() {
     let batch = Batch {
         set: vec![Item::Member(PeerNode {
+            floating: Vec::new(),
+            is_drained: false,
             id: NodeId::from_u128(1),
             hostname: "a".to_owned(),
             vteps: Vec::new(),

@@ -6,6 +6,7 @@ use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 
 use crate::datapath::attach::LOOPBACK;
+use crate::datapath::floating::HostAddresses;
 use crate::datapath::{facts, routes};
 use crate::model::cidr::Cidr;
 use crate::model::cluster::{MANAGEMENT_PORT, MEMBERSHIP_PORT, PublishedAt};
@@ -25,7 +26,7 @@ const OWN_LINKS: &str = "mesh";
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AddressError {
     #[error("list the interfaces of this node")]
-    List(#[source] nix::Error),
+    List(#[source] std::io::Error),
     #[error("could not find the system's IP address")]
     None,
     #[error(
@@ -79,9 +80,9 @@ fn addresses() -> Result<Vec<InterfaceAddr>, AddressError> {
 }
 
 /// Addresses of interfaces that are up, except loopback and link-local addresses. Other addresses on `lo` can be
-/// routed, so they count.
+/// routed, so they count. The floating addresses that the node holds are not its own.
 pub(crate) fn all_addresses() -> Result<Vec<InterfaceAddr>, AddressError> {
-    let all = getifaddrs().map_err(AddressError::List)?;
+    let all = getifaddrs().map_err(|errno| AddressError::List(errno.into()))?;
     let reachable = all.filter_map(|interface| {
         if !interface.flags.contains(InterfaceFlags::IFF_UP) {
             return None;
@@ -101,7 +102,12 @@ pub(crate) fn all_addresses() -> Result<Vec<InterfaceAddr>, AddressError> {
         let name = interface.interface_name.split(':').next()?;
         is_reachable.then(|| InterfaceAddr { interface: name.to_owned(), address, is_on_loopback, is_alone })
     });
-    Ok(reachable.collect())
+    let mut own: Vec<_> = reachable.collect();
+    if own.iter().any(|own| own.is_alone) {
+        let host = HostAddresses::read().map_err(AddressError::List)?;
+        own.retain(|own| !own.is_alone || host.is_own(own.address));
+    }
+    Ok(own)
 }
 
 /// The addresses that are local by a route alone: no interface has them, not even one that is down.
@@ -110,8 +116,11 @@ pub(crate) async fn by_route() -> Vec<InterfaceAddr> {
         let v4 = it.address?.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
         v4.or_else(|| it.address?.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
     };
+    // Before and after, because a floating address may come or go meanwhile.
+    let of_interfaces = || getifaddrs().into_iter().flatten().filter_map(of_interface);
+    let mut own: Vec<_> = of_interfaces().collect();
     let routed = routes::local_addresses().await.unwrap_or_default();
-    let own: Vec<_> = getifaddrs().into_iter().flatten().filter_map(of_interface).collect();
+    own.extend(of_interfaces());
     let describe = |(address, ifindex): (IpAddr, u32)| {
         let interface = nix::net::if_::if_indextoname(ifindex).ok()?.into_string().ok()?;
         Some(InterfaceAddr { is_on_loopback: interface == LOOPBACK, interface, address, is_alone: true })

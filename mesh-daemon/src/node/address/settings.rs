@@ -9,8 +9,8 @@ use super::listen_addr::{self, AddressError, InterfaceAddr};
 use super::relocation::{Origin, follow};
 use crate::atomic_file::{self, ReadError};
 use crate::cluster::rpc::ManagerAddr;
-use crate::model::cluster::MANAGEMENT_PORT;
 pub use crate::model::cluster::PublishedAt;
+use crate::model::cluster::{MANAGEMENT_PORT, SharedKey};
 use crate::model::id::NodeId;
 
 /// Why the settings could not be loaded or saved.
@@ -58,6 +58,9 @@ pub(crate) struct Settings {
     pub(crate) swarm_published_at: Option<PublishedAt>,
     /// The gossip port, if the default was in use when the node joined.
     pub(crate) gossip_port: Option<u16>,
+    /// The keys of gossip, so that it works after a restart without a leader. A sealed manager has them only in its log.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) gossip_keys: Vec<SharedKey>,
     /// Where `advertise` comes from; None behind a NAT.
     pub(crate) advertise_origin: Option<Origin>,
     /// Where `data_path` comes from.
@@ -100,6 +103,7 @@ impl Settings {
             published_at: PublishedAt::DataPath,
             swarm_published_at: None,
             gossip_port: None,
+            gossip_keys: Vec::new(),
             advertise_origin: None,
             data_path_origin: None,
         }

@@ -1,5 +1,6 @@
 //! The backend of the Docker API: implements its operations on this node.
 
+mod ingress;
 pub(crate) mod registries;
 
 use std::path::PathBuf;
@@ -147,10 +148,18 @@ impl api::Membership for ApiBackend {
 
     fn drain(&self, timeout: Option<Duration>) -> ApiFuture<'_, Vec<String>> {
         Box::pin(async move {
-            self.context.leaving.send_replace(timeout.is_some());
-            let Some(timeout) = timeout else { return Ok(Vec::new()) };
+            let was_draining = self.context.draining.send_replace(timeout.is_some());
+            let Some(timeout) = timeout else {
+                self.context.leaving.send_replace(false);
+                return Ok(Vec::new());
+            };
             tracing::info!("draining this node until the daemon restarts");
             let end = tokio::time::Instant::now() + timeout;
+            let delay = if was_draining { Duration::ZERO } else { self.context.drain_delay };
+            // Half of the time stays for the tasks.
+            let _late = tokio::time::timeout(timeout / 2, self.until_clients_left(delay)).await;
+            // The drain may have been undone meanwhile.
+            self.context.leaving.send_replace(*self.context.draining.borrow());
             // The managers may assign more tasks until they know.
             tokio::time::sleep(DRAIN_PROPAGATION_DELAY.min(timeout)).await;
             loop {

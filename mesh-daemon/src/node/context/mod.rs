@@ -39,7 +39,11 @@ pub(crate) struct NodeContext {
     pub(crate) runtime_with_events: Arc<RuntimeWithEvents>,
     pub(crate) description: NodeDescription,
     pub(crate) stores: watch::Sender<Option<Store>>,
-    /// Whether the machine is about to go down.
+    pub(crate) floating: agent::FloatingConfig,
+    pub(crate) drain_delay: Duration,
+    /// Whether the machine is about to go down, and turns clients away.
+    pub(crate) draining: watch::Sender<bool>,
+    /// Whether it has done that, and asks the managers to move its tasks.
     pub(crate) leaving: watch::Sender<bool>,
     pub(crate) doctor: watch::Sender<Option<Arc<doctor::Doctor>>>,
     /// The agent's state.

@@ -4,6 +4,7 @@
 //! port at the same time, so each pair is tested in both directions. A worker checks itself and its connectivity to
 //! managers and members.
 
+mod floating;
 mod hooks;
 mod probe;
 mod request;
@@ -73,6 +74,7 @@ pub(super) struct Doctor {
     pub(super) snapshot: agent::AgentSnapshot,
     /// The value of `--published-at`.
     pub(super) published_at: Option<PublishedAt>,
+    pub(super) has_address_hook: bool,
     pub(super) socket_mounts: SocketMounts,
 }
 
@@ -222,6 +224,7 @@ impl Doctor {
         let is_lost = silent.is_empty() && between.iter().any(|finding| finding.level == Level::Broken);
         findings.extend(between);
         findings.extend(subnets(view));
+        findings.extend(floating::without_nodes(view));
         findings.extend(left_behind(view).chain(held_for_data(view)).chain(held_by_writer(view)));
         findings.extend(named(ports(view).collect(), &self.hostname));
         (findings, is_lost)
@@ -252,7 +255,9 @@ impl Doctor {
             async { tokio::join!(unbound(self.pins.clone()), self.netfilter(&uplink), self.socket_mounts.findings()) };
         let (machine, (heard, esp), managers, members, (unbound, netfilter, sockets)) =
             tokio::join!(machine, heard, self.managers(), self.members(), ports);
-        let links = [self.uplink(&uplink), hooks::overtaken(&self.pins).await].concat();
+        let node = self.key_store.credentials().identity().node;
+        let floating = floating::check(&self.snapshot, node, self.has_address_hook).await;
+        let links = [self.uplink(&uplink), hooks::overtaken(&self.pins).await, floating].concat();
         let findings =
             [machine, parts(&self.supervisor, &self.snapshot), links, managers, members, vec![self.certificate()]]
                 .concat();

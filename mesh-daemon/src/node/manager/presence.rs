@@ -31,7 +31,9 @@ pub(crate) async fn watch(
 ) {
     let (began, mut held) = (Instant::now(), BTreeSet::new());
     loop {
-        let now = members.borrow_and_update().clone();
+        let mut now = gossip::Members::clone(&members.borrow_and_update());
+        // After a power cut, the others may still be booting.
+        now.retain(|_, member| member.was_heard());
         let of = |these: &[gossip::Liveness]| -> BTreeSet<_> {
             let them = now.iter().filter(|(_, member)| these.contains(&member.liveness));
             them.map(|(node, _)| NodeId::from_u128(node.0)).collect()

@@ -9,7 +9,7 @@ use crate::cluster::rpc::{Code, ManagerClient, RpcError};
 use crate::node::context::NodeContext;
 use crate::node::doctor;
 use crate::node::streams::relay::{OPEN_TIMEOUT, StreamRequest, channel, connection};
-use crate::node::streams::{logs, usage};
+use crate::node::streams::{logs, survey, usage};
 
 /// Accepts an invitation and serves its request.
 pub(crate) async fn accept(context: Arc<NodeContext>, number: u64, request: Bytes, link: ManagerClient) {
@@ -27,6 +27,10 @@ pub(crate) async fn accept(context: Arc<NodeContext>, number: u64, request: Byte
             .relay(number, usage::counted(context.datapath.pins.clone()), OPEN_TIMEOUT)
             .await
             .map(|down| (down, None)),
+        Ok(StreamRequest::Survey(address)) => {
+            let up = survey::surveyed(address, context.floating.clone());
+            link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
+        }
         Ok(StreamRequest::Containers) => {
             let (outgoing, up) = channel();
             link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, Some(outgoing)))

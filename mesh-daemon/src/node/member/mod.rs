@@ -2,6 +2,7 @@
 
 pub(crate) mod encryption;
 pub(crate) mod expired_cert;
+mod gossip_port;
 pub(crate) mod host;
 pub(crate) mod invitation;
 pub(crate) mod local_role;
@@ -15,6 +16,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::gossip_port::bind_gossip;
+use self::gossip_port::{gossip_port, ring};
 use self::local_role::LocalRole;
 use super::address::listen_addr;
 use super::address::remotes::Remotes;
@@ -26,7 +29,7 @@ use super::manager::ManagerConfig;
 use super::startup::port_holder::{self, PortHolder};
 use crate::agent::{self, Agent, AgentEvent, Managers as _};
 use crate::cluster::ca;
-use crate::cluster::gossip::{self, Detector, Endpoint, KeyRing, LocalIdentity, NodeKey, RingKey, Timing};
+use crate::cluster::gossip::{self, Endpoint, NodeKey};
 use crate::cluster::rpc::{ManagerAddr, Peers};
 use crate::cluster::trust::KeyStore;
 use crate::dns::SocketStore;
@@ -39,9 +42,7 @@ use crate::report::chain;
 
 /// Maximum number of concurrent streams to managers.
 const MAX_STREAMS: usize = 256;
-/// Number of the random placeholder key that gossip uses until the cluster's keys arrive.
-const NO_KEY: u32 = 0;
-/// Interval for updating gossip peers and checking the certificate.
+/// Interval for checking the certificate.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before renewing again: the signing manager may not have known of the root rotation yet.
 const RENEW_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -70,6 +71,7 @@ pub(crate) struct Member {
     signs_at: tokio::time::Instant,
     context: Arc<NodeContext>,
     gossip: gossip::Handle,
+    gossip_keys: Vec<SharedKey>,
     holder: Option<PortHolder>,
     agent_events: mpsc::Receiver<AgentEvent>,
     /// The node description sent to the managers.
@@ -78,10 +80,6 @@ pub(crate) struct Member {
     tasks: JoinSet<Result<(), NodeError>>,
     streams: JoinSet<()>,
     tick: tokio::time::Interval,
-}
-
-fn gossip_port(context: &NodeContext, settings: &Settings) -> u16 {
-    context.gossip_port.or(settings.gossip_port).unwrap_or(gossip::PORT)
 }
 
 /// The management and gossip ports.
@@ -191,6 +189,8 @@ impl Member {
             managers: Arc::clone(&remotes) as _,
             announcement: announcement.subscribe(),
             gossip: gossip.clone(),
+            draining: context.draining.subscribe(),
+            floating: context.floating.clone(),
             datapath: context.datapath.clone(),
             state: context.paths.assignments(),
             restarts: context.paths.restarts(),
@@ -227,6 +227,7 @@ impl Member {
             signs_at: tokio::time::Instant::now(),
             context,
             gossip,
+            gossip_keys: settings.gossip_keys,
             holder,
             agent_events,
             announcement,
@@ -268,7 +269,7 @@ impl Member {
             Event::Agent(event) => self.handle_agent_event(event).await,
             Event::Role => {}
             Event::Tick => {
-                self.add_peers();
+                self.keep_gossip_keys();
                 self.find_moved_managers();
                 self.announce_problems();
                 let now = tokio::time::Instant::now();
@@ -280,8 +281,6 @@ impl Member {
                 if let Some(holder) = &mut self.holder {
                     holder.ensure_running();
                 }
-                // Retry a failed save of the settings.
-                self.remotes.update(|_| {});
                 self.role.tick();
             }
         }
@@ -363,11 +362,23 @@ impl Member {
         }
     }
 
-    fn rotate(&self, keys: &[SharedKey]) {
-        match ring(keys) {
-            Some(ring) => self.gossip.rotate(ring),
-            None => tracing::warn!("no usable gossip key"),
+    fn rotate(&mut self, keys: &[SharedKey]) {
+        let keys: Vec<_> = keys.iter().filter(|key| key.subsystem == SharedKey::GOSSIP).cloned().collect();
+        let Some(ring) = ring(&keys) else { return tracing::warn!("no usable gossip key") };
+        self.gossip.rotate(ring);
+        self.gossip_keys = keys;
+        self.keep_gossip_keys();
+    }
+
+    /// Saves the keys, except on a sealed manager, which takes them from its log after an unlock.
+    fn keep_gossip_keys(&mut self) {
+        let view = self.role.manager.as_ref().filter(|_| self.gossip_keys.is_empty()).map(|it| it.store.view());
+        if let Some(cluster) = view.as_ref().and_then(|view| view.cluster()) {
+            return self.rotate(&cluster.shared_keys);
         }
+        let keys = if self.key_store.is_sealed() { Vec::new() } else { self.gossip_keys.clone() };
+        // This also retries a failed save of the other settings.
+        self.remotes.update(|settings| settings.gossip_keys = keys);
     }
 
     async fn trust(&mut self, roots: Bytes, now: bool) {
@@ -387,18 +398,6 @@ impl Member {
         }
     }
 
-    /// Adds the assigned members to gossip, which then needs no discovery.
-    fn add_peers(&self) {
-        let own = self.key_store.credentials().identity().node;
-        let others = self.context.snapshot.members().into_iter().filter(|member| member.id != own);
-        let peers: Vec<_> = others
-            .filter_map(|member| {
-                Some(gossip::Peer { node: NodeKey(member.id.to_u128()), address: member.gossip?, generation: None })
-            })
-            .collect();
-        self.gossip.add_peers(&peers);
-    }
-
     /// Stops for a restart. Containers, the data path and the port holder keep running.
     pub(crate) async fn stop(mut self) {
         self.end().await;
@@ -411,6 +410,7 @@ impl Member {
         }
         self.gossip.leave();
         self.end().await;
+        let _cancelled = tokio::task::spawn_blocking(crate::datapath::floating::release_all).await;
     }
 
     async fn end(&mut self) {
@@ -476,6 +476,7 @@ fn doctor(context: &NodeContext, parts: ManagerConfig) -> doctor::Doctor {
         supervisor: context.supervisor.clone(),
         snapshot: context.snapshot.clone(),
         published_at: context.published_at,
+        has_address_hook: context.floating.hook.is_some(),
         socket_mounts: context.socket_mounts.clone(),
     }
 }
@@ -506,29 +507,4 @@ async fn start_port_holder(context: &NodeContext, endpoint: &Endpoint) -> (Optio
         }
     };
     (holder, resolvers)
-}
-
-fn ring(keys: &[SharedKey]) -> Option<KeyRing> {
-    let mut keys: Vec<_> = keys.iter().filter(|key| key.subsystem == SharedKey::GOSSIP).collect();
-    keys.sort_by_key(|key| std::cmp::Reverse(key.generation));
-    let keys = keys.into_iter().filter_map(|key| {
-        Some(RingKey { number: u32::try_from(key.generation).ok()?, secret: key.key.0.as_slice().try_into().ok()? })
-    });
-    KeyRing::new(keys.collect()).ok()
-}
-
-/// Opens the gossip port.
-pub(crate) async fn bind_gossip(context: &NodeContext, settings: &Settings, node: u128) -> Result<Endpoint, NodeError> {
-    use rand::SeedableRng as _;
-    let mut rng = rand::rngs::StdRng::from_rng(&mut rand::rng());
-    let me = LocalIdentity { node: NodeKey(node), boot_id: settings.boot_id };
-    let ring = KeyRing::new(vec![RingKey { number: NO_KEY, secret: rand::random() }])?;
-    let address = std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(context, settings));
-    let detector = Detector::new(me, address, Timing::default(), ring, rand::rngs::StdRng::from_rng(&mut rng))?;
-    let unspecified: std::net::IpAddr = if settings.advertise.is_ipv4() {
-        std::net::Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        std::net::Ipv6Addr::UNSPECIFIED.into()
-    };
-    Ok(Endpoint::bind(std::net::SocketAddr::new(unspecified, gossip_port(context, settings)), detector).await?)
 }

@@ -26,6 +26,10 @@ pub struct Config {
     pub runtime: RuntimeChoice,
     /// Restart grace period: how long tasks stay assigned while the daemon is stopped. Zero disables it.
     pub restart_grace: Duration,
+    /// How long a load balancer needs to notice a drain.
+    pub drain_delay: Duration,
+    /// The program that runs when the node takes a floating address.
+    pub address_hook: Option<PathBuf>,
     /// The gossip port. None: the port chosen at init or join.
     pub gossip_port: Option<u16>,
     /// Where ports are published. None: the swarm's setting.

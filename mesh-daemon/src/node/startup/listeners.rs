@@ -20,6 +20,8 @@ pub struct Listeners {
     pub read_only: ReadOnly,
     /// Where metrics are served.
     pub metrics: Option<SocketAddr>,
+    /// Where health checks are served.
+    pub health: Option<SocketAddr>,
 }
 
 /// Settings of the read-only API.
@@ -73,6 +75,9 @@ impl Listeners {
         }
         if let Some(address) = self.metrics {
             listeners.push(api::listen_metrics(address).await?);
+        }
+        if let Some(address) = self.health {
+            listeners.push(api::listen_health(address).await?);
         }
         Ok(listeners)
     }

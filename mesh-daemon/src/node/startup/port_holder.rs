@@ -5,7 +5,7 @@
 //! passes the DNS sockets of tasks ([`dns::SocketStore`]) to the next daemon and exits.
 //!
 //! It also exits when the grace period ends, when the node's last task exits, or when all the node's processes are
-//! killed. The port then closes, and peers mark the node down at once.
+//! killed. The port then closes, and peers mark the node down at once and take its floating addresses.
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -76,6 +76,8 @@ pub fn run(socket: &Path, assignments: &Path, restart_grace: Duration) -> Result
     if let Some(next) = &next {
         // An older daemon does not ask for them.
         let _given = dns::send_all(next, &held);
+    } else {
+        crate::datapath::floating::release_all();
     }
     let _gone = std::fs::remove_file(socket);
     Ok(())

@@ -2,4 +2,5 @@
 
 pub(crate) mod logs;
 pub(crate) mod relay;
+pub(crate) mod survey;
 pub(crate) mod usage;

@@ -42,6 +42,8 @@ pub(crate) enum StreamRequest {
     Usage,
     /// A connection to the Docker API.
     Containers,
+    /// What its links say of an address.
+    Survey(std::net::IpAddr),
 }
 
 /// Opens streams from this manager to nodes.

@@ -52,6 +52,7 @@ pub(super) fn local_node(facts: &NodeFacts, assignments: &Assignments) -> LocalN
     if facts.vtep.is_loopback() && !addresses.iter().any(IpAddr::is_ipv4) {
         addresses.push(DUMMY_ADDRESS);
     }
+    let floating = assignments.members.get(&facts.node).into_iter().flat_map(|own| &own.floating);
     LocalNode {
         name: facts.node.to_string(),
         uplinks: vec![facts.host.uplink.clone()],
@@ -59,6 +60,7 @@ pub(super) fn local_node(facts: &NodeFacts, assignments: &Assignments) -> LocalN
         vxlan_port: facts.port,
         ingress_vni: Some(INGRESS_VNI),
         addresses,
+        floating: floating.map(|cidr| cidr.address).collect(),
         masquerade_ports: PortRange::default(),
         ban,
         admit,
@@ -89,7 +91,7 @@ pub(super) fn publish(desired: &mut Desired, facts: &NodeFacts) {
         }
     }
     // Counts entries as `fit_ports` does.
-    let has_room = vips + count * (node.addresses.len() + 3) <= MAX_SERVICES as usize;
+    let has_room = vips + count * (node.addresses.len() + node.floating.len() + 3) <= MAX_SERVICES as usize;
     if has_room && !node.addresses.is_empty() && node.own_address(false).is_none() {
         node.addresses.push(stand_in);
     }

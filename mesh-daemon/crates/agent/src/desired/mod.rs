@@ -73,8 +73,17 @@ pub(super) struct NodeFacts {
 pub(super) struct GossipState {
     /// Nodes that are dead.
     pub(super) dead: BTreeSet<NodeId>,
-    /// Tasks that are gone.
-    pub(super) gone: BTreeSet<TaskId>,
+    /// Nodes that are about to shut down.
+    pub(super) draining: BTreeSet<NodeId>,
+    /// Tasks that have ended, or are being restarted.
+    pub(super) stopped: BTreeSet<TaskId>,
+}
+
+impl GossipState {
+    /// Whether a node's tasks get new connections only as a last resort.
+    fn avoids(&self, node: NodeId) -> bool {
+        self.dead.contains(&node) || self.draining.contains(&node)
+    }
 }
 
 /// The number of tasks or services omitted from the data path, by reason.
@@ -104,7 +113,7 @@ pub(super) fn desired(
     for backend in assignments.backends.values() {
         let local = backend.node == facts.node;
         let reached = local || assignments.members.contains_key(&backend.node);
-        if !reached || gossip_state.gone.contains(&backend.id) {
+        if !reached {
             continue;
         }
         if let Some(why) = unreachable.get(&backend.node) {
@@ -116,10 +125,11 @@ pub(super) fn desired(
         if local && (linked.is_none() || backend.only_speaks) {
             continue;
         }
-        let of_none = backend.only_speaks.then(|| Backend { service: None, ..backend.clone() });
+        let is_idle = backend.only_speaks || gossip_state.stopped.contains(&backend.id);
+        let of_none = is_idle.then(|| Backend { service: None, ..backend.clone() });
         let backend = of_none.as_ref().unwrap_or(backend);
         // Drain instead of removing: a short link failure must not cut connections before the managers mark the node down.
-        let draining = backend.draining || gossip_state.dead.contains(&backend.node);
+        let draining = backend.draining || gossip_state.avoids(backend.node);
         endpoints(backend, draining, linked.filter(|_| local), assignments, &made, &mut desired.endpoints);
     }
     let is_own = |linked: &TaskNetwork| !linked.own.is_empty();
@@ -242,7 +252,7 @@ fn exclude_reserved_ports(desired: &mut Desired, facts: &NodeFacts) -> Omitted {
 
 /// Truncates port lists that overflow the SERVICES map on a node with many addresses. The longest list loses its last ports.
 fn fit_ports(desired: &mut Desired, omitted: &mut Omitted) {
-    let addresses = desired.node.addresses.len();
+    let addresses = desired.node.addresses.len() + desired.node.floating.len();
     let vips: usize = desired.services.iter().map(|service| service.vips.len()).sum();
     // One entry per address, plus one per family for packets that other nodes forward.
     let mut room = (MAX_SERVICES as usize).saturating_sub(vips) / (addresses + 2);

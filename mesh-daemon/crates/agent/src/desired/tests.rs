@@ -53,6 +53,8 @@ fn member(number: u128, vteps: &[&str]) -> Reached {
         gossip: None,
         salt: None,
         public_key: None,
+        floating: Vec::new(),
+        is_drained: false,
     }
 }
 
@@ -240,6 +242,7 @@ fn a_task_serves_on_its_own_node_before_the_managers_say_so() {
         own: Vec::new(),
         ports: Vec::new(),
         has_derived_ipv6: false,
+        is_restarted: false,
         ready: false,
     };
     let mut links = BTreeMap::from([(id, linked)]);

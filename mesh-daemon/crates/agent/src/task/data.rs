@@ -50,7 +50,7 @@ impl TaskRunner {
 
     /// The loss that the task must wait for. Without `mesh.volumes=wait` a loss only gives a notice. So does one since a removal of the
     /// service, which is how users start afresh, unless a disk is missing or cannot be read.
-    async fn check_data(&mut self, task: &Task) -> Option<Loss> {
+    pub(super) async fn check_data(&mut self, task: &Task) -> Option<Loss> {
         let mounts = data_mounts(&self.shared, task)?;
         let mut losses = self.shared.ledger.losses(&mounts).await;
         let is_own = |loss: &Loss| loss.service == mounts.service;

@@ -9,6 +9,7 @@ mod orphan;
 mod running;
 mod slot;
 mod standalone;
+mod unmanaged;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -67,6 +68,8 @@ pub(super) struct Shared {
     pub(super) reporter: StatusReporter,
     pub(super) clock: Clock,
     pub(super) announcement: watch::Receiver<Announcement>,
+    /// Whether the user is draining this node.
+    pub(super) draining: watch::Receiver<bool>,
     pub(super) node_addresses: super::NodeAddresses,
     /// Where network namespaces are pinned.
     pub(super) namespaces: PathBuf,
@@ -114,6 +117,7 @@ pub(super) struct TaskRunner {
     ports: Vec<Port>,
     /// The number of the link that keeps the ports and default routes while networks change.
     pinned_link: Option<usize>,
+    restarts: unmanaged::LocalRestarts,
 }
 
 /// How a task ended.
@@ -138,6 +142,7 @@ impl TaskRunner {
             pid: 0,
             ports: Vec::new(),
             pinned_link: None,
+            restarts: unmanaged::LocalRestarts::default(),
         }
     }
 
@@ -151,11 +156,8 @@ impl TaskRunner {
             Box::pin(standalone::run(&mut self, found.map(|(_, state)| state))).await;
             return self.clean(None).await;
         }
-        let end = match self.until_end(found.map(|(_, state)| state)).await {
-            Ok(end) => end,
-            Err(end) => end,
-        };
-        if let TaskOutcome::State(state, text, code) = end {
+        let mut next = Some(self.until_end(found.map(|(_, state)| state)).await.unwrap_or_else(|end| end));
+        while let Some(TaskOutcome::State(state, text, code)) = next {
             let has_left = self.leave_slot().await;
             self.detach_networks().await;
             // The report lets a successor start on another node, which may see the same files.
@@ -168,8 +170,9 @@ impl TaskRunner {
             if !has_left {
                 self.until_slot_left().await;
             }
-            self.until_gone().await;
+            next = Box::pin(self.restart_unmanaged(state, &text)).await;
         }
+        self.until_gone().await;
         self.clean(service).await;
     }
 
@@ -218,7 +221,7 @@ impl TaskRunner {
             }
             let mut permit = if let Some(permit) = kept { permit } else { self.acquire_permit(&assigned).await? };
             self.report(TaskState::Starting, "starting");
-            permit.during(self.start(&assigned)).await?;
+            permit.during(self.start(&assigned, None)).await?;
         } else if let Some(State::Running { pid, .. }) = found {
             self.pid = pid;
             self.reattach_networks(&assigned, None).await?;
@@ -307,7 +310,8 @@ impl TaskRunner {
         self.check_succession(assigned, &container).await
     }
 
-    async fn start(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
+    /// Starts the prepared container or, with a description, one that has exited.
+    async fn start(&mut self, assigned: &AssignedTask, anew: Option<&Container>) -> Result<(), TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
         if shared.runtime.network_order() == NetworkOrder::BeforeStart {
@@ -316,7 +320,10 @@ impl TaskRunner {
             self.until_reachable().await?;
         }
         // Never cancelled: it would be unknown whether the container runs.
-        let started = shared.runtime.start(&container).await;
+        let started = match anew {
+            Some(description) => shared.runtime.relaunch(&container, description).await,
+            None => shared.runtime.start(&container).await,
+        };
         let started = started.map_err(|error| TaskOutcome::State(TaskState::Failed, chain(&error), 0))?;
         self.pid = started.pid;
         if shared.runtime.network_order() == NetworkOrder::AfterStart {
@@ -364,7 +371,7 @@ impl TaskRunner {
     }
 
     fn report(&self, state: TaskState, message: &str) {
-        self.put(state, message, "", 0);
+        self.put(state, message, &self.restarts.describe(), 0);
     }
 
     fn report_end(&self, state: TaskState, text: &str, code: i32) {

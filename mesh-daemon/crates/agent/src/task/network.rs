@@ -150,8 +150,17 @@ impl TaskRunner {
         let has_ports = publishes || ports::requested(&assigned.task).next().is_some();
         let has_derived_ipv6 = has_ports && derive_ipv6(assigned, &veth_specs, &space).await;
         let pinned_link = self.pinned_link.map(|number| host_name(self.id, number));
-        let linked =
-            TaskNetwork { names, netns: space, own, ports: Vec::new(), pinned_link, has_derived_ipv6, ready: false };
+        let is_restarted = !self.restarts.is_empty();
+        let linked = TaskNetwork {
+            names,
+            netns: space,
+            own,
+            ports: Vec::new(),
+            pinned_link,
+            has_derived_ipv6,
+            is_restarted,
+            ready: false,
+        };
         self.ports = self.link(assigned, linked).await.map_err(failed)?;
         Ok(())
     }
@@ -234,8 +243,16 @@ impl TaskRunner {
         let additions = ipv6::additions(&assigned.task, &wanted).filter(|_| has_derived_ipv6).unwrap_or_default();
         let routed = reroute(&netns, &wanted, &additions).await;
         let pinned_link = self.pinned_link.map(|number| host_name(self.id, number));
-        let linked =
-            TaskNetwork { names, netns, own, ports: self.ports.clone(), pinned_link, has_derived_ipv6, ready: false };
+        let linked = TaskNetwork {
+            names,
+            netns,
+            own,
+            ports: self.ports.clone(),
+            pinned_link,
+            has_derived_ipv6,
+            is_restarted: false,
+            ready: false,
+        };
         self.shared.links.send_modify(|links| drop(links.insert(self.id, linked)));
         Ok(routed?)
     }

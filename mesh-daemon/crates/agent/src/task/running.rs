@@ -32,10 +32,11 @@ impl TaskRunner {
             self.until_linked(assigned).await?;
         }
         self.report(TaskState::Running, "started");
-        let shared = Arc::clone(&self.shared);
+        let (shared, prefetch) = (Arc::clone(&self.shared), Box::pin(self.prefetch_payloads(assigned)));
         tokio::select! {
             end = self.while_running() => end,
             never = network::follow_ports(&shared, assigned) => match never {},
+            never = prefetch => match never {},
         }
     }
 

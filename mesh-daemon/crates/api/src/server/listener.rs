@@ -48,6 +48,8 @@ const MAX_READERS: usize = 512;
 /// The limit for the metrics port. It is low because each scrape reads the eBPF maps.
 const MAX_SCRAPERS: usize = 16;
 
+const METRICS: &str = "/metrics";
+
 /// How long a client may take to send the request headers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -96,6 +98,15 @@ pub enum ServeError {
         #[source]
         source: io::Error,
     },
+    /// The port for health checks cannot be bound.
+    #[error("serve health checks at {address}")]
+    Health {
+        /// The listen address.
+        address: SocketAddr,
+        /// The underlying error.
+        #[source]
+        source: io::Error,
+    },
     /// The socket's group or mode cannot be set.
     #[error("grant root and group {group} access to {path}")]
     Owner {
@@ -118,15 +129,15 @@ pub struct Listener {
 enum ListenerKind {
     Unix(UnixListener),
     Tcp(TlsListener),
-    /// Unauthenticated; serves only the metrics.
-    Metrics(TcpListener),
+    /// Unauthenticated; serves only this path.
+    Open(TcpListener, &'static str),
 }
 
 /// An accepted connection.
 enum Accepted {
     Unix(UnixStream),
     Tcp(PendingHandshake),
-    Scraper(TcpStream),
+    Open(TcpStream, &'static str),
 }
 
 impl Listener {
@@ -156,7 +167,7 @@ impl Listener {
         match &self.kind {
             ListenerKind::Unix(_) => None,
             ListenerKind::Tcp(listener) => listener.address(),
-            ListenerKind::Metrics(listener) => listener.local_addr().ok(),
+            ListenerKind::Open(listener, _) => listener.local_addr().ok(),
         }
     }
 
@@ -165,7 +176,8 @@ impl Listener {
             _ if self.access != Access::Full => MAX_READERS,
             ListenerKind::Unix(_) => MAX_CONNECTIONS,
             ListenerKind::Tcp(_) => MAX_REMOTE,
-            ListenerKind::Metrics(_) => MAX_SCRAPERS,
+            ListenerKind::Open(_, METRICS) => MAX_SCRAPERS,
+            ListenerKind::Open(..) => MAX_READERS,
         }
     }
 
@@ -173,7 +185,7 @@ impl Listener {
         match &self.kind {
             ListenerKind::Unix(listener) => Ok(Accepted::Unix(listener.accept().await?.0)),
             ListenerKind::Tcp(listener) => Ok(Accepted::Tcp(listener.accept().await?)),
-            ListenerKind::Metrics(listener) => Ok(Accepted::Scraper(listener.accept().await?.0)),
+            ListenerKind::Open(listener, path) => Ok(Accepted::Open(listener.accept().await?.0, path)),
         }
     }
 }
@@ -191,8 +203,17 @@ pub async fn listen_remote(remote: &Remote) -> Result<Listener, RemoteError> {
 /// # Errors
 /// The port is in use, or the address is not local.
 pub async fn listen_metrics(address: SocketAddr) -> Result<Listener, ServeError> {
-    let listener = TcpListener::bind(address).await;
-    Ok(Listener::new(ListenerKind::Metrics(listener.map_err(|source| ServeError::Metrics { address, source })?)))
+    let listener = TcpListener::bind(address).await.map_err(|source| ServeError::Metrics { address, source })?;
+    Ok(Listener::new(ListenerKind::Open(listener, METRICS)))
+}
+
+/// Listens on TCP for the health checks of a load balancer.
+///
+/// # Errors
+/// The port is in use, or the address is not local.
+pub async fn listen_health(address: SocketAddr) -> Result<Listener, ServeError> {
+    let listener = TcpListener::bind(address).await.map_err(|source| ServeError::Health { address, source })?;
+    Ok(Listener::new(ListenerKind::Open(listener, "/health")))
 }
 
 /// Listens on `path`, accessible to root and, if it exists, `group`. Replaces a stale socket, but not one in use.
@@ -274,15 +295,15 @@ pub async fn serve(api: Arc<Api>, listener: impl Borrow<Listener>, stop: Cancell
             match accepted {
                 Accepted::Unix(stream) => {
                     let (caller, gone) = (Caller::of_socket(&stream, access), hang_up(&stream));
-                    connection(api, stream, Some(caller), gone, stop).await;
+                    connection(api, stream, Client::Known(Arc::new(caller)), gone, stop).await;
                 }
                 Accepted::Tcp(handshake) => {
                     if let Some((stream, caller)) = handshake.admit(access).await {
-                        connection(api, stream, Some(caller), std::future::pending(), stop).await;
+                        connection(api, stream, Client::Known(Arc::new(caller)), std::future::pending(), stop).await;
                     }
                 }
-                Accepted::Scraper(stream) => {
-                    connection(api, stream, None, std::future::pending(), stop).await;
+                Accepted::Open(stream, path) => {
+                    connection(api, stream, Client::Anonymous(path), std::future::pending(), stop).await;
                 }
             }
             drop(permit);
@@ -335,24 +356,32 @@ fn hang_up(stream: &UnixStream) -> impl Future<Output = ()> + use<> {
     }
 }
 
-/// Serves one connection. Without a caller it serves only the metrics.
+/// Who has opened a connection.
+#[derive(Clone)]
+enum Client {
+    Known(Arc<Caller>),
+    /// It gets only this path.
+    Anonymous(&'static str),
+}
+
+/// Serves one connection.
 async fn connection(
     api: Arc<Api>,
     stream: impl Connection,
-    caller: Option<Caller>,
+    client: Client,
     gone: impl Future<Output = ()>,
     stop: CancellationToken,
 ) {
     let only_reads = Arc::new(AtomicBool::new(false));
-    let (asked, caller) = (Arc::clone(&only_reads), caller.map(Arc::new));
+    let asked = Arc::clone(&only_reads);
     let answer = service_fn(move |request: Request<Incoming>| {
         asked.store(request.method() == Method::GET, Ordering::Relaxed);
-        let (api, caller, request) = (Arc::clone(&api), caller.clone(), request.map(Body::new));
+        let (api, client, request) = (Arc::clone(&api), client.clone(), request.map(Body::new));
         async move {
-            Ok::<_, Infallible>(match caller {
-                Some(caller) => api.answer(&caller, request).await,
-                None if request.uri().path() == "/metrics" => router::answer(&api, request).await,
-                None => Error::NoPage.into_response(),
+            Ok::<_, Infallible>(match client {
+                Client::Known(caller) => api.answer(&caller, request).await,
+                Client::Anonymous(path) if request.uri().path() == path => router::answer(&api, request).await,
+                Client::Anonymous(_) => Error::NoPage.into_response(),
             })
         }
     });

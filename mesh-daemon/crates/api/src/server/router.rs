@@ -18,7 +18,9 @@ use crate::http::version::{self, Version};
 use crate::local::remote_containers::{self, ProxyTarget};
 use crate::local::{containers, engine, images, volumes};
 use crate::status::{auth, doctor, events, metrics, system, usage};
-use crate::swarm::{backup, firewall, membership, networks, node_volumes, nodes, secrets_configs, services, tasks};
+use crate::swarm::{
+    backup, firewall, floating, membership, networks, node_volumes, nodes, secrets_configs, services, tasks,
+};
 use crate::{Api, LocalNodeState, Shared, logs};
 
 /// All endpoints; each needs a line in `access::routes`. The caller strips the version prefix, because axum runs middleware after routing.
@@ -84,6 +86,8 @@ fn swarm_routes() -> Router<Arc<Shared>> {
             "/mesh/firewall/egress",
             get(|api| firewall::list(api, Egress)).post(|api, body| firewall::change(api, body, Egress)),
         )
+        .route("/mesh/addresses", get(floating::list).post(floating::add))
+        .route("/mesh/addresses/{address}", delete(floating::remove))
         .route("/mesh/drain", post(nodes::drain).delete(nodes::undrain))
 }
 
@@ -93,6 +97,7 @@ fn node_routes() -> Router<Arc<Shared>> {
         .route("/version", get(system::version))
         .route("/info", get(system::info))
         .route("/events", get(events::stream))
+        .route("/health", get(system::health))
         .route("/metrics", get(metrics::text))
         .route("/mesh/audit", get(audit::list))
         .route("/mesh/node/volumes", get(node_volumes::own))

@@ -18,6 +18,7 @@ use crate::http::stale::is_stale;
 use crate::http::version;
 use crate::local::{containers, images, volumes};
 use crate::{LocalNodeState, RuntimeFacts, Shared, types};
+use axum::http::StatusCode;
 
 type Api = State<Arc<Shared>>;
 
@@ -25,6 +26,14 @@ const MESH: &str = env!("CARGO_PKG_VERSION");
 /// A Docker Engine with API [`version::MAX`], because clients infer features from this number. cAdvisor refuses a
 /// text with two versions in it, so mesh's own is a separate component.
 const ENGINE: &str = "29.5.2+mesh";
+
+/// `GET /health`: whether a load balancer should send clients to this node.
+pub(crate) async fn health(State(api): State<Arc<Shared>>) -> (StatusCode, String) {
+    match api.ingress.unfit_for_clients() {
+        None => (StatusCode::OK, "ok\n".to_owned()),
+        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+    }
+}
 
 pub(crate) async fn ping() -> Response {
     let headers = [

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod firewall;
+pub(crate) mod floating;
 pub(crate) mod ignored;
 pub(crate) mod json_cache;
 pub(crate) mod membership;

@@ -54,11 +54,7 @@ fn advance(detector: &mut Detector, now: &mut Duration) -> Vec<Vec<u8>> {
 /// Frames of every kind, most of them as a detector sends them.
 fn frames() -> Vec<Vec<u8>> {
     let (mut sender, mut now) = (detector(SENDER, RECEIVER), Duration::ZERO);
-    for payload in
-        [BroadcastPayload::Gone(TaskKey(7)), BroadcastPayload::Draining(true), BroadcastPayload::Metadata(vec![9])]
-    {
-        sender.broadcast(payload, now).unwrap();
-    }
+    sender.broadcast(vec![9], now).unwrap();
     let opening = detector(RECEIVER, SENDER).open_exchange().unwrap();
     let mut packets = Vec::from_iter(sender.continue_exchange(&opening, Exchange::Answer, now).unwrap());
     packets.extend((0..4).flat_map(|_| advance(&mut sender, &mut now)));

@@ -10,10 +10,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeKey(pub u128);
 
-/// The 128 bits of a task's id. A task is never started twice, so a key that is gone stays gone.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct TaskKey(pub u128);
-
 /// A member's identity in packets. Of two identities of one node, the higher generation wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct Identity {
@@ -62,11 +58,20 @@ pub struct Member {
     pub generation: u64,
     /// The detector's verdict.
     pub liveness: Liveness,
-    /// Whether the node broadcast that it is draining.
-    pub draining: bool,
     /// The metadata that the node broadcast; empty until then.
     pub metadata: Arc<[u8]>,
 }
+
+impl Member {
+    /// False for a peer that has [only been probed](super::Detector::probe_unheard).
+    #[must_use]
+    pub const fn was_heard(&self) -> bool {
+        self.generation != UNHEARD
+    }
+}
+
+/// The generation of a peer that has sent nothing. It loses against any that the peer itself uses.
+pub(super) const UNHEARD: u64 = 0;
 
 /// All nodes known, by id, without this one.
 pub type Members = BTreeMap<NodeKey, Member>;

@@ -4,7 +4,7 @@ use foca::{Invalidates, State};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::broadcasts::{Broadcast, Topic, Watermark};
+use super::broadcasts::{Broadcast, Watermark};
 use super::member::{Identity, NodeKey};
 
 /// A member and its state on the wire.
@@ -47,7 +47,7 @@ pub(super) struct Sync {
     /// The sender's watermarks.
     pub(super) has: Vec<Watermark>,
     pub(super) broadcasts: Vec<Broadcast>,
-    /// The receiver's watermarks after it has applied the broadcasts.
+    /// The receiver's watermarks after it has applied the broadcasts. Only released versions read them.
     pub(super) then: Vec<Watermark>,
 }
 
@@ -103,16 +103,15 @@ impl From<MemberEntry> for foca::Member<Identity> {
     }
 }
 
-/// A broadcast's key in foca's queue: a newer broadcast with the same origin and topic invalidates an older one.
+/// A broadcast's key in foca's queue: a newer broadcast with the same origin invalidates an older one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct BroadcastKey {
     pub(super) origin: NodeKey,
-    pub(super) topic: Topic,
     pub(super) age: (u64, u32),
 }
 
 impl Invalidates for BroadcastKey {
     fn invalidates(&self, other: &Self) -> bool {
-        self.origin == other.origin && self.topic == other.topic && self.age >= other.age
+        self.origin == other.origin && self.age >= other.age
     }
 }

@@ -1,8 +1,8 @@
 //! Gossip: failure detection and urgent broadcasts between nodes.
 //!
 //! SWIM (Das, Gupta, Motivala 2002) by the crate foca, tuned so that all nodes detect a dead node within a second on a
-//! LAN of a few tens of nodes. It carries only node liveness and updates that cannot wait for a manager: a task is
-//! gone, a node drains. The desired state always comes from the managers.
+//! LAN of a few tens of nodes. It carries only node liveness and updates that cannot wait for a manager, as each
+//! node's metadata. The desired state always comes from the managers.
 //!
 //! | part | holds |
 //! |---|---|
@@ -10,13 +10,13 @@
 //! | `timers`, `awareness` | the timer queue; the local health score |
 //! | `tcp_probe` | checks whether the port of an unresponsive member is still held |
 //! | [`KeyRing`], `encryption` | keys from managers; encryption, senders, replay |
-//! | [`BroadcastPayload`], `broadcasts` | broadcasts, by origin and sequence number |
+//! | `broadcasts` | the latest metadata of each node |
 //! | `state_sync` | push/pull anti-entropy over TCP |
 //! | [`Endpoint`] | the sockets, and the one task that drives a detector |
 //!
 //! The node calls [`Endpoint::bind`], takes the [`Handle`], and runs [`Endpoint::run`] as a task. The handle accepts
 //! updates from managers ([`Handle::add_peers`], [`Handle::rotate`], [`Handle::forget`]) and local broadcasts
-//! ([`Handle::broadcast`]), and publishes [`Handle::members`] and [`Handle::removed_tasks`].
+//! ([`Handle::broadcast`]), and publishes [`Handle::members`].
 //!
 //! A simulation drives a [`Detector`] itself: [`Detector::receive`], [`Detector::tick`] at
 //! [`Detector::deadline`], then [`Detector::transmits`].
@@ -39,11 +39,11 @@ mod transport;
 #[cfg(test)]
 mod tests;
 
-pub use broadcasts::{BroadcastError, BroadcastPayload, MAX_METADATA, RemovedTasks};
+pub use broadcasts::{BroadcastError, MAX_METADATA};
 pub use config::{Timing, TimingError};
 pub use detector::{Counters, Detector, Exchange, MAX_RESTART_GRACE, PortState, Transmit};
 pub use encryption::{KeyRing, KeyRingError, LocalIdentity, MAX_KEYS, Rejected, RingKey};
-pub use member::{Liveness, Member, Members, NodeKey, Peer, TaskKey};
+pub use member::{Liveness, Member, Members, NodeKey, Peer};
 pub use transport::{Endpoint, GossipError, Handle};
 
 /// The gossip port, UDP and TCP, as in Swarm.

@@ -7,7 +7,6 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::broadcasts::RemovedTasks;
 use super::detector::Detector;
 use super::member::Members;
 
@@ -16,7 +15,6 @@ pub(super) struct Shared {
     pub(super) start: Instant,
     pub(super) wake: Notify,
     pub(super) members: watch::Sender<Arc<Members>>,
-    pub(super) gone: watch::Sender<Arc<RemovedTasks>>,
 }
 
 impl Shared {

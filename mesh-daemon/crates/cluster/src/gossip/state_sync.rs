@@ -8,28 +8,25 @@ use super::broadcasts::{Broadcasts, Watermark};
 use super::member::Identity;
 use super::message::{MemberEntry, Sync};
 
-/// Maximum broadcasts per message.
-pub(super) const MAX_BROADCASTS: usize = 16_384;
-
 pub(super) fn open(members: Vec<MemberEntry>, broadcasts: &Broadcasts) -> Sync {
     Sync { members, has: broadcasts.watermarks(), ..Sync::default() }
 }
 
 pub(super) fn answer(members: Vec<MemberEntry>, broadcasts: &Broadcasts, request: &Sync) -> Sync {
-    let (lacking, then) = broadcasts.newer_than(&request.has, MAX_BROADCASTS);
+    let (lacking, then) = broadcasts.newer_than(&request.has);
     Sync { members, has: broadcasts.watermarks(), broadcasts: lacking, then }
 }
 
 pub(super) fn close(broadcasts: &Broadcasts, reply: &Sync) -> Sync {
-    let (lacking, then) = broadcasts.newer_than(&reply.has, MAX_BROADCASTS);
+    let (lacking, then) = broadcasts.newer_than(&reply.has);
     Sync { broadcasts: lacking, then, ..Sync::default() }
 }
 
 /// An order-independent hash of the state on which all nodes should agree: live members with their generations, and watermarks.
 pub(super) fn fingerprint<'a>(alive: impl Iterator<Item = &'a Identity>, marks: &[Watermark]) -> u64 {
     let members = alive.map(|id| hash(&[1, id.node.0, u128::from(id.generation)]));
-    let broadcast_hashes = marks.iter().filter(|mark| mark.complete > 0).map(|mark| {
-        let reach = u128::from(mark.boot_id) << 32 | u128::from(mark.complete);
+    let broadcast_hashes = marks.iter().filter(|mark| mark.number > 0).map(|mark| {
+        let reach = u128::from(mark.boot_id) << 32 | u128::from(mark.number);
         hash(&[2, mark.origin.0, reach])
     });
     members.chain(broadcast_hashes).fold(0, u64::wrapping_add)

@@ -103,70 +103,33 @@ fn suspicion_grows_with_the_rounds_a_broadcast_takes() {
 }
 
 #[test]
-fn what_was_missed_is_asked_for_by_number() {
-    let broadcast = |number| Broadcast {
-        origin: NodeKey(9),
-        boot_id: 1,
-        number,
-        payload: BroadcastPayload::Gone(TaskKey(number.into())),
-    };
-    let (mut whole, mut holes) = (Broadcasts::default(), Broadcasts::default());
-    for number in 1..=10 {
-        assert_eq!(whole.receive(&broadcast(number), NOW), ReceiveOutcome::New);
-    }
-    for number in [1, 2, 5, 10] {
-        assert_eq!(holes.receive(&broadcast(number), NOW), ReceiveOutcome::New);
-        assert_eq!(holes.receive(&broadcast(number), NOW), ReceiveOutcome::Known);
-    }
-    let (lacking, then) = whole.newer_than(&holes.watermarks(), 100);
-    assert_eq!(lacking.len(), 8, "3 to 10");
-    assert!(lacking.iter().all(|broadcast| holes.receive(broadcast, NOW) != ReceiveOutcome::Refused));
-    holes.complete(&then);
-    assert_eq!((holes.removed_tasks(), holes.watermarks()), (whole.removed_tasks(), whole.watermarks()));
-    assert_eq!(whole.newer_than(&holes.watermarks(), 100), (vec![], holes.watermarks()));
+fn only_the_latest_broadcast_of_an_origin_counts_and_is_exchanged() {
+    let broadcast = |boot_id, number, byte| Broadcast::new(NodeKey(9), boot_id, number, vec![byte]);
+    let (mut ahead, mut behind) = (Broadcasts::default(), Broadcasts::default());
+    assert_eq!(behind.receive(&broadcast(1, 7, 1)), ReceiveOutcome::New);
+    assert_eq!(ahead.receive(&broadcast(2, 1, 2)), ReceiveOutcome::New);
+    assert_eq!(ahead.receive(&broadcast(1, 8, 3)), ReceiveOutcome::Known);
+    assert_eq!(behind.newer_than(&ahead.watermarks()), (vec![], vec![]));
+    let (lacking, then) = ahead.newer_than(&behind.watermarks());
+    assert_eq!(behind.receive(&lacking[0]), ReceiveOutcome::New);
+    assert_eq!((&*behind.metadata(NodeKey(9)), behind.watermarks()), (&[2][..], then));
 }
 
 #[test]
-fn a_later_life_makes_an_earlier_one_void() {
-    let payload = |boot_id, number, draining| Broadcast {
-        origin: NodeKey(9),
-        boot_id,
-        number,
-        payload: BroadcastPayload::Draining(draining),
-    };
-    let mut broadcasts = Broadcasts::default();
-    assert_eq!(broadcasts.receive(&payload(1, 7, true), NOW), ReceiveOutcome::New);
-    assert_eq!(broadcasts.receive(&payload(2, 1, false), NOW), ReceiveOutcome::New);
-    assert_eq!(broadcasts.receive(&payload(1, 8, true), NOW), ReceiveOutcome::Known);
-    assert!(!broadcasts.is_draining(NodeKey(9)));
+fn a_broadcast_has_the_encoding_of_released_versions() {
+    assert_eq!(Broadcast::new(NodeKey(9), 1, 7, vec![42]).to_bytes().unwrap(), [9, 1, 7, 2, 1, 42]);
 }
 
 #[test]
-fn notices_have_a_bound_and_an_end() {
-    let broadcast = |origin, number| Broadcast {
-        origin: NodeKey(origin),
-        boot_id: 1,
-        number,
-        payload: BroadcastPayload::Gone(TaskKey(u128::from(number) << 64 | origin)),
-    };
+fn origins_have_a_limit() {
     let mut broadcasts = Broadcasts::default();
-    for number in 1..=5000 {
-        broadcasts.receive(&broadcast(1, number), NOW);
-    }
-    assert_eq!(broadcasts.removed_tasks().len(), 4096, "the oldest make room");
-    let refused = (2..40)
-        .flat_map(|origin| (1..=4096).map(move |number| (origin, number)))
-        .filter(|(origin, number)| broadcasts.receive(&broadcast(*origin, *number), NOW) == ReceiveOutcome::Refused)
-        .count();
-    assert_eq!(refused, 39 * 4096 - 65_536);
-    broadcasts.expire(NOW + Duration::from_hours(1));
-    assert!(broadcasts.removed_tasks().is_empty());
-    assert_eq!(broadcasts.receive(&broadcast(1, 5001), NOW), ReceiveOutcome::New);
+    let outcomes = (0..5000).map(|origin| broadcasts.receive(&Broadcast::new(NodeKey(origin), 1, 1, Vec::new())));
+    assert_eq!(outcomes.filter(|outcome| *outcome == ReceiveOutcome::New).count(), MAX_MEMBERS);
 }
 
 #[test]
 fn too_much_metadata_is_refused_by_name() {
-    let error = detector(1).broadcast(BroadcastPayload::Metadata(vec![0; 257]), NOW).unwrap_err();
+    let error = detector(1).broadcast(vec![0; 257], NOW).unwrap_err();
     assert_eq!(error.to_string(), "membership: 257 bytes of metadata exceed the limit of 256");
 }
 
@@ -263,11 +226,9 @@ mod on_sockets {
             wait_for(node, |members| members.len() == 4 && members.values().all(|m| m.liveness == Liveness::Alive))
                 .await;
         }
-        nodes[2].handle.broadcast(BroadcastPayload::Gone(TaskKey(7))).unwrap();
-        for node in &nodes {
-            let mut gone = node.handle.removed_tasks();
-            let told = gone.wait_for(|gone| gone.get(&TaskKey(7)) == Some(&nodes[2].key));
-            tokio::time::timeout(Duration::from_secs(10), told).await.expect("in time").unwrap();
+        nodes[2].handle.broadcast(vec![7]).unwrap();
+        for node in nodes.iter().filter(|node| node.key != nodes[2].key) {
+            wait_for(node, |members| *members[&nodes[2].key].metadata == [7]).await;
         }
         nodes[4].handle.leave();
         nodes[4].stop.cancel();
@@ -287,13 +248,9 @@ mod on_sockets {
         let peers: Vec<_> =
             nodes.iter().map(|node| Peer { node: node.key, address: node.address, generation: Some(1) }).collect();
         nodes[..3].iter().for_each(|node| node.handle.add_peers(&peers[..3]));
-        for task in 0..300 {
-            nodes[0].handle.broadcast(BroadcastPayload::Gone(TaskKey(task))).unwrap();
-        }
+        nodes[1].handle.broadcast(vec![7]).unwrap();
         nodes[3].handle.add_peers(&peers[..1]);
-        let mut gone = nodes[3].handle.removed_tasks();
-        let told = gone.wait_for(|gone| gone.len() == 300);
-        tokio::time::timeout(Duration::from_secs(20), told).await.expect("in time").unwrap();
+        wait_for(&nodes[3], |members| members.get(&nodes[1].key).is_some_and(|member| *member.metadata == [7])).await;
         assert!(nodes[3].handle.counters().exchanges > 0);
 
         // All four run in one process; the one that dies is a fifth, whose task is dropped.

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::broadcasts::{BroadcastError, BroadcastPayload, RemovedTasks};
+use super::broadcasts::BroadcastError;
 use super::detector::{Counters, Detector, Exchange, Transmit};
 use super::encryption::KeyRing;
 use super::member::{Members, NodeKey, Peer};
@@ -81,9 +81,14 @@ impl Handle {
         self.shared.members.subscribe()
     }
 
-    /// The tasks known to be gone, as they change. Only the latest value is kept.
-    pub fn removed_tasks(&self) -> watch::Receiver<Arc<RemovedTasks>> {
-        self.shared.gone.subscribe()
+    /// See [`Detector::probe_unheard`].
+    pub fn probe_unheard(&self) {
+        self.with(Detector::probe_unheard);
+    }
+
+    /// See [`Detector::silence`].
+    pub fn silence(&self) -> Duration {
+        self.shared.detector().silence(self.shared.now())
     }
 
     /// See [`Detector::add_peers`].
@@ -105,9 +110,9 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// If the payload is too long.
-    pub fn broadcast(&self, payload: BroadcastPayload) -> Result<(), BroadcastError> {
-        self.with(|detector, now| detector.broadcast(payload, now))
+    /// If the metadata is too long.
+    pub fn broadcast(&self, metadata: Vec<u8>) -> Result<(), BroadcastError> {
+        self.with(|detector, now| detector.broadcast(metadata, now))
     }
 
     /// See [`Detector::leave`].
@@ -160,7 +165,6 @@ impl Endpoint {
             start: Instant::now(),
             wake: Notify::new(),
             members: watch::Sender::default(),
-            gone: watch::Sender::default(),
         };
         Ok(Self {
             shared: Arc::new(shared),
@@ -244,9 +248,9 @@ impl Endpoint {
 
     /// Performs the detector's pending I/O and publishes its views.
     fn flush(&self, asked: &mut JoinSet<()>, probes: &mut JoinSet<()>) {
-        let (transmits, members, gone) = {
+        let (transmits, members) = {
             let mut detector = self.shared.detector();
-            (detector.transmits(), detector.members(), detector.removed_tasks())
+            (detector.transmits(), detector.members())
         };
         for transmit in transmits {
             match transmit {
@@ -271,7 +275,6 @@ impl Endpoint {
             }
         }
         publish(&self.shared.members, members);
-        publish(&self.shared.gone, gone);
     }
 
     fn accept(&self, accepted: io::Result<(TcpStream, SocketAddr)>, served: &mut JoinSet<()>) {

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use self::esp_device::Device;
 use super::desired::{Desired, Member, PortRange};
+use super::floating::HostAddresses;
 use super::netlink::{Netlink, NetlinkError, request};
 use super::reserved;
 use super::routes::{self, EgressRoute, Scope};
@@ -98,6 +99,8 @@ pub struct Facts {
     pub addresses: BTreeMap<IpAddr, u32>,
     /// Every pair of address and interface: an unnumbered link repeats a NIC's address.
     pub holders: BTreeSet<(IpAddr, u32)>,
+    /// The same with their subnets, to find the link of a floating address.
+    pub host_addresses: HostAddresses,
     /// The routing table, with policy rules applied.
     pub routes: BTreeMap<Subnet, EgressRoute>,
     /// The same for packets that are to leave by an interface, and from addresses that policy rules name.
@@ -241,6 +244,9 @@ impl Observer {
                 (facts, self.listed.1) = (self.listed.0.clone(), now + REFRESH_INTERVAL);
             }
         }
+        // Whether it is the holder or not, a node serves a floating address as one of that link.
+        let link_of = |ip: &IpAddr| Some((*ip, facts.host_addresses.subnet_of(*ip)?.1));
+        facts.holders.extend(desired.node.floating.iter().filter_map(link_of));
         facts.paths = self.paths(desired, &facts).await?;
         let hop = |member: &Member| self.hops.get(&(source(desired, &facts), member.vtep)).copied().flatten();
         facts.tunnel_links = desired.nodes.iter().filter_map(hop).map(|hop| hop.ifindex).collect();
@@ -257,13 +263,14 @@ impl Observer {
     /// A request failed.
     pub async fn list(&mut self, tasks: &BTreeSet<&str>) -> Result<Facts, NetlinkError> {
         let (links, own) = (self.links().await?, self.addresses().await?);
-        let addresses = own.iter().copied();
+        let addresses = own.iter().filter_map(interface_addr);
         let of_kind = |kind: LinkInfo| links.iter().filter(move |link| infos(link).any(|info| *info == kind));
         let vlans = of_kind(LinkInfo::Kind(InfoKind::Vlan)).flat_map(|link| &link.attributes);
         let mut facts = Facts {
             interfaces: links.iter().filter_map(interface).collect(),
             vxlan_ports: vxlan::ports(self.handle(), &links, tasks).await,
             holders: addresses.clone().collect(),
+            host_addresses: HostAddresses::of(own.iter()),
             addresses: addresses.filter(|(ip, _)| !ip.is_loopback()).collect(),
             trunks: vlans
                 .filter_map(|it| if let LinkAttribute::Link(lower) = it { Some(*lower) } else { None })
@@ -336,10 +343,8 @@ impl Observer {
         self.handle().link().get().execute().try_collect().await.map_err(request("list interfaces"))
     }
 
-    async fn addresses(&self) -> Result<Vec<(IpAddr, u32)>, NetlinkError> {
-        let all: Vec<_> =
-            self.handle().address().get().execute().try_collect().await.map_err(request("list addresses"))?;
-        Ok(all.iter().filter_map(interface_addr).collect())
+    async fn addresses(&self) -> Result<Vec<AddressMessage>, NetlinkError> {
+        self.handle().address().get().execute().try_collect().await.map_err(request("list addresses"))
     }
 
     async fn neighbours(&self) -> Result<BTreeMap<(u32, IpAddr), Neighbour>, NetlinkError> {
@@ -460,7 +465,7 @@ fn is_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
-fn interface(link: &LinkMessage) -> Option<(String, Interface)> {
+pub(super) fn interface(link: &LinkMessage) -> Option<(String, Interface)> {
     let is_l3 = has_no_header(link.header.link_layer_type);
     let mut interface = Interface { ifindex: link.header.index, mac: Mac::ZERO, mtu: 0, xdp_program: None, is_l3 };
     for attribute in &link.attributes {
@@ -487,7 +492,7 @@ fn has_no_header(kind: LinkLayerType) -> bool {
 }
 
 /// An address of this node, and its interface.
-fn interface_addr(message: &AddressMessage) -> Option<(IpAddr, u32)> {
+pub(super) fn interface_addr(message: &AddressMessage) -> Option<(IpAddr, u32)> {
     let (mut address, mut local) = (None, None);
     for attribute in &message.attributes {
         match attribute {

@@ -57,7 +57,8 @@ pub(super) fn strong_host(port: &Port, orig_dst: Addr, facts: &Facts, tables: &m
     if !port.is_strong_host && !port.bind.iter().any(|bind| matches!(bind, Bind::Interface(_))) {
         return 0;
     }
-    let Some(ip) = facts.addresses.keys().find(|ip| addr(**ip) == orig_dst) else { return 0 };
+    let mut known = facts.addresses.keys().chain(facts.holders.iter().map(|(ip, _)| ip));
+    let Some(ip) = known.find(|ip| addr(**ip) == orig_dst) else { return 0 };
     let is_named = port.bind.iter().any(|bind| matches!(bind, Bind::Subnet(subnet) if subnet.contains(*ip)));
     let takes_nothing = |ifindex| ifindex == LOOPBACK || facts.dummies.contains(&ifindex);
     if is_named && !port.is_strong_host || facts.interfaces_with(*ip).any(takes_nothing) {

@@ -1,7 +1,5 @@
 //! Renders host-mode ports, which lead from this node to a single task.
 
-use std::net::IpAddr;
-
 use mesh_common::endpoint::EndpointKey;
 use mesh_common::service::{MIN_SLOT_RANGE, Service, ServiceKey, Slot};
 
@@ -56,13 +54,12 @@ impl HostPorts<'_> {
     }
 
     fn keys(&self, v4: bool) -> Vec<(ServiceKey, &Port)> {
-        let addresses = self.desired.node.published_on().iter().filter(|ip| ip.is_ipv4() == v4);
-        let of_address = |ip: &IpAddr| {
-            let ip = *ip;
-            self.endpoint.ports.iter().filter(move |port| port.answers_at(ip, self.facts)).map(move |port| {
+        let keys = self.endpoint.ports.iter().flat_map(|port| {
+            let addresses = port.addresses(&self.desired.node, self.facts).filter(move |ip| ip.is_ipv4() == v4);
+            addresses.map(move |ip| {
                 (ServiceKey::published(addr(ip), port.protocol.number(), port.published.to_be_bytes()), port)
             })
-        };
-        addresses.flat_map(of_address).collect()
+        });
+        keys.collect()
     }
 }

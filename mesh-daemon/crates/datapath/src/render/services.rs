@@ -248,9 +248,8 @@ fn keys<'a>(
     let like = if v4 { Addr::v4([0; 4]) } else { Addr::ZERO };
     for port in &service.ports {
         let (proto, published) = (port.protocol.number(), port.published.to_be_bytes());
-        let addresses = desired.node.published_on().iter().filter(of_family);
-        for ip in addresses.filter(|ip| port.answers_at(**ip, facts)) {
-            keys.push((ServiceKey::published(addr(*ip), proto, published), Some(port)));
+        for ip in port.addresses(&desired.node, facts).filter(|ip| ip.is_ipv4() == v4) {
+            keys.push((ServiceKey::published(addr(ip), proto, published), Some(port)));
         }
         if let Some(ingress) = desired.node.ingress_vni {
             keys.push((ServiceKey::forwarded(ingress, &like, proto, published), Some(port)));

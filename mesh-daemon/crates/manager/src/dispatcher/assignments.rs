@@ -12,7 +12,7 @@ use mesh_model::cluster::{Cluster, esp_udp_port};
 use mesh_model::format;
 use mesh_model::id::{NetworkId, NodeId, TaskId};
 use mesh_model::network::Network;
-use mesh_model::node::{Node, NodeState};
+use mesh_model::node::{Availability, Node, NodeState};
 use mesh_model::service::{PublishMode, Service};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -114,6 +114,12 @@ impl AssignmentSet {
                 }
                 (_, AnyObject::Service(service)) => self.service(view, service),
                 (_, AnyObject::Task(task)) => self.task(view, task),
+                (Event::Changed { before: AnyObject::Cluster(before), .. }, AnyObject::Cluster(cluster))
+                    if before.floating_addresses != cluster.floating_addresses =>
+                {
+                    self.encryption(cluster);
+                    view.nodes().iter().for_each(|node| self.node(view, node));
+                }
                 (_, AnyObject::Cluster(cluster)) => self.encryption(cluster),
                 (_, AnyObject::Secret(_) | AnyObject::Config(_)) => {}
             }
@@ -147,6 +153,7 @@ impl AssignmentSet {
     }
 
     fn node(&mut self, view: &Tables, node: &Node) {
+        let floating = view.cluster().into_iter().flat_map(|cluster| &cluster.floating_addresses);
         let member = PeerNode {
             id: node.id,
             hostname: node.description.as_ref().map(|it| it.hostname.clone()).unwrap_or_default(),
@@ -155,6 +162,8 @@ impl AssignmentSet {
             gossip: node.gossip_addr,
             salt: node.salt,
             public_key: node.public_key.clone(),
+            floating: floating.filter(|it| it.admits(node)).map(|it| it.address).collect(),
+            is_drained: node.spec.availability == Availability::Drain,
         };
         // A down node's data path may still forward clients, so peers keep accepting its traffic, unless its host has
         // rejoined as another node.

@@ -17,7 +17,7 @@ const RESTART_GRACE: Duration = Duration::from_secs(60);
 pub(super) struct Heartbeats {
     /// Whether it has a session.
     pub(super) connected: bool,
-    /// Time since its last message or the end of its session. None if it had no session with this leader.
+    /// Time since its last message. None if it had no session with this leader.
     pub(super) silence: Option<Duration>,
     /// Whether gossip reports it dead.
     pub(super) dead: bool,

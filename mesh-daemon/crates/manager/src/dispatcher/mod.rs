@@ -471,7 +471,7 @@ impl Inner {
 
     fn ended(&self, node: NodeId, number: u64) {
         if let Some(live) = self.sessions().of.get_mut(&node).filter(|live| live.number == number) {
-            (live.connected, live.last_seen) = (false, Instant::now());
+            live.connected = false;
         }
     }
 

@@ -31,6 +31,7 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("GET /version", "system.version", Open),
     ("GET /info", "system.info", Redacted),
     ("GET /events", "system.events", Events),
+    ("GET /health", "system.health", Open),
     ("GET /metrics", "system.metrics", Open),
     ("GET /system/df", "system.df", Redacted),
     // It sends probes between all nodes.
@@ -89,6 +90,9 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("POST /mesh/firewall", "firewall.change", AuditedWithBody),
     ("GET /mesh/firewall/egress", "firewall.egress.list", Open),
     ("POST /mesh/firewall/egress", "firewall.egress.change", AuditedWithBody),
+    ("GET /mesh/addresses", "address.list", Open),
+    ("POST /mesh/addresses", "address.add", AuditedWithBody),
+    ("DELETE /mesh/addresses/*", "address.remove", Audited),
     ("POST /mesh/drain", "node.drain", Audited),
     ("DELETE /mesh/drain", "node.undrain", Audited),
     ("GET /containers/json", "container.list", Redacted),

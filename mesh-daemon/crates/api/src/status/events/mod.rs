@@ -54,13 +54,15 @@ const FILTERS: &[&str] = &[
     "volume",
 ];
 
+/// The replica that is watched, and its watch until [`follow`] takes it.
+type Watched = (u64, Option<Watch>);
+
 /// The event history and its subscribers.
 #[derive(Clone)]
 pub(crate) struct Journal {
     history: Arc<Mutex<VecDeque<Arc<types::Event>>>>,
     live: broadcast::Sender<Arc<types::Event>>,
-    /// The replica that is watched, and its watch until [`follow`] takes it.
-    watched: Arc<Mutex<Option<(u64, Option<Watch>)>>>,
+    watched: Arc<Mutex<Option<Watched>>>,
     pub(crate) oom: Arc<oom::OomKills>,
 }
 

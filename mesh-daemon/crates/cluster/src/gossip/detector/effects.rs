@@ -53,10 +53,14 @@ impl Detector {
                 self.send_to_all(&Frame::MemberUpdate(MemberEntry { id, incarnation: 0, state: MemberState::Down }));
             }
             OwnedNotification::Rejoin(_) => self.counters.rejoined += 1,
+            // A node that has just started needs the members and their metadata before it acts.
+            OwnedNotification::Active => {
+                let first = self.protocol.iter_members().next().map(|member| member.id().address);
+                self.out.extend(first.map(|with| Transmit::Exchange { with }));
+            }
             OwnedNotification::MemberUp(_)
             | OwnedNotification::MemberDown(_)
             | OwnedNotification::Rename(..)
-            | OwnedNotification::Active
             | OwnedNotification::Idle
             | OwnedNotification::Defunct => {}
         }
@@ -141,7 +145,6 @@ impl Detector {
                 address: id.address,
                 generation: id.generation,
                 liveness: self.liveness(member),
-                draining: broadcast_state.broadcasts.is_draining(id.node),
                 metadata: broadcast_state.broadcasts.metadata(id.node),
             };
             (id.node, view)
@@ -149,12 +152,6 @@ impl Detector {
         let members: Members = self.others().map(member).collect();
         if members != *self.members {
             self.members = Arc::new(members);
-        }
-        if change_count != self.published_changes {
-            let gone = broadcast_state.broadcasts.removed_tasks();
-            if gone != *self.gone {
-                self.gone = Arc::new(gone);
-            }
         }
         self.stale = false;
         self.published_changes = change_count;

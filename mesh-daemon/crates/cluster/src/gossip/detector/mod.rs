@@ -20,10 +20,10 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 
 use super::awareness::Awareness;
-use super::broadcasts::{Broadcast, BroadcastError, BroadcastPayload, Broadcasts, ReceiveOutcome, RemovedTasks};
+use super::broadcasts::{Broadcast, BroadcastError, Broadcasts, MAX_METADATA, ReceiveOutcome};
 use super::config::Timing;
 use super::encryption::{KeyRing, LocalIdentity, PacketCipher, Rejected};
-use super::member::{Identity, Members, Peer};
+use super::member::{Identity, Members, Peer, UNHEARD};
 use super::message::{BroadcastKey, Frame, MemberEntry, MemberState, Sync};
 use super::timers::{Event, TimerQueue};
 use super::{KeyRingError, Liveness, MAX_DIRECT_FANOUT, MAX_MEMBERS, Member, NodeKey, state_sync};
@@ -103,7 +103,6 @@ struct BroadcastReceiver {
 #[derive(Default)]
 struct BroadcastState {
     broadcasts: Broadcasts,
-    now: Duration,
     refused: u64,
 }
 
@@ -119,12 +118,8 @@ impl BroadcastHandler<Identity> for BroadcastReceiver {
     fn receive_item(&mut self, data: &[u8], _sender: Option<&Identity>) -> Result<Option<BroadcastKey>, DecodeError> {
         let broadcast = Broadcast::from_bytes(data).ok_or(DecodeError)?;
         let mut broadcast_state = lock(&self.broadcasts);
-        let now = broadcast_state.now;
-        match broadcast_state.broadcasts.receive(&broadcast, now) {
-            ReceiveOutcome::New => {
-                let age = (broadcast.boot_id, broadcast.number);
-                Ok(Some(BroadcastKey { origin: broadcast.origin, topic: broadcast.payload.topic(), age }))
-            }
+        match broadcast_state.broadcasts.receive(&broadcast) {
+            ReceiveOutcome::New => Ok(Some(BroadcastKey { origin: broadcast.origin, age: broadcast.age() })),
             ReceiveOutcome::Known => Ok(None),
             ReceiveOutcome::Refused => {
                 broadcast_state.refused += 1;
@@ -160,7 +155,6 @@ pub struct Detector {
     /// Set while the timer that declares a suspect dead is handled.
     declaring_down: bool,
     members: Arc<Members>,
-    gone: Arc<RemovedTasks>,
     /// The views may be out of date.
     stale: bool,
     /// The change count of the broadcasts when the views were built.
@@ -219,7 +213,6 @@ impl Detector {
             last_broadcast: 0,
             declaring_down: false,
             members: Arc::default(),
-            gone: Arc::default(),
             stale: false,
             published_changes: 0,
             suspects: 0,
@@ -284,6 +277,20 @@ impl Detector {
         self.apply_effects(now);
     }
 
+    /// Takes the peers that have never answered for dead members, unless a TCP probe finds their daemons restarting. SWIM alone
+    /// misses only members that it has met.
+    pub fn probe_unheard(&mut self, now: Duration) {
+        let mut unheard = self.known.clone();
+        for member in self.others() {
+            unheard.remove(&member.id().node);
+        }
+        let ids = unheard.into_iter().map(|(node, address)| Identity { node, address, generation: UNHEARD });
+        let entries = ids.map(|id| MemberEntry { id, incarnation: 0, state: MemberState::Down });
+        self.merge_members(entries.collect(), Rebroadcast::Silently);
+        (self.stale, self.restarts_stale) = (true, true);
+        self.apply_effects(now);
+    }
+
     /// Removes a node from the cluster, and rejects its packets until it is added again.
     pub fn forget(&mut self, node: NodeKey, now: Duration) {
         self.known.remove(&node);
@@ -310,18 +317,19 @@ impl Detector {
         self.cipher.rotate(ring);
     }
 
-    /// Broadcasts a payload to all members.
+    /// Replaces this node's metadata at all members.
     ///
     /// # Errors
     ///
-    /// If the payload is too long.
-    pub fn broadcast(&mut self, payload: BroadcastPayload, now: Duration) -> Result<(), BroadcastError> {
-        payload.check()?;
+    /// If the metadata is too long.
+    pub fn broadcast(&mut self, metadata: Vec<u8>, now: Duration) -> Result<(), BroadcastError> {
+        if metadata.len() > MAX_METADATA {
+            return Err(BroadcastError::MetadataTooLong { length: metadata.len() });
+        }
         let number = self.last_broadcast.checked_add(1).ok_or(BroadcastError::OutOfNumbers)?;
         self.last_broadcast = number;
-        let broadcast = Broadcast { origin: self.me.node, boot_id: self.me.boot_id, number, payload };
+        let broadcast = Broadcast::new(self.me.node, self.me.boot_id, number, metadata);
         if let Some(bytes) = broadcast.to_bytes() {
-            lock(&self.broadcast_state).now = now;
             let added = self.protocol.add_broadcast(&bytes).map(drop);
             self.count(added);
         }
@@ -352,10 +360,9 @@ impl Detector {
         Arc::clone(&self.members)
     }
 
-    /// All tasks known to be removed. Each change yields a new `Arc`.
-    pub fn removed_tasks(&mut self) -> Arc<RemovedTasks> {
-        self.refresh();
-        Arc::clone(&self.gone)
+    /// The time since the last packet from any member.
+    pub const fn silence(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.received_at)
     }
 
     /// The current counters.
@@ -380,7 +387,6 @@ impl Detector {
         let frame = Frame::from_bytes(&text).ok_or(Rejected::NotUnderstood)?;
         self.counters.received += 1;
         self.received_at = now;
-        lock(&self.broadcast_state).now = now;
         match frame {
             Frame::Protocol(data) => self.handle_swim(from, &data)?,
             Frame::Accuse(entry) => {
@@ -466,7 +472,6 @@ impl Detector {
     }
 
     fn fire(&mut self, event: Event, now: Duration) {
-        lock(&self.broadcast_state).now = now;
         match event {
             Event::Protocol(timer) => {
                 self.declaring_down = matches!(timer, Timer::ChangeSuspectToDown { .. });
@@ -492,7 +497,6 @@ impl Detector {
             Event::Unanswered(node, generation) => self.unanswered(node, generation),
             Event::Overdue(node, generation) => self.overdue(node, generation),
             Event::Hint => {
-                lock(&self.broadcast_state).broadcasts.expire(now);
                 let ours = self.fingerprint();
                 self.hinted = Some(ours);
                 let hint = Frame::Hint(ours);
@@ -517,7 +521,7 @@ impl Detector {
         }
         for (node, address) in silent.into_iter().sample(&mut self.rng, ANNOUNCE_FANOUT) {
             // The receiver matches an announcement by node id only.
-            let id = Identity { node, address, generation: 0 };
+            let id = Identity { node, address, generation: UNHEARD };
             let sent = self.protocol.announce(id, &mut self.effects);
             self.count(sent);
         }
@@ -535,7 +539,7 @@ impl Detector {
 
     fn entries(&self) -> Vec<MemberEntry> {
         let me = MemberEntry { id: *self.protocol.identity(), incarnation: 0, state: MemberState::Alive };
-        self.others().map(MemberEntry::from).chain([me]).collect()
+        self.others().map(MemberEntry::from).filter(|entry| entry.id.generation != UNHEARD).chain([me]).collect()
     }
 
     /// foca's members, without this node's earlier generations and without removed nodes, which late gossip may bring back.

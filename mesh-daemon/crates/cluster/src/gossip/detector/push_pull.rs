@@ -57,10 +57,9 @@ impl Detector {
         {
             let mut broadcast_state = lock(&self.broadcast_state);
             for broadcast in &sync.broadcasts {
-                let refused = broadcast_state.broadcasts.receive(broadcast, now) == ReceiveOutcome::Refused;
+                let refused = broadcast_state.broadcasts.receive(broadcast) == ReceiveOutcome::Refused;
                 broadcast_state.refused += u64::from(refused);
             }
-            broadcast_state.broadcasts.complete(&sync.then);
         }
         self.merge_members(sync.members.clone(), Rebroadcast::Silently);
         let broadcast_state = lock(&self.broadcast_state);

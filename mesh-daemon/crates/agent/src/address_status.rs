@@ -1,0 +1,34 @@
+//! What the holder of floating addresses tells the rest of the node.
+
+use mesh_base::cidr::Cidr;
+use mesh_datapath::floating::Link;
+use mesh_model::floating::HookState;
+use mesh_model::id::NodeId;
+
+/// A floating address as this node sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AddressStatus {
+    /// The address.
+    pub address: Cidr,
+    /// The nodes that answer for it.
+    pub holders: Vec<HolderStatus>,
+    /// The other nodes that are ready to take it.
+    pub standby: Vec<NodeId>,
+    /// This node's interface for it, if it is eligible and has one.
+    pub link: Option<Link>,
+    /// Why this node cannot hold it although it is eligible.
+    pub obstacle: Option<String>,
+    /// Why this node's hook has failed lately.
+    pub hook_failure: Option<String>,
+}
+
+/// A node that holds an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HolderStatus {
+    /// The node.
+    pub node: NodeId,
+    /// The result of its hook.
+    pub hook: HookState,
+    /// Whether its daemon is stopped or hangs.
+    pub is_absent: bool,
+}

@@ -1,0 +1,224 @@
+//! This node's part for one floating address: it takes, renews, announces and releases it.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use mesh_datapath::floating::{self as host, Link};
+use mesh_model::floating::HookState;
+use mesh_model::id::NodeId;
+use tokio::time::Instant;
+
+use super::election::{Candidate, Decision, decide, key_of};
+use super::hook::Hook;
+use super::view::Others;
+use super::{FloatingConfig, Place, blocking};
+use crate::address_status::AddressStatus;
+use crate::node_report::Offer;
+
+/// A node that has just become able waits so long for the offers of the others.
+const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
+/// It waits so long if one of them has sent no report at all.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time between two renewals of the address's lifetime.
+const RENEW_INTERVAL: Duration = Duration::from_secs(8);
+/// What the lifetime has beyond the restart grace period: the renewal interval, and the time until peers miss the daemon.
+const LIFETIME_MARGIN: Duration = Duration::from_secs(10);
+/// The pauses between announcements. The last one repeats, for a router that has missed all others.
+const ANNOUNCE_INTERVALS: [Duration; 5] = [
+    Duration::from_millis(200),
+    Duration::from_millis(800),
+    Duration::from_secs(1),
+    Duration::from_secs(3),
+    Duration::from_secs(30),
+];
+/// A node that has had no gossip for so long hears nobody. It is several probe periods, and less than the time to find a node dead.
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long the gateway's answer, or the lack of one, counts.
+const GATEWAY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What one step depends on.
+pub(super) struct Situation<'a> {
+    pub(super) place: Place,
+    pub(super) others: &'a Others,
+    pub(super) is_reluctant: bool,
+    /// Whether the data path has the address's frontends.
+    pub(super) is_served: bool,
+    /// This node's gossip generation.
+    pub(super) generation: u64,
+    /// The time since this node's last gossip packet.
+    pub(super) silence: Duration,
+}
+
+/// One address on this node.
+pub(super) struct Holder {
+    address: IpAddr,
+    own: NodeId,
+    lifetime: Duration,
+    hook: Option<Hook>,
+    able_since: Option<Instant>,
+    renew_at: Instant,
+    /// The next announcement, and how many came before it.
+    announce_at: (Instant, usize),
+    /// The nodes of the last step with their generations, this one included.
+    present: BTreeSet<(NodeId, u64)>,
+    /// The other holders of the last step, and whether each was reluctant.
+    rivals: BTreeSet<(NodeId, bool)>,
+    gateway: Option<(Instant, Option<bool>)>,
+    /// Why the kernel last refused the address.
+    refusal: Option<(Instant, String)>,
+}
+
+impl Holder {
+    pub(super) fn new(address: IpAddr, own: NodeId, config: &FloatingConfig) -> Self {
+        let now = Instant::now();
+        Self {
+            address,
+            own,
+            lifetime: config.restart_grace + LIFETIME_MARGIN,
+            hook: config.hook.clone().map(Hook::new),
+            able_since: None,
+            renew_at: now,
+            announce_at: (now, 0),
+            present: BTreeSet::new(),
+            rivals: BTreeSet::new(),
+            gateway: None,
+            refusal: None,
+        }
+    }
+
+    /// Acts on the election, and returns this node as a candidate; None if it cannot hold the address.
+    pub(super) async fn step(&mut self, situation: Situation<'_>, status: &mut AddressStatus) -> Option<Candidate> {
+        self.hook.iter_mut().for_each(|hook| hook.poll(self.address));
+        self.notice_returns(&situation);
+        status.link = situation.place.link.clone().ok();
+        status.hook_failure = self.hook.as_ref().and_then(Hook::failure).map(str::to_owned);
+        self.refusal.take_if(|(at, _)| at.elapsed() > RENEW_INTERVAL);
+        let outcome = match (&situation.place.link, &self.refusal) {
+            (Err(why), _) | (_, Some((_, why))) => Err(why.clone()),
+            (Ok(_), None) if !situation.is_served && !situation.place.is_held => {
+                Err("its data path is not ready".to_owned())
+            }
+            (Ok(link), None) => self.apply(link, &situation).await.map_err(|error| {
+                tracing::warn!(address = %self.address, %error, "failed to change a floating address");
+                let why = format!("the kernel refuses it on {}: {error}", link.name);
+                self.refusal.insert((Instant::now(), why)).1.clone()
+            }),
+        };
+        if outcome != Ok(true) {
+            self.hook.iter_mut().for_each(Hook::reset);
+            (self.renew_at, self.announce_at) = (Instant::now(), (Instant::now(), 0));
+        }
+        self.able_since.take_if(|_| outcome.is_err());
+        status.obstacle = outcome.clone().err();
+        outcome.ok().map(|holds| self.candidate(holds, &situation))
+    }
+
+    fn candidate(&self, holds: bool, situation: &Situation<'_>) -> Candidate {
+        let is_reluctant = situation.is_reluctant || self.hook.as_ref().is_some_and(Hook::keeps_failing);
+        let hook = self.hook.as_ref().filter(|_| holds).map_or(HookState::None, Hook::state);
+        Candidate {
+            node: self.own,
+            offer: Offer { key: key_of(self.address), holds, is_reluctant, hook },
+            is_absent: false,
+        }
+    }
+
+    /// A node that returns, or gives the address up, may have announced it meanwhile.
+    fn notice_returns(&mut self, situation: &Situation<'_>) {
+        let mut present = situation.others.present.clone();
+        present.insert((self.own, situation.generation));
+        let holders = situation.others.candidates.iter().filter(|it| it.offer.holds);
+        let rivals: BTreeSet<_> = holders.map(|it| (it.node, it.offer.is_reluctant)).collect();
+        let has_return = !present.is_subset(&self.present);
+        if has_return || !self.rivals.is_subset(&rivals) {
+            self.announce_at = (Instant::now(), 0);
+        }
+        // A reluctant holder has handed it over, and runs no hook.
+        if has_return || self.rivals.difference(&rivals).any(|(_, was_reluctant)| !was_reluctant) {
+            self.hook.iter_mut().for_each(Hook::repeat);
+        }
+        (self.present, self.rivals) = (present, rivals);
+    }
+
+    /// Returns whether this node holds the address afterwards.
+    async fn apply(&mut self, link: &Link, situation: &Situation<'_>) -> io::Result<bool> {
+        let (address, ifindex, is_held) = (self.address, link.interface.ifindex, situation.place.is_held);
+        let able_for = self.able_since.get_or_insert_with(Instant::now).elapsed();
+        let candidates = [&situation.others.candidates[..], &[self.candidate(is_held, situation)]].concat();
+        let decision = decide(address, self.own, &candidates);
+        if decision == Decision::Release {
+            if is_held {
+                tracing::info!(%address, "releasing a floating address: another node holds it");
+                blocking(move || host::release(address, ifindex)).await?;
+            }
+            return Ok(false);
+        }
+        if !is_held {
+            let wait = if situation.others.has_unknown { REPORT_TIMEOUT } else { OFFER_TIMEOUT };
+            if able_for < wait || self.is_deaf(link, situation).await {
+                return Ok(false);
+            }
+            tracing::info!(%address, interface = link.name, "taking a floating address");
+        }
+        if !is_held || self.renew_at <= Instant::now() {
+            let lifetime = self.lifetime;
+            blocking(move || host::hold(address, ifindex, lifetime)).await?;
+            self.renew_at = Instant::now() + RENEW_INTERVAL;
+        }
+        if decision == Decision::Hold {
+            self.announce(link, situation).await;
+            self.run_hook(link, situation).await;
+        } else {
+            self.hook.iter_mut().for_each(Hook::cancel);
+        }
+        Ok(true)
+    }
+
+    async fn announce(&mut self, link: &Link, situation: &Situation<'_>) {
+        let (due, count) = self.announce_at;
+        if due > Instant::now() || self.is_deaf(link, situation).await {
+            return;
+        }
+        let (address, link) = (self.address, link.clone());
+        if let Err(error) = blocking(move || host::announce(address, &link)).await {
+            tracing::warn!(%address, %error, "failed to announce a floating address");
+        }
+        let count = count.min(ANNOUNCE_INTERVALS.len() - 1);
+        self.announce_at = (Instant::now() + ANNOUNCE_INTERVALS[count], count + 1);
+    }
+
+    /// Two nodes that run their hooks would take the traffic from each other, so it takes a majority or, of two, the gateway.
+    async fn run_hook(&mut self, link: &Link, situation: &Situation<'_>) {
+        if !self.hook.as_ref().is_some_and(Hook::is_due) {
+            return;
+        }
+        let others = situation.others;
+        let seen = if situation.silence < SILENCE_TIMEOUT { others.present.len() } else { 0 };
+        let has_majority = 2 * (seen + 1) > others.count + 1;
+        let may_run = has_majority || (others.count == 1 && self.gateway_answers(link).await == Some(true));
+        match &mut self.hook {
+            Some(hook) if may_run => hook.start(self.address, link.name.clone()),
+            Some(hook) => hook.wait_for_majority(),
+            None => {}
+        }
+    }
+
+    /// A node that can send but not receive takes all others for dead, and must not draw the clients to itself.
+    async fn is_deaf(&mut self, link: &Link, situation: &Situation<'_>) -> bool {
+        situation.others.count > 0
+            && situation.silence >= SILENCE_TIMEOUT
+            && self.gateway_answers(link).await == Some(false)
+    }
+
+    async fn gateway_answers(&mut self, link: &Link) -> Option<bool> {
+        if let Some((_, answer)) = self.gateway.filter(|(at, _)| at.elapsed() < GATEWAY_INTERVAL) {
+            return answer;
+        }
+        let ifindex = link.interface.ifindex;
+        let answer = tokio::task::spawn_blocking(move || host::gateway_answers(ifindex)).await.ok().flatten();
+        self.gateway = Some((Instant::now(), answer));
+        answer
+    }
+}

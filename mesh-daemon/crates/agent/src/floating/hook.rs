@@ -1,0 +1,189 @@
+//! Runs the program that leads a cloud's traffic to the holder of an address (`meshd node --address-hook`).
+
+use std::io;
+use std::net::IpAddr;
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use mesh_model::floating::HookState;
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use tokio::io::AsyncReadExt as _;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+/// A run that takes longer is killed.
+const RUN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The least time from a success to the next run, which limits the rate of moves.
+const MOVE_INTERVAL: Duration = Duration::from_secs(15);
+/// The delay after a failure doubles from the first value up to the second.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
+/// After so many failures in a row, the node lets others try first.
+const MAX_FAILURES: u32 = 3;
+/// It does so for this long after its last failure.
+const FAILURE_MEMORY: Duration = Duration::from_mins(10);
+/// How much of the end of the standard error is kept, in bytes.
+const MAX_OUTPUT: usize = 400;
+/// A shell's exit code for a program that cannot be started.
+const NOT_STARTED: u8 = 127;
+
+/// The hook of one address on this node.
+pub(super) struct Hook {
+    program: PathBuf,
+    state: HookState,
+    /// Whether it has yet to succeed since the last reason to run.
+    is_wanted: bool,
+    not_before: Instant,
+    running: JoinSet<(HookState, String)>,
+    /// The failures in a row, and the time and text of the last.
+    failures: Option<(u32, Instant, String)>,
+}
+
+/// Kills the processes of a run when it is dropped.
+struct ProcessGroup(Pid);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        // Fails if all have exited.
+        let _ = killpg(self.0, Signal::SIGKILL);
+    }
+}
+
+impl Hook {
+    pub(super) fn new(program: PathBuf) -> Self {
+        let (state, not_before) = (HookState::Pending, Instant::now());
+        Self { program, state, is_wanted: true, not_before, running: JoinSet::new(), failures: None }
+    }
+
+    pub(super) const fn state(&self) -> HookState {
+        self.state
+    }
+
+    /// Why the last run failed, unless that is long ago.
+    pub(super) fn failure(&self) -> Option<&str> {
+        self.failures.as_ref().filter(|(_, at, _)| at.elapsed() < FAILURE_MEMORY).map(|(.., text)| text.as_str())
+    }
+
+    pub(super) fn keeps_failing(&self) -> bool {
+        self.failure().is_some() && self.failures.as_ref().is_some_and(|(count, ..)| *count >= MAX_FAILURES)
+    }
+
+    /// Another node may have run its hook meanwhile.
+    pub(super) const fn repeat(&mut self) {
+        self.is_wanted = true;
+    }
+
+    /// The node is not to be the holder.
+    pub(super) fn cancel(&mut self) {
+        (self.running, self.is_wanted) = (JoinSet::new(), true);
+    }
+
+    /// The node has given the address up.
+    pub(super) fn reset(&mut self) {
+        self.cancel();
+        self.state = HookState::Pending;
+    }
+
+    pub(super) fn is_due(&self) -> bool {
+        self.is_wanted && self.running.is_empty() && self.not_before <= Instant::now()
+    }
+
+    pub(super) const fn wait_for_majority(&mut self) {
+        self.state = HookState::NoMajority;
+    }
+
+    pub(super) fn start(&mut self, address: IpAddr, interface: String) {
+        if self.state == HookState::NoMajority {
+            self.state = HookState::Pending;
+        }
+        self.is_wanted = false;
+        let program = self.program.clone();
+        self.running.spawn(async move { run(&program, address, &interface).await });
+    }
+
+    /// Takes the result of a run that has ended.
+    pub(super) fn poll(&mut self, address: IpAddr) {
+        let Some(Ok((state, output))) = self.running.try_join_next() else { return };
+        let (before, now) = (self.failures.take().map_or(0, |(count, ..)| count), Instant::now());
+        self.state = state;
+        if state == HookState::Done {
+            tracing::info!(%address, "the address hook has succeeded");
+            self.not_before = now + MOVE_INTERVAL;
+            return;
+        }
+        let text = format!("{} {state}{}{output}", self.program.display(), if output.is_empty() { "" } else { ": " });
+        tracing::warn!(%address, "the address hook {text}");
+        self.not_before = now + BACKOFF.0.saturating_mul(2_u32.saturating_pow(before)).min(BACKOFF.1);
+        (self.failures, self.is_wanted) = (Some((before.saturating_add(1), now, text)), true);
+    }
+}
+
+/// Returns the result and the end of the standard error, as one line.
+async fn run(program: &Path, address: IpAddr, interface: &str) -> (HookState, String) {
+    let mut command = tokio::process::Command::new(program);
+    command.arg(address.to_string()).arg(interface).env_remove("NOTIFY_SOCKET").process_group(0).kill_on_drop(true);
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut output = Vec::new();
+    let state = match tokio::time::timeout(RUN_TIMEOUT, wait(command, &mut output)).await {
+        Ok(Ok(status)) if status.success() => HookState::Done,
+        Ok(Ok(status)) => {
+            let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
+            HookState::Failed(code.and_then(|code| code.try_into().ok()).unwrap_or(u8::MAX))
+        }
+        Ok(Err(error)) => return (HookState::Failed(NOT_STARTED), error.to_string()),
+        Err(_) => HookState::TimedOut,
+    };
+    let text = String::from_utf8_lossy(&output).replace(char::is_control, " ");
+    (state, text.trim().to_owned())
+}
+
+/// Does not wait for the end of the output, which a child of the program may hold open.
+async fn wait(mut command: tokio::process::Command, output: &mut Vec<u8>) -> io::Result<ExitStatus> {
+    let mut child = command.spawn()?;
+    let _group = child.id().map(|pid| ProcessGroup(Pid::from_raw(pid.cast_signed())));
+    let mut stderr = child.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?;
+    let mut chunk = vec![0; 64 << 10];
+    loop {
+        tokio::select! {
+            biased;
+            Ok(length @ 1..) = stderr.read(&mut chunk) => {
+                output.extend_from_slice(&chunk[..length]);
+                output.drain(..output.len().saturating_sub(MAX_OUTPUT));
+            }
+            status = child.wait() => return status,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 200));
+
+    /// Ends a run with this result, and returns the seconds until the next is due.
+    async fn finish(hook: &mut Hook, state: HookState) -> u64 {
+        hook.running.spawn(async move { (state, "why".to_owned()) });
+        tokio::task::yield_now().await;
+        hook.poll(ADDRESS);
+        hook.repeat();
+        let begun = Instant::now();
+        while !hook.is_due() {
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        begun.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failures_back_off_and_make_the_node_reluctant_and_a_success_limits_the_rate() {
+        let mut hook = Hook::new("/hook".into());
+        for (delay, keeps_failing) in [(1, false), (2, false), (4, true), (8, true), (16, true), (32, true), (60, true)]
+        {
+            assert_eq!((finish(&mut hook, HookState::Failed(7)).await, hook.keeps_failing()), (delay, keeps_failing));
+        }
+        assert_eq!(hook.failure(), Some("/hook failed with exit code 7: why"));
+        assert_eq!((finish(&mut hook, HookState::Done).await, hook.failure()), (15, None));
+    }
+}

@@ -1,0 +1,210 @@
+//! Floating addresses: follows the offers of all eligible nodes, and holds the addresses that this node wins.
+//!
+//! Two holders do no harm on a link, because every eligible node serves the address. So each node decides by itself, without a quorum.
+
+mod election;
+mod holder;
+mod hook;
+mod view;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mesh_base::cidr::Cidr;
+use mesh_cluster::gossip;
+use mesh_datapath::floating::{self as host, HostAddresses, Link};
+use mesh_model::assignment::Assignments;
+use mesh_model::floating::{Survey, is_host_of};
+use mesh_model::id::NodeId;
+use tokio::sync::watch;
+
+use self::holder::{Holder, Situation};
+use self::view::View;
+use super::address_status::{AddressStatus, HolderStatus};
+use super::node_report::Broadcaster;
+use super::snapshot::AgentSnapshot;
+
+/// The time between two looks at the links.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The least time between two passes, for a large swarm whose gossip changes all the time.
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+/// An address that lies on no link goes to `lo`, which has this index in every network namespace.
+const LOOPBACK: u32 = 1;
+
+/// This node's settings for floating addresses.
+#[derive(Debug, Clone)]
+pub struct FloatingConfig {
+    /// The program that runs on a new holder.
+    pub hook: Option<PathBuf>,
+    /// How long an address stays here without a daemon.
+    pub restart_grace: Duration,
+}
+
+/// What the assignments say.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Eligibility {
+    nodes: BTreeMap<Cidr, BTreeSet<NodeId>>,
+    /// Whether this node's availability is `drain`.
+    is_drained: bool,
+}
+
+impl Eligibility {
+    pub(super) fn of(assignments: &Assignments, own: NodeId) -> Self {
+        let mut nodes = BTreeMap::<_, BTreeSet<_>>::new();
+        for member in assignments.members.values() {
+            for address in &member.floating {
+                nodes.entry(*address).or_default().insert(member.id);
+            }
+        }
+        Self { nodes, is_drained: assignments.members.get(&own).is_some_and(|member| member.is_drained) }
+    }
+}
+
+/// The component that holds addresses.
+#[derive(Clone)]
+pub(super) struct Floating {
+    pub(super) own: NodeId,
+    pub(super) config: FloatingConfig,
+    pub(super) gossip: gossip::Handle,
+    pub(super) broadcaster: Broadcaster,
+    pub(super) snapshot: AgentSnapshot,
+    /// None until the node has assignments.
+    pub(super) eligibility: watch::Receiver<Option<Eligibility>>,
+    /// Whether the user is draining this node.
+    pub(super) draining: watch::Receiver<bool>,
+}
+
+impl Floating {
+    /// Runs until it is dropped, and leaves the addresses in place for the next daemon.
+    pub(super) async fn run(mut self) -> io::Result<()> {
+        let (mut members, mut view, mut holders) = (self.gossip.members(), View::default(), BTreeMap::new());
+        loop {
+            let eligibility = self.eligibility.borrow_and_update().clone();
+            if let Some(eligibility) = &eligibility {
+                view.members = members.borrow_and_update().clone();
+                self.reconcile(eligibility, &mut view, &mut holders).await?;
+            }
+            let is_used = eligibility.is_some_and(|it| !it.nodes.is_empty());
+            tokio::time::sleep(MIN_PAUSE).await;
+            tokio::select! {
+                Ok(()) = self.eligibility.changed() => {}
+                Ok(()) = self.draining.changed() => {}
+                Ok(()) = members.changed(), if is_used => {}
+                () = tokio::time::sleep(POLL_INTERVAL), if is_used => {}
+                else => return Ok(()),
+            }
+        }
+    }
+
+    async fn reconcile(
+        &self,
+        eligibility: &Eligibility,
+        view: &mut View,
+        holders: &mut BTreeMap<IpAddr, Holder>,
+    ) -> io::Result<()> {
+        let own = eligibility.nodes.iter().filter(|(_, nodes)| nodes.contains(&self.own));
+        let own: BTreeSet<_> = own.map(|(address, _)| address.address).collect();
+        holders.retain(|address, _| own.contains(address));
+        let has_hook = self.config.hook.is_some();
+        let mut places = blocking(move || find_places(&own, has_hook)).await?;
+        let has_fault = self.snapshot.datapath_failure().is_some();
+        let is_reluctant = eligibility.is_drained || *self.draining.borrow() || has_fault;
+        view.follow(eligibility.nodes.values().flatten().copied().filter(|node| *node != self.own));
+        let (mut offers, mut statuses) = (Vec::new(), Vec::new());
+        for (cidr, nodes) in &eligibility.nodes {
+            let (address, mut others) = (cidr.address, view.others(cidr.address, nodes, self.own));
+            let mut status = AddressStatus {
+                address: *cidr,
+                holders: Vec::new(),
+                standby: Vec::new(),
+                link: None,
+                obstacle: None,
+                hook_failure: None,
+            };
+            if let Some(place) = places.remove(&address) {
+                let holder = holders.entry(address).or_insert_with(|| Holder::new(address, self.own, &self.config));
+                let situation = Situation {
+                    place,
+                    others: &others,
+                    is_reluctant,
+                    is_served: self.snapshot.serves(address),
+                    generation: self.gossip.generation(),
+                    silence: self.gossip.silence(),
+                };
+                let own = holder.step(situation, &mut status).await;
+                offers.extend(own.map(|candidate| candidate.offer));
+                others.candidates.extend(own);
+            }
+            for candidate in &others.candidates {
+                let (node, offer, is_absent) = (candidate.node, candidate.offer, candidate.is_absent);
+                status.holders.extend(offer.holds.then_some(HolderStatus { node, hook: offer.hook, is_absent }));
+                status.standby.extend((!offer.holds && !offer.is_reluctant).then_some(node));
+            }
+            statuses.push(status);
+        }
+        self.broadcaster.put_offers(offers, self.config.restart_grace.as_secs().try_into().unwrap_or(u8::MAX));
+        self.snapshot.put_addresses(statuses);
+        Ok(())
+    }
+}
+
+/// Where this node would hold an address.
+struct Place {
+    /// The interface, or why there is none.
+    link: Result<Link, String>,
+    is_held: bool,
+}
+
+/// Finds the interface for each of these addresses, and releases all that are anywhere else.
+fn find_places(addresses: &BTreeSet<IpAddr>, has_hook: bool) -> io::Result<BTreeMap<IpAddr, Place>> {
+    let host = HostAddresses::read()?;
+    let place = |address: &IpAddr| {
+        let link = link_of(&host, *address, has_hook);
+        let is_held = link.as_ref().is_ok_and(|link| host.held.get(address) == Some(&link.interface.ifindex));
+        (*address, Place { link, is_held })
+    };
+    let places: BTreeMap<_, _> = addresses.iter().map(place).collect();
+    for (address, ifindex) in host.held.iter().filter(|(address, _)| places.get(address).is_none_or(|it| !it.is_held)) {
+        tracing::info!(%address, "releasing a floating address that this node cannot hold any more");
+        host::release(*address, *ifindex)?;
+    }
+    Ok(places)
+}
+
+fn link_of(host: &HostAddresses, address: IpAddr, has_hook: bool) -> Result<Link, String> {
+    if host.is_own(address) {
+        return Err("another program has put it on an interface".to_owned());
+    }
+    let ifindex = match host.subnet_of(address) {
+        Some((subnet, ifindex)) if is_host_of(subnet, address) => ifindex,
+        Some((subnet, _)) => return Err(format!("it is reserved in {}", subnet.network())),
+        None if has_hook => LOOPBACK,
+        None => return Err("it lies on none of its links".to_owned()),
+    };
+    let link = Link::read(ifindex).map_err(|error| format!("read its interface: {error}"))?;
+    if link.is_up { Ok(link) } else { Err(format!("{} is down", link.name)) }
+}
+
+/// Looks for an address on this node's links, before it is added. With a hook no owner is asked for: a cloud answers for all addresses.
+///
+/// # Errors
+///
+/// If the kernel refuses.
+pub async fn survey(address: IpAddr, config: &FloatingConfig) -> io::Result<Survey> {
+    let has_hook = config.hook.is_some();
+    blocking(move || {
+        let host = HostAddresses::read()?;
+        let link = link_of(&host, address, has_hook).ok();
+        let owner = link.as_ref().filter(|_| !has_hook).map(|link| host::resolve(address, link)).transpose()?;
+        let owner = owner.flatten().map(mesh_datapath::desired::mac::format);
+        Ok(Survey { can_hold: link.is_some(), is_own: host.is_own(address), owner })
+    })
+    .await
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+}

@@ -1,0 +1,69 @@
+//! What gossip says of the other nodes that are eligible for a floating address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_cluster::gossip::{Liveness, Member, Members, NodeKey};
+use mesh_model::id::NodeId;
+use tokio::time::Instant;
+
+use super::election::{Candidate, key_of};
+use crate::node_report::NodeReport;
+
+/// The members, and since when each has been absent.
+#[derive(Default)]
+pub(super) struct View {
+    pub(super) members: Arc<Members>,
+    /// The report of each eligible node that is not down. It has a time while no daemon vouches for it.
+    reports: BTreeMap<NodeId, (NodeReport, Option<Instant>)>,
+}
+
+/// The other eligible nodes of one address.
+#[derive(Default)]
+pub(super) struct Others {
+    pub(super) count: usize,
+    pub(super) candidates: Vec<Candidate>,
+    /// Those that are not down, with their generations.
+    pub(super) present: BTreeSet<(NodeId, u64)>,
+    /// Whether one may be the holder without this node knowing it yet.
+    pub(super) has_unknown: bool,
+}
+
+impl View {
+    fn living(&self, node: NodeId) -> Option<&Member> {
+        self.members.get(&NodeKey(node.to_u128())).filter(|member| member.liveness != Liveness::Down)
+    }
+
+    /// Reads the reports of these nodes.
+    pub(super) fn follow(&mut self, eligible: impl Iterator<Item = NodeId>) {
+        let read = |node| {
+            let member = self.living(node)?;
+            let report = NodeReport::of(member)?;
+            let is_absent = member.liveness == Liveness::Away || report.generation != member.generation;
+            let since = self.reports.get(&node).and_then(|(_, since)| *since).unwrap_or_else(Instant::now);
+            Some((node, (report, is_absent.then_some(since))))
+        };
+        self.reports = eligible.filter_map(read).collect();
+    }
+
+    pub(super) fn others(&self, address: IpAddr, eligible: &BTreeSet<NodeId>, own: NodeId) -> Others {
+        let (mut others, key) = (Others::default(), key_of(address));
+        for node in eligible.iter().copied().filter(|node| *node != own) {
+            others.count += 1;
+            others.present.extend(self.living(node).map(|member| (node, member.generation)));
+            let Some((report, absent_since)) = self.reports.get(&node) else {
+                others.has_unknown |=
+                    self.living(node).is_some() || !self.members.contains_key(&NodeKey(node.to_u128()));
+                continue;
+            };
+            let Some(offer) = report.offers.iter().copied().find(|offer| offer.key == key) else { continue };
+            let grace = Duration::from_secs(report.grace.into());
+            if absent_since.is_none_or(|since| offer.holds && since.elapsed() < grace) {
+                others.candidates.push(Candidate { node, offer, is_absent: absent_since.is_some() });
+            }
+        }
+        others
+    }
+}

@@ -1,0 +1,123 @@
+//! What a node tells its peers by gossip, because it cannot wait for a manager.
+//!
+//! A report is the node's whole state, not an event, so it holds for as long as the managers are away.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use mesh_base::report::chain;
+use mesh_cluster::gossip;
+use mesh_model::floating::HookState;
+use mesh_model::id::TaskId;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+/// Stopped tasks that fit into a report. A node with more reports that it is draining.
+const MAX_STOPPED: usize = 40;
+
+/// A node's gossip metadata. Fields are appended, never changed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct NodeReport {
+    /// Its gossip generation when it made the offers. With another one, they are from before a restart or a partition.
+    pub(super) generation: u64,
+    /// Its restart grace period, in seconds.
+    pub(super) grace: u8,
+    /// The floating addresses that it can hold.
+    pub(super) offers: Vec<Offer>,
+    /// Whether its tasks should get no new connections.
+    pub(super) is_draining: bool,
+    /// Its tasks that do not serve, although its assignments say so.
+    stopped: Vec<[u8; 4]>,
+}
+
+/// A node's state of one floating address.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Offer {
+    /// A hash of the address.
+    pub(super) key: [u8; 4],
+    pub(super) holds: bool,
+    /// It wants the address only if no other node does.
+    pub(super) is_reluctant: bool,
+    pub(super) hook: HookState,
+}
+
+/// Ids are random, so 32 bits tell the tasks of one node apart.
+fn key_of(task: TaskId) -> [u8; 4] {
+    let [.., a, b, c, d] = task.to_u128().to_be_bytes();
+    [a, b, c, d]
+}
+
+impl NodeReport {
+    /// None if the member has sent none, as an older version does.
+    pub(super) fn of(member: &gossip::Member) -> Option<Self> {
+        postcard::from_bytes(&member.metadata).ok()
+    }
+
+    pub(super) fn has_stopped_tasks(&self) -> bool {
+        !self.stopped.is_empty()
+    }
+
+    pub(super) fn is_stopped(&self, task: TaskId) -> bool {
+        self.stopped.contains(&key_of(task))
+    }
+}
+
+/// Broadcasts this node's report whenever it changes. Until both of its parts are known, peers keep that of the previous daemon.
+#[derive(Clone)]
+pub(super) struct Broadcaster {
+    gossip: gossip::Handle,
+    parts: Arc<Mutex<Parts>>,
+}
+
+#[derive(Default)]
+struct Parts {
+    next: NodeReport,
+    has_tasks: bool,
+    has_offers: bool,
+    sent: Option<NodeReport>,
+}
+
+impl Broadcaster {
+    pub(super) fn new(gossip: gossip::Handle) -> Self {
+        Self { gossip, parts: Arc::default() }
+    }
+
+    pub(super) fn put_tasks(&self, stopped: &BTreeSet<TaskId>, is_draining: bool) {
+        self.change(|parts| {
+            parts.next.stopped = stopped.iter().copied().take(MAX_STOPPED).map(key_of).collect();
+            (parts.next.is_draining, parts.has_tasks) = (is_draining || stopped.len() > MAX_STOPPED, true);
+        });
+    }
+
+    pub(super) fn put_offers(&self, offers: Vec<Offer>, grace: u8) {
+        let generation = if offers.is_empty() { 0 } else { self.gossip.generation() };
+        self.change(|parts| {
+            (parts.next.offers, parts.next.generation, parts.next.grace) = (offers, generation, grace);
+            parts.has_offers = true;
+        });
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Parts)) {
+        let mut parts = self.parts.lock();
+        change(&mut parts);
+        if !(parts.has_tasks && parts.has_offers) || parts.sent.as_ref() == Some(&parts.next) {
+            return;
+        }
+        if let Ok(Err(error)) = postcard::to_allocvec(&parts.next).map(|bytes| self.gossip.broadcast(bytes)) {
+            tracing::warn!(error = chain(&error), "failed to broadcast this node's report");
+        }
+        parts.sent = Some(parts.next.clone());
+    }
+}
+
+#[test]
+fn the_longest_report_fits_into_the_metadata() {
+    let offer = Offer { hook: HookState::Failed(255), ..Offer::default() };
+    let report = NodeReport {
+        generation: u64::MAX,
+        offers: vec![offer; mesh_model::floating::MAX_ADDRESSES],
+        stopped: vec![[0xff; 4]; MAX_STOPPED],
+        ..NodeReport::default()
+    };
+    assert!(postcard::to_allocvec(&report).unwrap().len() <= gossip::MAX_METADATA);
+}

@@ -1,0 +1,138 @@
+//! The agent's side of gossip: it names the peers, reports the local tasks that have stopped, and reads what the peers report.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_cluster::gossip::{self, Liveness, Members, NodeKey, Peer};
+use mesh_model::assignment::{Assignments, Backend};
+use mesh_model::id::{NodeId, TaskId};
+use mesh_model::network::HOST_ID;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use super::desired::GossipState;
+use super::node_report::{Broadcaster, NodeReport};
+use super::task_network::TaskNetwork;
+
+/// The time that peers have to answer a daemon which has started without a manager.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The further time for the TCP probes of those that have not.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// This node's view of the others.
+pub(super) struct Peers {
+    own: NodeId,
+    gossip: gossip::Handle,
+    members: watch::Receiver<Arc<Members>>,
+    /// Whether the user is draining this node.
+    draining: watch::Receiver<bool>,
+    broadcaster: Broadcaster,
+    /// The peers in the assignments.
+    known: Vec<Peer>,
+    started_at: Instant,
+    /// Whether those of `known` that never answered have been probed.
+    is_probed: bool,
+    is_settled: bool,
+}
+
+impl Peers {
+    pub(super) fn new(
+        own: NodeId,
+        gossip: gossip::Handle,
+        draining: watch::Receiver<bool>,
+        broadcaster: Broadcaster,
+    ) -> Self {
+        let (members, started_at) = (gossip.members(), Instant::now());
+        Self {
+            own,
+            gossip,
+            members,
+            draining,
+            broadcaster,
+            known: Vec::new(),
+            started_at,
+            is_probed: false,
+            is_settled: false,
+        }
+    }
+
+    /// Tells gossip of the assigned members, and returns what it knows of them.
+    pub(super) fn follow(&mut self, assignments: &Assignments, has_session: bool) -> GossipState {
+        let others = assignments.members.values().filter(|member| member.id != self.own);
+        let peers = others
+            .filter_map(|it| Some(Peer { node: NodeKey(it.id.to_u128()), address: it.gossip?, generation: None }));
+        let peers: Vec<_> = peers.collect();
+        if peers != self.known {
+            self.gossip.add_peers(&peers);
+            (self.known, self.is_probed) = (peers, false);
+        }
+        // With a session, the leader says who is down.
+        if !has_session && !self.is_probed && self.started_at.elapsed() >= ANSWER_TIMEOUT {
+            self.gossip.probe_unheard();
+            self.is_probed = true;
+        }
+        let members = Arc::clone(&self.members.borrow_and_update());
+        let is_known = |peer: &Peer| {
+            members.get(&peer.node).is_some_and(|it| it.liveness == Liveness::Down || !it.metadata.is_empty())
+        };
+        self.is_settled |= has_session || Instant::now() >= self.settles_at() || self.known.iter().all(is_known);
+        let mut state = gossip_state(&members, assignments, has_session);
+        state.draining.extend(self.draining.borrow_and_update().then_some(self.own));
+        state
+    }
+
+    /// Whether the data path may be updated. Until then it has the previous daemon's knowledge of dead nodes and stopped tasks.
+    pub(super) const fn is_settled(&self) -> bool {
+        self.is_settled
+    }
+
+    fn settles_at(&self) -> Instant {
+        self.started_at + ANSWER_TIMEOUT + PROBE_TIMEOUT
+    }
+
+    /// Broadcasts the local tasks that are assigned as backends and do not serve, and returns them.
+    pub(super) fn report(&self, assignments: &Assignments, links: &BTreeMap<TaskId, TaskNetwork>) -> BTreeSet<TaskId> {
+        let serves = |backend: &&Backend| {
+            let has_links = backend.networks.iter().any(|attachment| attachment.network_id != HOST_ID);
+            backend.node == self.own
+                && backend.service.is_some()
+                && has_links
+                && !backend.only_speaks
+                && !backend.draining
+        };
+        let is_stopped = |task: &TaskId| links.get(task).is_none_or(|linked| linked.is_restarted && !linked.ready);
+        let stopped =
+            assignments.backends.values().filter(serves).map(|backend| backend.id).filter(is_stopped).collect();
+        self.broadcaster.put_tasks(&stopped, *self.draining.borrow());
+        stopped
+    }
+
+    /// Waits until [`Self::follow`] may give another result.
+    pub(super) async fn changed(&mut self) {
+        let (now, answer_by) = (Instant::now(), self.started_at + ANSWER_TIMEOUT);
+        let is_waiting = !self.is_settled || (!self.is_probed && now < answer_by);
+        let due = if now < answer_by { answer_by } else { self.settles_at() };
+        tokio::select! {
+            Ok(()) = self.members.changed() => {}
+            Ok(()) = self.draining.changed() => {}
+            () = sleep_until(due), if is_waiting => {}
+            else => std::future::pending().await,
+        }
+    }
+}
+
+fn gossip_state(members: &Members, assignments: &Assignments, has_session: bool) -> GossipState {
+    // A node that reaches the leader and has heard nobody is behind a firewall for gossip.
+    let is_blind = has_session && !members.values().any(gossip::Member::was_heard);
+    let (mut state, mut reports) = (GossipState::default(), BTreeMap::new());
+    for (node, member) in members.iter().filter(|_| !is_blind) {
+        let (node, report) = (NodeId::from_u128(node.0), NodeReport::of(member).unwrap_or_default());
+        state.dead.extend((member.liveness == Liveness::Down).then_some(node));
+        state.draining.extend(report.is_draining.then_some(node));
+        reports.extend(report.has_stopped_tasks().then_some((node, report)));
+    }
+    let is_stopped = |backend: &&Backend| reports.get(&backend.node).is_some_and(|it| it.is_stopped(backend.id));
+    state.stopped = assignments.backends.values().filter(is_stopped).map(|backend| backend.id).collect();
+    state
+}

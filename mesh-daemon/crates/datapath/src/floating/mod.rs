@@ -1,0 +1,162 @@
+//! The host's side of floating addresses. The holder has one on an interface, so that the kernel answers ARP, neighbour solicitations
+//! and pings for it, also while no daemon runs (docs/decisions/0036-floating-addresses.md). All calls block.
+
+mod neighbour;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE};
+use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, CacheInfo};
+use netlink_packet_route::link::{LinkFlags, LinkMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
+use netlink_sys::protocols::NETLINK_ROUTE;
+
+pub use self::neighbour::{announce, resolve};
+use super::facts::{self, Interface};
+use super::netlink_client::NetlinkClient;
+use super::routes;
+use super::subnet::Subnet;
+
+/// The metric that marks a floating address on an interface: "mesh" in ASCII. It has no other effect, since the address has no route.
+const METRIC: u32 = u32::from_be_bytes(*b"mesh");
+/// Documentation addresses (RFC 5737, RFC 3849), which only a default route matches.
+const ANYWHERE: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 0xfffe))];
+
+/// The addresses of the host's interfaces.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HostAddresses {
+    /// The host's own, with their prefix lengths and interfaces.
+    own: BTreeSet<(Subnet, u32)>,
+    /// The floating addresses that it holds, and their interfaces.
+    pub held: BTreeMap<IpAddr, u32>,
+}
+
+/// An interface.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Link {
+    /// Its name.
+    pub name: String,
+    /// Its index and MAC address.
+    pub interface: Interface,
+    /// Whether it is up and has a carrier.
+    pub is_up: bool,
+}
+
+impl HostAddresses {
+    /// Reads them.
+    ///
+    /// # Errors
+    /// Netlink failed.
+    pub fn read() -> io::Result<Self> {
+        let all = request(Message::GetAddress(AddressMessage::default()), NLM_F_DUMP)?;
+        Ok(Self::of(all.iter().filter_map(|it| if let Message::NewAddress(it) = it { Some(it) } else { None })))
+    }
+
+    pub(super) fn of<'a>(messages: impl Iterator<Item = &'a AddressMessage>) -> Self {
+        let mut all = Self::default();
+        for message in messages {
+            let Some((address, ifindex)) = facts::interface_addr(message) else { continue };
+            if message.attributes.contains(&AddressAttribute::RoutePriority(METRIC)) {
+                all.held.insert(address, ifindex);
+            } else if !matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()) {
+                all.own.insert((Subnet { address, prefix: message.header.prefix_len }, ifindex));
+            }
+        }
+        all
+    }
+
+    /// The host's own address in the narrowest subnet that has `ip`, and its interface.
+    pub fn subnet_of(&self, ip: IpAddr) -> Option<(Subnet, u32)> {
+        self.own.iter().copied().filter(|(own, _)| own.contains(ip)).max_by_key(|(own, _)| own.prefix)
+    }
+
+    /// Whether the host has this address, and not as a floating one.
+    pub fn is_own(&self, ip: IpAddr) -> bool {
+        self.own.iter().any(|(own, _)| own.address == ip)
+    }
+}
+
+impl Link {
+    /// Reads one.
+    ///
+    /// # Errors
+    /// It does not exist.
+    pub fn read(ifindex: u32) -> io::Result<Self> {
+        let mut wanted = LinkMessage::default();
+        wanted.header.index = ifindex;
+        let link = request(Message::GetLink(wanted), NLM_F_ACK)?.into_iter().find_map(|answer| {
+            let Message::NewLink(link) = answer else { return None };
+            let (name, interface) = facts::interface(&link)?;
+            Some(Self { name, interface, is_up: link.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp) })
+        });
+        link.ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+}
+
+/// Puts an address on an interface, or renews it there. The kernel removes it after `lifetime`.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn hold(ip: IpAddr, ifindex: u32, lifetime: Duration) -> io::Result<()> {
+    let (mut message, mut times) = (address(ip, ifindex), CacheInfo::default());
+    // With a preferred lifetime of 0 it is not chosen as a source address (RFC 6724 section 5, rule 3).
+    times.ifa_valid = lifetime.as_secs().try_into().unwrap_or(u32::MAX);
+    // Duplicate address detection would take a second, and fail during a handover.
+    let flags = AddressFlags::Noprefixroute | if ip.is_ipv6() { AddressFlags::Nodad } else { AddressFlags::empty() };
+    message.attributes.extend([
+        AddressAttribute::CacheInfo(times),
+        AddressAttribute::Flags(flags),
+        AddressAttribute::RoutePriority(METRIC),
+    ]);
+    request(Message::NewAddress(message), NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE).map(drop)
+}
+
+/// Takes an address off its interface.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn release(ip: IpAddr, ifindex: u32) -> io::Result<()> {
+    match request(Message::DelAddress(address(ip, ifindex)), NLM_F_ACK) {
+        Err(error) if error.kind() != io::ErrorKind::AddrNotAvailable => Err(error),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Takes all floating addresses off the host. One that stays by a failure expires.
+pub fn release_all() {
+    let released =
+        HostAddresses::read().and_then(|host| host.held.into_iter().try_for_each(|(ip, at)| release(ip, at)));
+    if let Err(error) = released {
+        tracing::warn!(%error, "failed to release the floating addresses");
+    }
+}
+
+/// Whether the next hop of a default route answers; of those on the interface `preferred`, if it has any. None if the host has none.
+pub fn gateway_answers(preferred: u32) -> Option<bool> {
+    let gateway = |ip| {
+        let answer = request(Message::GetRoute(routes::query(None, ip)), NLM_F_ACK).ok()?.pop()?;
+        let Message::NewRoute(route) = answer else { return None };
+        let route = routes::read(&route);
+        Some((route.gateway?, Link::read(route.ifindex).ok().filter(|link| !link.interface.is_l3)?))
+    };
+    let (near, far): (Vec<_>, Vec<_>) =
+        ANYWHERE.into_iter().filter_map(gateway).partition(|(_, link)| link.interface.ifindex == preferred);
+    let asked = [near, far].into_iter().find(|gateways| !gateways.is_empty())?;
+    Some(asked.iter().any(|(gateway, link)| resolve(*gateway, link).is_ok_and(|mac| mac.is_some())))
+}
+
+fn address(ip: IpAddr, ifindex: u32) -> AddressMessage {
+    let mut message = AddressMessage::default();
+    message.header.family = if ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    (message.header.prefix_len, message.header.index) = (Subnet::host(ip).prefix, ifindex);
+    message.attributes = vec![AddressAttribute::Local(ip), AddressAttribute::Address(ip)];
+    message
+}
+
+fn request(message: Message, flags: u16) -> io::Result<Vec<Message>> {
+    NetlinkClient::open(NETLINK_ROUTE)?.request(message, flags)
+}

@@ -1,0 +1,150 @@
+//! Announces an address on a link, and asks who has one: ARP (RFC 826, RFC 5227) and neighbour discovery (RFC 4861).
+
+use std::io::{self, Read as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6, UdpSocket};
+use std::num::NonZeroU32;
+use std::os::fd::AsRawFd as _;
+use std::time::{Duration, Instant};
+
+use mesh_common::addr::Mac;
+use mesh_common::header::ether_type;
+use socket2::{Domain, Protocol, Socket, Type};
+
+use super::Link;
+
+/// The wait for an answer; a neighbour needs a round trip.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
+/// Requests before a neighbour counts as absent.
+const MAX_REQUESTS: usize = 3;
+
+const ARP_REQUEST: u8 = 1;
+const ARP_REPLY: u8 = 2;
+const SOLICITATION: u8 = 135;
+const ADVERTISEMENT: u8 = 136;
+/// RFC 4861 section 4.4: the flag that replaces a cached MAC address.
+const OVERRIDE: u8 = 0x20;
+/// The options with the MAC address of the source and of the target.
+const SOURCE_MAC: u8 = 1;
+const TARGET_MAC: u8 = 2;
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+
+/// Tells the link's neighbours that `ip` is at this interface. A link without MAC addresses needs nothing.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn announce(ip: IpAddr, link: &Link) -> io::Result<()> {
+    let mac = link.interface.mac;
+    match ip {
+        _ if mac == Mac::ZERO => Ok(()),
+        IpAddr::V4(ip) => {
+            let socket = arp_socket(link)?;
+            // RFC 5227 section 3 asks for a request, and some routers heed only a reply.
+            socket.send(&arp(ARP_REQUEST, (mac, ip), (Mac::ZERO, ip)))?;
+            socket.send(&arp(ARP_REPLY, (mac, ip), (mac, ip))).map(drop)
+        }
+        IpAddr::V6(ip) => {
+            let message = discovery([ADVERTISEMENT, OVERRIDE, TARGET_MAC], ip, mac);
+            icmp_socket(link)?.send_to(&message, &on_link(ALL_NODES, link)).map(drop)
+        }
+    }
+}
+
+/// The MAC address of another machine on the link that has `ip`.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn resolve(ip: IpAddr, link: &Link) -> io::Result<Option<Mac>> {
+    let mac = link.interface.mac;
+    match ip {
+        _ if mac == Mac::ZERO => Ok(None),
+        IpAddr::V4(ip) => {
+            let (socket, request) = (arp_socket(link)?, arp(ARP_REQUEST, (mac, source_for(ip)), (Mac::ZERO, ip)));
+            exchange(&socket, || socket.send(&request), |frame| arp_sender(frame, ip).filter(|it| *it != mac))
+        }
+        IpAddr::V6(ip) => {
+            // RFC 4291 section 2.7.1: the solicited-node address.
+            let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0).to_bits() | ip.to_bits() & 0xff_ffff;
+            let (socket, request) = (icmp_socket(link)?, discovery([SOLICITATION, 0, SOURCE_MAC], ip, mac));
+            let send = || socket.send_to(&request, &on_link(Ipv6Addr::from_bits(group), link));
+            exchange(&socket, send, |message| advertised(message, ip).filter(|it| *it != mac))
+        }
+    }
+}
+
+fn exchange(
+    mut socket: &Socket,
+    send: impl Fn() -> io::Result<usize>,
+    parse: impl Fn(&[u8]) -> Option<Mac>,
+) -> io::Result<Option<Mac>> {
+    let mut buffer = [0; 128];
+    for _ in 0..MAX_REQUESTS {
+        send()?;
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+            // A timeout of zero would mean none.
+            socket.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
+            if let Some(mac) = socket.read(&mut buffer).ok().and_then(|length| parse(&buffer[..length])) {
+                return Ok(Some(mac));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// The host's address towards a neighbour. For one that the host has itself it is 0.0.0.0, as in a probe of RFC 5227: another owner
+/// would drop a request from its own address.
+fn source_for(ip: Ipv4Addr) -> Ipv4Addr {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0));
+    match socket.and_then(|socket| socket.connect((ip, 9)).and_then(|()| socket.local_addr())).map(|at| at.ip()) {
+        Ok(IpAddr::V4(source)) if source != ip => source,
+        Ok(_) | Err(_) => Ipv4Addr::UNSPECIFIED,
+    }
+}
+
+fn arp_socket(link: &Link) -> io::Result<Socket> {
+    let protocol = Protocol::from(i32::from(u16::from_ne_bytes(ether_type::ARP)));
+    let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
+    // The only safe way to a `sockaddr_ll`. Its protocol is 0, which keeps that of the socket.
+    let mut links = nix::ifaddrs::getifaddrs()?.filter_map(|it| it.address?.as_link_addr().copied());
+    let at = links.find(|at| at.ifindex() == link.interface.ifindex as usize).ok_or(io::ErrorKind::NotFound)?;
+    nix::sys::socket::bind(socket.as_raw_fd(), &at)?;
+    Ok(socket)
+}
+
+/// The kernel fills in the checksums of such a socket.
+fn icmp_socket(link: &Link) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
+    socket.bind_device_by_index_v6(NonZeroU32::new(link.interface.ifindex))?;
+    // RFC 4861 section 7.1: anything less is discarded.
+    socket.set_multicast_hops_v6(255)?;
+    socket.set_multicast_loop_v6(false)?;
+    Ok(socket)
+}
+
+fn on_link(group: Ipv6Addr, link: &Link) -> socket2::SockAddr {
+    SocketAddrV6::new(group, 0, 0, link.interface.ifindex).into()
+}
+
+/// A broadcast frame.
+fn arp(operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr)) -> Vec<u8> {
+    let ethernet_ipv4 = [0, 1, 8, 0, 6, 4, 0, operation];
+    let header = [&[0xff; 6][..], &sender.0.bytes, &ether_type::ARP, &ethernet_ipv4].concat();
+    [&header[..], &sender.0.bytes, &sender.1.octets(), &target.0.bytes, &target.1.octets()].concat()
+}
+
+/// The sender of an ARP reply from `ip`.
+fn arp_sender(frame: &[u8], ip: Ipv4Addr) -> Option<Mac> {
+    let is_reply = frame.get(20..22)? == [0, ARP_REPLY] && frame.get(28..32)? == ip.octets();
+    Some(Mac { bytes: frame.get(22..28).filter(|_| is_reply)?.try_into().ok()? })
+}
+
+fn discovery([kind, flags, option]: [u8; 3], target: Ipv6Addr, mac: Mac) -> Vec<u8> {
+    [&[kind, 0, 0, 0, flags, 0, 0, 0][..], &target.octets(), &[option, 1], &mac.bytes].concat()
+}
+
+/// The MAC address in an advertisement of `ip`. The answer to a multicast solicitation has it (RFC 4861 section 7.2.4).
+fn advertised(message: &[u8], ip: Ipv6Addr) -> Option<Mac> {
+    let is_of_ip = *message.first()? == ADVERTISEMENT && message.get(8..24)? == ip.octets();
+    let option = message.get(24..).filter(|_| is_of_ip)?.chunks_exact(8).find(|it| it[..2] == [TARGET_MAC, 1])?;
+    Some(Mac { bytes: option[2..].try_into().ok()? })
+}

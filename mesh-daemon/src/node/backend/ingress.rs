@@ -1,0 +1,63 @@
+//! Floating addresses and the node's health, for the API.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::ApiBackend;
+use crate::agent::AddressStatus;
+use crate::api::{self, ApiFuture, Error, LocalNodeState, LocalState as _, types};
+use crate::model::floating::Survey;
+use crate::model::id::NodeId;
+use crate::node::streams::survey;
+
+impl ApiBackend {
+    /// Waits until other nodes have this one's floating addresses, and a load balancer has had `delay` to notice the drain.
+    pub(super) async fn until_clients_left(&self, delay: Duration) {
+        let Some(own) = self.local().node_id else { return };
+        tokio::join!(self.context.snapshot.until_handed_over(own), tokio::time::sleep(delay));
+    }
+}
+
+impl api::Ingress for ApiBackend {
+    fn addresses(&self) -> Vec<types::FloatingAddress> {
+        let names: BTreeMap<_, _> =
+            self.context.snapshot.members().into_iter().map(|it| (it.id, it.hostname)).collect();
+        let name = |node: &NodeId| names.get(node).cloned().unwrap_or_else(|| node.to_string());
+        let describe = |status: AddressStatus| {
+            let holders = status.holders.iter().map(|holder| types::AddressHolder {
+                node_id: holder.node.to_string(),
+                hostname: name(&holder.node),
+                hook: holder.hook.to_string(),
+                is_absent: holder.is_absent,
+                ..Default::default()
+            });
+            let mut standby: Vec<_> = status.standby.iter().map(name).collect();
+            standby.sort();
+            types::FloatingAddress {
+                address: status.address.to_string(),
+                holders: holders.collect(),
+                standby,
+                ..Default::default()
+            }
+        };
+        self.context.snapshot.addresses().into_iter().map(describe).collect()
+    }
+
+    fn survey(&self, node: NodeId, address: IpAddr) -> ApiFuture<'_, Survey> {
+        Box::pin(async move {
+            let asked = survey::request(&self.node_streams()?, node, address).await;
+            asked.map_err(|rpc_error| Error::unavailable(rpc_error.text))
+        })
+    }
+
+    fn unfit_for_clients(&self) -> Option<&'static str> {
+        let local = self.local();
+        match local.node_id {
+            _ if *self.context.draining.borrow() => Some("this node is draining"),
+            _ if local.node_state == LocalNodeState::Locked => Some("this manager is locked"),
+            None => Some("this node is in no swarm"),
+            Some(own) => self.context.snapshot.unfit_for_clients(own),
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Checks the floating addresses: what gossip says of their holders, and who really answers on the link.
+
+use futures_util::future::join_all;
+
+use crate::agent::{AddressStatus, AgentSnapshot};
+use crate::datapath::desired::mac;
+use crate::datapath::floating::resolve;
+use crate::doctor::Finding;
+use crate::model::floating::HookState;
+use crate::model::id::NodeId;
+use crate::store::Tables;
+
+const CHECK: &str = "floating address";
+
+/// The addresses that no node is eligible for, of which the nodes know nothing.
+pub(super) fn without_nodes(view: &Tables) -> impl Iterator<Item = Finding> {
+    let all = view.cluster().into_iter().flat_map(|cluster| &cluster.floating_addresses);
+    all.filter(|floating| !view.nodes().iter().any(|node| floating.admits(node))).map(|floating| {
+        let found =
+            format!("no node meets the constraints of {}: {}", floating.address, floating.constraints.join(", "));
+        Finding::broken(CHECK, found, "label a node, or run `meshctl address add` with other constraints")
+    })
+}
+
+/// The findings of this node. With a hook the link is not asked, because a cloud answers for all addresses.
+pub(super) async fn check(snapshot: &AgentSnapshot, own: NodeId, has_hook: bool) -> Vec<Finding> {
+    let members = snapshot.members();
+    let name =
+        |node| members.iter().find(|it| it.id == node).map_or_else(|| node.to_string(), |it| it.hostname.clone());
+    let checks = snapshot.addresses().into_iter().map(|status| async move {
+        let (address, link) = (status.address.address, status.link.clone());
+        let link = link.filter(|link| !has_hook && !link.interface.is_l3);
+        let asked = tokio::task::spawn_blocking(move || resolve(address, &link?).ok()).await;
+        let answer = asked.ok().flatten().map(|answer| answer.map(mac::format));
+        judge(&status, own, answer, name)
+    });
+    join_all(checks).await.concat()
+}
+
+/// `answer` is what the link has said, if it was asked: the MAC address of another machine with the address.
+fn judge(
+    status: &AddressStatus,
+    own: NodeId,
+    answer: Option<Option<String>>,
+    name: impl Fn(NodeId) -> String,
+) -> Vec<Finding> {
+    let (address, holds) = (status.address.address, status.holders.iter().any(|holder| holder.node == own));
+    let names = status.holders.iter().map(|holder| name(holder.node)).collect::<Vec<_>>().join(" and ");
+    let mut findings = Vec::from_iter(status.obstacle.as_ref().map(|why| {
+        let fix = "repair that, or exclude the node with `meshctl address add --constraint`";
+        Finding::warning(CHECK, format!("this node cannot hold {address}: {why}"), fix)
+    }));
+    findings.extend(status.hook_failure.as_ref().map(|why| {
+        Finding::broken(CHECK, format!("the hook for {address}: {why}"), "repair it; the holder retries by itself")
+    }));
+    findings.push(match (status.holders.as_slice(), answer) {
+        ([], _) => {
+            let fix = "it needs an eligible node that is up, and that hears another node or its gateway";
+            Finding::broken(CHECK, format!("no node holds {address}"), fix)
+        }
+        ([_, _, ..], _) => Finding::warning(CHECK, format!("{names} hold {address}"), "this should end with the handover"),
+        ([_], Some(Some(mac))) if holds => {
+            let fix = "if that is a node, restore gossip (port 7946) between the two; else take the address from that machine";
+            Finding::broken(CHECK, format!("this node holds {address}, and {mac} answers for it too"), fix)
+        }
+        ([_], Some(None)) if !holds => {
+            let fix = "the eligible nodes must share a link that lets them use the address; in a cloud, set --address-hook";
+            Finding::broken(CHECK, format!("{names} holds {address}, but does not answer for it on this link"), fix)
+        }
+        ([holder], _) if holder.is_absent => {
+            let fix = "restart that daemon; the address moves when its restart grace period ends";
+            Finding::warning(CHECK, format!("{names} holds {address}, and its daemon is stopped or hangs"), fix)
+        }
+        ([holder], _) if holder.hook == HookState::NoMajority => {
+            let fix = "it runs when the holder sees a majority of the eligible nodes or, of two, its gateway";
+            Finding::broken(CHECK, format!("{names} holds {address}, and may not run its hook"), fix)
+        }
+        ([_], _) if holds && status.standby.is_empty() => {
+            Finding::warning(CHECK, format!("no other node is ready to take {address}"), "see `meshctl address ls`")
+        }
+        ([_], _) => Finding::ok(CHECK, format!("{names} holds {address}")),
+    });
+    findings
+}

@@ -1,0 +1,252 @@
+//! Floating addresses, their hook, and the health endpoint.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{IpAddr, TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use harness::clients::{ask, connect, curl, seen};
+use harness::floating::{FLOATING, FLOATING6};
+use harness::nodes::{Direction, Node, NodeOptions, Nodes};
+use harness::{Plan, Testbed, Transport};
+
+use super::slots::docker;
+use super::{IMAGE, TARGET, Traffic, agree, plan, swarm, swarm_on, turn};
+
+const PORT: u16 = 8080;
+
+fn publish(nodes: &Nodes) {
+    let options = format!("--mode global --hostname {{{{.Node.Hostname}}}} -p {PORT}:{TARGET}");
+    docker(nodes, &format!("service create -d --name web {options} {IMAGE}"));
+    nodes.until_running(0, "web", nodes.nodes.len()).unwrap();
+    agree(nodes, 0);
+}
+
+#[track_caller]
+fn meshctl(nodes: &Nodes, at: usize, line: &str) -> String {
+    nodes.nodes[at].meshctl(&line.split(' ').collect::<Vec<_>>()).unwrap()
+}
+
+/// Both outputs of a command that may fail.
+fn attempt(nodes: &Nodes, at: usize, line: &str) -> String {
+    let output = nodes.nodes[at].meshctl_command(&line.split(' ').collect::<Vec<_>>()).unwrap().attempt().unwrap();
+    output.stdout + &output.stderr
+}
+
+#[track_caller]
+fn until_said(nodes: &Nodes, at: usize, line: &str, text: &str) {
+    let is_said = |nodes: &Nodes| match attempt(nodes, at, line) {
+        said if said.contains(text) => Ok(true),
+        said => anyhow::bail!(said),
+    };
+    nodes.until(text, is_said).unwrap();
+}
+
+#[track_caller]
+fn until_answers(nodes: &Nodes, address: IpAddr) {
+    let answers = |_| ask(&nodes.bed.clients[0].ns, Transport::Tcp, address, PORT).map(drop);
+    nodes.until(&format!("{address} answers"), |_| (0..20).try_for_each(answers).map(|()| true)).unwrap();
+}
+
+fn talk(mut stream: &TcpStream) -> anyhow::Result<String> {
+    stream.set_read_timeout(Some(Duration::from_secs(20)))?;
+    stream.write_all(b"hello\n")?;
+    let mut line = String::new();
+    BufReader::new(stream).read_line(&mut line)?;
+    Ok(seen(&line)?.name)
+}
+
+/// Open connections through an address to the task on a node.
+fn connections(nodes: &Nodes, address: IpAddr, task: &str) -> Vec<TcpStream> {
+    let open = || connect((address, PORT).into(), Duration::from_secs(3)).unwrap();
+    let all = nodes.bed.clients[0].ns.enter(|| (0..40).map(|_| open()).collect::<Vec<_>>()).unwrap();
+    let own: Vec<_> = all.into_iter().filter(|stream| talk(stream).unwrap() == task).collect();
+    assert!(!own.is_empty());
+    own
+}
+
+#[test]
+fn an_address_outlasts_the_only_manager_and_stays_through_a_restart_of_the_daemon() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 1);
+    publish(&nodes);
+    let addresses = [FLOATING, FLOATING6];
+    addresses.iter().for_each(|address| nodes.move_address(*address, 0).unwrap());
+    addresses.iter().for_each(|address| until_answers(&nodes, *address));
+    let open: Vec<_> = addresses.iter().flat_map(|address| connections(&nodes, *address, "node2")).collect();
+
+    let traffic = Traffic::to(&nodes, addresses.to_vec(), PORT);
+    nodes.nodes[0].terminate().unwrap();
+    until_said(&nodes, 1, "address ls", "node1 (daemon away)");
+    nodes.bed.clients[0].ns.ip(&["neighbour flush all".to_owned()]).unwrap();
+    nodes.nodes[0].start().unwrap();
+    nodes.until_standby(0).unwrap();
+    traffic.assert_whole();
+    assert_eq!(addresses.map(|address| nodes.having(address).unwrap()), [[0], [0]]);
+    assert!(!nodes.nodes[1].log().unwrap().rsplit("releasing").next().unwrap().contains("taking"));
+
+    nodes.nodes[0].power_off(&nodes.bed).unwrap();
+    addresses.iter().for_each(|address| until_answers(&nodes, *address));
+    open.iter().for_each(|stream| assert_eq!(talk(stream).unwrap(), "node2"));
+
+    nodes.nodes[0].plug(&nodes.bed).unwrap();
+    nodes.nodes[0].start().unwrap();
+    nodes.until_standby(1).unwrap();
+    assert_eq!(addresses.map(|address| nodes.having(address).unwrap()), [[1], [1]], "a living holder stays");
+    meshctl(&nodes, 0, "address rm 192.0.2.200/24");
+    nodes.until("it is gone", |nodes| Ok(nodes.having(FLOATING)?.is_empty())).unwrap();
+    nodes.docker(1, &["swarm", "leave"]).unwrap();
+    assert_eq!(nodes.holder(FLOATING6).unwrap(), 0);
+}
+
+#[test]
+fn a_drain_hands_the_address_over_and_turns_the_health_check_negative_first() {
+    let _turn = turn();
+    let arguments = ["--health-addr=0.0.0.0:8099", "--health-drain-delay=2"].map(str::to_owned).to_vec();
+    let mut nodes = swarm_on(Testbed::new(&plan(2)).unwrap(), 1, |_| NodeOptions {
+        arguments: arguments.clone(),
+        ..NodeOptions::default()
+    });
+    publish(&nodes);
+    check_refusals(&nodes);
+    nodes.move_address(FLOATING, 1).unwrap();
+    check_bind(&nodes);
+    let get = |nodes: &Nodes, path: &str| {
+        let url = format!("http://{}:8099{path}", nodes.nodes[1].host.ip4);
+        curl(&nodes.bed.clients[0].ns, &url, &[]).map(|it| (it.status, it.body)).unwrap()
+    };
+    assert_eq!((get(&nodes, "/health"), get(&nodes, "/info").0), ((200, "ok\n".to_owned()), 404));
+
+    let (open, traffic) = (connections(&nodes, FLOATING, "node1"), Traffic::to(&nodes, vec![FLOATING], PORT));
+    let began = jiff::Timestamp::now();
+    meshctl(&nodes, 1, "node drain");
+    assert_eq!(get(&nodes, "/health"), (503, "this node is draining\n".to_owned()));
+    let ended = nodes.docker(1, &["inspect", "-f", "{{.State.FinishedAt}}", &nodes.docker(1, &["ps", "-aq"]).unwrap()]);
+    assert!(ended.unwrap().parse::<jiff::Timestamp>().unwrap().duration_since(began).as_secs() >= 2);
+    assert_eq!(nodes.having(FLOATING).unwrap(), [0]);
+    nodes.nodes[1].power_off(&nodes.bed).unwrap();
+    open.iter().for_each(|stream| assert_eq!(talk(stream).unwrap(), "node1"));
+    traffic.assert_whole();
+}
+
+fn check_refusals(nodes: &Nodes) {
+    let client = &nodes.bed.clients[0];
+    for (arguments, said) in [
+        (client.ip4.to_string(), "is in use: 02:00:00:00:00:65 answers for it"),
+        (client.ip6.to_string(), "is in use: 02:00:00:00:00:65 answers for it"),
+        (nodes.nodes[1].host.ip4.to_string(), "is an address of node node2"),
+        ("198.51.100.7/24".to_owned(), "is no host address on a link of node"),
+        ("192.0.2.255".to_owned(), "is no host address on a link of node"),
+        ("192.0.2.200 --constraint node.labels.edge==yes".to_owned(), "no node meets the constraints"),
+        ("192.0.2.200 --constraint edge".to_owned(), "expected one operator"),
+    ] {
+        let refusal = attempt(nodes, 0, &format!("address add {arguments}"));
+        assert!(refusal.contains(said), "{arguments}: {refusal}");
+    }
+    assert_eq!(meshctl(nodes, 0, "address ls").lines().count(), 1);
+}
+
+/// A port that is bound to the address answers only there, and one that is bound to another does not.
+fn check_bind(nodes: &Nodes) {
+    let answers = |at: IpAddr| ask(&nodes.bed.clients[0].ns, Transport::Tcp, at, PORT).is_ok();
+    let own = IpAddr::from(nodes.nodes[1].host.ip4);
+    for (bind, expected) in
+        [(FLOATING.to_string(), [true, false]), (own.to_string(), [false, true]), ("eth0".to_owned(), [true; 2])]
+    {
+        docker(nodes, &format!("service update -d --label-add mesh.port.{PORT}.bind={bind} web"));
+        nodes.until(&format!("it is bound to {bind}"), |_| Ok([FLOATING, own].map(answers) == expected)).unwrap();
+    }
+    agree(nodes, 0);
+}
+
+#[test]
+fn a_partition_ends_with_one_holder_that_the_clients_know_and_a_deaf_node_takes_nothing() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    publish(&nodes);
+    nodes.move_address(FLOATING, 0).unwrap();
+    let client = &nodes.bed.clients[0];
+    nodes.nodes.iter().for_each(|it| it.host.ns.ip(&[format!("route replace default via {}", client.ip4)]).unwrap());
+    let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
+    let rule = "add rule bridge cut frames meta l4proto { tcp, udp } th dport 7946 drop";
+    nodes.bed.wire.run(["nft", &format!("{chain}; {rule}")]).unwrap();
+    nodes.until("both hold it", |nodes| Ok(nodes.having(FLOATING)? == [0, 1])).unwrap();
+    until_answers(&nodes, FLOATING);
+    until_said(&nodes, 1, "doctor", "this node holds 192.0.2.200, and 02:00:00:00:00:01 answers for it too");
+    Node::heal(&nodes.bed).unwrap();
+    let holder = nodes.holder(FLOATING).unwrap();
+    let mac = harness::netns::mac_text(nodes.nodes[holder].host.mac);
+    let is_known = |_: &Nodes| Ok(client.ns.run(["ip", "neighbour", "show", "192.0.2.200"])?.stdout.contains(&mac));
+    nodes.until("the client has the holder's MAC address", is_known).unwrap();
+
+    nodes.until_standby(holder).unwrap();
+    nodes.nodes[1 - holder].cut(&nodes.bed, Direction::In).unwrap();
+    until_said(&nodes, 1 - holder, "doctor", "no node holds 192.0.2.200");
+    until_answers(&nodes, FLOATING);
+    assert_eq!(nodes.having(FLOATING).unwrap(), [holder]);
+}
+
+/// Answers the requests of the manual's hook with these statuses, and returns their first lines and bodies.
+fn serve_cloud(listener: &TcpListener, statuses: &[u16]) -> Vec<String> {
+    let serve = |status: &u16| {
+        let mut stream = BufReader::new(listener.accept().unwrap().0);
+        let head: Vec<_> = (&mut stream).lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
+        assert!(head.contains(&"Authorization: Bearer token".to_owned()), "{head:?}");
+        let mut body = vec![0; head.iter().find_map(|it| it.strip_prefix("Content-Length: ")?.parse().ok()).unwrap()];
+        stream.read_exact(&mut body).unwrap();
+        write!(stream.get_mut(), "HTTP/1.1 {status} X\r\nContent-Length: 2\r\n\r\n{{}}").unwrap();
+        format!("{} {}", head[0], String::from_utf8(body).unwrap())
+    };
+    statuses.iter().map(serve).collect()
+}
+
+/// Installs the script of the manual for a node, with its settings in another file.
+fn install_hook(folder: &Path, node: usize) -> String {
+    let page = include_str!("../../../docs/failover.md");
+    let script = page.split("```sh\n").nth(1).unwrap().split("```").next().unwrap();
+    let (hook, settings) = (folder.join(format!("hook{node}")), folder.join(format!("settings{node}")));
+    std::fs::write(&settings, format!("API=http://192.0.2.101:8000 TOKEN=token FLOATING_IP=4711 SERVER={}", node + 1))
+        .unwrap();
+    std::fs::write(&hook, script.replace("/etc/mesh/hetzner.env", &settings.display().to_string())).unwrap();
+    std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755)).unwrap();
+    format!("--address-hook={}", hook.display())
+}
+
+#[test]
+fn the_hook_of_the_manual_is_retried_and_runs_only_on_a_holder_that_sees_its_gateway() {
+    let _turn = turn();
+    let bed = Testbed::new(&Plan { public: true, ..plan(2) }).unwrap();
+    let folder = bed.folder("hooks").unwrap();
+    let nodes =
+        swarm_on(bed, 1, |at| NodeOptions { arguments: vec![install_hook(&folder, at)], ..NodeOptions::default() });
+    publish(&nodes);
+    let (client, routed) = (&nodes.bed.clients[0], IpAddr::from([198, 51, 100, 7]));
+    let cloud = client.ns.enter(|| TcpListener::bind("0.0.0.0:8000").unwrap()).unwrap();
+    socket2::SockRef::from(&cloud).set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    let assign = |at: usize| format!("POST /floating_ips/4711/actions/assign HTTP/1.1 {{\"server\": {}}}", at + 1);
+    let lead_to = |at: usize| {
+        client.ns.ip(&[format!("route replace {routed} via {}", nodes.nodes[at].host.ip4)]).unwrap();
+        until_answers(&nodes, routed);
+    };
+
+    meshctl(&nodes, 0, "address add 198.51.100.7");
+    let (holder, other) = nodes.holder(routed).map(|holder| (holder, 1 - holder)).unwrap();
+    assert_eq!(serve_cloud(&cloud, &[423]), [assign(holder)]);
+    until_said(&nodes, other, "address ls", "failed with exit code 22");
+    assert_eq!(serve_cloud(&cloud, &[201]), [assign(holder)]);
+    until_said(&nodes, other, "address ls", "succeeded");
+    lead_to(holder);
+
+    let cable =
+        |state: &str| nodes.bed.outside.ip(&[format!("link set {} {state}", nodes.nodes[other].host.port)]).unwrap();
+    cable("down");
+    nodes.nodes[holder].unplug(&nodes.bed).unwrap();
+    until_said(&nodes, other, "doctor", "no node holds 198.51.100.7");
+    cloud.set_nonblocking(true).unwrap();
+    assert!(cloud.accept().is_err(), "a node without a gateway has run its hook");
+    cloud.set_nonblocking(false).unwrap();
+    cable("up");
+    assert_eq!(serve_cloud(&cloud, &[201]), [assign(other)]);
+    lead_to(other);
+}

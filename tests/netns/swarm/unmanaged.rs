@@ -1,0 +1,138 @@
+//! Traffic and tasks while no manager is reachable.
+
+use std::collections::BTreeSet;
+
+use harness::Transport;
+use harness::clients::ask;
+use harness::nodes::Nodes;
+
+use super::slots::{assert_log, create, docker};
+use super::{ENOUGH, IMAGE, TARGET, agree, identities, swarm, turn};
+
+const PORT: u16 = 8080;
+
+/// Waits until a node leads all of many clients to these tasks, and to each of them.
+#[track_caller]
+fn until_served_by(nodes: &Nodes, entry: usize, tasks: &[&str]) {
+    let is_so = |nodes: &Nodes| {
+        let asked =
+            (0..ENOUGH / 2).map(|_| ask(&nodes.bed.clients[0].ns, Transport::Tcp, nodes.nodes[entry].host.ip4, PORT));
+        Ok(asked.map(|seen| Ok(seen?.name)).collect::<anyhow::Result<BTreeSet<_>>>()?.iter().eq(tasks))
+    };
+    nodes.until(&format!("{tasks:?} answer at node {}", entry + 1), is_so).unwrap();
+}
+
+fn kill(nodes: &Nodes, at: usize, service: &str) {
+    let id = nodes.docker(at, &["ps", "-q", "--filter", &format!("name={service}")]).unwrap();
+    nodes.docker(at, &["kill", &id]).unwrap();
+}
+
+fn running(nodes: &Nodes, at: usize, service: &str) -> usize {
+    nodes.docker(at, &["ps", "-q", "--filter", &format!("name={service}")]).unwrap().lines().count()
+}
+
+#[test]
+fn without_a_manager_restarted_daemons_keep_their_traffic_and_avoid_dead_nodes_and_ended_tasks() {
+    let _turn = turn();
+    let mut nodes = swarm(3, 1);
+    let options =
+        format!("--mode global --restart-condition none --hostname {{{{.Node.Hostname}}}} -p {PORT}:{TARGET}");
+    docker(&nodes, &format!("service create -d --name web {options} {IMAGE}"));
+    until_served_by(&nodes, 1, &["node1", "node2", "node3"]);
+    agree(&nodes, 0);
+    nodes.nodes[0].power_off(&nodes.bed).unwrap();
+    until_served_by(&nodes, 1, &["node2", "node3"]);
+
+    // No daemon is left that has met the dead node.
+    let traffic = super::Traffic::begin(&nodes, &[1, 2], PORT);
+    [1, 2].into_iter().for_each(|at| drop(nodes.nodes[at].terminate().unwrap()));
+    [1, 2].into_iter().for_each(|at| nodes.nodes[at].start().unwrap());
+    let has_started = |at: usize| nodes.nodes[at].current_log().is_ok_and(|log| log.contains("hook: "));
+    nodes.until("both have their data paths", |_| Ok(has_started(1) && has_started(2))).unwrap();
+    traffic.assert_whole();
+    let heard = format!("{}:7946", nodes.nodes[2].host.ip4);
+    let findings = nodes.ask(1, "/doctor").unwrap();
+    let mut gossip = findings.as_array().unwrap().iter().filter(|it| it["check"] == "7946/udp");
+    assert!(gossip.any(|it| it["level"] == "ok" && it["found"] == heard), "{findings}");
+    until_served_by(&nodes, 1, &["node2", "node3"]);
+
+    kill(&nodes, 2, "web");
+    until_served_by(&nodes, 1, &["node2"]);
+    let traffic = super::Traffic::begin(&nodes, &[1, 2], PORT);
+    for at in [1, 2] {
+        nodes.nodes[at].kill().unwrap();
+        nodes.nodes[at].start().unwrap();
+        nodes.until("it has its data path", |nodes| Ok(nodes.nodes[at].current_log()?.contains("hook: "))).unwrap();
+    }
+    traffic.assert_whole();
+}
+
+#[test]
+fn a_node_restarts_its_tasks_while_the_manager_is_away_and_that_keeps_them() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 1);
+    let secret = nodes.bed.folder("secret").unwrap().join("key");
+    std::fs::write(&secret, "hunter2").unwrap();
+    docker(&nodes, &format!("secret create key {}", secret.display()));
+    let options =
+        format!("--secret key --restart-delay 1s --hostname web -p {PORT}:{TARGET} --constraint node.role==worker");
+    let create =
+        format!("service create -d --name web {options} --health-interval 200ms --health-retries 1 --health-cmd");
+    let healthy = "test -s /run/secrets/key && ! test -e /dev/shm/sick";
+    nodes.docker(0, &create.split(' ').chain([healthy, IMAGE]).collect::<Vec<_>>()).unwrap();
+    until_served_by(&nodes, 0, &["web"]);
+    nodes.until_running(0, "web", 1).unwrap();
+    // The next daemon has to fetch the secret for a task that it has not started.
+    nodes.nodes[1].terminate().unwrap();
+    nodes.nodes[1].start().unwrap();
+    nodes.until("it has its data path", |nodes| Ok(nodes.nodes[1].current_log()?.contains("hook: "))).unwrap();
+    let (tasks, _) = identities(&nodes, 0, "web");
+    nodes.nodes[0].terminate().unwrap();
+
+    let id = nodes.docker(1, &["ps", "-q"]).unwrap();
+    let pid = |nodes: &Nodes| nodes.docker(1, &["inspect", "-f", "{{.State.Pid}}", &id]).unwrap();
+    for fault in [&["kill", &id][..], &["exec", &id, "sh", "-c", ": >/dev/shm/sick"]] {
+        let before = pid(&nodes);
+        nodes.docker(1, fault).unwrap();
+        nodes.until("it runs again", |nodes| Ok(![before.as_str(), "0"].contains(&pid(nodes).as_str()))).unwrap();
+        until_served_by(&nodes, 1, &["web"]);
+    }
+    nodes.nodes[0].start().unwrap();
+    let error = ["service", "ps", "--no-trunc", "--format", "{{.Error}}", "web"];
+    let is_told = |nodes: &Nodes| Ok(nodes.docker(0, &error)?.contains("restarted by its node without a manager (2x)"));
+    nodes.until("the manager knows of both restarts", is_told).unwrap();
+    until_served_by(&nodes, 0, &["web"]);
+    assert_eq!(identities(&nodes, 0, "web").0, tasks);
+    agree(&nodes, 0);
+}
+
+#[test]
+fn a_node_that_is_cut_off_restarts_no_writer_that_the_managers_replace() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let [movable, pinned] = ["movable", "pinned"].map(|name| nodes.bed.folder(name).unwrap());
+    let script = "echo $HOSTNAME >>/out/log; exec /whoami";
+    let options = "--restart-delay 1s --hostname {{.Node.Hostname}}";
+    docker(&nodes, "node update --availability pause node1");
+    create(&nodes, &format!("--name movable {options}"), &movable, script);
+    create(&nodes, &format!("--name pinned {options} --constraint node.hostname==node2"), &pinned, script);
+    docker(&nodes, &format!("service create -d --name plain {options} {IMAGE}"));
+    let services = ["movable", "pinned", "plain"];
+    services.iter().for_each(|service| drop(nodes.until_running(0, service, 1).unwrap()));
+    agree(&nodes, 0);
+    docker(&nodes, "node update --availability active node1");
+
+    nodes.nodes[1].unplug(&nodes.bed).unwrap();
+    services.iter().for_each(|service| kill(&nodes, 1, service));
+    assert_log(&nodes, &pinned, "node2 node2");
+    nodes
+        .until("plain runs on both sides", |nodes| Ok(running(nodes, 0, "plain") + running(nodes, 1, "plain") == 2))
+        .unwrap();
+    assert_log(&nodes, &movable, "node2 node1");
+    assert_eq!(running(&nodes, 1, "movable"), 0);
+
+    nodes.nodes[1].plug(&nodes.bed).unwrap();
+    nodes.until("the surplus task has stopped", |nodes| Ok(running(nodes, 1, "plain") == 0)).unwrap();
+    services.iter().for_each(|service| drop(nodes.until_running(0, service, 1).unwrap()));
+    assert_eq!((running(&nodes, 1, "pinned"), running(&nodes, 1, "movable")), (1, 0));
+}
