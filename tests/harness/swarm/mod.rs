@@ -205,7 +205,7 @@ impl api::Membership for FakeCluster {
             let replica = Replica::default();
             let store = Store::new(replica.clone(), Arc::new(Alone::new(replica)), Clock::new(Timestamp::now));
             let mut cluster = ClusterObject::new(ClusterId::from_u128(random()));
-            cluster.spec = init.spec;
+            (cluster.spec, cluster.unlock_key) = (init.spec, init.unlock_key);
             cluster.data_path_port = init.data_path_port;
             cluster.subnet_size = init.subnet_size;
             if !init.default_address_pools.is_empty() {

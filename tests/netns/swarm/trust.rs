@@ -182,7 +182,8 @@ fn a_locked_manager_waits_for_its_key_and_workers_do_not_notice() {
     let _turn = turn();
     let mut nodes = nodes(2);
     let address = nodes.nodes[0].host.ip4.to_string();
-    let said = nodes.docker(0, &["swarm", "init", "--autolock", "--advertise-addr", &address]).unwrap();
+    let init = || nodes.docker(0, &["swarm", "init", "--autolock", "--advertise-addr", &address]).unwrap();
+    let said = super::recovery::with_keys_sealed(&nodes.nodes[0].state_dir(), init);
     let first = nodes.docker(0, &["swarm", "unlock-key", "-q"]).unwrap();
     assert!(first.starts_with("SWMKEY-1-") && said.contains(&first), "{said}");
     let token = nodes.docker(0, &["swarm", "join-token", "-q", "worker"]).unwrap();

@@ -64,6 +64,12 @@ fn without_a_manager_restarted_daemons_keep_their_traffic_and_avoid_dead_nodes_a
         nodes.nodes[at].start().unwrap();
         nodes.until("it has its data path", |nodes| Ok(nodes.nodes[at].current_log()?.contains("hook: "))).unwrap();
     }
+    let findings = nodes.ask(2, "/doctor").unwrap().to_string();
+    assert!(findings.contains("has ended, and no manager can replace it"), "{findings}");
+    // The dead node returns without its task.
+    nodes.nodes[0].plug(&nodes.bed).unwrap();
+    nodes.nodes[0].start().unwrap();
+    nodes.until("it has its data path", |nodes| Ok(nodes.nodes[0].current_log()?.contains("hook: "))).unwrap();
     traffic.assert_whole();
 }
 

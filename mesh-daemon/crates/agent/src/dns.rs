@@ -297,7 +297,7 @@ fn records(assignments: &Assignments, gossip_state: &GossipState) -> Records {
     let mut called: BTreeMap<_, BTreeSet<&String>> = BTreeMap::new();
     for backend in assignments.backends.values() {
         if backend.draining
-            || backend.only_speaks
+            || backend.is_non_serving
             || gossip_state.stopped.contains(&backend.id)
             || gossip_state.dead.contains(&backend.node)
         {
@@ -381,7 +381,7 @@ mod tests {
             let (id, node) = (TaskId::from_u128(3), NodeId::from_u128(4));
             let name = "shop_web.1".to_owned();
             let (networks, host_names) = (vec![attachment], vec!["web-1".to_owned()]);
-            (id, Backend { id, name, service, node, networks, draining: false, only_speaks: false, host_names })
+            (id, Backend { id, name, service, node, networks, draining: false, is_non_serving: false, host_names })
         };
         let vip = Vip { network_id, address: "10.0.1.2/24".parse().unwrap() };
         let reachable = ServiceEndpoint {

@@ -77,7 +77,7 @@ use self::peers::Peers;
 use self::reporter::StatusReporter;
 use self::running::Running;
 use self::session::{Session, SessionMessage};
-use self::task::{Shared, Targets, VethSpecs};
+use self::task::{Targets, TaskContext, VethSpecs};
 use self::veth::VethManager;
 use self::worker::Worker;
 
@@ -346,11 +346,11 @@ async fn shared(
     reporter: StatusReporter,
     payloads: Arc<Payloads>,
     links: watch::Sender<std::collections::BTreeMap<TaskId, task_network::TaskNetwork>>,
-) -> Result<Shared, AgentError> {
+) -> Result<TaskContext, AgentError> {
     config.snapshot.write(|status| status.task_links = Some(links.subscribe()));
     let veths = VethManager::open().map_err(veth_error)?;
     let own = Arc::new(bridge_network::BridgeAddresses::of(veths.aliases().await.map_err(veth_error)?));
-    Ok(Shared {
+    Ok(TaskContext {
         runtime: Arc::clone(&config.runtime),
         payloads,
         veths,

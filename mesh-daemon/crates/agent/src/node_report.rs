@@ -18,7 +18,7 @@ const MAX_STOPPED: usize = 40;
 /// A node's gossip metadata. Fields are appended, never changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct NodeReport {
-    /// Its gossip generation when it made the offers. With another one, they are from before a restart or a partition.
+    /// Its gossip generation at the time. With another one, the report is from before a restart or a partition.
     pub(super) generation: u64,
     /// Its restart grace period, in seconds.
     pub(super) grace: u8,
@@ -90,9 +90,8 @@ impl Broadcaster {
     }
 
     pub(super) fn put_offers(&self, offers: Vec<Offer>, grace: u8) {
-        let generation = if offers.is_empty() { 0 } else { self.gossip.generation() };
         self.change(|parts| {
-            (parts.next.offers, parts.next.generation, parts.next.grace) = (offers, generation, grace);
+            (parts.next.offers, parts.next.grace) = (offers, grace);
             parts.has_offers = true;
         });
     }
@@ -100,6 +99,7 @@ impl Broadcaster {
     fn change(&self, change: impl FnOnce(&mut Parts)) {
         let mut parts = self.parts.lock();
         change(&mut parts);
+        parts.next.generation = self.gossip.generation();
         if !(parts.has_tasks && parts.has_offers) || parts.sent.as_ref() == Some(&parts.next) {
             return;
         }

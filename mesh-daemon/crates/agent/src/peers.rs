@@ -19,6 +19,8 @@ use super::task_network::TaskNetwork;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The further time for the TCP probes of those that have not.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// By this time after its start, a leader has marked the nodes down that have not registered.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// This node's view of the others.
 pub(super) struct Peers {
@@ -34,6 +36,10 @@ pub(super) struct Peers {
     /// Whether those of `known` that never answered have been probed.
     is_probed: bool,
     is_settled: bool,
+    /// The nodes that were dead and have not reported since. After a reboot, their last report lists none of the lost tasks.
+    unconfirmed: BTreeSet<NodeId>,
+    /// The time of the last pass.
+    followed_at: Instant,
 }
 
 impl Peers {
@@ -54,6 +60,8 @@ impl Peers {
             started_at,
             is_probed: false,
             is_settled: false,
+            unconfirmed: BTreeSet::new(),
+            followed_at: started_at,
         }
     }
 
@@ -64,11 +72,15 @@ impl Peers {
             .filter_map(|it| Some(Peer { node: NodeKey(it.id.to_u128()), address: it.gossip?, generation: None }));
         let peers: Vec<_> = peers.collect();
         if peers != self.known {
+            let is_removed = |peer: &&Peer| !assignments.members.contains_key(&NodeId::from_u128(peer.node.0));
+            self.known.iter().filter(is_removed).for_each(|peer| self.gossip.forget(peer.node));
             self.gossip.add_peers(&peers);
             (self.known, self.is_probed) = (peers, false);
         }
-        // With a session, the leader says who is down.
-        if !has_session && !self.is_probed && self.started_at.elapsed() >= ANSWER_TIMEOUT {
+        self.followed_at = Instant::now();
+        let age = self.followed_at - self.started_at;
+        let leader_knows = has_session && age >= LEADER_TIMEOUT;
+        if !leader_knows && !self.is_probed && age >= ANSWER_TIMEOUT {
             self.gossip.probe_unheard();
             self.is_probed = true;
         }
@@ -76,8 +88,14 @@ impl Peers {
         let is_known = |peer: &Peer| {
             members.get(&peer.node).is_some_and(|it| it.liveness == Liveness::Down || !it.metadata.is_empty())
         };
-        self.is_settled |= has_session || Instant::now() >= self.settles_at() || self.known.iter().all(is_known);
-        let mut state = gossip_state(&members, assignments, has_session);
+        self.is_settled |= has_session || age >= ANSWER_TIMEOUT + PROBE_TIMEOUT || self.known.iter().all(is_known);
+        // A node that reaches the leader and has heard nobody is behind a firewall for gossip.
+        let is_blind = leader_knows && !members.values().any(gossip::Member::was_heard);
+        let mut state = if is_blind { GossipState::default() } else { gossip_state(&members, assignments) };
+        self.unconfirmed
+            .retain(|node| members.get(&NodeKey(node.to_u128())).is_some_and(|it| !is_blind && !has_reported(it)));
+        self.unconfirmed.extend(&state.dead);
+        state.draining.extend(&self.unconfirmed);
         state.draining.extend(self.draining.borrow_and_update().then_some(self.own));
         state
     }
@@ -87,10 +105,6 @@ impl Peers {
         self.is_settled
     }
 
-    fn settles_at(&self) -> Instant {
-        self.started_at + ANSWER_TIMEOUT + PROBE_TIMEOUT
-    }
-
     /// Broadcasts the local tasks that are assigned as backends and do not serve, and returns them.
     pub(super) fn report(&self, assignments: &Assignments, links: &BTreeMap<TaskId, TaskNetwork>) -> BTreeSet<TaskId> {
         let serves = |backend: &&Backend| {
@@ -98,7 +112,7 @@ impl Peers {
             backend.node == self.own
                 && backend.service.is_some()
                 && has_links
-                && !backend.only_speaks
+                && !backend.is_non_serving
                 && !backend.draining
         };
         let is_stopped = |task: &TaskId| links.get(task).is_none_or(|linked| linked.is_restarted && !linked.ready);
@@ -110,23 +124,27 @@ impl Peers {
 
     /// Waits until [`Self::follow`] may give another result.
     pub(super) async fn changed(&mut self) {
-        let (now, answer_by) = (Instant::now(), self.started_at + ANSWER_TIMEOUT);
-        let is_waiting = !self.is_settled || (!self.is_probed && now < answer_by);
-        let due = if now < answer_by { answer_by } else { self.settles_at() };
+        let deadlines =
+            [ANSWER_TIMEOUT, ANSWER_TIMEOUT + PROBE_TIMEOUT, LEADER_TIMEOUT].map(|after| self.started_at + after);
+        let due = deadlines.into_iter().find(|due| *due > self.followed_at);
         tokio::select! {
             Ok(()) = self.members.changed() => {}
             Ok(()) = self.draining.changed() => {}
-            () = sleep_until(due), if is_waiting => {}
+            () = sleep_until(due.unwrap_or(self.followed_at)), if due.is_some() => {}
             else => std::future::pending().await,
         }
     }
 }
 
-fn gossip_state(members: &Members, assignments: &Assignments, has_session: bool) -> GossipState {
-    // A node that reaches the leader and has heard nobody is behind a firewall for gossip.
-    let is_blind = has_session && !members.values().any(gossip::Member::was_heard);
+/// Whether the member's daemon runs and has sent a report. An older version sends none.
+fn has_reported(member: &gossip::Member) -> bool {
+    member.liveness == Liveness::Alive
+        && NodeReport::of(member).is_none_or(|report| report.generation == member.generation)
+}
+
+fn gossip_state(members: &Members, assignments: &Assignments) -> GossipState {
     let (mut state, mut reports) = (GossipState::default(), BTreeMap::new());
-    for (node, member) in members.iter().filter(|_| !is_blind) {
+    for (node, member) in members {
         let (node, report) = (NodeId::from_u128(node.0), NodeReport::of(member).unwrap_or_default());
         state.dead.extend((member.liveness == Liveness::Down).then_some(node));
         state.draining.extend(report.is_draining.then_some(node));

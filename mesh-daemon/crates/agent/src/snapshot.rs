@@ -17,6 +17,7 @@ use tokio::time::{Duration, Instant};
 
 use super::address_status::AddressStatus;
 use super::desired::{self, Omitted};
+use mesh_model::state::TaskState;
 
 /// Time without a session before a warning; longer than a leader election.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,6 +57,8 @@ pub(super) struct AgentStatus {
     /// The floating addresses whose frontends the data path has.
     served: Vec<IpAddr>,
     addresses: Vec<AddressStatus>,
+    /// The tasks of services that have ended and still have a runner.
+    ended: BTreeSet<TaskId>,
     map_usage: Vec<MapUsage>,
     path_mtu: Option<u32>,
     omitted: Omitted,
@@ -203,6 +206,27 @@ impl AgentSnapshot {
         let status = self.read();
         let is_refused = status.refusal.is_some() || status.standing.removal.is_some();
         !is_refused && status.disconnected_at.as_ref().is_some_and(|(since, _)| since.elapsed() >= time)
+    }
+
+    /// The names of the tasks that have ended while this node has no session, and that it has not restarted so far.
+    #[must_use]
+    pub fn ended_unmanaged(&self) -> Vec<String> {
+        let status = self.read();
+        let ended = status.ended.iter().filter(|_| !status.standing.has_session);
+        let tasks = ended.filter_map(|task| Some(&status.assignments.tasks.get(task)?.task));
+        tasks.filter(|task| task.status.state == TaskState::Running).map(Task::name).collect()
+    }
+
+    pub(super) fn put_ended(&self, task: TaskId, has_ended: bool) {
+        self.status.send_if_modified(|status| {
+            if has_ended {
+                status.ended.insert(task)
+            } else {
+                status.ended.remove(&task)
+            };
+            // Nobody waits for it.
+            false
+        });
     }
 
     /// The floating addresses that any node is eligible for.

@@ -15,14 +15,14 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::slots;
-use super::task::{Shared, TaskCommand, TaskRunner};
+use super::task::{TaskCommand, TaskContext, TaskRunner};
 
 /// The label of a container with the name of its task.
 const TASK_NAME_LABEL: &str = "com.docker.swarm.task.name";
 
 /// The task runners of this node.
 pub(super) struct Worker {
-    shared: Arc<Shared>,
+    shared: Arc<TaskContext>,
     supervisor: Supervisor,
     runners: BTreeMap<TaskId, watch::Sender<TaskCommand>>,
     running: JoinSet<TaskId>,
@@ -32,7 +32,7 @@ pub(super) struct Worker {
 
 impl Worker {
     /// Lists the existing containers for adoption.
-    pub(super) async fn new(shared: Arc<Shared>, supervisor: Supervisor) -> Result<Self, RuntimeError> {
+    pub(super) async fn new(shared: Arc<TaskContext>, supervisor: Supervisor) -> Result<Self, RuntimeError> {
         let found = shared.runtime.list().await?;
         occupy(&shared, &found).await;
         let found = found.into_iter().filter_map(|status| Some((status.task?, (status.id, status.state)))).collect();
@@ -117,7 +117,7 @@ impl Worker {
 }
 
 /// Records the containers of an earlier daemon in their slots.
-async fn occupy(shared: &Shared, found: &[Status]) {
+async fn occupy(shared: &TaskContext, found: &[Status]) {
     let mut found: Vec<_> = found.iter().collect();
     found.sort_by_key(|status| if let State::Exited(exit) = &status.state { Some(exit.at) } else { None });
     let places = found.iter().map(|status| slots::places_of(&*shared.runtime, &status.id, ContainerSpec::default()));
@@ -128,7 +128,7 @@ async fn occupy(shared: &Shared, found: &[Status]) {
     }
 }
 
-async fn container_of(task: TaskId, shared: &Shared) -> Result<Option<(ContainerId, State)>, RuntimeError> {
+async fn container_of(task: TaskId, shared: &TaskContext) -> Result<Option<(ContainerId, State)>, RuntimeError> {
     let all = shared.runtime.list().await?;
     Ok(all.into_iter().find(|status| status.task == Some(task)).map(|status| (status.id, status.state)))
 }

@@ -29,6 +29,7 @@ use tokio::sync::{broadcast, watch};
 use crate::http::error::Error;
 use crate::http::stdcopy::Output;
 use crate::types;
+use mesh_model::payload::Payload;
 
 /// The boxed future of a fallible API operation.
 pub type ApiFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
@@ -259,6 +260,8 @@ pub struct Init {
     pub force_new_cluster: bool,
     /// The swarm's settings.
     pub spec: ClusterSpec,
+    /// The unlock key of a new swarm; empty without autolock.
+    pub unlock_key: Payload,
     /// The initial availability of this node.
     pub availability: Availability,
     /// Address pools for network subnets. Defaults to 10.0.0.0/8.

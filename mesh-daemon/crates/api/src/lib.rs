@@ -67,11 +67,11 @@ const NO_LEADER_BACKOFF: Duration = Duration::from_secs(1);
 /// The API of one node.
 pub struct Api {
     router: axum::Router,
-    shared: Arc<Shared>,
+    shared: Arc<ApiContext>,
 }
 
 /// State shared by all handlers.
-struct Shared {
+struct ApiContext {
     node: Arc<dyn LocalState>,
     membership: Arc<dyn Membership>,
     containers: Arc<dyn Containers>,
@@ -99,7 +99,7 @@ impl Api {
     /// Creates the API on top of a backend.
     #[must_use]
     pub fn new(cluster: Arc<dyn Cluster>, audit: Option<AuditLog>) -> Arc<Self> {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ApiContext {
             node: Arc::clone(&cluster) as _,
             membership: Arc::clone(&cluster) as _,
             containers: Arc::clone(&cluster) as _,
@@ -152,7 +152,7 @@ impl Api {
     }
 }
 
-impl Shared {
+impl ApiContext {
     /// The container runtime.
     fn runtime(&self) -> Arc<dyn Runtime> {
         self.containers.containers()

@@ -114,8 +114,8 @@ pub struct Backend {
     /// Whether it keeps its connections but gets no new ones.
     pub draining: bool,
     /// Whether it is non-serving, because it is starting or its node is down. It can still open connections and receive replies.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub only_speaks: bool,
+    #[serde(default, rename = "only_speaks", skip_serializing_if = "std::ops::Not::not")]
+    pub is_non_serving: bool,
     /// Its host name and short container id, which resolve like its name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_names: Vec<String>,

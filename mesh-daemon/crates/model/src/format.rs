@@ -32,7 +32,7 @@ pub const PAIR_KEYS: u32 = 4;
 /// task. Unknown fields in it are not preserved, so a new field of the task status needs a new format.
 pub const PROGRESS: u32 = 3;
 
-/// From this format on, assignments include [non-serving](super::assignment::Backend::only_speaks) tasks. Older nodes
+/// From this format on, assignments include [non-serving](super::assignment::Backend::is_non_serving) tasks. Older nodes
 /// would send them connections.
 pub const NON_SERVING_TASKS: u32 = 2;
 

@@ -18,10 +18,10 @@ use super::{View, WATCH_BATCHES};
 /// The tables of one manager. Only the state machine writes them.
 #[derive(Clone)]
 pub struct Replica {
-    shared: Arc<Shared>,
+    shared: Arc<ReplicaState>,
 }
 
-struct Shared {
+struct ReplicaState {
     id: u64,
     view: Mutex<View>,
     watch_events: broadcast::Sender<WatchEvent>,
@@ -31,7 +31,7 @@ struct Shared {
 impl Default for Replica {
     fn default() -> Self {
         static REPLICAS: AtomicU64 = AtomicU64::new(0);
-        let shared = Shared {
+        let shared = ReplicaState {
             id: REPLICAS.fetch_add(1, Ordering::Relaxed),
             view: Mutex::default(),
             watch_events: broadcast::Sender::new(WATCH_BATCHES),

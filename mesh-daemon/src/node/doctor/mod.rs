@@ -74,6 +74,8 @@ pub(super) struct Doctor {
     pub(super) snapshot: agent::AgentSnapshot,
     /// The value of `--published-at`.
     pub(super) published_at: Option<PublishedAt>,
+    /// Whether the user is draining this node.
+    pub(super) draining: watch::Receiver<bool>,
     pub(super) has_address_hook: bool,
     pub(super) socket_mounts: SocketMounts,
 }
@@ -144,7 +146,11 @@ pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) ->
     let fix = "this node gets no tasks until it has an identity and addresses of its own: see \"Address conflicts\" in hosts.md";
     let refusal =
         snapshot.refusal().map(|why| Finding::broken("session", format!("refused by the leader: {why}"), fix));
-    broken.chain(refusal).chain(failure).chain(left_out).chain(encryption).collect()
+    let fix = "restore the managers; \"Without a manager\" in failover.md says which tasks a node restarts by itself";
+    let ended = snapshot.ended_unmanaged().into_iter();
+    let ended =
+        ended.map(|task| Finding::warning("task", format!("{task} has ended, and no manager can replace it"), fix));
+    broken.chain(ended).chain(refusal).chain(failure).chain(left_out).chain(encryption).collect()
 }
 
 /// Reports that this node cannot encrypt: a fault only if the swarm has an encrypted network.
@@ -261,7 +267,7 @@ impl Doctor {
         let findings =
             [machine, parts(&self.supervisor, &self.snapshot), links, managers, members, vec![self.certificate()]]
                 .concat();
-        let warnings = [self.unserved_addresses(&uplink), unbound, self.moved()];
+        let warnings = [self.unserved_addresses(&uplink), unbound, self.moved(), self.draining()];
         let findings =
             findings.into_iter().chain(warnings.into_iter().flatten()).chain(netfilter).chain(sockets).collect();
         let now = self.clock.now();
@@ -319,6 +325,11 @@ impl Doctor {
         );
         let fix = "run `meshctl swarm update --published-at all`, or `--published-at data-path` to keep it";
         (at == PublishedAt::DataPath).then(|| Finding::warning("published ports", found, fix))
+    }
+
+    fn draining(&self) -> Option<Finding> {
+        let found = "this node is draining until its daemon restarts, and takes no tasks";
+        self.draining.borrow().then(|| Finding::warning("drain", found, "run `meshctl node drain --undo` on it"))
     }
 
     /// Warns if this manager's address changed and some nodes have not found it.

@@ -61,7 +61,7 @@ pub(crate) enum Event {
 }
 
 /// A node in a swarm.
-pub(crate) struct Member {
+pub(crate) struct RunningMember {
     pub(crate) key_store: Arc<KeyStore>,
     pub(crate) remotes: Arc<Remotes>,
     pub(crate) role: LocalRole,
@@ -158,7 +158,7 @@ fn announcement(context: &NodeContext, key_store: &KeyStore, settings: &Settings
     }
 }
 
-impl Member {
+impl RunningMember {
     /// Starts everything except the manager.
     pub(crate) async fn start(
         context: Arc<NodeContext>,
@@ -476,6 +476,7 @@ fn doctor(context: &NodeContext, parts: ManagerConfig) -> doctor::Doctor {
         supervisor: context.supervisor.clone(),
         snapshot: context.snapshot.clone(),
         published_at: context.published_at,
+        draining: context.draining.subscribe(),
         has_address_hook: context.floating.hook.is_some(),
         socket_mounts: context.socket_mounts.clone(),
     }

@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::net::{Host, Net};
+use super::net::{Net, SimulatedHost};
 use crate::agent;
 use crate::cluster::ca::NodeFiles;
 use crate::cluster::gossip::Members;
@@ -62,7 +62,7 @@ pub(super) struct Machine {
 impl Machine {
     pub(super) fn new(number: u8, net: &Arc<Net>, clock: &Clock) -> Self {
         let address = SocketAddr::from(([192, 0, 2, number], 2377));
-        let network = Arc::new(Host(Arc::clone(net), address.ip()));
+        let network = Arc::new(SimulatedHost(Arc::clone(net), address.ip()));
         Self { address, node: None, network, clock: clock.clone(), disk: tempfile::tempdir().unwrap(), daemon: None }
     }
 

@@ -42,7 +42,7 @@ pub(super) struct Net {
 
 /// One host's access to the network.
 #[derive(Debug)]
-pub(super) struct Host(pub(super) Arc<Net>, pub(super) IpAddr);
+pub(super) struct SimulatedHost(pub(super) Arc<Net>, pub(super) IpAddr);
 
 impl Net {
     fn fault(&self, host: IpAddr) -> Option<Link> {
@@ -81,7 +81,7 @@ impl Net {
 }
 
 #[async_trait]
-impl Network for Host {
+impl Network for SimulatedHost {
     async fn connect(&self, _: Option<IpAddr>, to: &str) -> io::Result<(Box<dyn Socket>, IpAddr)> {
         let (net, from, to) = (Arc::clone(&self.0), self.1, to.parse::<SocketAddr>().unwrap());
         net.cross(from, to.ip()).await;

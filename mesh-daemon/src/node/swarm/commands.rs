@@ -55,6 +55,8 @@ impl Node {
         let life = init.spec.ca.node_cert_expiry;
         let (root_ca, joined) = trust::bootstrap(cluster_id, node_id, life, &context.clock)?;
         let staging = self.files.stage()?;
+        let lock = UnlockKey::from_slice(&init.unlock_key.0);
+        let joined = trust::Joined { lock: lock.clone(), ..joined };
         let key_store = Arc::new(KeyStore::adopt(staging.keys(), joined, context.clock.clone())?);
         let mut cluster = Cluster::new(cluster_id);
         cluster.root_ca = RootCa { last_forced_rotation: init.spec.ca.force_rotate, ..root_ca };
@@ -65,7 +67,7 @@ impl Node {
         if !init.default_address_pools.is_empty() {
             cluster.default_address_pools.clone_from(&init.default_address_pools);
         }
-        cluster.spec = init.spec;
+        (cluster.spec, cluster.unlock_key) = (init.spec, init.unlock_key);
         let mut own = recovery::only_manager(node_id, FIRST_RAFT_ID, advertise, key_store.to_record());
         own.spec.availability = init.availability;
         // The ingress network is allocated before the node's first announcement.
@@ -73,7 +75,7 @@ impl Node {
         let state = RecoveredState::default();
         self.to_amend(&state).update(|tx| begin(tx, &cluster, &own)).await?;
         recovery::commit(staging, key_store, state, Settings { raft_id: Some(FIRST_RAFT_ID), ..settings }).await?;
-        if let Err(error) = self.complete().await {
+        if let Err(error) = self.complete(lock.as_ref()).await {
             // The next attempt starts from scratch.
             return self.abandon().await.and(Err(error));
         }
@@ -82,8 +84,8 @@ impl Node {
     }
 
     /// Applies the plan for a command's intent, and fails if the node ends up with a fault.
-    async fn complete(&mut self) -> Result<(), NodeError> {
-        self.reconcile().await?;
+    async fn complete(&mut self, lock: Option<&UnlockKey>) -> Result<(), NodeError> {
+        self.resume_with(lock).await?;
         self.fault().map_or(Ok(()), |fault| Err(NodeError::Fault(fault.why.clone())))
     }
 
@@ -136,15 +138,14 @@ impl Node {
     /// Waits until a worker has registered with the leader, and so can get tasks, or a manager is a voter. A slow admission continues
     /// in the background.
     async fn until_admitted(&mut self, role: Role, lock: Option<&UnlockKey>) -> Result<(), NodeError> {
-        self.resume_with(lock).await?;
-        self.complete().await?;
+        self.complete(lock).await?;
         let deadline = Instant::now() + PROMOTION_TIMEOUT;
         let is_over = |node: &Self| match role {
             Role::Worker => node.member().is_none_or(|member| member.role.record.is_some()),
             Role::Manager => node.fault().is_some() || node.manager().is_some(),
         };
         if self.run_until(deadline, is_over).await? {
-            self.complete().await?;
+            self.complete(None).await?;
             let Some(raft) = self.manager().map(|manager| manager.raft.clone()) else { return Ok(()) };
             let mut status = raft.watch();
             // The events of these few seconds wait in the agent's queue.
@@ -197,7 +198,7 @@ impl Node {
     /// Leaves without asking the managers.
     async fn abandon(&mut self) -> Result<(), NodeError> {
         self.files.store(Intent::Leaving)?;
-        self.complete().await
+        self.complete(None).await
     }
 }
 

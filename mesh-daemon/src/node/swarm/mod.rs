@@ -17,7 +17,7 @@ use super::context::NodeContext;
 use super::error::NodeError;
 use super::manager::Manager;
 use super::member::storage_fault::StorageFault;
-use super::member::{Event, Member};
+use super::member::{Event, RunningMember};
 use super::membership::files::SwarmFiles;
 use super::membership::intent::Intent;
 use super::membership::plan::{Daemon, MemberFacts, NodeStep, RoleStep, Session, Step};
@@ -42,7 +42,7 @@ enum State {
     /// Nothing. The keys are those of a member that is about to resume, which thus stays unlocked.
     Stopped(Option<Arc<KeyStore>>),
     Locked(Box<LockedNode>),
-    Member(Box<Member>),
+    Member(Box<RunningMember>),
     /// Its files keep it from resuming, or from completing a change.
     Broken(StorageFault),
 }
@@ -197,11 +197,12 @@ impl Node {
             },
         };
         let settings = self.settings(&key_store).await?;
-        self.state = State::Member(Box::new(Member::start(Arc::clone(&self.context), key_store, settings).await?));
+        self.state =
+            State::Member(Box::new(RunningMember::start(Arc::clone(&self.context), key_store, settings).await?));
         Ok(())
     }
 
-    fn take_member(&mut self) -> Option<Box<Member>> {
+    fn take_member(&mut self) -> Option<Box<RunningMember>> {
         self.node_streams.send_replace(None);
         match std::mem::replace(&mut self.state, State::Stopped(None)) {
             State::Member(member) => Some(member),
@@ -251,7 +252,7 @@ impl Node {
         self.reconcile().await
     }
 
-    pub(crate) fn member(&self) -> Option<&Member> {
+    pub(crate) fn member(&self) -> Option<&RunningMember> {
         if let State::Member(member) = &self.state { Some(member) } else { None }
     }
 

@@ -122,10 +122,10 @@ pub(super) fn desired(
         }
         let linked = links.get(&backend.id);
         // A local task without links cannot receive packets. Local tasks that are starting are added below.
-        if local && (linked.is_none() || backend.only_speaks) {
+        if local && (linked.is_none() || backend.is_non_serving) {
             continue;
         }
-        let is_idle = backend.only_speaks || gossip_state.stopped.contains(&backend.id);
+        let is_idle = backend.is_non_serving || gossip_state.stopped.contains(&backend.id);
         let of_none = is_idle.then(|| Backend { service: None, ..backend.clone() });
         let backend = of_none.as_ref().unwrap_or(backend);
         // Drain instead of removing: a short link failure must not cut connections before the managers mark the node down.
@@ -144,7 +144,7 @@ pub(super) fn desired(
     );
     // Tasks that are starting or not yet healthy may already open connections. Their own node must balance to them
     // first, because other nodes do so as soon as the task is reported running.
-    let is_known = |task: TaskId| assignments.backends.get(&task).is_some_and(|backend| !backend.only_speaks);
+    let is_known = |task: TaskId| assignments.backends.get(&task).is_some_and(|backend| !backend.is_non_serving);
     for assigned in assignments.tasks.values().filter(|assigned| !is_known(assigned.task.id)) {
         if let Some(linked) = links.get(&assigned.task.id) {
             let serves = linked.ready && assigned.task.desired_state == TaskState::Running;
@@ -155,7 +155,7 @@ pub(super) fn desired(
                 node: facts.node,
                 networks: assigned.task.networks.clone(),
                 draining: false,
-                only_speaks: false,
+                is_non_serving: false,
                 host_names: Vec::new(),
             };
             endpoints(&backend, false, Some(linked), assignments, &made, &mut desired.endpoints);
@@ -180,7 +180,7 @@ fn services(
     let mut made = BTreeMap::new();
     // Count from assignments only, not from local knowledge: Maglev tables must have the same size on all nodes.
     let mut tasks: BTreeMap<ServiceId, (usize, Attached)> = BTreeMap::new();
-    for backend in assignments.backends.values().filter(|backend| !backend.only_speaks) {
+    for backend in assignments.backends.values().filter(|backend| !backend.is_non_serving) {
         let Some(service) = backend.service else { continue };
         let (count, attached) = tasks.entry(service).or_default();
         *count += 1;

@@ -76,7 +76,7 @@ fn backend(number: u8) -> Backend {
         node: NodeId::from_u128(number.into()),
         networks: vec![attachment(number)],
         draining: false,
-        only_speaks: false,
+        is_non_serving: false,
         host_names: Vec::new(),
     }
 }

@@ -178,7 +178,10 @@ impl Holder {
 
     async fn announce(&mut self, link: &Link, situation: &Situation<'_>) {
         let (due, count) = self.announce_at;
-        if due > Instant::now() || self.is_deaf(link, situation).await {
+        // Two holders that repeat it would send the clients back and forth.
+        let may_have_rival = situation.others.present.len() < situation.others.count;
+        let is_repeat = count >= ANNOUNCE_INTERVALS.len();
+        if due > Instant::now() || (is_repeat && may_have_rival) || self.is_deaf(link, situation).await {
             return;
         }
         let (address, link) = (self.address, link.clone());

@@ -12,7 +12,7 @@ use mesh_model::task::Task;
 use mesh_model::template::TemplateContext;
 use tokio::sync::watch;
 
-use super::{Shared, TaskCommand, TaskOutcome, TaskRunner};
+use super::{TaskCommand, TaskContext, TaskOutcome, TaskRunner};
 use crate::ledger::{DataMounts, Ending, Lack, Loss, Watch};
 
 /// The pause between two looks for missing data.
@@ -104,7 +104,7 @@ impl TaskRunner {
 }
 
 /// A task's [data mounts](Task::data_mounts), with their templates expanded. None if it is of no service, or its templates fail.
-pub(super) fn data_mounts(shared: &Shared, task: &Task) -> Option<DataMounts> {
+pub(super) fn data_mounts(shared: &TaskContext, task: &Task) -> Option<DataMounts> {
     let service = task.service_id?;
     let mut spec = ContainerSpec { mounts: task.data_mounts().cloned().collect(), ..ContainerSpec::default() };
     if !spec.mounts.is_empty() {

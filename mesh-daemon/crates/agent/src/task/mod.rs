@@ -56,7 +56,7 @@ pub(super) enum TaskCommand {
 }
 
 /// State shared by all task runners.
-pub(super) struct Shared {
+pub(super) struct TaskContext {
     pub(super) runtime: Arc<dyn Runtime>,
     /// Cache of secrets and configs.
     pub(super) payloads: Arc<Payloads>,
@@ -101,7 +101,7 @@ impl TaskNetwork {
 
 /// Drives one task.
 pub(super) struct TaskRunner {
-    shared: Arc<Shared>,
+    shared: Arc<TaskContext>,
     id: TaskId,
     commands: watch::Receiver<TaskCommand>,
     /// The [run](TaskStatus::run) that it reports on.
@@ -129,7 +129,7 @@ enum TaskOutcome {
 }
 
 impl TaskRunner {
-    pub(super) fn new(shared: Arc<Shared>, id: TaskId, commands: watch::Receiver<TaskCommand>) -> Self {
+    pub(super) fn new(shared: Arc<TaskContext>, id: TaskId, commands: watch::Receiver<TaskCommand>) -> Self {
         Self {
             shared,
             id,
@@ -167,12 +167,14 @@ impl TaskRunner {
             // Keep the container for its logs; the namespace is no longer needed.
             self.remove_namespace();
             self.report_end(state, &text, code);
+            self.shared.snapshot.put_ended(self.id, true);
             if !has_left {
                 self.until_slot_left().await;
             }
             next = Box::pin(self.restart_unmanaged(state, &text)).await;
         }
         self.until_gone().await;
+        self.shared.snapshot.put_ended(self.id, false);
         self.clean(service).await;
     }
 

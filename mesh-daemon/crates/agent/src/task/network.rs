@@ -11,7 +11,7 @@ use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_runtime::{Gate, Started, netns};
 
-use super::{Shared, TaskOutcome, TaskRunner};
+use super::{TaskContext, TaskOutcome, TaskRunner};
 use crate::ipv6;
 use crate::linger::until_sent;
 use crate::ports::{self, UsedPorts};
@@ -41,7 +41,7 @@ pub(super) enum NetworkError {
 }
 
 /// Fails if a process of the host has one of the task's ports. Those of other tasks may be free by its start.
-pub(super) async fn check_ports(shared: &Shared, task: &Task) -> Result<(), String> {
+pub(super) async fn check_ports(shared: &TaskContext, task: &Task) -> Result<(), String> {
     let is_held = |port: &&Port| {
         let links = shared.links.borrow();
         let mut held = links.values().flat_map(|linked| &linked.ports);
@@ -276,7 +276,7 @@ async fn derive_ipv6(assigned: &AssignedTask, veth_specs: &[VethSpec], space: &P
 }
 
 /// Adds derived IPv6 addresses if the service publishes its first port while the task runs.
-pub(super) async fn follow_ports(shared: &Shared, assigned: &AssignedTask) -> Infallible {
+pub(super) async fn follow_ports(shared: &TaskContext, assigned: &AssignedTask) -> Infallible {
     let task = &assigned.task;
     let lacking = shared.links.borrow().get(&task.id).filter(|it| !it.has_derived_ipv6).map(|it| it.netns.clone());
     if let Some((service, space)) = task.service_id.zip(lacking)

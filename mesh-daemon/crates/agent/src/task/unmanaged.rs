@@ -97,6 +97,7 @@ impl TaskRunner {
         restarts.times.push(self.shared.clock.now());
         restarts.times.drain(..restarts.times.len().saturating_sub(MAX_TIMES));
         (restarts.count, restarts.cause, self.pid) = (restarts.count + 1, cause.to_owned(), 0);
+        self.shared.snapshot.put_ended(self.id, false);
         // Replaces the report of its end, which no manager has taken.
         self.report(TaskState::Running, "restarting");
         Some(self.run_again(&assigned).await.unwrap_or_else(|end| end))

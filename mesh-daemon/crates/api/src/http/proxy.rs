@@ -9,14 +9,14 @@ use tokio_util::task::TaskTracker;
 use tracing::debug;
 
 use super::error::Error;
-use crate::{Connection, Shared};
+use crate::{ApiContext, Connection};
 
 /// Proxies a request over `connection`. `failed` converts transport errors.
 ///
 /// # Errors
 /// The upstream does not respond, or the limit of hijacked connections is reached.
 pub(crate) async fn forward(
-    api: &Shared,
+    api: &ApiContext,
     connection: impl Connection,
     mut request: Request<Body>,
     failed: impl Fn(hyper::Error) -> Error,

@@ -14,7 +14,7 @@ use tracing::debug;
 use crate::http::error::Error;
 use crate::http::proxy;
 use crate::http::version::{self, Version};
-use crate::{Shared, types};
+use crate::{ApiContext, types};
 
 /// First path segments of the endpoints that the engine serves.
 const ENGINE_PATHS: &[&str] =
@@ -31,7 +31,7 @@ pub(crate) fn is_engine_path(method: &Method, path: &str) -> bool {
 }
 
 /// The prefix for the client's API version, or the nearest that the engine speaks. Without one it would answer in its newest shape.
-async fn prefix(api: &Shared, socket: &Path, version: Version) -> Result<String, Error> {
+async fn prefix(api: &ApiContext, socket: &Path, version: Version) -> Result<String, Error> {
     let ping = send_request(api, socket, get("/_ping")?).await?;
     let Some(newest) = ping.headers().get("api-version").and_then(|text| Version::parse(text.to_str().ok()?)) else {
         return Ok(String::new());
@@ -42,7 +42,11 @@ async fn prefix(api: &Shared, socket: &Path, version: Version) -> Result<String,
 }
 
 /// Proxies a request whose version has been cut off its path.
-pub(crate) async fn forward(api: &Shared, socket: &Path, mut request: Request<Body>) -> Result<Response<Body>, Error> {
+pub(crate) async fn forward(
+    api: &ApiContext,
+    socket: &Path,
+    mut request: Request<Body>,
+) -> Result<Response<Body>, Error> {
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("docker"));
     let path = request.uri().path().to_owned();
     let prefix = prefix(api, socket, request.extensions().get().copied().unwrap_or(version::BASE)).await?;
@@ -51,7 +55,7 @@ pub(crate) async fn forward(api: &Shared, socket: &Path, mut request: Request<Bo
     proxy::forward(api, stream, request, |error| unreachable(socket, &error)).await
 }
 
-async fn send_request(api: &Shared, socket: &Path, request: Request<Body>) -> Result<Response<Body>, Error> {
+async fn send_request(api: &ApiContext, socket: &Path, request: Request<Body>) -> Result<Response<Body>, Error> {
     let stream = UnixStream::connect(socket).await.map_err(|error| unreachable(socket, &error))?;
     proxy::send_request(&api.tasks, stream, request).await.map_err(|error| unreachable(socket, &error))
 }
@@ -68,13 +72,13 @@ fn get(path: &str) -> Result<Request<Body>, Error> {
 
 /// The engine's local networks: `bridge`, `host`, `none` and user-defined ones. Empty if the engine is unreachable, so that
 /// swarm networks are still listed.
-pub(crate) async fn networks(api: &Shared) -> Vec<types::Network> {
+pub(crate) async fn networks(api: &ApiContext) -> Vec<types::Network> {
     let all: Vec<types::Network> = read(api, "/networks").await.unwrap_or_default();
     all.into_iter().filter(|network| network.scope == "local").collect()
 }
 
 /// Reads a JSON document from the engine. None if there is no engine or the request fails.
-pub(crate) async fn read<T: serde::de::DeserializeOwned>(api: &Shared, path: &str) -> Option<T> {
+pub(crate) async fn read<T: serde::de::DeserializeOwned>(api: &ApiContext, path: &str) -> Option<T> {
     let socket = api.containers.engine()?;
     let read = async {
         let answer = send_request(api, &socket, get(path)?).await?;
@@ -88,7 +92,7 @@ pub(crate) async fn read<T: serde::de::DeserializeOwned>(api: &Shared, path: &st
 
 /// The engine's events, for the same query.
 pub(crate) async fn events(
-    api: &Shared,
+    api: &ApiContext,
     version: Version,
     query: Option<&str>,
 ) -> Option<BoxStream<'static, Result<Bytes, std::io::Error>>> {

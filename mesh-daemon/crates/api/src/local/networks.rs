@@ -12,7 +12,7 @@ use mesh_runtime::{State, Status};
 use serde_json::{Map, Value, json};
 
 use super::engine;
-use crate::{Shared, convert, types};
+use crate::{ApiContext, convert, types};
 
 /// The id of `bridge`, `host` or `none`.
 pub(crate) fn predefined_id(name: &str) -> String {
@@ -41,7 +41,7 @@ pub(crate) fn overlay(here: &LocalNetworks, network: &Network) -> types::Network
 }
 
 /// The networks of scope `local`: the engine's or, without an engine, the predefined ones.
-pub(crate) async fn node_scoped(api: &Shared, here: &LocalNetworks) -> Vec<types::Network> {
+pub(crate) async fn node_scoped(api: &ApiContext, here: &LocalNetworks) -> Vec<types::Network> {
     if api.containers.engine().is_some() {
         return engine::networks(api).await;
     }
@@ -72,7 +72,7 @@ pub(crate) async fn node_scoped(api: &Shared, here: &LocalNetworks) -> Vec<types
 }
 
 /// Fills in `Containers` and `Peers` if the network exists on this node.
-pub(crate) async fn add_members(api: &Shared, here: &LocalNetworks, network: &mut types::Network) {
+pub(crate) async fn add_members(api: &ApiContext, here: &LocalNetworks, network: &mut types::Network) {
     let id = match here.overlays.iter().find(|local| local.id.to_string() == network.id) {
         Some(local) => Some(local.id),
         None if network.id == predefined_id("bridge") => None,
@@ -106,7 +106,7 @@ pub(crate) async fn add_members(api: &Shared, here: &LocalNetworks, network: &mu
 }
 
 /// A container's entry in `Containers`; None if it is not in the network.
-fn member(api: &Shared, here: &LocalNetworks, network: Option<NetworkId>, one: &Status) -> Option<Value> {
+fn member(api: &ApiContext, here: &LocalNetworks, network: Option<NetworkId>, one: &Status) -> Option<Value> {
     let task = one.task?;
     let link = here.links.get(&(task, network));
     let is_on_host = |task: mesh_model::task::Task| task.networks.iter().any(|it| it.network_id == HOST_ID);

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use crate::http::error::Error;
 use crate::http::version::{BASE, Version};
 use crate::http::{body, proxy};
-use crate::{Shared, types};
+use crate::{ApiContext, types};
 
 /// Maximum number of remote exec instances tracked.
 const MAX_EXECS: usize = 1024;
@@ -74,7 +74,7 @@ fn of_exec(path: &str) -> Option<&str> {
 }
 
 /// Resolves the node that serves a container or exec request, if it is known.
-pub(crate) fn proxy_target(api: &Shared, path: &str) -> Option<ProxyTarget> {
+pub(crate) fn proxy_target(api: &ApiContext, path: &str) -> Option<ProxyTarget> {
     if let Some(exec) = of_exec(path) {
         return api.remote_execs.node(exec).map(|node| ProxyTarget::There(node, path.to_owned()));
     }
@@ -113,7 +113,7 @@ fn in_slot(view: &View, service: &str, slot: &str) -> Option<Arc<Task>> {
 
 /// Proxies a request to another node.
 pub(crate) async fn forward(
-    api: &Shared,
+    api: &ApiContext,
     node: NodeId,
     path: &str,
     mut request: Request<Body>,

@@ -13,9 +13,9 @@ use crate::http::body;
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::http::version::{PRUNE_SPARES_NAMED, Version};
-use crate::{Shared, runtime_error, types};
+use crate::{ApiContext, runtime_error, types};
 
-type Api = State<Arc<Shared>>;
+type Api = State<Arc<ApiContext>>;
 
 fn to_api(volume: &Volume) -> types::Volume {
     types::Volume {
@@ -30,12 +30,12 @@ fn to_api(volume: &Volume) -> types::Volume {
     }
 }
 
-pub(crate) async fn all(api: &Shared) -> Result<Vec<Volume>, Error> {
+pub(crate) async fn all(api: &ApiContext) -> Result<Vec<Volume>, Error> {
     api.runtime().volumes().await.map_err(|error| runtime_error(&error))
 }
 
 /// This node's volumes, with their sizes and last users.
-pub(crate) async fn with_usage(api: &Shared) -> Result<Vec<types::Volume>, Error> {
+pub(crate) async fn with_usage(api: &ApiContext) -> Result<Vec<types::Volume>, Error> {
     let user = |user: VolumeUser| types::VolumeUser {
         container_id: user.id.0,
         name: user.name,
@@ -111,7 +111,7 @@ pub(crate) async fn remove(State(api): Api, Path(name): Path<String>, params: Pa
 }
 
 /// Removes a volume and returns the bytes freed.
-async fn destroy(api: &Shared, name: &str) -> Result<u64, RuntimeError> {
+async fn destroy(api: &ApiContext, name: &str) -> Result<u64, RuntimeError> {
     let bytes = api.runtime().remove_volume(name).await?;
     api.events.add(event::volume(name, "destroy", api.node.now()));
     Ok(bytes)

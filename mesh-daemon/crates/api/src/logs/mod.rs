@@ -24,9 +24,9 @@ use crate::http::query::Params;
 use crate::http::time::instant;
 use crate::http::version::Version;
 use crate::http::{find_object, stdcopy as framing};
-use crate::{LogLine, LogOptions, Shared};
+use crate::{ApiContext, LogLine, LogOptions};
 
-type Api = State<Arc<Shared>>;
+type Api = State<Arc<ApiContext>>;
 
 /// Maximum number of tasks that one request reads at a time; each needs a stream.
 const MAX_TASKS: usize = 1000;
@@ -95,7 +95,7 @@ impl LogRequest {
     }
 
     /// The output of a task, each line with its prefix.
-    fn lines(&self, api: &Arc<Shared>, task: &Task) -> Source {
+    fn lines(&self, api: &Arc<ApiContext>, task: &Task) -> Source {
         let (context, timestamps) = (if self.details { context(task) } else { String::new() }, self.timestamps);
         let prefixed = move |item: Option<LogLine>| item.map(|line| with_prefix(line, &context, timestamps));
         task_log::read(api, task, &self.options).map(prefixed).boxed()
@@ -109,7 +109,7 @@ impl LogRequest {
 
 /// Follows the logs of a service's current and future tasks.
 struct ServiceLogFollower {
-    api: Arc<Shared>,
+    api: Arc<ApiContext>,
     request: LogRequest,
     service: ServiceId,
     known: BTreeSet<TaskId>,

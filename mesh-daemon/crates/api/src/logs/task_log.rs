@@ -13,7 +13,7 @@ use mesh_model::task::Task;
 
 use super::merge::Source;
 use crate::http::stdcopy::Output;
-use crate::{LogLine, LogOptions, Shared};
+use crate::{ApiContext, LogLine, LogOptions};
 
 /// Delay before reopening a broken log stream.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -24,7 +24,7 @@ const MAX_LINE_BYTES: usize = 1 << 20;
 
 /// First what the task has written, then what it writes if the options follow it. That resumes after the last line when its
 /// node is reachable again.
-pub(super) fn read(api: &Arc<Shared>, task: &Task, options: &LogOptions) -> Source {
+pub(super) fn read(api: &Arc<ApiContext>, task: &Task, options: &LogOptions) -> Source {
     let options = LogOptions { follow: options.follow && !task.status.state.is_terminal(), ..options.clone() };
     let (output, begun) = Default::default();
     let reader =
@@ -33,7 +33,7 @@ pub(super) fn read(api: &Arc<Shared>, task: &Task, options: &LogOptions) -> Sour
 }
 
 struct Reader {
-    api: Arc<Shared>,
+    api: Arc<ApiContext>,
     task: TaskId,
     options: LogOptions,
     step: Step,

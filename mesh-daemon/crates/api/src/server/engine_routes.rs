@@ -9,10 +9,10 @@ use serde::de::DeserializeOwned;
 use crate::http::error::Error;
 use crate::local::containers::{complete, is_standalone};
 use crate::local::engine::{self, networks};
-use crate::{Shared, types};
+use crate::{ApiContext, types};
 
 /// Proxies a request to the engine, which does not know the swarm networks of its containers.
-pub(crate) async fn forward(api: &Shared, socket: &Path, request: Request<Body>) -> Result<Response<Body>, Error> {
+pub(crate) async fn forward(api: &ApiContext, socket: &Path, request: Request<Body>) -> Result<Response<Body>, Error> {
     let path = request.uri().path();
     let has_networks = path.starts_with("/containers/") && path.ends_with("/json");
     let response = engine::forward(api, socket, request).await?;
@@ -21,7 +21,7 @@ pub(crate) async fn forward(api: &Shared, socket: &Path, request: Request<Body>)
 
 /// Whether mesh must serve a request to an engine endpoint, because it concerns a standalone container in swarm networks.
 /// Also returns the request, whose body may have been buffered.
-pub(crate) async fn is_swarm_request(api: &Shared, request: Request<Body>) -> Result<(bool, Request<Body>), Error> {
+pub(crate) async fn is_swarm_request(api: &ApiContext, request: Request<Body>) -> Result<(bool, Request<Body>), Error> {
     let path = request.uri().path().to_owned();
     if path.starts_with("/networks/") {
         let (wanted, request) = peek::<types::NetworkConnectRequest>(request).await?;
@@ -55,7 +55,7 @@ async fn peek<T: DeserializeOwned>(request: Request<Body>) -> Result<(Option<T>,
 }
 
 /// Whether the container joins a network that the engine does not have.
-async fn is_in_swarm(api: &Shared, wanted: &types::ContainerCreateRequest) -> bool {
+async fn is_in_swarm(api: &ApiContext, wanted: &types::ContainerCreateRequest) -> bool {
     let mode = wanted.host_config.network_mode.as_str();
     let listed = wanted.networking_config.endpoints_config.keys().map(String::as_str);
     let named: Vec<&str> = [mode].into_iter().chain(listed).filter(|name| !matches!(*name, "" | "default")).collect();

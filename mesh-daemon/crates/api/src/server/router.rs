@@ -21,10 +21,10 @@ use crate::status::{auth, doctor, events, metrics, system, usage};
 use crate::swarm::{
     backup, firewall, floating, membership, networks, node_volumes, nodes, secrets_configs, services, tasks,
 };
-use crate::{Api, LocalNodeState, Shared, logs};
+use crate::{Api, ApiContext, LocalNodeState, logs};
 
 /// All endpoints; each needs a line in `access::routes`. The caller strips the version prefix, because axum runs middleware after routing.
-pub(crate) fn routes(shared: Arc<Shared>) -> Router {
+pub(crate) fn routes(shared: Arc<ApiContext>) -> Router {
     Router::new()
         .merge(swarm_routes())
         .merge(node_routes())
@@ -33,7 +33,7 @@ pub(crate) fn routes(shared: Arc<Shared>) -> Router {
         .with_state(shared)
 }
 
-fn swarm_routes() -> Router<Arc<Shared>> {
+fn swarm_routes() -> Router<Arc<ApiContext>> {
     Router::new()
         .route("/swarm", get(membership::inspect))
         .route("/swarm/init", post(membership::init))
@@ -91,7 +91,7 @@ fn swarm_routes() -> Router<Arc<Shared>> {
         .route("/mesh/drain", post(nodes::drain).delete(nodes::undrain))
 }
 
-fn node_routes() -> Router<Arc<Shared>> {
+fn node_routes() -> Router<Arc<ApiContext>> {
     Router::new()
         .route("/_ping", get(system::ping))
         .route("/version", get(system::version))
@@ -227,7 +227,7 @@ fn cut_version(request: &mut Request<Body>) -> Result<(), Error> {
 }
 
 /// Sets the headers of every response, which clients use for version negotiation.
-pub(crate) fn set_common_headers(shared: &Shared, response: &mut Response<Body>) {
+pub(crate) fn set_common_headers(shared: &ApiContext, response: &mut Response<Body>) {
     let mut put = |name: &'static str, value: &str| {
         if let Ok(value) = HeaderValue::from_str(value) {
             response.headers_mut().insert(HeaderName::from_static(name), value);

@@ -9,9 +9,9 @@ use mesh_runtime::images::Credentials;
 
 use crate::http::body;
 use crate::http::error::Error;
-use crate::{Shared, runtime_error, types};
+use crate::{ApiContext, runtime_error, types};
 
-pub(crate) async fn login(State(api): State<Arc<Shared>>, sent: Body) -> Result<Json<types::AuthResponse>, Error> {
+pub(crate) async fn login(State(api): State<Arc<ApiContext>>, sent: Body) -> Result<Json<types::AuthResponse>, Error> {
     let wanted: types::AuthConfig = body::parse(&body::read(sent).await?)?;
     let credentials = serde_json::to_vec(&wanted).unwrap_or_default();
     let credentials = Credentials::of_docker(&credentials).map_err(|error| Error::bad(error.to_string()))?;

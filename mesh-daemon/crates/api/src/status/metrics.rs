@@ -21,7 +21,7 @@ use crate::http::stale::is_stale;
 use crate::local::containers::summary;
 use crate::swarm::problems;
 use crate::swarm::services::task_count;
-use crate::{Shared, convert};
+use crate::{ApiContext, convert};
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
@@ -265,7 +265,7 @@ impl Collector for MetricsSnapshot {
     }
 }
 
-pub(crate) async fn text(State(api): State<Arc<Shared>>) -> Result<Response, Error> {
+pub(crate) async fn text(State(api): State<Arc<ApiContext>>) -> Result<Response, Error> {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(collect(&api).await?));
     let mut page = String::new();
@@ -273,7 +273,7 @@ pub(crate) async fn text(State(api): State<Arc<Shared>>) -> Result<Response, Err
     Ok(([(header::CONTENT_TYPE, OPEN_METRICS)], page).into_response())
 }
 
-async fn collect(api: &Shared) -> Result<MetricsSnapshot, Error> {
+async fn collect(api: &ApiContext) -> Result<MetricsSnapshot, Error> {
     let mut containers = BTreeMap::new();
     let all = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
     for one in &all {
@@ -297,7 +297,7 @@ async fn collect(api: &Shared) -> Result<MetricsSnapshot, Error> {
     })
 }
 
-fn swarm(api: &Shared, view: &View) -> Swarm {
+fn swarm(api: &ApiContext, view: &View) -> Swarm {
     let own = api.node.local().node_id.and_then(|id| view.nodes().get(id));
     let mut swarm = Swarm {
         has_leader: !is_stale(),

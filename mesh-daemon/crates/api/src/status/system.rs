@@ -17,10 +17,10 @@ use crate::http::error::Error;
 use crate::http::stale::is_stale;
 use crate::http::version;
 use crate::local::{containers, images, volumes};
-use crate::{LocalNodeState, RuntimeFacts, Shared, types};
+use crate::{ApiContext, LocalNodeState, RuntimeFacts, types};
 use axum::http::StatusCode;
 
-type Api = State<Arc<Shared>>;
+type Api = State<Arc<ApiContext>>;
 
 const MESH: &str = env!("CARGO_PKG_VERSION");
 /// A Docker Engine with API [`version::MAX`], because clients infer features from this number. cAdvisor refuses a
@@ -28,7 +28,7 @@ const MESH: &str = env!("CARGO_PKG_VERSION");
 const ENGINE: &str = "29.5.2+mesh";
 
 /// `GET /health`: whether a load balancer should send clients to this node.
-pub(crate) async fn health(State(api): State<Arc<Shared>>) -> (StatusCode, String) {
+pub(crate) async fn health(State(api): State<Arc<ApiContext>>) -> (StatusCode, String) {
     match api.ingress.unfit_for_clients() {
         None => (StatusCode::OK, "ok\n".to_owned()),
         Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
@@ -45,7 +45,7 @@ pub(crate) async fn ping() -> Response {
 }
 
 /// Host details from /proc and /etc.
-struct Host {
+struct HostDetails {
     name: String,
     kernel: String,
     system: String,
@@ -55,7 +55,7 @@ struct Host {
     id: String,
 }
 
-impl Host {
+impl HostDetails {
     fn read() -> Self {
         let line = |path: &str| fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
         let release = line("/etc/os-release");
@@ -78,7 +78,7 @@ impl Host {
 }
 
 pub(crate) async fn version(State(api): Api, headers: HeaderMap) -> Json<types::VersionResponse> {
-    let host = Host::read();
+    let host = HostDetails::read();
     let runtime = api.containers.runtime();
     let component = |name: &str, version: &str, details: &[(&str, &str)]| types::Component {
         name: name.to_owned(),
@@ -125,7 +125,7 @@ pub(crate) async fn version(State(api): Api, headers: HeaderMap) -> Json<types::
 }
 
 /// Counts running containers, stopped containers and images. Counts zero if the runtime fails.
-async fn counted(api: &Shared) -> (u64, u64, u64) {
+async fn counted(api: &ApiContext) -> (u64, u64, u64) {
     let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
     let warn = |error: &mesh_runtime::RuntimeError| {
         tracing::warn!(error = chain(error), "failed to query the container runtime")
@@ -137,7 +137,7 @@ async fn counted(api: &Shared) -> (u64, u64, u64) {
 }
 
 /// With an engine, storage and cgroups are the engine's: monitoring tools find the containers by them.
-async fn runtime_facts(api: &Shared) -> RuntimeFacts {
+async fn runtime_facts(api: &ApiContext) -> RuntimeFacts {
     let facts = api.containers.runtime();
     let Some(of) = crate::local::engine::read::<types::SystemInfo>(api, "/info").await else { return facts };
     RuntimeFacts {
@@ -150,7 +150,7 @@ async fn runtime_facts(api: &Shared) -> RuntimeFacts {
 }
 
 pub(crate) async fn info(State(api): Api) -> Json<types::SystemInfo> {
-    let host = Host::read();
+    let host = HostDetails::read();
     let runtime = runtime_facts(&api).await;
     let (running, stopped, images) = counted(&api).await;
     // Marks the response as stale if there is no leader.
@@ -221,7 +221,7 @@ pub(crate) async fn info(State(api): Api) -> Json<types::SystemInfo> {
 const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers are online. Make sure more than half of the managers are online.";
 
 /// Reads only the local replica, because `info` must work without a quorum.
-fn swarm_info(api: &Shared) -> types::SwarmInfo {
+fn swarm_info(api: &ApiContext) -> types::SwarmInfo {
     let local = api.node.local();
     let (state, error) = match local.node_state {
         LocalNodeState::Outside => ("inactive", ""),
@@ -281,7 +281,7 @@ fn warnings(managers: usize, answering: usize) -> Vec<String> {
 }
 
 /// Disk usage of this node's images, containers and volumes.
-pub(crate) async fn disk_usage(State(api): State<Arc<Shared>>) -> Result<Json<types::DiskUsage>, Error> {
+pub(crate) async fn disk_usage(State(api): State<Arc<ApiContext>>) -> Result<Json<types::DiskUsage>, Error> {
     let ((images, bytes), containers, volumes) =
         tokio::try_join!(images::used(&api), containers::all(&api), volumes::with_usage(&api))?;
     let layers_size = i64::try_from(bytes).unwrap_or(i64::MAX);

@@ -6,9 +6,9 @@ use axum::Json;
 use axum::extract::State;
 
 use crate::http::error::Error;
-use crate::{Shared, types};
+use crate::{ApiContext, types};
 
-pub(crate) async fn list(State(api): State<Arc<Shared>>) -> Result<Json<Vec<types::NodeUsage>>, Error> {
+pub(crate) async fn list(State(api): State<Arc<ApiContext>>) -> Result<Json<Vec<types::NodeUsage>>, Error> {
     // Return the usual error if this node is not a manager.
     api.store()?;
     Ok(Json(api.peers.usage().await?))

@@ -14,14 +14,14 @@ use super::membership::{already_member, check_address, listen_addr};
 use crate::http::body;
 use crate::http::error::Error;
 use crate::http::query::Params;
-use crate::{LocalNodeState, Restore, Shared};
+use crate::{ApiContext, LocalNodeState, Restore};
 
 /// Maximum size of a backup. Five thousand nodes with fifty thousand tasks take about 110 MB.
 const MAX_BYTES: usize = 1 << 30;
 /// Request header that carries the key of an encrypted backup.
 const UNLOCK_KEY: &str = "mesh-unlock-key";
 
-type Api = State<Arc<Shared>>;
+type Api = State<Arc<ApiContext>>;
 
 /// Exports every acknowledged write or, without a quorum, this manager's replica.
 pub(crate) async fn save(State(api): Api) -> Result<Response, Error> {

@@ -12,7 +12,7 @@ use mesh_model::firewall::{Action, Direction, MAX_SWARM_RULES, RuleChange, Rules
 
 use crate::http::body;
 use crate::http::error::Error;
-use crate::{Shared, types};
+use crate::{ApiContext, types};
 
 fn of_swarm(cluster: &Cluster, direction: Direction) -> &Rules {
     match direction {
@@ -21,7 +21,7 @@ fn of_swarm(cluster: &Cluster, direction: Direction) -> &Rules {
     }
 }
 
-pub(crate) async fn list(State(api): State<Arc<Shared>>, direction: Direction) -> Json<Vec<types::FirewallRule>> {
+pub(crate) async fn list(State(api): State<Arc<ApiContext>>, direction: Direction) -> Json<Vec<types::FirewallRule>> {
     let [node, received] = api.firewall.firewall(direction);
     let stored = api.view().await.ok().and_then(|view| Some(of_swarm(view.cluster()?, direction).clone()));
     let rules = [("swarm", stored.unwrap_or(received)), ("node", node)].into_iter().flat_map(|(scope, rules)| {
@@ -36,7 +36,7 @@ pub(crate) async fn list(State(api): State<Arc<Shared>>, direction: Direction) -
 }
 
 pub(crate) async fn change(
-    State(api): State<Arc<Shared>>,
+    State(api): State<Arc<ApiContext>>,
     body: Body,
     direction: Direction,
 ) -> Result<StatusCode, Error> {

@@ -18,7 +18,7 @@ use mesh_store::Tables;
 
 use crate::http::body;
 use crate::http::error::Error;
-use crate::{LocalNodeState, Shared, types};
+use crate::{ApiContext, LocalNodeState, types};
 
 /// The eligible nodes that are asked about a new address.
 const MAX_SURVEYED: usize = 64;
@@ -26,7 +26,7 @@ const MAX_SURVEYED: usize = 64;
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Works on any node, and without a quorum.
-pub(crate) async fn list(State(api): State<Arc<Shared>>) -> Result<Json<Vec<types::FloatingAddress>>, Error> {
+pub(crate) async fn list(State(api): State<Arc<ApiContext>>) -> Result<Json<Vec<types::FloatingAddress>>, Error> {
     let stored = match api.view().await {
         Ok(view) => view.cluster().map(|cluster| cluster.floating_addresses.clone()).unwrap_or_default(),
         Err(_) if matches!(api.node.local().node_state, LocalNodeState::Worker | LocalNodeState::Manager) => {
@@ -45,7 +45,7 @@ pub(crate) async fn list(State(api): State<Arc<Shared>>) -> Result<Json<Vec<type
 
 /// Adds an address, or replaces the constraints of one that exists.
 pub(crate) async fn add(
-    State(api): State<Arc<Shared>>,
+    State(api): State<Arc<ApiContext>>,
     body: Body,
 ) -> Result<Json<types::FloatingAddressAdded>, Error> {
     let spec: types::FloatingAddressSpec = body::parse(&body::read(body).await?)?;
@@ -74,7 +74,7 @@ pub(crate) async fn add(
     Ok(Json(types::FloatingAddressAdded { address, warnings, ..Default::default() }))
 }
 
-pub(crate) async fn remove(State(api): State<Arc<Shared>>, Path(text): Path<String>) -> Result<StatusCode, Error> {
+pub(crate) async fn remove(State(api): State<Arc<ApiContext>>, Path(text): Path<String>) -> Result<StatusCode, Error> {
     let address: IpAddr =
         text.parse().map_err(|_| Error::bad(format!("{text:?} is not an address like 192.0.2.200")))?;
     api.update(|tx| {
@@ -100,7 +100,7 @@ fn with_address(cluster: &Cluster, wanted: &FloatingAddress) -> Result<Vec<Float
 }
 
 /// Refuses an address that is taken or that no node can hold, and returns warnings.
-async fn check(api: &Shared, view: &Tables, wanted: &FloatingAddress, is_new: bool) -> Result<Vec<String>, Error> {
+async fn check(api: &ApiContext, view: &Tables, wanted: &FloatingAddress, is_new: bool) -> Result<Vec<String>, Error> {
     let address = wanted.address.address;
     let of_node = |node: &Node| Error::bad(format!("{address} is an address of node {}", node.name()));
     let has_it = |node: &&Arc<Node>| {
@@ -150,7 +150,7 @@ async fn check(api: &Shared, view: &Tables, wanted: &FloatingAddress, is_new: bo
     Ok(warnings)
 }
 
-async fn until_held(api: &Shared, address: &str) {
+async fn until_held(api: &ApiContext, address: &str) {
     loop {
         let changed = api.agent.changed();
         if api.ingress.addresses().iter().any(|it| it.address == address && !it.holders.is_empty()) {

@@ -20,12 +20,12 @@ use crate::http::body;
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::local::containers;
-use crate::{Init, Join, LocalNodeState, Shared, types};
+use crate::{ApiContext, Init, Join, LocalNodeState, types};
 
 /// Allowed VXLAN ports.
 const DATA_PATH_PORTS: std::ops::RangeInclusive<u32> = 1024..=49151;
 
-type Api = State<Arc<Shared>>;
+type Api = State<Arc<ApiContext>>;
 
 pub(crate) async fn inspect(State(api): Api) -> Result<Json<types::Swarm>, Error> {
     let view = api.view().await?;
@@ -61,6 +61,7 @@ pub(crate) async fn init(State(api): Api, body: Body) -> Result<Json<String>, Er
         0 => SUBNET_SIZE,
         size => u8::try_from(size).map_err(|_| Error::bad(format!("invalid subnet size {size}")))?,
     };
+    let locks = spec.encryption.auto_lock_managers;
     let node = api.membership.init(Init {
         listen_addr: listen_addr(request.listen_addr),
         advertise_addr: request.advertise_addr,
@@ -68,13 +69,14 @@ pub(crate) async fn init(State(api): Api, body: Body) -> Result<Json<String>, Er
         data_path_port: data_path_port(request.data_path_port)?,
         force_new_cluster: request.force_new_cluster,
         spec,
+        unlock_key: if locks { new_key([api.node.random(), api.node.random()]) } else { Payload::default() },
         availability: availability(&request.availability)?,
         default_address_pools: pools.collect::<Result<_, _>>().map_err(|error| Error::bad(error.to_string()))?,
         subnet_size,
     });
     let node = node.await?;
-    if request.auto_lock_managers || request.spec.encryption_config.auto_lock_managers {
-        set_unlock_key(&api).await?;
+    if locks && request.force_new_cluster {
+        enable_autolock(&api).await?;
     }
     Ok(Json(node.to_string()))
 }
@@ -184,7 +186,7 @@ pub(crate) async fn leave(State(api): Api, params: Params) -> Result<StatusCode,
 }
 
 /// Fails if there are standalone containers, because leaving the swarm would silently delete them.
-async fn keep_containers(api: &Shared) -> Result<(), Error> {
+async fn keep_containers(api: &ApiContext) -> Result<(), Error> {
     let names = containers::standalone_names(api).await?;
     if names.is_empty() {
         return Ok(());
@@ -196,7 +198,7 @@ async fn keep_containers(api: &Shared) -> Result<(), Error> {
 }
 
 /// The error for a manager that tries to leave without `--force`.
-async fn manager_leaves(api: &Shared, own: Option<NodeId>) -> Error {
+async fn manager_leaves(api: &ApiContext, own: Option<NodeId>) -> Error {
     let intro = "You are attempting to leave the swarm on a node that is participating as a manager. ";
     let (managers, answering) = api.view().await.map_or((1, 1), |view| managers(&view));
     if crate::http::stale::is_stale() && managers > 1 {
@@ -262,10 +264,9 @@ pub(crate) async fn update(State(api): Api, params: Params, body: Body) -> Resul
             let allowed = cluster.may_write(mesh_model::format::PAIR_KEYS, tx.nodes().iter().map(AsRef::as_ref));
             allowed.map_err(|why| Error::bad(format!("ESP cannot be sent in UDP: {why}")))?;
         }
-        let (before, after) = (&cluster.spec.encryption, &spec.encryption);
-        if !after.auto_lock_managers {
+        if !spec.encryption.auto_lock_managers {
             cluster.unlock_key = Payload::default();
-        } else if rotate_key || !before.auto_lock_managers {
+        } else if rotate_key || cluster.unlock_key.0.is_empty() {
             cluster.unlock_key = new_key([random[2], random[3]]);
         }
         cluster.spec = spec;
@@ -296,7 +297,7 @@ fn new_key(random: [u128; 2]) -> Payload {
     Payload(random.iter().flat_map(|half| half.to_be_bytes()).collect())
 }
 
-async fn set_unlock_key(api: &Shared) -> Result<(), Error> {
+async fn enable_autolock(api: &ApiContext) -> Result<(), Error> {
     let random = [api.node.random(), api.node.random()];
     api.update(|tx| {
         let cluster = tx.cluster().ok_or(Error::NotInSwarm)?;
@@ -304,7 +305,9 @@ async fn set_unlock_key(api: &Shared) -> Result<(), Error> {
         if locked {
             return Ok(());
         }
-        Ok(tx.modify::<mesh_model::cluster::Cluster>(id, |cluster| cluster.unlock_key = new_key(random))?)
+        Ok(tx.modify::<mesh_model::cluster::Cluster>(id, |cluster| {
+            (cluster.spec.encryption.auto_lock_managers, cluster.unlock_key) = (true, new_key(random));
+        })?)
     })
     .await
 }

@@ -23,9 +23,9 @@ use crate::http::error::Error;
 use crate::http::find_object::find;
 use crate::http::query::Params;
 use crate::local::{engine, remote_containers, volumes};
-use crate::{Shared, types};
+use crate::{ApiContext, types};
 
-type Api = State<Arc<Shared>>;
+type Api = State<Arc<ApiContext>>;
 
 /// Where a node serves its own volumes.
 const OWN_PATH: &str = "/mesh/node/volumes";
@@ -69,7 +69,7 @@ pub(crate) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<typ
 }
 
 /// Asks the ready nodes for the volumes of a service that has or had `mesh.volumes=wait`, if a slot of `spec` needs a node.
-pub(crate) async fn search(api: &Shared, id: ServiceId, spec: &types::ServiceSpec) -> FoundVolumes {
+pub(crate) async fn search(api: &ApiContext, id: ServiceId, spec: &types::ServiceSpec) -> FoundVolumes {
     let Ok(view) = api.store().map(|store| store.view()) else { return FoundVolumes::new() };
     let waits = spec.labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "wait")
         || view.services().get(id).is_some_and(|service| service.spec.waits());
@@ -87,7 +87,7 @@ pub(crate) async fn search(api: &Shared, id: ServiceId, spec: &types::ServiceSpe
 }
 
 /// Warns of the copies of volumes that services with `mesh.volumes=wait` do not know of. Only a manager can ask the nodes.
-pub(crate) async fn findings(api: &Shared) -> Vec<Finding> {
+pub(crate) async fn findings(api: &ApiContext) -> Vec<Finding> {
     let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
     let services = || view.services().iter().filter(|service| service.spec.waits() && !service.homes.is_empty());
     let named = services().flat_map(|service| service.spec.data_sources()).filter(|source| !source.starts_with('/'));
@@ -116,7 +116,7 @@ fn before_template(name: &str) -> String {
     name.chars().take_while(|it| it.is_ascii_alphanumeric() || "_.-".contains(*it)).collect()
 }
 
-async fn find_volumes(api: &Shared, view: &Tables, prefixes: &str) -> FoundVolumes {
+async fn find_volumes(api: &ApiContext, view: &Tables, prefixes: &str) -> FoundVolumes {
     let ready = view.nodes().iter().filter(|node| node.status.state == NodeState::Ready).map(Arc::clone).collect();
     // A task that a restore has forgotten is being stopped, and its node lets no successor start before it has ended.
     let is_forgotten = |user: &types::VolumeUser| {
@@ -143,7 +143,7 @@ async fn find_volumes(api: &Shared, view: &Tables, prefixes: &str) -> FoundVolum
     answered.filter_map(|it| Some((it.node_id.parse().ok()?, it.volumes.into_iter().map(found).collect()))).collect()
 }
 
-async fn of_nodes(api: &Shared, nodes: Vec<Arc<Node>>, prefixes: &str, limit: Duration) -> Vec<types::NodeVolumes> {
+async fn of_nodes(api: &ApiContext, nodes: Vec<Arc<Node>>, prefixes: &str, limit: Duration) -> Vec<types::NodeVolumes> {
     let end = Instant::now() + limit;
     let asked = stream::iter(nodes).map(|node| async move {
         let answered = timeout_at(end.min(Instant::now() + NODE_TIMEOUT), of_node(api, &node, prefixes)).await;
@@ -158,7 +158,7 @@ async fn of_nodes(api: &Shared, nodes: Vec<Arc<Node>>, prefixes: &str, limit: Du
     asked.buffer_unordered(MAX_IN_FLIGHT).collect().await
 }
 
-async fn of_node(api: &Shared, node: &Node, prefixes: &str) -> Result<Vec<types::Volume>, Error> {
+async fn of_node(api: &ApiContext, node: &Node, prefixes: &str) -> Result<Vec<types::Volume>, Error> {
     let Some(other) = other_node(api, node)? else { return own_volumes(api, prefixes).await };
     let answer = relay(api, other, &format!("{OWN_PATH}?prefixes={prefixes}"), Request::new(Body::empty())).await?;
     let status = answer.status();
@@ -172,7 +172,7 @@ pub(crate) async fn own(State(api): Api, params: Params) -> Result<Json<Vec<type
 }
 
 /// The volumes whose names begin with one of the comma-separated `prefixes`. The embedded runtime measures nothing if it has none.
-async fn own_volumes(api: &Shared, prefixes: &str) -> Result<Vec<types::Volume>, Error> {
+async fn own_volumes(api: &ApiContext, prefixes: &str) -> Result<Vec<types::Volume>, Error> {
     let is_wanted = |name: &str| prefixes.split(',').any(|prefix| name.starts_with(prefix));
     let mut all = match api.containers.engine() {
         Some(_) => engine_volumes(api).await?,
@@ -185,7 +185,7 @@ async fn own_volumes(api: &Shared, prefixes: &str) -> Result<Vec<types::Volume>,
     Ok(all)
 }
 
-async fn engine_volumes(api: &Shared) -> Result<Vec<types::Volume>, Error> {
+async fn engine_volumes(api: &ApiContext) -> Result<Vec<types::Volume>, Error> {
     let usage = engine::read::<types::DiskUsage>(api, "/system/df?type=volume");
     let containers = engine::read::<Vec<types::ContainerSummary>>(api, "/containers/json?all=1");
     let (Some(mut usage), Some(containers)) = tokio::join!(usage, containers) else {
@@ -226,7 +226,7 @@ pub(crate) async fn remove(
 }
 
 /// The id of a node that can be asked, or None for this node.
-fn other_node(api: &Shared, node: &Node) -> Result<Option<NodeId>, Error> {
+fn other_node(api: &ApiContext, node: &Node) -> Result<Option<NodeId>, Error> {
     match node.status.state {
         _ if api.node.local().node_id == Some(node.id) => Ok(None),
         NodeState::Down => Err(Error::unavailable("the node is down")),
@@ -234,7 +234,7 @@ fn other_node(api: &Shared, node: &Node) -> Result<Option<NodeId>, Error> {
     }
 }
 
-async fn relay(api: &Shared, node: NodeId, path: &str, request: Request<Body>) -> Result<Response<Body>, Error> {
+async fn relay(api: &ApiContext, node: NodeId, path: &str, request: Request<Body>) -> Result<Response<Body>, Error> {
     let answer = remote_containers::forward(api, node, path, request).await?;
     if answer.status() != StatusCode::NOT_FOUND {
         return Ok(answer);

@@ -15,9 +15,9 @@ use super::json_cache::Json;
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::http::{body, find_object};
-use crate::{LocalNodeState, Shared, convert, types};
+use crate::{ApiContext, LocalNodeState, convert, types};
 
-type Api = State<Arc<Shared>>;
+type Api = State<Arc<ApiContext>>;
 
 const FILTERS: &[&str] = &["id", "name", "role", "membership", "label", "node.label"];
 
@@ -84,7 +84,7 @@ pub(crate) async fn undrain(State(api): Api) -> Result<StatusCode, Error> {
 }
 
 /// Serialises a node. Without a leader its status is unknown.
-fn to_json(api: &Shared, node: &Arc<Node>) -> Result<Bytes, Error> {
+fn to_json(api: &ApiContext, node: &Arc<Node>) -> Result<Bytes, Error> {
     if crate::http::stale::is_stale() {
         api.json_cache.node(&Arc::new(last_known(node)))
     } else {

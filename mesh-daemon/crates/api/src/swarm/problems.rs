@@ -8,14 +8,14 @@ use mesh_model::problem::Problem;
 use mesh_model::service::Service;
 use mesh_store::Tables;
 
-use crate::Shared;
+use crate::ApiContext;
 use crate::http::stale::is_stale;
 
 /// Maximum number of problems that `docker info` lists.
 const MAX_LINES: usize = 20;
 
 /// The problems of all nodes. Empty without a leader, because node records are then stale.
-pub(crate) fn all<'a>(api: &Shared, view: &'a Tables) -> Vec<(&'a Node, Problem)> {
+pub(crate) fn all<'a>(api: &ApiContext, view: &'a Tables) -> Vec<(&'a Node, Problem)> {
     let Some(cluster) = view.cluster().filter(|_| !is_stale()) else { return Vec::new() };
     let (now, mut all) = (api.node.now(), Vec::new());
     for node in view.nodes().iter() {
@@ -27,7 +27,7 @@ pub(crate) fn all<'a>(api: &Shared, view: &'a Tables) -> Vec<(&'a Node, Problem)
 }
 
 /// Formats problems for `docker info`, except those that this node already reports itself.
-pub(crate) fn warnings(api: &Shared, view: &Tables) -> Vec<String> {
+pub(crate) fn warnings(api: &ApiContext, view: &Tables) -> Vec<String> {
     let (own, mut all) = (api.node.local().node_id, all(api, view));
     all.retain(|(node, problem)| Some(node.id) != own || !node.reported_problems().any(|it| it == problem));
     let lines = all.iter().map(|(node, problem)| format!("WARNING: node {}: {}", name(node), problem.message));

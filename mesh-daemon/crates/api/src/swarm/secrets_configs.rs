@@ -17,9 +17,9 @@ use super::previous_spec;
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::http::{body, find_object};
-use crate::{Shared, convert, types};
+use crate::{ApiContext, convert, types};
 
-type Api = State<Arc<Shared>>;
+type Api = State<Arc<ApiContext>>;
 
 const FILTERS: &[&str] = &["names", "name", "id", "label"];
 

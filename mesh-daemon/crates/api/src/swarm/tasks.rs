@@ -11,13 +11,13 @@ use mesh_model::task::Task;
 use mesh_store::{self as store, Key, Tables};
 
 use super::json_cache::Json;
-use crate::Shared;
+use crate::ApiContext;
 use crate::http::error::Error;
 use crate::http::filters::Filters;
 use crate::http::find_object;
 use crate::http::query::Params;
 
-type Api = State<Arc<Shared>>;
+type Api = State<Arc<ApiContext>>;
 
 const FILTERS: &[&str] = &["id", "name", "label", "service", "node", "desired-state", "runtime", "_up-to-date"];
 

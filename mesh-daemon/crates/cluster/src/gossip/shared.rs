@@ -10,14 +10,14 @@ use tokio::time::Instant;
 use super::detector::Detector;
 use super::member::Members;
 
-pub(super) struct Shared {
+pub(super) struct SharedDetector {
     pub(super) detector: Mutex<Detector>,
     pub(super) start: Instant,
     pub(super) wake: Notify,
     pub(super) members: watch::Sender<Arc<Members>>,
 }
 
-impl Shared {
+impl SharedDetector {
     pub(super) fn detector(&self) -> MutexGuard<'_, Detector> {
         self.detector.lock()
     }

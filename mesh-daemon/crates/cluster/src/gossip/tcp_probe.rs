@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::detector::PortState;
 use super::member::NodeKey;
-use super::shared::Shared;
+use super::shared::SharedDetector;
 
 /// Timeout of one connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(110);
@@ -31,7 +31,7 @@ const USER_TIMEOUT_MS: u32 = 500;
 
 /// The probe of one node.
 pub(super) struct TcpProbe {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedDetector>,
     pub(super) node: NodeKey,
     pub(super) generation: u64,
     pub(super) at: SocketAddr,

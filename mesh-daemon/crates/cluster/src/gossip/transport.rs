@@ -21,7 +21,7 @@ use super::broadcasts::BroadcastError;
 use super::detector::{Counters, Detector, Exchange, Transmit};
 use super::encryption::KeyRing;
 use super::member::{Members, NodeKey, Peer};
-use super::shared::Shared;
+use super::shared::SharedDetector;
 use super::tcp_probe::TcpProbe;
 use crate::unauthenticated::HandshakeLimit;
 
@@ -72,7 +72,7 @@ pub enum GossipError {
 /// The daemon's interface to gossip. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle {
-    shared: Arc<Shared>,
+    shared: Arc<SharedDetector>,
 }
 
 impl Handle {
@@ -140,7 +140,7 @@ impl Handle {
 
 /// The gossip sockets of one node.
 pub struct Endpoint {
-    shared: Arc<Shared>,
+    shared: Arc<SharedDetector>,
     udp: Arc<UdpSocket>,
     tcp: TcpListener,
     handshakes: HandshakeLimit,
@@ -160,7 +160,7 @@ impl Endpoint {
         // The same port for both, also where the caller left the choice to the kernel.
         let address = udp.local_addr().map_err(failed("udp"))?;
         let tcp = listen(address).map_err(failed("tcp"))?;
-        let shared = Shared {
+        let shared = SharedDetector {
             detector: Mutex::new(detector),
             start: Instant::now(),
             wake: Notify::new(),
@@ -318,7 +318,7 @@ fn is_peer_error(error: &io::Error) -> bool {
     matches!(error.kind(), ConnectionRefused | ConnectionReset | HostUnreachable | NetworkUnreachable | Interrupted)
 }
 
-fn finish(done: Option<io::Result<()>>, with: SocketAddr, shared: &Shared) {
+fn finish(done: Option<io::Result<()>>, with: SocketAddr, shared: &SharedDetector) {
     match done {
         Some(Ok(())) => {}
         Some(Err(error)) => tracing::debug!(error = chain(&error), %with, "membership: push/pull failed"),
@@ -327,7 +327,7 @@ fn finish(done: Option<io::Result<()>>, with: SocketAddr, shared: &Shared) {
     shared.wake.notify_one();
 }
 
-async fn push_pull(shared: &Shared, with: SocketAddr) -> io::Result<()> {
+async fn push_pull(shared: &SharedDetector, with: SocketAddr) -> io::Result<()> {
     let opening = shared.detector().open_exchange();
     let Some(opening) = opening else {
         return Ok(());
@@ -339,7 +339,7 @@ async fn push_pull(shared: &Shared, with: SocketAddr) -> io::Result<()> {
     write(&mut stream, &closing.unwrap_or_default()).await
 }
 
-async fn serve(shared: &Shared, mut stream: TcpStream) -> io::Result<()> {
+async fn serve(shared: &SharedDetector, mut stream: TcpStream) -> io::Result<()> {
     let asked = read(&mut stream).await?;
     if asked.is_empty() {
         // A TCP probe: accepting the connection is the answer.
@@ -351,7 +351,7 @@ async fn serve(shared: &Shared, mut stream: TcpStream) -> io::Result<()> {
     handle_exchange(shared, &closing, Exchange::Finish).map(drop)
 }
 
-fn handle_exchange(shared: &Shared, message: &[u8], step: Exchange) -> io::Result<Option<Vec<u8>>> {
+fn handle_exchange(shared: &SharedDetector, message: &[u8], step: Exchange) -> io::Result<Option<Vec<u8>>> {
     let now = shared.now();
     let taken = shared.detector().continue_exchange(message, step, now);
     taken.map_err(|rejected| io::Error::new(io::ErrorKind::InvalidData, format!("rejected: {rejected:?}")))

@@ -14,6 +14,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::types::{Command, Entry, LogId, RaftId, RaftMember, SnapshotMeta, StoredMembership, Types, Vote};
 
+/// The only record that can decode and still be invalid is a membership.
+type InvalidRecord = openraft::errors::NodeNotFound<RaftId>;
+
 /// Conversion to and from the stable format.
 pub(super) trait Encode: Sized {
     /// The encoded type.
@@ -21,8 +24,8 @@ pub(super) trait Encode: Sized {
 
     fn to_encoded(&self) -> Self::As;
 
-    /// Fails with a reason if the encoded value is invalid.
-    fn from_encoded(encoded: Self::As) -> Result<Self, String>;
+    /// Fails if the encoded value is invalid.
+    fn from_encoded(encoded: Self::As) -> Result<Self, InvalidRecord>;
 }
 
 pub(super) fn serialize<T: Encode, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
@@ -53,7 +56,7 @@ impl Encode for Vote {
         EncodedVote { leader_id: EncodedLeader { term, voted_for }, committed: self.committed }
     }
 
-    fn from_encoded(EncodedVote { leader_id, committed }: EncodedVote) -> Result<Self, String> {
+    fn from_encoded(EncodedVote { leader_id, committed }: EncodedVote) -> Result<Self, InvalidRecord> {
         let leader_id = LeaderId { term: leader_id.term, voted_for: leader_id.voted_for };
         Ok(Self { leader_id, committed })
     }
@@ -73,7 +76,7 @@ impl Encode for LogId {
         EncodedLogId { leader_id: self.leader_id.term, index: self.index }
     }
 
-    fn from_encoded(EncodedLogId { leader_id, index }: EncodedLogId) -> Result<Self, String> {
+    fn from_encoded(EncodedLogId { leader_id, index }: EncodedLogId) -> Result<Self, InvalidRecord> {
         Ok(Self { leader_id: CommittedLeaderId::new(leader_id), index })
     }
 }
@@ -103,7 +106,7 @@ impl Encode for Entry {
         EncodedEntry { log_id: self.log_id.to_encoded(), payload }
     }
 
-    fn from_encoded(EncodedEntry { log_id, payload }: EncodedEntry) -> Result<Self, String> {
+    fn from_encoded(EncodedEntry { log_id, payload }: EncodedEntry) -> Result<Self, InvalidRecord> {
         let payload = match payload {
             EncodedPayload::Blank => EntryPayload::Blank,
             EncodedPayload::Normal(command) => EntryPayload::Normal(command),
@@ -129,8 +132,8 @@ impl Encode for Membership<RaftId, RaftMember> {
         EncodedMembership { configs: self.get_joint_config().clone(), nodes }
     }
 
-    fn from_encoded(EncodedMembership { configs, nodes }: EncodedMembership) -> Result<Self, String> {
-        Self::new(configs, nodes).map_err(|error| error.to_string())
+    fn from_encoded(EncodedMembership { configs, nodes }: EncodedMembership) -> Result<Self, InvalidRecord> {
+        Self::new(configs, nodes)
     }
 }
 
@@ -159,7 +162,7 @@ impl Encode for SnapshotMeta {
         EncodedSnapshotMeta { last_log_id: self.last_log_id.to_encoded(), last_membership, snapshot_id: String::new() }
     }
 
-    fn from_encoded(encoded: EncodedSnapshotMeta) -> Result<Self, String> {
+    fn from_encoded(encoded: EncodedSnapshotMeta) -> Result<Self, InvalidRecord> {
         let EncodedStoredMembership { log_id, membership } = encoded.last_membership;
         let last_membership =
             StoredMembership::new(Option::from_encoded(log_id)?, Membership::from_encoded(membership)?);
@@ -187,7 +190,7 @@ impl Encode for AppendEntriesRequest<Types> {
         }
     }
 
-    fn from_encoded(encoded: EncodedAppend) -> Result<Self, String> {
+    fn from_encoded(encoded: EncodedAppend) -> Result<Self, InvalidRecord> {
         Ok(Self {
             vote: Vote::from_encoded(encoded.vote)?,
             prev_log_id: Option::from_encoded(encoded.prev_log_id)?,
@@ -215,7 +218,7 @@ impl Encode for VoteRequest<Types> {
 
     fn from_encoded(
         EncodedVoteRequest { vote, last_log_id, leadership_transfer }: EncodedVoteRequest,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, InvalidRecord> {
         let (vote, last_log_id) = (Vote::from_encoded(vote)?, Option::from_encoded(last_log_id)?);
         // The wire does not name the former leader: `server` puts its vote here.
         Ok(Self { vote, last_log_id, leadership_transfer_from: leadership_transfer.then_some(vote) })
@@ -239,7 +242,7 @@ impl Encode for VoteResponse<Types> {
 
     fn from_encoded(
         EncodedVoteResponse { vote, vote_granted, last_log_id }: EncodedVoteResponse,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, InvalidRecord> {
         Ok(Self { vote: Vote::from_encoded(vote)?, vote_granted, last_log_id: Option::from_encoded(last_log_id)? })
     }
 }
@@ -256,7 +259,7 @@ impl Encode for SnapshotResponse<Types> {
         EncodedSnapshotResponse { vote: self.vote.to_encoded() }
     }
 
-    fn from_encoded(EncodedSnapshotResponse { vote }: EncodedSnapshotResponse) -> Result<Self, String> {
+    fn from_encoded(EncodedSnapshotResponse { vote }: EncodedSnapshotResponse) -> Result<Self, InvalidRecord> {
         Ok(Self { vote: Vote::from_encoded(vote)? })
     }
 }
@@ -276,7 +279,9 @@ impl Encode for TransferLeaderRequest<Types> {
         EncodedTransfer { from_leader: self.from_leader().to_encoded(), to_node_id: *self.to_node_id(), last_log_id }
     }
 
-    fn from_encoded(EncodedTransfer { from_leader, to_node_id, last_log_id }: EncodedTransfer) -> Result<Self, String> {
+    fn from_encoded(
+        EncodedTransfer { from_leader, to_node_id, last_log_id }: EncodedTransfer,
+    ) -> Result<Self, InvalidRecord> {
         Ok(Self::new(Vote::from_encoded(from_leader)?, to_node_id, Option::from_encoded(last_log_id)?))
     }
 }
@@ -301,7 +306,7 @@ impl Encode for TransferLeaderResponse<Types> {
         })
     }
 
-    fn from_encoded(encoded: Self::As) -> Result<Self, String> {
+    fn from_encoded(encoded: Self::As) -> Result<Self, InvalidRecord> {
         Ok(match encoded {
             Ok(()) => Ok(()),
             Err(EncodedTransferError::VoteChanged { expected, actual }) => {
@@ -323,7 +328,7 @@ impl<T: Encode> Encode for Option<T> {
         self.as_ref().map(T::to_encoded)
     }
 
-    fn from_encoded(encoded: Self::As) -> Result<Self, String> {
+    fn from_encoded(encoded: Self::As) -> Result<Self, InvalidRecord> {
         encoded.map(T::from_encoded).transpose()
     }
 }
@@ -337,7 +342,7 @@ macro_rules! encode_as_is {
                 *self
             }
 
-            fn from_encoded(encoded: Self) -> Result<Self, String> {
+            fn from_encoded(encoded: Self) -> Result<Self, InvalidRecord> {
                 Ok(encoded)
             }
         }

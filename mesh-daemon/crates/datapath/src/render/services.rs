@@ -160,7 +160,7 @@ fn restrict_backends(
 }
 
 /// With `ingress`, each backend is an endpoint of the ingress network too.
-fn insert_backends(members: &[Member], vni: u32, ingress: Option<u32>, tables: &mut Tables) {
+fn insert_backends(members: &[ServiceTask], vni: u32, ingress: Option<u32>, tables: &mut Tables) {
     for member in members {
         tables.backends.insert(member.number, member.backend);
         if let Some(ingress) = ingress
@@ -204,19 +204,19 @@ pub(super) fn has_family(task: &desired::Endpoint, v4: bool) -> bool {
 }
 
 /// A task of a service.
-struct Member {
+struct ServiceTask {
     number: u32,
     backend: Backend,
     draining: bool,
     weight: u32,
 }
 
-fn members(tasks: &[&desired::Endpoint], vni: u32, tables: &Tables) -> Vec<Member> {
+fn members(tasks: &[&desired::Endpoint], vni: u32, tables: &Tables) -> Vec<ServiceTask> {
     let member = |endpoint: &&desired::Endpoint| {
         // A local task whose interface is not there yet is no endpoint, and so no backend.
         let value = tables.endpoints.get(&EndpointKey::new(vni, endpoint.mac))?;
         let backend = backend(value, endpoint);
-        Some(Member { number: value.backend, backend, draining: endpoint.draining, weight: endpoint.weight })
+        Some(ServiceTask { number: value.backend, backend, draining: endpoint.draining, weight: endpoint.weight })
     };
     tasks.iter().filter_map(member).collect()
 }
@@ -261,7 +261,7 @@ fn keys<'a>(
 /// The slots of a service in one family, to be made.
 struct Table<'a> {
     service: &'a desired::Service,
-    members: &'a [Member],
+    members: &'a [ServiceTask],
     v4: bool,
     size: u32,
 }
@@ -297,8 +297,8 @@ impl Table<'_> {
     /// Assigns slots to the backends in `fit` that are not draining.
     fn run(
         &self,
-        fit: &[&Member],
-        all: &[&Member],
+        fit: &[&ServiceTask],
+        all: &[&ServiceTask],
         old: PreviousSlots<'_>,
         allocator: &mut SlotAllocator,
         tables: &mut Tables,
@@ -339,7 +339,7 @@ struct PreviousSlots<'a> {
     slots: &'a [Slot],
 }
 
-impl Member {
+impl ServiceTask {
     fn has_family(&self, v4: bool) -> bool {
         if v4 { self.backend.addr4 != [0; 4] } else { self.backend.addr6 != Addr::ZERO }
     }

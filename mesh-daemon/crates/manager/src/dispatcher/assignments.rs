@@ -194,14 +194,14 @@ impl AssignmentSet {
 
     fn task(&mut self, view: &Tables, task: &Task) {
         let wanted = task.desired_state <= TaskState::Complete;
-        let speaks =
+        let is_attached =
             (TaskState::Assigned..=TaskState::Running).contains(&task.status.state) && !task.networks.is_empty();
-        let node = task.node_id.and_then(|node| view.nodes().get(node)).filter(|_| speaks);
+        let node = task.node_id.and_then(|node| view.nodes().get(node)).filter(|_| is_attached);
         // The task may still be running if only the daemon is gone.
         let is_lost = node.is_some_and(|node| node.status.state == NodeState::Down);
-        let only_speaks = is_lost || task.status.state < TaskState::Running;
+        let is_non_serving = is_lost || task.status.state < TaskState::Running;
         let is_known = || view.cluster().is_some_and(|cluster| cluster.format >= format::NON_SERVING_TASKS);
-        let backend = node.filter(|_| !only_speaks || is_known()).map(|node| {
+        let backend = node.filter(|_| !is_non_serving || is_known()).map(|node| {
             Item::Backend(Backend {
                 id: task.id,
                 name: task.name(),
@@ -209,8 +209,8 @@ impl AssignmentSet {
                 node: node.id,
                 networks: task.networks.clone(),
                 draining: !wanted,
-                only_speaks,
-                host_names: if only_speaks { Vec::new() } else { host_names(task, node.description.as_ref()) },
+                is_non_serving,
+                host_names: if is_non_serving { Vec::new() } else { host_names(task, node.description.as_ref()) },
             })
         });
         self.feed.put(ItemKey::Backend(task.id), &backend_topics(view, task), backend);

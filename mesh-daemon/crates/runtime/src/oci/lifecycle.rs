@@ -16,7 +16,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
-use super::bundle::{self, Host, SpecInputs};
+use super::bundle::{self, HostFeatures, SpecInputs};
 use super::cgroup::Hierarchies;
 use super::leftovers::KILL_TIMEOUT;
 use super::logs::Limits;
@@ -37,10 +37,10 @@ const SHIM_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const END_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Detects the host's features.
-pub(super) fn host(hierarchies: &Hierarchies, version: &str, cgroup_parent: &str) -> Host {
+pub(super) fn host(hierarchies: &Hierarchies, version: &str, cgroup_parent: &str) -> HostFeatures {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bounding = status.lines().find_map(|line| line.strip_prefix("CapBnd:")).unwrap_or_default();
-    Host {
+    HostFeatures {
         unified: hierarchies.is_unified(),
         masked_paths: rootfs::thermal_throttle_paths(),
         counts_swap: hierarchies.counts_swap(),

@@ -131,7 +131,7 @@ struct Inner {
     options: OciOptions,
     control: RuntimeCli,
     version: String,
-    host: bundle::Host,
+    host: bundle::HostFeatures,
     apparmor: Option<AppArmor>,
     selinux: Option<Selinux>,
     hierarchies: Hierarchies,

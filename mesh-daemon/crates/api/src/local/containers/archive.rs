@@ -16,7 +16,7 @@ use serde_json::json;
 use super::{Api, find};
 use crate::http::error::Error;
 use crate::http::query::Params;
-use crate::{Shared, runtime_error, types};
+use crate::{ApiContext, runtime_error, types};
 
 /// Maximum size of an uploaded archive.
 const MAX_BYTES: u64 = 32 << 30;
@@ -53,7 +53,7 @@ pub(crate) async fn read(AxumState(api): Api, Path(name): Path<String>, params: 
     Ok((headers(&found), Body::from_stream(archive)).into_response())
 }
 
-async fn open(api: &Shared, name: &str, params: &Params) -> Result<(PathStat, FileStream), Error> {
+async fn open(api: &ApiContext, name: &str, params: &Params) -> Result<(PathStat, FileStream), Error> {
     let path = path(params)?;
     let container = find(api, name).await?;
     api.runtime().read_files(&container.id, &path).await.map_err(|error| runtime_error(&error))

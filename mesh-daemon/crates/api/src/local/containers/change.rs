@@ -23,7 +23,7 @@ use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::local::engine;
 use crate::local::networks::predefined_id;
-use crate::{Shared, convert, runtime_error, types};
+use crate::{ApiContext, convert, runtime_error, types};
 
 /// One change of a container at a time: a change waits to see its effect, which a later one may undo.
 #[derive(Default)]
@@ -132,7 +132,7 @@ pub(crate) async fn update(AxumState(api): Api, Path(name): Path<String>, reques
     Ok(Json(json!({"Warnings": null})))
 }
 
-async fn change(api: &Shared, task: TaskId, change: ContainerChange) -> Result<(), Error> {
+async fn change(api: &ApiContext, task: TaskId, change: ContainerChange) -> Result<(), Error> {
     api.agent.standalone(ContainerRequest::Change(task, change)).await.map(drop)
 }
 
@@ -143,7 +143,7 @@ fn bridge_by_name(network: String) -> String {
 }
 
 /// Finds one of the task's swarm networks by name, id or id prefix.
-fn attached(api: &Shared, task: &Task, network: &str) -> Option<NetworkId> {
+fn attached(api: &ApiContext, task: &Task, network: &str) -> Option<NetworkId> {
     let ids = || task.spec.networks.iter().map(|spec| spec.network_id);
     let name = |id: NetworkId| api.agent.network_name(id).or_else(|| task.options.network_names.get(&id).cloned());
     let named = ids().find(|id| name(*id).is_some_and(|name| name == network));
@@ -151,7 +151,7 @@ fn attached(api: &Shared, task: &Task, network: &str) -> Option<NetworkId> {
 }
 
 /// Publishes the event of a swarm network, or of the bridge network. Only a running container gains or loses a link.
-fn publish(api: &Shared, container: &Status, action: &str, network: Option<NetworkId>) {
+fn publish(api: &ApiContext, container: &Status, action: &str, network: Option<NetworkId>) {
     if matches!(container.state, State::Running { .. }) {
         let id = network.map_or_else(|| predefined_id(BRIDGE), |id| id.to_string());
         let name = network.and_then(|id| api.agent.network_name(id)).unwrap_or_else(|| BRIDGE.to_owned());

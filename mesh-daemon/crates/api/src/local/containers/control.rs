@@ -22,7 +22,7 @@ use super::{Api, find, find_running, is_service, runs};
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::local::engine;
-use crate::{LocalNodeState, Shared, runtime_error, types};
+use crate::{ApiContext, LocalNodeState, runtime_error, types};
 
 /// How long a container may take to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -50,22 +50,22 @@ pub(crate) async fn stop(
 }
 
 /// Keeps the restart policy from undoing a stop. Returns whether the container was running or about to restart.
-async fn cancel_restarts(api: &Shared, container: &Status) -> bool {
+async fn cancel_restarts(api: &ApiContext, container: &Status) -> bool {
     let reply = runs::command(api, container, RunCommand::CancelRestarts).await;
     reply.map_or(matches!(container.state, State::Running { .. }), |reply| reply.phase == RunPhase::Active)
 }
 
 /// Waits until an exited standalone container has released its ports, for the user's next container.
-async fn until_released(api: &Shared, container: &Status) {
+async fn until_released(api: &ApiContext, container: &Status) {
     runs::command(api, container, RunCommand::Query).await;
 }
 
 /// Whether a standalone container runs or is about to restart.
-async fn is_active(api: &Shared, container: &Status) -> bool {
+async fn is_active(api: &ApiContext, container: &Status) -> bool {
     runs::command(api, container, RunCommand::Query).await.is_some_and(|reply| reply.phase == RunPhase::Active)
 }
 
-async fn is_running(api: &Shared, id: &ContainerId) -> bool {
+async fn is_running(api: &ApiContext, id: &ContainerId) -> bool {
     matches!(api.runtime().inspect(id).await, Ok(Status { state: State::Running { .. }, .. }))
 }
 
@@ -135,7 +135,7 @@ pub(crate) async fn remove(AxumState(api): Api, Path(name): Path<String>, params
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn remove_container(api: &Shared, container: &Status) -> Result<(), Error> {
+async fn remove_container(api: &ApiContext, container: &Status) -> Result<(), Error> {
     match container.task.filter(|_| !is_service(container)) {
         Some(task) => {
             runs::command(api, container, RunCommand::Release).await;
@@ -196,7 +196,7 @@ async fn next_exit(id: &ContainerId, events: &mut broadcast::Receiver<RuntimeEve
 }
 
 /// Waits until a container is removed. The caller must subscribe to `events` before it requests the removal.
-async fn removed(api: &Shared, id: &ContainerId, mut events: broadcast::Receiver<RuntimeEvent>) {
+async fn removed(api: &ApiContext, id: &ContainerId, mut events: broadcast::Receiver<RuntimeEvent>) {
     while exists(api, id).await {
         loop {
             match events.recv().await {
@@ -210,12 +210,12 @@ async fn removed(api: &Shared, id: &ContainerId, mut events: broadcast::Receiver
     }
 }
 
-async fn exists(api: &Shared, id: &ContainerId) -> bool {
+async fn exists(api: &ApiContext, id: &ContainerId) -> bool {
     !matches!(api.runtime().inspect(id).await, Err(RuntimeError::Unknown { .. }))
 }
 
 /// Removes a container and its task, and waits until the container is gone.
-async fn remove_standalone(api: &Shared, task: TaskId, id: &ContainerId) -> Result<(), Error> {
+async fn remove_standalone(api: &ApiContext, task: TaskId, id: &ContainerId) -> Result<(), Error> {
     let events = api.containers.runtime_events();
     match api.agent.standalone(ContainerRequest::Remove(task)).await {
         // Not found: the task is already deleted, and the agent will remove the container.

@@ -17,13 +17,17 @@ use super::summary;
 use crate::convert::details::port_key;
 use crate::http::error::Error;
 use crate::local::networks::{endpoint_id, mac_text, predefined_id};
-use crate::{Shared, types};
+use crate::{ApiContext, types};
 
 /// Size limit of an engine's response that is completed here. A larger one fails the request.
 const MAX_ENGINE_BYTES: usize = 64 << 20;
 
 /// `NetworkSettings.Networks`, by name. A stopped container has its networks, but no addresses.
-pub(crate) fn networks(api: &Shared, local: &LocalNetworks, task: &Task) -> BTreeMap<String, types::ContainerNetwork> {
+pub(crate) fn networks(
+    api: &ApiContext,
+    local: &LocalNetworks,
+    task: &Task,
+) -> BTreeMap<String, types::ContainerNetwork> {
     let predefined = |name: &str, endpoint| {
         (name.to_owned(), types::ContainerNetwork { network_id: predefined_id(name), ..endpoint })
     };
@@ -111,7 +115,7 @@ pub(super) fn port_map(exposed: &Map<String, Value>, published: &[Port]) -> Map<
 }
 
 /// Adds networks and ports to an engine's list or details of containers. To the engine, tasks have no network.
-pub(crate) async fn complete(api: &Shared, response: Response<Body>) -> Result<Response<Body>, Error> {
+pub(crate) async fn complete(api: &ApiContext, response: Response<Body>) -> Result<Response<Body>, Error> {
     let failed = |why: String| Error::internal(format!("failed to read the container engine's response: {why}"));
     let (mut head, body) = response.into_parts();
     let bytes = to_bytes(body, MAX_ENGINE_BYTES).await.map_err(|error| failed(error.to_string()))?;

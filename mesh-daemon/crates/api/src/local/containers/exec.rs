@@ -30,7 +30,7 @@ use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::http::version::Version;
 use crate::http::{body, stdcopy as framing};
-use crate::{Shared, runtime_error, types};
+use crate::{ApiContext, runtime_error, types};
 
 /// Maximum number of exec instances kept.
 const MAX_EXECS: usize = 1024;
@@ -209,7 +209,7 @@ const NOT_STARTED: i32 = 126;
 
 /// The output of an exec. It ends only after the exit code is recorded, because the client inspects the exec on EOF.
 fn output_stream(
-    api: Arc<Shared>,
+    api: Arc<ApiContext>,
     id: String,
     output: BoxStream<'static, io::Result<Output>>,
     exit: BoxFuture<'static, Result<i32, RuntimeError>>,
@@ -225,7 +225,7 @@ fn output_stream(
     chunks.chain(stream::once(over).filter_map(|_| async { None }))
 }
 
-fn end(api: &Shared, id: &str, exit: Result<i32, RuntimeError>) {
+fn end(api: &ApiContext, id: &str, exit: Result<i32, RuntimeError>) {
     let code = exit.unwrap_or_else(|error| {
         debug!(error = chain(&error), "exec: failed to start the process");
         NOT_STARTED
@@ -236,7 +236,7 @@ fn end(api: &Shared, id: &str, exit: Result<i32, RuntimeError>) {
 }
 
 /// For `docker events`.
-fn publish_event(api: &Shared, container: &Status, action: &str, more: &[(&str, String)]) {
+fn publish_event(api: &ApiContext, container: &Status, action: &str, more: &[(&str, String)]) {
     api.events.add(event::container(container, action, more, api.node.now()));
 }
 

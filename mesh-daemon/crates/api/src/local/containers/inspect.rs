@@ -9,7 +9,7 @@ use mesh_runtime::{Health, Probe, Probes, State, Status};
 use super::{Api, endpoints, find, size, summary, task_and_details};
 use crate::http::error::Error;
 use crate::http::query::Params;
-use crate::{Shared, convert, runtime_error, types};
+use crate::{ApiContext, convert, runtime_error, types};
 
 /// Go's zero `time.Time`.
 pub(super) const NEVER: &str = "0001-01-01T00:00:00Z";
@@ -103,7 +103,7 @@ fn state(container: &Status, started: Option<Timestamp>, probes: Probes) -> type
 }
 
 fn network_settings(
-    api: &Shared,
+    api: &ApiContext,
     container: &Status,
     task: Option<&Task>,
     config: &types::ContainerConfig,

@@ -13,7 +13,7 @@ use crate::http::filters::Filters;
 use crate::http::query::Params;
 use crate::local::images;
 use crate::types::{ContainerPort, ContainerSummary};
-use crate::{Shared, runtime_error};
+use crate::{ApiContext, runtime_error};
 
 /// `isolation` has no effect on Linux.
 const FILTERS: &[&str] = &[
@@ -36,7 +36,7 @@ const FILTERS: &[&str] = &[
 const STATES: &[&str] = &["created", "restarting", "running", "removing", "paused", "exited", "dead"];
 
 /// All containers with their sizes, newest first.
-pub(crate) async fn all(api: &Shared) -> Result<Vec<ContainerSummary>, Error> {
+pub(crate) async fn all(api: &ApiContext) -> Result<Vec<ContainerSummary>, Error> {
     let mut listed = summaries(api, &select(api, &Filters::default()).await?).await?;
     size::add(api, &mut listed).await?;
     Ok(listed)
@@ -67,7 +67,7 @@ pub(crate) async fn list(AxumState(api): Api, params: Params) -> Result<Json<Vec
 }
 
 /// Applies the filters that need only the runtime's status, and sorts the newest first.
-async fn select(api: &Shared, filters: &Filters) -> Result<Vec<Status>, Error> {
+async fn select(api: &ApiContext, filters: &Filters) -> Result<Vec<Status>, Error> {
     let (is_task, is_named) = (filters.truth("is-task")?, filters.pattern("name")?);
     let mut found = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
     if let Some(name) = filters.values("before").last() {
@@ -97,7 +97,7 @@ async fn select(api: &Shared, filters: &Filters) -> Result<Vec<Status>, Error> {
     Ok(found)
 }
 
-async fn summaries(api: &Shared, containers: &[Status]) -> Result<Vec<ContainerSummary>, Error> {
+async fn summaries(api: &ApiContext, containers: &[Status]) -> Result<Vec<ContainerSummary>, Error> {
     let (now, local, mut listed) = (api.node.now(), api.agent.local_networks(), Vec::new());
     for container in containers {
         let (task, details) = task_and_details(api, container).await?;

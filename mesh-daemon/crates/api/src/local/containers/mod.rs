@@ -33,7 +33,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::change::ChangeLocks;
 use crate::http::error::Error;
-use crate::{Shared, runtime_error};
+use crate::{ApiContext, runtime_error};
 
 pub(crate) use self::archive::{read as read_files, stat as stat_files, write as write_files};
 pub(crate) use self::attach::{attach, resize};
@@ -51,7 +51,7 @@ pub(crate) use self::standalone::create;
 pub(crate) use self::stats::stats;
 pub(crate) use self::top::top;
 
-type Api = AxumState<Arc<Shared>>;
+type Api = AxumState<Arc<ApiContext>>;
 
 /// An empty list, for object types that mesh does not have.
 pub(crate) async fn no_list() -> Json<Value> {
@@ -101,12 +101,12 @@ pub(crate) async fn unsupported_action(
 }
 
 /// Whether `name` refers to a standalone container.
-pub(crate) async fn is_standalone(api: &Shared, name: &str) -> bool {
+pub(crate) async fn is_standalone(api: &ApiContext, name: &str) -> bool {
     find(api, name).await.is_ok_and(|container| container.task.is_some() && !is_service(&container))
 }
 
 /// Names of this node's standalone containers, running or not.
-pub(crate) async fn standalone_names(api: &Shared) -> Result<Vec<String>, Error> {
+pub(crate) async fn standalone_names(api: &ApiContext) -> Result<Vec<String>, Error> {
     let all = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
     Ok(all
         .into_iter()
@@ -121,7 +121,7 @@ fn is_service(container: &Status) -> bool {
 }
 
 /// Finds a container by id, name or id prefix.
-async fn find(api: &Shared, name: &str) -> Result<Status, Error> {
+async fn find(api: &ApiContext, name: &str) -> Result<Status, Error> {
     let plain = name.strip_prefix('/').unwrap_or(name);
     // Fast path: most requests use the full id, which needs no listing.
     if let Ok(container) = api.runtime().inspect(&ContainerId(plain.to_owned())).await {
@@ -140,7 +140,7 @@ async fn find(api: &Shared, name: &str) -> Result<Status, Error> {
 }
 
 /// Like [`find`], but fails unless the container is running.
-async fn find_running(api: &Shared, name: &str) -> Result<Status, Error> {
+async fn find_running(api: &ApiContext, name: &str) -> Result<Status, Error> {
     let container = find(api, name).await?;
     match container.state {
         State::Running { .. } => Ok(container),
@@ -152,7 +152,7 @@ async fn find_running(api: &Shared, name: &str) -> Result<Status, Error> {
 }
 
 /// A container's task, while it is assigned to this node, and its effective configuration.
-async fn task_and_details(api: &Shared, container: &Status) -> Result<(Option<Task>, Details), Error> {
+async fn task_and_details(api: &ApiContext, container: &Status) -> Result<(Option<Task>, Details), Error> {
     let task = container.task.and_then(|task| api.agent.local_task(task));
     let assigned = task.as_ref().map(|task| task.spec.container.clone()).unwrap_or_default();
     Ok((task, api.runtime().details(&container.id, assigned).await.map_err(|error| runtime_error(&error))?))

@@ -6,7 +6,7 @@ use mesh_model::task::Task;
 use mesh_runtime::Status;
 
 use super::runs::restarts;
-use crate::{Shared, types};
+use crate::{ApiContext, types};
 
 const RESTARTING: &str = "restarting";
 /// Docker's exit code of a container that failed to start.
@@ -14,7 +14,7 @@ const START_FAILED: i32 = 128;
 
 /// Completes a list entry.
 pub(super) fn in_summary(
-    api: &Shared,
+    api: &ApiContext,
     container: &Status,
     mut summary: types::ContainerSummary,
 ) -> types::ContainerSummary {
@@ -26,7 +26,7 @@ pub(super) fn in_summary(
 }
 
 /// Completes the details.
-pub(super) fn in_details(api: &Shared, one: &Status, task: Option<&Task>, details: &mut types::ContainerDetails) {
+pub(super) fn in_details(api: &ApiContext, one: &Status, task: Option<&Task>, details: &mut types::ContainerDetails) {
     let (name, limit) = match task.map(|task| task.options.restart).unwrap_or_default() {
         Restart::No => ("no", 0),
         Restart::Always => ("always", 0),

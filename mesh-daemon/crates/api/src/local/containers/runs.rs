@@ -19,7 +19,7 @@ use super::{Api, find, is_service, unsupported};
 use crate::convert::event;
 use crate::http::error::Error;
 use crate::http::query::Params;
-use crate::{LocalNodeState, Shared};
+use crate::{ApiContext, LocalNodeState};
 
 /// Maximum wait for the agent to adopt a container, or to receive a change from the managers.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -32,7 +32,7 @@ pub(super) fn task_of(container: &Status) -> Option<TaskId> {
 }
 
 /// Finds a standalone container. `act` names what is refused for the container of a service.
-pub(super) async fn find_standalone(api: &Shared, name: &str, act: &str) -> Result<(Status, TaskId), Error> {
+pub(super) async fn find_standalone(api: &ApiContext, name: &str, act: &str) -> Result<(Status, TaskId), Error> {
     let container = find(api, name).await?;
     match task_of(&container) {
         Some(task) => Ok((container, task)),
@@ -43,13 +43,13 @@ pub(super) async fn find_standalone(api: &Shared, name: &str, act: &str) -> Resu
 }
 
 /// What the container's restart policy has done.
-pub(super) fn restarts(api: &Shared, container: &Status) -> Restarts {
+pub(super) fn restarts(api: &ApiContext, container: &Status) -> Restarts {
     let restarts = task_of(container).map(|task| api.agent.restarts(task)).unwrap_or_default();
     Restarts { is_pending: restarts.is_pending && !matches!(container.state, State::Running { .. }), ..restarts }
 }
 
 /// Resolves at the next change in the agent or the runtime. Call it before looking at either, so that none is missed.
-pub(super) fn next_change(api: &Shared) -> impl Future<Output = ()> + use<> {
+pub(super) fn next_change(api: &ApiContext) -> impl Future<Output = ()> + use<> {
     let (agent, mut events) = (api.agent.changed(), api.containers.runtime_events());
     async move {
         tokio::select! {
@@ -60,7 +60,7 @@ pub(super) fn next_change(api: &Shared) -> impl Future<Output = ()> + use<> {
 }
 
 /// Sends the agent a command. None for the container of a service, and for one that no agent drives.
-pub(super) async fn command(api: &Shared, container: &Status, command: RunCommand) -> Option<RunReply> {
+pub(super) async fn command(api: &ApiContext, container: &Status, command: RunCommand) -> Option<RunReply> {
     let (task, deadline) = (task_of(container)?, Instant::now() + AGENT_TIMEOUT);
     loop {
         let changed = next_change(api);
@@ -77,7 +77,7 @@ pub(super) async fn command(api: &Shared, container: &Status, command: RunComman
 
 /// Waits until the agent has applied a version of the task that satisfies the condition.
 pub(super) async fn until_applied(
-    api: &Shared,
+    api: &ApiContext,
     container: &Status,
     is_applied: impl Fn(&Task) -> bool,
 ) -> Result<RunReply, Error> {
@@ -105,7 +105,7 @@ pub(super) async fn until_applied(
 }
 
 /// The phase and the task of a container, once the agent has acted on an earlier exit.
-pub(super) async fn current(api: &Shared, container: &Status) -> Result<RunReply, Error> {
+pub(super) async fn current(api: &ApiContext, container: &Status) -> Result<RunReply, Error> {
     until_applied(api, container, |_| true).await
 }
 
@@ -144,7 +144,7 @@ pub(crate) async fn restart(
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn start_run(api: &Shared, container: &Status) -> Result<StatusCode, Error> {
+async fn start_run(api: &ApiContext, container: &Status) -> Result<StatusCode, Error> {
     let mut events = api.containers.runtime_events();
     let RunReply { phase, assigned } = current(api, container).await?;
     let task = &assigned.task;
@@ -181,7 +181,7 @@ async fn start_run(api: &Shared, container: &Status) -> Result<StatusCode, Error
 }
 
 /// Begins the next run, and waits until it has its addresses.
-async fn renew(api: &Shared, container: &Status, task: &Task) -> Result<(), Error> {
+async fn renew(api: &ApiContext, container: &Status, task: &Task) -> Result<(), Error> {
     if task.auto_remove {
         let message = format!("container {} is being removed and cannot be started", container.name);
         return Err(Error::Refused { status: StatusCode::CONFLICT, message });
@@ -197,14 +197,14 @@ async fn renew(api: &Shared, container: &Status, task: &Task) -> Result<(), Erro
 }
 
 /// Starts the stopped containers whose policy is `always`, as dockerd does when it starts.
-pub(crate) async fn start_with_daemon(api: &Shared) {
+pub(crate) async fn start_with_daemon(api: &ApiContext) {
     let all = api.runtime().list().await.unwrap_or_default();
     let stopped =
         all.iter().filter(|container| task_of(container).is_some() && matches!(container.state, State::Exited(_)));
     join_all(stopped.map(|container| start_if_always(api, container))).await;
 }
 
-async fn start_if_always(api: &Shared, one: &Status) {
+async fn start_if_always(api: &ApiContext, one: &Status) {
     // Ends when somebody else starts or removes the container.
     while api.runtime().inspect(&one.id).await.is_ok_and(|now| now.state == one.state) {
         let started = match current(api, one).await {

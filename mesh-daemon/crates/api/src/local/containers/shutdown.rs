@@ -7,7 +7,7 @@ use mesh_runtime::{ContainerId, Status};
 
 use crate::http::error::Error;
 use crate::http::query::Params;
-use crate::{Shared, runtime_error};
+use crate::{ApiContext, runtime_error};
 
 /// Stands in for an unlimited grace period.
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -23,7 +23,7 @@ pub(super) fn stop_signal(params: &Params) -> Result<Option<&str>, Error> {
 
 /// Stops a container. Signal and grace period default to its own.
 pub(super) async fn shutdown(
-    api: &Shared,
+    api: &ApiContext,
     container: &Status,
     signal: Option<&str>,
     mut grace: Option<Duration>,
@@ -50,7 +50,7 @@ pub(super) fn grace(text: &str) -> Result<Duration, Error> {
     Ok(u64::try_from(seconds).map_or(MAX_TIMEOUT, |seconds| Duration::from_secs(seconds).min(MAX_TIMEOUT)))
 }
 
-pub(super) async fn code(api: &Shared, id: &ContainerId) -> i32 {
+pub(super) async fn code(api: &ApiContext, id: &ContainerId) -> i32 {
     api.runtime().wait(id).await.map_or(REMOVED_CODE, |exit| exit.code)
 }
 

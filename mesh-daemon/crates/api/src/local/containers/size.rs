@@ -4,11 +4,11 @@ use mesh_runtime::ContainerId;
 
 use crate::http::error::Error;
 use crate::types::ContainerSummary;
-use crate::{Shared, runtime_error};
+use crate::{ApiContext, runtime_error};
 
 /// `SizeRw` and `SizeRootFs` of containers, given by their id and that of their image. Unlike in Docker, both include the
 /// logs: no other command would show which container fills the disk with them.
-pub(super) async fn measure(api: &Shared, containers: &[(&str, &str)]) -> Result<Vec<(i64, i64)>, Error> {
+pub(super) async fn measure(api: &ApiContext, containers: &[(&str, &str)]) -> Result<Vec<(i64, i64)>, Error> {
     let ids: Vec<_> = containers.iter().map(|(id, _)| ContainerId((*id).to_owned())).collect();
     let own = api.runtime().container_sizes(&ids).await.map_err(|error| runtime_error(&error))?;
     let images = api.runtime().images().await.map_err(|error| runtime_error(&error))?;
@@ -22,7 +22,7 @@ pub(super) async fn measure(api: &Shared, containers: &[(&str, &str)]) -> Result
 }
 
 /// Adds the sizes to the entries of a list.
-pub(super) async fn add(api: &Shared, listed: &mut [ContainerSummary]) -> Result<(), Error> {
+pub(super) async fn add(api: &ApiContext, listed: &mut [ContainerSummary]) -> Result<(), Error> {
     let containers: Vec<_> =
         listed.iter().map(|container| (container.id.as_str(), container.image_id.as_str())).collect();
     let sizes = measure(api, &containers).await?;

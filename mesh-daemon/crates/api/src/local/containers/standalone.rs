@@ -16,7 +16,7 @@ use crate::http::body;
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::local::images;
-use crate::{LocalNodeState, Shared, convert, runtime_error, types};
+use crate::{ApiContext, LocalNodeState, convert, runtime_error, types};
 
 /// `POST /containers/create`.
 pub(crate) async fn create(
@@ -63,7 +63,7 @@ pub(crate) async fn create(
 }
 
 /// Validates the requested name, or generates one.
-pub(super) async fn name(api: &Shared, params: &Params) -> Result<String, Error> {
+pub(super) async fn name(api: &ApiContext, params: &Params) -> Result<String, Error> {
     let Some(name) = params.get("name").filter(|name| !name.is_empty()) else {
         return Ok(crate::convert::name_generator::from(api.node.random()));
     };
@@ -87,7 +87,7 @@ pub(super) async fn name(api: &Shared, params: &Params) -> Result<String, Error>
 }
 
 /// Waits until the task reaches the state `least` or reports an error.
-pub(super) async fn wait_for_state(api: &Shared, task: TaskId, least: TaskState) -> Result<TaskStatus, Error> {
+pub(super) async fn wait_for_state(api: &ApiContext, task: TaskId, least: TaskState) -> Result<TaskStatus, Error> {
     loop {
         let status = api.agent.standalone(ContainerRequest::Watch(task, least)).await?;
         if status.state >= least || !status.err.is_empty() {

@@ -15,7 +15,7 @@ use mesh_runtime::{DiskCounter, LinkCounters, Stats, Status};
 use super::{Api, find_running};
 use crate::http::error::Error;
 use crate::http::query::Params;
-use crate::{Shared, convert, runtime_error, types};
+use crate::{ApiContext, convert, runtime_error, types};
 
 /// The same as dockerd's.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,7 +49,7 @@ fn text(answer: &types::StatsResponse) -> String {
 }
 
 async fn sample(
-    api: &Shared,
+    api: &ApiContext,
     container: &Status,
     before: Option<types::StatsResponse>,
 ) -> Result<types::StatsResponse, Error> {

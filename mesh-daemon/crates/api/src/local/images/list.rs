@@ -14,7 +14,7 @@ use crate::http::error::Error;
 use crate::http::filters::Filters;
 use crate::http::query::Params;
 use crate::http::version::{IMAGES_COUNT_CONTAINERS, Version};
-use crate::{Shared, runtime_error, types};
+use crate::{ApiContext, runtime_error, types};
 
 pub(super) const FILTERS: &[&str] = &["before", "dangling", "label", "label!", "reference", "since", "until"];
 
@@ -77,7 +77,7 @@ pub(super) fn filter<'a>(
 }
 
 /// All images with their container counts, and their total size in bytes.
-pub(crate) async fn used(api: &Shared) -> Result<(Vec<types::ImageSummary>, u64), Error> {
+pub(crate) async fn used(api: &ApiContext) -> Result<(Vec<types::ImageSummary>, u64), Error> {
     let images = all(api).await?;
     let containers = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
     let parts = parts(&images);

@@ -26,7 +26,7 @@ use oci_spec::distribution::Reference;
 
 use crate::http::error::Error;
 use crate::http::query::Params;
-use crate::{Shared, runtime_error};
+use crate::{ApiContext, runtime_error};
 
 pub(crate) use self::list::{list, used};
 pub(crate) use self::load::load;
@@ -36,7 +36,7 @@ pub(crate) use self::remove::{prune, remove};
 pub(crate) use self::save::save;
 pub(crate) use mesh_runtime::images::familiar;
 
-type Api = State<Arc<Shared>>;
+type Api = State<Arc<ApiContext>>;
 
 /// Whether a request only inspects an image, which managers may do on every node.
 pub(crate) fn is_inspection<B>(request: &axum::http::Request<B>) -> bool {
@@ -75,11 +75,11 @@ fn matching_names(image: &ImageSummary, whole: &str) -> Vec<String> {
     image.names.iter().filter(fits).cloned().collect()
 }
 
-async fn all(api: &Shared) -> Result<Vec<ImageSummary>, Error> {
+async fn all(api: &ApiContext) -> Result<Vec<ImageSummary>, Error> {
     api.runtime().images().await.map_err(|error| runtime_error(&error))
 }
 
-pub(crate) async fn find(api: &Shared, name: &str) -> Result<ImageSummary, Error> {
+pub(crate) async fn find(api: &ApiContext, name: &str) -> Result<ImageSummary, Error> {
     select(&all(api).await?, name).cloned()
 }
 
@@ -101,7 +101,7 @@ fn select<'a>(images: &'a [ImageSummary], name: &str) -> Result<&'a ImageSummary
 }
 
 /// Returns a reference under which the runtime knows a local image: `name` itself, unless it is an id.
-pub(crate) async fn known(api: &Shared, name: &str) -> Result<String, Error> {
+pub(crate) async fn known(api: &ApiContext, name: &str) -> Result<String, Error> {
     let image = find(api, name).await?;
     let is_name = normalize(name).is_some_and(|whole| !matching_names(&image, &whole).is_empty());
     let known = if is_name { Some(name.to_owned()) } else { image.names.first().cloned() };
@@ -129,7 +129,7 @@ pub(crate) async fn get_action(State(api): Api, Path(rest): Path<String>) -> Res
     }
 }
 
-async fn with_details(api: &Shared, name: &str) -> Result<(ImageSummary, ImageDetails), Error> {
+async fn with_details(api: &ApiContext, name: &str) -> Result<(ImageSummary, ImageDetails), Error> {
     let image = find(api, name).await?;
     let details = match api.runtime().image_details(image.names.first().ok_or_else(|| absent(name))?).await {
         // A corrupt image has no parts. docker-py inspects every listed image, so an error would fail its whole list.
@@ -152,7 +152,7 @@ pub(crate) async fn post_action(
 }
 
 /// Tags an image. An existing tag moves to it.
-async fn tag(api: &Shared, name: &str, params: &Params) -> Result<StatusCode, Error> {
+async fn tag(api: &ApiContext, name: &str, params: &Params) -> Result<StatusCode, Error> {
     let repository = params.get("repo").unwrap_or_default();
     let wanted = match params.get("tag").filter(|tag| !tag.is_empty()) {
         Some(tag) => format!("{repository}:{tag}"),

@@ -16,7 +16,7 @@ use super::{Api, familiar, find, matching_names, normalize};
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::types::{self, ErrorBody, Progress};
-use crate::{Shared, runtime_error};
+use crate::{ApiContext, runtime_error};
 
 /// How long the headers wait for the outcome, because SDKs notice a failure only by its status code. Exceeds the timeout for
 /// connecting to a registry.
@@ -69,7 +69,7 @@ fn failure(error: &Error) -> String {
     line(&Progress { error: error.to_string(), error_detail: Some(body), ..Progress::default() })
 }
 
-async fn fetch(api: Arc<Shared>, whole: String, credentials: Credentials) -> Result<String, Error> {
+async fn fetch(api: Arc<ApiContext>, whole: String, credentials: Credentials) -> Result<String, Error> {
     let before = find(&api, &whole).await.ok();
     api.runtime().pull(&whole, &credentials).await.map_err(|error| runtime_error(&error))?;
     let image = find(&api, &whole).await?;

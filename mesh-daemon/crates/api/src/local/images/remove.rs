@@ -15,7 +15,7 @@ use super::{Api, all, created, familiar, find, is_tag, matching_names, normalize
 use crate::http::error::Error;
 use crate::http::filters::PRUNE;
 use crate::http::query::Params;
-use crate::{Shared, runtime_error, types};
+use crate::{ApiContext, runtime_error, types};
 
 pub(crate) async fn remove(
     State(api): Api,
@@ -80,7 +80,7 @@ pub(crate) async fn prune(State(api): Api, params: Params) -> Result<Json<Value>
 }
 
 async fn remove_names(
-    api: &Shared,
+    api: &ApiContext,
     image: &ImageSummary,
     mut names: Vec<String>,
     report: &mut Vec<types::ImageRemoved>,

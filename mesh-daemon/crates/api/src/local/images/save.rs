@@ -10,7 +10,7 @@ use mesh_runtime::images::{Export, ImageSummary, repository};
 
 use super::{Api, all, matching_names, normalize, select};
 use crate::http::error::Error;
-use crate::{Shared, runtime_error};
+use crate::{ApiContext, runtime_error};
 
 pub(crate) async fn save(State(api): Api, Query(query): Query<Vec<(String, String)>>) -> Result<Response, Error> {
     let names: Vec<_> = query.iter().filter(|(key, _)| key == "names").map(|(_, name)| name.as_str()).collect();
@@ -20,7 +20,7 @@ pub(crate) async fn save(State(api): Api, Query(query): Query<Vec<(String, Strin
     archive(&api, &names).await
 }
 
-pub(super) async fn archive(api: &Shared, names: &[&str]) -> Result<Response, Error> {
+pub(super) async fn archive(api: &ApiContext, names: &[&str]) -> Result<Response, Error> {
     let (images, mut wanted) = (all(api).await?, BTreeSet::new());
     for name in names {
         wanted.extend(exports(&images, name)?);

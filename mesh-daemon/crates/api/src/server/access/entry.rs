@@ -11,7 +11,7 @@ use super::Caller;
 use super::routes::Route;
 use crate::server::audit::Log;
 use crate::types::AuditEntry;
-use crate::{Shared, convert};
+use crate::{ApiContext, convert};
 
 /// Longer texts are cut.
 const MAX_TEXT_BYTES: usize = 256;
@@ -50,13 +50,13 @@ const FIELDS: &[&str] = &[
 
 /// An entry that is written when it is dropped, so that a cancelled request leaves one too.
 pub(super) struct PendingEntry<'a> {
-    api: &'a Shared,
+    api: &'a ApiContext,
     log: Log,
     entry: AuditEntry,
 }
 
 impl<'a> PendingEntry<'a> {
-    pub(super) fn new(api: &'a Shared, caller: &Caller, route: &Route, uri: &Uri) -> Self {
+    pub(super) fn new(api: &'a ApiContext, caller: &Caller, route: &Route, uri: &Uri) -> Self {
         let query: Vec<(String, String)> = Query::try_from_uri(uri).map(|query| query.0).unwrap_or_default();
         let details = PARAMETERS.iter().filter_map(|wanted| {
             let values = query.iter().filter(|(name, value)| name == wanted && !value.is_empty());
@@ -156,7 +156,7 @@ fn published(port: &Value) -> String {
     format!("{}:{}/{protocol}", number("PublishedPort"), number("TargetPort"))
 }
 
-fn node(api: &Shared) -> String {
+fn node(api: &ApiContext) -> String {
     api.node.local().node_id.map(|id| id.to_string()).unwrap_or_default()
 }
 

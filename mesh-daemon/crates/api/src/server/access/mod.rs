@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use self::entry::PendingEntry;
 use self::routes::{Route, Rule};
 use super::router;
-use crate::Shared;
+use crate::ApiContext;
 use crate::http::error::Error;
 use crate::http::{body, unsupported, version};
 use crate::local::remote_containers::{self, ProxyTarget};
@@ -49,7 +49,7 @@ impl Default for ReaderLimits {
 
 /// Passes a request to `next` if the caller may send it.
 pub(crate) async fn answer<F: Future<Output = Response<Body>>>(
-    api: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     request: Request<Body>,
     next: impl FnOnce(Request<Body>) -> F,
@@ -82,7 +82,7 @@ pub(crate) async fn answer<F: Future<Output = Response<Body>>>(
 }
 
 async fn audited<F: Future<Output = Response<Body>>>(
-    api: &Shared,
+    api: &ApiContext,
     caller: &Caller,
     route: &Route,
     mut request: Request<Body>,
@@ -108,7 +108,7 @@ async fn audited<F: Future<Output = Response<Body>>>(
 
 /// Answers a request that a reader may send.
 async fn read<F: Future<Output = Response<Body>>>(
-    api: &Shared,
+    api: &ApiContext,
     rule: Rule,
     path: &str,
     request: Request<Body>,
@@ -140,7 +140,7 @@ async fn read<F: Future<Output = Response<Body>>>(
     Ok(Response::from_parts(head, body))
 }
 
-async fn redacted(api: &Shared, body: Body) -> Result<Body, Error> {
+async fn redacted(api: &ApiContext, body: Body) -> Result<Body, Error> {
     let failed = |error: &dyn std::fmt::Display| Error::internal(format!("failed to redact the response: {error}"));
     let json = axum::body::to_bytes(body, MAX_DOCUMENT_BYTES).await.map_err(|error| failed(&error))?;
     let permit = Arc::clone(&api.readers.redactions).acquire_owned().await.map_err(|error| failed(&error))?;

@@ -20,7 +20,7 @@ use nix::unistd::{Uid, User};
 use tokio::sync::{mpsc, oneshot};
 
 use self::files::RotatedFiles;
-use crate::Shared;
+use crate::ApiContext;
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::types::AuditEntry;
@@ -162,7 +162,7 @@ impl Writer {
 }
 
 /// `GET /mesh/audit?tail=N&refused=BOOL`: the last entries, oldest first.
-pub(crate) async fn list(State(api): State<Arc<Shared>>, params: Params) -> Result<Json<Vec<AuditEntry>>, Error> {
+pub(crate) async fn list(State(api): State<Arc<ApiContext>>, params: Params) -> Result<Json<Vec<AuditEntry>>, Error> {
     let audit = api.audit.as_ref().ok_or_else(|| Error::bad("the audit log is off: meshd has --audit-log-size 0"))?;
     let count = params.get("tail").map_or(Some(MAX_TAIL), |text| text.parse().ok()).filter(|count| *count <= MAX_TAIL);
     let count = count.ok_or_else(|| Error::bad(format!("tail must be a number up to {MAX_TAIL}")))?;

@@ -3,11 +3,11 @@
 use mesh_model::local_network::LocalNetworks;
 use mesh_runtime::{ContainerAction, RuntimeEvent};
 
-use crate::Shared;
+use crate::ApiContext;
 use crate::local::containers::endpoints;
 
 /// Records `connect` or `disconnect` for each network of a container that starts or exits.
-pub(super) fn record(api: &Shared, event: &RuntimeEvent) {
+pub(super) fn record(api: &ApiContext, event: &RuntimeEvent) {
     let (container, action) = match event {
         RuntimeEvent::Container(container, ContainerAction::Started) => (container, "connect"),
         RuntimeEvent::Container(container, ContainerAction::Died(_)) => (container, "disconnect"),

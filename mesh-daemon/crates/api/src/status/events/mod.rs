@@ -28,7 +28,7 @@ use crate::http::filters::Filters;
 use crate::http::query::Params;
 use crate::http::version::{EVENTS_ARE_JSON_LINES, Version};
 use crate::local::engine;
-use crate::{Shared, types};
+use crate::{ApiContext, types};
 
 /// Number of past events kept.
 const MAX_HISTORY: usize = 1024;
@@ -112,11 +112,11 @@ impl Journal {
 }
 
 /// Records the events of the runtime and, whenever this node has one, of the store.
-pub(crate) async fn follow(api: &Shared) {
+pub(crate) async fn follow(api: &ApiContext) {
     tokio::join!(follow_store(api), follow_containers(api));
 }
 
-async fn follow_containers(api: &Shared) {
+async fn follow_containers(api: &ApiContext) {
     let mut events = api.containers.runtime_events();
     let mut polls = tokio::time::interval(oom::POLL_INTERVAL);
     polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -146,7 +146,7 @@ async fn follow_containers(api: &Shared) {
     }
 }
 
-async fn follow_store(api: &Shared) {
+async fn follow_store(api: &ApiContext) {
     let mut stores = api.node.stores();
     loop {
         let store = stores.borrow_and_update().clone();
@@ -180,7 +180,7 @@ async fn follow_store(api: &Shared) {
 }
 
 pub(crate) async fn stream(
-    State(api): State<Arc<Shared>>,
+    State(api): State<Arc<ApiContext>>,
     Extension(version): Extension<Version>,
     uri: Uri,
     params: Params,

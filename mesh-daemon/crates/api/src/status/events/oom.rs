@@ -8,7 +8,7 @@ use std::time::Duration;
 use mesh_runtime::{ContainerId, State, Status};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::Shared;
+use crate::ApiContext;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of services that the metric names; one is dropped for each further one.
@@ -46,7 +46,7 @@ impl OomKills {
 }
 
 /// Looks for kills in running containers. The first look only notes those of an earlier daemon's time.
-pub(super) async fn poll(api: &Shared) {
+pub(super) async fn poll(api: &ApiContext) {
     let vmstat = std::fs::read_to_string("/proc/vmstat").unwrap_or_default();
     let all = vmstat.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok()).unwrap_or(0);
     let before = api.events.oom.counts().all.replace(all);
@@ -64,14 +64,14 @@ pub(super) async fn poll(api: &Shared) {
 }
 
 /// Notes the last kills of a container, which the event of its exit follows.
-pub(super) fn ended(api: &Shared, container: &Status) {
+pub(super) fn ended(api: &ApiContext, container: &Status) {
     if let State::Exited(exit) = &container.state {
         note(api, container, exit.oom_kills.max(exit.oom_killed.into()));
     }
     api.events.oom.counts().by_container.remove(&container.id);
 }
 
-fn note(api: &Shared, container: &Status, kills: u64) {
+fn note(api: &ApiContext, container: &Status, kills: u64) {
     let mut counts = api.events.oom.counts();
     let new = kills.saturating_sub(counts.by_container.get(&container.id).copied().unwrap_or(0));
     if new == 0 {

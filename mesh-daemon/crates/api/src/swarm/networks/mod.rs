@@ -28,12 +28,12 @@ use crate::http::query::Params;
 use crate::http::version::{NETWORKS_REPORT_IPV4, NETWORKS_REPORT_USAGE, Version};
 use crate::http::{body, find_object};
 use crate::local::{engine, networks as local};
-use crate::{LocalNodeState, Shared, convert, types};
+use crate::{ApiContext, LocalNodeState, convert, types};
 
 /// Removed networks that may have stopping tasks. They are stored in the cluster object.
 const MAX_RETIRED: usize = 256;
 
-type Api = State<Arc<Shared>>;
+type Api = State<Arc<ApiContext>>;
 
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
 
@@ -108,7 +108,7 @@ pub(crate) async fn inspect(
     Ok(Json(network))
 }
 
-async fn find(api: &Shared, here: &LocalNetworks, name: String, params: &Params) -> Result<types::Network, Error> {
+async fn find(api: &ApiContext, here: &LocalNetworks, name: String, params: &Params) -> Result<types::Network, Error> {
     if params.get("scope") != Some("local") && api.store().is_ok() {
         let view = api.view().await?;
         match find_object::find::<Network>(&view, &name) {
@@ -167,7 +167,7 @@ fn verbose(tables: &Tables, here: &LocalNetworks, network: &Network) -> types::N
 }
 
 /// Validates and converts a create request.
-fn checked_spec(api: &Shared, mut request: types::NetworkCreateRequest) -> Result<NetworkSpec, Error> {
+fn checked_spec(api: &ApiContext, mut request: types::NetworkCreateRequest) -> Result<NetworkSpec, Error> {
     if request.name.is_empty() {
         return Err(Error::bad("network name cannot be empty"));
     }

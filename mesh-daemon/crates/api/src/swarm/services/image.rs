@@ -15,7 +15,7 @@ use mesh_store::node_matches;
 use super::{Api, auth};
 use crate::http::error::Error;
 use crate::http::{body, proxy};
-use crate::{Shared, types};
+use crate::{ApiContext, types};
 
 /// Timeout for the answer of one node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ pub(crate) async fn dry_run(State(api): Api, headers: HeaderMap, body: Body) -> 
 }
 
 /// Whether there are nodes, and each says that it lacks the image.
-async fn all_lack(api: &Shared, nodes: Vec<NodeId>, image: &str) -> bool {
+async fn all_lack(api: &ApiContext, nodes: Vec<NodeId>, image: &str) -> bool {
     let ask = |node| tokio::time::timeout(NODE_TIMEOUT, lacks(api, node, image));
     !nodes.is_empty()
         && stream::iter(nodes)
@@ -55,7 +55,7 @@ async fn all_lack(api: &Shared, nodes: Vec<NodeId>, image: &str) -> bool {
 }
 
 /// None if the node does not say.
-async fn lacks(api: &Shared, node: NodeId, image: &str) -> Option<bool> {
+async fn lacks(api: &ApiContext, node: NodeId, image: &str) -> Option<bool> {
     let request = Request::get(format!("/images/{image}/json")).header(header::HOST, "docker").body(Body::empty());
     let connection = api.peers.reach(node).await.ok()?;
     let answer = proxy::send_request(&api.tasks, connection, request.ok()?).await.ok()?;

@@ -33,9 +33,9 @@ use crate::http::error::{Code, Error};
 use crate::http::query::Params;
 use crate::http::{body, find_object};
 use crate::swarm::{ignored, previous_spec};
-use crate::{Shared, types};
+use crate::{ApiContext, types};
 
-type Api = State<Arc<Shared>>;
+type Api = State<Arc<ApiContext>>;
 
 const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
 
@@ -117,7 +117,7 @@ pub(crate) async fn create(
 }
 
 /// Warnings about a service that was just created or updated.
-fn warnings(api: &Shared, name: &str) -> Vec<String> {
+fn warnings(api: &ApiContext, name: &str) -> Vec<String> {
     let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
     let Ok(service) = find_object::find::<Service>(&view, name) else { return Vec::new() };
     let (ports, labels) = (&service.spec.endpoint.ports, service.spec.annotations.labels.keys());

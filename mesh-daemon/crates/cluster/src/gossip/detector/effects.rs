@@ -52,7 +52,11 @@ impl Detector {
             {
                 self.send_to_all(&Frame::MemberUpdate(MemberEntry { id, incarnation: 0, state: MemberState::Down }));
             }
-            OwnedNotification::Rejoin(_) => self.counters.rejoined += 1,
+            OwnedNotification::Rejoin(_) => {
+                self.counters.rejoined += 1;
+                // Wakes those who watch the members, so that they see the new generation.
+                self.members = Arc::new(Members::clone(&self.members));
+            }
             // A node that has just started needs the members and their metadata before it acts.
             OwnedNotification::Active => {
                 let first = self.protocol.iter_members().next().map(|member| member.id().address);

@@ -576,7 +576,9 @@ impl File {
     fn unseal<T: Encode>(&self, context: &[u8], sealed: &[u8]) -> Result<T, StorageError> {
         let plain = self.open_record(context, sealed)?;
         // The record is authenticated, so a parse error means another version, not corruption.
-        let read = serde_json::from_slice(&plain).map_err(|error| error.to_string()).and_then(T::from_encoded);
+        let read = serde_json::from_slice(&plain)
+            .map_err(|error| error.to_string())
+            .and_then(|encoded| T::from_encoded(encoded).map_err(|error| error.to_string()));
         read.map_err(|what| self.of_another_version(what))
     }
 }

@@ -483,13 +483,13 @@ fn a_client_only_task_is_announced_once_all_nodes_support_that() {
         tx.modify::<mesh_model::cluster::Cluster>(id, |cluster| cluster.format = 2)
     });
     world.change(1, |task| task.status.state = TaskState::Preparing);
-    let speaks =
-        |world: &mut Fixture| world.assignments(2).backends.values().map(|it| it.only_speaks).collect::<Vec<_>>();
-    assert_eq!(speaks(&mut world), [true]);
+    let non_serving =
+        |world: &mut Fixture| world.assignments(2).backends.values().map(|it| it.is_non_serving).collect::<Vec<_>>();
+    assert_eq!(non_serving(&mut world), [true]);
     world.change(1, |task| task.status.state = TaskState::Running);
-    assert_eq!(speaks(&mut world), [false]);
+    assert_eq!(non_serving(&mut world), [false]);
     world.write(|tx| tx.modify::<Node>(node_id(1), |node| node.status.state = NodeState::Down));
-    assert_eq!(speaks(&mut world), [true], "its daemon is gone, and it may not be");
+    assert_eq!(non_serving(&mut world), [true], "its daemon is gone, and it may not be");
 }
 
 #[test]

@@ -17,7 +17,7 @@ use crate::{Container, RuntimeError, SecurityLabels};
 
 pub(crate) use process::Accounts;
 pub(super) use process::{command, environment, exec_process};
-pub(super) use resources::Host;
+pub(super) use resources::HostFeatures;
 
 /// As Docker masks them.
 const MASKED: &[&str] = &[
@@ -60,7 +60,7 @@ pub(super) struct SpecInputs<'a> {
     pub(super) binds: &'a [Bind],
     /// The init binary, for `--init`.
     pub(super) init: Option<&'a Path>,
-    pub(super) host: &'a Host,
+    pub(super) host: &'a HostFeatures,
     pub(super) security: &'a SecurityLabels,
 }
 

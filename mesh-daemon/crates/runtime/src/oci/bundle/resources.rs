@@ -31,7 +31,7 @@ const ULIMITS: &[&str] = &[
 
 /// Host features that affect `config.json`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::oci) struct Host {
+pub(in crate::oci) struct HostFeatures {
     /// Whether the host uses only cgroup v2.
     pub(in crate::oci) unified: bool,
     /// Paths to mask that depend on the hardware.
@@ -49,7 +49,7 @@ pub(in crate::oci) struct Host {
 }
 
 /// The cgroup limits.
-pub(super) fn limits(wanted: &ResourceRequirements, host: &Host) -> Value {
+pub(super) fn limits(wanted: &ResourceRequirements, host: &HostFeatures) -> Value {
     let mut resources = json!({ "devices": [{ "allow": false, "access": "rwm" }] });
     let limits = &wanted.limits;
     let mut memory = json!({});

@@ -13,8 +13,8 @@ fn container(spec: ContainerSpec) -> Container {
     Container::new(TaskId::from_u128(7), "web.1".to_owned(), spec)
 }
 
-fn host() -> Host {
-    Host {
+fn host() -> HostFeatures {
+    HostFeatures {
         masked_paths: vec!["/sys/devices/system/cpu/cpu0/thermal_throttle".to_owned()],
         unified: false,
         counts_swap: true,

@@ -13,7 +13,7 @@ use mesh_model::container::Seccomp;
 use nix::errno::Errno;
 use serde_json::{Value, json};
 
-use super::resources::Host;
+use super::resources::HostFeatures;
 use crate::RuntimeError;
 
 /// By Rust's name of an architecture: Docker's name, and libseccomp's for its ABIs, the native one first.
@@ -25,7 +25,11 @@ const ARCHITECTURES: &[(&str, &str, &[&str])] = &[
 ];
 
 /// The container's filter. None if it is unconfined, or the node does not support seccomp.
-pub(super) fn filter(wanted: &Seccomp, capabilities: &[String], host: &Host) -> Result<Option<Value>, RuntimeError> {
+pub(super) fn filter(
+    wanted: &Seccomp,
+    capabilities: &[String],
+    host: &HostFeatures,
+) -> Result<Option<Value>, RuntimeError> {
     match wanted {
         Seccomp::Unconfined => Ok(None),
         Seccomp::Default if !host.filters_calls => Ok(None),
