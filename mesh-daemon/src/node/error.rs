@@ -25,6 +25,9 @@ pub enum NodeError {
         #[source]
         source: std::io::Error,
     },
+    /// The address hook cannot run.
+    #[error("--address-hook {}: not an executable file", .0.display())]
+    Hook(PathBuf),
     /// A file of the swarm directory could not be moved or removed.
     #[error("{action} in {}", folder.display())]
     SwarmFiles {
@@ -223,6 +226,7 @@ impl NodeError {
             | Self::Serve(_)
             | Self::Remote(_)
             | Self::Address(_)
+            | Self::Hook(_)
             | Self::Gossip(_)
             | Self::KeyRing(_)
             | Self::Agent(_)

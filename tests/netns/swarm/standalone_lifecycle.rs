@@ -68,7 +68,24 @@ fn containers_start_again_change_networks_and_return_after_a_reboot() {
     layer_and_logs_are_kept(&nodes);
     ports_answer_only_at_their_address(&nodes);
     networks_change(&nodes);
+    a_disconnect_outlasts_a_crash(&mut nodes);
     policies_outlast_a_reboot(&mut nodes);
+}
+
+/// The daemon ends when the managers have the change, and before it has saved it.
+fn a_disconnect_outlasts_a_crash(nodes: &mut Nodes) {
+    nodes.docker(MANAGER, &words("network create -d overlay --attachable back")).unwrap();
+    docker(nodes, "network connect back store");
+    let saved = nodes.nodes[WORKER].state_dir().join("assignments.json");
+    let address = docker(nodes, "inspect -f {{.NetworkSettings.Networks.back.IPAddress}} store");
+    nodes.until("it is saved", |_| Ok(std::fs::read_to_string(&saved)?.contains(&format!("{address}/")))).unwrap();
+    let before = std::fs::read(&saved).unwrap();
+    docker(nodes, "network disconnect back store");
+    nodes.nodes[WORKER].kill().unwrap();
+    std::fs::write(&saved, before).unwrap();
+    nodes.nodes[WORKER].start().unwrap();
+    until_printed(nodes, WORKER, "exec store /bin/sh -c cd /sys/class/net; echo eth* end", "eth1 end");
+    until_reached(nodes, WORKER, "store", "peer");
 }
 
 fn layer_and_logs_are_kept(nodes: &Nodes) {

@@ -95,7 +95,7 @@ impl Peers {
         self.unconfirmed
             .retain(|node| members.get(&NodeKey(node.to_u128())).is_some_and(|it| !is_blind && !has_reported(it)));
         self.unconfirmed.extend(&state.dead);
-        state.draining.extend(&self.unconfirmed);
+        state.unconfirmed.clone_from(&self.unconfirmed);
         state.draining.extend(self.draining.borrow_and_update().then_some(self.own));
         state
     }

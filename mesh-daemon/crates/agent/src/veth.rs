@@ -218,6 +218,30 @@ impl VethManager {
             .map_err(|source| VethError::Gro { link: own.clone(), source })
     }
 
+    /// The numbers of a task's links that are not wanted, or lack an address.
+    pub(super) async fn stale(&self, task: TaskId, netns: &Path, wanted: &[VethSpec]) -> Result<Vec<usize>, VethError> {
+        use futures_util::TryStreamExt as _;
+        let (inside, _driver) = connect_in(netns)?;
+        let failed = |source| VethError::Netlink { what: "list the task's links".to_owned(), source };
+        let links: Vec<_> = inside.link().get().execute().try_collect().await.map_err(failed)?;
+        let addresses: Vec<_> = inside.address().get().execute().try_collect().await.map_err(failed)?;
+        let mut stale = Vec::new();
+        for link in links {
+            let is_named = |number: &usize| link.attributes.contains(&LinkAttribute::IfName(task_name(*number)));
+            let Some(number) = (0..MAX_LINKS).find(is_named) else { continue };
+            let own = || addresses.iter().filter(|address| address.header.index == link.header.index);
+            let has = |cidr: &Cidr| own().any(|it| it.attributes.contains(&AddressAttribute::Address(cidr.address)));
+            // A container may have IPv6 switched off.
+            let fits = |spec: &VethSpec| {
+                spec.number == number && (spec.addresses.is_empty() || spec.addresses.iter().any(has))
+            };
+            if !wanted.iter().any(fits) && index(&self.handle, &host_name(task, number)).await?.is_some() {
+                stale.push(number);
+            }
+        }
+        Ok(stale)
+    }
+
     /// Removes the links of a task. Those that are gone already are no error.
     pub(super) async fn disconnect(&self, task: TaskId, links: &[usize]) -> Result<(), VethError> {
         for &number in links {

@@ -3,9 +3,10 @@
 use super::{Labels, Platform, Version, wire};
 
 wire! {
-    /// The tasks that remain on a node after a drain.
+    /// The tasks and floating addresses that remain on a node after a drain.
     Drained {
         left "Left": Vec<String>,
+        addresses "Addresses"?: Vec<String>,
     }
     Node {
         id "ID": String,

@@ -116,6 +116,11 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
                 "drain timed out after {timeout} s; tasks still on this node: {}",
                 drained.left.join(", ")
             );
+            anyhow::ensure!(
+                drained.addresses.is_empty(),
+                "the tasks have left, but no other node has taken over {}: see `meshctl address ls`",
+                drained.addresses.join(", ")
+            );
             line("Node drained. It accepts no tasks until meshd restarts.")
         }
         Command::Rm { nodes, force } => {

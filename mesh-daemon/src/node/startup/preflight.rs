@@ -14,6 +14,7 @@ use crate::node::error::NodeError;
 use crate::node::format;
 use crate::node::paths::Paths;
 use crate::runtime::RuntimeError;
+use nix::unistd::AccessFlags;
 
 /// Time for a killed daemon to release its lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -23,7 +24,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 ///
-/// If the root is not a directory or has a newer format, or the OCI runtime or a TLS file is unusable.
+/// If the root is not a directory or has a newer format, or the OCI runtime, the address hook or a TLS file is unusable.
 pub fn validate(config: &Config) -> Result<(), NodeError> {
     if let Some(file) = [&config.root, &config.run].into_iter().find(|path| path.is_file()) {
         return Err(NodeError::Folder { path: file.clone(), source: std::io::ErrorKind::NotADirectory.into() });
@@ -32,6 +33,11 @@ pub fn validate(config: &Config) -> Result<(), NodeError> {
     if let (RuntimeKind::Oci, Some(program)) = (&config.runtime.kind, &config.runtime.program) {
         let asked = Command::new(program).arg("--version").stdin(Stdio::null()).output();
         asked.map_err(|source| RuntimeError::Program { program: program.clone(), source })?;
+    }
+    let is_program =
+        |path: &&std::path::PathBuf| path.is_file() && nix::unistd::access(*path, AccessFlags::X_OK).is_ok();
+    if let Some(hook) = config.address_hook.as_ref().filter(|hook| !is_program(hook)) {
+        return Err(NodeError::Hook(hook.clone()));
     }
     config.listeners.check()
 }

@@ -5,6 +5,7 @@
 use mesh_datapath::subnet::ToPrefix;
 mod firewall;
 mod former_targets;
+mod gossip_state;
 mod host;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,7 @@ use super::{bridge_network, ipv6};
 use crate::task_network::TaskNetwork;
 
 pub(super) use self::firewall::{FirewallSubnets, firewall};
+pub(super) use self::gossip_state::GossipState;
 pub use self::host::{Host, Publishing};
 
 /// VNI of published-port traffic between nodes; below all allocated VNIs.
@@ -68,24 +70,6 @@ pub(super) struct NodeFacts {
     pub(super) esp: EspConfig,
 }
 
-/// Failures that gossip reports ahead of the managers.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct GossipState {
-    /// Nodes that are dead.
-    pub(super) dead: BTreeSet<NodeId>,
-    /// Nodes that are about to shut down.
-    pub(super) draining: BTreeSet<NodeId>,
-    /// Tasks that have ended, or are being restarted.
-    pub(super) stopped: BTreeSet<TaskId>,
-}
-
-impl GossipState {
-    /// Whether a node's tasks get new connections only as a last resort.
-    fn avoids(&self, node: NodeId) -> bool {
-        self.dead.contains(&node) || self.draining.contains(&node)
-    }
-}
-
 /// The number of tasks or services omitted from the data path, by reason.
 pub(super) type Omitted = BTreeMap<String, usize>;
 
@@ -110,6 +94,7 @@ pub(super) fn desired(
     let made = services(assignments, &networks, &mut desired.services);
     let (unreachable, mut omitted) =
         (unreachable_members(assignments, facts), exclude_reserved_ports(&mut desired, facts));
+    let drains = gossip_state.drains(assignments);
     for backend in assignments.backends.values() {
         let local = backend.node == facts.node;
         let reached = local || assignments.members.contains_key(&backend.node);
@@ -128,9 +113,7 @@ pub(super) fn desired(
         let is_idle = backend.is_non_serving || gossip_state.stopped.contains(&backend.id);
         let of_none = is_idle.then(|| Backend { service: None, ..backend.clone() });
         let backend = of_none.as_ref().unwrap_or(backend);
-        // Drain instead of removing: a short link failure must not cut connections before the managers mark the node down.
-        let draining = backend.draining || gossip_state.avoids(backend.node);
-        endpoints(backend, draining, linked.filter(|_| local), assignments, &made, &mut desired.endpoints);
+        endpoints(backend, drains(backend), linked.filter(|_| local), assignments, &made, &mut desired.endpoints);
     }
     let is_own = |linked: &TaskNetwork| !linked.own.is_empty();
     if links.values().any(is_own) {

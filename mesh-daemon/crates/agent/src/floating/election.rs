@@ -26,11 +26,11 @@ pub(super) enum Decision {
     Release,
 }
 
-/// A willing node comes before a reluctant one, then a holder before the others, then the best hash.
+/// A willing node comes before a reluctant one, then a holder before the others, a majority before a minority, then the best hash.
 pub(super) fn decide(address: IpAddr, own: NodeId, candidates: &[Candidate]) -> Decision {
     let rank = |it: &&Candidate| {
         let hash = mix(u128::from(mix(bits(address))) ^ it.node.to_u128());
-        (!it.offer.is_reluctant, it.offer.holds, !it.is_absent, hash, it.node)
+        (!it.offer.is_reluctant, it.offer.holds, !it.offer.was_cut_off, !it.is_absent, hash, it.node)
     };
     let Some(winner) = candidates.iter().max_by_key(rank) else { return Decision::Release };
     let holds = candidates.iter().any(|it| it.node == own && it.offer.holds);
@@ -72,11 +72,17 @@ mod tests {
     use super::Decision::{HandOver, Hold, Release};
     use super::*;
 
-    /// `h` holds, `r` is reluctant, `a` is absent, and `p` has a pending hook.
+    /// `h` holds, `r` is reluctant, `a` is absent, `c` was cut off, and `p` has a pending hook.
     fn candidates(nodes: &[&str]) -> Vec<Candidate> {
         let candidate = |(number, text): (u128, &&str)| {
             let hook = if text.contains('p') { HookState::Pending } else { HookState::None };
-            let offer = Offer { holds: text.contains('h'), is_reluctant: text.contains('r'), hook, ..Offer::default() };
+            let offer = Offer {
+                holds: text.contains('h'),
+                is_reluctant: text.contains('r'),
+                was_cut_off: text.contains('c'),
+                hook,
+                ..Offer::default()
+            };
             Candidate { node: NodeId::from_u128(number), offer, is_absent: text.contains('a') }
         };
         (1..).zip(nodes).map(candidate).collect()
@@ -93,6 +99,8 @@ mod tests {
             (["h", ""], [Hold, Release]),
             (["ha", ""], [Hold, Release]),
             (["h", "ha"], [Hold, Release]),
+            (["hc", "h"], [Release, Hold]),
+            (["hc", ""], [Hold, Release]),
             (["hr", ""], [HandOver, Hold]),
             (["hr", "hp"], [HandOver, Hold]),
             (["hr", "ha"], [HandOver, Hold]),

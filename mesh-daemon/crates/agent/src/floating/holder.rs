@@ -35,6 +35,10 @@ const ANNOUNCE_INTERVALS: [Duration; 5] = [
 ];
 /// A node that has had no gossip for so long hears nobody. It is several probe periods, and less than the time to find a node dead.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long a node ranks below other holders after it has been in a minority: the time until all have its offer.
+const MINORITY_MEMORY: Duration = Duration::from_secs(10);
+/// How long it runs no hook after that: the time until it has their offers.
+const MINORITY_DELAY: Duration = Duration::from_secs(3);
 /// How long the gateway's answer, or the lack of one, counts.
 const GATEWAY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -65,6 +69,8 @@ pub(super) struct Holder {
     present: BTreeSet<(NodeId, u64)>,
     /// The other holders of the last step, and whether each was reluctant.
     rivals: BTreeSet<(NodeId, bool)>,
+    /// When it last saw less than half of the eligible nodes.
+    cut_off_at: Option<Instant>,
     gateway: Option<(Instant, Option<bool>)>,
     /// Why the kernel last refused the address.
     refusal: Option<(Instant, String)>,
@@ -83,6 +89,7 @@ impl Holder {
             announce_at: (now, 0),
             present: BTreeSet::new(),
             rivals: BTreeSet::new(),
+            cut_off_at: None,
             gateway: None,
             refusal: None,
         }
@@ -92,6 +99,10 @@ impl Holder {
     pub(super) async fn step(&mut self, situation: Situation<'_>, status: &mut AddressStatus) -> Option<Candidate> {
         self.hook.iter_mut().for_each(|hook| hook.poll(self.address));
         self.notice_returns(&situation);
+        self.cut_off_at.take_if(|at| at.elapsed() > MINORITY_MEMORY);
+        if 2 * (situation.others.present.len() + 1) < situation.others.count + 1 {
+            self.cut_off_at = Some(Instant::now());
+        }
         status.link = situation.place.link.clone().ok();
         status.hook_failure = self.hook.as_ref().and_then(Hook::failure).map(str::to_owned);
         self.refusal.take_if(|(at, _)| at.elapsed() > RENEW_INTERVAL);
@@ -120,7 +131,13 @@ impl Holder {
         let hook = self.hook.as_ref().filter(|_| holds).map_or(HookState::None, Hook::state);
         Candidate {
             node: self.own,
-            offer: Offer { key: key_of(self.address), holds, is_reluctant, hook },
+            offer: Offer {
+                key: key_of(self.address),
+                holds,
+                is_reluctant,
+                was_cut_off: holds && self.cut_off_at.is_some(),
+                hook,
+            },
             is_absent: false,
         }
     }
@@ -199,7 +216,8 @@ impl Holder {
         }
         let others = situation.others;
         let seen = if situation.silence < SILENCE_TIMEOUT { others.present.len() } else { 0 };
-        let has_majority = 2 * (seen + 1) > others.count + 1;
+        let has_majority =
+            2 * (seen + 1) > others.count + 1 && self.cut_off_at.is_none_or(|at| at.elapsed() > MINORITY_DELAY);
         let may_run = has_majority || (others.count == 1 && self.gateway_answers(link).await == Some(true));
         match &mut self.hook {
             Some(hook) if may_run => hook.start(self.address, link.name.clone()),

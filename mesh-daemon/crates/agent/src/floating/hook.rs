@@ -8,9 +8,8 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use mesh_model::floating::HookState;
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
 use tokio::io::AsyncReadExt as _;
+use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -39,16 +38,6 @@ pub(super) struct Hook {
     running: JoinSet<(HookState, String)>,
     /// The failures in a row, and the time and text of the last.
     failures: Option<(u32, Instant, String)>,
-}
-
-/// Kills the processes of a run when it is dropped.
-struct ProcessGroup(Pid);
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        // Fails if all have exited.
-        let _ = killpg(self.0, Signal::SIGKILL);
-    }
 }
 
 impl Hook {
@@ -122,8 +111,8 @@ impl Hook {
 
 /// Returns the result and the end of the standard error, as one line.
 async fn run(program: &Path, address: IpAddr, interface: &str) -> (HookState, String) {
-    let mut command = tokio::process::Command::new(program);
-    command.arg(address.to_string()).arg(interface).env_remove("NOTIFY_SOCKET").process_group(0).kill_on_drop(true);
+    let mut command = Command::new(program);
+    command.arg(address.to_string()).arg(interface).env_remove("NOTIFY_SOCKET");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut output = Vec::new();
     let state = match tokio::time::timeout(RUN_TIMEOUT, wait(command, &mut output)).await {
@@ -139,10 +128,15 @@ async fn run(program: &Path, address: IpAddr, interface: &str) -> (HookState, St
     (state, text.trim().to_owned())
 }
 
+/// Leads a process group, and kills it when this value is dropped or the daemon dies. A late run would take the address from another holder.
+fn watchdog() -> io::Result<Child> {
+    Command::new("/bin/sh").args(["-c", "read -r _; kill -KILL 0"]).stdin(Stdio::piped()).process_group(0).spawn()
+}
+
 /// Does not wait for the end of the output, which a child of the program may hold open.
-async fn wait(mut command: tokio::process::Command, output: &mut Vec<u8>) -> io::Result<ExitStatus> {
-    let mut child = command.spawn()?;
-    let _group = child.id().map(|pid| ProcessGroup(Pid::from_raw(pid.cast_signed())));
+async fn wait(mut command: Command, output: &mut Vec<u8>) -> io::Result<ExitStatus> {
+    let watchdog = watchdog()?;
+    let mut child = command.process_group(watchdog.id().unwrap_or_default().cast_signed()).spawn()?;
     let mut stderr = child.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?;
     let mut chunk = vec![0; 64 << 10];
     loop {
@@ -174,6 +168,22 @@ mod tests {
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         begun.elapsed().as_secs()
+    }
+
+    #[tokio::test]
+    async fn a_run_that_is_given_up_takes_its_children_along() {
+        let folder = tempfile::tempdir().unwrap();
+        let pipe = folder.path().join("pipe");
+        nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", "sleep 600 >\"$0\" & wait"]).arg(&pipe).stderr(Stdio::piped());
+        let mut output = Vec::new();
+        let mut reader = tokio::select! {
+            ended = wait(command, &mut output) => panic!("{ended:?}"),
+            opened = tokio::fs::File::open(&pipe) => opened.unwrap(),
+        };
+        let closed = tokio::time::timeout(Duration::from_mins(1), reader.read(&mut [0])).await;
+        assert_eq!(closed.unwrap().unwrap(), 0);
     }
 
     #[tokio::test(start_paused = true)]

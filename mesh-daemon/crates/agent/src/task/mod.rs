@@ -319,7 +319,7 @@ impl TaskRunner {
         if shared.runtime.network_order() == NetworkOrder::BeforeStart {
             let path = self.path();
             self.attach_networks(assigned, Some(path)).await?;
-            self.until_reachable().await?;
+            self.until_reachable(assigned).await?;
         }
         // Never cancelled: it would be unknown whether the container runs.
         let started = match anew {
@@ -335,7 +335,8 @@ impl TaskRunner {
     }
 
     /// Waits until the data path has the task's links. Earlier packets would be lost and retransmitted a second later.
-    async fn until_reachable(&mut self) -> Result<(), TaskOutcome> {
+    /// A `network disconnect` ends the wait, because the data path will never have that link.
+    async fn until_reachable(&mut self, attached: &AssignedTask) -> Result<(), TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let names = shared.links.borrow().get(&self.id).map(|linked| linked.names.clone()).unwrap_or_default();
         let (id, waits) = (self.id, self.status(TaskState::Starting, "starting", "waits for the node's data path", 0));
@@ -347,8 +348,15 @@ impl TaskRunner {
             }
             linked().await;
         };
+        let mut commands = self.commands.clone();
+        let is_changed = |command: &TaskCommand| {
+            let links = |it: &AssignedTask| (it.task.networks.clone(), it.task.bridge_link());
+            matches!(command, TaskCommand::SetDesired(now) if links(now) != links(attached))
+        };
+        let changed = async { commands.wait_for(is_changed).await.is_ok() };
         tokio::select! {
             () = found => Ok(()),
+            true = changed, if !is_of_service => Ok(()),
             end = self.until_shutdown_desired() => Err(end),
         }
     }

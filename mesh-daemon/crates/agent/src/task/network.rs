@@ -106,7 +106,7 @@ impl TaskRunner {
         let Some(gate) = started.gate else { return self.reattach_networks(assigned, Some(started.netns)).await };
         let attached = async {
             self.attach_networks(assigned, Some(started.netns)).await?;
-            self.until_reachable().await
+            self.until_reachable(assigned).await
         };
         let attached = attached.await;
         if attached.is_err() {
@@ -221,6 +221,21 @@ impl TaskRunner {
     /// The namespace of a started container.
     pub(super) fn current_namespace(&self) -> PathBuf {
         if netns::exists(&self.path()) { self.path() } else { format!("/proc/{}/ns/net", self.pid).into() }
+    }
+
+    /// Removes the links of an adopted container that its assignment does not have, or has with other addresses.
+    pub(super) async fn remove_stale_links(&mut self, assigned: &AssignedTask) -> Result<(), NetworkError> {
+        if self.is_on_node(assigned)? {
+            return Ok(());
+        }
+        let wanted = self.wanted_links(assigned, &self.bridge_addresses(assigned)?)?;
+        let stale = self.shared.veths.stale(self.id, &self.current_namespace(), &wanted).await?;
+        if stale.is_empty() {
+            return Ok(());
+        }
+        self.shared.veths.disconnect(self.id, &stale).await?;
+        // The routes of the others change with it.
+        self.change_networks(assigned).await
     }
 
     /// Adds and removes links of a running container to match its assignment. Its other links and its ports stay.

@@ -124,7 +124,7 @@ impl ContainerRunner<'_> {
         match found {
             Some(State::Running { pid, .. }) => {
                 (self.task.pid, self.task.pinned_link) = (pid, self.state.pinned_link);
-                let attached = self.attach(None).await;
+                let attached = self.adopt_links().await;
                 exited = self.exit_of_failure(attached).await?;
             }
             Some(State::Exited(exit)) if was_started => exited = Some(exit),
@@ -377,6 +377,14 @@ impl ContainerRunner<'_> {
         }
     }
 
+    /// The previous daemon may have ended in a change of networks.
+    async fn adopt_links(&mut self) -> Result<(), TaskOutcome> {
+        if let Err(error) = self.task.remove_stale_links(&self.assigned).await {
+            tracing::warn!(task = %self.task.id, error = chain(&error), "failed to remove the links of former networks");
+        }
+        self.attach(None).await
+    }
+
     async fn attach(&mut self, space: Option<PathBuf>) -> Result<(), TaskOutcome> {
         self.task.attach_networks(&self.assigned, space).await?;
         self.proxy.aim(&self.task.veth_specs);
@@ -384,7 +392,7 @@ impl ContainerRunner<'_> {
             .open(&self.task.ports, &self.task.current_namespace())
             .await
             .map_err(|error| failed(chain(&error)))?;
-        self.task.until_reachable().await
+        self.task.until_reachable(&self.assigned).await
     }
 
     /// Applies `network connect` and `disconnect` to the running container.

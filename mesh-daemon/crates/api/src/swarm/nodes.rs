@@ -74,7 +74,10 @@ pub(crate) async fn drain(State(api): Api, params: Params) -> Result<axum::Json<
         LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Manager => {}
     }
     let left = api.membership.drain(Some(Duration::from_secs(seconds))).await?;
-    Ok(axum::Json(types::Drained { left, ..types::Drained::default() }))
+    let own = local.node_id.map(|id| id.to_string());
+    let is_held = |it: &types::FloatingAddress| it.holders.iter().any(|holder| Some(&holder.node_id) == own.as_ref());
+    let addresses = api.ingress.addresses().into_iter().filter(is_held).map(|it| it.address).collect();
+    Ok(axum::Json(types::Drained { left, addresses, ..types::Drained::default() }))
 }
 
 /// Cancels a drain.
