@@ -1,6 +1,6 @@
 //! The agent: runs the tasks assigned to this node, sets up their networking and DNS, and reports their status.
 //!
-//! [`Agent::run`] keeps a session with the leader (`session`), stores the [`Assignments`] (`storage`), drives each task
+//! [`Agent::run`] keeps a session with the leader (`session`), stores the assignments (`storage`), drives each task
 //! (`worker`, `task`) and derives the data path's state (`desired`). All of this continues without managers, by
 //! gossip (`peers`, `floating`). After a
 //! restart the agent adopts the running containers and the data path.
@@ -204,7 +204,7 @@ impl Agent {
         components.spawn(mtu::follow(host.clone(), links.subscribe(), wants));
         let (mut peers, eligibility) = start_gossip(&config, &mut components, &ending);
         let ending = ending.drop_guard();
-        let (mut running, mut saver) =
+        let (mut running, saver) =
             Running::begin(&config.state, config.node_addresses.port, config.snapshot.clone(), payloads);
         let mut adoption = Adoption::new(worker.running_before());
         worker.follow(&running.assignments.tasks, false);
@@ -217,9 +217,9 @@ impl Agent {
             running.follow_restarts(&linked, &reporter, &mut worker);
             let mut gossip_state = peers.follow(&running.assignments, standing.has_session);
             let is_adopted = adoption.is_complete(&running.assignments.tasks, running.fresh, &linked);
-            gossip_state
-                .stopped
-                .extend(is_adopted.then(|| peers.report(&running.assignments, &linked)).unwrap_or_default());
+            if is_adopted {
+                gossip_state.stopped.extend(peers.report(&running.assignments, &linked));
+            }
             names.follow(&running.assignments, &gossip_state, &linked, applied_version.has(running.version));
             let assignments = running.in_force(standing);
             let is_known = running.fresh || !running.assignments.members.is_empty();
@@ -254,11 +254,16 @@ impl Agent {
         }
         // The data path finishes its current pass.
         drop((worker, wanted, running, ending));
-        components.shutdown().await;
-        if let Some(Err(error)) = saver.join_next().await {
-            tracing::error!(error = chain(&error), "failed to save assignments");
-        }
+        shut_down(components, saver).await;
         Ok(())
+    }
+}
+
+/// Stops the components, and waits until the last assignments are saved.
+async fn shut_down(mut components: JoinSet<()>, mut saver: JoinSet<()>) {
+    components.shutdown().await;
+    if let Some(Err(error)) = saver.join_next().await {
+        tracing::error!(error = chain(&error), "failed to save assignments");
     }
 }
 

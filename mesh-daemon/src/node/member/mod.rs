@@ -158,6 +158,19 @@ fn announcement(context: &NodeContext, key_store: &KeyStore, settings: &Settings
     }
 }
 
+/// The stored settings with this host's present addresses and a new boot id.
+fn settings_for_boot(context: &NodeContext, before: &Settings) -> Result<Settings, NodeError> {
+    let mut settings = before.clone().relocated(&listen_addr::all_addresses()?);
+    let Settings { advertise, data_path, .. } = settings;
+    if (advertise, data_path) != (before.advertise, before.data_path) {
+        tracing::warn!(%advertise, %data_path, "this node's address has changed; using the new one");
+    }
+    // Peers treat a boot id that does not increase as a replay.
+    let now = context.clock.now().as_millisecond();
+    settings.boot_id = u64::try_from(now).unwrap_or(0).max(settings.boot_id + 1);
+    Ok(settings)
+}
+
 impl RunningMember {
     /// Starts everything except the manager.
     pub(crate) async fn start(
@@ -165,14 +178,7 @@ impl RunningMember {
         key_store: Arc<KeyStore>,
         before: Settings,
     ) -> Result<Self, NodeError> {
-        let mut settings = before.clone().relocated(&listen_addr::all_addresses()?);
-        let Settings { advertise, data_path, .. } = settings;
-        if (advertise, data_path) != (before.advertise, before.data_path) {
-            tracing::warn!(%advertise, %data_path, "this node's address has changed; using the new one");
-        }
-        // Peers treat a boot id that does not increase as a replay.
-        let now = context.clock.now().as_millisecond();
-        settings.boot_id = u64::try_from(now).unwrap_or(0).max(settings.boot_id + 1);
+        let settings = settings_for_boot(&context, &before)?;
         let own = key_store.credentials().identity();
         let peers = Arc::new(Peers::new(key_store.credentials()));
         let remotes = Arc::new(Remotes::new(Arc::clone(&peers), context.paths.settings(), settings.clone()));
