@@ -2,8 +2,9 @@
 //!
 //! A report is the node's whole state, not an event, so it holds for as long as the managers are away.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_base::report::chain;
 use mesh_cluster::gossip;
@@ -11,9 +12,13 @@ use mesh_model::floating::HookState;
 use mesh_model::id::TaskId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 /// Stopped tasks that fit into a report. A node with more reports that it is draining.
 const MAX_STOPPED: usize = 40;
+/// How long a stopped task stays in the report after this node's assignments have dropped it. When a manager returns, its
+/// own node has new assignments before the others do.
+const ENDED_MEMORY: Duration = Duration::from_mins(1);
 
 /// A node's gossip metadata. Fields are appended, never changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,7 +31,7 @@ pub(super) struct NodeReport {
     pub(super) offers: Vec<Offer>,
     /// Whether its tasks should get no new connections.
     pub(super) is_draining: bool,
-    /// Its tasks that do not serve, although its assignments say so.
+    /// Its tasks that do not serve, although its assignments say so or lately did.
     stopped: Vec<[u8; 4]>,
 }
 
@@ -74,9 +79,21 @@ pub(super) struct Broadcaster {
 #[derive(Default)]
 struct Parts {
     next: NodeReport,
+    /// The reported tasks, and when each was last assigned as a backend.
+    reported: BTreeMap<TaskId, Instant>,
     has_tasks: bool,
     has_offers: bool,
     sent: Option<NodeReport>,
+}
+
+impl Parts {
+    fn put_tasks(&mut self, stopped: &BTreeSet<TaskId>, serving: &BTreeSet<TaskId>, now: Instant) {
+        self.reported.retain(|task, at| !serving.contains(task) && now - *at < ENDED_MEMORY);
+        self.reported.extend(stopped.iter().map(|task| (*task, now)));
+        let ended = self.reported.keys().filter(|task| !stopped.contains(task));
+        self.next.stopped = stopped.iter().chain(ended).copied().take(MAX_STOPPED).map(key_of).collect();
+        self.next.stopped.sort_unstable();
+    }
 }
 
 impl Broadcaster {
@@ -84,9 +101,10 @@ impl Broadcaster {
         Self { gossip, parts: Arc::default() }
     }
 
-    pub(super) fn put_tasks(&self, stopped: &BTreeSet<TaskId>, is_draining: bool) {
+    /// `stopped` and `serving` are the local tasks that are assigned as backends.
+    pub(super) fn put_tasks(&self, stopped: &BTreeSet<TaskId>, serving: &BTreeSet<TaskId>, is_draining: bool) {
         self.change(|parts| {
-            parts.next.stopped = stopped.iter().copied().take(MAX_STOPPED).map(key_of).collect();
+            parts.put_tasks(stopped, serving, Instant::now());
             (parts.next.is_draining, parts.has_tasks) = (is_draining || stopped.len() > MAX_STOPPED, true);
         });
     }
@@ -122,4 +140,15 @@ fn the_longest_report_fits_into_the_metadata() {
         ..NodeReport::default()
     };
     assert!(postcard::to_allocvec(&report).unwrap().len() <= gossip::MAX_METADATA);
+}
+
+#[test]
+fn a_stopped_task_stays_in_the_report_for_peers_with_older_assignments() {
+    let (lost, restarted) = (TaskId::from_u128(1), TaskId::from_u128(2));
+    let (mut parts, now, none) = (Parts::default(), Instant::now(), BTreeSet::new());
+    parts.put_tasks(&[lost, restarted].into(), &none, now);
+    parts.put_tasks(&none, &[restarted].into(), now + ENDED_MEMORY / 2);
+    assert_eq!([lost, restarted].map(|task| parts.next.is_stopped(task)), [true, false]);
+    parts.put_tasks(&none, &none, now + ENDED_MEMORY);
+    assert!(!parts.next.has_stopped_tasks());
 }

@@ -116,9 +116,9 @@ impl Peers {
                 && !backend.draining
         };
         let is_stopped = |task: &TaskId| links.get(task).is_none_or(|linked| linked.is_restarted && !linked.ready);
-        let stopped =
-            assignments.backends.values().filter(serves).map(|backend| backend.id).filter(is_stopped).collect();
-        self.broadcaster.put_tasks(&stopped, *self.draining.borrow());
+        let (stopped, serving) =
+            assignments.backends.values().filter(serves).map(|backend| backend.id).partition(is_stopped);
+        self.broadcaster.put_tasks(&stopped, &serving, *self.draining.borrow());
         stopped
     }
 
