@@ -51,7 +51,11 @@ fn judge(
         Finding::warning(CHECK, format!("this node cannot hold {address}: {why}"), fix)
     }));
     findings.extend(status.hook_failure.as_ref().map(|why| {
-        Finding::broken(CHECK, format!("the hook for {address}: {why}"), "repair it; the holder retries by itself")
+        Finding::broken(
+            CHECK,
+            format!("the hook for {address}: {why}"),
+            "repair it; the holder retries, and another node is a standby again after 2 minutes",
+        )
     }));
     findings.push(match (status.holders.as_slice(), answer) {
         ([], _) => {

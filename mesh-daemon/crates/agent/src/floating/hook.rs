@@ -21,8 +21,8 @@ const MOVE_INTERVAL: Duration = Duration::from_secs(15);
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
 /// After so many failures in a row, the node lets others try first.
 const MAX_FAILURES: u32 = 3;
-/// It does so for this long after its last failure.
-const FAILURE_MEMORY: Duration = Duration::from_mins(10);
+/// It does so for this long after its last failure: more than a delay and a run, so that a holder that keeps trying stays reluctant.
+const FAILURE_MEMORY: Duration = Duration::from_mins(2);
 /// How much of the end of the standard error is kept, in bytes.
 const MAX_OUTPUT: usize = 400;
 /// A shell's exit code for a program that cannot be started.
@@ -194,6 +194,8 @@ mod tests {
             assert_eq!((finish(&mut hook, HookState::Failed(7)).await, hook.keeps_failing()), (delay, keeps_failing));
         }
         assert_eq!(hook.failure(), Some("/hook failed with exit code 7: why"));
+        tokio::time::advance(Duration::from_mins(1)).await;
+        assert!(!hook.keeps_failing(), "two minutes after its last run");
         assert_eq!((finish(&mut hook, HookState::Done).await, hook.failure()), (15, None));
     }
 }
