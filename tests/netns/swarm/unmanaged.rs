@@ -1,6 +1,7 @@
 //! Traffic and tasks while no manager is reachable.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use harness::Transport;
 use harness::clients::ask;
@@ -70,6 +71,26 @@ fn without_a_manager_restarted_daemons_keep_their_traffic_and_avoid_dead_nodes_a
     nodes.nodes[0].plug(&nodes.bed).unwrap();
     nodes.nodes[0].start().unwrap();
     nodes.until("it has its data path", |nodes| Ok(nodes.nodes[0].current_log()?.contains("hook: "))).unwrap();
+    traffic.assert_whole();
+}
+
+#[test]
+fn a_host_that_dies_while_its_daemon_is_away_stays_out_of_the_maps_of_a_restarted_manager() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 1);
+    let options = format!("--mode global --hostname {{{{.Node.Hostname}}}} -p {PORT}:{TARGET}");
+    docker(&nodes, &format!("service create -d --name web {options} {IMAGE}"));
+    until_served_by(&nodes, 0, &["node1", "node2"]);
+    [1, 0].into_iter().for_each(|at| drop(nodes.nodes[at].terminate().unwrap()));
+    nodes.nodes[0].start().unwrap();
+    let started = Instant::now();
+    let is_away = |nodes: &Nodes| Ok(nodes.docker(0, &["node", "ls"])?.contains("Disconnected"));
+    nodes.until("the manager waits for the worker's daemon", is_away).unwrap();
+    nodes.nodes[1].unplug(&nodes.bed).unwrap();
+    until_served_by(&nodes, 0, &["node1"]);
+    let traffic = super::Traffic::begin(&nodes, &[0], PORT);
+    // Beyond the time after which a node that has heard nobody suspects a firewall.
+    std::thread::sleep(Duration::from_secs(25).saturating_sub(started.elapsed()));
     traffic.assert_whole();
 }
 

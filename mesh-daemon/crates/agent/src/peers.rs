@@ -36,6 +36,8 @@ pub(super) struct Peers {
     /// Whether those of `known` that never answered have been probed.
     is_probed: bool,
     is_settled: bool,
+    /// How long a node that hears nobody believes its own probes over the leader.
+    leader_timeout: Duration,
     /// The nodes that were dead and have not reported since. After a reboot, their last report lists none of the lost tasks.
     unconfirmed: BTreeSet<NodeId>,
     /// The time of the last pass.
@@ -60,6 +62,7 @@ impl Peers {
             started_at,
             is_probed: false,
             is_settled: false,
+            leader_timeout: LEADER_TIMEOUT,
             unconfirmed: BTreeSet::new(),
             followed_at: started_at,
         }
@@ -79,12 +82,16 @@ impl Peers {
         }
         self.followed_at = Instant::now();
         let age = self.followed_at - self.started_at;
-        let leader_knows = has_session && age >= LEADER_TIMEOUT;
+        let leader_knows = has_session && age >= self.leader_timeout;
         if !leader_knows && !self.is_probed && age >= ANSWER_TIMEOUT {
             self.gossip.probe_unheard();
             self.is_probed = true;
         }
         let members = Arc::clone(&self.members.borrow_and_update());
+        // The leader waits longer for a node whose daemon is away, even if its host dies meanwhile.
+        if !leader_knows && members.values().any(|member| member.liveness == Liveness::Away) {
+            self.leader_timeout = gossip::MAX_RESTART_GRACE;
+        }
         let is_known = |peer: &Peer| {
             members.get(&peer.node).is_some_and(|it| it.liveness == Liveness::Down || !it.metadata.is_empty())
         };
@@ -125,7 +132,7 @@ impl Peers {
     /// Waits until [`Self::follow`] may give another result.
     pub(super) async fn changed(&mut self) {
         let deadlines =
-            [ANSWER_TIMEOUT, ANSWER_TIMEOUT + PROBE_TIMEOUT, LEADER_TIMEOUT].map(|after| self.started_at + after);
+            [ANSWER_TIMEOUT, ANSWER_TIMEOUT + PROBE_TIMEOUT, self.leader_timeout].map(|after| self.started_at + after);
         let due = deadlines.into_iter().find(|due| *due > self.followed_at);
         tokio::select! {
             Ok(()) = self.members.changed() => {}
