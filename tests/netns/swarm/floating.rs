@@ -187,6 +187,24 @@ fn a_partition_ends_with_one_holder_that_the_clients_know_and_a_deaf_node_takes_
     assert_eq!(nodes.having(FLOATING).unwrap(), [holder]);
 }
 
+#[test]
+fn a_node_that_boots_without_tasks_and_peers_leaves_the_address_to_its_holder() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 1);
+    publish(&nodes);
+    nodes.move_address(FLOATING, 0).unwrap();
+    meshctl(&nodes, 1, "node drain");
+    nodes.nodes[1].power_off(&nodes.bed).unwrap();
+    let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
+    let rule = "add rule bridge cut frames meta l4proto { tcp, udp } th dport { 2377, 7946 } drop";
+    nodes.bed.wire.run(["nft", &format!("{chain}; {rule}")]).unwrap();
+    nodes.nodes[1].plug(&nodes.bed).unwrap();
+    nodes.nodes[1].start().unwrap();
+    until_said(&nodes, 1, "doctor", "it reaches no task behind a published port");
+    until_answers(&nodes, FLOATING);
+    assert_eq!(nodes.having(FLOATING).unwrap(), [0]);
+}
+
 /// Answers the requests of the manual's hook with these statuses, and returns their first lines and bodies.
 fn serve_cloud(listener: &TcpListener, statuses: &[u16]) -> Vec<String> {
     let serve = |status: &u16| {

@@ -223,7 +223,8 @@ impl Agent {
             names.follow(&running.assignments, &gossip_state, &linked, applied_version.has(running.version));
             let assignments = running.in_force(standing);
             let is_known = running.fresh || !running.assignments.members.is_empty();
-            set_if_changed(&eligibility, is_known.then(|| Eligibility::of(&assignments, config.node_addresses.node)));
+            let eligible = Eligibility::of(&assignments, &gossip_state.stopped, config.node_addresses.node);
+            set_if_changed(&eligibility, is_known.then_some(eligible));
             if let (true, Some(port)) = (is_adopted && peers.is_settled(), running.port) {
                 let salt = announcement.borrow_and_update().salt;
                 let facts = NodeFacts { port, ..facts(&config.node_addresses, salt, &running.keys) };

@@ -47,6 +47,8 @@ pub(super) struct Situation<'a> {
     pub(super) place: Place,
     pub(super) others: &'a Others,
     pub(super) is_reluctant: bool,
+    /// Whether all tasks behind published ports are on nodes that it takes for dead. They may be alive, and have the clients.
+    pub(super) is_stranded: bool,
     /// Whether the data path has the address's frontends.
     pub(super) is_served: bool,
     /// This node's gossip generation.
@@ -110,6 +112,9 @@ impl Holder {
             (Err(why), _) | (_, Some((_, why))) => Err(why.clone()),
             (Ok(_), None) if !situation.is_served && !situation.place.is_held => {
                 Err("its data path is not ready".to_owned())
+            }
+            (Ok(_), None) if situation.is_stranded && !situation.place.is_held => {
+                Err("it reaches no task behind a published port".to_owned())
             }
             (Ok(link), None) => self.apply(link, &situation).await.map_err(|error| {
                 tracing::warn!(address = %self.address, %error, "failed to change a floating address");

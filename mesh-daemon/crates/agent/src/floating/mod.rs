@@ -16,9 +16,9 @@ use std::time::Duration;
 use mesh_base::cidr::Cidr;
 use mesh_cluster::gossip;
 use mesh_datapath::floating::{self as host, HostAddresses, Link};
-use mesh_model::assignment::Assignments;
+use mesh_model::assignment::{Assignments, Backend};
 use mesh_model::floating::{Survey, is_host_of};
-use mesh_model::id::NodeId;
+use mesh_model::id::{NodeId, TaskId};
 use tokio::sync::watch;
 
 use self::holder::{Holder, Situation};
@@ -49,17 +49,27 @@ pub(super) struct Eligibility {
     nodes: BTreeMap<Cidr, BTreeSet<NodeId>>,
     /// Whether this node's availability is `drain`.
     is_drained: bool,
+    /// The nodes with a task that serves a published port; empty without floating addresses.
+    serving: BTreeSet<NodeId>,
 }
 
 impl Eligibility {
-    pub(super) fn of(assignments: &Assignments, own: NodeId) -> Self {
+    /// `stopped` are the backends that do not serve.
+    pub(super) fn of(assignments: &Assignments, stopped: &BTreeSet<TaskId>, own: NodeId) -> Self {
         let mut nodes = BTreeMap::<_, BTreeSet<_>>::new();
         for member in assignments.members.values() {
             for address in &member.floating {
                 nodes.entry(*address).or_default().insert(member.id);
             }
         }
-        Self { nodes, is_drained: assignments.members.get(&own).is_some_and(|member| member.is_drained) }
+        let serves = |backend: &&Backend| {
+            let service = backend.service.and_then(|id| assignments.services.get(&id));
+            let is_published = service.is_some_and(|it| !it.endpoint.ports.is_empty());
+            is_published && !backend.draining && !backend.is_non_serving && !stopped.contains(&backend.id)
+        };
+        let backends = assignments.backends.values().take_while(|_| !nodes.is_empty());
+        let serving = backends.filter(serves).map(|backend| backend.node).collect();
+        Self { nodes, is_drained: assignments.members.get(&own).is_some_and(|member| member.is_drained), serving }
     }
 }
 
@@ -113,6 +123,7 @@ impl Floating {
         let has_fault = self.snapshot.datapath_failure().is_some();
         let is_reluctant = eligibility.is_drained || *self.draining.borrow() || has_fault;
         view.follow(eligibility.nodes.values().flatten().copied().filter(|node| *node != self.own));
+        let is_stranded = !eligibility.serving.is_empty() && eligibility.serving.iter().all(|node| view.is_down(*node));
         let (mut offers, mut statuses) = (Vec::new(), Vec::new());
         for (cidr, nodes) in &eligibility.nodes {
             let (address, mut others) = (cidr.address, view.others(cidr.address, nodes, self.own));
@@ -130,6 +141,7 @@ impl Floating {
                     place,
                     others: &others,
                     is_reluctant,
+                    is_stranded,
                     is_served: self.snapshot.serves(address),
                     generation: self.gossip.generation(),
                     silence: self.gossip.silence(),

@@ -36,6 +36,10 @@ impl View {
         self.members.get(&NodeKey(node.to_u128())).filter(|member| member.liveness != Liveness::Down)
     }
 
+    pub(super) fn is_down(&self, node: NodeId) -> bool {
+        self.members.get(&NodeKey(node.to_u128())).is_some_and(|member| member.liveness == Liveness::Down)
+    }
+
     /// Reads the reports of these nodes.
     pub(super) fn follow(&mut self, eligible: impl Iterator<Item = NodeId>) {
         let read = |node| {
