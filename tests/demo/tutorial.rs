@@ -241,6 +241,7 @@ fn lose_the_manager(demo: &mut Environment) -> Result<()> {
     let (nodes, begun) = (&mut demo.nodes, Instant::now());
     nodes.nodes[0].power_off(&nodes.bed)?;
     let answers = |_: &_| curl(&client, &url(FLOATING, PUBLISHED), &["--connect-timeout", "0.1"]).map(|_| true);
+    nodes.holder(FLOATING)?;
     nodes.until("the address answers", answers)?;
     let outage = begun.elapsed().as_secs_f64();
     (0..20).try_for_each(|_| ask_http(&client, FLOATING, PUBLISHED).map(drop))?;
