@@ -123,6 +123,10 @@ fn a_node_restarts_its_tasks_while_the_manager_is_away_and_that_keeps_them() {
         nodes.docker(1, fault).unwrap();
         nodes.until("it runs again", |nodes| Ok(![before.as_str(), "0"].contains(&pid(nodes).as_str()))).unwrap();
         until_served_by(&nodes, 1, &["web"]);
+        // With the former process there, the port holder would end with the daemon, and peers take the node for dead.
+        let (saved, process) =
+            (nodes.nodes[1].state_dir().join("assignments.json"), format!("\"pid\":{}", pid(&nodes)));
+        nodes.until("its process is saved", |_| Ok(std::fs::read_to_string(&saved)?.contains(&process))).unwrap();
     }
     nodes.nodes[0].start().unwrap();
     let error = ["service", "ps", "--no-trunc", "--format", "{{.Error}}", "web"];

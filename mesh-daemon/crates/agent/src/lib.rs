@@ -209,8 +209,7 @@ impl Agent {
         let mut adoption = Adoption::new(worker.running_before());
         worker.follow(&running.assignments.tasks, false);
         let mut links = links.subscribe();
-        let mut names = TaskDns::new(&config);
-        let mut inbox = Vec::new();
+        let (mut names, mut inbox) = (TaskDns::new(&config), Vec::new());
         loop {
             let standing = running.follow_standing(&mut worker);
             let linked = links.borrow_and_update().clone();

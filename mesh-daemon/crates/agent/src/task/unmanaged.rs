@@ -133,6 +133,9 @@ impl TaskRunner {
         self.find_places(assigned, &container).await.map_err(|why| TaskOutcome::State(TaskState::Failed, why, 0))?;
         self.enter_slot(assigned).await?;
         self.acquire_permit(assigned).await?.during(self.start(assigned, Some(&container))).await?;
+        // The agent saves the new process for the port holder when it next looks at the links.
+        self.report(TaskState::Running, "restarting");
+        shared.links.send_modify(|_| {});
         self.with_ledger(&assigned.task, async |runner| runner.serve(assigned, true).await).await
     }
 }
