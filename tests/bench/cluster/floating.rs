@@ -119,7 +119,7 @@ fn failures(client: &Netns, act: impl FnOnce() -> Result<()>) -> Result<f64> {
     let count = || {
         let mut failed = 0;
         while !is_over.load(Ordering::Relaxed) {
-            failed += u32::from(request(REQUEST_TIMEOUT).is_err());
+            failed += u32::from(has_failed("a request", request(REQUEST_TIMEOUT)));
             std::thread::sleep(Duration::from_millis(5));
         }
         failed
@@ -130,8 +130,13 @@ fn failures(client: &Netns, act: impl FnOnce() -> Result<()>) -> Result<f64> {
         is_over.store(true, Ordering::Relaxed);
         acted.and(asking.join().ok().context("the client panicked")?)
     })?;
-    let reset = open.iter().map(|(_, stream)| u32::from(talk(stream, REQUEST_TIMEOUT).is_err()));
+    let reset =
+        open.iter().map(|(_, stream)| u32::from(has_failed("an open connection", talk(stream, REQUEST_TIMEOUT))));
     Ok((failed + reset.sum::<u32>()).into())
+}
+
+fn has_failed<T>(what: &str, result: Result<T>) -> bool {
+    result.inspect_err(|error| eprintln!("{:.3} {what} has failed: {error:#}", jiff::Timestamp::now())).is_err()
 }
 
 /// Two hosts with the server and keepalived; the first is the master, and loses its link.
