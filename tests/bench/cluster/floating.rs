@@ -17,6 +17,8 @@ use crate::Effort;
 
 const IMAGE: &str = "whoami:bench";
 const PORT: u16 = 7000;
+/// The server's default would close the open connections during a slow reboot.
+const IDLE: &str = "--idle-ms 600000";
 /// A probe for an outage gives up after this time, which is also the resolution of the result.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(30);
 /// Any other request has failed if its SYN had to be repeated.
@@ -29,7 +31,7 @@ pub(super) fn rows(effort: Effort) -> Result<Vec<Row>> {
     let mut nodes = Nodes::start(&plan, &image::whoami(IMAGE)?)?;
     nodes.form(1)?;
     let create = format!(
-        "service create -d --name web --mode global --hostname {{{{.Node.Hostname}}}} -p {PORT}:{PORT} {IMAGE}"
+        "service create -d --name web --mode global --hostname {{{{.Node.Hostname}}}} -p {PORT}:{PORT} {IMAGE} {IDLE}"
     );
     nodes.docker(0, &create.split(' ').collect::<Vec<_>>())?;
     let (mut outages, mut reboots, mut upgrades) = (Vec::new(), Vec::new(), Vec::new());
