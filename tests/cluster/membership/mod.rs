@@ -104,6 +104,17 @@ fn a_cut_between_two_or_one_way_kills_nobody() {
 }
 
 #[test]
+fn both_ends_of_a_broken_path_know_it_until_it_is_repaired() {
+    for (nodes, within) in [(3, SECOND), (20, 8 * SECOND)] {
+        let mut net = Net::joined(nodes, 7);
+        net.passes = Box::new(|from, to| (from, to) != (0, 1));
+        assert!(net.run_until(within, |net| net.indirect() == [(0, 1), (1, 0)]).is_some(), "{:?}", net.indirect());
+        net.passes = Box::new(|_, _| true);
+        assert!(net.run_until(within, |net| net.indirect().is_empty()).is_some());
+    }
+}
+
+#[test]
 fn a_node_whose_packets_all_get_lost_is_dead_to_all_and_comes_back() {
     let mut net = Net::joined(5, 3);
     net.passes = Box::new(|from, _| from != 0);

@@ -174,6 +174,15 @@ impl Net {
         self.nodes[of].members().get(&key_of(about)).map(|member| member.liveness)
     }
 
+    /// The pairs of which the first reaches the second only through others.
+    pub(crate) fn indirect(&mut self) -> Vec<(usize, usize)> {
+        let all = 0..self.nodes.len();
+        let pairs = all.clone().flat_map(|of| all.clone().map(move |about| (of, about)));
+        pairs
+            .filter(|(of, about)| self.nodes[*of].members().get(&key_of(*about)).is_some_and(|it| it.is_indirect))
+            .collect()
+    }
+
     pub(crate) fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|node| self.runs[*node] == Run::NodeOptions).collect()
     }

@@ -1,5 +1,6 @@
 //! Floating addresses, their hook, and the health endpoint.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
@@ -188,9 +189,31 @@ fn a_partition_ends_with_one_holder_that_the_clients_know_and_a_deaf_node_takes_
 }
 
 #[test]
+fn a_holder_sends_no_clients_to_a_node_that_only_others_reach() {
+    let _turn = turn();
+    let nodes = swarm(3, 1);
+    publish(&nodes);
+    nodes.move_address(FLOATING, 1).unwrap();
+    let pair = format!("{{ {}, {} }}", nodes.nodes[1].host.ip4, nodes.nodes[2].host.ip4);
+    let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
+    let rule = format!("add rule bridge cut frames ip saddr {pair} ip daddr {pair} drop");
+    nodes.bed.wire.run(["nft", &format!("{chain}; {rule}")]).unwrap();
+    let tasks = || -> anyhow::Result<BTreeSet<String>> {
+        (0..60).map(|_| Ok(ask(&nodes.bed.clients[0].ns, Transport::Tcp, FLOATING, PORT)?.name)).collect()
+    };
+    nodes.until("two tasks answer all clients", |_| Ok(tasks()?.len() == 2)).unwrap();
+    Node::heal(&nodes.bed).unwrap();
+    nodes.until("all tasks answer", |_| Ok(tasks()?.len() == 3)).unwrap();
+}
+
+#[test]
 fn a_node_that_boots_without_tasks_and_peers_leaves_the_address_to_its_holder() {
     let _turn = turn();
-    let mut nodes = swarm(2, 1);
+    let options = |_| NodeOptions {
+        arguments: vec!["--health-addr=0.0.0.0:8099".to_owned(), "--health-drain-delay=0".to_owned()],
+        ..NodeOptions::default()
+    };
+    let mut nodes = swarm_on(Testbed::new(&plan(2)).unwrap(), 1, options);
     publish(&nodes);
     nodes.move_address(FLOATING, 0).unwrap();
     meshctl(&nodes, 1, "node drain");
@@ -201,6 +224,9 @@ fn a_node_that_boots_without_tasks_and_peers_leaves_the_address_to_its_holder() 
     nodes.nodes[1].plug(&nodes.bed).unwrap();
     nodes.nodes[1].start().unwrap();
     until_said(&nodes, 1, "doctor", "it reaches no task behind a published port");
+    let url = format!("http://{}:8099/health", nodes.nodes[1].host.ip4);
+    let health = || curl(&nodes.bed.clients[0].ns, &url, &[]);
+    nodes.until("it is unhealthy", |_| Ok(health()?.body.contains("reaches no task"))).unwrap();
     until_answers(&nodes, FLOATING);
     assert_eq!(nodes.having(FLOATING).unwrap(), [0]);
 }

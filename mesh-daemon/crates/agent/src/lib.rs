@@ -222,13 +222,14 @@ impl Agent {
             names.follow(&running.assignments, &gossip_state, &linked, applied_version.has(running.version));
             let assignments = running.in_force(standing);
             let is_known = running.fresh || !running.assignments.members.is_empty();
-            let eligible = Eligibility::of(&assignments, &gossip_state.stopped, config.node_addresses.node);
+            let eligible = Eligibility::of(&assignments, &gossip_state, config.node_addresses.node);
             set_if_changed(&eligibility, is_known.then_some(eligible));
             if let (true, Some(port)) = (is_adopted && peers.is_settled(), running.port) {
                 let salt = announcement.borrow_and_update().salt;
                 let facts = NodeFacts { port, ..facts(&config.node_addresses, salt, &running.keys) };
                 let (now, omitted) = desired(&assignments, &facts, &linked, &gossip_state, running.version);
                 config.snapshot.put_omitted(omitted);
+                config.snapshot.put_stranded(gossip_state.is_stranded(&assignments));
                 set_if_changed(&wanted, Some(now));
             }
             stop.run_until_cancelled(tokio::time::sleep(storage::throttle_delay(&running.assignments))).await;

@@ -155,6 +155,7 @@ fn gossip_state(members: &Members, assignments: &Assignments) -> GossipState {
         let (node, report) = (NodeId::from_u128(node.0), NodeReport::of(member).unwrap_or_default());
         state.dead.extend((member.liveness == Liveness::Down).then_some(node));
         state.draining.extend(report.is_draining.then_some(node));
+        state.indirect.extend(member.is_indirect.then_some(node));
         reports.extend(report.has_stopped_tasks().then_some((node, report)));
     }
     let is_stopped = |backend: &&Backend| reports.get(&backend.node).is_some_and(|it| it.is_stopped(backend.id));

@@ -57,6 +57,8 @@ pub(super) struct AgentStatus {
     /// The floating addresses whose frontends the data path has.
     served: Vec<IpAddr>,
     addresses: Vec<AddressStatus>,
+    /// Whether all tasks behind published ports are on dead nodes.
+    is_stranded: bool,
     /// The tasks of services that have ended and still have a runner.
     ended: BTreeSet<TaskId>,
     map_usage: Vec<MapUsage>,
@@ -239,6 +241,10 @@ impl AgentSnapshot {
         self.set(|status| &mut status.addresses, addresses);
     }
 
+    pub(super) fn put_stranded(&self, is_stranded: bool) {
+        self.set(|status| &mut status.is_stranded, is_stranded);
+    }
+
     /// Waits until this node holds no address that another node is ready to take, or has begun to.
     pub async fn until_handed_over(&self, own: NodeId) {
         let is_pending = |address: &AddressStatus| {
@@ -265,6 +271,7 @@ impl AgentSnapshot {
             (status.datapath_failure.is_some(), "the data path is not working"),
             (status.firewall.is_none(), "the data path is starting"),
             (status.assignments.members.get(&own).is_some_and(|own| own.is_drained), "this node is drained"),
+            (status.is_stranded, "this node reaches no task behind a published port"),
         ];
         reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
     }

@@ -1,6 +1,6 @@
 //! Which backends get new connections, by what gossip knows ahead of the managers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_model::assignment::{Assignments, Backend};
 use mesh_model::id::{NodeId, ServiceId, TaskId};
@@ -14,26 +14,49 @@ pub(crate) struct GossipState {
     pub(crate) unconfirmed: BTreeSet<NodeId>,
     /// Nodes that are about to shut down.
     pub(crate) draining: BTreeSet<NodeId>,
+    /// Nodes that others reach and this one does not. Only gossip may be blocked, so their tasks remain the last resort.
+    pub(crate) indirect: BTreeSet<NodeId>,
     /// Tasks that have ended, or are being restarted.
     pub(crate) stopped: BTreeSet<TaskId>,
 }
 
 impl GossipState {
-    /// Returns whether a backend should get no new connections. That on a draining node is preferred to one on a dead node.
+    /// Returns whether a backend should get no new connections. Each service uses the best of its nodes: healthy ones, else
+    /// draining ones, else those that are reached only indirectly.
     pub(super) fn drains(&self, assignments: &Assignments) -> impl Fn(&Backend) -> bool {
         let is_lost = |backend: &Backend| self.dead.contains(&backend.node) || self.unconfirmed.contains(&backend.node);
-        let is_fit = |backend: &&Backend| {
-            let serves = !backend.draining && !backend.is_non_serving && !self.stopped.contains(&backend.id);
-            serves && !is_lost(backend) && !self.draining.contains(&backend.node)
+        let rank = |backend: &Backend| (self.indirect.contains(&backend.node), self.draining.contains(&backend.node));
+        let serves = |backend: &&Backend| {
+            !backend.draining && !backend.is_non_serving && !self.stopped.contains(&backend.id) && !is_lost(backend)
         };
-        let backends = assignments.backends.values().take_while(|_| !self.draining.is_empty());
-        let served_elsewhere: BTreeSet<ServiceId> =
-            backends.filter(is_fit).filter_map(|backend| backend.service).collect();
-        move |backend| {
-            let is_spare = backend.service.is_some_and(|service| served_elsewhere.contains(&service));
-            // Drained, not removed: a short link failure must not cut connections before the managers mark the node down.
-            backend.draining || is_lost(backend) || (is_spare && self.draining.contains(&backend.node))
+        let has_ranks = !self.draining.is_empty() || !self.indirect.is_empty();
+        let mut best = BTreeMap::<ServiceId, _>::new();
+        for backend in assignments.backends.values().take_while(|_| has_ranks).filter(serves) {
+            let Some(service) = backend.service else { continue };
+            best.entry(service).and_modify(|best| *best = rank(backend).min(*best)).or_insert(rank(backend));
         }
+        move |backend| {
+            let is_spare =
+                backend.service.and_then(|service| best.get(&service)).is_some_and(|best| *best < rank(backend));
+            // Drained, not removed: a short link failure must not cut connections before the managers mark the node down.
+            backend.draining || is_lost(backend) || is_spare
+        }
+    }
+
+    /// The nodes with a task that serves a published port.
+    pub(crate) fn serving_nodes(&self, assignments: &Assignments) -> BTreeSet<NodeId> {
+        let serves = |backend: &&Backend| {
+            let service = backend.service.and_then(|id| assignments.services.get(&id));
+            let is_published = service.is_some_and(|it| !it.endpoint.ports.is_empty());
+            is_published && !backend.draining && !backend.is_non_serving && !self.stopped.contains(&backend.id)
+        };
+        assignments.backends.values().filter(serves).map(|backend| backend.node).collect()
+    }
+
+    /// Whether all of those nodes are dead, as this node sees them.
+    pub(crate) fn is_stranded(&self, assignments: &Assignments) -> bool {
+        let is_covered = |serving: BTreeSet<NodeId>| !serving.is_empty() && serving.is_subset(&self.dead);
+        !self.dead.is_empty() && is_covered(self.serving_nodes(assignments))
     }
 }
 
@@ -55,6 +78,9 @@ fn a_draining_node_keeps_its_clients_unless_a_living_one_can_have_them() {
     let draining = GossipState { draining: [node(1)].into(), ..GossipState::default() };
     for (state, expected) in [
         (draining.clone(), [true, false]),
+        (GossipState { indirect: [node(2)].into(), ..GossipState::default() }, [false, true]),
+        (GossipState { indirect: [node(2)].into(), ..draining.clone() }, [false, true]),
+        (GossipState { indirect: [node(1), node(2)].into(), ..GossipState::default() }, [false, false]),
         (GossipState { dead: [node(2)].into(), ..draining.clone() }, [false, true]),
         (GossipState { unconfirmed: [node(2)].into(), ..draining.clone() }, [false, true]),
         (GossipState { stopped: [backend(2).id].into(), ..draining }, [false, false]),

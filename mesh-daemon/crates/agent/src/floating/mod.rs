@@ -16,9 +16,9 @@ use std::time::Duration;
 use mesh_base::cidr::Cidr;
 use mesh_cluster::gossip;
 use mesh_datapath::floating::{self as host, HostAddresses, Link};
-use mesh_model::assignment::{Assignments, Backend};
+use mesh_model::assignment::Assignments;
 use mesh_model::floating::{Survey, is_host_of};
-use mesh_model::id::{NodeId, TaskId};
+use mesh_model::id::NodeId;
 use tokio::sync::watch;
 
 use self::holder::{Holder, Situation};
@@ -26,6 +26,7 @@ use self::view::View;
 use super::address_status::{AddressStatus, HolderStatus};
 use super::node_report::Broadcaster;
 use super::snapshot::AgentSnapshot;
+use crate::desired::GossipState;
 
 /// The time between two looks at the links.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -54,21 +55,14 @@ pub(super) struct Eligibility {
 }
 
 impl Eligibility {
-    /// `stopped` are the backends that do not serve.
-    pub(super) fn of(assignments: &Assignments, stopped: &BTreeSet<TaskId>, own: NodeId) -> Self {
+    pub(super) fn of(assignments: &Assignments, gossip_state: &GossipState, own: NodeId) -> Self {
         let mut nodes = BTreeMap::<_, BTreeSet<_>>::new();
         for member in assignments.members.values() {
             for address in &member.floating {
                 nodes.entry(*address).or_default().insert(member.id);
             }
         }
-        let serves = |backend: &&Backend| {
-            let service = backend.service.and_then(|id| assignments.services.get(&id));
-            let is_published = service.is_some_and(|it| !it.endpoint.ports.is_empty());
-            is_published && !backend.draining && !backend.is_non_serving && !stopped.contains(&backend.id)
-        };
-        let backends = assignments.backends.values().take_while(|_| !nodes.is_empty());
-        let serving = backends.filter(serves).map(|backend| backend.node).collect();
+        let serving = if nodes.is_empty() { BTreeSet::new() } else { gossip_state.serving_nodes(assignments) };
         Self { nodes, is_drained: assignments.members.get(&own).is_some_and(|member| member.is_drained), serving }
     }
 }

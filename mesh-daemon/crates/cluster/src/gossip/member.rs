@@ -58,6 +58,8 @@ pub struct Member {
     pub generation: u64,
     /// The detector's verdict.
     pub liveness: Liveness,
+    /// Whether the node answers this one's probes only through others.
+    pub is_indirect: bool,
     /// The metadata that the node broadcast; empty until then.
     pub metadata: Arc<[u8]>,
 }

@@ -149,6 +149,7 @@ impl Detector {
                 address: id.address,
                 generation: id.generation,
                 liveness: self.liveness(member),
+                is_indirect: self.indirect.is_indirect(id.node),
                 metadata: broadcast_state.broadcasts.metadata(id.node),
             };
             (id.node, view)

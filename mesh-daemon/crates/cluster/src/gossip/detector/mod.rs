@@ -4,6 +4,7 @@
 
 mod effects;
 mod graceful_restart;
+mod indirect;
 mod push_pull;
 
 use std::collections::{HashMap, VecDeque};
@@ -15,6 +16,7 @@ use bytes::Bytes;
 use effects::Rebroadcast;
 use foca::{AccumulatingRuntime, BroadcastHandler, Codec as _, Foca, PostcardCodec, Timer};
 use graceful_restart::GracefulRestarts;
+use indirect::IndirectAcks;
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
@@ -162,6 +164,7 @@ pub struct Detector {
     suspects: u64,
     /// Members that do not answer.
     restarts: GracefulRestarts,
+    indirect: IndirectAcks,
     /// A member may have become unresponsive or returned.
     restarts_stale: bool,
     /// Generation and incarnation of the last refuted suspicion.
@@ -217,6 +220,7 @@ impl Detector {
             published_changes: 0,
             suspects: 0,
             restarts: GracefulRestarts::new(),
+            indirect: IndirectAcks::default(),
             restarts_stale: false,
             refuted: None,
             hinted: None,
@@ -309,6 +313,7 @@ impl Detector {
         }
         lock(&self.broadcast_state).broadcasts.forget(node);
         self.cipher.forget(node);
+        self.indirect.forget(node);
         self.apply_effects(now);
     }
 
@@ -425,6 +430,7 @@ impl Detector {
         if self.protocol.iter_membership_state().len() >= MAX_MEMBERS && is_new() {
             return Err(Rejected::TooManyMembers);
         }
+        self.stale |= self.indirect.follow(from, &header.message);
         let done = self.protocol.handle_data(data, &mut self.effects);
         self.count(done);
         Ok(())
