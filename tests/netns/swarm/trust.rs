@@ -248,6 +248,25 @@ fn a_locked_manager_waits_for_its_key_and_workers_do_not_notice() {
 }
 
 #[test]
+fn a_crash_before_the_client_has_the_unlock_key_locks_nobody_out() {
+    let _turn = turn();
+    let mut nodes = super::swarm(1, 1);
+    let mut swarm = nodes.ask(0, "/swarm").unwrap();
+    swarm["Spec"]["EncryptionConfig"]["AutoLockManagers"] = true.into();
+    let url = format!("http://node/swarm/update?version={}", swarm["Version"]["Index"]);
+    let (socket, spec) = (nodes.nodes[0].socket().display().to_string(), swarm["Spec"].to_string());
+    nodes.nodes[0].ns().run(["curl", "--fail", "--unix-socket", &socket, "--json", &spec, &url]).unwrap();
+    // Several passes of the plan, which takes milliseconds to seal.
+    (0..10).for_each(|_| drop(nodes.docker(0, &["node", "ls"]).unwrap()));
+    nodes.nodes[0].kill().unwrap();
+    nodes.nodes[0].start().unwrap();
+    let has_key = |nodes: &Nodes| Ok(nodes.docker(0, &["swarm", "unlock-key", "-q"])?.starts_with("SWMKEY-1-"));
+    nodes.until("it shows the key", has_key).unwrap();
+    let keys = nodes.nodes[0].state_dir().join("node.pem");
+    nodes.until("the keys are locked", |_| Ok(!std::fs::read_to_string(&keys)?.contains("PRIVATE KEY"))).unwrap();
+}
+
+#[test]
 fn a_manager_that_locks_its_keys_has_no_unencrypted_backup() {
     let _turn = turn();
     let nodes = super::swarm(1, 1);

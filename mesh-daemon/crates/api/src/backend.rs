@@ -88,6 +88,13 @@ pub trait Membership: Send + Sync + 'static {
     /// Unlocks the state of a manager that has restarted: `key` as `SWMKEY-1-..`.
     fn unlock(&self, key: String) -> ApiFuture<'_, ()>;
 
+    /// Says that the unlock key is about to change. The manager does not seal its keys with it until [`Self::unlock_key_shown`],
+    /// or for a few seconds: a client fetches the key in a second request, and a crash before that would lock everybody out.
+    fn unlock_key_changes(&self) {}
+
+    /// Says that a client has the unlock key.
+    fn unlock_key_shown(&self) {}
+
     /// Drains this node before a host shutdown, and returns the tasks that remain after `timeout`. A `timeout` of None
     /// cancels the drain.
     fn drain(&self, timeout: Option<Duration>) -> ApiFuture<'_, Vec<String>>;

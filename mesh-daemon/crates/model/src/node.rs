@@ -281,6 +281,12 @@ pub struct Node {
 }
 
 impl Node {
+    /// Whether the node has got a certificate and nothing else, as after a join that crashed.
+    #[must_use]
+    pub const fn is_unregistered(&self) -> bool {
+        self.description.is_none() && self.manager.is_none()
+    }
+
     /// A new node without a description.
     #[must_use]
     pub fn new(id: NodeId, role: Role) -> Self {

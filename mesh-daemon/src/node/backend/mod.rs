@@ -69,6 +69,8 @@ const DRAIN_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
 /// Poll interval while waiting for a drain.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Time for the client that has changed the unlock key to fetch it.
+const KEY_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for the data path to apply firewall rules.
 const FIREWALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a command.
@@ -146,6 +148,14 @@ impl api::Membership for ApiBackend {
         self.send_command(|answer| Command::Unlock(key, answer))
     }
 
+    fn unlock_key_changes(&self) {
+        self.context.seal_after.send_replace(tokio::time::Instant::now() + KEY_FETCH_TIMEOUT);
+    }
+
+    fn unlock_key_shown(&self) {
+        self.context.seal_after.send_replace(tokio::time::Instant::now());
+    }
+
     fn drain(&self, timeout: Option<Duration>) -> ApiFuture<'_, Vec<String>> {
         Box::pin(async move {
             let was_draining = self.context.draining.send_replace(timeout.is_some());
@@ -168,6 +178,9 @@ impl api::Membership for ApiBackend {
                 let of_services = here.into_iter().filter(|container| container.labels.contains_key(SERVICE_LABEL));
                 let running = of_services.filter(|container| matches!(container.state, State::Running { .. }));
                 let running: Vec<_> = running.map(|container| container.name).collect();
+                if !*self.context.draining.borrow() {
+                    return Err(Error::precondition("the drain was undone"));
+                }
                 if running.is_empty() || tokio::time::Instant::now() >= end {
                     return Ok(running);
                 }

@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::address::remotes;
 use super::doctor;
@@ -45,6 +46,8 @@ pub(crate) struct NodeContext {
     pub(crate) draining: watch::Sender<bool>,
     /// Whether it has done that, and asks the managers to move its tasks.
     pub(crate) leaving: watch::Sender<bool>,
+    /// Until when a new unlock key seals nothing, because no client has fetched it.
+    pub(crate) seal_after: watch::Sender<Instant>,
     pub(crate) doctor: watch::Sender<Option<Arc<doctor::Doctor>>>,
     /// The agent's state.
     pub(crate) snapshot: agent::AgentSnapshot,

@@ -24,13 +24,13 @@ impl Unregistered {
     pub(crate) async fn reap(&mut self, store: &Store, term: Option<u64>, now: Instant) {
         let view = store.view();
         let first_seen = |id| (id, self.0.get(&id).copied().unwrap_or(now));
-        self.0 = view.nodes().iter().filter(|node| is_unregistered(node)).map(|node| first_seen(node.id)).collect();
+        self.0 = view.nodes().iter().filter(|node| node.is_unregistered()).map(|node| first_seen(node.id)).collect();
         for (id, since) in &self.0 {
             if now - *since < REGISTRATION_TIMEOUT {
                 continue;
             }
             let removed = store.update_fenced(term, |tx| {
-                let Some(node) = tx.nodes().get(*id).filter(|node| is_unregistered(node)).cloned() else {
+                let Some(node) = tx.nodes().get(*id).filter(|node| node.is_unregistered()).cloned() else {
                     return Ok(());
                 };
                 if let Some(cluster) = tx.cluster().map(|cluster| cluster.id) {
@@ -46,10 +46,6 @@ impl Unregistered {
             }
         }
     }
-}
-
-fn is_unregistered(node: &Node) -> bool {
-    node.description.is_none() && node.manager.is_none()
 }
 
 #[cfg(test)]

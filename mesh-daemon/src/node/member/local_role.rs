@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::storage_fault::StorageFault;
 use crate::cluster::ca::UnlockKey;
@@ -36,11 +37,17 @@ pub(crate) struct LocalRole {
     paths: Paths,
     /// Publishes the store to the API.
     stores: watch::Sender<Option<Store>>,
+    seal_after: watch::Receiver<Instant>,
 }
 
 impl LocalRole {
     /// Starts as a worker.
-    pub(crate) fn new(parts: ManagerConfig, paths: Paths, stores: watch::Sender<Option<Store>>) -> Self {
+    pub(crate) fn new(
+        parts: ManagerConfig,
+        paths: Paths,
+        stores: watch::Sender<Option<Store>>,
+        seal_after: watch::Receiver<Instant>,
+    ) -> Self {
         let ManagerConfig { key_store, peers, remotes, clock, .. } = parts.clone();
         let managers = move || {
             remotes
@@ -62,6 +69,7 @@ impl LocalRole {
             parts,
             paths,
             stores,
+            seal_after,
         }
     }
 
@@ -74,6 +82,7 @@ impl LocalRole {
             Some(_) => Autolock::NewKey,
             None => Autolock::Disabled,
         });
+        let autolock = autolock.filter(|it| *it != Autolock::NewKey || *self.seal_after.borrow() <= Instant::now());
         MemberFacts {
             certificate: identity.role,
             record: self.record,
@@ -125,7 +134,11 @@ impl LocalRole {
     /// If one of its components has ended.
     pub(crate) async fn changed(&mut self) -> Result<(), NodeError> {
         let Some(manager) = &mut self.manager else { return std::future::pending().await };
-        match manager.next().await? {
+        let event = tokio::select! {
+            event = manager.next() => event?,
+            Ok(()) = self.seal_after.changed() => return Ok(()),
+        };
+        match event {
             ManagerEvent::Confirmed(view) => self.view = Some(view),
             ManagerEvent::Resigned(Ok(())) => self.resignation = Resignation::Done,
             ManagerEvent::Resigned(Err(error)) => {

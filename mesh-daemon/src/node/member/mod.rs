@@ -215,7 +215,7 @@ impl RunningMember {
             supervisor: context.supervisor.clone(),
         };
         context.doctor.send_replace(Some(Arc::new(doctor(&context, parts.clone()))));
-        let role = LocalRole::new(parts, context.paths.clone(), context.stores.clone());
+        let role = LocalRole::new(parts, context.paths.clone(), context.stores.clone(), context.seal_after.subscribe());
         let (renewing, stopping) = (Arc::clone(&role.renewal), stop.clone());
         tasks.spawn(async move {
             renewing.run(stopping).await;

@@ -184,7 +184,8 @@ impl Node {
             clock: self.clock.clone(),
             supervisor: Supervisor::default(),
         };
-        self.member = Some((LocalRole::new(parts, self.paths.clone(), watch::Sender::new(None)), remotes));
+        let seal_after = watch::channel(tokio::time::Instant::now()).1;
+        self.member = Some((LocalRole::new(parts, self.paths.clone(), watch::Sender::new(None), seal_after), remotes));
     }
 
     fn role(&mut self) -> &mut LocalRole {

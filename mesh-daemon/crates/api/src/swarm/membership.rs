@@ -25,6 +25,9 @@ use crate::{ApiContext, Init, Join, LocalNodeState, types};
 /// Allowed VXLAN ports.
 const DATA_PATH_PORTS: std::ops::RangeInclusive<u32> = 1024..=49151;
 
+/// For a user who repeats an init that was interrupted.
+const KEY_NEVER_SHOWN: &str = "It is locked. If an interrupted \"docker swarm init --autolock\" has printed no key, add --force: that swarm is empty.";
+
 type Api = State<Arc<ApiContext>>;
 
 pub(crate) async fn inspect(State(api): Api) -> Result<Json<types::Swarm>, Error> {
@@ -42,9 +45,8 @@ pub(crate) async fn init(State(api): Api, body: Body) -> Result<Json<String>, Er
         LocalNodeState::Worker if request.force_new_cluster => return Err(Error::Worker),
         LocalNodeState::Locked if request.force_new_cluster => return Err(Error::Locked),
         LocalNodeState::Error => return Err(local.rpc_error()),
-        LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Manager => {
-            return Err(already_member());
-        }
+        LocalNodeState::Locked => return Err(Error::unavailable(format!("{} {KEY_NEVER_SHOWN}", already_member()))),
+        LocalNodeState::Worker | LocalNodeState::Manager => return Err(already_member()),
     }
     check_address("advertise", &request.advertise_addr)?;
     check_address("data path", &request.data_path_addr)?;
@@ -229,9 +231,9 @@ async fn manager_leaves(api: &ApiContext, own: Option<NodeId>) -> Error {
     Error::unavailable(format!("{intro}{why}"))
 }
 
-/// The total and the reachable number of managers.
+/// The total and the reachable number of managers, without those that never completed their join.
 pub(crate) fn managers(view: &Tables) -> (usize, usize) {
-    let managers = || view.nodes().iter().filter(|node| node.role == Role::Manager);
+    let managers = || view.nodes().iter().filter(|node| node.role == Role::Manager && !node.is_unregistered());
     (managers().count(), managers().filter(|node| !is_unreachable(node)).count())
 }
 
@@ -248,6 +250,9 @@ pub(crate) async fn update(State(api): Api, params: Params, body: Body) -> Resul
     let random = [(); 4].map(|()| api.node.random());
     let now = std::time::SystemTime::try_from(api.node.now());
     let now = now.map_err(|error| Error::internal(format!("invalid system time on this node: {error}")))?;
+    if spec.encryption.auto_lock_managers {
+        api.membership.unlock_key_changes();
+    }
     api.update(|tx| {
         let mut cluster = mesh_model::cluster::Cluster::clone(tx.cluster().ok_or(Error::NotInSwarm)?);
         tx.expect_version::<mesh_model::cluster::Cluster>(cluster.id, version)?;
@@ -299,6 +304,7 @@ fn new_key(random: [u128; 2]) -> Payload {
 
 async fn enable_autolock(api: &ApiContext) -> Result<(), Error> {
     let random = [api.node.random(), api.node.random()];
+    api.membership.unlock_key_changes();
     api.update(|tx| {
         let cluster = tx.cluster().ok_or(Error::NotInSwarm)?;
         let (id, locked) = (cluster.id, !cluster.unlock_key.0.is_empty());
@@ -319,6 +325,7 @@ pub(crate) async fn unlock_key(State(api): Api) -> Result<Json<types::UnlockRequ
         [] => String::new(),
         key => format!("SWMKEY-1-{}", types::base64::encode(key).trim_end_matches('=')),
     };
+    api.membership.unlock_key_shown();
     Ok(Json(types::UnlockRequest { unlock_key, ..types::UnlockRequest::default() }))
 }
 
