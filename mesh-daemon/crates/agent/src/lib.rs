@@ -14,6 +14,7 @@ mod datapath;
 mod desired;
 mod dns;
 mod floating;
+mod host;
 mod host_names;
 mod ipv6;
 mod ledger;

@@ -14,6 +14,7 @@
 //! `types` defines Docker's JSON, `convert` maps it to the model, and each resource has a module of handlers. If a Docker
 //! Engine runs the tasks, requests for containers, images and volumes are proxied to it.
 
+mod audit;
 mod backend;
 mod convert;
 #[cfg(test)]
@@ -44,13 +45,13 @@ use crate::server::router;
 use crate::status::events;
 use crate::swarm::json_cache;
 
+pub use crate::audit::AuditLog;
 pub use crate::backend::*;
 pub use crate::http::error::runtime_error;
 pub use crate::http::error::{Code, Error};
 pub use crate::http::stdcopy::Output;
 pub use crate::http::version::{Version, VersionError};
 pub use crate::server::access::Access;
-pub use crate::server::audit::AuditLog;
 pub use crate::server::listener::{
     Listener, ServeError, check_unused, listen, listen_health, listen_metrics, listen_remote, serve,
 };

@@ -6,8 +6,8 @@ use std::sync::OnceLock;
 use clap::ValueEnum;
 use mesh_common::node::helper;
 
+use super::driver;
 use super::sys::{self, Instruction};
-use super::xdp;
 
 /// An optional kernel feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -94,7 +94,7 @@ impl Feature {
             }
             Self::Xdp => sys::load_xdp_pass().map(|_| true),
             // Probing a redirect would need two NICs. The family that reports XDP features came with it, and stands in.
-            Self::XdpJumbo => Ok(xdp::netdev_family()?.is_some()),
+            Self::XdpJumbo => Ok(driver::netdev_family()?.is_some()),
             Self::Tcx => sys::query_tcx().map(|()| true),
             Self::DecapL3 => shrinks_with(DECAP_L3_IPV4),
             Self::DecapL4 => shrinks_with(helper::DECAP_L4_UDP_FLAG),

@@ -7,11 +7,10 @@
 //! It knows nothing of Raft, tasks or Docker.
 
 pub mod attach;
-pub mod balancing;
 pub mod clsact;
 pub mod desired;
 pub mod doctor;
-mod egress;
+mod driver;
 pub mod esp;
 pub mod ethtool;
 pub mod facts;
@@ -35,7 +34,6 @@ mod netlink_client;
 pub mod observability;
 pub mod pins;
 mod pmtu;
-pub mod port;
 pub mod preflight;
 mod program_log;
 pub mod reconcile;
@@ -49,9 +47,12 @@ pub mod subnet;
 mod sys;
 pub mod tables;
 pub mod toml_file;
+pub mod traffic_stats;
+mod unresolved;
 pub mod xdp;
+mod xdp_policy;
 
-pub use desired::Desired;
+pub use desired::{Desired, balancing, port};
 pub use mesh_common::addr::Mac;
 pub use mesh_common::limits::SERVICES as MAX_SERVICES;
 pub use pins::Pins;

@@ -25,8 +25,8 @@ use mesh_common::service::{
 use mesh_common::stats::{StatsLabel, TrafficStats};
 
 use super::map_types::{LpmKey, MapValue, SlotRanges, Table, Visit};
-use super::observability::stats::LabelledStats;
 use super::tables::{Change, Edit, Tables, for_each_table};
+use super::traffic_stats::LabelledStats;
 use super::{Pins, flow_cache};
 
 /// Event counters.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use mesh_common::addr::Addr;
 use tokio::time::Instant;
 
-use super::desired::addr;
 use super::facts::Facts;
+use super::subnet::addr;
 
 /// The full MTU is tried again after this (RFC 1191 section 6.3).
 const EXPIRY: Duration = Duration::from_mins(10);

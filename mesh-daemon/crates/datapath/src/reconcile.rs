@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::attach::{self, AttachError, AttachOptions, Target, TcMode};
-use super::balancing::Balancing;
 use super::desired::Desired;
+use super::desired::balancing::Balancing;
 use super::esp::{self, Esp, EspError};
 use super::facts::{Facts, Interface, Observer};
 use super::gro_device::{self, GroDevice};
@@ -23,11 +23,12 @@ use super::pins::Pins;
 use super::pmtu::PathMtus;
 use super::preflight::{Host, PreflightError};
 use super::program_log::{self, ProgramLog};
-use super::render::{Unresolved, render};
+use super::render::render;
 use super::reserved::Reserved;
 use super::reset_guard::ResetGuard;
 use super::status::{self, Drains, Status};
 use super::tables::{Tables, plan};
+use super::unresolved::Unresolved;
 use super::xdp::{Hooks, Named};
 use super::{clsact, legacy, loopback, lro, names};
 

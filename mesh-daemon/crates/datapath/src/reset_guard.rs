@@ -17,8 +17,8 @@ use mesh_common::service::ServiceKey;
 use socket2::{Domain, Socket, Type};
 
 use super::attach::retry;
-use super::desired::addr;
 use super::maps::{LOST_PORTS, SINK};
+use super::subnet::addr;
 use super::tables::Tables;
 
 const SOCKET_LOOKUP: &str = "socket_lookup";

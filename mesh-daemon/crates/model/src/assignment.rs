@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::cluster::PublishedAt;
+use super::endpoint::{Endpoint, EndpointMode};
 use super::firewall::Rules;
 use super::id::{NetworkId, NodeId, ServiceId, TaskId};
 use super::meta::Labels;
 use super::network::Network;
 use super::node::{NodeDescription, Role};
 use super::payload::{Config, Payload, Secret};
-use super::service::{Endpoint, EndpointMode};
 use super::task::{NetworkAttachment, NetworkAttachmentSpec, Progress, Task, TaskStatus};
 
 /// A task that the node is to run.

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::firewall::Rules;
 use super::floating::FloatingAddress;
-use super::format::FORMAT;
-use super::home::FormerHomes;
+use super::format_number::FORMAT;
+use super::home_record::FormerHomes;
 use super::id::{ClusterId, NodeId};
 use super::meta::{Annotations, Meta};
 use super::network::Network;
@@ -348,7 +348,7 @@ pub struct Cluster {
     #[serde(default)]
     pub last_raft_id: u64,
     /// The format that all nodes read: see [`super::format`].
-    #[serde(default = "super::format::first")]
+    #[serde(default = "super::format_number::first")]
     pub format: u32,
     /// Whether the cluster was upgraded from format 1, which publishes ports on one interface only. Joining nodes keep
     /// that default.

@@ -3,7 +3,7 @@
 //! | format | adds |
 //! |---|---|
 //! | 1 | f8e7b47 |
-//! | 2 | long port lists as [ranges](super::ports); non-serving tasks in assignments ([`NON_SERVING_TASKS`]) |
+//! | 2 | long port lists as [ranges](crate::ports); non-serving tasks in assignments ([`NON_SERVING_TASKS`]) |
 //! | 3 | task state changes without the spec ([`PROGRESS`]) |
 //! | 4 | standalone containers that restart, change networks or bind ports to an address ([`CONTAINER_CHANGES`]); IPsec keys for each pair of nodes ([`PAIR_KEYS`]) |
 //! | 5 | floating addresses ([`FLOATING_ADDRESSES`]) |
@@ -12,10 +12,9 @@
 //! is used before its format. New fields need no new format: older managers [preserve](super::unknown) them.
 
 use super::cluster::{Cluster, PublishedAt};
+pub use super::format_number::FORMAT;
+use super::format_number::first;
 use super::node::{Node, NodeState};
-
-/// The newest format that this version reads.
-pub const FORMAT: u32 = 5;
 
 /// From this format on, there may be [floating addresses](super::floating). An older leader would withdraw them from all nodes.
 pub const FLOATING_ADDRESSES: u32 = 5;
@@ -35,11 +34,6 @@ pub const PROGRESS: u32 = 3;
 /// From this format on, assignments include [non-serving](super::assignment::Backend::is_non_serving) tasks. Older nodes
 /// would send them connections.
 pub const NON_SERVING_TASKS: u32 = 2;
-
-/// The format of clusters and nodes that declare none.
-pub(super) const fn first() -> u32 {
-    1
-}
 
 /// The highest format that all nodes read. Workers that are down do not count: an older one that returns decodes what it can.
 #[must_use]

@@ -19,14 +19,18 @@ pub mod clock;
 pub mod cluster;
 pub mod constraint;
 pub mod container;
+mod container_options;
+mod endpoint;
 pub mod expansion;
 pub mod firewall;
 pub mod floating;
 pub mod format;
+mod format_number;
 #[cfg(test)]
 mod fuzz;
 pub mod history;
 pub mod home;
+mod home_record;
 pub mod id;
 pub mod listener;
 pub mod local_network;
@@ -36,7 +40,6 @@ pub mod network;
 pub mod node;
 pub mod payload;
 pub mod places;
-pub mod ports;
 pub mod problem;
 pub mod resources;
 pub mod service;
@@ -48,5 +51,7 @@ pub mod template;
 #[cfg(test)]
 mod tests;
 pub mod unknown;
+
+pub use endpoint::ports;
 
 pub use mesh_base::cidr;

@@ -4,23 +4,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::endpoint::{Protocol, PublishMode};
+pub use super::node::Listener;
 use super::node::{Node, NodeState};
-use super::service::{Protocol, PublishMode, ServiceSpec, port_label};
+use super::service::{ServiceSpec, port_label};
 
 /// Maximum number of warnings per response.
 const MAX_WARNINGS: usize = 10;
-
-/// A listening socket on a node's non-loopback address.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Listener {
-    /// TCP or UDP.
-    pub protocol: Protocol,
-    /// Its port.
-    pub port: u16,
-    /// The owning process, for display.
-    pub program: String,
-}
 
 /// One warning per published port that shadows a host process. Ports with a `bind` label are exempt.
 pub fn shadowed<'a>(

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use mesh_base::cidr::Cidr;
 
+use super::endpoint::Port;
 use super::id::{NetworkId, TaskId};
 use super::network::Network;
-use super::service::Port;
 
 /// A node's networks, and the links of its tasks.
 #[derive(Debug, Clone, Default)]

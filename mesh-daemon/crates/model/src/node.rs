@@ -7,10 +7,10 @@ use jiff::Timestamp;
 use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
-use super::format;
+use super::endpoint::Protocol;
+use super::format_number;
 use super::id::NodeId;
 use super::meta::{Annotations, Labels, Meta, Version};
-use super::problem::Problem;
 use super::resources::{Platform, Resources};
 
 /// The user's settings for a node.
@@ -90,7 +90,7 @@ impl Default for NodeDescription {
             resources: Resources::default(),
             engine: Engine::default(),
             tls: TlsDescription::default(),
-            format: format::first(),
+            format: format_number::first(),
             leaving: false,
             problems: Vec::new(),
             cannot_encrypt: String::new(),
@@ -352,7 +352,7 @@ impl Node {
     /// The newest format of the cluster that it reads.
     #[must_use]
     pub fn format(&self) -> u32 {
-        self.description.as_ref().map_or_else(format::first, |description| description.format)
+        self.description.as_ref().map_or_else(format_number::first, |description| description.format)
     }
 
     /// The effective availability: that of the spec, or `Drain` while the host shuts down.
@@ -367,4 +367,26 @@ impl Node {
     pub fn takes_tasks(&self) -> bool {
         self.status.state == NodeState::Ready && self.availability() == Availability::Active
     }
+}
+
+/// A listening socket on a node's non-loopback address.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Listener {
+    /// TCP or UDP.
+    pub protocol: Protocol,
+    /// Its port.
+    pub port: u16,
+    /// The owning process, for display.
+    pub program: String,
+}
+
+/// A problem of a node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Problem {
+    /// One of this module's constants. A string, so that managers pass on kinds that only newer nodes know.
+    pub kind: String,
+    /// The message for users.
+    pub message: String,
 }

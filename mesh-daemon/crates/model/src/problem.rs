@@ -5,6 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+pub use super::node::Problem;
 use super::node::{Node, NodeState, Reachability, Role};
 
 /// The node is down or disconnected.
@@ -33,16 +34,6 @@ pub const DUPLICATE: &str = "duplicate";
 
 /// The start of a node's status message while a second host has its identity.
 pub const DUPLICATE_MESSAGE: &str = "two hosts have this node's identity";
-
-/// A problem of a node.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Problem {
-    /// One of this module's constants. A string, so that managers pass on kinds that only newer nodes know.
-    pub kind: String,
-    /// The message for users.
-    pub message: String,
-}
 
 impl Problem {
     /// A problem of this kind.

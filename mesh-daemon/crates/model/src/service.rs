@@ -8,8 +8,10 @@ use jiff::Timestamp;
 use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
+pub use super::endpoint::FormerTarget;
+pub use super::endpoint::{Endpoint, EndpointMode, EndpointSpec, Port, Protocol, PublishMode, Vip};
 use super::history::{Move, Rollout};
-use super::home::{Home, Restored};
+use super::home_record::{Home, Restored};
 use super::id::{NetworkId, ServiceId};
 use super::meta::{Annotations, Labels, Meta, Version};
 use super::task::{NetworkAttachmentSpec, TaskSpec};
@@ -199,47 +201,6 @@ pub enum UpdateOrder {
     StartFirst,
 }
 
-/// How a service is reached.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct EndpointSpec {
-    /// By a VIP or by the tasks' own addresses.
-    pub mode: EndpointMode,
-    /// Ports it publishes.
-    #[serde(with = "super::ports")]
-    pub ports: Vec<Port>,
-}
-
-/// What the name of a service resolves to.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum EndpointMode {
-    /// Its virtual address.
-    #[default]
-    Vip,
-    /// The addresses of its tasks.
-    Dnsrr,
-}
-
-/// A published port.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Port {
-    /// An optional name.
-    pub name: String,
-    /// Protocol.
-    pub protocol: Protocol,
-    /// The port in the container.
-    pub target_port: u16,
-    /// The port that clients connect to. 0: chosen by the allocator, or in `Host` mode by the node.
-    pub published_port: u16,
-    /// Ingress or host mode.
-    pub publish_mode: PublishMode,
-    /// For a standalone container: the only address of its node at which the port answers.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub host_ip: Option<std::net::IpAddr>,
-}
-
 impl Port {
     /// The address that clients are told: its own, or the wildcard.
     #[must_use]
@@ -254,19 +215,6 @@ impl Port {
     }
 }
 
-/// A transport protocol.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Protocol {
-    /// TCP.
-    #[default]
-    Tcp,
-    /// UDP.
-    Udp,
-    /// SCTP.
-    Sctp,
-}
-
 impl Protocol {
     /// The lower-case name.
     #[must_use]
@@ -279,48 +227,6 @@ impl Protocol {
     }
 }
 
-/// Which nodes answer at a published port.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum PublishMode {
-    /// All nodes, through the routing mesh.
-    #[default]
-    Ingress,
-    /// Only the node of each task.
-    Host,
-}
-
-/// The allocated ports and VIPs of a service.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Endpoint {
-    /// The spec that they were allocated for.
-    pub spec: EndpointSpec,
-    /// Its ports, none of them 0 in mode `Ingress`.
-    #[serde(with = "super::ports")]
-    pub ports: Vec<Port>,
-    /// Its VIPs, one per network and address family.
-    pub vips: Vec<Vip>,
-    /// The highest replica count so far. Maglev tables never shrink, because that would remap connections.
-    pub most_tasks: u64,
-    /// The target ports of tasks that an update has not replaced yet, oldest first.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub former_targets: Vec<FormerTarget>,
-}
-
-/// The target that an ingress port had when some tasks were last up to date.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FormerTarget {
-    /// The spec version of those tasks.
-    pub spec_version: Version,
-    /// The port's protocol.
-    pub protocol: Protocol,
-    /// Its published number.
-    pub published_port: u16,
-    /// The port that those tasks listen on.
-    pub target_port: u16,
-}
-
 impl Endpoint {
     /// A copy for a task, with host-mode ports only. Ingress ports belong to the service and may number thousands.
     #[must_use]
@@ -330,15 +236,6 @@ impl Endpoint {
         let spec = EndpointSpec { mode: self.spec.mode, ports: host(&self.spec.ports) };
         Self { spec, ports: host(&self.ports), vips: self.vips.clone(), most_tasks: self.most_tasks, ..Self::default() }
     }
-}
-
-/// A virtual address of a service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Vip {
-    /// The network.
-    pub network_id: NetworkId,
-    /// The address, with the prefix of its subnet.
-    pub address: Cidr,
 }
 
 /// The status of a service update.

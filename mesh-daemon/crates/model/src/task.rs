@@ -9,13 +9,13 @@ use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
 use super::container::ContainerSpec;
+use super::container_options::{Bridge, ContainerOptions};
+use super::endpoint::{Endpoint, Port};
 use super::history::{Monitored, SlotHistory};
 use super::id::{NetworkId, NodeId, ServiceId, TaskId};
 use super::meta::{Annotations, Meta, Version};
 use super::payload::Payload;
 use super::resources::{GenericResource, Placement, ResourceRequirements};
-use super::service::{Endpoint, Port};
-use super::standalone::{Bridge, ContainerOptions};
 use super::state::TaskState;
 
 /// Length limit of a status error, in bytes.

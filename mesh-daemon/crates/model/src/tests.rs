@@ -7,11 +7,12 @@ use serde::de::DeserializeOwned;
 
 use super::assignment::{Batch, Item, ItemKey, PeerNode};
 use super::cluster::Cluster;
+use super::endpoint::{EndpointSpec, Port, Protocol, PublishMode};
 use super::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
 use super::network::{Network, NetworkSpec};
 use super::node::{Node, Role};
 use super::payload::{Payload, PayloadSpec, Secret};
-use super::service::{EndpointSpec, Port, Protocol, PublishMode, Service, ServiceSpec, UpdateConfig};
+use super::service::{Service, ServiceSpec, UpdateConfig};
 use super::state::{Actor, TaskState};
 use super::task::{RestartPolicy, Task, TaskSpec};
 

@@ -20,25 +20,11 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWrite;
 use tokio::sync::mpsc;
 
+use super::container_id::ContainerId;
+use super::file_stream::FileStream;
 use super::images::Credentials;
 use super::{PullPolicy, RuntimeError};
-
-/// The runtime's id of a container.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct ContainerId(pub String);
-
-impl fmt::Display for ContainerId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.0)
-    }
-}
-
-impl fmt::Debug for ContainerId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
+use mesh_model::container::DnsConfig;
 
 /// The value of [`Container::netns`] that selects host networking.
 pub const NODE_NETNS: &str = "/proc/self/ns/net";
@@ -203,9 +189,6 @@ pub struct PathStat {
     /// The target, if the path is a symlink.
     pub link: String,
 }
-
-/// A tar archive as a stream of chunks.
-pub type FileStream = BoxStream<'static, std::io::Result<Bytes>>;
 
 /// The status of a container.
 #[derive(Clone, Debug, PartialEq)]
@@ -426,4 +409,15 @@ pub struct ExecSession {
     pub resize: mpsc::Sender<Size>,
     /// The exit code. Resizes are applied only while this future is polled.
     pub exit: BoxFuture<'static, Result<i32, RuntimeError>>,
+}
+
+/// The host's settings for name resolution in a container.
+#[derive(Clone, Debug, Default)]
+pub struct HostNames {
+    /// The host's resolv.conf. Each list applies unless the container has its own.
+    pub dns: DnsConfig,
+    /// The address that replaces `host-gateway`.
+    pub gateway: Option<IpAddr>,
+    /// The host's name.
+    pub hostname: String,
 }

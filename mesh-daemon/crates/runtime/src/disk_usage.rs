@@ -46,18 +46,3 @@ pub struct LogUsage {
     /// The bytes removed for the node's limit since the daemon started.
     pub trimmed_bytes: u64,
 }
-
-/// The size and the free space of a file system, in bytes.
-pub(super) struct DiskSpace {
-    pub(super) total: u64,
-    /// Without the blocks reserved for root, which most containers cannot use.
-    pub(super) free: u64,
-}
-
-impl DiskSpace {
-    pub(super) fn of(path: &std::path::Path) -> std::io::Result<Self> {
-        let stat = rustix::fs::statvfs(path)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-        Ok(Self { total: bytes(stat.f_blocks), free: bytes(stat.f_bavail) })
-    }
-}

@@ -7,11 +7,14 @@
 mod anonymous_volumes;
 mod api_socket;
 mod container;
+mod container_id;
+mod disk_space;
 mod disk_usage;
 pub mod docker;
 mod error;
 mod events;
 pub mod fake;
+mod file_stream;
 mod health;
 pub mod images;
 mod locker;
@@ -19,7 +22,6 @@ pub mod mount_table;
 mod name_files;
 pub mod netns;
 pub mod oci;
-mod pull_policy;
 mod secret_files;
 mod stats;
 
@@ -33,20 +35,22 @@ use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
 use tokio::sync::watch;
 
+pub use crate::container::HostNames;
+pub use crate::container::{
+    Attached, Container, Details, Exec, ExecSession, Exit, FileContent, Health, HostPaths, Input, LogLine, LogQuery,
+    LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, SecurityLabels, Size, State, Status, Stream, Volume,
+    VolumeSpec,
+};
+pub use crate::container_id::ContainerId;
+pub use crate::file_stream::FileStream;
+pub use crate::images::pull_policy::PullPolicy;
 pub use anonymous_volumes::SERVICE_TASK_LABEL;
 pub use api_socket::DOCKER_SOCKETS;
 pub use api_socket::{ApiSocket, MountedSocket};
-pub use container::{
-    Attached, Container, ContainerId, Details, Exec, ExecSession, Exit, FileContent, FileStream, Health, HostPaths,
-    Input, LogLine, LogQuery, LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, SecurityLabels, Size, State,
-    Status, Stream, Volume, VolumeSpec,
-};
 pub use disk_usage::{LogUsage, TreeSize, VolumeUsage, VolumeUser};
 pub use docker::gate::Gate;
 pub use error::{ENGINE_HINT, RuntimeError};
 pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
-pub use name_files::HostNames;
-pub use pull_policy::PullPolicy;
 pub use stats::{CpuDetails, DiskCounter, LinkCounters, Stats};
 
 /// The boxed future of a runtime operation.

@@ -5,20 +5,10 @@ use std::net::IpAddr;
 use mesh_model::container::{DnsConfig, HOST_GATEWAY};
 
 use super::Container;
+use super::container::HostNames;
 
 const LOCALHOST_LINES: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
     ff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
-
-/// The host's settings for name resolution in a container.
-#[derive(Clone, Debug, Default)]
-pub struct HostNames {
-    /// The host's resolv.conf. Each list applies unless the container has its own.
-    pub dns: DnsConfig,
-    /// The address that replaces `host-gateway`.
-    pub gateway: Option<IpAddr>,
-    /// The host's name.
-    pub hostname: String,
-}
 
 /// The text of /etc/hosts. In the host's network it starts with the host's own file, as in Docker.
 pub(super) fn hosts(container: &Container, hostname: &str) -> String {

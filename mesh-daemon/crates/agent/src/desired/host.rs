@@ -9,41 +9,12 @@ use mesh_datapath::{Desired, MAX_SERVICES};
 use mesh_model::assignment::Assignments;
 
 use super::{INGRESS_VNI, NodeFacts, firewall};
+use crate::host::Host;
+use crate::host::Publishing;
 use crate::ipv6;
 
 /// The source that tasks see for local clients if the node has no IPv4 address: the dummy address of RFC 7600.
 const DUMMY_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));
-
-/// A snapshot of the host's network configuration.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Host {
-    /// The interface with the tunnel endpoint (VTEP).
-    pub uplink: String,
-    /// MTU of the uplink.
-    pub mtu: u32,
-    /// The largest MTU of any interface.
-    pub largest_mtu: u32,
-    /// MTU of the default route.
-    pub outside_mtu: u32,
-    /// Addresses at which published ports may answer.
-    pub addresses: Vec<IpAddr>,
-    /// Which of these addresses are used.
-    pub publishing: Publishing,
-}
-
-/// The addresses on which ports are published.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Publishing {
-    /// All addresses, unless a label binds the port.
-    Everywhere,
-    /// The uplink's addresses, unless a label binds the port.
-    AtUplink,
-    /// Only the uplink's addresses, regardless of labels.
-    OnlyAtUplink,
-    /// As `OnlyAtUplink`, and over IPv6 only if the port's network has IPv6: a NIC with a private IPv4 address may have
-    /// a public IPv6 one.
-    AsBeforeUpgrade,
-}
 
 pub(super) fn local_node(facts: &NodeFacts, assignments: &Assignments) -> LocalNode {
     let [[ban, admit], [ban_egress, admit_egress]] = firewall(&facts.firewall);

@@ -32,7 +32,8 @@ use crate::task_network::TaskNetwork;
 
 pub(super) use self::firewall::{FirewallSubnets, firewall};
 pub(super) use self::gossip_state::GossipState;
-pub use self::host::{Host, Publishing};
+pub use super::host::Host;
+pub use super::host::Publishing;
 
 /// VNI of published-port traffic between nodes; below all allocated VNIs.
 pub(super) const INGRESS_VNI: u32 = 4095;

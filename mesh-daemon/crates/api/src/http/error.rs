@@ -220,7 +220,7 @@ fn status_of_image(error: &ImageError) -> StatusCode {
         ImageError::Login { .. } => StatusCode::UNAUTHORIZED,
         ImageError::Reference { .. }
         | ImageError::Address { .. }
-        | ImageError::NotADigest { .. }
+        | ImageError::NotADigest(_)
         | ImageError::Mismatch { .. }
         | ImageError::Length { .. }
         | ImageError::Malformed { .. }

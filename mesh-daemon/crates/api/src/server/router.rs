@@ -10,8 +10,9 @@ use axum::routing::{delete, get, post};
 use mesh_model::firewall::Direction::{Egress, Ingress};
 use tower::ServiceExt as _;
 
+use super::engine_routes;
 use super::shape::{self, Shape};
-use super::{audit, engine_routes};
+use crate::audit;
 use crate::http::error::Error;
 use crate::http::uri::set_path;
 use crate::http::version::{self, Version};

@@ -12,7 +12,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::instance::Engine;
+use super::engine::Engine;
 
 /// Upper bound of the election timeout.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3);

@@ -12,6 +12,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use super::election::ElectionTimeout;
+use super::engine::Engine;
+use super::engine::Follower;
 use super::epoch::Epoch;
 use super::log::Log;
 use super::messages::IncomingSnapshot;
@@ -20,8 +22,6 @@ use super::state_machine::StateMachine;
 use super::storage::{Failure, Storage, StorageError};
 use super::transport::{RpcClient, Transport};
 use super::types::{RaftId, RaftMember, Types};
-
-pub(super) type Engine = openraft::Raft<Types, StateMachine>;
 
 /// Maximum pending proposals per manager.
 pub(super) const MAX_PENDING: usize = 8192;
@@ -221,26 +221,6 @@ fn configured(timing: &Timing) -> Result<Config, StartError> {
         ..Config::default()
     };
     config.validate().map_err(StartError::Timing)
-}
-
-/// A follower's replication state, as the leader sees it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Follower {
-    /// The match index; None until the follower has answered in this term.
-    pub matched: Option<u64>,
-    /// Time since its last response; None if there was none in this term.
-    pub silent: Option<Duration>,
-}
-
-impl Follower {
-    pub(super) fn all(metrics: &RaftMetrics<Types>) -> BTreeMap<RaftId, Self> {
-        let silence = |id: &RaftId| metrics.heartbeat.as_ref()?.get(id)?.as_ref().map(|at| at.elapsed());
-        let matched = metrics.replication.iter().flatten();
-        let follower = |(id, log_id): (&RaftId, &Option<super::types::LogId>)| {
-            (*id, Self { matched: log_id.map(|log_id| log_id.index), silent: silence(id) })
-        };
-        matched.filter(|(id, _)| **id != metrics.id).map(follower).collect()
-    }
 }
 
 /// A manager's view of the Raft cluster.

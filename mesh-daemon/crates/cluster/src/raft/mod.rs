@@ -28,6 +28,7 @@
 
 mod election;
 mod encoding;
+mod engine;
 mod epoch;
 mod instance;
 mod log;
@@ -45,7 +46,8 @@ mod tests;
 mod transport;
 mod types;
 
-pub use instance::{Follower, Raft, StartError, Status, StatusWatch, Timing};
+pub use self::engine::Follower;
+pub use self::instance::{Raft, StartError, Status, StatusWatch, Timing};
 pub use members::MemberError;
 pub use messages::MemberChangeError;
 pub use recovery::{RecoveredState, RecoveryError, backup};

@@ -9,7 +9,7 @@ use mesh_store::{Replica, Tables};
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::{sleep, timeout};
 
-use super::instance::{Engine, Follower};
+use super::engine::{Engine, Follower};
 use super::storage::Storage;
 
 /// A log of this size is compacted if it is also twice the size of the snapshot and of the live payloads.

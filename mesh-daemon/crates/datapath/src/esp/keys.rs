@@ -15,16 +15,10 @@ use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
 use mesh_common::esp::MARK;
 use serde::Deserialize;
 
-use super::config::{PrivateKey, PublicKey};
-use crate::desired::{LocalNode, Member, addr};
-
-/// A secret of the cluster that keys are made of.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
-#[serde(from = "String")]
-pub struct Secret(Vec<u8>);
-
-/// Minimum length of a secret in bytes.
-const MIN_SECRET_LEN: usize = 32;
+use crate::desired::esp_config::Secret;
+use crate::desired::esp_config::{PrivateKey, PublicKey};
+use crate::desired::{LocalNode, Member};
+use crate::subnet::addr;
 
 /// A 128-bit AES-GCM key and the implicit 32 bits of the nonce (RFC 4106 section 8.1).
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -172,6 +166,18 @@ impl KeyType for Length {
     }
 }
 
+impl Secret {
+    /// The key material of a shared secret.
+    fn extract(&self) -> Prk {
+        Salt::new(HKDF_SHA256, b"mesh encrypted networks").extract(&self.0)
+    }
+
+    /// An identifier that does not reveal it.
+    fn name(&self) -> u32 {
+        expand(&self.extract(), &[b"name"]).map_or(0, u32::from_be_bytes)
+    }
+}
+
 fn expand<const LENGTH: usize>(secret: &Prk, info: &[&[u8]]) -> Option<[u8; LENGTH]> {
     let mut bytes = [0; LENGTH];
     secret.expand(info, Length(LENGTH)).and_then(|made| made.fill(&mut bytes)).ok()?;
@@ -188,41 +194,6 @@ fn derive(material: &Prk, from: End, to: End) -> Option<(Association, Key)> {
     // RFC 4303 section 2.1: those up to 255 are reserved.
     let spi = u32::from_be_bytes(*spi).max(256);
     Some((Association { spi, ..Association::between(from.vtep, to.vtep) }, Key(key.try_into().ok()?)))
-}
-
-impl Secret {
-    /// The key material of a shared secret.
-    fn extract(&self) -> Prk {
-        Salt::new(HKDF_SHA256, b"mesh encrypted networks").extract(&self.0)
-    }
-
-    /// An identifier that does not reveal it.
-    fn name(&self) -> u32 {
-        expand(&self.extract(), &[b"name"]).map_or(0, u32::from_be_bytes)
-    }
-
-    /// Is it too short to be one?
-    pub fn is_short(&self) -> bool {
-        self.0.len() < MIN_SECRET_LEN
-    }
-}
-
-impl From<Vec<u8>> for Secret {
-    fn from(bytes: Vec<u8>) -> Self {
-        Self(bytes)
-    }
-}
-
-impl From<String> for Secret {
-    fn from(text: String) -> Self {
-        Self(text.into_bytes())
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret")
-    }
 }
 
 impl fmt::Debug for Key {

@@ -4,7 +4,6 @@
 //! them if it has no key. Decrypted packets reach `underlay_bulk` marked and still encapsulated. `peers` finds the nodes
 //! that need SAs and `keys` plans them, without I/O; `xfrm` installs them.
 
-mod config;
 mod keys;
 mod peers;
 mod support;
@@ -25,11 +24,11 @@ use xfrm::Xfrm;
 use super::desired::{Desired, LocalNode, Member};
 use super::facts::Facts;
 use super::netlink::{NetlinkError, request};
-use super::render::Unresolved;
+use super::unresolved::Unresolved;
 
+pub use super::desired::esp_config::Secret;
+pub use super::desired::esp_config::{EspConfig, PrivateKey, PublicKey};
 pub use super::facts::esp_device::{Device, NAME};
-pub use config::{EspConfig, PrivateKey, PublicKey};
-pub use keys::Secret;
 pub use mesh_common::esp::{FIRST_VNI, UDP_LEN, encrypted_ingress, max_inner_len};
 pub use peers::mark;
 pub(super) use peers::{Peers, has_encrypted_ports};

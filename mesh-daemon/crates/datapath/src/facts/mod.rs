@@ -2,6 +2,7 @@
 //!
 //! Read-only but for one thing: it asks the kernel to resolve the next hop to a node, since an XDP program cannot.
 
+pub(crate) mod addresses;
 mod changes;
 pub(super) mod esp_device;
 mod vxlan;
@@ -19,9 +20,9 @@ use netlink_packet_route::route::{RouteFlags, RouteMessage};
 use rtnetlink::Handle;
 use tokio::time::Instant;
 
+use self::addresses::HostAddresses;
 use self::esp_device::Device;
 use super::desired::{Desired, Member, PortRange};
-use super::floating::HostAddresses;
 use super::netlink::{Netlink, NetlinkError, request};
 use super::reserved;
 use super::routes::{self, EgressRoute, Scope};

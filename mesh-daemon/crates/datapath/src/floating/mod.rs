@@ -15,25 +15,16 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use netlink_sys::protocols::NETLINK_ROUTE;
 
 pub use self::neighbour::{announce, resolve};
+pub use super::facts::addresses::HostAddresses;
+use super::facts::addresses::METRIC;
 use super::facts::{self, Interface};
 use super::netlink_client::NetlinkClient;
 use super::routes;
 use super::subnet::Subnet;
 
-/// The metric that marks a floating address on an interface: "mesh" in ASCII. It has no other effect, since the address has no route.
-const METRIC: u32 = u32::from_be_bytes(*b"mesh");
 /// Documentation addresses (RFC 5737, RFC 3849), which only a default route matches.
 const ANYWHERE: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 0xfffe))];
-
-/// The addresses of the host's interfaces.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HostAddresses {
-    /// The host's own, with their prefix lengths and interfaces.
-    own: BTreeSet<(Subnet, u32)>,
-    /// The floating addresses that it holds, and their interfaces.
-    pub held: BTreeMap<IpAddr, u32>,
-}
 
 /// An interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,29 +45,6 @@ impl HostAddresses {
     pub fn read() -> io::Result<Self> {
         let all = request(Message::GetAddress(AddressMessage::default()), NLM_F_DUMP)?;
         Ok(Self::of(all.iter().filter_map(|it| if let Message::NewAddress(it) = it { Some(it) } else { None })))
-    }
-
-    pub(super) fn of<'a>(messages: impl Iterator<Item = &'a AddressMessage>) -> Self {
-        let mut all = Self::default();
-        for message in messages {
-            let Some((address, ifindex)) = facts::interface_addr(message) else { continue };
-            if message.attributes.contains(&AddressAttribute::RoutePriority(METRIC)) {
-                all.held.insert(address, ifindex);
-            } else if !matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local()) {
-                all.own.insert((Subnet { address, prefix: message.header.prefix_len }, ifindex));
-            }
-        }
-        all
-    }
-
-    /// The host's own address in the narrowest subnet that has `ip`, and its interface.
-    pub fn subnet_of(&self, ip: IpAddr) -> Option<(Subnet, u32)> {
-        self.own.iter().copied().filter(|(own, _)| own.contains(ip)).max_by_key(|(own, _)| own.prefix)
-    }
-
-    /// Whether the host has this address, and not as a floating one.
-    pub fn is_own(&self, ip: IpAddr) -> bool {
-        self.own.iter().any(|(own, _)| own.address == ip)
     }
 }
 

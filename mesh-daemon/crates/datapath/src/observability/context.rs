@@ -7,7 +7,7 @@ use mesh_common::endpoint::NeighbourKey;
 use mesh_common::service::ServiceKey;
 
 use super::dissect::Packet;
-use crate::desired::addr;
+use crate::subnet::addr;
 use crate::tables::Tables;
 
 /// A line of the explanation.

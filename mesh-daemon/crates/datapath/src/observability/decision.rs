@@ -9,11 +9,12 @@ use mesh_common::route::{Prefix, scope};
 use mesh_common::service::{Backend, Service, ServiceKey, Slot, service_flag};
 
 use super::super::attach;
-use super::super::desired::{addr, mac};
 use super::context::{AttachedMatch, ExplainContext, ExplainLine, Ingress};
 use super::dissect::{Frame, ip};
 use super::event_reader::verdict_text;
 use super::sandbox::TestRunResult;
+use crate::desired::mac;
+use crate::subnet::addr;
 
 /// The backend that a flow's slot names.
 pub(super) struct Selection {

@@ -13,7 +13,6 @@ use mesh_common::node::{LOOPBACK, VtepKey};
 
 use super::super::Pins;
 use super::super::attach::{CONTAINER, EGRESS, HOST, HOST_SNAT, UNDERLAY, UNDERLAY_BULK};
-use super::super::desired::addr;
 use super::super::maps::{Maps, MapsError};
 use super::super::tables::Tables;
 pub use super::context::ExplainLine;
@@ -22,6 +21,7 @@ use super::decision;
 use super::dissect::{self, Packet};
 use super::programs::{self, Attached, ProgramsError};
 use super::sandbox::{Sandbox, SandboxError, TestRunResult};
+use crate::subnet::addr;
 
 /// A packet cannot be explained.
 #[derive(Debug, thiserror::Error)]

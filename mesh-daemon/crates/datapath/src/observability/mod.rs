@@ -8,7 +8,7 @@ pub mod explain;
 pub mod filter;
 pub mod programs;
 pub mod sandbox;
-pub mod stats;
+pub use crate::traffic_stats as stats;
 
 #[cfg(test)]
 mod tests;

@@ -9,10 +9,11 @@ use mesh_common::node::LOOPBACK;
 use mesh_common::route::Prefix;
 use mesh_common::service::{AclKey, egress_rule, service_flag};
 
-use super::super::desired::{Bind, LocalNode, Subnet, addr};
 use super::super::facts::Facts;
-use super::super::port::Port;
 use super::super::tables::Tables;
+use crate::desired::port::Port;
+use crate::desired::{Bind, LocalNode, Subnet};
+use crate::subnet::addr;
 
 /// An ACL: the verdict for each prefix.
 type List = BTreeMap<Prefix, u32>;

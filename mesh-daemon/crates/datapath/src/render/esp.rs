@@ -2,10 +2,11 @@
 
 use mesh_common::esp::SenderKey;
 
-use super::super::desired::{Desired, addr};
 use super::super::esp::Peers;
 use super::super::tables::Tables;
-use super::Unresolved;
+use crate::desired::Desired;
+use crate::subnet::addr;
+use crate::unresolved::Unresolved;
 
 pub(super) fn render(desired: &Desired, tables: &mut Tables, waiting: &mut Vec<Unresolved>) {
     let peers = Peers::of(desired);

@@ -3,11 +3,13 @@
 use mesh_common::endpoint::EndpointKey;
 use mesh_common::service::{MIN_SLOT_RANGE, Service, ServiceKey, Slot};
 
-use super::super::desired::{self, Desired, Port, addr};
 use super::super::facts::Facts;
 use super::super::tables::Tables;
 use super::acl::{AclIds, strong_host};
-use super::services::{SlotAllocator, backend, has_family};
+use super::backends::{SlotAllocator, backend, has_family};
+use crate::desired;
+use crate::desired::{Desired, Port};
+use crate::subnet::addr;
 
 /// Ports of this node that lead to one task alone.
 pub(super) struct HostPorts<'a> {

@@ -8,57 +8,21 @@ use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey, network_flag, node_flag};
 use mesh_common::{ABI_VERSION, limits};
 
-use super::desired::{self, Desired, PortRange, Scope, addr};
+use super::desired;
+use super::desired::{Desired, PortRange, Scope};
 use super::facts::Facts;
+use super::subnet::addr;
 use super::tables::Tables;
+pub use super::unresolved::Unresolved;
 
 mod acl;
+mod backends;
 mod esp;
 mod host_ports;
+mod port_addresses;
 mod routes;
 mod services;
 mod stats;
-
-/// A part of the desired state that cannot be applied yet. It is retried when the facts change.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unresolved {
-    /// The interface of a task does not exist.
-    #[error("interface {link} of a task in network {network} does not exist")]
-    Link {
-        /// Its name.
-        link: String,
-        /// The network.
-        network: String,
-    },
-    /// No slot range is free for a service.
-    #[error("the {} slots of all services do not suffice for service {service}", limits::SLOTS)]
-    Slots {
-        /// Its name.
-        service: String,
-    },
-    /// The host has more routes or gateways than the maps hold.
-    #[error("{left_out} routes of this node are beyond the {}, by {} gateways, that tasks can use", limits::ROUTES, limits::GATEWAYS - 1)]
-    Routes {
-        /// The number of omitted routes.
-        left_out: usize,
-    },
-    /// The next hop to a node is not resolved.
-    #[error("node {node} at {vtep} has no resolved next hop")]
-    Path {
-        /// Its name.
-        node: String,
-        /// Its address.
-        vtep: IpAddr,
-    },
-    /// The kernel rejected an SA for a node.
-    #[error("no keys for encrypted networks with the node at {vtep}: {problem}")]
-    Keys {
-        /// Its address.
-        vtep: IpAddr,
-        /// The cause.
-        problem: String,
-    },
-}
 
 /// The tables for a desired state that passed [`Desired::check`] or [`Desired::remove_invalid`], and what is missing in them.
 /// Entries with dangling references are omitted.

@@ -9,12 +9,13 @@ use mesh_common::limits;
 use mesh_common::route::{Prefix, Route, local_flag, route_flag, scope};
 use mesh_common::service::AclKey;
 
-use super::super::desired::{Desired, Network, addr};
 use super::super::facts::Facts;
 use super::super::routes::{EgressRoute, Scope};
 use super::super::subnet::Subnet;
 use super::super::tables::Tables;
-use super::Unresolved;
+use crate::desired::{Desired, Network};
+use crate::subnet::addr;
+use crate::unresolved::Unresolved;
 
 /// Fills in `LOCAL_ADDRS`, `ROUTES`, `SCOPED_ROUTES` and `GATEWAYS`.
 pub(super) fn render(

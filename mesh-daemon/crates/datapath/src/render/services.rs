@@ -10,16 +10,19 @@ use mesh_common::endpoint::{Endpoint, EndpointKey, Neighbour, NeighbourKey};
 use mesh_common::limits;
 use mesh_common::service::{Backend, Service, ServiceKey, Slot, SlotRange, TargetKey, backend_flag, service_flag};
 
-use super::super::balancing::Balancing;
-use super::super::desired::{self, Desired, Port, ReturnPath, addr};
 use super::super::esp::has_encrypted_ports;
 use super::super::facts::Facts;
 use super::super::maglev;
 use super::super::tables::Tables;
-use super::Unresolved;
 use super::acl::{AclIds, strong_host};
+use super::backends::{SlotAllocator, backend, has_family};
 use super::host_ports::HostPorts;
 use super::stats::StatsIds;
+use crate::desired;
+use crate::desired::balancing::Balancing;
+use crate::desired::{Desired, Port, ReturnPath};
+use crate::subnet::addr;
+use crate::unresolved::Unresolved;
 
 /// A number for each endpoint that is a task of a service: the one it has, or one that none has.
 pub(super) fn number_backends(desired: &Desired, before: &Tables) -> BTreeMap<EndpointKey, u32> {
@@ -199,10 +202,6 @@ fn flags(service: &desired::Service) -> u16 {
     direct | service.balancing.flags()
 }
 
-pub(super) fn has_family(task: &desired::Endpoint, v4: bool) -> bool {
-    task.addresses.iter().any(|ip| ip.is_ipv4() == v4)
-}
-
 /// A task of a service.
 struct ServiceTask {
     number: u32,
@@ -219,19 +218,6 @@ fn members(tasks: &[&desired::Endpoint], vni: u32, tables: &Tables) -> Vec<Servi
         Some(ServiceTask { number: value.backend, backend, draining: endpoint.draining, weight: endpoint.weight })
     };
     tasks.iter().filter_map(member).collect()
-}
-
-pub(super) fn backend(value: &Endpoint, endpoint: &desired::Endpoint) -> Backend {
-    Backend {
-        addr6: value.addr6,
-        addr4: value.addr4,
-        node: value.node,
-        ifindex: value.ifindex,
-        mac: endpoint.mac,
-        flags: if endpoint.draining { backend_flag::DRAINING } else { 0 },
-        stats_id: 0,
-        service: 0,
-    }
 }
 
 /// The service's frontends in one family; a VIP has no port.
@@ -363,32 +349,4 @@ fn next_slot(old: &[Slot], current: u32, alive: &BTreeSet<u32>) -> Slot {
     let before = |old: &Slot| if old.current == current { old.previous } else { old.current };
     let useful = |previous: &u32| *previous != current && alive.contains(previous);
     Slot { current, previous: old.iter().map(before).find(useful).unwrap_or(0) }
-}
-
-/// Allocates slot ranges.
-pub(super) struct SlotAllocator {
-    /// Allocated ranges: start and exclusive end.
-    taken: BTreeMap<u32, u32>,
-}
-
-impl SlotAllocator {
-    /// Everything that is in use before counts as taken: it may be read until the change is done.
-    fn of(before: &Tables) -> Self {
-        let run = |(first, run): (&u32, &Vec<Slot>)| (*first, first + run.len() as u32);
-        Self { taken: before.slots.iter().map(run).collect() }
-    }
-
-    /// The first gap of this length.
-    pub(super) fn take(&mut self, len: u32) -> Option<u32> {
-        let mut at = 0;
-        for (first, end) in &self.taken {
-            if first.saturating_sub(at) >= len {
-                break;
-            }
-            at = at.max(*end);
-        }
-        let end = at.checked_add(len).filter(|end| *end <= limits::SLOTS)?;
-        self.taken.insert(at, end);
-        Some(at)
-    }
 }

@@ -10,10 +10,12 @@ use mesh_common::node::VtepKey;
 use mesh_common::service::{ServiceKey, Slot};
 use proptest::prelude::*;
 
-use super::{Unresolved, render};
-use crate::desired::{Member, addr};
+use super::render;
+use crate::desired::Member;
 use crate::facts::{Facts, Interface, Path as EgressRoute};
+use crate::subnet::addr;
 use crate::tables::{Tables, plan};
+use crate::unresolved::Unresolved;
 use crate::{Desired, status, toml_file};
 
 const FLOW_SETS: u32 = 1024;

@@ -10,9 +10,9 @@ use netlink_packet_route::rule::{RuleAttribute, RuleFlags, RuleMessage};
 use rtnetlink::{Handle, IpVersion, RouteMessageBuilder};
 
 use super::ip;
-use crate::desired::addr;
 use crate::netlink::{Netlink, NetlinkError, request};
 use crate::subnet::Subnet;
+use crate::subnet::addr;
 
 /// The table of the host's own and broadcast addresses.
 const LOCAL_TABLE: u8 = 255;

@@ -22,9 +22,9 @@ use tokio::time::Instant;
 
 use self::listing::Listing;
 pub use self::listing::local_addresses;
-use super::desired::addr;
 use super::netlink::{NetlinkError, request};
 use super::subnet::Subnet;
+use super::subnet::addr;
 
 /// A user that no rule is meant for.
 const NO_USER: u32 = u32::MAX - 2;

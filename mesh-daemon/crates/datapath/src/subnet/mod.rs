@@ -1,9 +1,9 @@
 //! Subnets as keys of the maps.
 
 pub use mesh_base::cidr::{Cidr as Subnet, InvalidCidr as NoSubnet};
+use mesh_common::addr::Addr;
 use mesh_common::route::Prefix;
-
-use super::desired::addr;
+use std::net::IpAddr;
 
 /// Converts a subnet for the maps.
 pub trait ToPrefix {
@@ -21,3 +21,11 @@ impl ToPrefix for Subnet {
 
 #[cfg(test)]
 mod tests;
+
+/// An address as keys hold it.
+pub fn addr(ip: IpAddr) -> Addr {
+    match ip {
+        IpAddr::V4(v4) => Addr::v4(v4.octets()),
+        IpAddr::V6(v6) => Addr::v6(v6.octets()),
+    }
+}

@@ -1,11 +1,7 @@
 //! Chooses the hook of each interface by which clients or tunnels arrive. TC is attached to all of them; XDP runs in front of it
 //! where that pays. Generic XDP is never used: it costs more than it saves.
 
-mod driver;
-pub(super) mod extack;
-pub(super) mod link;
 mod plan;
-mod policy;
 mod record;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,15 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_base::report::chain;
 use tracing::{info, warn};
 
-use self::driver::{Driver, XdpFeatures};
 use self::plan::{Card, Kernel};
+use super::driver::{Driver, XdpFeatures};
 use super::facts::{Facts, Interface};
 use super::features::Feature;
 use super::{Pins, attach};
 
-pub(super) use self::driver::netdev_family;
-pub use self::policy::{XdpMode, XdpRule, named_interfaces};
 pub use self::record::{Choice, Trial, choices};
+use super::xdp_policy;
+pub use super::xdp_policy::{XdpMode, XdpRule, named_interfaces};
 
 /// An interface and its name.
 pub(super) type Named<'a> = (&'a str, &'a Interface);
@@ -125,7 +121,7 @@ impl Hooks {
     }
 
     fn mode(&self, name: &str) -> XdpMode {
-        policy::mode_of(&self.trial, name).or_else(|| policy::mode_of(&self.rules, name)).unwrap_or_default()
+        xdp_policy::mode_of(&self.trial, name).or_else(|| xdp_policy::mode_of(&self.rules, name)).unwrap_or_default()
     }
 
     fn describe<'a>(&self, (name, interface): Named<'a>, facts: &Facts) -> Card<'a> {
@@ -144,7 +140,7 @@ impl Hooks {
     fn choice(&self, pins: &Pins, (name, interface): Named<'_>, facts: &Facts) -> Choice {
         let (is_forced, for_tc) = (self.mode(name) == XdpMode::On, self.reason_for_tc(interface.ifindex));
         let for_xdp = if is_forced { "XDP is switched on" } else { "its driver gives up nothing for XDP" };
-        let is_on_trial = policy::mode_of(&self.trial, name).is_some();
+        let is_on_trial = xdp_policy::mode_of(&self.trial, name).is_some();
         let by_whom = if is_on_trial { " (`datapath compare` is running)" } else { "" };
         let reason = format!("{}{by_whom}", for_tc.map_or(for_xdp, String::as_str));
         let is_stuck = for_tc.is_some() && pins.link(attach::UNDERLAY, interface.ifindex).exists();

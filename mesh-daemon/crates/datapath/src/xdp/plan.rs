@@ -3,11 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::XdpMode;
-use super::driver::{Driver, XdpFeatures};
+use crate::attach::link::SINGLE_BUFFER_MTU;
+use crate::driver::{Driver, XdpFeatures};
 use crate::facts::{Facts, Interface};
-
-/// Ethernet's MTU, up to which every driver uses single-buffer frames.
-pub(super) const SINGLE_BUFFER_MTU: u32 = 1500;
 
 /// An interface by which clients or tunnels arrive.
 #[derive(Clone, Debug)]

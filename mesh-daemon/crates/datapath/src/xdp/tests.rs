@@ -87,7 +87,10 @@ fn a_second_card_gets_xdp_only_if_the_uplink_takes_its_frames() {
 #[test]
 fn a_rule_for_an_interface_wins_over_one_for_all_in_any_order_and_spelling() {
     let rules = ["eth0=off", " eth0 = ON", "on", "false"].map(|rule| rule.parse().unwrap());
-    assert_eq!(["eth0", "eth1"].map(|name| policy::mode_of(&rules, name)), [Some(XdpMode::On), Some(XdpMode::Off)]);
+    assert_eq!(
+        ["eth0", "eth1"].map(|name| crate::xdp_policy::mode_of(&rules, name)),
+        [Some(XdpMode::On), Some(XdpMode::Off)]
+    );
     for wrong in ["", "eth0", "=on", "eth0=", "on=eth0", "eth0=on=off", "eth*=on", "sixteen-letters0=on"] {
         assert!(wrong.parse::<XdpRule>().is_err(), "{wrong}");
     }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::feed::{AssignmentChanges, EncodedItem};
-use super::session::write;
+use super::json::write;
 
 /// Target size of a message.
 const CHUNK_BYTES: usize = 1 << 20;

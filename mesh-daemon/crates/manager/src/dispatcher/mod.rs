@@ -12,6 +12,7 @@ mod claims;
 mod duplicates;
 mod feed;
 mod host_names;
+mod json;
 mod liveness;
 mod payloads;
 mod session;
@@ -359,9 +360,9 @@ impl rpc::Dispatcher for Dispatcher {
     }
 
     async fn standalone(&self, from: Peer, container_request: bytes::Bytes) -> Result<bytes::Bytes, RpcError> {
-        let container_request = session::read(&container_request, "standalone container")?;
+        let container_request = json::read(&container_request, "standalone container")?;
         let inner = &self.inner;
-        Ok(session::write(&standalone::execute(&inner.store, from.node, container_request, inner.clock.now()).await?))
+        Ok(json::write(&standalone::execute(&inner.store, from.node, container_request, inner.clock.now()).await?))
     }
 }
 

@@ -19,6 +19,7 @@ use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 
 use super::chunks::{self, MAX_ITEM};
+use super::json::{read, write};
 use super::{Common, Inner, feed, payloads, status_updates};
 
 /// The roots last sent and the TLS information announced by then. Certificates are parsed only when one of them changes.
@@ -290,13 +291,4 @@ impl Drop for Session {
     fn drop(&mut self) {
         self.inner.ended(self.node, self.number);
     }
-}
-
-pub(super) fn read<T: serde::de::DeserializeOwned>(body: &[u8], what: &str) -> Result<T, RpcError> {
-    serde_json::from_slice(body).map_err(|error| RpcError::new(Code::InvalidArgument, format!("{what}: {error}")))
-}
-
-/// Encoding plain data cannot fail; the receiver would reject the empty fallback.
-pub(super) fn write(value: &impl Serialize) -> Bytes {
-    serde_json::to_vec(value).unwrap_or_default().into()
 }

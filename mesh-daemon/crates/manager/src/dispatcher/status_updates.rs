@@ -15,8 +15,9 @@ use mesh_store::{Error, Tx};
 use tokio::time::Instant;
 
 use super::claims::{self, Claim, Grant, LiveSession};
+use super::json;
 use super::liveness::RECENT_HEARTBEAT;
-use super::{Inner, MAX_STATUSES, session};
+use super::{Inner, MAX_STATUSES};
 
 /// Size limit of a description; enough for thousands of addresses.
 pub(super) const MAX_DESCRIPTION: usize = 256 << 10;
@@ -34,7 +35,7 @@ pub(super) fn description(body: &[u8]) -> Result<Announcement, RpcError> {
         let text = format!("the node's description has {} bytes; the limit is {MAX_DESCRIPTION}", body.len());
         return Err(RpcError::new(Code::ResourceExhausted, text));
     }
-    session::read(body, "description")
+    json::read(body, "description")
 }
 
 impl Inner {

@@ -35,9 +35,10 @@ use mesh_model::task::Task;
 use mesh_store::{Tables, is_current, template};
 
 use self::reservations::Reservations;
+pub(super) use self::slot::later;
 use self::slot::{NodeFit, Slot, SlotId, node_fit};
+pub(super) use self::succession::left_behind;
 use self::succession::{Inherited, Start};
-pub(super) use self::succession::{later, left_behind};
 use super::action::Action;
 use super::task_ids::{Ids, TaskIds};
 

@@ -1,7 +1,10 @@
 //! Groups a service's tasks by slot.
 
+use jiff::Timestamp;
+use mesh_store::is_current;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::node::{Availability, NodeState};
@@ -126,4 +129,25 @@ pub(super) fn node_fit(view: &Tables, task: &Task) -> NodeFit {
         Some(node) if !node_matches(node, &task.spec.placement.constraints) => NodeFit::Left,
         Some(_) => NodeFit::Fine,
     }
+}
+
+/// Saturating addition.
+pub(crate) fn later(time: Timestamp, by: Duration) -> Timestamp {
+    jiff::SignedDuration::try_from(by).ok().and_then(|by| time.checked_add(by).ok()).unwrap_or(Timestamp::MAX)
+}
+
+/// Whether all live tasks of a slot are outdated, or its newest task if none is live.
+pub(super) fn is_dirty(view: &Tables, service: &Service, slot: &Slot) -> bool {
+    let mut live = slot.live().peekable();
+    if live.peek().is_some() {
+        live.all(|task| !is_current(view, service, task))
+    } else {
+        slot.newest().is_some_and(|task| !is_current(view, service, task))
+    }
+}
+
+/// Whether a task can follow the old ones of its slot: it runs, or with `stop-first` is prepared.
+pub(super) fn takes_over(view: &Tables, task: &Task) -> bool {
+    let is_prepared = task.status.state == TaskState::Ready && !task.starts_first && !has_full_disk(view, task);
+    task.status.state == TaskState::Running || is_prepared
 }

@@ -14,8 +14,9 @@ use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::Tables;
 
+use super::slot::later;
+use super::slot::takes_over;
 use super::slot::{Slot, SlotId, is_finished, is_live};
-use super::update::takes_over;
 use super::{Action, Context, Plan, is_lost};
 
 /// The time that a node gets for a stop besides the grace period: for the drain, SIGKILL and the report.
@@ -194,9 +195,4 @@ fn places_of(view: &Tables, task: &Task, container: &ContainerSpec) -> Places {
 /// Whether the task may have processes on a node that can be asked to stop them.
 fn may_run(view: &Tables, task: &Task) -> bool {
     !is_finished(task) && !is_lost(view, task)
-}
-
-/// Saturating addition.
-pub(crate) fn later(time: Timestamp, by: Duration) -> Timestamp {
-    jiff::SignedDuration::try_from(by).ok().and_then(|by| time.checked_add(by).ok()).unwrap_or(Timestamp::MAX)
 }

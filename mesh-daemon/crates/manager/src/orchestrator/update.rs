@@ -10,6 +10,7 @@ use mesh_store::{Tables, is_current};
 
 use super::super::action::Action;
 use super::monitor::{Progress, earlier_failure};
+use super::slot::is_dirty;
 use super::slot::{Slot, guards_data, has_full_disk, is_finished, is_live};
 use super::{Context, Plan, later};
 
@@ -166,28 +167,12 @@ fn is_unplaced(slot: &Slot) -> bool {
     slot.live().any(|task| waits(task)) && slot.tasks.iter().all(|task| is_free(task))
 }
 
-/// Whether a task can follow the old ones of its slot: it runs, or with `stop-first` is prepared.
-pub(super) fn takes_over(view: &Tables, task: &Task) -> bool {
-    let is_prepared = task.status.state == TaskState::Ready && !task.starts_first && !has_full_disk(view, task);
-    task.status.state == TaskState::Running || is_prepared
-}
-
 /// Stops a slot's old tasks once the new one takes over.
 fn finish(context: &Context<'_>, service: &Service, slot: &Slot, plan: &mut Plan) {
     let view = context.view;
     let old = slot.live().filter(|task| !is_current(view, service, task));
     if slot.live().any(|task| is_current(view, service, task) && context.is_due(service, task)) {
         plan.actions.extend(old.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }));
-    }
-}
-
-/// Whether all live tasks of a slot are outdated, or its newest task if none is live.
-pub(super) fn is_dirty(view: &Tables, service: &Service, slot: &Slot) -> bool {
-    let mut live = slot.live().peekable();
-    if live.peek().is_some() {
-        live.all(|task| !is_current(view, service, task))
-    } else {
-        slot.newest().is_some_and(|task| !is_current(view, service, task))
     }
 }
 

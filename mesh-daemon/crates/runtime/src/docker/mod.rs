@@ -38,8 +38,8 @@ use self::gate::Gates;
 use self::hosts::PendingAddresses;
 use self::to_engine::TASK;
 use super::anonymous_volumes::ReleasedVolumes;
+use super::images::pull_policy::TagChecks;
 use super::images::{Credentials, Described, Digest, ImageSummary};
-use super::pull_policy::TagChecks;
 use super::secret_files::PendingFiles;
 use super::{
     ApiSocket, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, Health, LogQuery, LogStream,

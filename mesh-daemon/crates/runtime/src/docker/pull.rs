@@ -7,8 +7,8 @@ use futures_util::StreamExt as _;
 use oci_spec::distribution::Reference;
 
 use super::{DockerRuntime, by_digest, failed, has_tag, is};
+use crate::images::pull_policy::{PullPolicy, is_local_build};
 use crate::images::{Credentials, ImageError, Origin, familiar, repository};
-use crate::pull_policy::{PullPolicy, is_local_build};
 use crate::{Container, Runtime as _, RuntimeError};
 
 impl DockerRuntime {

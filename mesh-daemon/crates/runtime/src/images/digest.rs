@@ -6,8 +6,6 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::ImageError;
-
 const ALGORITHM: &str = "sha256:";
 const DIGITS: usize = 64;
 
@@ -15,6 +13,14 @@ const DIGITS: usize = 64;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Digest(String);
+
+/// A digest of another form than `sha256:` and 64 digits.
+#[derive(Debug, thiserror::Error)]
+#[error("\"{text}\" is not a digest: expected sha256: and 64 lower-case hexadecimal digits")]
+pub struct NotADigest {
+    /// The invalid input, truncated.
+    text: String,
+}
 
 impl Digest {
     /// The digest of these bytes.
@@ -35,22 +41,22 @@ impl Digest {
 }
 
 impl FromStr for Digest {
-    type Err = ImageError;
+    type Err = NotADigest;
 
-    fn from_str(text: &str) -> Result<Self, ImageError> {
+    fn from_str(text: &str) -> Result<Self, NotADigest> {
         let hex = text.strip_prefix(ALGORITHM).unwrap_or_default();
         let digits = |hex: &str| hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
         if hex.len() == DIGITS && digits(hex) {
             return Ok(Self(hex.to_owned()));
         }
-        Err(ImageError::NotADigest { text: text.chars().take(100).collect() })
+        Err(NotADigest { text: text.chars().take(100).collect() })
     }
 }
 
 impl TryFrom<String> for Digest {
-    type Error = ImageError;
+    type Error = NotADigest;
 
-    fn try_from(text: String) -> Result<Self, ImageError> {
+    fn try_from(text: String) -> Result<Self, NotADigest> {
         text.parse()
     }
 }

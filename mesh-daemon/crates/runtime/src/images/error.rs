@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::digest::Digest;
+use super::digest::NotADigest;
 
 /// An error of an image operation.
 #[derive(Debug, thiserror::Error)]
@@ -17,12 +18,9 @@ pub enum ImageError {
         #[source]
         source: oci_spec::distribution::ParseError,
     },
-    /// A digest of another form than `sha256:` and 64 digits.
-    #[error("\"{text}\" is not a digest: expected sha256: and 64 lower-case hexadecimal digits")]
-    NotADigest {
-        /// The invalid input, truncated.
-        text: String,
-    },
+    /// A malformed digest.
+    #[error(transparent)]
+    NotADigest(#[from] NotADigest),
     /// The image is not on this node.
     #[error("image \"{reference}\" is not on this node")]
     Unknown {

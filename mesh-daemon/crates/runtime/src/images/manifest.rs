@@ -227,7 +227,7 @@ pub(super) fn platform(what: &str, config: &[u8]) -> Result<(String, String), Im
 
 /// The digest that a descriptor names.
 pub(super) fn digest(descriptor: &Descriptor) -> Result<Digest, ImageError> {
-    descriptor.digest().to_string().parse()
+    Ok(descriptor.digest().to_string().parse()?)
 }
 
 /// Reads an image whose documents are in the store.

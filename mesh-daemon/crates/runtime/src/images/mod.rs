@@ -15,6 +15,7 @@ mod import;
 mod layer_entry;
 mod layers;
 mod manifest;
+pub(crate) mod pull_policy;
 mod recover;
 mod references;
 mod registry;
@@ -24,6 +25,7 @@ mod tests;
 mod unpack;
 pub mod unpacker;
 
+pub use self::digest::NotADigest;
 pub use credentials::{Credentials, CredentialsError};
 pub use digest::Digest;
 pub use error::ImageError;

@@ -19,45 +19,14 @@ use serde::{Deserialize, Serialize};
 use tar::{Builder, EntryType, Header};
 
 use super::copy_mounts;
+pub use super::copy_request::VolumeSource;
+pub use super::copy_request::{CopyAction, CopyRequest};
 use crate::PathStat;
 
 /// The name of GNU tar's pseudo-entry for long names.
 const LONG_NAME_ENTRY: &[u8] = b"././@LongLink";
 /// Size of the name field in a tar header.
 const NAME_FIELD_BYTES: usize = 100;
-
-/// The request to the copy process.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct CopyRequest {
-    /// The host path of the container's root.
-    pub root: PathBuf,
-    /// The init PID. None if the container is not running.
-    pub pid: Option<u32>,
-    /// The container's volumes, which the daemon keeps mounted.
-    #[serde(default)]
-    pub volumes: Vec<VolumeSource>,
-    /// The path inside the container.
-    pub path: PathBuf,
-    /// The operation.
-    pub act: CopyAction,
-}
-
-/// Where the files of a container's volume are.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct VolumeSource {
-    pub(super) target: PathBuf,
-    pub(super) root: PathBuf,
-    pub(super) subpath: PathBuf,
-}
-
-/// The direction of a copy.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum CopyAction {
-    /// Write an archive of the path to stdout.
-    Read,
-    /// Extract an archive from stdin into the directory, optionally overriding the uid and gid.
-    Write(Option<(u32, u32)>),
-}
 
 /// The reply of the copy process.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -12,7 +12,9 @@ use mesh_model::container::MountKind;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 
-use super::container_fs::{CopyAction, CopyRequest, Reply, VolumeSource};
+use super::container_fs::Reply;
+use super::copy_request::VolumeSource;
+use super::copy_request::{CopyAction, CopyRequest};
 use super::mounting::{self, Holds, VolumeMount};
 use super::state_dir::{self, Phase, Record, StateDir};
 use super::{Inner, blocking, details, rootfs};

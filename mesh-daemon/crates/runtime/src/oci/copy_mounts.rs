@@ -12,7 +12,7 @@ use nix::unistd::{chdir, chroot};
 use rustix::fs::{Mode, OFlags};
 use serde::Deserialize;
 
-use super::container_fs::{CopyAction, CopyRequest};
+use super::copy_request::{CopyAction, CopyRequest};
 use super::rootfs::open_below;
 use super::state_dir::StateDir;
 use crate::mount_table;

@@ -7,8 +7,9 @@ use mesh_model::meta::Labels;
 use mesh_model::places::Places;
 use serde::{Deserialize, Serialize};
 
+use super::mounting::DATA;
 use super::state_dir::{self, Running, StateDir};
-use super::volumes::{DATA, Volumes};
+use super::volumes::Volumes;
 use super::{bundle, logs, mounting};
 use crate::images::{ImageConfig, ImageHealthcheck};
 use crate::{Container, Details, HostPaths, RuntimeError};

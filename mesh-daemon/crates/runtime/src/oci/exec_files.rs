@@ -1,10 +1,11 @@
 //! The files through which the daemon and the OCI runtime talk about one exec. They are in the OCI runtime's state directory,
 //! which is in memory on most hosts, so that execs and health checks work while the data disk is full.
 
+use mesh_base::atomic_file;
 use std::fs;
 use std::path::{Path, PathBuf};
+use tokio::io::AsyncReadExt as _;
 
-use super::lifecycle::make_private;
 use crate::RuntimeError;
 
 const PREFIX: &str = "exec-";
@@ -48,4 +49,9 @@ impl Drop for ExecFiles {
         // The next daemon tries again.
         let _ = fs::remove_dir_all(&self.0);
     }
+}
+
+/// Creates a directory that only root may enter, to keep container data private.
+pub(super) fn make_private(path: &std::path::Path) -> Result<(), RuntimeError> {
+    atomic_file::private_folder(path).map_err(RuntimeError::file("create", path))
 }

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use super::bundle::{self, HostFeatures, SpecInputs};
 use super::cgroup::Hierarchies;
+use super::exec_files::make_private;
 use super::leftovers::KILL_TIMEOUT;
 use super::logs::Limits;
 use super::lsm::Contexts;
@@ -27,8 +28,8 @@ use super::state_dir::{self, Phase, Record, StateDir};
 use super::volumes::Mounted;
 use super::{Inner, blocking, details, docker_layout, exec, mounting, rootfs};
 use crate::health::{self, Check};
+use crate::images::pull_policy::PullPolicy;
 use crate::images::{Digest, Image};
-use crate::pull_policy::PullPolicy;
 use crate::{Container, ContainerId, Exec, Exit, Health, Probe, RuntimeError, SecurityLabels, State};
 
 /// Fallback interval for checking a shim whose exit the FIFO did not signal.
@@ -459,9 +460,4 @@ fn check(container: &Container, version: &str) -> Result<(), RuntimeError> {
         return Err(RuntimeError::spec("Mounts.BindOptions.ReadOnlyForceRecursive", why));
     }
     super::bundle::check_isolation(&container.spec)
-}
-
-/// Creates a directory that only root may enter, to keep container data private.
-pub(super) fn make_private(path: &std::path::Path) -> Result<(), RuntimeError> {
-    atomic_file::private_folder(path).map_err(RuntimeError::file("create", path))
 }

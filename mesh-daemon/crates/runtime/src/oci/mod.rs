@@ -10,6 +10,7 @@ mod cgroup;
 pub mod container_fs;
 mod copy;
 mod copy_mounts;
+mod copy_request;
 mod details;
 mod docker_layout;
 mod exec;
@@ -165,7 +166,7 @@ impl OciRuntime {
         let containers = options.root.join("containers");
         // Images may contain set-user-ID binaries, which host users must not reach.
         for made in [&options.root, &containers, &options.root.join("volumes"), &options.state] {
-            lifecycle::make_private(made)?;
+            exec_files::make_private(made)?;
         }
         exec_files::ExecFiles::remove_all(&options.state);
         let control = RuntimeCli::new(program, options.state.clone());

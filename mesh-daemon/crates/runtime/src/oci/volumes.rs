@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::bundle::Bind;
 use super::local_driver;
 use super::mounting::{self, VolumeMount};
+use super::mounting::{DATA, UNTRIED};
 use super::state_dir::{self, Record, StateDir};
 use crate::images::{Digest, ImageConfig};
 use crate::{Container, ContainerId, RuntimeError, Volume, VolumeSpec, mount_table};
@@ -26,16 +27,12 @@ pub(super) struct Volumes {
     pub(super) making: Arc<Mutex<()>>,
 }
 
-/// A volume's data directory, as in Docker.
-pub(super) const DATA: &str = "_data";
 /// Marks an anonymous volume that a container has mounted by name. Only then does a removal search all containers for its users.
 const SHARED: &str = "shared";
 /// Length of a generated volume name.
 const GENERATED_NAME_LEN: usize = 64;
 /// The file with a volume's [`VolumeSpec`], unless that is empty.
 const SPEC: &str = "spec.json";
-/// Marks a spec whose options came with a container and have never been mounted. The next options replace them.
-pub(super) const UNTRIED: &str = "untried";
 
 /// The volumes and bind mounts of a container.
 #[derive(Debug, Default)]

@@ -39,7 +39,7 @@ impl Caller {
     /// A TCP client with this verified certificate (DER).
     pub(crate) fn of_certificate(certificate: &[u8], from: SocketAddr, access: Access) -> Self {
         let subject = X509Certificate::from_der(certificate).map(|(_, parsed)| parsed.subject().to_string());
-        let (subject, address) = (super::entry::cut(&subject.unwrap_or_default()), from.to_string());
+        let (subject, address) = (cut(&subject.unwrap_or_default()), from.to_string());
         let listener = if access == Access::Full { "api" } else { "read-only-api" };
         Self { access, listener, identity: AuditCaller { subject, address, ..AuditCaller::default() } }
     }
@@ -49,3 +49,11 @@ impl Caller {
         Self { access: Access::Full, listener: "manager", identity: AuditCaller::default() }
     }
 }
+
+/// Bounds a client's text, and removes what could control the terminal of the log's reader.
+pub(super) fn cut(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_TEXT_BYTES)].replace(char::is_control, "?")
+}
+
+/// Longer texts are cut.
+pub(super) const MAX_TEXT_BYTES: usize = 256;

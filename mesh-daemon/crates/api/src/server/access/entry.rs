@@ -8,13 +8,11 @@ use mesh_model::service::PORT_LABEL;
 use serde_json::Value;
 
 use super::Caller;
+use super::caller::cut;
 use super::routes::Route;
-use crate::server::audit::Log;
+use crate::audit::Log;
 use crate::types::AuditEntry;
 use crate::{ApiContext, convert};
-
-/// Longer texts are cut.
-const MAX_TEXT_BYTES: usize = 256;
 
 const PARAMETERS: &[&str] = &[
     "name",
@@ -163,11 +161,6 @@ fn node(api: &ApiContext) -> String {
 /// Ignores case, as the handlers do.
 fn member<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
     value.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
-}
-
-/// Bounds a client's text, and removes what could control the terminal of the log's reader.
-pub(super) fn cut(text: &str) -> String {
-    text[..text.floor_char_boundary(MAX_TEXT_BYTES)].replace(char::is_control, "?")
 }
 
 #[test]

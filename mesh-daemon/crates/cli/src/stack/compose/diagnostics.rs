@@ -4,37 +4,12 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::spanned::{Node, Span, Value};
+use super::error::ComposeError;
+use super::error::Span;
+use super::spanned::{Node, Value};
 
 /// Maximum number of errors in a report; the others are counted.
 const MAX_REPORTED: usize = 100;
-
-/// An error in a Compose file, with its position if known.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::stack) struct ComposeError {
-    at: Option<Span>,
-    text: String,
-}
-
-impl ComposeError {
-    pub(in crate::stack) fn at(at: &Span, text: impl Into<String>) -> Self {
-        Self { at: Some(at.clone()), text: text.into() }
-    }
-
-    /// Creates an error without a position.
-    pub(in crate::stack) fn anywhere(text: impl Into<String>) -> Self {
-        Self { at: None, text: text.into() }
-    }
-}
-
-impl fmt::Display for ComposeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.at {
-            Some(at) => write!(f, "{at}: {}", self.text),
-            None => f.write_str(&self.text),
-        }
-    }
-}
 
 /// The errors and warnings so far. Every stage continues after an error, with a zero value in place of the wrong one.
 #[derive(Default)]

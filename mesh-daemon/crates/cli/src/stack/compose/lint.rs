@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use super::super::super::container_spec::address_first;
 use super::super::super::input;
+use super::context::LoadContext;
 use super::diagnostics::Diagnostics;
-use super::normalize::LoadContext;
 use super::spanned::Node;
 use super::{Source, services};
 

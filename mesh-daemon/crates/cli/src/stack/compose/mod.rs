@@ -7,8 +7,10 @@
 //! crates reject files that Docker accepts, and a JSON schema validator gives neither lines nor Docker's messages. The cost is a
 //! hand-maintained `schema`: a field of a later Compose version is an error until it is listed there.
 
+mod context;
 mod depends_on;
 mod diagnostics;
+mod error;
 #[cfg(test)]
 mod fuzz;
 mod interpolation;
@@ -24,10 +26,12 @@ mod validator;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+pub(super) use self::diagnostics::Diagnostics;
+pub(super) use self::error::ComposeError;
+pub(super) use self::error::Span;
+pub(super) use self::spanned::{Map, Node, Value};
 pub(super) use depends_on::Dependencies;
-pub(super) use diagnostics::{ComposeError, Diagnostics};
 pub(super) use interpolation::Environment;
-pub(super) use spanned::{Map, Node, Span, Value};
 
 /// An unparsed Compose file.
 pub(super) struct Source {
@@ -73,12 +77,8 @@ pub(super) fn load(
 ) -> Result<Stack, ComposeError> {
     let folder = absolute(folder)?;
     let diagnostics = Diagnostics::default();
-    let context = normalize::LoadContext {
-        folder: &folder,
-        environment: &environment,
-        diagnostics: &diagnostics,
-        ports: 0.into(),
-    };
+    let context =
+        context::LoadContext { folder: &folder, environment: &environment, diagnostics: &diagnostics, ports: 0.into() };
     let mut validator = validator::Validator { diagnostics: &diagnostics, ignored: BTreeSet::new() };
     let mut missing = BTreeSet::new();
     let mut merged: Option<Node> = None;

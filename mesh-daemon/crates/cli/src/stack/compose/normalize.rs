@@ -5,11 +5,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::super::super::{env_file, shlex};
-use super::diagnostics::{ComposeError, Diagnostics};
+use super::context::LoadContext;
+use super::diagnostics::Diagnostics;
+use super::error::ComposeError;
+use super::error::Span;
 use super::interpolation::Environment;
 use super::lint::{USE_COMPOSE, has_dotenv_syntax};
 use super::ports;
-use super::spanned::{Map, Node, Span, Value};
+use super::spanned::{Map, Node, Value};
 
 /// Service keys that are short for a key below `deploy`: the key, the section, and the key there.
 const DEPLOY_KEYS: [(&str, &[&str], &str); 5] = [
@@ -19,41 +22,6 @@ const DEPLOY_KEYS: [(&str, &[&str], &str); 5] = [
     ("pids_limit", &["deploy", "resources", "limits"], "pids"),
     ("scale", &["deploy"], "replicas"),
 ];
-
-/// The project directory, the user's environment, and where errors go.
-pub(super) struct LoadContext<'a> {
-    pub(super) folder: &'a Path,
-    pub(super) environment: &'a Environment,
-    pub(super) diagnostics: &'a Diagnostics,
-    /// The number of ports so far.
-    pub(super) ports: Cell<usize>,
-}
-
-impl LoadContext<'_> {
-    fn path(&self, text: &str) -> String {
-        let home = self.environment.get("HOME");
-        let text = match (text.strip_prefix('~'), home) {
-            (Some(rest), Some(home)) => format!("{home}{rest}"),
-            _ => text.to_owned(),
-        };
-        if text.starts_with('/') {
-            return text;
-        }
-        let joined = self.folder.join(&text);
-        // Remove `.` and `..` lexically, as the docker CLI does.
-        let mut clean = std::path::PathBuf::new();
-        for part in joined.components() {
-            match part {
-                std::path::Component::ParentDir => drop(clean.pop()),
-                std::path::Component::CurDir => {}
-                std::path::Component::RootDir | std::path::Component::Prefix(_) | std::path::Component::Normal(_) => {
-                    clean.push(part)
-                }
-            }
-        }
-        clean.display().to_string()
-    }
-}
 
 /// Normalises a whole file.
 pub(super) fn all(file: &mut Node, context: &LoadContext<'_>) {

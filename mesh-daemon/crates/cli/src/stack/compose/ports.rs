@@ -3,8 +3,8 @@
 use std::cell::Cell;
 
 use super::super::super::ports::short;
-use super::diagnostics::ComposeError;
-use super::normalize::LoadContext;
+use super::context::LoadContext;
+use super::error::ComposeError;
 use super::spanned::{Map, Node, Value};
 
 /// Maximum number of ports in all files, more than a node can publish. A range of a few bytes expands to megabytes.

@@ -9,24 +9,11 @@ use serde::ser::{Serialize, Serializer};
 use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::{Error, Location, Spanned, Tagged};
 
-use super::diagnostics::ComposeError;
+use super::error::ComposeError;
+use super::error::Span;
 
 /// Maximum number of keys and values in a file: ten thousand services with fifty each.
 const MAX_NODES: usize = 500_000;
-
-/// A source position.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::stack) struct Span {
-    file: Arc<str>,
-    line: u64,
-    column: u64,
-}
-
-impl fmt::Display for Span {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}", self.file, self.line, self.column)
-    }
-}
 
 /// A value with its position. A mapping entry has the position of its key.
 #[derive(Clone, Debug, PartialEq)]

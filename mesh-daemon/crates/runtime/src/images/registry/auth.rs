@@ -4,13 +4,16 @@
 //! token server that it names (token authentication of the distribution project).
 
 use std::time::Duration;
+use tokio::time::timeout;
 
 use reqwest::{Client, RequestBuilder, Response, Url, header};
 use serde_json::Value;
 use tokio::time::Instant;
 
+use super::ConnectTimeout;
+use super::options::Endpoint;
+use super::options::address;
 use super::response::{check_status, read_body, unreachable};
-use super::session::SessionKey;
 use crate::images::{Credentials, ImageError};
 
 /// The timeout of pings and token requests, the same as Docker's.
@@ -93,12 +96,6 @@ pub(super) fn authorise(request: RequestBuilder, credentials: &Credentials) -> R
     }
 }
 
-/// Parses an HTTP or HTTPS URL.
-pub(super) fn address(text: &str) -> Result<Url, ImageError> {
-    let url = Url::parse(text).ok().filter(|url| url.has_host() && matches!(url.scheme(), "http" | "https"));
-    url.ok_or_else(|| ImageError::Address { address: text.to_owned() })
-}
-
 /// The challenge of a response; None if it has no supported scheme.
 pub(super) fn challenge(answer: &Response) -> Option<Challenge> {
     let headers = answer.headers().get_all(header::WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
@@ -118,6 +115,16 @@ fn parse_challenge(text: &str) -> Option<Challenge> {
         return Some(Challenge::Bearer { realm: of("realm")?, service: of("service").unwrap_or_default() });
     }
     all.iter().any(|one| one.scheme.eq_ignore_ascii_case("basic")).then_some(Challenge::Basic)
+}
+
+/// The parameters of a session.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SessionKey {
+    pub(super) endpoint: Endpoint,
+    /// None for a login.
+    pub(super) repository: Option<String>,
+    pub(super) credentials: Credentials,
+    pub(super) timeout: ConnectTimeout,
 }
 
 #[cfg(test)]

@@ -21,8 +21,9 @@ use parking_lot::{Mutex, MutexGuard};
 use reqwest::{Method, StatusCode};
 use tokio::time::Instant;
 
+use self::auth::SessionKey;
 use self::options::Endpoint;
-use self::session::{Session, SessionKey};
+use self::session::Session;
 use self::tls::CertFiles;
 use super::content::Content;
 use super::{Credentials, Digest, ImageError, blocking};

@@ -7,7 +7,6 @@ use std::str::FromStr;
 use mesh_base::cidr::Cidr;
 use reqwest::Url;
 
-use super::auth::address;
 use crate::images::ImageError;
 
 /// Docker Hub's name in references.
@@ -94,4 +93,10 @@ impl RegistryOptions {
 
 fn canonical(registry: &str) -> &str {
     if registry == DOCKER_HUB_HOST { DOCKER_HUB } else { registry }
+}
+
+/// Parses an HTTP or HTTPS URL.
+pub(super) fn address(text: &str) -> Result<Url, ImageError> {
+    let url = Url::parse(text).ok().filter(|url| url.has_host() && matches!(url.scheme(), "http" | "https"));
+    url.ok_or_else(|| ImageError::Address { address: text.to_owned() })
 }

@@ -9,6 +9,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::ConnectTimeout;
+use super::auth::SessionKey;
 use super::auth::{self, Challenge, Token};
 use super::options::Endpoint;
 use super::response::{check_status, unreachable};
@@ -24,16 +25,6 @@ const FALLBACK_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Maximum number of repetitions of a request that the registry has put off.
 const MAX_RETRIES: u32 = 3;
-
-/// The parameters of a session.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct SessionKey {
-    pub(super) endpoint: Endpoint,
-    /// None for a login.
-    pub(super) repository: Option<String>,
-    pub(super) credentials: Credentials,
-    pub(super) timeout: ConnectTimeout,
-}
 
 /// The connections to an endpoint, and the state of authentication.
 pub(super) struct Session {
@@ -83,7 +74,11 @@ impl Session {
         path: &str,
         adjust: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, ImageError> {
-        let url = auth::address(&format!("{}{}{path}", self.root, self.key.repository.as_deref().unwrap_or_default()))?;
+        let url = super::options::address(&format!(
+            "{}{}{path}",
+            self.root,
+            self.key.repository.as_deref().unwrap_or_default()
+        ))?;
         let request = |url: &Url, with: &Credentials| {
             auth::authorise(adjust(self.client.request(method.clone(), url.clone())), with)
         };

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use jiff::SignedDuration;
 
 use super::{ImageStore, InUse, Inner};
-use crate::disk_usage::DiskSpace;
+use crate::disk_space::DiskSpace;
 use crate::images::{ImageError, blocking};
 
 /// An image stays this long after its pull or last use, so that `docker pull` and then `docker run` work on any disk.

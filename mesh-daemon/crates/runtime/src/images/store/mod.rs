@@ -20,12 +20,12 @@ use super::digest::Digest;
 use super::import::{self, ImportedImage};
 use super::layers::Layers;
 use super::manifest::{self, Image};
+use super::pull_policy::TagChecks;
 use super::references::{self, Named, Origin, References};
 use super::registry::{RegistryClient, RegistryOptions};
 use super::unpacker::Unpacker;
 use super::{ImageError, blocking, recover};
 use crate::locker::Locker;
-use crate::pull_policy::TagChecks;
 
 pub use export::Export;
 pub use list::{ImageDetails, ImageSummary};

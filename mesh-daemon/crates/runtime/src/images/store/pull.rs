@@ -3,11 +3,11 @@
 use oci_spec::distribution::Reference;
 
 use super::{ImageStore, Lease};
+use crate::images::pull_policy::is_local_build;
 use crate::images::references::{self, Named, Origin};
 use crate::images::registry::ConnectTimeout;
 use crate::images::{Credentials, Described, Image, ImageError, blocking, manifest};
 use crate::locker::LockGuard;
-use crate::pull_policy::is_local_build;
 
 const SHORT_ID_LEN: usize = 12;
 

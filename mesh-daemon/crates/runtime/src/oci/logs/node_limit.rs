@@ -15,7 +15,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::open_files::if_present;
 use super::{file_path, numbers};
-use crate::disk_usage::DiskSpace;
+use crate::disk_space::DiskSpace;
 use crate::oci::state_dir::{Phase, StateDir};
 use crate::oci::{Inner, blocking};
 use crate::{LogUsage, RuntimeError, State};

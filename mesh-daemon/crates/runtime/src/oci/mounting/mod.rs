@@ -24,7 +24,6 @@ use self::shared::{Hold, SharedMount};
 use super::local_driver;
 use super::rootfs::{self, open_below, open_inside};
 use super::state_dir::{self, StateDir};
-use super::volumes::DATA;
 use crate::RuntimeError;
 use crate::images::Digest;
 
@@ -166,3 +165,9 @@ impl VolumeMount {
 fn path_of(file: &impl AsFd) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()).into()
 }
+
+/// A volume's data directory, as in Docker.
+pub(super) const DATA: &str = "_data";
+
+/// Marks a spec whose options came with a container and have never been mounted. The next options replace them.
+pub(super) const UNTRIED: &str = "untried";

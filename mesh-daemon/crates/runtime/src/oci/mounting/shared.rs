@@ -13,8 +13,8 @@ use mesh_base::report::chain;
 use mesh_model::meta::Labels;
 use rustix::fs::{Mode, OFlags};
 
+use super::UNTRIED;
 use crate::images::Digest;
-use crate::oci::volumes::UNTRIED;
 use crate::oci::{local_driver, rootfs};
 use crate::{RuntimeError, mount_table};
 

@@ -9,8 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 
-use super::Secret;
-use crate::desired::LocalNode;
+use super::LocalNode;
 
 /// Keys for each pair of nodes, and ESP in UDP.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -58,7 +57,7 @@ impl PrivateKey {
     }
 
     /// The secret that only this node and the other can compute. None for a key of small order (RFC 7748 section 6.1).
-    pub(super) fn agree(&self, other: &PublicKey) -> Option<Secret> {
+    pub(crate) fn agree(&self, other: &PublicKey) -> Option<Secret> {
         let other = UnparsedPublicKey::new(&X25519, other.0);
         agreement::agree(&self.parsed()?, other, (), |agreed| Ok(Secret::from(agreed.to_vec()))).ok()
     }
@@ -93,3 +92,36 @@ impl fmt::Debug for PrivateKey {
         f.write_str("PrivateKey")
     }
 }
+
+/// A secret of the cluster that keys are made of.
+#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[serde(from = "String")]
+pub struct Secret(pub(crate) Vec<u8>);
+
+impl Secret {
+    /// Is it too short to be one?
+    pub fn is_short(&self) -> bool {
+        self.0.len() < MIN_SECRET_LEN
+    }
+}
+
+impl From<Vec<u8>> for Secret {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self(bytes)
+    }
+}
+
+impl From<String> for Secret {
+    fn from(text: String) -> Self {
+        Self(text.into_bytes())
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret")
+    }
+}
+
+/// Minimum length of a secret in bytes.
+const MIN_SECRET_LEN: usize = 32;

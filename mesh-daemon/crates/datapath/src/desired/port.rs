@@ -7,9 +7,7 @@ use mesh_common::addr::Mac;
 use mesh_common::header::proto;
 use serde::{Deserialize, Deserializer, de};
 
-use super::desired::LocalNode;
-use super::facts::Facts;
-use super::subnet::Subnet;
+use crate::subnet::Subnet;
 
 /// A published port.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -72,7 +70,7 @@ impl From<String> for Bind {
     }
 }
 
-pub(super) fn subnets<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Subnet>, D::Error> {
+pub(crate) fn subnets<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Subnet>, D::Error> {
     let texts = Vec::<String>::deserialize(from)?;
     let read = |text: &String| Subnet::or_host(text).ok_or_else(|| de::Error::custom(invalid_hosts(text)));
     texts.iter().map(read).collect()
@@ -99,7 +97,7 @@ impl Port {
     }
 
     /// Validates the port on its own.
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         if self.published == 0 || self.target == 0 {
             return Err("a port must not be 0".to_owned());
         }
@@ -112,28 +110,8 @@ impl Port {
     }
 
     /// The number of entries in its ACL.
-    pub(super) fn acl_entries(&self) -> usize {
+    pub(crate) fn acl_entries(&self) -> usize {
         let named = self.allow.len() + self.deny.len();
         if named == 0 { 0 } else { named + 1 }
-    }
-
-    /// The addresses of a node at which it answers.
-    pub(super) fn addresses<'a>(&'a self, node: &'a LocalNode, facts: &'a Facts) -> impl Iterator<Item = IpAddr> {
-        let uplinks = || node.uplinks.iter().filter_map(|name| facts.interfaces.get(name));
-        let is_at_uplink = move |ip| facts.interfaces_with(ip).any(|at| uplinks().any(|it| it.ifindex == at));
-        // A node with the strong host model publishes only at its uplinks.
-        let floating = node.floating.iter().filter(move |ip| !self.is_strong_host || is_at_uplink(**ip));
-        node.published_on().iter().chain(floating).copied().filter(|ip| self.answers_at(*ip, facts))
-    }
-
-    fn answers_at(&self, address: IpAddr, facts: &Facts) -> bool {
-        let has = |bind: &Bind| match bind {
-            Bind::Subnet(subnet) => subnet.contains(address),
-            Bind::Interface(name) => {
-                let interface = facts.interfaces.get(name).map(|interface| interface.ifindex);
-                facts.interfaces_with(address).any(|holder| Some(holder) == interface)
-            }
-        };
-        (address.is_ipv4() || !self.is_ipv4_only) && (self.bind.is_empty() || self.bind.iter().any(has))
     }
 }

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use super::subnet::Subnet;
+use crate::subnet::Subnet;
 
 /// Rules for some tasks, or for all. Of those that apply to a packet the longest prefix wins, and of equal ones that for its link.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -19,12 +19,12 @@ pub struct EgressRules {
 }
 
 impl EgressRules {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.ban.is_empty() && self.admit.is_empty()
     }
 
     /// The number of entries in their ACL.
-    pub(super) fn acl_entries(&self) -> usize {
+    pub(crate) fn acl_entries(&self) -> usize {
         self.ban.len() + self.admit.len() + 1
     }
 }

@@ -20,10 +20,10 @@ use nix::unistd::{Uid, User};
 use tokio::sync::{mpsc, oneshot};
 
 use self::files::RotatedFiles;
-use crate::ApiContext;
-use crate::http::error::Error;
-use crate::http::query::Params;
-use crate::types::AuditEntry;
+use super::ApiContext;
+use super::http::error::Error;
+use super::http::query::Params;
+use super::types::AuditEntry;
 
 /// Entries that wait for the disk, per log.
 const MAX_QUEUED: usize = 4096;

@@ -10,7 +10,6 @@ use std::{fs, io};
 use nix::libc::ENOLINK;
 
 use super::extack;
-use super::plan::SINGLE_BUFFER_MTU;
 use crate::sys;
 
 /// Gives the pinned link a program that leaves everything to TC. Unlike an update to the same program, this reaches the driver.
@@ -40,3 +39,6 @@ pub(crate) fn release(pin: &Path, ifindex: u32, mtu: u32) -> io::Result<()> {
         detached => detached.and_then(|()| fs::remove_file(pin)),
     }
 }
+
+/// Ethernet's MTU, up to which every driver uses single-buffer frames.
+pub(crate) const SINGLE_BUFFER_MTU: u32 = 1500;

@@ -15,8 +15,8 @@ use oci_spec::distribution::Reference;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::images::{Credentials, DOCKER_HUB, Origin};
-use super::locker::Locker;
+use super::{Credentials, DOCKER_HUB, Origin};
+use crate::locker::Locker;
 
 /// How long a task waits to learn whether its tag has moved. The pull that may follow has no such limit.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,12 +41,12 @@ pub enum PullPolicy {
 }
 
 /// Whether a name such as `web:1` was given on this node. Docker Hub's image of that name is unrelated and must not replace it.
-pub(super) fn is_local_build(reference: &Reference, origin: Origin) -> bool {
+pub(crate) fn is_local_build(reference: &Reference, origin: Origin) -> bool {
     origin == Origin::Local && reference.registry() == DOCKER_HUB
 }
 
 /// The recent tag checks of a runtime.
-pub(super) struct TagChecks {
+pub(crate) struct TagChecks {
     /// Whether the host of `HOST[:PORT]` has an address.
     resolves: fn(String) -> BoxFuture<'static, bool>,
     running: Locker,
@@ -75,7 +75,7 @@ fn resolves(registry: String) -> BoxFuture<'static, bool> {
 
 impl TagChecks {
     /// Awaits `pull` if `has_moved` says so, unless the reference has a digest or another check covers this call.
-    pub(super) async fn refresh<E: std::error::Error>(
+    pub(crate) async fn refresh<E: std::error::Error>(
         &self,
         reference: &Reference,
         credentials: &Credentials,

@@ -1,6 +1,11 @@
 //! The desired state of one node, as plain data. It is validated before use: the file driver calls [`Desired::check`],
 //! which fails on an error; the agent calls [`Desired::remove_invalid`], which drops invalid entries and keeps the rest.
 
+pub mod balancing;
+pub(crate) mod egress;
+pub(crate) mod esp_config;
+pub mod port;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU32;
@@ -9,13 +14,14 @@ use mesh_common::addr::{Addr, Mac};
 use mesh_common::limits;
 use serde::Deserialize;
 
-use super::esp::{EspConfig, PublicKey, Secret};
-use super::{balancing, maglev};
+use self::esp_config::{EspConfig, PublicKey, Secret};
+use super::maglev;
 
-pub use super::balancing::Balancing;
-pub use super::egress::EgressRules;
-pub use super::port::{Bind, Port, Protocol};
+pub use self::balancing::Balancing;
+pub use self::egress::EgressRules;
+pub use self::port::{Bind, Port, Protocol};
 pub use super::subnet::Subnet;
+pub use super::subnet::addr;
 
 /// The desired state of a node's data path.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -65,10 +71,10 @@ pub struct LocalNode {
     #[serde(default)]
     pub masquerade_ports: PortRange,
     /// Client addresses and subnets that are denied on all published ports.
-    #[serde(default, deserialize_with = "super::port::subnets")]
+    #[serde(default, deserialize_with = "port::subnets")]
     pub ban: Vec<Subnet>,
     /// Exceptions to `ban`. The longest matching prefix wins.
-    #[serde(default, deserialize_with = "super::port::subnets")]
+    #[serde(default, deserialize_with = "port::subnets")]
     pub admit: Vec<Subnet>,
     /// Where tasks may not send to.
     #[serde(default)]
@@ -552,14 +558,6 @@ fn limit(section: &'static str, count: usize, limit: u32) -> Result<(), InvalidD
         field: "length",
         problem: format!("{count} are more than the limit of {limit}"),
     })
-}
-
-/// An address as keys hold it.
-pub fn addr(ip: IpAddr) -> Addr {
-    match ip {
-        IpAddr::V4(v4) => Addr::v4(v4.octets()),
-        IpAddr::V6(v6) => Addr::v6(v6.octets()),
-    }
 }
 
 /// Link-layer addresses as `02:42:0a:00:00:02`.

@@ -4,6 +4,9 @@
 //! Before kernel 6.6 (no TCX) a TC program is a filter on the clsact qdisc. Its fixed priority and handle let the next
 //! daemon find it.
 
+pub(crate) mod extack;
+pub(crate) mod link;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::AsFd as _;
@@ -18,7 +21,7 @@ use serde::Serialize;
 use super::Pins;
 use super::facts::Facts;
 use super::features::Feature;
-use super::xdp::{XdpRule, extack, link};
+use super::xdp::XdpRule;
 
 /// The XDP program of the uplinks.
 pub const UNDERLAY: &str = "underlay";

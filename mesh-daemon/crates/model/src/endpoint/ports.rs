@@ -7,7 +7,7 @@
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::service::{Port, Protocol, PublishMode};
+use super::{Port, Protocol, PublishMode};
 
 /// The cluster [format](super::format) that introduces ranges.
 pub const RANGES: u32 = 2;
@@ -101,7 +101,7 @@ impl Range {
     }
 }
 
-pub(super) fn serialize<S: Serializer>(ports: &[Port], serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn serialize<S: Serializer>(ports: &[Port], serializer: S) -> Result<S::Ok, S::Error> {
     if !are_many(ports) {
         return ports.serialize(serializer);
     }
@@ -117,7 +117,7 @@ pub(super) fn serialize<S: Serializer>(ports: &[Port], serializer: S) -> Result<
     ranges.serialize(serializer)
 }
 
-pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Port>, D::Error> {
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Port>, D::Error> {
     let ranges = Vec::<Range>::deserialize(deserializer)?;
     let mut ports = Vec::with_capacity(ranges.len());
     for range in ranges {

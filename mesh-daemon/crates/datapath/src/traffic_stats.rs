@@ -1,4 +1,4 @@
-//! Traffic statistics of a service or task, summed over all CPUs.
+//! Traffic counters, summed over the CPUs.
 
 use mesh_common::abi::{Record, Value};
 use mesh_common::stats::{StatsLabel, TrafficStats};
@@ -28,7 +28,7 @@ impl LabelledStats {
     }
 }
 
-fn add(a: TrafficStats, b: &TrafficStats) -> TrafficStats {
+pub(crate) fn add(a: TrafficStats, b: &TrafficStats) -> TrafficStats {
     TrafficStats {
         packets: a.packets + b.packets,
         bytes: a.bytes + b.bytes,

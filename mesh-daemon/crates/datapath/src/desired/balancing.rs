@@ -3,8 +3,8 @@
 use mesh_common::service::service_flag;
 use serde::Deserialize;
 
-use super::desired::{Endpoint, Service};
-use super::maglev;
+use super::{Endpoint, Service};
+use crate::maglev;
 
 /// The algorithm that selects the backend of a new flow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -33,13 +33,13 @@ const MAX_AFFINITY_SECONDS: u32 = 604_800;
 const MAX_WEIGHT: u32 = 256;
 
 /// The default weight of a task.
-pub(super) fn default_weight() -> u32 {
+pub(crate) fn default_weight() -> u32 {
     1
 }
 
 impl Balancing {
     /// The algorithm as bits of [`service_flag`].
-    pub(super) fn flags(self) -> u16 {
+    pub(crate) fn flags(self) -> u16 {
         match self {
             Self::Maglev | Self::PreferLocal => 0,
             Self::RoundRobin => service_flag::ROUND_ROBIN,
@@ -51,7 +51,7 @@ impl Balancing {
 
 impl Service {
     /// The affinity timeout as the programs read it.
-    pub(super) fn affinity(&self) -> u32 {
+    pub(crate) fn affinity(&self) -> u32 {
         self.affinity_seconds.unwrap_or(AFFINITY_SECONDS)
     }
 
@@ -65,7 +65,7 @@ impl Service {
 type Problem = (&'static str, String);
 
 /// Validates the balancing fields of a service.
-pub(super) fn check_service(service: &Service) -> Result<(), Problem> {
+pub(crate) fn check_service(service: &Service) -> Result<(), Problem> {
     if let Some(slots) = service.slots
         && !(slots.is_power_of_two() && (maglev::MIN_TABLE_SIZE..=maglev::MAX_TABLE_SIZE).contains(&slots))
     {
@@ -88,7 +88,7 @@ pub(super) fn check_service(service: &Service) -> Result<(), Problem> {
 }
 
 /// Validates the balancing fields of a task.
-pub(super) fn check_endpoint(endpoint: &Endpoint) -> Result<(), Problem> {
+pub(crate) fn check_endpoint(endpoint: &Endpoint) -> Result<(), Problem> {
     if !(1..=MAX_WEIGHT).contains(&endpoint.weight) {
         return Err((
             "weight",

@@ -6,7 +6,7 @@ use netlink_packet_core::NlasIterator;
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_GENERIC;
 
-use super::super::ethtool;
+use super::ethtool;
 
 /// What an interface's driver says of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,0 +1,42 @@
+//! What the steps that load one compose file share.
+
+use std::cell::Cell;
+use std::path::Path;
+
+use super::diagnostics::Diagnostics;
+use super::interpolation::Environment;
+
+/// The project directory, the user's environment, and where errors go.
+pub(super) struct LoadContext<'a> {
+    pub(super) folder: &'a Path,
+    pub(super) environment: &'a Environment,
+    pub(super) diagnostics: &'a Diagnostics,
+    /// The number of ports so far.
+    pub(super) ports: Cell<usize>,
+}
+
+impl LoadContext<'_> {
+    pub(super) fn path(&self, text: &str) -> String {
+        let home = self.environment.get("HOME");
+        let text = match (text.strip_prefix('~'), home) {
+            (Some(rest), Some(home)) => format!("{home}{rest}"),
+            _ => text.to_owned(),
+        };
+        if text.starts_with('/') {
+            return text;
+        }
+        let joined = self.folder.join(&text);
+        // Remove `.` and `..` lexically, as the docker CLI does.
+        let mut clean = std::path::PathBuf::new();
+        for part in joined.components() {
+            match part {
+                std::path::Component::ParentDir => drop(clean.pop()),
+                std::path::Component::CurDir => {}
+                std::path::Component::RootDir | std::path::Component::Prefix(_) | std::path::Component::Normal(_) => {
+                    clean.push(part)
+                }
+            }
+        }
+        clean.display().to_string()
+    }
+}

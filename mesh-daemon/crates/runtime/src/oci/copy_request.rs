@@ -1,0 +1,42 @@
+//! What `docker cp` asks of the helper in a container's file system.
+
+use std::io::{Read, Write};
+use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+/// The direction of a copy.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum CopyAction {
+    /// Write an archive of the path to stdout.
+    Read,
+    /// Extract an archive from stdin into the directory, optionally overriding the uid and gid.
+    Write(Option<(u32, u32)>),
+}
+
+/// The request to the copy process.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CopyRequest {
+    /// The host path of the container's root.
+    pub root: PathBuf,
+    /// The init PID. None if the container is not running.
+    pub pid: Option<u32>,
+    /// The container's volumes, which the daemon keeps mounted.
+    #[serde(default)]
+    pub volumes: Vec<VolumeSource>,
+    /// The path inside the container.
+    pub path: PathBuf,
+    /// The operation.
+    pub act: CopyAction,
+}
+
+/// Where the files of a container's volume are.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct VolumeSource {
+    pub(super) target: PathBuf,
+    pub(super) root: PathBuf,
+    pub(super) subpath: PathBuf,
+}
