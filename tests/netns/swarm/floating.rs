@@ -189,6 +189,28 @@ fn a_partition_ends_with_one_holder_that_the_clients_know_and_a_deaf_node_takes_
 }
 
 #[test]
+fn the_clients_return_to_a_holder_whose_unseen_rival_has_died() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 1);
+    publish(&nodes);
+    [FLOATING, FLOATING6].into_iter().for_each(|address| nodes.move_address(address, 0).unwrap());
+    let has_clients = |nodes: &Nodes, at: usize| {
+        let mac = harness::netns::mac_text(nodes.nodes[at].host.mac);
+        let entry = |address: IpAddr| nodes.bed.clients[0].ns.run(["ip", "neighbour", "show", &address.to_string()]);
+        Ok(entry(FLOATING)?.stdout.contains(&mac) && entry(FLOATING6)?.stdout.contains(&mac))
+    };
+    [FLOATING, FLOATING6].into_iter().for_each(|address| until_answers(&nodes, address));
+    let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
+    let rule = "add rule bridge cut frames meta l4proto { tcp, udp } th dport 7946 drop";
+    nodes.bed.wire.run(["nft", &format!("{chain}; {rule}")]).unwrap();
+    nodes.until("the second node has the clients", |nodes| has_clients(nodes, 1)).unwrap();
+    until_said(&nodes, 0, "doctor", "answers for it too");
+    nodes.nodes[1].power_off(&nodes.bed).unwrap();
+    // The client sends nothing, so only an announcement changes its entries.
+    nodes.until("the first node has them again", |nodes| has_clients(nodes, 0)).unwrap();
+}
+
+#[test]
 fn a_holder_sends_no_clients_to_a_node_that_only_others_reach() {
     let _turn = turn();
     let nodes = swarm(3, 1);

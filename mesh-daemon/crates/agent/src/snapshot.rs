@@ -248,7 +248,7 @@ impl AgentSnapshot {
     /// Waits until this node holds no address that another node is ready to take, or has begun to.
     pub async fn until_handed_over(&self, own: NodeId) {
         let is_pending = |address: &AddressStatus| {
-            let has_successor = !address.standby.is_empty() || address.holders.len() > 1;
+            let has_successor = !address.standby.is_empty() || address.holders.len() > 1 || address.has_unready_node;
             has_successor && address.holders.iter().any(|holder| holder.node == own)
         };
         self.until(|status| !status.addresses.iter().any(is_pending)).await;

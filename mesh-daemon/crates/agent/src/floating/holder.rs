@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::election::{Candidate, Decision, decide, key_of};
 use super::hook::Hook;
+use super::rival::Rival;
 use super::view::Others;
 use super::{FloatingConfig, Place, blocking};
 use crate::address_status::AddressStatus;
@@ -71,6 +72,8 @@ pub(super) struct Holder {
     present: BTreeSet<(NodeId, u64)>,
     /// The other holders of the last step, and whether each was reluctant.
     rivals: BTreeSet<(NodeId, bool)>,
+    /// One that gossip does not know of.
+    unseen_rival: Rival,
     /// When it last saw less than half of the eligible nodes.
     cut_off_at: Option<Instant>,
     gateway: Option<(Instant, Option<bool>)>,
@@ -91,6 +94,7 @@ impl Holder {
             announce_at: (now, 0),
             present: BTreeSet::new(),
             rivals: BTreeSet::new(),
+            unseen_rival: Rival::default(),
             cut_off_at: None,
             gateway: None,
             refusal: None,
@@ -199,11 +203,15 @@ impl Holder {
     }
 
     async fn announce(&mut self, link: &Link, situation: &Situation<'_>) {
+        if situation.others.present.len() == situation.others.count {
+            self.unseen_rival = Rival::default();
+        } else if self.unseen_rival.has_vanished(self.address, link) {
+            self.announce_at = (Instant::now(), 0);
+        }
         let (due, count) = self.announce_at;
         // Two holders that repeat it would send the clients back and forth.
-        let may_have_rival = situation.others.present.len() < situation.others.count;
-        let is_repeat = count >= ANNOUNCE_INTERVALS.len();
-        if due > Instant::now() || (is_repeat && may_have_rival) || self.is_deaf(link, situation).await {
+        let is_contested = count >= ANNOUNCE_INTERVALS.len() && self.unseen_rival.answers();
+        if due > Instant::now() || is_contested || self.is_deaf(link, situation).await {
             return;
         }
         let (address, link) = (self.address, link.clone());
@@ -216,10 +224,13 @@ impl Holder {
 
     /// Two nodes that run their hooks would take the traffic from each other, so it takes a majority or, of two, the gateway.
     async fn run_hook(&mut self, link: &Link, situation: &Situation<'_>) {
+        let others = situation.others;
+        if others.count == 1 && others.present.is_empty() {
+            self.hook.iter_mut().for_each(Hook::repeat_if_old);
+        }
         if !self.hook.as_ref().is_some_and(Hook::is_due) {
             return;
         }
-        let others = situation.others;
         let seen = if situation.silence < SILENCE_TIMEOUT { others.present.len() } else { 0 };
         let has_majority =
             2 * (seen + 1) > others.count + 1 && self.cut_off_at.is_none_or(|at| at.elapsed() > MINORITY_DELAY);

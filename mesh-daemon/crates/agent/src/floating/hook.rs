@@ -17,6 +17,9 @@ use tokio::time::Instant;
 const RUN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The least time from a success to the next run, which limits the rate of moves.
 const MOVE_INTERVAL: Duration = Duration::from_secs(15);
+/// The time between runs of one of two nodes that misses the other. That one may have run its own hook and died since, which nothing
+/// here can see.
+const ALONE_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay after a failure doubles from the first value up to the second.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
 /// After so many failures in a row, the node lets others try first.
@@ -62,6 +65,12 @@ impl Hook {
     /// Another node may have run its hook meanwhile.
     pub(super) const fn repeat(&mut self) {
         self.is_wanted = true;
+    }
+
+    /// The same, [`ALONE_INTERVAL`] after its last success.
+    pub(super) fn repeat_if_old(&mut self) {
+        self.is_wanted |=
+            self.running.is_empty() && self.not_before + (ALONE_INTERVAL - MOVE_INTERVAL) <= Instant::now();
     }
 
     /// The node is not to be the holder.
@@ -184,6 +193,20 @@ mod tests {
         };
         let closed = tokio::time::timeout(Duration::from_mins(1), reader.read(&mut [0])).await;
         assert_eq!(closed.unwrap().unwrap(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_misses_the_other_of_two_runs_its_hook_again() {
+        let mut hook = Hook::new("/hook".into());
+        hook.is_wanted = false;
+        hook.running.spawn(async { (HookState::Done, String::new()) });
+        tokio::task::yield_now().await;
+        hook.poll(ADDRESS);
+        for (seconds, is_due) in [(29, false), (1, true)] {
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            hook.repeat_if_old();
+            assert_eq!(hook.is_due(), is_due);
+        }
     }
 
     #[tokio::test(start_paused = true)]

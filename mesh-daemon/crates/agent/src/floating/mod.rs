@@ -5,6 +5,7 @@
 mod election;
 mod holder;
 mod hook;
+mod rival;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -125,6 +126,7 @@ impl Floating {
                 address: *cidr,
                 holders: Vec::new(),
                 standby: Vec::new(),
+                has_unready_node: others.present.len() > others.candidates.len(),
                 link: None,
                 obstacle: None,
                 hook_failure: None,

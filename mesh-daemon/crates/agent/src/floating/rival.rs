@@ -1,0 +1,37 @@
+//! Watches the link for a second holder while gossip misses an eligible node. That node may be alive, and have the clients.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use mesh_datapath::floating::{self as host, Link};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the link has last said of one address.
+#[derive(Default)]
+pub(super) struct Rival {
+    /// The probe under way. It waits for an answer, which no step of a holder may.
+    probe: JoinSet<bool>,
+    probed_at: Option<Instant>,
+    answers: bool,
+}
+
+impl Rival {
+    /// Returns whether another machine has just stopped answering for the address.
+    pub(super) fn has_vanished(&mut self, address: IpAddr, link: &Link) -> bool {
+        let answered = self.answers;
+        self.answers = self.probe.try_join_next().and_then(Result::ok).unwrap_or(answered);
+        if self.probe.is_empty() && self.probed_at.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL) {
+            let link = link.clone();
+            self.probe.spawn_blocking(move || host::resolve(address, &link).is_ok_and(|mac| mac.is_some()));
+            self.probed_at = Some(Instant::now());
+        }
+        answered && !self.answers
+    }
+
+    pub(super) const fn answers(&self) -> bool {
+        self.answers
+    }
+}
