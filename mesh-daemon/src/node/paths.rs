@@ -30,6 +30,11 @@ impl Paths {
         self.root.join("backups")
     }
 
+    /// The blobs of pushed images. Like backups they outlast a leave, with which a restore begins.
+    pub(crate) fn pushed(&self) -> PathBuf {
+        self.root.join("pushed")
+    }
+
     pub(crate) fn assignments(&self) -> PathBuf {
         self.swarm().join(ASSIGNMENTS_FILE)
     }

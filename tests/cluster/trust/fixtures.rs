@@ -192,6 +192,7 @@ impl TestManager {
             dispatcher: echo.clone(),
             relay: Arc::new(EchoService { relays: relays.clone() }),
             health: echo.clone(),
+            blobs: echo.clone(),
         };
         let server = Arc::new(Server::new(own.credentials(), authority, services));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -278,5 +279,16 @@ impl TestManager {
     pub(super) async fn ends(mut session: Stream<ManagerMessage>) {
         let last = tokio::time::timeout(WAIT_TIMEOUT, session.next()).await.expect("it is closed");
         assert!(matches!(last, None | Some(Err(_))), "{last:?}");
+    }
+}
+
+#[async_trait]
+impl mesh_daemon::cluster::rpc::Blobs for Echo {
+    async fn read(&self, _: NodeId, role: Role, _: String) -> Result<Stream<Bytes>, RpcError> {
+        Ok(Box::pin(futures_util::stream::iter([Ok(format!("{role:?}").into())])))
+    }
+
+    async fn replicate(&self, _: Vec<String>) -> Result<(), RpcError> {
+        Ok(())
     }
 }

@@ -397,6 +397,17 @@ impl api::Ingress for FakeCluster {
     }
 }
 
+/// It keeps no images.
+impl api::PushedImages for FakeCluster {
+    fn blobs(&self) -> Arc<mesh_daemon::runtime::images::BlobStore> {
+        mesh_daemon::runtime::images::BlobStore::new("/dev/null/pushed".into())
+    }
+
+    fn replicate(&self, _: Vec<String>) -> api::ApiFuture<'_, ()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+}
+
 impl api::Diagnostics for FakeCluster {
     fn counts(&self) -> ApiFuture<'_, api::metrics::Counts> {
         let counts = self.counts.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();

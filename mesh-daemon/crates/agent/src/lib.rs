@@ -26,6 +26,7 @@ mod node_report;
 mod payloads;
 mod peers;
 mod ports;
+mod pushed_image;
 mod readiness;
 mod reporter;
 mod restart;
@@ -86,6 +87,7 @@ pub use self::address_status::{AddressStatus, HolderStatus};
 pub use self::datapath::{DatapathConfig, DatapathDriver};
 pub use self::desired::{Host, Publishing, REASON_MAP_FULL, REASON_RESERVED};
 pub use self::floating::{FloatingConfig, survey};
+pub use self::pushed_image::ManagerBlobs;
 pub use self::restart::record_stop;
 pub use self::running::AgentEvent;
 pub use self::session::Managers;
@@ -359,6 +361,7 @@ async fn shared(
     let own = Arc::new(bridge_network::BridgeAddresses::of(veths.aliases().await.map_err(veth_error)?));
     Ok(TaskContext {
         runtime: Arc::clone(&config.runtime),
+        managers: Arc::clone(&config.managers),
         payloads,
         veths,
         throttle: throttle::Throttle::new(std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN)),

@@ -49,6 +49,12 @@ pub trait Managers: Send + Sync {
     ///
     /// If it cannot be made.
     fn link(&self, address: &str) -> Result<ManagerClient, RpcError>;
+
+    /// The same with a connection of its own, for bulk transfers.
+    ///
+    /// # Errors
+    /// The address is invalid.
+    fn dedicated_link(&self, address: &str) -> Result<ManagerClient, RpcError>;
 }
 
 /// Other nodes tried per round besides the known managers. Each can delay the next round.

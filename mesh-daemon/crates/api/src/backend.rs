@@ -20,7 +20,7 @@ use mesh_model::local_network::LocalNetworks;
 use mesh_model::node::Availability;
 use mesh_model::standalone::{ContainerRequest, Restarts, RunCommand, RunReply};
 use mesh_model::task::{Task, TaskStatus};
-use mesh_runtime::images::Credentials;
+use mesh_runtime::images::{BlobStore, Credentials};
 use mesh_runtime::{Runtime, RuntimeEvent};
 use mesh_store::Store;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -41,11 +41,14 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection for T {}
 
 /// The backend of the API: all that it needs from the node besides the store.
 pub trait Cluster:
-    LocalState + Membership + Containers + LocalTasks + Peers + Firewall + Ingress + Diagnostics
+    LocalState + Membership + Containers + LocalTasks + Peers + Firewall + Ingress + PushedImages + Diagnostics
 {
 }
 
-impl<T: LocalState + Membership + Containers + LocalTasks + Peers + Firewall + Ingress + Diagnostics> Cluster for T {}
+impl<T: LocalState + Membership + Containers + LocalTasks + Peers + Firewall + Ingress + PushedImages + Diagnostics>
+    Cluster for T
+{
+}
 
 /// What every part of the API needs of the node.
 pub trait LocalState: Send + Sync + 'static {
@@ -82,7 +85,7 @@ pub trait Membership: Send + Sync + 'static {
     /// [`LocalState::local`] reflect the change.
     fn restore(&self, restore: Restore) -> ApiFuture<'_, NodeId>;
 
-    /// Fails if demoting the node would lose the quorum.
+    /// Fails if demoting the node would lose the quorum, or a pushed image.
     fn check_demotion(&self, node: NodeId) -> ApiFuture<'_, ()>;
 
     /// Unlocks the state of a manager that has restarted: `key` as `SWMKEY-1-..`.
@@ -187,6 +190,15 @@ pub trait Ingress: Send + Sync + 'static {
 
     /// Why a load balancer should send this node no clients.
     fn unfit_for_clients(&self) -> Option<&'static str>;
+}
+
+/// The blobs of the images that the managers keep.
+pub trait PushedImages: Send + Sync + 'static {
+    /// This node's copies.
+    fn blobs(&self) -> Arc<BlobStore>;
+
+    /// Waits until a majority of the managers has these blobs, which this one has.
+    fn replicate(&self, digests: Vec<String>) -> ApiFuture<'_, ()>;
 }
 
 /// What is wrong with the node, and its counters.

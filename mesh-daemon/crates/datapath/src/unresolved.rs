@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use mesh_common::endpoint::Link;
 use mesh_common::limits;
 
 /// A part of the desired state that cannot be applied yet. It is retried when the facts change.

@@ -93,7 +93,11 @@ impl Controllers {
     pub fn handle_event(&mut self, view: &Tables, event: &Event) {
         match event.object() {
             AnyObject::Cluster(_) if self.allocator.is_none() => self.resync(view),
-            AnyObject::Cluster(_) | AnyObject::Secret(_) | AnyObject::Config(_) => {}
+            AnyObject::Cluster(_)
+            | AnyObject::Secret(_)
+            | AnyObject::Config(_)
+            | AnyObject::PushedImage(_)
+            | AnyObject::Revision(_) => {}
             AnyObject::Network(network) => {
                 self.dirty.networks = true;
                 self.dirty.services.extend(view.services().iter().map(|service| service.id));

@@ -7,6 +7,7 @@
 //! | 3 | task state changes without the spec ([`PROGRESS`]) |
 //! | 4 | standalone containers that restart, change networks or bind ports to an address ([`CONTAINER_CHANGES`]); IPsec keys for each pair of nodes ([`PAIR_KEYS`]) |
 //! | 5 | floating addresses ([`FLOATING_ADDRESSES`]) |
+//! | 6 | pushed images and revisions of stacks ([`PUSHED_IMAGES`], [`REVISIONS`]) |
 //!
 //! A cluster has the highest format that all its nodes read. The leader raises it and never lowers it, and no feature
 //! is used before its format. New fields need no new format: older managers [preserve](super::unknown) them.
@@ -15,6 +16,12 @@ use super::cluster::{Cluster, PublishedAt};
 pub use super::format_number::FORMAT;
 use super::format_number::first;
 use super::node::{Node, NodeState};
+
+/// From this format on, the store has [pushed images](super::pushed_image), and nodes fetch them.
+pub const PUSHED_IMAGES: u32 = 6;
+
+/// From this format on, the store has [revisions](super::revision).
+pub const REVISIONS: u32 = 6;
 
 /// From this format on, there may be [floating addresses](super::floating). An older leader would withdraw them from all nodes.
 pub const FLOATING_ADDRESSES: u32 = 5;

@@ -3,10 +3,7 @@
 //! The orchestrator records homes, and the scheduler returns tasks to them. A home outlives the slot's tasks, and for
 //! a while its service.
 
-use std::collections::BTreeMap;
-
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
 
 use super::cluster::Cluster;
 use super::constraint::Constraint;

@@ -95,6 +95,10 @@ ids! {
     ConfigId;
     /// The id of a cluster.
     ClusterId;
+    /// The id of the record of a pushed image.
+    PushedImageId;
+    /// The id of a stack's revision.
+    RevisionId;
 }
 
 /// The digits of a number, most significant first; always [`DIGITS`] of them.

@@ -11,6 +11,7 @@
 //! - [`history`]: what the orchestrator remembers; [`home`]: where slots keep their data
 //! - [`standalone`]: containers from `docker run`
 //! - [`node`], [`network`], [`payload`] (secrets and configs), [`cluster`]
+//! - [`pushed_image`]: images that the managers keep; [`revision`]: past deployments of stacks
 //! - [`assignment`]: the state sent to nodes
 
 pub mod assignment;
@@ -41,7 +42,9 @@ pub mod node;
 pub mod payload;
 pub mod places;
 pub mod problem;
+pub mod pushed_image;
 pub mod resources;
+pub mod revision;
 pub mod service;
 pub mod signal;
 pub mod standalone;

@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
-use super::endpoint::{Protocol, PublishMode};
+use super::endpoint::PublishMode;
 pub use super::node::Listener;
 use super::node::{Node, NodeState};
 use super::service::{ServiceSpec, port_label};

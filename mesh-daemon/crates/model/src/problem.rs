@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
 
 pub use super::node::Problem;
 use super::node::{Node, NodeState, Reachability, Role};

@@ -5,14 +5,13 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
 pub use super::endpoint::FormerTarget;
 pub use super::endpoint::{Endpoint, EndpointMode, EndpointSpec, Port, Protocol, PublishMode, Vip};
 use super::history::{Move, Rollout};
 use super::home_record::{Home, Restored};
-use super::id::{NetworkId, ServiceId};
+use super::id::ServiceId;
 use super::meta::{Annotations, Labels, Meta, Version};
 use super::task::{NetworkAttachmentSpec, TaskSpec};
 

@@ -1,7 +1,6 @@
 //! Standalone containers, as from `docker run`. Their addresses and names are cluster-wide, so each is a task without a
 //! service that its node requests from the managers.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +12,7 @@ use super::container::ContainerSpec;
 pub use super::container_options::Restart;
 pub use super::container_options::{Bridge, ContainerOptions};
 use super::endpoint::Port;
-use super::id::{NetworkId, TaskId};
+use super::id::TaskId;
 use super::resources::ResourceRequirements;
 use super::state::TaskState;
 use super::task::LogDriver;

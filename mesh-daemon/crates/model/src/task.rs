@@ -46,6 +46,9 @@ pub struct TaskSpec {
     /// Registry credentials as Docker clients encode them. Sent to the task's node and never shown. Changing them
     /// replaces no task.
     pub registry_auth: Option<Payload>,
+    /// Whether the image comes from the managers instead of a registry.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_pushed_image: bool,
     /// The spec as the Docker API client sent it, so that unknown fields round-trip.
     /// Only `api` reads it.
     pub docker: Option<serde_json::Value>,

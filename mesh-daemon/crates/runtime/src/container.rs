@@ -1,6 +1,5 @@
 //! The plain data types of the runtime interface.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -21,7 +20,6 @@ use tokio::io::AsyncWrite;
 use tokio::sync::mpsc;
 
 use super::container_id::ContainerId;
-use super::file_stream::FileStream;
 use super::images::Credentials;
 use super::{PullPolicy, RuntimeError};
 use mesh_model::container::DnsConfig;

@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use images::{Credentials, Described, Export, ImageDetails, ImageSummary, RegistryOptions};
+use images::{BlobSource, Credentials, Described, Export, ImageDetails, ImageSummary, RegistryOptions};
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
 use tokio::sync::watch;
@@ -256,6 +256,11 @@ pub trait Runtime: Send + Sync {
 
     /// Pulls an image from its registry.
     fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, ()>;
+
+    /// Gets an image that was pushed to the swarm, unless it is local, and returns the name by which a container can use it.
+    fn fetch_pushed<'a>(&'a self, _: &'a str, _: &'a dyn BlobSource) -> RuntimeFuture<'a, String> {
+        unsupported(self, "running pushed images")
+    }
 
     /// Loads the images of an archive and returns their names.
     fn load<'a>(&'a self, archive: &'a Path) -> RuntimeFuture<'a, Vec<String>>;

@@ -2,10 +2,9 @@
 
 use std::net::IpAddr;
 
-use mesh_model::container::{DnsConfig, HOST_GATEWAY};
+use mesh_model::container::HOST_GATEWAY;
 
 use super::Container;
-use super::container::HostNames;
 
 const LOCALHOST_LINES: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
     ff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
@@ -63,7 +62,10 @@ fn own_or<'a>(own: &'a [String], of_host: &'a [String]) -> &'a [String] {
 
 #[cfg(test)]
 mod tests {
+    use mesh_model::container::DnsConfig;
+
     use super::*;
+    use crate::HostNames;
     use crate::NODE_NETNS;
     use mesh_model::container::ContainerSpec;
     use mesh_model::id::TaskId;

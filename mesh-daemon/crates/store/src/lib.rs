@@ -19,6 +19,7 @@ mod object;
 mod proposer;
 mod replica;
 mod restored;
+pub mod retention;
 mod retry;
 mod snapshot;
 mod state;

@@ -4,11 +4,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use mesh_model::cluster::Cluster;
-use mesh_model::id::{ClusterId, ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
+use mesh_model::id::{ClusterId, ConfigId, NetworkId, NodeId, PushedImageId, RevisionId, SecretId, ServiceId, TaskId};
 use mesh_model::meta::Meta;
 use mesh_model::network::Network;
 use mesh_model::node::Node;
 use mesh_model::payload::{Config, Secret};
+use mesh_model::pushed_image::PushedImage;
+use mesh_model::revision::Revision;
 use mesh_model::service::{Service, ServiceSpec};
 use mesh_model::task::{Task, TaskSpec};
 use serde::de::DeserializeOwned;
@@ -28,6 +30,8 @@ macro_rules! for_each_kind {
             Config, Config, ConfigId, "config", configs;
             Service, Service, ServiceId, "service", services;
             Task, Task, TaskId, "task", tasks;
+            PushedImage, PushedImage, PushedImageId, "pushed image", pushed_images;
+            Revision, Revision, RevisionId, "revision", revisions;
         }
     };
 }
@@ -234,6 +238,8 @@ objects! {
     Config, ConfigId, configs, unique: true, name: |it| &it.spec.annotations.name, keys: |_| Vec::new();
     Service, ServiceId, services, unique: true, name: |it| &it.spec.annotations.name, keys: |it| used_by_service(&it.spec);
     Task, TaskId, tasks, unique: false, name: |it| &it.annotations.name, keys: used_by_task;
+    PushedImage, PushedImageId, pushed_images, unique: false, name: |it| &it.parts.digest, keys: |_| Vec::new();
+    Revision, RevisionId, revisions, unique: true, name: |it| &it.name, keys: |_| Vec::new();
 }
 
 fn used_by_service(spec: &ServiceSpec) -> Vec<Key> {

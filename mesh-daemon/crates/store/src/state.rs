@@ -8,6 +8,8 @@ use mesh_model::meta::{Meta, Version};
 use mesh_model::network::Network;
 use mesh_model::node::Node;
 use mesh_model::payload::{Config, Secret};
+use mesh_model::pushed_image::PushedImage;
+use mesh_model::revision::Revision;
 use mesh_model::service::Service;
 use mesh_model::task::Task;
 

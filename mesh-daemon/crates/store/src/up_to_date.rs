@@ -32,6 +32,7 @@ pub fn is_current(view: &Tables, service: &Service, task: &Task) -> bool {
         runtime,
         placement: _,
         registry_auth: _,
+        has_pushed_image: _,
         docker: _,
     } = &task.spec;
     let (wanted, wanted_networks) = (&service.spec.task, service.spec.networks());

@@ -163,6 +163,10 @@ impl Managers for Remotes {
     fn link(&self, address: &str) -> Result<ManagerClient, RpcError> {
         self.peers.to(&self.dial_addr(address), None)
     }
+
+    fn dedicated_link(&self, address: &str) -> Result<ManagerClient, RpcError> {
+        self.peers.dedicated(&self.dial_addr(address), None)
+    }
 }
 
 /// Appends `port` unless the address has one.

@@ -1,6 +1,7 @@
 //! The backend of the Docker API: implements its operations on this node.
 
 mod ingress;
+mod pushed_images;
 pub(crate) mod registries;
 
 use std::path::PathBuf;
@@ -140,7 +141,8 @@ impl api::Membership for ApiBackend {
     fn check_demotion(&self, node: NodeId) -> ApiFuture<'_, ()> {
         Box::pin(async move {
             let checked = self.node_streams()?.check_demotion(node).await;
-            checked.map_err(|rpc_error| Error::precondition(rpc_error.to_string()))
+            checked.map_err(|rpc_error| Error::precondition(rpc_error.to_string()))?;
+            self.hand_over_images(node).await
         })
     }
 

@@ -19,6 +19,7 @@ use crate::api::Api;
 use crate::model::clock::Clock;
 use crate::model::cluster::PublishedAt;
 use crate::model::node::NodeDescription;
+use crate::runtime::images::BlobStore;
 use crate::runtime::{Runtime, RuntimeWithEvents};
 use crate::store::Store;
 use crate::supervisor::Supervisor;
@@ -33,6 +34,7 @@ pub(crate) struct NodeContext {
     pub(crate) restart_grace: Duration,
     pub(crate) published_at: Option<PublishedAt>,
     pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) blobs: Arc<BlobStore>,
     pub(crate) engine: Option<PathBuf>,
     pub(crate) oci_runtime: Option<PathBuf>,
     pub(crate) socket_mounts: socket_mounts::SocketMounts,

@@ -3,6 +3,7 @@
 pub(crate) mod backups;
 pub(crate) mod handover;
 pub(crate) mod presence;
+pub(crate) mod pushed_images;
 mod resignation;
 pub(crate) mod roles;
 pub(crate) mod rotation;
@@ -18,9 +19,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use self::pushed_images::BlobReplica;
 use self::resignation::ResignError;
 use super::address::remotes::{Remotes, Serving};
-use super::error::NodeError;
+use super::error::{NodeError, blocking};
 use super::membership::files::SwarmFiles;
 use super::membership::plan::{File, FileStep};
 use super::paths::Paths;
@@ -35,6 +37,7 @@ use crate::model::cluster::{Cluster, SharedKey};
 use crate::model::id::{NodeId, TaskId};
 use crate::model::payload::Payload;
 use crate::report::chain;
+use crate::runtime::images::BlobStore;
 use crate::store::{Store, View};
 use crate::supervisor::Supervisor;
 
@@ -77,6 +80,7 @@ pub(crate) struct ManagerConfig {
     pub(crate) peers: Arc<Peers>,
     pub(crate) remotes: Arc<Remotes>,
     pub(crate) members: watch::Receiver<Arc<gossip::Members>>,
+    pub(crate) blobs: Arc<BlobStore>,
     pub(crate) clock: Clock,
     pub(crate) supervisor: Supervisor,
 }
@@ -85,17 +89,7 @@ impl Manager {
     /// Opens the Raft log and the management port.
     pub(crate) async fn start(parts: ManagerConfig, paths: &Paths, raft_id: u64) -> Result<Self, NodeError> {
         let settings = parts.remotes.settings();
-        let (path, files, key_store) = (paths.log(), SwarmFiles::new(paths.swarm()), Arc::clone(&parts.key_store));
-        let is_known = settings.raft_id == Some(raft_id);
-        let opened = tokio::task::spawn_blocking(move || -> Result<Storage, NodeError> {
-            if is_known {
-                check_log_exists(&path)?;
-            } else if !path.exists() {
-                create_log(&files, &key_store)?;
-            }
-            Ok(Storage::open(&path, key_store.cipher()?)?)
-        });
-        let disk = opened.await.map_err(|_| NodeError::Stopping)??;
+        let disk = open_log(paths, Arc::clone(&parts.key_store), raft_id, settings.raft_id).await?;
         let listener = parts.peers.network().listen(settings.listen).await;
         let listener = listener.map_err(|source| NodeError::Listen { address: settings.listen, source })?;
         let wire = Arc::new(RpcTransport::new(Arc::clone(&parts.peers)));
@@ -111,12 +105,15 @@ impl Manager {
         let named = move || remotes.manager_addrs().into_iter().map(|reach| reach.node).collect();
         let draw = || NodeId::random(&mut rand::rng());
         let authority = Arc::new(Authority::new(Arc::new(store.clone()), parts.clock.clone(), draw, named));
+        let own = parts.key_store.credentials().identity().node;
+        let replica = BlobReplica { own, blobs: parts.blobs, store: store.clone(), remotes: parts.remotes };
         let services = Services {
             trust: Arc::clone(&authority) as _,
             raft: Arc::new(raft.clone()),
             dispatcher: Arc::new(dispatcher.clone()),
             relay: Arc::new(dispatcher.clone()),
             health: Arc::new(Serving { raft: raft.clone() }),
+            blobs: Arc::new(replica.clone()),
         };
         let server = Arc::new(Server::new(parts.key_store.credentials(), authority, services));
         let stop = CancellationToken::new();
@@ -126,6 +123,7 @@ impl Manager {
         tasks.spawn(async move { following.run().await });
         let (confirms, confirmed) = mpsc::channel(1);
         tasks.spawn(confirm_views(store.clone(), confirms));
+        tasks.spawn(replica.run());
         let leader = Leader {
             raft: raft.clone(),
             store: store.clone(),
@@ -175,6 +173,25 @@ impl Manager {
         self.tasks.shutdown().await;
         self.raft.stop().await;
     }
+}
+
+/// Opens the log of the manager `raft_id`. It must exist if that is the `saved` id.
+async fn open_log(
+    paths: &Paths,
+    key_store: Arc<KeyStore>,
+    raft_id: u64,
+    saved: Option<u64>,
+) -> Result<Storage, NodeError> {
+    let (path, files) = (paths.log(), SwarmFiles::new(paths.swarm()));
+    blocking(move || {
+        if saved == Some(raft_id) {
+            check_log_exists(&path)?;
+        } else if !path.exists() {
+            create_log(&files, &key_store)?;
+        }
+        Ok(Storage::open(&path, key_store.cipher()?)?)
+    })
+    .await
 }
 
 /// Creates an empty log atomically. In place, a crash would leave a file that counts as damaged.
@@ -296,7 +313,7 @@ async fn confirm_views(store: Store, confirmed: mpsc::Sender<View>) {
     }
 }
 
-/// Rotates gossip and IPsec keys when they are due.
+/// Rotates gossip and IPsec keys when they are due, and drops the images and revisions that have expired.
 async fn maintain(store: &Store, term: u64, clock: &Clock) -> Result<(), crate::store::Error> {
     loop {
         let now = clock.now();
@@ -309,6 +326,9 @@ async fn maintain(store: &Store, term: u64, clock: &Clock) -> Result<(), crate::
             Err(error @ crate::store::Error::Rejected(crate::store::Rejection::TermEnded { .. })) => return Err(error),
             Err(error) => tracing::warn!(error = chain(&error), "failed to rotate the network keys"),
             Ok(()) => {}
+        }
+        if let Err(error) = store.update_fenced(Some(term), |tx| pushed_images::remove_expired(tx, now)).await {
+            tracing::warn!(error = chain(&error), "failed to remove expired images and revisions");
         }
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;
     }

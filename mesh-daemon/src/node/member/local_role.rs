@@ -1,7 +1,9 @@
 //! The local manager, and the steps of a [plan](crate::node::membership::plan) that concern it. `manager::roles` is the leader's
 //! side of a role change; docs/design/managers.md has the rules of both.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -14,7 +16,7 @@ use crate::cluster::trust::{KeyStore, KeyStoreError, Renewal};
 use crate::model::assignment::NodeRecord;
 use crate::model::node::Role;
 use crate::node::error::{NodeError, blocking};
-use crate::node::manager::{Manager, ManagerConfig, ManagerEvent, backups};
+use crate::node::manager::{Manager, ManagerConfig, ManagerEvent, backups, pushed_images};
 use crate::node::membership::plan::{Autolock, ManagerState, MemberFacts, Resignation, RoleStep, Session};
 use crate::node::paths::Paths;
 use crate::report::chain;
@@ -161,7 +163,10 @@ impl LocalRole {
             (RoleStep::StartManager(raft_id), _) => self.start(raft_id).await?,
             (RoleStep::StopManager, _) => self.stop().await,
             (RoleStep::SaveRaftId(raft_id), _) => self.parts.remotes.save_raft_id(raft_id)?,
-            (RoleStep::RemoveBackups, _) => blocking(move || backups::remove(&folder, own.cluster)).await?,
+            (RoleStep::RemoveBackups, _) => {
+                pushed_images::retain(&self.parts.blobs, BTreeSet::new(), Duration::ZERO).await;
+                blocking(move || backups::remove(&folder, own.cluster)).await?;
+            }
             (RoleStep::RemoveUnencryptedBackups, _) => {
                 blocking(move || backups::remove_unencrypted(&folder, own.cluster)).await?;
             }

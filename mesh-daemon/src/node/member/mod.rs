@@ -211,6 +211,7 @@ impl RunningMember {
             peers,
             remotes: Arc::clone(&remotes),
             members: gossip.members(),
+            blobs: Arc::clone(&context.blobs),
             clock: context.clock.clone(),
             supervisor: context.supervisor.clone(),
         };

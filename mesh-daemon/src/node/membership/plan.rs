@@ -136,6 +136,7 @@ pub(crate) enum RoleStep {
     Resign,
     /// Writes a backup if one is due, and is done with the view.
     BackUp,
+    /// And the blobs of pushed images.
     RemoveBackups,
     RemoveUnencryptedBackups,
     /// Seals the key file with the swarm's unlock key, which adds a data key.

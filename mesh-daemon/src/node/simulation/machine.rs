@@ -181,6 +181,7 @@ impl Node {
             peers,
             remotes: Arc::clone(&remotes),
             members: self.gossip.subscribe(),
+            blobs: crate::runtime::images::BlobStore::new(self.paths.pushed()),
             clock: self.clock.clone(),
             supervisor: Supervisor::default(),
         };

@@ -9,7 +9,6 @@ use mesh_datapath::{Desired, MAX_SERVICES};
 use mesh_model::assignment::Assignments;
 
 use super::{INGRESS_VNI, NodeFacts, firewall};
-use crate::host::Host;
 use crate::host::Publishing;
 use crate::ipv6;
 

@@ -27,7 +27,7 @@ use mesh_model::service::Port;
 use mesh_model::state::TaskState;
 use mesh_model::task::{ContainerStatus, RestartCondition, TaskStatus};
 use mesh_model::template::TemplateContext;
-use mesh_runtime::{Container, ContainerId, Exit, NODE_NETNS, NetworkOrder, Runtime, State};
+use mesh_runtime::{Container, ContainerId, Exit, NODE_NETNS, NetworkOrder, PullPolicy, Runtime, State};
 use tokio::sync::watch;
 
 use super::bridge_network;
@@ -58,6 +58,7 @@ pub(super) enum TaskCommand {
 /// State shared by all task runners.
 pub(super) struct TaskContext {
     pub(super) runtime: Arc<dyn Runtime>,
+    pub(super) managers: Arc<dyn super::Managers>,
     /// Cache of secrets and configs.
     pub(super) payloads: Arc<Payloads>,
     pub(super) veths: VethManager,
@@ -302,7 +303,17 @@ impl TaskRunner {
     async fn prepare(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let rejected = |text: String| TaskOutcome::State(TaskState::Rejected, text, 0);
-        let container = self.describe(assigned).await?;
+        let mut container = self.describe(assigned).await?;
+        if assigned.task.spec.has_pushed_image {
+            let (node, image) = (shared.node_addresses.node, container.spec.image.clone());
+            container.pull = PullPolicy::Missing;
+            container.spec.image = tokio::select! {
+                name = Box::pin(super::pushed_image::fetch(&*shared.runtime, &*shared.managers, node, &image)) => {
+                    name.map_err(|error| rejected(chain(&error)))?
+                }
+                end = self.until_shutdown_desired() => return Err(end),
+            };
+        }
         let prepared = tokio::select! {
             prepared = shared.runtime.prepare(&container) => prepared,
             end = self.until_shutdown_desired() => return Err(end),

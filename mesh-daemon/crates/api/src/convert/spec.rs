@@ -68,6 +68,7 @@ fn task_spec(spec: &types::TaskSpec) -> Result<TaskSpec, Error> {
         force_update: spec.force_update,
         runtime: if spec.runtime == "container" { String::new() } else { spec.runtime.clone() },
         registry_auth: None,
+        has_pushed_image: false,
         docker: encode_original(spec)?,
     })
 }

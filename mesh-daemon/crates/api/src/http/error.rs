@@ -231,6 +231,7 @@ fn status_of_image(error: &ImageError) -> StatusCode {
         | ImageError::InvalidLayer { .. }
         | ImageError::Entry { .. } => StatusCode::BAD_REQUEST,
         ImageError::Full { .. }
+        | ImageError::Transfer { .. }
         | ImageError::File { .. }
         | ImageError::Unpack { .. }
         | ImageError::Unpacker { .. }

@@ -20,7 +20,8 @@ use crate::local::remote_containers::{self, ProxyTarget};
 use crate::local::{containers, engine, images, volumes};
 use crate::status::{auth, doctor, events, metrics, system, usage};
 use crate::swarm::{
-    backup, firewall, floating, membership, networks, node_volumes, nodes, secrets_configs, services, tasks,
+    backup, firewall, floating, membership, networks, node_volumes, nodes, pushed_images, revisions, secrets_configs,
+    services, tasks,
 };
 use crate::{Api, ApiContext, LocalNodeState, logs};
 
@@ -28,6 +29,7 @@ use crate::{Api, ApiContext, LocalNodeState, logs};
 pub(crate) fn routes(shared: Arc<ApiContext>) -> Router {
     Router::new()
         .merge(swarm_routes())
+        .merge(deployment_routes())
         .merge(node_routes())
         .fallback(async || Error::NoPage)
         .method_not_allowed_fallback(async || Error::NoPage)
@@ -90,6 +92,21 @@ fn swarm_routes() -> Router<Arc<ApiContext>> {
         .route("/mesh/addresses", get(floating::list).post(floating::add))
         .route("/mesh/addresses/{address}", delete(floating::remove))
         .route("/mesh/drain", post(nodes::drain).delete(nodes::undrain))
+}
+
+fn deployment_routes() -> Router<Arc<ApiContext>> {
+    Router::new()
+        .route("/mesh/blobs", post(pushed_images::missing))
+        .route("/mesh/blobs/{digest}", post(pushed_images::receive))
+        .route("/mesh/images", get(pushed_images::list).post(pushed_images::push))
+        .route("/mesh/images/{*name}", delete(pushed_images::remove))
+        .route(
+            "/mesh/stacks/{name}/revisions",
+            get(revisions::list).post(revisions::create).delete(revisions::remove_all),
+        )
+        .route("/mesh/stacks/{name}/revisions/{number}", get(revisions::inspect).post(revisions::finish))
+        .route("/mesh/versions/secret", post(secrets_configs::secret_version))
+        .route("/mesh/versions/config", post(secrets_configs::config_version))
 }
 
 fn node_routes() -> Router<Arc<ApiContext>> {

@@ -302,6 +302,9 @@ pub(crate) async fn distribution(
         }
         Err(_) => return Err(Error::bad("invalid reference format")),
     }
+    if let Some(pushed) = crate::swarm::pushed_images::describe(&api, name).await {
+        return Ok(Json(pushed));
+    }
     let credentials = crate::local::images::credentials(&headers)?;
     Ok(Json(api.containers.image(name.to_owned(), credentials).await?))
 }

@@ -11,6 +11,8 @@ pub(crate) mod node_volumes;
 pub(crate) mod nodes;
 pub(crate) mod previous_spec;
 pub(crate) mod problems;
+pub(crate) mod pushed_images;
+pub(crate) mod revisions;
 pub(crate) mod secrets_configs;
 pub(crate) mod services;
 pub(crate) mod tasks;

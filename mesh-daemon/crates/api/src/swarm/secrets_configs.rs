@@ -10,6 +10,7 @@ use mesh_model::id::{ConfigId, SecretId};
 use mesh_model::meta::Annotations;
 use mesh_model::payload::{CONFIG_BYTES, Config, PayloadSpec, SECRET_BYTES, Secret};
 use mesh_model::problem::DISK_FULL;
+use mesh_model::revision::STACK_LABEL;
 use mesh_model::service::{Service, ServiceSpec};
 use mesh_store::{Key, Tables};
 
@@ -112,6 +113,36 @@ pub(crate) async fn dry_run_config(State(api): Api, body: Body) -> Result<Status
         None => check_config(&spec, &view)?,
     }
     Ok(StatusCode::NO_CONTENT)
+}
+
+pub(crate) async fn secret_version(State(api): Api, body: Body) -> Result<Json<types::PayloadVersion>, Error> {
+    let spec = convert::payload_spec(&body::parse(&body::read(body).await?)?)?;
+    Ok(version_name(&spec, api.view().await?.secrets().iter().map(|secret| &secret.spec)))
+}
+
+pub(crate) async fn config_version(State(api): Api, body: Body) -> Result<Json<types::PayloadVersion>, Error> {
+    let spec = convert::payload_spec(&body::parse(&body::read(body).await?)?)?;
+    Ok(version_name(&spec, api.view().await?.configs().iter().map(|config| &config.spec)))
+}
+
+/// The name of the stack's version of an object that has this content, or else of its next version. Versions are counted, because a
+/// hash in the name would let readers guess a secret.
+fn version_name<'a>(wanted: &PayloadSpec, all: impl Iterator<Item = &'a PayloadSpec>) -> Json<types::PayloadVersion> {
+    let (plain, stack) = (&wanted.annotations.name, wanted.annotations.labels.get(STACK_LABEL));
+    let stem = types::payload_stem(plain);
+    let number = |spec: &PayloadSpec| match types::payload_version(&spec.annotations.name) {
+        _ if spec.annotations.name == *plain => Some(1),
+        version => version.filter(|(base, _)| *base == stem).map(|(_, number)| number),
+    };
+    let own = all.filter(|spec| spec.annotations.labels.get(STACK_LABEL) == stack);
+    let versions: Vec<_> = own.filter_map(|spec| Some((number(spec)?, spec))).collect();
+    let same = versions.iter().find(|(_, spec)| spec.data == wanted.data && spec.templating == wanted.templating);
+    let name = match (same, versions.iter().map(|(number, _)| number).max()) {
+        (Some((_, same)), _) => same.annotations.name.clone(),
+        (None, Some(last)) => format!("{stem}.v{}", last.saturating_add(1)),
+        (None, None) => plain.clone(),
+    };
+    Json(types::PayloadVersion { name, ..types::PayloadVersion::default() })
 }
 
 fn check_config(spec: &PayloadSpec, view: &Tables) -> Result<(), Error> {

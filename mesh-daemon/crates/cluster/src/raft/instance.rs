@@ -7,7 +7,7 @@ use std::time::Duration;
 use mesh_model::clock::Clock;
 use mesh_store::{Replica, Store};
 use openraft::async_runtime::WatchReceiver;
-use openraft::{Config, Instant as _, RaftMetrics, ServerState, SnapshotPolicy};
+use openraft::{Config, RaftMetrics, ServerState, SnapshotPolicy};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 

@@ -1,7 +1,7 @@
 //! RPC between nodes: gRPC over mutual TLS 1.3.
 //!
-//! Each service of a manager is a trait: [`Trust`], [`Raft`], [`Dispatcher`], [`Relay`], [`Health`]. Implementations
-//! see neither gRPC nor TLS, only the authorised [`Peer`]. All calls except those for joining need a certificate;
+//! Each service of a manager is a trait: [`Trust`], [`Raft`], [`Dispatcher`], [`Relay`], [`Blobs`], [`Health`].
+//! Implementations see neither gRPC nor TLS, only the authorised [`Peer`]. All calls except those for joining need a certificate;
 //! `Raft` needs a manager's. [`Server`] serves the management port, and [`Peers`] pools a [`ManagerClient`] per
 //! address. Both use the current [`Credentials`].
 //!
@@ -31,7 +31,7 @@ pub use network::{Listener, Network, Socket, tcp};
 pub use relays::{Invitation, Relays};
 pub use server::{Authorizer, Server, Services};
 pub use service_traits::{
-    AgentMessage, CertRequest, CertStatus, Dispatcher, Health, Hello, IssuedCert, JoinProof, ManagerAddr,
+    AgentMessage, Blobs, CertRequest, CertStatus, Dispatcher, Health, Hello, IssuedCert, JoinProof, ManagerAddr,
     ManagerMessage, PayloadChunk, Raft, Relay, Stream, Trust,
 };
 pub use status::{Code, REFUSED, REMOVED, REMOVED_BY_USER, RpcError};

@@ -216,6 +216,17 @@ pub trait Relay: Send + Sync {
     async fn reach(&self, node: NodeId, request: Bytes, down: Stream<Bytes>) -> Result<Stream<Bytes>, RpcError>;
 }
 
+/// The blobs of pushed images.
+#[async_trait]
+pub trait Blobs: Send + Sync {
+    /// Streams a blob, if a node of this role may have it.
+    async fn read(&self, node: NodeId, role: Role, digest: String) -> Result<Stream<Bytes>, RpcError>;
+
+    /// Fetches the blobs that this manager lacks from the others. [`NotFound`](super::Code::NotFound) means that it has all that
+    /// they have.
+    async fn replicate(&self, digests: Vec<String>) -> Result<(), RpcError>;
+}
+
 /// A manager's health check.
 #[async_trait]
 pub trait Health: Send + Sync {

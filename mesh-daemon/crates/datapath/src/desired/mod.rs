@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 
-use mesh_common::addr::{Addr, Mac};
+use mesh_common::addr::Mac;
 use mesh_common::limits;
 use serde::Deserialize;
 

@@ -13,7 +13,6 @@ use std::num::{NonZeroU16, NonZeroU32};
 
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
 use mesh_common::esp::MARK;
-use serde::Deserialize;
 
 use crate::desired::esp_config::Secret;
 use crate::desired::esp_config::{PrivateKey, PublicKey};

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::endpoint::{Endpoint, EndpointKey, Neighbour, NeighbourKey};
 use mesh_common::limits;
-use mesh_common::service::{Backend, Service, ServiceKey, Slot, SlotRange, TargetKey, backend_flag, service_flag};
+use mesh_common::service::{Backend, Service, ServiceKey, Slot, SlotRange, TargetKey, service_flag};
 
 use super::super::esp::has_encrypted_ports;
 use super::super::facts::Facts;

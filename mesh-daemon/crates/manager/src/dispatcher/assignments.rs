@@ -121,7 +121,10 @@ impl AssignmentSet {
                     view.nodes().iter().for_each(|node| self.node(view, node));
                 }
                 (_, AnyObject::Cluster(cluster)) => self.encryption(cluster),
-                (_, AnyObject::Secret(_) | AnyObject::Config(_)) => {}
+                (
+                    _,
+                    AnyObject::Secret(_) | AnyObject::Config(_) | AnyObject::PushedImage(_) | AnyObject::Revision(_),
+                ) => {}
             }
         }
         if events.iter().any(|event| matches!(event.object(), AnyObject::Cluster(_))) {

@@ -1,9 +1,7 @@
 //! The JSON inside the messages of a session.
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use mesh_cluster::rpc::{Code, RpcError};
-use mesh_model::format;
 use serde::Serialize;
 
 /// Encoding plain data cannot fail; the receiver would reject the empty fallback.

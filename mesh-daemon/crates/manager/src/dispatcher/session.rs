@@ -15,7 +15,6 @@ use mesh_model::id::NodeId;
 use mesh_model::node::{Node, TlsDescription};
 use mesh_model::state::TaskState;
 use mesh_model::task::TaskStatus;
-use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 
 use super::chunks::{self, MAX_ITEM};

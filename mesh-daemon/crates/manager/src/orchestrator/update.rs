@@ -11,7 +11,7 @@ use mesh_store::{Tables, is_current};
 use super::super::action::Action;
 use super::monitor::{Progress, earlier_failure};
 use super::slot::is_dirty;
-use super::slot::{Slot, guards_data, has_full_disk, is_finished, is_live};
+use super::slot::{Slot, guards_data, is_finished, is_live};
 use super::{Context, Plan, later};
 
 /// Advances the service's update, if there is one.

@@ -9,6 +9,7 @@ mod from_engine;
 pub mod gate;
 mod hosts;
 mod liveness;
+mod load;
 mod places;
 mod pull;
 pub mod to_engine;
@@ -21,11 +22,11 @@ use bollard::Docker;
 use bollard::errors::Error as EngineError;
 use bollard::models::ContainerInspectResponse;
 use bollard::query_parameters::{
-    CreateContainerOptions, EventsOptions, ImportImageOptions, KillContainerOptions, ListContainersOptions,
-    ListImagesOptions, LogsOptions, RemoveContainerOptions, RemoveImageOptions, StartContainerOptions, StatsOptions,
-    TagImageOptions, WaitContainerOptions,
+    CreateContainerOptions, EventsOptions, KillContainerOptions, ListContainersOptions, ListImagesOptions, LogsOptions,
+    RemoveContainerOptions, RemoveImageOptions, StartContainerOptions, StatsOptions, TagImageOptions,
+    WaitContainerOptions,
 };
-use futures_util::stream::{self, StreamExt as _};
+use futures_util::stream::StreamExt as _;
 use jiff::Timestamp;
 use mesh_base::report::chain;
 use mesh_model::container::ContainerSpec;
@@ -39,7 +40,7 @@ use self::hosts::PendingAddresses;
 use self::to_engine::TASK;
 use super::anonymous_volumes::ReleasedVolumes;
 use super::images::pull_policy::TagChecks;
-use super::images::{Credentials, Described, Digest, ImageSummary};
+use super::images::{BlobSource, Credentials, Described, Digest, ImageSummary};
 use super::secret_files::PendingFiles;
 use super::{
     ApiSocket, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, Health, LogQuery, LogStream,
@@ -68,6 +69,8 @@ pub struct DockerRuntime {
     failure: watch::Receiver<Option<String>>,
     tasks: Mutex<JoinSet<()>>,
     tag_checks: TagChecks,
+    /// Keeps two tasks from loading one pushed image.
+    loading: crate::locker::Locker,
     released: ReleasedVolumes,
     api: Option<ApiSocket>,
 }
@@ -94,6 +97,7 @@ impl DockerRuntime {
             files: root.join("files"),
             tasks: Mutex::new(tasks),
             tag_checks: TagChecks::default(),
+            loading: Default::default(),
             pending_files: PendingFiles::default(),
             pending_addresses: PendingAddresses::default(),
             released: ReleasedVolumes::default(),
@@ -347,24 +351,6 @@ impl DockerRuntime {
         });
         lines.boxed()
     }
-
-    async fn load_archive(&self, archive: &Path) -> Result<Vec<String>, RuntimeError> {
-        use tokio::io::AsyncReadExt as _;
-        let file = tokio::fs::File::open(archive).await.map_err(RuntimeError::file("open", archive))?;
-        let chunks = stream::try_unfold(file, |mut file| async move {
-            let mut chunk = bytes::BytesMut::with_capacity(64 << 10);
-            let read = file.read_buf(&mut chunk).await?;
-            Ok::<_, std::io::Error>((read > 0).then(|| (chunk.freeze(), file)))
-        });
-        let mut progress = Box::pin(self.docker.import_image_stream(ImportImageOptions::default(), chunks, None));
-        let mut names = Vec::new();
-        while let Some(step) = progress.next().await {
-            let step = step.map_err(failed(format!("load {}", archive.display())))?;
-            let text = step.stream.unwrap_or_default();
-            names.extend(text.lines().filter_map(|line| line.strip_prefix("Loaded image: ")).map(str::to_owned));
-        }
-        Ok(names)
-    }
 }
 
 impl Runtime for DockerRuntime {
@@ -502,6 +488,10 @@ impl Runtime for DockerRuntime {
 
     fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, ()> {
         Box::pin(self.fetch(reference, credentials))
+    }
+
+    fn fetch_pushed<'a>(&'a self, reference: &'a str, source: &'a dyn BlobSource) -> RuntimeFuture<'a, String> {
+        Box::pin(self.load_pushed(reference, source))
     }
 
     fn load<'a>(&'a self, archive: &'a Path) -> RuntimeFuture<'a, Vec<String>> {

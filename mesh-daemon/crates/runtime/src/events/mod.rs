@@ -18,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
-use super::images::{Credentials, Described, Digest, Export, ImageDetails, ImageSummary, RegistryOptions};
+use super::images::{BlobSource, Credentials, Described, Digest, Export, ImageDetails, ImageSummary, RegistryOptions};
 use super::locker::Locker;
 use super::{
     Attached, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, FileStream, Health, LogQuery,
@@ -484,6 +484,10 @@ impl Runtime for RuntimeWithEvents {
             self.publish(RuntimeEvent::Image(reference.to_owned(), ImageAction::Pulled));
             Ok(())
         })
+    }
+
+    fn fetch_pushed<'a>(&'a self, reference: &'a str, source: &'a dyn BlobSource) -> RuntimeFuture<'a, String> {
+        self.inner.fetch_pushed(reference, source)
     }
 
     fn load<'a>(&'a self, archive: &'a Path) -> RuntimeFuture<'a, Vec<String>> {

@@ -10,9 +10,13 @@ use sha2::{Digest as _, Sha256};
 
 use super::ImageError;
 use super::digest::Digest;
+use crate::disk_space::DiskSpace;
 
 /// Maximum size of a manifest, index or configuration, which are read into memory.
 pub(super) const DOCUMENT_BYTES: u64 = 4 << 20;
+
+/// What a pushed image leaves free, for the Raft log and the tasks that run.
+const MIN_FREE_BYTES: u64 = 64 << 20;
 
 const CHUNK: usize = 128 << 10;
 
@@ -68,6 +72,26 @@ impl Content {
                 0 => return ingest.commit(expected),
                 read => ingest.write(&chunk[..read])?,
             }
+        }
+    }
+
+    /// Stores a blob that arrives from another machine. It may have `max_bytes`, and leaves [`MIN_FREE_BYTES`] on the disk.
+    pub(super) fn receive(&self, from: &mut dyn Read, digest: &Digest, max_bytes: u64) -> Result<(), ImageError> {
+        let (mut ingest, mut chunk) = (self.begin(None)?, vec![0; CHUNK]);
+        loop {
+            let read =
+                from.read(&mut chunk).map_err(|source| ImageError::Transfer { digest: digest.clone(), source })?;
+            if read == 0 {
+                return ingest.commit(Some(digest)).map(drop);
+            }
+            let found = ingest.written + read as u64;
+            if found > max_bytes {
+                return Err(ImageError::Limit { what: "the size of a blob", found, limit: max_bytes });
+            }
+            if DiskSpace::of(&self.ingest).map_err(ImageError::file("stat", &self.ingest))?.free < MIN_FREE_BYTES {
+                return Err(ImageError::Full { path: self.path(digest) });
+            }
+            ingest.write(&chunk[..read])?;
         }
     }
 

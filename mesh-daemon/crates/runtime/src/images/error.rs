@@ -21,6 +21,15 @@ pub enum ImageError {
     /// A malformed digest.
     #[error(transparent)]
     NotADigest(#[from] NotADigest),
+    /// The transfer of a pushed image's blob has failed.
+    #[error("transfer blob {digest}")]
+    Transfer {
+        /// The blob.
+        digest: Digest,
+        /// The cause.
+        #[source]
+        source: io::Error,
+    },
     /// The image is not on this node.
     #[error("image \"{reference}\" is not on this node")]
     Unknown {

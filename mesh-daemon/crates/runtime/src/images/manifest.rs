@@ -103,16 +103,16 @@ pub struct ImageHealthcheck {
 }
 
 #[derive(Deserialize)]
-struct ConfigFile {
+pub(super) struct ConfigFile {
     architecture: Option<String>,
     created: Option<String>,
     config: Option<ImageConfig>,
-    rootfs: RootFs,
+    pub(super) rootfs: RootFs,
 }
 
 #[derive(Deserialize)]
-struct RootFs {
-    diff_ids: Vec<Digest>,
+pub(super) struct RootFs {
+    pub(super) diff_ids: Vec<Digest>,
 }
 
 /// A manifest or an index, distinguished by content.

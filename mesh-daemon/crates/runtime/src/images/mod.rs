@@ -5,6 +5,8 @@
 //! anything.
 
 mod archive;
+mod blob_source;
+mod blob_store;
 mod content;
 mod credentials;
 mod digest;
@@ -26,6 +28,9 @@ mod unpack;
 pub mod unpacker;
 
 pub use self::digest::NotADigest;
+pub use blob_source::BlobSource;
+pub(crate) use blob_source::{Layout, layout};
+pub use blob_store::BlobStore;
 pub use credentials::{Credentials, CredentialsError};
 pub use digest::Digest;
 pub use error::ImageError;

@@ -1,9 +1,5 @@
 //! What `docker cp` asks of the helper in a container's file system.
 
-use std::io::{Read, Write};
-use std::os::fd::{AsFd as _, AsRawFd as _};
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};

@@ -4,7 +4,6 @@
 use mesh_base::atomic_file;
 use std::fs;
 use std::path::{Path, PathBuf};
-use tokio::io::AsyncReadExt as _;
 
 use crate::RuntimeError;
 

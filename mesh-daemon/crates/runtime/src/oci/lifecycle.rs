@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_base::atomic_file;
 use mesh_base::report::chain;
 use mesh_model::id::TaskId;
 use mesh_model::signal;

@@ -68,7 +68,8 @@ use self::volumes::Volumes;
 use super::anonymous_volumes::ReleasedVolumes;
 use super::images::unpacker::Unpacker;
 use super::images::{
-    Credentials, Described, Export, ImageDetails, ImageOptions, ImageStore, ImageSummary, InUse, RegistryOptions,
+    BlobSource, Credentials, Described, Export, ImageDetails, ImageOptions, ImageStore, ImageSummary, InUse,
+    RegistryOptions,
 };
 use super::locker::Locker;
 use super::secret_files::PendingFiles;
@@ -510,6 +511,10 @@ impl Runtime for OciRuntime {
             self.0.images.pull(&lease, reference, credentials).await?;
             Ok(())
         })
+    }
+
+    fn fetch_pushed<'a>(&'a self, reference: &'a str, source: &'a dyn BlobSource) -> RuntimeFuture<'a, String> {
+        Box::pin(async move { Ok(self.0.images.fetch(reference, source).await.map(|()| reference.to_owned())?) })
     }
 
     fn load<'a>(&'a self, archive: &'a Path) -> RuntimeFuture<'a, Vec<String>> {

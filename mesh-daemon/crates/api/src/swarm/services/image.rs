@@ -1,4 +1,4 @@
-//! `POST /mesh/validate/image`: whether a service's image can be had, from its registry or on a node.
+//! `POST /mesh/validate/image`: whether a service's image can be had, from the managers, its registry or a node.
 //!
 //! Only certain absence is an error. A registry or a node that gives no answer may have the image.
 
@@ -15,6 +15,7 @@ use mesh_store::node_matches;
 use super::{Api, auth};
 use crate::http::error::Error;
 use crate::http::{body, proxy};
+use crate::swarm::pushed_images;
 use crate::{ApiContext, types};
 
 /// Timeout for the answer of one node.
@@ -27,17 +28,25 @@ pub(crate) async fn dry_run(State(api): Api, headers: HeaderMap, body: Body) -> 
     let spec: types::ServiceSpec = body::parse(&body::read(body).await?)?;
     let view = api.view().await?;
     let image = spec.task_template.container_spec.unwrap_or_default().image;
-    let deployed = view.services().by_name(&spec.name).next();
-    // Those that the nodes would get.
-    let auth = auth::from_headers(&headers)?.or_else(|| deployed?.spec.task.registry_auth.clone());
-    let credentials = auth.and_then(|auth| Credentials::of_docker(&auth.0).ok()).unwrap_or_default();
-    let Err(error) = api.containers.image(image.clone(), credentials).await else { return Ok(StatusCode::NO_CONTENT) };
-    // Docker Hub denies access to a repository that does not exist. A new service may wait for its login or its image.
-    let is_denied = error.status() == StatusCode::FORBIDDEN && deployed.is_some();
+    let error = if let Some(pushed) = pushed_images::find(&view, &image) {
+        let blobs = pushed.parts.blobs.keys().cloned().collect();
+        let lost = |error| format!("the pushed image {image} is gone: {error}");
+        api.pushed_images.replicate(blobs).await.err().map(lost)
+    } else {
+        let deployed = view.services().by_name(&spec.name).next();
+        // Those that the nodes would get.
+        let auth = auth::from_headers(&headers)?.or_else(|| deployed?.spec.task.registry_auth.clone());
+        let credentials = auth.and_then(|auth| Credentials::of_docker(&auth.0).ok()).unwrap_or_default();
+        // Docker Hub denies access to a repository that does not exist. A new service may wait for its login or its image.
+        let is_certain = |error: &Error| {
+            error.status() == StatusCode::NOT_FOUND || (error.status() == StatusCode::FORBIDDEN && deployed.is_some())
+        };
+        api.containers.image(image.clone(), credentials).await.err().filter(is_certain).map(|error| error.to_string())
+    };
+    let Some(error) = error else { return Ok(StatusCode::NO_CONTENT) };
     let constraints = spec.task_template.placement.unwrap_or_default().constraints;
     let eligible = view.nodes().iter().filter(|node| node.takes_tasks() && node_matches(node, &constraints));
-    let eligible: Vec<_> = eligible.map(|node| node.id).collect();
-    if (error.status() == StatusCode::NOT_FOUND || is_denied) && all_lack(&api, eligible, &image).await {
+    if all_lack(&api, eligible.map(|node| node.id).collect(), &image).await {
         return Err(Error::bad(format!("{error}, and no node that can run the service has the image")));
     }
     Ok(StatusCode::NO_CONTENT)

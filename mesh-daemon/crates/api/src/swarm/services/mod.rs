@@ -27,7 +27,7 @@ use mesh_store::{self as store, Tx};
 
 use super::networks::is_host;
 use super::node_volumes::search;
-use super::{json_cache, problems};
+use super::{json_cache, problems, pushed_images};
 use crate::convert::{self, name_generator};
 use crate::http::error::{Code, Error};
 use crate::http::query::Params;
@@ -88,6 +88,7 @@ pub(crate) async fn create(
         spec.name = name_generator::from(api.node.random());
     }
     validate::spec(&spec)?;
+    pushed_images::pin(&api.store()?.view(), &mut spec);
     let id = ServiceId::from_u128(api.node.random());
     let found = search(&api, id, &spec).await;
     let now = api.node.now();
@@ -203,7 +204,10 @@ fn resolve(tx: &mut Tx, spec: &types::ServiceSpec) -> Result<ServiceSpec, Error>
         }
         attachment.target = network.id.to_string();
     }
-    convert::service_spec(&spec)
+    let mut spec = convert::service_spec(&spec)?;
+    let image = &spec.task.container.image;
+    spec.task.has_pushed_image = image.contains('@') && pushed_images::find(tx, image).is_some();
+    Ok(spec)
 }
 
 /// Tasks in the `host` network have only the node's interfaces.
@@ -241,12 +245,21 @@ pub(crate) async fn update(
         Some("previous") => true,
         Some(other) => return Err(Error::bad(format!("unrecognized rollback option {other}"))),
     };
-    let spec = spec.with_defaults();
+    let (mut spec, view) = (spec.with_defaults(), api.store()?.view());
     if !is_rollback {
         validate::spec(&spec)?;
     }
-    let found = match find_object::find::<Service>(&api.store()?.view(), &name).ok() {
+    let found = match find_object::find::<Service>(&view, &name).ok() {
         Some(service) => {
+            // Scaling a service whose tag is not pinned must not replace its tasks.
+            if spec
+                .task_template
+                .container_spec
+                .as_ref()
+                .is_some_and(|it| it.image != service.spec.task.container.image)
+            {
+                pushed_images::pin(&view, &mut spec);
+            }
             let previous = is_rollback.then(|| convert::service(&service).previous_spec).flatten();
             search(&api, service.id, previous.as_ref().unwrap_or(&spec)).await
         }

@@ -177,6 +177,29 @@ impl ManagerClient {
         Ok(convert::bytes(up))
     }
 
+    /// Streams a blob of a pushed image.
+    ///
+    /// # Errors
+    /// If the manager lacks or refuses it, or does not begin in time. The stream fails if it pauses for as long.
+    pub async fn blob(&self, digest: String, deadline: Duration) -> Result<Stream<Bytes>, RpcError> {
+        let mut client = proto::blobs_client::BlobsClient::new(self.channel.clone());
+        let chunks = within(deadline, client.read(proto::BlobRequest { digest })).await?;
+        let next = move |(mut chunks, client): (tonic::Streaming<proto::BlobChunk>, _)| async move {
+            let chunk = within(deadline, async { chunks.message().await.map(tonic::Response::new) }).await?;
+            Ok(chunk.map(|chunk| (chunk.data, (chunks, client))))
+        };
+        Ok(futures_util::stream::try_unfold((chunks, client), next).boxed())
+    }
+
+    /// Waits until the manager has these blobs. Only managers may call it.
+    ///
+    /// # Errors
+    /// If it cannot get or store one.
+    pub async fn replicate(&self, digests: Vec<String>) -> Result<(), RpcError> {
+        let mut client = proto::blobs_client::BlobsClient::new(self.channel.clone());
+        Ok(client.replicate(proto::ReplicateRequest { digests }).await.map(drop)?)
+    }
+
     /// Checks that the manager is reachable and serving.
     ///
     /// # Errors

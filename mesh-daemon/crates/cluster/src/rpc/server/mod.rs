@@ -29,7 +29,7 @@ use super::limits::{
     STREAM_WINDOW_BYTES, UNAUTHENTICATED_TIMEOUT,
 };
 use super::network::{Listener, Socket};
-use super::service_traits::{Dispatcher, Health, Raft, Relay, Trust};
+use super::service_traits::{Blobs, Dispatcher, Health, Raft, Relay, Trust};
 use super::status::RpcError;
 use super::tls::Credentials;
 use crate::ca::Peer;
@@ -58,6 +58,8 @@ pub struct Services {
     pub relay: Arc<dyn Relay>,
     /// For all nodes.
     pub health: Arc<dyn Health>,
+    /// For all nodes, and partly for managers.
+    pub blobs: Arc<dyn Blobs>,
 }
 
 /// The management port of a manager.

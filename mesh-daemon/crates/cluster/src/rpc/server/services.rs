@@ -20,7 +20,7 @@ use crate::rpc::status::{Code, RpcError};
 
 /// All services of a manager.
 pub(super) fn routes(services: Services, own: NodeId) -> Routes {
-    let Services { trust, raft, dispatcher, relay, health } = services;
+    let Services { trust, raft, dispatcher, relay, health, blobs } = services;
     let raft = proto::raft_server::RaftServer::new(RaftService(raft)).max_decoding_message_size(MAX_RAFT_MESSAGE);
     Routes::new(proto::trust_server::TrustServer::new(TrustService(trust)).max_decoding_message_size(MAX_TRUST_MESSAGE))
         .add_service(raft.max_encoding_message_size(MAX_RAFT_MESSAGE))
@@ -29,6 +29,9 @@ pub(super) fn routes(services: Services, own: NodeId) -> Routes {
                 .max_decoding_message_size(MAX_MESSAGE),
         )
         .add_service(proto::relay_server::RelayServer::new(RelayService(relay)).max_decoding_message_size(MAX_MESSAGE))
+        .add_service(
+            proto::blobs_server::BlobsServer::new(BlobsService(blobs)).max_decoding_message_size(MAX_RAFT_MESSAGE),
+        )
         .add_service(
             proto::health_server::HealthServer::new(HealthService { health, own })
                 .max_decoding_message_size(MAX_TRUST_MESSAGE),
@@ -197,6 +200,30 @@ impl proto::relay_server::Relay for RelayService {
         let node = convert::id(&ask.node)?;
         let up = self.0.reach(node, ask.request, convert::bytes(chunks)).await?;
         Ok(Response::new(convert::chunks(None, up).map(Ok).boxed()))
+    }
+}
+
+struct BlobsService(Arc<dyn service_traits::Blobs>);
+
+#[async_trait]
+impl proto::blobs_server::Blobs for BlobsService {
+    type ReadStream = BoxStream<'static, Result<proto::BlobChunk, Status>>;
+
+    async fn read(&self, request: Request<proto::BlobRequest>) -> Result<Response<Self::ReadStream>, Status> {
+        let peer = any_node(&request)?;
+        let role = caller(&request)?.authorizer.admits(&peer)?;
+        let chunks = self.0.read(peer.node, role, request.into_inner().digest).await?;
+        Ok(Response::new(chunks.map(|chunk| chunk.map(|data| proto::BlobChunk { data }).map_err(Into::into)).boxed()))
+    }
+
+    /// Has no timeout: it takes as long as the image is large, and ends with its caller's connection.
+    async fn replicate(
+        &self,
+        request: Request<proto::ReplicateRequest>,
+    ) -> Result<Response<proto::ReplicateReply>, Status> {
+        manager(&request)?;
+        self.0.replicate(request.into_inner().digests).await?;
+        Ok(Response::new(proto::ReplicateReply {}))
     }
 }
 

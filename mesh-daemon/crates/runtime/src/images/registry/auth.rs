@@ -4,7 +4,6 @@
 //! token server that it names (token authentication of the distribution project).
 
 use std::time::Duration;
-use tokio::time::timeout;
 
 use reqwest::{Client, RequestBuilder, Response, Url, header};
 use serde_json::Value;

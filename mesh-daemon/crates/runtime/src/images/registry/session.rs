@@ -8,10 +8,8 @@ use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url, header}
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::ConnectTimeout;
 use super::auth::SessionKey;
 use super::auth::{self, Challenge, Token};
-use super::options::Endpoint;
 use super::response::{check_status, unreachable};
 use super::tls::CertFiles;
 use crate::images::{Credentials, ImageError, blocking};

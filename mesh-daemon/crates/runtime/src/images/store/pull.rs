@@ -1,4 +1,4 @@
-//! The operations of the image store that contact a registry.
+//! The operations of the image store that contact a registry or the managers.
 
 use oci_spec::distribution::Reference;
 
@@ -6,7 +6,9 @@ use super::{ImageStore, Lease};
 use crate::images::pull_policy::is_local_build;
 use crate::images::references::{self, Named, Origin};
 use crate::images::registry::ConnectTimeout;
-use crate::images::{Credentials, Described, Image, ImageError, blocking, manifest};
+use crate::images::{
+    BlobSource, Credentials, Described, Digest, Image, ImageError, Layout, blob_source, blocking, layout, manifest,
+};
 use crate::locker::LockGuard;
 
 const SHORT_ID_LEN: usize = 12;
@@ -76,6 +78,36 @@ impl ImageStore {
             return Ok(image);
         }
         self.download(&parsed, credentials).await
+    }
+
+    /// Gets a pushed image, which `reference` pins, unless it is local. Skips the layers that are unpacked.
+    ///
+    /// # Errors
+    /// The source fails or sends wrong content, or the disk is full.
+    pub async fn fetch(&self, reference: &str, source: &dyn BlobSource) -> Result<(), ImageError> {
+        let (parsed, lease) = (references::parse(reference)?, self.lease().await);
+        let _guard = self.lock_pull(&parsed).await;
+        if self.find_intact(&lease, reference)?.is_some() {
+            self.touch(reference);
+            return Ok(());
+        }
+        let top: Digest = parsed.digest().unwrap_or_default().parse()?;
+        let Layout { manifest, documents, layers, .. } = layout(source, &top).await?;
+        let (content, digest) = (self.0.content.clone(), manifest.clone());
+        let read = move || {
+            documents.iter().try_for_each(|(_, bytes)| content.ingest(&mut bytes.as_slice(), None).map(drop))?;
+            manifest::read(&content, &digest)
+        };
+        for (layer, (_, size)) in blocking(read).await?.layers.iter().zip(layers) {
+            let _guard = self.0.busy.lock(format!("fetch {}", layer.blob)).await;
+            if !self.0.layers.has(layer) && !self.0.content.has(&layer.blob) {
+                blob_source::fetch(self.0.content.clone(), source, &layer.blob, size).await?;
+            }
+        }
+        let index = Some(top).filter(|top| *top != manifest);
+        // The managers can give it back, as a registry can.
+        let (store, named) = (self.clone(), Named::new(manifest, index, Origin::Registry, (self.0.clock)()));
+        blocking(move || (store.references().put(parsed.whole(), named), lease).0).await
     }
 
     /// Resolves a reference in its registry.

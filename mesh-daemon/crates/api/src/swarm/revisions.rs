@@ -1,0 +1,127 @@
+//! `/mesh/stacks/NAME/revisions`: the past deployments of a stack, for `meshctl stack history` and `rollback`.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use mesh_model::format::REVISIONS;
+use mesh_model::id::RevisionId;
+use mesh_model::meta::Meta;
+use mesh_model::pushed_image::pinned_digest;
+use mesh_model::revision::{MAX_SPECS_BYTES, Outcome, Revision};
+use mesh_store::Tables;
+use mesh_store::retention::{revisions_of, surplus_revisions};
+
+use crate::http::body;
+use crate::http::error::Error;
+use crate::{ApiContext, types};
+
+type Api = State<Arc<ApiContext>>;
+
+const OUTCOMES: [(Outcome, &str); 4] = [
+    (Outcome::Unfinished, "unfinished"),
+    (Outcome::Submitted, "submitted"),
+    (Outcome::Succeeded, "succeeded"),
+    (Outcome::Failed, "failed"),
+];
+/// A longer description is cut.
+const MAX_DESCRIPTION_BYTES: usize = 256;
+
+pub(crate) async fn list(State(api): Api, Path(stack): Path<String>) -> Result<Json<Vec<types::Revision>>, Error> {
+    Ok(Json(revisions_of(&*api.view().await?, &stack).into_iter().map(summary).collect()))
+}
+
+pub(crate) async fn inspect(
+    State(api): Api,
+    Path((stack, number)): Path<(String, u64)>,
+) -> Result<Json<types::Revision>, Error> {
+    let view = api.view().await?;
+    let revision = find(&view, &stack, number)?;
+    Ok(Json(types::Revision { services: body::parse(revision.specs.as_bytes())?, ..summary(revision) }))
+}
+
+/// Appends a revision, and drops the oldest.
+pub(crate) async fn create(
+    State(api): Api,
+    Path(stack): Path<String>,
+    body: Body,
+) -> Result<Json<types::Revision>, Error> {
+    let sent: types::Revision = body::parse(&body::read(body).await?)?;
+    let specs = serde_json::to_string(&sent.services).map_err(|error| Error::internal(error.to_string()))?;
+    if specs.len() > MAX_SPECS_BYTES {
+        return Err(Error::bad(format!("the specs have {} bytes, and the limit is {MAX_SPECS_BYTES}", specs.len())));
+    }
+    let containers = || sent.services.iter().filter_map(|spec| spec.task_template.container_spec.as_ref());
+    let secrets = containers().flat_map(|it| &it.secrets).map(|secret| secret.secret_id.clone());
+    let configs = containers().flat_map(|it| &it.configs).map(|config| config.config_id.clone());
+    let revision = Revision {
+        id: RevisionId::from_u128(api.node.random()),
+        meta: Meta::default(),
+        name: String::new(),
+        stack: stack.clone(),
+        number: 0,
+        description: sent.description[..sent.description.floor_char_boundary(MAX_DESCRIPTION_BYTES)].to_owned(),
+        outcome: outcome(&sent)?,
+        specs,
+        images: containers().filter_map(|it| pinned_digest(&it.image)).map(str::to_owned).collect(),
+        payloads: secrets.chain(configs).collect(),
+    };
+    let created = api.update(|tx| {
+        let nodes = tx.nodes().iter().map(AsRef::as_ref);
+        tx.cluster().ok_or(Error::NotInSwarm)?.may_write(REVISIONS, nodes).map_err(Error::bad)?;
+        let number = revisions_of(tx, &stack).last().map_or(1, |last| last.number + 1);
+        let revision = Revision { name: format!("{stack}@{number}"), number, ..revision.clone() };
+        let created = summary(&revision);
+        tx.create(revision)?;
+        surplus_revisions(tx, &stack).into_iter().try_for_each(|id| tx.remove::<Revision>(id))?;
+        Ok(created)
+    });
+    Ok(Json(created.await?))
+}
+
+/// Sets the outcome.
+pub(crate) async fn finish(
+    State(api): Api,
+    Path((stack, number)): Path<(String, u64)>,
+    body: Body,
+) -> Result<StatusCode, Error> {
+    let outcome = outcome(&body::parse(&body::read(body).await?)?)?;
+    api.update(|tx| {
+        let id = find(tx, &stack, number)?.id;
+        Ok(tx.modify::<Revision>(id, |revision| revision.outcome = outcome)?)
+    })
+    .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(crate) async fn remove_all(State(api): Api, Path(stack): Path<String>) -> Result<StatusCode, Error> {
+    api.update(|tx| {
+        let ids: Vec<_> = revisions_of(tx, &stack).iter().map(|revision| revision.id).collect();
+        Ok(ids.into_iter().try_for_each(|id| tx.remove::<Revision>(id))?)
+    })
+    .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn find<'a>(view: &'a Tables, stack: &str, number: u64) -> Result<&'a Revision, Error> {
+    let found = view.revisions().named(&format!("{stack}@{number}")).map(AsRef::as_ref);
+    found.ok_or_else(|| Error::not_found("revision", format!("{number} of stack {stack}")))
+}
+
+fn outcome(sent: &types::Revision) -> Result<Outcome, Error> {
+    let found = OUTCOMES.into_iter().find(|(_, name)| *name == sent.outcome).map(|(outcome, _)| outcome);
+    found.ok_or_else(|| Error::bad(format!("invalid outcome \"{}\"", sent.outcome)))
+}
+
+fn summary(revision: &Revision) -> types::Revision {
+    types::Revision {
+        number: revision.number,
+        created_at: revision.meta.created_at.to_string(),
+        description: revision.description.clone(),
+        outcome: OUTCOMES.into_iter().filter(|(it, _)| *it == revision.outcome).map(|(_, name)| name).collect(),
+        payloads: revision.payloads.iter().cloned().collect(),
+        ..types::Revision::default()
+    }
+}
