@@ -1,11 +1,12 @@
 //! mesh-bench: measures the data path, the API and the cluster beside references, in one run on one machine.
 //!
-//! `mesh-bench [katran|datapath|live|net|api|cluster|scale]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
+//! `mesh-bench [katran|datapath|live|net|api|cluster|deploy|scale]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "it talks to the person who started it")]
 
 mod api;
 mod cluster;
 mod datapath;
+mod deploy;
 mod live;
 mod machine;
 mod net;
@@ -53,6 +54,7 @@ const PARTS: &[Part] = &[
     ("net", net::run),
     ("api", api::run),
     ("cluster", cluster::run),
+    ("deploy", deploy::run),
     ("scale", cluster::run_scale),
 ];
 
@@ -100,7 +102,7 @@ fn run() -> Result<()> {
         if let Some(file) = &file {
             let folder = file.parent().context("a page lies in a folder")?;
             let pictures = plot::draw(folder, name, &section)?;
-            let is_control_plane = ["api", "cluster", "scale"].contains(&name);
+            let is_control_plane = ["api", "cluster", "deploy", "scale"].contains(&name);
             page::put(
                 &if is_control_plane { folder.join("control-plane.md") } else { file.clone() },
                 name,

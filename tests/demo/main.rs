@@ -8,6 +8,7 @@
 
 mod datapath;
 mod environment;
+mod shipping;
 mod tutorial;
 
 use anyhow::{Result, bail};

@@ -65,6 +65,7 @@ pub(crate) fn play(cli: Cli, end: End) -> Result<()> {
     power_off(&mut demo)?;
     power_on(&mut demo)?;
     update(&demo)?;
+    crate::shipping::play(&demo)?;
     lose_the_manager(&mut demo)?;
     take_down(&demo)?;
     drop(demo);

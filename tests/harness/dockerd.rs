@@ -39,11 +39,19 @@ impl Dockerd {
     /// # Errors
     /// As [`Dockerd::start`].
     pub fn start_on(host: &Host) -> Result<Self> {
+        Self::start_with(host, "")
+    }
+
+    /// The same with further options.
+    ///
+    /// # Errors
+    /// As [`Dockerd::start`].
+    pub fn start_with(host: &Host, options: &str) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("mesh-dockerd-").tempdir()?;
         let path = |name: &str| folder.path().join(name).display().to_string();
         std::fs::write(folder.path().join("resolv.conf"), RESOLV_CONF)?;
         let script = format!(
-            "hostname {} && mount --bind {} /etc/resolv.conf && exec dockerd --data-root {} --exec-root {} --pidfile {} --host unix://{}",
+            "hostname {} && mount --bind {} /etc/resolv.conf && exec dockerd {options} --data-root {} --exec-root {} --pidfile {} --host unix://{}",
             host.name,
             path("resolv.conf"),
             path("root"),

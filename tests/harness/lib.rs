@@ -31,6 +31,7 @@ pub mod swarm;
 pub mod topology;
 mod vlan;
 pub mod vpn;
+pub mod workstation;
 mod xdp_pass;
 
 pub use capture::Capture;

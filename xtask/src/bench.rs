@@ -32,6 +32,8 @@ enum Part {
     Api,
     /// Failure detection and recovery times, and a node's resource usage.
     Cluster,
+    /// A small change in a large image, from the build to three nodes, beside a registry and Swarm.
+    Deploy,
     /// Ten times a typical workload on real daemons; a leader with a thousand simulated nodes.
     Scale,
 }
@@ -45,6 +47,7 @@ impl Part {
             Self::Net => "net",
             Self::Api => "api",
             Self::Cluster => "cluster",
+            Self::Deploy => "deploy",
             Self::Scale => "scale",
         }
     }

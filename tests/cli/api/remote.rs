@@ -200,3 +200,41 @@ fn readers_need_a_ca_a_port_and_a_socket_of_their_own() {
         assert!(output.status.success() == error.is_empty() && said.contains(error), "{more}: {said}");
     }
 }
+
+#[test]
+fn meshctl_connects_by_the_variables_and_the_contexts_of_the_docker_cli() {
+    let (_manager, authority, address) = served();
+    for name in ["cert.pem", "key.pem"] {
+        std::fs::copy(authority.file(&format!("client-{name}")), authority.file(name)).unwrap();
+    }
+    let (folder, config, other) = (authority.folder.path().display(), tempfile::tempdir().unwrap(), Authority::new());
+    let endpoint = format!("host=tcp://{address},ca={folder}/ca.pem,cert={folder}/cert.pem,key={folder}/key.pem");
+    let mut create = Command::new("docker");
+    assert!(
+        create
+            .env("DOCKER_CONFIG", config.path())
+            .args(["context", "create", "prod", "--docker", &endpoint])
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+    let meshctl = |variables: &[(&str, &str)], options: &[&str]| {
+        let mut command = Command::new(harness::program("meshctl").unwrap());
+        command.env_clear().env("DOCKER_CONFIG", config.path()).envs(variables.iter().copied());
+        let output = command.args(options).args(["node", "ls"]).output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    let (host, folder) = (format!("tcp://{address}"), folder.to_string());
+    let tls = [("DOCKER_HOST", host.as_str()), ("DOCKER_TLS_VERIFY", "1"), ("DOCKER_CERT_PATH", &folder)];
+    for said in [
+        meshctl(&tls, &[]),
+        meshctl(&[("DOCKER_CONTEXT", "prod")], &[]),
+        meshctl(&[("DOCKER_HOST", "unix:///no")], &["--context", "prod"]),
+    ] {
+        assert!(said.contains("node1"), "{said}");
+    }
+    assert!(meshctl(&[], &["--context", "test"]).contains("context \"test\" not found"));
+    std::fs::copy(other.file("ca.pem"), authority.file("ca.pem")).unwrap();
+    assert!(meshctl(&tls, &[]).contains("invalid peer certificate"));
+}

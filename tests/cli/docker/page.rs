@@ -50,6 +50,10 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ("GET /mesh/audit", "served: this node's audit log, for meshctl audit"),
     ("GET /mesh/usage", "served: packets and flows by service and node, for meshctl top"),
     (
+        "/mesh/blobs, /mesh/images, /mesh/stacks/{name}/revisions, /mesh/versions",
+        "served: pushed images and revisions, for meshctl image and stack",
+    ),
+    (
         "GET /mesh/volumes, /mesh/node/volumes; DELETE /mesh/nodes/{id}/volumes/{name}",
         "served: volumes by node, for meshctl volume",
     ),

@@ -191,7 +191,7 @@ fn all_that_the_daemon_would_refuse_is_reported_before_any_change() {
         ("  d: {image: web, cap_drop: [NETRAW]}", "unknown capability \"CAP_NETRAW\""),
         ("  e: {image: web, ulimits: {nofiles: 9}}", "unknown ulimit \"nofiles\""),
         ("networks: {n: {ipam: {config: [{subnet: 10.1.1.1/8}]}}}", "invalid subnet"),
-        ("secrets: {key: {content: two}}", "new content needs a new name"),
+        ("secrets: {key: {content: two, name: given-secret}}", "new content needs a new name"),
         ("configs: {empty: {content: ''}}", "must be larger than 0"),
     ];
     let refused = say(&format!("services:\n{}", lines.map(|(line, _)| line).join("\n")));
@@ -211,6 +211,31 @@ fn all_that_the_daemon_would_refuse_is_reported_before_any_change() {
         let refused = docker(&served, folder.path(), &words("stack deploy --resolve-image=never -c - s"), Some(&file));
         assert!(refused.err.contains("must start with CMD, CMD-SHELL or NONE"), "{}", refused.err);
     }
+}
+
+#[test]
+fn changed_secrets_roll_out_and_go_with_the_last_revision_that_has_them() {
+    let folder = tempfile::tempdir().unwrap();
+    let served = swarm(folder.path());
+    let meshctl = harness::program("meshctl").unwrap();
+    let say = |line: &str, stdin: Option<&str>| run(&meshctl, &served, folder.path(), &words(line), stdin);
+    let deploy = |options: &str, content: u32| {
+        let file =
+            format!("services: {{a: {{image: web, secrets: [key]}}}}\nsecrets: {{key: {{content: v{content}}}}}");
+        let outcome = say(&format!("stack deploy --resolve-image=never {options}-c - s"), Some(&file));
+        must(&outcome, "deploy");
+        outcome
+    };
+    assert!((1..=10).all(|content| !deploy("", content).out.contains("Removing")));
+    let said = deploy("", 11).out;
+    assert!(said.contains("Creating secret s_key.v11\n") && said.contains("Updating service s_a"), "{said}");
+    assert!(deploy("", 12).out.contains("Removing secret s_key"));
+    assert!(!deploy("", 5).out.contains("Creating"), "that version exists");
+    assert!(must(&say("service inspect s_a", None), "inspect").contains("s_key.v5"));
+
+    must(&say("service scale -d s_a=3", None), "scale");
+    assert!(deploy("--keep-replicas ", 5).out.contains("Unchanged service s_a"));
+    assert!(deploy("", 5).err.contains("Service s_a goes from 3 replicas to 1"));
 }
 
 #[test]

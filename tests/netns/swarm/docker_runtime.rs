@@ -112,6 +112,7 @@ fn a_node_changes_its_runtime_only_without_running_tasks() {
         })
         .unwrap();
     programs_start_with_their_network(&nodes);
+    the_engine_gets_pushed_images(&nodes);
     a_task_that_the_engine_restarts_is_replaced(&nodes, &engine);
 
     drop(engine);
@@ -123,6 +124,21 @@ fn a_node_changes_its_runtime_only_without_running_tasks() {
     nodes.nodes[0].terminate().unwrap();
     let refusal = nodes.nodes[0].start_with_engine(None).unwrap_err();
     assert!(format!("{refusal:#}").contains("does not answer"), "{refusal:#}");
+}
+
+/// The second has the layer of the first, which the engine is not given again.
+fn the_engine_gets_pushed_images(nodes: &Nodes) {
+    let archive = nodes.bed.folder("pushed").unwrap().join("image.tar");
+    let files = vec![("whoami".to_owned(), std::fs::read(harness::image::static_whoami().unwrap()).unwrap(), 0o755)];
+    for name in ["first", "second"] {
+        let (reference, entrypoint) = (format!("shop:{name}"), ["/whoami", "--name", name].map(str::to_owned).to_vec());
+        let plan = harness::image::ImagePlan { reference, files: files.clone(), entrypoint, ..Default::default() };
+        harness::image::Image::pack(&plan).unwrap().write_tar(std::fs::File::create(&archive).unwrap()).unwrap();
+        nodes.nodes[0].meshctl(&["image", "push", "--input", &archive.display().to_string()]).unwrap();
+        nodes.docker(0, &["service", "create", "-d", "--name", name, &plan.reference]).unwrap();
+        nodes.until_running(0, name, 1).unwrap();
+        nodes.docker(0, &["service", "rm", name]).unwrap();
+    }
 }
 
 fn a_task_that_the_engine_restarts_is_replaced(nodes: &Nodes, engine: &Engine) {

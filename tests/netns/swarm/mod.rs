@@ -5,6 +5,7 @@ mod api_socket;
 mod changes;
 mod clients;
 mod clouds;
+mod deployment;
 mod disk;
 mod disk_space;
 mod dns;

@@ -74,6 +74,7 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
             package("netcat-openbsd", "/usr/bin/nc", "tests and the demo open plain connections"),
             package("tcpdump", "/usr/bin/tcpdump", "tests and the demo look at the frames on the wire"),
             package("runc", "/usr/sbin/runc", "the embedded runtime's OCI runtime"),
+            package("buildah", "/usr/bin/buildah", "tests and the demo build images"),
         ],
     ),
     (
@@ -92,6 +93,8 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
             package("crun", "/usr/bin/crun", "a second OCI runtime for tests"),
             package("busybox-static", "/bin/busybox", "tests build shell images without a registry"),
             package("skopeo", "/usr/bin/skopeo", "tests push images to a registry of their own"),
+            package("openssh-client", "/usr/bin/ssh", "tests reach a node by ssh://"),
+            with_service(package("openssh-server", "/usr/sbin/sshd", "tests start an sshd on a node"), "ssh"),
             package("tini", "/usr/bin/tini-static", "the init process of containers run with --init"),
             with_service(
                 package("docker.io", "/usr/sbin/dockerd", "tests start an engine for the docker runtime"),

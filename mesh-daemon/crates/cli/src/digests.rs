@@ -14,6 +14,8 @@ use crate::types::{self, ServiceSpec, TaskSpec};
 #[derive(Default)]
 pub(super) struct Digests {
     lookups: BTreeMap<(String, Option<String>), Result<types::Distribution, ApiError>>,
+    /// The images that this command has built, which need no lookup.
+    pub(super) built: BTreeMap<String, types::Distribution>,
     warnings: Vec<String>,
 }
 
@@ -82,6 +84,7 @@ impl Digests {
     ) -> Result<&Result<types::Distribution, ApiError>> {
         Ok(match self.lookups.entry((image.to_owned(), auth.map(str::to_owned))) {
             Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) if self.built.contains_key(image) => new.insert(Ok(self.built[image].clone())),
             Entry::Vacant(new) => {
                 new.insert(match client.get_with(&format!("/distribution/{image}/json"), &headers(auth)) {
                     Ok(found) => Ok(found),
@@ -106,7 +109,7 @@ pub(super) fn keep(task: &mut TaskSpec, deployed: &TaskSpec) {
 }
 
 /// Asks the swarm whether its nodes can do without the registry.
-fn find_missing(client: &Client, spec: &ServiceSpec, auth: Option<&str>) -> Result<Option<Missing>> {
+pub(super) fn find_missing(client: &Client, spec: &ServiceSpec, auth: Option<&str>) -> Result<Option<Missing>> {
     let Err(error) = client.post_empty_with("/mesh/validate/image", spec, &headers(auth)) else { return Ok(None) };
     let ApiError { status, message } = error.downcast()?;
     // dockerd and older daemons answer 404.

@@ -1,4 +1,4 @@
-//! `meshctl image`: the images of one node.
+//! `meshctl image`: the images of one node, and those that were pushed to the swarm.
 
 use std::fs::File;
 use std::io::{IsTerminal as _, Read, stdin};
@@ -11,6 +11,7 @@ use super::batch::{self, Batch, bare};
 use super::client::{Client, escape, filter_pairs, filters};
 use super::columns::{Listing, Style, line};
 use super::formatter::{ago, decimal, short};
+use super::push;
 use crate::types;
 
 #[derive(Subcommand)]
@@ -25,6 +26,9 @@ pub(super) enum Command {
     Ls {
         #[command(flatten)]
         style: Style,
+        /// List the images that were pushed to the swarm, instead of this node's.
+        #[arg(long, conflicts_with = "filter")]
+        pushed: bool,
     },
     /// Display detailed information on one or more images.
     Inspect(batch::InspectOpts),
@@ -33,6 +37,8 @@ pub(super) enum Command {
         /// Image reference.
         image: String,
     },
+    /// Upload an image to the swarm, which then needs no registry for it.
+    Push(push::Args),
     /// Create a tag NAME that refers to IMAGE.
     Tag {
         /// Source image name or ID.
@@ -48,13 +54,24 @@ pub(super) enum Command {
         /// Force removal of the image, with all its tags.
         #[arg(short, long)]
         force: bool,
+        /// Remove images that were pushed to the swarm, instead of this node's.
+        #[arg(long, conflicts_with = "force")]
+        pushed: bool,
     },
 }
 
 pub(super) fn run(client: &Client, command: Command) -> Result<()> {
     match command {
         Command::Load { input } => load(client, input.as_deref()),
-        Command::Ls { style } => {
+        Command::Push(args) => push::run(client, &args),
+        Command::Ls { style, pushed: true } => {
+            let images: Vec<types::PushedImage> = client.get("/mesh/images")?;
+            style.print(&images, |image| format!("{}@{}", image.name, image.digest), list_pushed)
+        }
+        Command::Rm { images, pushed: true, .. } => {
+            Batch::new(&images).for_each_printing(|image| client.delete(&format!("/mesh/images/{image}")))
+        }
+        Command::Ls { style, pushed: false } => {
             let query = filters(&filter_pairs(&style.filter)?);
             let images: Vec<types::ImageSummary> = client.get(&format!("/images/json{query}"))?;
             style.print(&images, |image| short(hex(&image.id)), list)
@@ -69,7 +86,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
             let query = format!("repo={}&tag={}", escape(repository), escape(tag));
             client.post_raw(&format!("/images/{image}/tag?{query}")).map(drop)
         }
-        Command::Rm { images, force } => {
+        Command::Rm { images, force, pushed: false } => {
             let force = if force { "?force=1" } else { "" };
             Batch::new(&images).for_each_printing(|image| client.delete(&format!("/images/{image}{force}")))
         }
@@ -120,6 +137,24 @@ fn list(images: &[types::ImageSummary]) -> Listing {
                 decimal(image.size),
             ]);
         }
+    }
+    listing
+}
+
+fn list_pushed(images: &[types::PushedImage]) -> Listing {
+    let (mut listing, now) =
+        (Listing::new(["REPOSITORY", "TAG", "DIGEST", "ARCHITECTURES", "PUSHED", "SIZE", "USED BY"]), Timestamp::now());
+    for image in images {
+        let (repository, tag) = image.name.rsplit_once(':').unwrap_or((&image.name, ""));
+        listing.push([
+            repository.to_owned(),
+            if image.is_tagged { tag } else { "<none>" }.to_owned(),
+            short(hex(&image.digest)),
+            Vec::from_iter(image.configs.keys().map(String::as_str)).join(","),
+            ago(&image.pushed_at, now),
+            decimal(image.size),
+            image.used_by.clone(),
+        ]);
     }
     listing
 }

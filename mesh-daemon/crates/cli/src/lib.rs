@@ -8,7 +8,9 @@ pub mod client;
 pub mod columns;
 mod container;
 mod container_spec;
+mod dial_stdio;
 mod digests;
+mod docker_config;
 pub mod doctor;
 mod env_file;
 mod exec;
@@ -27,6 +29,7 @@ mod network;
 mod node;
 mod payload;
 mod ports;
+mod push;
 mod registry;
 mod service;
 mod shlex;
@@ -77,10 +80,13 @@ impl Diagnostics for RemoteDiagnostics {
 #[derive(Parser)]
 #[command(name = "meshctl", version)]
 struct Args<D: Subcommand> {
-    /// Daemon socket to connect to (unix://PATH or tcp://ADDRESS:PORT).
-    #[arg(short = 'H', long, env = "DOCKER_HOST", default_value = client::DEFAULT_HOST, global = true)]
-    #[arg(help_heading = "Global Options")]
-    host: String,
+    /// Daemon socket to connect to: unix://PATH, tcp://ADDRESS:PORT or ssh://USER@HOST (default: `DOCKER_HOST`, or else
+    /// unix:///run/mesh/docker.sock).
+    #[arg(short = 'H', long, global = true, help_heading = "Global Options")]
+    host: Option<String>,
+    /// Name of the docker CLI's context to use to connect to the daemon (overrides `DOCKER_HOST` and `DOCKER_CONTEXT`).
+    #[arg(long, global = true, conflicts_with = "host", help_heading = "Global Options")]
+    context: Option<String>,
     #[command(subcommand)]
     command: Command<D>,
 }
@@ -138,6 +144,9 @@ enum Command<D: Subcommand> {
     Info(info::Args),
     /// Show who changed what through this node's API.
     Audit(audit::Args),
+    /// Serve clients that connect by ssh://.
+    #[command(subcommand)]
+    System(dial_stdio::Command),
     #[command(flatten)]
     Diagnostics(D),
     /// Generate the autocompletion script for a shell (`meshctl completion bash > /etc/bash_completion.d/meshctl`).
@@ -179,7 +188,8 @@ pub fn exit(program: &str, result: Result<()>) -> ExitCode {
 /// The command fails.
 pub fn main<D: Diagnostics>() -> Result<()> {
     let args = Args::<D>::from_arg_matches(&command::<D>().get_matches())?;
-    let client = || Client::new(&args.host);
+    let host = client::select(args.host, args.context);
+    let client = || Client::new(&host);
     match args.command {
         Command::Swarm(command) => swarm::run(&client()?, command),
         Command::Node(command) => node::run(&client()?, command),
@@ -201,7 +211,8 @@ pub fn main<D: Diagnostics>() -> Result<()> {
         Command::Top(args) => top::run(&client()?, &args),
         Command::Info(args) => info::run(&client()?, &args),
         Command::Audit(args) => audit::run(&client()?, &args),
-        Command::Diagnostics(command) => command.run(&args.host),
+        Command::Diagnostics(command) => command.run(&host),
+        Command::System(dial_stdio::Command::DialStdio) => dial_stdio::run(&host),
         Command::Completion { shell } => {
             man_pages::complete(command::<D>(), shell);
             Ok(())

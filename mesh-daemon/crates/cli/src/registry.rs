@@ -1,7 +1,6 @@
 //! Registry credentials stored by `docker login`, and the names of images.
 
 use std::io::Write as _;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
@@ -31,12 +30,7 @@ fn registry(image: &str) -> &str {
 /// The credential store cannot be read. Ignoring that would hide why a login is not used.
 pub(super) fn auth(image: &str) -> Result<Option<String>> {
     let registry = registry(image);
-    let Some(path) = settings_file() else { return Ok(None) };
-    let settings: Value = match std::fs::read(&path) {
-        Ok(bytes) => serde_json::from_slice(&bytes).with_context(|| format!("read {}", path.display()))?,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error).with_context(|| format!("read {}", path.display())),
-    };
+    let settings = crate::docker_config::read()?;
     let helper = settings["credHelpers"][registry].as_str().or_else(|| settings["credsStore"].as_str());
     let found = match helper {
         Some(helper) => run_credential_helper(helper, registry)?,
@@ -51,12 +45,6 @@ pub(super) fn auth(image: &str) -> Result<Option<String>> {
 /// The request headers that carry `auth`, if any.
 pub(super) fn headers(auth: Option<&str>) -> Vec<(&'static str, String)> {
     auth.map(|auth| (AUTH, auth.to_owned())).into_iter().collect()
-}
-
-fn settings_file() -> Option<PathBuf> {
-    let folder = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
-    let folder = folder.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".docker")))?;
-    Some(folder.join("config.json"))
 }
 
 /// The `auths` entry of a registry, keyed by host or, by older clients, by URL (`https://HOST/v1/`).

@@ -1,6 +1,7 @@
 //! Lists of tasks: `service ps`, `stack ps`, `node ps`.
 
 use std::collections::BTreeMap;
+use std::io::IsTerminal as _;
 
 use anyhow::Result;
 use jiff::Timestamp;
@@ -11,7 +12,7 @@ use super::formatter::{ago, capital, image, short};
 use super::table::Output;
 use crate::types;
 
-/// Errors are truncated to this many characters.
+/// In a pipe, errors are truncated to this many characters, as by the docker CLI.
 const MAX_ERROR: usize = 30;
 
 /// Options shared by the commands that list tasks.
@@ -63,8 +64,8 @@ pub(super) fn print(client: &Client, mut tasks: Vec<types::Task>, style: &PsStyl
 
 fn row(task: &types::Task, name: String, node: String, whole: bool, now: Timestamp) -> [String; 8] {
     let container = task.spec.container_spec.clone().unwrap_or_default();
-    let mut error = task.status.err.clone();
-    if !whole && error.chars().count() > MAX_ERROR {
+    let mut error = task.status.err.trim_end().replace('\n', " ");
+    if !whole && !std::io::stdout().is_terminal() && error.chars().count() > MAX_ERROR {
         error = error.chars().take(MAX_ERROR - 1).collect::<String>() + "…";
     }
     let ports = task.status.port_status.ports.iter();

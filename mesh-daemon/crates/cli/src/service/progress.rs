@@ -90,7 +90,8 @@ fn sleep_or_interrupt(
     Err(batch::ProgramExit(0).into())
 }
 
-fn monitor(service: &types::Service) -> Duration {
+/// How long its tasks must stay running.
+pub(crate) fn monitor(service: &types::Service) -> Duration {
     let nanos = service.spec.update_config.as_ref().map_or(0, |update| update.monitor);
     u64::try_from(nanos).ok().filter(|nanos| *nanos > 0).map_or(DEFAULT_MONITOR, Duration::from_nanos)
 }

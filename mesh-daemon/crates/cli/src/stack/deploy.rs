@@ -1,23 +1,24 @@
 //! `meshctl stack deploy`. Validates the whole stack before creating anything, and skips unchanged objects.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
-use super::super::batch;
+use super::super::batch::{self, ProgramExit};
 use super::super::client::{Client, filters};
-use super::super::columns::{line, warn};
-use super::super::service::progress;
-use super::compose::{ComposeError, Node, Stack};
+use super::super::columns::warn;
+use super::super::push::Program;
+use super::builds::{StackBuilds, Then};
+use super::compose::{Builds, ComposeError, Node, Stack};
+use super::deployment::{Deployment, DeploymentOpts};
 use super::desired::DesiredStack;
 use super::field_reader::Fields;
+use super::history::{History, UNFINISHED};
 use super::images::{self, RegistryOpts};
 use super::namespace::Namespace;
 use super::references::References;
-use super::service_change::Planner;
-use super::{Files, port_conflicts, preflight, rollout};
-use crate::types::Service;
+use super::{Files, port_conflicts, preflight, rollback, versions};
+use crate::types::{Revision, Service};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -30,58 +31,119 @@ pub(crate) struct Args {
     prune: bool,
     #[command(flatten)]
     registry: RegistryOpts,
-    /// Maximum duration in seconds to wait for a dependency to be healthy or complete (0 = unlimited).
-    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
-    wait_timeout: u64,
-    /// Exit immediately instead of waiting for the stack services to converge.
-    #[arg(short, long, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set)]
-    detach: bool,
-    /// Suppress progress output.
-    #[arg(short, long)]
-    quiet: bool,
+    /// Build the images of the `build` sections on this machine, and push them to the swarm.
+    #[arg(long)]
+    build: bool,
+    /// Program that builds (default: the first that works).
+    #[arg(long, value_enum, env = "MESH_BUILDER")]
+    builder: Option<Program>,
+    /// Wait for the services to converge, and return to the last good revision if one does not.
+    #[arg(long)]
+    rollback_on_failure: bool,
+    #[command(flatten)]
+    options: DeploymentOpts,
 }
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
-    let stack = super::read(&args.files)?;
+    let mut options = args.options.clone();
+    if args.rollback_on_failure {
+        ensure!(
+            options.detach != Some(true),
+            "--rollback-on-failure waits for the services, and cannot be used with --detach"
+        );
+        options.detach = Some(false);
+    }
+    let stack = super::read(&args.files, if args.build { Builds::Run } else { Builds::Ignore })?;
     let name = namespace(args, &stack)?;
+    let builds = StackBuilds::new(&stack, &name);
     let mut desired = DesiredStack::new(&stack, &name).map_err(batch::bare)?;
-    let query = filters(&[("label", &name.filter())]);
-    let existing: Vec<Service> = client.get(&format!("/services{query}"))?;
+    let built = builds.run(client, args.builder, if options.dry_run { Then::Compare } else { Then::Push })?;
+    // After the builds, which may take minutes.
+    let live = name.services(client)?;
     let keep: BTreeSet<_> = desired.services.keys().chain(&stack.inactive).map(|key| name.of(key)).collect();
     let (pruned, existing): (Vec<_>, Vec<_>) =
-        existing.into_iter().partition(|service| args.prune && !keep.contains(&service.spec.name));
-    let mut existing: BTreeMap<_, _> =
-        existing.into_iter().map(|service| (service.spec.name.clone(), service)).collect();
+        live.iter().cloned().partition(|it| args.prune && !keep.contains(&it.spec.name));
+    let existing = existing.into_iter().map(|service| (service.spec.name.clone(), service)).collect();
 
-    let (mut references, diagnostics) = (References::default(), &stack.diagnostics);
-    references.find_networks(client, &desired, &query, diagnostics)?;
-    references.find_payloads(client, &desired, diagnostics)?;
-    preflight::check(client, &desired, &references, &existing, diagnostics)?;
-    let images = images::resolve(client, &args.registry, &mut desired, &existing, &stack)?;
-    let mut specs: Vec<_> = desired.services.values().map(|service| service.spec.clone()).collect();
-    if let Some(conflict) = port_conflicts::find(client, &specs, &pruned)? {
-        diagnostics.push(ComposeError::anywhere(conflict));
+    let mut references = check(client, &stack, &name, &mut desired, &existing)?;
+    let images = images::resolve(client, &args.registry, &mut desired, &existing, &stack, built)?;
+    let specs: BTreeMap<_, _> =
+        desired.services.iter().map(|(key, service)| (key.clone(), service.spec.clone())).collect();
+    if let Some(conflict) = port_conflicts::find(client, &Vec::from_iter(specs.values().cloned()), &pruned)? {
+        stack.diagnostics.push(ComposeError::anywhere(conflict));
     }
-    diagnostics.check().map_err(batch::bare)?;
+    stack.diagnostics.check().map_err(batch::bare)?;
     images.digests.warn();
 
-    for service in pruned {
-        line(format!("Removing service {}", service.spec.name))?;
-        client.delete(&format!("/services/{}", service.id))?;
+    let mut deployment =
+        Deployment { name: &name, live: &live, pruned, specs, dependencies: &stack.dependencies, auths: images.auths };
+    deployment.follow_replicas(&options, |replicas| replicas.is_none());
+    let history = History::new(client, &name);
+    if options.dry_run {
+        references.print_missing(&desired)?;
+    } else {
+        history.keep_live(&live)?;
+        deployment.prune(client)?;
+        references.create(client, &desired)?;
     }
-    references.create(client, &desired)?;
-    specs.iter_mut().try_for_each(|spec| references.resolve(spec))?;
-    let released = port_conflicts::release(client, &specs, &mut existing)?;
-    let planner = Planner { client, existing: &existing, auths: &images.auths, is_ordered: stack.is_ordered() };
-    let specs = desired.services.into_keys().zip(specs).collect();
-    let submitted = rollout::run(&planner, specs, &stack.dependencies, Duration::from_secs(args.wait_timeout));
-    let wait = |id: &String| if args.detach { Ok(()) } else { progress::wait(client, id, args.quiet) };
-    let deployed = submitted.and_then(|converging| converging.iter().try_for_each(wait));
-    let taken = port_conflicts::check_taken(client, &released);
-    if let (Err(_), Err(closed)) = (&deployed, &taken) {
-        warn(&format!("{closed:#}"));
+    deployment.specs.values_mut().try_for_each(|spec| references.resolve(spec))?;
+    if options.dry_run {
+        return deployment.print_plan(client);
     }
-    deployed.and(taken)
+    match deployment.run(client, &options, "deploy")? {
+        (revision, Err(error)) if args.rollback_on_failure && !error.is::<ProgramExit>() => {
+            warn(&format!("{error:#}"));
+            Err(take_back(client, &name, revision.as_ref(), &options)?)
+        }
+        (_, result) => {
+            let current = Vec::from_iter(desired.payloads.into_iter().map(|(kind, payload)| (kind, payload.spec.name)));
+            result.and_then(|()| versions::collect(client, &name, &history, &current))
+        }
+    }
+}
+
+/// Looks up what the stack refers to, and reports what the swarm would refuse.
+fn check(
+    client: &Client,
+    stack: &Stack,
+    name: &Namespace<'_>,
+    desired: &mut DesiredStack,
+    existing: &BTreeMap<String, Service>,
+) -> Result<References> {
+    let (mut references, diagnostics) = (References::default(), &stack.diagnostics);
+    versions::choose(client, desired)?;
+    references.find_networks(client, desired, &filters(&[("label", &name.filter())]), diagnostics)?;
+    references.find_payloads(client, desired, diagnostics)?;
+    preflight::check(client, desired, &references, existing, diagnostics)?;
+    Ok(references)
+}
+
+/// Rolls back after the revision `failed`, and returns the verdict.
+fn take_back(
+    client: &Client,
+    name: &Namespace<'_>,
+    failed: Option<&Revision>,
+    options: &DeploymentOpts,
+) -> Result<anyhow::Error> {
+    let not = |why: &str| Ok(batch::bare(format!("Stack {} is not rolled back: {why}", name.text())));
+    let Some(failed) = failed else { return not("the swarm has kept no revision") };
+    if failed.outcome != UNFINISHED && rollback::is_good(failed) {
+        return not("this deployment has changed nothing");
+    }
+    let revisions = History::new(client, name).list()?;
+    if revisions.last().is_some_and(|last| last.number != failed.number) {
+        return not("another deployment has begun since");
+    }
+    let Some(target) = revisions.iter().rfind(|it| it.number < failed.number && rollback::is_good(it)) else {
+        return not("no earlier revision has worked");
+    };
+    rollback::to(client, name, target.number, options)?;
+    Ok(batch::bare(format!(
+        "Revision {} of stack {} has failed, and was rolled back to {}",
+        failed.number,
+        name.text(),
+        target.number
+    )))
 }
 
 /// The stack name: the argument, or else the file's `name`.

@@ -11,7 +11,7 @@ use super::compose::Stack;
 use super::desired::DesiredStack;
 use super::namespace::IMAGE;
 use super::objects::Declared;
-use crate::types::Service;
+use crate::types::{Distribution, Service};
 
 /// Options for access to registries.
 #[derive(clap::Args)]
@@ -48,8 +48,10 @@ pub(super) fn resolve(
     desired: &mut DesiredStack,
     existing: &BTreeMap<String, Service>,
     stack: &Stack,
+    built: BTreeMap<String, Distribution>,
 ) -> Result<Images> {
     let mut images = Images::default();
+    images.digests.built = built;
     for (key, Declared { at, spec }) in &mut desired.services {
         let image = &mut spec.task_template.container_spec.get_or_insert_default().image;
         let auth = if options.with_registry_auth { registry::auth(image)? } else { None };
@@ -58,6 +60,7 @@ pub(super) fn resolve(
         let same = before.filter(|before| before.labels.get(IMAGE) == spec.labels.get(IMAGE));
         let deployed = same.map(|before| &before.task_template);
         let asks_registry = match options.resolve_image {
+            _ if images.digests.built.contains_key(&*image) => true,
             Resolve::Always => true,
             Resolve::Changed => deployed.is_none(),
             Resolve::Never => false,

@@ -1,10 +1,15 @@
 //! `meshctl stack`: deploys Compose files as swarm networks, secrets, configs and services.
 
+mod builds;
 mod compose;
 mod deploy;
 mod deploy_section;
+mod deployment;
 mod desired;
+mod difference;
+mod failure;
 mod field_reader;
+mod history;
 mod images;
 mod mounts;
 mod namespace;
@@ -14,12 +19,15 @@ mod preflight;
 mod readiness;
 mod references;
 mod remove;
+mod rollback;
 mod rollout;
 mod service;
 mod service_change;
 mod service_reader;
 #[cfg(test)]
 mod tests;
+mod versions;
+mod watch;
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -27,7 +35,8 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
-use compose::{Source, Stack};
+use compose::{Builds, Source, Stack};
+use history::History;
 use namespace::{NAMESPACE, Namespace};
 
 use super::client::{self, Client, filters};
@@ -41,6 +50,28 @@ pub(super) enum Command {
     /// Deploy a new stack or update an existing stack.
     #[command(visible_alias = "up")]
     Deploy(deploy::Args),
+    /// List the revisions of a stack.
+    History {
+        /// Stack name.
+        stack: String,
+        /// Output format.
+        #[arg(short, long, value_enum, default_value_t)]
+        output: Output,
+    },
+    /// Show how the services of a stack differ from a revision.
+    Diff {
+        /// Stack name.
+        stack: String,
+        /// Revision to compare (default: the last).
+        from: Option<u64>,
+        /// Revision to compare it with (default: the services as they are).
+        to: Option<u64>,
+        /// Output format.
+        #[arg(short, long, value_enum, default_value_t)]
+        output: Output,
+    },
+    /// Revert the services, configs and secrets of a stack to an earlier revision.
+    Rollback(rollback::Args),
     /// List stacks.
     Ls {
         /// Output format.
@@ -95,6 +126,11 @@ pub(super) struct Files {
 pub(super) fn run(client: impl Fn() -> Result<Client>, command: Command) -> Result<()> {
     match command {
         Command::Deploy(args) => deploy::run(&client()?, &args),
+        Command::History { stack, output } => History::new(&client()?, &Namespace::new(&stack)?).print(output),
+        Command::Diff { stack, from, to, output } => {
+            History::new(&client()?, &Namespace::new(&stack)?).print_difference(from, to, output)
+        }
+        Command::Rollback(args) => rollback::run(&client()?, &args),
         Command::Ls { output } => ls(&client()?, output),
         Command::Ps { stack, style } => ps(&client()?, &stack, &style),
         Command::Services { stack, style } => list_services(&client()?, &stack, &style),
@@ -103,7 +139,7 @@ pub(super) fn run(client: impl Fn() -> Result<Client>, command: Command) -> Resu
             batch::for_each(&stacks, |stack| remove::run(&client, &Namespace::new(stack)?, detach))
         }
         Command::Config { files, output } => {
-            let stack = read(&files)?;
+            let stack = read(&files, Builds::Ignore)?;
             stack.diagnostics.check().map_err(batch::bare)?;
             if output == "json" {
                 return columns::json(&stack.tree);
@@ -115,7 +151,7 @@ pub(super) fn run(client: impl Fn() -> Result<Client>, command: Command) -> Resu
 }
 
 /// Loads Compose files and prints their warnings.
-fn read(files: &Files) -> Result<Stack> {
+fn read(files: &Files, builds: Builds) -> Result<Stack> {
     let names = &files.compose_file;
     let mut sources = Vec::new();
     for name in names {
@@ -133,8 +169,8 @@ fn read(files: &Files) -> Result<Stack> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    let stack =
-        compose::load(&sources, folder, environment, &files.profile).map_err(|wrong| batch::bare(wrong.to_string()))?;
+    let stack = compose::load(&sources, folder, environment, &files.profile, builds)
+        .map_err(|wrong| batch::bare(wrong.to_string()))?;
     stack.diagnostics.take_warnings().iter().for_each(|warning| warn(warning));
     Ok(stack)
 }

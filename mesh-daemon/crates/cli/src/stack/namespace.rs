@@ -3,7 +3,8 @@
 use anyhow::Result;
 
 use super::super::batch;
-use crate::types::Labels;
+use super::super::client::{Client, filters};
+use crate::types::{Labels, Service};
 
 /// Label with the stack name, set on every object of the stack.
 pub(super) const NAMESPACE: &str = "com.docker.stack.namespace";
@@ -36,6 +37,11 @@ impl<'a> Namespace<'a> {
     pub(super) fn label(&self, mut labels: Labels) -> Labels {
         labels.insert(NAMESPACE.to_owned(), self.0.to_owned());
         labels
+    }
+
+    /// The stack's services.
+    pub(super) fn services(&self, client: &Client) -> Result<Vec<Service>> {
+        client.get(&format!("/services{}", filters(&[("label", &self.filter())])))
     }
 
     /// The label filter that selects the stack's objects.

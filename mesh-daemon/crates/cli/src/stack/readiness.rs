@@ -1,11 +1,12 @@
-//! Decides whether a service that others depend on is ready: a job when it is complete, another service when all its
-//! tasks run. A task with a health check runs only once it is healthy.
+//! Decides whether a service is ready: a job when it is complete, another service when all its tasks
+//! run. A task with a health check runs only once it is healthy.
 
 use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 
 use super::super::client::{Client, filters};
+use super::namespace::Namespace;
 use crate::types::{Service, ServiceSpec, Task};
 
 /// Failures of one replica after which a service counts as failed, although the swarm keeps restarting it. A job
@@ -38,6 +39,15 @@ pub(super) fn query(client: &Client, id: &str, baseline: u64, expected: &Service
     Ok(decide(&service, &tasks, baseline))
 }
 
+/// The tasks that have their service's spec, for all services of a stack.
+pub(super) fn current_tasks(client: &Client, name: &Namespace<'_>) -> Result<BTreeMap<String, Vec<Task>>> {
+    let tasks: Vec<Task> =
+        client.get(&format!("/tasks{}", filters(&[("label", &name.filter()), ("_up-to-date", "true")])))?;
+    let mut by_service = BTreeMap::<_, Vec<_>>::new();
+    tasks.into_iter().for_each(|task| by_service.entry(task.service_id.clone()).or_default().push(task));
+    Ok(by_service)
+}
+
 /// A baseline for a service that this deployment leaves unchanged: the operator may have removed the cause of its failures so far.
 pub(super) fn past_failures(client: &Client, id: &str) -> Result<u64> {
     let tasks: Vec<Task> = client.get(&format!("/tasks{}", filters(&[("service", id)])))?;
@@ -45,18 +55,18 @@ pub(super) fn past_failures(client: &Client, id: &str) -> Result<u64> {
 }
 
 /// The version of the last task that has ended, if the swarm still tries; else 0.
-fn last_retried(tasks: &[Task]) -> u64 {
+pub(super) fn last_retried(tasks: &[Task]) -> u64 {
     let (ended, live): (Vec<_>, Vec<_>) = tasks.iter().partition(|task| task.desired_state == "shutdown");
     ended.iter().map(|task| task.version.index).max().filter(|_| !live.is_empty()).unwrap_or(0)
 }
 
 /// Whether another client has replaced the container spec. A rollback is a failure of the service instead.
-fn is_superseded(service: &Service, expected: &ServiceSpec) -> bool {
+pub(super) fn is_superseded(service: &Service, expected: &ServiceSpec) -> bool {
     service.spec.task_template.container_spec != expected.task_template.container_spec
         && service.update_status.as_ref().is_none_or(|update| !update.state.starts_with("rollback"))
 }
 
-fn decide(service: &Service, tasks: &[Task], baseline: u64) -> Readiness {
+pub(super) fn decide(service: &Service, tasks: &[Task], baseline: u64) -> Readiness {
     let (mode, is_job) = (&service.spec.mode, is_job(&service.spec));
     let update = service.update_status.clone().unwrap_or_default();
     if update.state.starts_with("rollback") && service.version.index > baseline {

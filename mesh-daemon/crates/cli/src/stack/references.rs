@@ -1,6 +1,6 @@
 //! Finds and creates the networks, secrets and configs that the services of a stack refer to.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 
 use anyhow::{Context as _, Result};
 
@@ -125,6 +125,23 @@ impl References {
                     let id = created.map_err(|error| failed("create", error))?.id;
                     self.payloads.insert((*kind, name.clone()), types::Payload { id, ..types::Payload::default() });
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Names the objects that [`Self::create`] would create, and takes their names for their IDs.
+    pub(super) fn print_missing(&mut self, desired: &DesiredStack) -> Result<()> {
+        for name in desired.networks.own.keys() {
+            if let Entry::Vacant(missing) = self.networks.entry(name.clone()) {
+                line(format!("+ network {name}"))?;
+                missing.insert(name.clone());
+            }
+        }
+        for (kind, payload) in &desired.payloads {
+            if let Entry::Vacant(missing) = self.payloads.entry((*kind, payload.spec.name.clone())) {
+                line(format!("+ {kind} {}", payload.spec.name))?;
+                missing.insert(types::Payload { id: payload.spec.name.clone(), ..types::Payload::default() });
             }
         }
         Ok(())

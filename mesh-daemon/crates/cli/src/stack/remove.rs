@@ -7,6 +7,7 @@ use anyhow::Result;
 use super::super::batch;
 use super::super::client::{Client, filters, is_not_found};
 use super::super::columns::{line, warn};
+use super::history::History;
 use super::namespace::Namespace;
 use crate::types;
 
@@ -20,6 +21,7 @@ pub(super) fn run(client: &Client, name: &Namespace<'_>, detach: bool) -> Result
     let secrets: Vec<types::Payload> = client.get(&format!("/secrets{query}"))?;
     let configs: Vec<types::Payload> = client.get(&format!("/configs{query}"))?;
     let networks: Vec<types::Network> = client.get(&format!("/networks{query}"))?;
+    History::new(client, name).remove()?;
     if services.is_empty() && secrets.is_empty() && configs.is_empty() && networks.is_empty() {
         warn(&format!("Nothing found in stack: {}", name.text()));
         return Ok(());

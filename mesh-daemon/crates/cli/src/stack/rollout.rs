@@ -9,6 +9,7 @@ use super::super::batch;
 use super::super::client::Client;
 use super::super::columns::{line, warn};
 use super::compose::Dependencies;
+use super::failure;
 use super::readiness::{self, Readiness};
 use super::service_change::{Planner, Submitted};
 use crate::types::{Service, ServiceSpec};
@@ -42,13 +43,13 @@ impl Wait {
     }
 }
 
-/// Submits `pending`, the specs by key. Returns the IDs of the services that it has not waited for.
+/// Submits `pending`, the specs by key. Returns the services that it has not waited for.
 pub(super) fn run(
     planner: &Planner<'_>,
     mut pending: BTreeMap<String, ServiceSpec>,
     dependencies: &Dependencies,
     timeout: Duration,
-) -> Result<Vec<String>> {
+) -> Result<Vec<Submitted>> {
     let client = planner.client;
     let waits = || dependencies.values().flatten().filter(|dependency| dependency.is_awaited);
     let mut unready: BTreeSet<_> = waits().map(|dependency| dependency.service.as_str()).collect();
@@ -65,7 +66,7 @@ pub(super) fn run(
             if unready.contains(key.as_str()) {
                 waiting.insert(key, Wait::start(client, service)?);
             } else {
-                others.push(service.id);
+                others.push(service);
             }
         }
         if waiting.is_empty() {
@@ -131,7 +132,7 @@ fn first_settled(
             };
             return Ok((
                 key.clone(),
-                Some(format!("dependency {name} failed: {why}: see `meshctl service logs {name}`")),
+                Some(format!("dependency {name} failed: {}", failure::explain(client, &wait.service, &why))),
             ));
         }
         std::thread::sleep(POLL_INTERVAL);

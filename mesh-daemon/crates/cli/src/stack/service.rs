@@ -17,7 +17,7 @@ impl Reader<'_> {
     /// Builds the spec. References have names but no IDs yet.
     pub(super) fn spec(&self) -> ServiceSpec {
         let deploy = self.service.below("deploy");
-        let image = self.service.text("image");
+        let image = self.image();
         if image.is_empty() {
             let text = format!("invalid image reference for service {}: no image specified", self.key);
             self.stack.diagnostics.error(self.node.at_field("image"), text);
@@ -66,7 +66,7 @@ impl Reader<'_> {
                 .push(self.error_at(node, "credential_spec is not supported: it requires Windows nodes"));
         }
         ContainerSpec {
-            image: service.text("image"),
+            image: self.image(),
             command: service.texts("entrypoint"),
             args: service.texts("command"),
             hostname: service.text("hostname"),

@@ -1,6 +1,6 @@
 //! The context for converting one Compose service: its fields, its stack and the top-level objects.
 
-use super::compose::{ComposeError, Node, Stack};
+use super::compose::{Builds, ComposeError, Node, Stack};
 use super::field_reader::Fields;
 use super::namespace::Namespace;
 
@@ -23,6 +23,13 @@ impl<'a> Reader<'a> {
     /// Returns the value, or records the error and returns the zero value.
     pub(super) fn recover<T: Default>(&self, result: Result<T, ComposeError>) -> T {
         self.stack.diagnostics.recover(result)
+    }
+
+    /// Its image. One that is built needs no name of its own.
+    pub(super) fn image(&self) -> String {
+        let is_built = self.stack.builds == Builds::Run && self.service.node("build").is_some();
+        let default = || is_built.then(|| self.name.of(self.key).to_lowercase());
+        self.service.some_text("image").or_else(default).unwrap_or_default()
     }
 
     pub(super) fn path(&self) -> String {

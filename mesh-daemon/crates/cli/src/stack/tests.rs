@@ -16,7 +16,8 @@ fn sources(texts: &[&str]) -> Vec<Source> {
 
 fn load(texts: &[&str], profiles: &[String]) -> Result<Stack, String> {
     let environment = [("TAG", "2"), ("N", "3"), ("TOK", "t")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-    compose::load(&sources(texts), Path::new("/here"), environment.into(), profiles).map_err(|wrong| wrong.to_string())
+    compose::load(&sources(texts), Path::new("/here"), environment.into(), profiles, compose::Builds::Ignore)
+        .map_err(|wrong| wrong.to_string())
 }
 
 fn desired(texts: &[&str]) -> Result<DesiredStack, String> {
@@ -312,7 +313,9 @@ fn what_compose_reads_differently_gets_a_warning() {
         ("extra_hosts: ['foo:bar', 'a:::1', 'b=host-gateway']", "\"foo:bar\" has no effect"),
     ] {
         let text = format!("services:\n  a: {{{keys}}}\n");
-        let stack = compose::load(&sources(&[&text]), folder.path(), compose::Environment::new(), &[]).unwrap();
+        let stack =
+            compose::load(&sources(&[&text]), folder.path(), compose::Environment::new(), &[], compose::Builds::Ignore)
+                .unwrap();
         let warnings = stack.diagnostics.take_warnings();
         assert_eq!(warnings.len(), usize::from(!expected.is_empty()), "{keys}: {warnings:?}");
         assert!(warnings.concat().contains(expected), "{keys}: {warnings:?}");

@@ -91,7 +91,7 @@ fn names_a_file(node: &Node) -> bool {
 fn convert(files: &[&str], folder: &Path) -> Result<(BTreeMap<String, ServiceSpec>, String), String> {
     let sources =
         Vec::from_iter(files.iter().map(|text| Source { name: "a.yml".to_owned(), text: (*text).to_owned() }));
-    let stack = load(&sources, folder, environment(), &[]).map_err(|error| error.to_string())?;
+    let stack = load(&sources, folder, environment(), &[], super::Builds::Ignore).map_err(|error| error.to_string())?;
     let desired = DesiredStack::new(&stack, &Namespace::new("s").unwrap())?;
     let services = desired.services.into_iter().map(|(key, service)| (key, service.spec)).collect();
     Ok((services, serde_saphyr::to_string(&stack.tree).unwrap()))

@@ -40,6 +40,13 @@ pub(super) struct Source {
     pub(super) text: String,
 }
 
+/// What becomes of `build` sections.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Builds {
+    Ignore,
+    Run,
+}
+
 /// The merged Compose files.
 pub(super) struct Stack {
     pub(super) tree: Node,
@@ -47,6 +54,9 @@ pub(super) struct Stack {
     /// Keys of the services that inactive profiles leave out.
     pub(super) inactive: BTreeSet<String>,
     pub(super) environment: Environment,
+    /// The project directory.
+    pub(super) folder: PathBuf,
+    pub(super) builds: Builds,
     /// The tree is incomplete while this holds errors.
     pub(super) diagnostics: Diagnostics,
 }
@@ -74,12 +84,14 @@ pub(super) fn load(
     folder: &Path,
     environment: Environment,
     profiles: &[String],
+    builds: Builds,
 ) -> Result<Stack, ComposeError> {
     let folder = absolute(folder)?;
     let diagnostics = Diagnostics::default();
     let context =
         context::LoadContext { folder: &folder, environment: &environment, diagnostics: &diagnostics, ports: 0.into() };
-    let mut validator = validator::Validator { diagnostics: &diagnostics, ignored: BTreeSet::new() };
+    let enabled = if builds == Builds::Run { schema::BUILD_KEYS } else { &[] };
+    let mut validator = validator::Validator { diagnostics: &diagnostics, ignored: BTreeSet::new(), enabled };
     let mut missing = BTreeSet::new();
     let mut merged: Option<Node> = None;
     for spanned::Document { root: mut file, resets } in parse(sources)? {
@@ -90,6 +102,9 @@ pub(super) fn load(
         validator.check(&mut file, &schema::FILE, "");
         diagnostics.recover(remove_version(&mut file));
         normalize::all(&mut file, &context);
+        if builds == Builds::Run {
+            normalize::builds(&mut file, &context);
+        }
         match &mut merged {
             Some(merged) => {
                 resets.iter().for_each(|path| merge::reset(merged, path));
@@ -110,7 +125,7 @@ pub(super) fn load(
     let dependencies = depends_on::graph(&tree, &jobs, &inactive, &diagnostics);
     lint::ineffective_keys(&tree, &diagnostics);
     depends_on::shorten(&mut tree);
-    Ok(Stack { tree, dependencies, inactive, environment, diagnostics })
+    Ok(Stack { tree, dependencies, inactive, environment, folder, builds, diagnostics })
 }
 
 /// Parses the files. Values that a later file discards are dropped unchecked; those in short syntax go in the merge.

@@ -1,6 +1,5 @@
 //! Normalisation: expands short syntax, reads `env_file` and resolves paths, so that later stages handle one form only.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -9,7 +8,6 @@ use super::context::LoadContext;
 use super::diagnostics::Diagnostics;
 use super::error::ComposeError;
 use super::error::Span;
-use super::interpolation::Environment;
 use super::lint::{USE_COMPOSE, has_dotenv_syntax};
 use super::ports;
 use super::spanned::{Map, Node, Value};
@@ -54,6 +52,39 @@ pub(super) fn all(file: &mut Node, context: &LoadContext<'_>) {
             let path = context.path(file.text().unwrap_or_default());
             file.value = Value::Text(path);
         }
+    }
+}
+
+/// Normalises the `build` sections. An argument without a value takes that of the environment, or is left to the Dockerfile.
+pub(super) fn builds(file: &mut Node, context: &LoadContext<'_>) {
+    for (_, (_, service)) in file.map_mut().into_iter().flat_map(|file| each(file, &["services"])) {
+        let Some(build) = service.get_mut("build") else { continue };
+        if build.text().is_some() {
+            build.value = Value::Map([("context".to_owned(), build.clone())].into_iter().collect());
+        }
+        let Some(build) = build.map_mut() else { continue };
+        if let Some(folder) = build.get_mut("context")
+            && let Some(text) = folder.text().filter(|text| !text.contains("://") && !text.starts_with("git@"))
+        {
+            folder.value = Value::Text(context.path(text));
+        }
+        if let Some(args) = build.get_mut("args") {
+            let listed =
+                args.items().iter().filter_map(|item| Some((item.text()?, item))).map(|(text, item)| {
+                    match text.split_once('=') {
+                        Some((name, value)) => (name, Some(value.to_owned()), item),
+                        None => (text, None, item),
+                    }
+                });
+            let mapped = args.map().into_iter().flatten().map(|(name, node)| (name.as_str(), node.plain(), node));
+            let set = listed.chain(mapped).filter_map(|(name, value, node)| {
+                Some((name.to_owned(), node.with_text(value.or_else(|| context.environment.get(name).cloned())?)))
+            });
+            args.value = Value::Map(set.collect());
+        }
+        pairs(build, "labels");
+        pairs(build, "additional_contexts");
+        sources(build, "secrets");
     }
 }
 

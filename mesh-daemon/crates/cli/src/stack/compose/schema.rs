@@ -61,6 +61,37 @@ pub(super) const FILE: Shape = Fields(&[
     ("configs", Named(&FILE_OBJECT)),
 ]);
 
+/// The keys of a service that count only when its image is built.
+pub(super) const BUILD_KEYS: &[(&str, Shape)] = &[("build", Either(&[Text, BUILD])), ("platform", Text)];
+
+const USE_PUSH: Shape = Refused("build the image yourself, and send it with `meshctl image push`");
+const BUILD: Shape = Fields(&[
+    ("additional_contexts", PAIRS),
+    ("args", PAIRS),
+    ("cache_from", TEXTS),
+    ("cache_to", TEXTS),
+    ("context", Text),
+    ("dockerfile", Text),
+    ("dockerfile_inline", USE_PUSH),
+    ("entitlements", USE_PUSH),
+    ("extra_hosts", TEXTS),
+    ("isolation", Ignored),
+    ("labels", PAIRS),
+    ("network", Text),
+    ("no_cache", Bool),
+    ("platforms", TEXTS),
+    ("privileged", USE_PUSH),
+    ("provenance", Ignored),
+    ("pull", Bool),
+    ("sbom", Ignored),
+    ("secrets", List(&FILE_USE)),
+    ("shm_size", Text),
+    ("ssh", TEXTS),
+    ("tags", Ignored),
+    ("target", Text),
+    ("ulimits", USE_PUSH),
+]);
+
 const SERVICE: Shape = Fields(&[
     ("annotations", Ignored),
     ("attach", Ignored),

@@ -14,6 +14,8 @@ pub(super) struct Validator<'a> {
     pub(super) diagnostics: &'a Diagnostics,
     /// The keys without effect that the files use.
     pub(super) ignored: BTreeSet<&'static str>,
+    /// Keys with the shapes that they have in place of [`Ignored`].
+    pub(super) enabled: &'static [(&'static str, Shape)],
 }
 
 impl Validator<'_> {
@@ -59,7 +61,10 @@ impl Validator<'_> {
             match fields.iter().find(|(field, _)| *field == name) {
                 // A key without a value is absent.
                 Some(_) if item.value == Value::Null && !self.diagnostics.is_rejected(&item.at) => continue,
-                Some((field, Ignored)) => self.ignored.extend([*field]),
+                Some((field, Ignored)) => match self.enabled.iter().find(|(enabled, _)| enabled == field) {
+                    Some((_, shape)) => self.check(&mut item, shape, &format!("{path}.{name}")),
+                    None => self.ignored.extend([*field]),
+                },
                 Some((_, shape)) => self.check(&mut item, shape, format!("{path}.{name}").trim_start_matches('.')),
                 None if name.starts_with("x-") => {}
                 None => {

@@ -1,11 +1,14 @@
-//! Blocking HTTP client for the Docker API at `DOCKER_HOST`, with one connection per request.
+//! Blocking HTTP client for the Docker API at `DOCKER_HOST`, with one connection per request. Over SSH they share one session.
+
+mod endpoint;
+mod ssh;
+mod tls;
 
 use std::fmt;
 use std::io::Read;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use futures_util::stream;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, StreamBody};
@@ -19,10 +22,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use self::endpoint::{Address, Endpoint};
 use crate::types::ErrorBody;
 
-/// Default socket of meshd.
-pub(super) const DEFAULT_HOST: &str = "unix:///run/mesh/docker.sock";
+pub(super) use self::endpoint::{DEFAULT_HOST, of_docker, select};
 
 /// API version of requests, slightly above the version that `api::types` was recorded with.
 const VERSION: &str = "v1.47";
@@ -68,29 +71,23 @@ fn streamed_body(from: impl Read + Send + 'static) -> Content {
     StreamBody::new(stream::unfold(Box::new(from) as Box<dyn Read + Send>, next)).boxed_unsync()
 }
 
-enum Address {
-    Unix(PathBuf),
-    Tcp(String),
-}
-
 /// API client for one node.
 pub struct Client {
+    /// The argument of [`Client::new`].
+    pub(super) selected: String,
+    /// Its URL.
     host: String,
     address: Address,
     runtime: tokio::runtime::Runtime,
 }
 
 impl Client {
-    /// Creates a client for `unix://PATH` or `tcp://HOST:PORT`.
-    pub fn new(host: &str) -> Result<Self> {
-        let address = match host.split_once("://") {
-            Some(("unix", path)) => Address::Unix(path.into()),
-            Some(("tcp" | "http", address)) => Address::Tcp(address.to_owned()),
-            _ => bail!("invalid host \"{host}\": expected unix://PATH or tcp://ADDRESS:PORT"),
-        };
+    /// Creates a client for a `unix://`, `tcp://` or `ssh://` URL, or for `context://NAME` of the docker CLI.
+    pub fn new(selected: &str) -> Result<Self> {
+        let Endpoint { host, address } = Endpoint::new(selected)?;
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
-        Ok(Self { host: host.to_owned(), address, runtime })
+        Ok(Self { selected: selected.to_owned(), host, address, runtime })
     }
 
     /// Sends a GET and decodes the JSON response.
@@ -249,6 +246,8 @@ impl Client {
             Address::Tcp(address) => {
                 exchange_over(TcpStream::connect(address).await.with_context(unreachable)?, request).await?
             }
+            Address::Tls(tls) => exchange_over(tls.connect().await.with_context(unreachable)?, request).await?,
+            Address::Ssh(ssh) => exchange_over(ssh.connect().await.with_context(unreachable)?, request).await?,
         };
         if response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(response);

@@ -1,0 +1,138 @@
+//! The docker, podman or buildah of this machine, which builds and saves images.
+
+use std::fs::File;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use super::archive::{self, SavedImage};
+use crate::client::{self, Client};
+
+/// Where a local Docker Engine may be, if the docker CLI is set to the swarm.
+const LOCAL_CONTEXTS: [&str; 5] = ["default", "desktop-linux", "rootless", "colima", "orbstack"];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Program {
+    Docker,
+    Podman,
+    Buildah,
+}
+
+impl Program {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Docker => "docker",
+            Self::Podman => "podman",
+            Self::Buildah => "buildah",
+        }
+    }
+}
+
+/// What a `build` section asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Build {
+    pub(crate) image: String,
+    pub(crate) context: String,
+    /// Those that all three programs spell alike.
+    pub(crate) options: Vec<String>,
+}
+
+pub(crate) struct Builder {
+    program: Program,
+    /// A context of the docker CLI, in place of what its environment says.
+    context: Option<&'static str>,
+}
+
+impl Builder {
+    /// The first that works.
+    pub(crate) fn find(client: &Client, wanted: Option<Program>) -> Result<Self> {
+        let missing = || match wanted {
+            Some(program) => format!("no builder: `{} version` fails on this machine", program.name()),
+            None => "no builder: this machine needs podman, buildah, or docker with a running engine".to_owned(),
+        };
+        Self::all(client, wanted).next().with_context(missing)
+    }
+
+    /// The first that has an image.
+    pub(super) fn with_image(client: &Client, wanted: Option<Program>, name: &str) -> Result<Self> {
+        let mut asked = Vec::new();
+        for builder in Self::all(client, wanted) {
+            let inspect =
+                if builder.program == Program::Buildah { ["inspect", "--type=image"] } else { ["image", "inspect"] };
+            if builder.command().args(inspect).args(["--", name]).output().is_ok_and(|output| output.status.success()) {
+                return Ok(builder);
+            }
+            asked.push(builder.program.name());
+        }
+        ensure!(!asked.is_empty(), "this machine has no podman, buildah, or docker with a running engine: use --input");
+        bail!("no such image on this machine: {name} (asked {})", asked.join(", "))
+    }
+
+    fn all(client: &Client, wanted: Option<Program>) -> impl Iterator<Item = Self> {
+        let is_set_to_swarm = client::of_docker().as_ref() == Some(&client.selected);
+        let contexts = if is_set_to_swarm { LOCAL_CONTEXTS.map(Some).to_vec() } else { vec![None] };
+        let dockers = contexts.into_iter().map(|context| Self { program: Program::Docker, context });
+        let others = [Program::Podman, Program::Buildah].map(|program| Self { program, context: None });
+        dockers.chain(others).filter(move |it| wanted.is_none_or(|wanted| wanted == it.program)).filter(Self::works)
+    }
+
+    /// A docker CLI that leads to meshd is no builder.
+    fn works(&self) -> bool {
+        let format = (self.program == Program::Docker).then_some("--format={{json .Server}}");
+        let output = self.command().arg("version").args(format).output();
+        output
+            .is_ok_and(|output| output.status.success() && !String::from_utf8_lossy(&output.stdout).contains("\"mesh"))
+    }
+
+    fn command(&self) -> Command {
+        let mut command = Command::new(self.program.name());
+        if let Some(context) = self.context {
+            for name in ["DOCKER_HOST", "DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"] {
+                command.env_remove(name);
+            }
+            command.env("DOCKER_CONTEXT", context);
+        }
+        command.stdin(Stdio::null());
+        command
+    }
+
+    /// Runs it with its output on stderr.
+    fn run(&self, command: &mut Command, what: &str) -> Result<()> {
+        let program = self.program.name();
+        let status = command.stdout(std::io::stderr()).status().with_context(|| format!("run {program}"))?;
+        ensure!(status.success(), "{program} has failed to {what} ({status})");
+        Ok(())
+    }
+
+    /// Returns the image's id.
+    pub(super) fn build(&self, build: &Build, platform: &str) -> Result<String> {
+        let folder = tempfile::tempdir().context("create a temporary folder")?;
+        let (id, mut command) = (folder.path().join("id"), self.command());
+        command.args(["build", "--platform", platform, "--tag", &build.image, "--iidfile"]).arg(&id);
+        if self.program != Program::Docker {
+            // Without a cache each build is a new image, and the OCI format has no health checks.
+            command.args(["--layers", "--format=docker"]);
+        }
+        self.run(command.args(&build.options).arg(&build.context), &format!("build {}", build.image))?;
+        Ok(std::fs::read_to_string(id).context("read the id of the built image")?.trim().to_owned())
+    }
+
+    /// Saves an image to a temporary file, which disappears with the result.
+    pub(super) fn save(&self, image: &str) -> Result<Vec<SavedImage>> {
+        let folder = tempfile::tempdir().context("create a temporary folder")?;
+        let (path, mut command) = (folder.path().join("image.tar"), self.command());
+        match self.program {
+            Program::Docker => command.args(["save", "--output"]).arg(&path).args(["--", image]),
+            Program::Podman => command.args(["save", "--quiet", "--output"]).arg(&path).args(["--", image]),
+            Program::Buildah => {
+                command.args(["push", "--quiet", "--", image, &format!("docker-archive:{}", path.display())])
+            }
+        };
+        if self.program != Program::Docker {
+            // They want the logins of that folder even for a local copy, and fail if it has none.
+            command.env_remove("DOCKER_CONFIG");
+        }
+        self.run(&mut command, &format!("save {image}"))?;
+        archive::read(File::open(&path)?).with_context(|| format!("read what {} has saved", self.program.name()))
+    }
+}

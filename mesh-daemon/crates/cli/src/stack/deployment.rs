@@ -1,0 +1,146 @@
+//! What a deployment and a rollback share: records a revision, submits the services, watches them and gives the verdict.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+use anyhow::Result;
+
+use super::super::batch::{self, ProgramExit};
+use super::super::client::Client;
+use super::super::columns::{line, warn};
+use super::compose::Dependencies;
+use super::history::{self, FAILED, History, SUBMITTED, SUCCEEDED, UNFINISHED};
+use super::namespace::Namespace;
+use super::service_change::Planner;
+use super::{difference, port_conflicts, rollout, watch};
+use crate::types::{Revision, Service, ServiceSpec};
+
+#[derive(Clone, clap::Args)]
+pub(super) struct DeploymentOpts {
+    /// Show what would change, field by field, and change nothing.
+    #[arg(long)]
+    pub(super) dry_run: bool,
+    /// Leave the number of replicas of deployed services as it is.
+    #[arg(long)]
+    pub(super) keep_replicas: bool,
+    /// Maximum duration in seconds to wait for a dependency, or for the progress of a service (0 = unlimited).
+    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
+    wait_timeout: u64,
+    /// Exit immediately instead of waiting for the stack services to converge (default: unless the output is a terminal).
+    #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(super) detach: Option<bool>,
+    /// Suppress progress output.
+    #[arg(short, long)]
+    quiet: bool,
+}
+
+/// The services of a stack as they are, and as they are to be.
+pub(super) struct Deployment<'a> {
+    pub(super) name: &'a Namespace<'a>,
+    pub(super) live: &'a [Service],
+    /// Those of them that are removed.
+    pub(super) pruned: Vec<Service>,
+    /// The specs to submit, by their key in `dependencies`.
+    pub(super) specs: BTreeMap<String, ServiceSpec>,
+    pub(super) dependencies: &'a Dependencies,
+    /// The registry credentials to send, by service name.
+    pub(super) auths: BTreeMap<String, String>,
+}
+
+impl Deployment<'_> {
+    fn kept(&self) -> impl Iterator<Item = &Service> {
+        self.live.iter().filter(|service| self.pruned.iter().all(|pruned| pruned.id != service.id))
+    }
+
+    /// Gives the specs the counts that their services have now, or warns of those that lose theirs unasked.
+    pub(super) fn follow_replicas(&mut self, options: &DeploymentOpts, is_unasked: impl Fn(Option<u64>) -> bool) {
+        for spec in self.specs.values_mut() {
+            let deployed = self.live.iter().find(|service| service.spec.name == spec.name);
+            let now = deployed.and_then(|service| service.spec.mode.replicated.as_ref()?.replicas);
+            let (Some(now), Some(mode)) = (now, &mut spec.mode.replicated) else { continue };
+            let wanted = mode.replicas.unwrap_or(1);
+            if options.keep_replicas {
+                mode.replicas = Some(now);
+            } else if wanted != now && is_unasked(mode.replicas) {
+                warn(&format!(
+                    "Service {} goes from {now} replicas to {wanted}: --keep-replicas leaves the count alone",
+                    spec.name
+                ));
+            }
+        }
+    }
+
+    /// All services that the stack has afterwards.
+    fn wanted(&self) -> Vec<ServiceSpec> {
+        let others =
+            self.kept().map(|service| &service.spec).filter(|it| self.specs.values().all(|spec| spec.name != it.name));
+        self.specs.values().chain(others).cloned().collect()
+    }
+
+    pub(super) fn print_plan(&self, client: &Client) -> Result<()> {
+        let differences =
+            difference::readable(client, difference::between(&history::specs(self.live), &self.wanted()))?;
+        difference::print(&differences)?;
+        line(format!("Dry run: {} of the services of stack {} would change", differences.len(), self.name.text()))
+    }
+
+    pub(super) fn prune(&self, client: &Client) -> Result<()> {
+        self.pruned.iter().try_for_each(|service| {
+            line(format!("Removing service {}", service.spec.name))?;
+            client.delete(&format!("/services/{}", service.id))
+        })
+    }
+
+    /// Records the revision, and returns it with the result. `description` is that of a new one.
+    pub(super) fn run(
+        self,
+        client: &Client,
+        options: &DeploymentOpts,
+        description: &str,
+    ) -> Result<(Option<Revision>, Result<()>)> {
+        let (name, history) = (self.name, History::new(client, self.name));
+        let revision = history.begin(self.live, self.wanted(), description)?;
+        let is_watched = !options.detach.unwrap_or_else(|| !std::io::stdout().is_terminal());
+        let result = self.submit(client, options, is_watched);
+        let outcome = match &result {
+            Err(error) if error.is::<ProgramExit>() => return Ok((revision, result)),
+            Err(_) => FAILED,
+            Ok(()) if is_watched => SUCCEEDED,
+            Ok(()) => SUBMITTED,
+        };
+        // A repeated deployment makes no revision worse than it has been.
+        let is_news = |it: &&Revision| {
+            it.outcome != outcome && it.outcome != SUCCEEDED && (outcome != SUBMITTED || it.outcome == UNFINISHED)
+        };
+        if let Some(Err(error)) = revision.as_ref().filter(is_news).map(|it| history.finish(it.number, outcome)) {
+            warn(&format!("{error:#}"));
+        }
+        let number = revision.as_ref().map(|it| format!(" (revision {})", it.number)).unwrap_or_default();
+        let result = match result {
+            Ok(()) if is_watched && !options.quiet => line(format!("Stack {} has converged{number}", name.text())),
+            Err(error) if is_watched => {
+                Err(batch::bare(format!("{error:#}\nStack {} has failed{number}", name.text())))
+            }
+            result => result,
+        };
+        Ok((revision, result))
+    }
+
+    fn submit(self, client: &Client, options: &DeploymentOpts, is_watched: bool) -> Result<()> {
+        let mut existing = self.kept().map(|service| (service.spec.name.clone(), service.clone())).collect();
+        let released = port_conflicts::release(client, &Vec::from_iter(self.specs.values().cloned()), &mut existing)?;
+        let is_ordered = self.dependencies.values().flatten().any(|dependency| dependency.is_awaited);
+        let planner = Planner { client, existing: &existing, auths: &self.auths, is_ordered };
+        let timeout = Duration::from_secs(options.wait_timeout);
+        let deployed = match rollout::run(&planner, self.specs, self.dependencies, timeout) {
+            Ok(submitted) if is_watched => watch::run(client, self.name, submitted, timeout, options.quiet),
+            submitted => submitted.map(drop),
+        };
+        let taken = port_conflicts::check_taken(client, &released);
+        if let (Err(_), Err(closed)) = (&deployed, &taken) {
+            warn(&format!("{closed:#}"));
+        }
+        deployed.and(taken)
+    }
+}

@@ -1,0 +1,45 @@
+//! Explains why a service has failed: the error of its last task that has one, uncut, and that task's last log lines.
+
+use anyhow::Result;
+
+use super::super::client::{Client, filters};
+use super::super::stdcopy::Frames;
+use super::service_change::Submitted;
+use crate::types::Task;
+
+const LOG_LINES: usize = 10;
+
+/// Appends to `why` what the tasks since this deployment tell. What cannot be read is left out.
+pub(super) fn explain(client: &Client, service: &Submitted, why: &str) -> String {
+    let tasks: Vec<Task> = client.get(&format!("/tasks{}", filters(&[("service", &service.id)]))).unwrap_or_default();
+    let has_ended = |task: &Task| ["failed", "rejected", "complete"].contains(&task.status.state.as_str());
+    let is_telling = |task: &&Task| {
+        (has_ended(task) && task.version.index > service.baseline)
+            || why.contains(task.status.err.as_str()) && !task.status.err.is_empty()
+    };
+    let Some(task) = tasks.iter().filter(is_telling).max_by_key(|task| task.version.index) else {
+        return why.to_owned();
+    };
+    let mut text = why.trim_end().to_owned();
+    if !why.contains(task.status.err.trim_end()) {
+        text += &format!(": {}", task.status.err.trim_end());
+    }
+    for line in String::from_utf8_lossy(&log_tail(client, task).unwrap_or_default()).lines() {
+        text += &format!("\n    | {}", line.replace(|letter: char| letter.is_control() && letter != '\t', ""));
+    }
+    text
+}
+
+fn log_tail(client: &Client, task: &Task) -> Result<Vec<u8>> {
+    let stream = client.get_raw(&format!("/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}", task.id))?;
+    if task.spec.container_spec.as_ref().is_some_and(|container| container.tty) {
+        return Ok(stream.to_vec());
+    }
+    let mut text = Vec::new();
+    Frames::default().feed(&stream, |output, bytes| {
+        // 3 carries the daemon's own errors.
+        text.extend(bytes.iter().filter(|_| output != 3));
+        Ok(())
+    })?;
+    Ok(text)
+}

@@ -1,0 +1,166 @@
+//! The revisions of a stack: records them around a deployment, and shows them in `stack history` and `stack diff`.
+
+use anyhow::{Context as _, Result, ensure};
+use jiff::Timestamp;
+
+use super::super::client::{Client, escape, is_not_found};
+use super::super::columns::{self, Listing, line, warn};
+use super::super::formatter::ago;
+use super::super::table::Output;
+use super::difference;
+use super::namespace::Namespace;
+use super::readiness::{self, Readiness};
+use crate::types::{Revision, Service, ServiceSpec};
+
+pub(super) const UNFINISHED: &str = "unfinished";
+pub(super) const SUBMITTED: &str = "submitted";
+pub(super) const SUCCEEDED: &str = "succeeded";
+pub(super) const FAILED: &str = "failed";
+/// The description of a revision that has what ran before a deployment, if no other has that.
+pub(super) const FOUND: &str = "as found";
+
+pub(super) struct History<'a> {
+    client: &'a Client,
+    name: &'a Namespace<'a>,
+    path: String,
+}
+
+pub(super) fn specs(services: &[Service]) -> Vec<ServiceSpec> {
+    services.iter().map(|service| service.spec.clone()).collect()
+}
+
+impl<'a> History<'a> {
+    pub(super) fn new(client: &'a Client, name: &'a Namespace<'a>) -> Self {
+        Self { client, name, path: format!("/mesh/stacks/{}/revisions", escape(name.text())) }
+    }
+
+    /// Oldest first, without their services.
+    pub(super) fn list(&self) -> Result<Vec<Revision>> {
+        match self.client.get(&self.path) {
+            // dockerd and older daemons keep none.
+            Err(error) if is_not_found(&error) => Ok(Vec::new()),
+            answer => answer,
+        }
+    }
+
+    /// The same for commands that need some.
+    pub(super) fn existing(&self) -> Result<Vec<Revision>> {
+        let revisions: Vec<Revision> = self.client.get(&self.path)?;
+        ensure!(
+            !revisions.is_empty(),
+            "stack {} has no revisions: `meshctl stack deploy` makes them",
+            self.name.text()
+        );
+        Ok(revisions)
+    }
+
+    pub(super) fn services(&self, number: u64) -> Result<Vec<ServiceSpec>> {
+        Ok(self.client.get::<Revision>(&format!("{}/{number}", self.path))?.services)
+    }
+
+    fn has(&self, revision: Option<&Revision>, specs: &[ServiceSpec]) -> Result<bool> {
+        let Some(revision) = revision else { return Ok(false) };
+        Ok(difference::between(&self.services(revision.number)?, specs).is_empty())
+    }
+
+    /// Makes sure that a revision has the `live` services before they are changed. If nobody has watched them, their tasks decide
+    /// its outcome.
+    pub(super) fn keep_live(&self, live: &[Service]) -> Result<()> {
+        let (revisions, specs) = (self.list()?, specs(live));
+        let last_good = revisions.iter().rfind(|revision| revision.outcome == SUCCEEDED);
+        if let Some(last) = revisions.last()
+            && self.has(Some(last), &specs)?
+        {
+            let is_open = [UNFINISHED, SUBMITTED].contains(&last.outcome.as_str());
+            return if is_open { self.finish(last.number, self.judge(live)?) } else { Ok(()) };
+        }
+        if !live.is_empty() && !self.has(last_good, &specs)? {
+            self.create(specs, FOUND, self.judge(live)?);
+        }
+        Ok(())
+    }
+
+    fn judge(&self, live: &[Service]) -> Result<&'static str> {
+        let tasks = readiness::current_tasks(self.client, self.name)?;
+        let decide = |it: &Service| readiness::decide(it, tasks.get(&it.id).map_or(&[], Vec::as_slice), 0);
+        let found: Vec<_> = live.iter().map(decide).collect();
+        Ok(match found.iter().any(|it| matches!(it, Readiness::Failed(_))) {
+            true => FAILED,
+            false if found.iter().all(|it| *it == Readiness::Ready) => SUCCEEDED,
+            false => SUBMITTED,
+        })
+    }
+
+    /// Records the services that a deployment is to leave, unless it changes nothing. Returns the revision that has them.
+    pub(super) fn begin(
+        &self,
+        live: &[Service],
+        wanted: Vec<ServiceSpec>,
+        description: &str,
+    ) -> Result<Option<Revision>> {
+        let last = self.list()?.pop();
+        if difference::between(&specs(live), &wanted).is_empty() && self.has(last.as_ref(), &wanted)? {
+            return Ok(last);
+        }
+        Ok(self.create(wanted, description, UNFINISHED))
+    }
+
+    /// A swarm that cannot keep a revision still gets its deployment.
+    fn create(&self, services: Vec<ServiceSpec>, description: &str, outcome: &str) -> Option<Revision> {
+        let revision = Revision {
+            services,
+            description: description.to_owned(),
+            outcome: outcome.to_owned(),
+            ..Revision::default()
+        };
+        let created = self.client.post(&self.path, &revision);
+        if let Some(error) = created.as_ref().err().filter(|error| !is_not_found(error)) {
+            warn(&format!("No revision of stack {} is kept: {error:#}", self.name.text()));
+        }
+        created.ok()
+    }
+
+    pub(super) fn finish(&self, number: u64, outcome: &str) -> Result<()> {
+        let revision = Revision { outcome: outcome.to_owned(), ..Revision::default() };
+        self.client.post_empty(&format!("{}/{number}", self.path), &revision).context("record the outcome")
+    }
+
+    pub(super) fn remove(&self) -> Result<()> {
+        self.client.delete(&self.path).or_else(|error| if is_not_found(&error) { Ok(()) } else { Err(error) })
+    }
+
+    /// `stack history`.
+    pub(super) fn print(&self, output: Output) -> Result<()> {
+        let revisions = self.existing()?;
+        if output == Output::Json {
+            return columns::json(&revisions);
+        }
+        let (mut listing, now) =
+            (Listing::new(["REVISION", "CREATED", "OUTCOME", "DESCRIPTION", "CHANGED"]), Timestamp::now());
+        let mut before = None;
+        for Revision { number, created_at, outcome, description, .. } in revisions {
+            let services = self.services(number)?;
+            let changed = before.map(|before: Vec<_>| difference::between(&before, &services)).unwrap_or_default();
+            let changed = Vec::from_iter(changed.iter().map(|it| it.name.as_str())).join(", ");
+            listing.push([number.to_string(), ago(&created_at, now), outcome, description, changed]);
+            before = Some(services);
+        }
+        listing.print()?;
+        if !difference::between(&before.unwrap_or_default(), &specs(&self.name.services(self.client)?)).is_empty() {
+            warn(&format!("The services differ from the last revision: see `meshctl stack diff {}`", self.name.text()));
+        }
+        Ok(())
+    }
+
+    /// `stack diff`: from a revision, by default the last, to another or to the services as they are.
+    pub(super) fn print_difference(&self, from: Option<u64>, to: Option<u64>, output: Output) -> Result<()> {
+        let from = from.or(self.existing()?.last().map(|last| last.number)).unwrap_or_default();
+        let after = to.map_or_else(|| Ok(specs(&self.name.services(self.client)?)), |to| self.services(to))?;
+        let differences = difference::readable(self.client, difference::between(&self.services(from)?, &after))?;
+        match output {
+            Output::Json => columns::json(&differences),
+            Output::Table if differences.is_empty() => line(format!("No difference from revision {from}")),
+            Output::Table => difference::print(&differences),
+        }
+    }
+}

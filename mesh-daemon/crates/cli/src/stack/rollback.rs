@@ -1,0 +1,124 @@
+//! `meshctl stack rollback`: deploys the specs of an earlier revision. Jobs, volumes and networks stay as they are.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context as _, Result};
+
+use super::super::client::Client;
+use super::super::columns::{line, warn};
+use super::super::{batch, digests};
+use super::compose::Dependencies;
+use super::deployment::{Deployment, DeploymentOpts};
+use super::history::{self, FOUND, History, SUBMITTED, SUCCEEDED};
+use super::namespace::Namespace;
+use super::readiness::is_job;
+use super::{difference, port_conflicts};
+use crate::types::{Network, Payload, Revision, Service, ServiceSpec};
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Stack name.
+    stack: String,
+    /// Revision to return to (default: the last one that differs and has not failed).
+    revision: Option<u64>,
+    #[command(flatten)]
+    options: DeploymentOpts,
+}
+
+pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
+    let name = Namespace::new(&args.stack)?;
+    let (history, live) = (History::new(client, &name), name.services(client)?);
+    history.existing()?;
+    let number = args.revision.map_or_else(|| previous(&history, &live), |number| Ok(Some(number)))?;
+    let number = number.with_context(|| {
+        format!("stack {0} has no earlier revision that worked: see `meshctl stack history {0}`", args.stack)
+    })?;
+    to(client, &name, number, &args.options)
+}
+
+/// Whether a rollback may choose it unasked.
+pub(super) fn is_good(revision: &Revision) -> bool {
+    [SUCCEEDED, SUBMITTED].contains(&revision.outcome.as_str())
+}
+
+/// The last good revision that differs from what runs. Scaling since the last deployment is not what a user means to undo.
+fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<u64>> {
+    let without_jobs = |mut specs: Vec<ServiceSpec>| {
+        specs.retain(|spec| !is_job(spec));
+        specs
+    };
+    let unscaled = |specs: &[ServiceSpec]| {
+        let mut specs = specs.to_vec();
+        specs.iter_mut().filter_map(|spec| spec.mode.replicated.as_mut()).for_each(|mode| mode.replicas = None);
+        specs
+    };
+    let (mut revisions, live) = (history.list()?, without_jobs(history::specs(live)));
+    if let Some(at) = revisions.iter().rposition(|revision| revision.description != FOUND)
+        && difference::between(&unscaled(&without_jobs(history.services(revisions[at].number)?)), &unscaled(&live))
+            .is_empty()
+    {
+        revisions.truncate(at);
+    }
+    for revision in revisions.iter().rev().filter(|revision| is_good(revision)) {
+        if !difference::between(&without_jobs(history.services(revision.number)?), &live).is_empty() {
+            return Ok(Some(revision.number));
+        }
+    }
+    Ok(None)
+}
+
+pub(super) fn to(client: &Client, name: &Namespace<'_>, number: u64, options: &DeploymentOpts) -> Result<()> {
+    let (history, live) = (History::new(client, name), name.services(client)?);
+    let target = history.services(number)?;
+    let pruned = live.iter().filter(|it| target.iter().all(|spec| spec.name != it.spec.name)).cloned().collect();
+    let differing: BTreeSet<_> =
+        difference::between(&history::specs(&live), &target).into_iter().map(|it| it.name).collect();
+    let (jobs, specs): (Vec<_>, Vec<_>) = target.into_iter().partition(is_job);
+    let specs = specs.into_iter().map(|spec| (spec.name.clone(), spec)).collect();
+    let mut deployment =
+        Deployment { name, live: &live, pruned, specs, dependencies: &Dependencies::new(), auths: BTreeMap::new() };
+    let mut problems =
+        check(client, deployment.specs.values().filter(|spec| differing.contains(&spec.name)).collect())?;
+    problems.extend(port_conflicts::find(
+        client,
+        &Vec::from_iter(deployment.specs.values().cloned()),
+        &deployment.pruned,
+    )?);
+    if !problems.is_empty() {
+        return Err(batch::bare(format!(
+            "{}\nStack {} cannot return to revision {number}",
+            problems.join("\n"),
+            name.text()
+        )));
+    }
+    line(format!("Rolling stack {} back to revision {number}", name.text()))?;
+    for job in jobs.iter().filter(|job| differing.contains(&job.name)) {
+        warn(&format!("Job {} is not run again: what it has done to volumes or databases stays", job.name));
+    }
+    deployment.follow_replicas(options, |_| true);
+    if options.dry_run {
+        return deployment.print_plan(client);
+    }
+    history.keep_live(&live)?;
+    deployment.prune(client)?;
+    deployment.run(client, options, &format!("rollback to {number}"))?.1
+}
+
+/// Names what the specs need and the swarm no longer has.
+fn check(client: &Client, specs: Vec<&ServiceSpec>) -> Result<Vec<String>> {
+    let mut ids: BTreeSet<_> = client.get::<Vec<Network>>("/networks")?.into_iter().map(|network| network.id).collect();
+    for kind in ["/secrets", "/configs"] {
+        ids.extend(client.get::<Vec<Payload>>(kind)?.into_iter().map(|payload| payload.id));
+    }
+    let check_one = |spec: &ServiceSpec| {
+        let container = spec.task_template.container_spec.clone().unwrap_or_default();
+        let secrets = container.secrets.iter().map(|it| ("secret", &it.secret_name, &it.secret_id));
+        let configs = container.configs.iter().map(|it| ("config", &it.config_name, &it.config_id));
+        let networks = spec.task_template.networks.iter().map(|it| ("network", &it.target, &it.target));
+        let gone = secrets.chain(configs).chain(networks).filter(|(.., id)| !ids.contains(*id));
+        let gone = gone.map(|(kind, name, _)| format!("{kind} {name} has been removed"));
+        let image = digests::find_missing(client, spec, None)?.map(|missing| missing.0);
+        Ok(Vec::from_iter(gone.chain(image).map(|why| format!("service {}: {why}", spec.name))))
+    };
+    Ok(batch::in_parallel(specs, Ok, check_one)?.concat())
+}

@@ -1,0 +1,190 @@
+//! Watches all services of a deployment at once, until each has converged or one no longer can.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+use super::super::batch;
+use super::super::client::Client;
+use super::super::columns::line;
+use super::super::service::progress;
+use super::failure;
+use super::namespace::Namespace;
+use super::readiness::{self, Readiness};
+use super::service_change::Submitted;
+use crate::types::{Service, ServiceSpec, Task};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// After the first failure, the other services get this long to show theirs.
+const FAILURE_GRACE: Duration = Duration::from_secs(2);
+/// A task that fits no node may yet get the resources of one that is stopping.
+const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A service, and what was last seen of it.
+struct Watched {
+    submitted: Submitted,
+    /// Its spec at the first look.
+    spec: Option<ServiceSpec>,
+    /// Its progress as it is printed, and since when.
+    status: (String, Instant),
+    ready_since: Option<Instant>,
+    state: Readiness,
+}
+
+impl Watched {
+    fn new(submitted: Submitted, now: Instant) -> Self {
+        Self {
+            submitted,
+            spec: None,
+            status: (String::new(), now),
+            ready_since: None,
+            state: Readiness::Pending(String::new()),
+        }
+    }
+
+    /// `timeout` counts from the last progress; zero is none.
+    fn observe(&mut self, service: &Service, tasks: &[Task], timeout: Duration, now: Instant) -> Readiness {
+        let is_unchanged = self.submitted.unchanged.is_some();
+        if self.spec.is_none() && is_unchanged {
+            self.submitted.baseline = self.submitted.baseline.max(readiness::last_retried(tasks));
+        }
+        if readiness::is_superseded(service, self.spec.get_or_insert_with(|| service.spec.clone())) {
+            return Readiness::Failed("another client has changed it during this deployment".to_owned());
+        }
+        let found = match readiness::decide(service, tasks, self.submitted.baseline) {
+            // No node may be meant to run it.
+            Readiness::Pending(_)
+                if service.spec.mode.global.is_some() && tasks.is_empty() && service.update_status.is_none() =>
+            {
+                Readiness::Ready
+            }
+            found => found,
+        };
+        let status = status(service, tasks, &found);
+        if status != self.status.0 {
+            self.status = (status, now);
+        }
+        self.ready_since = (found == Readiness::Ready).then(|| self.ready_since.unwrap_or(now));
+        let is_proven = readiness::is_job(&service.spec)
+            || if is_unchanged {
+                !tasks.is_empty()
+                    && tasks.iter().all(|task| task.status.state == "running" || task.status.state == "shutdown")
+            } else {
+                service.update_status.as_ref().is_some_and(|update| update.state == "completed")
+            };
+        let waited = now - self.status.1;
+        match found {
+            Readiness::Ready
+                if !is_proven && self.ready_since.is_some_and(|since| now - since < progress::monitor(service)) =>
+            {
+                Readiness::Pending(String::new())
+            }
+            Readiness::Pending(error) if error.starts_with("no suitable node") && waited > UNSCHEDULABLE_TIMEOUT => {
+                Readiness::Failed(error)
+            }
+            Readiness::Pending(_) if !timeout.is_zero() && waited > timeout => Readiness::Failed(format!(
+                "no progress for {} seconds (--wait-timeout): {}",
+                timeout.as_secs(),
+                self.status.0
+            )),
+            found => found,
+        }
+    }
+}
+
+fn status(service: &Service, tasks: &[Task], found: &Readiness) -> String {
+    let live = || tasks.iter().filter(|task| task.desired_state != "shutdown" && task.desired_state != "remove");
+    let state = if readiness::is_job(&service.spec) { "complete" } else { "running" };
+    let (mode, done) = (&service.spec.mode, live().filter(|task| task.status.state == state).count());
+    let wanted =
+        mode.replicated.as_ref().map(|it| it.replicas).or(mode.replicated_job.as_ref().map(|it| it.total_completions));
+    let counts =
+        format!("{done} out of {} tasks {state}", wanted.map_or(live().count() as u64, |wanted| wanted.unwrap_or(1)));
+    match found {
+        Readiness::Pending(error) if !error.is_empty() => format!("{counts}: {}", error.trim_end()),
+        Readiness::Pending(_) | Readiness::Ready | Readiness::Failed(_) => counts,
+    }
+}
+
+/// Fails with the cause for each service that has failed.
+pub(super) fn run(
+    client: &Client,
+    name: &Namespace<'_>,
+    services: Vec<Submitted>,
+    timeout: Duration,
+    is_quiet: bool,
+) -> Result<()> {
+    let mut watched: Vec<_> = services.into_iter().map(|service| Watched::new(service, Instant::now())).collect();
+    let (mut interrupts, mut failed_at) = (client.interrupts()?, None);
+    let say = |text: String| if is_quiet { Ok(()) } else { line(text) };
+    let is_open = |it: &Watched| matches!(it.state, Readiness::Pending(_));
+    loop {
+        // Tasks first: a rollback makes the old tasks up to date, and must not go unseen.
+        let (tasks, services, now) = (readiness::current_tasks(client, name)?, name.services(client)?, Instant::now());
+        for it in watched.iter_mut().filter(|it| is_open(it)) {
+            let (tasks, before) = (tasks.get(&it.submitted.id).map_or(&[][..], Vec::as_slice), it.status.0.clone());
+            it.state = match services.iter().find(|service| service.id == it.submitted.id) {
+                Some(service) => it.observe(service, tasks, timeout, now),
+                None => Readiness::Failed("it was removed".to_owned()),
+            };
+            match &it.state {
+                Readiness::Ready => say(format!("verify: Service {} converged", it.submitted.name))?,
+                Readiness::Failed(_) => failed_at = failed_at.or(Some(now)),
+                Readiness::Pending(_) if it.status.0 != before => {
+                    say(format!("{}: {}", it.submitted.name, it.status.0))?
+                }
+                Readiness::Pending(_) => {}
+            }
+        }
+        if !watched.iter().any(is_open) || failed_at.is_some_and(|at| now - at > FAILURE_GRACE) {
+            return failed_at.map_or(Ok(()), |_| Err(report(client, &watched)));
+        }
+        if client.sleep_or_interrupt(&mut interrupts, POLL_INTERVAL.max(now.elapsed())) {
+            line(format!(
+                "Operation continuing in background. Use `meshctl stack ps {}` to check progress.",
+                name.text()
+            ))?;
+            return Err(batch::ProgramExit(0).into());
+        }
+    }
+}
+
+fn report(client: &Client, watched: &[Watched]) -> anyhow::Error {
+    let lines = watched.iter().filter_map(|Watched { submitted, status, state, .. }| {
+        let (verdict, why) = match state {
+            Readiness::Ready => return None,
+            Readiness::Failed(why) => ("failed", why),
+            Readiness::Pending(_) => ("has not converged yet", &status.0),
+        };
+        Some(format!("service {} {verdict}: {}", submitted.name, failure::explain(client, submitted, why)))
+    });
+    batch::bare(Vec::from_iter(lines).join("\n"))
+}
+
+#[test]
+fn a_service_must_stay_ready_and_may_not_wait_for_ever() {
+    use serde_json::{from_value, json};
+    let service: Service = from_value(json!({"Spec": {"Mode": {"Replicated": {"Replicas": 1}}}})).unwrap();
+    // Each look is "SECONDS STATE ERROR", with a timeout of 100 s.
+    for (looks, expected) in [
+        (&["0 running ", "4 running "][..], "Pending"),
+        (&["0 running ", "5 running "], "Ready"),
+        (&["0 running ", "3 starting ", "5 running "], "Pending"),
+        (&["0 pending no suitable node", "29 pending no suitable node"], "Pending"),
+        (&["0 pending no suitable node", "31 pending no suitable node"], "Failed(\"no suitable node"),
+        (&["0 preparing ", "90 preparing slow", "150 preparing slow"], "Pending"),
+        (&["0 preparing ", "101 preparing "], "Failed(\"no progress"),
+    ] {
+        let start = Instant::now();
+        let mut watched =
+            Watched::new(Submitted { id: String::new(), name: String::new(), baseline: 0, unchanged: None }, start);
+        for look in looks {
+            let [seconds, state, error] = look.splitn(3, ' ').collect::<Vec<_>>()[..] else { panic!() };
+            let task =
+                from_value(json!({"Status": {"State": state, "Err": error}, "DesiredState": "running", "Slot": 1}));
+            let now = start + Duration::from_secs(seconds.parse().unwrap());
+            watched.state = watched.observe(&service, &[task.unwrap()], Duration::from_secs(100), now);
+        }
+        assert!(format!("{:?}", watched.state).starts_with(expected), "{looks:?}: {:?}", watched.state);
+    }
+}

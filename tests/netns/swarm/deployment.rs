@@ -1,0 +1,199 @@
+//! From code to cluster and back: a real sshd, a real builder, no registry.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use harness::clients::ask;
+use harness::nodes::{NodeOptions, Nodes};
+use harness::workstation::{Workstation, noise};
+use harness::{Testbed, Transport};
+
+use super::slots::docker;
+use super::{image_with, plan, swarm, swarm_on, turn};
+
+const PORT: u16 = 8080;
+const STACK: &str = "services:
+  web:
+    build: .
+    image: shop
+    ports: ['8080:7000']
+    secrets: [key]
+    deploy:
+      mode: global
+      update_config: {parallelism: 0, order: start-first, monitor: 1s}
+      restart_policy: {delay: 100ms}
+secrets:
+  key: {file: key}
+";
+const DEPLOY: &str = "meshctl stack deploy --build --detach=false -c stack.yml shop";
+
+#[track_caller]
+fn say(laptop: &Workstation, line: &str) -> String {
+    laptop.command(line).unwrap().run().unwrap().stdout
+}
+
+/// Both outputs of a command that must fail.
+#[track_caller]
+fn refused(laptop: &Workstation, line: &str) -> String {
+    let output = laptop.command(line).unwrap().attempt().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output}");
+    output.stdout + &output.stderr
+}
+
+#[track_caller]
+fn assert_has(text: &str, parts: &[&str]) {
+    assert!(parts.iter().all(|part| text.contains(part)), "not all of {parts:?} in:\n{text}");
+}
+
+#[track_caller]
+fn until_version(nodes: &Nodes, version: &str) {
+    let names = || -> anyhow::Result<BTreeSet<_>> {
+        (0..30)
+            .map(|_| Ok(ask(&nodes.bed.clients[0].ns, Transport::Tcp, nodes.nodes[0].host.ip4, PORT)?.name))
+            .collect()
+    };
+    nodes.until(version, |_| Ok(names()? == [version.to_owned()].into())).unwrap();
+}
+
+/// The blobs of pushed images that a node has, the largest first.
+fn blobs(nodes: &Nodes, at: usize) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(nodes.nodes[at].root().join("pushed/blobs/sha256")).into_iter().flatten();
+    let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+    paths.sort_by_key(|path| std::cmp::Reverse(path.metadata().map_or(0, |file| file.len())));
+    paths
+}
+
+#[test]
+fn a_laptop_ships_a_change_and_takes_a_broken_one_back() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let mut laptop = Workstation::new(&nodes.bed, &nodes.bed.clients[0], &nodes.nodes[0]).unwrap();
+    laptop.use_ssh(&nodes.nodes[0]).unwrap();
+    for (name, content) in
+        [("stack.yml", STACK.into()), ("key", "one".into()), ("base", noise(4 << 20).unwrap()), ("code", "1".into())]
+    {
+        laptop.write(name, content).unwrap();
+    }
+    laptop.write_dockerfile(&["base", "code"], &["--name", "v1"]).unwrap();
+    assert_has(&say(&laptop, DEPLOY), &["Creating secret shop_key\n", "Stack shop has converged (revision 1)"]);
+    assert_eq!(laptop.logins().unwrap(), 1);
+    until_version(&nodes, "v1");
+    let tasks = nodes.running(0, "shop_web").unwrap();
+    assert_has(&say(&laptop, DEPLOY), &["Unchanged service shop_web", "(revision 1)"]);
+    assert_eq!(nodes.running(0, "shop_web").unwrap(), tasks);
+
+    ["code", "key"].into_iter().for_each(|name| laptop.write(name, "2").unwrap());
+    laptop.write_dockerfile(&["base", "code"], &["--name", "v2"]).unwrap();
+    let plan = say(&laptop, &format!("{DEPLOY} --dry-run"));
+    assert_has(&plan, &["+ secret shop_key.v2", "~ service shop_web", "-> \"shop:latest@(new image)\""]);
+    assert_eq!(
+        (
+            say(&laptop, "meshctl secret ls -q").lines().count(),
+            say(&laptop, "meshctl image ls --pushed -q").lines().count()
+        ),
+        (1, 1)
+    );
+    let before = laptop.sent_bytes().unwrap();
+    say(&laptop, DEPLOY);
+    assert!(laptop.sent_bytes().unwrap() - before < 1 << 20, "the unchanged layers were sent");
+    until_version(&nodes, "v2");
+
+    laptop.write("Dockerfile", "FROM scratch\nCOPY absent /\n").unwrap();
+    assert_has(&refused(&laptop, DEPLOY), &["buildah has failed to build shop:latest"]);
+    laptop.write_dockerfile(&["base", "code"], &["--nmae", "v3"]).unwrap();
+    let said = refused(&laptop, &format!("{DEPLOY} --rollback-on-failure"));
+    assert_has(
+        &said,
+        &[
+            "service shop_web failed: ",
+            "non-zero exit",
+            "    | ",
+            "--nmae",
+            "Revision 3 of stack shop has failed, and was rolled back to 2",
+        ],
+    );
+    until_version(&nodes, "v2");
+    check_history(&nodes, &laptop);
+}
+
+fn check_history(nodes: &Nodes, laptop: &Workstation) {
+    let history: serde_json::Value = serde_json::from_str(&say(laptop, "meshctl stack history shop -o json")).unwrap();
+    let outcomes: Vec<_> =
+        history.as_array().unwrap().iter().map(|revision| revision["Outcome"].as_str().unwrap()).collect();
+    assert_eq!(outcomes, ["succeeded", "succeeded", "failed", "succeeded"]);
+    assert_has(&say(laptop, "meshctl stack rollback --detach=false shop"), &["back to revision 1"]);
+    until_version(nodes, "v1");
+    assert_has(&say(laptop, "meshctl service inspect shop_web"), &["\"SecretName\": \"shop_key\""]);
+
+    assert_eq!(say(laptop, "meshctl stack diff shop"), "No difference from revision 5\n");
+    docker(nodes, "service update -d --env-add DB_PASSWORD=hunter2 --env-add MODE=test shop_web");
+    let changes = ["+ ContainerSpec.Env.MODE: \"test\"", "+ ContainerSpec.Env.DB_PASSWORD: (hidden)"];
+    assert_has(&say(laptop, "meshctl stack diff shop"), &changes);
+    say(laptop, "meshctl secret rm shop_key.v2");
+    assert_has(
+        &refused(laptop, "meshctl stack rollback shop 2"),
+        &["service shop_web: secret shop_key.v2 has been removed"],
+    );
+
+    let ping = laptop.command(&format!(
+        "ssh root@{} docker --host unix://{} system dial-stdio",
+        nodes.nodes[0].host.ip4,
+        nodes.nodes[0].socket().display()
+    ));
+    assert_has(&ping.unwrap().input(b"GET /_ping HTTP/1.1\r\nHost: docker\r\n\r\n").run().unwrap().stdout, &["200 OK"]);
+    say(laptop, "meshctl stack rm shop");
+    assert_has(&refused(laptop, "meshctl stack history shop"), &["has no revisions"]);
+}
+
+#[test]
+fn a_pushed_image_outlasts_a_damaged_copy_and_the_manager_that_took_it() {
+    let _turn = turn();
+    let nodes = swarm(3, 1);
+    let laptop = Workstation::new(&nodes.bed, &nodes.bed.clients[0], &nodes.nodes[0]).unwrap();
+    image_with("shop:1", &["shop"])
+        .unwrap()
+        .write_tar(std::fs::File::create(laptop.project.join("shop.tar")).unwrap())
+        .unwrap();
+    let push = "meshctl image push --input shop.tar";
+    assert_has(&say(&laptop, push), &["Pushed", "shop:1: digest: sha256:"]);
+    assert!(!say(&laptop, push).contains("Pushed"));
+    assert!(!nodes.docker(2, &["images"]).unwrap().contains("shop"), "no task uses it");
+
+    std::fs::write(&blobs(&nodes, 0)[0], "damaged").unwrap();
+    docker(&nodes, "service create -d --name web --restart-delay 1s --constraint node.hostname==node2 shop:1");
+    assert_has(&docker(&nodes, "service inspect web"), &["shop:1@sha256:"]);
+    let is_named =
+        |nodes: &Nodes| Ok(nodes.docker(0, &["service", "ps", "--no-trunc", "web"])?.contains("push it again"));
+    nodes.until("the lost blob is named", is_named).unwrap();
+    assert_has(&say(&laptop, push), &["Pushed"]);
+    nodes.until_running(0, "web", 1).unwrap();
+
+    docker(&nodes, "node promote node2");
+    docker(&nodes, "node demote node1");
+    nodes.until("the former manager has no blobs", |nodes| Ok(blobs(nodes, 0).is_empty())).unwrap();
+    let create = "service create -d --no-resolve-image --name other --constraint node.hostname==node3 shop:1";
+    nodes.until("node2 leads", |nodes| Ok(nodes.leader(1)? == 1)).unwrap();
+    nodes.docker(1, &create.split(' ').collect::<Vec<_>>()).unwrap();
+    nodes.until_running(1, "other", 1).unwrap();
+}
+
+#[test]
+fn a_push_needs_room_on_a_majority_of_the_managers() {
+    let _turn = turn();
+    let nodes = swarm_on(Testbed::new(&plan(2)).unwrap(), 2, |_| NodeOptions {
+        root_disk: Some(256),
+        ..NodeOptions::default()
+    });
+    let laptop = Workstation::new(&nodes.bed, &nodes.bed.clients[0], &nodes.nodes[0]).unwrap();
+    image_with("shop:1", &["shop"])
+        .unwrap()
+        .write_tar(std::fs::File::create(laptop.project.join("shop.tar")).unwrap())
+        .unwrap();
+    let push = "meshctl image push --input shop.tar";
+    for (full, said) in [(0, "No space left on device"), (1, "1 of 2 managers have the blobs")] {
+        let refusal = harness::disk::while_full(&nodes.nodes[full].root(), || Ok(refused(&laptop, push)));
+        assert_has(&refusal.unwrap(), &[said, "No space left on device"]);
+    }
+    nodes.until("the push succeeds", |_| laptop.command(push)?.run().map(|_| true)).unwrap();
+    assert_eq!((blobs(&nodes, 0).len(), blobs(&nodes, 1).len()), (3, 3));
+}
