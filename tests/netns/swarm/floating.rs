@@ -211,6 +211,30 @@ fn the_clients_return_to_a_holder_whose_unseen_rival_has_died() {
 }
 
 #[test]
+fn a_node_that_boots_cut_off_and_lacks_a_service_takes_the_address_only_from_a_dead_holder() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 1);
+    publish(&nodes);
+    nodes.nodes[0].command(&["secret", "create", "key", "-"]).input(b"key").run().unwrap();
+    docker(&nodes, &format!("service create -d --name tls --mode global --secret key -p 8443:{TARGET} {IMAGE}"));
+    nodes.until_running(0, "tls", 2).unwrap();
+    agree(&nodes, 0);
+    nodes.move_address(FLOATING, 0).unwrap();
+    nodes.nodes[1].power_off(&nodes.bed).unwrap();
+    let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
+    let rule = "add rule bridge cut frames meta l4proto { tcp, udp } th dport { 2377, 7946 } drop";
+    nodes.bed.wire.run(["nft", &format!("{chain}; {rule}")]).unwrap();
+    nodes.nodes[1].plug(&nodes.bed).unwrap();
+    nodes.nodes[1].start().unwrap();
+    until_answers(&nodes, nodes.nodes[1].host.ip4.into());
+    // Each takes a part of a second, so the node has had time to take it.
+    (0..5).for_each(|_| until_said(&nodes, 1, "doctor", "no node holds 192.0.2.200"));
+    assert_eq!(nodes.having(FLOATING).unwrap(), [0]);
+    nodes.nodes[0].power_off(&nodes.bed).unwrap();
+    nodes.until("the survivor has it", |nodes| Ok(nodes.having(FLOATING)?.contains(&1))).unwrap();
+}
+
+#[test]
 fn a_holder_sends_no_clients_to_a_node_that_only_others_reach() {
     let _turn = turn();
     let nodes = swarm(3, 1);

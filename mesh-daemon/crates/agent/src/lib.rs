@@ -189,8 +189,7 @@ impl Agent {
     /// If the agent cannot start.
     pub async fn run(self, stop: CancellationToken) -> Result<(), AgentError> {
         let Self { config, events } = self;
-        let reporter = StatusReporter::default();
-        let mut announcement = config.announcement.clone();
+        let (reporter, mut announcement) = (StatusReporter::default(), config.announcement.clone());
         let NodeAddresses { mut host, mut firewall, .. } = config.node_addresses.clone();
         let (leader, leads) = watch::channel(None);
         let payloads = Arc::new(Payloads::new(leads));

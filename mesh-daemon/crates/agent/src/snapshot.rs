@@ -11,13 +11,13 @@ use mesh_model::firewall::RuleSets;
 use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use mesh_model::service::{Protocol, PublishMode};
 use mesh_model::standalone::{Restarts, RunCommand, RunReply};
+use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Duration, Instant};
 
 use super::address_status::AddressStatus;
 use super::desired::{self, Omitted};
-use mesh_model::state::TaskState;
 
 /// Time without a session before a warning; longer than a leader election.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
@@ -243,6 +243,19 @@ impl AgentSnapshot {
 
     pub(super) fn put_stranded(&self, is_stranded: bool) {
         self.set(|status| &mut status.is_stranded, is_stranded);
+    }
+
+    /// Waits while this node has the only running tasks of a service, and another has one that is starting.
+    pub async fn until_others_serve(&self, own: NodeId) {
+        self.until(|status| {
+            let others = || status.assignments.backends.values().filter(|it| it.node != own && !it.draining);
+            let served: BTreeSet<_> = others().filter(|it| !it.is_non_serving).map(|it| it.service).collect();
+            let own = status.assignments.backends.values().filter(|it| it.node == own && !it.is_non_serving);
+            let only_here: BTreeSet<_> =
+                own.filter(|it| !served.contains(&it.service)).filter_map(|it| it.service).collect();
+            !others().any(|it| it.service.is_some_and(|service| only_here.contains(&service)))
+        })
+        .await;
     }
 
     /// Waits until this node holds no address that another node is ready to take, or has begun to.

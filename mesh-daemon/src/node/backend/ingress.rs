@@ -12,10 +12,12 @@ use crate::model::id::NodeId;
 use crate::node::streams::survey;
 
 impl ApiBackend {
-    /// Waits until other nodes have this one's floating addresses, and a load balancer has had `delay` to notice the drain.
+    /// Waits until other nodes have this one's floating addresses and have started their tasks, and a load balancer has had `delay` to
+    /// notice the drain.
     pub(super) async fn until_clients_left(&self, delay: Duration) {
         let Some(own) = self.local().node_id else { return };
-        tokio::join!(self.context.snapshot.until_handed_over(own), tokio::time::sleep(delay));
+        let snapshot = &self.context.snapshot;
+        tokio::join!(snapshot.until_handed_over(own), snapshot.until_others_serve(own), tokio::time::sleep(delay));
     }
 }
 

@@ -43,20 +43,23 @@ impl GossipState {
         }
     }
 
-    /// The nodes with a task that serves a published port.
-    pub(crate) fn serving_nodes(&self, assignments: &Assignments) -> BTreeSet<NodeId> {
-        let serves = |backend: &&Backend| {
-            let service = backend.service.and_then(|id| assignments.services.get(&id));
-            let is_published = service.is_some_and(|it| !it.endpoint.ports.is_empty());
-            is_published && !backend.draining && !backend.is_non_serving && !self.stopped.contains(&backend.id)
-        };
-        assignments.backends.values().filter(serves).map(|backend| backend.node).collect()
+    /// For each published service with tasks, the nodes on which one serves.
+    pub(crate) fn serving_nodes(&self, assignments: &Assignments) -> BTreeSet<BTreeSet<NodeId>> {
+        let is_published =
+            |id: &ServiceId| assignments.services.get(id).is_some_and(|it| !it.endpoint.ports.is_empty());
+        let mut nodes = BTreeMap::<_, BTreeSet<_>>::new();
+        for backend in assignments.backends.values().filter(|backend| !backend.draining) {
+            let Some(service) = backend.service.filter(is_published) else { continue };
+            let serves = !backend.is_non_serving && !self.stopped.contains(&backend.id);
+            nodes.entry(service).or_default().extend(serves.then_some(backend.node));
+        }
+        nodes.into_values().collect()
     }
 
     /// Whether all of those nodes are dead, as this node sees them.
     pub(crate) fn is_stranded(&self, assignments: &Assignments) -> bool {
         let is_covered = |serving: BTreeSet<NodeId>| !serving.is_empty() && serving.is_subset(&self.dead);
-        !self.dead.is_empty() && is_covered(self.serving_nodes(assignments))
+        !self.dead.is_empty() && is_covered(self.serving_nodes(assignments).into_iter().flatten().collect())
     }
 }
 

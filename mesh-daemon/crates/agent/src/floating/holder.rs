@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use mesh_datapath::Mac;
 use mesh_datapath::floating::{self as host, Link};
 use mesh_model::floating::HookState;
 use mesh_model::id::NodeId;
@@ -50,6 +51,8 @@ pub(super) struct Situation<'a> {
     pub(super) is_reluctant: bool,
     /// Whether all tasks behind published ports are on nodes that it takes for dead. They may be alive, and have the clients.
     pub(super) is_stranded: bool,
+    /// Whether that holds for one published service, or none of its tasks serves.
+    pub(super) lacks_service: bool,
     /// Whether the data path has the address's frontends.
     pub(super) is_served: bool,
     /// This node's gossip generation.
@@ -175,6 +178,7 @@ impl Holder {
         let candidates = [&situation.others.candidates[..], &[self.candidate(is_held, situation)]].concat();
         let decision = decide(address, self.own, &candidates);
         if decision == Decision::Release {
+            self.unseen_rival = Rival::default();
             if is_held {
                 tracing::info!(%address, "releasing a floating address: another node holds it");
                 blocking(move || host::release(address, ifindex)).await?;
@@ -183,7 +187,7 @@ impl Holder {
         }
         if !is_held {
             let wait = if situation.others.has_unknown { REPORT_TIMEOUT } else { OFFER_TIMEOUT };
-            if able_for < wait || self.is_deaf(link, situation).await {
+            if able_for < wait || self.yields_to_rival(link, situation) || self.is_deaf(link, situation).await {
                 return Ok(false);
             }
             tracing::info!(%address, interface = link.name, "taking a floating address");
@@ -202,6 +206,17 @@ impl Holder {
         Ok(true)
     }
 
+    /// A node that cannot serve every port leaves the clients to a holder that only the link knows of. Asking the link takes 300 ms.
+    fn yields_to_rival(&mut self, link: &Link, situation: &Situation<'_>) -> bool {
+        let others = situation.others;
+        let is_unknown = others.present.len() < others.count && !others.candidates.iter().any(|it| it.offer.holds);
+        if !situation.lacks_service || !is_unknown || link.interface.mac == Mac::ZERO {
+            return false;
+        }
+        self.unseen_rival.has_vanished(self.address, link);
+        self.unseen_rival.answers() != Some(false)
+    }
+
     async fn announce(&mut self, link: &Link, situation: &Situation<'_>) {
         if situation.others.present.len() == situation.others.count {
             self.unseen_rival = Rival::default();
@@ -210,7 +225,7 @@ impl Holder {
         }
         let (due, count) = self.announce_at;
         // Two holders that repeat it would send the clients back and forth.
-        let is_contested = count >= ANNOUNCE_INTERVALS.len() && self.unseen_rival.answers();
+        let is_contested = count >= ANNOUNCE_INTERVALS.len() && self.unseen_rival.answers() == Some(true);
         if due > Instant::now() || is_contested || self.is_deaf(link, situation).await {
             return;
         }

@@ -51,8 +51,8 @@ pub(super) struct Eligibility {
     nodes: BTreeMap<Cidr, BTreeSet<NodeId>>,
     /// Whether this node's availability is `drain`.
     is_drained: bool,
-    /// The nodes with a task that serves a published port; empty without floating addresses.
-    serving: BTreeSet<NodeId>,
+    /// For each published service, the nodes with a task that serves; empty without floating addresses.
+    serving: BTreeSet<BTreeSet<NodeId>>,
 }
 
 impl Eligibility {
@@ -118,7 +118,10 @@ impl Floating {
         let has_fault = self.snapshot.datapath_failure().is_some();
         let is_reluctant = eligibility.is_drained || *self.draining.borrow() || has_fault;
         view.follow(eligibility.nodes.values().flatten().copied().filter(|node| *node != self.own));
-        let is_stranded = !eligibility.serving.is_empty() && eligibility.serving.iter().all(|node| view.is_down(*node));
+        let is_lost = |nodes: &BTreeSet<NodeId>| nodes.iter().all(|node| view.is_down(*node));
+        let is_stranded =
+            eligibility.serving.iter().any(|nodes| !nodes.is_empty()) && eligibility.serving.iter().all(is_lost);
+        let lacks_service = eligibility.serving.iter().any(is_lost);
         let (mut offers, mut statuses) = (Vec::new(), Vec::new());
         for (cidr, nodes) in &eligibility.nodes {
             let (address, mut others) = (cidr.address, view.others(cidr.address, nodes, self.own));
@@ -138,6 +141,7 @@ impl Floating {
                     others: &others,
                     is_reluctant,
                     is_stranded,
+                    lacks_service,
                     is_served: self.snapshot.serves(address),
                     generation: self.gossip.generation(),
                     silence: self.gossip.silence(),

@@ -15,23 +15,24 @@ pub(super) struct Rival {
     /// The probe under way. It waits for an answer, which no step of a holder may.
     probe: JoinSet<bool>,
     probed_at: Option<Instant>,
-    answers: bool,
+    /// None before the first result.
+    answers: Option<bool>,
 }
 
 impl Rival {
     /// Returns whether another machine has just stopped answering for the address.
     pub(super) fn has_vanished(&mut self, address: IpAddr, link: &Link) -> bool {
         let answered = self.answers;
-        self.answers = self.probe.try_join_next().and_then(Result::ok).unwrap_or(answered);
+        self.answers = self.probe.try_join_next().and_then(Result::ok).or(answered);
         if self.probe.is_empty() && self.probed_at.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL) {
             let link = link.clone();
             self.probe.spawn_blocking(move || host::resolve(address, &link).is_ok_and(|mac| mac.is_some()));
             self.probed_at = Some(Instant::now());
         }
-        answered && !self.answers
+        (answered, self.answers) == (Some(true), Some(false))
     }
 
-    pub(super) const fn answers(&self) -> bool {
+    pub(super) const fn answers(&self) -> Option<bool> {
         self.answers
     }
 }
