@@ -9,7 +9,7 @@ use harness::workstation::{Workstation, noise};
 use harness::{Testbed, Transport};
 
 use super::slots::docker;
-use super::{image_with, plan, swarm, swarm_on, turn};
+use super::{CONVERGE_TIMEOUT, IMAGE, image_with, plan, swarm, swarm_on, turn};
 
 const PORT: u16 = 8080;
 const STACK: &str = "services:
@@ -160,13 +160,22 @@ fn a_pushed_image_outlasts_a_damaged_copy_and_the_manager_that_took_it() {
     assert!(!nodes.docker(2, &["images"]).unwrap().contains("shop"), "no task uses it");
 
     std::fs::write(&blobs(&nodes, 0)[0], "damaged").unwrap();
-    docker(&nodes, "service create -d --name web --restart-delay 1s --constraint node.hostname==node2 shop:1");
+    docker(
+        &nodes,
+        &format!("service create -d --no-resolve-image --name web --constraint node.hostname==node2 {IMAGE}"),
+    );
+    let before = nodes.until_running(0, "web", 1).unwrap();
+    docker(&nodes, "service update -d --image shop:1 web");
     assert_has(&docker(&nodes, "service inspect web"), &["shop:1@sha256:"]);
     let is_named =
         |nodes: &Nodes| Ok(nodes.docker(0, &["service", "ps", "--no-trunc", "web"])?.contains("push it again"));
     nodes.until("the lost blob is named", is_named).unwrap();
+    assert_eq!(nodes.running(0, "web").unwrap(), before, "the old task has made way for nothing");
     assert_has(&say(&laptop, push), &["Pushed"]);
-    nodes.until_running(0, "web", 1).unwrap();
+    docker(&nodes, "service update -d --force web");
+    nodes
+        .until("the pushed image runs", |nodes| Ok(nodes.running(0, "web")?.iter().any(|task| !before.contains(task))))
+        .unwrap();
 
     docker(&nodes, "node promote node2");
     docker(&nodes, "node demote node1");
@@ -196,4 +205,35 @@ fn a_push_needs_room_on_a_majority_of_the_managers() {
     }
     nodes.until("the push succeeds", |_| laptop.command(push)?.run().map(|_| true)).unwrap();
     assert_eq!((blobs(&nodes, 0).len(), blobs(&nodes, 1).len()), (3, 3));
+}
+
+#[test]
+fn a_deployment_that_is_interrupted_or_loses_its_daemon_gives_no_verdict() {
+    let _turn = turn();
+    let mut nodes = swarm(1, 1);
+    let laptop = Workstation::new(&nodes.bed, &nodes.bed.clients[0], &nodes.nodes[0]).unwrap();
+    laptop
+        .write(
+            "stack.yml",
+            format!("services: {{web: {{image: '{IMAGE}', healthcheck: {{test: 'false', start_period: 1h}}}}}}"),
+        )
+        .unwrap();
+    let watch = || {
+        let line = "meshctl stack deploy --resolve-image=never --rollback-on-failure -c stack.yml shop";
+        let mut deployment = laptop.command(line).unwrap().spawn().unwrap();
+        deployment.wait_line("0 out of 1 tasks", CONVERGE_TIMEOUT).unwrap();
+        deployment
+    };
+    let deployment = watch();
+    deployment.signal(nix::sys::signal::Signal::SIGINT).unwrap();
+    assert_eq!(deployment.wait(CONVERGE_TIMEOUT).unwrap().status.code(), Some(130));
+    assert_has(&say(&laptop, "meshctl stack history shop"), &["unfinished"]);
+    let deployment = watch();
+    nodes.nodes[0].kill().unwrap();
+    let output = deployment.wait(CONVERGE_TIMEOUT).unwrap();
+    assert!(
+        output.status.code() == Some(1)
+            && output.stderr.ends_with("is unknown: nothing is rolled back; repeat the command\n"),
+        "{output}"
+    );
 }

@@ -20,3 +20,8 @@ pub(super) fn read() -> Result<Value> {
         Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
     }
 }
+
+/// The context of `docker context use`.
+pub(super) fn current_context() -> Option<String> {
+    Some(read().ok()?["currentContext"].as_str()?.to_owned()).filter(|name| !name.is_empty())
+}

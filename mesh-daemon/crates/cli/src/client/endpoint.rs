@@ -52,9 +52,7 @@ pub(crate) fn select(host: Option<String>, context: Option<String>) -> String {
 
 /// The daemon that the docker CLI would use, unless that is its default.
 pub(crate) fn of_docker() -> Option<String> {
-    let current =
-        || Some(docker_config::read().ok()?["currentContext"].as_str()?.to_owned()).filter(|it| !it.is_empty());
-    variable("DOCKER_HOST").or_else(|| of_context(variable("DOCKER_CONTEXT").or_else(current)?))
+    variable("DOCKER_HOST").or_else(|| of_context(variable("DOCKER_CONTEXT").or_else(docker_config::current_context)?))
 }
 
 impl Endpoint {

@@ -6,6 +6,7 @@ mod tls;
 
 use std::fmt;
 use std::io::Read;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -29,6 +30,9 @@ pub(super) use self::endpoint::{DEFAULT_HOST, of_docker, select};
 
 /// API version of requests, slightly above the version that `api::types` was recorded with.
 const VERSION: &str = "v1.47";
+
+/// Part of Docker's message for a swarm without a quorum.
+const NO_LEADER: &str = "does not have a leader";
 
 /// An error response, displayed as the docker CLI does.
 #[derive(Debug)]
@@ -79,6 +83,8 @@ pub struct Client {
     host: String,
     address: Address,
     runtime: tokio::runtime::Runtime,
+    /// Whether a request has ended without a result, so that its effect is unknown.
+    is_in_doubt: AtomicBool,
 }
 
 impl Client {
@@ -87,7 +93,7 @@ impl Client {
         let Endpoint { host, address } = Endpoint::new(selected)?;
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
-        Ok(Self { selected: selected.to_owned(), host, address, runtime })
+        Ok(Self { selected: selected.to_owned(), host, address, runtime, is_in_doubt: AtomicBool::new(false) })
     }
 
     /// Sends a GET and decodes the JSON response.
@@ -209,11 +215,22 @@ impl Client {
         self.send(Method::POST, path, full_body(Bytes::new()), &[]).await.map(drop)
     }
 
+    /// Whether a request has found no daemon or no leader since the last call.
+    pub(super) fn take_doubt(&self) -> bool {
+        self.is_in_doubt.swap(false, Ordering::Relaxed)
+    }
+
     fn exchange(&self, method: Method, path: &str, body: Bytes, headers: &[(&str, String)]) -> Result<Bytes> {
-        self.runtime.block_on(async {
+        let answer: Result<Bytes> = self.runtime.block_on(async {
             let response = self.send(method, path, full_body(body), headers).await?;
             Ok(response.into_body().collect().await.context("read the response")?.to_bytes())
-        })
+        });
+        let is_refusal =
+            |error: &ApiError| error.status != StatusCode::SERVICE_UNAVAILABLE && !error.message.contains(NO_LEADER);
+        if answer.as_ref().is_err_and(|error| !error.downcast_ref().is_some_and(is_refusal)) {
+            self.is_in_doubt.store(true, Ordering::Relaxed);
+        }
+        answer
     }
 
     async fn send(

@@ -104,10 +104,13 @@ struct Archive {
 
 impl Archive {
     fn index(file: Arc<File>) -> io::Result<Self> {
-        let mut archive = Self::default();
+        let (mut archive, length) = (Self::default(), file.metadata()?.len());
         for entry in tar::Archive::new(&*file).entries_with_seek()? {
             let entry = entry?;
             let (path, start) = (entry.path()?, entry.raw_file_position());
+            if start.saturating_add(entry.size()) > length {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
             if let Some(target) = entry.link_name()? {
                 let base = path.parent().filter(|_| entry.header().entry_type().is_symlink());
                 archive.links.insert(plain(&path), plain(&base.unwrap_or(Path::new("")).join(target)));

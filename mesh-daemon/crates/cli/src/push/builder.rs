@@ -7,8 +7,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use super::archive::{self, SavedImage};
 use crate::client::{self, Client};
+use crate::docker_config;
 
-/// Where a local Docker Engine may be, if the docker CLI is set to the swarm.
+/// Where a local Docker Engine may be, if the docker CLI is set to the swarm, besides its current context.
 const LOCAL_CONTEXTS: [&str; 5] = ["default", "desktop-linux", "rootless", "colima", "orbstack"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -40,7 +41,7 @@ pub(crate) struct Build {
 pub(crate) struct Builder {
     program: Program,
     /// A context of the docker CLI, in place of what its environment says.
-    context: Option<&'static str>,
+    context: Option<String>,
 }
 
 impl Builder {
@@ -70,7 +71,9 @@ impl Builder {
 
     fn all(client: &Client, wanted: Option<Program>) -> impl Iterator<Item = Self> {
         let is_set_to_swarm = client::of_docker().as_ref() == Some(&client.selected);
-        let contexts = if is_set_to_swarm { LOCAL_CONTEXTS.map(Some).to_vec() } else { vec![None] };
+        let current = docker_config::current_context().filter(|name| format!("context://{name}") != client.selected);
+        let local = current.into_iter().chain(LOCAL_CONTEXTS.map(str::to_owned));
+        let contexts = if is_set_to_swarm { local.map(Some).collect() } else { vec![None] };
         let dockers = contexts.into_iter().map(|context| Self { program: Program::Docker, context });
         let others = [Program::Podman, Program::Buildah].map(|program| Self { program, context: None });
         dockers.chain(others).filter(move |it| wanted.is_none_or(|wanted| wanted == it.program)).filter(Self::works)
@@ -86,7 +89,7 @@ impl Builder {
 
     fn command(&self) -> Command {
         let mut command = Command::new(self.program.name());
-        if let Some(context) = self.context {
+        if let Some(context) = &self.context {
             for name in ["DOCKER_HOST", "DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"] {
                 command.env_remove(name);
             }

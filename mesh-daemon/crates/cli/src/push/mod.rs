@@ -15,7 +15,7 @@ use super::client::Client;
 use super::columns::line;
 use super::formatter::{decimal, short};
 use super::registry::tagged;
-use crate::types::{BlobList, Distribution, ImagePush};
+use crate::types::{BlobList, Distribution, ImagePush, PushedImage};
 
 /// zstd's default, which is faster than most uplinks.
 const COMPRESSION_LEVEL: i32 = 3;
@@ -74,16 +74,15 @@ pub(super) fn build(
     builder: &Builder,
     build: &Build,
     platform: &str,
-    known: &[String],
+    known: &[PushedImage],
 ) -> Result<(String, Option<Layers>)> {
-    let id = builder.build(build, platform)?;
+    let (id, wanted) = (builder.build(build, platform)?, platform.split('/').nth(1).unwrap_or(platform));
     // Saving takes as long as the image is large. With most builders the id is the digest of the configuration.
-    if known.contains(&id) {
+    if known.iter().any(|image| image.configs.get(wanted) == Some(&id)) {
         return Ok((id, None));
     }
     let mut images = builder.save(&id)?.into_iter();
     let image = images.next().context("the builder has saved no image")?;
-    let wanted = platform.split('/').nth(1).unwrap_or(platform);
     ensure!(
         image.architecture == wanted,
         "the builder has made an image for {}, and not for {platform}",

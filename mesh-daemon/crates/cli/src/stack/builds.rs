@@ -70,8 +70,7 @@ impl StackBuilds {
             let platforms = if platforms.is_empty() { &of_nodes } else { platforms };
             line(format!("Building image {name} for {}", platforms.join(", ")))?;
             let pushed: Vec<PushedImage> = client.get("/mesh/images")?;
-            let known: Vec<_> = pushed.iter().flat_map(|image| image.configs.values().cloned()).collect();
-            let build_all = |known: &[String]| {
+            let build_all = |known: &[PushedImage]| {
                 let each = platforms.iter().map(|platform| push::build(&builder, build, platform, known));
                 each.collect::<Result<(Vec<_>, Vec<_>)>>()
             };
@@ -79,7 +78,7 @@ impl StackBuilds {
                 layers.iter().flatten().try_for_each(|layers| layers.send(client))?;
                 push::commit(client, name, configs)
             };
-            let (configs, layers) = build_all(&known)?;
+            let (configs, layers) = build_all(&pushed)?;
             let found = match then {
                 Then::Compare => compare(&pushed, &configs, platforms),
                 Then::Push if layers.iter().all(Option::is_some) => push_all((configs, layers))?,

@@ -102,9 +102,15 @@ impl Deployment<'_> {
         let (name, history) = (self.name, History::new(client, self.name));
         let revision = history.begin(self.live, self.wanted(), description)?;
         let is_watched = !options.detach.unwrap_or_else(|| !std::io::stdout().is_terminal());
+        client.take_doubt();
         let result = self.submit(client, options, is_watched);
         let outcome = match &result {
             Err(error) if error.is::<ProgramExit>() => return Ok((revision, result)),
+            Err(error) if client.take_doubt() => {
+                let advice = "nothing is rolled back; repeat the command";
+                warn(&format!("{error:#}\nThe outcome for stack {} is unknown: {advice}", name.text()));
+                return Ok((revision, Err(ProgramExit(1).into())));
+            }
             Err(_) => FAILED,
             Ok(()) if is_watched => SUCCEEDED,
             Ok(()) => SUBMITTED,

@@ -24,7 +24,10 @@ pub(super) fn explain(client: &Client, service: &Submitted, why: &str) -> String
     if !why.contains(task.status.err.trim_end()) {
         text += &format!(": {}", task.status.err.trim_end());
     }
-    for line in String::from_utf8_lossy(&log_tail(client, task).unwrap_or_default()).lines() {
+    let log = log_tail(client, task).unwrap_or_default();
+    // The task's node may be down, which leaves no doubt about the failure.
+    client.take_doubt();
+    for line in String::from_utf8_lossy(&log).lines() {
         text += &format!("\n    | {}", line.replace(|letter: char| letter.is_control() && letter != '\t', ""));
     }
     text

@@ -98,7 +98,7 @@ impl<'a> History<'a> {
         wanted: Vec<ServiceSpec>,
         description: &str,
     ) -> Result<Option<Revision>> {
-        let last = self.list()?.pop();
+        let last = self.list()?.pop().filter(|last| last.description != FOUND);
         if difference::between(&specs(live), &wanted).is_empty() && self.has(last.as_ref(), &wanted)? {
             return Ok(last);
         }
@@ -155,8 +155,9 @@ impl<'a> History<'a> {
     /// `stack diff`: from a revision, by default the last, to another or to the services as they are.
     pub(super) fn print_difference(&self, from: Option<u64>, to: Option<u64>, output: Output) -> Result<()> {
         let from = from.or(self.existing()?.last().map(|last| last.number)).unwrap_or_default();
+        let before = self.services(from)?;
         let after = to.map_or_else(|| Ok(specs(&self.name.services(self.client)?)), |to| self.services(to))?;
-        let differences = difference::readable(self.client, difference::between(&self.services(from)?, &after))?;
+        let differences = difference::readable(self.client, difference::between(&before, &after))?;
         match output {
             Output::Json => columns::json(&differences),
             Output::Table if differences.is_empty() => line(format!("No difference from revision {from}")),

@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use super::super::batch;
 use super::super::client::Client;
-use super::super::columns::line;
+use super::super::columns::{line, warn};
 use super::super::service::progress;
 use super::failure;
 use super::namespace::Namespace;
@@ -19,6 +19,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FAILURE_GRACE: Duration = Duration::from_secs(2);
 /// A task that fits no node may yet get the resources of one that is stopping.
 const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long the daemon may be unreachable, as while it restarts.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// What a shell reports after SIGINT.
+const INTERRUPTED: u8 = 130;
 
 /// A service, and what was last seen of it.
 struct Watched {
@@ -117,10 +123,32 @@ pub(super) fn run(
     let mut watched: Vec<_> = services.into_iter().map(|service| Watched::new(service, Instant::now())).collect();
     let (mut interrupts, mut failed_at) = (client.interrupts()?, None);
     let say = |text: String| if is_quiet { Ok(()) } else { line(text) };
+    let mut pause = |time| {
+        if !client.sleep_or_interrupt(&mut interrupts, time) {
+            return Ok(());
+        }
+        warn(&format!(
+            "The deployment continues unwatched, and is not rolled back: see `meshctl stack ps {}`",
+            name.text()
+        ));
+        Err(anyhow::Error::from(batch::ProgramExit(INTERRUPTED)))
+    };
+    let mut answered_at = Instant::now();
     let is_open = |it: &Watched| matches!(it.state, Readiness::Pending(_));
     loop {
         // Tasks first: a rollback makes the old tasks up to date, and must not go unseen.
-        let (tasks, services, now) = (readiness::current_tasks(client, name)?, name.services(client)?, Instant::now());
+        let begun = Instant::now();
+        let (tasks, services) =
+            match readiness::current_tasks(client, name).and_then(|it| Ok((it, name.services(client)?))) {
+                Err(_) if answered_at.elapsed() < RECONNECT_TIMEOUT => {
+                    pause(RECONNECT_INTERVAL)?;
+                    continue;
+                }
+                answer => answer?,
+            };
+        client.take_doubt();
+        let now = Instant::now();
+        answered_at = now;
         for it in watched.iter_mut().filter(|it| is_open(it)) {
             let (tasks, before) = (tasks.get(&it.submitted.id).map_or(&[][..], Vec::as_slice), it.status.0.clone());
             it.state = match services.iter().find(|service| service.id == it.submitted.id) {
@@ -139,13 +167,8 @@ pub(super) fn run(
         if !watched.iter().any(is_open) || failed_at.is_some_and(|at| now - at > FAILURE_GRACE) {
             return failed_at.map_or(Ok(()), |_| Err(report(client, &watched)));
         }
-        if client.sleep_or_interrupt(&mut interrupts, POLL_INTERVAL.max(now.elapsed())) {
-            line(format!(
-                "Operation continuing in background. Use `meshctl stack ps {}` to check progress.",
-                name.text()
-            ))?;
-            return Err(batch::ProgramExit(0).into());
-        }
+        // A large stack is asked for at most half of the time.
+        pause(POLL_INTERVAL.max(begun.elapsed()))?;
     }
 }
 

@@ -15,9 +15,8 @@ use mesh_store::{Error, Tx};
 use tokio::time::Instant;
 
 use super::claims::{self, Claim, Grant, LiveSession};
-use super::json;
 use super::liveness::RECENT_HEARTBEAT;
-use super::{Inner, MAX_STATUSES};
+use super::{Inner, MAX_STATUSES, json};
 
 /// Size limit of a description; enough for thousands of addresses.
 pub(super) const MAX_DESCRIPTION: usize = 256 << 10;

@@ -9,8 +9,7 @@ use mesh_model::service::{FailureAction, Service, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 
-use super::slot::is_dirty;
-use super::slot::{Slot, has_ended_by_itself, is_live};
+use super::slot::{Slot, has_ended_by_itself, is_dirty, is_live};
 use super::{Action, Context, Plan, later};
 
 /// How an update is doing.

@@ -1,18 +1,17 @@
-//! Groups a service's tasks by slot.
+//! Groups a service's tasks by slot, and says what state a slot or a task is in.
 
-use jiff::Timestamp;
-use mesh_store::is_current;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::node::{Availability, NodeState};
 use mesh_model::problem::DISK_FULL;
 use mesh_model::service::Service;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_store::{Key, Tables, node_matches};
+use mesh_store::{Key, Tables, is_current, node_matches};
 
 /// Identifies a slot, which one task fills at a time: a replica number, or a node for a global service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -14,9 +14,7 @@ use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::Tables;
 
-use super::slot::later;
-use super::slot::takes_over;
-use super::slot::{Slot, SlotId, is_finished, is_live};
+use super::slot::{Slot, SlotId, is_finished, is_live, later, takes_over};
 use super::{Action, Context, Plan, is_lost};
 
 /// The time that a node gets for a stop besides the grace period: for the drain, SIGKILL and the report.

@@ -10,8 +10,7 @@ use mesh_store::{Tables, is_current};
 
 use super::super::action::Action;
 use super::monitor::{Progress, earlier_failure};
-use super::slot::is_dirty;
-use super::slot::{Slot, guards_data, is_finished, is_live};
+use super::slot::{Slot, guards_data, is_dirty, is_finished, is_live};
 use super::{Context, Plan, later};
 
 /// Advances the service's update, if there is one.
@@ -148,7 +147,8 @@ fn begin(
             (UpdateOrder::StopFirst, Some((first, others))) => {
                 // It stops only once its successor is placed and prepared.
                 let new = new(context, TaskState::Ready);
-                let may_wait = unplaced > 0 || context.is_held_up(service, &new);
+                // A pushed image has no other source, and its loss must stop nothing.
+                let may_wait = unplaced > 0 || new.spec.has_pushed_image || context.is_held_up(service, &new);
                 let stays = guards_data(first) || (may_wait && first.status.state.is_on_node());
                 plan.actions.push(if stays { Action::Create(new) } else { Action::Replace { old: first.id, new } });
                 plan.actions.extend(

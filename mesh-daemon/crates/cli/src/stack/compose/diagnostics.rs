@@ -3,8 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use super::error::ComposeError;
-use super::error::Span;
+use super::error::{ComposeError, Span};
 use super::spanned::{Node, Value};
 
 /// Maximum number of errors in a report; the others are counted.

@@ -9,8 +9,7 @@ use serde::ser::{Serialize, Serializer};
 use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::{Error, Location, Spanned, Tagged};
 
-use super::error::ComposeError;
-use super::error::Span;
+use super::error::{ComposeError, Span};
 
 /// Maximum number of keys and values in a file: ten thousand services with fifty each.
 const MAX_NODES: usize = 500_000;
