@@ -18,6 +18,7 @@ use mesh_model::floating::Survey;
 use mesh_model::id::{NetworkId, NodeId, TaskId};
 use mesh_model::local_network::LocalNetworks;
 use mesh_model::node::Availability;
+use mesh_model::payload::Payload;
 use mesh_model::standalone::{ContainerRequest, Restarts, RunCommand, RunReply};
 use mesh_model::task::{Task, TaskStatus};
 use mesh_runtime::images::{BlobStore, Credentials};
@@ -29,7 +30,6 @@ use tokio::sync::{broadcast, watch};
 use crate::http::error::Error;
 use crate::http::stdcopy::Output;
 use crate::types;
-use mesh_model::payload::Payload;
 
 /// The boxed future of a fallible API operation.
 pub type ApiFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;

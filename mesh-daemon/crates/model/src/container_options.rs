@@ -27,7 +27,7 @@ pub struct ContainerOptions {
     pub restart: Restart,
     /// Its attachment to the bridge network.
     pub bridge: Bridge,
-    /// Why the allocator refused the latest [`ContainerChange::Connect`].
+    /// Why the allocator refused the latest [connection](crate::standalone::ContainerChange::Connect).
     pub allocation_error: String,
     /// The names of its networks, by which a stopped container finds one that was removed and created again.
     pub network_names: BTreeMap<NetworkId, String>,

@@ -44,12 +44,12 @@ pub struct Restored {
 pub struct FormerHomes {
     /// The service's name.
     pub service: String,
-    /// Its [data sources](ServiceSpec::data_sources).
+    /// Its [data sources](crate::service::ServiceSpec::data_sources).
     pub volumes: Vec<String>,
-    /// Whether it [wrote](ServiceSpec::writes_to_volume) to a named volume.
+    /// Whether it [wrote](crate::service::ServiceSpec::writes_to_volume) to a named volume.
     #[serde(default)]
     pub wrote: bool,
-    /// Its [directories](ServiceSpec::data_directories).
+    /// Its [directories](crate::service::ServiceSpec::data_directories).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub directories: Vec<String>,
     /// Its rank.

@@ -66,7 +66,7 @@ pub struct NodeDescription {
     pub engine: Engine,
     /// Its trusted roots and certificate issuer.
     pub tls: TlsDescription,
-    /// The newest [format](mod@format) of the cluster that it reads.
+    /// The newest [format](crate::format) of the cluster that it reads.
     pub format: u32,
     /// The host is shutting down: the node is drained until its daemon restarts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

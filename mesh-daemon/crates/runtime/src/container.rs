@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use jiff::Timestamp;
-use mesh_model::container::{ContainerSpec, FileTarget, Mount};
+use mesh_model::container::{ContainerSpec, DnsConfig, FileTarget, Mount};
 use mesh_model::id::TaskId;
 use mesh_model::meta::Labels;
 use mesh_model::payload::Payload;
@@ -22,7 +22,6 @@ use tokio::sync::mpsc;
 use super::container_id::ContainerId;
 use super::images::Credentials;
 use super::{PullPolicy, RuntimeError};
-use mesh_model::container::DnsConfig;
 
 /// The value of [`Container::netns`] that selects host networking.
 pub const NODE_NETNS: &str = "/proc/self/ns/net";

@@ -12,7 +12,6 @@ use tower::ServiceExt as _;
 
 use super::engine_routes;
 use super::shape::{self, Shape};
-use crate::audit;
 use crate::http::error::Error;
 use crate::http::uri::set_path;
 use crate::http::version::{self, Version};
@@ -23,7 +22,7 @@ use crate::swarm::{
     backup, firewall, floating, membership, networks, node_volumes, nodes, pushed_images, revisions, secrets_configs,
     services, tasks,
 };
-use crate::{Api, ApiContext, LocalNodeState, logs};
+use crate::{Api, ApiContext, LocalNodeState, audit, logs};
 
 /// All endpoints; each needs a line in `access::routes`. The caller strips the version prefix, because axum runs middleware after routing.
 pub(crate) fn routes(shared: Arc<ApiContext>) -> Router {

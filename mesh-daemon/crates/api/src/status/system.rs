@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, HeaderValue, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use mesh_base::report::chain;
 use mesh_runtime::images::ARCHITECTURE;
@@ -18,7 +18,6 @@ use crate::http::stale::is_stale;
 use crate::http::version;
 use crate::local::{containers, images, volumes};
 use crate::{ApiContext, LocalNodeState, RuntimeFacts, types};
-use axum::http::StatusCode;
 
 type Api = State<Arc<ApiContext>>;
 

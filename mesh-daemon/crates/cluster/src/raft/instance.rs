@@ -12,8 +12,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use super::election::ElectionTimeout;
-use super::engine::Engine;
-use super::engine::Follower;
+use super::engine::{Engine, Follower};
 use super::epoch::Epoch;
 use super::log::Log;
 use super::messages::IncomingSnapshot;

@@ -10,8 +10,7 @@ use mesh_model::payload::{Payload, PayloadId};
 use tonic::async_trait;
 
 use super::status::RpcError;
-use crate::ca::Peer;
-use crate::ca::UnlockKey;
+use crate::ca::{Peer, UnlockKey};
 
 /// A stream from or to a peer. It ends with the connection, at the latest.
 pub type Stream<T> = BoxStream<'static, Result<T, RpcError>>;

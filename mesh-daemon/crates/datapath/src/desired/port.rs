@@ -1,13 +1,12 @@
 //! A published port: its bind addresses and its ACL.
 
-use crate::subnet::ToPrefix;
 use std::net::IpAddr;
 
 use mesh_common::addr::Mac;
 use mesh_common::header::proto;
 use serde::{Deserialize, Deserializer, de};
 
-use crate::subnet::Subnet;
+use crate::subnet::{Subnet, ToPrefix};
 
 /// A published port.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]

@@ -14,8 +14,7 @@ use std::num::{NonZeroU16, NonZeroU32};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
 use mesh_common::esp::MARK;
 
-use crate::desired::esp_config::Secret;
-use crate::desired::esp_config::{PrivateKey, PublicKey};
+use crate::desired::esp_config::{PrivateKey, PublicKey, Secret};
 use crate::desired::{LocalNode, Member};
 use crate::subnet::addr;
 

@@ -1,7 +1,6 @@
 //! Renders the ACLs of published ports and of egress. Equal ACLs are shared, an unchanged one keeps its number, and a number in use
 //! is never reassigned.
 
-use crate::subnet::ToPrefix;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_common::addr::Addr;
@@ -13,7 +12,7 @@ use super::super::facts::Facts;
 use super::super::tables::Tables;
 use crate::desired::port::Port;
 use crate::desired::{Bind, LocalNode, Subnet};
-use crate::subnet::addr;
+use crate::subnet::{ToPrefix, addr};
 
 /// An ACL: the verdict for each prefix.
 type List = BTreeMap<Prefix, u32>;

@@ -1,6 +1,5 @@
 //! Renders the host's addresses and routes, and the addresses of each network, which its tasks do not look for outside.
 
-use crate::subnet::ToPrefix;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -14,7 +13,7 @@ use super::super::routes::{EgressRoute, Scope};
 use super::super::subnet::Subnet;
 use super::super::tables::Tables;
 use crate::desired::{Desired, Network};
-use crate::subnet::addr;
+use crate::subnet::{ToPrefix, addr};
 use crate::unresolved::Unresolved;
 
 /// Fills in `LOCAL_ADDRS`, `ROUTES`, `SCOPED_ROUTES` and `GATEWAYS`.

@@ -11,8 +11,7 @@ use rtnetlink::{Handle, IpVersion, RouteMessageBuilder};
 
 use super::ip;
 use crate::netlink::{Netlink, NetlinkError, request};
-use crate::subnet::Subnet;
-use crate::subnet::addr;
+use crate::subnet::{Subnet, addr};
 
 /// The table of the host's own and broadcast addresses.
 const LOCAL_TABLE: u8 = 255;

@@ -1,9 +1,10 @@
 //! Subnets as keys of the maps.
 
 pub use mesh_base::cidr::{Cidr as Subnet, InvalidCidr as NoSubnet};
+use std::net::IpAddr;
+
 use mesh_common::addr::Addr;
 use mesh_common::route::Prefix;
-use std::net::IpAddr;
 
 /// Converts a subnet for the maps.
 pub trait ToPrefix {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Port, Protocol, PublishMode};
 
-/// The cluster [format](super::format) that introduces ranges.
+/// The cluster [format](crate::format) that introduces ranges.
 pub const RANGES: u32 = 2;
 /// The longest list that is written port by port.
 const MAX_UNCOMPRESSED: usize = 2048;

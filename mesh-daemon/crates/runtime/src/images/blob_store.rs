@@ -63,6 +63,7 @@ impl BlobStore {
     }
 
     /// The same, for a push that relies on the answer: [`Self::retain`] then counts the blob as new.
+    #[expect(clippy::disallowed_methods, reason = "it is compared with the times of files")]
     pub fn keep(&self, digest: &Digest) -> bool {
         let file = self.content().ok().and_then(|content| File::open(content.path(digest)).ok());
         file.is_some_and(|file| file.set_modified(SystemTime::now()).is_ok())

@@ -3,8 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::digest::Digest;
-use super::digest::NotADigest;
+use super::digest::{Digest, NotADigest};
 
 /// An error of an image operation.
 #[derive(Debug, thiserror::Error)]

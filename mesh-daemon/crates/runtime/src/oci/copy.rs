@@ -13,8 +13,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::process::{Child, ChildStdout, Command};
 
 use super::container_fs::Reply;
-use super::copy_request::VolumeSource;
-use super::copy_request::{CopyAction, CopyRequest};
+use super::copy_request::{CopyAction, CopyRequest, VolumeSource};
 use super::mounting::{self, Holds, VolumeMount};
 use super::state_dir::{self, Phase, Record, StateDir};
 use super::{Inner, blocking, details, rootfs};

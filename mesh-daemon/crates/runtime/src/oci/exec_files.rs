@@ -1,9 +1,10 @@
 //! The files through which the daemon and the OCI runtime talk about one exec. They are in the OCI runtime's state directory,
 //! which is in memory on most hosts, so that execs and health checks work while the data disk is full.
 
-use mesh_base::atomic_file;
 use std::fs;
 use std::path::{Path, PathBuf};
+
+use mesh_base::atomic_file;
 
 use crate::RuntimeError;
 

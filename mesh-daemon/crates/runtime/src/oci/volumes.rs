@@ -11,8 +11,7 @@ use serde_json::Value;
 
 use super::bundle::Bind;
 use super::local_driver;
-use super::mounting::{self, VolumeMount};
-use super::mounting::{DATA, UNTRIED};
+use super::mounting::{self, DATA, UNTRIED, VolumeMount};
 use super::state_dir::{self, Record, StateDir};
 use crate::images::{Digest, ImageConfig};
 use crate::{Container, ContainerId, RuntimeError, Volume, VolumeSpec, mount_table};

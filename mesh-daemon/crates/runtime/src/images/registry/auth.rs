@@ -10,8 +10,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::ConnectTimeout;
-use super::options::Endpoint;
-use super::options::address;
+use super::options::{Endpoint, address};
 use super::response::{check_status, read_body, unreachable};
 use crate::images::{Credentials, ImageError};
 

@@ -8,8 +8,7 @@ use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url, header}
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::auth::SessionKey;
-use super::auth::{self, Challenge, Token};
+use super::auth::{self, Challenge, SessionKey, Token};
 use super::response::{check_status, unreachable};
 use super::tls::CertFiles;
 use crate::images::{Credentials, ImageError, blocking};
