@@ -55,6 +55,12 @@ fn until_version(nodes: &Nodes, version: &str) {
     nodes.until(version, |_| Ok(names()? == [version.to_owned()].into())).unwrap();
 }
 
+/// The ids of the tasks that are meant to run.
+#[track_caller]
+fn tasks(nodes: &Nodes, service: &str) -> String {
+    docker(nodes, &format!("service ps -q --filter desired-state=running {service}"))
+}
+
 /// The blobs of pushed images that a node has, the largest first.
 fn blobs(nodes: &Nodes, at: usize) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(nodes.nodes[at].root().join("pushed/blobs/sha256")).into_iter().flatten();
@@ -78,9 +84,9 @@ fn a_laptop_ships_a_change_and_takes_a_broken_one_back() {
     assert_has(&say(&laptop, DEPLOY), &["Creating secret shop_key\n", "Stack shop has converged (revision 1)"]);
     assert_eq!(laptop.logins().unwrap(), 1);
     until_version(&nodes, "v1");
-    let tasks = nodes.running(0, "shop_web").unwrap();
+    let before = tasks(&nodes, "shop_web");
     assert_has(&say(&laptop, DEPLOY), &["Unchanged service shop_web", "(revision 1)"]);
-    assert_eq!(nodes.running(0, "shop_web").unwrap(), tasks);
+    assert_eq!(tasks(&nodes, "shop_web"), before);
 
     ["code", "key"].into_iter().for_each(|name| laptop.write(name, "2").unwrap());
     laptop.write_dockerfile(&["base", "code"], &["--name", "v2"]).unwrap();
@@ -164,18 +170,18 @@ fn a_pushed_image_outlasts_a_damaged_copy_and_the_manager_that_took_it() {
         &nodes,
         &format!("service create -d --no-resolve-image --name web --constraint node.hostname==node2 {IMAGE}"),
     );
-    let before = nodes.until_running(0, "web", 1).unwrap();
+    nodes.until_running(0, "web", 1).unwrap();
+    let before = tasks(&nodes, "web");
     docker(&nodes, "service update -d --image shop:1 web");
     assert_has(&docker(&nodes, "service inspect web"), &["shop:1@sha256:"]);
     let is_named =
         |nodes: &Nodes| Ok(nodes.docker(0, &["service", "ps", "--no-trunc", "web"])?.contains("push it again"));
     nodes.until("the lost blob is named", is_named).unwrap();
-    assert_eq!(nodes.running(0, "web").unwrap(), before, "the old task has made way for nothing");
+    assert_eq!(tasks(&nodes, "web"), before, "the old task has made way for nothing");
     assert_has(&say(&laptop, push), &["Pushed"]);
     docker(&nodes, "service update -d --force web");
-    nodes
-        .until("the pushed image runs", |nodes| Ok(nodes.running(0, "web")?.iter().any(|task| !before.contains(task))))
-        .unwrap();
+    nodes.until("the task is replaced", |nodes| Ok(!tasks(nodes, "web").contains(&before))).unwrap();
+    nodes.until_running(0, "web", 1).unwrap();
 
     docker(&nodes, "node promote node2");
     docker(&nodes, "node demote node1");
