@@ -42,8 +42,8 @@ pub(crate) fn play(demo: &Environment) -> Result<()> {
 fn show(project: &Workstation, line: &str) -> Result<bool> {
     println!("node1$ {line}");
     let output = project.command(line)?.attempt()?;
-    let errors =
-        output.stderr.lines().skip_while(|line| !line.starts_with("service ") && !line.starts_with("meshctl: "));
+    let is_own = |line: &str| ["service ", "Stack ", "meshctl: "].iter().any(|start| line.starts_with(start));
+    let errors = output.stderr.lines().skip_while(|line| !is_own(line));
     output.stdout.lines().chain(errors).for_each(|line| println!("    {line}"));
     Ok(output.status.success())
 }

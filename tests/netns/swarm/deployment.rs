@@ -27,9 +27,11 @@ secrets:
 ";
 const DEPLOY: &str = "meshctl stack deploy --build --detach=false -c stack.yml shop";
 
+/// Both outputs of a command that must succeed.
 #[track_caller]
 fn say(laptop: &Workstation, line: &str) -> String {
-    laptop.command(line).unwrap().run().unwrap().stdout
+    let output = laptop.command(line).unwrap().run().unwrap();
+    output.stdout + &output.stderr
 }
 
 /// Both outputs of a command that must fail.

@@ -124,7 +124,11 @@ impl Deployment<'_> {
         }
         let number = revision.as_ref().map(|it| format!(" (revision {})", it.number)).unwrap_or_default();
         let result = match result {
-            Ok(()) if is_watched && !options.quiet => line(format!("Stack {} has converged{number}", name.text())),
+            Ok(()) if is_watched && !options.quiet => {
+                // On stderr, as that of a failure: scripts expect stdout to end with a `verify:` line.
+                warn(&format!("Stack {} has converged{number}", name.text()));
+                Ok(())
+            }
             Err(error) if is_watched => {
                 Err(batch::bare(format!("{error:#}\nStack {} has failed{number}", name.text())))
             }
