@@ -340,3 +340,55 @@ fn the_hook_of_the_manual_is_retried_and_runs_only_on_a_holder_that_sees_its_gat
     assert_eq!(serve_cloud(&cloud, &[201]), [assign(other)]);
     lead_to(other);
 }
+
+/// The router of the public side stands for a cloud: the hook of a node routes the address there, and logs its name.
+fn routing_hook(bed: &Testbed, folder: &Path, node: usize) -> String {
+    let (hook, [via4, via6]) = (folder.join(format!("hook{node}")), bed.nodes[node].public());
+    let script = format!(
+        "#!/bin/sh -e\ncase $1 in *:*) via={via6};; *) via={via4};; esac\n\
+         nsenter --net={} ip route replace $1 via $via\necho {node} >>{}/$1\n",
+        bed.outside.path().display(),
+        folder.display()
+    );
+    std::fs::write(&hook, script).unwrap();
+    std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755)).unwrap();
+    format!("--address-hook={}", hook.display())
+}
+
+#[test]
+fn with_a_hook_a_node_that_lacks_a_service_takes_the_address_only_when_its_pings_go_unanswered() {
+    let _turn = turn();
+    let bed = Testbed::new(&plan(2)).unwrap();
+    let folder = bed.folder("hooks").unwrap();
+    for key in ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"] {
+        bed.outside.sysctl(key, "1").unwrap();
+    }
+    let hooks = [0, 1].map(|at| routing_hook(&bed, &folder, at));
+    let mut nodes = swarm_on(bed, 1, |at| NodeOptions { arguments: vec![hooks[at].clone()], ..NodeOptions::default() });
+    publish(&nodes);
+    nodes.nodes[0].command(&["secret", "create", "key", "-"]).input(b"key").run().unwrap();
+    docker(&nodes, &format!("service create -d --name tls --mode global --secret key -p 8443:{TARGET} {IMAGE}"));
+    nodes.until_running(0, "tls", 2).unwrap();
+    let addresses = ["198.51.100.7", "2001:db8:100::7"].map(|it| it.parse::<IpAddr>().unwrap());
+    addresses.iter().for_each(|address| nodes.move_address(*address, 0).unwrap());
+    let runs = || addresses.map(|it| std::fs::read_to_string(folder.join(it.to_string())).unwrap_or_default());
+    nodes.until("the cloud leads to the holder", |_| Ok(runs().iter().all(|it| it.ends_with("0\n")))).unwrap();
+    for (ignores_pings, is_warned) in [("1", true), ("0", false)] {
+        nodes.nodes[0].ns().sysctl("net/ipv4/icmp_echo_ignore_all", ignores_pings).unwrap();
+        let warns = |nodes: &Nodes| attempt(nodes, 1, "doctor").contains("answers no ping");
+        nodes.until("doctor knows whether pings pass", |nodes| Ok(warns(nodes) == is_warned)).unwrap();
+    }
+
+    nodes.nodes[1].power_off(&nodes.bed).unwrap();
+    let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
+    let rule = "add rule bridge cut frames meta l4proto { tcp, udp } th dport { 2377, 7946 } drop";
+    nodes.bed.wire.run(["nft", &format!("{chain}; {rule}")]).unwrap();
+    nodes.nodes[1].plug(&nodes.bed).unwrap();
+    nodes.nodes[1].start().unwrap();
+    until_answers(&nodes, nodes.nodes[1].host.ip4.into());
+    // Each takes a part of a second, so the node has had time to take them.
+    (0..8).for_each(|_| until_said(&nodes, 1, "doctor", "no node holds 198.51.100.7"));
+    assert!(runs().iter().all(|it| !it.contains('1')), "{:?}", runs());
+    nodes.nodes[0].power_off(&nodes.bed).unwrap();
+    nodes.until("the cloud leads to the survivor", |_| Ok(runs().iter().all(|it| it.ends_with("1\n")))).unwrap();
+}

@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 
 use crate::agent::{AddressStatus, AgentSnapshot};
 use crate::datapath::desired::mac;
-use crate::datapath::floating::resolve;
+use crate::datapath::floating::{answers_ping, resolve};
 use crate::doctor::Finding;
 use crate::model::floating::HookState;
 use crate::model::id::NodeId;
@@ -22,7 +22,7 @@ pub(super) fn without_nodes(view: &Tables) -> impl Iterator<Item = Finding> {
     })
 }
 
-/// The findings of this node. With a hook the link is not asked, because a cloud answers for all addresses.
+/// The findings of this node. With a hook it asks by ping, because a cloud answers ARP for all addresses.
 pub(super) async fn check(snapshot: &AgentSnapshot, own: NodeId, has_hook: bool) -> Vec<Finding> {
     let members = snapshot.members();
     let name =
@@ -32,9 +32,29 @@ pub(super) async fn check(snapshot: &AgentSnapshot, own: NodeId, has_hook: bool)
         let link = link.filter(|link| !has_hook && !link.interface.is_l3);
         let asked = tokio::task::spawn_blocking(move || resolve(address, &link?).ok()).await;
         let answer = asked.ok().flatten().map(|answer| answer.map(mac::format));
-        judge(&status, own, answer, name)
+        let mut findings = judge(&status, own, answer, name);
+        findings.extend(if has_hook { ping(&status, own).await } else { None });
+        findings
     });
     join_all(checks).await.concat()
+}
+
+/// Nodes with a hook that lose each other tell a living holder from a dead one only by ping.
+async fn ping(status: &AddressStatus, own: NodeId) -> Option<Finding> {
+    let ([holder], address) = (status.holders.as_slice(), status.address.address) else { return None };
+    let is_settled = status.link.is_some() && holder.hook == HookState::Done;
+    let answers = tokio::task::spawn_blocking(move || is_settled.then(|| answers_ping(address))).await.ok()??.ok()?;
+    match (holder.node == own, answers) {
+        (true, true) => {
+            let fix = "if that is a node, restore gossip (port 7946) between the two; else repair the hook";
+            Some(Finding::warning(CHECK, format!("this node holds {address}, and another machine answers for it"), fix))
+        }
+        (false, false) => {
+            let fix = "allow that, or nodes that lose each other take the address from each other";
+            Some(Finding::warning(CHECK, format!("{address} answers no ping through this node's gateway"), fix))
+        }
+        (true, false) | (false, true) => None,
+    }
 }
 
 /// `answer` is what the link has said, if it was asked: the MAC address of another machine with the address.

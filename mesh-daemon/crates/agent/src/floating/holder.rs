@@ -5,7 +5,6 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use mesh_datapath::Mac;
 use mesh_datapath::floating::{self as host, Link};
 use mesh_model::floating::HookState;
 use mesh_model::id::NodeId;
@@ -13,7 +12,7 @@ use tokio::time::Instant;
 
 use super::election::{Candidate, Decision, decide, key_of};
 use super::hook::Hook;
-use super::rival::Rival;
+use super::rival::{Question, Rival};
 use super::view::Others;
 use super::{FloatingConfig, Place, blocking};
 use crate::address_status::AddressStatus;
@@ -97,7 +96,7 @@ impl Holder {
             announce_at: (now, 0),
             present: BTreeSet::new(),
             rivals: BTreeSet::new(),
-            unseen_rival: Rival::default(),
+            unseen_rival: Rival::new(if config.hook.is_some() { Question::Ping } else { Question::Neighbour }),
             cut_off_at: None,
             gateway: None,
             refusal: None,
@@ -178,7 +177,7 @@ impl Holder {
         let candidates = [&situation.others.candidates[..], &[self.candidate(is_held, situation)]].concat();
         let decision = decide(address, self.own, &candidates);
         if decision == Decision::Release {
-            self.unseen_rival = Rival::default();
+            self.unseen_rival.forget();
             if is_held {
                 tracing::info!(%address, "releasing a floating address: another node holds it");
                 blocking(move || host::release(address, ifindex)).await?;
@@ -206,11 +205,11 @@ impl Holder {
         Ok(true)
     }
 
-    /// A node that cannot serve every port leaves the clients to a holder that only the link knows of. Asking the link takes 300 ms.
+    /// A node that cannot serve every port leaves the clients to a holder that gossip does not know of. Asking takes 300 ms.
     fn yields_to_rival(&mut self, link: &Link, situation: &Situation<'_>) -> bool {
         let others = situation.others;
         let is_unknown = others.present.len() < others.count && !others.candidates.iter().any(|it| it.offer.holds);
-        if !situation.lacks_service || !is_unknown || link.interface.mac == Mac::ZERO {
+        if !situation.lacks_service || !is_unknown {
             return false;
         }
         self.unseen_rival.has_vanished(self.address, link);
@@ -219,9 +218,10 @@ impl Holder {
 
     async fn announce(&mut self, link: &Link, situation: &Situation<'_>) {
         if situation.others.present.len() == situation.others.count {
-            self.unseen_rival = Rival::default();
+            self.unseen_rival.forget();
         } else if self.unseen_rival.has_vanished(self.address, link) {
             self.announce_at = (Instant::now(), 0);
+            self.hook.iter_mut().for_each(Hook::repeat);
         }
         let (due, count) = self.announce_at;
         // Two holders that repeat it would send the clients back and forth.
@@ -240,7 +240,7 @@ impl Holder {
     /// Two nodes that run their hooks would take the traffic from each other, so it takes a majority or, of two, the gateway.
     async fn run_hook(&mut self, link: &Link, situation: &Situation<'_>) {
         let others = situation.others;
-        if others.count == 1 && others.present.is_empty() {
+        if others.count == 1 && others.present.is_empty() && self.unseen_rival.answers() == Some(false) {
             self.hook.iter_mut().for_each(Hook::repeat_if_old);
         }
         if !self.hook.as_ref().is_some_and(Hook::is_due) {

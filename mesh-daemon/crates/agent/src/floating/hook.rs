@@ -17,8 +17,8 @@ use tokio::time::Instant;
 const RUN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The least time from a success to the next run, which limits the rate of moves.
 const MOVE_INTERVAL: Duration = Duration::from_secs(15);
-/// The time between runs of one of two nodes that misses the other. That one may have run its own hook and died since, which nothing
-/// here can see.
+/// The time between runs of one of two nodes that misses the other. That one may have run its own hook and died since, without
+/// ever answering a ping.
 const ALONE_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay after a failure doubles from the first value up to the second.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));

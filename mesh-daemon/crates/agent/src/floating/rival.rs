@@ -1,4 +1,4 @@
-//! Watches the link for a second holder while gossip misses an eligible node. That node may be alive, and have the clients.
+//! Watches the network for a second holder while gossip misses an eligible node. That node may be alive, and have the clients.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,9 +9,18 @@ use tokio::time::Instant;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the link has last said of one address.
-#[derive(Default)]
+/// How to ask for an address.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Question {
+    /// By ARP or neighbour discovery.
+    Neighbour,
+    /// By ping, because a cloud answers the former for all addresses or for none.
+    Ping,
+}
+
+/// What the network has last said of one address.
 pub(super) struct Rival {
+    question: Question,
     /// The probe under way. It waits for an answer, which no step of a holder may.
     probe: JoinSet<bool>,
     probed_at: Option<Instant>,
@@ -20,13 +29,25 @@ pub(super) struct Rival {
 }
 
 impl Rival {
+    pub(super) fn new(question: Question) -> Self {
+        Self { question, probe: JoinSet::new(), probed_at: None, answers: None }
+    }
+
+    /// Drops the probe under way and the last answer.
+    pub(super) fn forget(&mut self) {
+        *self = Self::new(self.question);
+    }
+
     /// Returns whether another machine has just stopped answering for the address.
     pub(super) fn has_vanished(&mut self, address: IpAddr, link: &Link) -> bool {
         let answered = self.answers;
         self.answers = self.probe.try_join_next().and_then(Result::ok).or(answered);
         if self.probe.is_empty() && self.probed_at.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL) {
-            let link = link.clone();
-            self.probe.spawn_blocking(move || host::resolve(address, &link).is_ok_and(|mac| mac.is_some()));
+            let (link, question) = (link.clone(), self.question);
+            self.probe.spawn_blocking(move || match question {
+                Question::Neighbour => host::resolve(address, &link).is_ok_and(|mac| mac.is_some()),
+                Question::Ping => host::answers_ping(address).is_ok_and(|answers| answers),
+            });
             self.probed_at = Some(Instant::now());
         }
         (answered, self.answers) == (Some(true), Some(false))

@@ -1,6 +1,7 @@
 //! The host's side of floating addresses. The holder has one on an interface, so that the kernel answers ARP, neighbour solicitations
 //! and pings for it, also while no daemon runs (docs/decisions/0036-floating-addresses.md). All calls block.
 
+mod echo;
 mod neighbour;
 
 use std::io;
@@ -13,6 +14,7 @@ use netlink_packet_route::link::{LinkFlags, LinkMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use netlink_sys::protocols::NETLINK_ROUTE;
 
+pub use self::echo::answers_ping;
 pub use self::neighbour::{announce, resolve};
 pub use super::facts::addresses::HostAddresses;
 use super::facts::addresses::METRIC;
@@ -104,16 +106,28 @@ pub fn release_all() {
 
 /// Whether the next hop of a default route answers; of those on the interface `preferred`, if it has any. None if the host has none.
 pub fn gateway_answers(preferred: u32) -> Option<bool> {
-    let gateway = |ip| {
-        let answer = request(Message::GetRoute(routes::query(None, ip)), NLM_F_ACK).ok()?.pop()?;
-        let Message::NewRoute(route) = answer else { return None };
-        let route = routes::read(&route);
-        Some((route.gateway?, Link::read(route.ifindex).ok().filter(|link| !link.interface.is_l3)?))
-    };
-    let (near, far): (Vec<_>, Vec<_>) =
-        ANYWHERE.into_iter().filter_map(gateway).partition(|(_, link)| link.interface.ifindex == preferred);
+    let all = ANYWHERE.into_iter().filter_map(Gateway::of_family);
+    let (near, far): (Vec<_>, Vec<_>) = all.partition(|gateway| gateway.link.interface.ifindex == preferred);
     let asked = [near, far].into_iter().find(|gateways| !gateways.is_empty())?;
-    Some(asked.iter().any(|(gateway, link)| resolve(*gateway, link).is_ok_and(|mac| mac.is_some())))
+    Some(asked.iter().any(|gateway| resolve(gateway.address, &gateway.link).is_ok_and(|mac| mac.is_some())))
+}
+
+/// The next hop of a default route, on a link with MAC addresses.
+struct Gateway {
+    address: IpAddr,
+    link: Link,
+    /// The host's address towards it.
+    source: Option<IpAddr>,
+}
+
+impl Gateway {
+    fn of_family(ip: IpAddr) -> Option<Self> {
+        let query = routes::query(None, ANYWHERE[usize::from(ip.is_ipv6())]);
+        let Message::NewRoute(route) = request(Message::GetRoute(query), NLM_F_ACK).ok()?.pop()? else { return None };
+        let route = routes::read(&route);
+        let link = Link::read(route.ifindex).ok().filter(|link| !link.interface.is_l3)?;
+        Some(Self { address: route.gateway?, link, source: route.source })
+    }
 }
 
 fn address(ip: IpAddr, ifindex: u32) -> AddressMessage {

@@ -37,7 +37,7 @@ pub fn announce(ip: IpAddr, link: &Link) -> io::Result<()> {
     match ip {
         _ if mac == Mac::ZERO => Ok(()),
         IpAddr::V4(ip) => {
-            let socket = arp_socket(link)?;
+            let socket = packet_socket(link, ether_type::ARP)?;
             // RFC 5227 section 3 asks for a request, and some routers heed only a reply.
             socket.send(&arp(ARP_REQUEST, (mac, ip), (Mac::ZERO, ip)))?;
             socket.send(&arp(ARP_REPLY, (mac, ip), (mac, ip))).map(drop)
@@ -58,7 +58,8 @@ pub fn resolve(ip: IpAddr, link: &Link) -> io::Result<Option<Mac>> {
     match ip {
         _ if mac == Mac::ZERO => Ok(None),
         IpAddr::V4(ip) => {
-            let (socket, request) = (arp_socket(link)?, arp(ARP_REQUEST, (mac, source_for(ip)), (Mac::ZERO, ip)));
+            let (socket, request) =
+                (packet_socket(link, ether_type::ARP)?, arp(ARP_REQUEST, (mac, source_for(ip)), (Mac::ZERO, ip)));
             exchange(&socket, || socket.send(&request), |frame| arp_sender(frame, ip).filter(|it| *it != mac))
         }
         IpAddr::V6(ip) => {
@@ -71,11 +72,11 @@ pub fn resolve(ip: IpAddr, link: &Link) -> io::Result<Option<Mac>> {
     }
 }
 
-fn exchange(
+pub(super) fn exchange<T>(
     mut socket: &Socket,
     send: impl Fn() -> io::Result<usize>,
-    parse: impl Fn(&[u8]) -> Option<Mac>,
-) -> io::Result<Option<Mac>> {
+    parse: impl Fn(&[u8]) -> Option<T>,
+) -> io::Result<Option<T>> {
     let mut buffer = [0; 128];
     for _ in 0..MAX_REQUESTS {
         send()?;
@@ -83,8 +84,8 @@ fn exchange(
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
             // A timeout of zero would mean none.
             socket.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
-            if let Some(mac) = socket.read(&mut buffer).ok().and_then(|length| parse(&buffer[..length])) {
-                return Ok(Some(mac));
+            if let Some(answer) = socket.read(&mut buffer).ok().and_then(|length| parse(&buffer[..length])) {
+                return Ok(Some(answer));
             }
         }
     }
@@ -101,8 +102,8 @@ fn source_for(ip: Ipv4Addr) -> Ipv4Addr {
     }
 }
 
-fn arp_socket(link: &Link) -> io::Result<Socket> {
-    let protocol = Protocol::from(i32::from(u16::from_ne_bytes(ether_type::ARP)));
+pub(super) fn packet_socket(link: &Link, ether_type: [u8; 2]) -> io::Result<Socket> {
+    let protocol = Protocol::from(i32::from(u16::from_ne_bytes(ether_type)));
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
     // The only safe way to a `sockaddr_ll`. Its protocol is 0, which keeps that of the socket.
     let mut links = nix::ifaddrs::getifaddrs()?.filter_map(|it| it.address?.as_link_addr().copied());
