@@ -6,6 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use harness::clients::{Ping, PingResult, ping};
 use harness::meshd::{Cluster, Meshd, State, TaskSpec, put_task};
 use harness::{Netns, Plan, servers};
+use mesh_daemon::datapath::attach::AttachOptions;
+use mesh_daemon::datapath::maps::Maps;
+use mesh_daemon::datapath::reconcile::Datapath;
+use mesh_daemon::datapath::{Desired, Pins, toml_file};
 
 use super::clients::LongConnection;
 use super::{addresses, assert_no_drops, assert_pings, cluster, drops};
@@ -104,6 +108,29 @@ fn check_restart(arguments: &[&str], pinned_links: usize) {
 #[test]
 fn no_packet_is_lost_while_the_daemon_dies_returns_and_ends() {
     check_restart(&[], 7);
+}
+
+#[test]
+fn the_maps_follow_a_change_that_arrives_while_the_verifier_runs() {
+    let mut cluster = cluster(&Plan::default(), two_tasks(), &[]);
+    cluster.meshd[0].kill().unwrap();
+    let meshd = &cluster.meshd[0];
+    let (pins, desired) = (Pins::new(&meshd.pins), toml_file::read(&meshd.file).unwrap());
+    let mut newer = Some(Desired { endpoints: desired.endpoints[..1].to_vec(), ..desired.clone() });
+    let (before, mut seen) = (programs(&cluster, 0), Vec::new());
+    let next = async || {
+        seen.push((Maps::open(&pins).unwrap().tables().unwrap().endpoints.len(), programs(&cluster, 0) == before));
+        match newer.take() {
+            Some(newer) => newer,
+            None => std::future::pending().await,
+        }
+    };
+    let start = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(Datapath::start(pins.clone(), AttachOptions::default(), || 0, &desired, next)).map(drop)
+    };
+    meshd.ns.enter(start).unwrap().unwrap();
+    assert_eq!(seen, [(2, true), (1, true)], "endpoints, and whether the former programs still run");
 }
 
 /// The folders of maps of a node, by ABI version.

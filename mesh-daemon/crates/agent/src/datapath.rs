@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mesh_base::report::chain;
 use mesh_datapath::attach::AttachOptions;
-use mesh_datapath::reconcile::Datapath;
+use mesh_datapath::reconcile::{Datapath, DatapathError};
 use mesh_datapath::{Desired, Pins};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -48,6 +48,23 @@ impl DatapathDriver {
         (Self { config, snapshot, applied, keys_flushed }, version, salt)
     }
 
+    async fn start(
+        &self,
+        desired: &Desired,
+        mut wanted: watch::Receiver<Option<Desired>>,
+    ) -> Result<Datapath, DatapathError> {
+        let next = async move || loop {
+            if wanted.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+            if let Some(desired) = wanted.borrow_and_update().clone() {
+                return desired;
+            }
+        };
+        let DatapathConfig { pins, attach, clock } = self.config.clone();
+        Datapath::start(pins, attach, clock, desired, next).await
+    }
+
     /// Reconciles until the sender of the desired state is dropped.
     pub(super) async fn run(&self, mut wanted: watch::Receiver<Option<Desired>>) {
         let _permit = self.snapshot.datapath.lock().await;
@@ -63,22 +80,7 @@ impl DatapathDriver {
             if let Some(desired) = now {
                 let done = match &mut datapath {
                     Some(datapath) => datapath.reconcile(&desired).await,
-                    None => {
-                        match Datapath::start(
-                            self.config.pins.clone(),
-                            self.config.attach.clone(),
-                            self.config.clock,
-                            &desired,
-                        )
-                        .await
-                        {
-                            Ok(started) => {
-                                datapath = Some(started);
-                                Ok(())
-                            }
-                            Err(error) => Err(error),
-                        }
-                    }
+                    None => self.start(&desired, wanted.clone()).await.map(|started| datapath = Some(started)),
                 };
                 let keys_flushed = datapath.as_ref().and_then(Datapath::keys_flushed);
                 self.keys_flushed.send_if_modified(|was| std::mem::replace(was, keys_flushed) != keys_flushed);

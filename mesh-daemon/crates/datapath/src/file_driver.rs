@@ -51,7 +51,7 @@ pub async fn run(
     let mut interrupt = signal(SignalKind::interrupt()).map_err(FileDriverError::Signal)?;
     let mut version = Version::of(&path);
     let mut desired = toml_file::read(&path)?;
-    let mut datapath = Datapath::start(pins, options, clock, &desired).await?;
+    let mut datapath = Datapath::start(pins, options, clock, &desired, std::future::pending).await?;
     let mut updates = datapath.watch();
     updates.mark_changed();
     info!(file = %path.display(), "ready");

@@ -8,6 +8,7 @@ use mesh_base::malloc;
 use mesh_base::report::chain;
 use mesh_common::flow::{Flow, SERVICE_ENTRY, state};
 use tokio::sync::watch;
+use tokio::task::{JoinError, JoinHandle};
 use tracing::{info, warn};
 
 use super::attach::{self, AttachError, AttachOptions, Target, TcMode};
@@ -52,6 +53,9 @@ pub enum DatapathError {
     /// The programs.
     #[error(transparent)]
     Load(#[from] LoadError),
+    /// The thread that waits for the verifier has ended early.
+    #[error("load the programs")]
+    Verifier(#[source] JoinError),
     /// An attachment.
     #[error(transparent)]
     Attach(#[from] AttachError),
@@ -116,6 +120,8 @@ impl Datapath {
     /// Loads the programs and makes the kernel equal `desired`. What an earlier daemon left is
     /// adopted. If this fails on a host where none was, nothing stays behind.
     ///
+    /// The verifier takes seconds, in which the earlier daemon's programs serve. So the maps follow what `next` yields meanwhile.
+    ///
     /// # Errors
     /// The host is unfit, an uplink is missing, or the kernel refuses something.
     pub async fn start(
@@ -123,13 +129,14 @@ impl Datapath {
         options: AttachOptions,
         clock: Clock,
         desired: &Desired,
+        next: impl AsyncFnMut() -> Desired,
     ) -> Result<Self, DatapathError> {
         Host::inspect(pins.root()).check(pins.root())?;
         let mut observer = Observer::open()?;
         let facts = observer.read(desired).await?;
         check_uplinks(desired, &facts)?;
         let fresh = !pins.root().exists();
-        let result = Self::load(pins.clone(), options, clock, observer, desired, &facts).await;
+        let result = Self::load(pins.clone(), options, clock, observer, (desired.clone(), facts), next).await;
         if result.is_err() && fresh {
             remove(&pins).await?;
         }
@@ -140,15 +147,26 @@ impl Datapath {
         pins: Pins,
         options: AttachOptions,
         clock: Clock,
-        observer: Observer,
-        desired: &Desired,
-        facts: &Facts,
+        mut observer: Observer,
+        (mut desired, mut facts): (Desired, Facts),
+        mut next: impl AsyncFnMut() -> Desired,
     ) -> Result<Self, DatapathError> {
         legacy::share_flows(&pins);
         let mut ebpf = loader::load(&pins)?;
-        let (maps, log) = (Maps::take(&mut ebpf)?, program_log::take(&mut ebpf)?);
+        let (mut maps, log) = (Maps::take(&mut ebpf)?, program_log::take(&mut ebpf)?);
         legacy::migrate(&pins);
-        let tables = maps.tables()?;
+        let mut tables = maps.tables()?;
+        let (mut reserved, mut verified) = (Reserved::of(&tables), verify(ebpf, &pins));
+        let ebpf = loop {
+            write(&mut maps, &mut tables, &desired, &facts, clock())?;
+            reserved.follow(&tables);
+            tokio::select! {
+                biased;
+                verified = &mut verified => break verified.map_err(DatapathError::Verifier)??,
+                newer = next() => desired = newer,
+            }
+            facts = observer.read(&desired).await?;
+        };
         let mut datapath = Self {
             pins,
             tc: options.tc,
@@ -157,7 +175,7 @@ impl Datapath {
             log,
             maps,
             observer,
-            reserved: Reserved::of(&tables),
+            reserved,
             reset_guard: None,
             tables,
             settled: None,
@@ -175,12 +193,9 @@ impl Datapath {
             esp: Esp::default(),
             status: watch::Sender::default(),
         };
-        // The previous daemon's programs use these maps during the seconds that the verifier needs for the new ones.
-        datapath.write(desired, facts, (datapath.clock)())?;
-        attach::load_tc(&mut datapath.ebpf)?;
         names::pin(&mut datapath.ebpf, &datapath.pins)?;
         loopback::open(&datapath.pins.memory());
-        datapath.apply(desired, facts).await?;
+        datapath.apply(&desired, &facts).await?;
         let failed = |error| warn!(error = chain(&error), "failed to guard against resets on new interfaces");
         datapath.reset_guard = ResetGuard::attach(&mut datapath.ebpf).map_err(failed).ok();
         datapath.maps.rerank_flows()?;
@@ -229,17 +244,12 @@ impl Datapath {
 
     /// Writes the maps; returns what is still unresolved.
     fn write(&mut self, desired: &Desired, facts: &Facts, now: u64) -> Result<Vec<Unresolved>, DatapathError> {
-        let (tables, waiting) = render(&status::at(desired, now), facts, self.maps.flow_sets(), &self.tables);
-        let changes = plan(&self.tables, &tables);
-        if !changes.is_empty() {
-            info!(changes = changes.len(), endpoints = tables.endpoints.len(), "updating maps");
-        }
         if let Some(guard) = &mut self.reset_guard
             && let Err(error) = guard.follow(&mut self.ebpf, &self.tables, &facts.lost_addresses)
         {
             warn!(error = chain(&error), "failed to guard the connections of a lost address");
         }
-        self.maps.write(changes, &mut self.tables)?;
+        let waiting = write(&mut self.maps, &mut self.tables, desired, facts, now)?;
         self.reserved.follow(&self.tables);
         Ok(waiting)
     }
@@ -445,6 +455,29 @@ impl Datapath {
     pub fn maps(&self) -> &Maps {
         &self.maps
     }
+}
+
+/// Loads the programs that will replace those in force, on another thread.
+fn verify(mut ebpf: Ebpf, pins: &Pins) -> JoinHandle<Result<Ebpf, AttachError>> {
+    let has_xdp = pins.attached().unwrap_or_default().iter().any(|(program, _)| program == attach::UNDERLAY);
+    let load = if has_xdp { attach::load } else { attach::load_tc };
+    tokio::task::spawn_blocking(move || load(&mut ebpf).map(|()| ebpf))
+}
+
+/// Makes the maps, which hold `current`, equal `desired`; returns what is still unresolved.
+fn write(
+    maps: &mut Maps,
+    current: &mut Tables,
+    desired: &Desired,
+    facts: &Facts,
+    now: u64,
+) -> Result<Vec<Unresolved>, MapsError> {
+    let (tables, waiting) = render(&status::at(desired, now), facts, maps.flow_sets(), current);
+    let changes = plan(current, &tables);
+    if !changes.is_empty() {
+        info!(changes = changes.len(), endpoints = tables.endpoints.len(), "updating maps");
+    }
+    maps.write(changes, current).map(|()| waiting)
 }
 
 /// Detaches everything and removes every pin of a node.
