@@ -99,8 +99,10 @@ impl Peers {
         // A node that reaches the leader and has heard nobody is behind a firewall for gossip.
         let is_blind = leader_knows && !members.values().any(gossip::Member::was_heard);
         let mut state = if is_blind { GossipState::default() } else { gossip_state(&members, assignments) };
-        self.unconfirmed
-            .retain(|node| members.get(&NodeKey(node.to_u128())).is_some_and(|it| !is_blind && !has_reported(it)));
+        self.unconfirmed.retain(|node| {
+            let sends_reports = assignments.members.get(node).is_some_and(|it| it.sends_reports);
+            members.get(&NodeKey(node.to_u128())).is_some_and(|it| !is_blind && !has_reported(it, sends_reports))
+        });
         self.unconfirmed.extend(&state.dead);
         state.unconfirmed.clone_from(&self.unconfirmed);
         state.draining.extend(self.draining.borrow_and_update().then_some(self.own));
@@ -143,10 +145,10 @@ impl Peers {
     }
 }
 
-/// Whether the member's daemon runs and has sent a report. An older version sends none.
-fn has_reported(member: &gossip::Member) -> bool {
+/// Whether the member's daemon runs and has sent a report, if its version sends any.
+fn has_reported(member: &gossip::Member, sends_reports: bool) -> bool {
     member.liveness == Liveness::Alive
-        && NodeReport::of(member).is_none_or(|report| report.generation == member.generation)
+        && NodeReport::of(member).map_or(!sends_reports, |report| report.generation == member.generation)
 }
 
 fn gossip_state(members: &Members, assignments: &Assignments) -> GossipState {
@@ -161,4 +163,25 @@ fn gossip_state(members: &Members, assignments: &Assignments) -> GossipState {
     let is_stopped = |backend: &&Backend| reports.get(&backend.node).is_some_and(|it| it.is_stopped(backend.id));
     state.stopped = assignments.backends.values().filter(is_stopped).map(|backend| backend.id).collect();
     state
+}
+
+#[test]
+fn a_node_that_returns_counts_once_its_new_daemon_has_reported() {
+    for (reported, sends_reports, expected) in
+        [(None, true, false), (None, false, true), (Some(1), true, false), (Some(2), true, true)]
+    {
+        let encode = |generation| {
+            let mut report = NodeReport::default();
+            report.generation = generation;
+            postcard::to_allocvec(&report).unwrap()
+        };
+        let member = gossip::Member {
+            address: ([192, 0, 2, 1], gossip::PORT).into(),
+            generation: 2,
+            liveness: Liveness::Alive,
+            is_indirect: false,
+            metadata: reported.map(encode).unwrap_or_default().into(),
+        };
+        assert_eq!(has_reported(&member, sends_reports), expected, "{reported:?} {sends_reports}");
+    }
 }

@@ -288,3 +288,28 @@ async fn replicas_of_an_exclusive_service_share_no_volume() {
     slots.release(id(3));
     assert!(enters(2, "db.1.b"), "the other slot was scaled away");
 }
+
+#[test]
+fn a_drain_waits_while_the_only_other_task_of_a_service_is_starting() {
+    use futures_util::FutureExt as _;
+    use mesh_model::assignment::{Assignments, Backend};
+    use mesh_model::id::{NodeId, ServiceId};
+
+    let backend = |number, is_non_serving| Backend {
+        id: TaskId::from_u128(number),
+        name: String::new(),
+        service: Some(ServiceId::from_u128(9)),
+        node: NodeId::from_u128(number),
+        networks: Vec::new(),
+        draining: false,
+        is_non_serving,
+        host_names: Vec::new(),
+    };
+    for (others_starting, waits) in [(&[][..], false), (&[true], true), (&[false], false), (&[true, false], false)] {
+        let all = (1..).zip([false].iter().chain(others_starting)).map(|(number, starts)| backend(number, *starts));
+        let snapshot = AgentSnapshot::default();
+        snapshot.put_assignments(&Assignments { backends: all.map(|it| (it.id, it)).collect(), ..Default::default() });
+        let is_done = snapshot.until_others_serve(NodeId::from_u128(1)).now_or_never().is_some();
+        assert_eq!(!is_done, waits, "{others_starting:?}");
+    }
+}

@@ -70,6 +70,9 @@ pub struct PeerNode {
     /// Whether its availability is `drain`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_drained: bool,
+    /// Whether its version [reports](super::format::NODE_REPORTS) by gossip which of its tasks have stopped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub sends_reports: bool,
 }
 
 /// The swarm's settings of encryption. They exist from [`super::format::PAIR_KEYS`] on, when all nodes also encrypt the

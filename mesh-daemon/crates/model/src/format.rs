@@ -26,6 +26,9 @@ pub const REVISIONS: u32 = 6;
 /// From this format on, there may be [floating addresses](super::floating). An older leader would withdraw them from all nodes.
 pub const FLOATING_ADDRESSES: u32 = 5;
 
+/// Nodes that read this format tell each other by gossip which of their tasks have stopped.
+pub const NODE_REPORTS: u32 = 5;
+
 /// From this format on, standalone containers have [options](super::standalone::ContainerOptions) and accept
 /// [changes](super::standalone::ContainerChange).
 pub const CONTAINER_CHANGES: u32 = 4;

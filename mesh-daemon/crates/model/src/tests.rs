@@ -249,6 +249,7 @@ fn what_a_node_cannot_read_costs_only_itself() {
         set: vec![Item::Member(PeerNode {
             floating: Vec::new(),
             is_drained: false,
+            sends_reports: false,
             id: NodeId::from_u128(1),
             hostname: "a".to_owned(),
             vteps: Vec::new(),

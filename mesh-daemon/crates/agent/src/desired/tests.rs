@@ -55,6 +55,7 @@ fn member(number: u128, vteps: &[&str]) -> Reached {
         public_key: None,
         floating: Vec::new(),
         is_drained: false,
+        sends_reports: true,
     }
 }
 

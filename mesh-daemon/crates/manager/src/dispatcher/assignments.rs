@@ -167,6 +167,7 @@ impl AssignmentSet {
             public_key: node.public_key.clone(),
             floating: floating.filter(|it| it.admits(node)).map(|it| it.address).collect(),
             is_drained: node.spec.availability == Availability::Drain,
+            sends_reports: node.format() >= mesh_model::format::NODE_REPORTS,
         };
         // A down node's data path may still forward clients, so peers keep accepting its traffic, unless its host has
         // rejoined as another node.
