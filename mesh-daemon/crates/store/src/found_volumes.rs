@@ -188,7 +188,9 @@ impl<'a> Search<'a> {
         // The constraints are the backup's too, so any node counts.
         let restored = known.map_or(self.service.restored, |home| home.restored);
         if restored.is_some() && !self.service.is_doubted(self.slot, &self.service.spec.task) {
-            return self.silent().next().map_or(Ok(()), |node| Err(UncertainData::Restored(node.name().to_owned())));
+            // A node that had not registered by the time of the backup has no name.
+            let name = |node: &Node| if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() };
+            return self.silent().next().map_or(Ok(()), |node| Err(UncertainData::Restored(name(node))));
         }
         let lost = known.filter(|home| self.is_gone(home) && self.idle_copy(known).is_none());
         let silent = self.silent().find(|node| self.is_eligible(node));

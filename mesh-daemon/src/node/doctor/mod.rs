@@ -375,7 +375,7 @@ impl Doctor {
                         let fix = if rpc_error.is_node_removed() && self.snapshot.standing().removal.is_none() {
                             "that manager has formed a separate swarm: run `docker swarm leave --force` on it, then join again"
                         } else if rpc_error.is_node_removed() {
-                            "run `docker swarm leave --force`, then join again"
+                            "run `docker swarm leave`, then join again"
                         } else {
                             "check that its daemon is running and the port is open between the nodes"
                         };
@@ -410,6 +410,10 @@ impl Doctor {
 
     /// Checks gossip with the other nodes, over UDP and TCP.
     async fn members(&self) -> Vec<Finding> {
+        // The others no longer gossip with a removed node.
+        if self.snapshot.standing().removal.is_some() {
+            return Vec::new();
+        }
         let members = Arc::clone(&*self.members.borrow());
         // Gossip also remembers nodes that were removed or rejoined under a new id.
         let listed = self.snapshot.members();
