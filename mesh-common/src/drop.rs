@@ -84,5 +84,10 @@ numbered_enum! {
         /// A segment of a task's connection arrived before the daemon had caught up with a new interface or a moved address.
         /// The drop is silent, so the peer retransmits.
         NotAttached = 38,
+        /// The label `mesh.allow-from` of the destination does not name the sender. The packet was rejected.
+        NotAllowed = 39,
+        /// The destination has the label `mesh.allow-from`, and the sending node has no such task, or this node has not learned of
+        /// it yet. The drop is silent, so a TCP client retries.
+        UnknownSender = 40,
     }
 }

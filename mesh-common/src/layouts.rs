@@ -3,7 +3,7 @@
 //! The types of [`crate::header`] are not listed: RFCs define them.
 
 use crate::abi::Layout;
-use crate::{addr, endpoint, esp, event, flow, limits, node, route, service, stats};
+use crate::{access, addr, endpoint, esp, event, flow, limits, node, route, service, stats};
 
 /// Every shared type.
 pub const LAYOUTS: &[Layout] = &[
@@ -30,6 +30,11 @@ pub const LAYOUTS: &[Layout] = &[
     service::Slot::LAYOUT,
     service::Backend::LAYOUT,
     service::SchedulerState::LAYOUT,
+    access::RuleKey::LAYOUT,
+    access::PortKey::LAYOUT,
+    access::PortOwner::LAYOUT,
+    access::PairKey::LAYOUT,
+    access::DatagramKey::LAYOUT,
     flow::Flow::LAYOUT,
     flow::FlowSet::LAYOUT,
     flow::NewFlowRate::LAYOUT,
@@ -77,5 +82,9 @@ pub const LIMITS: &[Limit] = limits![
     FLOW_CACHE6,
     FLOW_ACTIONS,
     NEW_FLOWS_PER_SECOND,
-    STATS
+    STATS,
+    RULES,
+    PORT_OWNERS,
+    PAIRS,
+    DATAGRAMS
 ];

@@ -5,6 +5,7 @@
 
 #[macro_use]
 pub mod abi;
+pub mod access;
 pub mod addr;
 pub mod aliases;
 pub mod cache;
@@ -29,7 +30,7 @@ pub mod stats;
 
 /// Version of the layouts in this crate. It is part of the pin path, so that an upgrade never misreads a map. `cargo xtask gen` refuses
 /// a layout change without a new version.
-pub const ABI_VERSION: u32 = 13;
+pub const ABI_VERSION: u32 = 14;
 
 #[cfg(test)]
 extern crate std;

@@ -48,5 +48,13 @@ pub const NEW_FLOWS_PER_SECOND: u32 = 125_000;
 
 /// Services and local tasks with their own statistics, 40 bytes each per CPU. Further ones share element 0.
 pub const STATS: u32 = 16_384;
+/// Pairs of a rule and a source that it allows. Further sources are denied, which the daemon reports.
+pub const RULES: u32 = 262_144;
+/// Published ports of the swarm. Never reached.
+pub const PORT_OWNERS: u32 = 131_072;
+/// Counts by source, destination, port and outcome, 8 bytes each per CPU. Further ones share one element.
+pub const PAIRS: u32 = 8_192;
+/// UDP and ICMP flows between tasks. The least recently used one is evicted, and a rule may then deny its replies.
+pub const DATAGRAMS: u32 = 32_768;
 
 const _: () = assert!(crate::counter::Counter::COUNT <= COUNTED && crate::drop::DropReason::COUNT <= COUNTED);

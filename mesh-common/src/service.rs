@@ -45,6 +45,10 @@ shared! {
         pub stats_id: u16,
         /// Number of its ACL in `ACL`; 0 allows all clients.
         pub acl: u16,
+        /// Its [identity](crate::access).
+        pub identity: u64,
+        /// The rule in `RULES` that names the tasks which may reach its VIP; 0 allows all.
+        pub rule: u64,
     }
 
     /// Key of `TARGET_PORTS`, whose value is a target port in packet order: see [`service_flag::FORMER_TARGET`].
@@ -170,6 +174,9 @@ impl AclKey {
 
     /// The rules for the egress of all tasks.
     pub const EGRESS: u32 = 1 << 16;
+
+    /// The addresses of other nodes that `VTEPS` lacks, because several nodes have them.
+    pub const SHARED_ADDRS: u32 = 1 << 17;
 
     /// The key of a prefix in an ACL.
     pub const fn new(list: u32, prefix: Prefix) -> Self {

@@ -9,10 +9,13 @@
 //! | `frontend` | `from_*` | `lb` and below |
 //! | `task` | `lb`, `from_overlay` | `local_delivery` |
 //! | `flow` | `from_container`, `from_host`, `masquerade` | the same |
+//! | `traffic` | `from_*` | `access` |
+//! | `pair`, `rule`, `datagram` | `access` | the same |
 //! | `decision` | `from_*`, `lb`, `local_delivery`, `masquerade` | `apply`, `reject`, `flow_cache` |
 
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::btf_map;
+use mesh_common::access::{DatagramKey, PairKey};
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::cache::Dependency;
 use mesh_common::endpoint::Link;
@@ -43,6 +46,11 @@ pub(crate) struct PacketContext {
     /// The flow that translates a reply or an egress packet.
     pub(crate) flow: FlowEntry,
     pub(crate) next: Next,
+    pub(crate) traffic: Traffic,
+    pub(crate) pair: PairKey,
+    /// The rule of the pair's destination.
+    pub(crate) rule: u64,
+    pub(crate) datagram: DatagramKey,
     /// Where the decision is cached.
     pub(crate) miss: Miss,
     /// The only part that outlives a packet.
@@ -56,11 +64,17 @@ impl PacketContext {
         PACKET_CTX.get(0)
     }
 
+    /// The same for one that writes it.
+    #[inline(always)]
+    pub(crate) fn current_mut() -> Option<&'static mut Self> {
+        maps::scratch(&PACKET_CTX, 0)
+    }
+
     /// This CPU's context, for a new packet.
     #[inline(always)]
     pub(crate) fn get() -> Option<&'static mut Self> {
         let ctx = maps::scratch(&PACKET_CTX, 0)?;
-        (ctx.headers.vni, ctx.next) = (0, Next::Apply);
+        (ctx.headers.vni, ctx.next, ctx.traffic) = (0, Next::Apply, Traffic::Other);
         ctx.decision.reset();
         ctx.lookups.refresh();
         Some(ctx)
@@ -76,6 +90,35 @@ pub(crate) enum Next {
     Track,
     /// The decision is complete.
     Apply,
+}
+
+/// Between whom a packet travels.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Traffic {
+    /// It belongs to no pair.
+    Other,
+    /// From the outside to the published port in `frontend`.
+    FromClient,
+    /// From a local task whose port has no listener, to the client.
+    Refusal,
+    /// From a local task to the outside, with a new SNAT port.
+    Masqueraded,
+    /// From a local task to the VIP in `frontend`.
+    ToService,
+    /// From a local task to the address of a task.
+    ToTask,
+    /// From a local task out of its network.
+    ToOutside,
+    /// From a task of another node to a local one.
+    FromNode,
+}
+
+impl Traffic {
+    /// Whether a rule may deny it.
+    #[inline(always)]
+    pub(crate) fn is_checked(self) -> bool {
+        self >= Self::ToService
+    }
 }
 
 /// The service that a packet is addressed to, and where the packet entered the cluster.

@@ -111,6 +111,8 @@ pub(crate) struct Decision {
     pub(crate) operands: Operands,
     /// Bits of [`flag`].
     pub(crate) flags: u8,
+    /// One of [`mesh_common::access::outcome`] to count if the packet is sent on; 0 for none.
+    pub(crate) outcome: u8,
     pub(crate) reject_via: RejectVia,
     pub(crate) reject_node: u32,
     /// The source of an ICMP error, and the MTU that it reports. `reject` sets them.
@@ -132,7 +134,7 @@ impl Decision {
     pub(crate) fn reset(&mut self) {
         (self.action, self.operands.node) = (Action::default(), 0);
         (self.flags, self.reject_via, self.mss_node) = (0, RejectVia::Nowhere, Endpoint::LOCAL);
-        self.dependencies[0] = Dependency::NODE;
+        (self.dependencies[0], self.outcome) = (Dependency::NODE, 0);
     }
 
     /// Translates one end: [`op::DNAT`] or [`op::SNAT`].

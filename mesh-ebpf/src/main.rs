@@ -3,8 +3,8 @@
 //! A packet of a known flow takes the `fast_path`: one lookup in the `cache`, then `output`. All others take the `slow_path`:
 //!
 //! ```text
-//! packet --> hooks --> lb --> conntrack --> output --> report
-//! parse     classify  select   track       rewrite    verdict
+//! packet --> hooks --> access --> lb --> conntrack --> output --> report
+//! parse     classify   check    select   track       rewrite    verdict
 //! ```
 //!
 //! Imports point along that way, and to `packet` and `kernel`. docs/design/ebpf-constraints.md explains the use of `inline`.
@@ -14,6 +14,7 @@
 #![feature(asm_experimental_arch)]
 #![expect(internal_features, reason = "compare-and-swap: see `maps::compare_exchange`")]
 
+mod access;
 mod cache;
 mod conntrack;
 mod context;

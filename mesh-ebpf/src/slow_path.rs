@@ -4,6 +4,7 @@ use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::event::{hook, verdict};
 
+use crate::access;
 use crate::cache::{Miss, admission, flow_hash};
 use crate::conntrack::l4_ports;
 use crate::context::{Next, PacketContext};
@@ -48,8 +49,10 @@ pub(crate) fn run<H: Hook<P>, P: Finish>(packet: P, miss: Miss) -> u32 {
         |()| H::check(&packet, ctx),
     ) {
         core::hint::cold_path();
+        access::count_drop(ctx, reason);
         return reject_or_drop::<H, P>(packet, ctx, reason);
     }
+    access::count(&ctx.decision);
     if ctx.miss != Miss::NONE {
         cache(packet, ctx);
     }
@@ -72,6 +75,7 @@ fn decide<H: Hook<P>, P: Packet>(packet: P, ctx: &mut PacketContext) -> Result<(
     if !H::BALANCES {
         return Ok(());
     }
+    access::check(ctx)?;
     if ctx.next == Next::Balance {
         step::<P, _>(
             #[inline(always)]

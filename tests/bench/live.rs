@@ -62,7 +62,7 @@ fn measure(bed: &Testbed, node: &Host, effort: Effort) -> Result<String> {
     for name in [UPLINK[0], UPLINK[1], LINK[1]] {
         sink.attach(name, XdpMode::Driver).with_context(|| format!("attach the sink to {name}"))?;
     }
-    let fixture = Fixture::new(bed.pin_dir("live")?, Size { services: 1, backends: 2 }, links)?;
+    let fixture = Fixture::new(bed.pin_dir("live")?, Size { services: 1, backends: 2, rules: 0 }, links)?;
     let mut rows = rows();
     for _ in 0..effort.of(ROUNDS, 3) {
         for row in &mut rows {

@@ -51,6 +51,7 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
     let turn = me % endpoints.len().max(1);
     endpoints.rotate_left(turn);
     let desired = Desired {
+        access: Default::default(),
         version: 0,
         node: LocalNode {
             name: name(me),

@@ -51,7 +51,9 @@ fn the_smallest_subnet_that_has_a_client_says_whether_it_gets_in() {
     check_clients(&site, &[(V4, 7, false), (V4, 8, true), (V6, 8, true)]);
     site.topology.services[0].ports[1].deny.clear();
     site.apply();
-    assert!(site.nodes[0].tables().acl.is_empty());
+    assert!(
+        site.nodes[0].tables().acl.keys().all(|key| key.acl_addr.list == mesh_common::service::AclKey::SHARED_ADDRS)
+    );
     check_clients(&site, &[(V4, 9, true)]);
 }
 

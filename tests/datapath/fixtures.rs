@@ -9,7 +9,9 @@ use harness::Packet;
 use harness::packet::{Checksum, vxlan};
 use harness::prog_test_run::{Hook, Node, TestNamespace};
 use mesh_common::addr::Mac;
+use mesh_daemon::access_rule::AccessRule;
 use mesh_daemon::datapath::Desired;
+use mesh_daemon::datapath::desired::access::{Access, Publisher, Workload};
 use mesh_daemon::datapath::desired::{
     EgressRules, Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Scope, Service, Subnet,
 };
@@ -50,6 +52,9 @@ pub(crate) const ROUTER: [u8; 6] = Mac::ROUTER.bytes;
 pub(crate) const GATEWAY: u8 = 1;
 /// See [`GATEWAY`].
 pub(crate) const VIP: u8 = 80;
+
+/// The floating address is that of a node with this number.
+pub(crate) const FLOATING: usize = 199;
 
 /// An address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -162,6 +167,8 @@ pub(crate) struct Topology {
     /// Of all networks.
     pub(crate) scope: Scope,
     pub(crate) esp_udp_port: Option<NonZeroU16>,
+    /// By the name of a service, or by `hostN` for a task of none.
+    pub(crate) rules: BTreeMap<&'static str, AccessRule>,
 }
 
 impl Topology {
@@ -182,6 +189,7 @@ impl Topology {
             salt: NonZeroU32::new(1),
             scope: Scope::Swarm,
             esp_udp_port: None,
+            rules: BTreeMap::new(),
         }
     }
 
@@ -246,7 +254,31 @@ impl Topology {
             networks: [network("red", RED), network("blue", BLUE)].into_iter().chain(more).collect(),
             services: self.services.clone(),
             endpoints: self.tasks.iter().enumerate().map(|(at, task)| endpoint(at, task, me)).collect(),
+            access: self.access(),
         }
+    }
+
+    fn access(&self) -> Access {
+        let rule = |name: &str| self.rules.get(name).cloned();
+        let tasks = self.tasks.iter().map(|task| {
+            let name = task.service.map_or_else(|| format!("host{}", task.host), str::to_owned);
+            let tasks = vec![Mac { bytes: mac(task.host) }];
+            Workload { rule: rule(&name), name, network: task.network.to_owned(), service: None, tasks }
+        });
+        let services = self.services.iter().map(|Service { name, network, .. }| Workload {
+            name: name.clone(),
+            network: network.clone(),
+            service: Some(name.clone()),
+            tasks: Vec::new(),
+            rule: rule(name),
+        });
+        let publishers = self.services.iter().map(|Service { name, ports, .. }| Publisher {
+            name: name.clone(),
+            ports: ports.iter().map(|port| (port.protocol, port.published)).collect(),
+            rule: rule(name),
+        });
+        let floating = BOTH.map(|family| ip(&family.node(FLOATING))).to_vec();
+        Access { workloads: tasks.chain(services).collect(), publishers: publishers.collect(), floating }
     }
 
     /// What the kernel of a node would say.

@@ -5,6 +5,7 @@ use harness::prog_test_run::{Action, Hook, Node};
 use harness::{Packet, describe};
 use mesh_common::cache::ADMITTED_PER_TICK;
 use mesh_common::event::{EventConfig, consumer, event_mask};
+use mesh_daemon::access_rule::AccessRule;
 use mesh_daemon::datapath::balancing::Balancing;
 use mesh_daemon::datapath::desired::{PortRange, ReturnPath, Subnet};
 use rand::prelude::*;
@@ -249,7 +250,7 @@ fn a_syn_invalidates_the_action_of_an_untracked_connection_from_its_port() {
 fn changed(underlay: Family, rng: &mut StdRng) -> Topology {
     let mut topology = topology(underlay, &TASKS);
     let task = rng.random_range(0..TASKS.len());
-    match rng.random_range(0..16) {
+    match rng.random_range(0..20) {
         0 => topology.tasks[task].host = 99,
         1 => topology.tasks[task].node = 2,
         2 => topology.tasks[task].draining = true,
@@ -264,6 +265,11 @@ fn changed(underlay: Family, rng: &mut StdRng) -> Topology {
         11 => topology.ban = BOTH.map(|family| Subnet::host(family.client(7).parse().unwrap())).to_vec(),
         12 => topology.unresolved = vec![1],
         13 => topology.mtu = 1400,
+        14..18 => {
+            let sources = [*["host11", "host12", "host*", "web"].choose(rng).unwrap()].map(str::to_owned).into();
+            let closed = *["web", "host11", "host12"].choose(rng).unwrap();
+            topology.rules.insert(closed, AccessRule { sources, is_audit: rng.random_ratio(1, 4) });
+        }
         _ => {}
     }
     topology

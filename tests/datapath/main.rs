@@ -2,6 +2,7 @@
 //! drop reason and counters of every row.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
+mod access;
 mod acl;
 mod balancing;
 mod check;

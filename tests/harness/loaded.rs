@@ -3,8 +3,9 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context as _, Result};
-use aya::maps::{Array, Map, MapData, PerCpuArray, PerCpuValues};
+use aya::maps::{Array, HashMap, Map, MapData, PerCpuArray, PerCpuHashMap, PerCpuValues};
 use aya::{Ebpf, Pod};
+use mesh_common::access::{DatagramKey, PairKey};
 use mesh_common::flow::{FlowSet, NewFlowRate};
 use mesh_common::service::{MIN_SLOT_RANGE, SchedulerState};
 use mesh_common::stats::TrafficStats;
@@ -83,6 +84,10 @@ impl Loaded {
         self.pin(pins)?;
         let (backends, paces) = self.used;
         forget(pins)?;
+        let mut pairs: PerCpuHashMap<MapData, PairKey, u64> = opened(pins, maps::PAIRS)?.try_into()?;
+        self.maps.pairs()?.keys().try_for_each(|pair| pairs.remove(pair))?;
+        let mut datagrams: HashMap<MapData, DatagramKey, u32> = opened(pins, maps::DATAGRAMS)?.try_into()?;
+        datagrams.keys().collect::<Result<Vec<_>, _>>()?.iter().try_for_each(|flow| datagrams.remove(flow))?;
         clear::<u64>(pins, maps::CONNECTIONS, backends)?;
         clear::<SchedulerState>(pins, maps::LB_STATE, paces)?;
         set_per_cpu(pins, "ERRORS", 0_u64)?;

@@ -258,6 +258,14 @@ impl Node {
         Ok(self.loaded.maps.traffic_stats()?)
     }
 
+    /// The counts by source, destination, port and outcome.
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn pairs(&self) -> Result<BTreeMap<mesh_common::access::PairKey, u64>> {
+        Ok(self.loaded.maps.pairs()?)
+    }
+
     /// Verifier statistics per program.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 
 mod datapath;
 mod maps;
+mod names;
 mod sysdump;
 
 use anyhow::Result;
@@ -44,8 +45,8 @@ impl mesh_cli::Diagnostics for Command {
                 mesh_cli::doctor::print(&findings, &args.output)
             }
             Self::Sysdump(args) => sysdump::run(|| Client::new(host), &args),
-            Self::Maps(args) => maps::run(args),
-            Self::Datapath(args) => datapath::run(args),
+            Self::Maps(args) => maps::run(args, host),
+            Self::Datapath(args) => datapath::run(args, host),
         }
     }
 }
@@ -82,9 +83,9 @@ fn findings(client: &Client, pins: &Pins) -> Result<Vec<Finding>> {
 fn every_query_command_has_json_output() {
     const ACTIONS: &str = "swarm init, swarm join, swarm leave, swarm update, swarm unlock, swarm backup, swarm restore, \
         node update, node promote, node demote, node drain, node rm, service create, service update, service scale, \
-        service rollback, service rm, stack deploy, stack rollback, stack rm, network create, network rm, secret create, secret rm, \
+        service rollback, service rm, stack deploy, stack rollback, stack rm, network create, network update, network rm, secret create, secret rm, \
         config create, config rm, image load, image pull, image push, image tag, image rm, volume rm, address add, address rm, \
-        firewall ban, firewall admit, firewall rm, stop, kill, rm, exec, system dial-stdio, sysdump, datapath capture, completion";
+        firewall ban, firewall admit, firewall rm, stop, kill, rm, exec, dashboard, system dial-stdio, sysdump, datapath capture, completion";
     fn leaves(command: &clap::Command, path: &str, found: &mut Vec<String>) {
         for below in command.get_subcommands() {
             let path = format!("{path}{}", below.get_name());

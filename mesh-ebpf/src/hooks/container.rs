@@ -2,6 +2,7 @@
 
 use core::mem::offset_of;
 
+use mesh_common::access::outcome;
 use mesh_common::addr::Mac;
 use mesh_common::cache::Dependency;
 use mesh_common::counter::Counter;
@@ -16,8 +17,9 @@ use mesh_common::parse::Bytes as _;
 use mesh_common::service::{ServiceKey, service_flag};
 
 use super::neighbour;
+use crate::access;
 use crate::conntrack::{self, Direction, l4_ports, masquerade};
-use crate::context::{Next, PacketContext};
+use crate::context::{Next, PacketContext, Traffic};
 use crate::decision::{RejectVia, op, output};
 use crate::kernel::maps;
 use crate::lb::{self, local_delivery};
@@ -58,10 +60,12 @@ impl Hook<TcPacket> for Container {
         match classify(packet, ctx)? {
             Destination::Service | Destination::Endpoint if is_isolated(ctx) => Err(DropReason::NotPublished),
             Destination::Service => {
-                ctx.next = Next::Balance;
+                (ctx.next, ctx.traffic) = (Next::Balance, Traffic::ToService);
                 Ok(())
             }
             Destination::Endpoint => {
+                ctx.traffic = Traffic::ToTask;
+                access::note_refusal(ctx);
                 to_endpoint(packet, ctx)?;
                 if ctx.decision.action.output == output::TO_TASK {
                     local_delivery::end_service_flow(packet, &ctx.headers, ctx.decision.action.target);
@@ -71,12 +75,15 @@ impl Hook<TcPacket> for Container {
             destination => {
                 let (is_new, dst) = (matches!(destination, Destination::Outside), &ctx.headers.ip.dst);
                 if is_new || ctx.flow.is(state::EGRESS) {
+                    ctx.traffic = Traffic::ToOutside;
                     routing::check_egress(&ctx.link, dst)?;
                     if is_new || !masquerade::owns_port(&ctx.headers, &ctx.flow, dst) {
                         return Ok(());
                     }
                 } else if ctx.headers.ip.proto == proto::UDP && ctx.flow.is(state::PUBLISHED) && !has_port(ctx) {
                     return Err(DropReason::NotPublished);
+                } else {
+                    access::note_refusal(ctx);
                 }
                 along_flow(packet, ctx)
             }
@@ -94,6 +101,7 @@ impl Hook<TcPacket> for Egress {
         load_link(packet, ctx)?;
         ctx.flow.orig_port = [0; 2];
         let (Destination::Outside | Destination::Flow) = classify(packet, ctx)? else { return Ok(()) };
+        (ctx.traffic, ctx.decision.outcome) = (Traffic::Masqueraded, outcome::CONNECTED);
         let PacketContext { headers, flow, decision, .. } = ctx;
         // RFC 1122 section 3.2.2: no errors about multicast and similar destinations.
         if !headers.ip.dst.is_of_one_host() {

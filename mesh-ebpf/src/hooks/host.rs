@@ -9,7 +9,7 @@ use mesh_common::node::LOOPBACK;
 use mesh_common::parse::ETH_LEN;
 
 use crate::conntrack::{self, Direction, l4_ports, masquerade, sockets};
-use crate::context::{Next, PacketContext};
+use crate::context::{Next, PacketContext, Traffic};
 use crate::decision::{RejectVia, op, output};
 use crate::kernel::maps;
 use crate::lb;
@@ -71,6 +71,7 @@ impl Hook<TcPacket> for Host {
         match class {
             Class::Reply => masquerade::reverse_snat(&ctx.headers, &ctx.flow, &mut ctx.decision),
             Class::Request if !is_for_process => {
+                ctx.traffic = Traffic::FromClient;
                 lb::check_acl(ctx)?;
                 ctx.decision.count_arrival(Counter::FromHost);
                 ctx.next = Next::Balance;

@@ -2,6 +2,7 @@
 
 use core::hint::black_box;
 
+use mesh_common::access::AUDIT;
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::cache::Dependency;
 use mesh_common::counter::Counter;
@@ -9,13 +10,14 @@ use mesh_common::drop::DropReason;
 use mesh_common::endpoint::Endpoint;
 use mesh_common::flow::state;
 use mesh_common::flow_view::ReplyRoute;
-use mesh_common::header::{UdpHeader, VxlanHeader, proto};
+use mesh_common::header::{Ports, UdpHeader, VxlanHeader, proto, tcp_flag};
 use mesh_common::node::{NodeConfig, network_flag};
+use mesh_common::parse::Transport;
 use mesh_common::service::{ServiceKey, service_flag};
 use mesh_common::{esp, parse};
 
 use crate::conntrack::l4_ports;
-use crate::context::{PacketContext, Task};
+use crate::context::{PacketContext, Task, Traffic};
 use crate::decision::{RejectVia, output};
 use crate::kernel::bpf::opaque;
 use crate::kernel::maps;
@@ -76,6 +78,9 @@ pub(crate) fn decide<P: Packet>(
     match ctx.headers.parse(packet, outer_len) {
         Err(DropReason::UnknownProtocol) => {
             lookup_task::<P>(ctx)?;
+            if is_closed(&ctx.headers) {
+                return Err(DropReason::UnknownProtocol);
+            }
             // The skb keeps the protocol of the tunnel, until the veth reads that of the frame.
             ctx.decision.action.output = output::REDIRECT;
             return if is_ingress { Err(DropReason::NotPublished) } else { packet.decap(black_box(outer_len)) };
@@ -107,9 +112,29 @@ pub(crate) fn decide<P: Packet>(
             open_fragment(packet, &mut ctx.headers);
         }
         local_delivery::end_service_flow(packet, &ctx.headers, ctx.task.ifindex);
+        from_task(packet, ctx);
         return Ok(());
     }
     to_service(packet, config, ctx)
+}
+
+/// Prepares the check of a packet to a task's own address. ICMP errors and later fragments open nothing.
+#[inline(always)]
+fn from_task<P: Packet>(packet: &P, ctx: &mut PacketContext) {
+    ctx.headers.transport = match parse::transport(packet, &ctx.headers.ip) {
+        Ok(Some(transport)) => transport,
+        Ok(None) if parse::needs_tc(packet, &ctx.headers.ip) => return,
+        // RFC 1858 section 3: the flags may be in the next fragment.
+        Ok(None) | Err(_) => Transport { ports: Ports::ZERO, tcp_flags: tcp_flag::SYN },
+    };
+    ctx.traffic = Traffic::FromNode;
+    (ctx.decision.reject_via, ctx.decision.reject_node) = (RejectVia::Tunnel, ctx.decision.operands.node.into());
+}
+
+/// Whether a rule protects the inner destination. Its kernel would unwrap an IP packet from a frame with a priority tag.
+#[inline(never)]
+fn is_closed(headers: &Headers) -> bool {
+    maps::endpoint(headers.vni, headers.eth.dst).is_some_and(|task| task.rule != 0 && task.rule & AUDIT == 0)
 }
 
 /// Lets the headers of a first fragment describe its packet. Any other stays a fragment.
@@ -181,6 +206,7 @@ fn to_service<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCo
     if ctx.frontend.has(service_flag::ENCRYPTED) && !packet.is_decrypted() {
         return Err(DropReason::NotEncrypted);
     }
+    ctx.traffic = if is_published { Traffic::FromClient } else { Traffic::FromNode };
     let (mut ingress, mut node) = (0, ctx.decision.operands.node.into());
     let backend = maps::backend(ctx.task.backend);
     ctx.task.stats_id = backend.map_or(0, |backend| backend.stats_id);

@@ -11,7 +11,7 @@ use mesh_common::service::{AclKey, service_flag};
 
 use super::{overlay, pmtu};
 use crate::conntrack::{l4_ports, masquerade};
-use crate::context::{Next, PacketContext};
+use crate::context::{Next, PacketContext, Traffic};
 use crate::decision::{Decision, RejectVia, op};
 use crate::kernel::maps;
 use crate::lb;
@@ -85,7 +85,7 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut Packet
         pass::<P>(ctx, ctx.frontend.dependency);
         return Ok(());
     }
-    ctx.headers.vni = config.ingress_vni;
+    (ctx.headers.vni, ctx.traffic) = (config.ingress_vni, Traffic::FromClient);
     (ctx.frontend.ingress, ctx.frontend.reply_route) =
         (state::PUBLISHED | state::LOCAL_INGRESS, ReplyRoute::by_interface(ifindex));
     forward(&mut ctx.decision);

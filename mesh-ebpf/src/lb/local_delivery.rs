@@ -3,6 +3,7 @@
 //! A backend sees only the client's address and port. Two flows from one client port to two frontends would look the same to it, so
 //! the second gets another port ([`flow::translated_port`]).
 
+use mesh_common::access::outcome;
 use mesh_common::cache::Dependency;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
@@ -54,6 +55,9 @@ pub(crate) fn track(
         return Err(DropReason::UnknownFlow);
     }
     decision.set_transient();
+    if frontend.is_published() {
+        decision.outcome = outcome::CONNECTED;
+    }
     if !headers.is_tcp() && !frontend.is_published() {
         invalidate_direct(headers, task);
     }
@@ -99,6 +103,7 @@ pub(crate) fn deliver_translated(
         if headers.is_midstream() {
             return Err(reason);
         }
+        decision.outcome = outcome::CONNECTED;
         let state = frontend.ingress | state::PORT_TRANSLATED;
         create(
             frontend,

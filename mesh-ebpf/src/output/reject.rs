@@ -24,7 +24,13 @@ const PROHIBITED: u64 =
 const OF_PACKET: u64 = bits(&[DropReason::TooBig, DropReason::TtlExceeded]);
 const ANSWERED: u64 = PROHIBITED
     | OF_PACKET
-    | bits(&[DropReason::NoBackend, DropReason::UnknownFlow, DropReason::PortConflict, DropReason::NoRoute]);
+    | bits(&[
+        DropReason::NoBackend,
+        DropReason::NotAllowed,
+        DropReason::UnknownFlow,
+        DropReason::PortConflict,
+        DropReason::NoRoute,
+    ]);
 
 const fn bits(reasons: &[DropReason]) -> u64 {
     match reasons {

@@ -18,7 +18,7 @@ const MANY: u32 = 100_000;
 /// As many flows as there are packets.
 pub(super) const ENDLESS: u32 = u32::MAX;
 
-pub(super) const ONE_SERVICE: Size = Size { services: 1, backends: 100 };
+pub(super) const ONE_SERVICE: Size = Size { services: 1, backends: 100, rules: 0 };
 
 /// How packets are run: see `driver`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,11 +77,15 @@ impl Case {
         Self { mode, ..self }
     }
 
+    fn among_rules(self, name: &'static str) -> Self {
+        Self { name, size: Size { rules: 1000, ..self.size }, ..self }
+    }
+
     fn across(mut self, services: u32, backends: u32) -> Self {
         for script in self.opening.iter_mut().chain([&mut self.script]) {
             script.services = services.min(128);
         }
-        Self { size: Size { services, backends }, ..self }
+        Self { size: Size { services, backends, ..self.size }, ..self }
     }
 
     /// What the reference balancer gets instead: as many TCP flows to as many services.
@@ -196,8 +200,14 @@ fn from_tasks() -> Vec<Case> {
             ..case(name, script(packet, flows, 16, 22), Counter::Reply)
         }
     };
+    let syn = tcp(&*format!("{}:40000", A.ip4), &*format!("{}:{TARGET}", B.ip4)).syn().macs(A.mac, B.mac);
+    let known = case("task to local task (TC)", to(B.ip4, B.mac), Counter::Local);
+    let new = case("task to local task, SYN (TC)", script(syn, 1, 60, 20), Counter::Local);
     vec![
-        case("task to local task (TC)", to(B.ip4, B.mac), Counter::Local),
+        known.clone(),
+        known.among_rules("task to local task, 1,000 rules (TC)"),
+        new.clone(),
+        new.among_rules("task to local task, SYN, 1,000 rules (TC)"),
         case("task to remote task (TC)", to(REMOTE.ip4, REMOTE.mac), Counter::Encap).with(Mode::Single),
         case("task to VIP, local task (TC)", to(VIP_B, ROUTER), Counter::Vip),
         reply("reply to a client (TC)", 1),

@@ -22,6 +22,8 @@ use mesh_daemon::datapath::tables::{Change, Tables, plan};
 use mesh_daemon::datapath::{Desired, Pins, attach, loader, maps, render};
 
 use super::driver;
+use mesh_daemon::access_rule::AccessRule;
+use mesh_daemon::datapath::desired::access::{Access, Workload};
 
 /// This node.
 pub(crate) const VTEP: &str = "192.0.2.1";
@@ -81,6 +83,8 @@ pub(crate) struct Size {
     pub(crate) services: u32,
     /// Backends of each.
     pub(crate) backends: u32,
+    /// Services with a rule.
+    pub(crate) rules: u32,
 }
 
 /// A loaded data path.
@@ -174,6 +178,7 @@ fn desired(size: Size) -> Result<Desired> {
         })
         .collect();
     Ok(Desired {
+        access: access(&endpoints, size.rules),
         version: 0,
         node: LocalNode {
             name: "here".to_owned(),
@@ -204,6 +209,19 @@ fn desired(size: Size) -> Result<Desired> {
         services,
         endpoints,
     })
+}
+
+/// Names every service as an agent does. With `rules`, each has one, and so do further services without tasks, up to that number.
+fn access(endpoints: &[Endpoint], rules: u32) -> Access {
+    let mut tasks = BTreeMap::<_, Vec<_>>::new();
+    endpoints.iter().for_each(|it| tasks.entry(it.service.clone().unwrap_or_default()).or_default().push(it.mac));
+    let more = (tasks.len()..rules as usize).map(|number| (format!("idle{number}"), Vec::new()));
+    let workload = |(name, tasks): (String, _)| {
+        let sources = ["a", "b", "far*", &name].map(str::to_owned).into();
+        let rule = (rules != 0).then_some(AccessRule { sources, is_audit: false });
+        Workload { service: Some(name.clone()), name, network: "net".to_owned(), tasks, rule }
+    };
+    Access { workloads: tasks.into_iter().chain(more).map(workload).collect(), ..Access::default() }
 }
 
 fn service(name: &str, port: u16, vip: &str) -> Service {

@@ -16,7 +16,7 @@ use mesh_common::limits::NEW_FLOWS_PER_SECOND;
 
 use self::cases::{Case, ENDLESS, Mode, ONE_SERVICE};
 use self::driver::{Driver, Drivers, Hook, Run, Script};
-use self::fixtures::{Fixture, Links};
+use self::fixtures::{Fixture, Links, Size};
 use self::katran::Katran;
 use crate::Effort;
 use crate::stats::{median, spread};
@@ -53,7 +53,9 @@ fn in_namespace(effort: Effort, cases: Vec<Case>, katran: Option<Katran>) -> Res
 
 fn table(testbed: &Testbed, effort: Effort, cases: Vec<Case>, mut katran: Option<Katran>) -> Result<String> {
     let rounds = effort.of(9, 3);
-    let is_wanted = |case: &Case| crate::is_wanted(case.name) && (effort == Effort::Full || case.size == ONE_SERVICE);
+    let is_wanted = |case: &Case| {
+        crate::is_wanted(case.name) && (effort == Effort::Full || Size { rules: 0, ..case.size } == ONE_SERVICE)
+    };
     let other = if katran.is_some() { "Katran" } else { "reference" };
     let mut text = format!("| packet | ratio | mesh, ns | {other}, ns | cache misses |\n|---|---|---|---|---|\n");
     for (number, case) in cases.into_iter().filter(is_wanted).enumerate() {

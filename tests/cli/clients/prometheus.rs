@@ -165,6 +165,7 @@ fn prometheus_reads_the_metrics_and_nothing_else_is_served_there() {
         services: [("web".to_owned(), metrics::ServiceCounts { packets: 9, ..Default::default() })].into(),
         map_usage: vec![("FLOWS", 10, 1000)],
         dns_queries: vec![("refused", 11)],
+        flows: vec![(["web", "db", "tcp", "5432", "connected"].map(String::from), 12)],
     };
     *served.cluster.counts.lock().unwrap() = counts;
     let address = served.listen_metrics().unwrap();
@@ -176,6 +177,7 @@ fn prometheus_reads_the_metrics_and_nothing_else_is_served_there() {
         (r#"mesh_service_packets_total{service="web"}"#, "9"),
         (r#"mesh_map_entries{map="FLOWS"}/mesh_map_limit"#, "0.01"),
         (r#"mesh_dns_queries_total{outcome="refused"}"#, "11"),
+        (r#"mesh_flows_total{source="web",destination="db",port="5432",outcome="connected"}"#, "12"),
         (r#"mesh_build_info{version!=""}"#, "1"),
         ("mesh_version == mesh_build_info", "1"),
         ("mesh_manager_is_leader", "1"),

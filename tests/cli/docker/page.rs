@@ -48,6 +48,7 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ("/plugins", "engine; else none"),
     ("GET /metrics", "served: mesh's own, for Prometheus (metrics.md)"),
     ("GET /mesh/audit", "served: this node's audit log, for meshctl audit"),
+    ("GET /mesh/flows, /mesh/explain, /mesh/names; POST /mesh/networks/{id}/labels", "served: mesh's own, for meshctl"),
     ("GET /mesh/usage", "served: packets and flows by service and node, for meshctl top"),
     (
         "/mesh/blobs, /mesh/images, /mesh/stacks/{name}/revisions, /mesh/versions",

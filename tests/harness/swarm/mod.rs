@@ -60,6 +60,8 @@ pub struct FakeCluster {
     pub peers: Mutex<BTreeMap<NodeId, PathBuf>>,
     /// Fake data path counters.
     pub counts: Mutex<api::metrics::Counts>,
+    /// The flows of the nodes that answer.
+    pub flows: Mutex<BTreeMap<NodeId, Vec<api::types::Flow>>>,
 }
 
 impl Default for FakeCluster {
@@ -76,6 +78,7 @@ impl Default for FakeCluster {
             engine: Mutex::default(),
             peers: Mutex::default(),
             counts: Mutex::default(),
+            flows: Mutex::default(),
         }
     }
 }
@@ -355,6 +358,15 @@ impl api::Peers for FakeCluster {
             Ok(if options.follow { past.chain(future).boxed() } else { past.boxed() })
         }
         .boxed()
+    }
+
+    fn flows(&self, node: NodeId, _: Option<u64>) -> ApiFuture<'_, Vec<api::types::Flow>> {
+        let flows = self.flows.lock().unwrap_or_else(std::sync::PoisonError::into_inner).get(&node).cloned();
+        async move { flows.ok_or_else(|| api::Error::unavailable(format!("{node} has no data path"))) }.boxed()
+    }
+
+    fn inspect_tasks(&self, node: NodeId) -> ApiFuture<'_, mesh_daemon::model::inspection::Inspections> {
+        async move { Err(api::Error::unavailable(format!("{node} runs no programs"))) }.boxed()
     }
 
     fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>> {

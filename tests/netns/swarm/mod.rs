@@ -1,11 +1,13 @@
 //! The cluster as its user sees it: real nodes, the real docker CLI, real containers, a client outside.
 
+mod access;
 mod alerts;
 mod api_socket;
 mod changes;
 mod clients;
 mod clouds;
 mod deployment;
+mod diagnosis;
 mod disk;
 mod disk_space;
 mod dns;

@@ -108,6 +108,10 @@ fn check_upgrade(order: [usize; NODES]) {
         nodes.until("a service is made", |nodes| nodes.docker(0, &create).map(|_| true)).unwrap();
         nodes.until_running(0, &name, NODES).unwrap();
         let is_last = before + 1 == NODES;
+        if order[0] == 0 && !is_last {
+            let said = nodes.nodes[0].refused(&["service", "update", "-d", "--label-add", "mesh.allow-from=a", "web"]);
+            assert!(said.unwrap().contains("would not be enforced: install a newer meshd on node"));
+        }
         if has_first_format && order[0] == 0 && !is_last {
             let said = nodes.nodes[0].refused(&many_ports("early")).unwrap();
             assert!(said.contains("install a newer meshd on node"), "{said}");

@@ -127,6 +127,7 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
             package("postgresql-15", "/usr/lib/postgresql/15/bin/postgres", "the drill runs a real database"),
             // Listed by itself, so that the service of a PostgreSQL that was there before is left alone.
             with_service(package("postgresql-common", "/usr/bin/pg_lsclusters", "the server needs it"), "postgresql"),
+            package("chromium-driver", "/usr/bin/chromedriver", "tests drive the dashboard in Chromium"),
             package("e2fsprogs", "/usr/sbin/mkfs.ext4", "tests make disks for volumes, and disks to fill"),
         ],
     ),

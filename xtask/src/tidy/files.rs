@@ -11,6 +11,8 @@ const EMPTY_NAMES: &[&str] = &["util", "utils", "helper", "helpers", "common", "
 
 /// State written by released versions, which cannot be regenerated.
 const STORED: &str = "tests/cluster/released/";
+/// The README's screenshot.
+const PICTURE: &str = "docs/dashboard.png";
 
 pub(super) fn check(files: &[SourceFile]) -> Vec<Finding> {
     files.iter().flat_map(check_file).collect()
@@ -19,7 +21,7 @@ pub(super) fn check(files: &[SourceFile]) -> Vec<Finding> {
 fn check_file(file: &SourceFile) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut find = |what: String| findings.push(Finding { path: file.path.clone(), line: 0, what });
-    if file.text.is_none() && !file.path.starts_with(STORED) {
+    if file.text.is_none() && !file.path.starts_with(STORED) && file.path != PICTURE {
         find("is not text: what can be built or generated is not committed".to_owned());
     }
     if file.is_rust() {

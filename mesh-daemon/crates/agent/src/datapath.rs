@@ -65,6 +65,12 @@ impl DatapathDriver {
         Datapath::start(pins, attach, clock, desired, next).await
     }
 
+    fn sample_pairs(&self, datapath: Option<&mut Datapath>, desired: &Desired) -> Result<(), DatapathError> {
+        let mut history = self.snapshot.pairs.lock();
+        history.learn(&desired.access);
+        Ok(datapath.map_or(Ok(()), |datapath| datapath.sample_pairs(&mut history))?)
+    }
+
     /// Reconciles until the sender of the desired state is dropped.
     pub(super) async fn run(&self, mut wanted: watch::Receiver<Option<Desired>>) {
         let _permit = self.snapshot.datapath.lock().await;
@@ -82,6 +88,7 @@ impl DatapathDriver {
                     Some(datapath) => datapath.reconcile(&desired).await,
                     None => self.start(&desired, wanted.clone()).await.map(|started| datapath = Some(started)),
                 };
+                let done = done.and_then(|()| self.sample_pairs(datapath.as_mut(), &desired));
                 let keys_flushed = datapath.as_ref().and_then(Datapath::keys_flushed);
                 self.keys_flushed.send_if_modified(|was| std::mem::replace(was, keys_flushed) != keys_flushed);
                 self.snapshot.put_map_usage(datapath.as_ref().map(Datapath::usage).unwrap_or_default());

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::sync::{Arc, Weak};
 
+use mesh_datapath::pair_history::PairHistory;
 use mesh_dns::{Counters, Resolver};
 use mesh_model::assignment::{Assignments, PeerNode};
 use mesh_model::firewall::RuleSets;
@@ -33,6 +34,8 @@ pub struct AgentSnapshot {
     status: watch::Sender<AgentStatus>,
     /// Held by the data path driver, whose thread can outlive its agent in a long system call.
     pub(super) datapath: Arc<tokio::sync::Mutex<()>>,
+    /// Who has talked to whom. Apart from the status, because nobody waits for it.
+    pub pairs: Arc<parking_lot::Mutex<PairHistory>>,
 }
 
 #[derive(Default)]
@@ -354,6 +357,7 @@ impl AgentSnapshot {
 
     /// Resets the status after the agent has stopped. What describes the containers and the data path stays, as they do.
     pub fn end(&self) {
+        *self.pairs.lock() = PairHistory::default();
         self.write(|status| {
             let AgentStatus { mut assignments, publishing, linked, map_usage, path_mtu, .. } = std::mem::take(status);
             // The next agent may belong to another swarm.
@@ -415,7 +419,9 @@ impl AgentSnapshot {
         self.set(|status| &mut status.map_usage, map_usage);
     }
 
-    pub(super) fn assignments(&self) -> Assignments {
+    /// A copy of the latest assignments.
+    #[must_use]
+    pub fn assignments(&self) -> Assignments {
         self.read().assignments.clone()
     }
 

@@ -16,6 +16,7 @@ use mesh_model::cluster::ClusterSpec;
 use mesh_model::firewall::{Direction, RuleChange, Rules};
 use mesh_model::floating::Survey;
 use mesh_model::id::{NetworkId, NodeId, TaskId};
+use mesh_model::inspection::Inspections;
 use mesh_model::local_network::LocalNetworks;
 use mesh_model::node::Availability;
 use mesh_model::payload::Payload;
@@ -153,6 +154,11 @@ pub trait LocalTasks: Send + Sync + 'static {
         LocalNetworks::default()
     }
 
+    /// The names behind the numbers in this node's maps.
+    fn names(&self) -> types::Names {
+        types::Names::default()
+    }
+
     /// The nodes that take part in one of this node's networks.
     fn network_peers(&self, _: NetworkId) -> Vec<PeerNode> {
         Vec::new()
@@ -169,6 +175,12 @@ pub trait Peers: Send + Sync + 'static {
 
     /// Traffic by service, from every node that responds in time.
     fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>>;
+
+    /// What a node has counted in the last seconds, or ever.
+    fn flows(&self, node: NodeId, seconds: Option<u64>) -> ApiFuture<'_, Vec<types::Flow>>;
+
+    /// The images and listeners of a node's tasks.
+    fn inspect_tasks(&self, node: NodeId) -> ApiFuture<'_, Inspections>;
 }
 
 /// This node's firewall rules.

@@ -1,5 +1,6 @@
 //! What the other crates of the daemon share. It knows nothing of swarms or packets.
 
+pub mod access_rule;
 pub mod atomic_file;
 pub mod cidr;
 pub mod finding;

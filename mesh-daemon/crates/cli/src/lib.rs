@@ -8,14 +8,17 @@ pub mod client;
 pub mod columns;
 mod container;
 mod container_spec;
+mod dashboard;
 mod dial_stdio;
 mod digests;
 mod docker_config;
 pub mod doctor;
 mod env_file;
 mod exec;
+mod explain;
 mod firewall;
 mod floating;
+mod flows;
 mod formatter;
 #[cfg(test)]
 mod fuzz;
@@ -140,6 +143,12 @@ enum Command<D: Subcommand> {
     Exec(exec::Args),
     /// Display a live stream of services, their tasks and traffic rates.
     Top(top::Args),
+    /// Show who talks to whom: connections, refusals and drops.
+    Flows(flows::Args),
+    /// Check each step on the way from one service to another.
+    Explain(explain::Args),
+    /// Serve a read-only page of the swarm on this machine.
+    Dashboard(dashboard::Args),
     /// Display system-wide information.
     Info(info::Args),
     /// Show who changed what through this node's API.
@@ -209,6 +218,9 @@ pub fn main<D: Diagnostics>() -> Result<()> {
         Command::Logs(args) => service::logs::any(&client()?, &args),
         Command::Exec(args) => exec::run(&client()?, &args),
         Command::Top(args) => top::run(&client()?, &args),
+        Command::Flows(args) => flows::run(&client()?, &args),
+        Command::Explain(args) => explain::run(&client()?, &args),
+        Command::Dashboard(args) => dashboard::run(client()?, &args),
         Command::Info(args) => info::run(&client()?, &args),
         Command::Audit(args) => audit::run(&client()?, &args),
         Command::Diagnostics(command) => command.run(&host),

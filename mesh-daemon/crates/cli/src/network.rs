@@ -60,6 +60,18 @@ pub(super) enum Command {
         #[arg(short, long)]
         verbose: bool,
     },
+    /// Update the labels of a network.
+    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+    Update {
+        /// Network name or ID.
+        network: String,
+        /// Add or update a network label (KEY=VALUE).
+        #[arg(long, group = "change")]
+        label_add: Vec<String>,
+        /// Remove a network label.
+        #[arg(long, group = "change")]
+        label_rm: Vec<String>,
+    },
     /// Remove one or more networks.
     Rm {
         /// Network names or IDs.
@@ -99,26 +111,10 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
             created.warning.lines().for_each(warn);
             line(created.id)
         }
-        Command::Ls { style } => {
-            let query = filters(&client::filter_pairs(&style.filter)?);
-            let mut networks: Vec<types::Network> = client.get(&format!("/networks{query}"))?;
-            networks.sort_by(|a, b| a.name.cmp(&b.name));
-            style.print(
-                &networks,
-                |network| short(&network.id),
-                |networks| {
-                    let mut list = Listing::new(["NETWORK ID", "NAME", "DRIVER", "SCOPE"]);
-                    for network in networks {
-                        list.push([
-                            short(&network.id),
-                            network.name.clone(),
-                            network.driver.clone(),
-                            network.scope.clone(),
-                        ]);
-                    }
-                    list
-                },
-            )
+        Command::Ls { style } => list(client, &style),
+        Command::Update { network, label_add, label_rm } => {
+            relabel(client, &network, key_value::labels(&label_add), label_rm)?;
+            line(network)
         }
         Command::Inspect { networks, verbose } => {
             let query = if verbose { "?verbose=true" } else { "" };
@@ -128,6 +124,31 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
             Batch::new(&networks).for_each_printing(|name| client.delete(&format!("/networks/{}", escape(name))))
         }
     }
+}
+
+fn list(client: &Client, style: &Style) -> Result<()> {
+    let query = filters(&client::filter_pairs(&style.filter)?);
+    let mut networks: Vec<types::Network> = client.get(&format!("/networks{query}"))?;
+    networks.sort_by(|a, b| a.name.cmp(&b.name));
+    style.print(
+        &networks,
+        |network| short(&network.id),
+        |networks| {
+            let mut list = Listing::new(["NETWORK ID", "NAME", "DRIVER", "SCOPE"]);
+            for network in networks {
+                list.push([short(&network.id), network.name.clone(), network.driver.clone(), network.scope.clone()]);
+            }
+            list
+        },
+    )
+}
+
+/// Adds and removes labels, and prints the daemon's warnings.
+pub(super) fn relabel(client: &Client, network: &str, add: types::Labels, remove: Vec<String>) -> Result<()> {
+    let change = types::LabelChange { add, remove, ..types::LabelChange::default() };
+    let updated: types::Updated = client.post(&format!("/mesh/networks/{}/labels", escape(network)), &change)?;
+    updated.warnings.iter().flatten().for_each(|warning| warn(warning));
+    Ok(())
 }
 
 fn ipam(subnets: &[String], gateways: &[String], ranges: &[String]) -> Result<types::Ipam> {

@@ -84,6 +84,21 @@ fn row(task: &types::Task, name: String, node: String, whole: bool, now: Timesta
     ]
 }
 
+/// The last lines of a task, both outputs together.
+pub(super) fn log_tail(client: &Client, task: &types::Task, lines: usize) -> Result<Vec<u8>> {
+    let stream = client.get_raw(&format!("/tasks/{}/logs?stdout=1&stderr=1&tail={lines}", task.id))?;
+    if task.spec.container_spec.as_ref().is_some_and(|container| container.tty) {
+        return Ok(stream.to_vec());
+    }
+    let mut text = Vec::new();
+    super::stdcopy::Frames::default().feed(&stream, |output, bytes| {
+        // 3 carries the daemon's own errors.
+        text.extend(bytes.iter().filter(|_| output != 3));
+        Ok(())
+    })?;
+    Ok(text)
+}
+
 fn lower(text: &str) -> String {
     let mut letters = text.chars();
     letters.next().map_or(String::new(), |first| first.to_lowercase().chain(letters).collect())

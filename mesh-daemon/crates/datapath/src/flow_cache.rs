@@ -36,6 +36,12 @@ impl Outdated {
             Change::Nodes(_) | Change::Vteps(_) | Change::Labels(_) | Change::Neighbours(_) => None,
             // Read before the flow cache; and a packet of a sender that was not yet allowed left no action.
             Change::EspPeers(_) | Change::EspSenders(Edit::Put(..)) => None,
+            // A denial leaves no action, and a changed rule has another number. A source leaves a rule only with its last task.
+            Change::Rules(_) => None,
+            Change::PortOwners(edit) => {
+                let has_rule = matches!(edit, Edit::Put(_, owner) if owner.rule != 0);
+                has_rule.then_some(Dependency::NODE)
+            }
             Change::EspSenders(Edit::Remove(_)) => Some(Dependency::NODE),
             Change::Backends(edit) => tables.backends.get(edit.key()).map(|old| Dependency::task(old.mac)),
             Change::Endpoints(edit) => Some(Dependency::task(edit.key().mac)),

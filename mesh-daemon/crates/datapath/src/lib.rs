@@ -32,6 +32,7 @@ pub mod names;
 pub mod netlink;
 mod netlink_client;
 pub mod observability;
+pub mod pair_history;
 pub mod pins;
 mod pmtu;
 pub mod preflight;

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use aya::maps::lpm_trie::LpmTrie;
-use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuValues, PerfEventArray};
+use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuHashMap, PerCpuValues, PerfEventArray};
 use aya::{Ebpf, Pod};
 use mesh_common::abi::{Record, Value};
+use mesh_common::access::{PairKey, PortKey, PortOwner, RuleKey};
 use mesh_common::addr::Addr;
 use mesh_common::aliases;
 use mesh_common::cache::{CacheVersions, Dependency};
@@ -41,6 +42,10 @@ pub const LB_STATE: &str = "PACE";
 pub const DROPS: &str = "DROPS";
 /// Traffic statistics per service and task.
 pub const STATS: &str = "TALLIES";
+/// Counts by source, destination, port and outcome.
+pub const PAIRS: &str = "PAIRS";
+/// UDP and ICMP flows between tasks.
+pub const DATAGRAMS: &str = "DATAGRAMS";
 /// Settings of `trace` and `capture`.
 pub const WATCH: &str = "WATCH";
 /// Perf buffers of `trace`.
@@ -62,7 +67,7 @@ pub const CACHE_VERSIONS_SECTION: &str = ".data.versions";
 /// The rate of new flows per CPU. Not pinned.
 pub const NEW_FLOW_RATE: &str = "NEW_FLOW_RATE";
 /// Pinned maps that cannot be dumped.
-const NOT_DUMPED: [&str; 4] = [GENERATION, WATCH, EVENTS, CAPTURED];
+const NOT_DUMPED: [&str; 5] = [GENERATION, WATCH, EVENTS, CAPTURED, DATAGRAMS];
 
 /// A map that could not be used.
 #[derive(Debug, thiserror::Error)]
@@ -148,10 +153,11 @@ macro_rules! define {
             counters: PerCpuArray<MapData, u64>,
             drops: PerCpuArray<MapData, u64>,
             traffic_stats: PerCpuArray<MapData, TrafficStats>,
+            pub(super) pairs: PerCpuHashMap<MapData, PairKey, u64>,
         }
 
         /// The names of all maps that can be printed.
-        pub const NAMES: &[&str] = &[ $( $name, )* FLOWS, CONNECTIONS, LB_STATE, COUNTERS, DROPS, STATS ];
+        pub const NAMES: &[&str] = &[ $( $name, )* FLOWS, CONNECTIONS, LB_STATE, COUNTERS, DROPS, STATS, PAIRS ];
 
         /// Name and capacity of the configuration maps.
         pub const CAPACITIES: &[(&str, u32)] = &[ $( ($name, $capacity) ),* ];
@@ -168,6 +174,7 @@ macro_rules! define {
                     counters: typed(take(COUNTERS)?, COUNTERS)?,
                     drops: typed(take(DROPS)?, DROPS)?,
                     traffic_stats: typed(take(STATS)?, STATS)?,
+                    pairs: typed(take(PAIRS)?, PAIRS)?,
                 })
             }
 
@@ -221,6 +228,9 @@ macro_rules! define {
                     FLOWS => self.dump_flows(visit)?,
                     STATS => for row in self.traffic_stats()? {
                         visit(&MapValue("number", &row.number), &row);
+                    },
+                    PAIRS => for (pair, count) in self.pairs()? {
+                        visit(&pair, &MapValue("count", &count));
                     },
                     CONNECTIONS => self.dump_live(visit)?,
                     LB_STATE => Table::dump(&self.pace, visit).map_err(|source| MapsError::Read { name: LB_STATE, source })?,
@@ -401,6 +411,15 @@ impl Maps {
             Ok(LabelledStats::sum(number, label, values.iter()))
         });
         rows.collect()
+    }
+
+    /// The counts of all pairs, summed over all CPUs.
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn pairs(&self) -> Result<BTreeMap<PairKey, u64>, MapsError> {
+        let sums = self.pairs.iter().map(|row| row.map(|(pair, counts)| (pair, counts.iter().sum())));
+        sums.collect::<Result<_, _>>().map_err(|source| MapsError::Read { name: PAIRS, source })
     }
 
     /// The event counters, summed over all CPUs.

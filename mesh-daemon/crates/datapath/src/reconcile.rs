@@ -20,6 +20,7 @@ use super::gro_device::{self, GroDevice};
 use super::loader::{self, LoadError};
 use super::maps::{self, Maps, MapsError};
 use super::netlink::NetlinkError;
+use super::pair_history::PairHistory;
 use super::pins::Pins;
 use super::pmtu::PathMtus;
 use super::preflight::{Host, PreflightError};
@@ -449,6 +450,14 @@ impl Datapath {
     /// Usage of the configuration maps: name, entries, capacity.
     pub fn usage(&self) -> Vec<(&'static str, usize, u32)> {
         self.tables.usage()
+    }
+
+    /// Lets a history read the counts of pairs.
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn sample_pairs(&mut self, history: &mut PairHistory) -> Result<(), MapsError> {
+        history.sample(&mut self.maps, (self.clock)())
     }
 
     /// The open maps.

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 
+use mesh_common::access::{PortKey, PortOwner, RuleKey};
 use mesh_common::addr::Addr;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
 use mesh_common::esp::SenderKey;
@@ -74,6 +75,8 @@ macro_rules! for_each_table {
             (Slots, slots, SlotRanges<u32, Vec<Slot>>, "SLOTS", mesh_common::limits::SLOTS),
             (Acl, acl, Trie<AclKey, u32>, "GUESTS", mesh_common::limits::ACL),
             (TargetPorts, target_ports, Hash<TargetKey, u16>, "TARGET_PORTS", mesh_common::limits::TARGET_PORTS),
+            (Rules, rules, Hash<RuleKey, u32>, "RULES", mesh_common::limits::RULES),
+            (PortOwners, port_owners, Hash<PortKey, PortOwner>, "PORT_OWNERS", mesh_common::limits::PORT_OWNERS),
             (Services, services, Hash<ServiceKey, Service>, "SERVICES", mesh_common::limits::SERVICES),
             (Networks, networks, Hash<u32, Network>, "NETWORKS", mesh_common::limits::NETWORKS),
             (Endpoints, endpoints, Hash<EndpointKey, Endpoint>, "ENDPOINTS", mesh_common::limits::ENDPOINTS),

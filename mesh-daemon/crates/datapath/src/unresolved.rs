@@ -27,6 +27,9 @@ pub enum Unresolved {
         /// The number of omitted routes.
         left_out: usize,
     },
+    /// The rules allow more pairs than `RULES` holds.
+    #[error("the labels mesh.allow-from allow more than the {} pairs that a node can hold", limits::RULES)]
+    Rules,
     /// The next hop to a node is not resolved.
     #[error("node {node} at {vtep} has no resolved next hop")]
     Path {

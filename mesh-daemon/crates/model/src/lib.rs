@@ -33,6 +33,7 @@ pub mod history;
 pub mod home;
 mod home_record;
 pub mod id;
+pub mod inspection;
 pub mod listener;
 pub mod local_network;
 pub mod mac;

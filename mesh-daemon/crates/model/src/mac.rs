@@ -21,6 +21,12 @@ impl TaskId {
         [index << 2 | 0x02, a, b, c, d, e]
     }
 
+    /// All ids that have this MAC address.
+    #[must_use]
+    pub fn with_mac([_, a, b, c, d, e]: [u8; 6]) -> RangeInclusive<Self> {
+        Self::from_u128(u128::from(u64::from_be_bytes([a, b, c, d, e, 0, 0, 0])) << 64).with_same_mac()
+    }
+
     /// All ids that have the MAC addresses of this one.
     #[must_use]
     pub fn with_same_mac(self) -> RangeInclusive<Self> {

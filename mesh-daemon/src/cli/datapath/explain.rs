@@ -8,6 +8,7 @@ use mesh_common::header::proto;
 use serde_json::json;
 use tabwriter::TabWriter;
 
+use super::super::names::Names;
 use super::super::table::{self, Output};
 use super::{interface_name, interface_number};
 use crate::datapath::Pins;
@@ -17,8 +18,10 @@ use crate::datapath::observability::explain::{ExplainRequest, explain};
 #[derive(clap::Args)]
 pub(super) struct Args {
     /// Source ADDRESS:PORT (IPv6 addresses in brackets).
+    #[arg(value_parser = socket_address)]
     src: SocketAddr,
     /// Destination ADDRESS:PORT.
+    #[arg(value_parser = socket_address)]
     dst: SocketAddr,
     /// Transport protocol.
     #[arg(value_enum, default_value_t)]
@@ -43,7 +46,11 @@ enum Proto {
     Udp,
 }
 
-pub(super) fn run(args: Args, pins: &Pins) -> Result<()> {
+fn socket_address(text: &str) -> Result<SocketAddr, String> {
+    text.parse().map_err(|error| format!("{error}; `meshctl explain` takes the names of services"))
+}
+
+pub(super) fn run(args: Args, pins: &Pins, names: Option<Names>) -> Result<()> {
     let request = ExplainRequest {
         src: args.src,
         dst: args.dst,
@@ -67,7 +74,8 @@ pub(super) fn run(args: Args, pins: &Pins) -> Result<()> {
         Output::Table => {
             let mut columns = TabWriter::new(out).minwidth(0).padding(3);
             for line in &answer.lines {
-                writeln!(columns, "{}\t{}", heading(line.about), line.text)?;
+                let text = names.as_ref().map_or_else(|| line.text.clone(), |names| names.annotate(&line.text));
+                writeln!(columns, "{}\t{text}", heading(line.about))?;
             }
             columns.flush()?;
             Ok(())

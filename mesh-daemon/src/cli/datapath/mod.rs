@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
 
+use super::names::Naming;
 use crate::datapath::maps::Maps;
 use crate::datapath::observability::event_reader::{Batch, EventReader};
 use crate::datapath::observability::filter::Filter;
@@ -23,6 +24,8 @@ pub(super) struct Args {
     /// Directory of meshd's pinned BPF maps.
     #[arg(long, env = "MESH_PIN_DIR", default_value = pins::DEFAULT_DIR, global = true)]
     pin_dir: PathBuf,
+    #[command(flatten)]
+    naming: Naming,
     #[command(subcommand)]
     command: Command,
 }
@@ -41,19 +44,20 @@ enum Command {
     Compare(compare::Args),
 }
 
-pub(super) fn run(args: Args) -> Result<()> {
+pub(super) fn run(args: Args, host: &str) -> Result<()> {
     let pins = Pins::new(args.pin_dir);
+    let names = || args.naming.fetch(host);
     match args.command {
-        Command::Status(args) => status::run(&args, &pins),
-        Command::Trace(args) => trace::run(&args, &pins),
-        Command::Explain(args) => explain::run(args, &pins),
+        Command::Status(args) => status::run(&args, &pins, names()),
+        Command::Trace(args) => trace::run(&args, &pins, names),
+        Command::Explain(args) => explain::run(args, &pins, names()),
         Command::Capture(args) => capture::run(&args, &pins),
         Command::Compare(args) => compare::run(&args, &pins),
     }
 }
 
 /// The name of an interface in this network namespace, or its index if it has none.
-fn interface_name(ifindex: u32) -> String {
+pub(super) fn interface_name(ifindex: u32) -> String {
     let name = nix::net::if_::if_indextoname(ifindex).ok().and_then(|name| name.into_string().ok());
     name.unwrap_or_else(|| format!("interface {ifindex}"))
 }

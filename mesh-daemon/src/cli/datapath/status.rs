@@ -11,6 +11,7 @@ use mesh_common::stats::TrafficStats;
 use mesh_common::{ABI_VERSION, limits};
 use serde_json::{Map, Value, json};
 
+use super::super::names::Names;
 use super::super::table::{self, Output, Row};
 use super::interface_name;
 use crate::datapath::desired::mac;
@@ -32,7 +33,7 @@ pub(super) struct Args {
     output: Output,
 }
 
-pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
+pub(super) fn run(args: &Args, pins: &Pins, names: Option<Names>) -> Result<()> {
     let maps = Maps::open(pins)?;
     let tables = maps.tables()?;
     let before = maps.traffic_stats()?;
@@ -56,14 +57,42 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
             Ok(())
         }
         Output::Table => {
-            for (index, (name, rows)) in sections.iter().enumerate() {
+            for (index, (name, mut rows)) in sections.into_iter().enumerate() {
+                names.iter().for_each(|names| name_rows(name, &mut rows, names, &tables));
                 let gap = if index == 0 { "" } else { "\n" };
                 writeln!(out, "{gap}{name}{}", if rows.is_empty() { ": none" } else { "" })?;
-                table::write(out, rows)?;
+                table::write(out, &rows)?;
             }
             Ok(())
         }
     })
+}
+
+/// For a person: services, networks and tasks by name and in that order, and no maps that are always full or empty.
+fn name_rows(section: &str, rows: &mut Vec<Row>, names: &Names, tables: &Tables) {
+    let task_of = |(ifindex, link): (&u32, &mesh_common::endpoint::Link)| {
+        Some((interface_name(*ifindex), names.owner(&mac::format(link.mac))?))
+    };
+    let links: BTreeMap<_, _> = tables.links.iter().filter_map(task_of).collect();
+    for (column, cell) in rows.iter_mut().flatten() {
+        let text = cell.as_str().map_or_else(|| cell.to_string(), str::to_owned);
+        *cell = match column.as_str() {
+            "service" => names.service(&text).into(),
+            "network" => text.parse().map_or(text, |vni| names.network(vni)).into(),
+            "task" => names.owner(&text).unwrap_or(&text).into(),
+            "vtep" => names.annotate(&text).into(),
+            "interface" => links.get(&text).map(|task| format!("{text} ({task})")).unwrap_or(text).into(),
+            "map" => mesh_common::aliases::in_object(&text).into(),
+            _ => continue,
+        };
+    }
+    match section {
+        "services" => {
+            rows.sort_by_cached_key(|row| ["service", "network", "task"].map(|column| row[column].to_string()))
+        }
+        "maps" => rows.retain(|row| row["limit"] != 1 && row["used"] != 0),
+        _ => {}
+    }
 }
 
 fn row<const N: usize>(cells: [(&str, Value); N]) -> Row {

@@ -1,12 +1,14 @@
 //! `meshctl datapath trace`.
 
 use std::io::Write as _;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use jiff::Timestamp;
 use mesh_common::event::{EventConfig, consumer, event_mask, hook};
 use serde_json::json;
 
+use super::super::names::Names;
 use super::super::table::{self, Output};
 use super::{Bounds, follow, interface_name, vxlan_port};
 use crate::datapath::observability::dissect::Frame;
@@ -32,8 +34,10 @@ pub(super) struct Args {
 const HEADERS: u32 = 192;
 /// Size of the per-CPU event buffer, in pages.
 const PAGES: usize = 64;
+/// Tasks come and go during a trace.
+const NAMES_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
+pub(super) fn run(args: &Args, pins: &Pins, fetch_names: impl Fn() -> Option<Names>) -> Result<()> {
     let verdicts = if args.verdicts.is_some() { event_mask::VERDICTS } else { 0 };
     let config = EventConfig {
         mask: event_mask::DROPS | verdicts,
@@ -42,11 +46,16 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
         snaplen: HEADERS,
     };
     let vxlan_port = vxlan_port(pins)?;
+    let fetch_names = || (Instant::now(), (args.output == Output::Table).then(&fetch_names).flatten());
+    let mut names = fetch_names();
     let mut reader = EventReader::start(pins, consumer::TRACE, config, PAGES)?;
     let (mut seen, mut lost) = (0, 0);
     let mut clock = Clock::default();
     table::to_stdout(|out| {
         follow(&mut reader, args.bounds.seconds, |batch| {
+            if !batch.events.is_empty() && names.0.elapsed() > NAMES_INTERVAL {
+                names = fetch_names();
+            }
             for report in &batch.events {
                 let frame = report.frame(vxlan_port);
                 let interface = interface_name(report.event.ifindex);
@@ -59,7 +68,10 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
                 seen += 1;
                 let time = clock.time_of(report.event.time);
                 match args.output {
-                    Output::Table => writeln!(out, "{}", text(report, &frame, &interface, time))?,
+                    Output::Table => {
+                        let line = text(report, &frame, &interface, time);
+                        writeln!(out, "{}", names.1.as_ref().map(|names| names.annotate(&line)).unwrap_or(line))?;
+                    }
                     Output::Json => writeln!(out, "{}", document(report, &frame, &interface, time))?,
                 }
             }

@@ -1,6 +1,7 @@
 //! The backend of the Docker API: implements its operations on this node.
 
 mod ingress;
+mod names;
 mod pushed_images;
 pub(crate) mod registries;
 
@@ -21,7 +22,7 @@ use super::membership::files::SwarmFiles;
 use super::membership::intent::Intent;
 use super::startup::runtime;
 use super::streams::relay::{self, NodeStreams, StreamRequest};
-use super::streams::{logs, usage};
+use super::streams::{flows, inspection, logs, query, usage};
 use crate::api::metrics::Counts;
 use crate::api::{
     self, ApiFuture, Connection, Error, Init, Join, LocalNode, LocalNodeState, LocalState as _, LogLine, LogOptions,
@@ -33,6 +34,7 @@ use crate::manager::standalone;
 use crate::model::assignment::PeerNode;
 use crate::model::firewall::{Direction, RuleChange, Rules};
 use crate::model::id::{NetworkId, NodeId, TaskId};
+use crate::model::inspection::Inspections;
 use crate::model::local_network::LocalNetworks;
 use crate::model::node::{Node, NodeState};
 use crate::model::standalone::{ContainerRequest, Restarts, RunCommand, RunReply};
@@ -230,6 +232,10 @@ impl api::LocalTasks for ApiBackend {
         self.context.snapshot.local_networks()
     }
 
+    fn names(&self) -> types::Names {
+        names::of(&self.context.snapshot.assignments(), self.local().node_id)
+    }
+
     fn network_peers(&self, network: NetworkId) -> Vec<PeerNode> {
         self.context.snapshot.network_peers(network)
     }
@@ -320,6 +326,28 @@ impl api::Peers for ApiBackend {
             Ok(usage::request_usage(&node_streams, nodes.collect()).await)
         })
     }
+
+    fn flows(&self, node: NodeId, seconds: Option<u64>) -> ApiFuture<'_, Vec<types::Flow>> {
+        Box::pin(async move {
+            // Its own need no leader.
+            if self.local().node_id == Some(node) {
+                return Ok(flows::counted(&self.context.snapshot, self.now(), seconds));
+            }
+            let asked = query::ask(&self.node_streams()?, node, StreamRequest::Flows(seconds)).await;
+            asked.map_err(|rpc_error| Error::unavailable(rpc_error.text))
+        })
+    }
+
+    fn inspect_tasks(&self, node: NodeId) -> ApiFuture<'_, Inspections> {
+        Box::pin(async move {
+            let asked = if self.local().node_id == Some(node) {
+                inspection::inspect(self.context.runtime.as_ref()).await
+            } else {
+                query::ask(&self.node_streams()?, node, StreamRequest::Inspection).await
+            };
+            asked.map_err(|rpc_error| Error::unavailable(rpc_error.text))
+        })
+    }
 }
 
 impl api::Firewall for ApiBackend {
@@ -368,7 +396,7 @@ impl api::Diagnostics for ApiBackend {
                 let fix = if local.is_transient {
                     "the node recovers automatically once the cause is gone"
                 } else {
-                    "run `docker swarm leave --force`, then join again; if no other manager is left, run `meshctl swarm restore`"
+                    "run `docker swarm leave`, which says what --force would lose, then join again; if no other manager is left, run `meshctl swarm restore`"
                 };
                 findings.push(Finding { node: host_name(&findings), ..Finding::broken("swarm", local.error, fix) });
             }
@@ -388,9 +416,9 @@ impl api::Diagnostics for ApiBackend {
     }
 
     fn counts(&self) -> ApiFuture<'_, Counts> {
-        let (pins, snapshot) = (self.context.datapath.pins.clone(), self.context.snapshot.clone());
+        let (pins, snapshot, now) = (self.context.datapath.pins.clone(), self.context.snapshot.clone(), self.now());
         Box::pin(async move {
-            let counted = tokio::task::spawn_blocking(move || usage::all(&pins, &snapshot)).await;
+            let counted = tokio::task::spawn_blocking(move || usage::all(&pins, &snapshot, now)).await;
             let failed = |error: &dyn std::error::Error| Error::internal(format!("read data path counters: {error}"));
             counted.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
         })

@@ -9,7 +9,7 @@ use crate::cluster::rpc::{Code, ManagerClient, RpcError};
 use crate::node::context::NodeContext;
 use crate::node::doctor;
 use crate::node::streams::relay::{OPEN_TIMEOUT, StreamRequest, channel, connection};
-use crate::node::streams::{logs, survey, usage};
+use crate::node::streams::{flows, inspection, logs, query, survey, usage};
 
 /// Accepts an invitation and serves its request.
 pub(crate) async fn accept(context: Arc<NodeContext>, number: u64, request: Bytes, link: ManagerClient) {
@@ -29,6 +29,16 @@ pub(crate) async fn accept(context: Arc<NodeContext>, number: u64, request: Byte
             .map(|down| (down, None)),
         Ok(StreamRequest::Survey(address)) => {
             let up = survey::surveyed(address, context.floating.clone());
+            link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
+        }
+        Ok(StreamRequest::Flows(seconds)) => {
+            let up =
+                query::answer(std::future::ready(Ok(flows::counted(&context.snapshot, context.clock.now(), seconds))));
+            link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
+        }
+        Ok(StreamRequest::Inspection) => {
+            let runtime = Arc::clone(&context.runtime);
+            let up = query::answer(async move { inspection::inspect(runtime.as_ref()).await });
             link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
         }
         Ok(StreamRequest::Containers) => {

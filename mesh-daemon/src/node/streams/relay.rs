@@ -44,6 +44,10 @@ pub(crate) enum StreamRequest {
     Containers,
     /// What its links say of an address.
     Survey(std::net::IpAddr),
+    /// Who has talked to whom in so many seconds, or ever.
+    Flows(Option<u64>),
+    /// The images and listeners of its tasks.
+    Inspection,
 }
 
 /// Opens streams from this manager to nodes.

@@ -66,7 +66,7 @@ fn by_service(maps: &Maps) -> Result<BTreeMap<String, ServiceCounts>, MapsError>
 }
 
 /// All counters of the local data path; empty until it is loaded.
-pub(crate) fn all(pins: &Pins, snapshot: &AgentSnapshot) -> Result<Counts, MapsError> {
+pub(crate) fn all(pins: &Pins, snapshot: &AgentSnapshot, now: jiff::Timestamp) -> Result<Counts, MapsError> {
     if !pins.root().exists() {
         return Ok(Counts::default());
     }
@@ -78,6 +78,7 @@ pub(crate) fn all(pins: &Pins, snapshot: &AgentSnapshot) -> Result<Counts, MapsE
         drops: maps.drops()?.into_iter().map(|(reason, count)| (reason.name(), count)).collect(),
         counters: maps.counters()?.into_iter().map(|(counter, count)| (counter.name(), count)).collect(),
         services: by_service(&maps)?.into_iter().filter_map(named).collect(),
+        flows: super::flows::series(snapshot, now),
         map_usage: snapshot.map_usage().into_iter().chain([flows]).collect(),
         dns_queries: snapshot.dns_queries().by_outcome().into(),
     })

@@ -3,6 +3,7 @@
 //! Pure: the same assignments and facts give the same state, and the shared parts are identical on all nodes.
 
 use mesh_datapath::subnet::ToPrefix;
+mod access;
 mod firewall;
 mod former_targets;
 mod gossip_state;
@@ -89,6 +90,7 @@ pub(super) fn desired(
         networks: assignments.networks.values().filter_map(|network| overlay(network, assignments, facts)).collect(),
         services: Vec::new(),
         endpoints: Vec::new(),
+        access: Default::default(),
     };
     let networks: BTreeSet<NetworkId> =
         assignments.networks.values().filter(|network| network.vni.is_some()).map(|network| network.id).collect();
@@ -147,6 +149,7 @@ pub(super) fn desired(
     }
     add_host_ports(&mut desired, links, assignments);
     desired.node.egress.extend(firewall::of_services(assignments, links));
+    desired.access = access::access(assignments, made.into_keys(), &desired.endpoints);
     fit_ports(&mut desired, &mut omitted);
     host::publish(&mut desired, facts);
     for wrong in desired.remove_invalid() {

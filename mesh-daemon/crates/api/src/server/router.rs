@@ -17,10 +17,10 @@ use crate::http::uri::set_path;
 use crate::http::version::{self, Version};
 use crate::local::remote_containers::{self, ProxyTarget};
 use crate::local::{containers, engine, images, volumes};
-use crate::status::{auth, doctor, events, metrics, system, usage};
+use crate::status::{auth, doctor, events, explain, flows, metrics, system, usage};
 use crate::swarm::{
-    backup, firewall, floating, membership, networks, node_volumes, nodes, pushed_images, revisions, secrets_configs,
-    services, tasks,
+    access_rules, backup, firewall, floating, membership, networks, node_volumes, nodes, pushed_images, revisions,
+    secrets_configs, services, tasks,
 };
 use crate::{Api, ApiContext, LocalNodeState, audit, logs};
 
@@ -29,6 +29,7 @@ pub(crate) fn routes(shared: Arc<ApiContext>) -> Router {
     Router::new()
         .merge(swarm_routes())
         .merge(deployment_routes())
+        .merge(diagnosis_routes())
         .merge(node_routes())
         .fallback(async || Error::NoPage)
         .method_not_allowed_fallback(async || Error::NoPage)
@@ -44,7 +45,6 @@ fn swarm_routes() -> Router<Arc<ApiContext>> {
         .route("/swarm/update", post(membership::update))
         .route("/swarm/unlockkey", get(membership::unlock_key))
         .route("/swarm/unlock", post(membership::unlock))
-        .route("/doctor", get(doctor::findings))
         .route("/swarm/backup", get(backup::save))
         .route("/swarm/restore", post(backup::restore))
         .route("/nodes", get(nodes::list))
@@ -72,12 +72,12 @@ fn swarm_routes() -> Router<Arc<ApiContext>> {
         .route("/networks/{id}", get(networks::inspect).delete(networks::remove))
         .route("/networks/{id}/connect", post(containers::connect))
         .route("/networks/{id}/disconnect", post(containers::disconnect))
+        .route("/mesh/networks/{id}/labels", post(access_rules::relabel_network))
         .route("/mesh/validate/service", post(services::dry_run))
         .route("/mesh/validate/image", post(services::image::dry_run))
         .route("/mesh/validate/network", post(networks::dry_run))
         .route("/mesh/validate/secret", post(secrets_configs::dry_run_secret))
         .route("/mesh/validate/config", post(secrets_configs::dry_run_config))
-        .route("/mesh/usage", get(usage::list))
         .route("/mesh/volumes", get(node_volumes::list))
         .route("/mesh/nodes/{id}/volumes/{name}", delete(node_volumes::remove))
         .route(
@@ -106,6 +106,15 @@ fn deployment_routes() -> Router<Arc<ApiContext>> {
         .route("/mesh/stacks/{name}/revisions/{number}", get(revisions::inspect).post(revisions::finish))
         .route("/mesh/versions/secret", post(secrets_configs::secret_version))
         .route("/mesh/versions/config", post(secrets_configs::config_version))
+}
+
+fn diagnosis_routes() -> Router<Arc<ApiContext>> {
+    Router::new()
+        .route("/doctor", get(doctor::findings))
+        .route("/mesh/explain", get(explain::findings))
+        .route("/mesh/flows", get(flows::list))
+        .route("/mesh/names", get(flows::names))
+        .route("/mesh/usage", get(usage::list))
 }
 
 fn node_routes() -> Router<Arc<ApiContext>> {

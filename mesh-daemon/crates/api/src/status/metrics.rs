@@ -34,6 +34,8 @@ pub struct Counts {
     pub counters: Vec<(&'static str, u64)>,
     /// Traffic by service name.
     pub services: BTreeMap<String, ServiceCounts>,
+    /// Source, destination, protocol, port and outcome, with their count.
+    pub flows: Vec<([String; 5], u64)>,
     /// Name, used entries and capacity of each map.
     pub map_usage: Vec<(&'static str, usize, u32)>,
     /// DNS queries by outcome, since the daemon started.
@@ -146,6 +148,20 @@ const METRICS: &[Metric] = &[
     counter("mesh_service_flows", &["service"], "TCP connections and UDP flows to this node's tasks", |values| {
         of_services(values, |counts| counts.flows)
     }),
+    counter(
+        "mesh_flows",
+        &["source", "destination", "protocol", "port", "outcome"],
+        "What `meshctl flows` shows of this node: connected, audited, refused, or the reason of a drop. \
+         Of more than 4,096 series, those end that have been quiet for longest",
+        |values| {
+            values
+                .packets
+                .flows
+                .iter()
+                .map(|(about, count)| (about.iter().map(String::as_str).collect(), *count))
+                .collect()
+        },
+    ),
     counter(
         "mesh_dns_queries",
         &["outcome"],

@@ -3,6 +3,9 @@
 pub(crate) mod auth;
 pub(crate) mod doctor;
 pub(crate) mod events;
+pub(crate) mod explain;
+pub(crate) mod flows;
 pub mod metrics;
+mod service_findings;
 pub(crate) mod system;
 pub(crate) mod usage;

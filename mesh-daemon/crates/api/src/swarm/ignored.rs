@@ -62,7 +62,7 @@ pub(crate) fn of_network(spec: &NetworkSpec) -> Vec<String> {
 fn is_unknown_label(name: &str) -> bool {
     let known = [VOLUMES_LABEL, REBALANCE_LABEL, BALANCING_LABEL, AFFINITY_LABEL, NEW_FLOWS_LABEL, RETURN_LABEL];
     let is_known = known.contains(&name) || EGRESS_LABELS.contains(&name) || name.starts_with(PORT_LABEL);
-    !is_known && name.to_ascii_lowercase().starts_with("mesh.")
+    !is_known && !mesh_base::access_rule::is_label(name) && name.to_ascii_lowercase().starts_with("mesh.")
 }
 
 fn of_task(task: &TaskSpec) -> Vec<String> {

@@ -1,5 +1,6 @@
 //! The objects of the swarm, and this node's membership in it.
 
+pub(crate) mod access_rules;
 pub(crate) mod backup;
 pub(crate) mod firewall;
 pub(crate) mod floating;

@@ -11,6 +11,7 @@ use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use futures_util::StreamExt as _;
+use mesh_base::finding::Finding;
 use mesh_model::format::PUSHED_IMAGES;
 use mesh_model::id::PushedImageId;
 use mesh_model::meta::Meta;
@@ -46,6 +47,22 @@ pub(crate) async fn list(State(api): Api) -> Result<Json<Vec<types::PushedImage>
         ..types::PushedImage::default()
     };
     Ok(Json(images.into_iter().map(describe).collect()))
+}
+
+/// For `doctor`: the images of which this manager lacks a blob, as after a restore on another machine.
+pub(crate) async fn findings(api: &ApiContext) -> Option<Finding> {
+    const MAX_NAMED: usize = 8;
+    let (view, blobs) = (api.store().ok()?.view(), api.pushed_images.blobs());
+    let find = move || {
+        let has = |digest: &String| digest.parse().is_ok_and(|digest| blobs.has(&digest));
+        let partial = view.pushed_images().iter().filter(|image| !image.parts.blobs.keys().all(has));
+        std::collections::BTreeSet::from_iter(partial.map(|image| familiar(&image.name)))
+    };
+    let names = tokio::task::spawn_blocking(find).await.ok().filter(|names| !names.is_empty())?;
+    let more = if names.len() > MAX_NAMED { " and others" } else { "" };
+    let found =
+        format!("this manager lacks layers of {}{more}", Vec::from_iter(names.into_iter().take(MAX_NAMED)).join(", "));
+    Some(Finding::warning("pushed images", found, "if it does not get them from another manager soon, push them again"))
 }
 
 pub(crate) async fn missing(State(api): Api, body: Body) -> Result<Json<types::BlobList>, Error> {

@@ -1,9 +1,7 @@
 //! Explains why a service has failed: the error of its last task that has one, uncut, and that task's last log lines.
 
-use anyhow::Result;
-
 use super::super::client::{Client, filters};
-use super::super::stdcopy::Frames;
+use super::super::task::log_tail;
 use super::service_change::Submitted;
 use crate::types::Task;
 
@@ -24,25 +22,11 @@ pub(super) fn explain(client: &Client, service: &Submitted, why: &str) -> String
     if !why.contains(task.status.err.trim_end()) {
         text += &format!(": {}", task.status.err.trim_end());
     }
-    let log = log_tail(client, task).unwrap_or_default();
+    let log = log_tail(client, task, LOG_LINES).unwrap_or_default();
     // The task's node may be down, which leaves no doubt about the failure.
     client.take_doubt();
     for line in String::from_utf8_lossy(&log).lines() {
         text += &format!("\n    | {}", line.replace(|letter: char| letter.is_control() && letter != '\t', ""));
     }
     text
-}
-
-fn log_tail(client: &Client, task: &Task) -> Result<Vec<u8>> {
-    let stream = client.get_raw(&format!("/tasks/{}/logs?stdout=1&stderr=1&tail={LOG_LINES}", task.id))?;
-    if task.spec.container_spec.as_ref().is_some_and(|container| container.tty) {
-        return Ok(stream.to_vec());
-    }
-    let mut text = Vec::new();
-    Frames::default().feed(&stream, |output, bytes| {
-        // 3 carries the daemon's own errors.
-        text.extend(bytes.iter().filter(|_| output != 3));
-        Ok(())
-    })?;
-    Ok(text)
 }

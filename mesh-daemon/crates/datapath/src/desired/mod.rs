@@ -1,6 +1,7 @@
 //! The desired state of one node, as plain data. It is validated before use: the file driver calls [`Desired::check`],
 //! which fails on an error; the agent calls [`Desired::remove_invalid`], which drops invalid entries and keeps the rest.
 
+pub mod access;
 pub mod balancing;
 pub(crate) mod egress;
 pub(crate) mod esp_config;
@@ -44,6 +45,9 @@ pub struct Desired {
     /// The tasks in those networks, wherever they run.
     #[serde(default)]
     pub endpoints: Vec<Endpoint>,
+    /// Their names and rules.
+    #[serde(skip)]
+    pub access: access::Access,
 }
 
 /// The node the state is for.

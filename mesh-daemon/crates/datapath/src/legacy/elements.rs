@@ -40,7 +40,9 @@ impl Pinned {
         let map = MapData::from_pin(path).map_err(refused)?;
         let kind = map.info().and_then(|info| info.map_type()).map_err(refused)?;
         let copies = match kind {
-            MapType::PerCpuArray => aya::util::nr_cpus().map_err(|(_, source)| call("count CPUs")(source))?,
+            MapType::PerCpuArray | MapType::PerCpuHash => {
+                aya::util::nr_cpus().map_err(|(_, source)| call("count CPUs")(source))?
+            }
             _ => 1,
         };
         // struct bpf_map_info, up to btf_value_type_id.
@@ -55,7 +57,7 @@ impl Pinned {
 
     /// Bytes of an element: values of CPUs begin at multiples of eight.
     pub(super) fn value_buffer_len(&self) -> usize {
-        if self.kind == MapType::PerCpuArray {
+        if matches!(self.kind, MapType::PerCpuArray | MapType::PerCpuHash) {
             self.copies * self.value_size.next_multiple_of(8)
         } else {
             self.value_size

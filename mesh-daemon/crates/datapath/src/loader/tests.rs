@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use aya_obj::Object;
+use mesh_common::access::{DatagramKey, PairKey};
 use mesh_common::cache::CacheVersions;
 use mesh_common::event::{EventConfig, consumer};
 use mesh_common::flow::FlowSet;
@@ -12,8 +13,8 @@ use mesh_common::stats::TrafficStats;
 
 use super::OBJECT;
 use crate::maps::{
-    CACHE_VERSIONS_SECTION, CAPTURED, CONNECTIONS, COUNTERS, DROPS, EVENTS, FLOWS, GENERATION, LB_STATE, LOST_PORTS,
-    NEW_FLOW_RATE, PATH_MTUS, SINK, STATS, WATCH,
+    self, CACHE_VERSIONS_SECTION, CAPTURED, CONNECTIONS, COUNTERS, DROPS, EVENTS, FLOWS, GENERATION, LB_STATE,
+    LOST_PORTS, NEW_FLOW_RATE, PATH_MTUS, SINK, STATS, WATCH,
 };
 use crate::tables::{SHAPES, Shape};
 
@@ -45,6 +46,9 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     let buffers = Shape { key: 4, value: 4, capacity: 0 };
     shapes.insert(PATH_MTUS, Shape { key: 16, value: 4, capacity: limits::NODES });
     shapes.insert(LOST_PORTS, Shape { key: 24, value: 2, capacity: limits::SERVICES });
+    shapes.insert(maps::PAIRS, Shape { key: size_of::<PairKey>() as u32, value: 8, capacity: limits::PAIRS });
+    shapes
+        .insert(maps::DATAGRAMS, Shape { key: size_of::<DatagramKey>() as u32, value: 4, capacity: limits::DATAGRAMS });
     shapes.insert(SINK, Shape { key: 4, value: 4, capacity: 1 });
     shapes.insert(CACHE_VERSIONS_SECTION, Shape { key: 4, value: size_of::<CacheVersions>() as u32, capacity: 1 });
     shapes.insert(GENERATION, Shape { key: 4, value: 8, capacity: 1 });

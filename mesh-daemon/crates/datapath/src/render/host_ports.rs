@@ -46,7 +46,13 @@ impl HostPorts<'_> {
             let kept = keys.iter().filter_map(|(key, _)| before.services.get(key)).find(is_own).map(|old| old.slots_at);
             let at = kept.or_else(|| allocator.take(MIN_SLOT_RANGE))?;
             tables.slots.insert(at, slots);
-            let service = Service { slots_at: at, slots: MIN_SLOT_RANGE, stats_id: self.stats_id, ..Service::ZERO };
+            let service = Service {
+                slots_at: at,
+                slots: MIN_SLOT_RANGE,
+                stats_id: self.stats_id,
+                identity: value.identity,
+                ..Service::ZERO
+            };
             for (key, port) in keys {
                 let (acl, flags) = (acls.number(port, tables), strong_host(port, key.addr, self.facts, tables));
                 tables.services.insert(key, Service { target_port: port.target.to_be_bytes(), acl, flags, ..service });

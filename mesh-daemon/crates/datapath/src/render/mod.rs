@@ -15,6 +15,7 @@ use super::subnet::addr;
 use super::tables::Tables;
 pub use super::unresolved::Unresolved;
 
+mod access;
 mod acl;
 mod backends;
 mod esp;
@@ -37,7 +38,8 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
     render_endpoints(desired, facts, &numbers, before, &mut tables, &mut waiting);
     esp::render(desired, &mut tables, &mut waiting);
     let mut acls = acl::AclIds::of(before);
-    services::render(desired, facts, before, &mut acls, &mut tables, &mut waiting);
+    let owners = access::render(desired, &mut tables, &mut waiting);
+    services::render(desired, facts, before, &owners, &mut acls, &mut tables, &mut waiting);
     acl::render_egress(&desired.node, facts, &mut acls, &mut tables);
     routes::render(desired, facts, before, &mut tables, &mut waiting);
     let own = |v4| desired.node.own_address(v4).map_or(Addr::ZERO, addr);
@@ -189,6 +191,7 @@ fn render_endpoints(
             addr4: addr_of(endpoint, true).low4(),
             backend: backends.get(&key).copied().unwrap_or(0),
             addr6: addr_of(endpoint, false),
+            ..Endpoint::ZERO
         };
         if let Some(link) = &endpoint.link {
             let Some(interface) = facts.interfaces.get(link) else {

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mesh_common::access::PortOwner;
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::endpoint::{Endpoint, EndpointKey, Neighbour, NeighbourKey};
 use mesh_common::limits;
@@ -64,6 +65,7 @@ pub(super) fn render(
     desired: &Desired,
     facts: &Facts,
     before: &Tables,
+    owners: &BTreeMap<&str, PortOwner>,
     acls: &mut AclIds,
     tables: &mut Tables,
     waiting: &mut Vec<Unresolved>,
@@ -99,7 +101,8 @@ pub(super) fn render(
                 waiting.push(Unresolved::Slots { service: service.name.clone() });
             }
             let mut value = found.unwrap_or(Service::ZERO);
-            value.stats_id = stats_id;
+            let owner = owners.get(service.name.as_str()).copied().unwrap_or_default();
+            (value.stats_id, value.identity, value.rule) = (stats_id, owner.identity, owner.rule);
             value.new_flow_limit = service.new_flows_per_second.unwrap_or(0);
             value.affinity = service.affinity();
             for (key, port) in keys {

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_model::assignment::{AssignedTask, Backend, Encryption, Item, ItemKey, PeerNode, ServiceEndpoint};
 use mesh_model::cluster::{Cluster, esp_udp_port};
 use mesh_model::format;
@@ -48,6 +49,13 @@ fn service_topics(service: &Service) -> Vec<Topic> {
     }
     let networks = specs().flat_map(|spec| spec.networks()).map(|network| Topic::Network(network.network_id));
     distinct(networks.chain([Topic::Service(service.id)]).collect())
+}
+
+/// Whether a service has published ports and a rule. Every node then needs it, to refuse its own tasks there.
+fn guards_ports(view: &Tables, service: &Service) -> bool {
+    let networks = service.spec.networks().iter().filter_map(|it| view.networks().get(it.network_id));
+    let mut labels = networks.map(|network| &network.spec.annotations.labels).chain([&service.spec.annotations.labels]);
+    !service.spec.endpoint.ports.is_empty() && labels.any(|labels| labels.contains_key(ALLOW_LABEL))
 }
 
 /// The topics of a backend. A node that knows a service must know all its tasks, so that Maglev tables are identical.
@@ -103,6 +111,11 @@ impl AssignmentSet {
                     self.feed.remove(ItemKey::Backend(task.id));
                     self.feed.remove(ItemKey::Task(task.id));
                     self.draining.remove(&task.id);
+                }
+                (Event::Changed { .. }, AnyObject::Network(network)) => {
+                    self.network(network);
+                    // Its rule decides who must know them.
+                    view.services().by_key(Key::Network(network.id)).for_each(|service| self.service(view, service));
                 }
                 (_, AnyObject::Network(network)) => self.network(network),
                 (_, AnyObject::Node(node)) => {
@@ -188,8 +201,9 @@ impl AssignmentSet {
             }))
         });
         let (key, topics) = (ItemKey::Service(service.id), service_topics(service));
+        let topics = if guards_ports(view, service) { vec![Topic::All] } else { topics };
         let before = self.feed.topics(key);
-        let has_moved = !before.is_empty() && before != topics;
+        let has_moved = !before.is_empty() && before != topics || guards_ports(view, service);
         self.feed.put(key, &topics, item);
         if has_moved {
             view.tasks().by_key(Key::Service(service.id)).for_each(|task| self.task(view, task));

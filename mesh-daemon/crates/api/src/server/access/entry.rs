@@ -4,6 +4,7 @@
 
 use axum::extract::Query;
 use axum::http::{StatusCode, Uri};
+use mesh_base::access_rule::is_label;
 use mesh_model::service::PORT_LABEL;
 use serde_json::Value;
 
@@ -132,8 +133,9 @@ fn grants(action: &str, body: &Value) -> impl Iterator<Item = (&'static str, Str
     let has_root = at("CAConfig.SigningCACert").and_then(Value::as_str).is_some_and(|pem| !pem.is_empty());
     let secrets = at("TaskTemplate.ContainerSpec.Secrets").and_then(Value::as_array).into_iter().flatten();
     let secrets: Vec<_> = secrets.filter_map(|secret| member(secret, "SecretName")?.as_str()).collect();
-    let labels = at("Labels").and_then(Value::as_object).into_iter().flatten();
-    let labels = labels.filter(|(key, _)| action == "node.update" || key.starts_with(PORT_LABEL));
+    let labels = at("Labels").or(at("Add")).and_then(Value::as_object).into_iter().flatten();
+    let removed = at("Remove").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
+    let labels = labels.filter(|(key, _)| action == "node.update" || key.starts_with(PORT_LABEL) || is_label(key));
     let labels: Vec<_> = labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
     let ports = at("EndpointSpec.Ports").and_then(Value::as_array).into_iter().flatten();
     let ports: Vec<_> = ports.map(published).collect();
@@ -143,6 +145,7 @@ fn grants(action: &str, body: &Value) -> impl Iterator<Item = (&'static str, Str
         has_root.then(|| ("signingcacert", "given".to_owned())),
         Some(("secrets", secrets.join(","))),
         Some(("labels", labels.join(","))),
+        Some(("removed", Vec::from_iter(removed.filter(|key| is_label(key))).join(","))),
     ];
     all.into_iter().flatten().filter(|(_, text)| !text.is_empty())
 }
@@ -175,6 +178,11 @@ fn an_entry_names_what_decides_about_secrets_and_ports() {
         ("swarm.update", json!({"EncryptionConfig": {"AutoLockManagers": true}}), "autolock=true"),
         ("swarm.update", json!({"CAConfig": root}), "autolock=false signingcacert=given"),
         ("service.update", json!({"Labels": {"mesh.port.80.allow": "::1"}}), "labels=mesh.port.80.allow=::1"),
+        (
+            "network.update",
+            json!({"Add": {"mesh.allow-from": "a"}, "Remove": ["mesh.allow-from-mode"]}),
+            "labels=mesh.allow-from=a removed=mesh.allow-from-mode",
+        ),
         ("node.update", json!({"Labels": {"zone": "dmz"}}), "labels=zone=dmz"),
         ("service.update", json!({"Labels": {"basicauth": "x"}, "TaskTemplate": secrets}), "secrets=a,b"),
     ] {

@@ -78,6 +78,7 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("POST /networks/prune", "network.prune", Audited),
     ("POST /networks/*/connect", "network.connect", AuditedWithBody),
     ("POST /networks/*/disconnect", "network.disconnect", AuditedWithBody),
+    ("POST /mesh/networks/*/labels", "network.update", AuditedWithBody),
     ("DELETE /networks/*", "network.remove", Audited),
     ("POST /mesh/validate/service", "service.validate", Closed),
     ("POST /mesh/validate/image", "image.validate", Closed),
@@ -99,6 +100,10 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("POST /mesh/versions/secret", "secret.version", Closed),
     ("POST /mesh/versions/config", "config.version", Closed),
     ("GET /mesh/usage", "service.usage", Open),
+    ("GET /mesh/flows", "flow.list", Open),
+    ("GET /mesh/names", "system.names", Open),
+    // It has the errors of tasks, which may quote their output.
+    ("GET /mesh/explain", "service.explain", Closed),
     ("GET /mesh/audit", "audit.list", Closed),
     ("GET /mesh/firewall", "firewall.list", Open),
     ("POST /mesh/firewall", "firewall.change", AuditedWithBody),

@@ -191,6 +191,7 @@ fn checked_spec(api: &ApiContext, mut request: types::NetworkCreateRequest) -> R
 /// Checks a create request without storing it or allocating its subnets.
 pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, Error> {
     let spec = checked_spec(&api, body::parse(&body::read(body).await?)?)?;
+    super::access_rules::check_network(&api.store()?.view(), &spec, None)?;
     if spec.is_encrypted() {
         check_encrypted(&spec, &api.store()?.view())?;
     }
@@ -207,6 +208,7 @@ pub(crate) async fn create(State(api): Api, sent: Request) -> Result<Response, E
     let spec = checked_spec(&api, request)?;
     let id = NetworkId::from_u128(api.node.random());
     api.update(|tx| {
+        super::access_rules::check_network(tx, &spec, None)?;
         if spec.is_encrypted() {
             check_encrypted(&spec, tx)?;
         }
@@ -223,7 +225,9 @@ pub(crate) async fn create(State(api): Api, sent: Request) -> Result<Response, E
         api.update(|tx| Ok(tx.remove::<Network>(id)?)).await?;
         return Err(Error::Refused { status: StatusCode::FORBIDDEN, message });
     }
-    let warning = super::ignored::of_network(&spec).join("\n");
+    let unknown = super::access_rules::unknown_sources(&api.store()?.view(), &spec.annotations.labels).into_iter();
+    let unknown = unknown.map(|warning| format!("WARNING: network {}: {warning}", spec.annotations.name));
+    let warning = Vec::from_iter(super::ignored::of_network(&spec).into_iter().chain(unknown)).join("\n");
     let created = types::NetworkCreated { id: id.to_string(), warning, ..types::NetworkCreated::default() };
     Ok((StatusCode::CREATED, Json(created)).into_response())
 }

@@ -147,6 +147,7 @@ fn warnings(api: &ApiContext, name: &str) -> Vec<String> {
         .chain(is_closed.then(|| closed.to_owned()))
         .chain(problems::shadowed([&service].into_iter(), &view))
         .chain(rejection::warning(&service, &view))
+        .chain(super::access_rules::doubts(&view, &service).into_iter().map(|doubt| format!("WARNING: {doubt}")))
         .chain(data::warnings(&view, &service))
         .chain(ignored::warnings(&convert::service(&service).spec, rejection::has_embedded_runtime(&view)))
         .collect()

@@ -1,5 +1,8 @@
 //! `meshctl maps`: the kernel's maps, decoded.
 
+mod named;
+mod services;
+
 use std::io::{self, BufWriter, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -11,6 +14,8 @@ use mesh_common::addr::Addr;
 use mesh_common::aliases;
 use serde_json::json;
 
+use self::named::Named;
+use super::names::Naming;
 use super::table::{self, Output, Row, Table};
 use crate::datapath::desired::mac;
 use crate::datapath::maps::{self, Maps};
@@ -18,6 +23,8 @@ use crate::datapath::{Pins, pins};
 
 #[derive(clap::Args)]
 pub(super) struct Args {
+    #[command(flatten)]
+    naming: Naming,
     #[command(subcommand)]
     command: Command,
 }
@@ -37,7 +44,7 @@ enum Command {
     },
 }
 
-pub(super) fn run(args: Args) -> Result<()> {
+pub(super) fn run(args: Args, host: &str) -> Result<()> {
     let Command::Dump { name, output, pin_dir } = args.command;
     let names = match &name {
         Some(name) => vec![maps::find(name)?],
@@ -48,7 +55,10 @@ pub(super) fn run(args: Args) -> Result<()> {
         let mut out = BufWriter::new(out);
         match output {
             Output::Json => write_json(&mut out, &maps, &names)?,
-            Output::Table => write_tables(&mut out, &maps, &names)?,
+            Output::Table => match args.naming.fetch(host) {
+                Some(known) => Named::new(known, maps.tables()?).write(&mut out, &maps, &names)?,
+                None => write_tables(&mut out, &maps, &names)?,
+            },
         }
         Ok(out.flush()?)
     })
@@ -82,7 +92,13 @@ fn write_tables(out: &mut impl Write, maps: &Maps, names: &[&str]) -> Result<()>
     for (index, name) in names.iter().enumerate() {
         let mut text = Vec::new();
         let mut table = Table::new(&mut text);
-        let rows = each_row(maps, name, Output::Table, |row| table.push(&row))?;
+        let rows = each_row(maps, name, Output::Table, |mut row| {
+            // Scripts count the columns of these maps.
+            row.retain(|column, _| {
+                !["ENDPOINTS", "SERVICES"].contains(name) || !["identity", "rule"].contains(&column.as_str())
+            });
+            table.push(&row)
+        })?;
         table.finish()?;
         writeln!(out, "{}{name}: {}", if index == 0 { "" } else { "\n" }, count(rows))?;
         out.write_all(&text)?;

@@ -1,0 +1,234 @@
+//! `/mesh/explain`: whether one service reaches another, step by step along the way. A mesh extension.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use mesh_base::access_rule::{ALLOW_LABEL, AccessRule, CONTAINER_PREFIX};
+use mesh_base::finding::{Finding, Level};
+
+use mesh_model::id::NetworkId;
+use mesh_model::network::Network;
+use mesh_model::service::{EndpointMode, Protocol, Service, port_label};
+use mesh_model::task::Task;
+use mesh_store::{Key, Tables};
+
+use super::flows;
+use super::service_findings::{Examined, inspect, listed, nodes_of, ports};
+use crate::http::error::Error;
+use crate::http::find_object::find;
+use crate::http::query::Params;
+use crate::swarm::problems;
+use crate::swarm::services::task_count;
+use crate::{ApiContext, types};
+
+/// The source that stands for the clients of published ports.
+const OUTSIDE: &str = "outside";
+/// The drops of so many seconds are reported.
+const RECENT_SECONDS: u64 = 60;
+
+/// A service or standalone container that connects.
+struct Source {
+    name: String,
+    networks: Vec<Arc<Network>>,
+    tasks: Vec<Arc<Task>>,
+}
+
+/// `to` is what the client resolves, and `port` what it connects to.
+pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params) -> Result<Json<Vec<Finding>>, Error> {
+    let view = api.view().await?;
+    let (from, to) = (params.get("from").unwrap_or_default(), params.get("to").unwrap_or_default());
+    let mut port = params.get("port").map(parse_port).transpose()?;
+    let source = match find_source(&view, from) {
+        Err(_) if from == OUTSIDE => None,
+        found => Some(found?),
+    };
+    let Some(service) = find_destination(&view, source.as_ref(), to) else {
+        let found = format!("no service has the name or alias {to:?}");
+        return Ok(Json(vec![Finding::broken(
+            "dns",
+            found,
+            "see `meshctl service ls`; other names are resolved outside the swarm",
+        )]));
+    };
+    let mut findings = match &source {
+        Some(source) => from_task(&view, source, &service, to),
+        None => vec![from_outside(&service, &mut port)],
+    };
+    let tasks = || view.tasks().by_key(Key::Service(service.id));
+    let nodes = nodes_of(&view, tasks().chain(source.iter().flat_map(|source| &source.tasks)));
+    let (inspections, flows) = tokio::join!(
+        inspect(&api, nodes_of(&view, tasks())),
+        flows::collect(&api, nodes.clone(), Some(RECENT_SECONDS))
+    );
+    let examined = Examined { view: &view, service: &service, inspections: &inspections, now: api.node.now() };
+    findings.extend(backend(&examined).into_iter().chain(listener(&examined, port)));
+    let on_the_way = problems::all(&api, &view).into_iter().filter(|(node, _)| nodes.iter().any(|it| it.id == node.id));
+    findings.extend(on_the_way.map(|(node, problem)| Finding {
+        node: node.name().to_owned(),
+        ..Finding::warning("node", problem.message, "see `meshctl doctor`")
+    }));
+    let name = source.as_ref().map_or("(outside)", |source| &source.name);
+    findings.extend(drops(&flows, name, &service.spec.annotations.name));
+    Ok(Json(findings))
+}
+
+fn parse_port(text: &str) -> Result<(Protocol, u16), Error> {
+    let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|it| it.as_str().eq_ignore_ascii_case(protocol));
+    let port = protocol.zip(number.parse().ok().filter(|number| *number != 0));
+    port.ok_or_else(|| Error::bad(format!("invalid port {text:?}: expected one like 5432 or 53/udp")))
+}
+
+/// A service, one of its tasks as `web.1`, or a standalone container.
+fn find_source(view: &Tables, name: &str) -> Result<Source, Error> {
+    let networks = |ids: Vec<NetworkId>| ids.into_iter().filter_map(|id| view.networks().get(id).cloned()).collect();
+    let bare = name.strip_prefix(CONTAINER_PREFIX).unwrap_or(name);
+    let container = view.tasks().iter().find(|task| task.service_id.is_none() && task.annotations.name == bare);
+    match (find::<Service>(view, name.split('.').next().unwrap_or(name)), container) {
+        (Ok(service), _) => Ok(Source {
+            name: service.spec.annotations.name.clone(),
+            networks: networks(service.spec.networks().iter().map(|it| it.network_id).collect()),
+            tasks: view.tasks().by_key(Key::Service(service.id)).cloned().collect(),
+        }),
+        (Err(_), Some(task)) => Ok(Source {
+            name: format!("{CONTAINER_PREFIX}{bare}"),
+            networks: networks(task.networks.iter().map(|it| it.network_id).collect()),
+            tasks: vec![Arc::clone(task)],
+        }),
+        (Err(error), None) => Err(error),
+    }
+}
+
+/// The networks in which a service has a name.
+fn named_in(service: &Service, name: &str) -> BTreeSet<NetworkId> {
+    let name = name.strip_prefix("tasks.").unwrap_or(name);
+    let is_own = service.spec.annotations.name.eq_ignore_ascii_case(name);
+    let named =
+        service.spec.networks().iter().filter(|it| is_own || it.aliases.iter().any(|it| it.eq_ignore_ascii_case(name)));
+    named.map(|it| it.network_id).collect()
+}
+
+/// The service that the source resolves the name to, else any that has it.
+fn find_destination(view: &Tables, source: Option<&Source>, name: &str) -> Option<Arc<Service>> {
+    let networks = || source.iter().flat_map(|source| &source.networks);
+    let resolves = |service: &&Arc<Service>| networks().any(|network| named_in(service, name).contains(&network.id));
+    let elsewhere = || view.services().iter().find(|service| !named_in(service, name).is_empty());
+    let own = || view.services().by_name(name).next();
+    view.services().iter().find(resolves).or_else(own).or_else(elsewhere).cloned()
+}
+
+fn network_names<'a>(networks: impl Iterator<Item = &'a Arc<Network>>) -> String {
+    Some(listed(networks.map(|it| it.spec.annotations.name.clone())))
+        .filter(|it| !it.is_empty())
+        .unwrap_or("no network".to_owned())
+}
+
+/// The steps DNS, network and rule.
+fn from_task(view: &Tables, source: &Source, service: &Service, to: &str) -> Vec<Finding> {
+    let (from, name) = (&source.name, &service.spec.annotations.name);
+    let theirs: Vec<_> = service.spec.networks().iter().filter_map(|it| view.networks().get(it.network_id)).collect();
+    let shared: Vec<_> = source.networks.iter().filter(|it| !it.is_host() && theirs.contains(it)).collect();
+    let named = named_in(service, to);
+    let Some(network) = shared.iter().find(|it| named.contains(&it.id)).or(shared.first()) else {
+        let (own, its) = (network_names(source.networks.iter()), network_names(theirs.iter().copied()));
+        let fix = match theirs.iter().find(|network| !network.is_host()) {
+            Some(network) => format!("add {from} to the network {}", network.spec.annotations.name),
+            None => "put both into an overlay network, or use a published port".to_owned(),
+        };
+        let found = format!("{to} does not resolve in {from}: {name} is in {its}, and {from} is in {own}");
+        return vec![Finding::broken("network", found, fix)];
+    };
+    let mut vips = service.endpoint.iter().flat_map(|it| &it.vips).filter(|vip| vip.network_id == network.id);
+    let is_vip = service.spec.endpoint.mode == EndpointMode::Vip && !to.starts_with("tasks.");
+    let dns = match vips.next().filter(|_| is_vip) {
+        _ if !named.contains(&network.id) => Finding::broken(
+            "dns",
+            format!("{to} is an alias of {name} only in a network that {from} is not in"),
+            format!("use {name}"),
+        ),
+        Some(vip) => Finding::ok("dns", format!("{to} resolves to {}", vip.address.address)),
+        None => Finding::ok("dns", format!("{to} resolves to the tasks of {name}")),
+    };
+    let both = Finding::ok("network", format!("both are in {}", network.spec.annotations.name));
+    vec![dns, both, rule(from, service, network)]
+}
+
+fn rule(from: &str, service: &Service, network: &Network) -> Finding {
+    let (name, labels) = (&service.spec.annotations.name, &service.spec.annotations.labels);
+    let Some(rule) = AccessRule::in_network(labels, &network.spec.annotations.labels).filter(|_| from != name) else {
+        return Finding::ok("rule", "no rule applies");
+    };
+    if rule.allows(from) {
+        return Finding::ok("rule", format!("{ALLOW_LABEL} allows {from}"));
+    }
+    let owner = if labels.contains_key(ALLOW_LABEL) {
+        format!("service {name}")
+    } else {
+        format!("network {}", network.spec.annotations.name)
+    };
+    let wider = Vec::from_iter(rule.sources.iter().map(String::as_str).chain([from])).join(",");
+    let fix = format!("to allow it: `meshctl service update --label-add '{ALLOW_LABEL}={wider}' {name}`");
+    let level = if rule.is_audit { Level::Warning } else { Level::Broken };
+    Finding { level, ..Finding::warning("rule", format!("{owner} has {rule}, which does not allow {from}"), fix) }
+}
+
+/// Replaces the published port by its target.
+fn from_outside(service: &Service, port: &mut Option<(Protocol, u16)>) -> Finding {
+    let (name, labels) = (&service.spec.annotations.name, &service.spec.annotations.labels);
+    let all = || service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+    let Some(found) = all().find(|it| port.is_none_or(|port| port == (it.protocol, it.published_port))) else {
+        let others = listed(all().map(|it| format!("{}/{}", it.published_port, it.protocol.as_str())));
+        let others = if others.is_empty() { "no port".to_owned() } else { format!("only {others}") };
+        *port = None;
+        return Finding::broken(
+            "port",
+            format!("{name} publishes {others}"),
+            "see `meshctl service update --publish-add`",
+        );
+    };
+    *port = Some((found.protocol, found.target_port));
+    let limits = ["bind", "allow", "deny"].map(|what| port_label(found.published_port, what)).into_iter();
+    let limits: String = limits.filter_map(|label| Some(format!(", with {label}={}", labels.get(&label)?))).collect();
+    Finding::ok("port", format!("port {} leads to port {}{limits}", found.published_port, found.target_port))
+}
+
+fn backend(examined: &Examined<'_>) -> Vec<Finding> {
+    let (name, status) = (&examined.service.spec.annotations.name, task_count::tasks(examined.view, examined.service));
+    let count = format!("{}/{} tasks run", status.running_tasks, status.desired_tasks);
+    let tasks = examined.tasks().unwrap_or_else(|| match status.running_tasks {
+        0 => Finding::broken("", format!("{name}: {count}"), format!("see `meshctl service ps {name}`")),
+        _ => Finding::ok("", count),
+    });
+    // The tasks that run still serve.
+    let others =
+        [examined.update(), examined.images()].into_iter().flatten().map(|it| Finding { level: Level::Warning, ..it });
+    [tasks].into_iter().chain(others).map(|finding| Finding { check: "backend".to_owned(), ..finding }).collect()
+}
+
+fn listener(examined: &Examined<'_>, port: Option<(Protocol, u16)>) -> Option<Finding> {
+    let finding = match (examined.inspected().next(), port) {
+        (None, _) if task_count::tasks(examined.view, examined.service).running_tasks == 0 => return None,
+        (None, _) => {
+            Finding::warning("", "not checked: no node has listed the sockets of its task", "see `meshctl doctor`")
+        }
+        (Some((_, sockets)), None) if sockets.is_empty() => Finding::warning("", "it listens on no port", ""),
+        (Some((_, sockets)), None) => Finding::ok("", format!("it listens on {}", ports(sockets))),
+        (Some(_), Some((protocol, port))) => examined
+            .listener(protocol, port)
+            .unwrap_or_else(|| Finding::ok("", format!("it listens on {port}/{}", protocol.as_str()))),
+    };
+    Some(Finding { check: "listener".to_owned(), ..finding })
+}
+
+fn drops<'a>(flows: &'a types::Flows, source: &'a str, destination: &'a str) -> impl Iterator<Item = Finding> + 'a {
+    let own = flows
+        .flows
+        .iter()
+        .filter(move |it| it.source == source && it.destination == destination && !it.drops.is_empty());
+    own.take(3).map(|flow| {
+        let found = format!("packets to {} were dropped in the last minute: {}", flow.port_text(), flow.drops_text());
+        Finding::warning("flows", found, "see `meshctl flows --drops`")
+    })
+}

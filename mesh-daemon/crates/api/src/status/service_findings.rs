@@ -1,0 +1,295 @@
+//! What is wrong with a service, for `doctor` and `explain`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use jiff::{SignedDuration, Timestamp};
+use mesh_base::finding::{Finding, Level};
+use mesh_model::id::NodeId;
+use mesh_model::inspection::Inspections;
+use mesh_model::node::{Node, NodeState};
+use mesh_model::service::{Protocol, Service, UpdateState};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_store::{Key, Tables};
+
+use super::flows::ask_each;
+use crate::ApiContext;
+use crate::swarm::access_rules;
+use crate::swarm::services::task_count;
+
+const CHECK: &str = "service";
+/// The end of a task counts for so long.
+const RECENT: SignedDuration = SignedDuration::from_mins(10);
+/// So many recent ends in one slot are a crash loop.
+const CRASH_LOOP: usize = 3;
+/// A task without an error may take so long to start.
+const START_TIMEOUT: SignedDuration = SignedDuration::from_mins(1);
+/// The target ports of one service that are checked, and the sockets, tasks and images that a finding names.
+const MAX_LISTED: usize = 8;
+
+/// A service with what is known of its tasks.
+pub(super) struct Examined<'a> {
+    pub(super) view: &'a Tables,
+    pub(super) service: &'a Service,
+    pub(super) inspections: &'a Inspections,
+    pub(super) now: Timestamp,
+}
+
+/// The findings of all services; none on a worker.
+pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
+    let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
+    let inspections = inspect(api, nodes_of(&view, view.tasks().iter())).await;
+    let services: BTreeMap<_, _> = view.services().iter().map(|it| (&it.spec.annotations.name, it)).collect();
+    let (mut findings, mut healthy) = (Vec::new(), 0);
+    for service in services.into_values() {
+        let examined = Examined { view: &view, service, inspections: &inspections, now: api.node.now() };
+        let own = [examined.tasks(), examined.update(), examined.images(), examined.target_ports()];
+        let doubts = access_rules::doubts(&view, service).into_iter();
+        let own: Vec<_> = own.into_iter().flatten().chain(doubts.map(|it| Finding::warning("rule", it, ""))).collect();
+        healthy += usize::from(own.is_empty());
+        findings.extend(own);
+    }
+    findings.extend((healthy != 0).then(|| Finding::ok(CHECK, format!("{healthy} without a problem"))));
+    findings
+}
+
+/// The nodes on which these tasks run.
+pub(super) fn nodes_of<'a>(view: &Tables, tasks: impl Iterator<Item = &'a Arc<Task>>) -> Vec<Arc<Node>> {
+    let running = tasks.filter(|task| task.status.state == TaskState::Running);
+    let nodes: BTreeSet<NodeId> = running.filter_map(|task| task.node_id).collect();
+    nodes.into_iter().filter_map(|node| view.nodes().get(node).cloned()).collect()
+}
+
+/// The tasks of a node that does not answer are left out.
+pub(super) async fn inspect(api: &ApiContext, nodes: Vec<Arc<Node>>) -> Inspections {
+    let answers = ask_each(nodes, |node| api.peers.inspect_tasks(node)).await;
+    answers.into_iter().filter_map(|(_, answer)| answer.ok()).flatten().collect()
+}
+
+impl Examined<'_> {
+    fn name(&self) -> &str {
+        &self.service.spec.annotations.name
+    }
+
+    fn all_tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
+        self.view.tasks().by_key(Key::Service(self.service.id))
+    }
+
+    fn node(&self, task: &Task) -> Option<&Arc<Node>> {
+        self.view.nodes().get(task.node_id?)
+    }
+
+    fn is_running(&self, task: &Task) -> bool {
+        task.status.state == TaskState::Running && self.node(task).is_some_and(|it| it.status.state != NodeState::Down)
+    }
+
+    /// As `web.1 on node2`.
+    fn label(&self, task: &Task) -> String {
+        let slot = if task.slot == 0 { String::new() } else { format!(".{}", task.public_slot()) };
+        let node = self.node(task).map(|node| format!(" on {}", node.name())).unwrap_or_default();
+        format!("{}{slot}{node}", self.name())
+    }
+
+    fn is_recent(&self, time: Timestamp) -> bool {
+        self.now.duration_since(time) < RECENT
+    }
+
+    /// Whether it has ended without being told to.
+    fn has_crashed(&self, task: &Task) -> bool {
+        let is_early =
+            task.status.state == TaskState::Complete && !self.service.spec.mode.is_job() && !task.is_last_attempt;
+        is_early || matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
+    }
+
+    fn slots(&self) -> impl Iterator<Item = Vec<&Task>> {
+        let mut slots = BTreeMap::<_, Vec<&Task>>::new();
+        for task in self.all_tasks() {
+            slots.entry((task.slot, task.node_id.filter(|_| task.slot == 0))).or_default().push(task);
+        }
+        slots.into_values()
+    }
+
+    /// The recent ends of the worst slot, under the present spec.
+    fn crashes(&self) -> usize {
+        let count = |tasks: Vec<&Task>| {
+            let tasks = tasks.into_iter().filter(|task| task.spec == self.service.spec.task);
+            let ended = tasks.clone().filter(|task| self.has_crashed(task) && self.is_recent(task.status.timestamp));
+            let inherited = tasks.map(|it| it.history.failures.iter().filter(|(_, at)| self.is_recent(*at)).count());
+            ended.count().max(inherited.max().unwrap_or(0))
+        };
+        self.slots().map(count).max().unwrap_or(0)
+    }
+
+    /// The task that tells best what goes wrong: one that waits with a reason, else the last that has ended by itself.
+    fn witness(&self) -> Option<&Task> {
+        let waits = |task: &Task| {
+            task.desired_state <= TaskState::Complete
+                && task.status.state < TaskState::Running
+                && !task.status.err.is_empty()
+        };
+        let is_telling = |task: &&Arc<Task>| {
+            waits(task) || self.has_crashed(task) && (task.is_last_attempt || self.is_recent(task.status.timestamp))
+        };
+        self.all_tasks().filter(is_telling).max_by_key(|task| (waits(task), task.status.timestamp)).map(Arc::as_ref)
+    }
+
+    /// The cause that a task shows, and what to do.
+    fn cause(&self, task: &Task) -> (String, String) {
+        let (name, error) = (self.name(), task.status.err.trim().replace(char::is_control, " "));
+        let fix = match task.status.state {
+            _ if error.contains(": out of memory") => {
+                let limit = task.spec.resources.limits.memory_bytes >> 20;
+                match limit {
+                    0 => "its node has run out of memory: give the services there limits and reservations".to_owned(),
+                    _ => format!("its limit is {limit} MiB: raise that with `meshctl service update --limit-memory`"),
+                }
+            }
+            _ if error.contains("unhealthy container") => {
+                "its health check has failed: try that command in the image".to_owned()
+            }
+            TaskState::Rejected => "correct the image, mount or option that the error names".to_owned(),
+            state if state < TaskState::Running => "give it what it waits for, or change its constraints".to_owned(),
+            _ => format!("see `meshctl service logs {name}`"),
+        };
+        let error = if error.is_empty() { "its program has exited with 0" } else { &error };
+        (format!("{}: {error}", self.label(task)), fix)
+    }
+
+    /// Missing tasks, a crash loop, or a recent lack of memory.
+    pub(super) fn tasks(&self) -> Option<Finding> {
+        let status = task_count::tasks(self.view, self.service);
+        let (running, expected) = (status.running_tasks, task_count::expected(self.view, self.service, &status));
+        let (crashes, witness) = (self.crashes(), self.witness());
+        let is_looping = crashes >= CRASH_LOOP && (running < expected || !self.service.spec.mode.is_job());
+        let was_short =
+            witness.is_some_and(|it| it.status.err.contains(": out of memory") && it.spec == self.service.spec.task);
+        if running >= expected && !is_looping && !was_short {
+            return None;
+        }
+        let is_slow = |task: &&Arc<Task>| {
+            task.desired_state <= TaskState::Complete
+                && !task.status.state.is_terminal()
+                && !self.is_running(task)
+                && self.now.duration_since(task.meta.created_at) > START_TIMEOUT
+        };
+        let (cause, fix) = match (witness, self.all_tasks().find(is_slow)) {
+            _ if !self.service.allocation_error.is_empty() => (self.service.allocation_error.clone(), String::new()),
+            (Some(task), _) => self.cause(task),
+            (None, Some(task)) => {
+                let cause = format!("{} is still {}", self.label(task), task.status.state);
+                (cause, format!("see `meshctl service ps {}`", self.name()))
+            }
+            (None, None) => return None,
+        };
+        let has_run = witness.is_none_or(|task| task.status.state != TaskState::Rejected);
+        let looping = if is_looping && has_run {
+            format!(", in a crash loop ({crashes} ends in 10 minutes)")
+        } else {
+            String::new()
+        };
+        let found = format!("{}: {running}/{expected} tasks run{looping}; {cause}", self.name());
+        let level = if running == 0 || is_looping { Level::Broken } else { Level::Warning };
+        Some(Finding { level, ..Finding::warning(CHECK, found, fix) })
+    }
+
+    pub(super) fn update(&self) -> Option<Finding> {
+        let what = match self.service.update_status.as_ref()?.state {
+            UpdateState::Paused => "update",
+            UpdateState::RollbackPaused => "rollback",
+            UpdateState::Updating
+            | UpdateState::Completed
+            | UpdateState::RollbackStarted
+            | UpdateState::RollbackCompleted => return None,
+        };
+        let failed = self.all_tasks().filter(|task| self.has_crashed(task)).max_by_key(|task| task.status.timestamp);
+        let cause = failed.map(|task| format!("; {}", self.cause(task).0)).unwrap_or_default();
+        let name = self.name();
+        let fix = format!("deploy a corrected spec, or run `meshctl service rollback {name}`");
+        Some(Finding::broken(CHECK, format!("{name}: its {what} is paused{cause}"), fix))
+    }
+
+    /// Tasks that run different images, outside an update. One tag may stand for other images on other nodes.
+    pub(super) fn images(&self) -> Option<Finding> {
+        let state = self.service.update_status.as_ref().map(|status| status.state);
+        if matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted)) {
+            return None;
+        }
+        let mut by_architecture = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
+        for task in self.all_tasks().filter(|task| self.is_running(task) && task.desired_state <= TaskState::Running) {
+            let Some(inspection) = self.inspections.get(&task.id) else { continue };
+            let architecture =
+                self.node(task).and_then(|it| it.description.as_ref()).map(|it| &it.platform.architecture);
+            let image = &task.spec.container.image;
+            let id = image.split_once('@').map_or(inspection.image_id.as_str(), |(_, digest)| digest);
+            by_architecture.entry(architecture).or_default().entry(id).or_default().push(task);
+        }
+        let describe = |(id, tasks): (&str, Vec<&Arc<Task>>)| {
+            let image = tasks.first().and_then(|it| it.spec.container.image.split('@').next()).unwrap_or_default();
+            let id: String = id.trim_start_matches("sha256:").chars().take(12).collect();
+            format!("{image} ({id}) in {}", listed(tasks.iter().map(|task| self.label(task))))
+        };
+        let images = by_architecture.into_values().find(|images| images.len() > 1)?;
+        let images: Vec<_> = images.into_iter().take(MAX_LISTED).map(describe).collect();
+        let fix = "deploy one image: from a registry, or with `meshctl image push`, which pin it to its digest";
+        Some(Finding::warning(CHECK, format!("{} runs different images: {}", self.name(), images.join("; ")), fix))
+    }
+
+    /// A service need not listen on each target port, so it is broken only if it listens on none.
+    fn target_ports(&self) -> Option<Finding> {
+        let targets: BTreeSet<_> =
+            self.service.spec.endpoint.ports.iter().map(|it| (it.protocol, it.target_port)).collect();
+        let deaf: Vec<_> =
+            targets.iter().take(MAX_LISTED).filter_map(|(protocol, port)| self.listener(*protocol, *port)).collect();
+        let level = if deaf.len() < targets.len() { Level::Warning } else { Level::Broken };
+        deaf.into_iter().next().map(|finding| Finding { level: finding.level.min(level), ..finding })
+    }
+
+    /// The running tasks whose listeners are known.
+    pub(super) fn inspected(&self) -> impl Iterator<Item = (&Arc<Task>, &BTreeSet<(Protocol, std::net::SocketAddr)>)> {
+        let serving = self.all_tasks().filter(|task| self.is_running(task) && task.desired_state <= TaskState::Running);
+        serving.filter_map(|task| Some((task, self.inspections.get(&task.id)?.listeners.as_ref()?)))
+    }
+
+    /// A task in which nothing listens on a port.
+    pub(super) fn listener(&self, protocol: Protocol, port: u16) -> Option<Finding> {
+        let is_port = |(kind, at): &&(Protocol, std::net::SocketAddr)| (*kind, at.port()) == (protocol, port);
+        let is_deaf =
+            |(_, sockets): &(_, &BTreeSet<_>)| sockets.iter().filter(is_port).all(|(_, at)| at.ip().is_loopback());
+        let deaf: Vec<_> = self.inspected().filter(is_deaf).collect();
+        let (task, sockets) = deaf.first()?;
+        let more = if deaf.len() > 1 { format!(" and {} more", deaf.len() - 1) } else { String::new() };
+        let (task, port) = (self.label(task) + &more, format!("{port}/{}", protocol.as_str()));
+        let (found, fix) = if let Some((_, at)) = sockets.iter().find(is_port) {
+            (format!("{task} listens on {port} only at {}", at.ip()), "make the program listen on 0.0.0.0".to_owned())
+        } else if sockets.is_empty() {
+            (
+                format!("nothing listens on {port} in {task}, nor on any port"),
+                format!("see `meshctl service logs {}`", self.name()),
+            )
+        } else {
+            (
+                format!("nothing listens on {port} in {task}; it listens on {}", ports(sockets)),
+                "use that port".to_owned(),
+            )
+        };
+        let level = if deaf.len() < self.inspected().count() { Level::Warning } else { Level::Broken };
+        Some(Finding { level, ..Finding::warning(CHECK, found, fix) })
+    }
+}
+
+/// As `8000/tcp, 127.0.0.1:9000/tcp`.
+pub(super) fn ports(sockets: &BTreeSet<(Protocol, std::net::SocketAddr)>) -> String {
+    let text = |(protocol, at): &(Protocol, std::net::SocketAddr)| {
+        let at = if at.ip().is_loopback() { at.to_string() } else { at.port().to_string() };
+        format!("{at}/{}", protocol.as_str())
+    };
+    listed(sockets.iter().map(text))
+}
+
+/// The first few, sorted and each once.
+pub(super) fn listed(items: impl Iterator<Item = String>) -> String {
+    let items: BTreeSet<_> = items.collect();
+    let more = items.len().checked_sub(MAX_LISTED).filter(|more| *more != 0).map(|more| format!("{more} more"));
+    Vec::from_iter(items.into_iter().take(MAX_LISTED).chain(more)).join(", ")
+}

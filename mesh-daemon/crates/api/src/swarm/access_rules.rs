@@ -1,0 +1,115 @@
+//! Admits the labels of rules between services, and changes the labels of a network.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, State};
+use mesh_base::access_rule::{self, ALLOW_LABEL, AccessRule, CONTAINER_PREFIX, MODE_LABEL};
+use mesh_model::format::ACCESS_RULES;
+use mesh_model::meta::Labels;
+use mesh_model::network::{HOST_ID, Network, NetworkSpec};
+use mesh_model::node::NodeState;
+use mesh_model::service::{PublishMode, Service};
+use mesh_store::Tables;
+
+use crate::http::error::Error;
+use crate::http::{body, find_object};
+use crate::{ApiContext, types};
+
+/// Maximum number of warnings about the sources of one label.
+const MAX_WARNINGS: usize = 10;
+
+/// Checks the labels that replace `before`. An unchanged rule is no obstacle, so that its service can always be scaled.
+pub(crate) fn check(view: &Tables, labels: &Labels, before: Option<&Labels>) -> Result<(), Error> {
+    let of_rules =
+        |labels: &Labels| Vec::from_iter(labels.clone().into_iter().filter(|(key, _)| access_rule::is_label(key)));
+    if before.is_some_and(|before| of_rules(before) == of_rules(labels)) {
+        return Ok(());
+    }
+    access_rule::check(labels).map_err(Error::invalid)?;
+    let is_old = |node: &&Arc<mesh_model::node::Node>| {
+        node.description.is_some() && node.status.state != NodeState::Down && node.format() < ACCESS_RULES
+    };
+    let old: BTreeSet<_> = view.nodes().iter().filter(is_old).map(|node| node.name()).collect();
+    if !labels.contains_key(ALLOW_LABEL) || old.is_empty() {
+        return Ok(());
+    }
+    let old = Vec::from_iter(old).join(", ");
+    Err(Error::precondition(format!("label {ALLOW_LABEL} would not be enforced: install a newer meshd on {old}")))
+}
+
+/// The same for a network.
+pub(crate) fn check_network(view: &Tables, spec: &NetworkSpec, before: Option<&Labels>) -> Result<(), Error> {
+    if spec.ingress && spec.annotations.labels.contains_key(ALLOW_LABEL) {
+        return Err(Error::invalid(format!(
+            "label {ALLOW_LABEL} has no effect on the ingress network: give it to a service"
+        )));
+    }
+    check(view, &spec.annotations.labels, before)
+}
+
+/// Where the rule of a service may not do what its author expects.
+pub(crate) fn doubts(view: &Tables, service: &Service) -> Vec<String> {
+    let (spec, labels) = (&service.spec, &service.spec.annotations.labels);
+    let networks = spec.networks().iter().filter_map(|it| view.networks().get(it.network_id));
+    let has_rule = AccessRule::at_ports(labels, networks.map(|it| &it.spec.annotations.labels)).is_some();
+    let is_unnumbered =
+        spec.endpoint.ports.iter().any(|it| it.publish_mode == PublishMode::Host && it.published_port == 0);
+    let doubts = [
+        (
+            spec.task.container.labels.contains_key(ALLOW_LABEL) && !labels.contains_key(ALLOW_LABEL),
+            "has no effect as a container label: use --label, or deploy.labels in Compose",
+        ),
+        (has_rule && spec.networks().iter().any(|it| it.network_id == HOST_ID), "has no effect in the host network"),
+        (has_rule && is_unnumbered, "does not hold at a port in host mode without a published number"),
+        (!has_rule && labels.contains_key(MODE_LABEL), "is missing, so its mode has no effect"),
+    ];
+    let doubts =
+        doubts.into_iter().filter(|(applies, _)| *applies).map(|(_, doubt)| format!("label {ALLOW_LABEL} {doubt}"));
+    doubts
+        .chain(unknown_sources(view, labels))
+        .map(|doubt| format!("service {}: {doubt}", spec.annotations.name))
+        .collect()
+}
+
+/// Such a source is no error: it may be deployed later.
+pub(crate) fn unknown_sources(view: &Tables, labels: &Labels) -> Vec<String> {
+    let sources = AccessRule::in_network(labels, &Labels::new()).into_iter().flat_map(|rule| rule.sources);
+    let is_known = |source: &str| match source.contains('*') {
+        _ if source == "*" || source.starts_with(CONTAINER_PREFIX) => true,
+        true => view.services().iter().any(|it| access_rule::matches(source, &it.spec.annotations.name)),
+        false => view.services().by_name(source).next().is_some(),
+    };
+    let unknown = sources.filter(|source| !is_known(source)).take(MAX_WARNINGS);
+    unknown.map(|source| format!("label {ALLOW_LABEL} names {source}, and there is no such service")).collect()
+}
+
+pub(crate) async fn relabel_network(
+    State(api): State<Arc<ApiContext>>,
+    Path(name): Path<String>,
+    body: Body,
+) -> Result<Json<types::Updated>, Error> {
+    let change: types::LabelChange = body::parse(&body::read(body).await?)?;
+    let warnings = api
+        .update(|tx| {
+            let before = find_object::find::<Network>(tx, &name)?;
+            if before.is_host() || change.add.contains_key("") {
+                return Err(Error::bad("a label needs a name, and an overlay network"));
+            }
+            let mut network = Network::clone(&before);
+            let labels = &mut network.spec.annotations.labels;
+            if let Some(absent) = change.remove.iter().find(|key| labels.remove(*key).is_none()) {
+                return Err(Error::bad(format!("network {name} has no label {absent:?}")));
+            }
+            labels.extend(change.add.clone());
+            check_network(tx, &network.spec, Some(&before.spec.annotations.labels))?;
+            let warnings = unknown_sources(tx, &network.spec.annotations.labels);
+            tx.update(network)?;
+            Ok(warnings)
+        })
+        .await?;
+    let warnings = warnings.into_iter().map(|warning| format!("WARNING: network {name}: {warning}"));
+    Ok(Json(types::Updated { warnings: Some(warnings.collect()), ..types::Updated::default() }))
+}

@@ -1,0 +1,236 @@
+// Polls the picture of the swarm and shows it. All that users wrote enters the page as text nodes.
+
+import { drawMap } from './map.js';
+
+const POLL_INTERVAL = 2000, MAX_EDGES = 300, MAX_ROWS = 100, RULE = 'mesh.allow-from';
+const $ = (id) => document.getElementById(id);
+const view = { picture: null, service: null, task: null };
+
+function h(tag, attributes, ...children) {
+  const element = document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
+  element.append(...children.flat().filter((child) => child || child === 0));
+  return element;
+}
+
+async function get(path) {
+  const response = await fetch(path, { headers: { Authorization: `Bearer ${sessionStorage.token}` } });
+  if (!response.ok) throw new Error(await response.text());
+  return response;
+}
+
+// Leaves an unchanged part alone, and otherwise keeps the focus on the element with the same key.
+function show(id, ...children) {
+  const now = h('div', {}, ...children), part = $(id), key = document.activeElement?.dataset.key;
+  if (now.innerHTML === part.innerHTML) return;
+  const hadFocus = part.contains(document.activeElement);
+  part.replaceChildren(...now.childNodes);
+  if (hadFocus && key) part.querySelector(`[data-key="${CSS.escape(key)}"]`)?.focus({ preventScroll: true });
+}
+
+const byName = (a, b) => a.name.localeCompare(b.name, 'en', { numeric: true });
+const number = new Intl.NumberFormat('en', { notation: 'compact' }).format;
+const count = (n, what) => `${n} ${what}${n === 1 ? '' : 's'}`;
+const isWanted = (name) => name.toLowerCase().includes($('filter').value.trim().toLowerCase());
+const badge = (kind, text) => h('span', { class: `badge ${kind}` }, text);
+const table = (heads, rows) => h('table', {}, h('tr', {}, heads.map((head) => h('th', {}, head))),
+  rows.slice(0, MAX_ROWS).map((cells) => h('tr', {}, cells.map((cell) => h('td', {}, cell)))),
+  rows.length > MAX_ROWS && h('tr', {}, h('td', {}, `${rows.length - MAX_ROWS} more`)));
+const link = (place, service, text, more = {}) => h('button', { class: 'link', 'data-key': `${place} ${service.id}`, 'data-service': service.id, ...more }, text);
+
+function ago(time) {
+  const seconds = Math.max(0, (Date.now() - Date.parse(time)) / 1000);
+  const [size, unit] = [[86400, 'd'], [3600, 'h'], [60, 'min']].find(([least]) => seconds >= least) ?? [];
+  return size ? `${Math.floor(seconds / size)} ${unit} ago` : 'just now';
+}
+
+const hasEnded = (task) => ['complete', 'shutdown', 'failed', 'rejected', 'orphaned', 'remove'].includes(task.state);
+const taskKind = (task) => (task.state === 'running' ? 'good' : ['failed', 'rejected'].includes(task.state) ? 'bad' : hasEnded(task) ? 'idle' : 'warn');
+const isRolling = (service) => ['updating', 'rollback_started'].includes(service.update?.state);
+const isPaused = (service) => service.update?.state.endsWith('paused');
+const ruleOf = (service) => service.labels[RULE] ?? service.networks.map((it) => it.labels?.[RULE]).find((it) => it !== undefined);
+
+// Links the objects, and finds for each service its state and the task that tells why.
+function prepare(picture) {
+  picture.nodeOf = new Map(picture.nodes.sort(byName).map((node) => [node.id, Object.assign(node, { tasks: [] })]));
+  picture.serviceOf = new Map(picture.services.sort(byName).map((it) => [it.id, Object.assign(it, { tasks: [] })]));
+  picture.tasks.sort((a, b) => hasEnded(a) - hasEnded(b) || a.slot - b.slot || b.since.localeCompare(a.since));
+  for (const task of picture.tasks) {
+    const [service, node] = [picture.serviceOf.get(task.service), picture.nodeOf.get(task.node)];
+    Object.assign(task, { owner: service, host: node?.name ?? '', name: `${service?.name}.${task.slot || (node?.name ?? 0)}` });
+    service?.tasks.push(task);
+    if (service && !hasEnded(task)) node?.tasks.push(task);
+  }
+  for (const service of picture.services) {
+    const isJob = service.mode.endsWith('job'), lacks = service.running < service.desired && !(isJob && service.completed);
+    service.witness = (lacks || isPaused(service)) && service.tasks.find((task) => task.error && task.state !== 'running');
+    service.kind = isPaused(service) || (lacks && !service.running && service.witness) ? 'bad'
+      : lacks || isRolling(service) ? 'warn' : service.running ? 'good' : 'idle';
+    service.count = isJob && !service.running ? `${service.completed} completed` : `${service.running}/${service.desired}`;
+    service.note = [service.count, isRolling(service) && 'updating', isPaused(service) && 'paused',
+      ruleOf(service) !== undefined && 'rule', service.bytes && `${number(service.bytes)}B/s`].filter(Boolean).join(' · ');
+  }
+  return picture;
+}
+
+// One call for each pair of ends. Standalone containers share a box.
+function calls({ flows, services }) {
+  const names = new Set(services.map((service) => service.name)), pairs = new Map();
+  const end = (name, outside) => (names.has(name) ? name : name === '(outside)' ? outside : name.startsWith('container:') && '(containers)');
+  for (const flow of flows) {
+    const [from, to] = [end(flow.from, '(clients)'), end(flow.to, '(outside)')];
+    const isTroubled = flow.dropped || flow.refused || flow.audited;
+    if (!from || !to || from === to || !(flow.hasConnected || isTroubled) || !(isWanted(from) || isWanted(to))) continue;
+    const pair = pairs.get(`${from} ${to}`) ?? { from, to, ports: [], connections: 0, dropped: 0, refused: 0, audited: 0 };
+    for (const field of ['connections', 'dropped', 'refused', 'audited']) pair[field] += flow[field];
+    pair.ports.push(flow.port + (flow.reasons && ` (${flow.reasons})`));
+    pairs.set(`${from} ${to}`, pair);
+  }
+  const weight = (pair) => 1000 * (pair.dropped + pair.refused + pair.audited) + pair.connections;
+  const all = [...pairs.values()], kept = new Set(all.toSorted((a, b) => weight(b) - weight(a)).slice(0, MAX_EDGES));
+  return [all.length - kept.size, all.filter((pair) => kept.has(pair)).map((pair) => {
+    const [kind, label] = pair.dropped ? ['bad', `${number(pair.dropped)} dropped`] : pair.refused ? ['warn', `${number(pair.refused)} refused`]
+      : pair.audited ? ['warn', `${number(pair.audited)} audited`] : pair.connections ? ['live', number(pair.connections)] : ['idle', ''];
+    const selected = view.picture.serviceOf.get(view.service)?.name, isAside = selected && ![pair.from, pair.to].includes(selected);
+    return { ...pair, label, kind: kind + (isAside ? ' aside' : ''), weight: Math.min(4, 1.4 + Math.log10(1 + pair.connections) / 1.6).toFixed(1),
+      title: `${pair.from} → ${pair.to}: ${pair.ports.join(', ')}` };
+  })];
+}
+
+function showServices(picture) {
+  const [hidden, edges] = calls(picture), used = new Set(edges.flatMap((edge) => [edge.from, edge.to]));
+  const kind = (service) => service.kind + (service.id === view.service ? ' selected' : '');
+  const others = [['clients', 'by published ports'], ['outside', 'beyond the swarm'], ['containers', 'of no service']];
+  const ends = [...others.map(([name, note]) => ({ key: `(${name})`, name, note, kind: 'other' })),
+    ...picture.services.map((it) => ({ key: it.name, id: it.id, name: it.name, note: it.note, kind: kind(it) }))];
+  show('map', edges.length > 0 && drawMap(ends.filter((end) => used.has(end.key)), edges));
+  const rest = picture.services.filter((service) => !used.has(service.name) && isWanted(service.name));
+  show('others', rest.map((it) => link('card', it, [h('b', {}, it.name), h('small', {}, it.note)], { class: `card ${kind(it)}` })),
+    hidden > 0 && h('p', {}, `${count(hidden, 'quieter line')} left out: filter by name to see them.`),
+    !picture.services.length && h('p', {}, 'The swarm has no services yet.'));
+}
+
+function showTrouble({ services, nodes, silent }) {
+  const ofServices = services.filter((it) => ['bad', 'warn'].includes(it.kind)).sort((a, b) => a.kind.localeCompare(b.kind)).map((it) => {
+    const why = it.witness ? `${it.witness.name} ${hasEnded(it.witness) ? 'has ended' : 'waits'}: ${it.witness.error}` : it.update?.message;
+    return h('li', { class: it.kind }, link('trouble', it, it.name), badge(it.kind, isPaused(it) ? 'paused' : it.count), h('span', {}, why || 'starting'));
+  });
+  const ofNodes = nodes.filter((node) => node.state !== 'ready' || silent[node.name]).map((node) => (
+    h('li', { class: 'bad' }, h('b', {}, node.name), badge('bad', node.state), h('span', {}, `its flows are missing: ${silent[node.name] ?? 'no answer'}`))));
+  const all = [...ofNodes, ...ofServices];
+  show('trouble', all.length > 0 && h('ul', {}, all.slice(0, 8), all.length > 8 && h('li', {}, `and ${all.length - 8} more`)));
+}
+
+function showNodes({ nodes }) {
+  show('nodes', nodes.flatMap((node) => {
+    const tasks = node.tasks.filter((task) => isWanted(node.name) || isWanted(task.owner.name)).sort(byName);
+    if (!tasks.length && !isWanted(node.name)) return [];
+    // A node is one stop for the keyboard, and the arrow keys move among its tasks.
+    const chips = tasks.map((task, at) => h('button', {
+      class: `task ${taskKind(task)}${task.service === view.service ? ' selected' : ''}`, tabindex: at ? -1 : 0, title: `${task.name}: ${task.state}`,
+      'aria-label': `${task.name}: ${task.state}`, 'data-key': task.id, 'data-service': task.service, 'data-task': task.id,
+    }, nodes.length <= 12 && tasks.length <= 24 && task.name));
+    return h('article', { class: node.state === 'ready' ? 'good' : 'bad' },
+      h('h3', { title: node.address }, node.name, node.state !== 'ready' && badge('bad', node.state),
+        node.availability !== 'active' && badge('warn', node.availability), h('small', {}, `${node.role} · ${count(node.tasks.length, 'task')}`)),
+      h('div', { class: 'tasks' }, chips));
+  }));
+}
+
+function showStacks({ stacks }) {
+  const kinds = { succeeded: 'good', failed: 'bad', unfinished: 'warn', submitted: 'idle' };
+  const cards = Object.entries(stacks).filter(([name, all]) => all.length && isWanted(name)).map(([name, all]) => h('article', {}, h('h3', {}, name),
+    table([], all.slice(-5).reverse().map((it) => [`#${it.Number}`, badge(kinds[it.Outcome] ?? 'idle', it.Outcome), it.Description, ago(it.CreatedAt)]))));
+  show('stacks', cards.length > 0 && [h('h2', {}, 'Revisions'), h('div', {}, cards)]);
+}
+
+function showDetails({ serviceOf, flows }) {
+  const service = serviceOf.get(view.service);
+  $('panel').hidden = !service;
+  if (!service) return;
+  const pairs = (list) => h('dl', {}, list.filter(([, value]) => value !== undefined).flatMap(([name, value]) => [h('dt', {}, name), h('dd', {}, value)]));
+  const list = (items) => items.join(', ') || undefined, rule = ruleOf(service);
+  const own = flows.filter((it) => [it.from, it.to].includes(service.name) && (it.hasConnected || it.connections || it.dropped));
+  const outcome = (it) => [it.reasons && badge('bad', it.reasons), it.refused > 0 && badge('warn', `${it.refused} refused`), it.audited > 0 && badge('warn', `${it.audited} audited`)];
+  show('details', h('h2', {}, service.name, badge(service.kind, service.count)),
+    pairs([['Image', service.image], ['Mode', service.mode], ['Ports', list(service.ports)], ['Networks', list(service.networks.map((it) => it.name))],
+      ['Allows', rule === '' ? 'no other service' : rule], ['Rollout', service.update?.message]]),
+    h('h3', {}, 'Tasks'),
+    table([], service.tasks.map((task) => [
+      link(task.id, service, task.name, { 'data-task': task.id, 'aria-pressed': task.id === view.task }), task.host,
+      [badge(taskKind(task), task.state), task.image !== service.image && h('small', {}, task.image), task.error && h('small', {}, task.error)]])),
+    own.length > 0 && [h('h3', {}, 'Flows of the last minute'), table(['', 'Port', 'New', ''], own.map((it) => [it.to === service.name ? `from ${it.from}` : `to ${it.to}`, it.port, it.connections, outcome(it)]))],
+    Object.keys(service.labels).length > 0 && [h('h3', {}, 'Labels'), pairs(Object.entries(service.labels))]);
+}
+
+function render() {
+  const { picture } = view;
+  if (!picture) return;
+  const running = picture.tasks.filter((task) => task.state === 'running').length;
+  $('summary').textContent = [count(picture.nodes.length, 'node'), count(picture.services.length, 'service'), count(running, 'task')].join(' · ');
+  $('summary').title = picture.host;
+  [showTrouble, showServices, showNodes, showStacks, showDetails].forEach((part) => part(picture));
+}
+
+async function showLogs() {
+  const { task: id } = view, logs = $('logs'), task = view.picture.tasks.find((it) => it.id === id);
+  $('logs-title').textContent = task ? `Logs of ${task.name}` : 'Logs';
+  const text = task?.node ? await get(`logs/${id}`).then((it) => it.text(), (error) => error.message) : '';
+  const clean = text.replace(/\x1b\[[0-9;]*[A-Za-z]/g, '') || 'No output.';
+  if (id !== view.task || clean === logs.textContent) return;
+  const isAtEnd = logs.scrollHeight - logs.scrollTop - logs.clientHeight < 24;
+  logs.textContent = clean;
+  if (isAtEnd) logs.scrollTop = logs.scrollHeight;
+}
+
+function select(target) {
+  const service = view.picture.serviceOf.get(target.dataset.service), isInside = $('panel').contains(target);
+  if (!isInside) view.opener = target.dataset.key;
+  Object.assign(view, { service: service.id, task: target.dataset.task ?? (service.witness || service.tasks[0])?.id });
+  $('logs').textContent = '';
+  render();
+  if (!isInside) $('close').focus({ preventScroll: true });
+  showLogs();
+}
+
+function close() {
+  Object.assign(view, { service: null, task: null });
+  render();
+  document.querySelector(`[data-key="${CSS.escape(view.opener ?? '')}"]`)?.focus();
+}
+
+async function poll() {
+  try {
+    if (!document.hidden) {
+      view.picture = prepare(await (await get('picture')).json());
+      $('error').hidden = true;
+      render();
+      if (view.service) showLogs();
+    }
+  } catch (error) {
+    const text = error instanceof TypeError ? 'meshctl dashboard does not answer.' : error.message;
+    Object.assign($('error'), { hidden: false, textContent: text + (view.picture ? ' What you see is no longer current.' : '') });
+  }
+  setTimeout(poll, POLL_INTERVAL);
+}
+
+function takeToken() {
+  if (location.hash) sessionStorage.token = location.hash.slice(1);
+  history.replaceState(null, '', location.pathname);
+}
+
+document.addEventListener('click', ({ target }) => target.closest('[data-service]') && select(target.closest('[data-service]')));
+document.addEventListener('keydown', (event) => {
+  const { key, target } = event, sibling = { ArrowRight: 'nextElementSibling', ArrowLeft: 'previousElementSibling' }[key];
+  if (key === 'Escape' && view.service) close();
+  else if (key === '/' && target !== $('filter')) $('filter').focus();
+  else if (sibling && target.matches('.task')) target[sibling]?.focus();
+  else if (['Enter', ' '].includes(key) && target.matches('g[data-service]')) select(target);
+  else return;
+  event.preventDefault();
+});
+$('filter').addEventListener('input', render);
+$('close').addEventListener('click', close);
+addEventListener('hashchange', takeToken);
+takeToken();
+poll();

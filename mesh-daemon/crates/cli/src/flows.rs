@@ -1,0 +1,224 @@
+//! `meshctl flows`: who talks to whom, and the rules that would allow just that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use jiff::Timestamp;
+use mesh_base::access_rule::{self, ALLOW_LABEL, AUDIT, CONTAINER_PREFIX, MODE_LABEL};
+
+use super::client::{Client, escape};
+use super::columns::{self, Listing, warn};
+use super::table::Output;
+use super::units;
+use crate::types::{Flow, Flows, Service, human_duration};
+
+/// The nodes read their counts so often.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
+/// The name of both ends of what a node had no room for.
+const OTHERS: &str = "(others)";
+
+#[derive(clap::Args)]
+pub(super) struct Args {
+    /// Only show flows from or to this service.
+    #[arg(short, long, value_name = "NAME")]
+    service: Option<String>,
+    /// Only show flows that were dropped or refused, or that a rule in audit mode would deny.
+    #[arg(long)]
+    drops: bool,
+    /// Show the counts of this time, at most 15m.
+    #[arg(long, default_value = "5m", value_name = "DURATION")]
+    since: String,
+    /// Show all that the nodes remember.
+    #[arg(short, long, conflicts_with = "since")]
+    all: bool,
+    /// Keep showing new flows.
+    #[arg(short, long, conflicts_with_all = ["since", "all"])]
+    follow: bool,
+    /// Print the commands that allow each service only the sources which the nodes remember.
+    #[arg(long, conflicts_with_all = ["since", "all", "follow", "drops"])]
+    suggest: bool,
+    /// Output format (with --follow, json prints one object per line).
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Output,
+}
+
+pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
+    let name = match &args.service {
+        Some(name) if name.starts_with(CONTAINER_PREFIX) => Some(name.clone()),
+        Some(name) => Some(client.get::<Service>(&format!("/services/{}", escape(name)))?.spec.name),
+        None => None,
+    };
+    let is_wanted = |flow: &Flow| {
+        name.as_ref().is_none_or(|name| [&flow.source, &flow.destination].contains(&name))
+            && (!args.drops || flow.has_trouble())
+    };
+    if args.follow {
+        return follow(client, args.output, is_wanted);
+    }
+    let seconds = units::duration(&args.since).context("--since")? / 1_000_000_000;
+    ensure!((1..=900).contains(&seconds), "--since must be from 1s to 15m, not {:?}: --all shows more", args.since);
+    let query = if args.all || args.suggest { String::new() } else { format!("?seconds={seconds}") };
+    let mut flows: Flows = client.get(&format!("/mesh/flows{query}"))?;
+    warn_of_silence(&flows);
+    if args.suggest {
+        let services = client.get::<Vec<Service>>("/services")?.into_iter().map(|service| service.spec.name);
+        return suggest(&flows.flows, &services.collect(), name.as_deref(), args.output);
+    }
+    flows.flows.retain(is_wanted);
+    match args.output {
+        Output::Json => columns::json(&flows),
+        Output::Table => table(&flows.flows).print(),
+    }
+}
+
+fn warn_of_silence(flows: &Flows) {
+    flows
+        .silent_nodes
+        .iter()
+        .for_each(|(node, why)| warn(&format!("WARNING: the counts of node {node} are missing: {why}")));
+}
+
+fn table(flows: &[Flow]) -> Listing {
+    let mut listing = Listing::new(["SOURCE", "DESTINATION", "PORT", "CONNECTIONS", "REFUSED", "DROPPED", "LAST SEEN"]);
+    let or_dash = |text: String| if ["", "0"].contains(&text.as_str()) { "-".to_owned() } else { text };
+    for flow in flows {
+        let age = Timestamp::now().as_second().saturating_sub_unsigned(flow.last_seen).max(0);
+        let seen = if flow.last_seen == 0 { String::new() } else { format!("{} ago", human_duration(age)) };
+        let (source, destination) = (flow.source.clone(), flow.destination.clone());
+        listing.push(
+            [
+                source,
+                destination,
+                flow.port_text(),
+                flow.connections.to_string(),
+                flow.refused.to_string(),
+                dropped(flow),
+                seen,
+            ]
+            .map(or_dash),
+        );
+    }
+    listing
+}
+
+fn dropped(flow: &Flow) -> String {
+    let audited = (flow.audited != 0).then(|| format!("{} would be NotAllowed", flow.audited));
+    Vec::from_iter(Some(flow.drops_text()).filter(|text| !text.is_empty()).into_iter().chain(audited)).join(", ")
+}
+
+fn follow(client: &Client, output: Output, is_wanted: impl Fn(&Flow) -> bool) -> Result<()> {
+    let mut before: Flows = client.get("/mesh/flows")?;
+    warn_of_silence(&before);
+    loop {
+        std::thread::sleep(FOLLOW_INTERVAL);
+        let now: Flows = client.get("/mesh/flows")?;
+        // The sums of other nodes cannot be compared.
+        if now.silent_nodes.keys().ne(before.silent_nodes.keys()) {
+            warn_of_silence(&now);
+        } else {
+            let time = Timestamp::now();
+            for flow in increase(&before.flows, &now.flows).filter(&is_wanted) {
+                let line = if output == Output::Json {
+                    serde_json::to_string(&flow)?
+                } else {
+                    format!("{time:.0} {}", sentence(&flow))
+                };
+                // Unlike `columns::line`, this ends the command when its reader has gone.
+                if std::io::Write::write_all(&mut std::io::stdout(), (line + "\n").as_bytes()).is_err() {
+                    return Ok(());
+                }
+            }
+        }
+        before = now;
+    }
+}
+
+fn sentence(flow: &Flow) -> String {
+    let count = |count: u64, what: &str| if count == 0 { String::new() } else { format!("{count} {what}") };
+    let parts = [count(flow.connections, "connected"), count(flow.refused, "refused"), dropped(flow)];
+    let parts = Vec::from_iter(parts.into_iter().filter(|part| !part.is_empty())).join(", ");
+    format!("{} -> {} {}: {parts}", flow.source, flow.destination, flow.port_text())
+}
+
+fn increase<'a>(before: &'a [Flow], now: &'a [Flow]) -> impl Iterator<Item = Flow> + 'a {
+    let before: BTreeMap<_, _> = before.iter().map(|flow| (flow.key(), flow)).collect();
+    now.iter().cloned().filter_map(move |mut flow| {
+        if let Some(then) = before.get(&flow.key()) {
+            flow.connections = flow.connections.saturating_sub(then.connections);
+            flow.refused = flow.refused.saturating_sub(then.refused);
+            flow.audited = flow.audited.saturating_sub(then.audited);
+            flow.drops.retain(|reason, count| {
+                *count = count.saturating_sub(then.drops.get(reason).copied().unwrap_or(0));
+                *count != 0
+            });
+        }
+        (flow.connections != 0 || flow.has_trouble()).then_some(flow)
+    })
+}
+
+/// The sources that have reached a listener of each service.
+fn sources<'a>(flows: &'a [Flow], services: &'a BTreeSet<String>) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
+    let mut sources: BTreeMap<_, BTreeSet<_>> = services.iter().map(|name| (name.as_str(), BTreeSet::new())).collect();
+    // The output is for a shell.
+    let is_valid = |name: &String| {
+        !name.contains(['*', ',', ' ']) && access_rule::check(&[(ALLOW_LABEL.to_owned(), name.clone())].into()).is_ok()
+    };
+    let is_task = |name: &String| services.contains(name) || name.starts_with(CONTAINER_PREFIX) && is_valid(name);
+    for flow in
+        flows.iter().filter(|it| it.connections > it.refused && it.source != it.destination && is_task(&it.source))
+    {
+        sources.entry(&flow.destination).and_modify(|own| own.extend([flow.source.as_str()]));
+    }
+    sources.retain(|name, _| services.contains(*name));
+    sources
+}
+
+fn suggest(flows: &[Flow], services: &BTreeSet<String>, only: Option<&str>, output: Output) -> Result<()> {
+    let mut sources = sources(flows, services);
+    sources.retain(|name, _| only.is_none_or(|only| only == *name));
+    if flows.iter().any(|flow| flow.source == OTHERS) {
+        warn("WARNING: a node had no room for some flows, so sources may be missing");
+    }
+    if output == Output::Json {
+        return columns::json(&sources);
+    }
+    let command = |(name, sources): (&str, BTreeSet<&str>)| {
+        format!(
+            "meshctl service update --detach --label-add {ALLOW_LABEL}={} {name}",
+            Vec::from_iter(sources).join(",")
+        )
+    };
+    columns::lines(sources.into_iter().map(command))?;
+    warn(&format!("Sources that have not connected so far are missing: try the rules first with {MODE_LABEL}={AUDIT}"));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn flow(source: &str, destination: &str, connections: u64, refused: u64) -> Flow {
+        let (source, destination, protocol) = (source.to_owned(), destination.to_owned(), "tcp".to_owned());
+        Flow { source, destination, protocol, port: 80, connections, refused, ..Flow::default() }
+    }
+
+    #[test]
+    fn a_suggestion_has_the_tasks_that_reached_a_listener() {
+        let services = ["db", "web", "scanner"].map(str::to_owned).into();
+        let sources_of_db = ["web", "db", "(outside)", "removed", "container:backup", "container:$(x)"];
+        let mut flows = sources_of_db.map(|source| flow(source, "db", 2, 1)).to_vec();
+        flows.extend([flow("scanner", "db", 2, 2), flow("web", "(outside)", 1, 0)]);
+        let expected = serde_json::json!({"db": ["container:backup", "web"], "scanner": [], "web": []});
+        assert_eq!(serde_json::json!(sources(&flows, &services)), expected);
+    }
+
+    #[test]
+    fn following_shows_only_what_is_new() {
+        let denied = |count| Flow { drops: [("NotAllowed".to_owned(), count)].into(), ..flow("b", "db", 5, 0) };
+        let (before, now) =
+            ([flow("a", "db", 5, 0), denied(1)], [flow("a", "db", 5, 0), denied(3), flow("c", "db", 1, 1)]);
+        let lines: Vec<_> = increase(&before, &now).map(|flow| sentence(&flow)).collect();
+        assert_eq!(lines, ["b -> db 80/tcp: 2 NotAllowed", "c -> db 80/tcp: 1 connected, 1 refused"]);
+    }
+}

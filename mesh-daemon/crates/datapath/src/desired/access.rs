@@ -1,0 +1,61 @@
+//! The names that flows are counted by, and the rules between them. Only the agent has any.
+
+use std::net::IpAddr;
+
+use mesh_base::access_rule::AccessRule;
+use mesh_common::access::{AUDIT, OUTSIDE};
+use mesh_common::addr::Mac;
+use sha2::{Digest as _, Sha256};
+
+use super::port::Protocol;
+
+/// Who is who, and who may reach whom.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Access {
+    /// Endpoints that are in none of these have no identity and no rule.
+    pub workloads: Vec<Workload>,
+    /// The services that tasks reach at the addresses of nodes.
+    pub publishers: Vec<Publisher>,
+    /// The floating addresses of all nodes.
+    pub floating: Vec<IpAddr>,
+}
+
+/// A service or a standalone container, in one network.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Workload {
+    /// The name that rules know it by.
+    pub name: String,
+    /// Name of the network.
+    pub network: String,
+    /// Name of its [`super::Service`], if it has one.
+    pub service: Option<String>,
+    /// Its endpoints.
+    pub tasks: Vec<Mac>,
+    /// Who may reach it; all if there is none.
+    pub rule: Option<AccessRule>,
+}
+
+/// The published ports of a service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Publisher {
+    /// As [`Workload::name`].
+    pub name: String,
+    /// The ports.
+    pub ports: Vec<(Protocol, u16)>,
+    /// Which tasks may reach them; all if there is none.
+    pub rule: Option<AccessRule>,
+}
+
+/// The identity of a name.
+pub fn identity(name: &str) -> u64 {
+    hash(&name.to_ascii_lowercase()).max(OUTSIDE + 1)
+}
+
+/// The number of a rule.
+pub fn rule_number(rule: &AccessRule) -> u64 {
+    hash(&rule.to_string()).max(AUDIT + 1) & !AUDIT | if rule.is_audit { AUDIT } else { 0 }
+}
+
+fn hash(text: &str) -> u64 {
+    Sha256::digest(text).iter().take(8).fold(0, |hash, byte| hash << 8 | u64::from(*byte))
+}

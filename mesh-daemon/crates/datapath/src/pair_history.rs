@@ -1,0 +1,204 @@
+//! Keeps what `PAIRS` has counted in the last minutes, by name, and keeps that map from filling up.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use mesh_common::access::{OUTSIDE, PairKey, UNKNOWN};
+use mesh_common::limits;
+
+use super::desired::access::{Access, identity};
+use super::maps::{Maps, MapsError};
+
+/// How far back counts have a time.
+pub const MAX_WINDOW_SECONDS: u64 = 900;
+/// The name of all that is no task.
+pub const OUTSIDE_NAME: &str = "(outside)";
+/// The name of both ends of what had no room.
+pub const OTHERS_NAME: &str = "(others)";
+const UNKNOWN_NAME: &str = "(unknown)";
+
+const SAMPLE_INTERVAL_SECONDS: u64 = 2;
+const BUCKET_SECONDS: u64 = 10;
+/// Beyond it the row that has been quiet for longest goes. Half of the map stays free for what comes between two samples.
+const MAX_ROWS: usize = limits::PAIRS as usize / 2;
+/// The ports of one source, destination and outcome. Further ones share port 0, so a scan displaces nothing.
+const MAX_PORTS: usize = 32;
+
+/// The counts of one node.
+#[derive(Default)]
+pub struct PairHistory {
+    names: BTreeMap<u64, String>,
+    /// The elements of the map at the last sample.
+    sampled: BTreeMap<PairKey, u64>,
+    /// None before the first sample.
+    sampled_at: Option<u64>,
+    rows: BTreeMap<PairKey, Counts>,
+}
+
+#[derive(Default)]
+struct Counts {
+    total: u64,
+    /// The start of each bucket that has a count, oldest first.
+    buckets: VecDeque<(u64, u64)>,
+    last_seen: u64,
+}
+
+/// One count.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PairRow<'a> {
+    /// The client's name.
+    pub source: &'a str,
+    /// The server's.
+    pub destination: &'a str,
+    /// Protocol, port and outcome.
+    pub key: PairKey,
+    /// How often.
+    pub count: u64,
+    /// Unix time; 0 if it was before this daemon.
+    pub last_seen: u64,
+}
+
+impl PairHistory {
+    /// Learns names. Those of rows stay known after their tasks have ended.
+    pub fn learn(&mut self, access: &Access) {
+        let workloads = access.workloads.iter().map(|it| &it.name);
+        let present: BTreeSet<_> = workloads.chain(access.publishers.iter().map(|it| &it.name)).collect();
+        if self.names.len() > present.len() + 3 * MAX_ROWS {
+            let used: BTreeSet<_> = self.rows.keys().flat_map(|key| [key.source, key.destination]).collect();
+            self.names.retain(|identity, _| used.contains(identity));
+        }
+        for name in present {
+            self.names.entry(identity(name)).or_insert_with(|| name.clone());
+        }
+    }
+
+    /// Reads the map, unless it has just done so, and removes the elements that it keeps no row for.
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn sample(&mut self, maps: &mut Maps, now: u64) -> Result<(), MapsError> {
+        if self.sampled_at.is_some_and(|at| at.abs_diff(now) < SAMPLE_INTERVAL_SECONDS) {
+            return Ok(());
+        }
+        for key in self.follow(maps.pairs()?, now) {
+            if maps.pairs.remove(&key).is_ok() {
+                self.sampled.remove(&key);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the elements to remove.
+    fn follow(&mut self, counts: BTreeMap<PairKey, u64>, now: u64) -> Vec<PairKey> {
+        let is_first = self.sampled_at.replace(now).is_none();
+        for (key, count) in &counts {
+            let more = count.saturating_sub(self.sampled.get(key).copied().unwrap_or(0));
+            if more == 0 {
+                continue;
+            }
+            let row = self.row_of(*key);
+            let row = self.rows.entry(row).or_default();
+            row.total += more;
+            if !is_first {
+                row.add(more, now);
+            }
+        }
+        self.sampled = counts;
+        if self.rows.len() > MAX_ROWS {
+            let by_age: BTreeSet<_> = self.rows.iter().map(|(key, row)| (row.last_seen, *key)).collect();
+            by_age.iter().take(by_age.len() - MAX_ROWS).for_each(|(_, key)| drop(self.rows.remove(key)));
+        }
+        self.sampled.keys().filter(|key| **key != PairKey::ZERO && !self.rows.contains_key(key)).copied().collect()
+    }
+
+    fn row_of(&self, key: PairKey) -> PairKey {
+        let known =
+            |identity| if identity == OUTSIDE || self.names.contains_key(&identity) { identity } else { UNKNOWN };
+        let key = PairKey { source: known(key.source), destination: known(key.destination), ..key };
+        let all_ports = PairKey { port: [0; 2], ..key }..=PairKey { port: [0xff; 2], ..key };
+        let has_room = self.rows.contains_key(&key) || self.rows.range(all_ports).count() < MAX_PORTS;
+        if has_room { key } else { PairKey { port: [0; 2], ..key } }
+    }
+
+    /// What was counted from a time on, or ever.
+    pub fn rows(&self, since: Option<u64>) -> impl Iterator<Item = PairRow<'_>> {
+        let name = |key: &PairKey, identity| match identity {
+            _ if *key == PairKey::ZERO => OTHERS_NAME,
+            OUTSIDE => OUTSIDE_NAME,
+            identity => self.names.get(&identity).map_or(UNKNOWN_NAME, String::as_str),
+        };
+        let rows = self.rows.iter().map(move |(key, row)| PairRow {
+            source: name(key, key.source),
+            destination: name(key, key.destination),
+            key: *key,
+            count: since.map_or(row.total, |since| row.since(since)),
+            last_seen: row.last_seen,
+        });
+        rows.filter(|row| row.count != 0)
+    }
+}
+
+impl Counts {
+    fn add(&mut self, more: u64, now: u64) {
+        let start = now - now % BUCKET_SECONDS;
+        self.buckets.retain(|(at, _)| at.abs_diff(start) <= MAX_WINDOW_SECONDS);
+        match self.buckets.iter_mut().rfind(|(at, _)| *at == start) {
+            Some((_, count)) => *count += more,
+            None => self.buckets.push_back((start, more)),
+        }
+        self.last_seen = now;
+    }
+
+    fn since(&self, since: u64) -> u64 {
+        self.buckets.iter().filter(|(at, _)| at + BUCKET_SECONDS / 2 > since).map(|(_, count)| count).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_common::access::outcome;
+
+    use super::*;
+    use crate::desired::access::Workload;
+
+    fn history(names: impl Iterator<Item = String>) -> PairHistory {
+        let workloads = names.map(|name| Workload { name, ..Workload::default() }).collect();
+        let mut history = PairHistory::default();
+        history.learn(&Access { workloads, ..Access::default() });
+        history
+    }
+
+    fn key(source: &str, port: u16) -> PairKey {
+        let (source, port) = (identity(source), port.to_be_bytes());
+        PairKey { source, destination: OUTSIDE, outcome: outcome::CONNECTED, proto: 6, port, ..PairKey::ZERO }
+    }
+
+    #[test]
+    fn a_window_has_what_was_counted_in_it_and_not_what_an_earlier_daemon_saw() {
+        let mut history = history(["web".to_owned()].into_iter());
+        for (now, count) in [(1000, 50), (1010, 53), (1100, 60), (1200, 60)] {
+            assert_eq!(history.follow([(key("web", 80), count)].into(), now), []);
+        }
+        let counts = |since| Vec::from_iter(history.rows(since).map(|row| (row.source, row.count, row.last_seen)));
+        assert_eq!(
+            [None, Some(900), Some(1050)].map(|since| counts(since)[0]),
+            [60, 10, 7].map(|it| ("web", it, 1100))
+        );
+        assert_eq!(counts(Some(1150)), []);
+    }
+
+    #[test]
+    fn a_scan_shares_one_row_and_leaves_the_map() {
+        let mut history = history(["web".to_owned()].into_iter());
+        let removed = history.follow((1..=1000).map(|port| (key("web", port), 1)).collect(), 1000);
+        assert_eq!((removed.len(), history.rows(None).count()), (1000 - MAX_PORTS, MAX_PORTS + 1));
+        assert_eq!(history.rows(None).map(|row| row.count).sum::<u64>(), 1000);
+    }
+
+    #[test]
+    fn the_quietest_row_makes_room() {
+        let mut history = history((0..=MAX_ROWS).map(|number| number.to_string()));
+        let counts = |last: usize| (0..=last).map(|number| (key(&number.to_string(), 80), 1)).collect();
+        history.follow(counts(0), 1000);
+        assert_eq!(history.follow(counts(MAX_ROWS), 1010), [key("0", 80)]);
+    }
+}

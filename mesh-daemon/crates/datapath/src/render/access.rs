@@ -1,0 +1,74 @@
+//! Renders identities and rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_base::access_rule::AccessRule;
+use mesh_common::access::{PortKey, PortOwner, RuleKey};
+use mesh_common::endpoint::EndpointKey;
+use mesh_common::limits;
+use mesh_common::node::VtepKey;
+use mesh_common::service::AclKey;
+
+use crate::desired::access::{identity, rule_number};
+use crate::desired::{Desired, Subnet};
+use crate::subnet::{ToPrefix as _, addr};
+use crate::tables::Tables;
+use crate::unresolved::Unresolved;
+
+/// Fills in the rules, and marks the endpoints, which are there already. Returns the identity and the rule of each service.
+pub(super) fn render<'a>(
+    desired: &'a Desired,
+    tables: &mut Tables,
+    waiting: &mut Vec<Unresolved>,
+) -> BTreeMap<&'a str, PortOwner> {
+    let vnis: BTreeMap<_, _> = desired.networks.iter().map(|network| (network.name.as_str(), network.vni)).collect();
+    let (mut services, mut names, mut rules) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+    let mut owner = |name: &'a str, rule: Option<&'a AccessRule>| PortOwner {
+        identity: *names.entry(name).or_insert_with(|| identity(name)),
+        rule: rule.map_or(0, |rule| *rules.entry(rule).or_insert_with(|| rule_number(rule))),
+    };
+    for workload in &desired.access.workloads {
+        let Some(vni) = vnis.get(workload.network.as_str()) else { continue };
+        let own = owner(&workload.name, workload.rule.as_ref());
+        services.extend(workload.service.as_deref().map(|service| (service, own)));
+        for mac in &workload.tasks {
+            let endpoint = tables.endpoints.entry(EndpointKey::new(*vni, *mac));
+            endpoint.and_modify(|endpoint| (endpoint.identity, endpoint.rule) = (own.identity, own.rule));
+        }
+    }
+    for publisher in &desired.access.publishers {
+        let own = owner(&publisher.name, publisher.rule.as_ref());
+        for (protocol, port) in &publisher.ports {
+            // Services may share a port in host mode, on different nodes. Then one with a rule decides.
+            let first = tables.port_owners.entry(PortKey::new(protocol.number(), port.to_be_bytes())).or_insert(own);
+            *first = if first.rule == 0 { own } else { *first };
+        }
+    }
+    let mut allowed = rules.iter().flat_map(|(rule, number)| {
+        sources(rule, &names).into_iter().map(|source| (RuleKey { rule: *number, source }, 1))
+    });
+    tables.rules.extend(allowed.by_ref().take(limits::RULES as usize));
+    waiting.extend(allowed.next().map(|_| Unresolved::Rules));
+    render_shared_addresses(desired, tables);
+    services
+}
+
+/// The identities that a rule allows: those that it names, and those of `names` that match a pattern.
+fn sources(rule: &AccessRule, names: &BTreeMap<&str, u64>) -> BTreeSet<u64> {
+    let (patterns, exact): (Vec<_>, Vec<_>) = rule.sources.iter().partition(|source| source.contains('*'));
+    let matching = patterns.into_iter().flat_map(|pattern| {
+        names.iter().filter(|(name, _)| mesh_base::access_rule::matches(pattern, name)).map(|(_, identity)| *identity)
+    });
+    matching.chain(exact.into_iter().map(|name| identity(name))).collect()
+}
+
+/// An eighth of `ACL` at most; further ones count as outside the swarm.
+fn render_shared_addresses(desired: &Desired, tables: &mut Tables) {
+    if tables.port_owners.is_empty() {
+        return;
+    }
+    let all = desired.access.floating.iter().chain(desired.nodes.iter().flat_map(|member| &member.addresses));
+    let shared = all.filter(|ip| !tables.vteps.contains_key(&VtepKey { addr: addr(**ip) }));
+    let keys = shared.map(|ip| (AclKey::new(AclKey::SHARED_ADDRS, Subnet::host(*ip).to_prefix()), 1));
+    tables.acl.extend(keys.take(limits::ACL as usize / 8));
+}

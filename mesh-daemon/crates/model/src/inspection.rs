@@ -1,0 +1,22 @@
+//! What only its node knows of a running task.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::endpoint::Protocol;
+use super::id::TaskId;
+
+/// The running tasks of one or more nodes.
+pub type Inspections = BTreeMap<TaskId, Inspection>;
+
+/// One task.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Inspection {
+    /// The id of the image that its tag has stood for on that node.
+    pub image_id: String,
+    /// Its listening sockets; None if they cannot be read, or are too many to list.
+    pub listeners: Option<BTreeSet<(Protocol, SocketAddr)>>,
+}

@@ -1,0 +1,39 @@
+//! Looks into this node's running tasks: which image they have, and where they listen.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
+
+use crate::cluster::rpc::{Code, RpcError};
+use crate::datapath::sockets::{self, Listening};
+use crate::model::inspection::{Inspection, Inspections};
+use crate::model::service::Protocol;
+use crate::report::chain;
+use crate::runtime::{Runtime, State, Status, netns};
+
+/// The sockets of one task that are listed.
+const MAX_LISTENERS: usize = 64;
+/// The embedded DNS server has its sockets in each task.
+const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+
+pub(crate) async fn inspect(runtime: &dyn Runtime) -> Result<Inspections, RpcError> {
+    let failed =
+        |error: &dyn std::error::Error| RpcError::new(Code::Internal, format!("inspect tasks: {}", chain(error)));
+    let containers = runtime.list().await.map_err(|error| failed(&error))?;
+    let inspect = |container: Status| {
+        let State::Running { pid, .. } = container.state else { return None };
+        Some((container.task?, Inspection { image_id: container.image_id, listeners: listeners(pid) }))
+    };
+    tokio::task::spawn_blocking(move || containers.into_iter().filter_map(inspect).collect())
+        .await
+        .map_err(|error| failed(&error))
+}
+
+fn listeners(pid: u32) -> Option<BTreeSet<(Protocol, SocketAddr)>> {
+    let all = netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), sockets::listening).ok()?;
+    let socket = |Listening { table, address, port, .. }| {
+        (if table.starts_with("tcp") { Protocol::Tcp } else { Protocol::Udp }, SocketAddr::new(address, port))
+    };
+    Some(all.into_iter().filter(|it| it.address != RESOLVER).map(socket).collect::<BTreeSet<_>>())
+        .filter(|it| it.len() <= MAX_LISTENERS)
+}

@@ -1,0 +1,132 @@
+//! Rules between services, and the flows that show them at work.
+
+use std::net::IpAddr;
+
+use harness::clients::{Ping, ask, ping};
+use harness::nodes::Nodes;
+use harness::{Netns, Transport};
+use serde_json::Value;
+
+use super::slots::docker;
+use super::{IMAGE, TARGET, swarm, turn};
+
+const PORT: u16 = 8080;
+
+/// Both outputs of meshctl on the manager, and whether it has succeeded.
+#[track_caller]
+pub(super) fn meshctl(nodes: &Nodes, line: &str) -> (String, bool) {
+    let arguments: Vec<_> = line.split(' ').collect();
+    let output = nodes.nodes[0].meshctl_command(&arguments).unwrap().attempt().unwrap();
+    (output.stdout + &output.stderr, output.status.success())
+}
+
+/// Waits until one line of a command's output has all the parts; whether the command has succeeded then.
+#[track_caller]
+pub(super) fn until_line(nodes: &Nodes, line: &str, parts: &[&str]) -> bool {
+    let mut succeeded = false;
+    let has_line = |nodes: &Nodes| {
+        let text;
+        (text, succeeded) = meshctl(nodes, line);
+        anyhow::ensure!(text.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{text}");
+        Ok(true)
+    };
+    nodes.until(&format!("{line} says {parts:?}"), has_line).unwrap();
+    succeeded
+}
+
+/// Creates a service with one task on a node; the task's namespace.
+fn task(nodes: &Nodes, name: &str, at: usize, more: &str) -> Netns {
+    let place = format!("--constraint node.hostname=={}", nodes.nodes[at].host.name);
+    docker(nodes, &format!("service create -d -q --name {name} --network net {place} {more}{IMAGE}"));
+    nodes.until_running(0, name, 1).unwrap();
+    let id = nodes.docker(at, &["ps", "-q", "-f", &format!("name={name}.1")]).unwrap();
+    let pid = nodes.docker(at, &["inspect", "-f", "{{.State.Pid}}", &id]).unwrap();
+    Netns::at(format!("/proc/{pid}/ns/net").as_ref())
+}
+
+/// The VIPs and the task's addresses of `db`, in both families.
+fn addresses(nodes: &Nodes, from: &Netns) -> Vec<IpAddr> {
+    let resolve = |name| nodes.nodes[0].resolve(&from.path(), name);
+    nodes.until("db resolves", |_| Ok(resolve("db")?.len() == 2 && resolve("tasks.db")?.len() == 2)).unwrap();
+    [resolve("db").unwrap(), resolve("tasks.db").unwrap()].concat()
+}
+
+/// Waits until each way from a task to `db` is open, or each is closed.
+#[track_caller]
+fn until_reaches(nodes: &Nodes, from: &Netns, db: &[IpAddr], is_open: bool) {
+    let published = nodes.nodes.iter().map(|node| (IpAddr::from(node.host.ip4), PORT, Transport::Tcp));
+    let inside = db.iter().flat_map(|to| [Transport::Tcp, Transport::Udp].map(|transport| (*to, TARGET, transport)));
+    for (to, port, transport) in inside.chain(published) {
+        let is_as_expected = |_: &Nodes| match ask(from, transport, to, port) {
+            Ok(_) => Ok(is_open),
+            // A denial is an answer, not a timeout.
+            Err(error) if format!("{error:#}").contains("temporarily") || is_open => Err(error),
+            Err(error) => Ok(!format!("{error:#}").contains("timed out")),
+        };
+        nodes.until(&format!("{transport:?} to {to} port {port} is open: {is_open}"), is_as_expected).unwrap();
+    }
+    for to in &db[2..] {
+        assert_eq!(ping(from, *to, &Ping { count: 1, ..Ping::default() }).unwrap().is_whole(), is_open, "{to}");
+    }
+}
+
+#[test]
+fn a_label_closes_every_way_to_a_service_and_flows_show_who_knocks() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    docker(&nodes, "network create -d overlay --ipv6 --subnet 10.9.0.0/24 --subnet fd09::/64 net");
+    let db = task(&nodes, "db", 1, &format!("-p {PORT}:{TARGET} "));
+    let [web, far, near] = [("shop_web", 0), ("far", 0), ("near", 1)].map(|(name, at)| task(&nodes, name, at, ""));
+    let to = addresses(&nodes, &web);
+    until_reaches(&nodes, &web, &to, true);
+    until_line(&nodes, "flows --service db", &["shop_web", "db", "7000/udp"]);
+    until_line(&nodes, "flows --suggest", &["--label-add mesh.allow-from=shop_web db"]);
+
+    let (said, _) = meshctl(
+        &nodes,
+        "service update -d --label-add mesh.allow-from=shop_*,gone --label-add mesh.allow-from-mode=audit db",
+    );
+    assert!(said.contains("names gone, and there is no such service"), "{said}");
+    let is_audited = |nodes: &Nodes| {
+        ask(&far, Transport::Tcp, to[0], TARGET)?;
+        Ok(meshctl(nodes, "flows --drops").0.contains("would be NotAllowed"))
+    };
+    nodes.until("far is audited", is_audited).unwrap();
+
+    docker(&nodes, "service update -d --label-rm mesh.allow-from-mode db");
+    [&far, &near].into_iter().for_each(|from| until_reaches(&nodes, from, &to, false));
+    [&web, &db].into_iter().for_each(|from| until_reaches(&nodes, from, &to, true));
+    ask(&nodes.bed.clients[0].ns, Transport::Tcp, nodes.nodes[0].host.ip4, PORT).unwrap();
+    until_line(&nodes, "flows --drops", &["near", "db", "7000/tcp", "NotAllowed"]);
+    assert!(!until_line(&nodes, "explain far db:7000", &["BROKEN", "rule", "does not allow far"]));
+    assert!(until_line(&nodes, "explain shop_web db:7000", &["ok", "resolves to", "allows shop_web", "7000/tcp"]));
+    until_line(&nodes, "maps dump SERVICES --names", &["db.1", "node2", "100 %"]);
+
+    // The network's rule is the default, and the replies to a closed service's datagrams arrive.
+    docker(&nodes, "service update -d --label-rm mesh.allow-from db");
+    assert!(meshctl(&nodes, "network update --label-add mesh.allow-from=far net").1);
+    until_reaches(&nodes, &far, &to, true);
+    until_reaches(&nodes, &web, &to, false);
+    let (said, succeeded) = meshctl(&nodes, "network update --label-add mesh.allow-from=a;b net");
+    assert!(!succeeded && said.contains("\"a;b\""), "{said}");
+    assert!(meshctl(&nodes, "network update --label-rm mesh.allow-from net").1);
+    until_reaches(&nodes, &near, &to, true);
+    check_refusals_and_silence(nodes, &web, to[0]);
+}
+
+fn check_refusals_and_silence(mut nodes: Nodes, web: &Netns, db: IpAddr) {
+    let flows = |nodes: &Nodes| -> Value {
+        serde_json::from_str(&nodes.nodes[0].meshctl(&["flows", "-o", "json"]).unwrap()).unwrap()
+    };
+    (0..3).for_each(|_| drop(ask(web, Transport::Tcp, db, 81).unwrap_err()));
+    let is_counted = |nodes: &Nodes| {
+        let flows = flows(nodes);
+        let flow = flows["Flows"].as_array().unwrap().iter().find(|flow| flow["Port"] == 81);
+        anyhow::ensure!(flow.is_some_and(|it| it["Connections"] == 3 && it["Refused"] == 3), "{flow:?}");
+        Ok(true)
+    };
+    nodes.until("the refusals are counted", is_counted).unwrap();
+    nodes.nodes[1].kill().unwrap();
+    let flows = flows(&nodes);
+    assert!(flows["SilentNodes"]["node2"].is_string() && flows["Flows"][0].is_object(), "{flows}");
+}

@@ -1,0 +1,63 @@
+//! Everyday mistakes in services, each explained by one command.
+
+use super::access::{meshctl, until_line};
+use super::slots::docker;
+use super::{IMAGE, swarm, turn};
+
+const STACK: &str = r#"
+x-once: &once {restart_policy: {condition: none}}
+services:
+  db: {image: "whoami:1", networks: [back]}
+  tag: {image: "127.0.0.1:1/shop:22"}
+  port: {image: "whoami:1", ports: ["8201:80"]}
+  loopback: {image: "whoami:1", entrypoint: [sh, -c, "exec -a httpd sh -f -p 127.0.0.1:8000"], ports: ["8202:8000"]}
+  health: {image: "whoami:1", healthcheck: {test: [CMD, wget], interval: 200ms, retries: 1}, deploy: *once}
+  memory:
+    image: whoami:1
+    entrypoint: [sh, -c, "x=1; while :; do x=$$x$$x; done"]
+    deploy: {resources: {limits: {memory: 16M}}, <<: *once}
+  loop: {image: "whoami:1", entrypoint: [sh, -c, "exit 3"], deploy: {restart_policy: {delay: 1s}}}
+  nowhere: {image: "whoami:1", deploy: {placement: {constraints: [node.labels.disk==ssd]}}}
+networks: {back: {}}
+"#;
+
+#[test]
+fn doctor_and_explain_name_the_cause() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let deploy = nodes.nodes[0].meshctl_command(&["stack", "deploy", "--resolve-image", "never", "-c", "-", "s"]);
+    deploy.unwrap().input(STACK.as_bytes()).run().unwrap();
+    for parts in [
+        &["s_tag: 0/1", "shop:22"][..],
+        &["nothing listens on 80/tcp in s_port.1", "it listens on 7000/tcp"],
+        &["s_loopback.1", "only at 127.0.0.1", "0.0.0.0"],
+        &["s_health: 0/1", "unhealthy", "wget"],
+        &["s_memory: 0/1", "out of memory", "16 MiB"],
+        &["s_loop:", "crash loop", "(3)"],
+        &["s_nowhere: 0/1", "no suitable node"],
+    ] {
+        assert!(!until_line(&nodes, "doctor --quiet", parts));
+    }
+    for (line, parts) in [
+        ("explain s_port s_db:7000", &["BROKEN", "s_db is in s_back, and s_port is in s_default"][..]),
+        ("explain s_port redis", &["BROKEN", "no service has the name or alias \"redis\""]),
+        ("explain s_loopback port:80", &["BROKEN", "listener", "it listens on 7000/tcp"]),
+        ("explain s_port memory:80", &["BROKEN", "backend", "out of memory"]),
+        ("explain outside s_loopback:8202", &["BROKEN", "only at 127.0.0.1"]),
+    ] {
+        assert!(!until_line(&nodes, line, parts));
+    }
+    assert!(meshctl(&nodes, "stack rm s").1);
+
+    docker(&nodes, &format!("service create -d -q --name web --mode global --no-resolve-image {IMAGE}"));
+    nodes.until_running(0, "web", 2).unwrap();
+    assert!(until_line(&nodes, "doctor", &["service", "1 without a problem"]));
+    let other = super::image_with(IMAGE, &["other"]).unwrap();
+    let mut archive = Vec::new();
+    other.write_tar(&mut archive).unwrap();
+    nodes.nodes[1].command(&["load"]).input(&archive).run().unwrap();
+    docker(&nodes, "service update -d --force --update-monitor 1s web");
+    until_line(&nodes, "doctor", &["web runs different images", "web on node1", "web on node2"]);
+    docker(&nodes, "service update -d --update-monitor 30s --args --nmae web");
+    assert!(!until_line(&nodes, "doctor", &["web: its update is paused", "non-zero exit", "service rollback web"]));
+}
