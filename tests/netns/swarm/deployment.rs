@@ -106,6 +106,12 @@ fn a_laptop_ships_a_change_and_takes_a_broken_one_back() {
     assert!(laptop.sent_bytes().unwrap() - before < 1 << 20, "the unchanged layers were sent");
     until_version(&nodes, "v2");
 
+    laptop.write_dockerfile(&["base", "code"], &["--name", "refused"]).unwrap();
+    laptop.write("stack.yml", format!("{STACK}networks: {{default: {{external: true, name: nope}}}}")).unwrap();
+    let images = say(&laptop, "meshctl image ls --pushed -q");
+    assert_has(&refused(&laptop, DEPLOY), &["nope"]);
+    assert_eq!(say(&laptop, "meshctl image ls --pushed -q"), images);
+    laptop.write("stack.yml", STACK).unwrap();
     laptop.write("Dockerfile", "FROM scratch\nCOPY absent /\n").unwrap();
     assert_has(&refused(&laptop, DEPLOY), &["buildah has failed to build shop:latest"]);
     laptop.write_dockerfile(&["base", "code"], &["--nmae", "v3"]).unwrap();
@@ -244,4 +250,25 @@ fn a_deployment_that_is_interrupted_or_loses_its_daemon_gives_no_verdict() {
             && output.stderr.ends_with("is unknown: nothing is rolled back; repeat the command\n"),
         "{output}"
     );
+}
+
+#[test]
+fn a_deployment_notices_a_global_outage_and_resumes_a_paused_update() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let folder = nodes.bed.folder("parent").unwrap().join("late");
+    let deploy = |more: &str, placement: &str| {
+        let deploy = format!("deploy: {{mode: global, update_config: {{monitor: 2s}}, placement: {{{placement}}}}}");
+        let file = format!("services: {{web: {{image: '{IMAGE}', {more}{deploy}}}}}");
+        let line = ["stack", "deploy", "--detach=false", "--resolve-image=never", "-c", "-", "s"];
+        let output = nodes.nodes[0].meshctl_command(&line).unwrap().input(file.as_bytes()).attempt().unwrap();
+        output.stdout + &output.stderr
+    };
+    assert_has(&deploy("", "constraints: [node.role==worker]"), &["s_web has no tasks", "has converged"]);
+    assert_has(&deploy("", ""), &["has converged"]);
+    let mount = format!("volumes: ['{}:/x'], ", folder.display());
+    assert_has(&deploy(&mount, ""), &["does not exist on this node", "has failed"]);
+    std::fs::create_dir(&folder).unwrap();
+    assert_has(&deploy(&mount, ""), &["has converged"]);
+    assert_has(&deploy(&mount, "constraints: [node.role==wroker]"), &["has lost all its tasks", "has failed"]);
 }

@@ -38,6 +38,7 @@ pub(crate) struct Build {
     pub(crate) options: Vec<String>,
 }
 
+#[derive(Clone)]
 pub(crate) struct Builder {
     program: Program,
     /// A context of the docker CLI, in place of what its environment says.

@@ -13,19 +13,60 @@ use super::compose::{Builds, Stack};
 use super::field_reader::Fields;
 use super::namespace::Namespace;
 use super::service_reader::Reader;
-use crate::types::{self, Distribution, ImageDescriptor, ImagePlatform, PushedImage};
+use crate::types::{self, Distribution, ImageDescriptor, ImagePlatform, PushedImage, ServiceSpec};
 
-/// What a plan shows in place of the digest of an image that has not been pushed.
+/// What stands for the digest of an image that has not been pushed.
 const NEW_DIGEST: &str = "(new image)";
 
 /// The builds of a stack by image, each with the platforms that the file asks for.
 pub(super) struct StackBuilds(BTreeMap<String, (Build, Vec<String>)>);
 
-/// What is done with an image once it is built.
+/// What is done with the layers of an image once it is built.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Then {
-    Push,
-    Compare,
+    Send,
+    Discard,
+}
+
+/// An image that has no name in the swarm yet.
+pub(super) struct Built {
+    builder: Builder,
+    build: Build,
+    platforms: Vec<String>,
+    configs: Vec<String>,
+    /// Whether the swarm lists an image with these layers, so that none was sent.
+    is_known: bool,
+}
+
+impl Built {
+    fn run(&mut self, client: &Client, known: &[PushedImage], then: Then) -> Result<()> {
+        (self.configs, self.is_known) = (Vec::new(), false);
+        for platform in &self.platforms {
+            let (config, layers) = push::build(&self.builder, &self.build, platform, known)?;
+            self.configs.push(config);
+            self.is_known |= layers.is_none();
+            layers.filter(|_| then == Then::Send).map_or(Ok(()), |layers| layers.send(client))?;
+        }
+        Ok(())
+    }
+
+    /// Moves the image's tag, and pins the specs that name it.
+    pub(super) fn commit(mut self, client: &Client, specs: &mut BTreeMap<String, ServiceSpec>) -> Result<()> {
+        let name = &self.build.image.clone();
+        let pushed = match push::commit(client, name, self.configs.clone()) {
+            // The manager may have lost blobs of an image that it lists.
+            Err(_) if self.is_known => {
+                self.run(client, &[], Then::Send)?;
+                push::commit(client, name, self.configs)?
+            }
+            pushed => pushed?,
+        };
+        let containers = specs.values_mut().filter_map(|spec| spec.task_template.container_spec.as_mut());
+        for container in containers.filter(|it| it.image == format!("{name}@{NEW_DIGEST}")) {
+            container.image = format!("{name}@{}", pushed.descriptor.digest);
+        }
+        Ok(())
+    }
 }
 
 impl StackBuilds {
@@ -54,40 +95,33 @@ impl StackBuilds {
         Self(builds)
     }
 
-    /// Returns what a lookup of each image would.
+    /// Returns the images, and what a lookup of each would return once it has its name.
     pub(super) fn run(
         &self,
         client: &Client,
         program: Option<Program>,
         then: Then,
-    ) -> Result<BTreeMap<String, Distribution>> {
+    ) -> Result<(Vec<Built>, BTreeMap<String, Distribution>)> {
         if self.0.is_empty() {
-            return Ok(BTreeMap::new());
+            return Ok(Default::default());
         }
         let (builder, of_nodes) = (Builder::find(client, program)?, node_platforms(client)?);
-        let mut built = BTreeMap::new();
-        for (name, (build, platforms)) in &self.0 {
-            let platforms = if platforms.is_empty() { &of_nodes } else { platforms };
+        let pushed: Vec<PushedImage> = client.get("/mesh/images")?;
+        let build_one = |(name, (build, platforms)): (&String, &(Build, Vec<String>))| {
+            let platforms = if platforms.is_empty() { of_nodes.clone() } else { platforms.clone() };
             line(format!("Building image {name} for {}", platforms.join(", ")))?;
-            let pushed: Vec<PushedImage> = client.get("/mesh/images")?;
-            let build_all = |known: &[PushedImage]| {
-                let each = platforms.iter().map(|platform| push::build(&builder, build, platform, known));
-                each.collect::<Result<(Vec<_>, Vec<_>)>>()
+            let mut built = Built {
+                builder: builder.clone(),
+                build: build.clone(),
+                platforms,
+                configs: Vec::new(),
+                is_known: false,
             };
-            let push_all = |(configs, layers): (Vec<String>, Vec<Option<push::Layers>>)| {
-                layers.iter().flatten().try_for_each(|layers| layers.send(client))?;
-                push::commit(client, name, configs)
-            };
-            let (configs, layers) = build_all(&pushed)?;
-            let found = match then {
-                Then::Compare => compare(&pushed, &configs, platforms),
-                Then::Push if layers.iter().all(Option::is_some) => push_all((configs, layers))?,
-                // The manager may have lost blobs of an image that it lists.
-                Then::Push => push_all((configs, layers)).or_else(|_| push_all(build_all(&[])?))?,
-            };
-            built.insert(name.clone(), found);
-        }
-        Ok(built)
+            built.run(client, &pushed, then)?;
+            let found = compare(&pushed, &built.configs, &built.platforms);
+            Ok((built, (name.clone(), found)))
+        };
+        self.0.iter().map(build_one).collect()
     }
 }
 

@@ -57,7 +57,8 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let name = namespace(args, &stack)?;
     let builds = StackBuilds::new(&stack, &name);
     let mut desired = DesiredStack::new(&stack, &name).map_err(batch::bare)?;
-    let built = builds.run(client, args.builder, if options.dry_run { Then::Compare } else { Then::Push })?;
+    let (built, lookups) =
+        builds.run(client, args.builder, if options.dry_run { Then::Discard } else { Then::Send })?;
     // After the builds, which may take minutes.
     let live = name.services(client)?;
     let keep: BTreeSet<_> = desired.services.keys().chain(&stack.inactive).map(|key| name.of(key)).collect();
@@ -66,7 +67,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let existing = existing.into_iter().map(|service| (service.spec.name.clone(), service)).collect();
 
     let mut references = check(client, &stack, &name, &mut desired, &existing)?;
-    let images = images::resolve(client, &args.registry, &mut desired, &existing, &stack, built)?;
+    let images = images::resolve(client, &args.registry, &mut desired, &existing, &stack, lookups)?;
     let specs: BTreeMap<_, _> =
         desired.services.iter().map(|(key, service)| (key.clone(), service.spec.clone())).collect();
     if let Some(conflict) = port_conflicts::find(client, &Vec::from_iter(specs.values().cloned()), &pruned)? {
@@ -82,6 +83,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     if options.dry_run {
         references.print_missing(&desired)?;
     } else {
+        built.into_iter().try_for_each(|image| image.commit(client, &mut deployment.specs))?;
         history.keep_live(&live)?;
         deployment.prune(client)?;
         references.create(client, &desired)?;

@@ -141,7 +141,8 @@ impl Deployment<'_> {
         let mut existing = self.kept().map(|service| (service.spec.name.clone(), service.clone())).collect();
         let released = port_conflicts::release(client, &Vec::from_iter(self.specs.values().cloned()), &mut existing)?;
         let is_ordered = self.dependencies.values().flatten().any(|dependency| dependency.is_awaited);
-        let planner = Planner { client, existing: &existing, auths: &self.auths, is_ordered };
+        let names = Vec::from_iter(self.specs.values().map(|spec| spec.name.clone()));
+        let planner = Planner { client, existing: &existing, auths: &self.auths, is_ordered, names: &names };
         let timeout = Duration::from_secs(options.wait_timeout);
         let deployed = match rollout::run(&planner, self.specs, self.dependencies, timeout) {
             Ok(submitted) if is_watched => watch::run(client, self.name, submitted, timeout, options.quiet),

@@ -11,7 +11,7 @@ use super::super::columns::line;
 use crate::types::{Network, ServiceSpec};
 
 /// A variable with one of these in its name is not printed: plans end up in the logs of pipelines.
-const SENSITIVE: [&str; 6] = ["PASS", "SECRET", "TOKEN", "KEY", "CREDENTIAL", "DSN"];
+const SENSITIVE: [&str; 8] = ["PASS", "PWD", "AUTH", "SECRET", "TOKEN", "KEY", "CREDENTIAL", "DSN"];
 
 /// A service that differs.
 #[derive(Serialize)]
@@ -115,7 +115,9 @@ pub(super) fn readable(client: &Client, mut differences: Vec<ServiceDifference>)
 
 fn is_sensitive(path: &str, value: &str) -> bool {
     let Some(name) = path.strip_prefix("ContainerSpec.Env.").map(str::to_uppercase) else { return false };
-    SENSITIVE.iter().any(|word| name.contains(word)) || (value.contains("://") && value.contains('@'))
+    SENSITIVE.iter().any(|word| name.contains(word))
+        || ["PASSWORD=", "PWD="].iter().any(|word| value.to_uppercase().contains(word))
+        || (value.contains("://") && value.contains('@'))
 }
 
 pub(super) fn print(differences: &[ServiceDifference]) -> Result<()> {

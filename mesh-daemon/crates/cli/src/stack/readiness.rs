@@ -100,8 +100,11 @@ pub(super) fn decide(service: &Service, tasks: &[Task], baseline: u64) -> Readin
         if is_job { is_over } else { failures >= MAX_FAILURES || (failures > 0 && is_over) }
     };
     let errors = open.iter().copied().flatten().filter(|task| !task.status.err.is_empty());
-    let error = errors.max_by_key(|task| task.version.index).map(|task| task.status.err.clone());
-    if update.state == "paused" || open.iter().any(has_failed) {
+    let is_failed = update.state == "paused" || open.iter().any(has_failed);
+    // The successor of a failed task may say only that it waits for that one.
+    let error = errors.max_by_key(|task| (is_failed && is_failure(task), task.version.index));
+    let error = error.map(|task| task.status.err.clone());
+    if is_failed {
         return Readiness::Failed(error.unwrap_or_else(|| "a task has stopped".to_owned()));
     }
     Readiness::Pending(error.unwrap_or_default())

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use mesh_base::access_rule::{self, ALLOW_LABEL};
 
-use super::super::client::Client;
+use super::super::client::{Client, filters};
 use super::super::columns::{line, warn};
 use super::super::{batch, registry};
 use super::readiness::{self, Readiness};
-use crate::types::{Created, Service, ServiceSpec};
+use crate::types::{Created, Service, ServiceSpec, Task};
 
 /// Compares specs with the deployed services.
 pub(super) struct Planner<'a> {
@@ -19,6 +20,8 @@ pub(super) struct Planner<'a> {
     pub(super) auths: &'a BTreeMap<String, String>,
     /// Whether some service waits for another, which no file of `docker stack` can ask for.
     pub(super) is_ordered: bool,
+    /// The names of all services of the deployment.
+    pub(super) names: &'a [String],
 }
 
 /// A planned creation or update of a service.
@@ -30,9 +33,11 @@ pub(super) struct ServiceChange<'a> {
     auth: Option<String>,
     /// Whether it is a job that runs with every deployment, as with `docker stack deploy`.
     runs_again: bool,
+    names: &'a [String],
 }
 
 /// A service after its change.
+#[derive(Default)]
 pub(super) struct Submitted {
     pub(super) id: String,
     pub(super) name: String,
@@ -40,6 +45,8 @@ pub(super) struct Submitted {
     pub(super) baseline: u64,
     /// Its stored spec, if it needed no change.
     pub(super) unchanged: Option<ServiceSpec>,
+    /// Whether it is a global service that had tasks before its change.
+    pub(super) was_on_nodes: bool,
 }
 
 impl<'a> Planner<'a> {
@@ -78,7 +85,8 @@ impl<'a> Planner<'a> {
         let before = self.existing.get(&spec.name);
         let version = before.map_or(Ok(0), |before| self.version(before))?;
         spec.task_template.force_update = before.map_or(0, |before| before.spec.task_template.force_update);
-        Ok(ServiceChange { before, version, auth: self.auths.get(&spec.name).cloned(), spec, runs_again: false })
+        let auth = self.auths.get(&spec.name).cloned();
+        Ok(ServiceChange { before, version, auth, spec, runs_again: false, names: self.names })
     }
 }
 
@@ -87,14 +95,20 @@ impl ServiceChange<'_> {
         self.before.is_some_and(|before| before.spec.clone().with_defaults() == self.spec.clone().with_defaults())
     }
 
+    /// Submitting the same spec resumes a paused update, whose cause may be gone.
+    fn is_update(&self) -> bool {
+        let update = self.before.and_then(|before| before.update_status.as_ref());
+        !self.is_same_spec() || update.is_some_and(|update| update.state.ends_with("paused"))
+    }
+
     fn is_needed(&self) -> bool {
-        self.auth.is_some() || self.runs_again || !self.is_same_spec()
+        self.auth.is_some() || self.runs_again || self.is_update()
     }
 
     fn announce(self) -> Result<Self> {
         let name = &self.spec.name;
         // The daemon stores credentials without an update, except that new ones run a job again.
-        let is_update = !self.is_same_spec() || (self.is_needed() && readiness::is_job(&self.spec));
+        let is_update = self.is_update() || (self.is_needed() && readiness::is_job(&self.spec));
         line(match self.before {
             None => format!("Creating service {name}"),
             Some(before) if is_update => format!("Updating service {name} (id: {})", before.id),
@@ -105,6 +119,10 @@ impl ServiceChange<'_> {
 
     pub(super) fn submit(self, client: &Client) -> Result<Submitted> {
         let baseline = self.before.map_or(0, |before| before.version.index);
+        let global = self.before.filter(|before| before.spec.mode.global.is_some() && !self.is_same_spec());
+        let running = |before: &Service| filters(&[("service", &before.id), ("desired-state", "running")]);
+        let tasks = global.map(|before| client.get::<Vec<Task>>(&format!("/tasks{}", running(before)))).transpose()?;
+        let was_on_nodes = tasks.is_some_and(|tasks| !tasks.is_empty());
         let mut response = Created::default();
         if self.is_needed() {
             let (verb, path) = match self.before {
@@ -114,9 +132,14 @@ impl ServiceChange<'_> {
             let failed = |error| batch::bare(format!("failed to {verb} service {}: {error:#}", self.spec.name));
             response = client.post_with(&path, &self.spec, &registry::headers(self.auth.as_deref())).map_err(failed)?;
         }
-        response.warnings.iter().for_each(|line| warn(line));
+        // A rule may name a service that this deployment creates later.
+        let is_early = |line: &str| {
+            let rest = line.split_once(&format!("{ALLOW_LABEL} names ")).and_then(|(_, rest)| rest.split_once(','));
+            rest.is_some_and(|(source, _)| self.names.iter().any(|name| access_rule::matches(source, name)))
+        };
+        response.warnings.iter().filter(|line| !is_early(line)).for_each(|line| warn(line));
         let id = self.before.map_or(response.id, |before| before.id.clone());
         let unchanged = self.before.filter(|_| !self.is_needed()).map(|before| before.spec.clone());
-        Ok(Submitted { id, name: self.spec.name, baseline, unchanged })
+        Ok(Submitted { id, name: self.spec.name, baseline, unchanged, was_on_nodes })
     }
 }

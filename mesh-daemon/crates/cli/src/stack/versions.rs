@@ -55,8 +55,12 @@ pub(super) fn collect(
     let mut earlier = Vec::new();
     for kind in BTreeSet::from_iter(current.iter().map(|(kind, _)| *kind)) {
         let own = || current.iter().filter(|(of, _)| *of == kind).map(|(_, name)| name);
+        // Other stacks may refer to a name that the file has chosen.
+        let is_chosen = |own: &str| family(own) == own && !own.starts_with(&name.of(""));
         let is_earlier = |it: &Payload| {
-            own().all(|name| *name != it.spec.name) && own().any(|name| family(name) == family(&it.spec.name))
+            own().all(|name| *name != it.spec.name)
+                && own().any(|name| family(name) == family(&it.spec.name))
+                && !is_chosen(&it.spec.name)
         };
         let all: Vec<Payload> = client.get(&format!("/{kind}s{}", filters(&[("label", &name.filter())])))?;
         earlier.extend(all.into_iter().filter(is_earlier).map(|payload| (kind, payload)));

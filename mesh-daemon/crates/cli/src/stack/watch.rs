@@ -19,6 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FAILURE_GRACE: Duration = Duration::from_secs(2);
 /// A task that fits no node may yet get the resources of one that is stopping.
 const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A global service has its tasks within this time.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the daemon may be unreachable, as while it restarts.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -57,13 +59,10 @@ impl Watched {
         if readiness::is_superseded(service, self.spec.get_or_insert_with(|| service.spec.clone())) {
             return Readiness::Failed("another client has changed it during this deployment".to_owned());
         }
+        let is_nowhere = is_nowhere(service, tasks);
         let found = match readiness::decide(service, tasks, self.submitted.baseline) {
             // No node may be meant to run it.
-            Readiness::Pending(_)
-                if service.spec.mode.global.is_some() && tasks.is_empty() && service.update_status.is_none() =>
-            {
-                Readiness::Ready
-            }
+            Readiness::Pending(_) if is_nowhere && !self.submitted.was_on_nodes => Readiness::Ready,
             found => found,
         };
         let status = status(service, tasks, &found);
@@ -85,6 +84,9 @@ impl Watched {
             {
                 Readiness::Pending(String::new())
             }
+            Readiness::Pending(_) if is_nowhere && waited > PLACEMENT_TIMEOUT => {
+                Readiness::Failed("it has lost all its tasks, because no node meets its constraints".to_owned())
+            }
             Readiness::Pending(error) if error.starts_with("no suitable node") && waited > UNSCHEDULABLE_TIMEOUT => {
                 Readiness::Failed(error)
             }
@@ -96,6 +98,14 @@ impl Watched {
             found => found,
         }
     }
+}
+
+/// Whether it is a global service without a task on any node.
+fn is_nowhere(service: &Service, tasks: &[Task]) -> bool {
+    let is_placed = |task: &Task| task.desired_state != "shutdown" || task.status.state != "shutdown";
+    service.spec.mode.global.is_some()
+        && !tasks.iter().any(is_placed)
+        && service.update_status.as_ref().is_none_or(|update| update.state == "completed")
 }
 
 fn status(service: &Service, tasks: &[Task], found: &Readiness) -> String {
@@ -155,6 +165,10 @@ pub(super) fn run(
                 Some(service) => it.observe(service, tasks, timeout, now),
                 None => Readiness::Failed("it was removed".to_owned()),
             };
+            let is_global = it.spec.as_ref().is_some_and(|spec| spec.mode.global.is_some());
+            if it.state == Readiness::Ready && is_global && tasks.is_empty() {
+                warn(&format!("Service {} has no tasks: no node meets its constraints", it.submitted.name));
+            }
             match &it.state {
                 Readiness::Ready => say(format!("verify: Service {} converged", it.submitted.name))?,
                 Readiness::Failed(_) => failed_at = failed_at.or(Some(now)),
@@ -179,7 +193,11 @@ fn report(client: &Client, watched: &[Watched]) -> anyhow::Error {
             Readiness::Failed(why) => ("failed", why),
             Readiness::Pending(_) => ("has not converged yet", &status.0),
         };
-        Some(format!("service {} {verdict}: {}", submitted.name, failure::explain(client, submitted, why)))
+        let (name, why) = (&submitted.name, failure::explain(client, submitted, why));
+        let is_stuck = submitted.unchanged.is_some() && matches!(state, Readiness::Failed(_));
+        let advice =
+            is_stuck.then(|| format!("\n    It is unchanged: `meshctl service update --force {name}` tries again"));
+        Some(format!("service {name} {verdict}: {why}{}", advice.unwrap_or_default()))
     });
     batch::bare(Vec::from_iter(lines).join("\n"))
 }
@@ -199,8 +217,7 @@ fn a_service_must_stay_ready_and_may_not_wait_for_ever() {
         (&["0 preparing ", "101 preparing "], "Failed(\"no progress"),
     ] {
         let start = Instant::now();
-        let mut watched =
-            Watched::new(Submitted { id: String::new(), name: String::new(), baseline: 0, unchanged: None }, start);
+        let mut watched = Watched::new(Submitted::default(), start);
         for look in looks {
             let [seconds, state, error] = look.splitn(3, ' ').collect::<Vec<_>>()[..] else { panic!() };
             let task =
@@ -209,5 +226,17 @@ fn a_service_must_stay_ready_and_may_not_wait_for_ever() {
             watched.state = watched.observe(&service, &[task.unwrap()], Duration::from_secs(100), now);
         }
         assert!(format!("{:?}", watched.state).starts_with(expected), "{looks:?}: {:?}", watched.state);
+    }
+}
+
+#[test]
+fn a_global_service_may_have_no_node_but_not_lose_its_last() {
+    let service: Service = serde_json::from_value(serde_json::json!({"Spec": {"Mode": {"Global": {}}}})).unwrap();
+    for (was_on_nodes, expected) in [(false, "Ready"), (true, "Failed(\"it has lost all")] {
+        let start = Instant::now();
+        let mut watched = Watched::new(Submitted { was_on_nodes, ..Submitted::default() }, start);
+        let [_, found] =
+            [0, 6].map(|at| watched.observe(&service, &[], Duration::ZERO, start + Duration::from_secs(at)));
+        assert!(format!("{found:?}").starts_with(expected), "{found:?}");
     }
 }

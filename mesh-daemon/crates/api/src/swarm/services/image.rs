@@ -28,7 +28,8 @@ pub(crate) async fn dry_run(State(api): Api, headers: HeaderMap, body: Body) -> 
     let spec: types::ServiceSpec = body::parse(&body::read(body).await?)?;
     let view = api.view().await?;
     let image = spec.task_template.container_spec.unwrap_or_default().image;
-    let error = if let Some(pushed) = pushed_images::find(&view, &image) {
+    let pushed = pushed_images::find(&view, &image);
+    let error = if let Some(pushed) = pushed {
         let blobs = pushed.parts.blobs.keys().cloned().collect();
         let lost = |error| format!("the pushed image {image} is gone: {error}");
         api.pushed_images.replicate(blobs).await.err().map(lost)
@@ -46,21 +47,20 @@ pub(crate) async fn dry_run(State(api): Api, headers: HeaderMap, body: Body) -> 
     let Some(error) = error else { return Ok(StatusCode::NO_CONTENT) };
     let constraints = spec.task_template.placement.unwrap_or_default().constraints;
     let eligible = view.nodes().iter().filter(|node| node.takes_tasks() && node_matches(node, &constraints));
-    if all_lack(&api, eligible.map(|node| node.id).collect(), &image).await {
+    let ask = |node: NodeId| tokio::time::timeout(NODE_TIMEOUT, lacks(&api, node, &image));
+    let mut answers = stream::iter(Vec::from_iter(eligible.map(|node| node.id)))
+        .map(ask)
+        .buffer_unordered(MAX_IN_FLIGHT)
+        .map(|answer| answer == Ok(Some(true)))
+        .peekable();
+    // Users load images into single nodes on purpose, but nobody can give a node a pushed image that is gone.
+    if pushed.is_some() && answers.by_ref().any(std::future::ready).await {
+        return Err(Error::bad(format!("{error}, and a node that can run the service lacks the image: push it again")));
+    }
+    if std::pin::Pin::new(&mut answers).peek().await.is_some() && answers.all(std::future::ready).await {
         return Err(Error::bad(format!("{error}, and no node that can run the service has the image")));
     }
     Ok(StatusCode::NO_CONTENT)
-}
-
-/// Whether there are nodes, and each says that it lacks the image.
-async fn all_lack(api: &ApiContext, nodes: Vec<NodeId>, image: &str) -> bool {
-    let ask = |node| tokio::time::timeout(NODE_TIMEOUT, lacks(api, node, image));
-    !nodes.is_empty()
-        && stream::iter(nodes)
-            .map(ask)
-            .buffer_unordered(MAX_IN_FLIGHT)
-            .all(|answer| std::future::ready(answer == Ok(Some(true))))
-            .await
 }
 
 /// None if the node does not say.
