@@ -18,7 +18,8 @@ const MAX_REQUESTS: usize = 30;
 #[derive(Default)]
 pub(super) struct Picture {
     /// The bytes that each node had counted for each service.
-    bytes: Option<(Instant, BTreeMap<(String, String), u64>)>,
+    bytes: BTreeMap<(String, String), u64>,
+    counted_at: Option<Instant>,
 }
 
 impl Picture {
@@ -54,14 +55,14 @@ impl Picture {
             node.services.into_iter().map(move |it| ((node.node_id.clone(), it.service_id), it.bytes))
         };
         let (now, mut rates) = (nodes.into_iter().flat_map(of_node).collect::<BTreeMap<_, _>>(), BTreeMap::new());
-        if let Some((then, before)) = &self.bytes {
+        if let Some(then) = self.counted_at {
             let millis = u64::try_from(then.elapsed().as_millis()).unwrap_or(u64::MAX).max(1);
             for (key, bytes) in &now {
-                let more = before.get(key).map_or(0, |before| bytes.saturating_sub(*before));
+                let more = self.bytes.get(key).map_or(0, |before| bytes.saturating_sub(*before));
                 *rates.entry(key.1.clone()).or_default() += more.saturating_mul(1000) / millis;
             }
         }
-        self.bytes = Some((Instant::now(), now));
+        (self.bytes, self.counted_at) = (now, Some(Instant::now()));
         rates
     }
 }
