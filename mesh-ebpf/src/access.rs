@@ -129,6 +129,7 @@ fn record_datagram(ctx: &mut PacketContext, audited: u32) -> bool {
     (key.client_port, key.server_port) = (ports.src, ports.dst);
     let now = bpf::second();
     let Some(state) = live_state(key, now) else {
+        #[expect(clippy::needless_borrows_for_generic_args, reason = "a copy would take room on the stack")]
         let _busy = DATAGRAMS.insert(&*key, now << 1 | audited, 0);
         return true;
     };

@@ -74,7 +74,7 @@ fn until_reaches(nodes: &Nodes, from: &Netns, db: &[IpAddr], is_open: bool) {
 fn a_label_closes_every_way_to_a_service_and_flows_show_who_knocks() {
     let _turn = turn();
     let nodes = swarm(2, 1);
-    docker(&nodes, "network create -d overlay --ipv6 --subnet 10.9.0.0/24 --subnet fd09::/64 net");
+    docker(&nodes, "network create -d overlay --attachable --ipv6 --subnet 10.9.0.0/24 --subnet fd09::/64 net");
     let db = task(&nodes, "db", 1, &format!("-p {PORT}:{TARGET} "));
     let [web, far, near] = [("shop_web", 0), ("far", 0), ("near", 1)].map(|(name, at)| task(&nodes, name, at, ""));
     let to = addresses(&nodes, &web);
@@ -107,11 +107,26 @@ fn a_label_closes_every_way_to_a_service_and_flows_show_who_knocks() {
     assert!(meshctl(&nodes, "network update --label-add mesh.allow-from=far net").1);
     until_reaches(&nodes, &far, &to, true);
     until_reaches(&nodes, &web, &to, false);
+    check_container(&nodes, &far, &web);
     let (said, succeeded) = meshctl(&nodes, "network update --label-add mesh.allow-from=a;b net");
     assert!(!succeeded && said.contains("\"a;b\""), "{said}");
     assert!(meshctl(&nodes, "network update --label-rm mesh.allow-from net").1);
     until_reaches(&nodes, &near, &to, true);
     check_refusals_and_silence(nodes, &web, to[0]);
+}
+
+/// A standalone container has the rule of its network, also at its published port.
+fn check_container(nodes: &Nodes, allowed: &Netns, denied: &Netns) {
+    let (node, port) = (&nodes.nodes[1], format!("8300:{TARGET}"));
+    let run = ["run", "-d", "--name", "alone", "--network", "net", "-p", &port];
+    let said = node.refused(&[&run[..], &["--label", "mesh.allow-from=far", IMAGE]].concat()).unwrap();
+    assert!(said.contains("give it to its network"), "{said}");
+    node.docker(&[&run[..], &[IMAGE]].concat()).unwrap();
+    let reaches = |from| ask(from, Transport::Tcp, node.host.ip4, 8300).is_ok();
+    nodes
+        .until("only one reaches the container", |_| Ok(!reaches(denied) && reaches(allowed) && !reaches(denied)))
+        .unwrap();
+    assert!(!until_line(nodes, "explain shop_web alone:7000", &["network net has", "does not allow shop_web"]));
 }
 
 fn check_refusals_and_silence(mut nodes: Nodes, web: &Netns, db: IpAddr) {

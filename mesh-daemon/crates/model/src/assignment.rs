@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::cluster::PublishedAt;
-use super::endpoint::{Endpoint, EndpointMode};
+use super::endpoint::{Endpoint, EndpointMode, Port};
 use super::firewall::Rules;
 use super::id::{NetworkId, NodeId, ServiceId, TaskId};
 use super::meta::Labels;
@@ -122,6 +122,9 @@ pub struct Backend {
     /// Its host name and short container id, which resolve like its name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_names: Vec<String>,
+    /// For a standalone container with a [rule](mesh_base::access_rule): its published ports.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub guarded_ports: Vec<Port>,
 }
 
 /// A node's description, sent at the start of a session and on every change.

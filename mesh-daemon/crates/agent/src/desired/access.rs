@@ -6,9 +6,10 @@ use mesh_base::access_rule::{AccessRule, CONTAINER_PREFIX};
 use mesh_datapath::Mac;
 use mesh_datapath::desired::Endpoint;
 use mesh_datapath::desired::access::{Access, Publisher, Workload};
-use mesh_model::assignment::{Assignments, ServiceEndpoint};
+use mesh_model::assignment::Assignments;
 use mesh_model::id::{NetworkId, ServiceId, TaskId};
 use mesh_model::meta::Labels;
+use mesh_model::service::Port;
 
 use super::{carried, service_name};
 
@@ -42,7 +43,7 @@ pub(super) fn access(
     let floating: BTreeSet<_> = assignments.members.values().flat_map(|it| &it.floating).map(|it| it.address).collect();
     Access {
         workloads: workloads.into_values().collect(),
-        publishers: assignments.services.values().filter_map(|service| publisher(assignments, service)).collect(),
+        publishers: publishers(assignments),
         floating: floating.into_iter().collect(),
     }
 }
@@ -63,10 +64,29 @@ fn owner(assignments: &Assignments, mac: Mac) -> Option<(String, &Labels)> {
     })
 }
 
-fn publisher(assignments: &Assignments, service: &ServiceEndpoint) -> Option<Publisher> {
-    let ports = service.endpoint.ports.iter().filter(|port| port.published_port != 0);
+/// The services and standalone containers that have published ports.
+fn publishers(assignments: &Assignments) -> Vec<Publisher> {
+    let services = assignments.services.values().filter_map(|it| {
+        let networks = it.networks.iter().map(|it| it.network_id);
+        publisher(assignments, &it.name, &it.labels, networks, &it.endpoint.ports)
+    });
+    let containers = assignments.backends.values().filter(|it| !it.guarded_ports.is_empty()).filter_map(|it| {
+        let (name, networks) = (format!("{CONTAINER_PREFIX}{}", it.name), it.networks.iter().map(|it| it.network_id));
+        publisher(assignments, &name, &NO_LABELS, networks, &it.guarded_ports)
+    });
+    services.chain(containers).collect()
+}
+
+fn publisher(
+    assignments: &Assignments,
+    name: &str,
+    labels: &Labels,
+    networks: impl Iterator<Item = NetworkId>,
+    ports: &[Port],
+) -> Option<Publisher> {
+    let ports = ports.iter().filter(|port| port.published_port != 0);
     let ports: Vec<_> = ports.filter_map(|port| Some((carried(port.protocol)?, port.published_port))).collect();
-    let networks = service.networks.iter().filter_map(|it| assignments.networks.get(&it.network_id));
-    let rule = || AccessRule::at_ports(&service.labels, networks.map(|network| &network.spec.annotations.labels));
-    (!ports.is_empty()).then(|| Publisher { name: service.name.clone(), ports, rule: rule() })
+    let networks = networks.filter_map(|id| assignments.networks.get(&id));
+    let rule = || AccessRule::at_ports(labels, networks.map(|network| &network.spec.annotations.labels));
+    (!ports.is_empty()).then(|| Publisher { name: name.to_owned(), ports, rule: rule() })
 }

@@ -9,6 +9,7 @@ use mesh_base::access_rule::{ALLOW_LABEL, AccessRule, CONTAINER_PREFIX};
 use mesh_base::finding::{Finding, Level};
 
 use mesh_model::id::NetworkId;
+use mesh_model::meta::Annotations;
 use mesh_model::network::Network;
 use mesh_model::service::{EndpointMode, Protocol, Service, port_label};
 use mesh_model::task::Task;
@@ -45,12 +46,7 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
         found => Some(found?),
     };
     let Some(service) = find_destination(&view, source.as_ref(), to) else {
-        let found = format!("no service has the name or alias {to:?}");
-        return Ok(Json(vec![Finding::broken(
-            "dns",
-            found,
-            "see `meshctl service ls`; other names are resolved outside the swarm",
-        )]));
+        return Ok(Json(to_other(&view, source.as_ref(), to)));
     };
     let mut findings = match &source {
         Some(source) => from_task(&view, source, &service, to),
@@ -72,6 +68,26 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
     let name = source.as_ref().map_or("(outside)", |source| &source.name);
     findings.extend(drops(&flows, name, &service.spec.annotations.name));
     Ok(Json(findings))
+}
+
+/// The findings for a name that is no service's.
+fn to_other(view: &Tables, source: Option<&Source>, to: &str) -> Vec<Finding> {
+    if to.parse::<std::net::IpAddr>().is_ok() {
+        let fix = "name the service, or see `meshctl datapath explain` and `meshctl flows --drops`";
+        return vec![Finding::warning("dns", format!("not checked: {to} is an address"), fix)];
+    }
+    let container = find_source(view, to).ok().filter(|it| it.name.starts_with(CONTAINER_PREFIX));
+    let (Some(source), Some(container)) = (source, container) else {
+        let fix = "see `meshctl service ls`; other names are resolved outside the swarm";
+        return vec![Finding::broken("dns", format!("no service has the name or alias {to:?}"), fix)];
+    };
+    let Some(network) = source.networks.iter().find(|it| container.networks.contains(it)) else {
+        let found = format!("{to} does not resolve in {}: they share no network", source.name);
+        return vec![Finding::broken("network", found, "see `meshctl network connect`")];
+    };
+    let both = Finding::ok("network", format!("both are in {}", network.spec.annotations.name));
+    let unchecked = Finding::warning("listener", "not checked in a standalone container", "");
+    vec![both, rule(&source.name, &Annotations::named(&container.name), network), unchecked]
 }
 
 fn parse_port(text: &str) -> Result<(Protocol, u16), Error> {
@@ -152,26 +168,26 @@ fn from_task(view: &Tables, source: &Source, service: &Service, to: &str) -> Vec
         None => Finding::ok("dns", format!("{to} resolves to the tasks of {name}")),
     };
     let both = Finding::ok("network", format!("both are in {}", network.spec.annotations.name));
-    vec![dns, both, rule(from, service, network)]
+    vec![dns, both, rule(from, &service.spec.annotations, network)]
 }
 
-fn rule(from: &str, service: &Service, network: &Network) -> Finding {
-    let (name, labels) = (&service.spec.annotations.name, &service.spec.annotations.labels);
+fn rule(from: &str, Annotations { name, labels, .. }: &Annotations, network: &Network) -> Finding {
     let Some(rule) = AccessRule::in_network(labels, &network.spec.annotations.labels).filter(|_| from != name) else {
         return Finding::ok("rule", "no rule applies");
     };
     if rule.allows(from) {
         return Finding::ok("rule", format!("{ALLOW_LABEL} allows {from}"));
     }
-    let owner = if labels.contains_key(ALLOW_LABEL) {
-        format!("service {name}")
-    } else {
-        format!("network {}", network.spec.annotations.name)
-    };
+    // A label of the service would also replace the rules of its other networks.
+    let (kind, owner) =
+        if labels.contains_key(ALLOW_LABEL) { ("service", name) } else { ("network", &network.spec.annotations.name) };
     let wider = Vec::from_iter(rule.sources.iter().map(String::as_str).chain([from])).join(",");
-    let fix = format!("to allow it: `meshctl service update --label-add '{ALLOW_LABEL}={wider}' {name}`");
+    let fix = format!("to allow it: `meshctl {kind} update --label-add '{ALLOW_LABEL}={wider}' {owner}`");
     let level = if rule.is_audit { Level::Warning } else { Level::Broken };
-    Finding { level, ..Finding::warning("rule", format!("{owner} has {rule}, which does not allow {from}"), fix) }
+    Finding {
+        level,
+        ..Finding::warning("rule", format!("{kind} {owner} has {rule}, which does not allow {from}"), fix)
+    }
 }
 
 /// Replaces the published port by its target.

@@ -14,7 +14,7 @@ use super::port::Protocol;
 pub struct Access {
     /// Endpoints that are in none of these have no identity and no rule.
     pub workloads: Vec<Workload>,
-    /// The services that tasks reach at the addresses of nodes.
+    /// The services and containers that tasks reach at the addresses of nodes.
     pub publishers: Vec<Publisher>,
     /// The floating addresses of all nodes.
     pub floating: Vec<IpAddr>,
@@ -35,7 +35,7 @@ pub struct Workload {
     pub rule: Option<AccessRule>,
 }
 
-/// The published ports of a service.
+/// The published ports of a service or standalone container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publisher {
     /// As [`Workload::name`].

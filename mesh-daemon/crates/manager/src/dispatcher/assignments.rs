@@ -14,7 +14,7 @@ use mesh_model::format;
 use mesh_model::id::{NetworkId, NodeId, TaskId};
 use mesh_model::network::Network;
 use mesh_model::node::{Availability, Node, NodeState};
-use mesh_model::service::{PublishMode, Service};
+use mesh_model::service::{Port, PublishMode, Service};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{AnyObject, Event, Key, Tables};
@@ -58,12 +58,23 @@ fn guards_ports(view: &Tables, service: &Service) -> bool {
     !service.spec.endpoint.ports.is_empty() && labels.any(|labels| labels.contains_key(ALLOW_LABEL))
 }
 
+/// The same for a standalone container: its ports that tasks can reach, if one of its networks has a rule.
+fn guarded_ports(view: &Tables, task: &Task) -> Vec<Port> {
+    let mut networks = task.networks.iter().filter_map(|it| view.networks().get(it.network_id));
+    let has_rule = task.service_id.is_none() && networks.any(|it| it.spec.annotations.labels.contains_key(ALLOW_LABEL));
+    let ports = task.endpoint.iter().filter(|_| has_rule).flat_map(|endpoint| &endpoint.ports);
+    ports.filter(|port| port.host_ip.is_none_or(|ip| !ip.is_loopback())).cloned().collect()
+}
+
 /// The topics of a backend. A node that knows a service must know all its tasks, so that Maglev tables are identical.
 fn backend_topics(view: &Tables, task: &Task) -> Vec<Topic> {
     let service = task.service_id.and_then(|service| view.services().get(service));
     // Connections to the ports of a removed service must drain on every node.
     let mut ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
-    let without = || Vec::from_iter(ports.any(|port| port.publish_mode == PublishMode::Ingress).then_some(Topic::All));
+    let without = || {
+        let is_ingress = ports.any(|port| port.publish_mode == PublishMode::Ingress);
+        Vec::from_iter((is_ingress || !guarded_ports(view, task).is_empty()).then_some(Topic::All))
+    };
     let mut topics = service.map_or_else(without, |service| service_topics(service));
     if topics != [Topic::All] {
         topics.extend(task.networks.iter().map(|attachment| Topic::Network(attachment.network_id)));
@@ -116,6 +127,8 @@ impl AssignmentSet {
                     self.network(network);
                     // Its rule decides who must know them.
                     view.services().by_key(Key::Network(network.id)).for_each(|service| self.service(view, service));
+                    let tasks = view.tasks().by_key(Key::Network(network.id));
+                    tasks.filter(|task| task.service_id.is_none()).for_each(|task| self.task(view, task));
                 }
                 (_, AnyObject::Network(network)) => self.network(network),
                 (_, AnyObject::Node(node)) => {
@@ -229,6 +242,7 @@ impl AssignmentSet {
                 draining: !wanted,
                 is_non_serving,
                 host_names: if is_non_serving { Vec::new() } else { host_names(task, node.description.as_ref()) },
+                guarded_ports: guarded_ports(view, task),
             })
         });
         self.feed.put(ItemKey::Backend(task.id), &backend_topics(view, task), backend);

@@ -112,6 +112,10 @@ fn task(view: &Tables, node: NodeId, wanted: Standalone, now: Timestamp) -> Resu
         let text = "secrets and configs are only available to services, not to standalone containers";
         return Err(RpcError::new(Code::PermissionDenied, text));
     }
+    if let Some(label) = wanted.container.labels.keys().find(|label| mesh_base::access_rule::is_label(label)) {
+        let text = format!("label {label:?} would have no effect on a standalone container: give it to its network");
+        return Err(RpcError::new(Code::InvalidArgument, text));
+    }
     ports_are_free(view, &wanted.ports)?;
     let networks = wanted.networks.iter().map(|wanted| attachment(view, wanted)).collect::<Result<_, _>>()?;
     let spec = TaskSpec {
