@@ -392,3 +392,35 @@ fn with_a_hook_a_node_that_lacks_a_service_takes_the_address_only_when_its_pings
     nodes.nodes[0].power_off(&nodes.bed).unwrap();
     nodes.until("the cloud leads to the survivor", |_| Ok(runs().iter().all(|it| it.ends_with("1\n")))).unwrap();
 }
+
+#[test]
+fn a_holder_that_loses_its_public_side_hands_its_addresses_over() {
+    let _turn = turn();
+    let bed = Testbed::new(&plan(2)).unwrap();
+    let folder = bed.folder("hooks").unwrap();
+    let hooks = [0, 1].map(|at| routing_hook(&bed, &folder, at));
+    let nodes = swarm_on(bed, 1, |at| NodeOptions { arguments: vec![hooks[at].clone()], ..NodeOptions::default() });
+    publish(&nodes);
+    let IpAddr::V4(public) = nodes.nodes[0].host.public()[0] else { panic!() };
+    let [a, b, c, _] = public.octets();
+    let (routed, on_link) = (IpAddr::from([198, 51, 100, 7]), IpAddr::from([a, b, c, 200]));
+    [routed, on_link].into_iter().for_each(|address| nodes.move_address(address, 0).unwrap());
+    let port = |at: usize, change: &str| {
+        nodes.bed.outside.ip(&[format!("link set {} {change}", nodes.nodes[at].host.port)]).unwrap();
+    };
+    let until_moved = |to: usize| {
+        let runs = || std::fs::read_to_string(folder.join(routed.to_string())).unwrap_or_default();
+        let has_moved = |nodes: &Nodes| {
+            Ok(nodes.having(routed)? == [to] && nodes.having(on_link)? == [to] && runs().ends_with(&format!("{to}\n")))
+        };
+        nodes.until("both addresses have moved", has_moved).unwrap();
+    };
+    port(0, "down");
+    until_moved(1);
+    until_said(&nodes, 0, "doctor", "its gateway no longer answers");
+    port(0, "up");
+    nodes.until_standby(0).unwrap();
+    // The link keeps its carrier.
+    port(1, "nomaster");
+    until_moved(0);
+}

@@ -13,8 +13,9 @@ use tokio::time::Instant;
 use super::election::{Candidate, Decision, decide, key_of};
 use super::hook::Hook;
 use super::rival::{Question, Rival};
+use super::uplink::Uplink;
 use super::view::Others;
-use super::{FloatingConfig, Place, blocking};
+use super::{FloatingConfig, LOOPBACK, Place, blocking};
 use crate::address_status::AddressStatus;
 use crate::node_report::Offer;
 
@@ -79,6 +80,7 @@ pub(super) struct Holder {
     /// When it last saw less than half of the eligible nodes.
     cut_off_at: Option<Instant>,
     gateway: Option<(Instant, Option<bool>)>,
+    uplink: Uplink,
     /// Why the kernel last refused the address.
     refusal: Option<(Instant, String)>,
 }
@@ -99,6 +101,7 @@ impl Holder {
             unseen_rival: Rival::new(if config.hook.is_some() { Question::Ping } else { Question::Neighbour }),
             cut_off_at: None,
             gateway: None,
+            uplink: Uplink::default(),
             refusal: None,
         }
     }
@@ -112,6 +115,9 @@ impl Holder {
             self.cut_off_at = Some(Instant::now());
         }
         status.link = situation.place.link.clone().ok();
+        if let Some(ifindex) = status.link.as_ref().map(|link| link.interface.ifindex) {
+            self.uplink.poll(self.address, Some(ifindex).filter(|at| *at != LOOPBACK), situation.place.is_held);
+        }
         status.hook_failure = self.hook.as_ref().and_then(Hook::failure).map(str::to_owned);
         self.refusal.take_if(|(at, _)| at.elapsed() > RENEW_INTERVAL);
         let outcome = match (&situation.place.link, &self.refusal) {
@@ -133,12 +139,14 @@ impl Holder {
             (self.renew_at, self.announce_at) = (Instant::now(), (Instant::now(), 0));
         }
         self.able_since.take_if(|_| outcome.is_err());
-        status.obstacle = outcome.clone().err();
+        let lost_uplink = self.uplink.is_lost().then(|| "its gateway no longer answers".to_owned());
+        status.obstacle = outcome.clone().err().or(lost_uplink.filter(|_| outcome != Ok(true)));
         outcome.ok().map(|holds| self.candidate(holds, &situation))
     }
 
     fn candidate(&self, holds: bool, situation: &Situation<'_>) -> Candidate {
-        let is_reluctant = situation.is_reluctant || self.hook.as_ref().is_some_and(Hook::keeps_failing);
+        let is_reluctant =
+            situation.is_reluctant || self.uplink.is_lost() || self.hook.as_ref().is_some_and(Hook::keeps_failing);
         let hook = self.hook.as_ref().filter(|_| holds).map_or(HookState::None, Hook::state);
         Candidate {
             node: self.own,

@@ -6,6 +6,7 @@ mod election;
 mod holder;
 mod hook;
 mod rival;
+mod uplink;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -112,6 +112,12 @@ pub fn gateway_answers(preferred: u32) -> Option<bool> {
     Some(asked.iter().any(|gateway| resolve(gateway.address, &gateway.link).is_ok_and(|mac| mac.is_some())))
 }
 
+/// Whether the default gateway of an address's family answers, and is on the interface if one is given.
+pub fn uplink_answers(ip: IpAddr, ifindex: Option<u32>) -> bool {
+    let gateway = Gateway::of_family(ip).filter(|it| ifindex.is_none_or(|at| at == it.link.interface.ifindex));
+    gateway.is_some_and(|gateway| resolve(gateway.address, &gateway.link).is_ok_and(|mac| mac.is_some()))
+}
+
 /// The next hop of a default route, on a link with MAC addresses.
 struct Gateway {
     address: IpAddr,
