@@ -23,6 +23,8 @@ pub(super) struct Heartbeats {
     pub(super) dead: bool,
     /// Whether gossip reports its daemon as restarting.
     pub(super) away: bool,
+    /// Time since gossip last did.
+    pub(super) since_away: Option<Duration>,
     /// How long this manager has known the node as leader.
     pub(super) known: Duration,
     /// The heartbeat period that is set for the swarm.
@@ -55,6 +57,8 @@ pub(super) fn evaluate(node: &Node, heartbeats: Heartbeats) -> Option<(NodeState
         {
             return None;
         }
+        // A daemon that returns is in gossip before it has its session.
+        _ if !heartbeats.dead && heartbeats.since_away.is_some_and(|time| time < timeout) => return None,
         silence if silence.unwrap_or(heartbeats.known) < timeout => return None,
         _ if heartbeats.dead => (NodeState::Down, "gossip reports the node dead"),
         Some(_) if heartbeats.connected => (NodeState::Down, "heartbeat failure"),

@@ -128,6 +128,8 @@ struct Sessions {
     of: HashMap<NodeId, SessionState>,
     /// When this manager first saw each node.
     known: HashMap<NodeId, Instant>,
+    /// When gossip last reported each node's daemon as restarting.
+    away_at: HashMap<NodeId, Instant>,
     /// When this leader last had no session but its own.
     unreached_at: Option<Instant>,
     /// Rate limit: the earliest time for each node's next description write.
@@ -529,6 +531,8 @@ impl Inner {
         let period = period(&view);
         let mut sessions = self.sessions();
         sessions.refresh(&view);
+        sessions.away_at.extend(presence.away.iter().map(|node| (*node, Instant::now())));
+        sessions.away_at.retain(|node, _| view.nodes().get(*node).is_some());
         if !sessions.has_others(self.leader_node()) {
             sessions.unreached_at = Some(Instant::now());
         }
@@ -543,6 +547,7 @@ impl Inner {
                 silence: last_seen.map(|last_seen| last_seen.elapsed()),
                 dead: presence.dead.contains(&node.id),
                 away: presence.away.contains(&node.id),
+                since_away: sessions.away_at.get(&node.id).map(Instant::elapsed),
                 known: known.elapsed(),
                 period,
             };

@@ -500,6 +500,7 @@ fn nodes_are_judged_by_every_sign() {
         silence: Some(second / 10),
         dead: false,
         away: false,
+        since_away: None,
         known: 60 * second,
         period: 5 * second,
     };
@@ -537,6 +538,13 @@ fn nodes_are_judged_by_every_sign() {
             Some(Disconnected),
         ),
         ("new leader, its place is held", Ready, Heartbeats { away: true, ..never }, Some(Disconnected)),
+        ("back in gossip", Disconnected, Heartbeats { since_away: Some(second), ..silent(gone, 30) }, None),
+        (
+            "back in gossip only",
+            Disconnected,
+            Heartbeats { since_away: Some(15 * second), ..silent(gone, 30) },
+            Some(Down),
+        ),
         ("new leader, who knows that it was away", Disconnected, Heartbeats { known: 59 * second, ..never }, None),
         ("new leader, and it never came back", Disconnected, never, Some(Down)),
         ("its place is no longer held", Disconnected, silent(gone, 60), Some(Down)),
