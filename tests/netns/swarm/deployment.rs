@@ -270,5 +270,21 @@ fn a_deployment_notices_a_global_outage_and_resumes_a_paused_update() {
     assert_has(&deploy(&mount, ""), &["does not exist on this node", "has failed"]);
     std::fs::create_dir(&folder).unwrap();
     assert_has(&deploy(&mount, ""), &["has converged"]);
-    assert_has(&deploy(&mount, "constraints: [node.role==wroker]"), &["has lost all its tasks", "has failed"]);
+    for _attempt in 0..2 {
+        assert_has(&deploy(&mount, "constraints: [node.role==wroker]"), &["has lost all its tasks", "has failed"]);
+    }
+}
+
+#[test]
+fn a_rollback_ends_the_retries_of_the_job_that_it_takes_back() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    for (script, is_detached) in [("exit 0", false), ("exit 2", true)] {
+        let job = format!("{{image: '{IMAGE}', entrypoint: [sh, -c, {script}], deploy: {{mode: replicated-job}}}}");
+        let file = format!("services: {{job: {job}, web: {{image: '{IMAGE}', labels: {{a: {script}}}}}}}");
+        let line = ["stack", "deploy", &format!("--detach={is_detached}"), "--resolve-image=never", "-c", "-", "s"];
+        nodes.nodes[0].meshctl_command(&line).unwrap().input(file.as_bytes()).run().unwrap();
+    }
+    nodes.until("the job fails", |nodes| Ok(docker(nodes, "service ps s_job").contains("non-zero exit (2)"))).unwrap();
+    assert_has(&nodes.nodes[0].meshctl(&["stack", "rollback", "s", "1"]).unwrap(), &["Removing service s_job"]);
 }

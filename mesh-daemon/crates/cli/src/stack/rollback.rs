@@ -11,7 +11,7 @@ use super::compose::Dependencies;
 use super::deployment::{Deployment, DeploymentOpts};
 use super::history::{self, FOUND, History, SUBMITTED, SUCCEEDED};
 use super::namespace::Namespace;
-use super::readiness::is_job;
+use super::readiness::{self, Readiness, is_job};
 use super::{difference, port_conflicts};
 use crate::types::{Network, Payload, Revision, Service, ServiceSpec};
 
@@ -70,9 +70,18 @@ fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<u64>> {
 pub(super) fn to(client: &Client, name: &Namespace<'_>, number: u64, options: &DeploymentOpts) -> Result<()> {
     let (history, live) = (History::new(client, name), name.services(client)?);
     let target = history.services(number)?;
-    let pruned = live.iter().filter(|it| target.iter().all(|spec| spec.name != it.spec.name)).cloned().collect();
     let differing: BTreeSet<_> =
         difference::between(&history::specs(&live), &target).into_iter().map(|it| it.name).collect();
+    // A job of the release that is taken back must not go on trying.
+    let tasks = readiness::current_tasks(client, name)?;
+    let is_retrying = |it: &Service| {
+        let found = readiness::decide(it, tasks.get(&it.id).map_or(&[], Vec::as_slice), 0);
+        is_job(&it.spec)
+            && differing.contains(&it.spec.name)
+            && matches!(found, Readiness::Pending(error) if !error.is_empty())
+    };
+    let is_pruned = |it: &&Service| is_retrying(it) || target.iter().all(|spec| spec.name != it.spec.name);
+    let pruned = live.iter().filter(is_pruned).cloned().collect();
     let (jobs, specs): (Vec<_>, Vec<_>) = target.into_iter().partition(is_job);
     let specs = specs.into_iter().map(|spec| (spec.name.clone(), spec)).collect();
     let mut deployment =

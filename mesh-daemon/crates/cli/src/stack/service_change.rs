@@ -9,7 +9,7 @@ use super::super::client::{Client, filters};
 use super::super::columns::{line, warn};
 use super::super::{batch, registry};
 use super::readiness::{self, Readiness};
-use crate::types::{Created, Service, ServiceSpec, Task};
+use crate::types::{Created, Service, ServiceSpec, Task, TaskSpec};
 
 /// Compares specs with the deployed services.
 pub(super) struct Planner<'a> {
@@ -45,7 +45,7 @@ pub(super) struct Submitted {
     pub(super) baseline: u64,
     /// Its stored spec, if it needed no change.
     pub(super) unchanged: Option<ServiceSpec>,
-    /// Whether it is a global service that had tasks before its change.
+    /// Whether it is a global service that had tasks before it got this spec.
     pub(super) was_on_nodes: bool,
 }
 
@@ -117,12 +117,19 @@ impl ServiceChange<'_> {
         Ok(self)
     }
 
+    fn was_on_nodes(&self, client: &Client) -> Result<bool> {
+        let Some(before) = self.before.filter(|before| before.spec.mode.global.is_some()) else { return Ok(false) };
+        let tasks: Vec<Task> = client.get(&format!("/tasks{}", filters(&[("service", &before.id)])))?;
+        let constraints = |task: &TaskSpec| task.placement.clone().unwrap_or_default().constraints;
+        // Also when a deployment is repeated whose constraints have ended them.
+        let were_excluded = !tasks.is_empty()
+            && tasks.iter().all(|task| constraints(&task.spec) != constraints(&self.spec.task_template));
+        Ok(were_excluded || !self.is_same_spec() && tasks.iter().any(|task| task.desired_state == "running"))
+    }
+
     pub(super) fn submit(self, client: &Client) -> Result<Submitted> {
         let baseline = self.before.map_or(0, |before| before.version.index);
-        let global = self.before.filter(|before| before.spec.mode.global.is_some() && !self.is_same_spec());
-        let running = |before: &Service| filters(&[("service", &before.id), ("desired-state", "running")]);
-        let tasks = global.map(|before| client.get::<Vec<Task>>(&format!("/tasks{}", running(before)))).transpose()?;
-        let was_on_nodes = tasks.is_some_and(|tasks| !tasks.is_empty());
+        let was_on_nodes = self.was_on_nodes(client)?;
         let mut response = Created::default();
         if self.is_needed() {
             let (verb, path) = match self.before {

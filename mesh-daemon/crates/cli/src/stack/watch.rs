@@ -70,12 +70,13 @@ impl Watched {
             self.status = (status, now);
         }
         self.ready_since = (found == Readiness::Ready).then(|| self.ready_since.unwrap_or(now));
+        let has_no_failure = tasks.iter().all(|task| ["running", "shutdown"].contains(&task.status.state.as_str()));
         let is_proven = readiness::is_job(&service.spec)
             || if is_unchanged {
-                !tasks.is_empty()
-                    && tasks.iter().all(|task| task.status.state == "running" || task.status.state == "shutdown")
+                !tasks.is_empty() && has_no_failure
             } else {
-                service.update_status.as_ref().is_some_and(|update| update.state == "completed")
+                // With `failure_action: continue` an update completes whatever its tasks do.
+                service.update_status.as_ref().is_some_and(|update| update.state == "completed") && has_no_failure
             };
         let waited = now - self.status.1;
         match found {
@@ -239,4 +240,18 @@ fn a_global_service_may_have_no_node_but_not_lose_its_last() {
             [0, 6].map(|at| watched.observe(&service, &[], Duration::ZERO, start + Duration::from_secs(at)));
         assert!(format!("{found:?}").starts_with(expected), "{found:?}");
     }
+}
+
+#[test]
+fn an_update_that_completes_despite_failures_proves_nothing() {
+    use serde_json::{from_value, json};
+    let service = json!({"Spec": {"Mode": {"Replicated": {"Replicas": 1}}}, "UpdateStatus": {"State": "completed"}});
+    let tasks = [("running", "running"), ("failed", "shutdown")].map(|(state, desired)| -> Task {
+        from_value(json!({"Status": {"State": state}, "DesiredState": desired, "Slot": 1})).unwrap()
+    });
+    let (service, now): (Service, _) = (from_value(service).unwrap(), Instant::now());
+    let is_ready = |tasks: &[Task]| {
+        Watched::new(Submitted::default(), now).observe(&service, tasks, Duration::ZERO, now) == Readiness::Ready
+    };
+    assert_eq!((is_ready(&tasks[..1]), is_ready(&tasks)), (true, false));
 }
