@@ -80,7 +80,7 @@ fn a_label_closes_every_way_to_a_service_and_flows_show_who_knocks() {
     let to = addresses(&nodes, &web);
     until_reaches(&nodes, &web, &to, true);
     until_line(&nodes, "flows --service db", &["shop_web", "db", "7000/udp"]);
-    until_line(&nodes, "flows --suggest", &["--label-add mesh.allow-from=shop_web db"]);
+    until_line(&nodes, "flows --suggest", &["mode=audit --label-add mesh.allow-from=shop_web db"]);
 
     let (said, _) = meshctl(
         &nodes,
@@ -108,6 +108,7 @@ fn a_label_closes_every_way_to_a_service_and_flows_show_who_knocks() {
     until_reaches(&nodes, &far, &to, true);
     until_reaches(&nodes, &web, &to, false);
     check_container(&nodes, &far, &web);
+    check_former_port(&nodes, &web, &far);
     let (said, succeeded) = meshctl(&nodes, "network update --label-add mesh.allow-from=a;b net");
     assert!(!succeeded && said.contains("\"a;b\""), "{said}");
     assert!(meshctl(&nodes, "network update --label-rm mesh.allow-from net").1);
@@ -127,6 +128,19 @@ fn check_container(nodes: &Nodes, allowed: &Netns, denied: &Netns) {
         .until("only one reaches the container", |_| Ok(!reaches(denied) && reaches(allowed) && !reaches(denied)))
         .unwrap();
     assert!(!until_line(nodes, "explain shop_web alone:7000", &["network net has", "does not allow shop_web"]));
+}
+
+/// A task keeps its rule at a port that its service no longer has.
+fn check_former_port(nodes: &Nodes, allowed: &Netns, denied: &Netns) {
+    let port = |number: u16| format!("mode=host,published={number},target={TARGET}");
+    task(nodes, "old", 1, &format!("--label mesh.allow-from=shop_web -p {} ", port(8601)));
+    let reaches = |from| ask(from, Transport::Tcp, nodes.nodes[1].host.ip4, 8601).is_ok();
+    nodes.until("only one reaches the port", |_| Ok(reaches(allowed) && !reaches(denied))).unwrap();
+    // The successor fails, so the task stays.
+    let change = format!("--publish-rm {} --publish-add {}", port(8601), port(8602));
+    docker(nodes, &format!("service update -d --update-order start-first --entrypoint absent {change} old"));
+    until_line(nodes, "doctor", &["old: its update is paused"]);
+    assert!(reaches(allowed) && !reaches(denied));
 }
 
 fn check_refusals_and_silence(mut nodes: Nodes, web: &Netns, db: IpAddr) {

@@ -381,8 +381,20 @@ mod tests {
             let (id, node) = (TaskId::from_u128(3), NodeId::from_u128(4));
             let name = "shop_web.1".to_owned();
             let (networks, host_names) = (vec![attachment], vec!["web-1".to_owned()]);
-            let (draining, is_non_serving, guarded_ports) = (false, false, Vec::new());
-            (id, Backend { id, name, service, node, networks, draining, is_non_serving, host_names, guarded_ports })
+            (
+                id,
+                Backend {
+                    id,
+                    name,
+                    service,
+                    node,
+                    networks,
+                    draining: false,
+                    is_non_serving: false,
+                    host_names,
+                    guard: None,
+                },
+            )
         };
         let vip = Vip { network_id, address: "10.0.1.2/24".parse().unwrap() };
         let reachable = ServiceEndpoint {

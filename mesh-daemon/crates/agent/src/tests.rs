@@ -304,7 +304,7 @@ fn a_drain_waits_while_the_only_other_task_of_a_service_is_starting() {
         draining: false,
         is_non_serving,
         host_names: Vec::new(),
-        guarded_ports: Vec::new(),
+        guard: None,
     };
     for (others_starting, waits) in [(&[][..], false), (&[true], true), (&[false], false), (&[true, false], false)] {
         let all = (1..).zip([false].iter().chain(others_starting)).map(|(number, starts)| backend(number, *starts));

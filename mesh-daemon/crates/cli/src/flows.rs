@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use jiff::Timestamp;
-use mesh_base::access_rule::{self, ALLOW_LABEL, AUDIT, CONTAINER_PREFIX, MODE_LABEL};
+use mesh_base::access_rule::{self, ALLOW_LABEL, AUDIT, AccessRule, CONTAINER_PREFIX, MODE_LABEL};
 
 use super::client::{Client, escape};
 use super::columns::{self, Listing, warn};
 use super::table::Output;
 use super::units;
-use crate::types::{Flow, Flows, Service, human_duration};
+use crate::types::{Flow, Flows, Network, Service, human_duration};
 
 /// The nodes read their counts so often.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
@@ -62,8 +62,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let mut flows: Flows = client.get(&format!("/mesh/flows{query}"))?;
     warn_of_silence(&flows);
     if args.suggest {
-        let services = client.get::<Vec<Service>>("/services")?.into_iter().map(|service| service.spec.name);
-        return suggest(&flows.flows, &services.collect(), name.as_deref(), args.output);
+        return suggest(&flows.flows, &enforcement(client)?, name.as_deref(), args.output);
     }
     flows.flows.retain(is_wanted);
     match args.output {
@@ -174,8 +173,22 @@ fn sources<'a>(flows: &'a [Flow], services: &'a BTreeSet<String>) -> BTreeMap<&'
     sources
 }
 
-fn suggest(flows: &[Flow], services: &BTreeSet<String>, only: Option<&str>, output: Output) -> Result<()> {
-    let mut sources = sources(flows, services);
+/// For each service, whether a rule is enforced for it.
+fn enforcement(client: &Client) -> Result<BTreeMap<String, bool>> {
+    let networks: Vec<Network> = client.get("/networks")?;
+    let networks: BTreeMap<_, _> = networks.iter().filter_map(|it| Some((&it.id, it.labels.as_ref()?))).collect();
+    let is_enforced = |Service { spec, .. }: Service| {
+        let own = spec.task_template.networks.iter().filter_map(|it| networks.get(&it.target).copied());
+        let is_enforced = AccessRule::at_ports(&spec.labels, own).is_some_and(|rule| !rule.is_audit);
+        (spec.name, is_enforced)
+    };
+    Ok(client.get::<Vec<Service>>("/services")?.into_iter().map(is_enforced).collect())
+}
+
+/// A service that is open so far gets its rule in audit mode.
+fn suggest(flows: &[Flow], enforced: &BTreeMap<String, bool>, only: Option<&str>, output: Output) -> Result<()> {
+    let services = enforced.keys().cloned().collect();
+    let mut sources = sources(flows, &services);
     sources.retain(|name, _| only.is_none_or(|only| only == *name));
     if flows.iter().any(|flow| flow.source == OTHERS) {
         warn("WARNING: a node had no room for some flows, so sources may be missing");
@@ -184,13 +197,16 @@ fn suggest(flows: &[Flow], services: &BTreeSet<String>, only: Option<&str>, outp
         return columns::json(&sources);
     }
     let command = |(name, sources): (&str, BTreeSet<&str>)| {
-        format!(
-            "meshctl service update --detach --label-add {ALLOW_LABEL}={} {name}",
-            Vec::from_iter(sources).join(",")
-        )
+        let mode = if enforced.get(name) == Some(&true) {
+            String::new()
+        } else {
+            format!("--label-add {MODE_LABEL}={AUDIT} ")
+        };
+        let sources = Vec::from_iter(sources).join(",");
+        format!("meshctl service update --detach {mode}--label-add {ALLOW_LABEL}={sources} {name}")
     };
     columns::lines(sources.into_iter().map(command))?;
-    warn(&format!("Sources that have not connected so far are missing: try the rules first with {MODE_LABEL}={AUDIT}"));
+    warn(&format!("Sources that have not connected so far are missing: watch --drops, then remove {MODE_LABEL}"));
     Ok(())
 }
 

@@ -122,9 +122,18 @@ pub struct Backend {
     /// Its host name and short container id, which resolve like its name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_names: Vec<String>,
-    /// For a standalone container with a [rule](mesh_base::access_rule): its published ports.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub guarded_ports: Vec<Port>,
+    /// Its ports in host mode, if it has a [rule](mesh_base::access_rule).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guard: Option<PortGuard>,
+}
+
+/// What every node needs to refuse its own tasks at the ports of a task. Those may outlast their service's spec, or have no service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortGuard {
+    /// The ports.
+    pub ports: Vec<Port>,
+    /// The labels of its service's rule.
+    pub labels: Labels,
 }
 
 /// A node's description, sent at the start of a session and on every change.

@@ -6,10 +6,11 @@ use mesh_base::access_rule::{AccessRule, CONTAINER_PREFIX};
 use mesh_datapath::Mac;
 use mesh_datapath::desired::Endpoint;
 use mesh_datapath::desired::access::{Access, Publisher, Workload};
-use mesh_model::assignment::Assignments;
+use mesh_model::assignment::{Assignments, Backend};
 use mesh_model::id::{NetworkId, ServiceId, TaskId};
 use mesh_model::meta::Labels;
 use mesh_model::service::Port;
+use mesh_model::task::Task;
 
 use super::{carried, service_name};
 
@@ -53,6 +54,14 @@ fn owner(assignments: &Assignments, mac: Mac) -> Option<(String, &Labels)> {
     let ids = TaskId::with_mac(mac.bytes);
     let local = assignments.tasks.range(ids.clone()).next().map(|(_, assigned)| &assigned.task);
     let backend = assignments.backends.range(ids).next().map(|(_, backend)| backend);
+    owner_of(assignments, backend, local)
+}
+
+fn owner_of<'a>(
+    assignments: &'a Assignments,
+    backend: Option<&Backend>,
+    local: Option<&'a Task>,
+) -> Option<(String, &'a Labels)> {
     let service = backend.map(|it| it.service).or(local.map(|it| it.service_id))?;
     if let Some(service) = service.and_then(|id| assignments.services.get(&id)) {
         return Some((service.name.clone(), &service.labels));
@@ -64,17 +73,23 @@ fn owner(assignments: &Assignments, mac: Mac) -> Option<(String, &Labels)> {
     })
 }
 
-/// The services and standalone containers that have published ports.
+/// The published ports of services, and those of single tasks with a rule.
 fn publishers(assignments: &Assignments) -> Vec<Publisher> {
     let services = assignments.services.values().filter_map(|it| {
         let networks = it.networks.iter().map(|it| it.network_id);
         publisher(assignments, &it.name, &it.labels, networks, &it.endpoint.ports)
     });
-    let containers = assignments.backends.values().filter(|it| !it.guarded_ports.is_empty()).filter_map(|it| {
-        let (name, networks) = (format!("{CONTAINER_PREFIX}{}", it.name), it.networks.iter().map(|it| it.network_id));
-        publisher(assignments, &name, &NO_LABELS, networks, &it.guarded_ports)
+    let mut seen = BTreeSet::new();
+    let tasks = assignments.backends.values().filter_map(|backend| {
+        let (guard, (name, _)) = (backend.guard.as_ref()?, owner_of(assignments, Some(backend), None)?);
+        let service = backend.service.and_then(|id| assignments.services.get(&id));
+        let networks = Vec::from_iter(backend.networks.iter().map(|it| it.network_id));
+        let ports = Vec::from_iter(guard.ports.iter().map(|it| (it.protocol, it.published_port)));
+        seen.insert((name.clone(), networks.clone(), ports)).then_some(())?;
+        let labels = service.map_or(&guard.labels, |service| &service.labels);
+        publisher(assignments, &name, labels, networks.into_iter(), &guard.ports)
     });
-    services.chain(containers).collect()
+    services.chain(tasks).collect()
 }
 
 fn publisher(

@@ -75,7 +75,7 @@ fn a_draining_node_keeps_its_clients_unless_a_living_one_can_have_them() {
         draining: false,
         is_non_serving: false,
         host_names: Vec::new(),
-        guarded_ports: Vec::new(),
+        guard: None,
     };
     let assignments =
         Assignments { backends: [1, 2].map(|it| (backend(it).id, backend(it))).into(), ..Assignments::default() };

@@ -143,7 +143,7 @@ pub(super) fn desired(
                 draining: false,
                 is_non_serving: false,
                 host_names: Vec::new(),
-                guarded_ports: Vec::new(),
+                guard: None,
             };
             endpoints(&backend, false, Some(linked), assignments, &made, &mut desired.endpoints);
         }

@@ -79,7 +79,7 @@ fn backend(number: u8) -> Backend {
         draining: false,
         is_non_serving: false,
         host_names: Vec::new(),
-        guarded_ports: Vec::new(),
+        guard: None,
     }
 }
 

@@ -45,6 +45,8 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
         Err(_) if from == OUTSIDE => None,
         found => Some(found?),
     };
+    let is_network = |name: &str| source.iter().flat_map(|it| &it.networks).any(|it| it.spec.annotations.name == name);
+    let to = to.rsplit_once('.').filter(|(_, network)| is_network(network)).map_or(to, |(name, _)| name);
     let Some(service) = find_destination(&view, source.as_ref(), to) else {
         return Ok(Json(to_other(&view, source.as_ref(), to)));
     };

@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use mesh_base::access_rule::ALLOW_LABEL;
-use mesh_model::assignment::{AssignedTask, Backend, Encryption, Item, ItemKey, PeerNode, ServiceEndpoint};
+use mesh_base::access_rule::{ALLOW_LABEL, is_label};
+use mesh_model::assignment::{AssignedTask, Backend, Encryption, Item, ItemKey, PeerNode, PortGuard, ServiceEndpoint};
 use mesh_model::cluster::{Cluster, esp_udp_port};
 use mesh_model::format;
 use mesh_model::id::{NetworkId, NodeId, TaskId};
@@ -58,12 +58,19 @@ fn guards_ports(view: &Tables, service: &Service) -> bool {
     !service.spec.endpoint.ports.is_empty() && labels.any(|labels| labels.contains_key(ALLOW_LABEL))
 }
 
-/// The same for a standalone container: its ports that tasks can reach, if one of its networks has a rule.
-fn guarded_ports(view: &Tables, task: &Task) -> Vec<Port> {
-    let mut networks = task.networks.iter().filter_map(|it| view.networks().get(it.network_id));
-    let has_rule = task.service_id.is_none() && networks.any(|it| it.spec.annotations.labels.contains_key(ALLOW_LABEL));
-    let ports = task.endpoint.iter().filter(|_| has_rule).flat_map(|endpoint| &endpoint.ports);
-    ports.filter(|port| port.host_ip.is_none_or(|ip| !ip.is_loopback())).cloned().collect()
+/// The same for the ports of one task. `before` has the labels that a removed service had last.
+fn port_guard(view: &Tables, task: &Task, before: Option<&PortGuard>) -> Option<PortGuard> {
+    let is_reached =
+        |port: &&Port| port.publish_mode == PublishMode::Host && port.host_ip.is_none_or(|ip| !ip.is_loopback());
+    let ports: Vec<_> = task.endpoint.as_ref()?.ports.iter().filter(is_reached).cloned().collect();
+    let service = task.service_id.and_then(|service| view.services().get(service));
+    let labels =
+        service.map(|it| &it.spec.annotations.labels).or(before.map(|it| &it.labels)).unwrap_or(&task.service_labels);
+    let networks = task.networks.iter().filter_map(|it| view.networks().get(it.network_id));
+    let has_rule =
+        networks.map(|it| &it.spec.annotations.labels).chain([labels]).any(|it| it.contains_key(ALLOW_LABEL));
+    let labels = labels.iter().filter(|(key, _)| is_label(key)).map(|(key, value)| (key.clone(), value.clone()));
+    (has_rule && !ports.is_empty()).then(|| PortGuard { ports, labels: labels.collect() })
 }
 
 /// The topics of a backend. A node that knows a service must know all its tasks, so that Maglev tables are identical.
@@ -71,10 +78,7 @@ fn backend_topics(view: &Tables, task: &Task) -> Vec<Topic> {
     let service = task.service_id.and_then(|service| view.services().get(service));
     // Connections to the ports of a removed service must drain on every node.
     let mut ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
-    let without = || {
-        let is_ingress = ports.any(|port| port.publish_mode == PublishMode::Ingress);
-        Vec::from_iter((is_ingress || !guarded_ports(view, task).is_empty()).then_some(Topic::All))
-    };
+    let without = || Vec::from_iter(ports.any(|port| port.publish_mode == PublishMode::Ingress).then_some(Topic::All));
     let mut topics = service.map_or_else(without, |service| service_topics(service));
     if topics != [Topic::All] {
         topics.extend(task.networks.iter().map(|attachment| Topic::Network(attachment.network_id)));
@@ -232,6 +236,12 @@ impl AssignmentSet {
         let is_lost = node.is_some_and(|node| node.status.state == NodeState::Down);
         let is_non_serving = is_lost || task.status.state < TaskState::Running;
         let is_known = || view.cluster().is_some_and(|cluster| cluster.format >= format::NON_SERVING_TASKS);
+        let before = match self.feed.item(ItemKey::Backend(task.id)) {
+            Some(Item::Backend(before)) => before.guard.as_ref(),
+            _ => None,
+        };
+        let guard = port_guard(view, task, before);
+        let topics = if guard.is_some() { vec![Topic::All] } else { backend_topics(view, task) };
         let backend = node.filter(|_| !is_non_serving || is_known()).map(|node| {
             Item::Backend(Backend {
                 id: task.id,
@@ -242,10 +252,10 @@ impl AssignmentSet {
                 draining: !wanted,
                 is_non_serving,
                 host_names: if is_non_serving { Vec::new() } else { host_names(task, node.description.as_ref()) },
-                guarded_ports: guarded_ports(view, task),
+                guard,
             })
         });
-        self.feed.put(ItemKey::Backend(task.id), &backend_topics(view, task), backend);
+        self.feed.put(ItemKey::Backend(task.id), &topics, backend);
         let on_node = (TaskState::Assigned..=TaskState::Running).contains(&task.status.state);
         let drained = match (on_node, wanted) {
             (true, false) => self.drained(task),

@@ -48,7 +48,14 @@ const hasEnded = (task) => ['complete', 'shutdown', 'failed', 'rejected', 'orpha
 const taskKind = (task) => (task.state === 'running' ? 'good' : ['failed', 'rejected'].includes(task.state) ? 'bad' : hasEnded(task) ? 'idle' : 'warn');
 const isRolling = (service) => ['updating', 'rollback_started'].includes(service.update?.state);
 const isPaused = (service) => service.update?.state.endsWith('paused');
-const ruleOf = (service) => service.labels[RULE] ?? service.networks.map((it) => it.labels?.[RULE]).find((it) => it !== undefined);
+const hasRule = (service) => [service, ...service.networks].some((it) => it.labels?.[RULE] !== undefined);
+
+// A service without a rule of its own has that of each network.
+function allowed(service) {
+  const text = (labels) => (labels?.[RULE] === undefined ? 'all' : (labels[RULE] || 'no other service')
+    + (/audit/i.test(service.labels[`${RULE}-mode`] ?? labels[`${RULE}-mode`]) ? ' (audit)' : ''));
+  return RULE in service.labels ? text(service.labels) : service.networks.map((it) => `in ${it.name}: ${text(it.labels)}`).join('; ');
+}
 
 // Links the objects, and finds for each service its state and the task that tells why.
 function prepare(picture) {
@@ -68,7 +75,7 @@ function prepare(picture) {
       : lacks || isRolling(service) ? 'warn' : service.running ? 'good' : 'idle';
     service.count = isJob && !service.running ? `${service.completed} completed` : `${service.running}/${service.desired}`;
     service.note = [service.count, isRolling(service) && 'updating', isPaused(service) && 'paused',
-      ruleOf(service) !== undefined && 'rule', service.bytes && `${number(service.bytes)}B/s`].filter(Boolean).join(' · ');
+      hasRule(service) && 'rule', service.bytes && `${number(service.bytes)}B/s`].filter(Boolean).join(' · ');
   }
   return picture;
 }
@@ -149,12 +156,12 @@ function showDetails({ serviceOf, flows }) {
   $('panel').hidden = !service;
   if (!service) return;
   const pairs = (list) => h('dl', {}, list.filter(([, value]) => value !== undefined).flatMap(([name, value]) => [h('dt', {}, name), h('dd', {}, value)]));
-  const list = (items) => items.join(', ') || undefined, rule = ruleOf(service);
+  const list = (items) => items.join(', ') || undefined;
   const own = flows.filter((it) => [it.from, it.to].includes(service.name) && (it.hasConnected || it.connections || it.dropped));
   const outcome = (it) => [it.reasons && badge('bad', it.reasons), it.refused > 0 && badge('warn', `${it.refused} refused`), it.audited > 0 && badge('warn', `${it.audited} audited`)];
   show('details', h('h2', {}, service.name, badge(service.kind, service.count)),
     pairs([['Image', service.image], ['Mode', service.mode], ['Ports', list(service.ports)], ['Networks', list(service.networks.map((it) => it.name))],
-      ['Allows', rule === '' ? 'no other service' : rule], ['Rollout', service.update?.message]]),
+      ['Allows', hasRule(service) ? allowed(service) : undefined], ['Rollout', service.update?.message]]),
     h('h3', {}, 'Tasks'),
     table([], service.tasks.map((task) => [
       link(task.id, service, task.name, { 'data-task': task.id, 'aria-pressed': task.id === view.task }), task.host,
