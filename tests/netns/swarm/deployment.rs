@@ -288,3 +288,16 @@ fn a_rollback_ends_the_retries_of_the_job_that_it_takes_back() {
     nodes.until("the job fails", |nodes| Ok(docker(nodes, "service ps s_job").contains("non-zero exit (2)"))).unwrap();
     assert_has(&nodes.nodes[0].meshctl(&["stack", "rollback", "s", "1"]).unwrap(), &["Removing service s_job"]);
 }
+
+#[test]
+fn a_service_that_fails_while_another_starts_fails_the_deployment() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let once = "deploy: {restart_policy: {condition: none}, update_config: {monitor: 1s}}";
+    let fast = format!("{{image: '{IMAGE}', entrypoint: [sh, -c, 'sleep 4; exit 1'], {once}}}");
+    let slow = format!("{{image: '{IMAGE}', healthcheck: {{test: [CMD, sh, -c, exit 1], start_period: 5m}}}}");
+    let line = ["stack", "deploy", "--detach=false", "--resolve-image=never", "-c", "-", "s"];
+    let file = format!("services: {{fast: {fast}, slow: {slow}}}");
+    let output = nodes.nodes[0].meshctl_command(&line).unwrap().input(file.as_bytes()).attempt().unwrap();
+    assert_has(&output.stderr, &["service s_fast failed", "Stack s has failed"]);
+}

@@ -82,11 +82,17 @@ impl<'a> History<'a> {
 
     fn judge(&self, live: &[Service]) -> Result<&'static str> {
         let tasks = readiness::current_tasks(self.client, self.name)?;
-        let decide = |it: &Service| readiness::decide(it, tasks.get(&it.id).map_or(&[], Vec::as_slice), 0);
-        let found: Vec<_> = live.iter().map(decide).collect();
+        let own = |it: &Service| tasks.get(&it.id).map_or(&[][..], Vec::as_slice);
+        let found: Vec<_> = live.iter().map(|it| readiness::decide(it, own(it), 0)).collect();
+        // Nothing shows that it works, so no rollback may choose it.
+        let is_untried = |(it, found): (&Service, &Readiness)| {
+            let runs = !readiness::is_job(&it.spec) && own(it).iter().any(|task| task.status.state == "running");
+            *found != Readiness::Ready && !own(it).is_empty() && !runs
+        };
         Ok(match found.iter().any(|it| matches!(it, Readiness::Failed(_))) {
             true => FAILED,
             false if found.iter().all(|it| *it == Readiness::Ready) => SUCCEEDED,
+            false if live.iter().zip(&found).any(is_untried) => UNFINISHED,
             false => SUBMITTED,
         })
     }

@@ -160,18 +160,22 @@ pub(super) fn run(
         client.take_doubt();
         let now = Instant::now();
         answered_at = now;
-        for it in watched.iter_mut().filter(|it| is_open(it)) {
+        // One that has converged may still fail while others have not.
+        for it in watched.iter_mut().filter(|it| !matches!(it.state, Readiness::Failed(_))) {
+            let was_ready = it.state == Readiness::Ready;
             let (tasks, before) = (tasks.get(&it.submitted.id).map_or(&[][..], Vec::as_slice), it.status.0.clone());
             it.state = match services.iter().find(|service| service.id == it.submitted.id) {
                 Some(service) => it.observe(service, tasks, timeout, now),
                 None => Readiness::Failed("it was removed".to_owned()),
             };
-            let is_global = it.spec.as_ref().is_some_and(|spec| spec.mode.global.is_some());
-            if it.state == Readiness::Ready && is_global && tasks.is_empty() {
-                warn(&format!("Service {} has no tasks: no node meets its constraints", it.submitted.name));
-            }
             match &it.state {
-                Readiness::Ready => say(format!("verify: Service {} converged", it.submitted.name))?,
+                Readiness::Ready if was_ready => {}
+                Readiness::Ready => {
+                    if tasks.is_empty() && it.spec.as_ref().is_some_and(|spec| spec.mode.global.is_some()) {
+                        warn(&format!("Service {} has no tasks: no node meets its constraints", it.submitted.name));
+                    }
+                    say(format!("verify: Service {} converged", it.submitted.name))?;
+                }
                 Readiness::Failed(_) => failed_at = failed_at.or(Some(now)),
                 Readiness::Pending(_) if it.status.0 != before => {
                     say(format!("{}: {}", it.submitted.name, it.status.0))?
