@@ -57,7 +57,22 @@ pub(crate) fn doubts(view: &Tables, service: &Service) -> Vec<String> {
     let has_rule = AccessRule::at_ports(labels, networks.map(|it| &it.spec.annotations.labels)).is_some();
     let is_unnumbered =
         spec.endpoint.ports.iter().any(|it| it.publish_mode == PublishMode::Host && it.published_port == 0);
+    let host_ports = |service: &Service| {
+        let ports = service
+            .spec
+            .endpoint
+            .ports
+            .iter()
+            .filter(|it| it.publish_mode == PublishMode::Host && it.published_port != 0);
+        BTreeSet::from_iter(ports.map(|it| (it.protocol, it.published_port)))
+    };
+    let guarded = if has_rule { host_ports(service) } else { BTreeSet::new() };
+    let shares = |other: &Arc<Service>| other.id != service.id && !host_ports(other).is_disjoint(&guarded);
     let doubts = [
+        (
+            !guarded.is_empty() && view.services().iter().any(shares),
+            "also closes the port that another service publishes in host mode: give each its own number",
+        ),
         (
             spec.task.container.labels.contains_key(ALLOW_LABEL) && !labels.contains_key(ALLOW_LABEL),
             "has no effect as a container label: use --label, or deploy.labels in Compose",

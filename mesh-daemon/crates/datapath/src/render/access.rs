@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_base::access_rule::AccessRule;
-use mesh_common::access::{PortKey, PortOwner, RuleKey};
+use mesh_common::access::{AUDIT, PortKey, PortOwner, RuleKey};
 use mesh_common::endpoint::EndpointKey;
 use mesh_common::limits;
 use mesh_common::node::VtepKey;
@@ -39,9 +39,8 @@ pub(super) fn render<'a>(
     for publisher in &desired.access.publishers {
         let own = owner(&publisher.name, publisher.rule.as_ref());
         for (protocol, port) in &publisher.ports {
-            // Services may share a port in host mode, on different nodes. Then one with a rule decides.
             let first = tables.port_owners.entry(PortKey::new(protocol.number(), port.to_be_bytes())).or_insert(own);
-            *first = if first.rule == 0 { own } else { *first };
+            *first = stricter(*first, own);
         }
     }
     let mut allowed = rules.iter().flat_map(|(rule, number)| {
@@ -51,6 +50,20 @@ pub(super) fn render<'a>(
     waiting.extend(allowed.next().map(|_| Unresolved::Rules));
     render_shared_addresses(desired, tables);
     services
+}
+
+/// Services may share a port in host mode, on different nodes. No rule may then open the other's port, so two that differ allow nobody.
+fn stricter(first: PortOwner, second: PortOwner) -> PortOwner {
+    /// Has no sources.
+    const CLOSED: u64 = AUDIT + 1;
+    let is_enforced = |owner: PortOwner| owner.rule != 0 && owner.rule & AUDIT == 0;
+    match (is_enforced(first), is_enforced(second)) {
+        (true, true) if first.identity != second.identity && first.rule != second.rule => {
+            PortOwner { rule: CLOSED, ..first }
+        }
+        (false, is_second_enforced) if is_second_enforced || first.rule == 0 => second,
+        _ => first,
+    }
 }
 
 /// The identities that a rule allows: those that it names, and those of `names` that match a pattern.
@@ -71,4 +84,12 @@ fn render_shared_addresses(desired: &Desired, tables: &mut Tables) {
     let shared = all.filter(|ip| !tables.vteps.contains_key(&VtepKey { addr: addr(**ip) }));
     let keys = shared.map(|ip| (AclKey::new(AclKey::SHARED_ADDRS, Subnet::host(*ip).to_prefix()), 1));
     tables.acl.extend(keys.take(limits::ACL as usize / 8));
+}
+
+#[test]
+fn a_shared_port_is_no_more_open_than_either_rule() {
+    for (rules, expected) in [([0, 8], 8), ([8, 0], 8), ([9, 8], 8), ([0, 9], 9), ([8, 8], 8), ([8, 10], 2)] {
+        let [first, second] = [0, 1].map(|at| PortOwner { identity: 5 + at as u64, rule: rules[at] });
+        assert_eq!(stricter(first, second).rule, expected, "{rules:?}");
+    }
 }
