@@ -34,7 +34,9 @@ impl Naming {
             return None;
         }
         let ((sender, answer), host) = (mpsc::channel(), host.to_owned());
-        std::thread::spawn(move || sender.send(Client::new(&host).and_then(|client| client.get("/mesh/names"))));
+        std::thread::spawn(move || {
+            sender.send(Client::new(&host).and_then(|client| client.get("/mesh/names"))).is_ok()
+        });
         Some(Names(answer.recv_timeout(DAEMON_TIMEOUT).ok().and_then(Result::ok).unwrap_or_default()))
     }
 }

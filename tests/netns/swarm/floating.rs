@@ -421,6 +421,6 @@ fn a_holder_that_loses_its_public_side_hands_its_addresses_over() {
     port(0, "up");
     nodes.until_standby(0).unwrap();
     // The link keeps its carrier.
-    port(1, "nomaster");
+    port(1, "nomaster arp off");
     until_moved(0);
 }

@@ -134,17 +134,7 @@ pub(super) fn desired(
     for assigned in assignments.tasks.values().filter(|assigned| !is_known(assigned.task.id)) {
         if let Some(linked) = links.get(&assigned.task.id) {
             let serves = linked.ready && assigned.task.desired_state == TaskState::Running;
-            let backend = Backend {
-                id: assigned.task.id,
-                name: assigned.task.name(),
-                service: assigned.task.service_id.filter(|_| serves),
-                node: facts.node,
-                networks: assigned.task.networks.clone(),
-                draining: false,
-                is_non_serving: false,
-                host_names: Vec::new(),
-                guard: None,
-            };
+            let backend = own_backend(&assigned.task, facts.node, serves);
             endpoints(&backend, false, Some(linked), assignments, &made, &mut desired.endpoints);
         }
     }
@@ -157,6 +147,21 @@ pub(super) fn desired(
         *omitted.entry(wrong.to_string()).or_default() += 1;
     }
     (desired, omitted)
+}
+
+/// A local task that the managers do not list as serving yet.
+fn own_backend(task: &mesh_model::task::Task, node: NodeId, serves: bool) -> Backend {
+    Backend {
+        id: task.id,
+        name: task.name(),
+        service: task.service_id.filter(|_| serves),
+        node,
+        networks: task.networks.clone(),
+        draining: false,
+        is_non_serving: false,
+        host_names: Vec::new(),
+        guard: None,
+    }
 }
 
 /// Adds each service once per network. Returns the pairs added, and whether the service publishes ports.
