@@ -267,9 +267,12 @@ impl Holder {
 
     /// A node that can send but not receive takes all others for dead, and must not draw the clients to itself.
     async fn is_deaf(&mut self, link: &Link, situation: &Situation<'_>) -> bool {
-        situation.others.count > 0
-            && situation.silence >= SILENCE_TIMEOUT
-            && self.gateway_answers(link).await == Some(false)
+        if situation.others.count == 0 || situation.silence < SILENCE_TIMEOUT {
+            return false;
+        }
+        // An answer from before the silence says nothing of its cause.
+        self.gateway.take_if(|(at, _)| at.elapsed() > situation.silence);
+        self.gateway_answers(link).await == Some(false)
     }
 
     async fn gateway_answers(&mut self, link: &Link) -> Option<bool> {
