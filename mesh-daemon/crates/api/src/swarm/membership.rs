@@ -1,6 +1,7 @@
 //! `/swarm`: init, join, inspect, update, unlock and leave.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
@@ -171,6 +172,9 @@ fn is_token(token: &str) -> bool {
 
 pub(crate) async fn leave(State(api): Api, params: Params) -> Result<StatusCode, Error> {
     let force = params.flag("force");
+    if !force {
+        until_demoted(&api).await;
+    }
     let local = api.node.local();
     match local.node_state {
         LocalNodeState::Outside => return Err(Error::unavailable("This node is not part of a swarm")),
@@ -185,6 +189,24 @@ pub(crate) async fn leave(State(api): Api, params: Params) -> Result<StatusCode,
     }
     api.membership.leave().await?;
     Ok(StatusCode::OK)
+}
+
+/// Lets a demotion take effect that the swarm has accepted: `node demote` returns before that.
+async fn until_demoted(api: &ApiContext) {
+    const DEMOTION_TIMEOUT: Duration = Duration::from_secs(15);
+    const POLL_INTERVAL: Duration = Duration::from_millis(20);
+    let (own, store) = (api.node.local().node_id, api.node.stores().borrow().clone());
+    let is_demoted = |store: mesh_store::Store| {
+        own.and_then(|own| store.view().nodes().get(own).map(|node| node.spec.role)) == Some(Role::Worker)
+    };
+    // Without a store the manager has stopped already, or there is none.
+    if store.is_some_and(|store| !is_demoted(store)) {
+        return;
+    }
+    let deadline = tokio::time::Instant::now() + DEMOTION_TIMEOUT;
+    while api.node.local().node_state == LocalNodeState::Manager && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Fails if there are standalone containers, because leaving the swarm would silently delete them.
