@@ -262,9 +262,10 @@ async fn stats_are_of_the_container(bed: &Testbed) {
     wanted.resources.limits.memory_bytes = 64 << 20;
     let id = bed.start(&wanted).await;
     let mut last = Default::default();
-    bed.until("processor time is counted", async || {
+    bed.until("processor time is counted, and one process", async || {
         last = bed.runtime.stats(&id).await.unwrap();
-        last.cpu_ns > 10_000_000
+        // The threads of runc use that much too, until it has replaced itself by the program.
+        last.cpu_ns > 10_000_000 && last.pids == 1
     })
     .await;
     assert_eq!((last.pids, last.memory_limit), (1, Some(64 << 20)));
