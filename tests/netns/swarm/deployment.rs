@@ -301,3 +301,19 @@ fn a_service_that_fails_while_another_starts_fails_the_deployment() {
     let output = nodes.nodes[0].meshctl_command(&line).unwrap().input(file.as_bytes()).attempt().unwrap();
     assert_has(&output.stderr, &["service s_fast failed", "Stack s has failed"]);
 }
+
+#[test]
+fn a_rollback_leaves_a_job_that_is_under_way() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    for job in [String::new(), format!("job: {{image: '{IMAGE}', deploy: {{mode: replicated-job}}}}")] {
+        let file = format!("services: {{web: {{image: '{IMAGE}', labels: {{a: {}}}}}, {job}}}", job.len());
+        let line = ["stack", "deploy", "--resolve-image=never", "-c", "-", "s"];
+        nodes.nodes[0].meshctl_command(&line).unwrap().input(file.as_bytes()).run().unwrap();
+    }
+    let runs = |nodes: &Nodes| Ok(docker(nodes, "service ps s_job").contains("Running"));
+    nodes.until("the job runs", runs).unwrap();
+    let output = nodes.nodes[0].meshctl_command(&["stack", "rollback", "s", "1"]).unwrap().run().unwrap();
+    assert_has(&output.stderr, &["Job s_job is under way"]);
+    assert!(runs(&nodes).unwrap());
+}

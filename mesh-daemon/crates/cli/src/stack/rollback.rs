@@ -1,6 +1,7 @@
 //! `meshctl stack rollback`: deploys the specs of an earlier revision. Jobs, volumes and networks stay as they are.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 
@@ -14,6 +15,10 @@ use super::namespace::Namespace;
 use super::readiness::{self, Readiness, is_job};
 use super::{difference, port_conflicts};
 use crate::types::{Network, Payload, Revision, Service, ServiceSpec};
+
+/// How long a rollback waits for the present attempt of a job that it removes.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -31,7 +36,10 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     history.existing()?;
     let number = args.revision.map_or_else(|| previous(&history, &live), |number| Ok(Some(number)))?;
     let number = number.with_context(|| {
-        format!("stack {0} has no earlier revision that worked: see `meshctl stack history {0}`", args.stack)
+        format!(
+            "stack {0} has no earlier revision that worked and differs from what runs: see `meshctl stack history {0}`",
+            args.stack
+        )
     })?;
     to(client, &name, number, &args.options)
 }
@@ -109,8 +117,26 @@ pub(super) fn to(client: &Client, name: &Namespace<'_>, number: u64, options: &D
         return deployment.print_plan(client);
     }
     history.keep_live(&live)?;
+    let busy = busy_jobs(client, name, &deployment.pruned)?;
+    for job in deployment.pruned.extract_if(.., |service| busy.contains(&service.id)) {
+        warn(&format!("Job {0} is under way, and is left to finish: `meshctl service rm {0}` ends it", job.spec.name));
+    }
     deployment.prune(client)?;
     deployment.run(client, options, &format!("rollback to {number}"))?.1
+}
+
+/// The ids of the jobs among `services` whose present attempt does not end soon. A migration must not be cut off.
+fn busy_jobs(client: &Client, name: &Namespace<'_>, services: &[Service]) -> Result<BTreeSet<String>> {
+    let (begun, mut busy) =
+        (Instant::now(), BTreeSet::from_iter(services.iter().filter(|it| is_job(&it.spec)).map(|it| it.id.clone())));
+    while !busy.is_empty() && begun.elapsed() < ATTEMPT_TIMEOUT {
+        std::thread::sleep(POLL_INTERVAL);
+        let tasks = readiness::current_tasks(client, name)?;
+        busy.retain(|id| {
+            tasks.get(id).into_iter().flatten().any(|task| ["starting", "running"].contains(&&*task.status.state))
+        });
+    }
+    Ok(busy)
 }
 
 /// Names what the specs need and the swarm no longer has.
