@@ -20,9 +20,11 @@ shared! {
         pub port: [u8; 2],
         /// The protocol.
         pub proto: u16,
+        /// The number of the node that has it in host mode, [`PortKey::ALL_NODES`] or [`PortKey::SOME_NODE`].
+        pub node: u32,
     }
 
-    /// Value of `PORT_OWNERS`: the service that a task reaches by that port at an address of any node.
+    /// Value of `PORT_OWNERS`: the service that a task reaches by that port.
     pub struct PortOwner {
         /// Its identity.
         pub identity: u64,
@@ -87,9 +89,14 @@ pub mod outcome {
 }
 
 impl PortKey {
+    /// Each port has this entry, which applies at the nodes that have no other.
+    pub const ALL_NODES: u32 = u32::MAX;
+    /// The entry for addresses that several nodes have.
+    pub const SOME_NODE: u32 = u32::MAX - 1;
+
     /// The key of a port.
     #[inline(always)]
-    pub const fn new(proto: u8, port: [u8; 2]) -> Self {
-        Self { port, proto: proto as u16 }
+    pub const fn new(proto: u8, port: [u8; 2], node: u32) -> Self {
+        Self { port, proto: proto as u16, node }
     }
 }

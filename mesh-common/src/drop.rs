@@ -89,5 +89,7 @@ numbered_enum! {
         /// The destination has the label `mesh.allow-from`, and the sending node has no such task, or this node has not learned of
         /// it yet. The drop is silent, so a TCP client retries.
         UnknownSender = 40,
+        /// The service is asleep, or is waking. The daemon sends a copy of the packet once a task runs.
+        Asleep = 41,
     }
 }

@@ -3,7 +3,7 @@
 //! The types of [`crate::header`] are not listed: RFCs define them.
 
 use crate::abi::Layout;
-use crate::{access, addr, endpoint, esp, event, flow, limits, node, route, service, stats};
+use crate::{access, addr, endpoint, esp, event, flow, limits, node, route, service, sleep, stats};
 
 /// Every shared type.
 pub const LAYOUTS: &[Layout] = &[
@@ -35,6 +35,7 @@ pub const LAYOUTS: &[Layout] = &[
     access::PortOwner::LAYOUT,
     access::PairKey::LAYOUT,
     access::DatagramKey::LAYOUT,
+    sleep::HeldPacket::LAYOUT,
     flow::Flow::LAYOUT,
     flow::FlowSet::LAYOUT,
     flow::NewFlowRate::LAYOUT,
@@ -86,5 +87,7 @@ pub const LIMITS: &[Limit] = limits![
     RULES,
     PORT_OWNERS,
     PAIRS,
-    DATAGRAMS
+    DATAGRAMS,
+    HELD_BYTES,
+    HELD_PER_SECOND
 ];

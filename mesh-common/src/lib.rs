@@ -26,11 +26,12 @@ pub mod parse;
 pub mod resolver;
 pub mod route;
 pub mod service;
+pub mod sleep;
 pub mod stats;
 
 /// Version of the layouts in this crate. It is part of the pin path, so that an upgrade never misreads a map. `cargo xtask gen` refuses
 /// a layout change without a new version.
-pub const ABI_VERSION: u32 = 14;
+pub const ABI_VERSION: u32 = 15;
 
 #[cfg(test)]
 extern crate std;

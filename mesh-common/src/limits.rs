@@ -56,5 +56,9 @@ pub const PORT_OWNERS: u32 = 131_072;
 pub const PAIRS: u32 = 8_192;
 /// UDP and ICMP flows between tasks. The least recently used one is evicted, and a rule may then deny its replies.
 pub const DATAGRAMS: u32 = 32_768;
+/// Size of the ring buffer of packets to sleeping services. Clients repeat those that find it full.
+pub const HELD_BYTES: u32 = 262_144;
+/// Packets per second and sleeping service that the daemon gets. Clients repeat further ones.
+pub const HELD_PER_SECOND: u32 = 64;
 
 const _: () = assert!(crate::counter::Counter::COUNT <= COUNTED && crate::drop::DropReason::COUNT <= COUNTED);

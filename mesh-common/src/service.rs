@@ -136,6 +136,8 @@ pub mod service_flag {
     pub const STRONG_HOST: u16 = 16;
     /// An update has changed the target port, and tasks from before it keep theirs: see [`super::TargetKey`].
     pub const FORMER_TARGET: u16 = 32;
+    /// The service sleeps and has no task for new flows, whose first packets go to the daemon: see [`crate::sleep`].
+    pub const HOLDS: u16 = 64;
     /// A published port whose packets cross between nodes only in ESP.
     pub const ENCRYPTED: u16 = 0x100;
     /// The algorithms for which the ingress node stores its selection.

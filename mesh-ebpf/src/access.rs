@@ -12,6 +12,7 @@ use mesh_common::access::{
 };
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::drop::DropReason;
+use mesh_common::endpoint::Endpoint;
 use mesh_common::header::{proto, tcp_flag};
 use mesh_common::limits;
 use mesh_common::service::AclKey;
@@ -75,7 +76,8 @@ pub(crate) fn count(decision: &Decision) {
 
 #[inline(always)]
 pub(crate) fn count_drop(ctx: &PacketContext, reason: DropReason) {
-    if ctx.traffic != Traffic::Other {
+    // A held packet is counted when it is sent again.
+    if ctx.traffic != Traffic::Other && reason != DropReason::Asleep {
         count_pair(u32::from(outcome::DROPPED) + reason as u32);
     }
 }
@@ -221,11 +223,16 @@ fn destination_mac(ctx: &PacketContext) -> Mac {
 #[inline(always)]
 fn port_owner(headers: &Headers) -> Option<&'static PortOwner> {
     // SAFETY: as in `maps::vtep`.
-    let owner = unsafe { PORT_OWNERS.get(PortKey::new(headers.ip.proto, headers.transport.ports.dst)) }?;
-    is_of_node(&headers.ip.dst).then_some(owner)
+    let at = |node| unsafe { PORT_OWNERS.get(PortKey::new(headers.ip.proto, headers.transport.ports.dst, node)) };
+    let everywhere = at(PortKey::ALL_NODES)?;
+    Some(at(node_of(&headers.ip.dst)?).unwrap_or(everywhere))
 }
 
+/// None for an address outside the swarm.
 #[inline(always)]
-fn is_of_node(addr: &Addr) -> bool {
-    maps::is_local(*addr) || maps::vtep(*addr).is_some() || maps::acl_allows(AclKey::SHARED_ADDRS, addr)
+fn node_of(addr: &Addr) -> Option<u32> {
+    if maps::acl_allows(AclKey::SHARED_ADDRS, addr) {
+        return Some(PortKey::SOME_NODE);
+    }
+    if maps::is_local(*addr) { Some(Endpoint::LOCAL) } else { maps::vtep(*addr).copied() }
 }

@@ -104,7 +104,7 @@ fn outward(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn host_lend(ctx: TcContext) -> i32 {
     let packet = TcPacket::new(&ctx);
-    if let Some(code) = segmentation::end(packet) {
+    if let Some(code) = segmentation::end(packet).or_else(|| lb::sleep::replay(packet)) {
         return code.cast_signed();
     }
     slow_path::run::<HostSnat, _>(packet, Miss::NONE).cast_signed()

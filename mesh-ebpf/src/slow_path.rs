@@ -50,6 +50,9 @@ pub(crate) fn run<H: Hook<P>, P: Finish>(packet: P, miss: Miss) -> u32 {
     ) {
         core::hint::cold_path();
         access::count_drop(ctx, reason);
+        if !P::IS_XDP && H::BALANCES && reason == DropReason::Asleep {
+            lb::sleep::hold(&packet, ctx);
+        }
         return reject_or_drop::<H, P>(packet, ctx, reason);
     }
     access::count(&ctx.decision);

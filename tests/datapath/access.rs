@@ -9,7 +9,8 @@ use mesh_common::access::{OUTSIDE, PairKey, outcome};
 use mesh_common::drop::DropReason::{self, NoBackend, NotAllowed, UnknownProtocol, UnknownSender};
 use mesh_common::limits;
 use mesh_daemon::access_rule::AccessRule;
-use mesh_daemon::datapath::desired::access::identity;
+use mesh_daemon::datapath::desired::Protocol;
+use mesh_daemon::datapath::desired::access::{Publisher, identity};
 
 use crate::check::{check, turns_back};
 use crate::fixtures::{
@@ -232,4 +233,23 @@ fn a_service_without_tasks_has_its_drops_and_a_full_table_counts_under_one_row()
     }
     let pairs = site.nodes[0].pairs().unwrap();
     assert_eq!((pairs.values().sum::<u64>(), pairs[&PairKey::ZERO] > 0), (scanned + 1, true));
+}
+
+#[test]
+fn a_port_in_host_mode_has_the_rule_of_the_task_on_that_node() {
+    let mut site = site(&TASKS, false);
+    site.topology.host_ports = Vec::from([(0, "host11"), (1, "host12")].map(|(node, source)| Publisher {
+        name: format!("for_{source}"),
+        node: Some(crate::fixtures::name(node)),
+        ports: vec![(Protocol::Tcp, 9000)],
+        rule: Some(AccessRule { sources: [source.to_owned()].into(), is_audit: false }),
+    }));
+    site.apply();
+    for (node, allowed) in [(0, &[11][..]), (1, &[12]), (2, &[11, 12]), (FLOATING, &[])] {
+        for from in [11, 12] {
+            let syn = tcp(&*at(&V4.host(from), 40_000), &*at(&V4.node(node), 9000)).syn();
+            let expected = (!allowed.contains(&from)).then_some(NotAllowed);
+            assert_eq!(refusal(&send(&site, from, ROUTER, syn)), expected, "{from} to node {node}");
+        }
+    }
 }

@@ -11,7 +11,7 @@ use harness::prog_test_run::{Hook, Node, TestNamespace};
 use mesh_common::addr::Mac;
 use mesh_daemon::access_rule::AccessRule;
 use mesh_daemon::datapath::Desired;
-use mesh_daemon::datapath::desired::access::{Access, Publisher, Workload};
+use mesh_daemon::datapath::desired::access::{Access, Publisher, Sleeper, Workload};
 use mesh_daemon::datapath::desired::{
     EgressRules, Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Scope, Service, Subnet,
 };
@@ -169,6 +169,9 @@ pub(crate) struct Topology {
     pub(crate) esp_udp_port: Option<NonZeroU16>,
     /// By the name of a service, or by `hostN` for a task of none.
     pub(crate) rules: BTreeMap<&'static str, AccessRule>,
+    /// The guarded ports of single tasks.
+    pub(crate) host_ports: Vec<Publisher>,
+    pub(crate) sleepers: Vec<Sleeper>,
 }
 
 impl Topology {
@@ -190,6 +193,8 @@ impl Topology {
             scope: Scope::Swarm,
             esp_udp_port: None,
             rules: BTreeMap::new(),
+            host_ports: Vec::new(),
+            sleepers: Vec::new(),
         }
     }
 
@@ -274,11 +279,17 @@ impl Topology {
         });
         let publishers = self.services.iter().map(|Service { name, ports, .. }| Publisher {
             name: name.clone(),
+            node: None,
             ports: ports.iter().map(|port| (port.protocol, port.published)).collect(),
             rule: rule(name),
         });
         let floating = BOTH.map(|family| ip(&family.node(FLOATING))).to_vec();
-        Access { workloads: tasks.chain(services).collect(), publishers: publishers.collect(), floating }
+        Access {
+            workloads: tasks.chain(services).collect(),
+            publishers: publishers.chain(self.host_ports.clone()).collect(),
+            sleepers: self.sleepers.clone(),
+            floating,
+        }
     }
 
     /// What the kernel of a node would say.

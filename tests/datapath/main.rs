@@ -29,6 +29,7 @@ mod regressions;
 mod reject;
 mod retarget;
 mod routing;
+mod sleep;
 mod stats;
 mod tunnel;
 mod verifier_complexity;

@@ -6,6 +6,7 @@
 
 #![expect(clippy::print_stdout, reason = "the demo prints to the terminal")]
 
+mod autoscale;
 mod datapath;
 mod environment;
 mod shipping;

@@ -66,6 +66,7 @@ pub(crate) fn play(cli: Cli, end: End) -> Result<()> {
     power_on(&mut demo)?;
     update(&demo)?;
     crate::shipping::play(&demo)?;
+    crate::autoscale::play(&demo)?;
     lose_the_manager(&mut demo)?;
     take_down(&demo)?;
     drop(demo);

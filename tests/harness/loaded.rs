@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context as _, Result};
-use aya::maps::{Array, HashMap, Map, MapData, PerCpuArray, PerCpuHashMap, PerCpuValues};
+use aya::maps::{Array, HashMap, Map, MapData, PerCpuArray, PerCpuHashMap, PerCpuValues, RingBuf};
 use aya::{Ebpf, Pod};
 use mesh_common::access::{DatagramKey, PairKey};
 use mesh_common::flow::{FlowSet, NewFlowRate};
@@ -108,6 +108,13 @@ pub(crate) fn set_per_cpu<V: Pod>(pins: &Pins, name: &str, value: V) -> Result<(
 /// Flushes conntrack.
 pub(crate) fn forget(pins: &Pins) -> Result<()> {
     clear::<FlowSet>(pins, maps::FLOWS, u32::MAX)
+}
+
+/// Empties the ring buffer of held packets and resets its rate limits. Returns how many it had.
+pub(crate) fn take_held(pins: &Pins) -> Result<usize> {
+    clear::<u64>(pins, "HELD_RATE", u32::MAX)?;
+    let mut ring: RingBuf<MapData> = opened(pins, maps::HELD)?.try_into()?;
+    Ok(std::iter::from_fn(|| ring.next().map(drop)).count())
 }
 
 /// Dates all flows back.

@@ -239,6 +239,14 @@ impl Node {
         loaded::set_per_cpu(&self.pins, maps::NEW_FLOW_RATE, rate)
     }
 
+    /// Takes the packets that wait for the daemon, and counts them.
+    ///
+    /// # Errors
+    /// The map cannot be opened.
+    pub fn held(&self) -> Result<usize> {
+        loaded::take_held(&self.pins)
+    }
+
     /// Reads the counters.
     ///
     /// # Errors

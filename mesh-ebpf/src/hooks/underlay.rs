@@ -80,8 +80,8 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut Packet
         pass::<P>(ctx, ctx.frontend.dependency);
         return Ok(());
     }
-    // Only TC can send to the XFRM interface.
-    if P::IS_XDP && ctx.frontend.has(service_flag::ENCRYPTED) {
+    // Only TC can send to the XFRM interface, and hold a packet.
+    if P::IS_XDP && ctx.frontend.has(service_flag::ENCRYPTED | service_flag::HOLDS) {
         pass::<P>(ctx, ctx.frontend.dependency);
         return Ok(());
     }

@@ -7,6 +7,7 @@ pub(crate) mod backend_selector;
 pub(crate) mod flood;
 pub(crate) mod local_delivery;
 pub(crate) mod persistence;
+pub(crate) mod sleep;
 
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::cache::Dependency;
@@ -66,6 +67,9 @@ pub(crate) fn balance<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<
     persistence::prefetch(&ctx.headers, &ctx.frontend);
     ctx.decision.action.ops |= op::COUNT_SERVICE;
     ctx.decision.action.service_stats = ctx.frontend.service.stats_id;
+    if ctx.frontend.has(service_flag::HOLDS) && ctx.headers.has_ports() && !ctx.headers.is_midstream() {
+        return Err(DropReason::Asleep);
+    }
     let Some((index, slot)) = slot(ctx, ctx.frontend.service.ingress_slots()) else {
         return if is_host_connection(packet, ctx) { Ok(()) } else { Err(DropReason::NoBackend) };
     };

@@ -1,6 +1,7 @@
 //! Cluster benchmarks: detection and recovery times and resource use on five real nodes; separately, a leader of a
 //! thousand nodes in one process.
 
+mod autoscale;
 mod backends;
 mod client;
 mod failures;
@@ -33,6 +34,7 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
     let mut rows = of_five(effort)?;
     rows.extend(of_one(effort)?);
     rows.extend(floating::rows(effort).context("floating addresses")?);
+    rows.extend(autoscale::rows(effort).context("autoscaling")?);
     Ok(table(&rows))
 }
 

@@ -35,7 +35,7 @@ pub(super) fn until_line(nodes: &Nodes, line: &str, parts: &[&str]) -> bool {
 }
 
 /// Creates a service with one task on a node; the task's namespace.
-fn task(nodes: &Nodes, name: &str, at: usize, more: &str) -> Netns {
+pub(super) fn task(nodes: &Nodes, name: &str, at: usize, more: &str) -> Netns {
     let place = format!("--constraint node.hostname=={}", nodes.nodes[at].host.name);
     docker(nodes, &format!("service create -d -q --name {name} --network net {place} {more}{IMAGE}"));
     nodes.until_running(0, name, 1).unwrap();
@@ -136,6 +136,16 @@ fn check_former_port(nodes: &Nodes, allowed: &Netns, denied: &Netns) {
     task(nodes, "old", 1, &format!("--label mesh.allow-from=shop_web -p {} ", port(8601)));
     let reaches = |from| ask(from, Transport::Tcp, nodes.nodes[1].host.ip4, 8601).is_ok();
     nodes.until("only one reaches the port", |_| Ok(reaches(allowed) && !reaches(denied))).unwrap();
+    // Another node has the same port for a service without a rule, and a third port for one without a network.
+    task(nodes, "open", 0, &format!("-p {} ", port(8601)));
+    let bare = format!("--label mesh.allow-from=shop_web --constraint node.hostname==node2 -p {}", port(8603));
+    docker(nodes, &format!("service create -d -q --name bare {bare} {IMAGE}"));
+    let at = |from, node: usize, port| ask(from, Transport::Tcp, nodes.nodes[node].host.ip4, port).is_ok();
+    nodes
+        .until("each port has its own rule", |_| {
+            Ok(at(denied, 0, 8601) && at(allowed, 1, 8603) && !at(denied, 1, 8603))
+        })
+        .unwrap();
     // The successor fails, so the task stays.
     let change = format!("--publish-rm {} --publish-add {}", port(8601), port(8602));
     docker(nodes, &format!("service update -d --update-order start-first --entrypoint absent {change} old"));

@@ -3,6 +3,7 @@
 mod access;
 mod alerts;
 mod api_socket;
+mod autoscale;
 mod changes;
 mod clients;
 mod clouds;

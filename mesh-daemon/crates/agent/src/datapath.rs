@@ -1,8 +1,10 @@
 //! Reconciles the data path with the desired state and publishes the applied version.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use mesh_base::report::chain;
 use mesh_datapath::attach::AttachOptions;
 use mesh_datapath::reconcile::{Datapath, DatapathError};
@@ -11,6 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::load::Traffic;
 use super::snapshot::AgentSnapshot;
 
 /// Reconcile interval without changes: interfaces and neighbours may have changed in the kernel.
@@ -71,11 +74,26 @@ impl DatapathDriver {
         Ok(datapath.map_or(Ok(()), |datapath| datapath.sample_pairs(&mut history))?)
     }
 
+    /// Notes which of the services that may sleep have traffic. One that a client has begun to wait for is reported at once.
+    fn report_demand(&self, datapath: &Datapath, desired: &Desired, traffic: &mut Traffic) {
+        let mut counts = BTreeMap::new();
+        if !desired.access.sleepers.is_empty() {
+            counts = datapath.packets_to_sleepers(desired);
+            self.snapshot.pairs.lock().add_flows(&mut counts);
+        }
+        let (used, awaited) = (traffic.used(counts), datapath.sleepers.awaited(desired));
+        self.snapshot.load.send_if_modified(|report| {
+            let is_urgent = !awaited.is_subset(&report.awaited);
+            (report.used, report.awaited) = (used, awaited);
+            is_urgent
+        });
+    }
+
     /// Reconciles until the sender of the desired state is dropped.
     pub(super) async fn run(&self, mut wanted: watch::Receiver<Option<Desired>>) {
         let _permit = self.snapshot.datapath.lock().await;
         let mut datapath: Option<Datapath> = None;
-        let (mut last_error, mut failures) = (String::new(), 0_u32);
+        let (mut last_error, mut failures, mut traffic) = (String::new(), 0_u32, Traffic::default());
         loop {
             let now = wanted.borrow_and_update().clone();
             // A leaving node removes the pins itself, after dropping the sender.
@@ -89,6 +107,7 @@ impl DatapathDriver {
                     None => self.start(&desired, wanted.clone()).await.map(|started| datapath = Some(started)),
                 };
                 let done = done.and_then(|()| self.sample_pairs(datapath.as_mut(), &desired));
+                datapath.iter().for_each(|datapath| self.report_demand(datapath, &desired, &mut traffic));
                 let keys_flushed = datapath.as_ref().and_then(Datapath::keys_flushed);
                 self.keys_flushed.send_if_modified(|was| std::mem::replace(was, keys_flushed) != keys_flushed);
                 self.snapshot.put_map_usage(datapath.as_ref().map(Datapath::usage).unwrap_or_default());
@@ -120,8 +139,12 @@ impl DatapathDriver {
                     }
                 }
             }
-            if matches!(tokio::time::timeout(RESYNC_INTERVAL, wanted.changed()).await, Ok(Err(_))) {
-                return;
+            let awaited = OptionFuture::from(datapath.as_mut().map(|datapath| datapath.sleepers.until_awaited()));
+            tokio::select! {
+                changed = tokio::time::timeout(RESYNC_INTERVAL, wanted.changed()) => if matches!(changed, Ok(Err(_))) {
+                    return;
+                },
+                Some(()) = awaited => {}
             }
         }
     }

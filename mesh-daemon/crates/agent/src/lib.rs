@@ -19,6 +19,7 @@ mod host_names;
 mod ipv6;
 mod ledger;
 mod linger;
+mod load;
 mod local_networks;
 mod loopback_proxy;
 mod mtu;
@@ -79,7 +80,7 @@ use self::peers::Peers;
 use self::reporter::StatusReporter;
 use self::running::Running;
 use self::session::{Session, SessionMessage};
-use self::task::{Targets, TaskContext, VethSpecs};
+use self::task::{TaskContext, VethSpecs};
 use self::veth::VethManager;
 use self::worker::Worker;
 
@@ -270,7 +271,7 @@ async fn shut_down(mut components: JoinSet<()>, mut saver: JoinSet<()>) {
     }
 }
 
-/// Starts the session, the data path driver and image garbage collection under the supervisor.
+/// Starts the session, the data path driver, the load sampler and image garbage collection under the supervisor.
 fn supervise(
     config: &AgentConfig,
     session: Session,
@@ -286,6 +287,13 @@ fn supervise(
     let (supervisor, stop) = (config.supervisor.clone(), ending.clone());
     datapath::run_blocking(&mut running, async move {
         supervisor.supervise("the data path", &stop, || done(driver.run(wants.clone()))).await;
+    });
+    let (supervisor, stop, runtime) = (config.supervisor.clone(), ending.clone(), Arc::clone(&config.runtime));
+    let snapshot = config.snapshot.clone();
+    running.spawn(async move {
+        supervisor
+            .supervise("the load sampler", &stop, || done(load::sample(Arc::clone(&runtime), snapshot.clone())))
+            .await;
     });
     let (supervisor, stop, runtime) = (config.supervisor.clone(), ending.clone(), Arc::clone(&config.runtime));
     running.spawn(async move {
@@ -378,7 +386,6 @@ async fn shared(
         links,
         veth_specs: veth_specs(config, Arc::clone(&own)),
         own,
-        targets: targets(config.snapshot.clone()),
     })
 }
 
@@ -437,8 +444,4 @@ fn veth_specs(config: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -
         all.iter_mut().for_each(|veth_spec| veth_spec.host = host);
         Ok(all)
     })
-}
-
-fn targets(snapshot: AgentSnapshot) -> Targets {
-    Box::new(move |assigned| readiness::targets(assigned, &snapshot.read().assignments))
 }

@@ -181,8 +181,10 @@ impl Session {
         let mut down = link.session(sent, REGISTER_TIMEOUT).await?;
         let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
         heartbeat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut load = self.snapshot.load.subscribe();
         // Statuses sent in the previous session may be lost.
         let (mut reported, mut acknowledged) = (0, 0);
+
         self.report(&up, &mut reported).await;
         loop {
             tokio::select! {
@@ -209,6 +211,10 @@ impl Session {
                         send(&up, AgentMessage::Applied(version)).await;
                     }
                 },
+                Ok(()) = load.changed() => {
+                    let report = json(&*load.borrow_and_update());
+                    send(&up, AgentMessage::Load(report)).await;
+                }
                 changed = self.announcement.changed() => if changed.is_ok() {
                     let description = json(&*self.announcement.borrow_and_update());
                     send(&up, AgentMessage::Description(description)).await;

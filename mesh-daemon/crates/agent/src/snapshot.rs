@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use mesh_datapath::pair_history::PairHistory;
 use mesh_dns::{Counters, Resolver};
 use mesh_model::assignment::{Assignments, PeerNode};
+use mesh_model::autoscale::LoadReport;
 use mesh_model::firewall::RuleSets;
 use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use mesh_model::service::{Protocol, PublishMode};
@@ -36,6 +37,8 @@ pub struct AgentSnapshot {
     pub(super) datapath: Arc<tokio::sync::Mutex<()>>,
     /// Who has talked to whom. Apart from the status, because nobody waits for it.
     pub pairs: Arc<parking_lot::Mutex<PairHistory>>,
+    /// The next load report. Only the session waits for it.
+    pub(super) load: watch::Sender<LoadReport>,
 }
 
 #[derive(Default)]
@@ -358,6 +361,7 @@ impl AgentSnapshot {
     /// Resets the status after the agent has stopped. What describes the containers and the data path stays, as they do.
     pub fn end(&self) {
         *self.pairs.lock() = PairHistory::default();
+        self.load.send_replace(LoadReport::default());
         self.write(|status| {
             let AgentStatus { mut assignments, publishing, linked, map_usage, path_mtu, .. } = std::mem::take(status);
             // The next agent may belong to another swarm.

@@ -18,6 +18,15 @@ wire! {
         update_status "UpdateStatus"?: Option<UpdateStatus>,
         service_status "ServiceStatus"?: Option<ServiceStatus>,
         job_status "JobStatus"?: Option<JobStatus>,
+        autoscale "Autoscale"?: Option<Autoscale>,
+    }
+
+    /// The range of an autoscaled service, and its last step. A mesh extension.
+    Autoscale {
+        min "Min": u64,
+        max "Max": u64,
+        changed_at "ChangedAt"?: String,
+        reason "Reason"?: String,
     }
     Endpoint {
         spec "Spec": EndpointSpec,

@@ -6,4 +6,5 @@ pub mod cidr;
 pub mod finding;
 pub mod malloc;
 pub mod report;
+pub mod size;
 pub mod supervisor;

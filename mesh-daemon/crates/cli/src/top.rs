@@ -110,6 +110,9 @@ struct Row {
     name: String,
     mode: &'static str,
     replicas: String,
+    autoscale: Option<types::Autoscale>,
+    /// That of an autoscaled service, as the table shows it.
+    range: Option<String>,
     /// A list rather than a map, because hostnames need not be unique.
     nodes: Vec<(String, NodeRow)>,
 }
@@ -146,6 +149,9 @@ impl Row {
         row["mode"] = self.mode.into();
         row["replicas"] = self.replicas.as_str().into();
         row["nodes"] = nodes.collect();
+        if let Some(types::Autoscale { min, max, reason, .. }) = &self.autoscale {
+            row["autoscale"] = json!({ "min": min, "max": max, "reason": reason });
+        }
         row
     }
 }
@@ -170,7 +176,14 @@ fn rows(client: &Client, rates: &Rates) -> Result<Vec<Row>> {
         };
         let mut nodes: Vec<_> = nodes.iter().filter_map(at).collect();
         nodes.sort_by(|(a, _), (b, _)| a.cmp(b));
-        Row { name, mode, replicas, nodes }
+        Row {
+            name,
+            mode,
+            replicas,
+            autoscale: service.autoscale.clone(),
+            range: service::autoscale_range(service),
+            nodes,
+        }
     };
     let mut rows: Vec<_> = services.iter().map(row).collect();
     rows.sort_by(|a, b| b.total().packets.cmp(&a.total().packets).then_with(|| a.name.cmp(&b.name)));
@@ -185,7 +198,7 @@ fn table(rows: &[Row]) -> Listing {
         list.push([
             row.name.clone(),
             row.mode.to_owned(),
-            row.replicas.clone(),
+            row.range.as_ref().map_or_else(|| row.replicas.clone(), |range| format!("{} ({range})", row.replicas)),
             "all".to_owned(),
             tasks.to_string(),
             total.flows.to_string(),

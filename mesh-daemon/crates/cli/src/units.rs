@@ -30,25 +30,7 @@ pub(super) fn duration(text: &str) -> Result<i64> {
 
 /// Reads `64m` or `1.5g` as bytes, in binary units.
 pub(super) fn size(text: &str) -> Result<i64> {
-    let wrong = || format!("invalid size: '{text}'");
-    let lower = text.trim().to_lowercase();
-    let lower = lower.strip_suffix("ib").or_else(|| lower.strip_suffix('b')).unwrap_or(&lower);
-    let (number, shift) = match lower.chars().last() {
-        Some('k') => (&lower[..lower.len() - 1], 10),
-        Some('m') => (&lower[..lower.len() - 1], 20),
-        Some('g') => (&lower[..lower.len() - 1], 30),
-        Some('t') => (&lower[..lower.len() - 1], 40),
-        Some(_) => (lower, 0),
-        None => bail!(wrong()),
-    };
-    let number: f64 = number.trim().parse().with_context(wrong)?;
-    #[expect(clippy::cast_precision_loss, reason = "a power of two")]
-    let bytes = number * (1u64 << shift) as f64;
-    if !(0.0..9e18).contains(&bytes) {
-        bail!(wrong());
-    }
-    #[expect(clippy::cast_possible_truncation, reason = "the bound is below i64's")]
-    Ok(bytes as i64)
+    mesh_base::size::parse(text).with_context(|| format!("invalid size: '{text}'"))
 }
 
 /// Parses a CPU count such as `0.5` into nano-CPUs.

@@ -42,6 +42,7 @@ pub mod render;
 mod reserved;
 pub mod reset_guard;
 pub mod routes;
+pub mod sleep;
 pub mod sockets;
 pub mod status;
 pub mod subnet;

@@ -56,6 +56,8 @@ pub const CAPTURED: &str = "CAPTURED";
 pub const GENERATION: &str = "GENERATION";
 /// Path MTUs from ICMP errors. Not pinned: only the daemon that loaded the programs reads it.
 pub const PATH_MTUS: &str = "PATH_MTUS";
+/// Packets to sleeping services. Not pinned, like [`PATH_MTUS`].
+pub const HELD: &str = "HELD";
 /// The socket that drops the segments which the kernel would reset. Not pinned: the socket ends with the daemon.
 pub const SINK: &str = "SINK";
 /// The frontends of addresses that the node has just lost. Not pinned, like [`SINK`].
@@ -152,7 +154,7 @@ macro_rules! define {
             pace: Array<MapData, SchedulerState>,
             counters: PerCpuArray<MapData, u64>,
             drops: PerCpuArray<MapData, u64>,
-            traffic_stats: PerCpuArray<MapData, TrafficStats>,
+            pub(super) traffic_stats: PerCpuArray<MapData, TrafficStats>,
             pub(super) pairs: PerCpuHashMap<MapData, PairKey, u64>,
         }
 
@@ -539,7 +541,7 @@ fn sum(map: &PerCpuArray<MapData, u64>, name: &'static str, index: u32) -> Resul
     Ok(values.iter().sum())
 }
 
-fn typed<T: TryFrom<Map, Error = MapError>>(map: Map, name: &'static str) -> Result<T, MapsError> {
+pub(super) fn typed<T: TryFrom<Map, Error = MapError>>(map: Map, name: &'static str) -> Result<T, MapsError> {
     T::try_from(map).map_err(|source| MapsError::Type { name, source })
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use mesh_common::access::{OUTSIDE, PairKey, UNKNOWN};
+use mesh_common::access::{OUTSIDE, PairKey, UNKNOWN, outcome};
 use mesh_common::limits;
 
 use super::desired::access::{Access, identity};
@@ -117,6 +117,15 @@ impl PairHistory {
         let all_ports = PairKey { port: [0; 2], ..key }..=PairKey { port: [0xff; 2], ..key };
         let has_room = self.rows.contains_key(&key) || self.rows.range(all_ports).count() < MAX_PORTS;
         if has_room { key } else { PairKey { port: [0; 2], ..key } }
+    }
+
+    /// Adds to each name's count the flows that this node has ever sent on to it.
+    pub fn add_flows(&self, counts: &mut BTreeMap<&str, u64>) {
+        for row in self.rows(None).filter(|row| matches!(row.key.outcome, outcome::CONNECTED | outcome::AUDITED)) {
+            if let Some(count) = counts.get_mut(row.destination) {
+                *count += row.count;
+            }
+        }
     }
 
     /// What was counted from a time on, or ever.

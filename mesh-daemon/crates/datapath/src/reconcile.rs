@@ -28,6 +28,7 @@ use super::program_log::{self, ProgramLog};
 use super::render::render;
 use super::reserved::Reserved;
 use super::reset_guard::ResetGuard;
+use super::sleep::{self, Sleepers};
 use super::status::{self, Drains, Status};
 use super::tables::{Tables, plan};
 use super::unresolved::Unresolved;
@@ -107,6 +108,8 @@ pub struct Datapath {
     /// Passes until the next recount of connections per backend.
     recount_in: u32,
     drains: Drains,
+    /// The packets that wait for sleeping services.
+    pub sleepers: Sleepers,
     esp: Esp,
     status: watch::Sender<Status>,
 }
@@ -155,6 +158,7 @@ impl Datapath {
         legacy::share_flows(&pins);
         let mut ebpf = loader::load(&pins)?;
         let (mut maps, log) = (Maps::take(&mut ebpf)?, program_log::take(&mut ebpf)?);
+        let sleepers = Sleepers::take(&mut ebpf)?;
         legacy::migrate(&pins);
         let mut tables = maps.tables()?;
         let (mut reserved, mut verified) = (Reserved::of(&tables), verify(ebpf, &pins));
@@ -191,6 +195,7 @@ impl Datapath {
             in_force: BTreeSet::new(),
             recount_in: 0,
             drains: Drains::default(),
+            sleepers,
             esp: Esp::default(),
             status: watch::Sender::default(),
         };
@@ -218,7 +223,9 @@ impl Datapath {
             self.uplinks.clone_from(&desired.node.uplinks);
         }
         self.path_mtus.narrow(maps::take_path_mtus(&mut self.ebpf)?, &mut facts, tokio::time::Instant::now());
-        self.apply(desired, &facts).await?;
+        let in_force = self.sleepers.in_force(desired);
+        self.apply(&in_force, &facts).await?;
+        self.sleepers.release(desired, &in_force);
         // Checked last, so that traffic with another path survives a vanished uplink.
         check_uplinks(desired, &facts)
     }
@@ -458,6 +465,11 @@ impl Datapath {
     /// The map cannot be read.
     pub fn sample_pairs(&mut self, history: &mut PairHistory) -> Result<(), MapsError> {
         history.sample(&mut self.maps, (self.clock)())
+    }
+
+    /// The packets that this node has seen for each service that may sleep, at its VIPs and published ports.
+    pub fn packets_to_sleepers<'a>(&self, desired: &'a Desired) -> BTreeMap<&'a str, u64> {
+        sleep::packets(desired, &self.tables, &self.maps)
     }
 
     /// The open maps.

@@ -1,13 +1,18 @@
-//! Lists the listening sockets of a network namespace.
+//! Lists the sockets of a network namespace, and opens packet sockets.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::AsRawFd as _;
 
 use netlink_packet_core::NLM_F_DUMP;
-use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags};
+use netlink_packet_sock_diag::inet::{
+    ExtensionFlags, InetRequest, InetResponse, InetResponseHeader, SocketId, StateFlags,
+};
 use netlink_packet_sock_diag::{AF_INET, AF_INET6, IPPROTO_TCP, SockDiagMessage};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+use socket2::{Domain, Protocol, Socket, Type};
 
 use super::netlink_client::NetlinkClient;
 
@@ -40,22 +45,60 @@ pub fn listening_tcp() -> Vec<Listening> {
     [("tcp", AF_INET), ("tcp6", AF_INET6)].into_iter().flat_map(of).collect()
 }
 
-/// The TCP listeners of one address family, by sock_diag(7).
+/// The open TCP connections that this thread's network namespace has accepted from others.
+///
+/// # Errors
+/// The kernel has no `tcp_diag`.
+pub fn accepted_connections() -> io::Result<usize> {
+    const TCP_LISTEN: u8 = 10;
+    // A client that has closed its side may still wait for the answer.
+    let states = || StateFlags::LISTEN | StateFlags::ESTABLISHED | StateFlags::CLOSE_WAIT;
+    let sockets = dump(AF_INET, states())?.into_iter().chain(dump(AF_INET6, states())?);
+    let (listeners, open): (Vec<_>, Vec<_>) = sockets.partition(|socket| socket.state == TCP_LISTEN);
+    let ports: BTreeSet<_> = listeners.iter().map(|socket| socket.socket_id.source_port).collect();
+    let is_own = |id: &SocketId| {
+        id.destination_address == id.source_address || id.destination_address.to_canonical().is_loopback()
+    };
+    Ok(open.iter().filter(|it| ports.contains(&it.socket_id.source_port) && !is_own(&it.socket_id)).count())
+}
+
+/// The TCP listeners of one address family.
 fn from_sock_diag(table: &'static str, family: u8) -> io::Result<Vec<Listening>> {
+    let listener = |InetResponseHeader { socket_id, inode, .. }| Listening {
+        table,
+        address: socket_id.source_address.to_canonical(),
+        port: socket_id.source_port,
+        inode: inode.into(),
+    };
+    Ok(dump(family, StateFlags::LISTEN)?.into_iter().map(listener).collect())
+}
+
+/// TCP sockets, by sock_diag(7).
+fn dump(family: u8, states: StateFlags) -> io::Result<Vec<InetResponseHeader>> {
     let request = SockDiagMessage::InetRequest(InetRequest {
         family,
         protocol: IPPROTO_TCP,
         extensions: ExtensionFlags::empty(),
-        states: StateFlags::LISTEN,
+        states,
         socket_id: if family == AF_INET { SocketId::new_v4() } else { SocketId::new_v6() },
     });
-    let listener = |answer| {
+    let header = |answer| {
         let SockDiagMessage::InetResponse(response) = answer else { return None };
         let InetResponse { header, .. } = *response;
-        let (address, port) = (header.socket_id.source_address.to_canonical(), header.socket_id.source_port);
-        Some(Listening { table, address, port, inode: header.inode.into() })
+        Some(header)
     };
-    Ok(NetlinkClient::open(NETLINK_SOCK_DIAG)?.request(request, NLM_F_DUMP)?.into_iter().filter_map(listener).collect())
+    Ok(NetlinkClient::open(NETLINK_SOCK_DIAG)?.request(request, NLM_F_DUMP)?.into_iter().filter_map(header).collect())
+}
+
+/// A socket for whole frames on an interface. It receives those of one type; none if that is 0.
+pub(super) fn packet_socket(ifindex: u32, ether_type: [u8; 2]) -> io::Result<Socket> {
+    let protocol = Protocol::from(i32::from(u16::from_ne_bytes(ether_type)));
+    let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
+    // The only safe way to a `sockaddr_ll`. Its protocol is 0, which keeps that of the socket.
+    let mut links = nix::ifaddrs::getifaddrs()?.filter_map(|it| it.address?.as_link_addr().copied());
+    let at = links.find(|at| at.ifindex() == ifindex as usize).ok_or(io::ErrorKind::NotFound)?;
+    nix::sys::socket::bind(socket.as_raw_fd(), &at)?;
+    Ok(socket)
 }
 
 /// The listeners in a table of proc_net(5). A table that cannot be read has none.

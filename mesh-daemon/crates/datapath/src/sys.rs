@@ -7,8 +7,10 @@ use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::path::Path;
 
 use aya::Pod;
-use aya::maps::{Array, IterableMap as _, MapData};
+use aya::maps::{Array, IterableMap as _, MapData, RingBuf};
 use nix::libc;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
 const PROG_LOAD: u32 = 5;
 const OBJ_GET: u32 = 7;
@@ -59,6 +61,12 @@ pub(super) fn fill_array<V: Pod>(array: &Array<MapData, V>, first: u32, values: 
     let mut words = [0, 0, to_keys as u64, to_values as u64, pair(keys.len() as u32, fd.cast_unsigned()), 0, 0];
     // SAFETY: there are as many keys and values as is said, and aya has checked that the map's values are of `V`'s size.
     unsafe { bpf(UPDATE_BATCH, &mut words) }.map(drop)
+}
+
+/// Lets tokio wait for the elements of a ring buffer.
+pub(super) fn register(ring: RingBuf<MapData>) -> io::Result<AsyncFd<RingBuf<MapData>>> {
+    // SAFETY: the ring buffer owns its file descriptor, and has the same one until it is dropped.
+    Ok(unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) }?)
 }
 
 /// Opcode, registers, offset and constant.

@@ -8,12 +8,13 @@
 //! - [`scheduler`] assigns tasks to nodes (`Pending` to `Assigned`)
 //! - [`standalone`] handles standalone containers
 //!
-//! [`dispatcher`] sends the result to the nodes.
+//! [`dispatcher`] sends the result to the nodes. [`autoscaler`] sets the counts of services by the load that nodes report to it.
 //!
 //! A new leader starts with a full pass, which completes its predecessor's unfinished work.
 
 pub mod action;
 pub mod allocator;
+pub mod autoscaler;
 mod controller;
 pub mod dispatcher;
 mod former_targets;

@@ -8,13 +8,14 @@
 //! - [`id`], [`meta`], [`cidr`]: ids, metadata, addresses
 //! - [`service`], [`task`], [`container`], [`resources`]: workloads; [`state`]: task states; [`ports`]: port list encoding
 //! - [`constraint`]: placement constraints; [`signal`]: signal names; `template`: templates in specs
-//! - [`history`]: what the orchestrator remembers; [`home`]: where slots keep their data
+//! - [`history`]: what the orchestrator remembers; [`home`]: where slots keep their data; [`autoscale`]: counts that follow the load
 //! - [`standalone`]: containers from `docker run`
 //! - [`node`], [`network`], [`payload`] (secrets and configs), [`cluster`]
 //! - [`pushed_image`]: images that the managers keep; [`revision`]: past deployments of stacks
 //! - [`assignment`]: the state sent to nodes
 
 pub mod assignment;
+pub mod autoscale;
 pub mod base36;
 pub mod clock;
 pub mod cluster;

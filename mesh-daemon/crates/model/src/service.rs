@@ -7,6 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::autoscale::{Policy, Step};
 pub use super::endpoint::FormerTarget;
 pub use super::endpoint::{Endpoint, EndpointMode, EndpointSpec, Port, Protocol, PublishMode, Vip};
 use super::history::{Move, Rollout};
@@ -82,6 +83,12 @@ impl ServiceSpec {
     #[must_use]
     pub fn networks(&self) -> &[NetworkAttachmentSpec] {
         if self.task.networks.is_empty() { &self.networks } else { &self.task.networks }
+    }
+
+    /// Its policy, if it is autoscaled.
+    #[must_use]
+    pub fn autoscale(&self) -> Option<Policy> {
+        Policy::of(&self.annotations.labels).filter(|_| matches!(self.mode, ServiceMode::Replicated { .. }))
     }
 
     /// The effective update policy.
@@ -325,6 +332,9 @@ pub struct Service {
     /// The last move, if it is rebalanced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_move: Option<Move>,
+    /// The last change of its count, if it is autoscaled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_step: Option<Step>,
     /// Where its slots last ran with a local volume, by slot number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub homes: BTreeMap<u64, Home>,
@@ -350,9 +360,32 @@ impl Service {
             allocation_error: String::new(),
             rollout: None,
             last_move: None,
+            last_step: None,
             homes: BTreeMap::new(),
             restored: None,
         }
+    }
+
+    /// Its mode with the count in force. That of an autoscaled service's spec is only the first.
+    #[must_use]
+    pub fn mode(&self) -> ServiceMode {
+        let (ServiceMode::Replicated { replicas }, Some(policy)) = (self.spec.mode, self.spec.autoscale()) else {
+            return self.spec.mode;
+        };
+        let replicas = self.last_step.as_ref().map_or(replicas, |step| step.replicas);
+        ServiceMode::Replicated { replicas: replicas.clamp(policy.min, policy.max) }
+    }
+
+    /// The count in force, if it is replicated.
+    #[must_use]
+    pub fn replicas(&self) -> Option<u64> {
+        if let ServiceMode::Replicated { replicas } = self.mode() { Some(replicas) } else { None }
+    }
+
+    /// Whether it has no tasks until a client wakes it.
+    #[must_use]
+    pub fn is_asleep(&self) -> bool {
+        self.replicas() == Some(0) && self.spec.autoscale().is_some()
     }
 
     /// The policy in force: the rollback's during a rollback, else the update's.

@@ -31,6 +31,7 @@ use crate::cluster::raft::{Raft, Storage, StorageError, Timing};
 use crate::cluster::rpc::{Peers, Relays, Server, Services};
 use crate::cluster::trust::{Authority, KeyStore};
 use crate::cluster::{RpcTransport, gossip};
+use crate::manager::autoscaler;
 use crate::manager::dispatcher::{Dispatcher, Presence};
 use crate::model::clock::Clock;
 use crate::model::cluster::{Cluster, SharedKey};
@@ -271,6 +272,7 @@ impl Leader {
         let ended = tokio::select! {
             ended = crate::manager::lead(&self.store, term, &self.clock, ids) => ended,
             ended = self.dispatcher.supervise(term, presence.subscribe()) => ended,
+            ended = autoscaler::lead(&self.store, term, &self.clock, self.dispatcher.loads()) => ended,
             ended = roles::lead(&self.raft, &self.store, term) => ended,
             ended = rotation::lead(&self.store, term, &self.clock) => ended,
             ended = maintain(&self.store, term, &self.clock) => ended,

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_base::access_rule::{AccessRule, CONTAINER_PREFIX};
 use mesh_datapath::Mac;
 use mesh_datapath::desired::Endpoint;
-use mesh_datapath::desired::access::{Access, Publisher, Workload};
-use mesh_model::assignment::{Assignments, Backend};
+use mesh_datapath::desired::access::{Access, Publisher, Sleeper, Workload};
+use mesh_model::assignment::{Assignments, Backend, ServiceEndpoint};
+use mesh_model::autoscale::Policy;
 use mesh_model::id::{NetworkId, ServiceId, TaskId};
 use mesh_model::meta::Labels;
-use mesh_model::service::Port;
+use mesh_model::service::{Port, PublishMode};
 use mesh_model::task::Task;
 
 use super::{carried, service_name};
@@ -17,11 +18,7 @@ use super::{carried, service_name};
 static NO_LABELS: Labels = Labels::new();
 
 /// `services` are the pairs of a service and a network that the desired state has.
-pub(super) fn access(
-    assignments: &Assignments,
-    services: impl Iterator<Item = (ServiceId, NetworkId)>,
-    endpoints: &[Endpoint],
-) -> Access {
+pub(super) fn access(assignments: &Assignments, services: &[(ServiceId, NetworkId)], endpoints: &[Endpoint]) -> Access {
     let networks: BTreeMap<_, _> =
         assignments.networks.values().map(|it| (it.id.to_string(), &it.spec.annotations.labels)).collect();
     let workload = |name: &str, labels: &Labels, network: &str| Workload {
@@ -31,7 +28,9 @@ pub(super) fn access(
         ..Workload::default()
     };
     let mut workloads = BTreeMap::new();
-    for (service, network) in services.filter_map(|(id, network)| Some((assignments.services.get(&id)?, network))) {
+    for (service, network) in
+        services.iter().filter_map(|(id, network)| Some((assignments.services.get(id)?, *network)))
+    {
         let own = workload(&service.name, &service.labels, &network.to_string());
         let own = Workload { service: Some(service_name(service.id, network)), ..own };
         workloads.insert((service.name.clone(), own.network.clone()), own);
@@ -45,6 +44,7 @@ pub(super) fn access(
     Access {
         workloads: workloads.into_values().collect(),
         publishers: publishers(assignments),
+        sleepers: sleepers(assignments, services, endpoints),
         floating: floating.into_iter().collect(),
     }
 }
@@ -73,35 +73,50 @@ fn owner_of<'a>(
     })
 }
 
-/// The published ports of services, and those of single tasks with a rule.
-fn publishers(assignments: &Assignments) -> Vec<Publisher> {
-    let services = assignments.services.values().filter_map(|it| {
-        let networks = it.networks.iter().map(|it| it.network_id);
-        publisher(assignments, &it.name, &it.labels, networks, &it.endpoint.ports)
-    });
-    let mut seen = BTreeSet::new();
-    let tasks = assignments.backends.values().filter_map(|backend| {
-        let (guard, (name, _)) = (backend.guard.as_ref()?, owner_of(assignments, Some(backend), None)?);
-        let service = backend.service.and_then(|id| assignments.services.get(&id));
-        let networks = Vec::from_iter(backend.networks.iter().map(|it| it.network_id));
-        let ports = Vec::from_iter(guard.ports.iter().map(|it| (it.protocol, it.published_port)));
-        seen.insert((name.clone(), networks.clone(), ports)).then_some(())?;
-        let labels = service.map_or(&guard.labels, |service| &service.labels);
-        publisher(assignments, &name, labels, networks.into_iter(), &guard.ports)
-    });
-    services.chain(tasks).collect()
+fn sleepers(assignments: &Assignments, services: &[(ServiceId, NetworkId)], endpoints: &[Endpoint]) -> Vec<Sleeper> {
+    let sleeps = |service: &&ServiceEndpoint| Policy::of(&service.labels).is_some_and(|policy| policy.sleeps());
+    let mut holds: BTreeMap<_, _> = assignments.services.values().filter(sleeps).map(|it| (it.id, true)).collect();
+    if holds.is_empty() {
+        return Vec::new();
+    }
+    let serving: BTreeSet<_> =
+        endpoints.iter().filter(|it| !it.draining).filter_map(|it| it.service.as_ref()).collect();
+    for (id, network) in services {
+        holds.entry(*id).and_modify(|holds| *holds &= !serving.contains(&service_name(*id, *network)));
+    }
+    let sleeper = |(id, holds)| Some(Sleeper { name: assignments.services.get(&id)?.name.clone(), holds });
+    holds.into_iter().filter_map(sleeper).collect()
 }
 
-fn publisher(
+/// The published ports of services. In host mode they have a rule only at the nodes of their tasks.
+fn publishers(assignments: &Assignments) -> Vec<Publisher> {
+    let services = assignments.services.values().flat_map(|it| {
+        [PublishMode::Ingress, PublishMode::Host].map(|mode| {
+            let (networks, ports) = (it.networks.iter().map(|it| it.network_id), it.endpoint.ports.iter());
+            let all =
+                publisher(assignments, &it.name, &it.labels, networks, ports.filter(|it| it.publish_mode == mode))?;
+            Some(Publisher { rule: all.rule.filter(|_| mode == PublishMode::Ingress), ..all })
+        })
+    });
+    let tasks = assignments.backends.values().map(|backend| {
+        let (guard, (name, _)) = (backend.guard.as_ref()?, owner_of(assignments, Some(backend), None)?);
+        let networks = backend.networks.iter().map(|it| it.network_id);
+        let own = publisher(assignments, &name, &guard.labels, networks, guard.ports.iter())?;
+        Some(Publisher { node: Some(backend.node.to_string()), ..own })
+    });
+    services.chain(tasks).flatten().collect()
+}
+
+fn publisher<'a>(
     assignments: &Assignments,
     name: &str,
     labels: &Labels,
     networks: impl Iterator<Item = NetworkId>,
-    ports: &[Port],
+    ports: impl Iterator<Item = &'a Port>,
 ) -> Option<Publisher> {
-    let ports = ports.iter().filter(|port| port.published_port != 0);
+    let ports = ports.filter(|port| port.published_port != 0);
     let ports: Vec<_> = ports.filter_map(|port| Some((carried(port.protocol)?, port.published_port))).collect();
     let networks = networks.filter_map(|id| assignments.networks.get(&id));
     let rule = || AccessRule::at_ports(labels, networks.map(|network| &network.spec.annotations.labels));
-    (!ports.is_empty()).then(|| Publisher { name: name.to_owned(), ports, rule: rule() })
+    (!ports.is_empty()).then(|| Publisher { name: name.to_owned(), node: None, ports, rule: rule() })
 }

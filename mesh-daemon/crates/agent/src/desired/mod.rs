@@ -140,7 +140,7 @@ pub(super) fn desired(
     }
     add_host_ports(&mut desired, links, assignments);
     desired.node.egress.extend(firewall::of_services(assignments, links));
-    desired.access = access::access(assignments, made.into_keys(), &desired.endpoints);
+    desired.access = access::access(assignments, &Vec::from_iter(made.into_keys()), &desired.endpoints);
     fit_ports(&mut desired, &mut omitted);
     host::publish(&mut desired, facts);
     for wrong in desired.remove_invalid() {

@@ -83,12 +83,7 @@ pub(super) struct TaskContext {
     pub(super) veth_specs: VethSpecs,
     /// Address allocator of the bridge network.
     pub(super) own: Arc<bridge_network::BridgeAddresses>,
-    /// Computes the ports for the readiness check.
-    pub(super) targets: Targets,
 }
-
-/// Returns the ports on which a task should listen.
-pub(super) type Targets = Box<dyn Fn(&AssignedTask) -> Vec<u16> + Send + Sync>;
 
 /// Returns the veths that a task needs, given its addresses in the bridge network.
 pub(super) type VethSpecs = Box<dyn Fn(&AssignedTask, &[Cidr]) -> Result<Vec<VethSpec>, String> + Send + Sync>;

@@ -10,7 +10,8 @@ use mesh_runtime::Health;
 use tokio::time::Instant;
 
 use super::{TaskCommand, TaskOutcome, TaskRunner, ended, network};
-use crate::readiness::until_listening;
+use crate::load;
+use crate::readiness::Expected;
 use crate::task_network::TaskNetwork;
 
 /// Maximum wait for the managers to report a stopping task as drained. Longer than their own wait for slow nodes.
@@ -19,6 +20,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
 const LINK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for a task to become a backend in the local data path.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const UNUSED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl TaskRunner {
     /// Reports the task as running once it is ready, and waits for its end. `is_new` unless the managers know that it runs.
@@ -73,9 +76,9 @@ impl TaskRunner {
         if health.is_ok_and(|health| *health.borrow() != Health::None) {
             return Ok(());
         }
-        let targets = (shared.targets)(assigned);
+        let expected = Expected::of(&assigned.task, &shared.snapshot.read().assignments);
         tokio::select! {
-            () = until_listening(self.pid, &targets) => Ok(()),
+            () = expected.until_listening(self.pid) => Ok(()),
             // The next `wait` reports the exit.
             _ = shared.runtime.wait(&container) => Ok(()),
             end = self.until_shutdown_desired() => Err(self.stop(end).await),
@@ -118,6 +121,7 @@ impl TaskRunner {
                 end = self.until_shutdown_desired() => {
                     if matches!(end, TaskOutcome::State(..)) {
                         self.until_drained().await;
+                        self.until_unused().await;
                     }
                     return Err(self.stop(end).await);
                 }
@@ -142,6 +146,21 @@ impl TaskRunner {
             if tokio::time::timeout_at(deadline, self.next_command()).await.is_err() {
                 return;
             }
+        }
+    }
+
+    /// Lets the connections of a task that autoscaling removes end by themselves, for up to its stop grace period. Nobody has asked
+    /// for this stop, so a program that dies of SIGTERM must lose no request by it.
+    async fn until_unused(&mut self) {
+        let TaskCommand::SetDesired(assigned) = self.commands.borrow().clone() else { return };
+        let (task, begun) = (&assigned.task, Instant::now());
+        if task.desired_state != TaskState::Remove
+            || load::policy(task, &self.shared.snapshot.read().assignments).is_none()
+        {
+            return;
+        }
+        while begun.elapsed() < task.spec.container.stop_grace() && load::connections(self.pid).await > Some(0) {
+            tokio::time::sleep(UNUSED_POLL_INTERVAL).await;
         }
     }
 

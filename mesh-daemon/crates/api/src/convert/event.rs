@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use mesh_model::node::Node;
-use mesh_model::service::{Service, ServiceMode};
+use mesh_model::service::Service;
 use mesh_runtime::{ContainerAction, Health, ImageAction, RuntimeEvent, Status};
 use mesh_store::{AnyObject, Event};
 
@@ -29,6 +29,8 @@ pub(crate) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
                 return None;
             }
             attributes.extend(moved.map(|notice| ("volumes".to_owned(), notice)));
+            let step = after.last_step.as_ref().filter(|_| before.last_step != after.last_step);
+            attributes.extend(step.map(|step| ("autoscale".to_owned(), step.reason.clone())));
             changed_attributes(&mut attributes, &of_service(before), &of_service(after));
         }
         Event::Created(_) | Event::Changed { .. } | Event::Removed(_) => {}
@@ -192,10 +194,7 @@ fn of_node(node: &Node) -> [(&'static str, String); 5] {
 }
 
 fn of_service(service: &Service) -> [(&'static str, String); 3] {
-    let replicas = match service.spec.mode {
-        ServiceMode::Replicated { replicas } => replicas.to_string(),
-        ServiceMode::Global | ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => String::new(),
-    };
+    let replicas = service.replicas().map(|replicas| replicas.to_string()).unwrap_or_default();
     let update = service.update_status.as_ref().map_or("", |status| convert::update_state(status.state));
     [("replicas", replicas), ("image", service.spec.task.container.image.clone()), ("updatestate", update.to_owned())]
 }

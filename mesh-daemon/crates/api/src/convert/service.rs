@@ -11,12 +11,21 @@ use crate::types;
 
 /// Converts a service, without its task counts.
 pub(crate) fn service(service: &Service) -> types::Service {
+    let mut spec = service_spec(&service.spec);
+    let autoscale = service.spec.autoscale().map(|policy| {
+        // Clients wait for as many tasks as the spec has.
+        spec.mode = mode(service.mode());
+        let step = service.last_step.as_ref();
+        let (changed_at, reason) = step.map(|step| (time(step.at), step.reason.clone())).unwrap_or_default();
+        types::Autoscale { min: policy.min, max: policy.max, changed_at, reason, ..types::Autoscale::default() }
+    });
     types::Service {
         id: service.id.to_string(),
         version: version(service.meta.version),
         created_at: time(service.meta.created_at),
         updated_at: time(service.meta.updated_at),
-        spec: service_spec(&service.spec),
+        spec,
+        autoscale,
         previous_spec: service.previous_spec.as_deref().map(service_spec),
         endpoint: service.endpoint.as_ref().map(endpoint).unwrap_or_default(),
         update_status: service.update_status.as_ref().map(update_status),

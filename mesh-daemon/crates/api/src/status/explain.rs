@@ -216,6 +216,7 @@ fn backend(examined: &Examined<'_>) -> Vec<Finding> {
     let (name, status) = (&examined.service.spec.annotations.name, task_count::tasks(examined.view, examined.service));
     let count = format!("{}/{} tasks run", status.running_tasks, status.desired_tasks);
     let tasks = examined.tasks().unwrap_or_else(|| match status.running_tasks {
+        0 if examined.service.is_asleep() => Finding::ok("", "it is asleep, and a connection wakes it"),
         0 => Finding::broken("", format!("{name}: {count}"), format!("see `meshctl service ps {name}`")),
         _ => Finding::ok("", count),
     });

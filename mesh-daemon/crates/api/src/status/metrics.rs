@@ -92,6 +92,8 @@ struct Swarm {
     problems: BTreeSet<(String, String)>,
     /// Running and desired tasks by service name.
     services: BTreeMap<String, (u64, u64)>,
+    /// The range of each autoscaled service, and whether it is asleep.
+    autoscaled: BTreeMap<String, ([u64; 2], bool)>,
 }
 
 /// Label values and the sample value.
@@ -152,7 +154,7 @@ const METRICS: &[Metric] = &[
         "mesh_flows",
         &["source", "destination", "protocol", "port", "outcome"],
         "What `meshctl flows` shows of this node: connected, audited, refused, or the reason of a drop. \
-         Of more than 4,096 series, those end that have been quiet for longest",
+         A series ends after an hour without a change, or earlier if there are more than 4,096",
         |values| {
             values
                 .packets
@@ -237,6 +239,21 @@ const METRICS: &[Metric] = &[
         desired_tasks,
     ),
     gauge("mesh_service_tasks_wanted", &["service"], "Alias of `mesh_service_tasks_desired`", desired_tasks),
+    gauge(
+        "mesh_service_autoscale_replicas",
+        &["service", "bound"],
+        "The range of an autoscaled service: min, max (managers only)",
+        |values| {
+            let services = values.swarm.iter().flat_map(|swarm| &swarm.autoscaled);
+            services
+                .flat_map(|(name, ([min, max], _))| [(vec![&**name, "min"], *min), (vec![name, "max"], *max)])
+                .collect()
+        },
+    ),
+    gauge("mesh_service_asleep", &["service"], "1 while an autoscaled service sleeps (managers only)", |values| {
+        let services = values.swarm.iter().flat_map(|swarm| &swarm.autoscaled);
+        services.map(|(name, (_, is_asleep))| (vec![name.as_str()], u64::from(*is_asleep))).collect()
+    }),
 ];
 
 fn build_info(_: &MetricsSnapshot) -> Vec<Series<'_>> {
@@ -335,6 +352,11 @@ fn swarm(api: &ApiContext, view: &View) -> Swarm {
         let tasks = task_count::tasks(view, service);
         let counts = (tasks.running_tasks, task_count::expected(view, service, &tasks));
         swarm.services.insert(service.spec.annotations.name.clone(), counts);
+        if let Some(policy) = service.spec.autoscale() {
+            swarm
+                .autoscaled
+                .insert(service.spec.annotations.name.clone(), ([policy.min, policy.max], service.is_asleep()));
+        }
     }
     swarm
 }

@@ -1,6 +1,5 @@
 //! Admits the labels of rules between services, and changes the labels of a network.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::Json;
@@ -10,7 +9,7 @@ use mesh_base::access_rule::{self, ALLOW_LABEL, AccessRule, CONTAINER_PREFIX, MO
 use mesh_model::format::ACCESS_RULES;
 use mesh_model::meta::Labels;
 use mesh_model::network::{HOST_ID, Network, NetworkSpec};
-use mesh_model::node::NodeState;
+
 use mesh_model::service::{PublishMode, Service};
 use mesh_store::Tables;
 
@@ -29,15 +28,10 @@ pub(crate) fn check(view: &Tables, labels: &Labels, before: Option<&Labels>) -> 
         return Ok(());
     }
     access_rule::check(labels).map_err(Error::invalid)?;
-    let is_old = |node: &&Arc<mesh_model::node::Node>| {
-        node.description.is_some() && node.status.state != NodeState::Down && node.format() < ACCESS_RULES
-    };
-    let old: BTreeSet<_> = view.nodes().iter().filter(is_old).map(|node| node.name()).collect();
-    if !labels.contains_key(ALLOW_LABEL) || old.is_empty() {
+    if !labels.contains_key(ALLOW_LABEL) {
         return Ok(());
     }
-    let old = Vec::from_iter(old).join(", ");
-    Err(Error::precondition(format!("label {ALLOW_LABEL} would not be enforced: install a newer meshd on {old}")))
+    super::problems::check_format(view, ACCESS_RULES, &format!("label {ALLOW_LABEL} would not be enforced"))
 }
 
 /// The same for a network.
@@ -57,22 +51,7 @@ pub(crate) fn doubts(view: &Tables, service: &Service) -> Vec<String> {
     let has_rule = AccessRule::at_ports(labels, networks.map(|it| &it.spec.annotations.labels)).is_some();
     let is_unnumbered =
         spec.endpoint.ports.iter().any(|it| it.publish_mode == PublishMode::Host && it.published_port == 0);
-    let host_ports = |service: &Service| {
-        let ports = service
-            .spec
-            .endpoint
-            .ports
-            .iter()
-            .filter(|it| it.publish_mode == PublishMode::Host && it.published_port != 0);
-        BTreeSet::from_iter(ports.map(|it| (it.protocol, it.published_port)))
-    };
-    let guarded = if has_rule { host_ports(service) } else { BTreeSet::new() };
-    let shares = |other: &Arc<Service>| other.id != service.id && !host_ports(other).is_disjoint(&guarded);
     let doubts = [
-        (
-            !guarded.is_empty() && view.services().iter().any(shares),
-            "also closes the port that another service publishes in host mode: give each its own number",
-        ),
         (
             spec.task.container.labels.contains_key(ALLOW_LABEL) && !labels.contains_key(ALLOW_LABEL),
             "has no effect as a container label: use --label, or deploy.labels in Compose",

@@ -61,7 +61,8 @@ pub(crate) fn of_network(spec: &NetworkSpec) -> Vec<String> {
 
 fn is_unknown_label(name: &str) -> bool {
     let known = [VOLUMES_LABEL, REBALANCE_LABEL, BALANCING_LABEL, AFFINITY_LABEL, NEW_FLOWS_LABEL, RETURN_LABEL];
-    let is_known = known.contains(&name) || EGRESS_LABELS.contains(&name) || name.starts_with(PORT_LABEL);
+    let has_prefix = [PORT_LABEL, mesh_model::autoscale::PREFIX].iter().any(|prefix| name.starts_with(prefix));
+    let is_known = known.contains(&name) || EGRESS_LABELS.contains(&name) || has_prefix;
     !is_known && !mesh_base::access_rule::is_label(name) && name.to_ascii_lowercase().starts_with("mesh.")
 }
 

@@ -103,6 +103,8 @@ fn service(service: &Service, networks: &BTreeMap<&str, &Network>, bytes: Option
         "ports": Vec::from_iter(ports.map(|it| format!("{} → {}/{}", it.published_port, it.target_port, it.protocol))),
         "update": service.update_status.as_ref().map(|it| json!({ "state": it.state, "message": it.message })),
         "bytes": bytes,
+        "range": crate::service::autoscale_range(service),
+        "autoscale": crate::service::autoscale_state(service),
     })
 }
 

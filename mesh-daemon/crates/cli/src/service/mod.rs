@@ -14,9 +14,12 @@ use super::batch::{self, Batch};
 use super::client::{self, Client, escape, filters, is_not_found};
 use super::columns::{Listing, Style, line, warn};
 use super::digests::{Digests, Missing};
-use super::formatter::{image, short};
+use super::formatter::{ago, image, short};
 use super::{registry, shlex, task};
 use crate::types;
+
+/// The label with which the managers own the count of a service.
+pub(super) const AUTOSCALE_LABEL: &str = "mesh.autoscale.replicas";
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -248,6 +251,23 @@ pub(super) fn count(service: &types::Service) -> (&'static str, String) {
     }
 }
 
+/// As `autoscaled 2-10`, or `asleep 0-3`.
+pub(super) fn autoscale_range(service: &types::Service) -> Option<String> {
+    let types::Autoscale { min, max, .. } = service.autoscale.as_ref()?;
+    let is_asleep = service.spec.mode.replicated.as_ref()?.replicas == Some(0);
+    Some(format!("{} {min}-{max}", if is_asleep { "asleep" } else { "autoscaled" }))
+}
+
+/// The range, the count and the reason for it.
+pub(super) fn autoscale_state(service: &types::Service) -> Option<String> {
+    let (step, replicas) = (service.autoscale.as_ref()?, service.spec.mode.replicated.as_ref()?.replicas?);
+    let last = match ago(&step.changed_at, jiff::Timestamp::now()).to_lowercase() {
+        _ if step.reason.is_empty() => format!("at {replicas} from its start"),
+        when => format!("scaled to {replicas} {when} ({})", step.reason),
+    };
+    Some(format!("{}, {last}", autoscale_range(service)?))
+}
+
 fn ports(service: &types::Service) -> String {
     let published = service.endpoint.ports.iter().filter(|port| port.publish_mode == "ingress");
     let text = published.map(|port| format!("*:{}->{}/{}", port.published_port, port.target_port, port.protocol));
@@ -255,7 +275,7 @@ fn ports(service: &types::Service) -> String {
 }
 
 fn ps(client: &Client, names: &[String], style: &task::PsStyle) -> Result<()> {
-    let mut tasks = Vec::new();
+    let (mut tasks, mut states) = (Vec::new(), Vec::new());
     let looked = batch::for_each(names, |name| {
         let service = get(client, name).map_err(|error| match is_not_found(&error) {
             true => batch::bare(format!("no such service: {name}")),
@@ -263,12 +283,15 @@ fn ps(client: &Client, names: &[String], style: &task::PsStyle) -> Result<()> {
         })?;
         let mut wanted = client::filter_pairs(&style.filter)?;
         wanted.push(("service", &service.id));
+        states.extend(autoscale_state(&service).map(|state| format!("{}: {state}", service.spec.name)));
         tasks.extend(client.get::<Vec<types::Task>>(&format!("/tasks{}", filters(&wanted)))?);
         Ok(())
     });
     if looked.is_ok() || !tasks.is_empty() {
         task::print(client, tasks, style)?;
     }
+    // On stderr, since scripts parse the table.
+    states.iter().for_each(|state| warn(state));
     looked
 }
 
@@ -317,6 +340,12 @@ fn scale(client: &Client, scales: &[String], waiting: &WaitOpts) -> Result<()> {
             scale.split_once('=').with_context(|| format!("invalid scale \"{scale}\": expected SERVICE=REPLICAS"))?;
         let replicas = replicas.parse().with_context(|| format!("{name}: invalid replicas value {replicas}"))?;
         let mut service = get(client, name)?;
+        if let Some(types::Autoscale { min, max, .. }) = service.autoscale {
+            let label = format!("{AUTOSCALE_LABEL}={min}-{max}");
+            return Err(batch::bare(format!(
+                "{name}: its count follows its load, and stays as it is: change or remove the label {label}"
+            )));
+        }
         opts::scale(&mut service.spec, replicas).map_err(|why| batch::bare(format!("{name}: {why}")))?;
         put(client, &service, "", &[])?;
         line(format!("{name} scaled to {replicas}"))?;

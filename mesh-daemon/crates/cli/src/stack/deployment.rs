@@ -9,6 +9,7 @@ use anyhow::Result;
 use super::super::batch::{self, ProgramExit};
 use super::super::client::Client;
 use super::super::columns::{line, warn};
+use super::super::service::AUTOSCALE_LABEL;
 use super::compose::Dependencies;
 use super::history::{self, FAILED, History, SUBMITTED, SUCCEEDED, UNFINISHED};
 use super::namespace::Namespace;
@@ -60,7 +61,7 @@ impl Deployment<'_> {
             let now = deployed.and_then(|service| service.spec.mode.replicated.as_ref()?.replicas);
             let (Some(now), Some(mode)) = (now, &mut spec.mode.replicated) else { continue };
             let wanted = mode.replicas.unwrap_or(1);
-            if options.keep_replicas {
+            if options.keep_replicas || spec.labels.contains_key(AUTOSCALE_LABEL) {
                 mode.replicas = Some(now);
             } else if wanted != now && is_unasked(mode.replicas) {
                 warn(&format!(

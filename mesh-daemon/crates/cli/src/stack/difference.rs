@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::super::client::Client;
 use super::super::columns::line;
+use super::super::service::AUTOSCALE_LABEL;
 use crate::types::{Network, ServiceSpec};
 
 /// A variable with one of these in its name is not printed: plans end up in the logs of pipelines.
@@ -32,7 +33,7 @@ struct FieldDifference {
     to: Option<String>,
 }
 
-/// The services that differ, by name. A forced update is no difference.
+/// The services that differ, by name. Neither a forced update nor the count of an autoscaled service is a difference.
 pub(super) fn between(before: &[ServiceSpec], after: &[ServiceSpec]) -> Vec<ServiceDifference> {
     let [before, after] =
         [before, after].map(|specs| BTreeMap::from_iter(specs.iter().map(|spec| (&spec.name, fields(spec)))));
@@ -59,6 +60,9 @@ pub(super) fn between(before: &[ServiceSpec], after: &[ServiceSpec]) -> Vec<Serv
 fn fields(spec: &ServiceSpec) -> BTreeMap<String, String> {
     let (mut spec, mut fields) = (spec.clone().with_defaults(), BTreeMap::new());
     spec.task_template.force_update = 0;
+    if let Some(mode) = spec.mode.replicated.as_mut().filter(|_| spec.labels.contains_key(AUTOSCALE_LABEL)) {
+        mode.replicas = None;
+    }
     flatten("", &serde_json::to_value(spec).unwrap_or_default(), &mut fields);
     fields.remove("Name");
     fields.remove("ForceUpdate");

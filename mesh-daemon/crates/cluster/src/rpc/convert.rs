@@ -24,6 +24,7 @@ impl From<AgentMessage> for proto::AgentMessage {
             AgentMessage::Applied(version) => Of::Applied(proto::Applied { version }),
             AgentMessage::Heartbeat => Of::Heartbeat(proto::Heartbeat {}),
             AgentMessage::Description(body) => Of::Description(proto::Description { body }),
+            AgentMessage::Load(body) => Of::Load(proto::Load { body }),
             AgentMessage::Unknown => return Self { of: None },
         };
         Self { of: Some(of) }
@@ -44,6 +45,7 @@ impl TryFrom<proto::AgentMessage> for AgentMessage {
             Of::Applied(proto::Applied { version }) => Self::Applied(version),
             Of::Heartbeat(proto::Heartbeat {}) => Self::Heartbeat,
             Of::Description(proto::Description { body }) => Self::Description(body),
+            Of::Load(proto::Load { body }) => Self::Load(body),
         })
     }
 }

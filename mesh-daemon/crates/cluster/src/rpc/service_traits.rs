@@ -130,6 +130,8 @@ pub enum AgentMessage {
     Heartbeat,
     /// The node description (resources, engine labels, plugins), sent when it changes.
     Description(Bytes),
+    /// The load of autoscaled services.
+    Load(Bytes),
     /// A message kind of a newer version; ignored.
     Unknown,
 }

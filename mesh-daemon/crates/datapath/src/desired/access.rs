@@ -1,4 +1,4 @@
-//! The names that flows are counted by, and the rules between them. Only the agent has any.
+//! The names that flows are counted by, the rules between them, and which of them sleep. Only the agent has any.
 
 use std::net::IpAddr;
 
@@ -16,6 +16,8 @@ pub struct Access {
     pub workloads: Vec<Workload>,
     /// The services and containers that tasks reach at the addresses of nodes.
     pub publishers: Vec<Publisher>,
+    /// The services that may sleep.
+    pub sleepers: Vec<Sleeper>,
     /// The floating addresses of all nodes.
     pub floating: Vec<IpAddr>,
 }
@@ -40,10 +42,21 @@ pub struct Workload {
 pub struct Publisher {
     /// As [`Workload::name`].
     pub name: String,
+    /// The only node that has them, by name; None for all.
+    pub node: Option<String>,
     /// The ports.
     pub ports: Vec<(Protocol, u16)>,
     /// Which tasks may reach them; all if there is none.
     pub rule: Option<AccessRule>,
+}
+
+/// A service that stops its tasks when it is idle.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sleeper {
+    /// As [`Workload::name`].
+    pub name: String,
+    /// Whether no task takes new flows. Their first packets then wait for one.
+    pub holds: bool,
 }
 
 /// The identity of a name.

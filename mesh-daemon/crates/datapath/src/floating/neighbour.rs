@@ -3,7 +3,7 @@
 use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6, UdpSocket};
 use std::num::NonZeroU32;
-use std::os::fd::AsRawFd as _;
+
 use std::time::{Duration, Instant};
 
 use mesh_common::addr::Mac;
@@ -103,13 +103,7 @@ fn source_for(ip: Ipv4Addr) -> Ipv4Addr {
 }
 
 pub(super) fn packet_socket(link: &Link, ether_type: [u8; 2]) -> io::Result<Socket> {
-    let protocol = Protocol::from(i32::from(u16::from_ne_bytes(ether_type)));
-    let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
-    // The only safe way to a `sockaddr_ll`. Its protocol is 0, which keeps that of the socket.
-    let mut links = nix::ifaddrs::getifaddrs()?.filter_map(|it| it.address?.as_link_addr().copied());
-    let at = links.find(|at| at.ifindex() == link.interface.ifindex as usize).ok_or(io::ErrorKind::NotFound)?;
-    nix::sys::socket::bind(socket.as_raw_fd(), &at)?;
-    Ok(socket)
+    crate::sockets::packet_socket(link.interface.ifindex, ether_type)
 }
 
 /// The kernel fills in the checksums of such a socket.

@@ -19,7 +19,7 @@ use crate::maps::{
 use crate::tables::{SHAPES, Shape};
 
 /// Maps that only the programs use: never pinned, never opened by the daemon itself.
-const PRIVATE: [&str; 11] = [
+const PRIVATE: [&str; 12] = [
     "ADMISSIONS",
     "AYA_LOGS",
     "ERRORS",
@@ -28,6 +28,7 @@ const PRIVATE: [&str; 11] = [
     "FLOW_CACHE4",
     "FLOW_CACHE6",
     "FLOW_FILTER",
+    "HELD_RATE",
     "LOOKUP_SCRATCH",
     NEW_FLOW_RATE,
     "PACKET_CTX",
@@ -49,6 +50,7 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     shapes.insert(maps::PAIRS, Shape { key: size_of::<PairKey>() as u32, value: 8, capacity: limits::PAIRS });
     shapes
         .insert(maps::DATAGRAMS, Shape { key: size_of::<DatagramKey>() as u32, value: 4, capacity: limits::DATAGRAMS });
+    shapes.insert(maps::HELD, Shape { key: 0, value: 0, capacity: limits::HELD_BYTES });
     shapes.insert(SINK, Shape { key: 4, value: 4, capacity: 1 });
     shapes.insert(CACHE_VERSIONS_SECTION, Shape { key: 4, value: size_of::<CacheVersions>() as u32, capacity: 1 });
     shapes.insert(GENERATION, Shape { key: 4, value: 8, capacity: 1 });

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_base::access_rule::AccessRule;
 use mesh_common::access::{AUDIT, PortKey, PortOwner, RuleKey};
-use mesh_common::endpoint::EndpointKey;
+use mesh_common::endpoint::{Endpoint, EndpointKey};
 use mesh_common::limits;
 use mesh_common::node::VtepKey;
 use mesh_common::service::AclKey;
@@ -18,6 +18,7 @@ use crate::unresolved::Unresolved;
 /// Fills in the rules, and marks the endpoints, which are there already. Returns the identity and the rule of each service.
 pub(super) fn render<'a>(
     desired: &'a Desired,
+    numbers: &BTreeMap<&str, u32>,
     tables: &mut Tables,
     waiting: &mut Vec<Unresolved>,
 ) -> BTreeMap<&'a str, PortOwner> {
@@ -38,9 +39,22 @@ pub(super) fn render<'a>(
     }
     for publisher in &desired.access.publishers {
         let own = owner(&publisher.name, publisher.rule.as_ref());
+        let number = |name: &String| {
+            if *name == desired.node.name { Some(Endpoint::LOCAL) } else { numbers.get(name.as_str()).copied() }
+        };
+        let entries = match &publisher.node {
+            None => [Some((PortKey::ALL_NODES, own)), None, None],
+            Some(node) => [
+                Some((PortKey::ALL_NODES, PortOwner { rule: 0, ..own })),
+                Some((PortKey::SOME_NODE, own)),
+                number(node).map(|number| (number, own)),
+            ],
+        };
         for (protocol, port) in &publisher.ports {
-            let first = tables.port_owners.entry(PortKey::new(protocol.number(), port.to_be_bytes())).or_insert(own);
-            *first = stricter(*first, own);
+            for (node, own) in entries.into_iter().flatten() {
+                let key = PortKey::new(protocol.number(), port.to_be_bytes(), node);
+                tables.port_owners.entry(key).and_modify(|first| *first = stricter(*first, own)).or_insert(own);
+            }
         }
     }
     let mut allowed = rules.iter().flat_map(|(rule, number)| {
@@ -52,7 +66,7 @@ pub(super) fn render<'a>(
     services
 }
 
-/// Services may share a port in host mode, on different nodes. No rule may then open the other's port, so two that differ allow nobody.
+/// Services may share a port in host mode, and any of them may answer at a floating address. Two rules that differ then allow nobody.
 fn stricter(first: PortOwner, second: PortOwner) -> PortOwner {
     /// Has no sources.
     const CLOSED: u64 = AUDIT + 1;

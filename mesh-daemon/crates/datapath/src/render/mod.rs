@@ -38,7 +38,7 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
     render_endpoints(desired, facts, &numbers, before, &mut tables, &mut waiting);
     esp::render(desired, &mut tables, &mut waiting);
     let mut acls = acl::AclIds::of(before);
-    let owners = access::render(desired, &mut tables, &mut waiting);
+    let owners = access::render(desired, &numbers, &mut tables, &mut waiting);
     services::render(desired, facts, before, &owners, &mut acls, &mut tables, &mut waiting);
     acl::render_egress(&desired.node, facts, &mut acls, &mut tables);
     routes::render(desired, facts, before, &mut tables, &mut waiting);

@@ -20,6 +20,7 @@ use super::backends::{SlotAllocator, backend, has_family};
 use super::host_ports::HostPorts;
 use super::stats::StatsIds;
 use crate::desired;
+use crate::desired::access::identity;
 use crate::desired::balancing::Balancing;
 use crate::desired::{Desired, Port, ReturnPath};
 use crate::subnet::addr;
@@ -75,6 +76,8 @@ pub(super) fn render(
     let mut stats_ids = StatsIds::of(before);
     let mut counted = BTreeMap::new();
     let tasks = tasks_by_service(desired);
+    let holding: BTreeSet<_> =
+        desired.access.sleepers.iter().filter(|it| it.holds).map(|it| identity(&it.name)).collect();
     for service in &desired.services {
         let Some(vni) = vnis.get(service.network.as_str()).copied() else { continue };
         let mut members = members(tasks.get(service.name.as_str()).map_or(&[], Vec::as_slice), vni, tables);
@@ -109,6 +112,7 @@ pub(super) fn render(
                 let target_port = port.map_or([0; 2], |port| port.target.to_be_bytes());
                 let flags = if port.is_some() { port_flags(service, desired) } else { flags(service) };
                 let flags = flags | port.map_or(0, |port| former_targets(port, tables));
+                let flags = flags | if holding.contains(&owner.identity) { service_flag::HOLDS } else { 0 };
                 let acl = port.map_or(0, |port| acls.number(port, tables));
                 // Only the ingress node knows the interface that a client came by.
                 let port = port.filter(|_| key.vni == 0);

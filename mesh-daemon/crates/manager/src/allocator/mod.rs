@@ -270,7 +270,8 @@ impl Allocator {
             networks == wanted.iter().copied().collect()
         });
         let tasks = match service.spec.mode {
-            ServiceMode::Replicated { replicas } => replicas,
+            // Growing the table would move the flows of UDP.
+            ServiceMode::Replicated { replicas } => service.spec.autoscale().map_or(replicas, |policy| policy.max),
             // The controller counts the tasks of global services, and jobs are short-lived.
             ServiceMode::Global | ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => 0,
         };

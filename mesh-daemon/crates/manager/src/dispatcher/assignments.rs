@@ -7,11 +7,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use mesh_base::access_rule::{ALLOW_LABEL, is_label};
+use mesh_base::access_rule::{ALLOW_LABEL, MODE_LABEL, is_label};
 use mesh_model::assignment::{AssignedTask, Backend, Encryption, Item, ItemKey, PeerNode, PortGuard, ServiceEndpoint};
 use mesh_model::cluster::{Cluster, esp_udp_port};
 use mesh_model::format;
 use mesh_model::id::{NetworkId, NodeId, TaskId};
+use mesh_model::meta::Labels;
 use mesh_model::network::Network;
 use mesh_model::node::{Availability, Node, NodeState};
 use mesh_model::service::{Port, PublishMode, Service};
@@ -51,14 +52,8 @@ fn service_topics(service: &Service) -> Vec<Topic> {
     distinct(networks.chain([Topic::Service(service.id)]).collect())
 }
 
-/// Whether a service has published ports and a rule. Every node then needs it, to refuse its own tasks there.
-fn guards_ports(view: &Tables, service: &Service) -> bool {
-    let networks = service.spec.networks().iter().filter_map(|it| view.networks().get(it.network_id));
-    let mut labels = networks.map(|network| &network.spec.annotations.labels).chain([&service.spec.annotations.labels]);
-    !service.spec.endpoint.ports.is_empty() && labels.any(|labels| labels.contains_key(ALLOW_LABEL))
-}
-
-/// The same for the ports of one task. `before` has the labels that a removed service had last.
+/// The ports that a task has in host mode, if it has a rule. Every node then needs them, to refuse its own tasks there. `before` has the
+/// labels that a removed service had last.
 fn port_guard(view: &Tables, task: &Task, before: Option<&PortGuard>) -> Option<PortGuard> {
     let is_reached =
         |port: &&Port| port.publish_mode == PublishMode::Host && port.host_ip.is_none_or(|ip| !ip.is_loopback());
@@ -130,9 +125,7 @@ impl AssignmentSet {
                 (Event::Changed { .. }, AnyObject::Network(network)) => {
                     self.network(network);
                     // Its rule decides who must know them.
-                    view.services().by_key(Key::Network(network.id)).for_each(|service| self.service(view, service));
-                    let tasks = view.tasks().by_key(Key::Network(network.id));
-                    tasks.filter(|task| task.service_id.is_none()).for_each(|task| self.task(view, task));
+                    view.tasks().by_key(Key::Network(network.id)).for_each(|task| self.task(view, task));
                 }
                 (_, AnyObject::Network(network)) => self.network(network),
                 (_, AnyObject::Node(node)) => {
@@ -218,29 +211,30 @@ impl AssignmentSet {
             }))
         });
         let (key, topics) = (ItemKey::Service(service.id), service_topics(service));
-        let topics = if guards_ports(view, service) { vec![Topic::All] } else { topics };
         let before = self.feed.topics(key);
-        let has_moved = !before.is_empty() && before != topics || guards_ports(view, service);
+        let has_moved = !before.is_empty() && before != topics;
+        let rule = |labels: &Labels| [ALLOW_LABEL, MODE_LABEL].map(|label| labels.get(label).cloned());
+        let has_new_rule = matches!(self.feed.item(key), Some(Item::Service(before)) if rule(&before.labels) != rule(&service.spec.annotations.labels));
         self.feed.put(key, &topics, item);
-        if has_moved {
+        if has_moved || has_new_rule {
             view.tasks().by_key(Key::Service(service.id)).for_each(|task| self.task(view, task));
         }
     }
 
     fn task(&mut self, view: &Tables, task: &Task) {
         let wanted = task.desired_state <= TaskState::Complete;
-        let is_attached =
-            (TaskState::Assigned..=TaskState::Running).contains(&task.status.state) && !task.networks.is_empty();
-        let node = task.node_id.and_then(|node| view.nodes().get(node)).filter(|_| is_attached);
-        // The task may still be running if only the daemon is gone.
-        let is_lost = node.is_some_and(|node| node.status.state == NodeState::Down);
-        let is_non_serving = is_lost || task.status.state < TaskState::Running;
-        let is_known = || view.cluster().is_some_and(|cluster| cluster.format >= format::NON_SERVING_TASKS);
         let before = match self.feed.item(ItemKey::Backend(task.id)) {
             Some(Item::Backend(before)) => before.guard.as_ref(),
             _ => None,
         };
         let guard = port_guard(view, task, before);
+        let is_attached = (TaskState::Assigned..=TaskState::Running).contains(&task.status.state)
+            && (!task.networks.is_empty() || guard.is_some());
+        let node = task.node_id.and_then(|node| view.nodes().get(node)).filter(|_| is_attached);
+        // The task may still be running if only the daemon is gone.
+        let is_lost = node.is_some_and(|node| node.status.state == NodeState::Down);
+        let is_non_serving = is_lost || task.status.state < TaskState::Running;
+        let is_known = || view.cluster().is_some_and(|cluster| cluster.format >= format::NON_SERVING_TASKS);
         let topics = if guard.is_some() { vec![Topic::All] } else { backend_topics(view, task) };
         let backend = node.filter(|_| !is_non_serving || is_known()).map(|node| {
             Item::Backend(Backend {

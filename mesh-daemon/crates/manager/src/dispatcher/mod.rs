@@ -46,7 +46,7 @@ use self::assignments::AssignmentSet;
 use self::feed::AssignmentChanges;
 use self::liveness::{Heartbeats, RECENT_HEARTBEAT, evaluate, evaluate_isolated};
 use self::session::Session;
-use super::standalone;
+use super::{autoscaler, standalone};
 
 /// How long a drain waits for nodes that are silent or have not applied any version.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -112,6 +112,7 @@ struct Inner {
     drains: Mutex<HashMap<TaskId, Instant>>,
     /// Held while an announcement is judged and stored; exclusively if it claims an address.
     claims: RwLock<()>,
+    loads: autoscaler::Reports,
 }
 
 /// Cluster state sent to all nodes besides assignments. It is built once per change and keeps its `Arc` while equal, so
@@ -200,6 +201,7 @@ impl Dispatcher {
             sessions: Mutex::default(),
             drains: Mutex::default(),
             claims: RwLock::default(),
+            loads: autoscaler::Reports::default(),
         };
         Self { inner: Arc::new(inner), relays }
     }
@@ -289,6 +291,12 @@ impl Dispatcher {
                 Ok(()) => {}
             }
         }
+    }
+
+    /// The load that nodes have reported.
+    #[must_use]
+    pub fn loads(&self) -> &autoscaler::Reports {
+        &self.inner.loads
     }
 
     /// Whether other nodes get through to this leader.

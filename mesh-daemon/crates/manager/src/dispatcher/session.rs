@@ -157,6 +157,11 @@ impl Session {
                 let source = self.inner.sessions().of.get(&self.node).and_then(|live| live.source);
                 self.inner.announce(self.node, status_updates::description(&body)?, source).await?;
             }
+            AgentMessage::Load(body) => match read(&body, "load report") {
+                Ok(report) => self.inner.loads.record(&self.inner.store.view(), self.node, report),
+                // A newer node may report more, and must keep its session.
+                Err(error) => tracing::debug!(node = %self.node, %error, "skipping a load report"),
+            },
             AgentMessage::Unknown => tracing::debug!(node = %self.node, "skipping an unknown message from a node"),
             AgentMessage::Hello(_) => return Err(RpcError::new(Code::InvalidArgument, "duplicate Hello in a session")),
         }

@@ -157,7 +157,7 @@ impl Orchestrator {
         surplus::plan(view, service, &mut slots, &mut plan);
         let (inherited, reservations, refilled) = Default::default();
         let mut context = Context { view, slots: &slots, inherited, reservations, refilled, ids: &mut self.ids, now };
-        let staying = match service.spec.mode {
+        let staying = match service.mode() {
             ServiceMode::Replicated { replicas } => {
                 replicated::plan(&mut context, service, &slots, replicas, &mut plan)
             }

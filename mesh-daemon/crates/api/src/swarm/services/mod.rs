@@ -1,6 +1,7 @@
 //! `/services`: list, inspect, create, update, roll back and remove.
 
 mod auth;
+mod autoscale;
 mod conflicts;
 mod data;
 mod defaults;
@@ -89,6 +90,7 @@ pub(crate) async fn create(
     }
     validate::spec(&spec)?;
     pushed_images::pin(&api.store()?.view(), &mut spec);
+    autoscale::keep_count(&mut spec, None);
     let id = ServiceId::from_u128(api.node.random());
     let found = search(&api, id, &spec).await;
     let now = api.node.now();
@@ -149,6 +151,7 @@ fn warnings(api: &ApiContext, name: &str) -> Vec<String> {
         .chain(rejection::warning(&service, &view))
         .chain(super::access_rules::doubts(&view, &service).into_iter().map(|doubt| format!("WARNING: {doubt}")))
         .chain(data::warnings(&view, &service))
+        .chain(autoscale::warning(&service.spec))
         .chain(ignored::warnings(&convert::service(&service).spec, rejection::has_embedded_runtime(&view)))
         .collect()
 }
@@ -246,6 +249,7 @@ pub(crate) async fn update(
         Some("previous") => true,
         Some(other) => return Err(Error::bad(format!("unrecognized rollback option {other}"))),
     };
+    let sent = spec.mode.replicated.as_ref().and_then(|mode| mode.replicas).filter(|_| !is_rollback);
     let (mut spec, view) = (spec.with_defaults(), api.store()?.view());
     if !is_rollback {
         validate::spec(&spec)?;
@@ -267,19 +271,24 @@ pub(crate) async fn update(
         None => store::FoundVolumes::new(),
     };
     let now = api.node.now();
-    let warning = api
+    let notices = api
         .update(|tx| {
-            let service = to_change(tx, &name, version)?;
-            let mut service =
-                if is_rollback { roll_back(tx, service, now)? } else { replace(tx, service, &spec, &auth, now)? };
+            let before = to_change(tx, &name, version)?;
+            let mut service = if is_rollback {
+                roll_back(tx, before.clone(), now)?
+            } else {
+                replace(tx, before.clone(), &spec, &auth, now)?
+            };
+            autoscale::carry_count(&before, &mut service, now);
             service.trust_search();
             let warning = store::add_found_homes(tx, &mut service, &found, now)
                 .map_err(|error| Error::precondition(error.to_string()))?;
+            let notices = [warning, autoscale::notice(&before, &service, sent)];
             tx.update(service)?;
-            Ok(warning)
+            Ok(notices)
         })
         .await?;
-    let warnings: Vec<_> = warnings(&api, &name).into_iter().chain(warning).collect();
+    let warnings: Vec<_> = warnings(&api, &name).into_iter().chain(notices.into_iter().flatten()).collect();
     let warnings = Some(warnings).filter(|lines| !lines.is_empty());
     Ok(Json(types::Updated { warnings, ..types::Updated::default() }))
 }
@@ -302,7 +311,9 @@ fn replace(
     auth: &auth::AuthChange,
     now: jiff::Timestamp,
 ) -> Result<Service, Error> {
-    let mut spec = resolve(tx, spec)?;
+    let mut spec = spec.clone();
+    autoscale::keep_count(&mut spec, Some(&service));
+    let mut spec = resolve(tx, &spec)?;
     spec.task.registry_auth = auth.of(&service);
     let refuse = |desc: &str| Err(Error::Rpc { code: Code::Unimplemented, desc: desc.to_owned() });
     if service.spec.annotations.name != spec.annotations.name {

@@ -32,7 +32,7 @@ pub(crate) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus {
         };
         status.desired_tasks += u64::from(wanted);
     }
-    match service.spec.mode {
+    match service.mode() {
         ServiceMode::Replicated { replicas } => status.desired_tasks = replicas,
         ServiceMode::ReplicatedJob { max_concurrent, .. } => status.desired_tasks = max_concurrent,
         ServiceMode::Global | ServiceMode::GlobalJob => {}
@@ -42,7 +42,7 @@ pub(crate) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus {
 
 /// The tasks that should run now. Unlike the desired tasks of `status`, they exclude those whose work is done.
 pub(crate) fn expected(tables: &Tables, service: &Service, status: &ServiceStatus) -> u64 {
-    match service.spec.mode {
+    match service.mode() {
         ServiceMode::ReplicatedJob { max_concurrent, total_completions } => {
             max_concurrent.min(total_completions.saturating_sub(status.completed_tasks))
         }

@@ -74,7 +74,7 @@ function prepare(picture) {
     service.kind = isPaused(service) || (lacks && !service.running && service.witness) ? 'bad'
       : lacks || isRolling(service) ? 'warn' : service.running ? 'good' : 'idle';
     service.count = isJob && !service.running ? `${service.completed} completed` : `${service.running}/${service.desired}`;
-    service.note = [service.count, isRolling(service) && 'updating', isPaused(service) && 'paused',
+    service.note = [service.range?.startsWith('asleep') ? 'asleep' : service.count, service.range?.replace(/^\w+ /, ''), isRolling(service) && 'updating', isPaused(service) && 'paused',
       hasRule(service) && 'rule', service.bytes && `${number(service.bytes)}B/s`].filter(Boolean).join(' · ');
   }
   return picture;
@@ -160,7 +160,7 @@ function showDetails({ serviceOf, flows }) {
   const own = flows.filter((it) => [it.from, it.to].includes(service.name) && (it.hasConnected || it.connections || it.dropped));
   const outcome = (it) => [it.reasons && badge('bad', it.reasons), it.refused > 0 && badge('warn', `${it.refused} refused`), it.audited > 0 && badge('warn', `${it.audited} audited`)];
   show('details', h('h2', {}, service.name, badge(service.kind, service.count)),
-    pairs([['Image', service.image], ['Mode', service.mode], ['Ports', list(service.ports)], ['Networks', list(service.networks.map((it) => it.name))],
+    pairs([['Image', service.image], ['Mode', service.mode], ['Scaling', service.autoscale ?? undefined], ['Ports', list(service.ports)], ['Networks', list(service.networks.map((it) => it.name))],
       ['Allows', hasRule(service) ? allowed(service) : undefined], ['Rollout', service.update?.message]]),
     h('h3', {}, 'Tasks'),
     table([], service.tasks.map((task) => [
