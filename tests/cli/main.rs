@@ -23,6 +23,8 @@ mod preflight;
 #[cfg(test)]
 mod read_only;
 #[cfg(test)]
+mod reference;
+#[cfg(test)]
 mod remote_containers;
 #[cfg(test)]
 mod schema;

@@ -1,7 +1,7 @@
 //! The on-disk format version of the root directory, read before any other file.
 //!
 //! A release raises it when older ones would misread or lose its data, and migrates older data here. A missing file
-//! means 1, as for version f8e7b47.
+//! means 1, as for version 0.1.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -5,20 +5,16 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Result, anyhow, ensure};
 use harness::clients::connect;
-use harness::image::{Image, ImagePlan};
 use harness::nodes::Nodes;
-use harness::{Netns, Plan};
+use harness::{Netns, Plan, image};
 
 use super::client::until;
 use super::row::{Goal, Peer, Row, seconds};
 use crate::Effort;
 
 const IMAGE: &str = "nginx:1";
-const NGINX: &str = "/usr/sbin/nginx";
-const CONFIG: &str = "daemon off; user root root; pid /nginx.pid; events {}
-http { access_log off; keepalive_requests 1000000; server { listen 80; return 200 'up'; } }";
 const PORT: u16 = 8080;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The clients that one task should have. Each keeps a connection, and opens another after so many requests.
@@ -28,7 +24,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 const FIRST_TASKS: usize = 2;
 
 pub(super) fn rows(effort: Effort) -> Result<Vec<Row>> {
-    let nodes = Nodes::start(&Plan { nodes: 3, clients: 1, ..Plan::default() }, &nginx()?)?;
+    let nodes = Nodes::start(&Plan { nodes: 3, clients: 1, ..Plan::default() }, &image::nginx(IMAGE, "up")?)?;
     nodes.form(1)?;
     let (client, to) = (&nodes.bed.clients[0].ns, SocketAddr::from((nodes.nodes[2].host.ip4, PORT)));
     let docker = |line: &str| nodes.docker(0, &line.split(' ').collect::<Vec<_>>());
@@ -100,26 +96,4 @@ fn get(mut stream: &TcpStream) -> Result<()> {
     let length = stream.read(&mut answer)?;
     ensure!(answer[..length].ends_with(b"up"), "a wrong answer");
     Ok(())
-}
-
-/// The program of this machine, with its libraries.
-fn nginx() -> Result<Image> {
-    let libraries = String::from_utf8(std::process::Command::new("ldd").arg(NGINX).output()?.stdout)?;
-    let paths = libraries.split_whitespace().filter(|word| word.starts_with('/')).chain([NGINX]);
-    let read =
-        |path: &str| Ok((path[1..].to_owned(), std::fs::read(path).with_context(|| format!("read {path}"))?, 0o755));
-    let mut files = paths.map(read).collect::<Result<Vec<_>>>()?;
-    let own = [
-        ("etc/nginx/nginx.conf", CONFIG),
-        ("etc/passwd", "root:x:0:0::/:\n"),
-        ("etc/group", "root:x:0:\n"),
-        ("var/lib/nginx/empty", ""),
-    ];
-    files.extend(own.map(|(path, text)| (path.to_owned(), text.as_bytes().to_vec(), 0o644)));
-    Image::pack(&ImagePlan {
-        reference: IMAGE.to_owned(),
-        files,
-        entrypoint: vec![NGINX.to_owned()],
-        ..ImagePlan::default()
-    })
 }

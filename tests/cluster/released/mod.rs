@@ -13,7 +13,7 @@ use mesh_daemon::model::clock::Clock;
 use mesh_daemon::model::state::TaskState;
 
 /// Three services, a container by hand, two networks and ingress, a secret and a config, at two managers.
-const FORMAT_1: &[u8] = include_bytes!("f8e7b47.tar.gz");
+const FORMAT_1: &[u8] = include_bytes!("0.1.tar.gz");
 
 fn unpacked(archive: &[u8]) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
@@ -63,9 +63,9 @@ fn open_log(folder: &Path) -> RecoveredState {
 #[test]
 fn a_managers_folder_and_a_backup_of_format_1_open_whole() {
     let folder = unpacked(FORMAT_1);
-    assert_whole(&open_log(&folder.path().join("swarm")));
+    assert_whole(&open_log(&folder.path().join("node1/swarm")));
     assert_whole(&backup::read(&std::fs::read(folder.path().join("backup")).unwrap(), None).unwrap());
-    let assignments = agent::load_assignments(&folder.path().join("swarm/assignments.json")).unwrap();
+    let assignments = agent::load_assignments(&folder.path().join("node1/swarm/assignments.json")).unwrap();
     assert_eq!((assignments.services.len(), assignments.members.len()), (3, 2));
     assert!(!assignments.tasks.is_empty() && assignments.backends.len() >= assignments.tasks.len());
 }

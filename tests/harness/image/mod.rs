@@ -141,6 +141,29 @@ pub fn shell(reference: &str) -> Result<Image> {
     })
 }
 
+/// This machine's nginx with its libraries. It answers each request to port 80 with `body`.
+pub fn nginx(reference: &str, body: &str) -> Result<Image> {
+    const NGINX: &str = "/usr/sbin/nginx";
+    let libraries = String::from_utf8(Command::new("ldd").arg(NGINX).output()?.stdout)?;
+    let paths = libraries.split_whitespace().filter(|word| word.starts_with('/')).chain([NGINX]);
+    let read =
+        |path: &str| Ok((path[1..].to_owned(), std::fs::read(path).with_context(|| format!("read {path}"))?, 0o755));
+    let mut files = paths.map(read).collect::<Result<Vec<_>>>()?;
+    let config = format!(
+        "daemon off; user root root; pid /nginx.pid; events {{}}
+        http {{ access_log off; keepalive_requests 1000000; server {{ listen 80; return 200 '{body}'; }} }}"
+    );
+    let own = [
+        ("etc/nginx/nginx.conf", &*config),
+        ("etc/passwd", "root:x:0:0::/:\n"),
+        ("etc/group", "root:x:0:\n"),
+        ("var/lib/nginx/empty", ""),
+    ];
+    files.extend(own.map(|(path, text)| (path.to_owned(), text.as_bytes().to_vec(), 0o644)));
+    let (reference, entrypoint) = (reference.to_owned(), vec![NGINX.to_owned()]);
+    Image::pack(&ImagePlan { reference, files, entrypoint, ..ImagePlan::default() })
+}
+
 /// `whoami` as an image: one static program and nothing else.
 pub fn whoami(reference: &str) -> Result<Image> {
     let program = static_whoami()?;

@@ -2,7 +2,7 @@
 //!
 //! | format | adds |
 //! |---|---|
-//! | 1 | f8e7b47 |
+//! | 1 | version 0.1 |
 //! | 2 | long port lists as [ranges](crate::ports); non-serving tasks in assignments ([`NON_SERVING_TASKS`]) |
 //! | 3 | task state changes without the spec ([`PROGRESS`]) |
 //! | 4 | standalone containers that restart, change networks or bind ports to an address ([`CONTAINER_CHANGES`]); IPsec keys for each pair of nodes ([`PAIR_KEYS`]) |

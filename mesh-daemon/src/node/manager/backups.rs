@@ -79,7 +79,7 @@ fn back_up_if_due(view: &View, folder: &Path, now: Timestamp, program: &str) -> 
         remove_open(folder).map_err(failed)?;
     }
     let mark = folder.join(".meshd");
-    // Version f8e7b47 writes no marker.
+    // Version 0.1 writes no marker.
     let is_upgraded = fs::read_to_string(&mark).map_or(cluster.format < FORMAT, |before| before != program);
     let days = names(folder, KINDS[0]).map_err(failed)?;
     // Ignore backups dated in the future: the clock was set back.

@@ -1,0 +1,122 @@
+//! Today's daemons start on what released versions have stored.
+//!
+//! An archive has `--root` of each node, and a backup of their swarm, which no longer exists. Its image lacks the programs and the
+//! packed layer: this machine's busybox stands in.
+
+use std::fs;
+use std::path::Path;
+
+use harness::Testbed;
+use harness::nodes::{Node, NodeOptions, Nodes};
+
+use super::slots::docker;
+use super::{image, plan, turn, until_ready};
+
+/// A day after the last archive was written. The certificates of all are good then.
+const THEN: i64 = 1_798_365_600;
+
+/// Nodes outside a swarm whose daemons are stopped, and the directory with the archive's content.
+fn unpack(version: &str, count: u8) -> (Nodes, std::path::PathBuf) {
+    let bed = Testbed::new(&plan(count)).unwrap();
+    let folder = bed.folder("released").unwrap();
+    let archive = format!("{}/cluster/released/{version}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    bed.wire.run(["tar", "-xf", &archive, "-C", &folder.display().to_string()]).unwrap();
+    let options = |_| NodeOptions { own_clock: true, ..NodeOptions::default() };
+    let mut nodes = Nodes::start_on(bed, &image().unwrap(), options).unwrap();
+    for node in &mut nodes.nodes {
+        node.terminate().unwrap();
+        node.set_clock(THEN - jiff::Timestamp::now().as_second()).unwrap();
+    }
+    (nodes, folder)
+}
+
+fn directories(below: &Path) -> impl Iterator<Item = std::path::PathBuf> {
+    fs::read_dir(below).into_iter().flatten().map(|entry| entry.unwrap().path()).filter(|path| path.is_dir())
+}
+
+/// Gives a node its files. The records of containers name the default directories, which are not the test's to use.
+fn install(node: &mut Node, folder: &Path) {
+    fs::remove_dir_all(node.root()).unwrap();
+    fs::rename(folder.join(&node.host.name), node.root()).unwrap();
+    for layer in directories(&node.images_dir().join("layers")) {
+        fs::copy("/bin/busybox", layer.join("bin/busybox")).unwrap();
+    }
+    let [root, run] = [node.root(), node.socket().with_file_name("")].map(|path| path.display().to_string());
+    for container in directories(&node.root().join("containers/containers")) {
+        for file in ["record.json", "shim.json", "bundle/config.json"].map(|name| container.join(name)) {
+            let text = fs::read_to_string(&file).unwrap();
+            fs::write(file, text.replace("/run/mesh/", &run).replace("/var/lib/mesh", &root)).unwrap();
+        }
+    }
+    node.start().unwrap();
+}
+
+fn started(version: &str, count: u8) -> Nodes {
+    let (mut nodes, folder) = unpack(version, count);
+    nodes.nodes.iter_mut().for_each(|node| install(node, &folder));
+    until_ready(&nodes, count.into());
+    nodes
+}
+
+#[track_caller]
+fn assert_names(nodes: &Nodes, kind: &str, wanted: &[&str]) {
+    let listed = docker(nodes, &format!("{kind} ls --format {{{{.Name}}}}"));
+    assert!(wanted.iter().all(|name| listed.lines().any(|line| line == *name)), "{kind}: {listed}");
+}
+
+fn assert_objects_of_0_2(nodes: &Nodes) {
+    assert_names(nodes, "service", &["shop_everywhere", "shop_migrate", "shop_web"]);
+    assert_names(nodes, "network", &["ingress", "shop_default", "shop_dual", "shop_front"]);
+    assert_names(nodes, "secret", &["shop_password"]);
+    assert_names(nodes, "config", &["shop_settings-2c488782"]);
+    let web = nodes.ask(0, "/services/shop_web").unwrap();
+    assert!(web["PreviousSpec"].is_object() && web["Endpoint"]["Ports"].as_array().unwrap().len() == 101, "{web}");
+    assert!(nodes.nodes[0].meshctl(&["firewall", "ls"]).unwrap().contains("198.51.100.77"));
+}
+
+#[test]
+fn the_nodes_of_0_1_run_their_services_again() {
+    let _turn = turn();
+    let nodes = started("0.1", 2);
+    assert_names(&nodes, "service", &["everywhere", "job", "web"]);
+    assert_eq!(
+        fs::read_to_string(nodes.nodes[1].root().join("containers/volumes/data/_data/seen")).unwrap().trim(),
+        "top secret"
+    );
+    assert_eq!(nodes.nodes[1].docker(&["volume", "ls", "-q"]).unwrap(), "data");
+    let has_secret = |nodes: &Nodes| {
+        let task = nodes.nodes[1].docker(&["ps", "-lq", "--filter", "name=web", "--filter", "status=running"])?;
+        Ok(nodes.nodes[1].docker(&["exec", &task, "cat", "/run/secrets/password"])? == "top secret")
+    };
+    nodes.until("a task of web has its secret", has_secret).unwrap();
+}
+
+#[test]
+fn the_nodes_of_0_2_return_whole_from_a_power_cut() {
+    let _turn = turn();
+    let nodes = started("0.2", 3);
+    assert_objects_of_0_2(&nodes);
+    let (client, worker) = (&nodes.bed.clients[0].ns, &nodes.nodes[2]);
+    let url = format!("http://{}:8080/", worker.host.ip4);
+    nodes.until("the shop answers", |_| client.run(["curl", "-fsm", "2", &url]).map(|_| true)).unwrap();
+    let read = ["exec", "byhand", "cat", "/written", "/notes/n"];
+    nodes.until("a container has restarted", |_| Ok(worker.docker(&read)? == "layer\nnote")).unwrap();
+    assert_eq!(worker.docker(&["logs", "byhand"]).unwrap(), "hello\nhello");
+    assert_eq!(worker.docker(&["logs", "ended"]).unwrap(), "bye");
+    assert!(worker.meshctl(&["firewall", "ls"]).unwrap().contains("198.51.100.78"));
+    assert!(nodes.nodes[0].meshctl(&["audit"]).unwrap().contains("shop_migrate"));
+    for node in &nodes.nodes {
+        let starts = fs::read_to_string(node.root().join("containers/volumes/shop_data/_data/starts")).unwrap();
+        assert!(starts.starts_with("kept\nkept\n"), "{starts}");
+    }
+}
+
+#[test]
+fn a_backup_of_0_2_is_restored() {
+    let _turn = turn();
+    let (mut nodes, folder) = unpack("0.2", 1);
+    nodes.nodes[0].start().unwrap();
+    let backup = folder.join("backup").display().to_string();
+    nodes.nodes[0].meshctl(&["swarm", "restore", "--advertise-addr", "192.0.2.1", &backup]).unwrap();
+    assert_objects_of_0_2(&nodes);
+}
