@@ -317,3 +317,53 @@ fn a_rollback_leaves_a_job_that_is_under_way() {
     assert_has(&output.stderr, &["Job s_job is under way"]);
     assert!(runs(&nodes).unwrap());
 }
+
+/// Deploys a stack from a text, and returns both outputs.
+fn deploy_text(nodes: &Nodes, services: &str) -> String {
+    let line = ["stack", "deploy", "--resolve-image=never", "--rollback-on-failure", "-c", "-", "s"];
+    let file = format!("services: {{{services}}}");
+    let output = nodes.nodes[0].meshctl_command(&line).unwrap().input(file.as_bytes()).attempt().unwrap();
+    output.stdout + &output.stderr
+}
+
+#[test]
+fn a_failed_migration_stays_failed_and_costs_no_later_change() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let deploy = |exit: u8| {
+        let once = "deploy: {restart_policy: {condition: none}}";
+        let job = format!("job: {{image: '{IMAGE}', entrypoint: [sh, -c, 'exit {exit}'], {once}}}");
+        let needs = "depends_on: {job: {condition: service_completed_successfully}}";
+        deploy_text(
+            &nodes,
+            &format!("{job}, web: {{image: '{IMAGE}', {needs}, deploy: {{update_config: {{monitor: 1s}}}}}}"),
+        )
+    };
+    assert_has(&deploy(0), &["has converged (revision 1)"]);
+    assert_has(&deploy(1), &["Revision 2 of stack s has failed, and was rolled back to 1"]);
+    let history = nodes.nodes[0].meshctl(&["stack", "history", "s"]).unwrap();
+    assert!(history.lines().count() == 4 && history.lines().nth(2).unwrap().contains("failed"), "{history}");
+    docker(&nodes, "service update -q --env-add HOTFIX=1 s_web");
+    assert_has(&deploy(2), &["was rolled back to 4"]);
+    assert!(nodes.ask(0, "/services/s_web").unwrap()["Spec"].to_string().contains("HOTFIX"));
+}
+
+#[test]
+fn a_deployment_that_resumes_an_update_is_judged_by_its_own_tasks() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let web = |more: &str| {
+        let quick = "deploy: {update_config: {monitor: 1s}, restart_policy: {delay: 1s}}";
+        format!("web: {{image: '{IMAGE}', volumes: ['data:/data'{more}], {quick}}}")
+    };
+    assert_has(&deploy_text(&nodes, &web("")), &["has converged"]);
+    let source = nodes.nodes[0].root().join("source");
+    let broken = web(&format!(", '{}:/source'", source.display()));
+    let line = ["stack", "deploy", "--resolve-image=never", "--detach=false", "-c", "-", "s"];
+    let first = nodes.nodes[0].meshctl_command(&line).unwrap().input(format!("services: {{{broken}}}").as_bytes());
+    assert_has(&first.attempt().unwrap().stderr, &["has failed (revision 2)"]);
+    // The rejected task changes once more after its restart delay.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    std::fs::create_dir(source).unwrap();
+    assert_has(&deploy_text(&nodes, &broken), &["has converged (revision 2)"]);
+}

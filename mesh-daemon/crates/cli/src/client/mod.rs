@@ -261,7 +261,10 @@ impl Client {
                 exchange_over(UnixStream::connect(path).await.with_context(unreachable)?, request).await?
             }
             Address::Tcp(address) => {
-                exchange_over(TcpStream::connect(address).await.with_context(unreachable)?, request).await?
+                let stream = TcpStream::connect(address).await.with_context(unreachable)?;
+                exchange_over(stream, request)
+                    .await
+                    .context("no answer without TLS: a node's --api needs DOCKER_TLS_VERIFY=1")?
             }
             Address::Tls(tls) => exchange_over(tls.connect().await.with_context(unreachable)?, request).await?,
             Address::Ssh(ssh) => exchange_over(ssh.connect().await.with_context(unreachable)?, request).await?,

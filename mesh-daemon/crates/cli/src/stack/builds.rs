@@ -201,6 +201,10 @@ fn a_build_section_becomes_options_of_the_builder() {
         super::compose::load(&sources, Path::new("/usr/bin"), environment.into(), &[], Builds::Run).ok().unwrap();
     let StackBuilds(builds) = StackBuilds::new(&stack, &Namespace::new("shop").unwrap());
     assert_eq!((stack.diagnostics.check(), stack.diagnostics.take_warnings()), (Ok(()), vec![]));
+    assert!(
+        super::objects::payloads(&stack, &Namespace::new("shop").unwrap()).is_empty(),
+        "the secret of a build is not sent"
+    );
     let (web, short) = (&builds["shop_web:latest"].0, &builds["r.test/a:latest"]);
     assert_eq!(
         web.options.join(" "),

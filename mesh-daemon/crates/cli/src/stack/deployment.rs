@@ -13,6 +13,7 @@ use super::super::service::AUTOSCALE_LABEL;
 use super::compose::Dependencies;
 use super::history::{self, FAILED, History, SUBMITTED, SUCCEEDED, UNFINISHED};
 use super::namespace::Namespace;
+use super::readiness::is_job;
 use super::service_change::Planner;
 use super::{difference, port_conflicts, rollout, watch};
 use crate::types::{Revision, Service, ServiceSpec};
@@ -83,6 +84,13 @@ impl Deployment<'_> {
         let differences =
             difference::readable(client, difference::between(&history::specs(self.live), &self.wanted()))?;
         difference::print(&differences)?;
+        let is_awaited =
+            |key: &String| self.dependencies.values().flatten().any(|it| it.is_awaited && it.service == *key);
+        for (_, job) in self.specs.iter().filter(|(key, spec)| is_job(spec) && !is_awaited(key)) {
+            if differences.iter().all(|it| it.name != job.name) {
+                line(format!("Job {} would run again", job.name))?;
+            }
+        }
         line(format!("Dry run: {} of the services of stack {} would change", differences.len(), self.name.text()))
     }
 

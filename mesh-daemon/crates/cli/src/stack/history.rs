@@ -1,5 +1,7 @@
 //! The revisions of a stack: records them around a deployment, and shows them in `stack history` and `stack diff`.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, Result, ensure};
 use jiff::Timestamp;
 
@@ -74,8 +76,15 @@ impl<'a> History<'a> {
             let is_open = [UNFINISHED, SUBMITTED].contains(&last.outcome.as_str());
             return if is_open { self.finish(last.number, self.judge(live)?) } else { Ok(()) };
         }
-        if !live.is_empty() && !self.has(last_good, &specs)? {
-            self.create(specs, FOUND, self.judge(live)?);
+        let good = last_good.map(|revision| self.services(revision.number)).transpose()?.unwrap_or_default();
+        let changed: BTreeSet<_> = difference::between(&good, &specs).into_iter().map(|it| it.name).collect();
+        // No rollback runs a job: one that has changed is nothing to return to, and one that a rollback has left is no failure.
+        let is_job =
+            |name: &String| good.iter().chain(&specs).any(|spec| spec.name == *name && readiness::is_job(spec));
+        if !live.is_empty() && !changed.iter().all(is_job) {
+            let counts = |it: &&Service| !readiness::is_job(&it.spec) || changed.contains(&it.spec.name);
+            let outcome = self.judge(&Vec::from_iter(live.iter().filter(counts).cloned()))?;
+            self.create(specs, FOUND, outcome);
         }
         Ok(())
     }
@@ -104,7 +113,9 @@ impl<'a> History<'a> {
         wanted: Vec<ServiceSpec>,
         description: &str,
     ) -> Result<Option<Revision>> {
-        let last = self.list()?.pop().filter(|last| last.description != FOUND);
+        // A rollback that leaves a failed job has the services of the revision that it takes back, and must not mend its outcome.
+        let is_repeated = |last: &Revision| last.description == description || last.outcome != FAILED;
+        let last = self.list()?.pop().filter(|last| last.description != FOUND && is_repeated(last));
         if difference::between(&specs(live), &wanted).is_empty() && self.has(last.as_ref(), &wanted)? {
             return Ok(last);
         }

@@ -95,7 +95,7 @@ pub(super) fn payloads(stack: &Stack, name: &Namespace<'_>) -> Vec<(PayloadKind,
     for kind in [PayloadKind::Secret, PayloadKind::Config] {
         for (key, node) in Fields::of(Some(&stack.tree)).entries(&format!("{kind}s")) {
             let (fields, path) = (Fields::of(Some(node)), format!("{kind}s.{key}"));
-            if fields.bool("external") {
+            if fields.bool("external") || kind == PayloadKind::Secret && is_only_for_builds(stack, key) {
                 continue;
             }
             let mut spec = PayloadSpec {
@@ -121,6 +121,13 @@ pub(super) fn payloads(stack: &Stack, name: &Namespace<'_>) -> Vec<(PayloadKind,
         }
     }
     all
+}
+
+/// Whether a secret stays on this machine: a build uses it, and no task does.
+fn is_only_for_builds(stack: &Stack, key: &str) -> bool {
+    let services = || Fields::of(Some(&stack.tree)).entries("services").map(|(_, node)| Fields::of(Some(node)));
+    let uses = |user: Fields<'_>| user.items("secrets").iter().any(|it| Fields::of(Some(it)).text("source") == key);
+    services().any(|service| uses(service.below("build"))) && !services().any(uses)
 }
 
 /// The name of a secret or config in the swarm: its explicit `name`, or else the prefixed key.

@@ -97,7 +97,12 @@ pub(super) fn decide(service: &Service, tasks: &[Task], baseline: u64) -> Readin
     }
     let has_failed = |slot: &&Vec<&Task>| {
         let (failures, is_over) = (slot.iter().copied().filter(is_failure).count(), !slot.iter().any(is_live));
-        if is_job { is_over } else { failures >= MAX_FAILURES || (failures > 0 && is_over) }
+        // An update that goes on gives the slot another task, or pauses.
+        if is_job {
+            is_over
+        } else {
+            failures >= MAX_FAILURES || (failures > 0 && is_over && update.state != "updating")
+        }
     };
     let errors = open.iter().copied().flatten().filter(|task| !task.status.err.is_empty());
     let is_failed = update.state == "paused" || open.iter().any(has_failed);
@@ -130,6 +135,7 @@ fn a_job_is_ready_when_complete_and_a_service_when_all_tasks_run() {
         ("Replicated", "paused", "ready ready 1 9", "Failed"),
         ("Replicated", "", "failed shutdown 1 2", "Pending"),
         ("Replicated", "", "failed shutdown 1 9", "Failed"),
+        ("Replicated", "updating", "rejected shutdown 1 9", "Pending"),
         ("Replicated", "", "failed shutdown 1 6,failed shutdown 1 7,failed running 1 8", "Failed"),
     ] {
         let iteration = |index: u64| mode.ends_with("Job").then(|| json!({"Index": index}));

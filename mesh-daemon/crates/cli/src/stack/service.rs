@@ -19,7 +19,8 @@ impl Reader<'_> {
         let deploy = self.service.below("deploy");
         let image = self.image();
         if image.is_empty() {
-            let text = format!("invalid image reference for service {}: no image specified", self.key);
+            let fix = if self.node.get("build").is_some() { "; `--build` builds one" } else { "" };
+            let text = format!("invalid image reference for service {}: no image specified{fix}", self.key);
             self.stack.diagnostics.error(self.node.at_field("image"), text);
         }
         let mut labels = self.name.label(deploy.labels("labels"));

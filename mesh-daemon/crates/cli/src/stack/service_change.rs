@@ -127,8 +127,18 @@ impl ServiceChange<'_> {
         Ok(were_excluded || !self.is_same_spec() && tasks.iter().any(|task| task.desired_state == "running"))
     }
 
+    /// The failures that have paused an update do not count when it is resumed, also those after the pause.
+    fn baseline(&self, client: &Client) -> Result<u64> {
+        let Some(before) = self.before else { return Ok(0) };
+        if !(self.is_same_spec() && self.is_update()) {
+            return Ok(before.version.index);
+        }
+        let tasks: Vec<Task> = client.get(&format!("/tasks{}", filters(&[("service", &before.id)])))?;
+        Ok(tasks.iter().map(|task| task.version.index).fold(before.version.index, u64::max))
+    }
+
     pub(super) fn submit(self, client: &Client) -> Result<Submitted> {
-        let baseline = self.before.map_or(0, |before| before.version.index);
+        let baseline = self.baseline(client)?;
         let was_on_nodes = self.was_on_nodes(client)?;
         let mut response = Created::default();
         if self.is_needed() {

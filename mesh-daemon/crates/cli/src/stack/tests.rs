@@ -58,7 +58,10 @@ fn shared_memory_tmpfs_and_groups_become_fields_of_the_spec() {
 #[test]
 fn errors_name_file_line_and_field() {
     for (text, message) in [
-        ("services:\n  web:\n    build: .\n", "0.yml:2:3: invalid image reference for service web: no image specified"),
+        (
+            "services:\n  web:\n    build: .\n",
+            "0.yml:2:3: invalid image reference for service web: no image specified; `--build` builds one",
+        ),
         ("services:\n  a: {image: x}\n  a: {image: y}\n", "0.yml:3:3: duplicate key \"a\""),
         (
             "services:\n  web:\n    imag: a\n",

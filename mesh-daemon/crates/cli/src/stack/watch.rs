@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use jiff::Timestamp;
 
 use super::super::batch;
 use super::super::client::Client;
@@ -19,6 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FAILURE_GRACE: Duration = Duration::from_secs(2);
 /// A task that fits no node may yet get the resources of one that is stopping.
 const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A task that ends sooner may be part of a crash loop.
+const SHORT_LIFE: Duration = Duration::from_mins(1);
 /// A global service has its tasks within this time.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -78,11 +81,9 @@ impl Watched {
                 // With `failure_action: continue` an update completes whatever its tasks do.
                 service.update_status.as_ref().is_some_and(|update| update.state == "completed") && has_no_failure
             };
-        let waited = now - self.status.1;
+        let (waited, proof) = (now - self.status.1, progress::monitor(service) + short_life(tasks, Timestamp::now()));
         match found {
-            Readiness::Ready
-                if !is_proven && self.ready_since.is_some_and(|since| now - since < progress::monitor(service)) =>
-            {
+            Readiness::Ready if !is_proven && self.ready_since.is_some_and(|since| now - since < proof) => {
                 Readiness::Pending(String::new())
             }
             Readiness::Pending(_) if is_nowhere && waited > PLACEMENT_TIMEOUT => {
@@ -99,6 +100,17 @@ impl Watched {
             found => found,
         }
     }
+}
+
+/// The longest life of a task that has just ended by itself, soon after its start. Its successor has to outlive that.
+fn short_life(tasks: &[Task], now: Timestamp) -> Duration {
+    let life = |task: &Task| {
+        let [begun, ended] = [&task.created_at, &task.status.timestamp].map(|time| time.parse::<Timestamp>().ok());
+        let (life, ago) = (ended?.duration_since(begun?).unsigned_abs(), now.duration_since(ended?).unsigned_abs());
+        (life < SHORT_LIFE && ago < 2 * SHORT_LIFE).then_some(life)
+    };
+    let ended = tasks.iter().filter(|task| ["failed", "complete"].contains(&task.status.state.as_str()));
+    ended.filter_map(life).max().unwrap_or_default()
 }
 
 /// Whether it is a global service without a task on any node.
@@ -258,4 +270,24 @@ fn an_update_that_completes_despite_failures_proves_nothing() {
         Watched::new(Submitted::default(), now).observe(&service, tasks, Duration::ZERO, now) == Readiness::Ready
     };
     assert_eq!((is_ready(&tasks[..1]), is_ready(&tasks)), (true, false));
+}
+
+#[test]
+fn a_task_must_outlive_one_that_has_just_crashed() {
+    use serde_json::{from_value, json};
+    let service: Service = from_value(json!({"Spec": {"Mode": {"Replicated": {"Replicas": 1}}}})).unwrap();
+    // The seconds since a task began and since it ended, and those that its successor has to run.
+    for (begun, ended, needed) in [(16, 2, 19), (600, 2, 5), (616, 602, 5)] {
+        let (start, now) = (Instant::now(), Timestamp::now());
+        let [begun, ended] = [begun, ended].map(|ago| (now - Duration::from_secs(ago)).to_string());
+        let tasks = [
+            json!({"Status": {"State": "failed", "Timestamp": ended}, "CreatedAt": begun, "DesiredState": "shutdown", "Slot": 1}),
+            json!({"Status": {"State": "running"}, "DesiredState": "running", "Slot": 1}),
+        ];
+        let (tasks, mut watched) = (tasks.map(|it| from_value(it).unwrap()), Watched::new(Submitted::default(), start));
+        let is_ready = |at: &u64| {
+            watched.observe(&service, &tasks, Duration::ZERO, start + Duration::from_secs(*at)) == Readiness::Ready
+        };
+        assert_eq!((0..30).find(is_ready), Some(needed));
+    }
 }
