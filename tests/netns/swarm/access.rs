@@ -80,6 +80,8 @@ fn a_label_closes_every_way_to_a_service_and_flows_show_who_knocks() {
     let to = addresses(&nodes, &web);
     until_reaches(&nodes, &web, &to, true);
     until_line(&nodes, "flows --service db", &["shop_web", "db", "7000/udp"]);
+    docker(&nodes, &format!("service create -d -q --name job --mode replicated-job --entrypoint sh {IMAGE} -c :"));
+    until_line(&nodes, "flows --suggest", &["# meshctl", "runs the job again"]);
     until_line(&nodes, "flows --suggest", &["mode=audit --label-add mesh.allow-from=shop_web db"]);
 
     let (said, _) = meshctl(
@@ -146,6 +148,13 @@ fn check_former_port(nodes: &Nodes, allowed: &Netns, denied: &Netns) {
             Ok(at(denied, 0, 8601) && at(allowed, 1, 8603) && !at(denied, 1, 8603))
         })
         .unwrap();
+    task(nodes, "any", 1, &format!("--label mesh.allow-from=shop_web -p mode=host,target={TARGET} "));
+    let status = &nodes.ask(0, &format!("/tasks/{}", docker(nodes, "service ps -q any"))).unwrap()["Status"];
+    let chosen = u16::try_from(status["PortStatus"]["Ports"][0]["PublishedPort"].as_u64().unwrap()).unwrap();
+    nodes
+        .until("a port that its node has chosen is guarded", |_| Ok(at(allowed, 1, chosen) && !at(denied, 1, chosen)))
+        .unwrap();
+    until_line(nodes, "doctor", &["any has refused", "in the last minute"]);
     // The successor fails, so the task stays.
     let change = format!("--publish-rm {} --publish-add {}", port(8601), port(8602));
     docker(nodes, &format!("service update -d --update-order start-first --entrypoint absent {change} old"));

@@ -18,7 +18,11 @@ services:
     deploy: {resources: {limits: {memory: 16M}}, <<: *once}
   loop: {image: "whoami:1", entrypoint: [sh, -c, "exit 3"], deploy: {restart_policy: {delay: 1s}}}
   nowhere: {image: "whoami:1", deploy: {placement: {constraints: [node.labels.disk==ssd]}}}
-networks: {back: {}}
+  daemon: {image: "whoami:1", entrypoint: [sh, -c, "exit 0"], ports: ["8203:80"], deploy: {restart_policy: {condition: on-failure}}}
+  worker: {image: "whoami:1", entrypoint: [sh, -c, "(x=1; while :; do x=$$x$$x; done); exec /whoami"], deploy: {resources: {limits: {memory: 32M}}}}
+  agent: {image: "whoami:1", deploy: {mode: global, placement: {constraints: [node.labels.disk==ssd]}}}
+  four: {image: "whoami:1", entrypoint: [sh, -c, "exec -a httpd sh -f -p 0.0.0.0:80"], networks: [back]}
+networks: {back: {enable_ipv6: true}}
 "#;
 
 #[test]
@@ -35,6 +39,9 @@ fn doctor_and_explain_name_the_cause() {
         &["s_memory: 0/1", "out of memory", "16 MiB"],
         &["s_loop:", "crash loop", "(3)"],
         &["s_nowhere: 0/1", "no suitable node"],
+        &["s_daemon.1", "exited with 0", "foreground"],
+        &["s_worker.1", "1 of its processes", "lack of memory"],
+        &["s_agent has no task", "constraints"],
     ] {
         assert!(!until_line(&nodes, "doctor --quiet", parts));
     }
@@ -47,7 +54,22 @@ fn doctor_and_explain_name_the_cause() {
     ] {
         assert!(!until_line(&nodes, line, parts));
     }
+    until_line(&nodes, "explain s_db four:80", &["s_four.1", "only at 0.0.0.0, and clients also get fd"]);
+    let other = format!(
+        "service create -d -q --name t_db --network name=s_back,alias=db --no-resolve-image {IMAGE} --port 7001"
+    );
+    docker(&nodes, &other);
+    assert!(until_line(&nodes, "explain s_four db:7000", &["it listens on 7000/tcp"]));
+    until_line(&nodes, "explain t_db db:7000", &["db resolves to each of s_db, t_db"]);
+    docker(&nodes, "service rm t_db");
     assert!(meshctl(&nodes, "stack rm s").1);
+    docker(&nodes, "node update --availability pause node2");
+    assert!(meshctl(&nodes, &format!("service create -d --no-resolve-image --name two --replicas 2 {IMAGE}")).1);
+    assert!(meshctl(&nodes, &format!("service create -d --no-resolve-image --name host --network host {IMAGE}")).1);
+    nodes.until_running(0, "two", 2).unwrap();
+    docker(&nodes, "node update --availability active node2");
+    until_line(&nodes, "doctor", &["two has all its replicas on node1"]);
+    docker(&nodes, "service rm two host");
 
     docker(&nodes, &format!("service create -d -q --name web --mode global --no-resolve-image {IMAGE}"));
     nodes.until_running(0, "web", 2).unwrap();

@@ -173,20 +173,35 @@ fn sources<'a>(flows: &'a [Flow], services: &'a BTreeSet<String>) -> BTreeMap<&'
     sources
 }
 
-/// For each service, whether a rule is enforced for it.
-fn enforcement(client: &Client) -> Result<BTreeMap<String, bool>> {
-    let networks: Vec<Network> = client.get("/networks")?;
-    let networks: BTreeMap<_, _> = networks.iter().filter_map(|it| Some((&it.id, it.labels.as_ref()?))).collect();
-    let is_enforced = |Service { spec, .. }: Service| {
-        let own = spec.task_template.networks.iter().filter_map(|it| networks.get(&it.target).copied());
-        let is_enforced = AccessRule::at_ports(&spec.labels, own).is_some_and(|rule| !rule.is_audit);
-        (spec.name, is_enforced)
-    };
-    Ok(client.get::<Vec<Service>>("/services")?.into_iter().map(is_enforced).collect())
+/// What a new rule would meet at a service.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Present {
+    /// No rule is enforced.
+    Open,
+    OwnRule,
+    NetworkRule,
+    /// Any update runs it again.
+    Job,
 }
 
-/// A service that is open so far gets its rule in audit mode.
-fn suggest(flows: &[Flow], enforced: &BTreeMap<String, bool>, only: Option<&str>, output: Output) -> Result<()> {
+fn enforcement(client: &Client) -> Result<BTreeMap<String, Present>> {
+    let networks: Vec<Network> = client.get("/networks")?;
+    let networks: BTreeMap<_, _> = networks.iter().filter_map(|it| Some((&it.id, it.labels.as_ref()?))).collect();
+    let present = |Service { spec, .. }: Service| {
+        let own = spec.task_template.networks.iter().filter_map(|it| networks.get(&it.target).copied());
+        let present = match AccessRule::at_ports(&spec.labels, own).filter(|rule| !rule.is_audit) {
+            _ if spec.mode.replicated_job.is_some() || spec.mode.global_job.is_some() => Present::Job,
+            None => Present::Open,
+            Some(_) if spec.labels.contains_key(ALLOW_LABEL) => Present::OwnRule,
+            Some(_) => Present::NetworkRule,
+        };
+        (spec.name, present)
+    };
+    Ok(client.get::<Vec<Service>>("/services")?.into_iter().map(present).collect())
+}
+
+/// A service that is open so far gets its rule in audit mode. A command that would do more than change a rule is a comment.
+fn suggest(flows: &[Flow], enforced: &BTreeMap<String, Present>, only: Option<&str>, output: Output) -> Result<()> {
     let services = enforced.keys().cloned().collect();
     let mut sources = sources(flows, &services);
     sources.retain(|name, _| only.is_none_or(|only| only == *name));
@@ -197,13 +212,15 @@ fn suggest(flows: &[Flow], enforced: &BTreeMap<String, bool>, only: Option<&str>
         return columns::json(&sources);
     }
     let command = |(name, sources): (&str, BTreeSet<&str>)| {
-        let mode = if enforced.get(name) == Some(&true) {
-            String::new()
-        } else {
-            format!("--label-add {MODE_LABEL}={AUDIT} ")
-        };
+        let present = enforced.get(name).copied().unwrap_or(Present::Open);
+        let mode = if present == Present::Open { format!("--label-add {MODE_LABEL}={AUDIT} ") } else { String::new() };
         let sources = Vec::from_iter(sources).join(",");
-        format!("meshctl service update --detach {mode}--label-add {ALLOW_LABEL}={sources} {name}")
+        let command = format!("meshctl service update --detach {mode}--label-add {ALLOW_LABEL}={sources} {name}");
+        match present {
+            Present::Open | Present::OwnRule => command,
+            Present::NetworkRule => format!("# {command}  # replaces its network's rule at once"),
+            Present::Job => format!("# {command}  # runs the job again"),
+        }
     };
     columns::lines(sources.into_iter().map(command))?;
     warn(&format!("Sources that have not connected so far are missing: watch --drops, then remove {MODE_LABEL}"));

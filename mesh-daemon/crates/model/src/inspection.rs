@@ -19,4 +19,6 @@ pub struct Inspection {
     pub image_id: String,
     /// Its listening sockets; None if they cannot be read, or are too many to list.
     pub listeners: Option<BTreeSet<(Protocol, SocketAddr)>>,
+    /// Its processes that the OOM killer has ended.
+    pub oom_kills: u64,
 }

@@ -122,6 +122,8 @@ pub(super) fn tunnels(reports: &[Report], silent: &[(String, IpAddr)]) -> Vec<Fi
             // Plus the Ethernet header.
             let full = mtu + 14;
             findings.extend(match heard.get(vtep) {
+                // It may have sent none, and has a finding of its own.
+                None if reports.iter().all(|from| from.vtep != *vtep) => None,
                 None => Some(finding(Finding::broken(
                     "tunnels",
                     format!("no probe received from {name} ({vtep})"),

@@ -49,6 +49,7 @@ fn every_pair_of_nodes_is_seen_in_both_directions() {
     let silent = [("node2".to_owned(), std::net::IpAddr::from([192, 0, 2, 2]))];
     let lost = tunnels(&[report(1, Some(&[(2, 106)]))], &silent);
     assert_eq!((lost.len(), lost[0].check.as_str()), (1, "path mtu"));
+    assert!(tunnels(&[report(1, Some(&[]))], &silent).is_empty(), "a stopped daemon sends no probe");
 }
 
 #[test]

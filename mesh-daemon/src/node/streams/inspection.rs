@@ -1,8 +1,11 @@
 //! Looks into this node's running tasks: which image they have, and where they listen.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
 
 use crate::cluster::rpc::{Code, RpcError};
 use crate::datapath::sockets::{self, Listening};
@@ -13,6 +16,9 @@ use crate::runtime::{Runtime, State, Status, netns};
 
 /// The sockets of one task that are listed.
 const MAX_LISTENERS: usize = 64;
+/// The containers whose statistics are read at once, and the time for all. The others count as without a kill.
+const MAX_IN_FLIGHT: usize = 8;
+const STATS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The embedded DNS server has its sockets in each task.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
@@ -20,9 +26,17 @@ pub(crate) async fn inspect(runtime: &dyn Runtime) -> Result<Inspections, RpcErr
     let failed =
         |error: &dyn std::error::Error| RpcError::new(Code::Internal, format!("inspect tasks: {}", chain(error)));
     let containers = runtime.list().await.map_err(|error| failed(&error))?;
-    let inspect = |container: Status| {
+    let running = Vec::from_iter(
+        containers.iter().filter(|it| matches!(it.state, State::Running { .. })).map(|it| it.id.clone()),
+    );
+    let count = |id| async move { (runtime.stats(&id).await.map_or(0, |stats| stats.oom_kills), id) };
+    let counts =
+        stream::iter(running).map(count).buffer_unordered(MAX_IN_FLIGHT).take_until(tokio::time::sleep(STATS_TIMEOUT));
+    let counts: BTreeMap<_, _> = counts.map(|(kills, id)| (id.0, kills)).collect().await;
+    let inspect = move |container: Status| {
         let State::Running { pid, .. } = container.state else { return None };
-        Some((container.task?, Inspection { image_id: container.image_id, listeners: listeners(pid) }))
+        let oom_kills = counts.get(&container.id.0).copied().unwrap_or(0);
+        Some((container.task?, Inspection { image_id: container.image_id, listeners: listeners(pid), oom_kills }))
     };
     tokio::task::spawn_blocking(move || containers.into_iter().filter_map(inspect).collect())
         .await

@@ -7,11 +7,10 @@ use axum::Json;
 use axum::extract::State;
 use mesh_base::access_rule::{ALLOW_LABEL, AccessRule, CONTAINER_PREFIX};
 use mesh_base::finding::{Finding, Level};
-
 use mesh_model::id::NetworkId;
 use mesh_model::meta::Annotations;
 use mesh_model::network::Network;
-use mesh_model::service::{EndpointMode, Protocol, Service, port_label};
+use mesh_model::service::{EndpointMode, Protocol, STACK_LABEL, Service, port_label};
 use mesh_model::task::Task;
 use mesh_store::{Key, Tables};
 
@@ -26,8 +25,6 @@ use crate::{ApiContext, types};
 
 /// The source that stands for the clients of published ports.
 const OUTSIDE: &str = "outside";
-/// The drops of so many seconds are reported.
-const RECENT_SECONDS: u64 = 60;
 
 /// A service or standalone container that connects.
 struct Source {
@@ -41,12 +38,16 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
     let view = api.view().await?;
     let (from, to) = (params.get("from").unwrap_or_default(), params.get("to").unwrap_or_default());
     let mut port = params.get("port").map(parse_port).transpose()?;
-    let source = match find_source(&view, from) {
+    let mut source = match find_source(&view, from) {
         Err(_) if from == OUTSIDE => None,
         found => Some(found?),
     };
     let is_network = |name: &str| source.iter().flat_map(|it| &it.networks).any(|it| it.spec.annotations.name == name);
-    let to = to.rsplit_once('.').filter(|(_, network)| is_network(network)).map_or(to, |(name, _)| name);
+    let qualified = to.rsplit_once('.').filter(|(_, network)| is_network(network));
+    let to = qualified.map_or(to, |(name, _)| name);
+    if let (Some(source), Some((_, network))) = (&mut source, qualified) {
+        source.networks.retain(|it| it.spec.annotations.name == network);
+    }
     let Some(service) = find_destination(&view, source.as_ref(), to) else {
         return Ok(Json(to_other(&view, source.as_ref(), to)));
     };
@@ -58,10 +59,10 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
     let nodes = nodes_of(&view, tasks().chain(source.iter().flat_map(|source| &source.tasks)));
     let (inspections, flows) = tokio::join!(
         inspect(&api, nodes_of(&view, tasks())),
-        flows::collect(&api, nodes.clone(), Some(RECENT_SECONDS))
+        flows::collect(&api, nodes.clone(), Some(flows::RECENT_SECONDS))
     );
     let examined = Examined { view: &view, service: &service, inspections: &inspections, now: api.node.now() };
-    findings.extend(backend(&examined).into_iter().chain(listener(&examined, port)));
+    findings.extend(backend(&examined).into_iter().chain(listener(&examined, source.as_ref(), port)));
     let on_the_way = problems::all(&api, &view).into_iter().filter(|(node, _)| nodes.iter().any(|it| it.id == node.id));
     findings.extend(on_the_way.map(|(node, problem)| Finding {
         node: node.name().to_owned(),
@@ -122,7 +123,8 @@ fn find_source(view: &Tables, name: &str) -> Result<Source, Error> {
 /// The networks in which a service has a name.
 fn named_in(service: &Service, name: &str) -> BTreeSet<NetworkId> {
     let name = name.strip_prefix("tasks.").unwrap_or(name);
-    let is_own = service.spec.annotations.name.eq_ignore_ascii_case(name);
+    let own = [&service.spec.annotations.name, &service.spec.task.container.hostname];
+    let is_own = own.iter().any(|own| !own.is_empty() && own.eq_ignore_ascii_case(name));
     let named =
         service.spec.networks().iter().filter(|it| is_own || it.aliases.iter().any(|it| it.eq_ignore_ascii_case(name)));
     named.map(|it| it.network_id).collect()
@@ -134,7 +136,16 @@ fn find_destination(view: &Tables, source: Option<&Source>, name: &str) -> Optio
     let resolves = |service: &&Arc<Service>| networks().any(|network| named_in(service, name).contains(&network.id));
     let elsewhere = || view.services().iter().find(|service| !named_in(service, name).is_empty());
     let own = || view.services().by_name(name).next();
-    view.services().iter().find(resolves).or_else(own).or_else(elsewhere).cloned()
+    // As the resolver does, for the source's own stack.
+    let labels = source.and_then(|source| view.services().named(&source.name)).map(|it| &it.spec.annotations.labels);
+    let prefix =
+        labels.and_then(|labels| labels.get(STACK_LABEL)).map(|stack| format!("{stack}_").to_ascii_lowercase());
+    let kinship = |service: &&Arc<Service>| {
+        let own = service.spec.annotations.name.to_ascii_lowercase();
+        let key = prefix.as_ref().and_then(|prefix| own.strip_prefix(prefix));
+        (key.is_none(), key.is_none_or(|key| !key.eq_ignore_ascii_case(name.strip_prefix("tasks.").unwrap_or(name))))
+    };
+    view.services().iter().filter(resolves).min_by_key(kinship).or_else(own).or_else(elsewhere).cloned()
 }
 
 fn network_names<'a>(networks: impl Iterator<Item = &'a Arc<Network>>) -> String {
@@ -159,7 +170,9 @@ fn from_task(view: &Tables, source: &Source, service: &Service, to: &str) -> Vec
         return vec![Finding::broken("network", found, fix)];
     };
     let mut vips = service.endpoint.iter().flat_map(|it| &it.vips).filter(|vip| vip.network_id == network.id);
-    let is_vip = service.spec.endpoint.mode == EndpointMode::Vip && !to.starts_with("tasks.");
+    let is_vip = service.spec.endpoint.mode == EndpointMode::Vip
+        && !to.starts_with("tasks.")
+        && (to == name || to != service.spec.task.container.hostname);
     let dns = match vips.next().filter(|_| is_vip) {
         _ if !named.contains(&network.id) => Finding::broken(
             "dns",
@@ -168,6 +181,19 @@ fn from_task(view: &Tables, source: &Source, service: &Service, to: &str) -> Vec
         ),
         Some(vip) => Finding::ok("dns", format!("{to} resolves to {}", vip.address.address)),
         None => Finding::ok("dns", format!("{to} resolves to the tasks of {name}")),
+    };
+    let stack = service.spec.annotations.labels.get(STACK_LABEL);
+    let is_kin = stack.is_some_and(|stack| from.strip_prefix(stack).is_some_and(|rest| rest.starts_with('_')));
+    let owners = Vec::from_iter(view.services().iter().filter(|it| named_in(it, to).contains(&network.id)));
+    let dns = if owners.len() > 1 && !is_kin {
+        let owners = listed(owners.iter().map(|it| it.spec.annotations.name.clone()));
+        Finding::warning(
+            "dns",
+            format!("{to} resolves to each of {owners}; only {name} is checked"),
+            "use the full name",
+        )
+    } else {
+        dns
     };
     let both = Finding::ok("network", format!("both are in {}", network.spec.annotations.name));
     vec![dns, both, rule(from, &service.spec.annotations, network)]
@@ -226,7 +252,7 @@ fn backend(examined: &Examined<'_>) -> Vec<Finding> {
     [tasks].into_iter().chain(others).map(|finding| Finding { check: "backend".to_owned(), ..finding }).collect()
 }
 
-fn listener(examined: &Examined<'_>, port: Option<(Protocol, u16)>) -> Option<Finding> {
+fn listener(examined: &Examined<'_>, source: Option<&Source>, port: Option<(Protocol, u16)>) -> Option<Finding> {
     let finding = match (examined.inspected().next(), port) {
         (None, _) if task_count::tasks(examined.view, examined.service).running_tasks == 0 => return None,
         (None, _) => {
@@ -236,6 +262,10 @@ fn listener(examined: &Examined<'_>, port: Option<(Protocol, u16)>) -> Option<Fi
         (Some((_, sockets)), None) => Finding::ok("", format!("it listens on {}", ports(sockets))),
         (Some(_), Some((protocol, port))) => examined
             .listener(protocol, port)
+            .or_else(|| {
+                let shared = named_in(examined.service, &examined.service.spec.annotations.name);
+                examined.other_address(source?.networks.iter().find(|it| shared.contains(&it.id))?.id, protocol, port)
+            })
             .unwrap_or_else(|| Finding::ok("", format!("it listens on {port}/{}", protocol.as_str()))),
     };
     Some(Finding { check: "listener".to_owned(), ..finding })

@@ -12,6 +12,9 @@ use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::{ApiContext, ApiFuture, types};
 
+/// `doctor` and `explain` report the drops of so many seconds.
+pub(super) const RECENT_SECONDS: u64 = 60;
+
 /// Maximum number of concurrent requests to nodes.
 const MAX_IN_FLIGHT: usize = 64;
 /// How far back the nodes know when they have counted something.

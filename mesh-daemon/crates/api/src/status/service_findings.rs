@@ -1,22 +1,24 @@
 //! What is wrong with a service, for `doctor` and `explain`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
+use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_base::finding::{Finding, Level};
-use mesh_model::id::NodeId;
+use mesh_model::id::{NetworkId, NodeId};
 use mesh_model::inspection::Inspections;
-use mesh_model::node::{Node, NodeState};
+use mesh_model::node::{Availability, Node, NodeState};
 use mesh_model::service::{Protocol, Service, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_store::{Key, Tables};
+use mesh_store::{Key, Tables, node_matches};
 
-use super::flows::ask_each;
-use crate::ApiContext;
+use super::flows::{self, ask_each};
 use crate::swarm::access_rules;
 use crate::swarm::services::task_count;
+use crate::{ApiContext, types};
 
 const CHECK: &str = "service";
 /// The end of a task counts for so long.
@@ -39,12 +41,19 @@ pub(super) struct Examined<'a> {
 /// The findings of all services; none on a worker.
 pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
-    let inspections = inspect(api, nodes_of(&view, view.tasks().iter())).await;
+    let (inspections, denials) = tokio::join!(inspect(api, nodes_of(&view, view.tasks().iter())), denials(api, &view));
     let services: BTreeMap<_, _> = view.services().iter().map(|it| (&it.spec.annotations.name, it)).collect();
-    let (mut findings, mut healthy) = (Vec::new(), 0);
+    let (mut findings, mut healthy) = (denials, 0);
     for service in services.into_values() {
         let examined = Examined { view: &view, service, inspections: &inspections, now: api.node.now() };
-        let own = [examined.tasks(), examined.update(), examined.images(), examined.target_ports()];
+        let own = [
+            examined.tasks(),
+            examined.update(),
+            examined.images(),
+            examined.target_ports(),
+            examined.spread(),
+            examined.killed_processes(),
+        ];
         let doubts = access_rules::doubts(&view, service).into_iter();
         let own: Vec<_> = own.into_iter().flatten().chain(doubts.map(|it| Finding::warning("rule", it, ""))).collect();
         healthy += usize::from(own.is_empty());
@@ -52,6 +61,23 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     }
     findings.extend((healthy != 0).then(|| Finding::ok(CHECK, format!("{healthy} without a problem"))));
     findings
+}
+
+/// The tasks that a rule has just refused.
+async fn denials(api: &ApiContext, view: &Tables) -> Vec<Finding> {
+    let of_networks = view.networks().iter().map(|it| &it.spec.annotations);
+    let mut all = view.services().iter().map(|it| &it.spec.annotations).chain(of_networks);
+    if !all.any(|it| it.labels.contains_key(ALLOW_LABEL)) {
+        return Vec::new();
+    }
+    let flows = flows::collect(api, nodes_of(view, view.tasks().iter()), Some(flows::RECENT_SECONDS)).await.flows;
+    let denied = flows.iter().filter(|flow| flow.drops.contains_key("NotAllowed")).take(MAX_LISTED);
+    let finding = |flow: &types::Flow| {
+        let (from, to) = (&flow.source, &flow.destination);
+        let found = format!("{to} has refused {from} at {} in the last minute", flow.port_text());
+        Finding::warning("rule", found, format!("if it should get in, see `meshctl explain {from} {to}`"))
+    };
+    denied.map(finding).collect()
 }
 
 /// The nodes on which these tasks run.
@@ -165,7 +191,7 @@ impl Examined<'_> {
         let was_short =
             witness.is_some_and(|it| it.status.err.contains(": out of memory") && it.spec == self.service.spec.task);
         if running >= expected && !is_looping && !was_short {
-            return None;
+            return self.absence().filter(|_| running == 0);
         }
         let is_slow = |task: &&Arc<Task>| {
             task.desired_state <= TaskState::Complete
@@ -176,6 +202,10 @@ impl Examined<'_> {
         let (cause, fix) = match (witness, self.all_tasks().find(is_slow)) {
             _ if !self.service.allocation_error.is_empty() => (self.service.allocation_error.clone(), String::new()),
             (Some(task), _) => self.cause(task),
+            (None, Some(task)) if task.status.state == TaskState::Starting && task.status.container.is_some() => {
+                let cause = format!("{} is still starting: it has not passed its health check", self.label(task));
+                (cause, "try that command in the task, as with `meshctl exec`".to_owned())
+            }
             (None, Some(task)) => {
                 let cause = format!("{} is still {}", self.label(task), task.status.state);
                 (cause, format!("see `meshctl service ps {}`", self.name()))
@@ -193,8 +223,91 @@ impl Examined<'_> {
         Some(Finding { level, ..Finding::warning(CHECK, found, fix) })
     }
 
+    /// A service that has no task although it lacks none.
+    fn absence(&self) -> Option<Finding> {
+        let (name, spec) = (self.name(), &self.service.spec);
+        let fits = |node: &Arc<Node>| node_matches(node, &spec.task.placement.constraints);
+        if spec.mode.is_global() && !self.view.nodes().iter().any(fits) {
+            let found = format!("{name} has no task: no node meets its constraints");
+            return Some(Finding::warning(CHECK, found, "label a node, or change them"));
+        }
+        let has_finished = |task: &&Arc<Task>| task.is_last_attempt && task.status.state == TaskState::Complete;
+        let task = self.all_tasks().find(has_finished).filter(|_| !spec.mode.is_job())?;
+        let found = format!("{} has exited with 0, and its restart policy leaves it stopped", self.label(task));
+        let fix = "keep its program in the foreground; a task that is meant to end can be a job";
+        // One without ports may be a migration that has done its work.
+        Some(if spec.endpoint.ports.is_empty() {
+            Finding::warning(CHECK, found, fix)
+        } else {
+            Finding::broken(CHECK, found, fix)
+        })
+    }
+
+    /// A task that lives on after the OOM killer has ended a process of it, such as a worker.
+    fn killed_processes(&self) -> Option<Finding> {
+        let mut counts = self.all_tasks().filter_map(|task| Some((task, self.inspections.get(&task.id)?.oom_kills)));
+        let (task, kills) = counts.find(|(_, kills)| *kills > 0)?;
+        let found =
+            format!("{}: {kills} of its processes were killed for lack of memory since its start", self.label(task));
+        Some(Finding::warning(
+            CHECK,
+            found,
+            "raise its limit with `meshctl service update --limit-memory`, or free memory on its node",
+        ))
+    }
+
+    /// Replicas that have come together on one node, as after a reboot of the other.
+    fn spread(&self) -> Option<Finding> {
+        let (name, spec) = (self.name(), &self.service.spec.task);
+        let wanted = Vec::from_iter(self.all_tasks().filter(|task| task.desired_state <= TaskState::Running));
+        let [first, _, ..] = wanted[..] else { return None };
+        let is_with_it = |task: &&Arc<Task>| task.node_id == first.node_id && task.slot != 0 && self.is_running(task);
+        let is_other = |node: &Arc<Node>| {
+            let is_usable = node.status.state == NodeState::Ready && node.availability() == Availability::Active;
+            Some(node.id) != first.node_id && is_usable && node_matches(node, &spec.placement.constraints)
+        };
+        let could_move = self.service.replicas() > Some(1) && !spec.container.writes_shared_files();
+        let node = self.node(first).filter(|_| could_move && wanted.iter().all(is_with_it))?;
+        let found = format!("{name} has all its replicas on {}, and is down if that fails", node.name());
+        let fix = format!("run `meshctl service update --force {name}`, or give it the label mesh.rebalance-seconds");
+        self.view.nodes().iter().any(is_other).then(|| Finding::warning(CHECK, found, fix))
+    }
+
+    /// A task that listens on a port, but not at each address that it has in a network.
+    pub(super) fn other_address(&self, network: NetworkId, protocol: Protocol, port: u16) -> Option<Finding> {
+        self.inspected().find_map(|(task, sockets)| {
+            let bound = sockets.iter().filter(|(kind, at)| (*kind, at.port()) == (protocol, port));
+            let bound = Vec::from_iter(bound.map(|(_, at)| at.ip().to_canonical()));
+            let takes = |at: &IpAddr, own: IpAddr| *at == own || at.is_unspecified() && (at.is_ipv6() || own.is_ipv4());
+            let addresses =
+                task.networks.iter().find(|it| it.network_id == network)?.addresses.iter().map(|it| it.address);
+            let (taken, missed): (Vec<_>, Vec<_>) = addresses.partition(|own| bound.iter().any(|at| takes(at, *own)));
+            let (missed, bound) = (missed.first()?, listed(bound.iter().map(IpAddr::to_string)));
+            let found =
+                format!("{} listens on port {port} only at {bound}, and clients also get {missed}", self.label(task));
+            let finding =
+                Finding::warning(CHECK, found, "make the program listen on all addresses: 0.0.0.0, or [::] with IPv6");
+            Some(Finding { level: if taken.is_empty() { Level::Broken } else { Level::Warning }, ..finding })
+        })
+    }
+
     pub(super) fn update(&self) -> Option<Finding> {
-        let what = match self.service.update_status.as_ref()?.state {
+        let status = self.service.update_status.as_ref()?;
+        let failed = self.all_tasks().filter(|task| self.has_crashed(task)).max_by_key(|task| task.status.timestamp);
+        let cause = failed.map(|task| format!("; {}", self.cause(task).0)).unwrap_or_default();
+        let name = self.name();
+        let what = match status.state {
+            UpdateState::RollbackCompleted
+                if failed.is_some_and(|task| {
+                    task.spec != self.service.spec.task && self.is_recent(task.status.timestamp)
+                }) =>
+            {
+                return Some(Finding::warning(
+                    CHECK,
+                    format!("{name}: its update was rolled back{cause}"),
+                    "deploy a corrected spec",
+                ));
+            }
             UpdateState::Paused => "update",
             UpdateState::RollbackPaused => "rollback",
             UpdateState::Updating
@@ -202,9 +315,6 @@ impl Examined<'_> {
             | UpdateState::RollbackStarted
             | UpdateState::RollbackCompleted => return None,
         };
-        let failed = self.all_tasks().filter(|task| self.has_crashed(task)).max_by_key(|task| task.status.timestamp);
-        let cause = failed.map(|task| format!("; {}", self.cause(task).0)).unwrap_or_default();
-        let name = self.name();
         let fix = format!("deploy a corrected spec, or run `meshctl service rollback {name}`");
         Some(Finding::broken(CHECK, format!("{name}: its {what} is paused{cause}"), fix))
     }

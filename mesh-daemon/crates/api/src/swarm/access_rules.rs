@@ -9,8 +9,7 @@ use mesh_base::access_rule::{self, ALLOW_LABEL, AccessRule, CONTAINER_PREFIX, MO
 use mesh_model::format::ACCESS_RULES;
 use mesh_model::meta::Labels;
 use mesh_model::network::{HOST_ID, Network, NetworkSpec};
-
-use mesh_model::service::{PublishMode, Service};
+use mesh_model::service::Service;
 use mesh_store::Tables;
 
 use crate::http::error::Error;
@@ -49,15 +48,12 @@ pub(crate) fn doubts(view: &Tables, service: &Service) -> Vec<String> {
     let (spec, labels) = (&service.spec, &service.spec.annotations.labels);
     let networks = spec.networks().iter().filter_map(|it| view.networks().get(it.network_id));
     let has_rule = AccessRule::at_ports(labels, networks.map(|it| &it.spec.annotations.labels)).is_some();
-    let is_unnumbered =
-        spec.endpoint.ports.iter().any(|it| it.publish_mode == PublishMode::Host && it.published_port == 0);
     let doubts = [
         (
             spec.task.container.labels.contains_key(ALLOW_LABEL) && !labels.contains_key(ALLOW_LABEL),
             "has no effect as a container label: use --label, or deploy.labels in Compose",
         ),
         (has_rule && spec.networks().iter().any(|it| it.network_id == HOST_ID), "has no effect in the host network"),
-        (has_rule && is_unnumbered, "does not hold at a port in host mode without a published number"),
         (!has_rule && labels.contains_key(MODE_LABEL), "is missing, so its mode has no effect"),
     ];
     let doubts =

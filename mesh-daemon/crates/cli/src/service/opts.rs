@@ -304,7 +304,8 @@ impl ServiceOpts {
                     }
                 }
             }
-            let network: types::Network = client.get(&format!("/networks/{}", super::super::client::escape(&name)))?;
+            let network: types::Network =
+                client.get(&format!("/networks/{}?scope=swarm", super::super::client::escape(&name)))?;
             attachment.target = network.id;
             if spec.task_template.networks.iter().any(|old| old.target == attachment.target) {
                 bail!("service is already attached to network {name}");

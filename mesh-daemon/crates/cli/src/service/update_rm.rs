@@ -68,7 +68,7 @@ impl UpdateRmOpts {
     /// Removes the named items from a spec.
     pub(super) fn put(&self, client: &Client, spec: &mut ServiceSpec) -> Result<()> {
         for name in &self.network_rm {
-            let network: types::Network = client.get(&format!("/networks/{}", escape(name)))?;
+            let network: types::Network = client.get(&format!("/networks/{}?scope=swarm", escape(name)))?;
             spec.task_template.networks.retain(|attachment| attachment.target != network.id);
             spec.networks.retain(|attachment| attachment.target != network.id);
         }

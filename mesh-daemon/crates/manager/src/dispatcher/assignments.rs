@@ -57,7 +57,11 @@ fn service_topics(service: &Service) -> Vec<Topic> {
 fn port_guard(view: &Tables, task: &Task, before: Option<&PortGuard>) -> Option<PortGuard> {
     let is_reached =
         |port: &&Port| port.publish_mode == PublishMode::Host && port.host_ip.is_none_or(|ip| !ip.is_loopback());
-    let ports: Vec<_> = task.endpoint.as_ref()?.ports.iter().filter(is_reached).cloned().collect();
+    let asked = &task.endpoint.as_ref()?.ports;
+    // The node chooses the numbers that are missing, and reports all.
+    let has_chosen = asked.iter().any(|port| port.published_port == 0) && !task.status.ports.is_empty();
+    let ports: Vec<_> =
+        if has_chosen { &task.status.ports } else { asked }.iter().filter(is_reached).cloned().collect();
     let service = task.service_id.and_then(|service| view.services().get(service));
     let labels =
         service.map(|it| &it.spec.annotations.labels).or(before.map(|it| &it.labels)).unwrap_or(&task.service_labels);
