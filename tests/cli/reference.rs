@@ -16,7 +16,9 @@ fn cell(text: &str) -> String {
 fn row(argument: &Arg) -> String {
     let short = argument.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
     let mut help = argument.get_help().map(ToString::to_string).unwrap_or_default();
-    if let Some(default) = argument.get_default_values().first().filter(|it| !it.is_empty() && argument.get_action().takes_values()) {
+    if let Some(default) =
+        argument.get_default_values().first().filter(|it| !it.is_empty() && argument.get_action().takes_values())
+    {
         help += &format!(" (default `{}`)", default.display());
     }
     format!("| {} | {} |\n", cell(&format!("`{short}{argument}`")), cell(&help))

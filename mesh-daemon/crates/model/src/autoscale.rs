@@ -116,7 +116,7 @@ impl Policy {
             let Some(name) = label.strip_prefix(PREFIX) else { continue };
             policy.set(name, value.trim()).map_err(|why| format!("label {label} {why}"))?;
         }
-        if policy.targets.is_empty() && !labels.contains_key(&format!("{PREFIX}{IDLE}")) {
+        if min < max && policy.targets.is_empty() && !labels.contains_key(&format!("{PREFIX}{IDLE}")) {
             return Err(format!(
                 "label {REPLICAS_LABEL} needs {PREFIX}cpu, .memory or .connections, or a range from 0 with .{IDLE}"
             ));
@@ -134,7 +134,9 @@ impl Policy {
                 let target = metric.parse(value).map_err(|form| format!("must be {form}, not {value:?}"))?;
                 self.targets.insert(metric, target);
             }
-            (IDLE, _) if !self.sleeps() => return Err(format!("needs a range from 0 in {REPLICAS_LABEL}")),
+            (IDLE, _) if !self.sleeps() && self.min < self.max => {
+                return Err(format!("needs a range from 0 in {REPLICAS_LABEL}"));
+            }
             (IDLE, _) => self.idle = seconds()?,
             (DOWN, _) => self.down = seconds()?,
             _ => {
@@ -193,6 +195,7 @@ fn labels_state_a_policy_or_are_refused_by_name() {
     let expected = Policy { min: 0, max: 10, targets, idle: Duration::from_secs(9), down: DEFAULT_DELAY };
     assert_eq!(parse("replicas= 0 - 10\r,cpu=.7,memory=1.5GiB,connections=5 ,idle-seconds=9"), Ok(Some(expected)));
     assert_eq!(parse("cpu=1"), Ok(None));
+    assert!(["replicas=4-4", "replicas=4-4,idle-seconds=5"].into_iter().all(|it| matches!(parse(it), Ok(Some(_)))));
     for (labels, named) in [
         ("replicas=3-2,cpu=1", "replicas must be a range"),
         ("replicas=0-0,cpu=1", "replicas must be a range"),

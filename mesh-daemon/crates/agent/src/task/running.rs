@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_base::report::chain;
-use mesh_model::assignment::AssignedTask;
+use mesh_model::assignment::{AssignedTask, Backend};
 use mesh_model::state::TaskState;
 use mesh_runtime::Health;
 use tokio::time::Instant;
@@ -21,6 +21,8 @@ const LINK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for a task to become a backend in the local data path.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The time in which a proxy that dials tasks learns that one has gone. Traefik asks every 15 s.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(20);
 const UNUSED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl TaskRunner {
@@ -149,17 +151,21 @@ impl TaskRunner {
         }
     }
 
-    /// Lets the connections of a task that autoscaling removes end by themselves, for up to its stop grace period. Nobody has asked
-    /// for this stop, so a program that dies of SIGTERM must lose no request by it.
+    /// Lets a task that autoscaling removes serve those who still dial it, and then lets its connections end by themselves, for up to its
+    /// stop grace period. Nobody has asked for this stop, so a program that dies of SIGTERM must lose no request by it.
     async fn until_unused(&mut self) {
         let TaskCommand::SetDesired(assigned) = self.commands.borrow().clone() else { return };
-        let (task, begun) = (&assigned.task, Instant::now());
-        if task.desired_state != TaskState::Remove
-            || load::policy(task, &self.shared.snapshot.read().assignments).is_none()
-        {
-            return;
-        }
-        while begun.elapsed() < task.spec.container.stop_grace() && load::connections(self.pid).await > Some(0) {
+        let (task, begun, snapshot) = (&assigned.task, Instant::now(), &self.shared.snapshot);
+        let is_scaled =
+            || task.desired_state == TaskState::Remove && load::policy(task, &snapshot.read().assignments).is_some();
+        // The last task is idle, and the one that a client wakes may have to wait for it.
+        let is_peer = |other: &Backend| other.service == task.service_id && !other.draining;
+        let has_peers = is_scaled() && snapshot.read().assignments.backends.values().any(is_peer);
+        let known_for = if has_peers { DISCOVERY_INTERVAL } else { Duration::ZERO };
+        while is_scaled() && begun.elapsed() < known_for + task.spec.container.stop_grace() {
+            if begun.elapsed() >= known_for && load::connections(self.pid).await <= Some(0) {
+                return;
+            }
             tokio::time::sleep(UNUSED_POLL_INTERVAL).await;
         }
     }

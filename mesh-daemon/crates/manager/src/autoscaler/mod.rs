@@ -14,6 +14,7 @@ use mesh_base::report::chain;
 use mesh_model::autoscale::{Load, Step};
 use mesh_model::clock::Clock;
 use mesh_model::id::{ServiceId, TaskId};
+use mesh_model::node::NodeState;
 use mesh_model::service::{Service, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_store::{Error, Key, Rejection, Store, Tables};
@@ -79,12 +80,14 @@ impl Autoscaler {
     ) -> Vec<Change> {
         self.sampled_since.retain(|task, _| loads.contains_key(task));
         let (mut before, mut changes) = (std::mem::take(&mut self.scalers), Vec::new());
+        let has_stale_maps = view.nodes().iter().any(|node| node.status.state == NodeState::Disconnected);
         for service in view.services().iter() {
             let (Some(policy), Some(replicas)) = (service.spec.autoscale(), service.replicas()) else { continue };
             let is_done = |state| matches!(state, UpdateState::Completed | UpdateState::RollbackCompleted);
-            let is_updating = service.update_status.as_ref().is_some_and(|status| !is_done(status.state));
+            let must_keep =
+                has_stale_maps || service.update_status.as_ref().is_some_and(|status| !is_done(status.state));
             let mut seen =
-                Observation { replicas, is_updating, is_used: used.contains(&service.id), ..Observation::default() };
+                Observation { replicas, must_keep, is_used: used.contains(&service.id), ..Observation::default() };
             for task in
                 view.tasks().by_key(Key::Service(service.id)).filter(|it| it.desired_state <= TaskState::Running)
             {

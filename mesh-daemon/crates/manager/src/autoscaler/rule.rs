@@ -24,7 +24,8 @@ pub(super) struct Observation {
     pub(super) unsampled: u64,
     /// Whether a task fits no node.
     pub(super) is_pending: bool,
-    pub(super) is_updating: bool,
+    /// Whether no task may go: it is being updated, or a node whose daemon is away would still send clients there.
+    pub(super) must_keep: bool,
     /// Whether it has had traffic since the last observation.
     pub(super) is_used: bool,
 }
@@ -71,7 +72,7 @@ impl Scaler {
         if seen.is_pending {
             count = count.min(seen.replicas);
         }
-        if seen.is_updating {
+        if seen.must_keep {
             count = count.max(seen.replicas);
         }
         self.needed.retain(|(at, (before, _))| *before > count && now.saturating_sub(*at) < policy.down);
@@ -103,7 +104,7 @@ impl Scaler {
 /// Whether it is known that nobody uses the service. One whose tasks do not run stays awake, to show why.
 fn is_idle(seen: &Observation) -> bool {
     let has_none = |(_, load): &(_, Load)| load.get(&Metric::Connections) == Some(&0);
-    !(seen.is_used || seen.is_updating || seen.unsampled > 0 || seen.samples.is_empty())
+    !(seen.is_used || seen.must_keep || seen.unsampled > 0 || seen.samples.is_empty())
         && seen.samples.iter().all(has_none)
 }
 

@@ -71,7 +71,7 @@ fn the_count_follows_a_burst_in_three_seconds_and_falls_after_five_minutes() {
 fn only_a_service_that_is_known_to_be_idle_sleeps() {
     let reasons: [fn(&mut Observation); 5] = [
         |seen| seen.is_used = true,
-        |seen| seen.is_updating = true,
+        |seen| seen.must_keep = true,
         |seen| lose_samples(seen, 1),
         |seen| seen.samples.clear(),
         |seen| seen.samples[0].1.extend([(Metric::Connections, 1)]),
@@ -127,7 +127,7 @@ proptest! {
                 let new = (Duration::from_secs(1), Load::from([(metric, at_start)]));
                 seen.samples.iter_mut().take(replaced).for_each(|sample| sample.clone_from(&new));
                 seen.samples.extend(vec![new; extra]);
-                seen.is_updating = true;
+                seen.must_keep = true;
             });
             prop_assert_eq!(service.steps, []);
         }

@@ -5,9 +5,10 @@
 //! ([`mesh_model::history`]), ahead of the actions that follow from it.
 //!
 //! Order: `constraints`, `homes`, duplicate tasks (`surplus`), slots (`replicated`, `global`, `job`), the failures of an update
-//! (`monitor`), `restart` and `succession`, `update`, `rebalance`.
+//! (`monitor`), `drain`, `restart` and `succession`, `update`, `rebalance`.
 
 mod constraints;
+mod drain;
 mod global;
 mod homes;
 mod job;
@@ -174,8 +175,9 @@ impl Orchestrator {
         };
         let updatable: Vec<_> = staying.iter().copied().filter(|slot| !global::is_paused(view, slot)).collect();
         let progress = monitor::plan(&context, service, &updatable, &mut plan);
+        let last_replica = drain::last_replica(&context, service, &staying);
         for slot in &staying {
-            replace_ended(&mut context, service, slot, &mut plan);
+            replace_ended(&mut context, service, slot, last_replica, &mut plan);
             let live = slot.live().filter(|task| task.desired_state == TaskState::Ready);
             for task in live {
                 match context.start(service, slot, task) {
@@ -237,7 +239,13 @@ fn others<'a>(context: &Context<'_>, service: &Service, slot: &'a Slot, task: &T
 }
 
 /// Replaces tasks that are terminal, or whose node is lost, drained or too small.
-fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan: &mut Plan) {
+fn replace_ended(
+    context: &mut Context<'_>,
+    service: &Service,
+    slot: &Slot,
+    last_replica: Option<(TaskId, Timestamp)>,
+    plan: &mut Plan,
+) {
     let view = context.view;
     for task in slot.live() {
         if task.status.state.is_terminal() {
@@ -251,7 +259,10 @@ fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan
         match node_fit(view, task) {
             NodeFit::Fine if context.reservations.holds(view, task) => {}
             NodeFit::Lost => replace(context, service, slot, task, plan),
-            NodeFit::Fine | NodeFit::Left => leave(context, service, slot, task, plan),
+            NodeFit::Fine | NodeFit::Left => match last_replica.filter(|(last, _)| *last == task.id) {
+                Some((_, until)) => plan.wake_at(until),
+                None => leave(context, service, slot, task, plan),
+            },
         }
     }
 }
@@ -295,8 +306,7 @@ fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Tas
 fn leave(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task, plan: &mut Plan) {
     let others = others(context, service, slot, task);
     let starts_first = starts_first(service);
-    let has_no_node = |other: &Task| other.status.state == TaskState::Pending && !other.status.err.is_empty();
-    if others.iter().any(|other| other.status.state == TaskState::Running || has_no_node(other))
+    if others.iter().any(|other| other.status.state == TaskState::Running || slot::has_no_node(other))
         || (!others.is_empty() && !starts_first)
     {
         plan.actions.push(Action::SetDesiredState { task: task.id, state: TaskState::Shutdown });

@@ -10,7 +10,7 @@ use mesh_store::Tables;
 
 use super::super::action::Action;
 use super::super::scheduler::label_value;
-use super::slot::{Slot, SlotId};
+use super::slot::{Slot, SlotId, is_finished};
 use super::{Context, Plan};
 
 /// Adds or removes slots to match `replicas`. Returns the remaining slots.
@@ -38,7 +38,11 @@ pub(super) fn plan<'a>(
         }
     }
     let taken: BTreeSet<_> = filled.iter().map(|slot| slot.slot_id).collect();
-    let free = (1..).map(SlotId::Slot).filter(|slot_id| !taken.contains(slot_id));
+    // The tasks that autoscaling has removed take their time, and a burst does not wait for them.
+    let may_skip =
+        service.spec.autoscale().is_some_and(|it| it.max > 1) && !service.spec.task.container.writes_shared_files();
+    let is_leaving = |slot: &Slot| may_skip && !slot.tasks.iter().all(|task| is_finished(task));
+    let free = (1..).map(SlotId::Slot).filter(|it| !taken.contains(it) && !slots.get(it).is_some_and(is_leaving));
     for slot_id in free.take(wanted.saturating_sub(filled.len())) {
         plan.actions.push(context.fill(service, slot_id));
     }

@@ -67,6 +67,11 @@ pub(super) fn has_ended_by_itself(task: &Task) -> bool {
     matches!(task.status.state, TaskState::Failed | TaskState::Rejected | TaskState::Complete)
 }
 
+/// Whether the scheduler has found no node for the task.
+pub(super) fn has_no_node(task: &Task) -> bool {
+    task.status.state == TaskState::Pending && !task.status.err.is_empty()
+}
+
 /// Whether the task writes files, and its spec has been prepared on a node. It usually has no other replica.
 pub(super) fn guards_data(task: &Task) -> bool {
     let is_prepared = task.status.state >= TaskState::Ready && task.status.state != TaskState::Rejected;
@@ -113,7 +118,7 @@ pub(super) fn tasks(view: &Tables, service: ServiceId) -> impl Iterator<Item = &
 pub(super) enum NodeFit {
     /// The node is eligible, or the task is unassigned.
     Fine,
-    /// The node is down or removed.
+    /// The node is down or removed, or its daemon went away before it took a task that any node can run.
     Lost,
     /// The node is drained or no longer meets the task's constraints.
     Left,
@@ -124,10 +129,17 @@ pub(super) fn node_fit(view: &Tables, task: &Task) -> NodeFit {
     match view.nodes().get(id) {
         None => NodeFit::Lost,
         Some(node) if node.status.state == NodeState::Down => NodeFit::Lost,
+        Some(node) if node.status.state == NodeState::Disconnected && is_untaken(task) => NodeFit::Lost,
         Some(node) if node.availability() == Availability::Drain => NodeFit::Left,
         Some(node) if !node_matches(node, &task.spec.placement.constraints) => NodeFit::Left,
         Some(_) => NodeFit::Fine,
     }
+}
+
+/// Whether it is a replica that its node has not answered for. It may have started all the same, which a job or a writer must not do twice.
+fn is_untaken(task: &Task) -> bool {
+    let is_replica = task.slot != 0 && task.job_iteration.is_none();
+    task.status.state == TaskState::Assigned && is_replica && !task.spec.container.writes_shared_files()
 }
 
 /// Saturating addition.

@@ -373,3 +373,63 @@ fn a_drain_during_a_failing_start_first_update_gets_one_task_per_restart_delay()
     world.pass_time(12.0);
     assert_eq!((world.running()[0].id, world.tasks().len()), (old.id, 4));
 }
+
+/// Two replicas on the first node, beside an empty one.
+fn crowded() -> Fixture {
+    let mut world = Fixture::new(2);
+    world.on_node(2, |node| node.spec.availability = Availability::Pause);
+    world.with_service(replicas(2));
+    world.on_node(2, |node| node.spec.availability = Availability::Active);
+    world
+}
+
+#[test]
+fn a_drain_stops_the_last_replica_once_another_runs_or_takes_too_long() {
+    let mut world = crowded();
+    let (last, since) = (world.running()[0].id, world.log.len());
+    world.on_node(1, |node| node.spec.availability = Availability::Drain);
+    let at = |is: &dyn Fn(&(TaskId, TaskState)) -> bool| world.log[since..].iter().position(is).unwrap();
+    assert!(at(&|(_, state)| *state == TaskState::Running) < at(&|it| *it == (last, TaskState::Shutdown)));
+    assert_eq!(world.on_nodes(), [(2, 2)].into());
+
+    let mut world = Fixture { stops_hang: true, ..crowded() };
+    world.on_node(1, |node| node.spec.availability = Availability::Drain);
+    let wanted = |world: &Fixture| world.tasks().iter().filter(|it| it.desired_state == TaskState::Running).count();
+    skip(&mut world, 44);
+    assert_eq!(wanted(&world), 1);
+    skip(&mut world, 2);
+    assert_eq!(wanted(&world), 0);
+}
+
+#[test]
+fn a_replica_that_an_absent_daemon_has_not_taken_goes_elsewhere_unless_it_writes_files() {
+    for (writes, state, moves) in
+        [(false, TaskState::Assigned, true), (true, TaskState::Assigned, false), (false, TaskState::Starting, false)]
+    {
+        let mut world = Fixture::new(2);
+        world.with_service(|spec| {
+            if writes {
+                volume(spec)
+            }
+        });
+        let old = world.running().remove(0);
+        world.write(|tx| {
+            tx.modify::<Task>(old.id, |task| task.status.state = state)?;
+            tx.modify::<Node>(old.node_id.unwrap(), |node| node.status.state = NodeState::Disconnected)
+        });
+        assert_eq!(world.running().iter().any(|task| task.node_id != old.node_id), moves, "{writes} {state}");
+    }
+}
+
+#[test]
+fn a_new_replica_of_an_autoscaled_service_waits_for_none_that_was_removed() {
+    let range = |range: &'static str| {
+        move |spec: &mut ServiceSpec| {
+            drop(spec.annotations.labels.insert("mesh.autoscale.replicas".into(), range.into()))
+        }
+    };
+    let mut world = hanging(range("3-3"));
+    world.change(range("2-2"));
+    world.change(range("3-3"));
+    assert_eq!(processes(&world), 4);
+}

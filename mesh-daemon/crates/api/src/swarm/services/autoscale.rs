@@ -101,6 +101,12 @@ pub(super) fn warning(spec: &ServiceSpec) -> Option<String> {
         (Some(policy), ..) if policy.sleeps() && spec.networks().is_empty() && spec.endpoint.ports.is_empty() => {
             "nothing can wake it: it has neither a network nor a published port".to_owned()
         }
+        (Some(policy), ..) if policy.targets.is_empty() && policy.max > policy.min.max(1) => {
+            format!("it wakes with one replica, and gets no more without {PREFIX}cpu, .memory or .connections")
+        }
+        (Some(policy), ..) if let Some(metric) = out_of_reach(&policy, spec) => {
+            format!("its count cannot rise by {PREFIX}{}: that target is not below a task's limit", metric.name())
+        }
         (Some(_), ..) | (None, None, None) => return None,
         (None, Some(label), _) => format!("label {label} has no effect without a valid {REPLICAS_LABEL}"),
         (None, None, Some(label)) => {
@@ -108,4 +114,13 @@ pub(super) fn warning(spec: &ServiceSpec) -> Option<String> {
         }
     };
     Some(format!("WARNING: service {name}: {why}"))
+}
+
+/// A target that no task can exceed.
+fn out_of_reach(policy: &Policy, spec: &ServiceSpec) -> Option<Metric> {
+    let limits = &spec.task.resources.limits;
+    let limits = [(Metric::Cpu, limits.nano_cpus / 1_000_000), (Metric::Memory, limits.memory_bytes)];
+    let is_capped =
+        |metric, limit| limit > 0 && policy.targets.get(&metric).is_some_and(|it| i128::from(*it) >= i128::from(limit));
+    limits.into_iter().find(|(metric, limit)| is_capped(*metric, *limit)).map(|(metric, _)| metric)
 }
