@@ -60,7 +60,8 @@ fn the_count_follows_a_burst_in_three_seconds_and_falls_after_five_minutes() {
     service.run(100, 10_000, |_| ());
     assert_eq!(service.reason, "cpu: 10 in all, with a target of 1 for each task");
     service.run(290, 500, |_| ());
-    assert_eq!(service.steps, [(103, 10)]);
+    // Its first second already raises the mean.
+    assert_eq!(service.steps, [(101, 3), (103, 10)]);
     service.run(30, 500, |_| ());
     assert_eq!(service.replicas, 2);
     service.run(3, 100_000, |_| ());

@@ -60,6 +60,8 @@ struct Fixture {
     is_forgetful: bool,
     /// Whether running tasks ignore the order to stop.
     stops_hang: bool,
+    /// The state that nodes take no task beyond.
+    last_state: Option<TaskState>,
     /// By how much the clocks of nodes are behind.
     behind: Duration,
 }
@@ -85,6 +87,7 @@ impl Fixture {
             drawn,
             is_forgetful: false,
             stops_hang: false,
+            last_state: None,
             behind: Duration::ZERO,
         };
         world.write(|tx| {
@@ -193,6 +196,7 @@ impl Fixture {
                 return (!hangs).then_some(TaskState::Shutdown);
             }
             match task.status.state {
+                state if self.last_state == Some(state) => None,
                 TaskState::Assigned => Some(TaskState::Accepted),
                 TaskState::Accepted => Some(TaskState::Preparing),
                 TaskState::Preparing if task.spec.container.image == MISSING => Some(TaskState::Rejected),

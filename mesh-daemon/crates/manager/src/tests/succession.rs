@@ -406,17 +406,15 @@ fn a_replica_that_an_absent_daemon_has_not_taken_goes_elsewhere_unless_it_writes
     for (writes, state, moves) in
         [(false, TaskState::Assigned, true), (true, TaskState::Assigned, false), (false, TaskState::Starting, false)]
     {
-        let mut world = Fixture::new(2);
+        let mut world = Fixture { last_state: Some(state), ..Fixture::new(2) };
         world.with_service(|spec| {
             if writes {
                 volume(spec)
             }
         });
-        let old = world.running().remove(0);
-        world.write(|tx| {
-            tx.modify::<Task>(old.id, |task| task.status.state = state)?;
-            tx.modify::<Node>(old.node_id.unwrap(), |node| node.status.state = NodeState::Disconnected)
-        });
+        let old = world.tasks().remove(0);
+        world.last_state = None;
+        world.on_node(old.node_id.unwrap().to_u128(), |node| node.status.state = NodeState::Disconnected);
         assert_eq!(world.running().iter().any(|task| task.node_id != old.node_id), moves, "{writes} {state}");
     }
 }
