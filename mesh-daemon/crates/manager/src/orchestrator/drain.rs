@@ -15,11 +15,14 @@ use super::{Context, starts_first};
 /// The longest wait for another replica. It leaves time for a stop within the minute that a shutdown waits.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The task that stays on its drained node because no replica runs elsewhere yet, and until when.
+/// The task that stays on its drained node because no replica runs elsewhere yet, and until when. The slots that get a task in this
+/// plan must have it by now.
 pub(super) fn last_replica(context: &Context<'_>, service: &Service, slots: &[&Slot]) -> Option<(TaskId, Timestamp)> {
-    if !matches!(service.mode(), ServiceMode::Replicated { .. }) || starts_first(service) {
-        return None;
-    }
+    let is_moved = match service.mode() {
+        ServiceMode::Replicated { .. } if !starts_first(service) => true,
+        ServiceMode::Global => false,
+        ServiceMode::Replicated { .. } | ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => return None,
+    };
     let is_drained = |task: &Task| {
         let node = task.node_id.and_then(|node| context.view.nodes().get(node));
         node.is_some_and(|node| node.availability() == Availability::Drain)
@@ -28,14 +31,17 @@ pub(super) fn last_replica(context: &Context<'_>, service: &Service, slots: &[&S
     let running = || live().filter(|(_, task)| task.status.state == TaskState::Running);
     let (own, last) = running().next().filter(|_| running().all(|(_, task)| is_drained(task)))?;
     let is_on_its_way = |slot: &Slot, task: &Task| {
-        let has_failed =
-            has_ended_by_itself(task) || slot.before(task).last().is_some_and(|it| has_ended_by_itself(it));
-        !has_failed && !has_no_node(task)
+        // What a reboot has ended is no sign of a crash loop.
+        let failures = slot.before(task).collect::<Vec<_>>().into_iter().rev().take_while(|it| has_ended_by_itself(it));
+        !has_ended_by_itself(task) && !has_no_node(task) && failures.count() < 2
     };
-    // A task on a drained node gets its successor in this plan.
-    let begun = live().filter(|(slot, _)| slot.slot_id != own.slot_id).filter_map(|(slot, task)| {
-        if is_drained(task) { Some(context.now) } else { is_on_its_way(slot, task).then_some(task.meta.created_at) }
-    });
+    let begun =
+        live().filter(|(slot, _)| slot.slot_id != own.slot_id).filter_map(|(slot, task)| match is_drained(task) {
+            // It gets its successor in this plan.
+            true => is_moved.then_some(context.now),
+            false => is_on_its_way(slot, task).then_some(task.meta.created_at),
+        });
+    let begun = begun.chain((!context.refilled.is_empty()).then_some(context.now));
     let until = later(begun.max()?.min(context.now), HANDOVER_TIMEOUT);
     (context.now < until).then_some((last.id, until))
 }

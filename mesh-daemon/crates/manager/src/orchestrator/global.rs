@@ -9,7 +9,7 @@ use mesh_store::{Tables, node_matches};
 
 use super::super::action::Action;
 use super::slot::{Slot, SlotId};
-use super::{Context, Plan};
+use super::{Context, Plan, drain, is_lost};
 
 /// Creates missing tasks and stops those on ineligible nodes. Returns the remaining slots.
 pub(super) fn plan<'a>(
@@ -18,7 +18,7 @@ pub(super) fn plan<'a>(
     slots: &'a BTreeMap<SlotId, Slot>,
     plan: &mut Plan,
 ) -> Vec<&'a Slot> {
-    let mut staying = Vec::new();
+    let (mut staying, mut leaving) = (Vec::new(), Vec::new());
     let view = context.view;
     for node in view.nodes().iter() {
         let slot_id = SlotId::Node(node.id);
@@ -28,8 +28,15 @@ pub(super) fn plan<'a>(
                 plan.actions.push(context.fill(service, slot_id));
             }
             (NodeEligibility::Wanted | NodeEligibility::Kept, Some(slot)) => staying.push(slot),
-            (NodeEligibility::Ineligible, Some(slot)) => stop(slot, plan),
+            (NodeEligibility::Ineligible, Some(slot)) => leaving.push(slot),
             (NodeEligibility::Kept | NodeEligibility::Ineligible, None) => {}
+        }
+    }
+    let last_replica = drain::last_replica(context, service, &[&staying[..], &leaving].concat());
+    for task in leaving.into_iter().flat_map(Slot::live) {
+        match last_replica.filter(|(last, _)| *last == task.id && !is_lost(view, task)) {
+            Some((_, until)) => plan.wake_at(until),
+            None => plan.actions.push(Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }),
         }
     }
     let gone = slots.values().filter(|slot| match slot.slot_id {
@@ -47,10 +54,6 @@ pub(super) fn plan<'a>(
 pub(super) fn is_paused(view: &Tables, slot: &Slot) -> bool {
     let SlotId::Node(node) = slot.slot_id else { return false };
     view.nodes().get(node).is_some_and(|node| node.availability() == Availability::Pause)
-}
-
-fn stop(slot: &Slot, plan: &mut Plan) {
-    plan.actions.extend(slot.live().map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }));
 }
 
 enum NodeEligibility {

@@ -402,6 +402,21 @@ fn a_drain_stops_the_last_replica_once_another_runs_or_takes_too_long() {
 }
 
 #[test]
+fn a_drain_keeps_the_only_running_task_of_a_global_service_while_another_starts() {
+    let mut world = Fixture::new(2);
+    world.on_node(2, |node| node.spec.availability = Availability::Pause);
+    world.with_service(|spec| spec.mode = ServiceMode::Global);
+    world.last_state = Some(TaskState::Starting);
+    world.write(|tx| tx.modify::<Node>(NodeId::from_u128(2), |node| node.spec.availability = Availability::Active));
+    world.on_node(1, |node| node.spec.availability = Availability::Drain);
+    skip(&mut world, 40);
+    assert_eq!(world.on_nodes(), [(1, 1)].into());
+    world.last_state = None;
+    world.settle();
+    assert_eq!(world.on_nodes(), [(2, 1)].into());
+}
+
+#[test]
 fn a_replica_that_an_absent_daemon_has_not_taken_goes_elsewhere_unless_it_writes_files() {
     for (writes, state, moves) in
         [(false, TaskState::Assigned, true), (true, TaskState::Assigned, false), (false, TaskState::Starting, false)]
