@@ -352,9 +352,10 @@ fn a_failed_migration_stays_failed_and_costs_no_later_change() {
 fn a_deployment_that_resumes_an_update_is_judged_by_its_own_tasks() {
     let _turn = turn();
     let nodes = swarm(1, 1);
+    let data = nodes.bed.folder("data").unwrap().display().to_string();
     let web = |more: &str| {
         let quick = "deploy: {update_config: {monitor: 1s}, restart_policy: {delay: 1s}}";
-        format!("web: {{image: '{IMAGE}', volumes: ['data:/data'{more}], {quick}}}")
+        format!("web: {{image: '{IMAGE}', volumes: ['{data}:/data'{more}], {quick}}}")
     };
     assert_has(&deploy_text(&nodes, &web("")), &["has converged"]);
     let source = nodes.nodes[0].root().join("source");

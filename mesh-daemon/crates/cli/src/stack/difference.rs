@@ -12,7 +12,8 @@ use super::super::service::AUTOSCALE_LABEL;
 use crate::types::{Network, ServiceSpec};
 
 /// A variable with one of these in its name is not printed: plans end up in the logs of pipelines.
-const SENSITIVE: [&str; 8] = ["PASS", "PWD", "AUTH", "SECRET", "TOKEN", "KEY", "CREDENTIAL", "DSN"];
+const SENSITIVE: [&str; 11] =
+    ["PASS", "PW", "AUTH", "SECRET", "TOKEN", "KEY", "CREDENTIAL", "DSN", "JWT", "SALT", "HOOK"];
 
 /// A service that differs.
 #[derive(Serialize)]
@@ -120,8 +121,8 @@ pub(super) fn readable(client: &Client, mut differences: Vec<ServiceDifference>)
 fn is_sensitive(path: &str, value: &str) -> bool {
     let Some(name) = path.strip_prefix("ContainerSpec.Env.").map(str::to_uppercase) else { return false };
     SENSITIVE.iter().any(|word| name.contains(word))
-        || ["PASSWORD=", "PWD="].iter().any(|word| value.to_uppercase().contains(word))
-        || (value.contains("://") && value.contains('@'))
+        || ["PASSWORD", "PWD="].iter().any(|word| value.to_uppercase().contains(word))
+        || (value.contains(':') && value.contains('@'))
 }
 
 pub(super) fn print(differences: &[ServiceDifference]) -> Result<()> {
@@ -170,4 +171,5 @@ fn only_the_fields_that_differ_are_named() {
     let expected = json!([{"Name": "old", "Action": "remove", "Fields": []}, {"Name": "web", "Action": "update", "Fields": fields}]);
     assert_eq!(json!(between(&before, &after)), expected);
     assert!(is_sensitive("ContainerSpec.Env.db_password", "") && is_sensitive("ContainerSpec.Env.URL", "pg://a:b@c"));
+    assert!(is_sensitive("ContainerSpec.Env.DB_PW", "") && is_sensitive("ContainerSpec.Env.MYSQL", "a:b@tcp(db)/x"));
 }

@@ -20,6 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FAILURE_GRACE: Duration = Duration::from_secs(2);
 /// A task that fits no node may yet get the resources of one that is stopping.
 const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A node whose daemon is away has returned, or is down, after the longest restart grace period.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(130);
 /// A task that ends sooner may be part of a crash loop.
 const SHORT_LIFE: Duration = Duration::from_mins(1);
 /// A global service has its tasks within this time.
@@ -89,7 +91,9 @@ impl Watched {
             Readiness::Pending(_) if is_nowhere && waited > PLACEMENT_TIMEOUT => {
                 Readiness::Failed("it has lost all its tasks, because no node meets its constraints".to_owned())
             }
-            Readiness::Pending(error) if error.starts_with("no suitable node") && waited > UNSCHEDULABLE_TIMEOUT => {
+            Readiness::Pending(error)
+                if error.starts_with("no suitable node") && waited > placement_patience(service, &error) =>
+            {
                 Readiness::Failed(error)
             }
             Readiness::Pending(_) if !timeout.is_zero() && waited > timeout => Readiness::Failed(format!(
@@ -100,6 +104,12 @@ impl Watched {
             found => found,
         }
     }
+}
+
+/// The task of a global service waits for its own node.
+fn placement_patience(service: &Service, error: &str) -> Duration {
+    let is_away = service.spec.mode.global.is_some() && error.contains("not available for new tasks");
+    if is_away { RESTART_TIMEOUT } else { UNSCHEDULABLE_TIMEOUT }
 }
 
 /// The longest life of a task that has just ended by itself, soon after its start. Its successor has to outlive that.
@@ -290,4 +300,20 @@ fn a_task_must_outlive_one_that_has_just_crashed() {
         };
         assert_eq!((0..30).find(is_ready), Some(needed));
     }
+}
+
+#[test]
+fn a_global_service_waits_for_a_daemon_that_restarts() {
+    use serde_json::{from_value, json};
+    let service: Service = from_value(json!({"Spec": {"Mode": {"Global": {}}}})).unwrap();
+    let status = json!({"State": "pending", "Err": "no suitable node (1 node not available for new tasks)"});
+    let (tasks, start) = ([from_value(json!({"Status": status, "DesiredState": "running"})).unwrap()], Instant::now());
+    let mut watched = Watched::new(Submitted::default(), start);
+    let has_failed = |at| {
+        matches!(
+            watched.observe(&service, &tasks, Duration::ZERO, start + Duration::from_secs(at)),
+            Readiness::Failed(_)
+        )
+    };
+    assert_eq!([0, 100, 131].map(has_failed), [false, false, true]);
 }
