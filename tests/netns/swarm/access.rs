@@ -155,6 +155,13 @@ fn check_former_port(nodes: &Nodes, allowed: &Netns, denied: &Netns) {
         .until("a port that its node has chosen is guarded", |_| Ok(at(allowed, 1, chosen) && !at(denied, 1, chosen)))
         .unwrap();
     until_line(nodes, "doctor", &["any has refused", "in the last minute"]);
+    assert!(until_line(nodes, &format!("explain outside any:{chosen}"), &["leads to port 7000"]));
+    until_line(nodes, "explain open bare", &["rule", "does not allow open"]);
+    until_line(nodes, "flows --suggest --service any", &["# meshctl", "replaces its rule at once"]);
+    let client = &nodes.bed.clients[0];
+    assert!(meshctl(nodes, &format!("firewall ban --all-nodes {}", client.ip4)).1);
+    nodes.until("the ban holds", |_| Ok(!at(&client.ns, 1, chosen))).unwrap();
+    until_line(nodes, &format!("explain outside any:{chosen}"), &["dropped in the last minute", "Banned"]);
     // The successor fails, so the task stays.
     let change = format!("--publish-rm {} --publish-add {}", port(8601), port(8602));
     docker(nodes, &format!("service update -d --update-order start-first --entrypoint absent {change} old"));

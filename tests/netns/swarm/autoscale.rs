@@ -167,7 +167,8 @@ fn the_count_follows_the_load_and_outlasts_deployments() {
     let (said, has_scaled) = meshctl(&nodes, "service scale s_web=9");
     assert!(!has_scaled && said.contains("mesh.autoscale.replicas=1-4"), "{said}");
     until_line(&nodes, "top --once", &["s_web", "4/4 (autoscaled 1-4)"]);
-    until_line(&nodes, "service ps s_web", &["scaled to 4", "connections: 20 in all", "it needs 5"]);
+    // The step may have come before the last of them was open.
+    until_line(&nodes, "service ps s_web", &["scaled to 4", "(connections: ", "with a target of 4 for each task"]);
     drop(open);
     let load = Load::start(client, &[node], PORT, 1).unwrap();
     nodes.until("one task is left", |nodes| Ok(docker(nodes, "service ps -q s_web").lines().count() == 1)).unwrap();

@@ -3,6 +3,7 @@
 use std::io::Write as _;
 
 use anyhow::Result;
+use mesh_base::access_rule::CONTAINER_PREFIX;
 use mesh_base::finding::{Finding, Level};
 
 use super::client::{Client, escape};
@@ -22,9 +23,10 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
-    let (to, port) = match args.destination.split_once(':') {
+    let destination = args.destination.strip_prefix(CONTAINER_PREFIX).unwrap_or(&args.destination);
+    let (to, port) = match destination.split_once(':') {
         Some((name, port)) => (name, format!("&port={}", escape(port))),
-        None => (args.destination.as_str(), String::new()),
+        None => (destination, String::new()),
     };
     let findings: Vec<Finding> =
         client.get(&format!("/mesh/explain?from={}&to={}{port}", escape(&args.source), escape(to)))?;

@@ -178,8 +178,8 @@ fn sources<'a>(flows: &'a [Flow], services: &'a BTreeSet<String>) -> BTreeMap<&'
 enum Present {
     /// No rule is enforced.
     Open,
-    OwnRule,
-    NetworkRule,
+    /// One is, and may allow sources that have not connected yet.
+    Closed,
     /// Any update runs it again.
     Job,
 }
@@ -192,15 +192,14 @@ fn enforcement(client: &Client) -> Result<BTreeMap<String, Present>> {
         let present = match AccessRule::at_ports(&spec.labels, own).filter(|rule| !rule.is_audit) {
             _ if spec.mode.replicated_job.is_some() || spec.mode.global_job.is_some() => Present::Job,
             None => Present::Open,
-            Some(_) if spec.labels.contains_key(ALLOW_LABEL) => Present::OwnRule,
-            Some(_) => Present::NetworkRule,
+            Some(_) => Present::Closed,
         };
         (spec.name, present)
     };
     Ok(client.get::<Vec<Service>>("/services")?.into_iter().map(present).collect())
 }
 
-/// A service that is open so far gets its rule in audit mode. A command that would do more than change a rule is a comment.
+/// A service that is open so far gets its rule in audit mode. The commands for the others are comments.
 fn suggest(flows: &[Flow], enforced: &BTreeMap<String, Present>, only: Option<&str>, output: Output) -> Result<()> {
     let services = enforced.keys().cloned().collect();
     let mut sources = sources(flows, &services);
@@ -217,8 +216,8 @@ fn suggest(flows: &[Flow], enforced: &BTreeMap<String, Present>, only: Option<&s
         let sources = Vec::from_iter(sources).join(",");
         let command = format!("meshctl service update --detach {mode}--label-add {ALLOW_LABEL}={sources} {name}");
         match present {
-            Present::Open | Present::OwnRule => command,
-            Present::NetworkRule => format!("# {command}  # replaces its network's rule at once"),
+            Present::Open => command,
+            Present::Closed => format!("# {command}  # replaces its rule at once"),
             Present::Job => format!("# {command}  # runs the job again"),
         }
     };

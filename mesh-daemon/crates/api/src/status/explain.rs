@@ -10,7 +10,8 @@ use mesh_base::finding::{Finding, Level};
 use mesh_model::id::NetworkId;
 use mesh_model::meta::Annotations;
 use mesh_model::network::Network;
-use mesh_model::service::{EndpointMode, Protocol, STACK_LABEL, Service, port_label};
+use mesh_model::service::{EndpointMode, Port, Protocol, STACK_LABEL, Service, port_label};
+use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Key, Tables};
 
@@ -51,15 +52,18 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
     let Some(service) = find_destination(&view, source.as_ref(), to) else {
         return Ok(Json(to_other(&view, source.as_ref(), to)));
     };
+    let tasks = || view.tasks().by_key(Key::Service(service.id));
+    let published = published(&service, tasks());
     let mut findings = match &source {
         Some(source) => from_task(&view, source, &service, to),
-        None => vec![from_outside(&service, &mut port)],
+        None => vec![from_outside(&service, &published, &mut port)],
     };
-    let tasks = || view.tasks().by_key(Key::Service(service.id));
     let nodes = nodes_of(&view, tasks().chain(source.iter().flat_map(|source| &source.tasks)));
+    // A client from outside comes in at any node.
+    let senders = if source.is_some() { nodes.clone() } else { view.nodes().iter().cloned().collect() };
     let (inspections, flows) = tokio::join!(
         inspect(&api, nodes_of(&view, tasks())),
-        flows::collect(&api, nodes.clone(), Some(flows::RECENT_SECONDS))
+        flows::collect(&api, senders, Some(flows::RECENT_SECONDS))
     );
     let examined = Examined { view: &view, service: &service, inspections: &inspections, now: api.node.now() };
     findings.extend(backend(&examined).into_iter().chain(listener(&examined, source.as_ref(), port)));
@@ -69,7 +73,15 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
         ..Finding::warning("node", problem.message, "see `meshctl doctor`")
     }));
     let name = source.as_ref().map_or("(outside)", |source| &source.name);
-    findings.extend(drops(&flows, name, &service.spec.annotations.name));
+    // A ban or an ACL applies before the packet has a destination.
+    let is_at_port = |flow: &types::Flow| {
+        source.is_none()
+            && published.iter().any(|it| it.published_port == flow.port && it.protocol.as_str() == flow.protocol)
+    };
+    let is_own = |flow: &&types::Flow| {
+        flow.source == name && (flow.destination == service.spec.annotations.name || is_at_port(flow))
+    };
+    findings.extend(flows.flows.iter().filter(is_own).filter(|flow| !flow.drops.is_empty()).take(3).map(dropped));
     Ok(Json(findings))
 }
 
@@ -80,6 +92,9 @@ fn to_other(view: &Tables, source: Option<&Source>, to: &str) -> Vec<Finding> {
         return vec![Finding::warning("dns", format!("not checked: {to} is an address"), fix)];
     }
     let container = find_source(view, to).ok().filter(|it| it.name.starts_with(CONTAINER_PREFIX));
+    if source.is_none() && container.is_some() {
+        return vec![Finding::warning("port", "not checked in a standalone container", "see `meshctl flows --drops`")];
+    }
     let (Some(source), Some(container)) = (source, container) else {
         let fix = "see `meshctl service ls`; other names are resolved outside the swarm";
         return vec![Finding::broken("dns", format!("no service has the name or alias {to:?}"), fix)];
@@ -167,7 +182,10 @@ fn from_task(view: &Tables, source: &Source, service: &Service, to: &str) -> Vec
             None => "put both into an overlay network, or use a published port".to_owned(),
         };
         let found = format!("{to} does not resolve in {from}: {name} is in {its}, and {from} is in {own}");
-        return vec![Finding::broken("network", found, fix)];
+        return [Finding::broken("network", found, fix)]
+            .into_iter()
+            .chain(rule_at_ports(from, service, &theirs))
+            .collect();
     };
     let mut vips = service.endpoint.iter().flat_map(|it| &it.vips).filter(|vip| vip.network_id == network.id);
     let is_vip = service.spec.endpoint.mode == EndpointMode::Vip
@@ -196,7 +214,20 @@ fn from_task(view: &Tables, source: &Source, service: &Service, to: &str) -> Vec
         dns
     };
     let both = Finding::ok("network", format!("both are in {}", network.spec.annotations.name));
-    vec![dns, both, rule(from, &service.spec.annotations, network)]
+    let rule = rule(from, &service.spec.annotations, network);
+    let at_ports = rule_at_ports(from, service, &theirs).filter(|_| rule.level == Level::Ok);
+    [dns, both, rule].into_iter().chain(at_ports).collect()
+}
+
+/// A denial at the published ports, which have the rules of all the service's networks.
+fn rule_at_ports(from: &str, service: &Service, networks: &[&Arc<Network>]) -> Option<Finding> {
+    let Annotations { name, labels, .. } = &service.spec.annotations;
+    let rule = AccessRule::at_ports(labels, networks.iter().map(|it| &it.spec.annotations.labels))?;
+    let is_denied = !(rule.is_audit || from == name || rule.allows(from) || service.spec.endpoint.ports.is_empty());
+    let found = format!("the published ports of {name} have {rule}, which does not allow {from}");
+    is_denied.then(|| {
+        Finding::warning("rule", found, format!("to allow it there, give {name} its own {ALLOW_LABEL} with {from}"))
+    })
 }
 
 fn rule(from: &str, Annotations { name, labels, .. }: &Annotations, network: &Network) -> Finding {
@@ -218,10 +249,17 @@ fn rule(from: &str, Annotations { name, labels, .. }: &Annotations, network: &Ne
     }
 }
 
+/// The published ports, with the numbers that nodes have chosen.
+fn published<'a>(service: &'a Service, tasks: impl Iterator<Item = &'a Arc<Task>>) -> Vec<&'a Port> {
+    let running = tasks.filter(|task| task.status.state == TaskState::Running);
+    let all = service.endpoint.iter().flat_map(|it| &it.ports).chain(running.flat_map(|task| &task.status.ports));
+    all.filter(|port| port.published_port != 0).collect()
+}
+
 /// Replaces the published port by its target.
-fn from_outside(service: &Service, port: &mut Option<(Protocol, u16)>) -> Finding {
+fn from_outside(service: &Service, published: &[&Port], port: &mut Option<(Protocol, u16)>) -> Finding {
     let (name, labels) = (&service.spec.annotations.name, &service.spec.annotations.labels);
-    let all = || service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+    let all = || published.iter();
     let Some(found) = all().find(|it| port.is_none_or(|port| port == (it.protocol, it.published_port))) else {
         let others = listed(all().map(|it| format!("{}/{}", it.published_port, it.protocol.as_str())));
         let others = if others.is_empty() { "no port".to_owned() } else { format!("only {others}") };
@@ -271,13 +309,7 @@ fn listener(examined: &Examined<'_>, source: Option<&Source>, port: Option<(Prot
     Some(Finding { check: "listener".to_owned(), ..finding })
 }
 
-fn drops<'a>(flows: &'a types::Flows, source: &'a str, destination: &'a str) -> impl Iterator<Item = Finding> + 'a {
-    let own = flows
-        .flows
-        .iter()
-        .filter(move |it| it.source == source && it.destination == destination && !it.drops.is_empty());
-    own.take(3).map(|flow| {
-        let found = format!("packets to {} were dropped in the last minute: {}", flow.port_text(), flow.drops_text());
-        Finding::warning("flows", found, "see `meshctl flows --drops`")
-    })
+fn dropped(flow: &types::Flow) -> Finding {
+    let found = format!("packets to {} were dropped in the last minute: {}", flow.port_text(), flow.drops_text());
+    Finding::warning("flows", found, "see `meshctl flows --drops`")
 }

@@ -71,13 +71,15 @@ async fn denials(api: &ApiContext, view: &Tables) -> Vec<Finding> {
         return Vec::new();
     }
     let flows = flows::collect(api, nodes_of(view, view.tasks().iter()), Some(flows::RECENT_SECONDS)).await.flows;
-    let denied = flows.iter().filter(|flow| flow.drops.contains_key("NotAllowed")).take(MAX_LISTED);
+    let denied = flows.iter().filter(|flow| flow.drops.contains_key("NotAllowed"));
+    let more = denied.clone().count().checked_sub(MAX_LISTED).filter(|more| *more > 0);
+    let more = more.map(|more| Finding::warning("rule", format!("and {more} more"), "see `meshctl flows --drops`"));
     let finding = |flow: &types::Flow| {
         let (from, to) = (&flow.source, &flow.destination);
         let found = format!("{to} has refused {from} at {} in the last minute", flow.port_text());
         Finding::warning("rule", found, format!("if it should get in, see `meshctl explain {from} {to}`"))
     };
-    denied.map(finding).collect()
+    denied.take(MAX_LISTED).map(finding).chain(more).collect()
 }
 
 /// The nodes on which these tasks run.

@@ -95,7 +95,9 @@ pub(crate) async fn relabel_network(
             }
             labels.extend(change.add.clone());
             check_network(tx, &network.spec, Some(&before.spec.annotations.labels))?;
-            let warnings = unknown_sources(tx, &network.spec.annotations.labels);
+            let mut warnings = unknown_sources(tx, &network.spec.annotations.labels);
+            let unknown = change.add.keys().filter(|label| label.starts_with("mesh.") && !access_rule::is_label(label));
+            warnings.extend(unknown.map(|label| format!("the label {label:?} has no effect")));
             tx.update(network)?;
             Ok(warnings)
         })
