@@ -23,6 +23,8 @@ use crate::node_report::Offer;
 const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
 /// It waits so long if one of them has sent no report at all.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// For so long after it has become able, the nodes that it takes for dead may be those that it has not heard again yet.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time between two renewals of the address's lifetime.
 const RENEW_INTERVAL: Duration = Duration::from_secs(8);
 /// What the lifetime has beyond the restart grace period: the renewal interval, and the time until peers miss the daemon.
@@ -194,7 +196,8 @@ impl Holder {
         }
         if !is_held {
             let wait = if situation.others.has_unknown { REPORT_TIMEOUT } else { OFFER_TIMEOUT };
-            if able_for < wait || self.yields_to_rival(link, situation) || self.is_deaf(link, situation).await {
+            if able_for < wait || self.yields_to_rival(link, situation, able_for) || self.is_deaf(link, situation).await
+            {
                 return Ok(false);
             }
             tracing::info!(%address, interface = link.name, "taking a floating address");
@@ -213,11 +216,12 @@ impl Holder {
         Ok(true)
     }
 
-    /// A node that cannot serve every port leaves the clients to a holder that gossip does not know of. Asking takes 300 ms.
-    fn yields_to_rival(&mut self, link: &Link, situation: &Situation<'_>) -> bool {
+    /// A node that has just returned, or cannot serve every port, leaves the clients to a holder that gossip does not know of. Asking
+    /// takes 300 ms.
+    fn yields_to_rival(&mut self, link: &Link, situation: &Situation<'_>, able_for: Duration) -> bool {
         let others = situation.others;
         let is_unknown = others.present.len() < others.count && !others.candidates.iter().any(|it| it.offer.holds);
-        if !situation.lacks_service || !is_unknown {
+        if !(is_unknown && (situation.lacks_service || able_for < RETURN_TIMEOUT)) {
             return false;
         }
         self.unseen_rival.has_vanished(self.address, link);
