@@ -76,8 +76,7 @@ pub(crate) fn count(decision: &Decision) {
 
 #[inline(always)]
 pub(crate) fn count_drop(ctx: &PacketContext, reason: DropReason) {
-    // A held packet is counted when it is sent again.
-    if ctx.traffic != Traffic::Other && reason != DropReason::Asleep {
+    if ctx.traffic != Traffic::Other {
         count_pair(u32::from(outcome::DROPPED) + reason as u32);
     }
 }

@@ -49,9 +49,11 @@ pub(crate) fn run<H: Hook<P>, P: Finish>(packet: P, miss: Miss) -> u32 {
         |()| H::check(&packet, ctx),
     ) {
         core::hint::cold_path();
-        access::count_drop(ctx, reason);
+        // A held packet is counted when it is sent again.
         if !P::IS_XDP && H::BALANCES && reason == DropReason::Asleep {
             lb::sleep::hold(&packet, ctx);
+        } else {
+            access::count_drop(ctx, reason);
         }
         return reject_or_drop::<H, P>(packet, ctx, reason);
     }

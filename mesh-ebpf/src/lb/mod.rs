@@ -67,7 +67,8 @@ pub(crate) fn balance<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<
     persistence::prefetch(&ctx.headers, &ctx.frontend);
     ctx.decision.action.ops |= op::COUNT_SERVICE;
     ctx.decision.action.service_stats = ctx.frontend.service.stats_id;
-    if ctx.frontend.has(service_flag::HOLDS) && ctx.headers.has_ports() && !ctx.headers.is_midstream() {
+    // XDP has left such packets to TC, and its verification on Linux 6.1 has no room for the branch.
+    if !P::IS_XDP && ctx.frontend.has(service_flag::HOLDS) && ctx.headers.has_ports() && !ctx.headers.is_midstream() {
         return Err(DropReason::Asleep);
     }
     let Some((index, slot)) = slot(ctx, ctx.frontend.service.ingress_slots()) else {
