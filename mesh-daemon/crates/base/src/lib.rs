@@ -4,6 +4,7 @@ pub mod access_rule;
 pub mod atomic_file;
 pub mod cidr;
 pub mod finding;
+pub mod kinship;
 pub mod malloc;
 pub mod report;
 pub mod size;

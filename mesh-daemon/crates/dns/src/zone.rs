@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use mesh_base::cidr::Cidr;
+use mesh_base::kinship::Kinship;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Maximum names per network: enough for ten thousand services with their aliases and tasks.
@@ -78,17 +79,6 @@ pub(super) enum Kind {
 enum Rank {
     Service,
     Container,
-}
-
-/// How a service is related to the stack of a task that asks for `db`, in order of precedence. A stack's name is the prefix of
-/// its services' names.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Kinship {
-    /// It is `STACK_db`.
-    Named,
-    /// It is `STACK_other`, with the alias `db`.
-    Aliased,
-    Foreign,
 }
 
 /// One owner's addresses for a name.
@@ -287,11 +277,7 @@ impl Network {
     fn kinship(&self, entry: &DnsEntry, stack: &str, name: &str) -> Kinship {
         let is_service = entry.rank == Rank::Service && !stack.is_empty();
         let own_name = is_service.then(|| self.owned.get(&entry.owner)?.names.first()).flatten();
-        match own_name.and_then(|own| own.strip_prefix(stack)?.strip_prefix('_')) {
-            Some(key) if key == name.strip_prefix("tasks.").unwrap_or(name) => Kinship::Named,
-            Some(_) => Kinship::Aliased,
-            None => Kinship::Foreign,
-        }
+        own_name.map_or(Kinship::Foreign, |own| Kinship::of(own, stack, name))
     }
 
     fn unqualified<'a>(&self, name: &'a str) -> Option<&'a str> {
