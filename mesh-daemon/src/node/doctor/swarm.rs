@@ -105,7 +105,7 @@ pub(super) fn tunnels(reports: &[Report], silent: &[(String, IpAddr)]) -> Vec<Fi
     for to in reports {
         let finding = |finding: Finding| Finding { node: to.hostname.clone(), ..finding };
         let Some(heard) = &to.heard else {
-            let fix = "stop `meshctl datapath trace` on that node, or wait until its data path is loaded";
+            let fix = "try again: its data path may still be loading, as after a join; or stop `meshctl datapath trace` there";
             findings.push(finding(Finding::warning("tunnels", "failed to listen for VXLAN probes", fix)));
             continue;
         };

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use mesh_base::finding::Finding;
+use mesh_model::node::NodeState;
+use mesh_store::Tables;
 
 use crate::ApiContext;
 use crate::http::error::Error;
@@ -16,5 +18,28 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>) -> Result<Json<
         crate::swarm::pushed_images::findings(&api),
         super::service_findings::of_all(&api)
     );
-    Ok(Json([findings?, of_volumes, Vec::from_iter(of_images), of_services].concat()))
+    let mut findings = [findings?, of_volumes, Vec::from_iter(of_images), of_services].concat();
+    if let Ok(view) = api.store().map(|store| store.view()) {
+        put_causes_first(&view, &mut findings);
+    }
+    Ok(Json(findings))
+}
+
+/// A node that is down is the cause of many other findings.
+fn put_causes_first(view: &Tables, findings: &mut [Finding]) {
+    let is_down = |name: &str| view.nodes().by_name(name).any(|node| node.status.state == NodeState::Down);
+    findings.sort_by_cached_key(|it| it.node.is_empty() || !is_down(&it.node));
+}
+
+#[cfg(test)]
+#[tokio::test]
+async fn a_node_that_is_down_comes_first() {
+    use mesh_model::node::{Node, Role};
+    let store = mesh_store::Store::local(mesh_model::clock::Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
+    let mut node = Node::new(mesh_model::id::NodeId::from_u128(1), Role::Worker);
+    (node.spec.annotations.name, node.status.state) = ("dead".to_owned(), NodeState::Down);
+    store.update(|tx| tx.create(node.clone())).await.unwrap();
+    let mut findings = ["b", "", "dead", "a"].map(|node| Finding { node: node.to_owned(), ..Finding::ok("", "") });
+    put_causes_first(&store.view(), &mut findings);
+    assert_eq!(findings.map(|it| it.node), ["dead", "b", "", "a"]);
 }

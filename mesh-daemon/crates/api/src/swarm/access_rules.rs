@@ -64,8 +64,16 @@ pub(crate) fn doubts(view: &Tables, service: &Service) -> Vec<String> {
         .collect()
 }
 
+/// The same for a network, where a misspelt label leaves all its services open.
+pub(crate) fn network_doubts(view: &Tables, spec: &NetworkSpec) -> Vec<String> {
+    let (name, labels) = (&spec.annotations.name, &spec.annotations.labels);
+    let unknown = labels.keys().filter(|it| it.to_ascii_lowercase().starts_with("mesh.") && !access_rule::is_label(it));
+    let unknown = unknown.take(MAX_WARNINGS).map(|label| format!("the label {label:?} has no effect"));
+    unknown.chain(unknown_sources(view, labels)).map(|doubt| format!("network {name}: {doubt}")).collect()
+}
+
 /// Such a source is no error: it may be deployed later.
-pub(crate) fn unknown_sources(view: &Tables, labels: &Labels) -> Vec<String> {
+fn unknown_sources(view: &Tables, labels: &Labels) -> Vec<String> {
     let sources = AccessRule::in_network(labels, &Labels::new()).into_iter().flat_map(|rule| rule.sources);
     let is_known = |source: &str| match source.contains('*') {
         _ if source == "*" || source.starts_with(CONTAINER_PREFIX) => true,
@@ -95,13 +103,18 @@ pub(crate) async fn relabel_network(
             }
             labels.extend(change.add.clone());
             check_network(tx, &network.spec, Some(&before.spec.annotations.labels))?;
-            let mut warnings = unknown_sources(tx, &network.spec.annotations.labels);
-            let unknown = change.add.keys().filter(|label| label.starts_with("mesh.") && !access_rule::is_label(label));
-            warnings.extend(unknown.map(|label| format!("the label {label:?} has no effect")));
+            let warnings = network_doubts(tx, &network.spec);
             tx.update(network)?;
             Ok(warnings)
         })
         .await?;
-    let warnings = warnings.into_iter().map(|warning| format!("WARNING: network {name}: {warning}"));
+    let warnings = warnings.into_iter().map(|warning| format!("WARNING: {warning}"));
     Ok(Json(types::Updated { warnings: Some(warnings.collect()), ..types::Updated::default() }))
+}
+
+#[test]
+fn a_misspelt_label_of_a_network_is_named() {
+    let labels = serde_json::json!({"mesh.alow-from": "a", ALLOW_LABEL: "*", "team": "a"});
+    let spec = serde_json::from_value(serde_json::json!({"annotations": {"name": "n", "labels": labels}})).unwrap();
+    assert_eq!(network_doubts(&Tables::default(), &spec), ["network n: the label \"mesh.alow-from\" has no effect"]);
 }
