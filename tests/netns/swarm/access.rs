@@ -130,6 +130,9 @@ fn check_container(nodes: &Nodes, allowed: &Netns, denied: &Netns) {
         .until("only one reaches the container", |_| Ok(!reaches(denied) && reaches(allowed) && !reaches(denied)))
         .unwrap();
     assert!(!until_line(nodes, "explain shop_web alone:7000", &["network net has", "does not allow shop_web"]));
+    until_line(nodes, "explain far alone:7000", &["it listens on 7000/tcp"]);
+    node.docker(&["stop", "-t", "0", "alone"]).unwrap();
+    assert!(!until_line(nodes, "explain far alone:7000", &["BROKEN", "container:alone does not run"]));
 }
 
 /// A task keeps its rule at a port that its service no longer has.
@@ -156,6 +159,12 @@ fn check_former_port(nodes: &Nodes, allowed: &Netns, denied: &Netns) {
         .unwrap();
     until_line(nodes, "doctor", &["any has refused", "in the last minute"]);
     assert!(until_line(nodes, &format!("explain outside any:{chosen}"), &["leads to port 7000"]));
+    let address = nodes.nodes[1].host.ip4;
+    assert!(!until_line(
+        nodes,
+        &format!("explain open {address}:{chosen}"),
+        &["service any has", "does not allow open"]
+    ));
     until_line(nodes, "explain open bare", &["rule", "does not allow open"]);
     until_line(nodes, "flows --suggest --service any", &["# meshctl", "replaces its rule at once"]);
     let client = &nodes.bed.clients[0];

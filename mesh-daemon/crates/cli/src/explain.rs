@@ -14,7 +14,7 @@ use super::{columns, doctor};
 pub(super) struct Args {
     /// The service or container that connects, or `outside` for a client of a published port.
     source: String,
-    /// The name that it connects to, and the port.
+    /// The name or node address that it connects to, and the port.
     #[arg(value_name = "NAME[:PORT[/udp]]")]
     destination: String,
     /// Output format.
@@ -23,11 +23,8 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
-    let destination = args.destination.strip_prefix(CONTAINER_PREFIX).unwrap_or(&args.destination);
-    let (to, port) = match destination.split_once(':') {
-        Some((name, port)) => (name, format!("&port={}", escape(port))),
-        None => (destination, String::new()),
-    };
+    let (to, port) = split(&args.destination);
+    let port = port.map(|port| format!("&port={}", escape(port))).unwrap_or_default();
     let findings: Vec<Finding> =
         client.get(&format!("/mesh/explain?from={}&to={}{port}", escape(&args.source), escape(to)))?;
     match args.output {
@@ -39,4 +36,26 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         })?,
     }
     doctor::verdict(&findings)
+}
+
+/// Separates the name or address from the port.
+fn split(destination: &str) -> (&str, Option<&str>) {
+    let destination = destination.strip_prefix(CONTAINER_PREFIX).unwrap_or(destination);
+    let is_address = destination.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok();
+    let parts = destination.rsplit_once(':').filter(|_| !is_address);
+    let (name, port) = parts.map_or((destination, None), |(name, port)| (name, Some(port)));
+    (name.trim_matches(['[', ']']), port)
+}
+
+#[test]
+fn a_destination_is_a_name_or_an_address_of_either_family() {
+    for (destination, expected) in [
+        ("db:53/udp", ("db", Some("53/udp"))),
+        ("container:solo", ("solo", None)),
+        ("container:solo:80", ("solo", Some("80"))),
+        ("[2001:db8::1]:80", ("2001:db8::1", Some("80"))),
+        ("2001:db8::1", ("2001:db8::1", None)),
+    ] {
+        assert_eq!(split(destination), expected);
+    }
 }

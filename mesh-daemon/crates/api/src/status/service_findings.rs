@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use mesh_base::access_rule::ALLOW_LABEL;
+use mesh_base::access_rule::{ALLOW_LABEL, CONTAINER_PREFIX};
 use mesh_base::finding::{Finding, Level};
 use mesh_model::id::{NetworkId, NodeId};
 use mesh_model::inspection::Inspections;
@@ -34,6 +34,7 @@ const MAX_LISTED: usize = 8;
 pub(super) struct Examined<'a> {
     pub(super) view: &'a Tables,
     pub(super) service: &'a Service,
+    pub(super) all: &'a [Arc<Task>],
     pub(super) inspections: &'a Inspections,
     pub(super) now: Timestamp,
 }
@@ -44,8 +45,11 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let (inspections, denials) = tokio::join!(inspect(api, nodes_of(&view, view.tasks().iter())), denials(api, &view));
     let services: BTreeMap<_, _> = view.services().iter().map(|it| (&it.spec.annotations.name, it)).collect();
     let (mut findings, mut healthy) = (denials, 0);
+    let doubts = view.networks().iter().flat_map(|network| access_rules::network_doubts(&view, &network.spec));
+    findings.extend(doubts.map(|doubt| Finding::warning("rule", doubt, "")));
     for service in services.into_values() {
-        let examined = Examined { view: &view, service, inspections: &inspections, now: api.node.now() };
+        let all = &Vec::from_iter(view.tasks().by_key(Key::Service(service.id)).cloned());
+        let examined = Examined { view: &view, service, all, inspections: &inspections, now: api.node.now() };
         let own = [
             examined.tasks(),
             examined.update(),
@@ -70,16 +74,24 @@ async fn denials(api: &ApiContext, view: &Tables) -> Vec<Finding> {
     if !all.any(|it| it.labels.contains_key(ALLOW_LABEL)) {
         return Vec::new();
     }
-    let flows = flows::collect(api, nodes_of(view, view.tasks().iter()), Some(flows::RECENT_SECONDS)).await.flows;
-    let denied = flows.iter().filter(|flow| flow.drops.contains_key("NotAllowed"));
-    let more = denied.clone().count().checked_sub(MAX_LISTED).filter(|more| *more > 0);
+    refusals(&flows::collect(api, nodes_of(view, view.tasks().iter()), Some(flows::RECENT_SECONDS)).await.flows)
+}
+
+/// One finding for each destination, so that one busy source hides no other.
+fn refusals(flows: &[types::Flow]) -> Vec<Finding> {
+    let mut denied = BTreeMap::<_, Vec<_>>::new();
+    for flow in flows.iter().filter(|flow| flow.drops.contains_key("NotAllowed")) {
+        denied.entry(&flow.destination).or_default().push(flow);
+    }
+    let more = denied.len().checked_sub(MAX_LISTED).filter(|more| *more > 0);
     let more = more.map(|more| Finding::warning("rule", format!("and {more} more"), "see `meshctl flows --drops`"));
-    let finding = |flow: &types::Flow| {
-        let (from, to) = (&flow.source, &flow.destination);
-        let found = format!("{to} has refused {from} at {} in the last minute", flow.port_text());
-        Finding::warning("rule", found, format!("if it should get in, see `meshctl explain {from} {to}`"))
+    let finding = |(to, flows): (&String, Vec<&types::Flow>)| {
+        let (first, sources) = (&flows.first()?.source, listed(flows.iter().map(|it| it.source.clone())));
+        let ports = listed(flows.iter().map(|it| it.port_text()));
+        let found = format!("{to} has refused {sources} at {ports} in the last minute");
+        Some(Finding::warning("rule", found, format!("if one should get in, see `meshctl explain {first} {to}`")))
     };
-    denied.take(MAX_LISTED).map(finding).chain(more).collect()
+    denied.into_iter().take(MAX_LISTED).filter_map(finding).chain(more).collect()
 }
 
 /// The nodes on which these tasks run.
@@ -101,7 +113,7 @@ impl Examined<'_> {
     }
 
     fn all_tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
-        self.view.tasks().by_key(Key::Service(self.service.id))
+        self.all.iter()
     }
 
     fn node(&self, task: &Task) -> Option<&Arc<Node>> {
@@ -181,7 +193,28 @@ impl Examined<'_> {
             _ => format!("see `meshctl service logs {name}`"),
         };
         let error = if error.is_empty() { "its program has exited with 0" } else { &error };
-        (format!("{}: {error}", self.label(task)), fix)
+        // Docker's text for an unhealthy program that ends well when it is told to.
+        let error = error.trim_start_matches("task: non-zero exit (0): ");
+        (format!("{}: {error}{}", self.label(task), self.obstacles(task)), fix)
+    }
+
+    /// What the scheduler only counts: the constraints that no node meets, and the nodes that do but take no task.
+    fn obstacles(&self, task: &Task) -> String {
+        if !task.status.err.starts_with("no suitable node") {
+            return String::new();
+        }
+        let constraints = &task.spec.placement.constraints;
+        let fits = |node: &&Arc<Node>| task.node_id.is_none_or(|id| id == node.id) && node_matches(node, constraints);
+        let away = self.view.nodes().iter().filter(fits).filter(|node| !node.takes_tasks()).map(|node| {
+            let state = match node.availability() {
+                Availability::Drain => "drained",
+                Availability::Pause => "paused",
+                Availability::Active => "not ready",
+            };
+            format!("{} is {state}", node.name())
+        });
+        let parts = [("; its constraints are ", listed(constraints.iter().cloned())), ("; ", listed(away))];
+        parts.into_iter().filter(|(_, list)| !list.is_empty()).map(|(start, list)| start.to_owned() + &list).collect()
     }
 
     /// Missing tasks, a crash loop, or a recent lack of memory.
@@ -287,8 +320,8 @@ impl Examined<'_> {
             let (missed, bound) = (missed.first()?, listed(bound.iter().map(IpAddr::to_string)));
             let found =
                 format!("{} listens on port {port} only at {bound}, and clients also get {missed}", self.label(task));
-            let finding =
-                Finding::warning(CHECK, found, "make the program listen on all addresses: 0.0.0.0, or [::] with IPv6");
+            let all = if missed.is_ipv6() { "[::], which takes both families" } else { "0.0.0.0" };
+            let finding = Finding::warning(CHECK, found, format!("make the program listen on {all}"));
             Some(Finding { level: if taken.is_empty() { Level::Broken } else { Level::Warning }, ..finding })
         })
     }
@@ -328,7 +361,7 @@ impl Examined<'_> {
             return None;
         }
         let mut by_architecture = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
-        for task in self.all_tasks().filter(|task| self.is_running(task) && task.desired_state <= TaskState::Running) {
+        for task in self.serving() {
             let Some(inspection) = self.inspections.get(&task.id) else { continue };
             let architecture =
                 self.node(task).and_then(|it| it.description.as_ref()).map(|it| &it.platform.architecture);
@@ -357,10 +390,14 @@ impl Examined<'_> {
         deaf.into_iter().next().map(|finding| Finding { level: finding.level.min(level), ..finding })
     }
 
-    /// The running tasks whose listeners are known.
+    /// The tasks that get connections.
+    pub(super) fn serving(&self) -> impl Iterator<Item = &Arc<Task>> {
+        self.all_tasks().filter(|task| self.is_running(task) && task.desired_state <= TaskState::Running)
+    }
+
+    /// Those whose listeners are known.
     pub(super) fn inspected(&self) -> impl Iterator<Item = (&Arc<Task>, &BTreeSet<(Protocol, std::net::SocketAddr)>)> {
-        let serving = self.all_tasks().filter(|task| self.is_running(task) && task.desired_state <= TaskState::Running);
-        serving.filter_map(|task| Some((task, self.inspections.get(&task.id)?.listeners.as_ref()?)))
+        self.serving().filter_map(|task| Some((task, self.inspections.get(&task.id)?.listeners.as_ref()?)))
     }
 
     /// A task in which nothing listens on a port.
@@ -371,18 +408,23 @@ impl Examined<'_> {
         let deaf: Vec<_> = self.inspected().filter(is_deaf).collect();
         let (task, sockets) = deaf.first()?;
         let more = if deaf.len() > 1 { format!(" and {} more", deaf.len() - 1) } else { String::new() };
+        let is_target =
+            self.service.spec.endpoint.ports.iter().any(|it| (it.protocol, it.target_port) == (protocol, port));
         let (task, port) = (self.label(task) + &more, format!("{port}/{}", protocol.as_str()));
         let (found, fix) = if let Some((_, at)) = sockets.iter().find(is_port) {
             (format!("{task} listens on {port} only at {}", at.ip()), "make the program listen on 0.0.0.0".to_owned())
         } else if sockets.is_empty() {
             (
                 format!("nothing listens on {port} in {task}, nor on any port"),
-                format!("see `meshctl service logs {}`", self.name()),
+                match self.name().strip_prefix(CONTAINER_PREFIX) {
+                    Some(name) => format!("see `meshctl logs {name}` on its node"),
+                    None => format!("see `meshctl service logs {}`", self.name()),
+                },
             )
         } else {
             (
                 format!("nothing listens on {port} in {task}; it listens on {}", ports(sockets)),
-                "use that port".to_owned(),
+                if is_target { "make that the target of the published port" } else { "use that port" }.to_owned(),
             )
         };
         let level = if deaf.len() < self.inspected().count() { Level::Warning } else { Level::Broken };
@@ -404,4 +446,15 @@ pub(super) fn listed(items: impl Iterator<Item = String>) -> String {
     let items: BTreeSet<_> = items.collect();
     let more = items.len().checked_sub(MAX_LISTED).filter(|more| *more != 0).map(|more| format!("{more} more"));
     Vec::from_iter(items.into_iter().take(MAX_LISTED).chain(more)).join(", ")
+}
+
+#[test]
+fn one_busy_source_hides_no_other() {
+    let flow = |source: &str, port| {
+        let (source, destination, protocol) = (source.to_owned(), "db".to_owned(), "tcp".to_owned());
+        let drops = [("NotAllowed".to_owned(), 1)].into();
+        types::Flow { source, destination, protocol, port, drops, ..types::Flow::default() }
+    };
+    let found = refusals(&Vec::from_iter((1..20).map(|port| flow("bad", port)).chain([flow("far", 1)])));
+    assert!(found.len() == 1 && found[0].found.starts_with("db has refused bad, far at 1/tcp"), "{found:?}");
 }

@@ -1,0 +1,165 @@
+//! `/mesh/explain`: whether one service reaches another, step by step along the way. A mesh extension.
+//!
+//! A step that cannot be checked is a warning, and never passes.
+
+mod party;
+#[cfg(test)]
+mod tests;
+mod way;
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use jiff::Timestamp;
+use mesh_base::finding::{Finding, Level};
+use mesh_model::inspection::Inspections;
+use mesh_model::service::Protocol;
+use mesh_store::Tables;
+
+use self::party::Party;
+use self::way::Way;
+use super::flows;
+use super::service_findings::{Examined, inspect, listed, nodes_of, ports};
+use crate::http::error::Error;
+use crate::http::query::Params;
+use crate::swarm::problems;
+use crate::swarm::services::task_count;
+use crate::{ApiContext, types};
+
+/// The source that stands for the clients of published ports.
+const OUTSIDE: &str = "outside";
+
+/// `to` is what the client resolves, and `port` what it connects to.
+pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params) -> Result<Json<Vec<Finding>>, Error> {
+    let view = api.view().await?;
+    let (from, to) = (params.get("from").unwrap_or_default(), params.get("to").unwrap_or_default());
+    let port = params.get("port").map(parse_port).transpose()?;
+    let source = match Party::find(&view, from) {
+        Err(_) if from == OUTSIDE => None,
+        found => Some(found?),
+    };
+    let way = match Way::find(&view, source, to, port) {
+        Ok(way) => way,
+        Err(dead_end) => return Ok(Json(vec![dead_end])),
+    };
+    let nodes = nodes_of(&view, way.tasks());
+    // A client from outside comes in at any node.
+    let senders = if way.source.is_some() { nodes.clone() } else { view.nodes().iter().cloned().collect() };
+    let (inspections, flows) = tokio::join!(
+        inspect(&api, nodes_of(&view, way.destination.tasks.iter())),
+        flows::collect(&api, senders, Some(flows::RECENT_SECONDS))
+    );
+    let mut findings = steps(&view, &way, &inspections, &flows, api.node.now());
+    let on_the_way = problems::all(&api, &view).into_iter().filter(|(node, _)| nodes.iter().any(|it| it.id == node.id));
+    findings.extend(on_the_way.map(|(node, problem)| Finding {
+        node: node.name().to_owned(),
+        ..Finding::warning("node", problem.message, "see `meshctl doctor`")
+    }));
+    Ok(Json(findings))
+}
+
+fn parse_port(text: &str) -> Result<(Protocol, u16), Error> {
+    let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|it| it.as_str().eq_ignore_ascii_case(protocol));
+    let port = protocol.zip(number.parse().ok().filter(|number| *number != 0));
+    port.ok_or_else(|| Error::bad(format!("invalid port {text:?}: expected one like 5432 or 53/udp")))
+}
+
+/// The steps of the way, and those that follow from what the nodes have told.
+fn steps(view: &Tables, way: &Way, inspections: &Inspections, flows: &types::Flows, now: Timestamp) -> Vec<Finding> {
+    let Party { service, tasks, .. } = &way.destination;
+    let examined = Examined { view, service, all: tasks, inspections, now };
+    let idle = way.source.as_ref().filter(|source| source.running == 0);
+    let idle = idle.map(|source| Finding::warning("source", format!("{} does not run", source.name()), ""));
+    let tunnels = (way.source.is_none() && view.nodes().len() > 1 || nodes_of(view, way.tasks()).len() > 1)
+        .then(|| Finding::ok("tunnels", "no packet was sent: `meshctl doctor` probes the tunnels"));
+    let in_tasks = backend(&examined, &way.destination).into_iter().chain(listener(&examined, way));
+    idle.into_iter().chain(way.steps.clone()).chain(in_tasks).chain(drops(way, flows)).chain(tunnels).collect()
+}
+
+fn backend(examined: &Examined<'_>, destination: &Party) -> Vec<Finding> {
+    let name = destination.name();
+    if destination.is_container() {
+        return vec![match destination.running {
+            0 => Finding::broken("backend", format!("{name} does not run"), "see `meshctl ps -a` on its node"),
+            _ => Finding::ok("backend", "it runs"),
+        }];
+    }
+    let status = task_count::tasks(examined.view, examined.service);
+    let count = format!("{}/{} tasks run", status.running_tasks, status.desired_tasks);
+    let tasks = examined.tasks().unwrap_or_else(|| match status.running_tasks {
+        0 if examined.service.is_asleep() => Finding::ok("", "it is asleep, and a connection wakes it"),
+        0 => Finding::broken("", format!("{name}: {count}"), format!("see `meshctl service ps {name}`")),
+        _ => Finding::ok("", count),
+    });
+    // `doctor` only warns of a service that is meant to have no task.
+    let is_absent = status.running_tasks == 0 && !examined.service.is_asleep();
+    let tasks = Finding { level: if is_absent { Level::Broken } else { tasks.level }, ..tasks };
+    // The tasks that run still serve.
+    let others =
+        [examined.update(), examined.images()].into_iter().flatten().map(|it| Finding { level: Level::Warning, ..it });
+    [tasks].into_iter().chain(others).map(|finding| Finding { check: "backend".to_owned(), ..finding }).collect()
+}
+
+fn listener(examined: &Examined<'_>, way: &Way) -> Option<Finding> {
+    let unlisted = examined.serving().count() - examined.inspected().count();
+    let unchecked = (unlisted != 0).then(|| {
+        let found = format!("not checked in {unlisted} of its tasks, whose nodes have not listed the sockets");
+        Finding::warning("", found, "see `meshctl doctor`")
+    });
+    let finding = match (examined.inspected().next(), way.port) {
+        (None, _) => unchecked?,
+        (Some((_, sockets)), None) if sockets.is_empty() => Finding::warning("", "it listens on no port", ""),
+        (Some((_, sockets)), None) if sockets.iter().all(|(_, at)| at.ip().is_loopback()) => {
+            Finding::warning("", format!("it listens only on {}", ports(sockets)), "make the program listen on 0.0.0.0")
+        }
+        (Some((_, sockets)), None) => {
+            unchecked.unwrap_or_else(|| Finding::ok("", format!("it listens on {}", ports(sockets))))
+        }
+        (Some(_), Some((protocol, port))) => examined
+            .listener(protocol, port)
+            .or_else(|| match way.network {
+                Some(network) => examined.other_address(network, protocol, port),
+                None => one_address(examined, protocol, port),
+            })
+            .or(unchecked)
+            .unwrap_or_else(|| Finding::ok("", format!("it listens on {port}/{}", protocol.as_str()))),
+    };
+    Some(Finding { check: "listener".to_owned(), ..finding })
+}
+
+/// Only its node knows to which address of a task a published port leads.
+fn one_address(examined: &Examined<'_>, protocol: Protocol, port: u16) -> Option<Finding> {
+    examined.inspected().find_map(|(_, sockets)| {
+        let bound = sockets.iter().filter(|(kind, at)| (*kind, at.port()) == (protocol, port)).map(|(_, at)| at.ip());
+        let only = listed(bound.clone().map(|it| it.to_string()));
+        let found = format!("it listens on port {port} only at {only}, and clients may get another address");
+        let is_limited = !bound.clone().any(|it| it.is_unspecified());
+        is_limited.then(|| Finding::warning("", found, "make the program listen on 0.0.0.0"))
+    })
+}
+
+fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
+    let name = way.source.as_ref().map_or("(outside)", Party::name);
+    let published = way.destination.published();
+    // A ban or an ACL applies before the packet has a destination.
+    let is_at_port = |flow: &types::Flow| {
+        way.network.is_none()
+            && published.iter().any(|it| it.published_port == flow.port && it.protocol.as_str() == flow.protocol)
+    };
+    let is_own = |flow: &&types::Flow| {
+        flow.source == name
+            && !flow.drops.is_empty()
+            && (flow.destination == way.destination.name() || is_at_port(flow))
+    };
+    let dropped = flows.flows.iter().filter(is_own).take(3).map(|flow| {
+        let found = format!("packets to {} were dropped in the last minute: {}", flow.port_text(), flow.drops_text());
+        Finding::warning("flows", found, "see `meshctl flows --drops`")
+    });
+    let silent = (!flows.silent_nodes.is_empty()).then(|| {
+        let found = format!("not checked: the drops at {}", listed(flows.silent_nodes.keys().cloned()));
+        Finding::warning("flows", found, "see `meshctl doctor`")
+    });
+    dropped.chain(silent).collect()
+}

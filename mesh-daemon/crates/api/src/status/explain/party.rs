@@ -1,0 +1,95 @@
+//! One end of a way: a service, or a standalone container in the shape of one.
+
+use std::sync::Arc;
+
+use mesh_base::access_rule::CONTAINER_PREFIX;
+use mesh_model::id::{NetworkId, ServiceId};
+use mesh_model::meta::Annotations;
+use mesh_model::network::Network;
+use mesh_model::node::NodeState;
+use mesh_model::service::{EndpointMode, Port, Service, ServiceSpec};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_store::{Key, Tables};
+
+use crate::http::error::Error;
+use crate::http::find_object::find;
+
+pub(super) struct Party {
+    pub(super) service: Arc<Service>,
+    pub(super) tasks: Vec<Arc<Task>>,
+    pub(super) networks: Vec<Arc<Network>>,
+    /// Its tasks that run on a node that is not down.
+    pub(super) running: usize,
+}
+
+impl Party {
+    /// A service, one of its tasks as `web.1`, or a standalone container.
+    pub(super) fn find(view: &Tables, name: &str) -> Result<Self, Error> {
+        let containers = view.tasks().by_name(name.strip_prefix(CONTAINER_PREFIX).unwrap_or(name));
+        let containers = containers.filter_map(|task| Self::of_container(view, task));
+        let service = find::<Service>(view, name.split('.').next().unwrap_or(name));
+        service
+            .map(|it| Self::of_service(view, &it))
+            .or_else(|error| containers.max_by_key(|it| it.running).ok_or(error))
+    }
+
+    /// The services, then the containers.
+    pub(super) fn all(view: &Tables) -> impl Iterator<Item = Self> {
+        let containers = view.tasks().iter().filter_map(|task| Self::of_container(view, task));
+        view.services().iter().map(|service| Self::of_service(view, service)).chain(containers)
+    }
+
+    fn of_service(view: &Tables, service: &Arc<Service>) -> Self {
+        Self::new(view, Arc::clone(service), view.tasks().by_key(Key::Service(service.id)).cloned().collect())
+    }
+
+    fn of_container(view: &Tables, task: &Arc<Task>) -> Option<Self> {
+        task.service_id.is_none().then(|| {
+            let annotations = Annotations::named(format!("{CONTAINER_PREFIX}{}", task.annotations.name));
+            let mut spec = ServiceSpec { annotations, task: task.spec.clone(), ..ServiceSpec::default() };
+            spec.endpoint.mode = EndpointMode::Dnsrr;
+            let service = Service::new(ServiceId::from_u128(task.id.to_u128()), spec);
+            Self::new(view, Arc::new(Service { endpoint: task.endpoint.clone(), ..service }), vec![Arc::clone(task)])
+        })
+    }
+
+    fn new(view: &Tables, service: Arc<Service>, tasks: Vec<Arc<Task>>) -> Self {
+        let is_down = |id| view.nodes().get(id).is_some_and(|node| node.status.state == NodeState::Down);
+        let running =
+            tasks.iter().filter(|it| it.status.state == TaskState::Running && !it.node_id.is_some_and(is_down));
+        let networks = service.spec.networks().iter().filter_map(|it| view.networks().get(it.network_id).cloned());
+        Self { running: running.count(), networks: networks.collect(), service, tasks }
+    }
+
+    /// As flows and rules have it.
+    pub(super) fn name(&self) -> &str {
+        &self.service.spec.annotations.name
+    }
+
+    pub(super) fn is_container(&self) -> bool {
+        self.name().starts_with(CONTAINER_PREFIX)
+    }
+
+    /// Whether it has a name or alias in a network.
+    pub(super) fn is_called(&self, name: &str, network: NetworkId) -> bool {
+        let name = name.strip_prefix("tasks.").filter(|_| !self.is_container()).unwrap_or(name);
+        let attached = self.service.spec.networks().iter().filter(|it| it.network_id == network);
+        let own = self.name().trim_start_matches(CONTAINER_PREFIX);
+        let mut names = attached.flat_map(|it| it.aliases.iter().map(String::as_str).chain([own]));
+        names.any(|it| it.eq_ignore_ascii_case(name))
+    }
+
+    /// Whether a name resolves to it in a network, if no other has it. A host name is one of its tasks.
+    pub(super) fn answers_to(&self, name: &str, network: NetworkId) -> bool {
+        let is_host_name = !name.is_empty() && self.service.spec.task.container.hostname.eq_ignore_ascii_case(name);
+        self.is_called(name, network) || is_host_name && self.networks.iter().any(|it| it.id == network)
+    }
+
+    /// The published ports, with the numbers that nodes have chosen.
+    pub(super) fn published(&self) -> Vec<&Port> {
+        let running = self.tasks.iter().filter(|task| task.status.state == TaskState::Running);
+        let all = self.service.endpoint.iter().flat_map(|it| &it.ports).chain(running.flat_map(|it| &it.status.ports));
+        all.filter(|port| port.published_port != 0).collect()
+    }
+}

@@ -1,0 +1,220 @@
+use mesh_model::clock::Clock;
+use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId};
+use mesh_model::inspection::Inspection;
+use mesh_model::network::Network;
+use mesh_model::node::{Availability, Node, NodeState, Role};
+use mesh_model::service::{Service, UpdateState, UpdateStatus};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_store::Store;
+use serde_json::{Value, from_value, json};
+
+use super::*;
+
+/// The objects of a swarm. Node N has 192.0.2.N, and node3 is down. Only the network `closed` has a rule.
+#[derive(Default)]
+struct Swarm {
+    services: Vec<Service>,
+    tasks: Vec<Task>,
+    inspections: Inspections,
+    flows: types::Flows,
+}
+
+const NETWORKS: [&str; 4] = ["open", "closed", "other", "internal"];
+
+fn network_id(name: &str) -> NetworkId {
+    NetworkId::from_u128(10 + NETWORKS.iter().position(|it| *it == name).unwrap() as u128)
+}
+
+fn port(published: u16, mode: &str) -> Value {
+    json!([{"published_port": published, "target_port": 80, "publish_mode": mode}])
+}
+
+impl Swarm {
+    /// A service or `container:NAME` with one task on node2 that listens on port 80. `STACK_KEY` has the alias `KEY`.
+    fn add(&mut self, name: &str, networks: &[&str], ports: &Value) -> &mut Self {
+        let (id, (stack, key)) = (100 + self.tasks.len() as u128, name.split_once('_').unwrap_or(("", name)));
+        let attached = |name: &&str| json!({"network_id": network_id(name), "aliases": [key], "addresses": []});
+        let spec = json!({"networks": Vec::from_iter(networks.iter().map(attached))});
+        let mut task = Task::new(TaskId::from_u128(id), None, from_value(spec.clone()).unwrap());
+        let address = |name: &&str| json!({"network_id": network_id(name), "addresses": ["10.0.0.5/24"]});
+        task.networks = from_value(networks.iter().map(address).collect()).unwrap();
+        task.endpoint = from_value(json!({"ports": ports})).unwrap();
+        (task.node_id, task.status.state) = (Some(NodeId::from_u128(2)), TaskState::Running);
+        if let Some(name) = name.strip_prefix("container:") {
+            name.clone_into(&mut task.annotations.name);
+        } else {
+            let annotations = json!({"name": name, "labels": {"com.docker.stack.namespace": stack}});
+            let spec = json!({"annotations": annotations, "task": spec, "endpoint": {"ports": ports}});
+            let service = Service::new(ServiceId::from_u128(id), from_value(spec).unwrap());
+            (task.service_id, task.slot) = (Some(service.id), 1);
+            self.services.push(Service { endpoint: task.endpoint.clone(), ..service });
+        }
+        self.tasks.push(task);
+        self.listening("0.0.0.0:80")
+    }
+
+    fn listening(&mut self, at: &str) -> &mut Self {
+        let (id, listeners) = (self.task().id, Some([(Protocol::Tcp, at.parse().unwrap())].into()));
+        self.inspections.insert(id, Inspection { listeners, ..Inspection::default() });
+        self
+    }
+
+    fn task(&mut self) -> &mut Task {
+        self.tasks.last_mut().unwrap()
+    }
+
+    fn service(&mut self) -> &mut Service {
+        self.services.last_mut().unwrap()
+    }
+
+    async fn store(&self) -> Store {
+        let store = Store::local(Clock::new(|| Timestamp::UNIX_EPOCH));
+        for number in 1..=4 {
+            let mut node = Node::new(NodeId::from_u128(number.into()), Role::Worker);
+            (node.spec.annotations.name, node.vteps) = (format!("node{number}"), vec![[192, 0, 2, number].into()]);
+            node.status.state = if number == 3 { NodeState::Down } else { NodeState::Ready };
+            node.spec.availability = if number == 4 { Availability::Drain } else { Availability::Active };
+            store.update(|tx| tx.create(node.clone())).await.unwrap();
+        }
+        for name in NETWORKS {
+            let labels = if name == "closed" { json!({"mesh.allow-from": "good"}) } else { json!({}) };
+            let spec = json!({"annotations": {"name": name, "labels": labels}, "internal": name == "internal"});
+            let network = Network::new(network_id(name), from_value(spec).unwrap());
+            store.update(|tx| tx.create(network.clone())).await.unwrap();
+        }
+        for service in &self.services {
+            store.update(|tx| tx.create(service.clone())).await.unwrap();
+        }
+        for task in &self.tasks {
+            store.update(|tx| tx.create(task.clone())).await.unwrap();
+        }
+        store
+    }
+
+    /// Each case has `SOURCE NAME [PORT]`, the worst level, and a text of a finding with that level.
+    async fn check(&self, cases: &[(&str, Level, &str)]) {
+        let view = self.store().await.view();
+        for (question, level, text) in cases {
+            let words = Vec::from_iter(question.split(' '));
+            let (source, port) = (Party::find(&view, words[0]).ok(), words.get(2).map(|it| parse_port(it).unwrap()));
+            let findings = Way::find(&view, source, words[1], port).map_or_else(
+                |dead_end| vec![dead_end],
+                |way| steps(&view, &way, &self.inspections, &self.flows, Timestamp::UNIX_EPOCH),
+            );
+            let says = |it: &Finding| it.level == *level && format!("{} -> {}", it.found, it.fix).contains(text);
+            assert!(
+                findings.iter().all(|it| it.level <= *level) && findings.iter().any(says),
+                "{question}: {findings:#?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_standalone_container_is_checked_like_a_service() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    swarm.add("web", &["open"], &none).add("container:solo", &["open"], &port(8005, "host"));
+    swarm.add("container:stopped", &["open"], &none).task().status.state = TaskState::Shutdown;
+    swarm.add("container:lost", &["open"], &none).task().node_id = Some(NodeId::from_u128(3));
+    let local = json!([{"published_port": 8006, "target_port": 80, "publish_mode": "host", "host_ip": "127.0.0.1"}]);
+    swarm.add("container:local", &[], &local);
+    let cases = [
+        ("web solo 80", Level::Ok, "it listens on 80/tcp"),
+        ("web solo 81", Level::Broken, "nothing listens on 81/tcp in container:solo on node2"),
+        ("web stopped 80", Level::Broken, "container:stopped does not run"),
+        ("web lost 80", Level::Broken, "container:lost does not run"),
+        ("stopped web 80", Level::Warning, "container:stopped does not run"),
+        ("outside solo 8005", Level::Ok, "port 8005 of node2 leads to port 80"),
+        ("outside solo 80", Level::Broken, "publishes only 8005/tcp"),
+        ("outside local 8006", Level::Broken, "only port 8006 at 127.0.0.1"),
+    ];
+    swarm.check(&cases).await;
+}
+
+#[tokio::test]
+async fn a_way_through_a_published_port_has_its_rule() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    swarm.add("good", &["other"], &none).add("far", &["other"], &none).add("shut", &["internal"], &none);
+    swarm.add("ing", &["closed"], &port(8001, "ingress")).add("host", &["closed"], &port(8002, "host"));
+    swarm.add("two", &["closed", "other"], &port(8003, "ingress")).add("free", &[], &port(8004, "ingress"));
+    let denial = "network closed has mesh.allow-from=good, which does not allow far";
+    let cases = [
+        ("far ing 8001", Level::Broken, denial),
+        ("far ing 80", Level::Broken, denial),
+        ("far ing 80", Level::Broken, "add far to the network closed"),
+        ("good ing 8001", Level::Warning, "at the address of a node"),
+        ("far 192.0.2.1 8001", Level::Broken, denial),
+        ("far 192.0.2.2 8002", Level::Broken, denial),
+        ("good 192.0.2.2 8002", Level::Ok, "allows good"),
+        ("outside 192.0.2.1 8001", Level::Ok, "it listens on 80/tcp"),
+        ("good 192.0.2.1 8002", Level::Broken, "does not publish that port at 192.0.2.1"),
+        ("good 192.0.2.3 8001", Level::Broken, "node3, which is down"),
+        ("good 192.0.2.9 8001", Level::Warning, "not checked"),
+        ("shut 192.0.2.1 8004", Level::Broken, "all its networks are internal"),
+        ("far two 80", Level::Warning, "at the published ports of two, network closed has"),
+    ];
+    swarm.check(&cases).await;
+}
+
+#[tokio::test]
+async fn a_name_is_resolved_as_the_source_does() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    for name in ["a_db", "b_db", "b_web", "c_web", "container:db"] {
+        swarm.add(name, &["open"], &none);
+    }
+    swarm.add("named", &["open"], &none).service().spec.task.container.hostname = "Pg".to_owned();
+    swarm.add("pinned", &["open"], &none).service().spec.task.container.hosts = vec!["192.0.2.9 db".to_owned()];
+    let cases = [
+        ("b_web db 80", Level::Ok, "the tasks of b_db"),
+        ("b_web tasks.db.open 80", Level::Ok, "the tasks of b_db"),
+        ("c_web db 80", Level::Warning, "each of a_db, b_db;"),
+        ("b_web pg 80", Level::Ok, "the tasks of named"),
+        ("b_web tasks.pg 80", Level::Broken, "no service has the name"),
+        ("pinned db 80", Level::Warning, "not checked: /etc/hosts"),
+    ];
+    swarm.check(&cases).await;
+}
+
+#[tokio::test]
+async fn what_is_not_known_to_work_does_not_pass() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    swarm.add("web", &["open"], &none).add("own", &["open"], &port(8001, "ingress")).listening("10.0.0.5:80");
+    swarm.add("foreign", &["open"], &none).listening("10.9.9.9:80");
+    swarm.add("loopback", &["open"], &none).listening("127.0.0.1:80");
+    let labels = &mut swarm.add("acl", &[], &port(8002, "ingress")).service().spec.annotations.labels;
+    labels.insert("mesh.port.8002.allow".to_owned(), "10.1.0.0/16".to_owned());
+    let first = swarm.add("half", &["open"], &none).task().clone();
+    swarm.tasks.push(Task { id: TaskId::from_u128(99), slot: 2, ..first });
+    let cases = [
+        ("web own 80", Level::Ok, "it listens on 80/tcp"),
+        ("outside own 8001", Level::Warning, "only at 10.0.0.5"),
+        ("web foreign 80", Level::Broken, "only at 10.9.9.9, and clients also get 10.0.0.5"),
+        ("web loopback", Level::Warning, "only on 127.0.0.1:80"),
+        ("outside acl 8002", Level::Warning, "not checked: whether mesh.port.8002.allow"),
+        ("web half 80", Level::Warning, "not checked in 1 of its tasks"),
+    ];
+    swarm.check(&cases).await;
+    swarm.flows.silent_nodes.insert("node2".to_owned(), String::new());
+    swarm.check(&[("web own 80", Level::Warning, "not checked: the drops at node2")]).await;
+}
+
+#[tokio::test]
+async fn a_waiting_task_and_a_rolled_back_update_have_their_causes() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    let task = swarm.add("web", &["open"], &none).add("pinned", &["open"], &none).task();
+    (task.node_id, task.status.state, task.status.err) = (None, TaskState::Pending, "no suitable node".to_owned());
+    task.spec.placement.constraints = vec![format!("node.id=={}", NodeId::from_u128(4))];
+    let mut failed = Task { id: TaskId::from_u128(99), ..swarm.add("back", &["open"], &none).task().clone() };
+    (failed.status.state, failed.spec.force_update) = (TaskState::Failed, 1);
+    "task: non-zero exit (0): dockerexec: unhealthy container".clone_into(&mut failed.status.err);
+    swarm.tasks.push(failed);
+    swarm.service().update_status =
+        Some(UpdateStatus { state: UpdateState::RollbackCompleted, ..UpdateStatus::default() });
+    let cases = [
+        ("web pinned 80", Level::Broken, "; its constraints are node.id=="),
+        ("web pinned 80", Level::Broken, "; node4 is drained ->"),
+        ("web back 80", Level::Warning, "its update was rolled back; back.1 on node2: dockerexec: unhealthy"),
+    ];
+    swarm.check(&cases).await;
+}

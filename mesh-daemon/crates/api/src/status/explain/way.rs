@@ -1,0 +1,278 @@
+//! The steps that the store alone tells: the name, the network or the published port, and the rule.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use mesh_base::access_rule::{ALLOW_LABEL, AccessRule};
+use mesh_base::finding::{Finding, Level};
+use mesh_base::kinship::Kinship;
+use mesh_model::id::NetworkId;
+use mesh_model::network::Network;
+use mesh_model::node::{Node, NodeState};
+use mesh_model::service::{EndpointMode, Port, Protocol, PublishMode, STACK_LABEL, port_label};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_store::Tables;
+
+use super::super::service_findings::{listed, nodes_of};
+use super::party::Party;
+
+pub(super) struct Way {
+    /// None for a client outside the swarm.
+    pub(super) source: Option<Party>,
+    pub(super) destination: Party,
+    /// None for a way through a published port, or if they share no network.
+    pub(super) network: Option<NetworkId>,
+    /// The port in the task.
+    pub(super) port: Option<(Protocol, u16)>,
+    pub(super) steps: Vec<Finding>,
+}
+
+impl Way {
+    /// Fails with the reason why there is no destination.
+    pub(super) fn find(
+        view: &Tables,
+        mut source: Option<Party>,
+        to: &str,
+        port: Option<(Protocol, u16)>,
+    ) -> Result<Self, Finding> {
+        if let Ok(address) = to.parse() {
+            return Self::to_address(view, source, address, port);
+        }
+        let mut to = to;
+        if let Some(source) = &mut source {
+            let mut hosts = source.service.spec.task.container.hosts.iter();
+            if let Some(line) = hosts.find(|it| it.split_whitespace().skip(1).any(|it| it.eq_ignore_ascii_case(to))) {
+                let found = format!("not checked: /etc/hosts of {} has {line:?}", source.name());
+                return Err(Finding::warning("dns", found, "name that address"));
+            }
+            let is_own = |network: &str| source.networks.iter().any(|it| it.spec.annotations.name == network);
+            if let Some((name, network)) = to.rsplit_once('.').filter(|(_, network)| is_own(network)) {
+                source.networks.retain(|it| it.spec.annotations.name == network);
+                to = name;
+            }
+        }
+        let (destination, rivals) = resolve(view, source.as_ref(), to).ok_or_else(|| {
+            let fix = "see `meshctl service ls`; other names are resolved outside the swarm";
+            Finding::broken("dns", format!("no service has the name or alias {to:?}"), fix)
+        })?;
+        let way = Self { source, destination, network: None, port, steps: Vec::new() };
+        Ok(way.by_name(view, to, rivals))
+    }
+
+    /// The tasks of both ends.
+    pub(super) fn tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
+        self.destination.tasks.iter().chain(self.source.iter().flat_map(|source| &source.tasks))
+    }
+
+    /// To a published port at the address of a node, or at a floating one.
+    fn to_address(
+        view: &Tables,
+        source: Option<Party>,
+        address: IpAddr,
+        port: Option<(Protocol, u16)>,
+    ) -> Result<Self, Finding> {
+        let has_it = |node: &&Arc<Node>| node.vteps.iter().chain(&node.addresses).any(|it| *it == address);
+        let is_floating =
+            view.cluster().is_some_and(|it| it.floating_addresses.iter().any(|it| it.address.address == address));
+        let nodes = view.nodes().iter().filter(has_it).filter(|_| !is_floating);
+        let node = nodes.min_by_key(|node| node.status.state == NodeState::Down);
+        if let Some(node) = node.filter(|node| node.status.state == NodeState::Down) {
+            let found = format!("{address} is an address of {}, which is down", node.name());
+            return Err(Finding::broken("node", found, "use the address of another node"));
+        }
+        let is_there = |party: &Party| {
+            let mut running = party.tasks.iter().filter(|task| task.status.state == TaskState::Running);
+            running.any(|task| {
+                let mut ports = task.endpoint.iter().flat_map(|it| &it.ports).chain(&task.status.ports);
+                node.is_none_or(|node| task.node_id == Some(node.id)) && ports.any(|it| is_at(it, port))
+            })
+        };
+        let publishers = Party::all(view).filter(|it| it.published().iter().any(|it| is_at(it, port)));
+        let found =
+            publishers.filter(|_| is_floating || node.is_some()).min_by_key(|it| (!is_there(it), it.running == 0));
+        let Some(destination) = found else {
+            let fix = "name the service, or see `meshctl datapath explain` and `meshctl flows --drops`";
+            return Err(Finding::warning("dns", format!("not checked: {address} is no published port of a node"), fix));
+        };
+        let mut ports = destination.published().into_iter().filter(|it| is_at(it, port));
+        let is_served = ports.any(|it| {
+            (it.publish_mode == PublishMode::Ingress || is_there(&destination))
+                && it.host_ip.is_none_or(|ip| ip.is_unspecified() || ip == address)
+        });
+        let mut way = Self { source, destination, network: None, port, steps: Vec::new() }.by_port(view);
+        if !is_served && way.destination.running != 0 {
+            let found = format!("{} does not publish that port at {address}", way.destination.name());
+            way.steps.push(Finding::broken("port", found, "use an address at which it does"));
+        }
+        Ok(way)
+    }
+
+    /// Through a network. `rivals` get the name too.
+    fn by_name(mut self, view: &Tables, to: &str, rivals: Vec<String>) -> Self {
+        let (Some(source), destination) = (&self.source, &self.destination) else { return self.by_port(view) };
+        let (from, name) = (source.name(), destination.name());
+        let shared = source.networks.iter().filter(|it| !it.is_host() && destination.networks.contains(it));
+        let network = shared.min_by_key(|it| !destination.answers_to(to, it.id));
+        if let Some(network) = network {
+            self.network = Some(network.id);
+            let both = Finding::ok("network", format!("both are in {}", network.spec.annotations.name));
+            self.steps = vec![dns(from, destination, network.id, to, rivals), both];
+        } else {
+            let (own, its) = (network_names(source), network_names(destination));
+            let found = format!("{to} does not resolve in {from}: {name} is in {its}, and {from} is in {own}");
+            let published = destination.published();
+            let is_target = published.iter().any(|it| self.port == Some((it.protocol, it.target_port)));
+            if !is_target && published.iter().any(|it| is_at(it, self.port)) {
+                self.steps.push(Finding::warning("network", found, "call the published port at the address of a node"));
+                return self.by_port(view);
+            }
+            let fix = match destination.networks.iter().find(|network| !network.is_host()) {
+                Some(network) => format!("add {from} to the network {}", network.spec.annotations.name),
+                None => "put both into an overlay network, or use a published port".to_owned(),
+            };
+            self.steps.push(Finding::broken("network", found, fix));
+        }
+        // The rule of the network that the advice names would be the next obstacle.
+        let next = network.or_else(|| destination.networks.iter().find(|network| !network.is_host()));
+        let within = next.map(|it| rule(from, destination, std::slice::from_ref(it)));
+        let is_open = within.as_ref().is_none_or(|it| it.level == Level::Ok);
+        self.steps.extend(within.filter(|_| network.is_some() || !is_open));
+        let at_ports = rule(from, destination, &destination.networks);
+        if is_open && at_ports.level == Level::Broken && !destination.published().is_empty() {
+            let found = format!("at the published ports of {name}, {}", at_ports.found);
+            self.steps.push(Finding::warning("rule", found, at_ports.fix));
+        }
+        self
+    }
+
+    /// Through a published port, which is replaced by its target.
+    fn by_port(mut self, view: &Tables) -> Self {
+        let (destination, wanted) = (&self.destination, self.port.take());
+        let (name, published) = (destination.name(), destination.published());
+        let fitting = published.iter().filter(|it| wanted.is_none() || is_at(it, wanted));
+        let Some(port) = fitting.min_by_key(|it| it.is_on_loopback()) else {
+            let others = listed(published.iter().map(|it| format!("{}/{}", it.published_port, it.protocol.as_str())));
+            let others = if others.is_empty() { "no port".to_owned() } else { format!("only {others}") };
+            let command = if destination.is_container() {
+                "docker run --publish"
+            } else {
+                "meshctl service update --publish-add"
+            };
+            self.steps.push(Finding::broken("port", format!("{name} publishes {others}"), format!("see `{command}`")));
+            return self;
+        };
+        self.port = Some((port.protocol, port.target_port));
+        let number = port.published_port;
+        let place = match (port.host_ip.filter(|ip| !ip.is_unspecified()), port.publish_mode) {
+            (Some(address), _) => format!(" at {address}"),
+            (None, PublishMode::Host) if destination.running != 0 => {
+                format!(
+                    " of {}",
+                    listed(nodes_of(view, destination.tasks.iter()).iter().map(|it| it.name().to_owned()))
+                )
+            }
+            (None, PublishMode::Host | PublishMode::Ingress) => String::new(),
+        };
+        let leads = format!("port {number}{place} leads to port {}", port.target_port);
+        self.steps.push(if port.is_on_loopback() {
+            Finding::broken("port", format!("only {leads}"), "publish it at another address")
+        } else {
+            Finding::ok("port", leads)
+        });
+        let labels = &destination.service.spec.annotations.labels;
+        let limits = ["bind", "allow", "deny"].map(|what| port_label(number, what)).into_iter();
+        self.steps.extend(limits.filter_map(|label| {
+            let found = format!("not checked: whether {label}={} admits the client", labels.get(&label)?);
+            Some(Finding::warning("port", found, ""))
+        }));
+        // A task in the host's network is a client from outside.
+        if let Some(source) = self.source.as_ref().filter(|it| !it.networks.iter().any(|it| it.is_host())) {
+            let is_shut_in = !source.networks.is_empty()
+                && source.networks.iter().all(|it| it.spec.internal)
+                && source.published().is_empty()
+                && source.tasks.iter().all(|it| it.networks.is_empty() || it.bridge_link().is_none());
+            let found = format!("{} reaches no published port: all its networks are internal", source.name());
+            self.steps.extend(is_shut_in.then(|| Finding::broken("network", found, "put both into one network")));
+            self.steps.push(rule(source.name(), destination, &destination.networks));
+        }
+        self
+    }
+}
+
+fn is_at(published: &Port, port: Option<(Protocol, u16)>) -> bool {
+    port == Some((published.protocol, published.published_port))
+}
+
+fn network_names(party: &Party) -> String {
+    let names = listed(party.networks.iter().map(|it| it.spec.annotations.name.clone()));
+    if names.is_empty() { "no network".to_owned() } else { names }
+}
+
+/// What the source's resolver chooses, with the others that it gives too. Else any that has the name.
+fn resolve(view: &Tables, source: Option<&Party>, name: &str) -> Option<(Party, Vec<String>)> {
+    let stack = source.and_then(|it| it.service.spec.annotations.labels.get(STACK_LABEL));
+    let (stack, name) = (stack.map(|it| it.to_ascii_lowercase()).unwrap_or_default(), name.to_ascii_lowercase());
+    let rank = |party: &Party| {
+        let (position, network) = source?.networks.iter().enumerate().find(|(_, it)| party.answers_to(&name, it.id))?;
+        let is_service = !party.is_container() && party.is_called(&name, network.id);
+        let kinship = is_service.then(|| Kinship::of(&party.name().to_ascii_lowercase(), &stack, &name));
+        Some((!is_service, kinship, !is_service && party.running == 0, position))
+    };
+    let mut ranked = Vec::from_iter(Party::all(view).filter_map(|party| Some((rank(&party)?, party))));
+    ranked.sort_by_key(|(rank, _)| *rank);
+    let mut ranked = ranked.into_iter();
+    if let Some((best, party)) = ranked.next() {
+        return Some((party, ranked.filter(|(rank, _)| *rank == best).map(|(_, it)| it.name().to_owned()).collect()));
+    }
+    let is_own = |party: &Party| party.name().rsplit(':').next().is_some_and(|own| own.eq_ignore_ascii_case(&name));
+    let elsewhere =
+        Party::all(view).filter(|it| is_own(it) || it.networks.iter().any(|at| it.answers_to(&name, at.id)));
+    Some((elsewhere.min_by_key(|it| (!is_own(it), it.is_container(), it.running == 0))?, Vec::new()))
+}
+
+fn dns(from: &str, destination: &Party, network: NetworkId, to: &str, rivals: Vec<String>) -> Finding {
+    let (name, service) = (destination.name(), &destination.service);
+    if !destination.answers_to(to, network) {
+        let found = format!("{to} is an alias of {name} only in a network that {from} is not in");
+        return Finding::broken("dns", found, format!("use {name}"));
+    }
+    if !rivals.is_empty() {
+        let owners = listed(rivals.into_iter().chain([name.to_owned()]));
+        let found = format!("{to} resolves to each of {owners}; only {name} is checked");
+        return Finding::warning("dns", found, "use the full name");
+    }
+    let is_vip = service.spec.endpoint.mode == EndpointMode::Vip
+        && !to.starts_with("tasks.")
+        && destination.is_called(to, network);
+    match service.endpoint.iter().flat_map(|it| &it.vips).find(|vip| is_vip && vip.network_id == network) {
+        Some(vip) => Finding::ok("dns", format!("{to} resolves to {}", vip.address.address)),
+        None if destination.running == 0 => Finding::broken("dns", format!("{to} resolves only while {name} runs"), ""),
+        None if destination.is_container() => Finding::ok("dns", format!("{to} resolves to {name}")),
+        None => Finding::ok("dns", format!("{to} resolves to the tasks of {name}")),
+    }
+}
+
+/// The rule in one network, or with all the destination's networks that of its published ports.
+fn rule(from: &str, destination: &Party, networks: &[Arc<Network>]) -> Finding {
+    let own = &destination.service.spec.annotations;
+    let of_networks = || networks.iter().map(|it| &it.spec.annotations);
+    let rule = AccessRule::at_ports(&own.labels, of_networks().map(|it| &it.labels));
+    let Some(rule) = rule.filter(|_| from != own.name) else { return Finding::ok("rule", "no rule applies") };
+    if rule.allows(from) {
+        return Finding::ok("rule", format!("{ALLOW_LABEL} allows {from}"));
+    }
+    let level = if rule.is_audit { Level::Warning } else { Level::Broken };
+    // A label of the service would also replace the rules of its other networks.
+    let inherited = of_networks().filter(|_| !own.labels.contains_key(ALLOW_LABEL));
+    let inherited =
+        inherited.filter_map(|it| Some(("network", &it.name, AccessRule::in_network(&own.labels, &it.labels)?)));
+    let (kind, owner, rule) =
+        inherited.min_by_key(|(_, _, rule)| rule.is_audit).unwrap_or(("service", &own.name, rule));
+    let wider = Vec::from_iter(rule.sources.iter().map(String::as_str).chain([from])).join(",");
+    let fix = format!("to allow it: `meshctl {kind} update --label-add '{ALLOW_LABEL}={wider}' {owner}`");
+    Finding {
+        level,
+        ..Finding::warning("rule", format!("{kind} {owner} has {rule}, which does not allow {from}"), fix)
+    }
+}
