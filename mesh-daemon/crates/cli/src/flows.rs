@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use jiff::Timestamp;
 use mesh_base::access_rule::{self, ALLOW_LABEL, AUDIT, AccessRule, CONTAINER_PREFIX, MODE_LABEL};
 
-use super::client::{Client, escape};
+use super::client::{Client, escape, is_not_found};
 use super::columns::{self, Listing, warn};
 use super::table::Output;
 use super::units;
@@ -44,11 +44,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
-    let name = match &args.service {
-        Some(name) if name.starts_with(CONTAINER_PREFIX) => Some(name.clone()),
-        Some(name) => Some(client.get::<Service>(&format!("/services/{}", escape(name)))?.spec.name),
-        None => None,
-    };
+    let name = args.service.as_deref().map(|name| full_name(client, name)).transpose()?;
     let is_wanted = |flow: &Flow| {
         name.as_ref().is_none_or(|name| [&flow.source, &flow.destination].contains(&name))
             && (!args.drops || flow.has_trouble())
@@ -56,8 +52,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     if args.follow {
         return follow(client, args.output, is_wanted);
     }
-    let seconds = units::duration(&args.since).context("--since")? / 1_000_000_000;
-    ensure!((1..=900).contains(&seconds), "--since must be from 1s to 15m, not {:?}: --all shows more", args.since);
+    let seconds = seconds(&args.since)?;
     let query = if args.all || args.suggest { String::new() } else { format!("?seconds={seconds}") };
     let mut flows: Flows = client.get(&format!("/mesh/flows{query}"))?;
     warn_of_silence(&flows);
@@ -69,6 +64,27 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         Output::Json => columns::json(&flows),
         Output::Table => table(&flows.flows).print(),
     }
+}
+
+/// The name that flows have for a service, or else for a standalone container.
+fn full_name(client: &Client, name: &str) -> Result<String> {
+    if name.starts_with(CONTAINER_PREFIX) {
+        return Ok(name.to_owned());
+    }
+    match client.get::<Service>(&format!("/services/{}", escape(name))) {
+        Err(error) if is_not_found(&error) => container(&client.get::<Flows>("/mesh/flows")?.flows, name).ok_or(error),
+        service => Ok(service?.spec.name),
+    }
+}
+
+fn container(flows: &[Flow], name: &str) -> Option<String> {
+    let mut ends = flows.iter().flat_map(|flow| [&flow.source, &flow.destination]);
+    ends.find(|end| end.strip_prefix(CONTAINER_PREFIX) == Some(name)).cloned()
+}
+
+fn seconds(since: &str) -> Result<i64> {
+    let seconds = units::duration(since).ok().map(|nanos| nanos / 1_000_000_000).filter(|it| (1..=900).contains(it));
+    seconds.with_context(|| format!("--since must be from 1s to 15m, not {since:?}: --all shows more"))
 }
 
 fn warn_of_silence(flows: &Flows) {
@@ -243,6 +259,13 @@ mod tests {
         flows.extend([flow("scanner", "db", 2, 2), flow("web", "(outside)", 1, 0)]);
         let expected = serde_json::json!({"db": ["container:backup", "web"], "scanner": [], "web": []});
         assert_eq!(serde_json::json!(sources(&flows, &services)), expected);
+    }
+
+    #[test]
+    fn a_container_is_found_by_its_bare_name_and_a_long_time_leads_to_all() {
+        let flows = [flow("web", "container:solo", 1, 0)];
+        assert_eq!(["solo", "web"].map(|name| container(&flows, name)), [Some("container:solo".to_owned()), None]);
+        assert!(seconds("3d").unwrap_err().to_string().ends_with("--all shows more"));
     }
 
     #[test]
