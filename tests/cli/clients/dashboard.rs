@@ -79,6 +79,21 @@ fn a_large_swarm_is_shown_by_keyboard_and_on_a_phone_and_markup_stays_text() {
     browser.press(ESCAPE);
     assert_eq!(browser.eval("document.activeElement.querySelector('.name').textContent"), "s19");
 
+    // With more services than a map can show, a stack is one box, which opens it.
+    for at in 0..24 {
+        let labels = json!({"com.docker.stack.namespace": format!("t{}", at % 2)});
+        let task = json!({"ContainerSpec": {"Image": "a"}});
+        let spec = json!({"Name": format!("t{}_{at}", at % 2), "Labels": labels, "TaskTemplate": task});
+        assert_eq!(manager.post("/services/create", &spec).status, 201);
+    }
+    let call = Flow { source: "t0_0".to_owned(), destination: "t1_1".to_owned(), connections: 1, ..Flow::default() };
+    manager.served.cluster.flows.lock().unwrap().values_mut().for_each(|flows| flows.push(call.clone()));
+    browser.eval("document.getElementById('filter').value = ''");
+    browser.until_text("#map [data-filter=t1_]", "12 services");
+    browser.eval("document.querySelector('#map [data-filter=t1_]').focus()");
+    browser.press(ENTER);
+    browser.until_text("#map", "t1_1");
+
     let phone = json!({"width": 380, "height": 740, "deviceScaleFactor": 2, "mobile": true});
     browser.send("goog/cdp/execute", &json!({"cmd": "Emulation.setDeviceMetricsOverride", "params": phone}));
     assert_eq!(browser.eval("document.documentElement.scrollWidth"), 380);

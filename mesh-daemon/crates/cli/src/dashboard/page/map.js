@@ -1,6 +1,8 @@
 // Lays the map of services out in columns, from clients to what they call, and draws it.
 
 const WIDTH = 164, HEIGHT = 54, GAP_X = 124, GAP_Y = 26, LANE = 10, MARGIN = 12;
+// A column is centred, but begins within the first screen.
+const MAX_INDENT = 240;
 
 function svg(tag, attributes, ...children) {
   const element = document.createElementNS('http://www.w3.org/2000/svg', tag);
@@ -45,7 +47,7 @@ function place(columns) {
   const stack = (column) => column.reduce((top, box) => {
     box.y = top + box.height / 2;
     return top + box.height + GAP_Y;
-  }, MARGIN + (height - heightOf(column)) / 2);
+  }, MARGIN + Math.min(MAX_INDENT, (height - heightOf(column)) / 2));
   columns.forEach(stack);
   for (let sweep = 0; sweep < 4; sweep++) {
     for (const column of columns) {
@@ -98,7 +100,8 @@ function drawLabels(edges) {
 
 function drawBox(box) {
   const cut = (text, most) => (text.length > most ? `${text.slice(0, most - 1)}…` : text);
-  const button = box.id ? { tabindex: 0, role: 'button', 'data-key': `map ${box.id}`, 'data-service': box.id } : {};
+  const opens = box.id ? { 'data-service': box.id } : box.filter && { 'data-filter': box.filter };
+  const button = opens && { tabindex: 0, role: 'button', 'data-key': `map ${box.id ?? box.key}`, ...opens };
   const transform = `translate(${left(box)} ${box.y - HEIGHT / 2})`;
   return svg('g', { class: `box ${box.kind}`, transform, ...button }, svg('title', {}, `${box.name}: ${box.note}`),
     svg('rect', { width: WIDTH, height: HEIGHT, rx: 10 }), svg('circle', { cx: 17, cy: 19, r: 4.5 }),

@@ -2,7 +2,8 @@
 
 import { drawMap } from './map.js';
 
-const POLL_INTERVAL = 2000, MAX_EDGES = 300, MAX_ROWS = 100, RULE = 'mesh.allow-from';
+const POLL_INTERVAL = 2000, MAX_EDGES = 300, MAX_BOXES = 40, MAX_ROWS = 100, RULE = 'mesh.allow-from';
+const SELECTABLE = '[data-service], [data-filter]';
 const $ = (id) => document.getElementById(id);
 const view = { picture: null, service: null, task: null };
 
@@ -80,14 +81,23 @@ function prepare(picture) {
   return picture;
 }
 
+// In a map that would be too large to read, each stack is one box. Returns their services by the keys of those boxes.
+function foldedStacks({ services }) {
+  const wanted = services.filter((it) => isWanted(it.name)), stacks = new Map();
+  for (const it of wanted) if (it.stack) stacks.set(`(stack)${it.stack}`, [...stacks.get(`(stack)${it.stack}`) ?? [], it]);
+  return new Map(wanted.length > MAX_BOXES && stacks.size > 1 ? [...stacks].filter(([, all]) => all.length > 1 && $('filter').value !== `${all[0].stack}_`) : []);
+}
+
 // One call for each pair of ends. Standalone containers share a box.
-function calls({ flows, services }) {
-  const names = new Set(services.map((service) => service.name)), pairs = new Map();
-  const end = (name, outside) => (names.has(name) ? name : name === '(outside)' ? outside : name.startsWith('container:') && '(containers)');
+function calls({ flows }, boxOf) {
+  const pairs = new Map();
+  const end = (name, outside) => (boxOf.has(name) ? boxOf.get(name) : name === '(outside)' ? outside : name.startsWith('container:') && '(containers)');
   for (const flow of flows) {
     const [from, to] = [end(flow.from, '(clients)'), end(flow.to, '(outside)')];
     const isTroubled = flow.dropped || flow.refused || flow.audited;
-    if (!from || !to || from === to || !(flow.hasConnected || isTroubled) || !(isWanted(from) || isWanted(to))) continue;
+    if (!from || !to || from === to || !(flow.hasConnected || isTroubled) || ![flow.from, flow.to, from, to].some((name) => !name.startsWith('(stack)') && isWanted(name))) continue;
+    // Nearly each stack has clients and calls out, and those lines would hide the ones between stacks.
+    if (!isTroubled && [flow.from, flow.to].includes('(outside)') && `${from}${to}`.includes('(stack)')) continue;
     const pair = pairs.get(`${from} ${to}`) ?? { from, to, ports: [], connections: 0, dropped: 0, refused: 0, audited: 0 };
     for (const field of ['connections', 'dropped', 'refused', 'audited']) pair[field] += flow[field];
     pair.ports.push(flow.port + (flow.reasons && ` (${flow.reasons})`));
@@ -98,34 +108,42 @@ function calls({ flows, services }) {
   return [all.length - kept.size, all.filter((pair) => kept.has(pair)).map((pair) => {
     const [kind, label] = pair.dropped ? ['bad', `${number(pair.dropped)} dropped`] : pair.refused ? ['warn', `${number(pair.refused)} refused`]
       : pair.audited ? ['warn', `${number(pair.audited)} audited`] : pair.connections ? ['live', number(pair.connections)] : ['idle', ''];
-    const selected = view.picture.serviceOf.get(view.service)?.name, isAside = selected && ![pair.from, pair.to].includes(selected);
+    const selected = boxOf.get(view.picture.serviceOf.get(view.service)?.name), isAside = selected && ![pair.from, pair.to].includes(selected);
     return { ...pair, label, kind: kind + (isAside ? ' aside' : ''), weight: Math.min(4, 1.4 + Math.log10(1 + pair.connections) / 1.6).toFixed(1),
-      title: `${pair.from} → ${pair.to}: ${pair.ports.join(', ')}` };
+      title: `${pair.from} → ${pair.to}: ${[...new Set(pair.ports)].join(', ')}`.replaceAll('(stack)', '') };
   })];
 }
 
 function showServices(picture) {
-  const [hidden, edges] = calls(picture), used = new Set(edges.flatMap((edge) => [edge.from, edge.to]));
+  const stacks = foldedStacks(picture), boxOf = new Map(picture.services.map((it) => [it.name, it.name]));
+  stacks.forEach((all, key) => all.forEach((it) => boxOf.set(it.name, key)));
+  const [hidden, edges] = calls(picture, boxOf), used = new Set(edges.flatMap((edge) => [edge.from, edge.to]));
   const kind = (service) => service.kind + (service.id === view.service ? ' selected' : '');
   const others = [['clients', 'by published ports'], ['outside', 'beyond the swarm'], ['containers', 'of no service']];
-  const ends = [...others.map(([name, note]) => ({ key: `(${name})`, name, note, kind: 'other' })),
+  // The lines within a stack are not drawn, so its box tells of their drops.
+  const dropping = new Set(picture.flows.filter((it) => it.dropped && boxOf.get(it.from) === boxOf.get(it.to)).map((it) => boxOf.get(it.to)));
+  const ofStack = ([key, all]) => ({ key, name: all[0].stack, filter: `${all[0].stack}_`, note: `${all.length} services${dropping.has(key) ? ' · drops' : ''}`,
+    kind: dropping.has(key) ? 'bad' : ['bad', 'warn', 'good'].find((kind) => all.some((it) => it.kind === kind)) ?? 'idle' });
+  const ends = [...others.map(([name, note]) => ({ key: `(${name})`, name, note, kind: 'other' })), ...[...stacks].map(ofStack),
     ...picture.services.map((it) => ({ key: it.name, id: it.id, name: it.name, note: it.note, kind: kind(it) }))];
   show('map', edges.length > 0 && drawMap(ends.filter((end) => used.has(end.key)), edges));
-  const rest = picture.services.filter((service) => !used.has(service.name) && isWanted(service.name));
-  show('others', rest.map((it) => link('card', it, [h('b', {}, it.name), h('small', {}, it.note)], { class: `card ${kind(it)}` })),
+  const rest = picture.services.filter((service) => !used.has(service.name) && !stacks.has(boxOf.get(service.name)) && isWanted(service.name));
+  const ofStacks = ends.filter((end) => end.filter && !used.has(end.key)).map((it) => (
+    h('button', { class: `card ${it.kind}`, 'data-key': it.key, 'data-filter': it.filter }, h('b', {}, it.name), h('small', {}, it.note))));
+  show('others', ofStacks, rest.map((it) => link('card', it, [h('b', {}, it.name), h('small', {}, it.note)], { class: `card ${kind(it)}` })),
     hidden > 0 && h('p', {}, `${count(hidden, 'quieter line')} left out: filter by name to see them.`),
     !picture.services.length && h('p', {}, 'The swarm has no services yet.'));
 }
 
 function showTrouble({ services, nodes, silent }) {
-  const ofServices = services.filter((it) => ['bad', 'warn'].includes(it.kind)).sort((a, b) => a.kind.localeCompare(b.kind)).map((it) => {
+  const ofServices = services.filter((it) => ['bad', 'warn'].includes(it.kind) && isWanted(it.name)).sort((a, b) => a.kind.localeCompare(b.kind)).map((it) => {
     const why = it.witness ? `${it.witness.name} ${hasEnded(it.witness) ? 'has ended' : 'waits'}: ${it.witness.error}` : it.update?.message;
     return h('li', { class: it.kind }, link('trouble', it, it.name), badge(it.kind, isPaused(it) ? 'paused' : it.count), h('span', {}, why || 'starting'));
   });
   const ofNodes = nodes.filter((node) => node.state !== 'ready' || silent[node.name]).map((node) => (
     h('li', { class: 'bad' }, h('b', {}, node.name), badge('bad', node.state), h('span', {}, `its flows are missing: ${silent[node.name] ?? 'no answer'}`))));
   const all = [...ofNodes, ...ofServices];
-  show('trouble', all.length > 0 && h('ul', {}, all.slice(0, 8), all.length > 8 && h('li', {}, `and ${all.length - 8} more`)));
+  show('trouble', all.length > 0 && h('ul', {}, all.slice(0, MAX_ROWS), all.length > MAX_ROWS && h('li', {}, `and ${all.length - MAX_ROWS} more`)));
 }
 
 function showNodes({ nodes }) {
@@ -191,6 +209,11 @@ async function showLogs() {
 }
 
 function select(target) {
+  if (target.dataset.filter) {
+    $('filter').value = target.dataset.filter;
+    $('filter').focus();
+    return render();
+  }
   const service = view.picture.serviceOf.get(target.dataset.service), isInside = $('panel').contains(target);
   if (!isInside) view.opener = target.dataset.key;
   Object.assign(view, { service: service.id, task: target.dataset.task ?? (service.witness || service.tasks[0])?.id });
@@ -226,13 +249,13 @@ function takeToken() {
   history.replaceState(null, '', location.pathname);
 }
 
-document.addEventListener('click', ({ target }) => target.closest('[data-service]') && select(target.closest('[data-service]')));
+document.addEventListener('click', ({ target }) => target.closest(SELECTABLE) && select(target.closest(SELECTABLE)));
 document.addEventListener('keydown', (event) => {
   const { key, target } = event, sibling = { ArrowRight: 'nextElementSibling', ArrowLeft: 'previousElementSibling' }[key];
   if (key === 'Escape' && view.service) close();
   else if (key === '/' && target !== $('filter')) $('filter').focus();
   else if (sibling && target.matches('.task')) target[sibling]?.focus();
-  else if (['Enter', ' '].includes(key) && target.matches('g[data-service]')) select(target);
+  else if (['Enter', ' '].includes(key) && target.matches('g[role=button]')) select(target);
   else return;
   event.preventDefault();
 });
