@@ -18,6 +18,7 @@ mod drill;
 mod drivers;
 mod egress;
 mod encrypted;
+mod example;
 mod failure;
 mod fault_injection;
 mod floating;

@@ -127,6 +127,12 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
             package("postgresql-15", "/usr/lib/postgresql/15/bin/postgres", "the drill runs a real database"),
             // Listed by itself, so that the service of a PostgreSQL that was there before is left alone.
             with_service(package("postgresql-common", "/usr/bin/pg_lsclusters", "the server needs it"), "postgresql"),
+            package("gunicorn", "/usr/bin/gunicorn", "a test runs the application of docs/example"),
+            package(
+                "python3-psycopg2",
+                "/usr/lib/python3/dist-packages/psycopg2/__init__.py",
+                "that application's database driver",
+            ),
             package("chromium-driver", "/usr/bin/chromedriver", "tests drive the dashboard in Chromium"),
             package("e2fsprogs", "/usr/sbin/mkfs.ext4", "tests make disks for volumes, and disks to fill"),
         ],

@@ -1,0 +1,147 @@
+# The stack `shop`: README.md has the commands. The rules name services by the stack's name.
+
+x-database-client: &database-client
+  PGHOST: db
+  PGUSER: shop
+  PGDATABASE: shop
+  PGCONNECT_TIMEOUT: "5"
+
+x-health-timing: &health-timing
+  interval: 10s
+  timeout: 5s
+  start_period: 1m
+  start_interval: 2s
+
+# Start each new task before its predecessor stops. Never use this with a volume.
+x-rolling: &rolling
+  replicas: 2
+  update_config: {order: start-first, failure_action: rollback}
+  rollback_config: {order: start-first}
+
+services:
+  proxy:
+    image: nginx:1.28.0-alpine
+    ports: ["80:80", "443:443"]
+    configs:
+      - {source: nginx, target: /etc/nginx/nginx.conf}
+    secrets:
+      - tls_certificate
+      - {source: tls_key, mode: 0400}
+    healthcheck:
+      <<: *health-timing
+      test: [CMD, wget, -qO, /dev/null, "http://127.0.0.1:8080/"]
+    deploy:
+      <<: *rolling
+      resources: {limits: {memory: 256M}}
+
+  app:
+    build: app
+    image: shop-app
+    environment: *database-client
+    secrets: [db_password]
+    depends_on:
+      migrate: {condition: service_completed_successfully}
+    healthcheck:
+      <<: *health-timing
+      # Not through the database: its outage would restart every task.
+      test: [CMD, curl, -fsS, "http://127.0.0.1:8000/version"]
+    stop_grace_period: 35s
+    deploy:
+      <<: *rolling
+      labels: {mesh.allow-from: shop_proxy}
+      resources: {limits: {memory: 512M}}
+
+  # Runs once for each new image, while the old application still serves.
+  migrate:
+    build: app
+    image: shop-app
+    command: [python3, app.py]
+    environment: *database-client
+    secrets: [db_password]
+    depends_on:
+      db: {condition: service_healthy}
+
+  db:
+    image: postgres:15.14-bookworm
+    environment:
+      POSTGRES_USER: shop
+      POSTGRES_DB: shop
+      POSTGRES_PASSWORD_FILE: /run/secrets/db_password
+    secrets: [db_password]
+    volumes: ["db:/var/lib/postgresql/data"]
+    shm_size: 256M
+    healthcheck:
+      <<: *health-timing
+      # Over TCP, because the image initialises a volume with a server on its Unix socket alone.
+      test: [CMD, pg_isready, -h, 127.0.0.1, -U, shop]
+      # Crash recovery must end within this.
+      start_period: 30m
+    stop_grace_period: 2m
+    deploy:
+      labels:
+        mesh.allow-from: shop_app, shop_migrate, shop_backup
+        mesh.volumes: wait
+      placement: {constraints: [node.labels.db==true]}
+      update_config: {failure_action: rollback}
+
+  backup:
+    image: postgres:15.14-bookworm
+    entrypoint: [/usr/local/bin/backup, loop]
+    environment:
+      <<: *database-client
+      INTERVAL_MINUTES: "360"
+      KEEP_DAYS: "14"
+    configs:
+      - {source: backup, target: /usr/local/bin/backup, mode: 0555}
+    secrets: [db_password]
+    volumes: ["backups:/backups"]
+    # The image declares this path as a volume, and `wait` rejects anonymous ones.
+    tmpfs: [/var/lib/postgresql/data]
+    stop_signal: SIGTERM
+    depends_on:
+      migrate: {condition: service_completed_successfully}
+    healthcheck:
+      <<: *health-timing
+      # Without a recent dump the task does not count as running, and MeshTasksMissing fires.
+      test: [CMD, backup, check]
+      start_period: 1h
+    deploy:
+      labels: {mesh.volumes: wait}
+      placement: {constraints: [node.labels.db!=true]}
+
+  prometheus:
+    image: prom/prometheus:v2.53.5
+    ports: ["9090:9090"]
+    configs:
+      - {source: prometheus, target: /etc/prometheus/prometheus.yml}
+      - {source: alerts, target: /etc/prometheus/alerts.yml}
+    volumes: ["metrics:/prometheus"]
+    healthcheck:
+      <<: *health-timing
+      test: [CMD, wget, -qO, /dev/null, "http://127.0.0.1:9090/-/healthy"]
+    stop_grace_period: 1m
+    deploy:
+      # Prometheus has no login, so only the nodes may ask. If its node dies, it moves and starts without its history.
+      labels: {mesh.port.9090.allow: "192.0.2.1,192.0.2.2"}
+      update_config: {failure_action: rollback}
+
+networks:
+  default:
+    # No service reaches another, unless that has a rule of its own.
+    labels: {mesh.allow-from: ""}
+
+volumes:
+  db: {name: shop-db}
+  backups: {name: shop-backups}
+  metrics: {name: shop-metrics}
+
+configs:
+  nginx: {file: nginx.conf}
+  backup: {file: backup.sh}
+  prometheus: {file: prometheus.yml}
+  alerts: {file: ../alerts.yml}
+
+secrets:
+  db_password: {external: true, name: shop-db-password}
+  tls_certificate: {file: tls.crt}
+  tls_key: {file: tls.key}
