@@ -1,23 +1,24 @@
 //! Per-CPU scratch space of the slow path, whose values exceed the 512 bytes of stack. Data only.
 //!
-//! Only the `from_*` modules and `lb` see the whole context. Everything below them takes the parts that it needs.
+//! Only `hooks`, `access` and `lb` see the whole context. Everything below them takes the parts that it needs.
 //!
 //! | part | written by | read by |
 //! |---|---|---|
 //! | `headers` | `headers`, `l4_ports` | all |
-//! | `link` | `from_container` | the same |
-//! | `frontend` | `from_*` | `lb` and below |
-//! | `task` | `lb`, `from_overlay` | `local_delivery` |
-//! | `flow` | `from_container`, `from_host`, `masquerade` | the same |
-//! | `traffic` | `from_*` | `access` |
+//! | `link` | `hooks::container` | the same |
+//! | `frontend` | `hooks` | `lb` and below |
+//! | `task` | `lb`, `hooks::overlay` | `local_delivery` |
+//! | `flow` | `hooks`, `masquerade` | the same |
+//! | `traffic` | `hooks` | `access` |
 //! | `pair`, `rule`, `datagram` | `access` | the same |
-//! | `decision` | `from_*`, `lb`, `local_delivery`, `masquerade` | `apply`, `reject`, `flow_cache` |
+//! | `decision` | `hooks`, `lb`, `local_delivery`, `masquerade` | `apply`, `reject`, `cache` |
 
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::btf_map;
 use mesh_common::access::{DatagramKey, PairKey};
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::cache::Dependency;
+use mesh_common::drop::DropReason;
 use mesh_common::endpoint::Link;
 use mesh_common::flow::state;
 use mesh_common::flow_view::ReplyRoute;
@@ -27,7 +28,7 @@ use crate::cache::Miss;
 use crate::conntrack::flow_set::FlowEntry;
 use crate::decision::Decision;
 use crate::kernel::lookup_cache::LookupCache;
-use crate::kernel::maps;
+use crate::kernel::{bpf, maps};
 use crate::output::vxlan;
 use crate::packet::headers::Headers;
 
@@ -51,6 +52,8 @@ pub(crate) struct PacketContext {
     /// The rule of the pair's destination.
     pub(crate) rule: u64,
     pub(crate) datagram: DatagramKey,
+    /// The result of the last global function.
+    result: Result<(), DropReason>,
     /// Where the decision is cached.
     pub(crate) miss: Miss,
     /// The only part that outlives a packet.
@@ -68,6 +71,22 @@ impl PacketContext {
     #[inline(always)]
     pub(crate) fn current_mut() -> Option<&'static mut Self> {
         maps::scratch(&PACKET_CTX, 0)
+    }
+
+    /// Calls a global function whose body is [`Self::run`].
+    #[inline(always)]
+    pub(crate) fn call(&mut self, function: extern "C" fn() -> u32) -> Result<(), DropReason> {
+        // Lets the address escape, so that the compiler knows that the function may use the context.
+        bpf::reload(self);
+        if function() == 0 { Ok(()) } else { self.result }
+    }
+
+    /// Runs a step as the body of a global function, which can return only a number.
+    #[inline(always)]
+    pub(crate) fn run(step: impl FnOnce(&mut Self) -> Result<(), DropReason>) -> u32 {
+        let Some(ctx) = Self::current_mut() else { return 0 };
+        ctx.result = step(ctx);
+        ctx.result.is_err().into()
     }
 
     /// This CPU's context, for a new packet.

@@ -75,7 +75,7 @@ pub(crate) fn track(
 }
 
 /// [`track`] and [`deliver`] with the client's port translated.
-#[inline(never)]
+#[inline(always)]
 pub(crate) fn deliver_translated(
     headers: &Headers,
     frontend: &Frontend,

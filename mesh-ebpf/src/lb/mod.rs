@@ -2,6 +2,7 @@
 //!
 //! A packet to a remote backend travels in VXLAN with its original destination; the inner destination MAC names the task. Only the
 //! backend's node translates it.
+#![expect(unsafe_code, reason = "global functions, which the verifier checks once and not at each call")]
 
 pub(crate) mod backend_selector;
 pub(crate) mod flood;
@@ -106,20 +107,51 @@ pub(crate) fn accept(ctx: &mut PacketContext) -> Result<(), DropReason> {
 }
 
 /// Tracks the packet's flow to `ctx.task`, and decides its delivery.
-#[inline(never)]
+#[inline(always)]
 pub(crate) fn track(ctx: &mut PacketContext) -> Result<(), DropReason> {
-    let PacketContext { headers, frontend, task, decision, .. } = ctx;
-    local_delivery::track(headers, frontend, task, decision)?;
-    local_delivery::deliver(headers, frontend, task, decision)
+    ctx.call(track_flow)
+}
+
+#[inline(never)]
+#[unsafe(no_mangle)]
+
+extern "C" fn track_flow() -> u32 {
+    PacketContext::run(
+        #[inline(always)]
+        |PacketContext { headers, frontend, task, decision, .. }| {
+            local_delivery::track(headers, frontend, task, decision)?;
+            local_delivery::deliver(headers, frontend, task, decision)
+        },
+    )
 }
 
 /// The same with the client's port translated.
 #[inline(always)]
 pub(crate) fn track_translated(ctx: &mut PacketContext) -> Result<(), DropReason> {
-    let PacketContext { headers, frontend, task, decision, .. } = ctx;
-    local_delivery::deliver_translated(headers, frontend, task, decision)?;
-    persistence::record_translated(headers, frontend, task.backend);
-    Ok(())
+    // Two functions, whose stacks do not add up.
+    ctx.call(track_translated_flow)?;
+    ctx.call(record_translated_flow)
+}
+
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn track_translated_flow() -> u32 {
+    PacketContext::run(
+        #[inline(always)]
+        |ctx| local_delivery::deliver_translated(&ctx.headers, &ctx.frontend, &ctx.task, &mut ctx.decision),
+    )
+}
+
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn record_translated_flow() -> u32 {
+    PacketContext::run(
+        #[inline(always)]
+        |ctx| {
+            persistence::record_translated(&ctx.headers, &ctx.frontend, ctx.task.backend);
+            Ok(())
+        },
+    )
 }
 
 /// The flow's Maglev slot, which is the same on every node, and its index in `SLOTS`.
@@ -168,7 +200,7 @@ fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selection {
 /// The backend of a connection that was recorded before its target port changed; 0 if there is none.
 #[inline(never)]
 #[unsafe(no_mangle)]
-#[expect(unsafe_code, reason = "a global function, which the verifier checks once and not at each call")]
+
 extern "C" fn backend_by_former_target() -> u32 {
     let Some(PacketContext { headers, frontend, .. }) = PacketContext::current() else { return 0 };
     persistence::recorded_backend(headers, frontend, frontend.former_target(headers, &Mac::ZERO).to_ne_bytes())

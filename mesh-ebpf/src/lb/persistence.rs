@@ -99,7 +99,7 @@ pub(crate) fn remove_earlier(headers: &Headers, frontend: &Frontend, backend: u3
 }
 
 /// Records the backend of a SYN whose client port is translated: its flow cannot be found by the original ports.
-#[inline(never)]
+#[inline(always)]
 pub(crate) fn record_translated(headers: &Headers, frontend: &Frontend, backend: u32) {
     if frontend.ingress & state::LOCAL_INGRESS != 0
         && headers.is_syn()
