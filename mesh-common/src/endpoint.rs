@@ -25,7 +25,7 @@ shared! {
         pub backend: u32,
         /// Its IPv6 address, or zero.
         pub addr6: Addr,
-        /// The [identity](crate::access) of its service or container.
+        /// The identity of its service or container.
         pub identity: u64,
         /// The rule in `RULES` that names who may reach it; 0 allows all.
         pub rule: u64,

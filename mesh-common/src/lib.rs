@@ -31,7 +31,7 @@ pub mod stats;
 
 /// Version of the layouts in this crate. It is part of the pin path, so that an upgrade never misreads a map. `cargo xtask gen` refuses
 /// a layout change without a new version.
-pub const ABI_VERSION: u32 = 15;
+pub const ABI_VERSION: u32 = 16;
 
 #[cfg(test)]
 extern crate std;

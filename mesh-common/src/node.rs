@@ -34,6 +34,10 @@ shared! {
         pub ports: u16,
         /// Index of the XFRM interface; 0 if there is none.
         pub esp: u32,
+        /// Link-layer address of `uplink`. Those of other interfaces are in `ACL`.
+        pub uplink_mac: Mac,
+        /// Zero.
+        pub pad: [u8; 2],
     }
 
     /// The underlay path to a node: an element of `NODES`, indexed by node number.

@@ -45,7 +45,7 @@ shared! {
         pub stats_id: u16,
         /// Number of its ACL in `ACL`; 0 allows all clients.
         pub acl: u16,
-        /// Its [identity](crate::access).
+        /// Its identity.
         pub identity: u64,
         /// The rule in `RULES` that names the tasks which may reach its VIP; 0 allows all.
         pub rule: u64,
@@ -179,6 +179,9 @@ impl AclKey {
 
     /// The addresses of other nodes that `VTEPS` lacks, because several nodes have them.
     pub const SHARED_ADDRS: u32 = 1 << 17;
+
+    /// The node's link-layer addresses beside that of its uplink, each as its [`Mac::link_local`](crate::addr::Mac::link_local).
+    pub const OWN_MACS: u32 = 1 << 18;
 
     /// The key of a prefix in an ACL.
     pub const fn new(list: u32, prefix: Prefix) -> Self {

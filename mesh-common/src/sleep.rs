@@ -3,7 +3,7 @@
 shared! {
     /// The start of an element of the ring buffer `HELD`. Room for [`MAX_FRAME`] bytes follows.
     pub struct HeldPacket {
-        /// The [identity](crate::access) of the service.
+        /// The identity of the service.
         pub identity: u64,
         /// The interface that it came in by.
         pub ifindex: u32,

@@ -130,3 +130,18 @@ fn a_bound_port_answers_when_another_interface_repeats_its_address() {
     site.nodes[0].apply(&site.topology.desired(0), &facts).unwrap();
     check_clients(&site, &[(V4, 7, true), (V6, 7, true)]);
 }
+
+#[test]
+fn a_flooded_frame_for_another_machine_is_not_served() {
+    let site = site(|_| {});
+    for (hook, port) in [(XDP, 40000), (BULK, 40001)] {
+        for family in BOTH {
+            let client = at(&family.client(7), port);
+            let ask = |to| udp(&*client, &*at(&family.node(0), 5353)).macs(CLIENT_MAC, to);
+            check(&site.nodes[0], hook, "for another machine", ask(uplink_mac(1)), &left_to_the_host(hook));
+            let arrives = udp(&*client, &*at(&family.host(TASK), 53)).macs(ROUTER, mac(TASK));
+            let served = redirects(arrives).counting(&[FlowNew, Local]);
+            check(&site.nodes[0], hook, "the same flow for this one", ask(uplink_mac(0)), &served);
+        }
+    }
+}

@@ -181,9 +181,9 @@ fn predict(tables: &Tables, frame: &[u8], hook: Hook) -> Predicted {
         matches!(ip.proto, proto::TCP | proto::UDP)
             && tables.services.contains_key(&ServiceKey::published(ip.dst, ip.proto, transport.ports.dst))
     });
-    // What came by broadcast or multicast is the host's.
-    let unicast = frame[0] & 1 == 0;
-    if published && unicast { Predicted::Ours } else { Predicted::Pass }
+    // The frames of a layer-3 device have no address.
+    let is_for_the_node = [config.uplink_mac, Mac::ZERO].contains(&eth.dst);
+    if published && is_for_the_node { Predicted::Ours } else { Predicted::Pass }
 }
 
 /// The ports of a packet that need not show them: see the module `ports` of the programs.
@@ -284,7 +284,8 @@ fn of_an_uplink(topology: &Topology) -> Vec<Vec<u8>> {
         frames.push(tcp(&*client, &*at(&here, 22)).syn());
         frames.push(icmp_echo(&*family.client(7), &*here));
     }
-    frames.iter().map(Packet::build).collect()
+    let to_the_node = |frame: &Packet| frame.clone().macs(CLIENT_MAC, uplink_mac(0));
+    frames.iter().flat_map(|frame| [frame.build(), to_the_node(frame).build()]).collect()
 }
 
 #[test]

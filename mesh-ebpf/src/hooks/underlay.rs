@@ -1,5 +1,6 @@
 //! Decides about frames from an uplink: VXLAN, published ports, and replies to masqueraded flows. All others belong to the host.
 
+use mesh_common::addr::Mac;
 use mesh_common::cache::Dependency;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
@@ -80,6 +81,12 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut Packet
         pass::<P>(ctx, ctx.frontend.dependency);
         return Ok(());
     }
+    // A switch floods frames for an address that it has not learnt, and every node serves a floating address.
+    if ctx.headers.eth.dst != config.uplink_mac && !is_own_mac(&ctx.headers.eth.dst) {
+        ctx.decision.set_transient();
+        pass::<P>(ctx, Dependency::NODE);
+        return Ok(());
+    }
     // Only TC can send to the XFRM interface, and hold a packet.
     if P::IS_XDP && ctx.frontend.has(service_flag::ENCRYPTED | service_flag::HOLDS) {
         pass::<P>(ctx, ctx.frontend.dependency);
@@ -111,6 +118,12 @@ fn pass<P: Packet>(ctx: &mut PacketContext, dependency: Dependency) {
         ctx.decision.count_departure(Counter::UnderlayPassed);
     }
     ctx.decision.depends_on(dependency, Dependency::NODE);
+}
+
+/// Whether a frame is for another interface of this node. One from a layer-3 device has no address.
+#[inline(never)]
+fn is_own_mac(mac: &Mac) -> bool {
+    *mac == Mac::ZERO || maps::acl_allows(AclKey::OWN_MACS, &mac.link_local())
 }
 
 /// Whether the port answers on this interface. If not, the packet may arrive again on a bridge or macvlan above it.

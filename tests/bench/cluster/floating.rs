@@ -38,11 +38,7 @@ pub(super) fn rows(effort: Effort) -> Result<Vec<Row>> {
     let client = nodes.bed.clients[0].ns.clone();
     for _ in 0..times {
         prepare(&nodes)?;
-        // The bridge floods frames for a port that is down, and a veth has no filter, so the standby may answer before the move.
-        let has_moved = || Ok(nodes.having(FLOATING)?.contains(&1));
-        let cut =
-            || nodes.nodes[0].unplug(&nodes.bed).and_then(|()| until(Instant::now(), "it moves", has_moved).map(drop));
-        outages.push(outage(&client, cut)?);
+        outages.push(outage(&client, || nodes.nodes[0].unplug(&nodes.bed))?);
         boot(&mut nodes)?;
         prepare(&nodes)?;
         upgrades.push(failures(&client, || nodes.nodes[0].install(None).and_then(|()| nodes.until_standby(0)))?);

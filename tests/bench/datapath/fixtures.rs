@@ -284,7 +284,7 @@ const MTU: u32 = 1500;
 fn facts(desired: &Desired, links: Links) -> Facts {
     let interface = |ifindex: u32| Interface {
         ifindex,
-        mac: Mac { bytes: [2, 0, 0, 0, 0, 1] },
+        mac: Mac { bytes: harness::packet::DST_MAC },
         mtu: MTU,
         xdp_program: None,
         is_l3: false,

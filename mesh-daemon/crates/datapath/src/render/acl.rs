@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_common::addr::Addr;
+use mesh_common::addr::{Addr, Mac};
 use mesh_common::node::LOOPBACK;
 use mesh_common::route::Prefix;
 use mesh_common::service::{AclKey, egress_rule, service_flag};
@@ -49,6 +49,19 @@ pub(super) fn render_egress(node: &LocalNode, facts: &Facts, acls: &mut AclIds, 
             tables.links.entry(interface.ifindex).and_modify(|link| link.egress_acl = number);
         }
     }
+}
+
+/// Renders the link-layer addresses that clients may send to: those of uplinks, of interfaces with an address, and of their members.
+pub(super) fn render_own_macs(node: &LocalNode, facts: &Facts, uplink_mac: Mac, tables: &mut Tables) {
+    let uplinks = node.uplinks.iter().filter_map(|name| facts.interfaces.get(name)).map(|it| it.ifindex);
+    let addressed = facts.holders.iter().map(|(_, ifindex)| ifindex).chain(facts.addresses.values());
+    let used: BTreeSet<_> = uplinks.chain(addressed.copied()).filter(|it| !tables.links.contains_key(it)).collect();
+    // A bond may receive at the address of any member. The ports of a bridge come and go with containers.
+    let bonds = used.difference(&facts.bridges).filter_map(|master| facts.members.get(master));
+    let members = bonds.flatten().filter_map(|name| facts.interfaces.get(name));
+    let all = facts.interfaces.values().filter(|it| used.contains(&it.ifindex)).chain(members);
+    let macs = all.map(|it| it.mac).filter(|mac| ![Mac::ZERO, uplink_mac].contains(mac));
+    tables.acl.extend(macs.map(|mac| (AclKey::new(AclKey::OWN_MACS, Prefix::new(mac.link_local(), Prefix::WHOLE)), 1)));
 }
 
 /// Returns the strong host flag for a port bound to this address's interface, and adds the entry it needs. Without it,

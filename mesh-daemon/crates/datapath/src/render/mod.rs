@@ -45,7 +45,9 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
     let own = |v4| desired.node.own_address(v4).map_or(Addr::ZERO, addr);
     let ports = desired.node.masquerade_ports;
     acl::render_firewall(&desired.node, &mut tables);
-    let uplink = desired.node.uplinks.first().and_then(|name| facts.interfaces.get(name)).map_or(0, |it| it.ifindex);
+    let uplink = desired.node.uplinks.first().and_then(|name| facts.interfaces.get(name));
+    let (uplink, uplink_mac) = uplink.map_or((0, Mac::ZERO), |it| (it.ifindex, it.mac));
+    acl::render_own_macs(&desired.node, facts, uplink_mac, &mut tables);
     let flags = [
         (node_flag::SHARED_PORT, facts.vxlan_ports.contains(&desired.node.vxlan_port)),
         (node_flag::SOLE_UPLINK, desired.node.uplinks.len() == 1 && facts.members.contains_key(&uplink)),
@@ -70,6 +72,8 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
             snat_port_first: ports.first,
             ports: ports.count(),
             esp: facts.esp.filter(|device| Some(device.salt) == desired.node.salt).map_or(0, |device| device.ifindex),
+            uplink_mac,
+            pad: [0; 2],
         },
     );
     (tables, waiting)
