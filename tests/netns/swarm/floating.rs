@@ -131,6 +131,25 @@ fn a_drain_hands_the_address_over_and_turns_the_health_check_negative_first() {
     traffic.assert_whole();
 }
 
+#[test]
+fn a_handover_waits_for_the_port_in_host_mode_of_a_node_that_has_just_become_active() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let port = format!("mode=host,published={PORT},target={TARGET}");
+    let create = format!("service create -d --name web --mode global -p {port} --entrypoint sh {IMAGE} -c");
+    nodes.docker(0, &create.split(' ').chain(["sleep 3; exec /whoami"]).collect::<Vec<_>>()).unwrap();
+    nodes.until_running(0, "web", 2).unwrap();
+    nodes.move_address(FLOATING, 1).unwrap();
+    meshctl(&nodes, 0, "node drain");
+    until_answers(&nodes, FLOATING);
+    docker(&nodes, "node update --availability active node1");
+    std::thread::scope(|scope| {
+        scope.spawn(|| meshctl(&nodes, 1, "node drain"));
+        nodes.until("the first node has the address", |nodes| Ok(nodes.having(FLOATING)?.contains(&0))).unwrap();
+        ask(&nodes.bed.clients[0].ns, Transport::Tcp, nodes.nodes[0].host.ip4, PORT).unwrap();
+    });
+}
+
 fn check_refusals(nodes: &Nodes) {
     let client = &nodes.bed.clients[0];
     for (arguments, said) in [

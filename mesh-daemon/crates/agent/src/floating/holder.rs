@@ -51,6 +51,8 @@ pub(super) struct Situation<'a> {
     pub(super) place: Place,
     pub(super) others: &'a Others,
     pub(super) is_reluctant: bool,
+    /// Whether the node has just become active, and its ports in host mode may not answer yet.
+    pub(super) is_starting: bool,
     /// Whether all tasks behind published ports are on nodes that it takes for dead. They may be alive, and have the clients.
     pub(super) is_stranded: bool,
     /// Whether that holds for one published service, or none of its tasks serves.
@@ -120,8 +122,9 @@ impl Holder {
         if let Some(ifindex) = status.link.as_ref().map(|link| link.interface.ifindex) {
             self.uplink.poll(self.address, Some(ifindex).filter(|at| *at != LOOPBACK), situation.place.is_held);
         }
-        status.hook_failure = self.hook.as_ref().and_then(Hook::failure).map(str::to_owned);
+        status.hook_failure = self.hook.as_ref().and_then(Hook::problem);
         self.refusal.take_if(|(at, _)| at.elapsed() > RENEW_INTERVAL);
+        let has_holder = situation.others.candidates.iter().any(|it| it.offer.holds);
         let outcome = match (&situation.place.link, &self.refusal) {
             (Err(why), _) | (_, Some((_, why))) => Err(why.clone()),
             (Ok(_), None) if !situation.is_served && !situation.place.is_held => {
@@ -129,6 +132,9 @@ impl Holder {
             }
             (Ok(_), None) if situation.is_stranded && !situation.place.is_held => {
                 Err("it reaches no task behind a published port".to_owned())
+            }
+            (Ok(_), None) if situation.is_starting && has_holder && !situation.place.is_held => {
+                Err("its tasks are starting".to_owned())
             }
             (Ok(link), None) => self.apply(link, &situation).await.map_err(|error| {
                 tracing::warn!(address = %self.address, %error, "failed to change a floating address");

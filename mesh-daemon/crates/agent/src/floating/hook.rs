@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
@@ -54,8 +55,18 @@ impl Hook {
     }
 
     /// Why the last run failed, unless that is long ago.
-    pub(super) fn failure(&self) -> Option<&str> {
+    fn failure(&self) -> Option<&str> {
         self.failures.as_ref().filter(|(_, at, _)| at.elapsed() < FAILURE_MEMORY).map(|(.., text)| text.as_str())
+    }
+
+    /// The same, or why a run would fail, so that a standby knows before it is needed.
+    pub(super) fn problem(&self) -> Option<String> {
+        let is_program = self.program.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
+        // A bare name is looked up in `PATH`.
+        let is_missing = !is_program && self.program.is_absolute();
+        self.failure()
+            .map(str::to_owned)
+            .or(is_missing.then(|| format!("{} is no executable file", self.program.display())))
     }
 
     pub(super) fn keeps_failing(&self) -> bool {

@@ -21,7 +21,10 @@ use mesh_datapath::floating::{self as host, HostAddresses, Link};
 use mesh_model::assignment::Assignments;
 use mesh_model::floating::{Survey, is_host_of};
 use mesh_model::id::NodeId;
+use mesh_model::service::PublishMode;
+use mesh_model::state::TaskState;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use self::holder::{Holder, Situation};
 use self::view::View;
@@ -34,6 +37,10 @@ use crate::desired::GossipState;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The least time between two passes, for a large swarm whose gossip changes all the time.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
+/// The time in which a node that has become active gets its tasks.
+const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long its ports in host mode may hold up a handover: less than a drain waits for one.
+const HOST_PORT_TIMEOUT: Duration = Duration::from_secs(20);
 /// An address that lies on no link goes to `lo`, which has this index in every network namespace.
 const LOOPBACK: u32 = 1;
 
@@ -52,6 +59,8 @@ pub(super) struct Eligibility {
     nodes: BTreeMap<Cidr, BTreeSet<NodeId>>,
     /// Whether this node's availability is `drain`.
     is_drained: bool,
+    /// Whether a task of this node with a port in host mode is to run, and does not yet.
+    lacks_host_port: bool,
     /// For each published service, the nodes with a task that serves; empty without floating addresses.
     serving: BTreeSet<BTreeSet<NodeId>>,
 }
@@ -65,7 +74,15 @@ impl Eligibility {
             }
         }
         let serving = if nodes.is_empty() { BTreeSet::new() } else { gossip_state.serving_nodes(assignments) };
-        Self { nodes, is_drained: assignments.members.get(&own).is_some_and(|member| member.is_drained), serving }
+        let lacks_host_port = assignments.tasks.values().map(|assigned| &assigned.task).any(|task| {
+            let mut ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+            let runs = task.status.state == TaskState::Running && !gossip_state.stopped.contains(&task.id);
+            task.desired_state <= TaskState::Running
+                && !runs
+                && ports.any(|port| port.publish_mode == PublishMode::Host)
+        });
+        let is_drained = assignments.members.get(&own).is_some_and(|member| member.is_drained);
+        Self { nodes, is_drained, lacks_host_port, serving }
     }
 }
 
@@ -87,11 +104,15 @@ impl Floating {
     /// Runs until it is dropped, and leaves the addresses in place for the next daemon.
     pub(super) async fn run(mut self) -> io::Result<()> {
         let (mut members, mut view, mut holders) = (self.gossip.members(), View::default(), BTreeMap::new());
+        let mut active_since = None;
         loop {
             let eligibility = self.eligibility.borrow_and_update().clone();
             if let Some(eligibility) = &eligibility {
                 view.members = members.borrow_and_update().clone();
-                self.reconcile(eligibility, &mut view, &mut holders).await?;
+                let is_active = !eligibility.is_drained && !*self.draining.borrow();
+                active_since = is_active.then(|| active_since.unwrap_or_else(Instant::now));
+                let active_for = active_since.map(|since| since.elapsed());
+                self.reconcile(eligibility, active_for, &mut view, &mut holders).await?;
             }
             let is_used = eligibility.is_some_and(|it| !it.nodes.is_empty());
             tokio::time::sleep(MIN_PAUSE).await;
@@ -108,6 +129,7 @@ impl Floating {
     async fn reconcile(
         &self,
         eligibility: &Eligibility,
+        active_for: Option<Duration>,
         view: &mut View,
         holders: &mut BTreeMap<IpAddr, Holder>,
     ) -> io::Result<()> {
@@ -117,7 +139,9 @@ impl Floating {
         let has_hook = self.config.hook.is_some();
         let mut places = blocking(move || find_places(&own, has_hook)).await?;
         let has_fault = self.snapshot.datapath_failure().is_some();
-        let is_reluctant = eligibility.is_drained || *self.draining.borrow() || has_fault;
+        let is_reluctant = active_for.is_none() || has_fault;
+        let start_time = if eligibility.lacks_host_port { HOST_PORT_TIMEOUT } else { ASSIGNMENT_TIMEOUT };
+        let is_starting = active_for.is_some_and(|time| time < start_time);
         view.follow(eligibility.nodes.values().flatten().copied().filter(|node| *node != self.own));
         let is_lost = |nodes: &BTreeSet<NodeId>| nodes.iter().all(|node| view.is_down(*node));
         let is_stranded =
@@ -141,6 +165,7 @@ impl Floating {
                     place,
                     others: &others,
                     is_reluctant,
+                    is_starting,
                     is_stranded,
                     lacks_service,
                     is_served: self.snapshot.serves(address),
