@@ -167,3 +167,29 @@ fn a_node_that_is_cut_off_restarts_no_writer_that_the_managers_replace() {
     services.iter().for_each(|service| drop(nodes.until_running(0, service, 1).unwrap()));
     assert_eq!((running(&nodes, 1, "pinned"), running(&nodes, 1, "movable")), (1, 0));
 }
+
+#[test]
+fn a_node_that_returns_from_a_partition_keeps_the_tasks_that_nothing_has_replaced() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let data = nodes.bed.folder("data").unwrap();
+    docker(&nodes, "node update --availability pause node1");
+    create(&nodes, "--name db --hostname db", &data, "echo $HOSTNAME >>/out/log; exec /whoami");
+    docker(&nodes, &format!("service create -d --name web --hostname web -p {PORT}:{TARGET} {IMAGE}"));
+    docker(&nodes, &format!("service create -d --name agent --mode global {IMAGE}"));
+    ["db", "web", "agent"].into_iter().for_each(|service| drop(nodes.until_running(0, service, 1).unwrap()));
+    let wanted = |nodes: &Nodes| nodes.docker(0, &["node", "ps", "-q", "-f", "desired-state=running", "node2"]);
+    let before = wanted(&nodes).unwrap();
+    agree(&nodes, 0);
+
+    let traffic = super::Traffic::begin(&nodes, &[1], PORT);
+    let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
+    let rule = "add rule bridge cut frames meta l4proto { tcp, udp } th dport { 2377, 7946 } drop";
+    nodes.bed.wire.run(["nft", &format!("{chain}; {rule}")]).unwrap();
+    nodes.until("the manager has given its tasks up", |nodes| Ok(wanted(nodes)?.is_empty())).unwrap();
+    harness::nodes::Node::heal(&nodes.bed).unwrap();
+    nodes.until("it has the same tasks again", |nodes| Ok(wanted(nodes)? == before)).unwrap();
+    agree(&nodes, 0);
+    traffic.assert_whole();
+    assert_log(&nodes, &data, "db");
+}

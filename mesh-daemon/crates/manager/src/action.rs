@@ -42,6 +42,20 @@ pub enum Action {
         /// Its error, with the reason.
         reason: String,
     },
+    /// Sets [`Task::may_return`].
+    Spare {
+        /// The task.
+        task: TaskId,
+        /// The new value.
+        may_return: bool,
+    },
+    /// Lets a spared task run on, and cancels its successors. A node that saw only the first half would start a second writer.
+    Reinstate {
+        /// The task.
+        task: TaskId,
+        /// The slot's live tasks, with the versions that have not started.
+        successors: Vec<(TaskId, Version)>,
+    },
     /// Deletes a task.
     Remove(TaskId),
     /// Sets a service's update status.
@@ -195,6 +209,10 @@ impl Action {
             Self::SetDesiredState { task, state } => set_desired_state(tx, *task, *state),
             Self::Replace { old, new } => replace(tx, *old, new),
             Self::GiveUp { task, reason } => give_up(tx, *task, reason),
+            Self::Spare { task, may_return } => {
+                ignore_not_found(tx.modify::<Task>(*task, |task| task.may_return = *may_return))
+            }
+            Self::Reinstate { task, successors } => reinstate(tx, *task, successors),
             Self::Remove(task) => ignore_not_found(tx.remove::<Task>(*task)),
             // Each new status begins or ends a rollout.
             Self::Update { service, version, status } => on_spec(tx, *service, *version, |service| {
@@ -288,6 +306,8 @@ impl Action {
             }
             Self::SetDesiredState { .. }
             | Self::GiveUp { .. }
+            | Self::Spare { .. }
+            | Self::Reinstate { .. }
             | Self::Remove(_)
             | Self::Rollout { .. }
             | Self::Monitor { .. }
@@ -332,6 +352,16 @@ fn give_up(tx: &mut Tx, task: TaskId, reason: &str) -> Result<(), Error> {
         task.is_last_attempt = true;
         reason.clone_into(&mut task.status.err);
     }))
+}
+
+/// The one case in which a desired state goes back.
+fn reinstate(tx: &mut Tx, task: TaskId, successors: &[(TaskId, Version)]) -> Result<(), Error> {
+    let is_same = |(id, version): &(TaskId, Version)| tx.tasks().get(*id).is_some_and(|it| it.meta.version == *version);
+    if !tx.tasks().get(task).is_some_and(|task| task.is_spared()) || !successors.iter().all(is_same) {
+        return Ok(());
+    }
+    successors.iter().try_for_each(|(id, _)| set_desired_state(tx, *id, TaskState::Shutdown))?;
+    tx.modify::<Task>(task, |task| (task.desired_state, task.may_return) = (TaskState::Running, false))
 }
 
 /// A task is marked in the transaction that counts it, so it counts once.

@@ -192,6 +192,9 @@ pub struct Task {
     /// Whether only a [backup](super::home::Restored) has placed it with its data. It may go on running, but must not start.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_restored: bool,
+    /// Whether it was shut down only because its node was down, and may yet be reinstated. See [`Task::is_spared`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub may_return: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -199,6 +202,12 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl Task {
+    /// Whether it keeps running and serving although it is shut down: the managers have yet to choose between it and its successor.
+    #[must_use]
+    pub fn is_spared(&self) -> bool {
+        self.may_return && self.desired_state == TaskState::Shutdown && self.status.state == TaskState::Running
+    }
+
     /// A new, unallocated task.
     #[must_use]
     pub fn new(id: TaskId, service_id: Option<ServiceId>, spec: TaskSpec) -> Self {
@@ -228,6 +237,7 @@ impl Task {
             is_left_behind: false,
             notice: None,
             is_restored: false,
+            may_return: false,
         }
     }
 

@@ -11,6 +11,7 @@ use mesh_model::payload::{Config, Secret};
 use mesh_model::pushed_image::PushedImage;
 use mesh_model::revision::Revision;
 use mesh_model::service::Service;
+use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 
 use super::change::{Change, Proposal};
@@ -153,13 +154,13 @@ impl Tables {
     }
 }
 
-/// A task's observed and desired states are monotonic within a run.
+/// A task's observed and desired states are monotonic within a run, unless it is reinstated.
 fn only_grows(before: &Task, after: &Task) -> Result<(), Rejection> {
     if after.service_id.is_none() && after.status.run > before.status.run {
         return Ok(());
     }
     let observed = (before.status.state, after.status.state);
-    let wanted = (before.desired_state, after.desired_state);
+    let wanted = (if before.is_spared() { TaskState::Running } else { before.desired_state }, after.desired_state);
     match [observed, wanted].into_iter().find(|(from, to)| to < from) {
         Some((from, to)) => Err(Rejection::TaskWentBack { id: after.id.to_string(), from, to }),
         None => Ok(()),

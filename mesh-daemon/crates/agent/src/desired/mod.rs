@@ -133,7 +133,8 @@ pub(super) fn desired(
     let is_known = |task: TaskId| assignments.backends.get(&task).is_some_and(|backend| !backend.is_non_serving);
     for assigned in assignments.tasks.values().filter(|assigned| !is_known(assigned.task.id)) {
         if let Some(linked) = links.get(&assigned.task.id) {
-            let serves = linked.ready && assigned.task.desired_state == TaskState::Running;
+            let serves =
+                linked.ready && (assigned.task.desired_state == TaskState::Running || assigned.task.is_spared());
             let backend = own_backend(&assigned.task, facts.node, serves);
             endpoints(&backend, false, Some(linked), assignments, &made, &mut desired.endpoints);
         }

@@ -251,11 +251,14 @@ impl TaskRunner {
         }
     }
 
-    /// Waits until the task is to stop.
+    /// Waits until the task is to stop. A [spared](mesh_model::task::Task::is_spared) one keeps a process that it has.
     async fn until_shutdown_desired(&mut self) -> TaskOutcome {
-        match self.until_desired(|_| false).await {
-            Err(end) => end,
-            Ok(()) => TaskOutcome::Gone,
+        loop {
+            let Ok(assigned) = self.assigned() else { return TaskOutcome::Gone };
+            if assigned.task.desired_state > TaskState::Complete && !(assigned.task.is_spared() && self.pid != 0) {
+                return TaskOutcome::State(TaskState::Shutdown, String::new(), 0);
+            }
+            self.next_command().await;
         }
     }
 

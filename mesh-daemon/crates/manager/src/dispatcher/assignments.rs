@@ -226,7 +226,7 @@ impl AssignmentSet {
     }
 
     fn task(&mut self, view: &Tables, task: &Task) {
-        let wanted = task.desired_state <= TaskState::Complete;
+        let wanted = task.desired_state <= TaskState::Complete || task.is_spared();
         let before = match self.feed.item(ItemKey::Backend(task.id)) {
             Some(Item::Backend(before)) => before.guard.as_ref(),
             _ => None,

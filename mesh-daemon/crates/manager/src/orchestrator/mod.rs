@@ -4,8 +4,8 @@
 //! on the store and the time, so every leader decides alike: what it must remember, it writes to the store
 //! ([`mesh_model::history`]), ahead of the actions that follow from it.
 //!
-//! Order: `constraints`, `homes`, duplicate tasks (`surplus`), slots (`replicated`, `global`, `job`), the failures of an update
-//! (`monitor`), `drain`, `restart` and `succession`, `update`, `rebalance`.
+//! Order: `reinstatement`, `constraints`, `homes`, duplicate tasks (`surplus`), slots (`replicated`, `global`, `job`), the failures
+//! of an update (`monitor`), `drain`, `restart` and `succession`, `update`, `rebalance`.
 
 mod constraints;
 mod drain;
@@ -15,6 +15,7 @@ mod job;
 mod monitor;
 mod reaper;
 mod rebalance;
+mod reinstatement;
 mod replicated;
 mod reservations;
 mod restart;
@@ -152,6 +153,9 @@ impl Orchestrator {
             return plan;
         }
         let mut slots = slot::slots(view, service);
+        if reinstatement::plan(view, service, slots.values(), now, &mut plan) {
+            return plan;
+        }
         constraints::plan(view, service, &mut slots, &mut plan);
         homes::plan(view, service, &slots, now, &mut plan);
         succession::plan(view, service, slots.values(), &mut plan);

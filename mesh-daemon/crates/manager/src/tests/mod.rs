@@ -8,6 +8,7 @@ mod networking;
 mod partial_updates;
 mod properties;
 mod rebalance;
+mod reinstatement;
 mod restore;
 mod services;
 mod spread;
@@ -24,6 +25,7 @@ use jiff::Timestamp;
 use mesh_model::clock::Clock;
 use mesh_model::cluster::Cluster;
 use mesh_model::container::Mount;
+use mesh_model::format::FORMAT;
 use mesh_model::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
 use mesh_model::meta::Annotations;
 use mesh_model::network::{Network, NetworkSpec};
@@ -136,6 +138,11 @@ impl Fixture {
         self.settle();
     }
 
+    /// Gives the cluster the format of this version.
+    fn raise_format(&mut self) {
+        self.write(|tx| tx.modify::<Cluster>(ClusterId::from_u128(1), |cluster| cluster.raise(FORMAT)));
+    }
+
     /// Passes pending store events to the controllers.
     fn handle_events(&mut self) {
         while let Some(watch_event) = self.watch.try_next() {
@@ -191,7 +198,7 @@ impl Fixture {
             if node.status.state != NodeState::Ready || !task.status.state.is_on_node() {
                 return None;
             }
-            if task.desired_state > TaskState::Complete {
+            if task.desired_state > TaskState::Complete && !task.is_spared() {
                 let hangs = self.stops_hang && task.status.state == TaskState::Running;
                 return (!hangs).then_some(TaskState::Shutdown);
             }
