@@ -23,7 +23,7 @@ const SYN_TIMEOUT: u32 = 3;
 /// A backend, and why it was selected, in one register.
 #[derive(Clone, Copy)]
 #[repr(transparent)]
-pub(crate) struct Selection(u32);
+pub(crate) struct Selection(pub(super) u32);
 
 /// Why a backend was selected.
 #[derive(Clone, Copy)]

@@ -23,7 +23,7 @@ use self::backend_selector::{Basis, Scope, Selection};
 use crate::conntrack::sockets;
 use crate::context::{Frontend, Next, PacketContext, Task};
 use crate::decision::{flag, op};
-use crate::kernel::maps;
+use crate::kernel::{bpf, maps};
 use crate::output::vxlan;
 use crate::packet::Packet;
 use crate::packet::headers::Headers;
@@ -75,7 +75,9 @@ pub(crate) fn balance<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<
     let Some((index, slot)) = slot(ctx, ctx.frontend.service.ingress_slots()) else {
         return if is_host_connection(packet, ctx) { Ok(()) } else { Err(DropReason::NoBackend) };
     };
-    let selection = select(&ctx.headers, &ctx.frontend, slot.current);
+    // Lets the address escape, as in `PacketContext::call`.
+    bpf::reload(ctx);
+    let selection = Selection(select_backend(slot.current));
     if selection.is(Basis::Slot) {
         if is_host_connection(packet, ctx) {
             return Ok(());
@@ -164,6 +166,13 @@ fn slot(ctx: &PacketContext, slots: SlotRange) -> Option<(u32, Slot)> {
     let hash = if ctx.frontend.has(service_flag::CLIENT_AFFINITY) { tuple.client_hash() } else { tuple.hash() };
     let index = slots.at + maglev::slot(hash, slots.len);
     Some((index, maps::slot(index)?))
+}
+
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn select_backend(slot: u32) -> u32 {
+    let Some(ctx) = PacketContext::current() else { return 0 };
+    select(&ctx.headers, &ctx.frontend, slot).0
 }
 
 /// The backend that the connection got under the policy of its time, or else one by the current policy.
