@@ -429,12 +429,8 @@ impl Doctor {
                 Liveness::Suspect => Finding::warning("7946/udp", format!("{address} missed recent probes"), ""),
                 Liveness::Away => Finding::warning(
                     "7946/udp",
-                    format!(
-                        "the daemon of {address} is stopped: its tasks keep running during the restart grace period"
-                    ),
-                    "start its daemon again",
-                ),
-                Liveness::Down => Finding::broken(
+                    format!("{address} answers no probe: its daemon is stopped and its tasks keep running, or the port is blocked"),
+"start its daemon again, or open the port in both directions",),Liveness::Down => Finding::broken(
                     "7946/udp",
                     format!("{address} does not answer"),
                     "check that its daemon is running and the port is open in both directions",

@@ -1,10 +1,11 @@
 //! `/doctor`: runs diagnostics on all reachable nodes. A mesh extension.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use mesh_base::finding::Finding;
+use mesh_base::finding::{Finding, Level};
 use mesh_model::node::NodeState;
 use mesh_store::Tables;
 
@@ -20,9 +21,26 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>) -> Result<Json<
     );
     let mut findings = [findings?, of_volumes, Vec::from_iter(of_images), of_services].concat();
     if let Ok(view) = api.store().map(|store| store.view()) {
+        name_blocked_gossip(&view, &mut findings);
         put_causes_first(&view, &mut findings);
     }
     Ok(Json(findings))
+}
+
+/// Gossip cannot tell a stopped daemon from a blocked UDP port. A daemon that has just sent its findings runs.
+fn name_blocked_gossip(view: &Tables, findings: &mut [Finding]) {
+    let has_answered = |name: &str| findings.iter().any(|it| it.node == name && it.level == Level::Ok);
+    let running = view.nodes().iter().filter(|node| has_answered(node.name()));
+    let running: BTreeSet<_> = running.filter_map(|node| Some(node.gossip_addr?.to_string())).collect();
+    for finding in findings.iter_mut().filter(|it| it.check == "7946/udp") {
+        if let Some((address, _)) =
+            finding.found.split_once(" answers no probe").filter(|(it, _)| running.contains(*it))
+        {
+            let found = format!("{address} answers no probe, although its daemon runs");
+            let blocked = Finding::broken("7946/udp", found, "open the port in both directions");
+            *finding = Finding { node: finding.node.clone(), ..blocked };
+        }
+    }
 }
 
 /// A node that is down is the cause of many other findings.

@@ -119,6 +119,7 @@ fn listener(examined: &Examined<'_>, way: &Way) -> Option<Finding> {
         }
         (Some(_), Some((protocol, port))) => examined
             .listener(protocol, port)
+            .or_else(|| ipv4_only(examined, protocol, port).filter(|_| way.is_ipv6))
             .or_else(|| match way.network {
                 Some(network) => examined.other_address(network, protocol, port),
                 None => one_address(examined, protocol, port),
@@ -127,6 +128,15 @@ fn listener(examined: &Examined<'_>, way: &Way) -> Option<Finding> {
             .unwrap_or_else(|| Finding::ok("", format!("it listens on {port}/{}", protocol.as_str()))),
     };
     Some(Finding { check: "listener".to_owned(), ..finding })
+}
+
+/// A packet keeps its family on the way to a task.
+fn ipv4_only(examined: &Examined<'_>, protocol: Protocol, port: u16) -> Option<Finding> {
+    let is_deaf = examined
+        .inspected()
+        .any(|(_, sockets)| !sockets.iter().any(|(kind, at)| (*kind, at.port()) == (protocol, port) && at.is_ipv6()));
+    let found = format!("it listens on port {port} only for IPv4, and refuses IPv6 clients");
+    is_deaf.then(|| Finding::broken("", found, "make the program listen on [::]"))
 }
 
 /// Only its node knows to which address of a task a published port leads.

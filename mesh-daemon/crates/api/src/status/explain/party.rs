@@ -1,5 +1,6 @@
 //! One end of a way: a service, or a standalone container in the shape of one.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use mesh_base::access_rule::CONTAINER_PREFIX;
@@ -84,6 +85,14 @@ impl Party {
     pub(super) fn answers_to(&self, name: &str, network: NetworkId) -> bool {
         let is_host_name = !name.is_empty() && self.service.spec.task.container.hostname.eq_ignore_ascii_case(name);
         self.is_called(name, network) || is_host_name && self.networks.iter().any(|it| it.id == network)
+    }
+
+    /// The network in which it has this VIP, or a task that has not ended has this address.
+    pub(super) fn network_of(&self, address: IpAddr) -> Option<NetworkId> {
+        let vips = self.service.endpoint.iter().flat_map(|it| &it.vips).map(|it| (it.network_id, it.address));
+        let attached = self.tasks.iter().filter(|it| !it.status.state.is_terminal()).flat_map(|it| &it.networks);
+        let own = attached.flat_map(|it| it.addresses.iter().map(|address| (it.network_id, *address)));
+        vips.chain(own).find(|(_, it)| it.address == address).map(|(network, _)| network)
     }
 
     /// The published ports, with the numbers that nodes have chosen.

@@ -73,6 +73,7 @@ impl Swarm {
         for number in 1..=4 {
             let mut node = Node::new(NodeId::from_u128(number.into()), Role::Worker);
             (node.spec.annotations.name, node.vteps) = (format!("node{number}"), vec![[192, 0, 2, number].into()]);
+            node.addresses = vec![[0xfd00, 0, 0, 0, 0, 0, 0, u16::from(number)].into()];
             node.status.state = if number == 3 { NodeState::Down } else { NodeState::Ready };
             node.spec.availability = if number == 4 { Availability::Drain } else { Availability::Active };
             store.update(|tx| tx.create(node.clone())).await.unwrap();
@@ -153,6 +154,27 @@ async fn a_way_through_a_published_port_has_its_rule() {
         ("good 192.0.2.9 8001", Level::Warning, "not checked"),
         ("shut 192.0.2.1 8004", Level::Broken, "all its networks are internal"),
         ("far two 80", Level::Warning, "at the published ports of two, network closed has"),
+    ];
+    swarm.check(&cases).await;
+}
+
+#[tokio::test]
+async fn an_address_is_followed_to_its_owner_in_its_family() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    swarm.add("good", &["closed"], &none).add("bad", &["closed"], &none).add("far", &["other"], &none);
+    swarm.add("four", &[], &port(8001, "ingress")).add("both", &[], &port(8002, "ingress")).listening("[::]:80");
+    let db = swarm.add("db", &["closed"], &none).task();
+    (db.networks[0].addresses, db.service_name) = (vec!["10.0.0.9/24".parse().unwrap()], "db".to_owned());
+    let by_task_name = format!("bad {} 80", db.name());
+    let cases = [
+        ("outside fd00::1 8001", Level::Broken, "only for IPv4"),
+        ("outside 192.0.2.1 8001", Level::Ok, "it listens on 80/tcp"),
+        ("outside fd00::1 8002", Level::Ok, "it listens on 80/tcp"),
+        ("outside 192.0.2.1 8003", Level::Broken, "no service or container publishes 8003/tcp"),
+        ("good 10.0.0.9 80", Level::Ok, "10.0.0.9 is db in closed"),
+        ("bad 10.0.0.9 80", Level::Broken, "does not allow bad"),
+        (&by_task_name, Level::Broken, "does not allow bad"),
+        ("far 10.0.0.9 80", Level::Broken, "10.0.0.9 is db in closed, which far is not in"),
     ];
     swarm.check(&cases).await;
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use mesh_base::access_rule::{ALLOW_LABEL, AccessRule};
 use mesh_base::finding::{Finding, Level};
 use mesh_base::kinship::Kinship;
+use mesh_model::firewall::EGRESS_LABELS;
 use mesh_model::id::NetworkId;
 use mesh_model::network::Network;
 use mesh_model::node::{Node, NodeState};
@@ -25,6 +26,8 @@ pub(super) struct Way {
     pub(super) network: Option<NetworkId>,
     /// The port in the task.
     pub(super) port: Option<(Protocol, u16)>,
+    /// Whether the client connects to an IPv6 address.
+    pub(super) is_ipv6: bool,
     pub(super) steps: Vec<Finding>,
 }
 
@@ -36,8 +39,11 @@ impl Way {
         to: &str,
         port: Option<(Protocol, u16)>,
     ) -> Result<Self, Finding> {
-        if let Ok(address) = to.parse() {
-            return Self::to_address(view, source, address, port);
+        let of_task = || view.tasks().iter().find(|task| task.service_id.is_some() && task.name() == to);
+        let of_task = || task_address(of_task()?, source.as_ref());
+        if let Some(address) = to.parse().ok().or_else(of_task) {
+            let way = Self::to_address(view, source, address, port)?;
+            return Ok(Self { is_ipv6: address.is_ipv6(), ..way });
         }
         let mut to = to;
         if let Some(source) = &mut source {
@@ -56,8 +62,11 @@ impl Way {
             let fix = "see `meshctl service ls`; other names are resolved outside the swarm";
             Finding::broken("dns", format!("no service has the name or alias {to:?}"), fix)
         })?;
-        let way = Self { source, destination, network: None, port, steps: Vec::new() };
-        Ok(way.by_name(view, to, rivals))
+        Ok(Self::new(source, destination, port).by_name(view, to, rivals))
+    }
+
+    const fn new(source: Option<Party>, destination: Party, port: Option<(Protocol, u16)>) -> Self {
+        Self { source, destination, network: None, port, is_ipv6: false, steps: Vec::new() }
     }
 
     /// The tasks of both ends.
@@ -65,7 +74,7 @@ impl Way {
         self.destination.tasks.iter().chain(self.source.iter().flat_map(|source| &source.tasks))
     }
 
-    /// To a published port at the address of a node, or at a floating one.
+    /// To a published port at the address of a node or at a floating one, or else to a VIP or a task.
     fn to_address(
         view: &Tables,
         source: Option<Party>,
@@ -88,24 +97,51 @@ impl Way {
                 node.is_none_or(|node| task.node_id == Some(node.id)) && ports.any(|it| is_at(it, port))
             })
         };
+        if !is_floating && node.is_none() {
+            return Self::to_overlay(view, source, address, port);
+        }
         let publishers = Party::all(view).filter(|it| it.published().iter().any(|it| is_at(it, port)));
-        let found =
-            publishers.filter(|_| is_floating || node.is_some()).min_by_key(|it| (!is_there(it), it.running == 0));
-        let Some(destination) = found else {
-            let fix = "name the service, or see `meshctl datapath explain` and `meshctl flows --drops`";
-            return Err(Finding::warning("dns", format!("not checked: {address} is no published port of a node"), fix));
-        };
+        let destination = publishers.min_by_key(|it| (!is_there(it), it.running == 0)).ok_or_else(|| match port {
+            Some((protocol, number)) => {
+                let found = format!("no service or container publishes {number}/{}", protocol.as_str());
+                Finding::broken("port", found, "see `meshctl service ls`; a program of the host is not checked")
+            }
+            None => Finding::warning("port", format!("not checked: {address} is a node's address"), "add the port"),
+        })?;
         let mut ports = destination.published().into_iter().filter(|it| is_at(it, port));
         let is_served = ports.any(|it| {
             (it.publish_mode == PublishMode::Ingress || is_there(&destination))
                 && it.host_ip.is_none_or(|ip| ip.is_unspecified() || ip == address)
         });
-        let mut way = Self { source, destination, network: None, port, steps: Vec::new() }.by_port(view);
+        let mut way = Self::new(source, destination, port).by_port(view);
         if !is_served && way.destination.running != 0 {
             let found = format!("{} does not publish that port at {address}", way.destination.name());
             way.steps.push(Finding::broken("port", found, "use an address at which it does"));
         }
         Ok(way)
+    }
+
+    /// To a VIP or to the address of a task.
+    fn to_overlay(
+        view: &Tables,
+        source: Option<Party>,
+        address: IpAddr,
+        port: Option<(Protocol, u16)>,
+    ) -> Result<Self, Finding> {
+        let is_joined = |network: &Network| source.iter().flat_map(|it| &it.networks).any(|it| it.id == network.id);
+        let owners = Party::all(view).filter_map(|it| Some((view.networks().get(it.network_of(address)?)?, it)));
+        let Some((network, destination)) = owners.min_by_key(|(network, _)| !is_joined(network)) else {
+            let fix = "see `meshctl datapath explain` and `meshctl flows --drops`";
+            return Err(Finding::warning("network", format!("not checked: {address} is outside the swarm"), fix));
+        };
+        let owner = format!("{address} is {} in {}", destination.name(), network.spec.annotations.name);
+        let from = source.as_ref().map_or("a client outside the swarm", Party::name);
+        if !is_joined(network) {
+            let fix = "use its address in a network that both are in, or a published port";
+            return Err(Finding::broken("network", format!("{owner}, which {from} is not in"), fix));
+        }
+        let steps = vec![Finding::ok("network", owner), rule(from, &destination, std::slice::from_ref(network))];
+        Ok(Self { network: Some(network.id), steps, ..Self::new(source, destination, port) })
     }
 
     /// Through a network. `rivals` get the name too.
@@ -194,10 +230,20 @@ impl Way {
                 && source.tasks.iter().all(|it| it.networks.is_empty() || it.bridge_link().is_none());
             let found = format!("{} reaches no published port: all its networks are internal", source.name());
             self.steps.extend(is_shut_in.then(|| Finding::broken("network", found, "put both into one network")));
+            let bans = source.service.spec.annotations.labels.iter().filter(|(key, _)| *key == EGRESS_LABELS[0]);
+            self.steps.extend(bans.map(|(key, value)| {
+                Finding::warning("network", format!("not checked: whether {key}={value} bans that node"), "")
+            }));
             self.steps.push(rule(source.name(), destination, &destination.networks));
         }
         self
     }
+}
+
+/// A task's address, if possible in a network of the source.
+fn task_address(task: &Task, source: Option<&Party>) -> Option<IpAddr> {
+    let is_joined = |id| source.iter().flat_map(|it| &it.networks).any(|it| it.id == id);
+    Some(task.networks.iter().min_by_key(|it| !is_joined(it.network_id))?.addresses.first()?.address)
 }
 
 fn is_at(published: &Port, port: Option<(Protocol, u16)>) -> bool {
@@ -270,7 +316,8 @@ fn rule(from: &str, destination: &Party, networks: &[Arc<Network>]) -> Finding {
     let (kind, owner, rule) =
         inherited.min_by_key(|(_, _, rule)| rule.is_audit).unwrap_or(("service", &own.name, rule));
     let wider = Vec::from_iter(rule.sources.iter().map(String::as_str).chain([from])).join(",");
-    let fix = format!("to allow it: `meshctl {kind} update --label-add '{ALLOW_LABEL}={wider}' {owner}`");
+    let reach = if kind == "network" { " at all services of the network" } else { "" };
+    let fix = format!("to allow it{reach}: `meshctl {kind} update --label-add '{ALLOW_LABEL}={wider}' {owner}`");
     Finding {
         level,
         ..Finding::warning("rule", format!("{kind} {owner} has {rule}, which does not allow {from}"), fix)
