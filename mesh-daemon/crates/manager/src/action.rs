@@ -360,7 +360,8 @@ fn reinstate(tx: &mut Tx, task: TaskId, successors: &[(TaskId, Version)]) -> Res
     if !tx.tasks().get(task).is_some_and(|task| task.is_spared()) || !successors.iter().all(is_same) {
         return Ok(());
     }
-    successors.iter().try_for_each(|(id, _)| set_desired_state(tx, *id, TaskState::Shutdown))?;
+    // Removed, because `service ps` would show the newer task as that of the slot.
+    successors.iter().try_for_each(|(id, _)| set_desired_state(tx, *id, TaskState::Remove))?;
     tx.modify::<Task>(task, |task| (task.desired_state, task.may_return) = (TaskState::Running, false))
 }
 

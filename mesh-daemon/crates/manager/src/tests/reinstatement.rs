@@ -44,8 +44,7 @@ fn a_task_whose_successor_has_not_started_gets_its_slot_back() {
         set_state(&mut world, NodeState::Ready);
         world.new_leader();
         world.pass_time(10.0);
-        let live = world.tasks().iter().filter(|task| task.desired_state <= TaskState::Complete).count();
-        assert_eq!((ids(&world), live), (vec![task], 1), "{:#?}", world.states());
+        assert_eq!((ids(&world), world.tasks().len()), (vec![task], 1), "{:#?}", world.states());
     }
 }
 
