@@ -275,7 +275,7 @@ impl api::Membership for FakeCluster {
         .boxed()
     }
 
-    fn drain(&self, _: Option<std::time::Duration>) -> ApiFuture<'_, Vec<String>> {
+    fn drain(&self, _: Option<mesh_daemon::api::DrainRequest>) -> ApiFuture<'_, Vec<String>> {
         async { Ok(Vec::new()) }.boxed()
     }
 }

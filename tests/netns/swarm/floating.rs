@@ -140,7 +140,8 @@ fn a_handover_waits_for_the_port_in_host_mode_of_a_node_that_has_just_become_act
     nodes.docker(0, &create.split(' ').chain(["sleep 3; exec /whoami"]).collect::<Vec<_>>()).unwrap();
     nodes.until_running(0, "web", 2).unwrap();
     nodes.move_address(FLOATING, 1).unwrap();
-    meshctl(&nodes, 0, "node drain");
+    docker(&nodes, "node update --availability drain node1");
+    nodes.until("its task has stopped", |nodes| Ok(nodes.docker(0, &["ps", "-q"])?.is_empty())).unwrap();
     until_answers(&nodes, FLOATING);
     docker(&nodes, "node update --availability active node1");
     std::thread::scope(|scope| {
@@ -148,6 +149,26 @@ fn a_handover_waits_for_the_port_in_host_mode_of_a_node_that_has_just_become_act
         nodes.until("the first node has the address", |nodes| Ok(nodes.having(FLOATING)?.contains(&0))).unwrap();
         ask(&nodes.bed.clients[0].ns, Transport::Tcp, nodes.nodes[0].host.ip4, PORT).unwrap();
     });
+}
+
+#[test]
+fn the_address_follows_a_port_in_host_mode_and_a_drain_that_cannot_hand_it_over_keeps_the_tasks() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let port = format!("mode=host,published={PORT},target={TARGET}");
+    docker(&nodes, &format!("service create -d --name web --mode global --restart-delay 1h -p {port} {IMAGE}"));
+    nodes.until_running(0, "web", 2).unwrap();
+    nodes.move_address(FLOATING, 1).unwrap();
+    nodes.docker(1, &["kill", &nodes.docker(1, &["ps", "-q"]).unwrap()]).unwrap();
+    nodes.until("the node with a task has it", |nodes| Ok(nodes.having(FLOATING)? == [0])).unwrap();
+    until_answers(&nodes, FLOATING);
+
+    meshctl(&nodes, 0, "address add 192.0.2.200 --constraint node.role==manager");
+    let traffic = Traffic::to(&nodes, vec![FLOATING], PORT);
+    nodes.until("it has no standby", |nodes| Ok(!attempt(nodes, 0, "address ls").contains("node2"))).unwrap();
+    assert!(attempt(&nodes, 0, "node drain").contains("so the tasks stay"));
+    traffic.assert_whole();
+    assert!(attempt(&nodes, 0, "node drain --force").contains("the tasks have left"));
 }
 
 fn check_refusals(nodes: &Nodes) {
@@ -205,6 +226,37 @@ fn a_partition_ends_with_one_holder_that_the_clients_know_and_a_deaf_node_takes_
     until_said(&nodes, 1 - holder, "doctor", "no node holds 192.0.2.200");
     until_answers(&nodes, FLOATING);
     assert_eq!(nodes.having(FLOATING).unwrap(), [holder]);
+}
+
+#[test]
+fn the_clients_stay_with_a_returning_node_until_the_manager_counts_its_tasks_again() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    docker(&nodes, &format!("service create -d --name web --constraint node.role==worker -p {PORT}:{TARGET} {IMAGE}"));
+    nodes.until_running(0, "web", 1).unwrap();
+    // Either node may win an address.
+    let addresses = [FLOATING, FLOATING6];
+    addresses.iter().for_each(|address| nodes.move_address(*address, 0).unwrap());
+    addresses.iter().for_each(|address| until_answers(&nodes, *address));
+    let cut = |ports: &str| {
+        let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
+        let rule = format!("add rule bridge cut frames meta l4proto {{ tcp, udp }} th dport {{ {ports} }} drop");
+        nodes.bed.wire.run(["nft", &format!("{chain}; flush chain bridge cut frames; {rule}")]).unwrap();
+    };
+    cut("2377, 7946");
+    nodes.until("the worker is down", |nodes| Ok(nodes.docker(0, &["node", "ls"])?.contains("Down"))).unwrap();
+    for address in addresses {
+        nodes.until("both hold it", |nodes| Ok(nodes.having(address)? == [0, 1])).unwrap();
+        until_answers(&nodes, address);
+    }
+    let traffic = Traffic::to(&nodes, addresses.to_vec(), PORT);
+    cut("2377");
+    for address in addresses {
+        nodes.holder(address).unwrap();
+    }
+    Node::heal(&nodes.bed).unwrap();
+    nodes.until_running(0, "web", 1).unwrap();
+    traffic.assert_whole();
 }
 
 #[test]

@@ -16,6 +16,8 @@ pub struct AddressStatus {
     pub standby: Vec<NodeId>,
     /// Whether another eligible node is alive and cannot take it yet, as just after its boot.
     pub has_unready_node: bool,
+    /// Whether this node is handing it over.
+    pub is_leaving: bool,
     /// This node's interface for it, if it is eligible and has one.
     pub link: Option<Link>,
     /// Why this node cannot hold it although it is eligible.

@@ -43,6 +43,8 @@ pub(super) struct Offer {
     pub(super) holds: bool,
     /// It wants the address only if no other node does.
     pub(super) is_reluctant: bool,
+    /// One of its ports in host mode has lost its task.
+    pub(super) lacks_port: bool,
     /// It has lately seen less than half of the eligible nodes, so a holder on the other side has served the clients.
     pub(super) was_cut_off: bool,
     pub(super) hook: HookState,

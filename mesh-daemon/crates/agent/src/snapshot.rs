@@ -62,6 +62,8 @@ pub(super) struct AgentStatus {
     firewall: Option<desired::FirewallSubnets>,
     /// The floating addresses whose frontends the data path has.
     served: Vec<IpAddr>,
+    /// Whether the node has just become active, and a port in host mode has no task yet.
+    is_starting: bool,
     addresses: Vec<AddressStatus>,
     /// Whether all tasks behind published ports are on dead nodes.
     is_stranded: bool,
@@ -273,12 +275,21 @@ impl AgentSnapshot {
         self.until(|status| !status.addresses.iter().any(is_pending)).await;
     }
 
+    /// Waits until this node is handing no address over.
+    pub(super) async fn until_no_handover(&self) {
+        self.until(|status| !status.addresses.iter().any(|address| address.is_leaving)).await;
+    }
+
     pub(super) fn serves(&self, floating: IpAddr) -> bool {
         self.read().served.contains(&floating)
     }
 
     pub(super) fn put_served(&self, floating: Vec<IpAddr>) {
         self.set(|status| &mut status.served, floating);
+    }
+
+    pub(super) fn put_starting(&self, is_starting: bool) {
+        self.set(|status| &mut status.is_starting, is_starting);
     }
 
     /// Why this node should get no clients.
@@ -290,6 +301,7 @@ impl AgentSnapshot {
             (status.datapath_failure.is_some(), "the data path is not working"),
             (status.firewall.is_none(), "the data path is starting"),
             (status.assignments.members.get(&own).is_some_and(|own| own.is_drained), "this node is drained"),
+            (status.is_starting, "a task with a port in host mode is starting"),
             (status.is_stranded, "this node reaches no task behind a published port"),
         ];
         reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))

@@ -99,9 +99,9 @@ pub trait Membership: Send + Sync + 'static {
     /// Says that a client has the unlock key.
     fn unlock_key_shown(&self) {}
 
-    /// Drains this node before a host shutdown, and returns the tasks that remain after `timeout`. A `timeout` of None
+    /// Drains this node before a host shutdown, and returns the tasks that remain after its timeout. None
     /// cancels the drain.
-    fn drain(&self, timeout: Option<Duration>) -> ApiFuture<'_, Vec<String>>;
+    fn drain(&self, request: Option<DrainRequest>) -> ApiFuture<'_, Vec<String>>;
 }
 
 /// The container runtime and registries.
@@ -382,4 +382,13 @@ pub struct LogLine {
     pub output: Output,
     /// The bytes.
     pub bytes: Bytes,
+}
+
+/// A user's drain of this node.
+#[derive(Debug, Clone, Copy)]
+pub struct DrainRequest {
+    /// How long to wait for the tasks to stop.
+    pub timeout: Duration,
+    /// Whether the tasks leave even if a floating address stays.
+    pub is_forced: bool,
 }

@@ -70,6 +70,9 @@ pub(super) enum Command {
         /// Seconds to wait for all service tasks to stop.
         #[arg(long, value_name = "SECONDS", default_value_t = 60)]
         timeout: u64,
+        /// Move the tasks even if no other node takes over a floating address.
+        #[arg(long, conflicts_with = "undo")]
+        force: bool,
         /// Cancel the drain and accept tasks again.
         #[arg(long, conflicts_with = "timeout")]
         undo: bool,
@@ -109,8 +112,8 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
         Command::Promote { nodes } => set_role(client, &nodes, "manager"),
         Command::Demote { nodes } => set_role(client, &nodes, "worker"),
         Command::Drain { undo: true, .. } => client.delete("/mesh/drain"),
-        Command::Drain { timeout, .. } => {
-            let drained: types::Drained = client.post(&format!("/mesh/drain?timeout={timeout}"), &())?;
+        Command::Drain { timeout, force, .. } => {
+            let drained: types::Drained = client.post(&format!("/mesh/drain?timeout={timeout}&force={force}"), &())?;
             anyhow::ensure!(
                 drained.left.is_empty(),
                 "drain timed out after {timeout} s; tasks still on this node: {}",

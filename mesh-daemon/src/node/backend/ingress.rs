@@ -19,6 +19,13 @@ impl ApiBackend {
         let snapshot = &self.context.snapshot;
         tokio::join!(snapshot.until_handed_over(own), snapshot.until_others_serve(own), tokio::time::sleep(delay));
     }
+
+    /// A floating address that this node holds.
+    pub(super) fn held_address(&self) -> Option<IpAddr> {
+        let own = self.local().node_id?;
+        let mut all = self.context.snapshot.addresses().into_iter();
+        all.find(|it| it.holders.iter().any(|holder| holder.node == own)).map(|it| it.address.address)
+    }
 }
 
 impl api::Ingress for ApiBackend {

@@ -160,10 +160,10 @@ impl api::Membership for ApiBackend {
         self.context.seal_after.send_replace(tokio::time::Instant::now());
     }
 
-    fn drain(&self, timeout: Option<Duration>) -> ApiFuture<'_, Vec<String>> {
+    fn drain(&self, request: Option<api::DrainRequest>) -> ApiFuture<'_, Vec<String>> {
         Box::pin(async move {
-            let was_draining = self.context.draining.send_replace(timeout.is_some());
-            let Some(timeout) = timeout else {
+            let was_draining = self.context.draining.send_replace(request.is_some());
+            let Some(api::DrainRequest { timeout, is_forced }) = request else {
                 self.context.leaving.send_replace(false);
                 return Ok(Vec::new());
             };
@@ -172,6 +172,13 @@ impl api::Membership for ApiBackend {
             let delay = if was_draining { Duration::ZERO } else { self.context.drain_delay };
             // Half of the time stays for the tasks.
             let _late = tokio::time::timeout(timeout / 2, self.until_clients_left(delay)).await;
+            if let Some(address) = self.held_address().filter(|_| !is_forced && !*self.context.leaving.borrow()) {
+                self.context.draining.send_replace(false);
+                let advice = "see `meshctl address ls`, or use --force";
+                return Err(Error::precondition(format!(
+                    "no other node has taken over {address}, so the tasks stay: {advice}"
+                )));
+            }
             // The drain may have been undone meanwhile.
             self.context.leaving.send_replace(*self.context.draining.borrow());
             // The managers may assign more tasks until they know.

@@ -26,11 +26,13 @@ pub(super) enum Decision {
     Release,
 }
 
-/// A willing node comes before a reluctant one, then a holder before the others, a majority before a minority, then the best hash.
+/// A willing node comes before a reluctant one, then one that has all its ports, then a holder before the others, a
+/// majority before a minority, then the best hash.
 pub(super) fn decide(address: IpAddr, own: NodeId, candidates: &[Candidate]) -> Decision {
     let rank = |it: &&Candidate| {
         let hash = mix(u128::from(mix(bits(address))) ^ it.node.to_u128());
-        (!it.offer.is_reluctant, it.offer.holds, !it.offer.was_cut_off, !it.is_absent, hash, it.node)
+        let Offer { is_reluctant, lacks_port, holds, was_cut_off, .. } = it.offer;
+        (!is_reluctant, !lacks_port, holds, !was_cut_off, !it.is_absent, hash, it.node)
     };
     let Some(winner) = candidates.iter().max_by_key(rank) else { return Decision::Release };
     let holds = candidates.iter().any(|it| it.node == own && it.offer.holds);
@@ -72,7 +74,7 @@ mod tests {
     use super::Decision::{HandOver, Hold, Release};
     use super::*;
 
-    /// `h` holds, `r` is reluctant, `a` is absent, `c` was cut off, and `p` has a pending hook.
+    /// `h` holds, `r` is reluctant, `a` is absent, `c` was cut off, `l` lacks a port, and `p` has a pending hook.
     fn candidates(nodes: &[&str]) -> Vec<Candidate> {
         let candidate = |(number, text): (u128, &&str)| {
             let hook = if text.contains('p') { HookState::Pending } else { HookState::None };
@@ -80,6 +82,7 @@ mod tests {
                 holds: text.contains('h'),
                 is_reluctant: text.contains('r'),
                 was_cut_off: text.contains('c'),
+                lacks_port: text.contains('l'),
                 hook,
                 ..Offer::default()
             };
@@ -106,6 +109,10 @@ mod tests {
             (["hr", "ha"], [HandOver, Hold]),
             (["hr", "h"], [Release, Hold]),
             (["hr", "r"], [Hold, Release]),
+            (["hl", ""], [HandOver, Hold]),
+            (["hl", "l"], [Hold, Release]),
+            (["hl", "r"], [Hold, Release]),
+            (["hr", "l"], [HandOver, Hold]),
         ] {
             (0..=255).for_each(|last| assert_eq!(decisions(last, &nodes), expected, "{nodes:?}"));
         }

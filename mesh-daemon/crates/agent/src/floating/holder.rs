@@ -25,6 +25,8 @@ const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// For so long after it has become able, the nodes that it takes for dead may be those that it has not heard again yet.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a holder that lacks a service leaves the clients with a node that has returned: the managers have yet to count its tasks.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time between two renewals of the address's lifetime.
 const RENEW_INTERVAL: Duration = Duration::from_secs(8);
 /// What the lifetime has beyond the restart grace period: the renewal interval, and the time until peers miss the daemon.
@@ -53,6 +55,8 @@ pub(super) struct Situation<'a> {
     pub(super) is_reluctant: bool,
     /// Whether the node has just become active, and its ports in host mode may not answer yet.
     pub(super) is_starting: bool,
+    /// Whether one of its ports in host mode has lost its task.
+    pub(super) lacks_port: bool,
     /// Whether all tasks behind published ports are on nodes that it takes for dead. They may be alive, and have the clients.
     pub(super) is_stranded: bool,
     /// Whether that holds for one published service, or none of its tasks serves.
@@ -77,6 +81,8 @@ pub(super) struct Holder {
     announce_at: (Instant, usize),
     /// The nodes of the last step with their generations, this one included.
     present: BTreeSet<(NodeId, u64)>,
+    /// When another node last returned to a holder, unless one has gone since.
+    returned_at: Option<Instant>,
     /// The other holders of the last step, and whether each was reluctant.
     rivals: BTreeSet<(NodeId, bool)>,
     /// One that gossip does not know of.
@@ -101,6 +107,7 @@ impl Holder {
             renew_at: now,
             announce_at: (now, 0),
             present: BTreeSet::new(),
+            returned_at: None,
             rivals: BTreeSet::new(),
             unseen_rival: Rival::new(if config.hook.is_some() { Question::Ping } else { Question::Neighbour }),
             cut_off_at: None,
@@ -162,6 +169,7 @@ impl Holder {
                 key: key_of(self.address),
                 holds,
                 is_reluctant,
+                lacks_port: situation.lacks_port,
                 was_cut_off: holds && self.cut_off_at.is_some(),
                 hook,
             },
@@ -174,8 +182,13 @@ impl Holder {
         let mut present = situation.others.present.clone();
         present.insert((self.own, situation.generation));
         let holders = situation.others.candidates.iter().filter(|it| it.offer.holds);
-        let rivals: BTreeSet<_> = holders.map(|it| (it.node, it.offer.is_reluctant)).collect();
+        let rivals: BTreeSet<_> = holders.map(|it| (it.node, it.offer.is_reluctant || it.offer.lacks_port)).collect();
         let has_return = !present.is_subset(&self.present);
+        if !situation.place.is_held || present.len() < self.present.len() {
+            self.returned_at = None;
+        } else if present.len() > self.present.len() && !self.present.is_empty() {
+            self.returned_at = Some(Instant::now());
+        }
         if has_return || !self.rivals.is_subset(&rivals) {
             self.announce_at = (Instant::now(), 0);
         }
@@ -213,11 +226,11 @@ impl Holder {
             blocking(move || host::hold(address, ifindex, lifetime)).await?;
             self.renew_at = Instant::now() + RENEW_INTERVAL;
         }
-        if decision == Decision::Hold {
+        if decision != Decision::Hold {
+            self.hook.iter_mut().for_each(Hook::cancel);
+        } else if !situation.lacks_service || self.returned_at.is_none_or(|at| at.elapsed() > SESSION_TIMEOUT) {
             self.announce(link, situation).await;
             self.run_hook(link, situation).await;
-        } else {
-            self.hook.iter_mut().for_each(Hook::cancel);
         }
         Ok(true)
     }

@@ -5,6 +5,7 @@
 mod election;
 mod holder;
 mod hook;
+mod host_ports;
 mod rival;
 mod uplink;
 mod view;
@@ -21,12 +22,14 @@ use mesh_datapath::floating::{self as host, HostAddresses, Link};
 use mesh_model::assignment::Assignments;
 use mesh_model::floating::{Survey, is_host_of};
 use mesh_model::id::NodeId;
-use mesh_model::service::PublishMode;
-use mesh_model::state::TaskState;
+
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::election::{Decision, decide};
 use self::holder::{Holder, Situation};
+pub(crate) use self::host_ports::host_ports;
+use self::host_ports::{HostPorts, Losses};
 use self::view::View;
 use super::address_status::{AddressStatus, HolderStatus};
 use super::node_report::Broadcaster;
@@ -59,8 +62,7 @@ pub(super) struct Eligibility {
     nodes: BTreeMap<Cidr, BTreeSet<NodeId>>,
     /// Whether this node's availability is `drain`.
     is_drained: bool,
-    /// Whether a task of this node with a port in host mode is to run, and does not yet.
-    lacks_host_port: bool,
+    host_ports: HostPorts,
     /// For each published service, the nodes with a task that serves; empty without floating addresses.
     serving: BTreeSet<BTreeSet<NodeId>>,
 }
@@ -74,16 +76,18 @@ impl Eligibility {
             }
         }
         let serving = if nodes.is_empty() { BTreeSet::new() } else { gossip_state.serving_nodes(assignments) };
-        let lacks_host_port = assignments.tasks.values().map(|assigned| &assigned.task).any(|task| {
-            let mut ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
-            let runs = task.status.state == TaskState::Running && !gossip_state.stopped.contains(&task.id);
-            task.desired_state <= TaskState::Running
-                && !runs
-                && ports.any(|port| port.publish_mode == PublishMode::Host)
-        });
+        let host_ports = HostPorts::of(assignments, &gossip_state.stopped);
         let is_drained = assignments.members.get(&own).is_some_and(|member| member.is_drained);
-        Self { nodes, is_drained, lacks_host_port, serving }
+        Self { nodes, is_drained, host_ports, serving }
     }
+}
+
+/// This node's state for all addresses, as in [`Situation`].
+#[derive(Clone, Copy)]
+struct Fitness {
+    is_active: bool,
+    is_starting: bool,
+    lacks_port: bool,
 }
 
 /// The component that holds addresses.
@@ -104,17 +108,22 @@ impl Floating {
     /// Runs until it is dropped, and leaves the addresses in place for the next daemon.
     pub(super) async fn run(mut self) -> io::Result<()> {
         let (mut members, mut view, mut holders) = (self.gossip.members(), View::default(), BTreeMap::new());
-        let mut active_since = None;
+        let (mut active_since, mut losses, mut is_starting) = (None, Losses::default(), false);
         loop {
             let eligibility = self.eligibility.borrow_and_update().clone();
             if let Some(eligibility) = &eligibility {
                 view.members = members.borrow_and_update().clone();
                 let is_active = !eligibility.is_drained && !*self.draining.borrow();
                 active_since = is_active.then(|| active_since.unwrap_or_else(Instant::now));
-                let active_for = active_since.map(|since| since.elapsed());
-                self.reconcile(eligibility, active_for, &mut view, &mut holders).await?;
+                let has_ports = eligibility.host_ports == HostPorts::Served;
+                let start_time = if has_ports { ASSIGNMENT_TIMEOUT } else { HOST_PORT_TIMEOUT };
+                is_starting = active_since.is_some_and(|since| since.elapsed() < start_time);
+                self.snapshot.put_starting(is_starting && !has_ports);
+                let lacks_port = losses.follow(eligibility.host_ports, Instant::now());
+                self.reconcile(eligibility, Fitness { is_active, is_starting, lacks_port }, &mut view, &mut holders)
+                    .await?;
             }
-            let is_used = eligibility.is_some_and(|it| !it.nodes.is_empty());
+            let is_used = is_starting || eligibility.is_some_and(|it| !it.nodes.is_empty());
             tokio::time::sleep(MIN_PAUSE).await;
             tokio::select! {
                 Ok(()) = self.eligibility.changed() => {}
@@ -129,7 +138,7 @@ impl Floating {
     async fn reconcile(
         &self,
         eligibility: &Eligibility,
-        active_for: Option<Duration>,
+        fitness: Fitness,
         view: &mut View,
         holders: &mut BTreeMap<IpAddr, Holder>,
     ) -> io::Result<()> {
@@ -139,9 +148,7 @@ impl Floating {
         let has_hook = self.config.hook.is_some();
         let mut places = blocking(move || find_places(&own, has_hook)).await?;
         let has_fault = self.snapshot.datapath_failure().is_some();
-        let is_reluctant = active_for.is_none() || has_fault;
-        let start_time = if eligibility.lacks_host_port { HOST_PORT_TIMEOUT } else { ASSIGNMENT_TIMEOUT };
-        let is_starting = active_for.is_some_and(|time| time < start_time);
+        let is_reluctant = !fitness.is_active || has_fault;
         view.follow(eligibility.nodes.values().flatten().copied().filter(|node| *node != self.own));
         let is_lost = |nodes: &BTreeSet<NodeId>| nodes.iter().all(|node| view.is_down(*node));
         let is_stranded =
@@ -155,6 +162,7 @@ impl Floating {
                 holders: Vec::new(),
                 standby: Vec::new(),
                 has_unready_node: others.present.len() > others.candidates.len(),
+                is_leaving: false,
                 link: None,
                 obstacle: None,
                 hook_failure: None,
@@ -165,7 +173,8 @@ impl Floating {
                     place,
                     others: &others,
                     is_reluctant,
-                    is_starting,
+                    is_starting: fitness.is_starting,
+                    lacks_port: fitness.lacks_port,
                     is_stranded,
                     lacks_service,
                     is_served: self.snapshot.serves(address),
@@ -176,6 +185,7 @@ impl Floating {
                 offers.extend(own.map(|candidate| candidate.offer));
                 others.candidates.extend(own);
             }
+            status.is_leaving = decide(address, self.own, &others.candidates) == Decision::HandOver;
             for candidate in &others.candidates {
                 let (node, offer, is_absent) = (candidate.node, candidate.offer, candidate.is_absent);
                 status.holders.extend(offer.holds.then_some(HolderStatus { node, hook: offer.hook, is_absent }));

@@ -10,6 +10,7 @@ use mesh_runtime::Health;
 use tokio::time::Instant;
 
 use super::{TaskCommand, TaskOutcome, TaskRunner, ended, network};
+use crate::floating::host_ports;
 use crate::load;
 use crate::readiness::Expected;
 use crate::task_network::TaskNetwork;
@@ -20,6 +21,11 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
 const LINK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for a task to become a backend in the local data path.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The time in which the election of floating addresses sees that a task is to stop.
+const ELECTION_DELAY: Duration = Duration::from_millis(300);
+/// Maximum wait for their handover: one run of a hook.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time in which a proxy that dials tasks learns that one has gone. Traefik asks every 15 s.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(20);
@@ -119,21 +125,32 @@ impl TaskRunner {
         let mut health = shared.runtime.health(&container).await.map_err(failed)?;
         loop {
             tokio::select! {
-                exit = shared.runtime.wait(&container) => return exit.map(|exit| ended(&exit)).map_err(failed),
-                end = self.until_shutdown_desired() => {
-                    if matches!(end, TaskOutcome::State(..)) {
-                        self.until_drained().await;
-                        self.until_unused().await;
-                    }
-                    return Err(self.stop(end).await);
-                }
-                Ok(()) = health.changed() => {
-                    let now = health.borrow().clone();
-                    if let Health::Unhealthy { output } = now {
-                        return Err(self.stop_unhealthy(&output).await);
-                    }
-                }
-            }
+                            exit = shared.runtime.wait(&container) => return exit.map(|exit| ended(&exit)).map_err(failed),
+                            end = self.until_shutdown_desired() => {
+                                if matches!(end, TaskOutcome::State(..)) {
+                                    self.until_addresses_left().await;
+            self.until_drained().await;
+                                    self.until_unused().await;
+                                }
+                                return Err(self.stop(end).await);
+                            }
+                            Ok(()) = health.changed() => {
+                                let now = health.borrow().clone();
+                                if let Health::Unhealthy { output } = now {
+                                    return Err(self.stop_unhealthy(&output).await);
+                                }
+                            }
+                        }
+        }
+    }
+
+    /// Keeps the task's ports in host mode answering while this node hands a floating address over.
+    async fn until_addresses_left(&mut self) {
+        let has_ports = self.assigned().is_ok_and(|assigned| host_ports(&assigned.task).next().is_some());
+        let snapshot = &self.shared.snapshot;
+        if has_ports && !snapshot.addresses().is_empty() {
+            tokio::time::sleep(ELECTION_DELAY).await;
+            let _late = tokio::time::timeout(HANDOVER_TIMEOUT, snapshot.until_no_handover()).await;
         }
     }
 

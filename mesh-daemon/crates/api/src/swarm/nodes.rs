@@ -12,6 +12,7 @@ use mesh_model::node::{Node, NodeState, Reachability, Role};
 use mesh_store::{self as store, Tx};
 
 use super::json_cache::Json;
+use crate::backend::DrainRequest;
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::http::{body, find_object};
@@ -73,7 +74,9 @@ pub(crate) async fn drain(State(api): Api, params: Params) -> Result<axum::Json<
         // A locked manager has no session and no tasks that could move.
         LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Manager => {}
     }
-    let left = api.membership.drain(Some(Duration::from_secs(seconds))).await?;
+    let request =
+        DrainRequest { timeout: Duration::from_secs(seconds), is_forced: params.get("force") == Some("true") };
+    let left = api.membership.drain(Some(request)).await?;
     let own = local.node_id.map(|id| id.to_string());
     let is_held = |it: &types::FloatingAddress| it.holders.iter().any(|holder| Some(&holder.node_id) == own.as_ref());
     let addresses = api.ingress.addresses().into_iter().filter(is_held).map(|it| it.address).collect();

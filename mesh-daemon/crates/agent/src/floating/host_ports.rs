@@ -1,0 +1,87 @@
+//! Whether this node's ports in host mode answer. They lead to the holder's own tasks, so the address follows those.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use mesh_base::cidr::Cidr;
+use mesh_model::assignment::Assignments;
+use mesh_model::id::TaskId;
+use mesh_model::service::{Port, PublishMode, port_label};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use tokio::time::Instant;
+
+/// A node that has lost a port so often within [`LOSS_MEMORY`] counts as without it. A crash loop on all nodes would otherwise send
+/// the address back and forth.
+const MAX_LOSSES: usize = 3;
+const LOSS_MEMORY: Duration = Duration::from_mins(2);
+
+/// The state of the ports, from best to worst.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum HostPorts {
+    #[default]
+    Served,
+    /// A service has its first task here, which does not run yet.
+    Starting,
+    /// A service has had a task here, and none of them serves.
+    Lost,
+}
+
+impl HostPorts {
+    pub(super) fn of(assignments: &Assignments, stopped: &BTreeSet<TaskId>) -> Self {
+        let floating: BTreeSet<_> = assignments.members.values().flat_map(|member| &member.floating).collect();
+        let tasks = assignments.tasks.values().map(|assigned| &assigned.task).filter(|task| {
+            let labels = task.service_id.and_then(|id| assignments.services.get(&id)).map(|it| &it.labels);
+            let is_floating = |part: &str| floating.iter().any(|it: &&Cidr| part.trim().parse() == Ok(it.address));
+            let bind = |port: &Port| labels?.get(&port_label(port.published_port, "bind"));
+            labels.is_some() && host_ports(task).any(|port| bind(port).is_none_or(|it| it.split(',').any(is_floating)))
+        });
+        let tasks: Vec<_> = tasks.collect();
+        let is_wanted = |task: &Task| task.desired_state <= TaskState::Running || task.is_spared();
+        let serves =
+            |task: &Task| is_wanted(task) && task.status.state == TaskState::Running && !stopped.contains(&task.id);
+        let state = |task: &&Task| {
+            let mut own = tasks.iter().filter(|other| other.service_id == task.service_id);
+            if own.clone().any(|it| serves(it)) {
+                Self::Served
+            } else if own.any(|it| it.status.state >= TaskState::Running) {
+                Self::Lost
+            } else {
+                Self::Starting
+            }
+        };
+        tasks.iter().filter(|task| is_wanted(task)).map(state).max().unwrap_or_default()
+    }
+}
+
+/// A task's ports in host mode.
+pub(crate) fn host_ports(task: &Task) -> impl Iterator<Item = &Port> {
+    task.endpoint.iter().flat_map(|endpoint| &endpoint.ports).filter(|port| port.publish_mode == PublishMode::Host)
+}
+
+/// The last times at which a port was lost.
+#[derive(Default)]
+pub(super) struct Losses {
+    is_lost: bool,
+    times: VecDeque<Instant>,
+}
+
+impl Losses {
+    /// Returns whether the node lacks a port, or keeps losing one.
+    pub(super) fn follow(&mut self, ports: HostPorts, now: Instant) -> bool {
+        let was_lost = std::mem::replace(&mut self.is_lost, ports == HostPorts::Lost);
+        self.times.extend((self.is_lost && !was_lost).then_some(now));
+        self.times.drain(..self.times.len().saturating_sub(MAX_LOSSES));
+        self.times.retain(|at| now - *at < LOSS_MEMORY);
+        self.is_lost || self.times.len() == MAX_LOSSES
+    }
+}
+
+#[test]
+fn a_port_that_keeps_getting_lost_counts_as_lost_until_that_is_long_ago() {
+    use HostPorts::{Lost, Served, Starting};
+    let (mut losses, start) = (Losses::default(), Instant::now());
+    let steps = [(0, Starting), (1, Lost), (2, Served), (3, Lost), (4, Served), (5, Lost), (6, Served), (122, Served)];
+    let seen = steps.map(|(seconds, ports)| losses.follow(ports, start + Duration::from_secs(seconds)));
+    assert_eq!(seen, [false, true, false, true, false, true, true, false]);
+}
