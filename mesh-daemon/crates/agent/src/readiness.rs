@@ -10,7 +10,7 @@ use mesh_datapath::sleep::WAKE_TIMEOUT;
 use mesh_datapath::sockets::{self, Listening};
 use mesh_model::assignment::Assignments;
 use mesh_model::autoscale::Metric;
-use mesh_model::service::{Protocol, PublishMode};
+use mesh_model::service::Protocol;
 use mesh_model::task::Task;
 use mesh_runtime::netns;
 use tokio::time::{Instant, sleep};
@@ -27,7 +27,7 @@ const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
 /// What a task is to listen on.
 pub(super) struct Expected {
-    /// The TCP target ports of its service's ingress ports.
+    /// The TCP target ports of its service's published ports.
     ports: Vec<u16>,
     /// Maximum wait for any listener at all. Autoscaling starts tasks while clients connect, also to a VIP, which names no port.
     any_within: Duration,
@@ -37,7 +37,7 @@ impl Expected {
     pub(super) fn of(task: &Task, assignments: &Assignments) -> Self {
         let service = task.service_id.and_then(|service| assignments.services.get(&service));
         let ports = service.into_iter().flat_map(|service| &service.endpoint.ports);
-        let led = ports.filter(|port| port.protocol == Protocol::Tcp && port.publish_mode == PublishMode::Ingress);
+        let led = ports.filter(|port| port.protocol == Protocol::Tcp);
         let ports: Vec<_> = led.map(|port| port.target_port).collect();
         let any_within = match load::policy(task, assignments) {
             None => Duration::ZERO,
