@@ -22,7 +22,6 @@ use mesh_datapath::floating::{self as host, HostAddresses, Link};
 use mesh_model::assignment::Assignments;
 use mesh_model::floating::{Survey, is_host_of};
 use mesh_model::id::NodeId;
-
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -125,22 +125,22 @@ impl TaskRunner {
         let mut health = shared.runtime.health(&container).await.map_err(failed)?;
         loop {
             tokio::select! {
-                            exit = shared.runtime.wait(&container) => return exit.map(|exit| ended(&exit)).map_err(failed),
-                            end = self.until_shutdown_desired() => {
-                                if matches!(end, TaskOutcome::State(..)) {
-                                    self.until_addresses_left().await;
-            self.until_drained().await;
-                                    self.until_unused().await;
-                                }
-                                return Err(self.stop(end).await);
-                            }
-                            Ok(()) = health.changed() => {
-                                let now = health.borrow().clone();
-                                if let Health::Unhealthy { output } = now {
-                                    return Err(self.stop_unhealthy(&output).await);
-                                }
-                            }
-                        }
+                exit = shared.runtime.wait(&container) => return exit.map(|exit| ended(&exit)).map_err(failed),
+                end = self.until_shutdown_desired() => {
+                    if matches!(end, TaskOutcome::State(..)) {
+                        self.until_addresses_left().await;
+                        self.until_drained().await;
+                        self.until_unused().await;
+                    }
+                    return Err(self.stop(end).await);
+                }
+                Ok(()) = health.changed() => {
+                    let now = health.borrow().clone();
+                    if let Health::Unhealthy { output } = now {
+                        return Err(self.stop_unhealthy(&output).await);
+                    }
+                }
+            }
         }
     }
 
