@@ -116,7 +116,6 @@ pub(crate) fn track(ctx: &mut PacketContext) -> Result<(), DropReason> {
 
 #[inline(never)]
 #[unsafe(no_mangle)]
-
 extern "C" fn track_flow() -> u32 {
     PacketContext::run(
         #[inline(always)]
@@ -168,6 +167,7 @@ fn slot(ctx: &PacketContext, slots: SlotRange) -> Option<(u32, Slot)> {
     Some((index, maps::slot(index)?))
 }
 
+/// The number in the [`Selection`] of [`select`].
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn select_backend(slot: u32) -> u32 {
@@ -209,7 +209,6 @@ fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selection {
 /// The backend of a connection that was recorded before its target port changed; 0 if there is none.
 #[inline(never)]
 #[unsafe(no_mangle)]
-
 extern "C" fn backend_by_former_target() -> u32 {
     let Some(PacketContext { headers, frontend, .. }) = PacketContext::current() else { return 0 };
     persistence::recorded_backend(headers, frontend, frontend.former_target(headers, &Mac::ZERO).to_ne_bytes())

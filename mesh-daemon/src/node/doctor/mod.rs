@@ -427,10 +427,12 @@ impl Doctor {
             let udp = match liveness {
                 Liveness::Alive => Finding::ok("7946/udp", address.to_string()),
                 Liveness::Suspect => Finding::warning("7946/udp", format!("{address} missed recent probes"), ""),
-                Liveness::Away => Finding::warning(
-                    "7946/udp",
-                    format!("{address} answers no probe: its daemon is stopped and its tasks keep running, or the port is blocked"),
-"start its daemon again, or open the port in both directions",),Liveness::Down => Finding::broken(
+                Liveness::Away => {
+                    let causes = "its daemon is stopped and its tasks keep running, or the port is blocked";
+                    let fix = "start its daemon again, or open the port in both directions";
+                    Finding::warning("7946/udp", format!("{address} answers no probe: {causes}"), fix)
+                }
+                Liveness::Down => Finding::broken(
                     "7946/udp",
                     format!("{address} does not answer"),
                     "check that its daemon is running and the port is open in both directions",
