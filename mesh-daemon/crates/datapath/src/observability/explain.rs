@@ -238,7 +238,10 @@ impl ExplainContext<'_> {
     /// The frame as it would come in.
     fn frame(&self) -> Result<Vec<u8>, ExplainError> {
         match self.entry {
-            Ingress::Uplink(_) => Ok(dissect::build(&self.packet, (dissect::SENDER, dissect::RECEIVER))),
+            Ingress::Uplink(_) => {
+                let config = self.tables.config.get(&0).ok_or(ExplainError::NotConfigured)?;
+                Ok(dissect::build(&self.packet, (dissect::SENDER, config.uplink_mac)))
+            }
             Ingress::Link(ifindex) => {
                 let link = self.tables.links.get(&ifindex);
                 let own = link.map_or(dissect::SENDER, |link| link.mac);
