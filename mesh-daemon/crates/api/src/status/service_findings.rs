@@ -320,7 +320,7 @@ impl Examined<'_> {
             let (missed, bound) = (missed.first()?, listed(bound.iter().map(IpAddr::to_string)));
             let found =
                 format!("{} listens on port {port} only at {bound}, and clients also get {missed}", self.label(task));
-            let all = if missed.is_ipv6() { "[::], which takes both families" } else { "0.0.0.0" };
+            let all = if missed.is_ipv6() { "[::] too" } else { "0.0.0.0" };
             let finding = Finding::warning(CHECK, found, format!("make the program listen on {all}"));
             Some(Finding { level: if taken.is_empty() { Level::Broken } else { Level::Warning }, ..finding })
         })

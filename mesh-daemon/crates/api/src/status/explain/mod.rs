@@ -15,6 +15,7 @@ use jiff::Timestamp;
 use mesh_base::finding::{Finding, Level};
 use mesh_model::inspection::Inspections;
 use mesh_model::service::Protocol;
+use mesh_model::state::TaskState;
 use mesh_store::Tables;
 
 use self::party::Party;
@@ -75,7 +76,23 @@ fn steps(view: &Tables, way: &Way, inspections: &Inspections, flows: &types::Flo
     let tunnels = (way.source.is_none() && view.nodes().len() > 1 || nodes_of(view, way.tasks()).len() > 1)
         .then(|| Finding::ok("tunnels", "no packet was sent: `meshctl doctor` probes the tunnels"));
     let in_tasks = backend(&examined, &way.destination).into_iter().chain(listener(&examined, way));
-    idle.into_iter().chain(way.steps.clone()).chain(in_tasks).chain(drops(way, flows)).chain(tunnels).collect()
+    let outdated = way.source.iter().chain([&way.destination]).filter_map(outdated);
+    idle.into_iter()
+        .chain(outdated)
+        .chain(way.steps.clone())
+        .chain(in_tasks)
+        .chain(drops(way, flows))
+        .chain(tunnels)
+        .collect()
+}
+
+/// The other steps follow the spec, which an unfinished update has not given to all tasks.
+fn outdated(party: &Party) -> Option<Finding> {
+    let mut running = party.tasks.iter().filter(|task| task.status.state == TaskState::Running);
+    let found = format!("not checked: tasks of {} still run in its former networks", party.name());
+    let fix = format!("see `meshctl service ps {}`", party.name());
+    let is_outdated = running.any(|task| task.spec.networks != party.service.spec.networks());
+    is_outdated.then(|| Finding::warning("network", found, fix))
 }
 
 fn backend(examined: &Examined<'_>, destination: &Party) -> Vec<Finding> {
@@ -171,5 +188,14 @@ fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
         let found = format!("not checked: the drops at {}", listed(flows.silent_nodes.keys().cloned()));
         Finding::warning("flows", found, "see `meshctl doctor`")
     });
-    dropped.chain(silent).collect()
+    // The sockets do not tell all, such as whether a listener on `[::]` takes IPv4.
+    let is_asked = |flow: &&types::Flow| {
+        (flow.source.as_str(), flow.destination.as_str()) == (name, way.destination.name())
+            && (way.port.is_none_or(|(_, port)| port == flow.port) || is_at_port(flow))
+    };
+    let refused = flows.flows.iter().filter(is_asked).find(|flow| flow.refused != 0).map(|flow| {
+        let found = format!("its tasks refused connections to {} in the last minute", flow.port_text());
+        Finding::warning("flows", found, "check that the program listens for both IPv4 and IPv6")
+    });
+    dropped.chain(refused).chain(silent).collect()
 }

@@ -217,6 +217,19 @@ async fn what_is_not_known_to_work_does_not_pass() {
         ("web half 80", Level::Warning, "not checked in 1 of its tasks"),
     ];
     swarm.check(&cases).await;
+    let (source, destination, protocol) = ("web".to_owned(), "own".to_owned(), "tcp".to_owned());
+    swarm.flows.flows.push(types::Flow {
+        source,
+        destination,
+        protocol,
+        port: 80,
+        refused: 1,
+        ..types::Flow::default()
+    });
+    swarm.add("moved", &["open"], &none).task().spec.networks.clear();
+    let cases =
+        [("web own 80", Level::Warning, "refused connections"), ("web moved 80", Level::Warning, "former networks")];
+    swarm.check(&cases).await;
     swarm.flows.silent_nodes.insert("node2".to_owned(), String::new());
     swarm.check(&[("web own 80", Level::Warning, "not checked: the drops at node2")]).await;
 }
