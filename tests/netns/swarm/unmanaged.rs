@@ -174,7 +174,12 @@ fn a_node_that_returns_from_a_partition_keeps_the_tasks_that_nothing_has_replace
     let nodes = swarm(2, 1);
     let data = nodes.bed.folder("data").unwrap();
     docker(&nodes, "node update --availability pause node1");
-    create(&nodes, "--name db --hostname db", &data, "echo $HOSTNAME >>/out/log; exec /whoami");
+    create(
+        &nodes,
+        "--name db --hostname db --update-order start-first",
+        &data,
+        "echo $HOSTNAME >>/out/log; exec /whoami",
+    );
     docker(&nodes, &format!("service create -d --name web --hostname web -p {PORT}:{TARGET} {IMAGE}"));
     docker(&nodes, &format!("service create -d --name agent --mode global {IMAGE}"));
     ["db", "web", "agent"].into_iter().for_each(|service| drop(nodes.until_running(0, service, 1).unwrap()));

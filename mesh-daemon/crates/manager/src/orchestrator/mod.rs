@@ -88,7 +88,13 @@ impl Context<'_> {
         "created".clone_into(&mut task.status.message);
         task.status.timestamp = self.now;
         task.job_iteration = service.spec.mode.is_job().then_some(service.spec_version);
-        task.starts_first = starts_first(service);
+        // The user has allowed two writers for an update, not for the return of a node.
+        let mut earlier = self.slots.get(&slot_id).into_iter().flat_map(|slot| &slot.tasks);
+        let follows_lost_writer = earlier.any(|it| {
+            let may_return = it.is_spared() || !slot::is_finished(it) && is_lost(self.view, it);
+            may_return && it.spec.container.writes_shared_files()
+        });
+        task.starts_first = starts_first(service) && !follows_lost_writer;
         if let Some(before) = self.slots.get(&slot_id).and_then(Slot::newest) {
             task.history = restart::inherit(service.spec_version, before, self.now);
         }

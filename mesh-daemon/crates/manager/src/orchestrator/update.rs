@@ -1,6 +1,7 @@
 //! Rolling updates and rollbacks: replaces tasks slot by slot, and acts on the failures that `monitor` counts.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use mesh_model::service::{FailureAction, Service, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
@@ -12,6 +13,9 @@ use super::super::action::Action;
 use super::monitor::{Progress, earlier_failure};
 use super::slot::{Slot, guards_data, is_dirty, is_finished, is_live};
 use super::{Context, Plan, later};
+
+/// The time in which the scheduler looks at a waiting task again, once its predecessor has left it its host ports and resources.
+const SCHEDULE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Advances the service's update, if there is one.
 pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot], progress: Progress, plan: &mut Plan) {
@@ -127,6 +131,10 @@ fn begin(
 ) {
     let width =
         if config.parallelism == 0 { usize::MAX } else { usize::try_from(config.parallelism).unwrap_or(usize::MAX) };
+    let now = context.now;
+    let times = pending.iter().chain(&dirty).filter_map(|slot| unplaced_from(slot, now));
+    times.filter(|from| *from > now).for_each(|from| plan.wake_at(from));
+    let is_unplaced = |slot: &Slot| unplaced_from(slot, now).is_some_and(|from| from <= now);
     let unplaced = pending.iter().filter(|slot| is_unplaced(slot)).count();
     // With `start-first` a failed slot is pending only to stop its old task, should a restart succeed.
     let has_failed = |task: &Arc<Task>| task.starts_first && earlier_failure(service, task).is_some();
@@ -159,12 +167,14 @@ fn begin(
     }
 }
 
-/// Whether the scheduler has found no node for the slot.
-fn is_unplaced(slot: &Slot) -> bool {
+/// From when on the scheduler's verdict counts that no node fits the slot.
+fn unplaced_from(slot: &Slot, now: Timestamp) -> Option<Timestamp> {
     let waits = |task: &Task| task.status.state == TaskState::Pending && !task.status.err.is_empty();
     // A slot with data waits for its node, and others may hold the only other copies.
     let is_free = |task: &Task| is_finished(task) || (waits(task) && !task.spec.container.writes_shared_files());
-    slot.live().any(|task| waits(task)) && slot.tasks.iter().all(|task| is_free(task))
+    let ends = slot.tasks.iter().filter(|task| task.status.state.is_terminal()).map(|task| task.meta.updated_at);
+    let from = ends.filter(|end| *end <= now).max().map_or(now, |end| later(end, SCHEDULE_TIMEOUT));
+    (slot.live().any(|task| waits(task)) && slot.tasks.iter().all(|task| is_free(task))).then_some(from)
 }
 
 /// Stops a slot's old tasks once the new one takes over.

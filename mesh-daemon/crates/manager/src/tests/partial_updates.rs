@@ -79,3 +79,20 @@ fn slots_at_their_limit_of_attempts_are_updated_like_any_other() {
         assert_eq!((world.running().len(), world.update_state()), (running, Some(state)));
     }
 }
+
+#[test]
+fn an_update_of_ports_in_host_mode_takes_one_slot_at_a_time() {
+    use mesh_model::service::{Port, PublishMode};
+    for mode in [ServiceMode::Replicated { replicas: 2 }, ServiceMode::Global] {
+        let mut world = Fixture::new(2);
+        world.with_service(|spec| {
+            let port = Port { published_port: 80, target_port: 80, publish_mode: PublishMode::Host, ..Port::default() };
+            (spec.mode, spec.endpoint.ports) = (mode, vec![port]);
+        });
+        (world.stops_hang, world.last_state) = (true, Some(TaskState::Starting));
+        world.change(image("new"));
+        world.stops_hang = false;
+        world.pass_time(10.0);
+        assert_eq!(world.running().len(), 1, "{:#?}", world.states());
+    }
+}

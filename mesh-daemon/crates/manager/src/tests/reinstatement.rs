@@ -1,6 +1,7 @@
 //! Tests of nodes that return from `Down` with their tasks.
 
 use mesh_model::node::Availability;
+use mesh_model::service::{UpdateConfig, UpdateOrder};
 
 use super::*;
 
@@ -98,4 +99,21 @@ fn a_task_that_a_reboot_has_ended_costs_its_successor_nothing() {
     world.last_state = None;
     world.end(task, TaskState::Failed);
     assert_eq!((world.running().len(), world.tasks().len()), (1, 2), "{:#?}", world.states());
+}
+
+#[test]
+fn the_successor_of_a_lost_writer_never_starts_first() {
+    for mode in [ServiceMode::Replicated { replicas: 1 }, ServiceMode::Global] {
+        let (mut world, task) = on_the_second(|spec| {
+            volume(spec);
+            spec.mode = mode;
+            spec.update = Some(UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::default() });
+        });
+        world.last_state = Some(TaskState::Ready);
+        set_state(&mut world, NodeState::Down);
+        set_state(&mut world, NodeState::Ready);
+        assert_eq!(Vec::from_iter(world.tasks().iter().map(|it| it.starts_first)), [true, false], "{mode:?}");
+        world.pass_time(10.0);
+        assert_eq!(ids(&world), [task]);
+    }
 }
