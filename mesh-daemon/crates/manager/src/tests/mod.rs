@@ -25,7 +25,6 @@ use jiff::Timestamp;
 use mesh_model::clock::Clock;
 use mesh_model::cluster::Cluster;
 use mesh_model::container::Mount;
-use mesh_model::format::FORMAT;
 use mesh_model::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
 use mesh_model::meta::Annotations;
 use mesh_model::network::{Network, NetworkSpec};
@@ -136,11 +135,6 @@ impl Fixture {
     fn on_node(&mut self, number: u128, change: impl Fn(&mut Node)) {
         self.write(|tx| tx.modify::<Node>(NodeId::from_u128(number), &change));
         self.settle();
-    }
-
-    /// Gives the cluster the format of this version.
-    fn raise_format(&mut self) {
-        self.write(|tx| tx.modify::<Cluster>(ClusterId::from_u128(1), |cluster| cluster.raise(FORMAT)));
     }
 
     /// Passes pending store events to the controllers.

@@ -44,7 +44,6 @@ proptest! {
     #[test]
     fn after_everything_the_service_is_as_wanted(steps in proptest::collection::vec(cluster_event(), 1..25)) {
         let mut world = Fixture::new(3);
-        world.raise_format();
 world.with_service(replicas(3));
         let mut wanted = 3;
         for step in steps {

@@ -8,7 +8,6 @@ use super::*;
 /// Two nodes, of which the second has the service's only task; and that task.
 fn on_the_second(change: impl Fn(&mut ServiceSpec)) -> (Fixture, TaskId) {
     let mut world = Fixture::new(2);
-    world.raise_format();
     world.on_node(1, |node| node.spec.availability = Availability::Drain);
     world.with_service(change);
     let task = world.running()[0].id;

@@ -282,7 +282,9 @@ fn the_task_of_another_service_is_awaited_until_its_node_is_down() {
 fn a_global_task_waits_for_the_one_that_its_returning_node_still_runs() {
     let mut world = hanging(|spec| spec.mode = ServiceMode::Global);
     world.on_node(1, |node| node.status.state = NodeState::Down);
-    world.on_node(1, |node| node.status.state = NodeState::Ready);
+    // Drained, so that the task is not reinstated.
+    world.on_node(1, |node| (node.status.state, node.spec.availability) = (NodeState::Ready, Availability::Drain));
+    world.on_node(1, |node| node.spec.availability = Availability::Active);
     assert_eq!((processes(&world), world.on_nodes()), (2, BTreeMap::from([(2, 1)])));
     world.stops_hang = false;
     world.settle();
