@@ -44,6 +44,10 @@ fn a_returning_node_starts_a_successor_after_its_predecessor_has_ended() {
     worker.unplug(&nodes.bed).unwrap();
     let state = format!("node inspect {} --format {{{{.Status.State}}}}", worker.host.name);
     nodes.until("the worker is down", |nodes| Ok(docker(nodes, &state) == "down")).unwrap();
+    // A task that is up to date would be reinstated.
+    for (mode, _) in &folders {
+        docker(&nodes, &format!("service update -d -q --force {mode}"));
+    }
     worker.plug(&nodes.bed).unwrap();
     for (_, out) in &folders {
         assert_log(&nodes, out, "start end start");
