@@ -90,7 +90,8 @@ fn gossip_that_is_blocked_for_udp_alone_is_not_taken_for_stopped_daemons() {
     let nodes = super::swarm(2, 1);
     let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
     nodes.bed.wire.run(["nft", &format!("{chain}; add rule bridge cut frames udp dport 7946 drop")]).unwrap();
-    let is_named = |it: &serde_json::Value| it["check"] == "7946/udp" && it["level"] == "broken";
+    let is_named =
+        |it: &serde_json::Value| it["check"] == "7946/udp" && it.to_string().contains("although its daemon runs");
     nodes
         .until("doctor names the port", |nodes| {
             Ok(nodes.ask(0, "/doctor")?.as_array().into_iter().flatten().any(is_named))

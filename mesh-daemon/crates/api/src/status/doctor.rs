@@ -37,7 +37,8 @@ fn name_blocked_gossip(view: &Tables, findings: &mut [Finding]) {
             finding.found.split_once(" answers no probe").filter(|(it, _)| running.contains(*it))
         {
             let found = format!("{address} answers no probe, although its daemon runs");
-            let blocked = Finding::broken("7946/udp", found, "open the port in both directions");
+            let blocked =
+                Finding::warning("7946/udp", found, "unless it has just joined, open the port in both directions");
             *finding = Finding { node: finding.node.clone(), ..blocked };
         }
     }
