@@ -38,14 +38,18 @@ impl AccessRule {
     }
 
     /// The rule at the published ports of a service in these networks: its own, else what any of their rules allows.
+    /// One that only counts opens nothing beside one in force.
     pub fn at_ports<'a>(service: &Labels, networks: impl Iterator<Item = &'a Labels>) -> Option<Self> {
         let of_networks = || networks.filter_map(|network| Self::in_network(service, network)).reduce(Self::union);
         Self::in_network(service, &Labels::new()).or_else(of_networks)
     }
 
     fn union(mut self, mut other: Self) -> Self {
+        if self.is_audit != other.is_audit {
+            return if self.is_audit { other } else { self };
+        }
         self.sources.append(&mut other.sources);
-        Self { is_audit: self.is_audit && other.is_audit, ..self }
+        self
     }
 
     /// Whether it names a service, or a container with [`CONTAINER_PREFIX`].
@@ -158,8 +162,9 @@ mod tests {
         }
         let (none, other) = (Labels::new(), labels(Some("shop_*"), None));
         assert_eq!(AccessRule::in_network(&labels(None, Some("audit")), &none), None);
-        let at_ports = AccessRule::at_ports(&none, [&network, &none, &other].into_iter());
-        assert_eq!(at_ports.unwrap().to_string(), "mesh.allow-from=proxy,shop_*");
+        let at_ports = |networks: [&Labels; 3]| AccessRule::at_ports(&none, networks.into_iter()).unwrap().to_string();
+        assert_eq!(at_ports([&labels(Some("proxy"), None), &none, &other]), "mesh.allow-from=proxy,shop_*");
+        assert_eq!(at_ports([&network, &other, &network]), "mesh.allow-from=shop_*");
     }
 
     #[test]
