@@ -151,6 +151,10 @@ fn begin(
         old.sort_by_key(|task| task.status.state != TaskState::Running);
         match (config.order, old.split_first()) {
             (_, None) => plan.actions.push(context.fill(service, slot.slot_id)),
+            // One that waits for a node serves nobody, and would start beside its successor.
+            (UpdateOrder::StartFirst, Some((only, []))) if only.status.state < TaskState::Assigned => {
+                plan.actions.push(Action::Replace { old: only.id, new: new(context, TaskState::Running) });
+            }
             (UpdateOrder::StartFirst, Some(_)) => plan.actions.push(Action::Create(new(context, TaskState::Running))),
             (UpdateOrder::StopFirst, Some((first, others))) => {
                 // It stops only once its successor is placed and prepared.

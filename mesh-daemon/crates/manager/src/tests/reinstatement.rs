@@ -116,3 +116,14 @@ fn the_successor_of_a_lost_writer_never_starts_first() {
         assert_eq!(ids(&world), [task]);
     }
 }
+
+#[test]
+fn a_slot_that_is_updated_while_its_node_is_away_gets_one_successor() {
+    let (mut world, _) = on_the_second(|spec| {
+        spec.update = Some(UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::default() });
+    });
+    set_state(&mut world, NodeState::Down);
+    world.change(image("new"));
+    let live = world.tasks().into_iter().filter(|task| task.desired_state <= TaskState::Running);
+    assert_eq!(Vec::from_iter(live.map(|task| task.spec.container.image.clone())), ["new"], "{:#?}", world.states());
+}
