@@ -69,11 +69,13 @@ function prepare(picture) {
     service?.tasks.push(task);
     if (service && !hasEnded(task)) node?.tasks.push(task);
   }
+  const refusing = new Map(picture.flows.filter((it) => it.refused && it.refused >= it.connections).map((it) => [it.to, it]));
   for (const service of picture.services) {
     const isJob = service.mode.endsWith('job'), lacks = service.running < service.desired && !(isJob && service.completed);
-    service.witness = (lacks || isPaused(service)) && service.tasks.find((task) => task.error && task.state !== 'running');
+    service.witness = (lacks || isPaused(service) || isRolling(service)) && service.tasks.find((task) => task.error && task.state !== 'running');
+    service.refusal = service.running > 0 && refusing.get(service.name);
     service.kind = isPaused(service) || (lacks && !service.running && service.witness) ? 'bad'
-      : lacks || isRolling(service) ? 'warn' : service.running ? 'good' : 'idle';
+      : lacks || isRolling(service) || service.refusal ? 'warn' : service.running ? 'good' : 'idle';
     service.count = isJob && !service.running ? `${service.completed} completed` : `${service.running}/${service.desired}`;
     service.note = [service.range?.startsWith('asleep') ? 'asleep' : service.count, service.range?.replace(/^\w+ /, ''), isRolling(service) && 'updating', isPaused(service) && 'paused',
       hasRule(service) && 'rule', service.bytes && `${number(service.bytes)}B/s`].filter(Boolean).join(' · ');
@@ -137,7 +139,8 @@ function showServices(picture) {
 
 function showTrouble({ services, nodes, silent }) {
   const ofServices = services.filter((it) => ['bad', 'warn'].includes(it.kind) && isWanted(it.name)).sort((a, b) => a.kind.localeCompare(b.kind)).map((it) => {
-    const why = it.witness ? `${it.witness.name} ${hasEnded(it.witness) ? 'has ended' : 'waits'}: ${it.witness.error}` : it.update?.message;
+    const why = it.witness ? `${it.witness.name} ${hasEnded(it.witness) ? 'has ended' : 'waits'}: ${it.witness.error}`
+      : it.refusal && !isRolling(it) && !isPaused(it) ? `refuses ${it.refusal.from} at ${it.refusal.port}: see meshctl explain` : it.update?.message;
     return h('li', { class: it.kind }, link('trouble', it, it.name), badge(it.kind, isPaused(it) ? 'paused' : it.count), h('span', {}, why || 'starting'));
   });
   const ofNodes = nodes.filter((node) => node.state !== 'ready' || silent[node.name]).map((node) => (
