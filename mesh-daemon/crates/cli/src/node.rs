@@ -116,7 +116,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
             let drained: types::Drained = client.post(&format!("/mesh/drain?timeout={timeout}&force={force}"), &())?;
             anyhow::ensure!(
                 drained.left.is_empty(),
-                "drain timed out after {timeout} s; tasks still on this node: {}",
+                "drain timed out after {timeout} s; tasks still on this node: {} (`meshctl info` tells whether it reaches a manager)",
                 drained.left.join(", ")
             );
             anyhow::ensure!(

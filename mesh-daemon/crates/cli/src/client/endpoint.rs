@@ -75,6 +75,11 @@ impl Endpoint {
                 Address::Tls(Tls::new(address.trim_end_matches('/'), &folder)?)
             }
             (Some(("tcp" | "http", address)), _) => Address::Tcp(address.to_owned()),
+            (None, _) if host.split_once(':').is_some_and(|(_, ip)| ip.parse::<std::net::IpAddr>().is_ok()) => {
+                bail!(
+                    "invalid host \"{host}\": --host names the daemon; a service gets a line in /etc/hosts by --host-add"
+                )
+            }
             _ => bail!("invalid host \"{host}\": expected unix://PATH, tcp://ADDRESS:PORT or ssh://USER@HOST"),
         };
         Ok(Self { host, address })
