@@ -82,6 +82,12 @@ fn doctor_and_explain_name_the_cause() {
     until_line(&nodes, "doctor", &["web runs different images", "web on node1", "web on node2"]);
     docker(&nodes, "service update -d --update-monitor 30s --args --nmae web");
     assert!(!until_line(&nodes, "doctor", &["web: its update is paused", "non-zero exit", "service rollback web"]));
+
+    let edge = "--name edge --constraint node.hostname==node2 --update-order start-first -p mode=host,target=7000,published=8204";
+    docker(&nodes, &format!("service create -d -q --no-resolve-image {edge} {IMAGE}"));
+    nodes.until_running(0, "edge", 1).unwrap();
+    docker(&nodes, "service update -d --force edge");
+    until_line(&nodes, "doctor", &["edge: its update hangs", "no suitable node", "stop-first"]);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd as _;
 
 use netlink_packet_core::NLM_F_DUMP;
+use netlink_packet_sock_diag::inet::nlas::Nla;
 use netlink_packet_sock_diag::inet::{
     ExtensionFlags, InetRequest, InetResponse, InetResponseHeader, SocketId, StateFlags,
 };
@@ -27,6 +28,8 @@ pub struct Listening {
     pub port: u16,
     /// The number by which its process's descriptor names it.
     pub inode: u64,
+    /// Whether it has `IPV6_V6ONLY`. Only sock_diag(7) tells that.
+    pub is_ipv6_only: bool,
 }
 
 /// States of include/net/tcp_states.h: of a TCP socket that listens, and of a UDP socket without a peer.
@@ -53,7 +56,7 @@ pub fn accepted_connections() -> io::Result<usize> {
     const TCP_LISTEN: u8 = 10;
     // A client that has closed its side may still wait for the answer.
     let states = || StateFlags::LISTEN | StateFlags::ESTABLISHED | StateFlags::CLOSE_WAIT;
-    let sockets = dump(AF_INET, states())?.into_iter().chain(dump(AF_INET6, states())?);
+    let sockets = dump(AF_INET, states())?.into_iter().chain(dump(AF_INET6, states())?).map(|it| it.header);
     let (listeners, open): (Vec<_>, Vec<_>) = sockets.partition(|socket| socket.state == TCP_LISTEN);
     let ports: BTreeSet<_> = listeners.iter().map(|socket| socket.socket_id.source_port).collect();
     let is_own = |id: &SocketId| {
@@ -64,17 +67,18 @@ pub fn accepted_connections() -> io::Result<usize> {
 
 /// The TCP listeners of one address family.
 fn from_sock_diag(table: &'static str, family: u8) -> io::Result<Vec<Listening>> {
-    let listener = |InetResponseHeader { socket_id, inode, .. }| Listening {
+    let listener = |InetResponse { header: InetResponseHeader { socket_id, inode, .. }, nlas }| Listening {
         table,
         address: socket_id.source_address.to_canonical(),
         port: socket_id.source_port,
         inode: inode.into(),
+        is_ipv6_only: nlas.contains(&Nla::SkV6Only(true)),
     };
     Ok(dump(family, StateFlags::LISTEN)?.into_iter().map(listener).collect())
 }
 
 /// TCP sockets, by sock_diag(7).
-fn dump(family: u8, states: StateFlags) -> io::Result<Vec<InetResponseHeader>> {
+fn dump(family: u8, states: StateFlags) -> io::Result<Vec<InetResponse>> {
     let request = SockDiagMessage::InetRequest(InetRequest {
         family,
         protocol: IPPROTO_TCP,
@@ -82,12 +86,11 @@ fn dump(family: u8, states: StateFlags) -> io::Result<Vec<InetResponseHeader>> {
         states,
         socket_id: if family == AF_INET { SocketId::new_v4() } else { SocketId::new_v6() },
     });
-    let header = |answer| {
+    let socket = |answer| {
         let SockDiagMessage::InetResponse(response) = answer else { return None };
-        let InetResponse { header, .. } = *response;
-        Some(header)
+        Some(*response)
     };
-    Ok(NetlinkClient::open(NETLINK_SOCK_DIAG)?.request(request, NLM_F_DUMP)?.into_iter().filter_map(header).collect())
+    Ok(NetlinkClient::open(NETLINK_SOCK_DIAG)?.request(request, NLM_F_DUMP)?.into_iter().filter_map(socket).collect())
 }
 
 /// A socket for whole frames on an interface. It receives those of one type; none if that is 0.
@@ -114,7 +117,7 @@ fn parse(table: &'static str, lines: impl Iterator<Item = String>) -> Vec<Listen
         let (address, port) = words.get(1)?.rsplit_once(':')?;
         let (address, port) = (address_of(address)?, u16::from_str_radix(port, 16).ok()?);
         let waits = *words.get(3)? == if is_tcp { LISTEN } else { UNCONNECTED };
-        waits.then_some(Listening { table, address, port, inode: words.get(9)?.parse().ok()? })
+        waits.then_some(Listening { table, address, port, inode: words.get(9)?.parse().ok()?, is_ipv6_only: false })
     };
     // The first line says what is in which column. Listeners stand before connections, of which there may be a million.
     lines.skip(1).map(row).take_while(|socket| socket.is_some() || !is_tcp).flatten().collect()
@@ -177,7 +180,20 @@ mod tests {
             };
             let found = own(from_sock_diag(table, family).unwrap());
             assert_eq!(found.len(), 1, "{address}");
-            assert_eq!(found, own(from_proc(table)));
+            assert_eq!([Listening { is_ipv6_only: false, ..found[0].clone() }][..], own(from_proc(table)));
+        }
+    }
+
+    #[test]
+    fn a_listener_for_ipv6_alone_is_told_from_one_for_both_families() {
+        for is_ipv6_only in [false, true] {
+            let socket = socket2::Socket::new(socket2::Domain::IPV6, socket2::Type::STREAM, None).unwrap();
+            socket.set_only_v6(is_ipv6_only).unwrap();
+            socket.bind(&"[::]:0".parse::<std::net::SocketAddr>().unwrap().into()).unwrap();
+            socket.listen(1).unwrap();
+            let port = TcpListener::from(socket.try_clone().unwrap()).local_addr().unwrap().port();
+            let all = from_sock_diag("tcp6", AF_INET6).unwrap();
+            assert_eq!(all.iter().find(|it| it.port == port).unwrap().is_ipv6_only, is_ipv6_only);
         }
     }
 
@@ -187,7 +203,10 @@ mod tests {
             [("tcp", TCP, "127.0.0.1", 62_000, 4711), ("udp6", UDP6, "::", 65_535, 4713)]
         {
             let found = parse(table, text.lines().map(str::to_owned));
-            assert_eq!(found, [Listening { table, address: address.parse().unwrap(), port, inode }]);
+            assert_eq!(
+                found,
+                [Listening { table, address: address.parse().unwrap(), port, inode, is_ipv6_only: false }]
+            );
         }
     }
 }

@@ -17,7 +17,7 @@ pub type Inspections = BTreeMap<TaskId, Inspection>;
 pub struct Inspection {
     /// The id of the image that its tag has stood for on that node.
     pub image_id: String,
-    /// Its listening sockets; None if they cannot be read, or are too many to list.
+    /// Its listening sockets; None if they cannot be read, or are too many to list. One that takes both families is listed for each.
     pub listeners: Option<BTreeSet<(Protocol, SocketAddr)>>,
     /// Its processes that the OOM killer has ended.
     pub oom_kills: u64,

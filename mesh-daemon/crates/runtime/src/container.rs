@@ -249,6 +249,9 @@ pub struct Exit {
 }
 
 impl Exit {
+    /// The error of a container that has ended with its node.
+    pub const LOST: &str = "container lost: its shim was killed, or the node was restarted";
+
     const UNSTARTED: &str = "it was stopped before it was started";
 
     /// The end of a container that was only created.

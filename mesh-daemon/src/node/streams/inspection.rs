@@ -1,7 +1,7 @@
 //! Looks into this node's running tasks: which image they have, and where they listen.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
@@ -45,9 +45,11 @@ pub(crate) async fn inspect(runtime: &dyn Runtime) -> Result<Inspections, RpcErr
 
 fn listeners(pid: u32) -> Option<BTreeSet<(Protocol, SocketAddr)>> {
     let all = netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), sockets::listening).ok()?;
-    let socket = |Listening { table, address, port, .. }| {
-        (if table.starts_with("tcp") { Protocol::Tcp } else { Protocol::Udp }, SocketAddr::new(address, port))
+    let socket = |Listening { table, address, port, is_ipv6_only, .. }| {
+        let protocol = if table.starts_with("tcp") { Protocol::Tcp } else { Protocol::Udp };
+        let ipv4 = (address == Ipv6Addr::UNSPECIFIED && !is_ipv6_only).then_some(Ipv4Addr::UNSPECIFIED.into());
+        ipv4.into_iter().chain([address]).map(move |address| (protocol, SocketAddr::new(address, port)))
     };
-    Some(all.into_iter().filter(|it| it.address != RESOLVER).map(socket).collect::<BTreeSet<_>>())
+    Some(all.into_iter().filter(|it| it.address != RESOLVER).flat_map(socket).collect::<BTreeSet<_>>())
         .filter(|it| it.len() <= MAX_LISTENERS)
 }

@@ -5,6 +5,7 @@ pub(crate) mod doctor;
 pub(crate) mod events;
 pub(crate) mod explain;
 pub(crate) mod flows;
+mod listeners;
 pub mod metrics;
 mod service_findings;
 pub(crate) mod system;

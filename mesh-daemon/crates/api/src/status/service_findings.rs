@@ -1,34 +1,37 @@
 //! What is wrong with a service, for `doctor` and `explain`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use mesh_base::access_rule::{ALLOW_LABEL, CONTAINER_PREFIX};
+use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_base::finding::{Finding, Level};
-use mesh_model::id::{NetworkId, NodeId};
+use mesh_model::id::NodeId;
 use mesh_model::inspection::Inspections;
 use mesh_model::node::{Availability, Node, NodeState};
-use mesh_model::service::{Protocol, Service, UpdateState};
+use mesh_model::service::{Service, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_store::{Key, Tables, node_matches};
+use mesh_runtime::Exit;
+use mesh_store::{Key, Tables, is_current, node_matches};
 
 use super::flows::{self, ask_each};
 use crate::swarm::access_rules;
 use crate::swarm::services::task_count;
 use crate::{ApiContext, types};
 
-const CHECK: &str = "service";
+pub(super) const CHECK: &str = "service";
 /// The end of a task counts for so long.
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
 /// So many recent ends in one slot are a crash loop.
 const CRASH_LOOP: usize = 3;
 /// A task without an error may take so long to start.
 const START_TIMEOUT: SignedDuration = SignedDuration::from_mins(1);
+/// The scheduler's verdict on a new task counts after so long: its predecessor may have to make room.
+const PLACEMENT_TIMEOUT: SignedDuration = SignedDuration::from_secs(5);
 /// The target ports of one service that are checked, and the sockets, tasks and images that a finding names.
-const MAX_LISTED: usize = 8;
+pub(super) const MAX_LISTED: usize = 8;
 
 /// A service with what is known of its tasks.
 pub(super) struct Examined<'a> {
@@ -74,7 +77,10 @@ async fn denials(api: &ApiContext, view: &Tables) -> Vec<Finding> {
     if !all.any(|it| it.labels.contains_key(ALLOW_LABEL)) {
         return Vec::new();
     }
-    refusals(&flows::collect(api, nodes_of(view, view.tasks().iter()), Some(flows::RECENT_SECONDS)).await.flows)
+    let mut flows = flows::collect(api, nodes_of(view, view.tasks().iter()), Some(flows::RECENT_SECONDS)).await.flows;
+    let is_removed = |name: &str| !name.contains([':', '(']) && view.services().by_name(name).next().is_none();
+    flows.retain(|flow| !is_removed(&flow.source) && !is_removed(&flow.destination));
+    refusals(&flows)
 }
 
 /// One finding for each destination, so that one busy source hides no other.
@@ -86,10 +92,12 @@ fn refusals(flows: &[types::Flow]) -> Vec<Finding> {
     let more = denied.len().checked_sub(MAX_LISTED).filter(|more| *more > 0);
     let more = more.map(|more| Finding::warning("rule", format!("and {more} more"), "see `meshctl flows --drops`"));
     let finding = |(to, flows): (&String, Vec<&types::Flow>)| {
-        let (first, sources) = (&flows.first()?.source, listed(flows.iter().map(|it| it.source.clone())));
+        let (first, sources) = (flows.first()?, listed(flows.iter().map(|it| it.source.clone())));
         let ports = listed(flows.iter().map(|it| it.port_text()));
         let found = format!("{to} has refused {sources} at {ports} in the last minute");
-        Some(Finding::warning("rule", found, format!("if one should get in, see `meshctl explain {first} {to}`")))
+        let port = if first.port == 0 { String::new() } else { format!(":{}", first.port_text()) };
+        let fix = format!("if one should get in, see `meshctl explain {} {to}{port}`", first.source);
+        Some(Finding::warning("rule", found, if first.source.starts_with('(') { String::new() } else { fix }))
     };
     denied.into_iter().take(MAX_LISTED).filter_map(finding).chain(more).collect()
 }
@@ -108,7 +116,7 @@ pub(super) async fn inspect(api: &ApiContext, nodes: Vec<Arc<Node>>) -> Inspecti
 }
 
 impl Examined<'_> {
-    fn name(&self) -> &str {
+    pub(super) fn name(&self) -> &str {
         &self.service.spec.annotations.name
     }
 
@@ -125,7 +133,7 @@ impl Examined<'_> {
     }
 
     /// As `web.1 on node2`.
-    fn label(&self, task: &Task) -> String {
+    pub(super) fn label(&self, task: &Task) -> String {
         let slot = if task.slot == 0 { String::new() } else { format!(".{}", task.public_slot()) };
         let node = self.node(task).map(|node| format!(" on {}", node.name())).unwrap_or_default();
         format!("{}{slot}{node}", self.name())
@@ -154,9 +162,12 @@ impl Examined<'_> {
     fn crashes(&self) -> usize {
         let count = |tasks: Vec<&Task>| {
             let tasks = tasks.into_iter().filter(|task| task.spec == self.service.spec.task);
+            // What has ended with its node says nothing of the program.
+            let is_lost = |task: &&Task| task.status.err == Exit::LOST && self.is_recent(task.status.timestamp);
+            let lost = tasks.clone().filter(is_lost).count();
             let ended = tasks.clone().filter(|task| self.has_crashed(task) && self.is_recent(task.status.timestamp));
             let inherited = tasks.map(|it| it.history.failures.iter().filter(|(_, at)| self.is_recent(*at)).count());
-            ended.count().max(inherited.max().unwrap_or(0))
+            ended.count().max(inherited.max().unwrap_or(0)).saturating_sub(lost)
         };
         self.slots().map(count).max().unwrap_or(0)
     }
@@ -226,26 +237,12 @@ impl Examined<'_> {
         let was_short =
             witness.is_some_and(|it| it.status.err.contains(": out of memory") && it.spec == self.service.spec.task);
         if running >= expected && !is_looping && !was_short {
-            return self.absence().filter(|_| running == 0);
+            return self.absence().filter(|_| running == 0).or_else(|| self.stall());
         }
-        let is_slow = |task: &&Arc<Task>| {
-            task.desired_state <= TaskState::Complete
-                && !task.status.state.is_terminal()
-                && !self.is_running(task)
-                && self.now.duration_since(task.meta.created_at) > START_TIMEOUT
-        };
-        let (cause, fix) = match (witness, self.all_tasks().find(is_slow)) {
+        let (cause, fix) = match witness {
             _ if !self.service.allocation_error.is_empty() => (self.service.allocation_error.clone(), String::new()),
-            (Some(task), _) => self.cause(task),
-            (None, Some(task)) if task.status.state == TaskState::Starting && task.status.container.is_some() => {
-                let cause = format!("{} is still starting: it has not passed its health check", self.label(task));
-                (cause, "try that command in the task, as with `meshctl exec`".to_owned())
-            }
-            (None, Some(task)) => {
-                let cause = format!("{} is still {}", self.label(task), task.status.state);
-                (cause, format!("see `meshctl service ps {}`", self.name()))
-            }
-            (None, None) => return None,
+            Some(task) => self.cause(task),
+            None => self.slowness(self.starting().find(|task| self.age(task) > START_TIMEOUT)?),
         };
         let has_run = witness.is_none_or(|task| task.status.state != TaskState::Rejected);
         let looping = if is_looping && has_run {
@@ -256,6 +253,54 @@ impl Examined<'_> {
         let found = format!("{}: {running}/{expected} tasks run{looping}; {cause}", self.name());
         let level = if running == 0 || is_looping { Level::Broken } else { Level::Warning };
         Some(Finding { level, ..Finding::warning(CHECK, found, fix) })
+    }
+
+    /// The tasks that are to run, and do not yet.
+    fn starting(&self) -> impl Iterator<Item = &Arc<Task>> {
+        self.all_tasks().filter(|task| {
+            task.desired_state <= TaskState::Complete && !task.status.state.is_terminal() && !self.is_running(task)
+        })
+    }
+
+    fn age(&self, task: &Task) -> SignedDuration {
+        self.now.duration_since(task.meta.created_at)
+    }
+
+    /// Where a task without an error stays, and what to do.
+    fn slowness(&self, task: &Task) -> (String, String) {
+        if task.status.state == TaskState::Starting && task.status.container.is_some() {
+            let cause = format!("{} is still starting: it has not passed its health check", self.label(task));
+            return (cause, "try that command in the task, as with `meshctl exec`".to_owned());
+        }
+        (
+            format!("{} is still {}", self.label(task), task.status.state),
+            format!("see `meshctl service ps {}`", self.name()),
+        )
+    }
+
+    /// A new task that does not start, while the one that it is to replace keeps the count full.
+    pub(super) fn stall(&self) -> Option<Finding> {
+        let is_unplaced = |task: &Task| task.status.state == TaskState::Pending && !task.status.err.is_empty();
+        let is_stalled = |task: &&Arc<Task>| {
+            let mut slot =
+                self.serving().filter(|it| it.slot == task.slot && (it.slot != 0 || it.node_id == task.node_id));
+            let timeout = if is_unplaced(task) && slot.next().is_some() { PLACEMENT_TIMEOUT } else { START_TIMEOUT };
+            self.age(task) > timeout
+        };
+        let task = self.starting().filter(is_stalled).max_by_key(|task| is_unplaced(task))?;
+        let (cause, mut fix) = if task.status.err.is_empty() { self.slowness(task) } else { self.cause(task) };
+        if is_unplaced(task) && task.starts_first && task.status.err.contains("port already in use") {
+            "the old task holds that port: use the update order stop-first".clone_into(&mut fix);
+        }
+        let what =
+            if self.is_updating() { "its update hangs, and the old tasks serve" } else { "a new task does not start" };
+        let level = if self.is_updating() && is_unplaced(task) { Level::Broken } else { Level::Warning };
+        Some(Finding { level, ..Finding::warning(CHECK, format!("{}: {what}; {cause}", self.name()), fix) })
+    }
+
+    fn is_updating(&self) -> bool {
+        let state = self.service.update_status.as_ref().map(|status| status.state);
+        matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted))
     }
 
     /// A service that has no task although it lacks none.
@@ -308,24 +353,6 @@ impl Examined<'_> {
         self.view.nodes().iter().any(is_other).then(|| Finding::warning(CHECK, found, fix))
     }
 
-    /// A task that listens on a port, but not at each address that it has in a network.
-    pub(super) fn other_address(&self, network: NetworkId, protocol: Protocol, port: u16) -> Option<Finding> {
-        self.inspected().find_map(|(task, sockets)| {
-            let bound = sockets.iter().filter(|(kind, at)| (*kind, at.port()) == (protocol, port));
-            let bound = Vec::from_iter(bound.map(|(_, at)| at.ip().to_canonical()));
-            let takes = |at: &IpAddr, own: IpAddr| *at == own || at.is_unspecified() && (at.is_ipv6() || own.is_ipv4());
-            let addresses =
-                task.networks.iter().find(|it| it.network_id == network)?.addresses.iter().map(|it| it.address);
-            let (taken, missed): (Vec<_>, Vec<_>) = addresses.partition(|own| bound.iter().any(|at| takes(at, *own)));
-            let (missed, bound) = (missed.first()?, listed(bound.iter().map(IpAddr::to_string)));
-            let found =
-                format!("{} listens on port {port} only at {bound}, and clients also get {missed}", self.label(task));
-            let all = if missed.is_ipv6() { "[::] too" } else { "0.0.0.0" };
-            let finding = Finding::warning(CHECK, found, format!("make the program listen on {all}"));
-            Some(Finding { level: if taken.is_empty() { Level::Broken } else { Level::Warning }, ..finding })
-        })
-    }
-
     pub(super) fn update(&self) -> Option<Finding> {
         let status = self.service.update_status.as_ref()?;
         let failed = self.all_tasks().filter(|task| self.has_crashed(task)).max_by_key(|task| task.status.timestamp);
@@ -345,10 +372,11 @@ impl Examined<'_> {
             }
             UpdateState::Paused => "update",
             UpdateState::RollbackPaused => "rollback",
-            UpdateState::Updating
-            | UpdateState::Completed
-            | UpdateState::RollbackStarted
-            | UpdateState::RollbackCompleted => return None,
+            UpdateState::Updating | UpdateState::RollbackStarted => {
+                let old = self.serving().filter(|task| !is_current(self.view, self.service, task)).count();
+                return Some(Finding::ok(CHECK, format!("{name} is being updated, with {old} of its old tasks left")));
+            }
+            UpdateState::Completed | UpdateState::RollbackCompleted => return None,
         };
         let fix = format!("deploy a corrected spec, or run `meshctl service rollback {name}`");
         Some(Finding::broken(CHECK, format!("{name}: its {what} is paused{cause}"), fix))
@@ -356,8 +384,7 @@ impl Examined<'_> {
 
     /// Tasks that run different images, outside an update. One tag may stand for other images on other nodes.
     pub(super) fn images(&self) -> Option<Finding> {
-        let state = self.service.update_status.as_ref().map(|status| status.state);
-        if matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted)) {
+        if self.is_updating() {
             return None;
         }
         let mut by_architecture = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
@@ -380,65 +407,10 @@ impl Examined<'_> {
         Some(Finding::warning(CHECK, format!("{} runs different images: {}", self.name(), images.join("; ")), fix))
     }
 
-    /// A service need not listen on each target port, so it is broken only if it listens on none.
-    fn target_ports(&self) -> Option<Finding> {
-        let targets: BTreeSet<_> =
-            self.service.spec.endpoint.ports.iter().map(|it| (it.protocol, it.target_port)).collect();
-        let deaf: Vec<_> =
-            targets.iter().take(MAX_LISTED).filter_map(|(protocol, port)| self.listener(*protocol, *port)).collect();
-        let level = if deaf.len() < targets.len() { Level::Warning } else { Level::Broken };
-        deaf.into_iter().next().map(|finding| Finding { level: finding.level.min(level), ..finding })
-    }
-
     /// The tasks that get connections.
     pub(super) fn serving(&self) -> impl Iterator<Item = &Arc<Task>> {
         self.all_tasks().filter(|task| self.is_running(task) && task.desired_state <= TaskState::Running)
     }
-
-    /// Those whose listeners are known.
-    pub(super) fn inspected(&self) -> impl Iterator<Item = (&Arc<Task>, &BTreeSet<(Protocol, std::net::SocketAddr)>)> {
-        self.serving().filter_map(|task| Some((task, self.inspections.get(&task.id)?.listeners.as_ref()?)))
-    }
-
-    /// A task in which nothing listens on a port.
-    pub(super) fn listener(&self, protocol: Protocol, port: u16) -> Option<Finding> {
-        let is_port = |(kind, at): &&(Protocol, std::net::SocketAddr)| (*kind, at.port()) == (protocol, port);
-        let is_deaf =
-            |(_, sockets): &(_, &BTreeSet<_>)| sockets.iter().filter(is_port).all(|(_, at)| at.ip().is_loopback());
-        let deaf: Vec<_> = self.inspected().filter(is_deaf).collect();
-        let (task, sockets) = deaf.first()?;
-        let more = if deaf.len() > 1 { format!(" and {} more", deaf.len() - 1) } else { String::new() };
-        let is_target =
-            self.service.spec.endpoint.ports.iter().any(|it| (it.protocol, it.target_port) == (protocol, port));
-        let (task, port) = (self.label(task) + &more, format!("{port}/{}", protocol.as_str()));
-        let (found, fix) = if let Some((_, at)) = sockets.iter().find(is_port) {
-            (format!("{task} listens on {port} only at {}", at.ip()), "make the program listen on 0.0.0.0".to_owned())
-        } else if sockets.is_empty() {
-            (
-                format!("nothing listens on {port} in {task}, nor on any port"),
-                match self.name().strip_prefix(CONTAINER_PREFIX) {
-                    Some(name) => format!("see `meshctl logs {name}` on its node"),
-                    None => format!("see `meshctl service logs {}`", self.name()),
-                },
-            )
-        } else {
-            (
-                format!("nothing listens on {port} in {task}; it listens on {}", ports(sockets)),
-                if is_target { "make that the target of the published port" } else { "use that port" }.to_owned(),
-            )
-        };
-        let level = if deaf.len() < self.inspected().count() { Level::Warning } else { Level::Broken };
-        Some(Finding { level, ..Finding::warning(CHECK, found, fix) })
-    }
-}
-
-/// As `8000/tcp, 127.0.0.1:9000/tcp`.
-pub(super) fn ports(sockets: &BTreeSet<(Protocol, std::net::SocketAddr)>) -> String {
-    let text = |(protocol, at): &(Protocol, std::net::SocketAddr)| {
-        let at = if at.ip().is_loopback() { at.to_string() } else { at.port().to_string() };
-        format!("{at}/{}", protocol.as_str())
-    };
-    listed(sockets.iter().map(text))
 }
 
 /// The first few, sorted and each once.

@@ -289,7 +289,7 @@ fn json(path: &Path, value: &impl Serialize) -> Result<Vec<u8>, RuntimeError> {
 
 /// The exit status of a container whose shim is lost.
 pub(super) fn lost(at: Timestamp) -> Exit {
-    let error = Some("container lost: its shim was killed, or the node was restarted".to_owned());
+    let error = Some(Exit::LOST.to_owned());
     Exit { code: 137, oom_killed: false, oom_kills: 0, error, at }
 }
 

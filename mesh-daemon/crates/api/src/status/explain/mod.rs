@@ -15,13 +15,14 @@ use jiff::Timestamp;
 use mesh_base::finding::{Finding, Level};
 use mesh_model::inspection::Inspections;
 use mesh_model::service::Protocol;
-use mesh_model::state::TaskState;
+
 use mesh_store::Tables;
 
 use self::party::Party;
 use self::way::Way;
 use super::flows;
-use super::service_findings::{Examined, inspect, listed, nodes_of, ports};
+use super::listeners::ports;
+use super::service_findings::{Examined, inspect, listed, nodes_of};
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::swarm::problems;
@@ -36,10 +37,7 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
     let view = api.view().await?;
     let (from, to) = (params.get("from").unwrap_or_default(), params.get("to").unwrap_or_default());
     let port = params.get("port").map(parse_port).transpose()?;
-    let source = match Party::find(&view, from) {
-        Err(_) if from == OUTSIDE => None,
-        found => Some(found?),
-    };
+    let source = source(&view, from)?;
     let way = match Way::find(&view, source, to, port) {
         Ok(way) => way,
         Err(dead_end) => return Ok(Json(vec![dead_end])),
@@ -58,6 +56,21 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
         ..Finding::warning("node", problem.message, "see `meshctl doctor`")
     }));
     Ok(Json(findings))
+}
+
+/// None for a client outside the swarm, which an address of no task stands for too.
+fn source(view: &Tables, from: &str) -> Result<Option<Party>, Error> {
+    if let Ok(address) = from.parse() {
+        return Ok(Party::all(view).find(|party| party.network_of(address).is_some()));
+    }
+    Party::find(view, from).map(Some).or_else(|error| {
+        let names = view.services().iter().map(|it| it.spec.annotations.name.clone());
+        match listed(names.filter(|name| name.ends_with(&format!("_{from}")))) {
+            _ if from == OUTSIDE => Ok(None),
+            names if names.is_empty() => Err(error),
+            names => Err(Error::bad(format!("the source needs its full name: {names}"))),
+        }
+    })
 }
 
 fn parse_port(text: &str) -> Result<(Protocol, u16), Error> {
@@ -86,13 +99,16 @@ fn steps(view: &Tables, way: &Way, inspections: &Inspections, flows: &types::Flo
         .collect()
 }
 
-/// The other steps follow the spec, which an unfinished update has not given to all tasks.
+/// The other steps follow the oldest task that serves, which an unfinished update has left with its former networks.
 fn outdated(party: &Party) -> Option<Finding> {
-    let mut running = party.tasks.iter().filter(|task| task.status.state == TaskState::Running);
-    let found = format!("not checked: tasks of {} still run in its former networks", party.name());
-    let fix = format!("see `meshctl service ps {}`", party.name());
-    let is_outdated = running.any(|task| task.spec.networks != party.service.spec.networks());
-    is_outdated.then(|| Finding::warning("network", found, fix))
+    let (name, wanted) = (party.name(), party.service.spec.networks());
+    let found = if party.serving().any(|task| task.spec.networks != party.spec.networks) {
+        format!("the tasks of {name} are in different networks, and only the oldest is checked")
+    } else {
+        format!("{name} still runs in its former networks: its update has not taken effect")
+    };
+    let is_outdated = party.serving().any(|task| task.spec.networks != wanted);
+    is_outdated.then(|| Finding::warning("network", found, "see `meshctl doctor`"))
 }
 
 fn backend(examined: &Examined<'_>, destination: &Party) -> Vec<Finding> {
@@ -112,10 +128,14 @@ fn backend(examined: &Examined<'_>, destination: &Party) -> Vec<Finding> {
     });
     // `doctor` only warns of a service that is meant to have no task.
     let is_absent = status.running_tasks == 0 && !examined.service.is_asleep();
-    let tasks = Finding { level: if is_absent { Level::Broken } else { tasks.level }, ..tasks };
+    // An update that hangs leaves the old tasks to serve.
+    let most = if examined.stall().as_ref() == Some(&tasks) { Level::Warning } else { Level::Broken };
+    let tasks = Finding { level: if is_absent { Level::Broken } else { tasks.level.min(most) }, ..tasks };
     // The tasks that run still serve.
-    let others =
-        [examined.update(), examined.images()].into_iter().flatten().map(|it| Finding { level: Level::Warning, ..it });
+    let others = [examined.update(), examined.images()]
+        .into_iter()
+        .flatten()
+        .map(|it| Finding { level: it.level.min(Level::Warning), ..it });
     [tasks].into_iter().chain(others).map(|finding| Finding { check: "backend".to_owned(), ..finding }).collect()
 }
 
@@ -125,46 +145,28 @@ fn listener(examined: &Examined<'_>, way: &Way) -> Option<Finding> {
         let found = format!("not checked in {unlisted} of its tasks, whose nodes have not listed the sockets");
         Finding::warning("", found, "see `meshctl doctor`")
     });
-    let finding = match (examined.inspected().next(), way.port) {
+    let finding = match (examined.inspected().next(), &way.entrance) {
         (None, _) => unchecked?,
         (Some((_, sockets)), None) if sockets.is_empty() => Finding::warning("", "it listens on no port", ""),
         (Some((_, sockets)), None) if sockets.iter().all(|(_, at)| at.ip().is_loopback()) => {
             Finding::warning("", format!("it listens only on {}", ports(sockets)), "make the program listen on 0.0.0.0")
         }
+        (Some((_, sockets)), None) if sockets.iter().all(|(_, at)| at.is_ipv6() || at.ip().is_loopback()) => {
+            Finding::warning(
+                "",
+                format!("it listens on {} only for IPv6", ports(sockets)),
+                "make the program listen on 0.0.0.0",
+            )
+        }
         (Some((_, sockets)), None) => {
             unchecked.unwrap_or_else(|| Finding::ok("", format!("it listens on {}", ports(sockets))))
         }
-        (Some(_), Some((protocol, port))) => examined
-            .listener(protocol, port)
-            .or_else(|| ipv4_only(examined, protocol, port).filter(|_| way.is_ipv6))
-            .or_else(|| match way.network {
-                Some(network) => examined.other_address(network, protocol, port),
-                None => one_address(examined, protocol, port),
-            })
-            .or(unchecked)
-            .unwrap_or_else(|| Finding::ok("", format!("it listens on {port}/{}", protocol.as_str()))),
+        (Some((task, _)), Some(entrance)) => examined.listener(entrance).or(unchecked).or_else(|| {
+            let (protocol, port) = examined.target(task, entrance)?;
+            Some(Finding::ok("", format!("it listens on {port}/{}", protocol.as_str())))
+        })?,
     };
     Some(Finding { check: "listener".to_owned(), ..finding })
-}
-
-/// A packet keeps its family on the way to a task.
-fn ipv4_only(examined: &Examined<'_>, protocol: Protocol, port: u16) -> Option<Finding> {
-    let is_deaf = examined
-        .inspected()
-        .any(|(_, sockets)| !sockets.iter().any(|(kind, at)| (*kind, at.port()) == (protocol, port) && at.is_ipv6()));
-    let found = format!("it listens on port {port} only for IPv4, and refuses IPv6 clients");
-    is_deaf.then(|| Finding::broken("", found, "make the program listen on [::]"))
-}
-
-/// Only its node knows to which address of a task a published port leads.
-fn one_address(examined: &Examined<'_>, protocol: Protocol, port: u16) -> Option<Finding> {
-    examined.inspected().find_map(|(_, sockets)| {
-        let bound = sockets.iter().filter(|(kind, at)| (*kind, at.port()) == (protocol, port)).map(|(_, at)| at.ip());
-        let only = listed(bound.clone().map(|it| it.to_string()));
-        let found = format!("it listens on port {port} only at {only}, and clients may get another address");
-        let is_limited = !bound.clone().any(|it| it.is_unspecified());
-        is_limited.then(|| Finding::warning("", found, "make the program listen on 0.0.0.0"))
-    })
 }
 
 fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
@@ -175,12 +177,11 @@ fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
         way.network.is_none()
             && published.iter().any(|it| it.published_port == flow.port && it.protocol.as_str() == flow.protocol)
     };
-    let is_own = |flow: &&types::Flow| {
-        flow.source == name
-            && !flow.drops.is_empty()
-            && (flow.destination == way.destination.name() || is_at_port(flow))
+    let is_asked = |flow: &&types::Flow| {
+        let is_port = way.port.is_none_or(|(protocol, port)| (protocol.as_str(), port) == (&flow.protocol, flow.port));
+        flow.source == name && (flow.destination == way.destination.name() && is_port || is_at_port(flow))
     };
-    let dropped = flows.flows.iter().filter(is_own).take(3).map(|flow| {
+    let dropped = flows.flows.iter().filter(is_asked).filter(|flow| !flow.drops.is_empty()).take(3).map(|flow| {
         let found = format!("packets to {} were dropped in the last minute: {}", flow.port_text(), flow.drops_text());
         Finding::warning("flows", found, "see `meshctl flows --drops`")
     });
@@ -188,14 +189,10 @@ fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
         let found = format!("not checked: the drops at {}", listed(flows.silent_nodes.keys().cloned()));
         Finding::warning("flows", found, "see `meshctl doctor`")
     });
-    // The sockets do not tell all, such as whether a listener on `[::]` takes IPv4.
-    let is_asked = |flow: &&types::Flow| {
-        (flow.source.as_str(), flow.destination.as_str()) == (name, way.destination.name())
-            && (way.port.is_none_or(|(_, port)| port == flow.port) || is_at_port(flow))
-    };
+    // The sockets do not tell all, as of a program that has just been restarted.
     let refused = flows.flows.iter().filter(is_asked).find(|flow| flow.refused != 0).map(|flow| {
         let found = format!("its tasks refused connections to {} in the last minute", flow.port_text());
-        Finding::warning("flows", found, "check that the program listens for both IPv4 and IPv6")
+        Finding::warning("flows", found, "see `meshctl flows --drops`")
     });
     dropped.chain(refused).chain(silent).collect()
 }

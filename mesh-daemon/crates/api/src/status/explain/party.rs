@@ -10,8 +10,8 @@ use mesh_model::network::Network;
 use mesh_model::node::NodeState;
 use mesh_model::service::{EndpointMode, Port, Service, ServiceSpec};
 use mesh_model::state::TaskState;
-use mesh_model::task::Task;
-use mesh_store::{Key, Tables};
+use mesh_model::task::{Task, TaskSpec};
+use mesh_store::{Key, Tables, template};
 
 use crate::http::error::Error;
 use crate::http::find_object::find;
@@ -19,6 +19,8 @@ use crate::http::find_object::find;
 pub(super) struct Party {
     pub(super) service: Arc<Service>,
     pub(super) tasks: Vec<Arc<Task>>,
+    /// That of its oldest task that serves, else the service's.
+    pub(super) spec: TaskSpec,
     pub(super) networks: Vec<Arc<Network>>,
     /// Its tasks that run on a node that is not down.
     pub(super) running: usize,
@@ -59,8 +61,14 @@ impl Party {
         let is_down = |id| view.nodes().get(id).is_some_and(|node| node.status.state == NodeState::Down);
         let running =
             tasks.iter().filter(|it| it.status.state == TaskState::Running && !it.node_id.is_some_and(is_down));
-        let networks = service.spec.networks().iter().filter_map(|it| view.networks().get(it.network_id).cloned());
-        Self { running: running.count(), networks: networks.collect(), service, tasks }
+        let oldest = running.clone().filter(|it| is_serving(it)).min_by_key(|it| it.meta.created_at);
+        let spec = oldest.map_or_else(|| template(&service), |task| task.spec.clone());
+        let networks = spec.networks.iter().filter_map(|it| view.networks().get(it.network_id).cloned()).collect();
+        Self { running: running.count(), networks, spec, service, tasks }
+    }
+
+    pub(super) fn serving(&self) -> impl Iterator<Item = &Arc<Task>> {
+        self.tasks.iter().filter(|it| is_serving(it))
     }
 
     /// As flows and rules have it.
@@ -75,7 +83,7 @@ impl Party {
     /// Whether it has a name or alias in a network.
     pub(super) fn is_called(&self, name: &str, network: NetworkId) -> bool {
         let name = name.strip_prefix("tasks.").filter(|_| !self.is_container()).unwrap_or(name);
-        let attached = self.service.spec.networks().iter().filter(|it| it.network_id == network);
+        let attached = self.spec.networks.iter().filter(|it| it.network_id == network);
         let own = self.name().trim_start_matches(CONTAINER_PREFIX);
         let mut names = attached.flat_map(|it| it.aliases.iter().map(String::as_str).chain([own]));
         names.any(|it| it.eq_ignore_ascii_case(name))
@@ -83,7 +91,7 @@ impl Party {
 
     /// Whether a name resolves to it in a network, if no other has it. A host name is one of its tasks.
     pub(super) fn answers_to(&self, name: &str, network: NetworkId) -> bool {
-        let is_host_name = !name.is_empty() && self.service.spec.task.container.hostname.eq_ignore_ascii_case(name);
+        let is_host_name = !name.is_empty() && self.spec.container.hostname.eq_ignore_ascii_case(name);
         self.is_called(name, network) || is_host_name && self.networks.iter().any(|it| it.id == network)
     }
 
@@ -101,4 +109,8 @@ impl Party {
         let all = self.service.endpoint.iter().flat_map(|it| &it.ports).chain(running.flat_map(|it| &it.status.ports));
         all.filter(|port| port.published_port != 0).collect()
     }
+}
+
+fn is_serving(task: &Task) -> bool {
+    task.status.state == TaskState::Running && task.desired_state <= TaskState::Running
 }

@@ -18,6 +18,7 @@ struct Swarm {
     tasks: Vec<Task>,
     inspections: Inspections,
     flows: types::Flows,
+    elapsed: std::time::Duration,
 }
 
 const NETWORKS: [&str; 4] = ["open", "closed", "other", "internal"];
@@ -55,7 +56,8 @@ impl Swarm {
     }
 
     fn listening(&mut self, at: &str) -> &mut Self {
-        let (id, listeners) = (self.task().id, Some([(Protocol::Tcp, at.parse().unwrap())].into()));
+        let (id, listeners) =
+            (self.task().id, Some(at.split(' ').map(|it| (Protocol::Tcp, it.parse().unwrap())).collect()));
         self.inspections.insert(id, Inspection { listeners, ..Inspection::default() });
         self
     }
@@ -98,10 +100,10 @@ impl Swarm {
         let view = self.store().await.view();
         for (question, level, text) in cases {
             let words = Vec::from_iter(question.split(' '));
-            let (source, port) = (Party::find(&view, words[0]).ok(), words.get(2).map(|it| parse_port(it).unwrap()));
+            let (source, port) = (source(&view, words[0]).unwrap(), words.get(2).map(|it| parse_port(it).unwrap()));
             let findings = Way::find(&view, source, words[1], port).map_or_else(
                 |dead_end| vec![dead_end],
-                |way| steps(&view, &way, &self.inspections, &self.flows, Timestamp::UNIX_EPOCH),
+                |way| steps(&view, &way, &self.inspections, &self.flows, Timestamp::UNIX_EPOCH + self.elapsed),
             );
             let says = |it: &Finding| it.level == *level && format!("{} -> {}", it.found, it.fix).contains(text);
             assert!(
@@ -162,12 +164,23 @@ async fn a_way_through_a_published_port_has_its_rule() {
 async fn an_address_is_followed_to_its_owner_in_its_family() {
     let (mut swarm, none) = (Swarm::default(), json!([]));
     swarm.add("good", &["closed"], &none).add("bad", &["closed"], &none).add("far", &["other"], &none);
-    swarm.add("four", &[], &port(8001, "ingress")).add("both", &[], &port(8002, "ingress")).listening("[::]:80");
+    swarm
+        .add("four", &[], &port(8001, "ingress"))
+        .add("both", &[], &port(8002, "ingress"))
+        .listening("0.0.0.0:80 [::]:80");
+    swarm.add("six", &["other"], &port(8006, "ingress")).listening("[::]:80");
     let db = swarm.add("db", &["closed"], &none).task();
     (db.networks[0].addresses, db.service_name) = (vec!["10.0.0.9/24".parse().unwrap()], "db".to_owned());
     let by_task_name = format!("bad {} 80", db.name());
     let cases = [
-        ("outside fd00::1 8001", Level::Broken, "only for IPv4"),
+        ("outside fd00::1 8001", Level::Broken, "refuses IPv6 clients"),
+        ("outside 192.0.2.1 8006", Level::Broken, "refuses IPv4 clients"),
+        ("far six 80", Level::Broken, "only at ::, and clients also get 10.0.0.5"),
+        ("far six", Level::Warning, "only for IPv6"),
+        ("198.51.100.1 four 8001", Level::Ok, "it listens on 80/tcp"),
+        ("10.0.0.9 bad 80", Level::Broken, "does not allow db"),
+        ("far node2 8001", Level::Warning, "resolves node2 to 192.0.2.2"),
+        ("far example.com 443", Level::Warning, "resolved outside"),
         ("outside 192.0.2.1 8001", Level::Ok, "it listens on 80/tcp"),
         ("outside fd00::1 8002", Level::Ok, "it listens on 80/tcp"),
         ("outside 192.0.2.1 8003", Level::Broken, "no service or container publishes 8003/tcp"),
@@ -185,9 +198,11 @@ async fn a_name_is_resolved_as_the_source_does() {
     for name in ["a_db", "b_db", "b_web", "c_web", "container:db"] {
         swarm.add(name, &["open"], &none);
     }
-    swarm.add("named", &["open"], &none).service().spec.task.container.hostname = "Pg".to_owned();
-    swarm.add("pinned", &["open"], &none).service().spec.task.container.hosts = vec!["192.0.2.9 db".to_owned()];
+    swarm.add("named", &["open"], &none).task().spec.container.hostname = "Pg".to_owned();
+    swarm.add("pinned", &["open"], &none).task().spec.container.hosts = vec!["192.0.2.9 db".to_owned()];
+    swarm.add("b_twin", &["open"], &none).task().spec.container.hostname = "web".to_owned();
     let cases = [
+        ("b_twin web 80", Level::Broken, "it calls itself and not b_web"),
         ("b_web db 80", Level::Ok, "the tasks of b_db"),
         ("b_web tasks.db.open 80", Level::Ok, "the tasks of b_db"),
         ("c_web db 80", Level::Warning, "each of a_db, b_db;"),
@@ -226,9 +241,8 @@ async fn what_is_not_known_to_work_does_not_pass() {
         refused: 1,
         ..types::Flow::default()
     });
-    swarm.add("moved", &["open"], &none).task().spec.networks.clear();
-    let cases =
-        [("web own 80", Level::Warning, "refused connections"), ("web moved 80", Level::Warning, "former networks")];
+
+    let cases = [("web own 80", Level::Warning, "refused connections")];
     swarm.check(&cases).await;
     swarm.flows.silent_nodes.insert("node2".to_owned(), String::new());
     swarm.check(&[("web own 80", Level::Warning, "not checked: the drops at node2")]).await;
@@ -252,4 +266,42 @@ async fn a_waiting_task_and_a_rolled_back_update_have_their_causes() {
         ("web back 80", Level::Warning, "its update was rolled back; back.1 on node2: dockerexec: unhealthy"),
     ];
     swarm.check(&cases).await;
+}
+
+#[tokio::test]
+async fn an_update_that_hangs_is_named_and_the_way_is_that_of_the_old_tasks() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    swarm.add("web", &["open"], &none).add("far", &["other"], &none);
+    for (name, state, error) in [("full", TaskState::Pending, "no suitable node"), ("sick", TaskState::Starting, "")] {
+        let old = swarm.add(name, &["open"], &port(8001, "ingress")).task().clone();
+        let mut new = Task { id: TaskId::from_u128(old.id.to_u128() + 100), ..old.clone() };
+        (new.status.state, new.status.err) = (state, error.to_owned());
+        swarm.tasks.push(new);
+        let service = swarm.service();
+        service.spec.task.networks[0].network_id = network_id("other");
+        service.update_status = Some(UpdateStatus::begun(Timestamp::UNIX_EPOCH));
+        let endpoint = service.endpoint.as_mut().unwrap();
+        let former = json!({"spec_version": old.spec_version, "protocol": Protocol::Tcp, "published_port": 8001, "target_port": 80});
+        (endpoint.ports[0].target_port, endpoint.former_targets) = (81, vec![from_value(former).unwrap()]);
+    }
+    swarm.elapsed = std::time::Duration::from_secs(61);
+    let cases = [
+        ("web full 80", Level::Warning, "its update hangs, and the old tasks serve; full.1 on node2: no suitable node"),
+        ("web sick 80", Level::Warning, "its update hangs, and the old tasks serve; sick.1 on node2 is still"),
+        ("web full 80", Level::Warning, "still runs in its former networks"),
+        ("far full 80", Level::Broken, "full is in open, and far is in other"),
+        ("outside full 8001", Level::Warning, "its update hangs"),
+    ];
+    swarm.check(&cases).await;
+}
+
+#[tokio::test]
+async fn power_cuts_are_no_crash_loop() {
+    for (error, level, text) in [(mesh_runtime::Exit::LOST, Level::Ok, "1/1"), ("exit", Level::Broken, "crash loop")] {
+        let mut swarm = Swarm::default();
+        let mut ended = swarm.add("web", &["open"], &json!([])).task().clone();
+        (ended.status.state, ended.status.err) = (TaskState::Failed, error.to_owned());
+        swarm.tasks.extend((1..=3).map(|id| Task { id: TaskId::from_u128(id), ..ended.clone() }));
+        swarm.check(&[("web web 80", level, text)]).await;
+    }
 }

@@ -15,6 +15,7 @@ use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::Tables;
 
+use super::super::listeners::Entrance;
 use super::super::service_findings::{listed, nodes_of};
 use super::party::Party;
 
@@ -26,8 +27,8 @@ pub(super) struct Way {
     pub(super) network: Option<NetworkId>,
     /// The port in the task.
     pub(super) port: Option<(Protocol, u16)>,
-    /// Whether the client connects to an IPv6 address.
-    pub(super) is_ipv6: bool,
+    /// None without a port.
+    pub(super) entrance: Option<Entrance>,
     pub(super) steps: Vec<Finding>,
 }
 
@@ -42,15 +43,26 @@ impl Way {
         let of_task = || view.tasks().iter().find(|task| task.service_id.is_some() && task.name() == to);
         let of_task = || task_address(of_task()?, source.as_ref());
         if let Some(address) = to.parse().ok().or_else(of_task) {
-            let way = Self::to_address(view, source, address, port)?;
-            return Ok(Self { is_ipv6: address.is_ipv6(), ..way });
+            return Self::to_address(view, source, address, port);
         }
         let mut to = to;
         if let Some(source) = &mut source {
-            let mut hosts = source.service.spec.task.container.hosts.iter();
+            let mut hosts = source.spec.container.hosts.iter();
             if let Some(line) = hosts.find(|it| it.split_whitespace().skip(1).any(|it| it.eq_ignore_ascii_case(to))) {
                 let found = format!("not checked: /etc/hosts of {} has {line:?}", source.name());
                 return Err(Finding::warning("dns", found, "name that address"));
+            }
+            if source.spec.container.hostname.eq_ignore_ascii_case(to) && !source.name().eq_ignore_ascii_case(to) {
+                let is_other =
+                    |it: &Party| it.name() != source.name() && source.networks.iter().any(|at| it.is_called(to, at.id));
+                if let Some(other) = Party::all(view).find(is_other) {
+                    let found = format!(
+                        "{to} is the host name of {}, so it calls itself and not {}",
+                        source.name(),
+                        other.name()
+                    );
+                    return Err(Finding::broken("dns", found, "give it another host name"));
+                }
             }
             let is_own = |network: &str| source.networks.iter().any(|it| it.spec.annotations.name == network);
             if let Some((name, network)) = to.rsplit_once('.').filter(|(_, network)| is_own(network)) {
@@ -58,15 +70,32 @@ impl Way {
                 to = name;
             }
         }
-        let (destination, rivals) = resolve(view, source.as_ref(), to).ok_or_else(|| {
+        let Some((destination, rivals)) = resolve(view, source.as_ref(), to) else {
+            if let Some(address) = view.nodes().by_name(to).find_map(|node| node.vteps.first().copied()) {
+                let mut way = Self::to_address(view, source, address, port)?;
+                let found = format!("not checked: whether the client resolves {to} to {address}");
+                way.steps.insert(0, Finding::warning("dns", found, "only the hosts' DNS knows the names of nodes"));
+                return Ok(way);
+            }
             let fix = "see `meshctl service ls`; other names are resolved outside the swarm";
-            Finding::broken("dns", format!("no service has the name or alias {to:?}"), fix)
-        })?;
+            let finding = Finding::broken("dns", format!("no service has the name or alias {to:?}"), fix);
+            let is_network = |name: &str| view.networks().by_name(name).next().is_some();
+            let is_foreign =
+                !to.starts_with("tasks.") && to.rsplit_once('.').is_some_and(|(_, last)| !is_network(last));
+            return Err(Finding { level: if is_foreign { Level::Warning } else { Level::Broken }, ..finding });
+        };
         Ok(Self::new(source, destination, port).by_name(view, to, rivals))
     }
 
-    const fn new(source: Option<Party>, destination: Party, port: Option<(Protocol, u16)>) -> Self {
-        Self { source, destination, network: None, port, is_ipv6: false, steps: Vec::new() }
+    fn new(source: Option<Party>, destination: Party, port: Option<(Protocol, u16)>) -> Self {
+        let mut way = Self { source, destination, network: None, port, entrance: None, steps: Vec::new() };
+        way.enter(None);
+        way
+    }
+
+    fn enter(&mut self, network: Option<NetworkId>) {
+        self.network = network;
+        self.entrance = self.port.map(|(protocol, number)| Entrance::Direct(network, protocol, number));
     }
 
     /// The tasks of both ends.
@@ -113,7 +142,7 @@ impl Way {
             (it.publish_mode == PublishMode::Ingress || is_there(&destination))
                 && it.host_ip.is_none_or(|ip| ip.is_unspecified() || ip == address)
         });
-        let mut way = Self::new(source, destination, port).by_port(view);
+        let mut way = Self::new(source, destination, port).by_port(view, address.is_ipv6());
         if !is_served && way.destination.running != 0 {
             let found = format!("{} does not publish that port at {address}", way.destination.name());
             way.steps.push(Finding::broken("port", found, "use an address at which it does"));
@@ -141,17 +170,18 @@ impl Way {
             return Err(Finding::broken("network", format!("{owner}, which {from} is not in"), fix));
         }
         let steps = vec![Finding::ok("network", owner), rule(from, &destination, std::slice::from_ref(network))];
-        Ok(Self { network: Some(network.id), steps, ..Self::new(source, destination, port) })
+        let mut way = Self { steps, ..Self::new(source, destination, port) };
+        way.enter(Some(network.id));
+        Ok(way)
     }
 
     /// Through a network. `rivals` get the name too.
     fn by_name(mut self, view: &Tables, to: &str, rivals: Vec<String>) -> Self {
-        let (Some(source), destination) = (&self.source, &self.destination) else { return self.by_port(view) };
+        let (Some(source), destination) = (&self.source, &self.destination) else { return self.by_port(view, false) };
         let (from, name) = (source.name(), destination.name());
         let shared = source.networks.iter().filter(|it| !it.is_host() && destination.networks.contains(it));
-        let network = shared.min_by_key(|it| !destination.answers_to(to, it.id));
+        let network = shared.clone().min_by_key(|it| !destination.answers_to(to, it.id));
         if let Some(network) = network {
-            self.network = Some(network.id);
             let both = Finding::ok("network", format!("both are in {}", network.spec.annotations.name));
             self.steps = vec![dns(from, destination, network.id, to, rivals), both];
         } else {
@@ -161,9 +191,12 @@ impl Way {
             let is_target = published.iter().any(|it| self.port == Some((it.protocol, it.target_port)));
             if !is_target && published.iter().any(|it| is_at(it, self.port)) {
                 self.steps.push(Finding::warning("network", found, "call the published port at the address of a node"));
-                return self.by_port(view);
+                return self.by_port(view, false);
             }
             let fix = match destination.networks.iter().find(|network| !network.is_host()) {
+                _ if source.networks.iter().any(|it| it.is_host()) => {
+                    format!("publish a port of {name}, and call that at the address of a node")
+                }
                 Some(network) => format!("add {from} to the network {}", network.spec.annotations.name),
                 None => "put both into an overlay network, or use a published port".to_owned(),
             };
@@ -171,7 +204,13 @@ impl Way {
         }
         // The rule of the network that the advice names would be the next obstacle.
         let next = network.or_else(|| destination.networks.iter().find(|network| !network.is_host()));
-        let within = next.map(|it| rule(from, destination, std::slice::from_ref(it)));
+        let rule_in = |network| rule(from, destination, std::slice::from_ref(network));
+        let mut within = next.map(rule_in);
+        let open = shared.clone().find(|it| rule_in(it).level == Level::Ok);
+        if let Some((denial, open)) = within.as_mut().filter(|it| it.level != Level::Ok).zip(open) {
+            denial.fix =
+                format!("call {name}.{}, in a network that allows it; or, {}", open.spec.annotations.name, denial.fix);
+        }
         let is_open = within.as_ref().is_none_or(|it| it.level == Level::Ok);
         self.steps.extend(within.filter(|_| network.is_some() || !is_open));
         let at_ports = rule(from, destination, &destination.networks);
@@ -179,11 +218,13 @@ impl Way {
             let found = format!("at the published ports of {name}, {}", at_ports.found);
             self.steps.push(Finding::warning("rule", found, at_ports.fix));
         }
+        self.enter(network.map(|it| it.id));
         self
     }
 
     /// Through a published port, which is replaced by its target.
-    fn by_port(mut self, view: &Tables) -> Self {
+    fn by_port(mut self, view: &Tables, is_ipv6: bool) -> Self {
+        self.entrance = None;
         let (destination, wanted) = (&self.destination, self.port.take());
         let (name, published) = (destination.name(), destination.published());
         let fitting = published.iter().filter(|it| wanted.is_none() || is_at(it, wanted));
@@ -199,6 +240,7 @@ impl Way {
             return self;
         };
         self.port = Some((port.protocol, port.target_port));
+        self.entrance = Some(Entrance::Published { port: (*port).clone(), is_ipv6 });
         let number = port.published_port;
         let place = match (port.host_ip.filter(|ip| !ip.is_unspecified()), port.publish_mode) {
             (Some(address), _) => format!(" at {address}"),
