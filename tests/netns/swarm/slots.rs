@@ -55,6 +55,21 @@ fn a_returning_node_starts_a_successor_after_its_predecessor_has_ended() {
 }
 
 #[test]
+fn a_task_that_starts_first_waits_for_a_writer_that_stops() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let out = nodes.bed.folder("out").unwrap();
+    create(&nodes, "--name db --update-order start-first", &out, SLOW_TO_STOP);
+    nodes.until_running(0, "db", 1).unwrap();
+    docker(&nodes, "service scale -d db=0");
+    nodes
+        .until("it is to stop", |nodes| Ok(docker(nodes, "service ps -q -f desired-state=running db").is_empty()))
+        .unwrap();
+    docker(&nodes, "service scale -d db=1");
+    assert_log(&nodes, &out, "start end start");
+}
+
+#[test]
 fn a_slot_stays_with_its_data_or_says_where_that_is() {
     let _turn = turn();
     let nodes = swarm(2, 1);

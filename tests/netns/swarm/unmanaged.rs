@@ -138,6 +138,29 @@ fn a_node_restarts_its_tasks_while_the_manager_is_away_and_that_keeps_them() {
 }
 
 #[test]
+fn a_node_starts_the_successor_of_a_task_that_a_dead_manager_has_stopped() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 1);
+    let options = format!("--hostname old --stop-grace-period 5s -p {PORT}:{TARGET} --constraint node.role==worker");
+    let deaf = format!("service create -d --name web {options}");
+    let deaf = deaf.split(' ').chain(["--entrypoint", "sh", IMAGE, "-c", "trap '' TERM; /whoami; exit"]);
+    nodes.docker(0, &deaf.collect::<Vec<_>>()).unwrap();
+    until_served_by(&nodes, 1, &["old"]);
+    docker(&nodes, "service update -d --hostname new web");
+    let waits = |nodes: &Nodes| Ok(nodes.docker(1, &["ps", "-aq"])?.lines().count() == 2);
+    nodes.until("the successor is prepared", waits).unwrap();
+    nodes.nodes[0].power_off(&nodes.bed).unwrap();
+    until_served_by(&nodes, 1, &["new"]);
+    assert!(nodes.nodes[1].current_log().unwrap().contains("starting a successor"));
+
+    let successor = nodes.docker(1, &["ps", "-q"]).unwrap();
+    nodes.nodes[0].plug(&nodes.bed).unwrap();
+    nodes.nodes[0].start().unwrap();
+    until_served_by(&nodes, 0, &["new"]);
+    assert_eq!(nodes.docker(1, &["ps", "-q"]).unwrap(), successor);
+}
+
+#[test]
 fn a_node_that_is_cut_off_restarts_no_writer_that_the_managers_replace() {
     let _turn = turn();
     let nodes = swarm(2, 1);

@@ -222,6 +222,8 @@ impl Agent {
             if is_adopted {
                 gossip_state.stopped.extend(peers.report(&running.assignments, &linked));
             }
+            let started = linked.iter().filter(|(_, it)| it.ready && !standing.has_session);
+            gossip_state.started.extend(started.map(|(task, _)| *task));
             names.follow(&running.assignments, &gossip_state, &linked, applied_version.has(running.version));
             let assignments = running.in_force(standing);
             let is_known = running.fresh || !running.assignments.members.is_empty();

@@ -134,7 +134,7 @@ pub(super) fn desired(
     for assigned in assignments.tasks.values().filter(|assigned| !is_known(assigned.task.id)) {
         if let Some(linked) = links.get(&assigned.task.id) {
             let serves =
-                linked.ready && (assigned.task.desired_state == TaskState::Running || assigned.task.is_spared());
+                linked.ready && (assigned.task.desired_state <= TaskState::Running || assigned.task.is_spared());
             let backend = own_backend(&assigned.task, facts.node, serves);
             endpoints(&backend, false, Some(linked), assignments, &made, &mut desired.endpoints);
         }

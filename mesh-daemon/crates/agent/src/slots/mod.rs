@@ -43,9 +43,23 @@ impl Slots {
         }
     }
 
-    /// Records a task that starts first, regardless of others.
-    pub(super) fn occupy(&self, task: TaskId, name: &str, places: Places) {
-        self.0.send_modify(|all| all.insert(task, slot_of(name), places, Phase::Started));
+    /// Occupies a slot beside the task that serves there. That is no reason to write beside one that stops, as after a scaling.
+    pub(super) async fn enter_first(&self, task: TaskId, name: &str, places: Places, waits: impl Fn(TaskId)) {
+        let (mut changes, mut told, slot) = (self.0.subscribe(), None, slot_of(name));
+        loop {
+            let Some(before) = changes.borrow_and_update().stopping_writer(task, slot, &places) else { break };
+            if told.replace(before) != Some(before) {
+                waits(before);
+            }
+            // Cannot fail: `self` owns the sender.
+            let _changed = changes.changed().await;
+        }
+        self.0.send_modify(|all| all.insert(task, slot, places, Phase::Started));
+    }
+
+    /// Whether a task follows one of this node, and no other is to run in its slot here.
+    pub(super) fn is_successor(&self, task: TaskId) -> bool {
+        self.0.borrow().is_successor(task)
     }
 
     /// Notes which tasks are wanted. Call it before their runners learn of the same assignments.

@@ -122,6 +122,23 @@ impl Occupants {
         self.intents.get(&task).is_some_and(|intent| intent.course.is_to_run())
     }
 
+    /// Whether this node has an earlier task of this one's slot, and no other that is to run there.
+    pub(super) fn is_successor(&self, task: TaskId) -> bool {
+        let Some(own) = self.intents.get(&task) else { return false };
+        let others = self
+            .intents
+            .iter()
+            .filter(|(other, its)| **other != task && (its.service, its.slot) == (own.service, own.slot));
+        others.clone().next().is_some() && others.map(|(_, its)| its.course).all(|course| course == Course::Unwanted)
+    }
+
+    /// A task of this slot that is told to stop, and may still write.
+    pub(super) fn stopping_writer(&self, task: TaskId, slot: &str, places: &Places) -> Option<TaskId> {
+        let mut others =
+            self.containers.iter().filter(|(other, it)| **other != task && !it.has_ended() && it.slot == slot);
+        others.find(|(other, it)| !self.is_to_run(**other) && it.places.overlap(places)).map(|(other, _)| *other)
+    }
+
     /// A task that keeps this one out of its slot or its places.
     pub(super) fn in_the_way(&self, task: TaskId, slot: &str, places: &Places) -> Option<TaskId> {
         let own = self.intents.get(&task);

@@ -212,7 +212,7 @@ impl TaskRunner {
             let is_due = self.assigned()?.task.desired_state >= TaskState::Running;
             let is_free = is_due && self.enter_slot(&assigned).now_or_never().transpose()?.is_some();
             let kept = permit.take().filter(|_| is_free);
-            self.until_desired(|command| command >= TaskState::Running).await?;
+            self.until_start_due().await?;
             self.enter_slot(&assigned).await?;
             if kept.is_none() {
                 self.until_data(TaskState::Ready).await?;

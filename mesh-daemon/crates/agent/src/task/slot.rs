@@ -60,17 +60,20 @@ impl TaskRunner {
     /// Waits until the slot's earlier tasks have no processes on this node.
     pub(super) async fn enter_slot(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
         let (shared, name, places) = (Arc::clone(&self.shared), assigned.task.name(), self.places.clone());
-        if assigned.task.starts_first {
-            shared.slots.occupy(self.id, &name, places);
-            return Ok(());
-        }
         let (id, ready) = (self.id, self.status(TaskState::Ready, "prepared", "", 0));
         let waits = |before| {
             let err = format!("{WAITS_FOR_TASK} {before} to end");
             shared.reporter.put(id, TaskStatus { err, ..ready.clone() });
         };
+        let entered = async {
+            if assigned.task.starts_first {
+                shared.slots.enter_first(id, &name, places, waits).await;
+            } else {
+                shared.slots.enter(id, &name, &places, waits).await;
+            }
+        };
         tokio::select! {
-            () = shared.slots.enter(id, &name, &places, waits) => Ok(()),
+            () = entered => Ok(()),
             end = self.until_shutdown_desired() => Err(end),
         }
     }

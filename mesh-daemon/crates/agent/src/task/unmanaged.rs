@@ -1,4 +1,4 @@
-//! Restarts the container of a task that has ended while no manager can replace it.
+//! Restarts the container of a task that has ended while no manager can replace it, and starts a successor that waits for one.
 //!
 //! The task keeps its id and addresses, so the managers find it running when they return. If they have replaced it, it stops as any other.
 
@@ -85,6 +85,30 @@ impl TaskRunner {
                 let _refused = shared.payloads.of(&spec, |_| {}).await;
             }
             std::future::pending().await
+        }
+    }
+
+    /// Waits until the managers tell a prepared task to start. If they have stopped its predecessor here and are then away, the node
+    /// does that, unless the task writes files: only they know who else does.
+    pub(super) async fn until_start_due(&mut self) -> Result<(), TaskOutcome> {
+        let prepared_at = Instant::now();
+        loop {
+            if let Ok(told) = timeout(POLL_INTERVAL, self.until_desired(|command| command >= TaskState::Running)).await
+            {
+                return told;
+            }
+            let task = &self.assigned()?.task;
+            let is_safe =
+                !task.spec.container.writes_shared_files() && task.job_iteration.is_none() && !task.is_restored;
+            let is_due = is_safe
+                && (task.history.restarts == 0 || prepared_at.elapsed() >= task.spec.restart.delay)
+                && self.shared.snapshot.is_unmanaged_for(UNMANAGED_TIMEOUT)
+                && !*self.shared.draining.borrow()
+                && self.shared.slots.is_successor(self.id);
+            if is_due {
+                tracing::warn!(task = task.name(), "starting a successor, because no manager is reachable");
+                return Ok(());
+            }
         }
     }
 
