@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use mesh_base::cidr::Cidr;
 use mesh_model::assignment::Assignments;
-
 use mesh_model::service::{Port, PublishMode, port_label};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -25,6 +24,8 @@ pub(super) enum HostPorts {
     Served,
     /// A service has its first task here, which does not run yet.
     Starting,
+    /// An update has stopped a service's task here, and its successor does not run yet.
+    Updated,
     /// A service has had a task here, and none of them serves.
     Lost,
 }
@@ -43,11 +44,14 @@ impl HostPorts {
         let runs = |task: &Task| task.status.state == TaskState::Running || started.contains(&task.id);
         let serves = |task: &Task| is_wanted(task) && runs(task) && !stopped.contains(&task.id);
         let state = |task: &&Task| {
-            let mut own = tasks.iter().filter(|other| other.service_id == task.service_id);
-            if own.clone().any(|it| serves(it)) {
+            let own = || tasks.iter().filter(|other| other.service_id == task.service_id);
+            let has_run = || own().filter(|it| it.status.state >= TaskState::Running);
+            if own().any(|it| serves(it)) {
                 Self::Served
-            } else if own.any(|it| it.status.state >= TaskState::Running) {
+            } else if has_run().any(|it| it.spec_version == task.spec_version) {
                 Self::Lost
+            } else if has_run().next().is_some() {
+                Self::Updated
             } else {
                 Self::Starting
             }
@@ -75,7 +79,11 @@ impl Losses {
         self.times.extend((self.is_lost && !was_lost).then_some(now));
         self.times.drain(..self.times.len().saturating_sub(MAX_LOSSES));
         self.times.retain(|at| now - *at < LOSS_MEMORY);
-        self.is_lost || self.times.len() == MAX_LOSSES
+        // An update is no crash, and may mend those before it.
+        if ports == HostPorts::Updated {
+            self.times.clear();
+        }
+        ports >= HostPorts::Updated || self.times.len() == MAX_LOSSES
     }
 }
 
@@ -86,4 +94,15 @@ fn a_port_that_keeps_getting_lost_counts_as_lost_until_that_is_long_ago() {
     let steps = [(0, Starting), (1, Lost), (2, Served), (3, Lost), (4, Served), (5, Lost), (6, Served), (122, Served)];
     let seen = steps.map(|(seconds, ports)| losses.follow(ports, start + Duration::from_secs(seconds)));
     assert_eq!(seen, [false, true, false, true, false, true, true, false]);
+}
+
+#[test]
+fn a_port_is_missing_during_an_update_and_no_longer() {
+    use HostPorts::{Lost, Served, Updated};
+    let (mut losses, now) = (Losses::default(), Instant::now());
+    let crashes = [Lost, Served, Lost, Served, Lost, Served].map(|ports| losses.follow(ports, now));
+    assert!(crashes[5]);
+    for _ in 0..=MAX_LOSSES {
+        assert_eq!([Updated, Served].map(|ports| losses.follow(ports, now)), [true, false]);
+    }
 }
