@@ -202,6 +202,9 @@ enum Present {
 
 fn enforcement(client: &Client) -> Result<BTreeMap<String, Present>> {
     let networks: Vec<Network> = client.get("/networks")?;
+    // Rules have no effect in the host's network.
+    let is_overlay = |id: &str| networks.iter().any(|it| it.id == id && it.driver != "host");
+    let can_have_rule = |it: &Service| it.spec.task_template.networks.iter().all(|at| is_overlay(&at.target));
     let networks: BTreeMap<_, _> = networks.iter().filter_map(|it| Some((&it.id, it.labels.as_ref()?))).collect();
     let present = |Service { spec, .. }: Service| {
         let own = spec.task_template.networks.iter().filter_map(|it| networks.get(&it.target).copied());
@@ -212,7 +215,7 @@ fn enforcement(client: &Client) -> Result<BTreeMap<String, Present>> {
         };
         (spec.name, present)
     };
-    Ok(client.get::<Vec<Service>>("/services")?.into_iter().map(present).collect())
+    Ok(client.get::<Vec<Service>>("/services")?.into_iter().filter(can_have_rule).map(present).collect())
 }
 
 /// A service that is open so far gets its rule in audit mode. The commands for the others are comments.

@@ -58,6 +58,8 @@ function allowed(service) {
   return RULE in service.labels ? text(service.labels) : service.networks.map((it) => `in ${it.name}: ${text(it.labels)}`).join('; ');
 }
 
+const isAudited = (service) => allowed(service).split('; ').every((it) => /(\(audit\)|: all)$/.test(it));
+
 // Links the objects, and finds for each service its state and the task that tells why.
 function prepare(picture) {
   picture.nodeOf = new Map(picture.nodes.sort(byName).map((node) => [node.id, Object.assign(node, { tasks: [] })]));
@@ -69,7 +71,7 @@ function prepare(picture) {
     service?.tasks.push(task);
     if (service && !hasEnded(task)) node?.tasks.push(task);
   }
-  const refusing = new Map(picture.flows.filter((it) => it.refused && it.refused >= it.connections).map((it) => [it.to, it]));
+  const refusing = new Map(picture.flows.filter((it) => it.refused && 10 * it.refused >= it.connections).map((it) => [it.to, it]));
   for (const service of picture.services) {
     const isJob = service.mode.endsWith('job'), lacks = service.running < service.desired && !(isJob && service.completed);
     service.witness = (lacks || isPaused(service) || isRolling(service)) && service.tasks.find((task) => task.error && task.state !== 'running');
@@ -78,7 +80,7 @@ function prepare(picture) {
       : lacks || isRolling(service) || service.refusal ? 'warn' : service.running ? 'good' : 'idle';
     service.count = isJob && !service.running ? `${service.completed} completed` : `${service.running}/${service.desired}`;
     service.note = [service.range?.startsWith('asleep') ? 'asleep' : service.count, service.range?.replace(/^\w+ /, ''), isRolling(service) && 'updating', isPaused(service) && 'paused',
-      hasRule(service) && 'rule', service.bytes && `${number(service.bytes)}B/s`].filter(Boolean).join(' · ');
+      hasRule(service) && (isAudited(service) ? 'audit' : 'rule'), service.bytes && `${number(service.bytes)}B/s`].filter(Boolean).join(' · ');
   }
   return picture;
 }
