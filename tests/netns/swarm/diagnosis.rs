@@ -1,8 +1,11 @@
 //! Everyday mistakes in services, each explained by one command.
 
-use super::access::{meshctl, until_line};
+use harness::Transport;
+use harness::clients::ask;
+
+use super::access::{meshctl, task, until_line};
 use super::slots::docker;
-use super::{IMAGE, swarm, turn};
+use super::{IMAGE, TARGET, swarm, turn};
 
 const STACK: &str = r#"
 x-once: &once {restart_policy: {condition: none}}
@@ -88,6 +91,27 @@ fn doctor_and_explain_name_the_cause() {
     nodes.until_running(0, "edge", 1).unwrap();
     docker(&nodes, "service update -d --force edge");
     until_line(&nodes, "doctor", &["edge: its update hangs", "no suitable node", "stop-first"]);
+}
+
+#[test]
+fn doctor_names_an_unpublished_port_that_refuses_and_a_program_that_hangs() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    docker(&nodes, "network create -d overlay net");
+    let (client, _server) = (task(&nodes, "web", 0, ""), task(&nodes, "db", 0, ""));
+    let vip = nodes.docker(0, &["service", "inspect", "db", "-f", "{{(index .Endpoint.VirtualIPs 0).Addr}}"]).unwrap();
+    let vip: std::net::IpAddr = vip.split('/').next().unwrap().parse().unwrap();
+    nodes.until("db answers", |_| Ok(ask(&client, Transport::Tcp, vip, TARGET).is_ok())).unwrap();
+    assert!(ask(&client, Transport::Tcp, vip, 5432).is_err());
+    until_line(&nodes, "doctor", &["web was refused", "nothing listens on 5432/tcp in db.1", "7000/tcp"]);
+
+    let container = docker(&nodes, "ps -q -f name=db");
+    docker(&nodes, &format!("kill -s STOP {container}"));
+    assert!(ask(&client, Transport::Tcp, vip, TARGET).is_err());
+    for line in ["doctor", "explain web db:7000"] {
+        until_line(&nodes, line, &["db.1 on node1 hangs", "wait to be accepted at 7000/tcp"]);
+    }
+    docker(&nodes, &format!("kill -s CONT {container}"));
 }
 
 #[test]

@@ -176,8 +176,7 @@ mod tests {
 
     fn taken(tasks: &[(Protocol, u16)], table: &'static str, socket: u16) -> UsedPorts {
         // No process has the socket of this number.
-        let sockets =
-            vec![Listening { table, address: [0; 4].into(), port: socket, inode: u64::MAX, is_ipv6_only: false }];
+        let sockets = vec![Listening::new(table, [0; 4].into(), socket, u64::MAX)];
         UsedPorts { tasks: tasks.iter().copied().collect(), sockets, ..UsedPorts::default() }
     }
 

@@ -30,6 +30,16 @@ pub struct Listening {
     pub inode: u64,
     /// Whether it has `IPV6_V6ONLY`. Only sock_diag(7) tells that.
     pub is_ipv6_only: bool,
+    /// The connections that wait to be accepted, by sock_diag(7) too.
+    pub backlog: u32,
+}
+
+impl Listening {
+    /// One of which no more is known.
+    #[must_use]
+    pub const fn new(table: &'static str, address: IpAddr, port: u16, inode: u64) -> Self {
+        Self { table, address, port, inode, is_ipv6_only: false, backlog: 0 }
+    }
 }
 
 /// States of include/net/tcp_states.h: of a TCP socket that listens, and of a UDP socket without a peer.
@@ -67,12 +77,13 @@ pub fn accepted_connections() -> io::Result<usize> {
 
 /// The TCP listeners of one address family.
 fn from_sock_diag(table: &'static str, family: u8) -> io::Result<Vec<Listening>> {
-    let listener = |InetResponse { header: InetResponseHeader { socket_id, inode, .. }, nlas }| Listening {
+    let listener = |InetResponse { header: InetResponseHeader { socket_id, inode, recv_queue, .. }, nlas }| Listening {
         table,
         address: socket_id.source_address.to_canonical(),
         port: socket_id.source_port,
         inode: inode.into(),
         is_ipv6_only: nlas.contains(&Nla::SkV6Only(true)),
+        backlog: recv_queue,
     };
     Ok(dump(family, StateFlags::LISTEN)?.into_iter().map(listener).collect())
 }
@@ -117,7 +128,7 @@ fn parse(table: &'static str, lines: impl Iterator<Item = String>) -> Vec<Listen
         let (address, port) = words.get(1)?.rsplit_once(':')?;
         let (address, port) = (address_of(address)?, u16::from_str_radix(port, 16).ok()?);
         let waits = *words.get(3)? == if is_tcp { LISTEN } else { UNCONNECTED };
-        waits.then_some(Listening { table, address, port, inode: words.get(9)?.parse().ok()?, is_ipv6_only: false })
+        waits.then_some(Listening::new(table, address, port, words.get(9)?.parse().ok()?))
     };
     // The first line says what is in which column. Listeners stand before connections, of which there may be a million.
     lines.skip(1).map(row).take_while(|socket| socket.is_some() || !is_tcp).flatten().collect()
@@ -203,10 +214,7 @@ mod tests {
             [("tcp", TCP, "127.0.0.1", 62_000, 4711), ("udp6", UDP6, "::", 65_535, 4713)]
         {
             let found = parse(table, text.lines().map(str::to_owned));
-            assert_eq!(
-                found,
-                [Listening { table, address: address.parse().unwrap(), port, inode, is_ipv6_only: false }]
-            );
+            assert_eq!(found, [Listening::new(table, address.parse().unwrap(), port, inode)]);
         }
     }
 }

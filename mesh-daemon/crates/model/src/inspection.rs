@@ -19,6 +19,8 @@ pub struct Inspection {
     pub image_id: String,
     /// Its listening sockets; None if they cannot be read, or are too many to list. One that takes both families is listed for each.
     pub listeners: Option<BTreeSet<(Protocol, SocketAddr)>>,
+    /// The TCP ports at which connections wait to be accepted, and their number.
+    pub backlogs: BTreeMap<u16, u32>,
     /// Its processes that the OOM killer has ended.
     pub oom_kills: u64,
 }

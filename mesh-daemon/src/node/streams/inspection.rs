@@ -19,6 +19,8 @@ const MAX_LISTENERS: usize = 64;
 /// The containers whose statistics are read at once, and the time for all. The others count as without a kill.
 const MAX_IN_FLIGHT: usize = 8;
 const STATS_TIMEOUT: Duration = Duration::from_millis(500);
+/// A backlog counts if it has not shrunk in this time.
+const ACCEPT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The embedded DNS server has its sockets in each task.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
@@ -33,18 +35,41 @@ pub(crate) async fn inspect(runtime: &dyn Runtime) -> Result<Inspections, RpcErr
     let counts =
         stream::iter(running).map(count).buffer_unordered(MAX_IN_FLIGHT).take_until(tokio::time::sleep(STATS_TIMEOUT));
     let counts: BTreeMap<_, _> = counts.map(|(kills, id)| (id.0, kills)).collect().await;
-    let inspect = move |container: Status| {
-        let State::Running { pid, .. } = container.state else { return None };
-        let oom_kills = counts.get(&container.id.0).copied().unwrap_or(0);
-        Some((container.task?, Inspection { image_id: container.image_id, listeners: listeners(pid), oom_kills }))
-    };
-    tokio::task::spawn_blocking(move || containers.into_iter().filter_map(inspect).collect())
-        .await
-        .map_err(|error| failed(&error))
+    tokio::task::spawn_blocking(move || look_into(containers, &counts)).await.map_err(|error| failed(&error))
 }
 
-fn listeners(pid: u32) -> Option<BTreeSet<(Protocol, SocketAddr)>> {
-    let all = netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), sockets::listening).ok()?;
+fn look_into(containers: Vec<Status>, oom_kills: &BTreeMap<String, u64>) -> Inspections {
+    let inspect = |container: Status| {
+        let State::Running { pid, .. } = container.state else { return None };
+        let (sockets, oom_kills) = (sockets_of(pid), oom_kills.get(&container.id.0).copied().unwrap_or(0));
+        let (backlogs, listeners) = (backlogs(sockets.iter().flatten()), sockets.and_then(listeners));
+        Some((pid, container.task?, Inspection { image_id: container.image_id, listeners, backlogs, oom_kills }))
+    };
+    let mut all = Vec::from_iter(containers.into_iter().filter_map(inspect));
+    let mut waiting = all.iter_mut().filter(|(.., it)| !it.backlogs.is_empty()).peekable();
+    if waiting.peek().is_some() {
+        std::thread::sleep(ACCEPT_TIMEOUT);
+    }
+    for (pid, _, inspection) in waiting {
+        let later = backlogs(sockets_of(*pid).iter().flatten());
+        inspection.backlogs.retain(|port, count| later.get(port).is_some_and(|later| later >= count));
+    }
+    all.into_iter().map(|(_, task, inspection)| (task, inspection)).collect()
+}
+
+fn sockets_of(pid: u32) -> Option<Vec<Listening>> {
+    netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), sockets::listening).ok()
+}
+
+fn backlogs<'a>(sockets: impl Iterator<Item = &'a Listening>) -> BTreeMap<u16, u32> {
+    sockets
+        .filter(|it| it.backlog != 0 && it.address != RESOLVER)
+        .map(|it| (it.port, it.backlog))
+        .take(MAX_LISTENERS)
+        .collect()
+}
+
+fn listeners(all: Vec<Listening>) -> Option<BTreeSet<(Protocol, SocketAddr)>> {
     let socket = |Listening { table, address, port, is_ipv6_only, .. }| {
         let protocol = if table.starts_with("tcp") { Protocol::Tcp } else { Protocol::Udp };
         let ipv4 = (address == Ipv6Addr::UNSPECIFIED && !is_ipv6_only).then_some(Ipv4Addr::UNSPECIFIED.into());

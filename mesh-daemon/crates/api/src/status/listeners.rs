@@ -11,6 +11,7 @@ use mesh_model::service::{Port, Protocol, PublishMode};
 use mesh_model::task::Task;
 
 use super::service_findings::{CHECK, Examined, MAX_LISTED, listed};
+use crate::types;
 
 type Sockets = BTreeSet<(Protocol, SocketAddr)>;
 
@@ -45,6 +46,40 @@ impl Examined<'_> {
             Vec::from_iter(published.map(|port| self.listener(&Entrance::Published { port: port.clone(), is_ipv6 })));
         let level = if all.iter().any(Option::is_none) { Level::Warning } else { Level::Broken };
         all.into_iter().flatten().next().map(|finding| Finding { level: finding.level.min(level), ..finding })
+    }
+
+    /// A port that is not published, at which a task has just refused another and still does not listen.
+    pub(super) fn refusal(&self, flows: &[&types::Flow]) -> Option<Finding> {
+        let published = || self.service.endpoint.iter().flat_map(|it| &it.ports);
+        let of_flow = |flow: &&types::Flow| {
+            let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|it| it.as_str() == flow.protocol)?;
+            if published().any(|it| it.protocol == protocol && [it.published_port, it.target_port].contains(&flow.port))
+            {
+                return None;
+            }
+            let mut networks = self.service.spec.networks().iter();
+            let fault =
+                networks.find_map(|it| self.listener(&Entrance::Direct(Some(it.network_id), protocol, flow.port)))?;
+            Some(Finding::warning(
+                CHECK,
+                format!("{} was refused in the last minute: {}", flow.source, fault.found),
+                fault.fix,
+            ))
+        };
+        flows.iter().take(MAX_LISTED).find_map(of_flow)
+    }
+
+    /// A task that does not take its connections, at one port or at any.
+    pub(super) fn backlog(&self, entrance: Option<&Entrance>) -> Option<Finding> {
+        self.inspected().find_map(|(task, _)| {
+            let is_asked = |port| entrance.is_none_or(|it| self.target(task, it) == Some((Protocol::Tcp, port)));
+            let (port, count) = self.inspections.get(&task.id)?.backlogs.iter().find(|(port, _)| is_asked(**port))?;
+            let found = format!(
+                "{} hangs or is overloaded: {count} connections wait to be accepted at {port}/tcp",
+                self.label(task)
+            );
+            Some(Finding::warning(CHECK, found, "see its logs; with a health check, one that hangs is replaced"))
+        })
     }
 
     /// The first task that turns clients away. It is broken only if all do.
@@ -87,7 +122,7 @@ impl Examined<'_> {
         let bound = Vec::from_iter(bound.map(|(_, at)| at.ip()));
         let port = format!("{number}/{}", protocol.as_str());
         if bound.is_empty() {
-            return Some(self.absent(&port, sockets, entrance));
+            return Some(self.absent((protocol, number), sockets, entrance));
         }
         let only_at = |level, clients: &str, is_ipv6| {
             let after = format!(" listens on {port} only at {}{clients}", listed(bound.iter().map(IpAddr::to_string)));
@@ -123,7 +158,8 @@ impl Examined<'_> {
         }
     }
 
-    fn absent(&self, port: &str, sockets: &Sockets, entrance: &Entrance) -> Fault {
+    fn absent(&self, (protocol, number): (Protocol, u16), sockets: &Sockets, entrance: &Entrance) -> Fault {
+        let is_other_protocol = sockets.iter().any(|(_, at)| at.port() == number);
         let (after, fix) = if sockets.is_empty() {
             let fix = match self.name().strip_prefix(CONTAINER_PREFIX) {
                 Some(name) => format!("see `meshctl logs {name}` on its node"),
@@ -132,12 +168,17 @@ impl Examined<'_> {
             (", nor on any port".to_owned(), fix)
         } else {
             let fix = match entrance {
+                _ if is_other_protocol => "use that protocol",
                 Entrance::Direct(..) => "use that port",
                 Entrance::Published { .. } => "make that the target of the published port",
             };
             (format!("; it listens on {}", ports(sockets)), fix.to_owned())
         };
-        Fault { level: Level::Broken, found: (format!("nothing listens on {port} in "), after), fix }
+        Fault {
+            level: Level::Broken,
+            found: (format!("nothing listens on {number}/{} in ", protocol.as_str()), after),
+            fix,
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use mesh_base::access_rule::ALLOW_LABEL;
+
 use mesh_base::finding::{Finding, Level};
 use mesh_model::id::NodeId;
 use mesh_model::inspection::Inspections;
@@ -22,6 +22,9 @@ use crate::swarm::services::task_count;
 use crate::{ApiContext, types};
 
 pub(super) const CHECK: &str = "service";
+/// For a client that calls an address which is gone.
+pub(super) const RESOLVE_AGAIN: &str =
+    "a program may keep an address of a former task or service: make it resolve the name again";
 /// The end of a task counts for so long.
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
 /// So many recent ends in one slot are a crash loop.
@@ -45,9 +48,19 @@ pub(super) struct Examined<'a> {
 /// The findings of all services; none on a worker.
 pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
-    let (inspections, denials) = tokio::join!(inspect(api, nodes_of(&view, view.tasks().iter())), denials(api, &view));
+    let nodes = nodes_of(&view, view.tasks().iter());
+    let (inspections, flows) =
+        tokio::join!(inspect(api, nodes.clone()), flows::collect(api, nodes, Some(flows::RECENT_SECONDS)));
+    let is_removed = |name: &str| !name.contains([':', '(']) && view.services().by_name(name).next().is_none();
+    let flows =
+        Vec::from_iter(flows.flows.into_iter().filter(|it| !is_removed(&it.source) && !is_removed(&it.destination)));
+    let mut refused = BTreeMap::<_, Vec<_>>::new();
+    for flow in flows.iter().filter(|flow| flow.refused != 0 && flow.port != 0 && !flow.source.starts_with('(')) {
+        refused.entry(&flow.destination).or_default().push(flow);
+    }
     let services: BTreeMap<_, _> = view.services().iter().map(|it| (&it.spec.annotations.name, it)).collect();
-    let (mut findings, mut healthy) = (denials, 0);
+    let (mut findings, mut healthy) = (denials(&flows), 0);
+    findings.extend(stale_addresses(&flows));
     let doubts = view.networks().iter().flat_map(|network| access_rules::network_doubts(&view, &network.spec));
     findings.extend(doubts.map(|doubt| Finding::warning("rule", doubt, "")));
     for service in services.into_values() {
@@ -58,6 +71,8 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
             examined.update(),
             examined.images(),
             examined.target_ports(),
+            refused.get(&service.spec.annotations.name).and_then(|flows| examined.refusal(flows)),
+            examined.backlog(None),
             examined.spread(),
             examined.killed_processes(),
         ];
@@ -70,21 +85,8 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     findings
 }
 
-/// The tasks that a rule has just refused.
-async fn denials(api: &ApiContext, view: &Tables) -> Vec<Finding> {
-    let of_networks = view.networks().iter().map(|it| &it.spec.annotations);
-    let mut all = view.services().iter().map(|it| &it.spec.annotations).chain(of_networks);
-    if !all.any(|it| it.labels.contains_key(ALLOW_LABEL)) {
-        return Vec::new();
-    }
-    let mut flows = flows::collect(api, nodes_of(view, view.tasks().iter()), Some(flows::RECENT_SECONDS)).await.flows;
-    let is_removed = |name: &str| !name.contains([':', '(']) && view.services().by_name(name).next().is_none();
-    flows.retain(|flow| !is_removed(&flow.source) && !is_removed(&flow.destination));
-    refusals(&flows)
-}
-
-/// One finding for each destination, so that one busy source hides no other.
-fn refusals(flows: &[types::Flow]) -> Vec<Finding> {
+/// The tasks that a rule has just refused. One finding for each destination, so that one busy source hides no other.
+fn denials(flows: &[types::Flow]) -> Vec<Finding> {
     let mut denied = BTreeMap::<_, Vec<_>>::new();
     for flow in flows.iter().filter(|flow| flow.drops.contains_key("NotAllowed")) {
         denied.entry(&flow.destination).or_default().push(flow);
@@ -100,6 +102,14 @@ fn refusals(flows: &[types::Flow]) -> Vec<Finding> {
         Some(Finding::warning("rule", found, if first.source.starts_with('(') { String::new() } else { fix }))
     };
     denied.into_iter().take(MAX_LISTED).filter_map(finding).chain(more).collect()
+}
+
+/// The tasks that have just called an address of their network that nobody has.
+fn stale_addresses(flows: &[types::Flow]) -> Option<Finding> {
+    let stale = flows.iter().filter(|flow| flow.drops.contains_key("OtherNetwork") && !flow.source.starts_with('('));
+    let callers = listed(stale.map(|flow| format!("{} at {}", flow.source, flow.port_text())));
+    let found = format!("an address that no task or service has was called in the last minute, by {callers}");
+    (!callers.is_empty()).then(|| Finding::warning("network", found, RESOLVE_AGAIN))
 }
 
 /// The nodes on which these tasks run.
@@ -200,7 +210,7 @@ impl Examined<'_> {
                 "its health check has failed: try that command in the image".to_owned()
             }
             TaskState::Rejected => "correct the image, mount or option that the error names".to_owned(),
-            state if state < TaskState::Running => "give it what it waits for, or change its constraints".to_owned(),
+            state if state < TaskState::Running => "give it what it waits for, or ask for less".to_owned(),
             _ => format!("see `meshctl service logs {name}`"),
         };
         let error = if error.is_empty() { "its program has exited with 0" } else { &error };
@@ -427,6 +437,6 @@ fn one_busy_source_hides_no_other() {
         let drops = [("NotAllowed".to_owned(), 1)].into();
         types::Flow { source, destination, protocol, port, drops, ..types::Flow::default() }
     };
-    let found = refusals(&Vec::from_iter((1..20).map(|port| flow("bad", port)).chain([flow("far", 1)])));
+    let found = denials(&Vec::from_iter((1..20).map(|port| flow("bad", port)).chain([flow("far", 1)])));
     assert!(found.len() == 1 && found[0].found.starts_with("db has refused bad, far at 1/tcp"), "{found:?}");
 }

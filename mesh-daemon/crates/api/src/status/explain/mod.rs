@@ -158,13 +158,16 @@ fn listener(examined: &Examined<'_>, way: &Way) -> Option<Finding> {
                 "make the program listen on 0.0.0.0",
             )
         }
-        (Some((_, sockets)), None) => {
-            unchecked.unwrap_or_else(|| Finding::ok("", format!("it listens on {}", ports(sockets))))
+        (Some((_, sockets)), None) => examined
+            .backlog(None)
+            .or(unchecked)
+            .unwrap_or_else(|| Finding::ok("", format!("it listens on {}", ports(sockets)))),
+        (Some((task, _)), Some(entrance)) => {
+            examined.listener(entrance).or_else(|| examined.backlog(Some(entrance))).or(unchecked).or_else(|| {
+                let (protocol, port) = examined.target(task, entrance)?;
+                Some(Finding::ok("", format!("it listens on {port}/{}", protocol.as_str())))
+            })?
         }
-        (Some((task, _)), Some(entrance)) => examined.listener(entrance).or(unchecked).or_else(|| {
-            let (protocol, port) = examined.target(task, entrance)?;
-            Some(Finding::ok("", format!("it listens on {port}/{}", protocol.as_str())))
-        })?,
     };
     Some(Finding { check: "listener".to_owned(), ..finding })
 }

@@ -83,7 +83,9 @@ impl Swarm {
         for name in NETWORKS {
             let labels = if name == "closed" { json!({"mesh.allow-from": "good"}) } else { json!({}) };
             let spec = json!({"annotations": {"name": name, "labels": labels}, "internal": name == "internal"});
-            let network = Network::new(network_id(name), from_value(spec).unwrap());
+            let mut network = Network::new(network_id(name), from_value(spec).unwrap());
+            let subnet = json!([{"subnet": "10.0.0.0/24", "gateway": "10.0.0.1"}]);
+            network.subnets = if name == "closed" { from_value(subnet).unwrap() } else { Vec::new() };
             store.update(|tx| tx.create(network.clone())).await.unwrap();
         }
         for service in &self.services {
@@ -184,6 +186,7 @@ async fn an_address_is_followed_to_its_owner_in_its_family() {
         ("outside 192.0.2.1 8001", Level::Ok, "it listens on 80/tcp"),
         ("outside fd00::1 8002", Level::Ok, "it listens on 80/tcp"),
         ("outside 192.0.2.1 8003", Level::Broken, "no service or container publishes 8003/tcp"),
+        ("good 10.0.0.77 80", Level::Broken, "no service or task has 10.0.0.77, which lies in the network closed"),
         ("good 10.0.0.9 80", Level::Ok, "10.0.0.9 is db in closed"),
         ("bad 10.0.0.9 80", Level::Broken, "does not allow bad"),
         (&by_task_name, Level::Broken, "does not allow bad"),

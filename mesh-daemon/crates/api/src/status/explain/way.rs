@@ -16,7 +16,7 @@ use mesh_model::task::Task;
 use mesh_store::Tables;
 
 use super::super::listeners::Entrance;
-use super::super::service_findings::{listed, nodes_of};
+use super::super::service_findings::{RESOLVE_AGAIN, listed, nodes_of};
 use super::party::Party;
 
 pub(super) struct Way {
@@ -126,7 +126,8 @@ impl Way {
                 node.is_none_or(|node| task.node_id == Some(node.id)) && ports.any(|it| is_at(it, port))
             })
         };
-        if !is_floating && node.is_none() {
+        let is_on_link = source.iter().flat_map(|it| &it.networks).any(|it| has_address(it, address));
+        if is_on_link || !is_floating && node.is_none() {
             return Self::to_overlay(view, source, address, port);
         }
         let publishers = Party::all(view).filter(|it| it.published().iter().any(|it| is_at(it, port)));
@@ -160,6 +161,22 @@ impl Way {
         let is_joined = |network: &Network| source.iter().flat_map(|it| &it.networks).any(|it| it.id == network.id);
         let owners = Party::all(view).filter_map(|it| Some((view.networks().get(it.network_of(address)?)?, it)));
         let Some((network, destination)) = owners.min_by_key(|(network, _)| !is_joined(network)) else {
+            if let Some(network) =
+                view.networks().iter().filter(|it| has_address(it, address)).min_by_key(|it| !is_joined(it))
+            {
+                let found = format!(
+                    "no service or task has {address}, which lies in the network {}",
+                    network.spec.annotations.name
+                );
+                let is_shadowed =
+                    view.nodes().iter().any(|it| it.vteps.iter().chain(&it.addresses).any(|it| *it == address));
+                let fix = if is_shadowed {
+                    "that network hides a node's address: give it another subnet"
+                } else {
+                    RESOLVE_AGAIN
+                };
+                return Err(Finding::broken("network", found, fix));
+            }
             let fix = "see `meshctl datapath explain` and `meshctl flows --drops`";
             return Err(Finding::warning("network", format!("not checked: {address} is outside the swarm"), fix));
         };
@@ -203,7 +220,8 @@ impl Way {
             self.steps.push(Finding::broken("network", found, fix));
         }
         // The rule of the network that the advice names would be the next obstacle.
-        let next = network.or_else(|| destination.networks.iter().find(|network| !network.is_host()));
+        let can_join = !source.networks.iter().any(|it| it.is_host());
+        let next = network.or_else(|| destination.networks.iter().find(|network| can_join && !network.is_host()));
         let rule_in = |network| rule(from, destination, std::slice::from_ref(network));
         let mut within = next.map(rule_in);
         let open = shared.clone().find(|it| rule_in(it).level == Level::Ok);
@@ -214,7 +232,7 @@ impl Way {
         let is_open = within.as_ref().is_none_or(|it| it.level == Level::Ok);
         self.steps.extend(within.filter(|_| network.is_some() || !is_open));
         let at_ports = rule(from, destination, &destination.networks);
-        if is_open && at_ports.level == Level::Broken && !destination.published().is_empty() {
+        if can_join && is_open && at_ports.level == Level::Broken && !destination.published().is_empty() {
             let found = format!("at the published ports of {name}, {}", at_ports.found);
             self.steps.push(Finding::warning("rule", found, at_ports.fix));
         }
@@ -280,6 +298,10 @@ impl Way {
         }
         self
     }
+}
+
+fn has_address(network: &Network, address: IpAddr) -> bool {
+    network.subnets.iter().any(|it| it.subnet.contains(address))
 }
 
 /// A task's address, if possible in a network of the source.
