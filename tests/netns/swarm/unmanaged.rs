@@ -146,18 +146,24 @@ fn a_node_starts_the_successor_of_a_task_that_a_dead_manager_has_stopped() {
     let deaf = deaf.split(' ').chain(["--entrypoint", "sh", IMAGE, "-c", "trap '' TERM; /whoami; exit"]);
     nodes.docker(0, &deaf.collect::<Vec<_>>()).unwrap();
     until_served_by(&nodes, 1, &["old"]);
+    let out = nodes.bed.folder("db").unwrap();
+    create(&nodes, "--name db --constraint node.hostname==node2", &out, "echo start >>/out/log; exec /whoami");
+    nodes.until_running(0, "db", 1).unwrap();
+    kill(&nodes, 1, "db");
     docker(&nodes, "service update -d --hostname new web");
-    let waits = |nodes: &Nodes| Ok(nodes.docker(1, &["ps", "-aq"])?.lines().count() == 2);
-    nodes.until("the successor is prepared", waits).unwrap();
+    let waits = |nodes: &Nodes| Ok(nodes.docker(1, &["ps", "-aq"])?.lines().count() == 4);
+    nodes.until("the successors are prepared", waits).unwrap();
     nodes.nodes[0].power_off(&nodes.bed).unwrap();
     until_served_by(&nodes, 1, &["new"]);
+    assert_log(&nodes, &out, "start start");
     assert!(nodes.nodes[1].current_log().unwrap().contains("starting a successor"));
 
-    let successor = nodes.docker(1, &["ps", "-q"]).unwrap();
+    let successor = nodes.docker(1, &["ps", "-q", "-f", "name=web"]).unwrap();
     nodes.nodes[0].plug(&nodes.bed).unwrap();
     nodes.nodes[0].start().unwrap();
     until_served_by(&nodes, 0, &["new"]);
-    assert_eq!(nodes.docker(1, &["ps", "-q"]).unwrap(), successor);
+    assert_eq!(nodes.docker(1, &["ps", "-q", "-f", "name=web"]).unwrap(), successor);
+    assert_log(&nodes, &out, "start start");
 }
 
 #[test]

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use mesh_model::assignment::AssignedTask;
 use mesh_model::id::TaskId;
+use mesh_model::meta::Version;
 use mesh_model::places::Places;
 use mesh_runtime::State;
 use tokio::sync::watch;
@@ -57,9 +58,9 @@ impl Slots {
         self.0.send_modify(|all| all.insert(task, slot, places, Phase::Started));
     }
 
-    /// Whether a task follows one of this node, and no other is to run in its slot here.
-    pub(super) fn is_successor(&self, task: TaskId) -> bool {
-        self.0.borrow().is_successor(task)
+    /// The spec versions of the tasks that this one follows here; none if another is to run in its slot.
+    pub(super) fn predecessors(&self, task: TaskId) -> Vec<Version> {
+        self.0.borrow().predecessors(task)
     }
 
     /// Notes which tasks are wanted. Call it before their runners learn of the same assignments.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_model::assignment::AssignedTask;
 use mesh_model::id::{ServiceId, TaskId};
+use mesh_model::meta::Version;
 use mesh_model::places::Places;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -37,6 +38,7 @@ pub(super) enum Phase {
 struct Intent {
     service: Option<ServiceId>,
     slot: u64,
+    spec_version: Version,
     /// The places as the spec spells them, which the managers compare.
     spelt: Places,
     course: Course,
@@ -90,6 +92,7 @@ impl Occupants {
         let intent = |task: &Task| Intent {
             service: task.service_id,
             slot: task.slot,
+            spec_version: task.spec_version,
             spelt: task.spec.container.places(),
             course: Course::of(task),
             is_carried_on: uses.contains(&use_of(task)),
@@ -122,14 +125,15 @@ impl Occupants {
         self.intents.get(&task).is_some_and(|intent| intent.course.is_to_run())
     }
 
-    /// Whether this node has an earlier task of this one's slot, and no other that is to run there.
-    pub(super) fn is_successor(&self, task: TaskId) -> bool {
-        let Some(own) = self.intents.get(&task) else { return false };
+    /// The spec versions of the tasks that this one follows here; none if another is to run in its slot.
+    pub(super) fn predecessors(&self, task: TaskId) -> Vec<Version> {
+        let Some(own) = self.intents.get(&task) else { return Vec::new() };
         let others = self
             .intents
             .iter()
             .filter(|(other, its)| **other != task && (its.service, its.slot) == (own.service, own.slot));
-        others.clone().next().is_some() && others.map(|(_, its)| its.course).all(|course| course == Course::Unwanted)
+        let versions = others.map(|(_, its)| (its.course == Course::Unwanted).then_some(its.spec_version));
+        versions.collect::<Option<_>>().unwrap_or_default()
     }
 
     /// A task of this slot that is told to stop, and may still write.

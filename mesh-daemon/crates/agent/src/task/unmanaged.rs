@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use jiff::Timestamp;
 use mesh_model::assignment::AssignedTask;
+use mesh_model::meta::Version;
 use mesh_model::state::TaskState;
 use mesh_model::task::{RestartCondition, Task};
 use tokio::time::{Instant, timeout};
@@ -74,6 +75,14 @@ fn is_restartable(task: &Task) -> bool {
     runs && is_safe && task.job_iteration.is_none() && !task.is_restored
 }
 
+/// Whether a start is as safe, after predecessors here with these spec versions. Another spec may have placed a writer elsewhere, where it
+/// may still run.
+fn may_follow(task: &Task, predecessors: &[Version]) -> bool {
+    let has_stayed = task.is_pinned() && (task.slot == 0 || predecessors.contains(&task.spec_version));
+    let is_safe = !task.spec.container.writes_shared_files() || has_stayed;
+    !predecessors.is_empty() && is_safe && task.job_iteration.is_none() && !task.is_restored
+}
+
 impl TaskRunner {
     /// Fetches the secrets and configs of an adopted task while there is a manager, for a restart without one.
     pub(super) fn prefetch_payloads(&self, assigned: &AssignedTask) -> impl Future<Output = Infallible> + use<> {
@@ -89,7 +98,7 @@ impl TaskRunner {
     }
 
     /// Waits until the managers tell a prepared task to start. If they have stopped its predecessor here and are then away, the node
-    /// does that, unless the task writes files: only they know who else does.
+    /// does that.
     pub(super) async fn until_start_due(&mut self) -> Result<(), TaskOutcome> {
         let prepared_at = Instant::now();
         loop {
@@ -98,13 +107,10 @@ impl TaskRunner {
                 return told;
             }
             let task = &self.assigned()?.task;
-            let is_safe =
-                !task.spec.container.writes_shared_files() && task.job_iteration.is_none() && !task.is_restored;
-            let is_due = is_safe
+            let is_due = self.shared.snapshot.is_unmanaged_for(UNMANAGED_TIMEOUT)
                 && (task.history.restarts == 0 || prepared_at.elapsed() >= task.spec.restart.delay)
-                && self.shared.snapshot.is_unmanaged_for(UNMANAGED_TIMEOUT)
                 && !*self.shared.draining.borrow()
-                && self.shared.slots.is_successor(self.id);
+                && may_follow(task, &self.shared.slots.predecessors(self.id));
             if is_due {
                 tracing::warn!(task = task.name(), "starting a successor, because no manager is reachable");
                 return Ok(());
