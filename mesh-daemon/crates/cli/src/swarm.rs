@@ -489,7 +489,7 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
         escape(&restore.at.listen_addr),
         escape(&restore.at.data_path_addr)
     );
-    let node: String = client.post_bytes(&path, backup, &key)?;
+    let node: String = client.post_bytes(&path, backup, &key).map_err(with_hint)?;
     super::columns::warn(
         "WARNING: standalone containers that are newer than the backup stop; their files stay until `docker rm`",
     );
