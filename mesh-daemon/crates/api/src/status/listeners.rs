@@ -11,7 +11,6 @@ use mesh_model::service::{Port, Protocol, PublishMode};
 use mesh_model::task::Task;
 
 use super::service_findings::{CHECK, Examined, MAX_LISTED, listed};
-use crate::types;
 
 type Sockets = BTreeSet<(Protocol, SocketAddr)>;
 
@@ -46,27 +45,6 @@ impl Examined<'_> {
             Vec::from_iter(published.map(|port| self.listener(&Entrance::Published { port: port.clone(), is_ipv6 })));
         let level = if all.iter().any(Option::is_none) { Level::Warning } else { Level::Broken };
         all.into_iter().flatten().next().map(|finding| Finding { level: finding.level.min(level), ..finding })
-    }
-
-    /// A port that is not published, at which a task has just refused another and still does not listen.
-    pub(super) fn refusal(&self, flows: &[&types::Flow]) -> Option<Finding> {
-        let published = || self.service.endpoint.iter().flat_map(|it| &it.ports);
-        let of_flow = |flow: &&types::Flow| {
-            let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|it| it.as_str() == flow.protocol)?;
-            if published().any(|it| it.protocol == protocol && [it.published_port, it.target_port].contains(&flow.port))
-            {
-                return None;
-            }
-            let mut networks = self.service.spec.networks().iter();
-            let fault =
-                networks.find_map(|it| self.listener(&Entrance::Direct(Some(it.network_id), protocol, flow.port)))?;
-            Some(Finding::warning(
-                CHECK,
-                format!("{} was refused in the last minute: {}", flow.source, fault.found),
-                fault.fix,
-            ))
-        };
-        flows.iter().take(MAX_LISTED).find_map(of_flow)
     }
 
     /// A task that does not take its connections, at one port or at any.

@@ -4,6 +4,7 @@ pub(crate) mod auth;
 pub(crate) mod doctor;
 pub(crate) mod events;
 pub(crate) mod explain;
+mod flow_findings;
 pub(crate) mod flows;
 mod listeners;
 pub mod metrics;

@@ -16,15 +16,13 @@ use mesh_model::task::Task;
 use mesh_runtime::Exit;
 use mesh_store::{Key, Tables, is_current, node_matches};
 
+use super::flow_findings::{denials, may_be_astray, stale_addresses};
 use super::flows::{self, ask_each};
+use crate::ApiContext;
 use crate::swarm::access_rules;
 use crate::swarm::services::task_count;
-use crate::{ApiContext, types};
 
 pub(super) const CHECK: &str = "service";
-/// For a client that calls an address which is gone.
-pub(super) const RESOLVE_AGAIN: &str =
-    "a program may keep an address of a former task or service: make it resolve the name again";
 /// The end of a task counts for so long.
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
 /// So many recent ends in one slot are a crash loop.
@@ -54,10 +52,11 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let is_removed = |name: &str| !name.contains([':', '(']) && view.services().by_name(name).next().is_none();
     let flows =
         Vec::from_iter(flows.flows.into_iter().filter(|it| !is_removed(&it.source) && !is_removed(&it.destination)));
-    let mut refused = BTreeMap::<_, Vec<_>>::new();
-    for flow in flows.iter().filter(|flow| flow.refused != 0 && flow.port != 0 && !flow.source.starts_with('(')) {
-        refused.entry(&flow.destination).or_default().push(flow);
+    let mut inward = BTreeMap::<_, Vec<_>>::new();
+    for flow in &flows {
+        inward.entry(&flow.destination).or_default().push(flow);
     }
+    let outward = Vec::from_iter(flows.iter().filter(|flow| may_be_astray(flow)));
     let services: BTreeMap<_, _> = view.services().iter().map(|it| (&it.spec.annotations.name, it)).collect();
     let (mut findings, mut healthy) = (denials(&flows), 0);
     findings.extend(stale_addresses(&flows));
@@ -66,12 +65,14 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     for service in services.into_values() {
         let all = &Vec::from_iter(view.tasks().by_key(Key::Service(service.id)).cloned());
         let examined = Examined { view: &view, service, all, inspections: &inspections, now: api.node.now() };
+        let inward = inward.get(&service.spec.annotations.name).map_or(&[][..], Vec::as_slice);
         let own = [
             examined.tasks(),
             examined.update(),
             examined.images(),
             examined.target_ports(),
-            refused.get(&service.spec.annotations.name).and_then(|flows| examined.refusal(flows)),
+            examined.refusal(inward),
+            examined.missed_call(&outward, inward),
             examined.backlog(None),
             examined.spread(),
             examined.killed_processes(),
@@ -83,33 +84,6 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     }
     findings.extend((healthy != 0).then(|| Finding::ok(CHECK, format!("{healthy} without a problem"))));
     findings
-}
-
-/// The tasks that a rule has just refused. One finding for each destination, so that one busy source hides no other.
-fn denials(flows: &[types::Flow]) -> Vec<Finding> {
-    let mut denied = BTreeMap::<_, Vec<_>>::new();
-    for flow in flows.iter().filter(|flow| flow.drops.contains_key("NotAllowed")) {
-        denied.entry(&flow.destination).or_default().push(flow);
-    }
-    let more = denied.len().checked_sub(MAX_LISTED).filter(|more| *more > 0);
-    let more = more.map(|more| Finding::warning("rule", format!("and {more} more"), "see `meshctl flows --drops`"));
-    let finding = |(to, flows): (&String, Vec<&types::Flow>)| {
-        let (first, sources) = (flows.first()?, listed(flows.iter().map(|it| it.source.clone())));
-        let ports = listed(flows.iter().map(|it| it.port_text()));
-        let found = format!("{to} has refused {sources} at {ports} in the last minute");
-        let port = if first.port == 0 { String::new() } else { format!(":{}", first.port_text()) };
-        let fix = format!("if one should get in, see `meshctl explain {} {to}{port}`", first.source);
-        Some(Finding::warning("rule", found, if first.source.starts_with('(') { String::new() } else { fix }))
-    };
-    denied.into_iter().take(MAX_LISTED).filter_map(finding).chain(more).collect()
-}
-
-/// The tasks that have just called an address of their network that nobody has.
-fn stale_addresses(flows: &[types::Flow]) -> Option<Finding> {
-    let stale = flows.iter().filter(|flow| flow.drops.contains_key("OtherNetwork") && !flow.source.starts_with('('));
-    let callers = listed(stale.map(|flow| format!("{} at {}", flow.source, flow.port_text())));
-    let found = format!("an address that no task or service has was called in the last minute, by {callers}");
-    (!callers.is_empty()).then(|| Finding::warning("network", found, RESOLVE_AGAIN))
 }
 
 /// The nodes on which these tasks run.
@@ -428,15 +402,4 @@ pub(super) fn listed(items: impl Iterator<Item = String>) -> String {
     let items: BTreeSet<_> = items.collect();
     let more = items.len().checked_sub(MAX_LISTED).filter(|more| *more != 0).map(|more| format!("{more} more"));
     Vec::from_iter(items.into_iter().take(MAX_LISTED).chain(more)).join(", ")
-}
-
-#[test]
-fn one_busy_source_hides_no_other() {
-    let flow = |source: &str, port| {
-        let (source, destination, protocol) = (source.to_owned(), "db".to_owned(), "tcp".to_owned());
-        let drops = [("NotAllowed".to_owned(), 1)].into();
-        types::Flow { source, destination, protocol, port, drops, ..types::Flow::default() }
-    };
-    let found = denials(&Vec::from_iter((1..20).map(|port| flow("bad", port)).chain([flow("far", 1)])));
-    assert!(found.len() == 1 && found[0].found.starts_with("db has refused bad, far at 1/tcp"), "{found:?}");
 }

@@ -20,9 +20,9 @@ use mesh_store::Tables;
 
 use self::party::Party;
 use self::way::Way;
-use super::flows;
 use super::listeners::ports;
 use super::service_findings::{Examined, inspect, listed, nodes_of};
+use super::{flow_findings, flows};
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::swarm::problems;
@@ -89,12 +89,22 @@ fn steps(view: &Tables, way: &Way, inspections: &Inspections, flows: &types::Flo
     let tunnels = (way.source.is_none() && view.nodes().len() > 1 || nodes_of(view, way.tasks()).len() > 1)
         .then(|| Finding::ok("tunnels", "no packet was sent: `meshctl doctor` probes the tunnels"));
     let in_tasks = backend(&examined, &way.destination).into_iter().chain(listener(&examined, way));
+    let of_source = |to: &str| {
+        let is_it = |flow: &&types::Flow| {
+            way.source.as_ref().is_some_and(|it| it.name() == flow.source) && flow.destination == to
+        };
+        Vec::from_iter(
+            flows.flows.iter().filter(is_it).filter(|flow| way.port.is_none_or(|(_, port)| port == flow.port)),
+        )
+    };
+    let missed = examined.missed_call(&of_source(flow_findings::OUTSIDE), &of_source(way.destination.name()));
     let outdated = way.source.iter().chain([&way.destination]).filter_map(outdated);
     idle.into_iter()
         .chain(outdated)
         .chain(way.steps.clone())
         .chain(in_tasks)
         .chain(drops(way, flows))
+        .chain(missed)
         .chain(tunnels)
         .collect()
 }
@@ -173,7 +183,7 @@ fn listener(examined: &Examined<'_>, way: &Way) -> Option<Finding> {
 }
 
 fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
-    let name = way.source.as_ref().map_or("(outside)", Party::name);
+    let name = way.source.as_ref().map_or(flow_findings::OUTSIDE, Party::name);
     let published = way.destination.published();
     // A ban or an ACL applies before the packet has a destination.
     let is_at_port = |flow: &types::Flow| {

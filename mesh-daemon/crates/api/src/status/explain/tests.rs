@@ -308,3 +308,23 @@ async fn power_cuts_are_no_crash_loop() {
         swarm.check(&[("web web 80", level, text)]).await;
     }
 }
+
+#[tokio::test]
+async fn a_proxy_that_calls_an_address_in_another_network_is_suspected() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    swarm.add("proxy", &["open"], &none).add("web", &["open", "other"], &none);
+    let flow = |to: &str| {
+        let (source, destination, protocol) = ("proxy".to_owned(), to.to_owned(), "tcp".to_owned());
+        types::Flow { source, destination, protocol, port: 80, connections: 1, ..types::Flow::default() }
+    };
+    swarm.flows.flows.push(flow("(outside)"));
+    swarm
+        .check(&[(
+            "proxy web 80",
+            Level::Warning,
+            "at its address in other -> if it means that service, make it use open",
+        )])
+        .await;
+    swarm.flows.flows.push(flow("web"));
+    swarm.check(&[("proxy web 80", Level::Ok, "it listens")]).await;
+}

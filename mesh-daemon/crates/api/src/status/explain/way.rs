@@ -15,8 +15,9 @@ use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::Tables;
 
+use super::super::flow_findings::RESOLVE_AGAIN;
 use super::super::listeners::Entrance;
-use super::super::service_findings::{RESOLVE_AGAIN, listed, nodes_of};
+use super::super::service_findings::{listed, nodes_of};
 use super::party::Party;
 
 pub(super) struct Way {
