@@ -115,6 +115,17 @@ fn doctor_names_an_unpublished_port_that_refuses_and_a_program_that_hangs() {
 }
 
 #[test]
+fn a_node_answers_more_questions_than_it_has_streams() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    for _ in 0..300 {
+        nodes.ask(0, "/mesh/flows").unwrap();
+    }
+    assert!(!nodes.nodes[1].current_log().unwrap().contains("refusing a stream"));
+    assert!(!meshctl(&nodes, "flows").0.contains("node2"));
+}
+
+#[test]
 fn gossip_that_is_blocked_for_udp_alone_is_not_taken_for_stopped_daemons() {
     let _turn = super::turn();
     let nodes = super::swarm(2, 1);

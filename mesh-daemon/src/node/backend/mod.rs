@@ -311,9 +311,9 @@ impl api::Peers for ApiBackend {
             let node = view.and_then(|view| view.tasks().get(task).and_then(|task| task.node_id));
             let node = node.ok_or_else(|| Error::internal(format!("task {task} has no node yet")))?;
             let wanted = StreamRequest::Logs(logs::LogRequest::new(task, &options));
-            let (reader, silence) = logs::reader();
-            let chunks = self.node_streams()?.stream(node, &wanted, silence).await;
-            Ok(logs::decode(chunks.map_err(|rpc_error| Error::unavailable(rpc_error.text))?, reader))
+
+            let chunks = self.node_streams()?.answer(node, &wanted).await;
+            Ok(logs::decode(chunks.map_err(|rpc_error| Error::unavailable(rpc_error.text))?))
         })
     }
 

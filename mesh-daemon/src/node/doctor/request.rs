@@ -27,9 +27,7 @@ pub(super) enum ReportError {
 
 pub(super) async fn request_report(node: NodeId, node_streams: &NodeStreams) -> Result<Report, ReportError> {
     let asked = async {
-        let nothing = futures_util::stream::pending().boxed();
-        let mut chunks =
-            node_streams.stream(node, &StreamRequest::Doctor, nothing).await.map_err(ReportError::Stream)?;
+        let mut chunks = node_streams.answer(node, &StreamRequest::Doctor).await.map_err(ReportError::Stream)?;
         let mut body = Vec::new();
         while let Some(chunk) = chunks.next().await {
             body.extend_from_slice(&chunk.map_err(ReportError::Stream)?);

@@ -5,7 +5,6 @@ use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
 
 use crate::api::{self, LogLine, LogOptions};
 use crate::cluster::rpc::{Code, MAX_MESSAGE, RpcError, Stream};
@@ -76,25 +75,16 @@ fn encode(line: &runtime::LogLine) -> Bytes {
     json.into()
 }
 
-/// Keeps the log stream open until it is dropped.
-pub(crate) struct Reader(#[expect(dead_code, reason = "only its drop matters")] oneshot::Sender<()>);
-
-/// Returns a guard and an empty stream to the node. The stream ends with the guard, which tells the node to stop.
-pub(crate) fn reader() -> (Reader, Stream<Bytes>) {
-    let (reader, gone) = oneshot::channel();
-    (Reader(reader), futures_util::stream::once(gone).filter_map(|_| async { None }).boxed())
-}
-
 /// Decodes a node's log stream. A record may span chunks.
-pub(crate) fn decode(chunks: Stream<Bytes>, reader: Reader) -> BoxStream<'static, LogLine> {
-    let state = (chunks, Vec::new(), reader);
-    let lines = futures_util::stream::unfold(state, |(mut chunks, mut rest, reader)| async move {
+pub(crate) fn decode(chunks: Stream<Bytes>) -> BoxStream<'static, LogLine> {
+    let state = (chunks, Vec::new());
+    let lines = futures_util::stream::unfold(state, |(mut chunks, mut rest)| async move {
         loop {
             if let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = rest.drain(..=end).collect();
                 let Ok(LogRecord { at, stderr, bytes }) = serde_json::from_slice(&line) else { continue };
                 let output = if stderr { api::Output::Stderr } else { api::Output::Stdout };
-                return Some((LogLine { at, output, bytes: bytes.into() }, (chunks, rest, reader)));
+                return Some((LogLine { at, output, bytes: bytes.into() }, (chunks, rest)));
             }
             // A node sends each record as one message.
             if rest.len() > MAX_MESSAGE {
@@ -114,15 +104,6 @@ mod tests {
     #[tokio::test]
     async fn a_record_without_an_end_closes_the_stream() {
         let endless = futures_util::stream::repeat(Ok(Bytes::from(vec![b'x'; 1 << 20])));
-        assert!(decode(endless.boxed(), reader().0).next().await.is_none());
-    }
-
-    #[tokio::test]
-    async fn a_node_is_notified_when_the_reader_is_gone() {
-        let (reader, mut silence) = reader();
-        let lines = decode(futures_util::stream::pending().boxed(), reader);
-        assert!(futures_util::poll!(silence.next()).is_pending());
-        drop(lines);
-        assert!(silence.next().await.is_none());
+        assert!(decode(endless.boxed()).next().await.is_none());
     }
 }

@@ -28,7 +28,7 @@ pub(crate) async fn ask<T: DeserializeOwned>(
 ) -> Result<T, RpcError> {
     let silent = |why: &str| RpcError::new(Code::Unavailable, why);
     let asked = async {
-        let mut chunks = streams.stream(node, &request, stream::pending().boxed()).await?;
+        let mut chunks = streams.answer(node, &request).await?;
         let json = chunks.next().await.ok_or_else(|| silent("it has closed the connection"))??;
         serde_json::from_slice(&json).map_err(|_| silent("its answer cannot be decoded"))
     };

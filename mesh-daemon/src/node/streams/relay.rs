@@ -85,7 +85,7 @@ impl NodeStreams {
     /// # Errors
     ///
     /// If there is no leader, or the node does not respond.
-    pub(crate) async fn stream(
+    async fn stream(
         &self,
         node: NodeId,
         wanted: &StreamRequest,
@@ -104,6 +104,21 @@ impl NodeStreams {
             .to(&leader.addr.to_string(), Some(leader.node_id))?
             .reach(node, encoded.into(), down, OPEN_TIMEOUT)
             .await
+    }
+
+    /// Opens a stream on which only the node speaks. Dropping it closes it at the node, which serves only so many.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::stream`].
+    pub(crate) async fn answer(&self, node: NodeId, wanted: &StreamRequest) -> Result<Stream<Bytes>, RpcError> {
+        let (open, down) = channel();
+        let up = self.stream(node, wanted, down).await?;
+        Ok(up
+            .inspect(move |_| {
+                let _kept = &open;
+            })
+            .boxed())
     }
 }
 

@@ -97,8 +97,7 @@ pub(crate) async fn request_usage(node_streams: &NodeStreams, nodes: Vec<NodeId>
 }
 
 async fn one(node_streams: &NodeStreams, node: NodeId) -> Option<Usage> {
-    let nothing = Box::pin(stream::pending());
-    let mut chunks = node_streams.stream(node, &StreamRequest::Usage, nothing).await.ok()?;
+    let mut chunks = node_streams.answer(node, &StreamRequest::Usage).await.ok()?;
     let mut json = Vec::new();
     while let Some(Ok(chunk)) = chunks.next().await {
         json.extend_from_slice(&chunk);
