@@ -42,6 +42,7 @@ impl TaskRunner {
         let follows = is_unprepared && task.service_id.is_some() && task.history.restarts == 0;
         let Some(id) = self.container.clone().filter(|_| follows) else { return Ok(()) };
         let holder = shared.slots.lasting_holder(self.id, &self.places);
+        let is_on_node = self.is_on_node(assigned).unwrap_or(false);
         let checked = async {
             if let Some(holder) = holder {
                 return Err(format!(
@@ -49,7 +50,8 @@ impl TaskRunner {
                 ));
             }
             shared.runtime.check_start(&id, container).await.map_err(|error| chain(&error))?;
-            super::network::check_ports(&shared, task).await
+            // In the host's network the predecessor's own process has the ports.
+            if is_on_node { Ok(()) } else { super::network::check_ports(&shared, task).await }
         };
         tokio::select! {
             checked = checked => checked.map_err(|why| TaskOutcome::State(TaskState::Rejected, why, 0)),

@@ -12,14 +12,15 @@ use mesh_store::{Key, Tables};
 use super::homes::schedule_homes;
 use super::{Candidate, Decision, Failures, schedule};
 
-/// Decides on pending tasks. The live tasks of a stop-first slot run in turn, so they share their resources and host
+/// Decides on pending tasks. The tasks of a stop-first slot run in turn, so they share their resources and host
 /// ports, which no other task may have: those come first, and the others follow in the next pass.
 #[must_use]
 pub fn decide(view: &Tables, waiting: Vec<Arc<Task>>, now: Timestamp) -> Vec<Decision> {
     let follows = |task: &Task| task.desired_state == TaskState::Ready && !task.starts_first;
     let slots: BTreeSet<_> = waiting.iter().filter(|task| follows(task)).map(|task| slot(task)).collect();
     let services: BTreeSet<_> = slots.iter().filter_map(|(service, ..)| *service).collect();
-    let has_room = |task: &Task| task.desired_state <= TaskState::Running && task.status.state.is_on_node();
+    // One that stops counts too, so that its node has the successor should the managers fail.
+    let has_room = |task: &Task| task.status.state.is_on_node();
     let tasks = services.iter().flat_map(|service| view.tasks().by_key(Key::Service(*service)));
     let (predecessors, slots): (BTreeSet<_>, BTreeSet<_>) =
         tasks.filter(|task| has_room(task) && slots.contains(&slot(task))).map(|task| (task.id, slot(task))).unzip();

@@ -91,6 +91,7 @@ fn an_update_of_ports_in_host_mode_takes_one_slot_at_a_time() {
         });
         (world.stops_hang, world.last_state) = (true, Some(TaskState::Starting));
         world.change(image("new"));
+        assert!(world.tasks().iter().all(|it| it.status.state.is_on_node()), "{:#?}", world.states());
         world.stops_hang = false;
         world.pass_time(10.0);
         assert_eq!(world.running().len(), 1, "{:#?}", world.states());
