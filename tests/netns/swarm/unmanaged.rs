@@ -158,12 +158,18 @@ fn a_node_starts_the_successor_of_a_task_that_a_dead_manager_has_stopped() {
     assert_log(&nodes, &out, "start start");
     assert!(nodes.nodes[1].current_log().unwrap().contains("starting a successor"));
 
+    // It is then like any other task.
+    let is_whole = |nodes: &Nodes| Ok(!nodes.ask(1, "/doctor")?.to_string().contains("no manager can replace"));
+    nodes.until("no task is missing", is_whole).unwrap();
+    kill(&nodes, 1, "db");
+    assert_log(&nodes, &out, "start start start");
+
     let successor = nodes.docker(1, &["ps", "-q", "-f", "name=web"]).unwrap();
     nodes.nodes[0].plug(&nodes.bed).unwrap();
     nodes.nodes[0].start().unwrap();
     until_served_by(&nodes, 0, &["new"]);
     assert_eq!(nodes.docker(1, &["ps", "-q", "-f", "name=web"]).unwrap(), successor);
-    assert_log(&nodes, &out, "start start");
+    assert_log(&nodes, &out, "start start start");
 }
 
 #[test]

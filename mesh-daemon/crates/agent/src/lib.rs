@@ -201,8 +201,7 @@ impl Agent {
         let (messages, mut incoming) = mpsc::channel(SESSION_QUEUE);
         let mut applied_version = AppliedVersion::new(applied.clone());
         let session = session(&config, reporter.clone(), applied, messages, leader);
-        let (wanted, wants) = watch::channel(None);
-        let ending = CancellationToken::new();
+        let ((wanted, wants), ending) = (watch::channel(None), CancellationToken::new());
         let mut components = supervise(&config, session, driver, wants.clone(), &ending);
         components.spawn(mtu::follow(host.clone(), links.subscribe(), wants));
         let (mut peers, eligibility) = start_gossip(&config, &mut components, &ending);
@@ -217,13 +216,13 @@ impl Agent {
             let standing = running.follow_standing(&mut worker);
             let linked = links.borrow_and_update().clone();
             running.follow_restarts(&linked, &reporter, &mut worker);
+            running.follow_starts(standing, &reporter, &mut worker);
             let mut gossip_state = peers.follow(&running.assignments, standing.has_session);
             let is_adopted = adoption.is_complete(&running.assignments.tasks, running.fresh, &linked);
             if is_adopted {
                 gossip_state.stopped.extend(peers.report(&running.assignments, &linked));
             }
-            let started = linked.iter().filter(|(_, it)| it.ready && !standing.has_session);
-            gossip_state.started.extend(started.map(|(task, _)| *task));
+
             names.follow(&running.assignments, &gossip_state, &linked, applied_version.has(running.version));
             let assignments = running.in_force(standing);
             let is_known = running.fresh || !running.assignments.members.is_empty();

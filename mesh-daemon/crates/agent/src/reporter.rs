@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use mesh_model::assignment::Report;
 use mesh_model::id::TaskId;
+use mesh_model::state::TaskState;
 use mesh_model::task::{ContainerStatus, TaskStatus};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -76,6 +77,11 @@ impl StatusReporter {
     /// The container of a task, as last reported.
     pub(super) fn container(&self, task: TaskId) -> Option<ContainerStatus> {
         self.pending().latest.get(&task)?.container.clone()
+    }
+
+    /// The last status of a task, if that says that it runs.
+    pub(super) fn running(&self, task: TaskId) -> Option<TaskStatus> {
+        self.pending().latest.get(&task).filter(|status| status.state == TaskState::Running).cloned()
     }
 
     /// Drops the state of a task whose runner has ended.

@@ -11,6 +11,7 @@ use mesh_cluster::rpc::ManagerClient;
 use mesh_model::assignment::{Assignments, ItemKey, NodeRecord};
 use mesh_model::cluster::SharedKey;
 use mesh_model::id::TaskId;
+use mesh_model::state::TaskState;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -46,6 +47,8 @@ pub(super) struct Running {
     pub(super) fresh: bool,
     /// Items from a newer manager that this version cannot decode.
     unread: BTreeSet<ItemKey>,
+    /// The tasks that have begun to run without a manager. One that returns first sends their former state.
+    started: BTreeSet<TaskId>,
     payloads: Arc<Payloads>,
     /// Triggers saving the assignments.
     changed: watch::Sender<()>,
@@ -79,6 +82,7 @@ impl Running {
             coming: None,
             fresh: false,
             unread: BTreeSet::new(),
+            started: BTreeSet::new(),
             payloads,
             changed,
             version: 0,
@@ -118,6 +122,27 @@ impl Running {
             if let Some((assigned, container)) = self.assignments.tasks.get_mut(task).zip(container) {
                 is_changed |= assigned.task.status.container.replace(container.clone()) != Some(container);
             }
+        }
+        if is_changed {
+            self.apply(worker);
+        }
+    }
+
+    /// Notes the tasks that have begun to run while no manager can, as one would. They then have their names and clients here, and
+    /// are restarted like any other.
+    pub(super) fn follow_starts(&mut self, standing: Standing, reporter: &StatusReporter, worker: &mut Worker) {
+        let Assignments { tasks, backends, .. } = &mut self.assignments;
+        self.started.retain(|id| tasks.contains_key(id));
+        let mut is_changed = false;
+        for (id, assigned) in tasks.iter_mut().filter(|(_, it)| it.task.service_id.is_some()) {
+            let task = &mut assigned.task;
+            let is_untold = task.status.state < TaskState::Running
+                && task.desired_state <= TaskState::Running
+                && (!standing.has_session || self.started.contains(id));
+            let Some(status) = is_untold.then(|| reporter.running(*id)).flatten() else { continue };
+            (task.status, task.desired_state, is_changed) = (status, TaskState::Running, true);
+            backends.get_mut(id).into_iter().for_each(|backend| backend.is_non_serving = false);
+            self.started.insert(*id);
         }
         if is_changed {
             self.apply(worker);

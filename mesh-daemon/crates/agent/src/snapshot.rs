@@ -224,7 +224,13 @@ impl AgentSnapshot {
         let status = self.read();
         let ended = status.ended.iter().filter(|_| !status.standing.has_session);
         let tasks = ended.filter_map(|task| Some(&status.assignments.tasks.get(task)?.task));
-        tasks.filter(|task| task.status.state == TaskState::Running).map(Task::name).collect()
+        let is_followed = |task: &Task| {
+            let mut others =
+                status.assignments.tasks.values().map(|it| &it.task).filter(|it| !status.ended.contains(&it.id));
+            others
+                .any(|it| (it.service_id, it.slot, it.status.state) == (task.service_id, task.slot, TaskState::Running))
+        };
+        tasks.filter(|task| task.status.state == TaskState::Running && !is_followed(task)).map(Task::name).collect()
     }
 
     pub(super) fn put_ended(&self, task: TaskId, has_ended: bool) {

@@ -18,8 +18,6 @@ pub(crate) struct GossipState {
     pub(crate) indirect: BTreeSet<NodeId>,
     /// Tasks that have ended, or are being restarted.
     pub(crate) stopped: BTreeSet<TaskId>,
-    /// Local tasks that are ready while no manager can be told.
-    pub(crate) started: BTreeSet<TaskId>,
 }
 
 impl GossipState {
@@ -52,8 +50,7 @@ impl GossipState {
         let mut nodes = BTreeMap::<_, BTreeSet<_>>::new();
         for backend in assignments.backends.values().filter(|backend| !backend.draining) {
             let Some(service) = backend.service.filter(is_published) else { continue };
-            let has_started = !backend.is_non_serving || self.started.contains(&backend.id);
-            let serves = has_started && !self.stopped.contains(&backend.id);
+            let serves = !backend.is_non_serving && !self.stopped.contains(&backend.id);
             nodes.entry(service).or_default().extend(serves.then_some(backend.node));
         }
         nodes.into_values().collect()

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use mesh_base::cidr::Cidr;
 use mesh_model::assignment::Assignments;
+use mesh_model::id::TaskId;
 use mesh_model::service::{Port, PublishMode, port_label};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use tokio::time::Instant;
-
-use crate::desired::GossipState;
 
 /// A node that has lost a port so often within [`LOSS_MEMORY`] counts as without it. A crash loop on all nodes would otherwise send
 /// the address back and forth.
@@ -31,7 +30,7 @@ pub(super) enum HostPorts {
 }
 
 impl HostPorts {
-    pub(super) fn of(assignments: &Assignments, GossipState { stopped, started, .. }: &GossipState) -> Self {
+    pub(super) fn of(assignments: &Assignments, stopped: &BTreeSet<TaskId>) -> Self {
         let floating: BTreeSet<_> = assignments.members.values().flat_map(|member| &member.floating).collect();
         let tasks = assignments.tasks.values().map(|assigned| &assigned.task).filter(|task| {
             let labels = task.service_id.and_then(|id| assignments.services.get(&id)).map(|it| &it.labels);
@@ -41,8 +40,9 @@ impl HostPorts {
         });
         let tasks: Vec<_> = tasks.collect();
         let is_wanted = |task: &Task| task.desired_state <= TaskState::Running || task.is_spared();
-        let runs = |task: &Task| task.status.state == TaskState::Running || started.contains(&task.id);
-        let serves = |task: &Task| is_wanted(task) && runs(task) && !stopped.contains(&task.id);
+
+        let serves =
+            |task: &Task| is_wanted(task) && task.status.state == TaskState::Running && !stopped.contains(&task.id);
         let state = |task: &&Task| {
             let own = || tasks.iter().filter(|other| other.service_id == task.service_id);
             let has_run = || own().filter(|it| it.status.state >= TaskState::Running);

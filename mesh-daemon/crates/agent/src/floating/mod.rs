@@ -75,7 +75,7 @@ impl Eligibility {
             }
         }
         let serving = if nodes.is_empty() { BTreeSet::new() } else { gossip_state.serving_nodes(assignments) };
-        let host_ports = HostPorts::of(assignments, gossip_state);
+        let host_ports = HostPorts::of(assignments, &gossip_state.stopped);
         let is_drained = assignments.members.get(&own).is_some_and(|member| member.is_drained);
         Self { nodes, is_drained, host_ports, serving }
     }

@@ -43,6 +43,8 @@ impl TaskRunner {
             self.until_linked(assigned).await?;
         }
         self.report(TaskState::Running, "started");
+        // Without a manager, the agent learns of it when it next looks at the links.
+        self.shared.links.send_if_modified(|_| !self.shared.snapshot.standing().has_session);
         let (shared, prefetch) = (Arc::clone(&self.shared), Box::pin(self.prefetch_payloads(assigned)));
         tokio::select! {
             end = self.while_running() => end,
