@@ -37,8 +37,8 @@ pub(super) fn denials(flows: &[types::Flow]) -> Vec<Finding> {
 }
 
 /// The tasks that have just called an address of their network that nobody has.
-pub(super) fn stale_addresses(flows: &[types::Flow]) -> Option<Finding> {
-    let stale = flows.iter().filter(|flow| flow.drops.contains_key("OtherNetwork") && !flow.source.starts_with('('));
+pub(super) fn stale_addresses<'a>(flows: impl Iterator<Item = &'a types::Flow>) -> Option<Finding> {
+    let stale = flows.filter(|flow| flow.drops.contains_key("OtherNetwork") && !flow.source.starts_with('('));
     let callers = listed(stale.map(|flow| format!("{} at {}", flow.source, flow.port_text())));
     let found = format!("an address that no task or service has was called in the last minute, by {callers}");
     (!callers.is_empty()).then(|| Finding::warning("network", found, RESOLVE_AGAIN))

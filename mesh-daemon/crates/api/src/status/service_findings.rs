@@ -59,7 +59,7 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let outward = Vec::from_iter(flows.iter().filter(|flow| may_be_astray(flow)));
     let services: BTreeMap<_, _> = view.services().iter().map(|it| (&it.spec.annotations.name, it)).collect();
     let (mut findings, mut healthy) = (denials(&flows), 0);
-    findings.extend(stale_addresses(&flows));
+    findings.extend(stale_addresses(flows.iter()));
     let doubts = view.networks().iter().flat_map(|network| access_rules::network_doubts(&view, &network.spec));
     findings.extend(doubts.map(|doubt| Finding::warning("rule", doubt, "")));
     for service in services.into_values() {
@@ -189,7 +189,7 @@ impl Examined<'_> {
         };
         let error = if error.is_empty() { "its program has exited with 0" } else { &error };
         // Docker's text for an unhealthy program that ends well when it is told to.
-        let error = error.trim_start_matches("task: non-zero exit (0): ");
+        let error = error.trim_start_matches("task: non-zero exit (0): ").trim_end_matches(':');
         (format!("{}: {error}{}", self.label(task), self.obstacles(task)), fix)
     }
 

@@ -20,7 +20,7 @@ use mesh_store::Tables;
 
 use self::party::Party;
 use self::way::Way;
-use super::listeners::ports;
+use super::listeners::{Entrance, ports};
 use super::service_findings::{Examined, inspect, listed, nodes_of};
 use super::{flow_findings, flows};
 use crate::http::error::Error;
@@ -184,11 +184,15 @@ fn listener(examined: &Examined<'_>, way: &Way) -> Option<Finding> {
 
 fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
     let name = way.source.as_ref().map_or(flow_findings::OUTSIDE, Party::name);
-    let published = way.destination.published();
+    let stale = flow_findings::stale_addresses(flows.flows.iter().filter(|flow| flow.source == name));
+
     // A ban or an ACL applies before the packet has a destination.
-    let is_at_port = |flow: &types::Flow| {
-        way.network.is_none()
-            && published.iter().any(|it| it.published_port == flow.port && it.protocol.as_str() == flow.protocol)
+    let is_at_port = |flow: &types::Flow| match &way.entrance {
+        Some(Entrance::Published { port, .. }) => {
+            (port.published_port, port.protocol.as_str()) == (flow.port, &flow.protocol)
+                && (flow.destination.starts_with('(') || flow.destination == way.destination.name())
+        }
+        Some(Entrance::Direct(..)) | None => false,
     };
     let is_asked = |flow: &&types::Flow| {
         let is_port = way.port.is_none_or(|(protocol, port)| (protocol.as_str(), port) == (&flow.protocol, flow.port));
@@ -207,5 +211,5 @@ fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
         let found = format!("its tasks refused connections to {} in the last minute", flow.port_text());
         Finding::warning("flows", found, "see `meshctl flows --drops`")
     });
-    dropped.chain(refused).chain(silent).collect()
+    dropped.chain(refused).chain(stale).chain(silent).collect()
 }

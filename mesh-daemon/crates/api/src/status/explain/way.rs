@@ -46,6 +46,9 @@ impl Way {
         if let Some(address) = to.parse().ok().or_else(of_task) {
             return Self::to_address(view, source, address, port);
         }
+        if to.eq_ignore_ascii_case("localhost") {
+            return Err(Finding::broken("dns", "localhost is the task itself", "use the name of the other service"));
+        }
         let mut to = to;
         if let Some(source) = &mut source {
             let mut hosts = source.spec.container.hosts.iter();
@@ -135,7 +138,17 @@ impl Way {
         let destination = publishers.min_by_key(|it| (!is_there(it), it.running == 0)).ok_or_else(|| match port {
             Some((protocol, number)) => {
                 let found = format!("no service or container publishes {number}/{}", protocol.as_str());
-                Finding::broken("port", found, "see `meshctl service ls`; a program of the host is not checked")
+                let finding =
+                    Finding::broken("port", found, "see `meshctl service ls`; a program of the host is not checked");
+                let mut listeners = node.iter().flat_map(|it| &it.description).flat_map(|it| &it.listeners);
+                match listeners.find(|it| (it.protocol, it.port) == (protocol, number)) {
+                    Some(it) => Finding::warning(
+                        "port",
+                        format!("not checked: {} listens there in the host's network", it.program),
+                        "",
+                    ),
+                    None => finding,
+                }
             }
             None => Finding::warning("port", format!("not checked: {address} is a node's address"), "add the port"),
         })?;
