@@ -171,6 +171,22 @@ fn the_address_follows_a_port_in_host_mode_and_a_drain_that_cannot_hand_it_over_
     assert!(attempt(&nodes, 0, "node drain --force").contains("the tasks have left"));
 }
 
+#[test]
+fn a_node_whose_only_task_has_a_port_in_host_mode_takes_the_address() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 1);
+    docker(
+        &nodes,
+        &format!("service create -d --name web --mode global -p mode=host,published={PORT},target={TARGET} {IMAGE}"),
+    );
+    docker(&nodes, &format!("service create -d --name admin --constraint node.role==manager -p 9000:{TARGET} {IMAGE}"));
+    nodes.until_running(0, "web", 2).unwrap();
+    nodes.until_running(0, "admin", 1).unwrap();
+    nodes.move_address(FLOATING, 0).unwrap();
+    nodes.nodes[0].power_off(&nodes.bed).unwrap();
+    until_answers(&nodes, FLOATING);
+}
+
 fn check_refusals(nodes: &Nodes) {
     let client = &nodes.bed.clients[0];
     for (arguments, said) in [

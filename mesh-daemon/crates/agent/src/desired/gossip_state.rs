@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_model::assignment::{Assignments, Backend};
 use mesh_model::id::{NodeId, ServiceId, TaskId};
 
+use crate::floating;
+
 /// Failures that gossip reports ahead of the managers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct GossipState {
@@ -52,6 +54,12 @@ impl GossipState {
             let Some(service) = backend.service.filter(is_published) else { continue };
             let serves = !backend.is_non_serving && !self.stopped.contains(&backend.id);
             nodes.entry(service).or_default().extend(serves.then_some(backend.node));
+        }
+        // A task that has ports in host mode and no network is no backend.
+        for task in floating::tasks_with_ports(assignments).filter(|task| floating::serves(task, &self.stopped)) {
+            if let Some((service, node)) = task.service_id.zip(task.node_id) {
+                nodes.entry(service).or_default().insert(node);
+            }
         }
         nodes.into_values().collect()
     }

@@ -31,22 +31,12 @@ pub(super) enum HostPorts {
 
 impl HostPorts {
     pub(super) fn of(assignments: &Assignments, stopped: &BTreeSet<TaskId>) -> Self {
-        let floating: BTreeSet<_> = assignments.members.values().flat_map(|member| &member.floating).collect();
-        let tasks = assignments.tasks.values().map(|assigned| &assigned.task).filter(|task| {
-            let labels = task.service_id.and_then(|id| assignments.services.get(&id)).map(|it| &it.labels);
-            let is_floating = |part: &str| floating.iter().any(|it: &&Cidr| part.trim().parse() == Ok(it.address));
-            let bind = |port: &Port| labels?.get(&port_label(port.published_port, "bind"));
-            labels.is_some() && host_ports(task).any(|port| bind(port).is_none_or(|it| it.split(',').any(is_floating)))
-        });
-        let tasks: Vec<_> = tasks.collect();
-        let is_wanted = |task: &Task| task.desired_state <= TaskState::Running || task.is_spared();
+        let tasks = Vec::from_iter(tasks_with_ports(assignments));
 
-        let serves =
-            |task: &Task| is_wanted(task) && task.status.state == TaskState::Running && !stopped.contains(&task.id);
         let state = |task: &&Task| {
             let own = || tasks.iter().filter(|other| other.service_id == task.service_id);
             let has_run = || own().filter(|it| it.status.state >= TaskState::Running);
-            if own().any(|it| serves(it)) {
+            if own().any(|it| serves(it, stopped)) {
                 Self::Served
             } else if has_run().any(|it| it.spec_version == task.spec_version) {
                 Self::Lost
@@ -58,6 +48,25 @@ impl HostPorts {
         };
         tasks.iter().filter(|task| is_wanted(task)).map(state).max().unwrap_or_default()
     }
+}
+
+/// This node's tasks of services with a port in host mode that no `bind` keeps off the floating addresses.
+pub(crate) fn tasks_with_ports(assignments: &Assignments) -> impl Iterator<Item = &Task> {
+    let floating: BTreeSet<_> = assignments.members.values().flat_map(|member| &member.floating).collect();
+    assignments.tasks.values().map(|assigned| &assigned.task).filter(move |task| {
+        let labels = task.service_id.and_then(|id| assignments.services.get(&id)).map(|it| &it.labels);
+        let is_floating = |part: &str| floating.iter().any(|it: &&Cidr| part.trim().parse() == Ok(it.address));
+        let bind = |port: &Port| labels?.get(&port_label(port.published_port, "bind"));
+        labels.is_some() && host_ports(task).any(|port| bind(port).is_none_or(|it| it.split(',').any(is_floating)))
+    })
+}
+
+fn is_wanted(task: &Task) -> bool {
+    task.desired_state <= TaskState::Running || task.is_spared()
+}
+
+pub(crate) fn serves(task: &Task, stopped: &BTreeSet<TaskId>) -> bool {
+    is_wanted(task) && task.status.state == TaskState::Running && !stopped.contains(&task.id)
 }
 
 /// A task's ports in host mode.

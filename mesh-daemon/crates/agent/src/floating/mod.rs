@@ -27,8 +27,8 @@ use tokio::time::Instant;
 
 use self::election::{Decision, decide};
 use self::holder::{Holder, Situation};
-pub(crate) use self::host_ports::host_ports;
 use self::host_ports::{HostPorts, Losses};
+pub(crate) use self::host_ports::{host_ports, serves, tasks_with_ports};
 use self::view::View;
 use super::address_status::{AddressStatus, HolderStatus};
 use super::node_report::Broadcaster;
