@@ -14,6 +14,10 @@ pub(super) const OUTSIDE: &str = "(outside)";
 /// For a client that calls an address which is gone.
 pub(super) const RESOLVE_AGAIN: &str =
     "a program may keep an address of a former task or service: make it resolve the name again";
+/// Of `net.ipv4.ip_local_port_range` by default.
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+/// Nodes read their counters so often.
+const COUNT_SECONDS: u64 = 2;
 /// Tasks call these outside the swarm all the time.
 const COMMON_PORTS: [u16; 3] = [53, 80, 443];
 
@@ -38,7 +42,12 @@ pub(super) fn denials(flows: &[types::Flow]) -> Vec<Finding> {
 
 /// The tasks that have just called an address of their network that nobody has.
 pub(super) fn stale_addresses<'a>(flows: impl Iterator<Item = &'a types::Flow>) -> Option<Finding> {
-    let stale = flows.filter(|flow| flow.drops.contains_key("OtherNetwork") && !flow.source.starts_with('('));
+    // The caller's neighbour cache has an ended task for a minute. What goes to a higher port is a reply to it.
+    let is_cached = |flow: &types::Flow| {
+        flow.drops.contains_key("UnknownEndpoint") && (1..FIRST_EPHEMERAL_PORT).contains(&flow.port)
+    };
+    let stale = flows
+        .filter(|flow| (flow.drops.contains_key("OtherNetwork") || is_cached(flow)) && !flow.source.starts_with('('));
     let callers = listed(stale.map(|flow| format!("{} at {}", flow.source, flow.port_text())));
     let found = format!("an address that no task or service has was called in the last minute, by {callers}");
     (!callers.is_empty()).then(|| Finding::warning("network", found, RESOLVE_AGAIN))
@@ -76,7 +85,7 @@ impl Examined<'_> {
         refused.take(MAX_LISTED).find_map(of_flow)
     }
 
-    /// A neighbour that calls this service's port outside its own networks and never here, as a proxy does that has chosen a task's
+    /// A neighbour that calls this service's port outside its own networks and no longer here, as a proxy does that has chosen a task's
     /// address in another network. Flows have no addresses, so this is a suspicion.
     pub(super) fn missed_call(&self, outward: &[&types::Flow], inward: &[&types::Flow]) -> Option<Finding> {
         let own = self.service.spec.networks();
@@ -95,7 +104,9 @@ impl Examined<'_> {
             );
             let fix =
                 format!("if it means that service, make it use {shared}, as Traefik does by traefik.swarm.network");
-            (!inward.iter().any(|it| it.source == *from)).then(|| Finding::warning("network", found, fix))
+            let arrives =
+                |it: &&types::Flow| it.source == *from && it.last_seen.saturating_add(COUNT_SECONDS) >= flow.last_seen;
+            (!inward.iter().any(arrives)).then(|| Finding::warning("network", found, fix))
         })
     }
 }
@@ -109,4 +120,14 @@ fn one_busy_source_hides_no_other() {
     };
     let found = denials(&Vec::from_iter((1..20).map(|port| flow("bad", port)).chain([flow("far", 1)])));
     assert!(found.len() == 1 && found[0].found.starts_with("db has refused bad, far at 1/tcp"), "{found:?}");
+}
+
+#[test]
+fn a_call_to_an_ended_task_is_stale_and_a_reply_is_not() {
+    for (reason, port, is_stale) in
+        [("OtherNetwork", 80, true), ("UnknownEndpoint", 80, true), ("UnknownEndpoint", 40_000, false)]
+    {
+        let flow = types::Flow { port, drops: [(reason.to_owned(), 1)].into(), ..types::Flow::default() };
+        assert_eq!(stale_addresses([flow].iter()).is_some(), is_stale, "{reason} {port}");
+    }
 }

@@ -274,7 +274,8 @@ impl Examined<'_> {
         let task = self.starting().filter(is_stalled).max_by_key(|task| is_unplaced(task))?;
         let (cause, mut fix) = if task.status.err.is_empty() { self.slowness(task) } else { self.cause(task) };
         if is_unplaced(task) && task.starts_first && task.status.err.contains("port already in use") {
-            "the old task holds that port: use the update order stop-first".clone_into(&mut fix);
+            let command = "meshctl service update --force --update-order stop-first";
+            fix = format!("the old task holds that port: run `{command} {}`", self.name());
         }
         let what =
             if self.is_updating() { "its update hangs, and the old tasks serve" } else { "a new task does not start" };

@@ -207,6 +207,7 @@ async fn a_name_is_resolved_as_the_source_does() {
     let cases = [
         ("b_twin web 80", Level::Broken, "it calls itself and not b_web"),
         ("b_web db 80", Level::Ok, "the tasks of b_db"),
+        ("b_web db. 80", Level::Ok, "the tasks of b_db"),
         ("b_web tasks.db.open 80", Level::Ok, "the tasks of b_db"),
         ("c_web db 80", Level::Warning, "each of a_db, b_db;"),
         ("b_web pg 80", Level::Ok, "the tasks of named"),
@@ -327,4 +328,6 @@ async fn a_proxy_that_calls_an_address_in_another_network_is_suspected() {
         .await;
     swarm.flows.flows.push(flow("web"));
     swarm.check(&[("proxy web 80", Level::Ok, "it listens")]).await;
+    swarm.flows.flows[0].last_seen = 10;
+    swarm.check(&[("proxy web 80", Level::Warning, "at its address in other")]).await;
 }

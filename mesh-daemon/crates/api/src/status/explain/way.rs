@@ -49,7 +49,7 @@ impl Way {
         if to.eq_ignore_ascii_case("localhost") {
             return Err(Finding::broken("dns", "localhost is the task itself", "use the name of the other service"));
         }
-        let mut to = to;
+        let mut to = to.trim_end_matches('.');
         if let Some(source) = &mut source {
             let mut hosts = source.spec.container.hosts.iter();
             if let Some(line) = hosts.find(|it| it.split_whitespace().skip(1).any(|it| it.eq_ignore_ascii_case(to))) {
@@ -248,7 +248,8 @@ impl Way {
         let at_ports = rule(from, destination, &destination.networks);
         if can_join && is_open && at_ports.level == Level::Broken && !destination.published().is_empty() {
             let found = format!("at the published ports of {name}, {}", at_ports.found);
-            self.steps.push(Finding::warning("rule", found, at_ports.fix));
+            let fix = format!("only if {from} calls a node's address: give {name} its own label {ALLOW_LABEL}");
+            self.steps.push(Finding::warning("rule", found, fix));
         }
         self.enter(network.map(|it| it.id));
         self

@@ -157,7 +157,7 @@ function showNodes({ nodes }) {
     if (!tasks.length && !isWanted(node.name)) return [];
     // A node is one stop for the keyboard, and the arrow keys move among its tasks.
     const chips = tasks.map((task, at) => h('button', {
-      class: `task ${taskKind(task)}${task.service === view.service ? ' selected' : ''}`, tabindex: at ? -1 : 0, title: `${task.name}: ${task.state}`,
+      class: `task ${node.state === 'down' ? 'bad' : taskKind(task)}${task.service === view.service ? ' selected' : ''}`, tabindex: at ? -1 : 0, title: `${task.name}: ${task.state}`,
       'aria-label': `${task.name}: ${task.state}`, 'data-key': task.id, 'data-service': task.service, 'data-task': task.id,
     }, nodes.length <= 12 && tasks.length <= 24 && task.name));
     return h('article', { class: node.state === 'ready' ? 'good' : 'bad' },
