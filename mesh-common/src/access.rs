@@ -3,7 +3,7 @@
 //! An identity is a hash of the name of a service or standalone container, and a rule's number a hash of its text. So both mean the same on
 //! every node, and are never reassigned.
 
-use crate::addr::Mac;
+use crate::addr::{Addr, Mac};
 
 shared! {
     /// Key of `RULES`, whose elements are the sources that a rule allows.
@@ -46,6 +46,14 @@ shared! {
         pub port: [u8; 2],
         /// Zero.
         pub pad: [u8; 4],
+    }
+
+    /// Key of `CALLS`: an address to which a task has opened a flow since the daemon last emptied that map.
+    pub struct CallKey {
+        /// The flow, without an outcome.
+        pub pair: PairKey,
+        /// Its destination, before any translation.
+        pub address: Addr,
     }
 
     /// Key of `DATAGRAMS`: a UDP or ICMP flow between tasks, by which its replies are known.

@@ -34,6 +34,7 @@ pub const LAYOUTS: &[Layout] = &[
     access::PortKey::LAYOUT,
     access::PortOwner::LAYOUT,
     access::PairKey::LAYOUT,
+    access::CallKey::LAYOUT,
     access::DatagramKey::LAYOUT,
     sleep::HeldPacket::LAYOUT,
     flow::Flow::LAYOUT,
@@ -87,6 +88,7 @@ pub const LIMITS: &[Limit] = limits![
     RULES,
     PORT_OWNERS,
     PAIRS,
+    CALLS,
     DATAGRAMS,
     HELD_BYTES,
     HELD_PER_SECOND

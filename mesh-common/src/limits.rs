@@ -54,6 +54,8 @@ pub const RULES: u32 = 262_144;
 pub const PORT_OWNERS: u32 = 131_072;
 /// Counts by source, destination, port and outcome, 8 bytes each per CPU. Further ones share one element.
 pub const PAIRS: u32 = 8_192;
+/// Addresses and ports that tasks call within two seconds. `doctor` does not learn of further ones.
+pub const CALLS: u32 = 2_048;
 /// UDP and ICMP flows between tasks. The least recently used one is evicted, and a rule may then deny its replies.
 pub const DATAGRAMS: u32 = 32_768;
 /// Size of the ring buffer of packets to sleeping services. Clients repeat those that find it full.

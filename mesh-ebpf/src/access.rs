@@ -8,7 +8,7 @@ use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST};
 use aya_ebpf::btf_maps::{HashMap, LruHashMap, PerCpuHashMap};
 use aya_ebpf::macros::btf_map;
 use mesh_common::access::{
-    AUDIT, DATAGRAM_TIMEOUT, DatagramKey, OUTSIDE, PairKey, PortKey, PortOwner, RuleKey, UNKNOWN, outcome,
+    AUDIT, CallKey, DATAGRAM_TIMEOUT, DatagramKey, OUTSIDE, PairKey, PortKey, PortOwner, RuleKey, UNKNOWN, outcome,
 };
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::drop::DropReason;
@@ -29,6 +29,9 @@ static PORT_OWNERS: HashMap<PortKey, PortOwner, { limits::PORT_OWNERS as usize }
     HashMap::new();
 #[btf_map]
 static PAIRS: PerCpuHashMap<PairKey, u64, { limits::PAIRS as usize }> = PerCpuHashMap::new();
+/// Apart from `PAIRS`, which a task that calls many addresses would fill.
+#[btf_map]
+static CALLS: HashMap<CallKey, u8, { limits::CALLS as usize }> = HashMap::new();
 /// The second of a flow's last packet, times two, and one more once it is counted as audited.
 #[btf_map]
 static DATAGRAMS: LruHashMap<DatagramKey, u32, { limits::DATAGRAMS as usize }> = LruHashMap::new();
@@ -86,7 +89,7 @@ pub(crate) fn count_drop(ctx: &PacketContext, reason: DropReason) {
 extern "C" fn check_access() -> u32 {
     let Some(ctx) = PacketContext::current_mut() else { return ALLOWED };
     identify_pair();
-    let PairKey { source, destination, .. } = ctx.pair;
+    let PairKey { source, destination, .. } = ctx.call.pair;
     if destination <= OUTSIDE {
         return ALLOWED;
     }
@@ -113,7 +116,7 @@ extern "C" fn check_access() -> u32 {
 fn is_reply(ctx: &mut PacketContext) -> bool {
     let (ports, client) = (ctx.headers.transport.ports, destination_mac(ctx));
     let key = &mut ctx.datagram;
-    (key.server, key.client, key.proto) = (ctx.pair.source, client, ctx.headers.ip.proto.into());
+    (key.server, key.client, key.proto) = (ctx.call.pair.source, client, ctx.headers.ip.proto.into());
     (key.client_port, key.server_port) = (ports.dst, ports.src);
     let now = bpf::second();
     let Some(state) = live_state(key, now) else { return false };
@@ -126,7 +129,7 @@ fn is_reply(ctx: &mut PacketContext) -> bool {
 fn record_datagram(ctx: &mut PacketContext, audited: u32) -> bool {
     let ports = ctx.headers.transport.ports;
     let key = &mut ctx.datagram;
-    (key.server, key.client, key.proto) = (ctx.pair.destination, ctx.headers.eth.src, ctx.headers.ip.proto.into());
+    (key.server, key.client, key.proto) = (ctx.call.pair.destination, ctx.headers.eth.src, ctx.headers.ip.proto.into());
     (key.client_port, key.server_port) = (ports.src, ports.dst);
     let now = bpf::second();
     let Some(state) = live_state(key, now) else {
@@ -149,22 +152,35 @@ fn live_state(key: &DatagramKey, now: u32) -> Option<&'static mut u32> {
 extern "C" fn count_pair(counted: u32) -> u32 {
     let Some(ctx) = PacketContext::current_mut() else { return 0 };
     identify_pair();
-    let PairKey { source, destination, .. } = ctx.pair;
+    let PairKey { source, destination, .. } = ctx.call.pair;
     // `container` has counted a flow to a published port as one to its service.
     let is_counted = ctx.traffic == Traffic::Masqueraded && destination != OUTSIDE;
     if source <= OUTSIDE && destination <= OUTSIDE || is_counted {
         return 0;
     }
-    ctx.pair.outcome = counted as u8;
-    if increment(&ctx.pair) {
+    if ctx.traffic.is_call() && !ctx.headers.is_midstream() {
+        record_call(ctx);
+    }
+    ctx.call.pair.outcome = counted as u8;
+    if increment(&ctx.call.pair) {
         return 0;
     }
     // Made first, so that it exists when the table is full.
     let _exists = PAIRS.insert(PairKey::ZERO, 0, BPF_NOEXIST.into());
-    if PAIRS.insert(ctx.pair, 1, BPF_NOEXIST.into()).is_err() && !increment(&ctx.pair) {
+    if PAIRS.insert(ctx.call.pair, 1, BPF_NOEXIST.into()).is_err() && !increment(&ctx.call.pair) {
         increment(&PairKey::ZERO);
     }
     0
+}
+
+#[inline(always)]
+fn record_call(ctx: &mut PacketContext) {
+    (ctx.call.pair.outcome, ctx.call.address) = (0, ctx.headers.ip.dst);
+    let call = &ctx.call;
+    // An update takes a lock, and a lookup does not.
+    if CALLS.get_ptr(call).is_none() {
+        let _full = CALLS.insert(call, 0, BPF_NOEXIST.into());
+    }
 }
 
 #[inline(always)]
@@ -173,7 +189,7 @@ fn increment(key: &PairKey) -> bool {
     PAIRS.get_ptr_mut(key).map(|count| unsafe { *count += 1 }).is_some()
 }
 
-/// Fills `ctx.pair`, without its outcome, and `ctx.rule`.
+/// Fills `ctx.call.pair`, without its outcome, and `ctx.rule`.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn identify_pair() -> u32 {
@@ -205,7 +221,7 @@ extern "C" fn identify_pair() -> u32 {
     if traffic == Traffic::Refusal {
         (source, destination, port) = (destination, source, ports.src);
     }
-    let pair = &mut ctx.pair;
+    let pair = &mut ctx.call.pair;
     (pair.source, pair.destination, pair.proto) = (source, destination, ctx.headers.ip.proto);
     (pair.port, ctx.rule) = (if ctx.headers.has_ports() { port } else { [0; 2] }, rule);
     0

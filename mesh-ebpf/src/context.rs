@@ -10,12 +10,12 @@
 //! | `task` | `lb`, `hooks::overlay` | `local_delivery` |
 //! | `flow` | `hooks`, `masquerade` | the same |
 //! | `traffic` | `hooks` | `access` |
-//! | `pair`, `rule`, `datagram` | `access` | the same |
+//! | `call`, `rule`, `datagram` | `access` | the same |
 //! | `decision` | `hooks`, `lb`, `local_delivery`, `masquerade` | `apply`, `reject`, `cache` |
 
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::btf_map;
-use mesh_common::access::{DatagramKey, PairKey};
+use mesh_common::access::{CallKey, DatagramKey};
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::cache::Dependency;
 use mesh_common::drop::DropReason;
@@ -48,7 +48,7 @@ pub(crate) struct PacketContext {
     pub(crate) flow: FlowEntry,
     pub(crate) next: Next,
     pub(crate) traffic: Traffic,
-    pub(crate) pair: PairKey,
+    pub(crate) call: CallKey,
     /// The rule of the pair's destination.
     pub(crate) rule: u64,
     pub(crate) datagram: DatagramKey,
@@ -137,6 +137,12 @@ impl Traffic {
     #[inline(always)]
     pub(crate) fn is_checked(self) -> bool {
         self >= Self::ToService
+    }
+
+    /// Whether a local task has chosen its destination.
+    #[inline(always)]
+    pub(crate) fn is_call(self) -> bool {
+        (Self::Masqueraded..=Self::ToOutside).contains(&self)
     }
 }
 

@@ -118,6 +118,20 @@ fn a_rule_holds_for_vips_and_tasks_in_every_protocol_and_family_at_the_sender_an
 }
 
 #[test]
+fn a_node_records_the_addresses_that_its_own_tasks_call() {
+    let mut site = site(&TASKS, false);
+    for (from, to, next_hop) in [(11, VIP, ROUTER), (12, 21, mac(21)), (11, 99, mac(99)), (13, 21, mac(21))] {
+        for packet in openings(V4, from, to, 40_000) {
+            send(&site, from, next_hop, packet);
+        }
+    }
+    let calls = site.nodes[0].take_calls().unwrap().into_iter().filter(|call| call.pair.proto == 6);
+    let calls = BTreeMap::from_iter(calls.map(|call| (call.address.low4()[3], call.pair.source)));
+    assert_eq!(calls, [(VIP, "host11"), (21, "host12"), (99, "host11")].map(|(to, from)| (to, identity(from))).into());
+    assert_eq!(site.nodes[0].take_calls().unwrap(), []);
+}
+
+#[test]
 fn a_denied_syn_gets_a_reset() {
     let site = site(&TASKS, false);
     let (client, vip) = ("10.0.0.12:40000", "10.0.0.80:80");

@@ -86,6 +86,7 @@ impl Loaded {
         forget(pins)?;
         let mut pairs: PerCpuHashMap<MapData, PairKey, u64> = opened(pins, maps::PAIRS)?.try_into()?;
         self.maps.pairs()?.keys().try_for_each(|pair| pairs.remove(pair))?;
+        self.maps.take_calls()?;
         let mut datagrams: HashMap<MapData, DatagramKey, u32> = opened(pins, maps::DATAGRAMS)?.try_into()?;
         datagrams.keys().collect::<Result<Vec<_>, _>>()?.iter().try_for_each(|flow| datagrams.remove(flow))?;
         clear::<u64>(pins, maps::CONNECTIONS, backends)?;

@@ -274,6 +274,11 @@ impl Node {
         Ok(self.loaded.maps.pairs()?)
     }
 
+    /// Empties the map of the addresses that tasks have called.
+    pub fn take_calls(&mut self) -> Result<Vec<mesh_common::access::CallKey>> {
+        Ok(self.loaded.maps.take_calls()?)
+    }
+
     /// Verifier statistics per program.
     ///
     /// # Errors

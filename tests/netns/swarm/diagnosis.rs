@@ -115,6 +115,32 @@ fn doctor_names_an_unpublished_port_that_refuses_and_a_program_that_hangs() {
 }
 
 #[test]
+fn a_proxy_is_told_which_of_its_addresses_is_wrong() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    docker(&nodes, "network create -d overlay net");
+    docker(&nodes, "network create -d overlay back");
+    let (proxy, web) = (task(&nodes, "proxy", 0, ""), task(&nodes, "web", 0, "--network back "));
+    let resolve = |from: &harness::Netns, name| {
+        nodes.until("the name resolves", |_| Ok(!nodes.nodes[0].resolve(&from.path(), name)?.is_empty())).unwrap();
+        nodes.nodes[0].resolve(&from.path(), name).unwrap()[0]
+    };
+    let (kept, foreign) = (resolve(&proxy, "web"), resolve(&web, "tasks.web.back"));
+    assert!(ask(&proxy, Transport::Tcp, foreign, TARGET).is_err());
+    for line in ["doctor", "explain proxy web"] {
+        until_line(&nodes, line, &[&format!("proxy called {foreign} at 7000/tcp"), "web has that address in back"]);
+    }
+
+    docker(&nodes, "service rm web");
+    nodes.until("web is gone", |_| Ok(ask(&proxy, Transport::Tcp, kept, TARGET).is_err())).unwrap();
+    task(&nodes, "web", 0, "");
+    assert!(ask(&proxy, Transport::Tcp, kept, TARGET).is_err());
+    for line in ["doctor", "explain proxy web:7000"] {
+        until_line(&nodes, line, &[&format!("proxy called {kept} at 7000/tcp"), "for web, and nobody has it now"]);
+    }
+}
+
+#[test]
 fn a_node_answers_more_questions_than_it_has_streams() {
     let _turn = turn();
     let nodes = swarm(2, 1);

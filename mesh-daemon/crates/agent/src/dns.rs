@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_base::access_rule::CONTAINER_PREFIX;
 use mesh_base::cidr::Cidr;
 use mesh_base::report::chain;
 use mesh_base::supervisor::Supervisor;
@@ -25,9 +26,9 @@ use rand::SeedableRng as _;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::AgentConfig;
 use super::container::custom_nameservers;
 use super::desired::GossipState;
+use super::{AgentConfig, AgentSnapshot};
 use crate::task_network::TaskNetwork;
 
 /// Poll interval while the data path loads.
@@ -63,6 +64,7 @@ pub(super) struct TaskDns {
     socket_store: SocketStore,
     pins: Pins,
     supervisor: Supervisor,
+    snapshot: AgentSnapshot,
 }
 
 impl TaskDns {
@@ -81,6 +83,7 @@ impl TaskDns {
             socket_store: config.resolvers.clone(),
             pins: config.datapath.pins.clone(),
             supervisor: config.supervisor.clone(),
+            snapshot: config.snapshot.clone(),
         }
     }
 
@@ -125,6 +128,20 @@ impl TaskDns {
             self.socket_store.forget(task.to_u128());
         }
         while self.servers.try_join_next().is_some() {}
+        *self.snapshot.views.lock() = self.views_by_client(assignments);
+    }
+
+    fn views_by_client(&self, assignments: &Assignments) -> BTreeMap<String, Vec<Arc<View>>> {
+        let mut views = BTreeMap::<_, Vec<_>>::new();
+        for (task, (_, view)) in &self.served {
+            let Some(task) = assignments.tasks.get(task).map(|assigned| &assigned.task) else { continue };
+            let client = match task.service_id {
+                Some(_) => task.service_name.clone(),
+                None => format!("{CONTAINER_PREFIX}{}", task.name()),
+            };
+            views.entry(client).or_default().push(Arc::clone(view));
+        }
+        views
     }
 
     fn follow_networks(&mut self, assignments: &Assignments) {

@@ -6,7 +6,7 @@ use std::num::NonZeroU16;
 use std::sync::{Arc, Weak};
 
 use mesh_datapath::pair_history::PairHistory;
-use mesh_dns::{Counters, Resolver};
+use mesh_dns::{Counters, Resolver, View};
 use mesh_model::assignment::{Assignments, PeerNode};
 use mesh_model::autoscale::LoadReport;
 use mesh_model::firewall::RuleSets;
@@ -37,6 +37,8 @@ pub struct AgentSnapshot {
     pub(super) datapath: Arc<tokio::sync::Mutex<()>>,
     /// Who has talked to whom. Apart from the status, because nobody waits for it.
     pub pairs: Arc<parking_lot::Mutex<PairHistory>>,
+    /// The resolvers of local tasks, by the name that flows have for them.
+    pub(super) views: Arc<parking_lot::Mutex<BTreeMap<String, Vec<Arc<View>>>>>,
     /// The next load report. Only the session waits for it.
     pub(super) load: watch::Sender<LoadReport>,
 }
@@ -346,6 +348,13 @@ impl AgentSnapshot {
         self.read().resolver.upgrade().map(|resolver| resolver.counters()).unwrap_or_default()
     }
 
+    /// The name that the local tasks of a service have resolved to an address, if it no longer leads there.
+    #[must_use]
+    pub fn former_name(&self, client: &str, address: std::net::IpAddr) -> Option<String> {
+        let resolver = self.read().resolver.upgrade()?;
+        resolver.former_name(self.views.lock().get(client)?, address)
+    }
+
     pub(super) fn put_resolver(&self, resolver: &Arc<Resolver>) {
         self.write(|status| status.resolver = Arc::downgrade(resolver));
     }
@@ -379,6 +388,7 @@ impl AgentSnapshot {
     /// Resets the status after the agent has stopped. What describes the containers and the data path stays, as they do.
     pub fn end(&self) {
         *self.pairs.lock() = PairHistory::default();
+        self.views.lock().clear();
         self.load.send_replace(LoadReport::default());
         self.write(|status| {
             let AgentStatus { mut assignments, publishing, linked, map_usage, path_mtu, .. } = std::mem::take(status);

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 
 use super::{Labels, wire};
 
+/// What flows call all that is no task.
+pub const OUTSIDE_NAME: &str = "(outside)";
+
 wire! {
     /// The counts of all nodes. `SilentNodes` has the reason for each node whose counts are missing.
     Flows {
@@ -22,6 +25,14 @@ wire! {
         audited "Audited": u64,
         drops "Drops": BTreeMap<String, u64>,
         last_seen "LastSeen"?: u64,
+        calls "Calls"?: Vec<Call>,
+    }
+    /// An address that a flow had in the last minute, if no task or service of the source's networks has it, or if it has a `FormerName`: one
+    /// for which the source got it, and which no longer leads there.
+    Call {
+        address "Address": String,
+        former_name "FormerName"?: String,
+        seconds_ago "SecondsAgo": u64,
     }
     /// What a node knows by name: networks by VNI, services by ID, tasks by MAC address, and tasks, VIPs and nodes by IP address.
     Names {
@@ -58,6 +69,11 @@ impl Flow {
             add(&mut sum.audited, flow.audited);
             flow.drops.into_iter().for_each(|(reason, count)| add(sum.drops.entry(reason).or_default(), count));
             sum.last_seen = sum.last_seen.max(flow.last_seen);
+            sum.calls.extend(flow.calls);
+        }
+        for sum in sums.values_mut() {
+            sum.calls.sort_by_cached_key(|call| (call.address.clone(), call.former_name.is_empty(), call.seconds_ago));
+            sum.calls.dedup_by(|later, first| later.address == first.address);
         }
         sums.into_values().collect()
     }

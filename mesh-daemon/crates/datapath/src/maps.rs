@@ -7,7 +7,7 @@ use aya::maps::lpm_trie::LpmTrie;
 use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuHashMap, PerCpuValues, PerfEventArray};
 use aya::{Ebpf, Pod};
 use mesh_common::abi::{Record, Value};
-use mesh_common::access::{PairKey, PortKey, PortOwner, RuleKey};
+use mesh_common::access::{CallKey, PairKey, PortKey, PortOwner, RuleKey};
 use mesh_common::addr::Addr;
 use mesh_common::aliases;
 use mesh_common::cache::{CacheVersions, Dependency};
@@ -18,6 +18,7 @@ use mesh_common::esp::SenderKey;
 use mesh_common::event::{EventConfig, consumer};
 use mesh_common::flow::{Flow, FlowSet, SERVICE_ENTRY, is_closed};
 use mesh_common::header::proto;
+use mesh_common::limits;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey};
 use mesh_common::route::{Prefix, Route};
 use mesh_common::service::{
@@ -44,6 +45,8 @@ pub const DROPS: &str = "DROPS";
 pub const STATS: &str = "TALLIES";
 /// Counts by source, destination, port and outcome.
 pub const PAIRS: &str = "PAIRS";
+/// The addresses that tasks have just called.
+pub const CALLS: &str = "CALLS";
 /// UDP and ICMP flows between tasks.
 pub const DATAGRAMS: &str = "DATAGRAMS";
 /// Settings of `trace` and `capture`.
@@ -69,7 +72,7 @@ pub const CACHE_VERSIONS_SECTION: &str = ".data.versions";
 /// The rate of new flows per CPU. Not pinned.
 pub const NEW_FLOW_RATE: &str = "NEW_FLOW_RATE";
 /// Pinned maps that cannot be dumped.
-const NOT_DUMPED: [&str; 5] = [GENERATION, WATCH, EVENTS, CAPTURED, DATAGRAMS];
+const NOT_DUMPED: [&str; 6] = [GENERATION, WATCH, EVENTS, CAPTURED, CALLS, DATAGRAMS];
 
 /// A map that could not be used.
 #[derive(Debug, thiserror::Error)]
@@ -156,6 +159,7 @@ macro_rules! define {
             drops: PerCpuArray<MapData, u64>,
             pub(super) traffic_stats: PerCpuArray<MapData, TrafficStats>,
             pub(super) pairs: PerCpuHashMap<MapData, PairKey, u64>,
+            calls: HashMap<MapData, CallKey, u8>,
         }
 
         /// The names of all maps that can be printed.
@@ -177,6 +181,7 @@ macro_rules! define {
                     drops: typed(take(DROPS)?, DROPS)?,
                     traffic_stats: typed(take(STATS)?, STATS)?,
                     pairs: typed(take(PAIRS)?, PAIRS)?,
+                    calls: typed(take(CALLS)?, CALLS)?,
                 })
             }
 
@@ -413,6 +418,17 @@ impl Maps {
             Ok(LabelledStats::sum(number, label, values.iter()))
         });
         rows.collect()
+    }
+
+    /// Empties [`CALLS`].
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn take_calls(&mut self) -> Result<Vec<CallKey>, MapsError> {
+        let calls = self.calls.keys().take(limits::CALLS as usize).collect::<Result<Vec<_>, _>>();
+        let mut calls = calls.map_err(|source| MapsError::Read { name: CALLS, source })?;
+        calls.retain(|call| self.calls.remove(call).is_ok());
+        Ok(calls)
     }
 
     /// The counts of all pairs, summed over all CPUs.

@@ -1,12 +1,14 @@
-//! Keeps what `PAIRS` has counted in the last minutes, by name, and keeps that map from filling up.
+//! Keeps what `PAIRS` and `CALLS` have recorded in the last minutes, by name, and keeps those maps from filling up.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
 
-use mesh_common::access::{OUTSIDE, PairKey, UNKNOWN, outcome};
+use mesh_common::access::{CallKey, OUTSIDE, PairKey, UNKNOWN, outcome};
 use mesh_common::limits;
 
 use super::desired::access::{Access, identity};
 use super::maps::{Maps, MapsError};
+use super::observability::dissect::ip;
 
 /// How far back counts have a time.
 pub const MAX_WINDOW_SECONDS: u64 = 900;
@@ -22,6 +24,10 @@ const BUCKET_SECONDS: u64 = 10;
 const MAX_ROWS: usize = limits::PAIRS as usize / 2;
 /// The ports of one source, destination and outcome. Further ones share port 0, so a scan displaces nothing.
 const MAX_PORTS: usize = 32;
+/// A call is remembered for so long.
+const CALL_SECONDS: u64 = 60;
+/// Beyond it the oldest call goes.
+const MAX_CALLS: usize = 2 * limits::CALLS as usize;
 
 /// The counts of one node.
 #[derive(Default)]
@@ -32,6 +38,8 @@ pub struct PairHistory {
     /// None before the first sample.
     sampled_at: Option<u64>,
     rows: BTreeMap<PairKey, Counts>,
+    /// When each address was last called.
+    calls: BTreeMap<CallKey, u64>,
 }
 
 #[derive(Default)]
@@ -58,6 +66,11 @@ pub struct PairRow<'a> {
 }
 
 impl PairHistory {
+    /// Whether it has read the map. Until then, what an earlier daemon has counted is missing.
+    pub fn has_sample(&self) -> bool {
+        self.sampled_at.is_some()
+    }
+
     /// Learns names. Those of rows stay known after their tasks have ended.
     pub fn learn(&mut self, access: &Access) {
         let workloads = access.workloads.iter().map(|it| &it.name);
@@ -79,12 +92,24 @@ impl PairHistory {
         if self.sampled_at.is_some_and(|at| at.abs_diff(now) < SAMPLE_INTERVAL_SECONDS) {
             return Ok(());
         }
+        self.follow_calls(maps.take_calls()?, now);
         for key in self.follow(maps.pairs()?, now) {
             if maps.pairs.remove(&key).is_ok() {
                 self.sampled.remove(&key);
             }
         }
         Ok(())
+    }
+
+    fn follow_calls(&mut self, calls: Vec<CallKey>, now: u64) {
+        // Those of the first sample may be of any age.
+        let has_time = self.has_sample();
+        self.calls.extend(calls.into_iter().filter(|_| has_time).map(|call| (call, now)));
+        self.calls.retain(|_, at| at.abs_diff(now) <= CALL_SECONDS);
+        if self.calls.len() > MAX_CALLS {
+            let by_age: BTreeSet<_> = self.calls.iter().map(|(call, at)| (*at, *call)).collect();
+            self.calls = by_age.into_iter().rev().take(MAX_CALLS).map(|(at, call)| (call, at)).collect();
+        }
     }
 
     /// Returns the elements to remove.
@@ -130,19 +155,24 @@ impl PairHistory {
 
     /// What was counted from a time on, or ever.
     pub fn rows(&self, since: Option<u64>) -> impl Iterator<Item = PairRow<'_>> {
-        let name = |key: &PairKey, identity| match identity {
-            _ if *key == PairKey::ZERO => OTHERS_NAME,
+        let rows = self.rows.iter();
+        let rows = rows
+            .map(move |(key, row)| self.named(*key, since.map_or(row.total, |since| row.since(since)), row.last_seen));
+        rows.filter(|row| row.count != 0)
+    }
+
+    /// The addresses that were called in the last minute, each with its pair and time, and without a count.
+    pub fn calls(&self) -> impl Iterator<Item = (PairRow<'_>, IpAddr)> {
+        self.calls.iter().map(|(call, at)| (self.named(call.pair, 0, *at), ip(call.address)))
+    }
+
+    fn named(&self, key: PairKey, count: u64, last_seen: u64) -> PairRow<'_> {
+        let name = |identity| match identity {
+            _ if key == PairKey::ZERO => OTHERS_NAME,
             OUTSIDE => OUTSIDE_NAME,
             identity => self.names.get(&identity).map_or(UNKNOWN_NAME, String::as_str),
         };
-        let rows = self.rows.iter().map(move |(key, row)| PairRow {
-            source: name(key, key.source),
-            destination: name(key, key.destination),
-            key: *key,
-            count: since.map_or(row.total, |since| row.since(since)),
-            last_seen: row.last_seen,
-        });
-        rows.filter(|row| row.count != 0)
+        PairRow { source: name(key.source), destination: name(key.destination), key, count, last_seen }
     }
 }
 
@@ -165,6 +195,7 @@ impl Counts {
 #[cfg(test)]
 mod tests {
     use mesh_common::access::outcome;
+    use mesh_common::addr::Addr;
 
     use super::*;
     use crate::desired::access::Workload;
@@ -201,6 +232,21 @@ mod tests {
         let removed = history.follow((1..=1000).map(|port| (key("web", port), 1)).collect(), 1000);
         assert_eq!((removed.len(), history.rows(None).count()), (1000 - MAX_PORTS, MAX_PORTS + 1));
         assert_eq!(history.rows(None).map(|row| row.count).sum::<u64>(), 1000);
+    }
+
+    #[test]
+    fn calls_are_kept_for_a_minute_and_the_oldest_make_room() {
+        let mut history = history(["web".to_owned()].into_iter());
+        let call = |number: usize| CallKey { pair: key("web", 80), address: Addr::v4((number as u32).to_be_bytes()) };
+        let times = |history: &PairHistory| BTreeSet::from_iter(history.calls().map(|(row, _)| row.last_seen));
+        history.follow_calls(vec![call(0)], 990);
+        assert_eq!(times(&history), [].into(), "those of an earlier daemon");
+        history.follow(BTreeMap::new(), 990);
+        history.follow_calls(vec![call(0)], 1000);
+        history.follow_calls((1..=MAX_CALLS).map(call).collect(), 1002);
+        assert_eq!((times(&history), history.calls().count()), ([1002].into(), MAX_CALLS));
+        history.follow_calls(vec![call(1)], 1070);
+        assert_eq!((times(&history), history.calls().count()), ([1070].into(), 1));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Answers queries from the zone. Opens no sockets: external names go to [`Forwarder`].
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::str::FromStr as _;
 use std::sync::Arc;
@@ -27,6 +28,8 @@ const DEFAULT_UDP_BYTES: u16 = 512;
 /// Maximum UDP payload. Responses cross only the loopback interface.
 const MAX_UDP_BYTES: u16 = 4096;
 const HEADER: usize = 12;
+/// The addresses for which a task's view knows the name that was asked. A further one replaces the lowest.
+const MAX_GIVEN: usize = 256;
 
 /// The networks visible to one task, in lookup order, and its upstream servers.
 #[derive(Debug, Default)]
@@ -37,6 +40,8 @@ pub struct View {
     /// The task's names in lower case, each with its addresses.
     own: ArcSwap<Vec<(String, Vec<IpAddr>)>>,
     queries: TaskQueries,
+    /// The name for which the task last got each address from the zone.
+    given: Mutex<BTreeMap<IpAddr, Arc<str>>>,
 }
 
 impl View {
@@ -67,6 +72,16 @@ impl View {
     fn find_own(&self, name: &str) -> Option<LookupResult> {
         let addresses = self.own.load().iter().find(|(own, _)| own == name)?.1.clone();
         Some(LookupResult { kind: Kind::Task, addresses })
+    }
+
+    fn remember(&self, name: &str, addresses: impl Iterator<Item = IpAddr>) {
+        let (name, mut given) = (Arc::from(name), self.given.lock());
+        for address in addresses.take(MAX_GIVEN) {
+            if given.len() == MAX_GIVEN && !given.contains_key(&address) {
+                given.pop_first();
+            }
+            given.insert(address, Arc::clone(&name));
+        }
     }
 
     /// Replaces the visible networks.
@@ -157,6 +172,20 @@ impl Resolver {
         }
     }
 
+    /// The name for which these tasks of one service got an address, if none of them would get it for its name again.
+    pub fn former_name(&self, views: &[Arc<View>], address: IpAddr) -> Option<String> {
+        let given = views.iter().filter_map(|view| Some((view, Arc::clone(view.given.lock().get(&address)?))));
+        let mut former = None;
+        for (view, name) in given {
+            let found = self.find(view, &name, |other| other.is_ipv4() == address.is_ipv4());
+            if found.is_some_and(|found| found.addresses.contains(&address)) {
+                return None;
+            }
+            former = Some(name.to_string());
+        }
+        former
+    }
+
     /// Resolves a message against the networks of `view`.
     pub(super) fn reply(&self, message: &[u8], view: &View, transport: Transport) -> Reply {
         let Some(request) = decode(message) else {
@@ -218,26 +247,32 @@ impl Resolver {
         if query.query_class != DNSClass::IN {
             return Verdict::External;
         }
-        let networks = view.networks.load();
         let reversed = query.name.parse_arpa_name().ok();
         if let Some(reversed) = reversed.filter(|net| net.prefix_len() == net.max_prefix_len()) {
-            return self.lookup_reverse(query, &networks, reversed.addr());
+            return self.lookup_reverse(query, &view.networks.load(), reversed.addr());
         }
         let name = query.name.to_ascii().to_ascii_lowercase();
         let name = name.strip_suffix('.').unwrap_or(&name);
-        // RFC 6761 section 6.3: a resolver answers for localhost itself.
-        let localhost =
-            || (name == "localhost").then(|| LookupResult { kind: Kind::Vip, addresses: LOCALHOST.to_vec() });
         let is_queried = |address: &IpAddr| match query.query_type {
             RecordType::A => address.is_ipv4(),
             RecordType::AAAA => address.is_ipv6(),
             _ => true,
         };
-        let found = match self.zone.find(&networks, &view.stack, name, is_queried).or_else(localhost) {
+        let Some(found) = self.find(view, name, is_queried) else { return Verdict::External };
+        if matches!(query.query_type, RecordType::A | RecordType::AAAA) {
+            view.remember(name, found.addresses.iter().copied().filter(is_queried));
+        }
+        Verdict::Records(self.records(query, found))
+    }
+
+    fn find(&self, view: &View, name: &str, is_queried: impl Fn(&IpAddr) -> bool + Copy) -> Option<LookupResult> {
+        // RFC 6761 section 6.3: a resolver answers for localhost itself.
+        let localhost =
+            || (name == "localhost").then(|| LookupResult { kind: Kind::Vip, addresses: LOCALHOST.to_vec() });
+        match self.zone.find(&view.networks.load(), &view.stack, name, is_queried).or_else(localhost) {
             Some(found) if !found.addresses.is_empty() => Some(found),
             found => view.find_own(name).or(found),
-        };
-        found.map_or(Verdict::External, |found| Verdict::Records(self.records(query, found)))
+        }
     }
 
     fn lookup_reverse(&self, query: &Query, networks: &[NetworkKey], address: IpAddr) -> Verdict {

@@ -338,7 +338,8 @@ impl api::Peers for ApiBackend {
         Box::pin(async move {
             // Its own need no leader.
             if self.local().node_id == Some(node) {
-                return Ok(flows::counted(&self.context.snapshot, self.now(), seconds));
+                return flows::counted(&self.context.snapshot, self.now(), seconds)
+                    .map_err(|rpc_error| Error::unavailable(rpc_error.text));
             }
             let asked = query::ask(&self.node_streams()?, node, StreamRequest::Flows(seconds)).await;
             asked.map_err(|rpc_error| Error::unavailable(rpc_error.text))

@@ -32,8 +32,7 @@ pub(crate) async fn accept(context: Arc<NodeContext>, number: u64, request: Byte
             link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
         }
         Ok(StreamRequest::Flows(seconds)) => {
-            let up =
-                query::answer(std::future::ready(Ok(flows::counted(&context.snapshot, context.clock.now(), seconds))));
+            let up = query::answer(std::future::ready(flows::counted(&context.snapshot, context.clock.now(), seconds)));
             link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
         }
         Ok(StreamRequest::Inspection) => {

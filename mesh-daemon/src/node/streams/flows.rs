@@ -1,24 +1,45 @@
 //! This node's counts of who talks to whom, for managers and for metrics.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
 use jiff::Timestamp;
-use mesh_common::access::outcome;
+use mesh_common::access::{OUTSIDE, outcome};
 use mesh_common::drop::DropReason;
 use mesh_common::header::proto;
 
 use crate::agent::AgentSnapshot;
-use crate::api::types::Flow;
+use crate::api::types::{Call, Flow};
+use crate::cluster::rpc::{Code, RpcError};
 use crate::datapath::observability::dissect::protocol;
 use crate::datapath::pair_history::PairRow;
 
 /// A series that has not changed for so long ends.
 const SERIES_SECONDS: u64 = 3600;
+/// The addresses that one flow names. Private ones come first, because networks have such.
+const MAX_CALLS: usize = 32;
 
-/// The counts of the last seconds, or all.
-pub(crate) fn counted(snapshot: &AgentSnapshot, now: Timestamp, seconds: Option<u64>) -> Vec<Flow> {
+/// The counts of the last seconds with the addresses that may be wrong, or all counts.
+pub(crate) fn counted(snapshot: &AgentSnapshot, now: Timestamp, seconds: Option<u64>) -> Result<Vec<Flow>, RpcError> {
+    let pairs = snapshot.pairs.lock();
+    if !pairs.has_sample() {
+        return Err(RpcError::new(Code::Unavailable, "its data path has not started yet"));
+    }
+    let since = seconds.map(|seconds| before(now, seconds));
+    let mut calls = BTreeMap::<_, Vec<_>>::new();
+    for (row, address) in pairs.calls().filter(|(row, _)| since.is_some_and(|since| row.last_seen >= since)) {
+        let former_name = snapshot.former_name(row.source, address).unwrap_or_default();
+        if row.key.destination <= OUTSIDE || !former_name.is_empty() {
+            let seconds_ago = before(now, row.last_seen);
+            let call = Call { address: address.to_string(), former_name, seconds_ago, ..Call::default() };
+            calls.entry(uncounted(&row).key()).or_default().push((!is_private(address), call));
+        }
+    }
     let flow = |row: PairRow<'_>| {
-        let [source, destination, protocol, _, outcome] = labels(&row);
-        let (port, last_seen) = (u16::from_be_bytes(row.key.port), row.last_seen);
-        let mut flow = Flow { source, destination, protocol, port, last_seen, ..Flow::default() };
+        let (mut flow, [.., outcome]) = (uncounted(&row), labels(&row));
+        let mut own = calls.remove(&flow.key()).unwrap_or_default();
+        own.sort_by_key(|(is_public, call)| (*is_public, call.seconds_ago));
+        flow.calls = own.into_iter().take(MAX_CALLS).map(|(_, call)| call).collect();
         match row.key.outcome {
             outcome::AUDITED => (flow.connections, flow.audited) = (row.count, row.count),
             outcome::REFUSED => flow.refused = row.count,
@@ -27,12 +48,24 @@ pub(crate) fn counted(snapshot: &AgentSnapshot, now: Timestamp, seconds: Option<
         }
         flow
     };
-    Flow::sum(snapshot.pairs.lock().rows(seconds.map(|seconds| before(now, seconds))).map(flow))
+    Ok(Flow::sum(pairs.rows(since).map(flow)))
+}
+
+fn uncounted(row: &PairRow<'_>) -> Flow {
+    let ([source, destination, protocol, ..], port) = (labels(row), u16::from_be_bytes(row.key.port));
+    Flow { source, destination, protocol, port, last_seen: row.last_seen, ..Flow::default() }
+}
+
+fn is_private(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_private(),
+        IpAddr::V6(address) => address.is_unique_local(),
+    }
 }
 
 /// The series of the metric `mesh_flows`.
 pub(crate) fn series(snapshot: &AgentSnapshot, now: Timestamp) -> Vec<([String; 5], u64)> {
-    let mut series = std::collections::BTreeMap::new();
+    let mut series = BTreeMap::new();
     for row in snapshot.pairs.lock().rows(None).filter(|row| row.last_seen >= before(now, SERIES_SECONDS)) {
         *series.entry(labels(&row)).or_default() += row.count;
     }

@@ -8,6 +8,8 @@ mod flow_findings;
 pub(crate) mod flows;
 mod listeners;
 pub mod metrics;
+mod party;
 mod service_findings;
 pub(crate) mod system;
 pub(crate) mod usage;
+mod wrong_addresses;

@@ -16,8 +16,9 @@ use mesh_model::task::Task;
 use mesh_runtime::Exit;
 use mesh_store::{Key, Tables, is_current, node_matches};
 
-use super::flow_findings::{denials, may_be_astray, stale_addresses};
+use super::flow_findings::denials;
 use super::flows::{self, ask_each};
+use super::wrong_addresses;
 use crate::ApiContext;
 use crate::swarm::access_rules;
 use crate::swarm::services::task_count;
@@ -50,16 +51,20 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let (inspections, flows) =
         tokio::join!(inspect(api, nodes.clone()), flows::collect(api, nodes, Some(flows::RECENT_SECONDS)));
     let is_removed = |name: &str| !name.contains([':', '(']) && view.services().by_name(name).next().is_none();
-    let flows =
-        Vec::from_iter(flows.flows.into_iter().filter(|it| !is_removed(&it.source) && !is_removed(&it.destination)));
+    let mut flows = flows.flows;
+    flows.retain(|flow| !is_removed(&flow.source));
+    let mistakes = wrong_addresses::find(&view, flows.iter());
+    // A service that has got another one's address is not to blame for that one's clients.
+    let misled = BTreeSet::from_iter(mistakes.iter().map(|mistake| mistake.flow.key()));
+    let mut findings = wrong_addresses::findings(mistakes.iter());
+    flows.retain(|flow| !is_removed(&flow.destination) && !misled.contains(&flow.key()));
+    findings.extend(denials(&flows));
     let mut inward = BTreeMap::<_, Vec<_>>::new();
     for flow in &flows {
         inward.entry(&flow.destination).or_default().push(flow);
     }
-    let outward = Vec::from_iter(flows.iter().filter(|flow| may_be_astray(flow)));
     let services: BTreeMap<_, _> = view.services().iter().map(|it| (&it.spec.annotations.name, it)).collect();
-    let (mut findings, mut healthy) = (denials(&flows), 0);
-    findings.extend(stale_addresses(flows.iter()));
+    let mut healthy = 0;
     let doubts = view.networks().iter().flat_map(|network| access_rules::network_doubts(&view, &network.spec));
     findings.extend(doubts.map(|doubt| Finding::warning("rule", doubt, "")));
     for service in services.into_values() {
@@ -72,7 +77,6 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
             examined.images(),
             examined.target_ports(),
             examined.refusal(inward),
-            examined.missed_call(&outward, inward),
             examined.backlog(None),
             examined.spread(),
             examined.killed_processes(),
@@ -183,6 +187,9 @@ impl Examined<'_> {
             _ if error.contains("unhealthy container") => {
                 "its health check has failed: try that command in the image".to_owned()
             }
+            _ if error.contains("not found in $PATH") => {
+                "correct its command, or add that program to the image".to_owned()
+            }
             TaskState::Rejected => "correct the image, mount or option that the error names".to_owned(),
             state if state < TaskState::Running => "give it what it waits for, or ask for less".to_owned(),
             _ => format!("see `meshctl service logs {name}`"),
@@ -273,9 +280,16 @@ impl Examined<'_> {
         };
         let task = self.starting().filter(is_stalled).max_by_key(|task| is_unplaced(task))?;
         let (cause, mut fix) = if task.status.err.is_empty() { self.slowness(task) } else { self.cause(task) };
-        if is_unplaced(task) && task.starts_first && task.status.err.contains("port already in use") {
-            let command = "meshctl service update --force --update-order stop-first";
-            fix = format!("the old task holds that port: run `{command} {}`", self.name());
+        let held = [
+            ("port already in use", "that port"),
+            ("max replicas per node", "its place on the node"),
+            ("insufficient resources", "its reservation"),
+        ];
+        let reserves = self.serving().any(|old| old.spec.resources.reservations != Default::default());
+        let held = held.iter().take(if reserves { 3 } else { 2 }).find(|(error, _)| task.status.err.contains(error));
+        if let Some((_, held)) = held.filter(|_| is_unplaced(task) && task.starts_first) {
+            let command = format!("meshctl service update --force --update-order stop-first {}", self.name());
+            fix = format!("with start-first the old task keeps {held}: make room for both, or run `{command}`");
         }
         let what =
             if self.is_updating() { "its update hangs, and the old tasks serve" } else { "a new task does not start" };

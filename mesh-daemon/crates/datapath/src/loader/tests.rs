@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use aya_obj::Object;
-use mesh_common::access::{DatagramKey, PairKey};
+use mesh_common::access::{CallKey, DatagramKey, PairKey};
 use mesh_common::cache::CacheVersions;
 use mesh_common::event::{EventConfig, consumer};
 use mesh_common::flow::FlowSet;
@@ -50,6 +50,7 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     shapes.insert(maps::PAIRS, Shape { key: size_of::<PairKey>() as u32, value: 8, capacity: limits::PAIRS });
     shapes
         .insert(maps::DATAGRAMS, Shape { key: size_of::<DatagramKey>() as u32, value: 4, capacity: limits::DATAGRAMS });
+    shapes.insert(maps::CALLS, Shape { key: size_of::<CallKey>() as u32, value: 1, capacity: limits::CALLS });
     shapes.insert(maps::HELD, Shape { key: 0, value: 0, capacity: limits::HELD_BYTES });
     shapes.insert(SINK, Shape { key: 4, value: 4, capacity: 1 });
     shapes.insert(CACHE_VERSIONS_SECTION, Shape { key: 4, value: size_of::<CacheVersions>() as u32, capacity: 1 });

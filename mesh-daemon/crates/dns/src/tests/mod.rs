@@ -390,3 +390,19 @@ proptest! {
         let _ = resolver.reply(&bytes, &View::new(vec![FRONT]), Transport::Udp);
     }
 }
+
+#[test]
+fn an_address_has_a_former_name_until_a_task_gets_it_for_a_name_that_has_it() {
+    let (zone, vip) = (zone(), ip("10.0.1.2"));
+    let resolver = resolver(Arc::clone(&zone), Vec::new());
+    let views = [(); 2].map(|()| Arc::new(View::new(vec![FRONT])));
+    let resolve = |view, name| resolver.reply(&question(name, RecordType::A).to_vec().unwrap(), view, Transport::Udp);
+    resolve(&views[0], "WWW.");
+    assert_eq!(resolver.former_name(&views, vip), None);
+    zone.remove(FRONT, Owner(1));
+    let heir = Service { names: names(&["heir"]), vips: vec![vip], tasks: Vec::new() };
+    zone.put_service(FRONT, Owner(9), &heir).unwrap();
+    assert_eq!(resolver.former_name(&views, vip).as_deref(), Some("www"));
+    resolve(&views[1], "heir.");
+    assert_eq!(resolver.former_name(&views, vip), None);
+}

@@ -2,7 +2,6 @@
 //!
 //! A step that cannot be checked is a warning, and never passes.
 
-mod party;
 #[cfg(test)]
 mod tests;
 mod way;
@@ -18,11 +17,11 @@ use mesh_model::service::Protocol;
 
 use mesh_store::Tables;
 
-use self::party::Party;
 use self::way::Way;
 use super::listeners::{Entrance, ports};
+use super::party::Party;
 use super::service_findings::{Examined, inspect, listed, nodes_of};
-use super::{flow_findings, flows};
+use super::{flows, wrong_addresses};
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::swarm::problems;
@@ -89,22 +88,16 @@ fn steps(view: &Tables, way: &Way, inspections: &Inspections, flows: &types::Flo
     let tunnels = (way.source.is_none() && view.nodes().len() > 1 || nodes_of(view, way.tasks()).len() > 1)
         .then(|| Finding::ok("tunnels", "no packet was sent: `meshctl doctor` probes the tunnels"));
     let in_tasks = backend(&examined, &way.destination).into_iter().chain(listener(&examined, way));
-    let of_source = |to: &str| {
-        let is_it = |flow: &&types::Flow| {
-            way.source.as_ref().is_some_and(|it| it.name() == flow.source) && flow.destination == to
-        };
-        Vec::from_iter(
-            flows.flows.iter().filter(is_it).filter(|flow| way.port.is_none_or(|(_, port)| port == flow.port)),
-        )
-    };
-    let missed = examined.missed_call(&of_source(flow_findings::OUTSIDE), &of_source(way.destination.name()));
+    let source = way.source.as_ref().map(Party::name);
+    let mistakes = wrong_addresses::find(view, flows.flows.iter().filter(|flow| Some(flow.source.as_str()) == source));
+    let mistakes = mistakes.iter().filter(|mistake| mistake.concerns(&way.destination, way.port));
     let outdated = way.source.iter().chain([&way.destination]).filter_map(outdated);
     idle.into_iter()
         .chain(outdated)
         .chain(way.steps.clone())
         .chain(in_tasks)
+        .chain(wrong_addresses::findings(mistakes))
         .chain(drops(way, flows))
-        .chain(missed)
         .chain(tunnels)
         .collect()
 }
@@ -133,6 +126,9 @@ fn backend(examined: &Examined<'_>, destination: &Party) -> Vec<Finding> {
     let count = format!("{}/{} tasks run", status.running_tasks, status.desired_tasks);
     let tasks = examined.tasks().unwrap_or_else(|| match status.running_tasks {
         0 if examined.service.is_asleep() => Finding::ok("", "it is asleep, and a connection wakes it"),
+        0 if examined.service.replicas() == Some(0) => {
+            Finding::broken("", format!("{name} is scaled to 0"), format!("run `meshctl service scale {name}=1`"))
+        }
         0 => Finding::broken("", format!("{name}: {count}"), format!("see `meshctl service ps {name}`")),
         _ => Finding::ok("", count),
     });
@@ -183,9 +179,7 @@ fn listener(examined: &Examined<'_>, way: &Way) -> Option<Finding> {
 }
 
 fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
-    let name = way.source.as_ref().map_or(flow_findings::OUTSIDE, Party::name);
-    let stale = flow_findings::stale_addresses(flows.flows.iter().filter(|flow| flow.source == name));
-
+    let name = way.source.as_ref().map_or(types::OUTSIDE_NAME, Party::name);
     // A ban or an ACL applies before the packet has a destination.
     let is_at_port = |flow: &types::Flow| match &way.entrance {
         Some(Entrance::Published { port, .. }) => {
@@ -211,5 +205,5 @@ fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
         let found = format!("its tasks refused connections to {} in the last minute", flow.port_text());
         Finding::warning("flows", found, "see `meshctl flows --drops`")
     });
-    dropped.chain(refused).chain(stale).chain(silent).collect()
+    dropped.chain(refused).chain(silent).collect()
 }

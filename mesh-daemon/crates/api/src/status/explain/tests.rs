@@ -311,23 +311,43 @@ async fn power_cuts_are_no_crash_loop() {
 }
 
 #[tokio::test]
-async fn a_proxy_that_calls_an_address_in_another_network_is_suspected() {
+async fn a_wrong_address_is_named_for_the_service_that_was_meant() {
     let (mut swarm, none) = (Swarm::default(), json!([]));
-    swarm.add("proxy", &["open"], &none).add("web", &["open", "other"], &none);
-    let flow = |to: &str| {
-        let (source, destination, protocol) = ("proxy".to_owned(), to.to_owned(), "tcp".to_owned());
-        types::Flow { source, destination, protocol, port: 80, connections: 1, ..types::Flow::default() }
-    };
-    swarm.flows.flows.push(flow("(outside)"));
-    swarm
-        .check(&[(
-            "proxy web 80",
-            Level::Warning,
-            "at its address in other -> if it means that service, make it use open",
-        )])
-        .await;
-    swarm.flows.flows.push(flow("web"));
-    swarm.check(&[("proxy web 80", Level::Ok, "it listens")]).await;
-    swarm.flows.flows[0].last_seen = 10;
-    swarm.check(&[("proxy web 80", Level::Warning, "at its address in other")]).await;
+    swarm.add("proxy", &["open"], &none).add("heir", &["open"], &none).add("good", &["closed"], &none);
+    swarm.add("db", &["closed"], &none).add("web", &["open", "other"], &none);
+    swarm.task().networks[1].addresses = vec!["10.0.7.5/24".parse().unwrap()];
+    let (fine, wrong) = ((Level::Ok, "it listens"), |text| (Level::Warning, text));
+    let astray = "web has that address in other, which proxy is not in -> unless a host outside the swarm has it too, make it use open";
+    for (question, (to, port, address, former_name), (level, text)) in [
+        ("proxy web 80", ("(outside)", 80, "10.0.7.5", ""), wrong(astray)),
+        ("proxy heir 80", ("(outside)", 80, "10.0.7.5", ""), fine),
+        ("proxy web 80", ("(outside)", 80, "192.0.2.101", ""), fine),
+        ("proxy web 80", ("heir", 80, "10.0.0.9", "tasks.web"), wrong("for tasks.web, and heir has it now")),
+        ("proxy web 80", ("(unknown)", 80, "10.0.0.9", "web.open"), wrong("for web.open, and nobody has it now")),
+        ("proxy heir 80", ("(unknown)", 80, "10.0.0.9", "web"), fine),
+        ("proxy web 80", ("web", 80, "10.0.0.9", "tasks.web"), fine),
+        ("good db", ("(unknown)", 80, "10.0.0.9", ""), wrong("called 10.0.0.9 at 80/tcp 3 s ago: no task or service")),
+        ("good db", ("(unknown)", 40_000, "10.0.0.9", ""), fine),
+    ] {
+        let call = json!({"Address": address, "FormerName": former_name, "SecondsAgo": 3});
+        let drops = if to == "(unknown)" { json!({"UnknownEndpoint": 1}) } else { json!({}) };
+        let source = question.split(' ').next();
+        let flow = json!({"Source": source, "Destination": to, "Protocol": "tcp", "Port": port, "Drops": drops, "Calls": [call]});
+        swarm.flows.flows = vec![from_value(flow).unwrap()];
+        swarm.check(&[(question, level, text)]).await;
+    }
+}
+
+#[tokio::test]
+async fn an_update_that_waits_for_what_its_old_task_has_is_told_to_stop_that_first() {
+    for (reserved, advice) in [(1 << 30, "the old task keeps its reservation"), (0, "or ask for less")] {
+        let mut swarm = Swarm { elapsed: std::time::Duration::from_secs(6), ..Swarm::default() };
+        let old = swarm.add("web", &["open"], &json!([])).task();
+        old.spec.resources.reservations.memory_bytes = reserved;
+        let mut new = Task { id: TaskId::from_u128(99), starts_first: true, ..old.clone() };
+        new.status.state = TaskState::Pending;
+        "no suitable node (insufficient resources on 2 nodes)".clone_into(&mut new.status.err);
+        swarm.tasks.push(new);
+        swarm.check(&[("web web 80", Level::Warning, advice)]).await;
+    }
 }

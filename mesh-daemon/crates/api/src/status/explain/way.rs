@@ -15,17 +15,15 @@ use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::Tables;
 
-use super::super::flow_findings::RESOLVE_AGAIN;
 use super::super::listeners::Entrance;
+use super::super::party::Party;
 use super::super::service_findings::{listed, nodes_of};
-use super::party::Party;
+use super::super::wrong_addresses::RESOLVE_AGAIN;
 
 pub(super) struct Way {
     /// None for a client outside the swarm.
     pub(super) source: Option<Party>,
     pub(super) destination: Party,
-    /// None for a way through a published port, or if they share no network.
-    pub(super) network: Option<NetworkId>,
     /// The port in the task.
     pub(super) port: Option<(Protocol, u16)>,
     /// None without a port.
@@ -92,13 +90,12 @@ impl Way {
     }
 
     fn new(source: Option<Party>, destination: Party, port: Option<(Protocol, u16)>) -> Self {
-        let mut way = Self { source, destination, network: None, port, entrance: None, steps: Vec::new() };
+        let mut way = Self { source, destination, port, entrance: None, steps: Vec::new() };
         way.enter(None);
         way
     }
 
     fn enter(&mut self, network: Option<NetworkId>) {
-        self.network = network;
         self.entrance = self.port.map(|(protocol, number)| Entrance::Direct(network, protocol, number));
     }
 
@@ -137,7 +134,11 @@ impl Way {
         let publishers = Party::all(view).filter(|it| it.published().iter().any(|it| is_at(it, port)));
         let destination = publishers.min_by_key(|it| (!is_there(it), it.running == 0)).ok_or_else(|| match port {
             Some((protocol, number)) => {
-                let found = format!("no service or container publishes {number}/{}", protocol.as_str());
+                let mut found = format!("no service or container publishes {number}/{}", protocol.as_str());
+                let has_number = |party: &Party| party.published().iter().any(|it| it.published_port == number);
+                if let Some(other) = Party::all(view).find(has_number) {
+                    found += &format!("; {} has that port for another protocol", other.name());
+                }
                 let finding =
                     Finding::broken("port", found, "see `meshctl service ls`; a program of the host is not checked");
                 let mut listeners = node.iter().flat_map(|it| &it.description).flat_map(|it| &it.listeners);

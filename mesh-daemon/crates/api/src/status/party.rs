@@ -1,4 +1,4 @@
-//! One end of a way: a service, or a standalone container in the shape of one.
+//! One end of a flow: a service, or a standalone container in the shape of one.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -95,12 +95,17 @@ impl Party {
         self.is_called(name, network) || is_host_name && self.networks.iter().any(|it| it.id == network)
     }
 
-    /// The network in which it has this VIP, or a task that has not ended has this address.
+    /// The network in which it has an address.
     pub(super) fn network_of(&self, address: IpAddr) -> Option<NetworkId> {
+        self.addresses().find(|(_, own)| *own == address).map(|(network, _)| network)
+    }
+
+    /// Its VIPs, and the addresses of its tasks that have not ended.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = (NetworkId, IpAddr)> {
         let vips = self.service.endpoint.iter().flat_map(|it| &it.vips).map(|it| (it.network_id, it.address));
         let attached = self.tasks.iter().filter(|it| !it.status.state.is_terminal()).flat_map(|it| &it.networks);
         let own = attached.flat_map(|it| it.addresses.iter().map(|address| (it.network_id, *address)));
-        vips.chain(own).find(|(_, it)| it.address == address).map(|(network, _)| network)
+        vips.chain(own).map(|(network, cidr)| (network, cidr.address))
     }
 
     /// The published ports, with the numbers that nodes have chosen.

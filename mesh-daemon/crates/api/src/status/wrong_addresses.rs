@@ -1,0 +1,131 @@
+//! The tasks that have called a wrong address in the last minute, for `doctor` and `explain`.
+//!
+//! A proxy does so in two ways. It keeps an address that a name had once, as nginx does, or it picks a task's address in a network that
+//! it is not in, as Traefik may.
+
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use mesh_base::finding::Finding;
+use mesh_model::id::NetworkId;
+use mesh_model::network::Network;
+use mesh_model::service::Protocol;
+use mesh_store::Tables;
+
+use super::party::Party;
+use super::service_findings::MAX_LISTED;
+use crate::types::{Call, Flow, OUTSIDE_NAME};
+
+/// For a client that calls an address which is gone.
+pub(super) const RESOLVE_AGAIN: &str =
+    "a program may keep an address of a former task or service: make it resolve the name again";
+/// Of `net.ipv4.ip_local_port_range` by default.
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+
+/// One wrong address of a flow.
+pub(super) struct Mistake<'a> {
+    pub(super) flow: &'a Flow,
+    call: &'a Call,
+    kind: Kind,
+}
+
+enum Kind {
+    /// The source has it from a name that no longer leads there.
+    Stale,
+    /// Nobody has it in the source's network, and the source has it from elsewhere.
+    Vacant,
+    /// A task or VIP has it in a network that the source is not in. `shared` is one that both are in.
+    Astray { owner: String, network: String, shared: Option<String> },
+}
+
+pub(super) fn find<'a>(view: &Tables, flows: impl Iterator<Item = &'a Flow>) -> Vec<Mistake<'a>> {
+    let parties = LazyCell::new(|| Vec::from_iter(Party::all(view)));
+    let by_name = LazyCell::new(|| BTreeMap::from_iter(parties.iter().map(|party| (party.name(), party))));
+    let owners = LazyCell::new(|| {
+        let own = |party| Party::addresses(party).map(move |(network, address)| (address, (party, network)));
+        BTreeMap::<IpAddr, _>::from_iter(parties.iter().flat_map(own))
+    });
+    let kind = |flow: &Flow, call: &Call| {
+        let source = by_name.get(flow.source.as_str())?;
+        if !call.former_name.is_empty() {
+            // A task that drains has lost its name, and still serves.
+            let is_meant = by_name.get(flow.destination.as_str()).is_some_and(|it| is_called(it, &call.former_name));
+            return (!is_meant).then_some(Kind::Stale);
+        }
+        let address = call.address.parse().ok()?;
+        if source.networks.iter().any(|network| network.subnets.iter().any(|it| it.subnet.contains(address))) {
+            // What goes to a higher port is a reply to a task that has ended.
+            return (!flow.drops.is_empty() && (1..FIRST_EPHEMERAL_PORT).contains(&flow.port)).then_some(Kind::Vacant);
+        }
+        let (owner, network) = owners.get(&address).filter(|_| flow.destination == OUTSIDE_NAME)?;
+        astray(source, owner, *network)
+    };
+    let calls = flows.flat_map(|flow| flow.calls.iter().map(move |call| (flow, call)));
+    calls.filter_map(|(flow, call)| Some(Mistake { kind: kind(flow, call)?, flow, call })).collect()
+}
+
+fn astray(source: &Party, owner: &Party, network: NetworkId) -> Option<Kind> {
+    let name = |network: &Network| network.spec.annotations.name.clone();
+    let network = name(owner.networks.iter().find(|it| it.id == network)?);
+    let shared = owner.networks.iter().find(|it| source.networks.contains(it)).map(|it| name(it));
+    Some(Kind::Astray { owner: owner.name().to_owned(), network, shared })
+}
+
+/// Whether a name of a service or of its tasks is one of this party, with or without a network after it.
+fn is_called(party: &Party, name: &str) -> bool {
+    let first = name.trim_start_matches("tasks.").split('.').next().unwrap_or(name);
+    party.networks.iter().any(|network| party.answers_to(first, network.id))
+}
+
+/// One finding for each source and what it has meant, so that one busy source hides no other.
+pub(super) fn findings<'a>(mistakes: impl Iterator<Item = &'a Mistake<'a>>) -> Vec<Finding> {
+    let mut sorted = Vec::from_iter(mistakes);
+    sorted.sort_by_key(|it| (&it.flow.source, it.meant(), it.call.seconds_ago));
+    sorted.dedup_by_key(|it| (&it.flow.source, it.meant()));
+    let of_source = |own: &[&Mistake<'_>]| Vec::from_iter(own.iter().take(MAX_LISTED).map(|it| it.finding()));
+    sorted.chunk_by(|one, other| one.flow.source == other.flow.source).flat_map(of_source).collect()
+}
+
+impl Mistake<'_> {
+    /// Whether the source may have meant this party and port.
+    pub(super) fn concerns(&self, party: &Party, port: Option<(Protocol, u16)>) -> bool {
+        match &self.kind {
+            Kind::Stale => is_called(party, &self.call.former_name),
+            Kind::Vacant => port.is_none_or(|(_, port)| port == self.flow.port),
+            Kind::Astray { owner, .. } => owner == party.name(),
+        }
+    }
+
+    fn meant(&self) -> &str {
+        match &self.kind {
+            Kind::Stale | Kind::Vacant => &self.call.former_name,
+            Kind::Astray { owner, .. } => owner,
+        }
+    }
+
+    fn finding(&self) -> Finding {
+        let (Flow { source, destination, .. }, Call { address, former_name, seconds_ago, .. }) = (self.flow, self.call);
+        let (what, fix) = match &self.kind {
+            Kind::Stale => {
+                let heir = if destination.starts_with('(') { "nobody" } else { destination };
+                let fix =
+                    format!("make its program resolve {former_name} again: restart it, and give nginx a `resolver`");
+                (format!("it got that address for {former_name}, and {heir} has it now"), fix)
+            }
+            Kind::Vacant => ("no task or service has that address".to_owned(), RESOLVE_AGAIN.to_owned()),
+            Kind::Astray { owner, network, shared } => {
+                let fix = match shared {
+                    Some(shared) => {
+                        format!("make it use {shared}: for Traefik, label {owner} traefik.swarm.network={shared}")
+                    }
+                    None => format!("put {source} and {owner} into one network"),
+                };
+                let what = format!("{owner} has that address in {network}, which {source} is not in");
+                (what, format!("unless a host outside the swarm has it too, {fix}"))
+            }
+        };
+        let found = format!("{source} called {address} at {} {seconds_ago} s ago: {what}", self.flow.port_text());
+        Finding::warning("network", found, fix)
+    }
+}
