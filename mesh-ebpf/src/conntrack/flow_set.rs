@@ -74,7 +74,7 @@ fn word<T: Copy>(flow: &Flow, index: usize) -> T {
     unsafe { (&raw const *flow).cast::<T>().add(index).read_volatile() }
 }
 
-/// A global function, which the verifier checks once and not at each call. Its arguments must be numbers.
+/// A global function, which the verifier checks once and not at each call.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn search_key(hash: u32, high: u64, low: u64, rest: u64, proto: u32) -> usize {
@@ -108,15 +108,24 @@ pub(crate) struct ByOrigDst<'a> {
     pub(crate) ingress: u8,
 }
 
+/// A global function too.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn search_orig_dst(hash: u32, headers: *const Headers, backend_port: u32, ingress: u32) -> usize {
+    // SAFETY: the caller's reference, which the verifier takes for a pointer that may be null.
+    let (Some(set), Some(headers)) = (FlowSetRef::of(hash), unsafe { headers.as_ref() }) else { return 0 };
+    search(set, &ByOrigDst { headers, backend_port: (backend_port as u16).to_ne_bytes(), ingress: ingress as u8 })
+}
+
 impl Matcher for ByOrigDst<'_> {
     #[inline(always)]
     fn is_expected(&self) -> bool {
         !self.headers.is_syn()
     }
 
-    #[inline(never)]
+    #[inline(always)]
     fn search(self, set: FlowSetRef) -> usize {
-        search(set, &self)
+        search_orig_dst(set.hash, self.headers, u16::from_ne_bytes(self.backend_port).into(), self.ingress.into())
     }
 
     #[inline(always)]

@@ -6,6 +6,7 @@
 
 use core::ffi::c_void;
 
+use aya_ebpf::bindings::__sk_buff;
 use mesh_common::addr::Addr;
 use mesh_common::cache::Dependency;
 use mesh_common::counter::Counter;
@@ -112,20 +113,38 @@ fn prefer_port(headers: &Headers, flow: &mut FlowEntry, ifindex: u32) -> bool {
 }
 
 /// Sets a port that neither another flow to the peer nor a socket of the host uses; false if none is found.
-#[inline(never)]
+#[inline(always)]
 fn find_port(skb: *mut c_void, headers: &Headers, flow: &mut FlowEntry, peer: &Addr, ifindex: u32) -> bool {
-    let Ok(config) = maps::node_config() else { return false };
-    for tried in 1..bpf::opaque(MAX_TRIES + 1) {
-        let key = external_key(headers, flow, peer);
-        let [high, low, rest] = key.words();
-        if is_port_free(high, low, rest, key.proto.into()) != 0 && !sockets::would_receive(skb, &flow.orig_dst, &key) {
-            return true;
-        }
-        let random = bpf::random();
-        flow.orig_port =
-            if tried < COMMON_TRIES { config.snat_port(random) } else { config.reserved_snat_port(random, ifindex) };
+    let attempt = |tried: usize| (tried as u64) << 32 | u64::from(ifindex);
+    (1..bpf::opaque(MAX_TRIES + 1)).any(|tried| try_port(skb.cast(), headers, flow, peer, attempt(tried)) != 0)
+}
+
+/// 1 if the port of `flow` is free; else sets the next one to try. `attempt` has its number above the owner's interface.
+#[inline(never)]
+#[unsafe(no_mangle)]
+#[expect(unsafe_code, reason = "a global function, which the verifier checks once and not for each attempt")]
+extern "C" fn try_port(
+    skb: *mut __sk_buff,
+    headers: *const Headers,
+    flow: *mut FlowEntry,
+    peer: *const Addr,
+    attempt: u64,
+) -> usize {
+    // SAFETY: the caller's references, which the verifier takes for pointers that may be null.
+    let (Some(headers), Some(flow), Some(peer)) = (unsafe { (headers.as_ref(), flow.as_mut(), peer.as_ref()) }) else {
+        return 0;
+    };
+    let key = external_key(headers, flow, peer);
+    let [high, low, rest] = key.words();
+    if is_port_free(high, low, rest, key.proto.into()) != 0 && !sockets::would_receive(skb.cast(), &flow.orig_dst, &key)
+    {
+        return 1;
     }
-    false
+    let Ok(config) = maps::node_config() else { return 0 };
+    let (random, tried, ifindex) = (bpf::random(), (attempt >> 32) as usize, attempt as u32);
+    flow.orig_port =
+        if tried < COMMON_TRIES { config.snat_port(random) } else { config.reserved_snat_port(random, ifindex) };
+    0
 }
 
 /// 1 if the external entry with these [`FlowKey::words`] is absent, has ended or has lost its task, else 0.
