@@ -360,8 +360,9 @@ impl api::Peers for FakeCluster {
         .boxed()
     }
 
-    fn flows(&self, node: NodeId, _: Option<u64>) -> ApiFuture<'_, Vec<api::types::Flow>> {
+    fn flows(&self, node: NodeId, _: Option<u64>) -> ApiFuture<'_, api::types::Flows> {
         let flows = self.flows.lock().unwrap_or_else(std::sync::PoisonError::into_inner).get(&node).cloned();
+        let flows = flows.map(|flows| api::types::Flows { flows, ..api::types::Flows::default() });
         async move { flows.ok_or_else(|| api::Error::unavailable(format!("{node} has no data path"))) }.boxed()
     }
 

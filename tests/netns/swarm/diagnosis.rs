@@ -94,16 +94,18 @@ fn doctor_and_explain_name_the_cause() {
 }
 
 #[test]
-fn doctor_names_an_unpublished_port_that_refuses_and_a_program_that_hangs() {
+fn doctor_names_a_wrong_port_and_a_program_that_hangs() {
     let _turn = turn();
     let nodes = swarm(1, 1);
     docker(&nodes, "network create -d overlay net");
-    let (client, _server) = (task(&nodes, "web", 0, ""), task(&nodes, "db", 0, ""));
+    let (client, _server) = (task(&nodes, "web", 0, ""), task(&nodes, "db", 0, "-p 5432:7000 "));
     let vip = nodes.docker(0, &["service", "inspect", "db", "-f", "{{(index .Endpoint.VirtualIPs 0).Addr}}"]).unwrap();
     let vip: std::net::IpAddr = vip.split('/').next().unwrap().parse().unwrap();
     nodes.until("db answers", |_| Ok(ask(&client, Transport::Tcp, vip, TARGET).is_ok())).unwrap();
     assert!(ask(&client, Transport::Tcp, vip, 5432).is_err());
-    until_line(&nodes, "doctor", &["web was refused", "nothing listens on 5432/tcp in db.1", "7000/tcp"]);
+    for line in ["doctor", "explain web db:7000"] {
+        until_line(&nodes, line, &["web was refused", "nothing listens on 5432/tcp in db.1", "7000/tcp"]);
+    }
 
     let container = docker(&nodes, "ps -q -f name=db");
     docker(&nodes, &format!("kill -s STOP {container}"));
@@ -138,6 +140,16 @@ fn a_proxy_is_told_which_of_its_addresses_is_wrong() {
     for line in ["doctor", "explain proxy web:7000"] {
         until_line(&nodes, line, &[&format!("proxy called {kept} at 7000/tcp"), "for web, and nobody has it now"]);
     }
+
+    let vip = resolve(&proxy, "web");
+    docker(&nodes, "service scale -d web=0");
+    nodes.until("web has no backend", |_| Ok(ask(&proxy, Transport::Tcp, vip, TARGET).is_err())).unwrap();
+    assert!(ask(&proxy, Transport::Tcp, vip, TARGET).is_err());
+    until_line(&nodes, "doctor", &["web is scaled to 0", "by proxy"]);
+
+    docker(&nodes, &format!("service create -d -q --name db --network back {IMAGE}"));
+    assert!(nodes.nodes[0].resolve(&proxy.path(), "db").unwrap_or_default().is_empty());
+    until_line(&nodes, "doctor", &["proxy could not resolve db", "shares no network with db"]);
 }
 
 #[test]

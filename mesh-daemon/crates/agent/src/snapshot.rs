@@ -355,6 +355,16 @@ impl AgentSnapshot {
         resolver.former_name(self.views.lock().get(client)?, address)
     }
 
+    /// The names that local tasks have asked for in vain: the service or container, the name, and how long ago.
+    #[must_use]
+    pub fn unresolved_names(&self) -> Vec<(String, String, Duration)> {
+        let mut all = Vec::new();
+        for (client, views) in self.views.lock().iter() {
+            all.extend(views.iter().flat_map(|view| view.unresolved()).map(|(name, age)| (client.clone(), name, age)));
+        }
+        all
+    }
+
     pub(super) fn put_resolver(&self, resolver: &Arc<Resolver>) {
         self.write(|status| status.resolver = Arc::downgrade(resolver));
     }

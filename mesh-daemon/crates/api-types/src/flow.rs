@@ -12,6 +12,13 @@ wire! {
     Flows {
         flows "Flows": Vec<Flow>,
         silent_nodes "SilentNodes": Labels,
+        failed_lookups "FailedLookups"?: Vec<Lookup>,
+    }
+    /// A name without dots that did not resolve for a task.
+    Lookup {
+        source "Source": String,
+        name "Name": String,
+        seconds_ago "SecondsAgo": u64,
     }
     /// The counts of one source, destination and port. Port 0 stands for further ports, or for a protocol without any. `Connections`
     /// includes those that were `Refused` by a task, and those that a rule in audit mode would deny. `LastSeen` is Unix time.

@@ -177,7 +177,7 @@ pub trait Peers: Send + Sync + 'static {
     fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>>;
 
     /// What a node has counted in the last seconds, or ever.
-    fn flows(&self, node: NodeId, seconds: Option<u64>) -> ApiFuture<'_, Vec<types::Flow>>;
+    fn flows(&self, node: NodeId, seconds: Option<u64>) -> ApiFuture<'_, types::Flows>;
 
     /// The images and listeners of a node's tasks.
     fn inspect_tasks(&self, node: NodeId) -> ApiFuture<'_, Inspections>;

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::str::FromStr as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
@@ -14,6 +15,7 @@ use mesh_base::report::chain;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
+use tokio::time::Instant;
 
 use super::exchange::Transport;
 use super::forwarder::{ForwardError, Forwarder, TaskQueries, TaskServers};
@@ -30,6 +32,8 @@ const MAX_UDP_BYTES: u16 = 4096;
 const HEADER: usize = 12;
 /// The addresses for which a task's view knows the name that was asked. A further one replaces the lowest.
 const MAX_GIVEN: usize = 256;
+/// The names without an answer that a view knows. A further one replaces the oldest.
+const MAX_UNRESOLVED: usize = 16;
 
 /// The networks visible to one task, in lookup order, and its upstream servers.
 #[derive(Debug, Default)]
@@ -42,6 +46,8 @@ pub struct View {
     queries: TaskQueries,
     /// The name for which the task last got each address from the zone.
     given: Mutex<BTreeMap<IpAddr, Arc<str>>>,
+    /// The names that could be those of services, and when nobody last had an answer for them.
+    unresolved: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl View {
@@ -82,6 +88,26 @@ impl View {
             }
             given.insert(address, Arc::clone(&name));
         }
+    }
+
+    fn remember_failure(&self, message: &[u8]) {
+        let Some(query) = decode(message).and_then(|mut request| request.queries.pop()) else { return };
+        let name = query.name.to_ascii().to_ascii_lowercase();
+        let name = name.trim_start_matches("tasks.").trim_end_matches('.');
+        if name.contains('.') {
+            return;
+        }
+        let mut unresolved = self.unresolved.lock();
+        unresolved.insert(name.to_owned(), Instant::now());
+        if unresolved.len() > MAX_UNRESOLVED {
+            let oldest = unresolved.iter().min_by_key(|(_, at)| **at).map(|(name, _)| name.clone());
+            unresolved.retain(|name, _| Some(name) != oldest.as_ref());
+        }
+    }
+
+    /// The single labels that neither the zone nor an upstream server had for the task, and how long ago.
+    pub fn unresolved(&self) -> Vec<(String, Duration)> {
+        self.unresolved.lock().iter().map(|(name, at)| (name.clone(), at.elapsed())).collect()
     }
 
     /// Replaces the visible networks.
@@ -226,12 +252,17 @@ impl Resolver {
         match self.forwarder.query(message, transport, &view.queries, is_overlay).await {
             Ok(answer) => {
                 add(&self.counters.forwarded);
+                // RFC 1035 section 4.1.1: RCODE is the lower half of the fourth byte.
+                if answer.get(3).is_some_and(|flags| flags & 0xf != 0) {
+                    view.remember_failure(message);
+                }
                 Some(answer)
             }
             Err(ForwardError::Busy) => self.refuse(message),
             Err(error @ (ForwardError::NoServer | ForwardError::Unanswered { .. })) => {
                 tracing::debug!(error = chain(&error), "dns: failed to forward query");
                 add(&self.counters.failed);
+                view.remember_failure(message);
                 failure(message, unanswered_code)
             }
         }

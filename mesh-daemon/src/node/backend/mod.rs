@@ -334,7 +334,7 @@ impl api::Peers for ApiBackend {
         })
     }
 
-    fn flows(&self, node: NodeId, seconds: Option<u64>) -> ApiFuture<'_, Vec<types::Flow>> {
+    fn flows(&self, node: NodeId, seconds: Option<u64>) -> ApiFuture<'_, types::Flows> {
         Box::pin(async move {
             // Its own need no leader.
             if self.local().node_id == Some(node) {

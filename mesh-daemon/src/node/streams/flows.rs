@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use mesh_common::access::{OUTSIDE, outcome};
@@ -9,7 +10,7 @@ use mesh_common::drop::DropReason;
 use mesh_common::header::proto;
 
 use crate::agent::AgentSnapshot;
-use crate::api::types::{Call, Flow};
+use crate::api::types::{Call, Flow, Flows, Lookup};
 use crate::cluster::rpc::{Code, RpcError};
 use crate::datapath::observability::dissect::protocol;
 use crate::datapath::pair_history::PairRow;
@@ -19,8 +20,8 @@ const SERIES_SECONDS: u64 = 3600;
 /// The addresses that one flow names. Private ones come first, because networks have such.
 const MAX_CALLS: usize = 32;
 
-/// The counts of the last seconds with the addresses that may be wrong, or all counts.
-pub(crate) fn counted(snapshot: &AgentSnapshot, now: Timestamp, seconds: Option<u64>) -> Result<Vec<Flow>, RpcError> {
+/// The counts of the last seconds with the addresses and names that may be wrong, or all counts.
+pub(crate) fn counted(snapshot: &AgentSnapshot, now: Timestamp, seconds: Option<u64>) -> Result<Flows, RpcError> {
     let pairs = snapshot.pairs.lock();
     if !pairs.has_sample() {
         return Err(RpcError::new(Code::Unavailable, "its data path has not started yet"));
@@ -48,7 +49,15 @@ pub(crate) fn counted(snapshot: &AgentSnapshot, now: Timestamp, seconds: Option<
         }
         flow
     };
-    Ok(Flow::sum(pairs.rows(since).map(flow)))
+    let lookup = |(source, name, age): (_, _, Duration)| Lookup {
+        source,
+        name,
+        seconds_ago: age.as_secs(),
+        ..Lookup::default()
+    };
+    let is_recent = |lookup: &Lookup| seconds.is_some_and(|seconds| lookup.seconds_ago <= seconds);
+    let failed_lookups = snapshot.unresolved_names().into_iter().map(lookup).filter(is_recent).collect();
+    Ok(Flows { flows: Flow::sum(pairs.rows(since).map(flow)), failed_lookups, ..Flows::default() })
 }
 
 fn uncounted(row: &PairRow<'_>) -> Flow {

@@ -33,13 +33,12 @@ fn protocol(flow: &types::Flow) -> Option<Protocol> {
 }
 
 impl Examined<'_> {
-    /// A port that is not published, at which a task has just refused another and still does not listen. `flows` lead to this service.
+    /// A port that is no target of a published one, at which a task has just refused another and still does not listen. `flows` lead to this service.
     pub(super) fn refusal(&self, flows: &[&types::Flow]) -> Option<Finding> {
         let published = || self.service.endpoint.iter().flat_map(|it| &it.ports);
         let of_flow = |flow: &&types::Flow| {
             let protocol = protocol(flow)?;
-            if published().any(|it| it.protocol == protocol && [it.published_port, it.target_port].contains(&flow.port))
-            {
+            if published().any(|it| it.protocol == protocol && it.target_port == flow.port) {
                 return None;
             }
             let mut networks = self.service.spec.networks().iter();
@@ -53,6 +52,17 @@ impl Examined<'_> {
         };
         let refused = flows.iter().filter(|flow| flow.refused != 0 && flow.port != 0 && !flow.source.starts_with('('));
         refused.take(MAX_LISTED).find_map(of_flow)
+    }
+
+    /// The tasks that have just called a service which is scaled to 0.
+    pub(super) fn calls_to_none(&self, flows: &[&types::Flow]) -> Option<Finding> {
+        let unserved =
+            flows.iter().filter(|flow| flow.drops.contains_key("NoBackend") && !flow.source.starts_with('('));
+        let (name, callers) = (self.name(), listed(unserved.map(|flow| flow.source.clone())));
+        let is_off = self.service.replicas() == Some(0) && !self.service.is_asleep();
+        let found = format!("{name} is scaled to 0, and was called in the last minute by {callers}");
+        (is_off && !callers.is_empty())
+            .then(|| Finding::warning(CHECK, found, format!("run `meshctl service scale {name}=1`")))
     }
 }
 

@@ -34,7 +34,10 @@ pub(super) async fn collect(api: &ApiContext, nodes: Vec<Arc<Node>>, seconds: Op
     let (mut all, mut flows) = (Vec::new(), types::Flows::default());
     for (node, answer) in ask_each(nodes, |node| api.peers.flows(node, seconds)).await {
         match answer {
-            Ok(own) => all.extend(own),
+            Ok(own) => {
+                all.extend(own.flows);
+                flows.failed_lookups.extend(own.failed_lookups);
+            }
             Err(why) => drop(flows.silent_nodes.insert(crate::swarm::problems::name(&node), why)),
         }
     }

@@ -51,13 +51,14 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let (inspections, flows) =
         tokio::join!(inspect(api, nodes.clone()), flows::collect(api, nodes, Some(flows::RECENT_SECONDS)));
     let is_removed = |name: &str| !name.contains([':', '(']) && view.services().by_name(name).next().is_none();
-    let mut flows = flows.flows;
+    let (mut flows, lookups) = (flows.flows, flows.failed_lookups);
     flows.retain(|flow| !is_removed(&flow.source));
     let mistakes = wrong_addresses::find(&view, flows.iter());
     // A service that has got another one's address is not to blame for that one's clients.
     let misled = BTreeSet::from_iter(mistakes.iter().map(|mistake| mistake.flow.key()));
     let mut findings = wrong_addresses::findings(mistakes.iter());
     flows.retain(|flow| !is_removed(&flow.destination) && !misled.contains(&flow.key()));
+    findings.extend(wrong_addresses::failed_lookups(&view, &lookups));
     findings.extend(denials(&flows));
     let mut inward = BTreeMap::<_, Vec<_>>::new();
     for flow in &flows {
@@ -77,6 +78,7 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
             examined.images(),
             examined.target_ports(),
             examined.refusal(inward),
+            examined.calls_to_none(inward),
             examined.backlog(None),
             examined.spread(),
             examined.killed_processes(),

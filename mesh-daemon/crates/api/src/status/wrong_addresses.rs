@@ -1,4 +1,4 @@
-//! The tasks that have called a wrong address in the last minute, for `doctor` and `explain`.
+//! The tasks that have called a wrong address, or got none for a service, in the last minute, for `doctor` and `explain`.
 //!
 //! A proxy does so in two ways. It keeps an address that a name had once, as nginx does, or it picks a task's address in a network that
 //! it is not in, as Traefik may.
@@ -14,12 +14,9 @@ use mesh_model::service::Protocol;
 use mesh_store::Tables;
 
 use super::party::Party;
-use super::service_findings::MAX_LISTED;
-use crate::types::{Call, Flow, OUTSIDE_NAME};
+use super::service_findings::{MAX_LISTED, listed};
+use crate::types::{Call, Flow, Lookup, OUTSIDE_NAME};
 
-/// For a client that calls an address which is gone.
-pub(super) const RESOLVE_AGAIN: &str =
-    "a program may keep an address of a former task or service: make it resolve the name again";
 /// Of `net.ipv4.ip_local_port_range` by default.
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
@@ -49,8 +46,10 @@ pub(super) fn find<'a>(view: &Tables, flows: impl Iterator<Item = &'a Flow>) -> 
     let kind = |flow: &Flow, call: &Call| {
         let source = by_name.get(flow.source.as_str())?;
         if !call.former_name.is_empty() {
-            // A task that drains has lost its name, and still serves.
-            let is_meant = by_name.get(flow.destination.as_str()).is_some_and(|it| is_called(it, &call.former_name));
+            // A task that drains has lost its name, and still serves. A service that is gone had the address at the time.
+            let reached = by_name.get(flow.destination.as_str());
+            let is_meant =
+                !flow.destination.starts_with('(') && reached.is_none_or(|it| is_called(it, &call.former_name));
             return (!is_meant).then_some(Kind::Stale);
         }
         let address = call.address.parse().ok()?;
@@ -76,6 +75,29 @@ fn astray(source: &Party, owner: &Party, network: NetworkId) -> Option<Kind> {
 fn is_called(party: &Party, name: &str) -> bool {
     let first = name.trim_start_matches("tasks.").split('.').next().unwrap_or(name);
     party.networks.iter().any(|network| party.answers_to(first, network.id))
+}
+
+/// The tasks that have asked for the name of a service with which they share no network.
+pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> {
+    let parties = LazyCell::new(|| Vec::from_iter(Party::all(view)));
+    let mut newest = BTreeMap::new();
+    for Lookup { source, name, seconds_ago, .. } in lookups {
+        newest.entry((source, name)).and_modify(|age| *age = *seconds_ago.min(age)).or_insert(*seconds_ago);
+    }
+    let finding = |((from, name), age): ((&String, &String), u64)| {
+        let source = parties.iter().find(|it| it.name() == from)?;
+        let owners =
+            Vec::from_iter(parties.iter().filter(|it| it.name().eq_ignore_ascii_case(name) || is_called(it, name)));
+        let is_near =
+            |owner: &&Party| owner.name() == from || owner.networks.iter().any(|it| source.networks.contains(it));
+        if owners.is_empty() || owners.iter().any(is_near) {
+            return None;
+        }
+        let owners = listed(owners.iter().map(|it| it.name().to_owned()));
+        let found = format!("{from} could not resolve {name} {age} s ago: it shares no network with {owners}");
+        Some(Finding::warning("dns", found, format!("put both into one network: see `meshctl explain {from} {name}`")))
+    };
+    newest.into_iter().filter_map(finding).collect()
 }
 
 /// One finding for each source and what it has meant, so that one busy source hides no other.
@@ -109,11 +131,15 @@ impl Mistake<'_> {
         let (what, fix) = match &self.kind {
             Kind::Stale => {
                 let heir = if destination.starts_with('(') { "nobody" } else { destination };
-                let fix =
-                    format!("make its program resolve {former_name} again: restart it, and give nginx a `resolver`");
+                let fix = format!(
+                    "if this goes on, restart it, and make it resolve {former_name} regularly, as nginx does with `resolver`"
+                );
                 (format!("it got that address for {former_name}, and {heir} has it now"), fix)
             }
-            Kind::Vacant => ("no task or service has that address".to_owned(), RESOLVE_AGAIN.to_owned()),
+            Kind::Vacant => {
+                let fix = "it has kept that of a former task: make it call the VIP, as Traefik does by traefik.swarm.lbswarm=true";
+                ("no task or service had that address then".to_owned(), fix.to_owned())
+            }
             Kind::Astray { owner, network, shared } => {
                 let fix = match shared {
                     Some(shared) => {

@@ -91,12 +91,18 @@ fn steps(view: &Tables, way: &Way, inspections: &Inspections, flows: &types::Flo
     let source = way.source.as_ref().map(Party::name);
     let mistakes = wrong_addresses::find(view, flows.flows.iter().filter(|flow| Some(flow.source.as_str()) == source));
     let mistakes = mistakes.iter().filter(|mistake| mistake.concerns(&way.destination, way.port));
+    let is_at_other_port = |flow: &&types::Flow| {
+        let is_pair = Some(flow.source.as_str()) == source && flow.destination == way.destination.name();
+        is_pair && flow.calls.is_empty() && way.port.is_none_or(|(_, port)| port != flow.port)
+    };
+    let elsewhere = examined.refusal(&Vec::from_iter(flows.flows.iter().filter(is_at_other_port)));
     let outdated = way.source.iter().chain([&way.destination]).filter_map(outdated);
     idle.into_iter()
         .chain(outdated)
         .chain(way.steps.clone())
         .chain(in_tasks)
         .chain(wrong_addresses::findings(mistakes))
+        .chain(elsewhere)
         .chain(drops(way, flows))
         .chain(tunnels)
         .collect()

@@ -326,6 +326,7 @@ async fn a_wrong_address_is_named_for_the_service_that_was_meant() {
         ("proxy web 80", ("(unknown)", 80, "10.0.0.9", "web.open"), wrong("for web.open, and nobody has it now")),
         ("proxy heir 80", ("(unknown)", 80, "10.0.0.9", "web"), fine),
         ("proxy web 80", ("web", 80, "10.0.0.9", "tasks.web"), fine),
+        ("proxy web 80", ("removed", 80, "10.0.0.9", "web"), fine),
         ("good db", ("(unknown)", 80, "10.0.0.9", ""), wrong("called 10.0.0.9 at 80/tcp 3 s ago: no task or service")),
         ("good db", ("(unknown)", 40_000, "10.0.0.9", ""), fine),
     ] {

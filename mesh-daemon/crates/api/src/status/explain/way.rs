@@ -18,7 +18,6 @@ use mesh_store::Tables;
 use super::super::listeners::Entrance;
 use super::super::party::Party;
 use super::super::service_findings::{listed, nodes_of};
-use super::super::wrong_addresses::RESOLVE_AGAIN;
 
 pub(super) struct Way {
     /// None for a client outside the swarm.
@@ -188,7 +187,7 @@ impl Way {
                 let fix = if is_shadowed {
                     "that network hides a node's address: give it another subnet"
                 } else {
-                    RESOLVE_AGAIN
+                    "a program may keep an address of a former task or service: make it resolve the name again"
                 };
                 return Err(Finding::broken("network", found, fix));
             }
