@@ -55,7 +55,7 @@ enum Command {
     Twin(twin::Twin),
     /// Run the benchmarks and write docs/bench.
     Bench(bench::Bench),
-    /// Run the static checks, then all tests, as CI does.
+    /// Run the static checks, then `test`, as CI does.
     Ci(ci::Ci),
     /// Check the project rules that rustc and clippy do not cover.
     Tidy(tidy::Tidy),

@@ -1,5 +1,6 @@
 //! The layers of tests, the cheapest first, and how cargo is asked for each.
 
+use super::scope::{SELECTED, Scope};
 use crate::kernel::{GENERIC_KERNELS, KERNELS};
 use crate::{host, workspace};
 use clap::ValueEnum;
@@ -124,8 +125,9 @@ impl Layer {
         }
     }
 
-    /// The commands that run it, with what the user wants passed to each test program; `long`: also tests that take minutes.
-    pub(super) fn commands(self, passed: &[String], long: bool) -> Vec<Command> {
+    /// The commands that run it, with what the user wants passed to each test program.
+    pub(super) fn commands(self, passed: &[String], scope: Scope) -> Vec<Command> {
+        let long = scope == Scope::Long;
         let mut commands = match self {
             Self::Unit => vec![test(&[NICE], self.targets(), passed), documented(passed)],
             Self::Cluster if passed.is_empty() => {
@@ -133,7 +135,11 @@ impl Layer {
             }
             Self::Datapath | Self::Cluster | Self::Cli => vec![test(&[], self.targets(), passed)],
             // They mostly wait: for packets, for daemons, for clusters to notice.
-            Self::Netns => vec![test(&["env", "RUST_TEST_THREADS=4"], self.targets(), passed)],
+            Self::Netns => {
+                let mut cargo = test(&["env", "RUST_TEST_THREADS=4"], self.targets(), passed);
+                cargo.args(if scope == Scope::Selection { SELECTED } else { &[] });
+                vec![cargo]
+            }
             Self::Kernels => {
                 // What the user names is looked for in each target once.
                 let all = long || !passed.is_empty();
@@ -222,7 +228,7 @@ mod tests {
 
     #[test]
     fn an_integration_layer_is_one_test_target_of_its_name() {
-        let commands = Layer::Netns.commands(&["decap".to_owned()], false);
+        let commands = Layer::Netns.commands(&["decap".to_owned()], Scope::Whole);
         let shown: Vec<_> = commands.iter().map(command::shell_line).collect();
         let [shown] = &shown[..] else { panic!("{shown:?}") };
         assert!(shown.starts_with("cargo test --workspace --exclude mesh-ebpf --config "), "{shown}");

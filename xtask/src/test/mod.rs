@@ -10,6 +10,7 @@ mod leftovers;
 mod mutants;
 pub(crate) mod released;
 mod runner;
+mod scope;
 
 use crate::setup::Purpose;
 use crate::steps::{Step, slowest};
@@ -20,6 +21,7 @@ use layers::Layer;
 use leftovers::Snapshot;
 use nix::unistd::Uid;
 use runner::Summary;
+use scope::Scope;
 use std::env;
 use std::ffi::OsStr;
 use std::fs;
@@ -35,12 +37,12 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(40 * 60);
 #[derive(Args, Default)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Test {
-    /// Layers to run (default: all).
+    /// Layers to run whole (default: all, with a selection of netns).
     layers: Vec<Layer>,
     /// Report changes to the machine without failing; for machines that others use too.
     #[arg(long)]
     shared_machine: bool,
-    /// Also run the tests that take minutes each. Use it after changing the code they cover.
+    /// Run each layer whole, and also the tests that take minutes each. Use it after changing the code they cover.
     #[arg(long)]
     long: bool,
     /// The daemon of an earlier version, for the tests that upgrade it.
@@ -150,6 +152,14 @@ impl Test {
         bail!("failed: {}\n{}", names.join(", "), why.join("\n"))
     }
 
+    fn scope(&self) -> Scope {
+        match (self.long, self.layers.is_empty() && self.passed.is_empty()) {
+            (true, _) => Scope::Long,
+            (false, true) => Scope::Selection,
+            (false, false) => Scope::Whole,
+        }
+    }
+
     /// Runs the layers that change this machine serially, and the others alongside at lower priority.
     fn run_layers(&self, layers: &[Layer]) -> Result<Vec<Outcome>> {
         let (here, beside) = layers::lanes(layers);
@@ -180,7 +190,7 @@ impl Test {
         let before = layer.changes_machine().then(Snapshot::take).transpose()?;
         let start = Instant::now();
         let mut outcome = Outcome { layer, took: Duration::ZERO, summary: Summary::default(), failures: Vec::new() };
-        for mut command in layer.commands(&self.passed, self.long) {
+        for mut command in layer.commands(&self.passed, self.scope()) {
             command.env("MESH_BIN_DIR", workspace::target().join("debug"));
             if env::var_os("CI").is_some_and(|value| value == OsStr::new("true")) {
                 // A test that cannot run on this machine must fail there instead of passing by.

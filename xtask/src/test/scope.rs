@@ -1,0 +1,50 @@
+//! How much of the layers a run covers.
+
+/// From the least to the most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// Of the netns layer, only [`SELECTED`]. With a cold build, CI has 25 minutes on two cores, which that layer alone would take.
+    Selection,
+    /// All tests that are not ignored.
+    Whole,
+    /// Also those that take minutes each.
+    Long,
+}
+
+/// Parts of the names of netns tests: the main way through each area, and what guards users' data.
+pub(super) const SELECTED: &[&str] = &[
+    "a_task_resolves_by_its_own_node",
+    "runtime::",
+    "tasks_of_two_nodes_reach_each_other",
+    "every_node_answers_for_every_task_and_the_task_sees",
+    "a_vip_answers_on_every_port",
+    "a_task_reaches_the_outside_and_its_node",
+    "a_connection_outlives_the_drain_of_its_task",
+    "no_packet_is_lost_when_another_version_takes_over",
+    "a_removed_packet_path_leaves_nothing",
+    "the_tutorial_works_as_it_is_written",
+    "swarm::released::",
+    "a_stack_lives_on_the_embedded_runtime",
+    "updates_of_both_orders_scaling_and_draining",
+    "nodes_join_change_their_role",
+    "daemons_end_crash_and_hang",
+    "a_swarm_is_begun_again_from_its_backup",
+    "a_slot_stays_with_its_data",
+    "two_services_that_keep_data_never_write",
+    "an_address_outlasts_the_only_manager",
+    "a_label_closes_every_way_to_a_service",
+    "a_proxy_is_told_which_of_its_addresses",
+    "a_failed_migration_stays_failed",
+    "a_locked_manager_waits_for_its_key",
+    "a_container_run_by_hand_is_in_an_attachable_network",
+];
+
+#[test]
+fn every_selected_test_exists() {
+    use crate::command;
+    for part in SELECTED {
+        let module = part.strip_suffix("::").and_then(|path| path.rsplit(':').next());
+        let declaration = module.map_or(format!("fn {part}"), |module| format!("mod {module};"));
+        command::read(command::program("grep").args(["-r", &declaration, "tests/netns"])).unwrap();
+    }
+}
