@@ -28,6 +28,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("mesh-ebpf/src/packet/frame.rs", "a promise about layout"),
     ("mesh-common/src/cache.rs", "a promise about layout"),
     ("mesh-ebpf/src/conntrack/flow_set.rs", "a set of flows is a raw pointer that other processors write through too"),
+    ("mesh-ebpf/src/conntrack/masquerade.rs", "a global function takes raw pointers"),
     ("mesh-ebpf/src/conntrack/sockets.rs", "helpers of the kernel lend a socket"),
     ("tests/bench-ebpf/src/balancer.rs", "as mesh-ebpf/src/kernel/maps.rs and packet/mod.rs"),
     ("tests/bench-ebpf/src/main.rs", "as mesh-ebpf/src/kernel/maps.rs and packet/mod.rs"),

@@ -18,7 +18,6 @@ use mesh_common::esp::SenderKey;
 use mesh_common::event::{EventConfig, consumer};
 use mesh_common::flow::{Flow, FlowSet, SERVICE_ENTRY, is_closed};
 use mesh_common::header::proto;
-use mesh_common::limits;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey};
 use mesh_common::route::{Prefix, Route};
 use mesh_common::service::{
@@ -159,7 +158,7 @@ macro_rules! define {
             drops: PerCpuArray<MapData, u64>,
             pub(super) traffic_stats: PerCpuArray<MapData, TrafficStats>,
             pub(super) pairs: PerCpuHashMap<MapData, PairKey, u64>,
-            calls: HashMap<MapData, CallKey, u8>,
+            pub(super) calls: HashMap<MapData, CallKey, u8>,
         }
 
         /// The names of all maps that can be printed.
@@ -418,17 +417,6 @@ impl Maps {
             Ok(LabelledStats::sum(number, label, values.iter()))
         });
         rows.collect()
-    }
-
-    /// Empties [`CALLS`].
-    ///
-    /// # Errors
-    /// The map cannot be read.
-    pub fn take_calls(&mut self) -> Result<Vec<CallKey>, MapsError> {
-        let calls = self.calls.keys().take(limits::CALLS as usize).collect::<Result<Vec<_>, _>>();
-        let mut calls = calls.map_err(|source| MapsError::Read { name: CALLS, source })?;
-        calls.retain(|call| self.calls.remove(call).is_ok());
-        Ok(calls)
     }
 
     /// The counts of all pairs, summed over all CPUs.

@@ -7,7 +7,7 @@ use mesh_common::access::{CallKey, OUTSIDE, PairKey, UNKNOWN, outcome};
 use mesh_common::limits;
 
 use super::desired::access::{Access, identity};
-use super::maps::{Maps, MapsError};
+use super::maps::{CALLS, Maps, MapsError};
 use super::observability::dissect::ip;
 
 /// How far back counts have a time.
@@ -173,6 +173,19 @@ impl PairHistory {
             identity => self.names.get(&identity).map_or(UNKNOWN_NAME, String::as_str),
         };
         PairRow { source: name(key.source), destination: name(key.destination), key, count, last_seen }
+    }
+}
+
+impl Maps {
+    /// Empties [`CALLS`].
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn take_calls(&mut self) -> Result<Vec<CallKey>, MapsError> {
+        let calls = self.calls.keys().take(limits::CALLS as usize).collect::<Result<Vec<_>, _>>();
+        let mut calls = calls.map_err(|source| MapsError::Read { name: CALLS, source })?;
+        calls.retain(|call| self.calls.remove(call).is_ok());
+        Ok(calls)
     }
 }
 
