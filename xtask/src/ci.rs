@@ -8,7 +8,7 @@ use crate::tidy::Tidy;
 use crate::{command, host, setup, test};
 use anyhow::{Result, bail};
 use clap::Args;
-use std::process::Command;
+
 use std::time::Instant;
 
 /// Arguments of `cargo xtask ci`.
@@ -86,8 +86,8 @@ fn clippy_bpf() -> Result<()> {
 /// checked if it is unreachable.
 fn dependencies() -> Result<()> {
     let deny = |args: &[&str]| {
-        let mut deny: Command = command::cargo();
-        deny.args(["deny", "--workspace"]).args(args);
+        let mut deny = command::program(setup::program("cargo-deny"));
+        deny.arg("--workspace").args(args);
         deny
     };
     command::run(

@@ -1,10 +1,12 @@
 //! The programs that come from crates.io, each at one exact version.
 
+use super::conda;
 use super::packages::Purpose;
 use crate::build_ebpf::LLVM;
 use crate::command;
 use anyhow::{Context as _, Result};
 use std::env;
+use std::path::PathBuf;
 use std::process::Command;
 
 /// A program installed with `cargo install`.
@@ -15,6 +17,8 @@ pub(super) struct CargoTool {
     /// The first purpose that needs it.
     pub(super) purpose: Purpose,
     features: &'static [&'static str],
+    /// conda-forge has this version, which saves minutes where there is micromamba.
+    on_conda: bool,
     /// Built against the LLVM of Debian.
     llvm: bool,
     /// cargo's `opt-level`. Most tools run for seconds and would take minutes to optimise.
@@ -28,15 +32,17 @@ pub(super) const CARGO_TOOLS: &[CargoTool] = &[
         why: "links the kernel programs; must read the bitcode of rustc 1.95, LLVM 22",
         purpose: Purpose::Build,
         features: &["--no-default-features", "--features", "llvm-22"],
+        on_conda: false,
         llvm: true,
         opt_level: "0",
     },
     CargoTool {
         name: "cargo-deny",
-        version: "0.20.2",
+        version: "0.19.0",
         why: "checks licences, sources and advisories of dependencies",
         purpose: Purpose::All,
         features: &[],
+        on_conda: true,
         llvm: false,
         opt_level: "0",
     },
@@ -46,6 +52,7 @@ pub(super) const CARGO_TOOLS: &[CargoTool] = &[
         why: "cross-compiles and links",
         purpose: Purpose::Dist,
         features: &[],
+        on_conda: false,
         llvm: false,
         opt_level: "0",
     },
@@ -55,6 +62,7 @@ pub(super) const CARGO_TOOLS: &[CargoTool] = &[
         why: "makes the .deb",
         purpose: Purpose::Dist,
         features: &[],
+        on_conda: false,
         llvm: false,
         opt_level: "0",
     },
@@ -64,6 +72,7 @@ pub(super) const CARGO_TOOLS: &[CargoTool] = &[
         why: "makes the .rpm",
         purpose: Purpose::Dist,
         features: &[],
+        on_conda: false,
         llvm: false,
         // It compresses.
         opt_level: "2",
@@ -74,11 +83,17 @@ impl CargoTool {
     /// Is exactly this version there?
     pub(super) fn is_installed(&self) -> bool {
         // cargo-deny prints its version only as a subcommand or by itself; both take --version.
-        let printed = command::read(command::program(self.name).arg("--version"));
+        let printed = command::read(command::program(program(self.name)).arg("--version"));
         printed.is_ok_and(|printed| names_version(&printed, self.version))
     }
 
     pub(super) fn install(&self) -> Result<()> {
+        if self.on_conda && conda::is_available() {
+            match conda::install(self.name, self.version) {
+                Ok(()) => return Ok(()),
+                Err(error) => println!("setup: compiles {} instead: {error:#}", self.name),
+            }
+        }
         command::run(&mut self.install_command()).with_context(|| {
             let hint =
                 if self.llvm { "it needs llvm-22-dev, libpolly-22-dev and libzstd-dev, and " } else { "it needs " };
@@ -108,6 +123,11 @@ impl CargoTool {
         }
         cargo
     }
+}
+
+/// The tool from conda-forge, else the one in the search path.
+pub(crate) fn program(name: &str) -> PathBuf {
+    Some(conda::program(name, name)).filter(|path| path.exists()).unwrap_or_else(|| name.into())
 }
 
 /// Whether a program's version output contains this version.

@@ -5,12 +5,13 @@
 
 mod apt;
 mod cargo_tools;
-mod docker_cli;
+mod conda;
 mod packages;
 mod python;
 mod services;
 
 pub(crate) use apt::{extract, unpack};
+pub(crate) use cargo_tools::program;
 pub(crate) use packages::Purpose;
 pub(crate) use python::{ANSIBLE, ZIG};
 
@@ -98,7 +99,7 @@ impl Missing {
                 .collect(),
             tools: CARGO_TOOLS.iter().filter(|tool| purpose.needs(tool.purpose) && !tool.is_installed()).collect(),
             environments: environments.into_iter().filter(|(_, installed)| !installed).map(|(it, _)| it).collect(),
-            docker_cli: purpose.needs(Purpose::Test) && docker_cli::is_due(),
+            docker_cli: purpose.needs(Purpose::Test) && conda::is_docker_due(),
         })
     }
 
@@ -125,7 +126,7 @@ impl Missing {
             println!("  pip     {:<18} {}", environment.name, environment.why);
         }
         if self.docker_cli {
-            println!("  conda   {:<18} the newest CLI that tests run", format!("docker {}", docker_cli::VERSION));
+            println!("  conda   {:<18} the newest CLI that tests run", format!("docker {}", conda::DOCKER_VERSION));
         }
     }
 
@@ -143,7 +144,7 @@ impl Missing {
         }
         self.tools.iter().try_for_each(|tool| tool.install())?;
         if self.docker_cli {
-            docker_cli::install()?;
+            conda::install(conda::DOCKER_PACKAGE, conda::DOCKER_VERSION)?;
         }
         for environment in &self.environments {
             match environment.install() {
