@@ -153,6 +153,26 @@ fn a_proxy_is_told_which_of_its_addresses_is_wrong() {
 }
 
 #[test]
+fn calls_out_of_an_internal_network_and_to_a_shared_alias_are_named() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    docker(&nodes, "network create -d overlay --internal net");
+    let (shut, outside) = (task(&nodes, "shut", 0, ""), std::net::IpAddr::from([198, 51, 100, 1]));
+    assert!(!meshctl(&nodes, "doctor").0.contains("internal"));
+    (0..10).for_each(|_| assert!(ask(&shut, Transport::Tcp, outside, TARGET).is_err()));
+    for line in ["doctor", "explain shut 198.51.100.1:7000"] {
+        until_line(&nodes, line, &["shut", "all its networks are internal"]);
+    }
+
+    for name in ["one", "two"] {
+        docker(&nodes, &format!("service create -q --name {name} --network name=net,alias=api {IMAGE}"));
+    }
+    let one = nodes.nodes[0].resolve(&shut.path(), "one").unwrap()[0];
+    assert!(ask(&shut, Transport::Tcp, one, 81).is_err());
+    until_line(&nodes, "doctor", &["api is an alias of two too"]);
+}
+
+#[test]
 fn a_node_answers_more_questions_than_it_has_streams() {
     let _turn = turn();
     let nodes = swarm(2, 1);

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_base::access_rule::CONTAINER_PREFIX;
 use mesh_base::cidr::Cidr;
 use mesh_base::report::chain;
 use mesh_base::supervisor::Supervisor;
@@ -27,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::container::custom_nameservers;
-use super::desired::GossipState;
+use super::desired::{GossipState, flow_name};
 use super::{AgentConfig, AgentSnapshot};
 use crate::task_network::TaskNetwork;
 
@@ -134,10 +133,8 @@ impl TaskDns {
     fn views_by_client(&self, assignments: &Assignments) -> BTreeMap<String, Vec<Arc<View>>> {
         let mut views = BTreeMap::<_, Vec<_>>::new();
         for (task, (_, view)) in &self.served {
-            let Some(task) = assignments.tasks.get(task).map(|assigned| &assigned.task) else { continue };
-            let client = match task.service_id {
-                Some(_) => task.service_name.clone(),
-                None => format!("{CONTAINER_PREFIX}{}", task.name()),
+            let Some(client) = assignments.tasks.get(task).and_then(|it| flow_name(assignments, &it.task)) else {
+                continue;
             };
             views.entry(client).or_default().push(Arc::clone(view));
         }

@@ -10,6 +10,7 @@ use mesh_datapath::sleep::WAKE_TIMEOUT;
 use mesh_datapath::sockets::{self, Listening};
 use mesh_model::assignment::Assignments;
 use mesh_model::autoscale::Metric;
+use mesh_model::inspection::FIRST_EPHEMERAL_PORT;
 use mesh_model::service::Protocol;
 use mesh_model::task::Task;
 use mesh_runtime::netns;
@@ -21,9 +22,6 @@ use super::load;
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial and maximum poll interval.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
-
-/// Sockets from here on belong to clients: the start of Linux's `ip_local_port_range`.
-const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
 /// What a task is to listen on.
 pub(super) struct Expected {

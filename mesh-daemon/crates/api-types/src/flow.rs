@@ -4,9 +4,6 @@ use std::collections::BTreeMap;
 
 use super::{Labels, wire};
 
-/// What flows call all that is no task.
-pub const OUTSIDE_NAME: &str = "(outside)";
-
 wire! {
     /// The counts of all nodes. `SilentNodes` has the reason for each node whose counts are missing.
     Flows {

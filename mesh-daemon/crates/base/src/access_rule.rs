@@ -11,6 +11,10 @@ pub const MODE_LABEL: &str = "mesh.allow-from-mode";
 pub const AUDIT: &str = "audit";
 /// What precedes the name of a standalone container. No service has a colon in its name.
 pub const CONTAINER_PREFIX: &str = "container:";
+/// What flows call all that is no task.
+pub const OUTSIDE_NAME: &str = "(outside)";
+/// What they call both ends of what a node had no room for.
+pub const OTHERS_NAME: &str = "(others)";
 /// The names and patterns of one label.
 const MAX_SOURCES: usize = 256;
 /// The characters of one.

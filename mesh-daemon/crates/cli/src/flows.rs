@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use jiff::Timestamp;
-use mesh_base::access_rule::{self, ALLOW_LABEL, AUDIT, AccessRule, CONTAINER_PREFIX, MODE_LABEL};
+use mesh_base::access_rule::{self, ALLOW_LABEL, AUDIT, AccessRule, CONTAINER_PREFIX, MODE_LABEL, OTHERS_NAME};
 
 use super::client::{Client, escape, is_not_found};
 use super::columns::{self, Listing, warn};
@@ -15,8 +15,8 @@ use crate::types::{Flow, Flows, Network, Service, human_duration};
 
 /// The nodes read their counts so often.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
-/// The name of both ends of what a node had no room for.
-const OTHERS: &str = "(others)";
+/// `--follow` asks so often in a row without an answer, which outlasts a restart of the daemon.
+const MAX_FAILURES: u32 = 30;
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -126,8 +126,7 @@ fn follow(client: &Client, output: Output, is_wanted: impl Fn(&Flow) -> bool) ->
     let mut before: Flows = client.get("/mesh/flows")?;
     warn_of_silence(&before);
     loop {
-        std::thread::sleep(FOLLOW_INTERVAL);
-        let now: Flows = client.get("/mesh/flows")?;
+        let now = next_counts(client)?;
         // The sums of other nodes cannot be compared.
         if now.silent_nodes.keys().ne(before.silent_nodes.keys()) {
             warn_of_silence(&now);
@@ -146,6 +145,19 @@ fn follow(client: &Client, output: Output, is_wanted: impl Fn(&Flow) -> bool) ->
             }
         }
         before = now;
+    }
+}
+
+fn next_counts(client: &Client) -> Result<Flows> {
+    let mut failures = 0;
+    loop {
+        std::thread::sleep(FOLLOW_INTERVAL);
+        match client.get("/mesh/flows") {
+            Err(error) if failures == 0 => warn(&format!("WARNING: {error}; trying again for a minute")),
+            Err(_) if failures < MAX_FAILURES => {}
+            last => return last,
+        }
+        failures += 1;
     }
 }
 
@@ -223,7 +235,7 @@ fn suggest(flows: &[Flow], enforced: &BTreeMap<String, Present>, only: Option<&s
     let services = enforced.keys().cloned().collect();
     let mut sources = sources(flows, &services);
     sources.retain(|name, _| only.is_none_or(|only| only == *name));
-    if flows.iter().any(|flow| flow.source == OTHERS) {
+    if flows.iter().any(|flow| flow.source == OTHERS_NAME) {
         warn("WARNING: a node had no room for some flows, so sources may be missing");
     }
     if output == Output::Json {

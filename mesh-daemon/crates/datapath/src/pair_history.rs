@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
+use mesh_base::access_rule::{OTHERS_NAME, OUTSIDE_NAME};
 use mesh_common::access::{CallKey, OUTSIDE, PairKey, UNKNOWN, outcome};
 use mesh_common::limits;
 
@@ -12,10 +13,6 @@ use super::observability::dissect::ip;
 
 /// How far back counts have a time.
 pub const MAX_WINDOW_SECONDS: u64 = 900;
-/// The name of all that is no task.
-pub const OUTSIDE_NAME: &str = "(outside)";
-/// The name of both ends of what had no room.
-pub const OTHERS_NAME: &str = "(others)";
 const UNKNOWN_NAME: &str = "(unknown)";
 
 const SAMPLE_INTERVAL_SECONDS: u64 = 2;

@@ -424,3 +424,16 @@ fn header_only(message: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
     let id = u16::from_be_bytes([message[0], message[1]]);
     Message::error_msg(id, OpCode::Query, code).to_vec().ok()
 }
+
+#[test]
+fn a_view_remembers_a_bounded_number_of_addresses_and_failures() {
+    let view = View::default();
+    for number in 0..=MAX_GIVEN as u32 {
+        view.remember("web", std::iter::once(IpAddr::from(number.to_be_bytes())));
+        let mut query = Message::query();
+        query.add_query(Query::query(Name::from_ascii(format!("db{number}")).unwrap(), RecordType::A));
+        view.remember_failure(&query.to_vec().unwrap());
+    }
+    assert_eq!((view.given.lock().len(), view.unresolved().len()), (MAX_GIVEN, MAX_UNRESOLVED));
+    assert!(view.unresolved().iter().any(|(name, _)| *name == format!("db{MAX_GIVEN}")));
+}

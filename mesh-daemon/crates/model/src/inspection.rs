@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::endpoint::Protocol;
 use super::id::TaskId;
 
+/// Ports from here on belong to clients: the default start of Linux's `ip_local_port_range`.
+pub const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+
 /// The running tasks of one or more nodes.
 pub type Inspections = BTreeMap<TaskId, Inspection>;
 
@@ -23,4 +26,6 @@ pub struct Inspection {
     pub backlogs: BTreeMap<u16, u32>,
     /// Its processes that the OOM killer has ended.
     pub oom_kills: u64,
+    /// How often it has tried to reach an IPv4 address without a route. No packet is sent then, so the data path counts none.
+    pub no_routes: u64,
 }

@@ -15,12 +15,11 @@ use super::super::datapath::interface_name;
 use super::super::names::Names;
 use super::super::table::{Output, Row, Table};
 use super::{count, each_row, format_addr, services};
-use crate::access_rule::CONTAINER_PREFIX;
+use crate::access_rule::{CONTAINER_PREFIX, OUTSIDE_NAME};
 use crate::datapath::desired::access::identity;
 use crate::datapath::desired::mac;
 use crate::datapath::maps::{self, Maps};
 use crate::datapath::observability::dissect::protocol;
-use crate::datapath::pair_history::OUTSIDE_NAME;
 use crate::datapath::tables::Tables;
 
 /// Fields that are a task's node, network and so on, and their headings.

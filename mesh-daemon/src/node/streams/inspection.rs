@@ -1,4 +1,4 @@
-//! Looks into this node's running tasks: which image they have, and where they listen.
+//! Looks into this node's running tasks: which image they have, where they listen, and what has failed in them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -43,7 +43,8 @@ fn look_into(containers: Vec<Status>, oom_kills: &BTreeMap<String, u64>) -> Insp
         let State::Running { pid, .. } = container.state else { return None };
         let (sockets, oom_kills) = (sockets_of(pid), oom_kills.get(&container.id.0).copied().unwrap_or(0));
         let (backlogs, listeners) = (backlogs(sockets.iter().flatten()), sockets.and_then(listeners));
-        Some((pid, container.task?, Inspection { image_id: container.image_id, listeners, backlogs, oom_kills }))
+        let (image_id, no_routes) = (container.image_id, no_routes(pid).unwrap_or(0));
+        Some((pid, container.task?, Inspection { image_id, listeners, backlogs, oom_kills, no_routes }))
     };
     let mut all = Vec::from_iter(containers.into_iter().filter_map(inspect));
     let mut waiting = all.iter_mut().filter(|(.., it)| !it.backlogs.is_empty()).peekable();
@@ -59,6 +60,13 @@ fn look_into(containers: Vec<Status>, oom_kills: &BTreeMap<String, u64>) -> Insp
 
 fn sockets_of(pid: u32) -> Option<Vec<Listening>> {
     netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), sockets::listening).ok()
+}
+
+/// `ipOutNoRoutes` of RFC 1213. The file begins with the names of the IP counters, and has their values below.
+fn no_routes(pid: u32) -> Option<u64> {
+    let counters = std::fs::read_to_string(format!("/proc/{pid}/net/snmp")).ok()?;
+    let mut lines = counters.lines().map(str::split_whitespace);
+    lines.next()?.zip(lines.next()?).find(|(name, _)| *name == "OutNoRoutes")?.1.parse().ok()
 }
 
 fn backlogs<'a>(sockets: impl Iterator<Item = &'a Listening>) -> BTreeMap<u16, u32> {

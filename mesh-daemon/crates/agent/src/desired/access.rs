@@ -49,6 +49,11 @@ pub(super) fn access(assignments: &Assignments, services: &[(ServiceId, NetworkI
     }
 }
 
+/// What flows call a local task.
+pub(crate) fn flow_name(assignments: &Assignments, task: &Task) -> Option<String> {
+    Some(owner_of(assignments, None, Some(task))?.0)
+}
+
 /// The name and the labels of the service or container with this address. A local task outlasts its service with the labels that it had.
 fn owner(assignments: &Assignments, mac: Mac) -> Option<(String, &Labels)> {
     let ids = TaskId::with_mac(mac.bytes);

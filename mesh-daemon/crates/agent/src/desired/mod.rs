@@ -31,6 +31,7 @@ use super::veth::{VethSpec, host_name};
 use super::{bridge_network, ipv6};
 use crate::task_network::TaskNetwork;
 
+pub(super) use self::access::flow_name;
 pub(super) use self::firewall::{FirewallSubnets, firewall};
 pub(super) use self::gossip_state::GossipState;
 pub use super::host::Host;

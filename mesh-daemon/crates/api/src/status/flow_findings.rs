@@ -1,13 +1,18 @@
-//! What rules and tasks have refused in the last minute, for `doctor`.
+//! The calls that have failed at a rule, at a task or for lack of a route, for `doctor` and `explain`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use mesh_base::finding::Finding;
-use mesh_model::service::Protocol;
+use mesh_model::service::{Protocol, STACK_LABEL, Service};
 
 use super::listeners::Entrance;
+use super::party::Party;
 use super::service_findings::{CHECK, Examined, MAX_LISTED, listed};
 use crate::types;
+
+/// So many calls without a route mean nothing: programs find their own address by one.
+const ROUTE_PROBES: u64 = 4;
 
 /// The tasks that a rule has just refused. One finding for each destination, so that one busy source hides no other.
 pub(super) fn denials(flows: &[types::Flow]) -> Vec<Finding> {
@@ -47,11 +52,48 @@ impl Examined<'_> {
             Some(Finding::warning(
                 CHECK,
                 format!("{} was refused in the last minute: {}", flow.source, fault.found),
-                fault.fix,
+                self.ambiguity(&flow.source).unwrap_or(fault.fix),
             ))
         };
         let refused = flows.iter().filter(|flow| flow.refused != 0 && flow.port != 0 && !flow.source.starts_with('('));
         refused.take(MAX_LISTED).find_map(of_flow)
+    }
+
+    /// The advice for a source that gets this service and another for one alias.
+    fn ambiguity(&self, source: &str) -> Option<String> {
+        let source = Party::find(self.view, source).ok()?;
+        let stack = |service: &Service| service.spec.annotations.labels.get(STACK_LABEL).cloned();
+        // The resolver prefers the source's own stack.
+        if stack(&source.service).is_some() && stack(&source.service) == stack(self.service) {
+            return None;
+        }
+        let shared =
+            self.service.spec.networks().iter().filter(|own| source.networks.iter().any(|it| it.id == own.network_id));
+        shared.flat_map(|it| it.aliases.iter().map(|alias| (alias, it.network_id))).find_map(|(alias, network)| {
+            let has_it = |other: &&Arc<Service>| {
+                other.id != self.service.id
+                    && other.spec.networks().iter().any(|it| it.network_id == network && it.aliases.contains(alias))
+            };
+            let other = &self.view.services().iter().find(has_it)?.spec.annotations.name;
+            Some(format!(
+                "{alias} is an alias of {other} too: call the one that is meant by its full name, or use that port"
+            ))
+        })
+    }
+
+    /// A task with only internal networks that keeps calling a host outside. Its kernel does not say when, so once a minute on average counts.
+    pub(super) fn calls_without_route(&self) -> Option<Finding> {
+        let (task, count) = self.serving().find_map(|task| {
+            let minutes = self.now.duration_since(task.status.timestamp).as_mins().unsigned_abs();
+            let count = self.inspections.get(&task.id)?.no_routes;
+            (count > minutes + ROUTE_PROBES).then_some((task, count))
+        })?;
+        let found = format!(
+            "{} has tried {count} times to reach a host outside: all its networks are internal",
+            self.label(task)
+        );
+        let fix = format!("if it should, add {} to a network that is not internal", self.name());
+        Party::find(self.view, self.name()).ok()?.is_shut_in().then(|| Finding::warning(CHECK, found, fix))
     }
 
     /// The tasks that have just called a service which is scaled to 0.

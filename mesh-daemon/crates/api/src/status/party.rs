@@ -1,5 +1,6 @@
 //! One end of a flow: a service, or a standalone container in the shape of one.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -78,6 +79,21 @@ impl Party {
 
     pub(super) fn is_container(&self) -> bool {
         self.name().starts_with(CONTAINER_PREFIX)
+    }
+
+    /// Its name, aliases and host name, in lower case.
+    pub(super) fn names(&self) -> BTreeSet<String> {
+        let aliases = self.spec.networks.iter().flat_map(|it| &it.aliases).map(String::as_str);
+        let own = [self.name(), self.name().trim_start_matches(CONTAINER_PREFIX), &self.spec.container.hostname];
+        aliases.chain(own).filter(|name| !name.is_empty()).map(str::to_ascii_lowercase).collect()
+    }
+
+    /// Whether it has no route out of its networks.
+    pub(super) fn is_shut_in(&self) -> bool {
+        !self.networks.is_empty()
+            && self.networks.iter().all(|it| it.spec.internal)
+            && self.published().is_empty()
+            && self.tasks.iter().all(|it| it.networks.is_empty() || it.bridge_link().is_none())
     }
 
     /// Whether it has a name or alias in a network.

@@ -53,7 +53,7 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let is_removed = |name: &str| !name.contains([':', '(']) && view.services().by_name(name).next().is_none();
     let (mut flows, lookups) = (flows.flows, flows.failed_lookups);
     flows.retain(|flow| !is_removed(&flow.source));
-    let mistakes = wrong_addresses::find(&view, flows.iter());
+    let mistakes = wrong_addresses::find(&view, &inspections, flows.iter());
     // A service that has got another one's address is not to blame for that one's clients.
     let misled = BTreeSet::from_iter(mistakes.iter().map(|mistake| mistake.flow.key()));
     let mut findings = wrong_addresses::findings(mistakes.iter());
@@ -79,6 +79,7 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
             examined.target_ports(),
             examined.refusal(inward),
             examined.calls_to_none(inward),
+            examined.calls_without_route(),
             examined.backlog(None),
             examined.spread(),
             examined.killed_processes(),

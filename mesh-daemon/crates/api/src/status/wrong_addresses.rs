@@ -7,18 +7,17 @@ use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use mesh_base::access_rule::OUTSIDE_NAME;
 use mesh_base::finding::Finding;
 use mesh_model::id::NetworkId;
+use mesh_model::inspection::{FIRST_EPHEMERAL_PORT, Inspections};
 use mesh_model::network::Network;
 use mesh_model::service::Protocol;
 use mesh_store::Tables;
 
 use super::party::Party;
 use super::service_findings::{MAX_LISTED, listed};
-use crate::types::{Call, Flow, Lookup, OUTSIDE_NAME};
-
-/// Of `net.ipv4.ip_local_port_range` by default.
-const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+use crate::types::{Call, Flow, Lookup};
 
 /// One wrong address of a flow.
 pub(super) struct Mistake<'a> {
@@ -30,13 +29,17 @@ pub(super) struct Mistake<'a> {
 enum Kind {
     /// The source has it from a name that no longer leads there.
     Stale,
-    /// Nobody has it in the source's network, and the source has it from elsewhere.
-    Vacant,
+    /// Nobody has it in this network of the source, and the source has it from elsewhere.
+    Vacant { network: String },
     /// A task or VIP has it in a network that the source is not in. `shared` is one that both are in.
     Astray { owner: String, network: String, shared: Option<String> },
 }
 
-pub(super) fn find<'a>(view: &Tables, flows: impl Iterator<Item = &'a Flow>) -> Vec<Mistake<'a>> {
+pub(super) fn find<'a>(
+    view: &Tables,
+    inspections: &Inspections,
+    flows: impl Iterator<Item = &'a Flow>,
+) -> Vec<Mistake<'a>> {
     let parties = LazyCell::new(|| Vec::from_iter(Party::all(view)));
     let by_name = LazyCell::new(|| BTreeMap::from_iter(parties.iter().map(|party| (party.name(), party))));
     let owners = LazyCell::new(|| {
@@ -53,15 +56,32 @@ pub(super) fn find<'a>(view: &Tables, flows: impl Iterator<Item = &'a Flow>) -> 
             return (!is_meant).then_some(Kind::Stale);
         }
         let address = call.address.parse().ok()?;
-        if source.networks.iter().any(|network| network.subnets.iter().any(|it| it.subnet.contains(address))) {
+        if let Some(own) = source.networks.iter().find(|it| it.subnets.iter().any(|it| it.subnet.contains(address))) {
             // What goes to a higher port is a reply to a task that has ended.
-            return (!flow.drops.is_empty() && (1..FIRST_EPHEMERAL_PORT).contains(&flow.port)).then_some(Kind::Vacant);
+            let is_call = !flow.drops.is_empty() && (1..FIRST_EPHEMERAL_PORT).contains(&flow.port);
+            return is_call.then(|| Kind::Vacant { network: own.spec.annotations.name.clone() });
         }
-        let (owner, network) = owners.get(&address).filter(|_| flow.destination == OUTSIDE_NAME)?;
+        // A call to a port that the owner does not serve is one to a host outside with the same address.
+        let is_meant =
+            |(owner, _): &&(&Party, _)| flow.destination == OUTSIDE_NAME && may_serve(owner, inspections, flow.port);
+        let (owner, network) = owners.get(&address).filter(is_meant)?;
         astray(source, owner, *network)
     };
     let calls = flows.flat_map(|flow| flow.calls.iter().map(move |call| (flow, call)));
     calls.filter_map(|(flow, call)| Some(Mistake { kind: kind(flow, call)?, flow, call })).collect()
+}
+
+fn may_serve(party: &Party, inspections: &Inspections, port: u16) -> bool {
+    let mut known = party.serving().filter_map(|task| inspections.get(&task.id)?.listeners.as_ref()).peekable();
+    known.peek().is_none() || known.flatten().any(|(_, at)| at.port() == port)
+}
+
+/// The two reasons for a call to an address that nobody has in the caller's network.
+pub(super) fn vacancy_advice(network: &str) -> String {
+    format!(
+        "if a host outside the swarm has it, {network} hides that host: give the network another subnet; \
+         if a task had it, call the VIP, as Traefik does by traefik.swarm.lbswarm=true"
+    )
 }
 
 fn astray(source: &Party, owner: &Party, network: NetworkId) -> Option<Kind> {
@@ -80,24 +100,30 @@ fn is_called(party: &Party, name: &str) -> bool {
 /// The tasks that have asked for the name of a service with which they share no network.
 pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> {
     let parties = LazyCell::new(|| Vec::from_iter(Party::all(view)));
+    let by_name = LazyCell::new(|| {
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        for party in parties.iter() {
+            party.names().into_iter().for_each(|name| by_name.entry(name).or_default().push(party));
+        }
+        by_name
+    });
     let mut newest = BTreeMap::new();
     for Lookup { source, name, seconds_ago, .. } in lookups {
         newest.entry((source, name)).and_modify(|age| *age = *seconds_ago.min(age)).or_insert(*seconds_ago);
     }
     let finding = |((from, name), age): ((&String, &String), u64)| {
-        let source = parties.iter().find(|it| it.name() == from)?;
-        let owners =
-            Vec::from_iter(parties.iter().filter(|it| it.name().eq_ignore_ascii_case(name) || is_called(it, name)));
+        let owners = by_name.get(name)?;
+        let source = by_name.get(&from.to_ascii_lowercase())?.iter().find(|it| it.name() == from)?;
         let is_near =
             |owner: &&Party| owner.name() == from || owner.networks.iter().any(|it| source.networks.contains(it));
-        if owners.is_empty() || owners.iter().any(is_near) {
+        if owners.iter().any(is_near) {
             return None;
         }
         let owners = listed(owners.iter().map(|it| it.name().to_owned()));
         let found = format!("{from} could not resolve {name} {age} s ago: it shares no network with {owners}");
         Some(Finding::warning("dns", found, format!("put both into one network: see `meshctl explain {from} {name}`")))
     };
-    newest.into_iter().filter_map(finding).collect()
+    newest.into_iter().filter_map(finding).take(MAX_LISTED).collect()
 }
 
 /// One finding for each source and what it has meant, so that one busy source hides no other.
@@ -114,14 +140,14 @@ impl Mistake<'_> {
     pub(super) fn concerns(&self, party: &Party, port: Option<(Protocol, u16)>) -> bool {
         match &self.kind {
             Kind::Stale => is_called(party, &self.call.former_name),
-            Kind::Vacant => port.is_none_or(|(_, port)| port == self.flow.port),
+            Kind::Vacant { .. } => port.is_none_or(|(_, port)| port == self.flow.port),
             Kind::Astray { owner, .. } => owner == party.name(),
         }
     }
 
     fn meant(&self) -> &str {
         match &self.kind {
-            Kind::Stale | Kind::Vacant => &self.call.former_name,
+            Kind::Stale | Kind::Vacant { .. } => &self.call.former_name,
             Kind::Astray { owner, .. } => owner,
         }
     }
@@ -136,9 +162,8 @@ impl Mistake<'_> {
                 );
                 (format!("it got that address for {former_name}, and {heir} has it now"), fix)
             }
-            Kind::Vacant => {
-                let fix = "it has kept that of a former task: make it call the VIP, as Traefik does by traefik.swarm.lbswarm=true";
-                ("no task or service had that address then".to_owned(), fix.to_owned())
+            Kind::Vacant { network } => {
+                (format!("no task or service had that address in {network} then"), vacancy_advice(network))
             }
             Kind::Astray { owner, network, shared } => {
                 let fix = match shared {

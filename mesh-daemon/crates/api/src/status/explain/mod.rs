@@ -11,6 +11,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use jiff::Timestamp;
+use mesh_base::access_rule::OUTSIDE_NAME;
 use mesh_base::finding::{Finding, Level};
 use mesh_model::inspection::Inspections;
 use mesh_model::service::Protocol;
@@ -89,7 +90,11 @@ fn steps(view: &Tables, way: &Way, inspections: &Inspections, flows: &types::Flo
         .then(|| Finding::ok("tunnels", "no packet was sent: `meshctl doctor` probes the tunnels"));
     let in_tasks = backend(&examined, &way.destination).into_iter().chain(listener(&examined, way));
     let source = way.source.as_ref().map(Party::name);
-    let mistakes = wrong_addresses::find(view, flows.flows.iter().filter(|flow| Some(flow.source.as_str()) == source));
+    let mistakes = wrong_addresses::find(
+        view,
+        inspections,
+        flows.flows.iter().filter(|flow| Some(flow.source.as_str()) == source),
+    );
     let mistakes = mistakes.iter().filter(|mistake| mistake.concerns(&way.destination, way.port));
     let is_at_other_port = |flow: &&types::Flow| {
         let is_pair = Some(flow.source.as_str()) == source && flow.destination == way.destination.name();
@@ -185,7 +190,7 @@ fn listener(examined: &Examined<'_>, way: &Way) -> Option<Finding> {
 }
 
 fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
-    let name = way.source.as_ref().map_or(types::OUTSIDE_NAME, Party::name);
+    let name = way.source.as_ref().map_or(OUTSIDE_NAME, Party::name);
     // A ban or an ACL applies before the packet has a destination.
     let is_at_port = |flow: &types::Flow| match &way.entrance {
         Some(Entrance::Published { port, .. }) => {

@@ -157,6 +157,10 @@ async fn a_way_through_a_published_port_has_its_rule() {
         ("good 192.0.2.3 8001", Level::Broken, "node3, which is down"),
         ("good 192.0.2.9 8001", Level::Warning, "not checked"),
         ("shut 192.0.2.1 8004", Level::Broken, "all its networks are internal"),
+        ("shut 192.0.2.9 9000", Level::Broken, "cannot reach 192.0.2.9: all its networks are internal"),
+        ("shut example.com 443", Level::Broken, "all its networks are internal"),
+        ("good 10.0.0.200 9000", Level::Broken, "closed hides that host"),
+        ("far 10.0.0.200 9000", Level::Warning, "outside the swarm"),
         ("far two 80", Level::Warning, "at the published ports of two, network closed has"),
     ];
     swarm.check(&cases).await;
@@ -321,6 +325,7 @@ async fn a_wrong_address_is_named_for_the_service_that_was_meant() {
     for (question, (to, port, address, former_name), (level, text)) in [
         ("proxy web 80", ("(outside)", 80, "10.0.7.5", ""), wrong(astray)),
         ("proxy heir 80", ("(outside)", 80, "10.0.7.5", ""), fine),
+        ("proxy web 80", ("(outside)", 9000, "10.0.7.5", ""), fine),
         ("proxy web 80", ("(outside)", 80, "192.0.2.101", ""), fine),
         ("proxy web 80", ("heir", 80, "10.0.0.9", "tasks.web"), wrong("for tasks.web, and heir has it now")),
         ("proxy web 80", ("(unknown)", 80, "10.0.0.9", "web.open"), wrong("for web.open, and nobody has it now")),
@@ -328,6 +333,7 @@ async fn a_wrong_address_is_named_for_the_service_that_was_meant() {
         ("proxy web 80", ("web", 80, "10.0.0.9", "tasks.web"), fine),
         ("proxy web 80", ("removed", 80, "10.0.0.9", "web"), fine),
         ("good db", ("(unknown)", 80, "10.0.0.9", ""), wrong("called 10.0.0.9 at 80/tcp 3 s ago: no task or service")),
+        ("good db", ("(unknown)", 80, "10.0.0.9", ""), wrong("closed hides that host")),
         ("good db", ("(unknown)", 40_000, "10.0.0.9", ""), fine),
     ] {
         let call = json!({"Address": address, "FormerName": former_name, "SecondsAgo": 3});

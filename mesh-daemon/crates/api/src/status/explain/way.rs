@@ -18,6 +18,7 @@ use mesh_store::Tables;
 use super::super::listeners::Entrance;
 use super::super::party::Party;
 use super::super::service_findings::{listed, nodes_of};
+use super::super::wrong_addresses;
 
 pub(super) struct Way {
     /// None for a client outside the swarm.
@@ -83,6 +84,9 @@ impl Way {
             let is_network = |name: &str| view.networks().by_name(name).next().is_some();
             let is_foreign =
                 !to.starts_with("tasks.") && to.rsplit_once('.').is_some_and(|(_, last)| !is_network(last));
+            if let Some(finding) = shut_in(source.as_ref(), to).filter(|_| is_foreign) {
+                return Err(finding);
+            }
             return Err(Finding { level: if is_foreign { Level::Warning } else { Level::Broken }, ..finding });
         };
         Ok(Self::new(source, destination, port).by_name(view, to, rivals))
@@ -175,29 +179,12 @@ impl Way {
         let is_joined = |network: &Network| source.iter().flat_map(|it| &it.networks).any(|it| it.id == network.id);
         let owners = Party::all(view).filter_map(|it| Some((view.networks().get(it.network_of(address)?)?, it)));
         let Some((network, destination)) = owners.min_by_key(|(network, _)| !is_joined(network)) else {
-            if let Some(network) =
-                view.networks().iter().filter(|it| has_address(it, address)).min_by_key(|it| !is_joined(it))
-            {
-                let found = format!(
-                    "no service or task has {address}, which lies in the network {}",
-                    network.spec.annotations.name
-                );
-                let is_shadowed =
-                    view.nodes().iter().any(|it| it.vteps.iter().chain(&it.addresses).any(|it| *it == address));
-                let fix = if is_shadowed {
-                    "that network hides a node's address: give it another subnet"
-                } else {
-                    "a program may keep an address of a former task or service: make it resolve the name again"
-                };
-                return Err(Finding::broken("network", found, fix));
-            }
-            let fix = "see `meshctl datapath explain` and `meshctl flows --drops`";
-            return Err(Finding::warning("network", format!("not checked: {address} is outside the swarm"), fix));
+            return Err(vacant(view, source.as_ref(), address));
         };
         let owner = format!("{address} is {} in {}", destination.name(), network.spec.annotations.name);
         let from = source.as_ref().map_or("a client outside the swarm", Party::name);
         if !is_joined(network) {
-            let fix = "use its address in a network that both are in, or a published port";
+            let fix = "unless a host outside the swarm has that address too, use the one in a network that both are in, or a published port";
             return Err(Finding::broken("network", format!("{owner}, which {from} is not in"), fix));
         }
         let steps = vec![Finding::ok("network", owner), rule(from, &destination, std::slice::from_ref(network))];
@@ -299,12 +286,9 @@ impl Way {
         }));
         // A task in the host's network is a client from outside.
         if let Some(source) = self.source.as_ref().filter(|it| !it.networks.iter().any(|it| it.is_host())) {
-            let is_shut_in = !source.networks.is_empty()
-                && source.networks.iter().all(|it| it.spec.internal)
-                && source.published().is_empty()
-                && source.tasks.iter().all(|it| it.networks.is_empty() || it.bridge_link().is_none());
             let found = format!("{} reaches no published port: all its networks are internal", source.name());
-            self.steps.extend(is_shut_in.then(|| Finding::broken("network", found, "put both into one network")));
+            self.steps
+                .extend(source.is_shut_in().then(|| Finding::broken("network", found, "put both into one network")));
             let bans = source.service.spec.annotations.labels.iter().filter(|(key, _)| *key == EGRESS_LABELS[0]);
             self.steps.extend(bans.map(|(key, value)| {
                 Finding::warning("network", format!("not checked: whether {key}={value} bans that node"), "")
@@ -313,6 +297,36 @@ impl Way {
         }
         self
     }
+}
+
+/// What becomes of a call to an address that no task, service or node has.
+fn vacant(view: &Tables, source: Option<&Party>, address: IpAddr) -> Finding {
+    let own = source.iter().flat_map(|it| &it.networks).find(|it| has_address(it, address));
+    if let Some(network) = own {
+        let name = &network.spec.annotations.name;
+        let is_of_node = view.nodes().iter().any(|it| it.vteps.iter().chain(&it.addresses).any(|it| *it == address));
+        let fix = if is_of_node {
+            "that network hides a node's address: give it another subnet".to_owned()
+        } else {
+            wrong_addresses::vacancy_advice(name)
+        };
+        return Finding::broken(
+            "network",
+            format!("no service or task has {address}, which lies in the network {name}"),
+            fix,
+        );
+    }
+    shut_in(source, &address.to_string()).unwrap_or_else(|| {
+        let fix = "see `meshctl datapath explain` and `meshctl flows --drops`";
+        Finding::warning("network", format!("not checked: {address} is outside the swarm"), fix)
+    })
+}
+
+/// The end of each way to a host outside, if the source has only internal networks.
+fn shut_in(source: Option<&Party>, host: &str) -> Option<Finding> {
+    let name = source.filter(|it| it.is_shut_in())?.name();
+    let found = format!("{name} cannot reach {host}: all its networks are internal");
+    Some(Finding::broken("network", found, format!("add {name} to a network that is not internal")))
 }
 
 fn has_address(network: &Network, address: IpAddr) -> bool {
