@@ -201,6 +201,26 @@ fn a_pushed_image_outlasts_a_damaged_copy_and_the_manager_that_took_it() {
 }
 
 #[test]
+fn a_revision_has_the_digest_of_a_pushed_image_without_a_lookup_in_a_registry() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let laptop = Workstation::new(&nodes.bed, &nodes.bed.clients[0], &nodes.nodes[0]).unwrap();
+    laptop.write("stack.yml", "services: {web: {image: docker.io/library/shop, deploy: {replicas: 0}}}").unwrap();
+    let image = || docker(&nodes, "service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Image}} shop_web");
+    let [first, second] = ["one", "two"].map(|version| {
+        let file = std::fs::File::create(laptop.project.join("shop.tar")).unwrap();
+        image_with("shop:latest", &[version]).unwrap().write_tar(file).unwrap();
+        say(&laptop, "meshctl image push --input shop.tar");
+        say(&laptop, "meshctl stack deploy --resolve-image=never -c stack.yml shop");
+        assert_has(&say(&laptop, "meshctl stack diff shop"), &["No difference"]);
+        image()
+    });
+    assert_ne!(first, second);
+    assert_has(&say(&laptop, "meshctl stack rollback shop"), &["back to revision 1"]);
+    assert_eq!(image(), first);
+}
+
+#[test]
 fn a_push_needs_room_on_a_majority_of_the_managers() {
     let _turn = turn();
     let nodes = swarm_on(Testbed::new(&plan(2)).unwrap(), 2, |_| NodeOptions {

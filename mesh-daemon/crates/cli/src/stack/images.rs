@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 
-use super::super::client::Client;
+use super::super::client::{Client, is_not_found};
 use super::super::digests::{self, Digests, Missing};
 use super::super::registry;
 use super::compose::Stack;
 use super::desired::DesiredStack;
 use super::namespace::IMAGE;
 use super::objects::Declared;
-use crate::types::{Distribution, Service};
+use crate::types::{Distribution, PushedImage, Service};
 
 /// Options for access to registries.
 #[derive(clap::Args)]
@@ -52,6 +52,7 @@ pub(super) fn resolve(
 ) -> Result<Images> {
     let mut images = Images::default();
     images.digests.built = built;
+    let pushed = if options.resolve_image == Resolve::Never { pushed_names(client)? } else { Vec::new() };
     for (key, Declared { at, spec }) in &mut desired.services {
         let image = &mut spec.task_template.container_spec.get_or_insert_default().image;
         let auth = if options.with_registry_auth { registry::auth(image)? } else { None };
@@ -59,21 +60,36 @@ pub(super) fn resolve(
         let before = existing.get(&spec.name).map(|before| &before.spec);
         let same = before.filter(|before| before.labels.get(IMAGE) == spec.labels.get(IMAGE));
         let deployed = same.map(|before| &before.task_template);
-        let asks_registry = match options.resolve_image {
+        let looks_up = match options.resolve_image {
             _ if images.digests.built.contains_key(&*image) => true,
             Resolve::Always => true,
             Resolve::Changed => deployed.is_none(),
-            Resolve::Never => false,
+            // The managers would pin it anyway, and the revision has to record that digest. They ask no registry.
+            Resolve::Never => pushed.iter().any(|name| is_called(image, name)),
         };
-        if asks_registry && let Some(Missing(why)) = images.digests.pin(client, spec, deployed, auth.as_deref())? {
+        if looks_up && let Some(Missing(why)) = images.digests.pin(client, spec, deployed, auth.as_deref())? {
             stack.diagnostics.error(at, format!("service {key}: {why} (--resolve-image never skips this check)"));
         }
         // A failed lookup must neither rerun a job nor let its dependents move to a newer image without it.
         let is_held = stack.is_ordered() && !digests::image_of(&spec.task_template).contains('@');
-        if let Some(deployed) = deployed.filter(|_| !asks_registry || is_held) {
+        if let Some(deployed) = deployed.filter(|_| !looks_up || is_held) {
             digests::keep(&mut spec.task_template, deployed);
         }
         images.auths.extend(auth.map(|auth| (spec.name.clone(), auth)));
     }
     Ok(images)
+}
+
+/// dockerd and older daemons have no pushed images.
+fn pushed_names(client: &Client) -> Result<Vec<String>> {
+    match client.get::<Vec<PushedImage>>("/mesh/images") {
+        Err(error) if is_not_found(&error) => Ok(Vec::new()),
+        images => Ok(images?.into_iter().filter(|it| it.is_tagged).map(|it| it.name).collect()),
+    }
+}
+
+/// Whether a reference is a spelling of a short name.
+fn is_called(image: &str, name: &str) -> bool {
+    let image = image.strip_prefix("index.docker.io/").or_else(|| image.strip_prefix("docker.io/")).unwrap_or(image);
+    image.strip_prefix("library/").unwrap_or(image) == name
 }
