@@ -143,8 +143,11 @@ fn a_proxy_is_told_which_of_its_addresses_is_wrong() {
 
     let vip = resolve(&proxy, "web");
     docker(&nodes, "service scale -d web=0");
-    nodes.until("web has no backend", |_| Ok(ask(&proxy, Transport::Tcp, vip, TARGET).is_err())).unwrap();
-    assert!(ask(&proxy, Transport::Tcp, vip, TARGET).is_err());
+    // A task that stops refuses calls too, before its service has no backend.
+    let is_dropped = |nodes: &harness::nodes::Nodes| {
+        ask(&proxy, Transport::Tcp, vip, TARGET).is_err() && meshctl(nodes, "flows").0.contains("NoBackend")
+    };
+    nodes.until("web has no backend", |nodes| Ok(is_dropped(nodes))).unwrap();
     until_line(&nodes, "doctor", &["web is scaled to 0", "by proxy"]);
 
     docker(&nodes, &format!("service create -d -q --name db --network back {IMAGE}"));

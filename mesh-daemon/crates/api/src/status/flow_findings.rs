@@ -1,9 +1,11 @@
 //! The calls that have failed at a rule, at a task or for lack of a route, for `doctor` and `explain`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mesh_base::finding::Finding;
+use mesh_model::firewall::EGRESS_LABELS;
 use mesh_model::service::{Protocol, STACK_LABEL, Service};
 
 use super::listeners::Entrance;
@@ -33,6 +35,18 @@ pub(super) fn denials(flows: &[types::Flow]) -> Vec<Finding> {
     denied.into_iter().take(MAX_LISTED).filter_map(finding).chain(more).collect()
 }
 
+/// The tasks that a rule for egress has just stopped.
+pub(super) fn bans(flows: &[types::Flow]) -> Vec<Finding> {
+    let finding = |flow: &types::Flow| {
+        let addresses = listed(flow.calls.iter().map(|call| call.address.clone()));
+        let to = if addresses.is_empty() { "a host outside" } else { &addresses };
+        let found = format!("a ban has kept {} from {to} at {} in the last minute", flow.source, flow.port_text());
+        let fix = format!("if it should get there, see its label {} and `meshctl firewall ls`", EGRESS_LABELS[0]);
+        Finding::warning("egress", found, fix)
+    };
+    flows.iter().filter(|flow| flow.drops.contains_key("EgressBanned")).take(MAX_LISTED).map(finding).collect()
+}
+
 fn protocol(flow: &types::Flow) -> Option<Protocol> {
     [Protocol::Tcp, Protocol::Udp].into_iter().find(|it| it.as_str() == flow.protocol)
 }
@@ -56,7 +70,10 @@ impl Examined<'_> {
             ))
         };
         let refused = flows.iter().filter(|flow| flow.refused != 0 && flow.port != 0 && !flow.source.starts_with('('));
-        refused.take(MAX_LISTED).find_map(of_flow)
+        // One that was refused only while the task started comes last.
+        let mut refused = Vec::from_iter(refused);
+        refused.sort_by_key(|flow| Reverse(flow.refused));
+        refused.into_iter().take(MAX_LISTED).find_map(of_flow)
     }
 
     /// The advice for a source that gets this service and another for one alias.
@@ -117,4 +134,13 @@ fn one_busy_source_hides_no_other() {
     };
     let found = denials(&Vec::from_iter((1..20).map(|port| flow("bad", port)).chain([flow("far", 1)])));
     assert!(found.len() == 1 && found[0].found.starts_with("db has refused bad, far at 1/tcp"), "{found:?}");
+}
+
+#[test]
+fn a_ban_is_named_with_its_source() {
+    let drops = [("EgressBanned".to_owned(), 1)].into();
+    let flow =
+        types::Flow { source: "web".to_owned(), protocol: "tcp".to_owned(), port: 25, drops, ..types::Flow::default() };
+    let found = bans(&[types::Flow::default(), flow]);
+    assert!(found.len() == 1 && found[0].found.contains("kept web from a host outside at 25/tcp"), "{found:?}");
 }

@@ -16,7 +16,7 @@ use mesh_model::task::Task;
 use mesh_runtime::Exit;
 use mesh_store::{Key, Tables, is_current, node_matches};
 
-use super::flow_findings::denials;
+use super::flow_findings::{bans, denials};
 use super::flows::{self, ask_each};
 use super::wrong_addresses;
 use crate::ApiContext;
@@ -59,7 +59,7 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let mut findings = wrong_addresses::findings(mistakes.iter());
     flows.retain(|flow| !is_removed(&flow.destination) && !misled.contains(&flow.key()));
     findings.extend(wrong_addresses::failed_lookups(&view, &lookups));
-    findings.extend(denials(&flows));
+    findings.extend(denials(&flows).into_iter().chain(bans(&flows)));
     let mut inward = BTreeMap::<_, Vec<_>>::new();
     for flow in &flows {
         inward.entry(&flow.destination).or_default().push(flow);

@@ -80,7 +80,8 @@ fn may_serve(party: &Party, inspections: &Inspections, port: u16) -> bool {
 pub(super) fn vacancy_advice(network: &str) -> String {
     format!(
         "if a host outside the swarm has it, {network} hides that host: give the network another subnet; \
-         if a task had it, call the VIP, as Traefik does by traefik.swarm.lbswarm=true"
+         if a task or service had it, restart the caller, and make it resolve the name regularly (nginx: `resolver`) \
+         or call the VIP (Traefik: traefik.swarm.lbswarm=true)"
     )
 }
 

@@ -159,7 +159,7 @@ async fn a_way_through_a_published_port_has_its_rule() {
         ("shut 192.0.2.1 8004", Level::Broken, "all its networks are internal"),
         ("shut 192.0.2.9 9000", Level::Broken, "cannot reach 192.0.2.9: all its networks are internal"),
         ("shut example.com 443", Level::Broken, "all its networks are internal"),
-        ("good 10.0.0.200 9000", Level::Broken, "closed hides that host"),
+        ("ing 10.0.0.200 9000", Level::Broken, "closed hides that host"),
         ("far 10.0.0.200 9000", Level::Warning, "outside the swarm"),
         ("far two 80", Level::Warning, "at the published ports of two, network closed has"),
     ];

@@ -317,7 +317,9 @@ fn vacant(view: &Tables, source: Option<&Party>, address: IpAddr) -> Finding {
         );
     }
     shut_in(source, &address.to_string()).unwrap_or_else(|| {
-        let fix = "see `meshctl datapath explain` and `meshctl flows --drops`";
+        let ban = source.and_then(|it| it.service.spec.annotations.labels.get_key_value(EGRESS_LABELS[0]));
+        let ban = ban.map(|(key, value)| format!("compare it with its label {key}={value}; ")).unwrap_or_default();
+        let fix = format!("{ban}see `meshctl doctor`, `meshctl datapath explain` and `meshctl flows --drops`");
         Finding::warning("network", format!("not checked: {address} is outside the swarm"), fix)
     })
 }
