@@ -127,6 +127,13 @@ pub fn add_found_homes(
     let mut warning = None;
     for slot in unplaced_slots(view, service.id, replicas) {
         let own = of_slot(&volumes, slot);
+        if let Some(home) = service.homes.get_mut(&slot)
+            && let Some(node) = rejoined(view, found, home, &own)
+            && !taken.contains_key(&(node, own.clone()))
+        {
+            home.node = node;
+            taken.insert((node, own.clone()), slot);
+        }
         let search = Search { view, service, found, others: &others, taken: &taken, replicas, slot, own: &own };
         let known = service.homes.get(&slot);
         search.check_answers(known)?;
@@ -145,6 +152,16 @@ pub fn add_found_homes(
         service.homes.insert(slot, home);
     }
     Ok(warning)
+}
+
+/// The node that a removed home has become by joining again, as the other managers do after a restore: the only one with its host name
+/// and its data.
+fn rejoined(view: &Tables, found: &FoundVolumes, home: &Home, own: &BTreeSet<String>) -> Option<NodeId> {
+    let has_data =
+        |node: &NodeId| found.get(node).into_iter().flatten().any(|it| it.is_spare_copy() && own.contains(&it.name));
+    let named = view.nodes().iter().filter(|node| node.name() == home.hostname).map(|node| node.id);
+    let mut heirs = named.filter(|node| has_data(node) && !home.older.contains(node));
+    heirs.next().filter(|_| heirs.next().is_none() && view.nodes().get(home.node).is_none())
 }
 
 /// The copies of a service's volumes on nodes where no service is known to have had them, as on one that has joined after the service

@@ -499,7 +499,7 @@ fn unreachable_node(node: &Node, why: &str) -> Finding {
         NodeState::Down => Finding::broken(
             "node",
             format!("down: {}", node.status.message),
-            "start its daemon, or run `meshctl doctor` on it to check its connection to the leader; if it is permanently lost, run `docker node rm`",
+            "start its daemon, or run `meshctl doctor` on it to check its connection to the leader; if it is permanently lost, run `docker node rm`, for a manager after `docker node demote`",
         ),
         NodeState::Disconnected => Finding::broken("node", &node.status.message, "see its daemon's log"),
         NodeState::Ready | NodeState::Unknown => Finding::broken("node", why, "see its daemon's log"),

@@ -28,7 +28,7 @@ pub(super) fn left_behind(view: &Tables) -> impl Iterator<Item = Finding> {
         let (notice, name) = (task.notice.as_ref()?, &task.service_name);
         let fix = format!(
             "compare the volumes with `meshctl volume ls`; keep this one with `meshctl service update --force {name}`, \
-             or take the other with a constraint and mesh.volumes=move; afterwards mesh.volumes=wait prevents moves"
+             or take another, if there is one, with a constraint and mesh.volumes=move; only mesh.volumes=wait prevents moves"
         );
         let node = view.nodes().get(task.node_id?)?.name().to_owned();
         Some(Finding { node, ..Finding::warning("volumes", format!("{name}.{}: {notice}", task.slot), fix) })

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
+use mesh_model::home::WAITS_FOR_HOME;
 
 use mesh_base::finding::{Finding, Level};
 use mesh_model::id::NodeId;
@@ -194,6 +195,9 @@ impl Examined<'_> {
                 "correct its command, or add that program to the image".to_owned()
             }
             TaskState::Rejected => "correct the image, mount or option that the error names".to_owned(),
+            _ if error.starts_with(WAITS_FOR_HOME) => {
+                "bring that node back; mesh.volumes=move gives the data up".to_owned()
+            }
             state if state < TaskState::Running => "give it what it waits for, or ask for less".to_owned(),
             _ => format!("see `meshctl service logs {name}`"),
         };

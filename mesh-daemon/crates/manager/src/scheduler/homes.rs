@@ -87,8 +87,11 @@ fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, home: &Home, pol
         reason: format!("{WAITS_FOR_HOME} {}, which has its data: {why}", home.hostname),
     };
     let Some(candidate) = nodes.iter_mut().find(|candidate| candidate.node.id == home.node) else {
-        let advice =
-            "constrain the service to a node that has its volume, if any does, and set the label mesh.volumes=move";
+        let advice = format!(
+            "if it has joined again, run `docker service update --force {}`; else constrain the service to a node that has its volume, \
+             if any does, and set the label mesh.volumes=move",
+            task.service_name
+        );
         return (policy == Policy::Wait).then(|| wait(&format!("the node was removed; {advice}")));
     };
     let Some(filter) = Filters::new(task).failed_filter(candidate) else {

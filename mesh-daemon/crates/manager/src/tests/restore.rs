@@ -315,3 +315,23 @@ fn a_slot_does_not_start_empty_because_its_constraints_exclude_the_only_copy() {
     update(&mut world, &[(3, "import", 1), (2, "empty", 2)], on(2));
     assert_eq!(place(&world), (2, "node node3 has another copy; check the volume here".to_owned()));
 }
+
+#[test]
+fn a_slot_follows_a_home_that_has_joined_again_with_its_name_and_its_data() {
+    for is_restored in [false, true] {
+        let mut world = database(policy("wait"));
+        let former = Node::clone(world.store.view().nodes().get(NodeId::from_u128(3)).unwrap());
+        if is_restored {
+            restore(&mut world);
+        }
+        world.write(|tx| tx.remove::<Node>(former.id));
+        world.write(|tx| tx.create(Node { id: NodeId::from_u128(4), ..former.clone() }));
+        world.pass_time(10.0);
+        for copies in [&[(1, "SELF.1.a", 9)][..], &[(4, "empty", 9)]] {
+            update(&mut world, copies, force);
+            assert!(pending(&world).contains("the node was removed"), "{copies:?}");
+        }
+        update(&mut world, &[(1, "SELF.1.a", 5), (4, "SELF.1.b", 9)], force);
+        assert_eq!(place(&world), (4, String::new()));
+    }
+}
