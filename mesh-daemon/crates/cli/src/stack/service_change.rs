@@ -114,6 +114,12 @@ impl ServiceChange<'_> {
             Some(before) if is_update => format!("Updating service {name} (id: {})", before.id),
             Some(before) => format!("Unchanged service {name} (id: {})", before.id),
         })?;
+        let rule = self.before.and_then(|before| before.spec.labels.get(ALLOW_LABEL));
+        if let Some(rule) = rule.filter(|_| !self.spec.labels.contains_key(ALLOW_LABEL)) {
+            warn(&format!(
+                "Service {name} loses its label {ALLOW_LABEL}={rule}: put it into the Compose file to keep it"
+            ));
+        }
         Ok(self)
     }
 

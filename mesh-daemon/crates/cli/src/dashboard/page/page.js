@@ -58,6 +58,7 @@ function allowed(service) {
   return RULE in service.labels ? text(service.labels) : service.networks.map((it) => `in ${it.name}: ${text(it.labels)}`).join('; ');
 }
 
+const isPartlyOpen = (service) => allowed(service).split('; ').some((it) => it.endsWith(': all'));
 const isAudited = (service) => allowed(service).split('; ').every((it) => /(\(audit\)|: all)$/.test(it));
 
 // Links the objects, and finds for each service its state and the task that tells why.
@@ -80,7 +81,7 @@ function prepare(picture) {
       : lacks || isRolling(service) || service.refusal ? 'warn' : service.running ? 'good' : 'idle';
     service.count = isJob && !service.running ? `${service.completed} completed` : `${service.running}/${service.desired}`;
     service.note = [service.range?.startsWith('asleep') ? 'asleep' : service.count, service.range?.replace(/^\w+ /, ''), isRolling(service) && 'updating', isPaused(service) && 'paused',
-      hasRule(service) && (isAudited(service) ? 'audit' : 'rule'), service.bytes && `${number(service.bytes)}B/s`].filter(Boolean).join(' · ');
+      hasRule(service) && (isAudited(service) ? 'audit' : isPartlyOpen(service) ? 'partly open' : 'rule'), service.bytes && `${number(service.bytes)}B/s`].filter(Boolean).join(' · ');
   }
   return picture;
 }
@@ -147,7 +148,9 @@ function showTrouble({ services, nodes, silent }) {
   });
   const ofNodes = nodes.filter((node) => node.state !== 'ready' || silent[node.name]).map((node) => (
     h('li', { class: 'bad' }, h('b', {}, node.name), badge('bad', node.state), h('span', {}, `its flows are missing: ${silent[node.name] ?? 'no answer'}`))));
-  const all = [...ofNodes, ...ofServices];
+  const ofSwarm = nodes.some((node) => node.role === 'leader') ? [] : [
+    h('li', { class: 'bad' }, h('b', {}, 'swarm'), badge('bad', 'no leader'), h('span', {}, 'tasks and states may be stale: see meshctl doctor'))];
+  const all = [...ofSwarm, ...ofNodes, ...ofServices];
   show('trouble', all.length > 0 && h('ul', {}, all.slice(0, MAX_ROWS), all.length > MAX_ROWS && h('li', {}, `and ${all.length - MAX_ROWS} more`)));
 }
 
