@@ -153,6 +153,8 @@ fn a_proxy_is_told_which_of_its_addresses_is_wrong() {
     docker(&nodes, &format!("service create -d -q --name db --network back {IMAGE}"));
     assert!(nodes.nodes[0].resolve(&proxy.path(), "db").unwrap_or_default().is_empty());
     until_line(&nodes, "doctor", &["proxy could not resolve db", "shares no network with db"]);
+    assert!(nodes.nodes[0].resolve(&proxy.path(), "dbx").unwrap_or_default().is_empty());
+    until_line(&nodes, "doctor", &["proxy could not resolve dbx", "no service has that name"]);
 }
 
 #[test]

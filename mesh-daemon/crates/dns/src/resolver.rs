@@ -90,15 +90,20 @@ impl View {
         }
     }
 
-    fn remember_failure(&self, message: &[u8]) {
-        let Some(query) = decode(message).and_then(|mut request| request.queries.pop()) else { return };
-        let name = query.name.to_ascii().to_ascii_lowercase();
-        let name = name.trim_start_matches("tasks.").trim_end_matches('.');
-        if name.contains('.') {
+    /// A label that a search domain has completed is resolved after all.
+    fn forget_failure(&self, message: &[u8]) {
+        if self.unresolved.lock().is_empty() {
             return;
         }
+        if let Some((label, _)) = asked_name(message).as_deref().and_then(|name| name.split_once('.')) {
+            self.unresolved.lock().remove(label);
+        }
+    }
+
+    fn remember_failure(&self, message: &[u8]) {
+        let Some(name) = asked_name(message).filter(|name| !name.is_empty() && !name.contains('.')) else { return };
         let mut unresolved = self.unresolved.lock();
-        unresolved.insert(name.to_owned(), Instant::now());
+        unresolved.insert(name, Instant::now());
         if unresolved.len() > MAX_UNRESOLVED {
             let oldest = unresolved.iter().min_by_key(|(_, at)| **at).map(|(name, _)| name.clone());
             unresolved.retain(|name, _| Some(name) != oldest.as_ref());
@@ -255,6 +260,8 @@ impl Resolver {
                 // RFC 1035 section 4.1.1: RCODE is the lower half of the fourth byte.
                 if answer.get(3).is_some_and(|flags| flags & 0xf != 0) {
                     view.remember_failure(message);
+                } else {
+                    view.forget_failure(message);
                 }
                 Some(answer)
             }
@@ -400,6 +407,12 @@ fn fit(mut message: Message, limit: usize) -> Option<Vec<u8>> {
     }
 }
 
+/// The name in a query, in lower case and without `tasks.`.
+fn asked_name(message: &[u8]) -> Option<String> {
+    let name = decode(message)?.queries.pop()?.name.to_ascii().to_ascii_lowercase();
+    Some(name.trim_start_matches("tasks.").trim_end_matches('.').to_owned())
+}
+
 /// Builds a FORMERR response for an unparsable message, if it has a query header.
 fn format_error(message: &[u8]) -> Option<Vec<u8>> {
     header_only(message, ResponseCode::FormErr)
@@ -428,12 +441,14 @@ fn header_only(message: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
 #[test]
 fn a_view_remembers_a_bounded_number_of_addresses_and_failures() {
     let view = View::default();
+    let query = |name: String| {
+        Message::query().add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A)).to_vec().unwrap()
+    };
     for number in 0..=MAX_GIVEN as u32 {
         view.remember("web", std::iter::once(IpAddr::from(number.to_be_bytes())));
-        let mut query = Message::query();
-        query.add_query(Query::query(Name::from_ascii(format!("db{number}")).unwrap(), RecordType::A));
-        view.remember_failure(&query.to_vec().unwrap());
+        view.remember_failure(&query(format!("db{number}")));
     }
     assert_eq!((view.given.lock().len(), view.unresolved().len()), (MAX_GIVEN, MAX_UNRESOLVED));
-    assert!(view.unresolved().iter().any(|(name, _)| *name == format!("db{MAX_GIVEN}")));
+    view.forget_failure(&query(format!("db{MAX_GIVEN}.example.com.")));
+    assert_eq!(view.unresolved().len(), MAX_UNRESOLVED - 1);
 }

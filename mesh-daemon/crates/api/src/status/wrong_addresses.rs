@@ -19,6 +19,9 @@ use super::party::Party;
 use super::service_findings::{MAX_LISTED, listed};
 use crate::types::{Call, Flow, Lookup};
 
+/// The unresolved names of one source that are reported.
+const MAX_NAMES: usize = 3;
+
 /// One wrong address of a flow.
 pub(super) struct Mistake<'a> {
     pub(super) flow: &'a Flow,
@@ -98,7 +101,7 @@ fn is_called(party: &Party, name: &str) -> bool {
     party.networks.iter().any(|network| party.answers_to(first, network.id))
 }
 
-/// The tasks that have asked for the name of a service with which they share no network.
+/// The tasks that have asked for a name that no service has, or only one with which they share no network.
 pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> {
     let parties = LazyCell::new(|| Vec::from_iter(Party::all(view)));
     let by_name = LazyCell::new(|| {
@@ -113,18 +116,25 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
         newest.entry((source, name)).and_modify(|age| *age = *seconds_ago.min(age)).or_insert(*seconds_ago);
     }
     let finding = |((from, name), age): ((&String, &String), u64)| {
-        let owners = by_name.get(name)?;
         let source = by_name.get(&from.to_ascii_lowercase())?.iter().find(|it| it.name() == from)?;
+        let failed = format!("{from} could not resolve {name} {age} s ago");
+        let Some(owners) = by_name.get(name) else {
+            let fix = "correct the name, or create that service: see `meshctl service ls`";
+            return Some(Finding::warning("dns", format!("{failed}: no service has that name or alias"), fix));
+        };
         let is_near =
             |owner: &&Party| owner.name() == from || owner.networks.iter().any(|it| source.networks.contains(it));
         if owners.iter().any(is_near) {
             return None;
         }
         let owners = listed(owners.iter().map(|it| it.name().to_owned()));
-        let found = format!("{from} could not resolve {name} {age} s ago: it shares no network with {owners}");
+        let found = format!("{failed}: it shares no network with {owners}");
         Some(Finding::warning("dns", found, format!("put both into one network: see `meshctl explain {from} {name}`")))
     };
-    newest.into_iter().filter_map(finding).take(MAX_LISTED).collect()
+    // One source that guesses names hides no other.
+    let newest = Vec::from_iter(newest);
+    let of_source = |own: &[_]| Vec::from_iter(own.iter().copied().filter_map(finding).take(MAX_NAMES));
+    newest.chunk_by(|((one, _), _), ((other, _), _)| one == other).flat_map(of_source).collect()
 }
 
 /// One finding for each source and what it has meant, so that one busy source hides no other.
