@@ -329,7 +329,8 @@ fn a_slot_follows_a_home_that_has_joined_again_with_its_name_and_its_data() {
         world.pass_time(10.0);
         for copies in [&[(1, "SELF.1.a", 9)][..], &[(4, "empty", 9)]] {
             update(&mut world, copies, force);
-            assert!(pending(&world).contains("the node was removed"), "{copies:?}");
+            let is_told = world.tasks().iter().any(|task| task.status.err.contains("the node was removed"));
+            assert!(is_told && world.running().is_empty(), "{copies:?}");
         }
         update(&mut world, &[(1, "SELF.1.a", 5), (4, "SELF.1.b", 9)], force);
         assert_eq!(place(&world), (4, String::new()));
