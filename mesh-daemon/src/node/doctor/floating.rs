@@ -92,7 +92,7 @@ fn judge(
             Finding::broken(CHECK, format!("{names} holds {address}, but does not answer for it on this link"), fix)
         }
         ([holder], _) if holder.is_absent => {
-            let fix = "restart that daemon; the address moves when its restart grace period ends";
+            let fix = "unlock or restart that daemon; the address moves when its restart grace period ends";
             Finding::warning(CHECK, format!("{names} holds {address}, and its daemon is stopped or hangs"), fix)
         }
         ([holder], _) if holder.hook == HookState::NoMajority => {
