@@ -33,6 +33,7 @@ mod fuzz;
 pub mod history;
 pub mod home;
 mod home_record;
+pub mod host_names;
 pub mod id;
 pub mod inspection;
 pub mod listener;

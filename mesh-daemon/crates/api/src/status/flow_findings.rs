@@ -39,9 +39,15 @@ pub(super) fn denials(flows: &[types::Flow]) -> Vec<Finding> {
 pub(super) fn bans(flows: &[types::Flow]) -> Vec<Finding> {
     let finding = |flow: &types::Flow| {
         let addresses = listed(flow.calls.iter().map(|call| call.address.clone()));
-        let to = if addresses.is_empty() { "a host outside" } else { &addresses };
+        // A flow has one count for all its addresses.
+        let to = match flow.calls.len() {
+            0 => "a host outside".to_owned(),
+            1 => addresses,
+            _ => format!("at least one of {addresses}"),
+        };
         let found = format!("a ban has kept {} from {to} at {} in the last minute", flow.source, flow.port_text());
-        let fix = format!("if it should get there, see its label {} and `meshctl firewall ls`", EGRESS_LABELS[0]);
+        let fix =
+            format!("if it should get there, see its label {} and `meshctl firewall ls --egress`", EGRESS_LABELS[0]);
         Finding::warning("egress", found, fix)
     };
     flows.iter().filter(|flow| flow.drops.contains_key("EgressBanned")).take(MAX_LISTED).map(finding).collect()
@@ -141,6 +147,10 @@ fn a_ban_is_named_with_its_source() {
     let drops = [("EgressBanned".to_owned(), 1)].into();
     let flow =
         types::Flow { source: "web".to_owned(), protocol: "tcp".to_owned(), port: 25, drops, ..types::Flow::default() };
-    let found = bans(&[types::Flow::default(), flow]);
-    assert!(found.len() == 1 && found[0].found.contains("kept web from a host outside at 25/tcp"), "{found:?}");
+    let call = |address: &str| types::Call { address: address.to_owned(), ..types::Call::default() };
+    let found = bans(&[types::Flow::default(), types::Flow { calls: vec![call("::1"), call("::2")], ..flow }]);
+    assert!(
+        found.len() == 1 && found[0].found.contains("kept web from at least one of ::1, ::2 at 25/tcp"),
+        "{found:?}"
+    );
 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use mesh_base::access_rule::CONTAINER_PREFIX;
+use mesh_model::host_names::host_names;
 use mesh_model::id::{NetworkId, ServiceId};
 use mesh_model::meta::Annotations;
 use mesh_model::network::Network;
@@ -25,6 +26,8 @@ pub(super) struct Party {
     pub(super) networks: Vec<Arc<Network>>,
     /// Its tasks that run on a node that is not down.
     pub(super) running: usize,
+    /// That of its spec and those of its tasks, in lower case.
+    host_names: BTreeSet<String>,
 }
 
 impl Party {
@@ -65,7 +68,11 @@ impl Party {
         let oldest = running.clone().filter(|it| is_serving(it)).min_by_key(|it| it.meta.created_at);
         let spec = oldest.map_or_else(|| template(&service), |task| task.spec.clone());
         let networks = spec.networks.iter().filter_map(|it| view.networks().get(it.network_id).cloned()).collect();
-        Self { running: running.count(), networks, spec, service, tasks }
+        let node = |task: &Task| view.nodes().get(task.node_id?)?.description.as_ref();
+        let own =
+            running.clone().flat_map(|task| host_names(task, node(task))).chain([spec.container.hostname.clone()]);
+        let host_names = own.filter(|name| !name.is_empty()).map(|name| name.to_ascii_lowercase()).collect();
+        Self { running: running.count(), host_names, networks, spec, service, tasks }
     }
 
     pub(super) fn serving(&self) -> impl Iterator<Item = &Arc<Task>> {
@@ -81,11 +88,11 @@ impl Party {
         self.name().starts_with(CONTAINER_PREFIX)
     }
 
-    /// Its name, aliases and host name, in lower case.
+    /// Its name, aliases and host names, in lower case.
     pub(super) fn names(&self) -> BTreeSet<String> {
         let aliases = self.spec.networks.iter().flat_map(|it| &it.aliases).map(String::as_str);
-        let own = [self.name(), self.name().trim_start_matches(CONTAINER_PREFIX), &self.spec.container.hostname];
-        aliases.chain(own).filter(|name| !name.is_empty()).map(str::to_ascii_lowercase).collect()
+        let own = [self.name(), self.name().trim_start_matches(CONTAINER_PREFIX)];
+        aliases.chain(own).map(str::to_ascii_lowercase).chain(self.host_names.iter().cloned()).collect()
     }
 
     /// Whether it has no route out of its networks.
@@ -107,7 +114,7 @@ impl Party {
 
     /// Whether a name resolves to it in a network, if no other has it. A host name is one of its tasks.
     pub(super) fn answers_to(&self, name: &str, network: NetworkId) -> bool {
-        let is_host_name = !name.is_empty() && self.spec.container.hostname.eq_ignore_ascii_case(name);
+        let is_host_name = self.host_names.contains(&name.to_ascii_lowercase());
         self.is_called(name, network) || is_host_name && self.networks.iter().any(|it| it.id == network)
     }
 

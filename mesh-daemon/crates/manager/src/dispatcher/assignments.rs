@@ -11,6 +11,7 @@ use mesh_base::access_rule::{ALLOW_LABEL, MODE_LABEL, is_label};
 use mesh_model::assignment::{AssignedTask, Backend, Encryption, Item, ItemKey, PeerNode, PortGuard, ServiceEndpoint};
 use mesh_model::cluster::{Cluster, esp_udp_port};
 use mesh_model::format;
+use mesh_model::host_names::host_names;
 use mesh_model::id::{NetworkId, NodeId, TaskId};
 use mesh_model::meta::Labels;
 use mesh_model::network::Network;
@@ -21,7 +22,6 @@ use mesh_model::task::Task;
 use mesh_store::{AnyObject, Event, Key, Tables};
 
 use super::feed::{AssignmentChanges, Feed, Topic};
-use super::host_names::host_names;
 
 /// A leader's versions start at its term shifted left by this many bits.
 const TERM_SHIFT: u32 = 32;

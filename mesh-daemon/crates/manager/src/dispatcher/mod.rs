@@ -11,7 +11,6 @@ mod chunks;
 mod claims;
 mod duplicates;
 mod feed;
-mod host_names;
 mod json;
 mod liveness;
 mod payloads;

@@ -2,7 +2,7 @@ use mesh_model::clock::Clock;
 use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use mesh_model::inspection::Inspection;
 use mesh_model::network::Network;
-use mesh_model::node::{Availability, Node, NodeState, Role};
+use mesh_model::node::{Availability, Node, NodeDescription, NodeState, Role};
 use mesh_model::service::{Service, UpdateState, UpdateStatus};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -75,6 +75,7 @@ impl Swarm {
         for number in 1..=4 {
             let mut node = Node::new(NodeId::from_u128(number.into()), Role::Worker);
             (node.spec.annotations.name, node.vteps) = (format!("node{number}"), vec![[192, 0, 2, number].into()]);
+            node.description = Some(NodeDescription::default());
             node.addresses = vec![[0xfd00, 0, 0, 0, 0, 0, 0, u16::from(number)].into()];
             node.status.state = if number == 3 { NodeState::Down } else { NodeState::Ready };
             node.spec.availability = if number == 4 { Availability::Drain } else { Availability::Active };
@@ -208,7 +209,12 @@ async fn a_name_is_resolved_as_the_source_does() {
     swarm.add("named", &["open"], &none).task().spec.container.hostname = "Pg".to_owned();
     swarm.add("pinned", &["open"], &none).task().spec.container.hosts = vec!["192.0.2.9 db".to_owned()];
     swarm.add("b_twin", &["open"], &none).task().spec.container.hostname = "web".to_owned();
+    swarm.add("etcd", &["open"], &none).task().spec.container.hostname = "etcd-{{.Task.Slot}}".to_owned();
+    swarm.add("seeker", &["open"], &none).task().spec.container.dns.search = vec!["example.com".to_owned()];
     let cases = [
+        ("b_web etcd-1 80", Level::Ok, "the tasks of etcd"),
+        ("b_web etcd-2 80", Level::Broken, "no service has the name"),
+        ("seeker mail 25", Level::Warning, "search domain"),
         ("b_twin web 80", Level::Broken, "it calls itself and not b_web"),
         ("b_web db 80", Level::Ok, "the tasks of b_db"),
         ("b_web db. 80", Level::Ok, "the tasks of b_db"),

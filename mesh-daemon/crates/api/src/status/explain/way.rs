@@ -79,11 +79,12 @@ impl Way {
                 way.steps.insert(0, Finding::warning("dns", found, "only the hosts' DNS knows the names of nodes"));
                 return Ok(way);
             }
-            let fix = "see `meshctl service ls`; other names are resolved outside the swarm";
+            let fix = "see `meshctl service ls`; other names are resolved outside the swarm, short ones only by a search domain";
             let finding = Finding::broken("dns", format!("no service has the name or alias {to:?}"), fix);
             let is_network = |name: &str| view.networks().by_name(name).next().is_some();
+            let searches = source.as_ref().is_some_and(|it| !it.spec.container.dns.search.is_empty());
             let is_foreign =
-                !to.starts_with("tasks.") && to.rsplit_once('.').is_some_and(|(_, last)| !is_network(last));
+                !to.starts_with("tasks.") && to.rsplit_once('.').map_or(searches, |(_, last)| !is_network(last));
             if let Some(finding) = shut_in(source.as_ref(), to).filter(|_| is_foreign) {
                 return Err(finding);
             }
@@ -319,7 +320,7 @@ fn vacant(view: &Tables, source: Option<&Party>, address: IpAddr) -> Finding {
     shut_in(source, &address.to_string()).unwrap_or_else(|| {
         let ban = source.and_then(|it| it.service.spec.annotations.labels.get_key_value(EGRESS_LABELS[0]));
         let ban = ban.map(|(key, value)| format!("compare it with its label {key}={value}; ")).unwrap_or_default();
-        let fix = format!("{ban}see `meshctl doctor`, `meshctl datapath explain` and `meshctl flows --drops`");
+        let fix = format!("{ban}see `meshctl doctor`, `meshctl firewall ls --egress` and `meshctl flows --drops`");
         Finding::warning("network", format!("not checked: {address} is outside the swarm"), fix)
     })
 }

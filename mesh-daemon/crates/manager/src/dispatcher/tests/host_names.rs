@@ -1,10 +1,10 @@
 //! The host names that are announced with a task.
 
+use mesh_model::host_names::host_names;
 use mesh_model::id::{ServiceId, TaskId};
 use mesh_model::node::NodeDescription;
 use mesh_model::state::TaskState;
 
-use super::super::host_names::host_names;
 use super::{Fixture, attached};
 
 #[test]

@@ -1,8 +1,8 @@
 //! The names that a container knows itself by. Programs announce them to their peers, so they resolve in its networks.
 
-use mesh_model::node::NodeDescription;
-use mesh_model::task::Task;
-use mesh_model::template::{self, TemplateContext};
+use crate::node::NodeDescription;
+use crate::task::Task;
+use crate::template::{self, TemplateContext};
 
 /// Maximum length of a name (RFC 1035 section 2.3.4). A longer host name or template gets no record.
 const MAX_NAME: usize = 253;
@@ -10,7 +10,8 @@ const MAX_NAME: usize = 253;
 const SHORT_ID: usize = 12;
 
 /// The host name of a task's spec, and its short container id.
-pub(super) fn host_names(task: &Task, node: Option<&NodeDescription>) -> Vec<String> {
+#[must_use]
+pub fn host_names(task: &Task, node: Option<&NodeDescription>) -> Vec<String> {
     let is_name = |name: &String| (1..=MAX_NAME).contains(&name.len());
     // Only the templates of services are expanded: a worker must not give the leader that work.
     let hostname = Some(task.spec.container.hostname.clone()).filter(is_name).and_then(|name| {
