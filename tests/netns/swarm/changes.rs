@@ -178,3 +178,16 @@ fn a_missing_tag_is_refused_and_a_repeated_deployment_keeps_the_previous_spec() 
     meshctl(&nodes, &deploy, true, "keeps its deployed digest");
     assert_eq!((identities(&nodes, 0, "s_db").0, inspect(&nodes, "s_db", IMAGE_FIELD)), (before.0.0, before.1));
 }
+
+#[test]
+fn a_label_from_the_docker_cli_replaces_no_task_whose_mounts_it_sorts() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let mounts = "--mount src=b,dst=/b --mount src=a,dst=/a";
+    meshctl(&nodes, &format!("service create -d --no-resolve-image --name db {mounts} {IMAGE}"), true, "");
+    let template = || inspect(&nodes, "db", ".Spec.TaskTemplate.ContainerSpec.Mounts|json");
+    let before = template();
+    docker(&nodes, 0, "service update -d --label-add tier=back db");
+    assert!(before.contains("/a") && before.find("/b") < before.find("/a"), "{before}");
+    assert_eq!((template(), inspect(&nodes, "db", ".Spec.Labels.tier")), (before, "back".to_owned()));
+}

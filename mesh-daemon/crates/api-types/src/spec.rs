@@ -273,3 +273,21 @@ fn a_port_may_be_spelt_in_capitals() {
     let port = spec.endpoint_spec.unwrap().ports.remove(0);
     assert_eq!([port.protocol, port.publish_mode], ["udp", "host"]);
 }
+
+impl ServiceSpec {
+    /// Takes the mounts and ulimits of the deployed spec if only their order differs. The docker CLI sorts both in every update, which
+    /// would replace the tasks.
+    pub fn keep_order_of(&mut self, deployed: &Self) {
+        fn keep<T: Clone + PartialEq>(new: &mut Vec<T>, old: &Vec<T>) {
+            if new.len() == old.len() && new.iter().all(|it| old.contains(it)) && old.iter().all(|it| new.contains(it))
+            {
+                new.clone_from(old);
+            }
+        }
+        if let (Some(new), Some(old)) = (&mut self.task_template.container_spec, &deployed.task_template.container_spec)
+        {
+            keep(&mut new.mounts, &old.mounts);
+            keep(&mut new.ulimits, &old.ulimits);
+        }
+    }
+}

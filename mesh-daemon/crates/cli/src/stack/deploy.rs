@@ -78,7 +78,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
 
     let mut deployment =
         Deployment { name: &name, live: &live, pruned, specs, dependencies: &stack.dependencies, auths: images.auths };
-    deployment.follow_replicas(&options, |replicas| replicas.is_none());
+    deployment.follow_live(&options, |replicas| replicas.is_none());
     let history = History::new(client, &name);
     if options.dry_run {
         references.print_missing(&desired)?;

@@ -55,10 +55,13 @@ impl Deployment<'_> {
         self.live.iter().filter(|service| self.pruned.iter().all(|pruned| pruned.id != service.id))
     }
 
-    /// Gives the specs the counts that their services have now, or warns of those that lose theirs unasked.
-    pub(super) fn follow_replicas(&mut self, options: &DeploymentOpts, is_unasked: impl Fn(Option<u64>) -> bool) {
+    /// Gives the specs the order of mounts and the counts that their services have now, or warns of those that lose their count unasked.
+    pub(super) fn follow_live(&mut self, options: &DeploymentOpts, is_unasked: impl Fn(Option<u64>) -> bool) {
         for spec in self.specs.values_mut() {
             let deployed = self.live.iter().find(|service| service.spec.name == spec.name);
+            if let Some(deployed) = deployed {
+                spec.keep_order_of(&deployed.spec);
+            }
             let now = deployed.and_then(|service| service.spec.mode.replicated.as_ref()?.replicas);
             let (Some(now), Some(mode)) = (now, &mut spec.mode.replicated) else { continue };
             let wanted = mode.replicas.unwrap_or(1);

@@ -112,7 +112,7 @@ pub(super) fn to(client: &Client, name: &Namespace<'_>, number: u64, options: &D
     for job in jobs.iter().filter(|job| differing.contains(&job.name)) {
         warn(&format!("Job {} is not run again: what it has done to volumes or databases stays", job.name));
     }
-    deployment.follow_replicas(options, |_| true);
+    deployment.follow_live(options, |_| true);
     if options.dry_run {
         return deployment.print_plan(client);
     }

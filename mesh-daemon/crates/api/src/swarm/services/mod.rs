@@ -265,7 +265,9 @@ pub(crate) async fn update(
             {
                 pushed_images::pin(&view, &mut spec);
             }
-            let previous = is_rollback.then(|| convert::service(&service).previous_spec).flatten();
+            let stored = convert::service(&service);
+            spec.keep_order_of(&stored.spec);
+            let previous = stored.previous_spec.filter(|_| is_rollback);
             search(&api, service.id, previous.as_ref().unwrap_or(&spec)).await
         }
         None => store::FoundVolumes::new(),
