@@ -154,7 +154,10 @@ fn a_proxy_is_told_which_of_its_addresses_is_wrong() {
     assert!(nodes.nodes[0].resolve(&proxy.path(), "db").unwrap_or_default().is_empty());
     until_line(&nodes, "doctor", &["proxy could not resolve db", "shares no network with db"]);
     assert!(nodes.nodes[0].resolve(&proxy.path(), "dbx").unwrap_or_default().is_empty());
-    until_line(&nodes, "doctor", &["proxy could not resolve dbx", "no service has that name"]);
+    until_line(&nodes, "doctor", &["proxy could not resolve dbx", "has that name"]);
+    let deaf = task(&nodes, "deaf", 0, "--dns 127.0.0.9 ");
+    assert!(nodes.nodes[0].resolve(&deaf.path(), "example.com").unwrap_or_default().is_empty());
+    until_line(&nodes, "doctor", &["deaf could not resolve example.com", "no DNS server outside has answered"]);
 }
 
 #[test]

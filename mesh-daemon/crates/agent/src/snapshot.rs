@@ -355,12 +355,17 @@ impl AgentSnapshot {
         resolver.former_name(self.views.lock().get(client)?, address)
     }
 
-    /// The names that local tasks have asked for in vain: the service or container, the name, and how long ago.
+    /// The names that local tasks have asked for in vain: the service or container, the name, how long ago, and whether the upstream servers were silent.
     #[must_use]
-    pub fn unresolved_names(&self) -> Vec<(String, String, Duration)> {
+    pub fn unresolved_names(&self) -> Vec<(String, String, Duration, bool)> {
         let mut all = Vec::new();
         for (client, views) in self.views.lock().iter() {
-            all.extend(views.iter().flat_map(|view| view.unresolved()).map(|(name, age)| (client.clone(), name, age)));
+            all.extend(
+                views
+                    .iter()
+                    .flat_map(|view| view.unresolved())
+                    .map(|(name, age, silent)| (client.clone(), name, age, silent)),
+            );
         }
         all
     }

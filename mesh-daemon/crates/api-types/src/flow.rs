@@ -11,11 +11,12 @@ wire! {
         silent_nodes "SilentNodes": Labels,
         failed_lookups "FailedLookups"?: Vec<Lookup>,
     }
-    /// A name without dots that did not resolve for a task.
+    /// A name that did not resolve for a task: one without dots, or one that the upstream servers left `Unanswered`.
     Lookup {
         source "Source": String,
         name "Name": String,
         seconds_ago "SecondsAgo": u64,
+        is_unanswered "Unanswered": bool,
     }
     /// The counts of one source, destination and port. Port 0 stands for further ports, or for a protocol without any. `Connections`
     /// includes those that were `Refused` by a task, and those that a rule in audit mode would deny. `LastSeen` is Unix time.

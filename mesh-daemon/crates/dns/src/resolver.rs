@@ -46,8 +46,8 @@ pub struct View {
     queries: TaskQueries,
     /// The name for which the task last got each address from the zone.
     given: Mutex<BTreeMap<IpAddr, Arc<str>>>,
-    /// The names that could be those of services, and when nobody last had an answer for them.
-    unresolved: Mutex<BTreeMap<String, Instant>>,
+    /// When each name last failed, and whether the upstream servers were silent then.
+    unresolved: Mutex<BTreeMap<String, (Instant, bool)>>,
 }
 
 impl View {
@@ -95,24 +95,30 @@ impl View {
         if self.unresolved.lock().is_empty() {
             return;
         }
-        if let Some((label, _)) = asked_name(message).as_deref().and_then(|name| name.split_once('.')) {
-            self.unresolved.lock().remove(label);
-        }
+        let Some(name) = asked_name(message) else { return };
+        let label = name.split('.').next();
+        self.unresolved.lock().retain(|failed, _| *failed != name && Some(failed.as_str()) != label);
     }
 
-    fn remember_failure(&self, message: &[u8]) {
-        let Some(name) = asked_name(message).filter(|name| !name.is_empty() && !name.contains('.')) else { return };
+    /// A name with dots is no service's, so it counts only if no server has answered.
+    fn remember_failure(&self, message: &[u8], is_unanswered: bool) {
+        let counts = |name: &String| !name.is_empty() && (is_unanswered || !name.contains('.'));
+        let Some(name) = asked_name(message).filter(counts) else { return };
         let mut unresolved = self.unresolved.lock();
-        unresolved.insert(name, Instant::now());
+        unresolved.insert(name, (Instant::now(), is_unanswered));
         if unresolved.len() > MAX_UNRESOLVED {
             let oldest = unresolved.iter().min_by_key(|(_, at)| **at).map(|(name, _)| name.clone());
             unresolved.retain(|name, _| Some(name) != oldest.as_ref());
         }
     }
 
-    /// The single labels that neither the zone nor an upstream server had for the task, and how long ago.
-    pub fn unresolved(&self) -> Vec<(String, Duration)> {
-        self.unresolved.lock().iter().map(|(name, at)| (name.clone(), at.elapsed())).collect()
+    /// The names that have failed, each with its age and whether the upstream servers were silent.
+    pub fn unresolved(&self) -> Vec<(String, Duration, bool)> {
+        self.unresolved
+            .lock()
+            .iter()
+            .map(|(name, (at, is_unanswered))| (name.clone(), at.elapsed(), *is_unanswered))
+            .collect()
     }
 
     /// Replaces the visible networks.
@@ -259,7 +265,7 @@ impl Resolver {
                 add(&self.counters.forwarded);
                 // RFC 1035 section 4.1.1: RCODE is the lower half of the fourth byte.
                 if answer.get(3).is_some_and(|flags| flags & 0xf != 0) {
-                    view.remember_failure(message);
+                    view.remember_failure(message, false);
                 } else {
                     view.forget_failure(message);
                 }
@@ -269,7 +275,7 @@ impl Resolver {
             Err(error @ (ForwardError::NoServer | ForwardError::Unanswered { .. })) => {
                 tracing::debug!(error = chain(&error), "dns: failed to forward query");
                 add(&self.counters.failed);
-                view.remember_failure(message);
+                view.remember_failure(message, matches!(error, ForwardError::Unanswered { .. }));
                 failure(message, unanswered_code)
             }
         }
@@ -446,7 +452,7 @@ fn a_view_remembers_a_bounded_number_of_addresses_and_failures() {
     };
     for number in 0..=MAX_GIVEN as u32 {
         view.remember("web", std::iter::once(IpAddr::from(number.to_be_bytes())));
-        view.remember_failure(&query(format!("db{number}")));
+        view.remember_failure(&query(format!("db{number}")), false);
     }
     assert_eq!((view.given.lock().len(), view.unresolved().len()), (MAX_GIVEN, MAX_UNRESOLVED));
     view.forget_failure(&query(format!("db{MAX_GIVEN}.example.com.")));

@@ -49,7 +49,8 @@ pub(crate) fn counted(snapshot: &AgentSnapshot, now: Timestamp, seconds: Option<
         }
         flow
     };
-    let lookup = |(source, name, age): (_, _, Duration)| Lookup {
+    let lookup = |(source, name, age, is_unanswered): (_, _, Duration, _)| Lookup {
+        is_unanswered,
         source,
         name,
         seconds_ago: age.as_secs(),

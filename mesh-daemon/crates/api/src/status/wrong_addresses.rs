@@ -111,14 +111,14 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
         }
         by_name
     });
-    let mut newest = BTreeMap::new();
-    for Lookup { source, name, seconds_ago, .. } in lookups {
-        newest.entry((source, name)).and_modify(|age| *age = *seconds_ago.min(age)).or_insert(*seconds_ago);
-    }
-    let finding = |((from, name), age): ((&String, &String), u64)| {
+    let finding = |Lookup { source: from, name, seconds_ago: age, is_unanswered, .. }: &Lookup| {
         let source = by_name.get(&from.to_ascii_lowercase())?.iter().find(|it| it.name() == from)?;
         let failed = format!("{from} could not resolve {name} {age} s ago");
         let Some(owners) = by_name.get(name) else {
+            if *is_unanswered {
+                let fix = "check its --dns servers, else those of its node; if it is meant to be a service, none has that name";
+                return Some(Finding::warning("dns", format!("{failed}: no DNS server outside has answered"), fix));
+            }
             let fix = "correct the name, or create that service: see `meshctl service ls`";
             return Some(Finding::warning("dns", format!("{failed}: no service has that name or alias"), fix));
         };
@@ -131,10 +131,13 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
         let found = format!("{failed}: it shares no network with {owners}");
         Some(Finding::warning("dns", found, format!("put both into one network: see `meshctl explain {from} {name}`")))
     };
-    // One source that guesses names hides no other.
-    let newest = Vec::from_iter(newest);
-    let of_source = |own: &[_]| Vec::from_iter(own.iter().copied().filter_map(finding).take(MAX_NAMES));
-    newest.chunk_by(|((one, _), _), ((other, _), _)| one == other).flat_map(of_source).collect()
+    let mut newest = Vec::from_iter(lookups);
+    newest.sort_by_key(|it| (&it.source, &it.name, it.seconds_ago));
+    newest.dedup_by_key(|it| (&it.source, &it.name));
+    // Names of services come first, and one source that guesses names hides no other.
+    newest.sort_by_key(|it| (&it.source, !by_name.contains_key(&it.name), it.name.contains('.')));
+    let of_source = |own: &[&Lookup]| Vec::from_iter(own.iter().copied().filter_map(finding).take(MAX_NAMES));
+    newest.chunk_by(|one, other| one.source == other.source).flat_map(of_source).collect()
 }
 
 /// One finding for each source and what it has meant, so that one busy source hides no other.
