@@ -215,6 +215,28 @@ wire! {
     }
 }
 
+impl ServiceSpec {
+    /// Takes the mounts and ulimits of the deployed spec if only their order differs. The docker CLI sorts both in every update, which
+    /// would replace the tasks.
+    pub fn keep_order_of(&mut self, deployed: &Self) {
+        fn keep<T: Clone + PartialEq>(new: &mut Vec<T>, old: &Vec<T>, key: fn(&T) -> &str) {
+            let [one, other] = [&*new, old].map(|items| {
+                let mut sorted = Vec::from_iter(items);
+                sorted.sort_by_key(|it| key(it));
+                sorted
+            });
+            if one == other {
+                new.clone_from(old);
+            }
+        }
+        if let (Some(new), Some(old)) = (&mut self.task_template.container_spec, &deployed.task_template.container_spec)
+        {
+            keep(&mut new.mounts, &old.mounts, |mount| &mount.target);
+            keep(&mut new.ulimits, &old.ulimits, |ulimit| &ulimit.name);
+        }
+    }
+}
+
 impl Mount {
     /// Its type. Swarm takes a mount without one for a bind mount; existing services have volumes without one.
     #[must_use]
@@ -274,20 +296,17 @@ fn a_port_may_be_spelt_in_capitals() {
     assert_eq!([port.protocol, port.publish_mode], ["udp", "host"]);
 }
 
-impl ServiceSpec {
-    /// Takes the mounts and ulimits of the deployed spec if only their order differs. The docker CLI sorts both in every update, which
-    /// would replace the tasks.
-    pub fn keep_order_of(&mut self, deployed: &Self) {
-        fn keep<T: Clone + PartialEq>(new: &mut Vec<T>, old: &Vec<T>) {
-            if new.len() == old.len() && new.iter().all(|it| old.contains(it)) && old.iter().all(|it| new.contains(it))
-            {
-                new.clone_from(old);
-            }
-        }
-        if let (Some(new), Some(old)) = (&mut self.task_template.container_spec, &deployed.task_template.container_spec)
-        {
-            keep(&mut new.mounts, &old.mounts);
-            keep(&mut new.ulimits, &old.ulimits);
-        }
+#[test]
+fn only_the_same_mounts_keep_their_deployed_order() {
+    let spec = |mounts: &[&str]| {
+        let mounts = mounts.iter().map(|it| serde_json::json!({"Target": it.to_lowercase(), "Source": it}));
+        let sent = serde_json::json!({"TaskTemplate": {"ContainerSpec": {"Mounts": Vec::from_iter(mounts)}}});
+        serde_json::from_value::<ServiceSpec>(sent).unwrap()
+    };
+    let deployed = ["/b", "/a"];
+    for (sent, kept) in [(&["/a", "/b"][..], &deployed[..]), (&["/A", "/b"], &["/A", "/b"]), (&["/a"], &["/a"])] {
+        let mut sent = spec(sent);
+        sent.keep_order_of(&spec(&deployed));
+        assert_eq!(sent, spec(kept));
     }
 }
