@@ -28,10 +28,10 @@ pub fn image_users(view: &Tables) -> BTreeMap<&str, String> {
         let user = format!("revision {} of stack {}", revision.number, revision.stack);
         users.extend(revision.images.iter().map(|digest| (digest.as_str(), user.clone())));
     }
-    for service in view.services().iter() {
-        let specs = service.previous_spec.as_deref().into_iter().chain([&service.spec]);
-        let digests = specs.filter_map(|spec| digest(&spec.task));
-        users.extend(digests.map(|digest| (digest, format!("service {}", service.spec.annotations.name))));
+    // The last one is named: a service that runs the image, if there is one.
+    let previous = view.services().iter().filter_map(|service| Some((service, service.previous_spec.as_deref()?)));
+    for (service, spec) in previous.chain(view.services().iter().map(|service| (service, &service.spec))) {
+        users.extend(digest(&spec.task).map(|digest| (digest, format!("service {}", service.spec.annotations.name))));
     }
     users
 }
