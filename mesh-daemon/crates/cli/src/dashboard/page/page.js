@@ -124,7 +124,7 @@ function showServices(picture) {
   stacks.forEach((all, key) => all.forEach((it) => boxOf.set(it.name, key)));
   const [hidden, edges] = calls(picture, boxOf), used = new Set(edges.flatMap((edge) => [edge.from, edge.to]));
   const kind = (service) => service.kind + (service.id === view.service ? ' selected' : '');
-  const others = [['clients', 'by published ports'], ['outside', 'beyond the swarm'], ['containers', 'of no service']];
+  const others = [['clients', 'by published ports'], ['outside', 'addresses of no task'], ['containers', 'of no service']];
   // The lines within a stack are not drawn, so its box tells of their drops.
   const dropping = new Set(picture.flows.filter((it) => it.dropped && boxOf.get(it.from) === boxOf.get(it.to)).map((it) => boxOf.get(it.to)));
   const ofStack = ([key, all]) => ({ key, name: all[0].stack, filter: `${all[0].stack}_`, note: `${all.length} services${dropping.has(key) ? ' · drops' : ''}`,
@@ -147,7 +147,7 @@ function showTrouble({ services, nodes, silent }) {
     return h('li', { class: it.kind }, link('trouble', it, it.name), badge(it.kind, isPaused(it) ? 'paused' : it.count), h('span', {}, why || 'starting'));
   });
   const ofNodes = nodes.filter((node) => node.state !== 'ready' || silent[node.name]).map((node) => (
-    h('li', { class: 'bad' }, h('b', {}, node.name), badge('bad', node.state), h('span', {}, `its flows are missing: ${silent[node.name] ?? 'no answer'}`))));
+    h('li', { class: 'bad' }, h('b', {}, node.name), badge('bad', node.state), h('span', {}, silent[node.name] ? `its flows are missing: ${silent[node.name]}` : 'see meshctl doctor'))));
   const ofSwarm = nodes.some((node) => node.role === 'leader') ? [] : [
     h('li', { class: 'bad' }, h('b', {}, 'swarm'), badge('bad', 'no leader'), h('span', {}, 'tasks and states may be stale: see meshctl doctor'))];
   const all = [...ofSwarm, ...ofNodes, ...ofServices];
