@@ -10,11 +10,13 @@ use mesh_model::service::{Protocol, STACK_LABEL, Service};
 
 use super::listeners::Entrance;
 use super::party::Party;
-use super::service_findings::{CHECK, Examined, MAX_LISTED, listed};
+use super::service_findings::{CHECK, Examined, MAX_LISTED, capped, listed};
 use crate::types;
 
 /// So many calls without a route mean nothing: programs find their own address by one.
 const ROUTE_PROBES: u64 = 4;
+/// Where the drops are that have no finding.
+const SEE_DROPS: &str = "see `meshctl flows --drops`";
 
 /// The tasks that a rule has just refused. One finding for each destination, so that one busy source hides no other.
 pub(super) fn denials(flows: &[types::Flow]) -> Vec<Finding> {
@@ -22,8 +24,6 @@ pub(super) fn denials(flows: &[types::Flow]) -> Vec<Finding> {
     for flow in flows.iter().filter(|flow| flow.drops.contains_key("NotAllowed")) {
         denied.entry(&flow.destination).or_default().push(flow);
     }
-    let more = denied.len().checked_sub(MAX_LISTED).filter(|more| *more > 0);
-    let more = more.map(|more| Finding::warning("rule", format!("and {more} more"), "see `meshctl flows --drops`"));
     let finding = |(to, flows): (&String, Vec<&types::Flow>)| {
         let (first, sources) = (flows.first()?, listed(flows.iter().map(|it| it.source.clone())));
         let ports = listed(flows.iter().map(|it| it.port_text()));
@@ -32,7 +32,7 @@ pub(super) fn denials(flows: &[types::Flow]) -> Vec<Finding> {
         let fix = format!("if one should get in, see `meshctl explain {} {to}{port}`", first.source);
         Some(Finding::warning("rule", found, if first.source.starts_with('(') { String::new() } else { fix }))
     };
-    denied.into_iter().take(MAX_LISTED).filter_map(finding).chain(more).collect()
+    capped(denied.into_iter().filter_map(finding), MAX_LISTED, SEE_DROPS)
 }
 
 /// The tasks that a rule for egress has just stopped.
@@ -50,7 +50,7 @@ pub(super) fn bans(flows: &[types::Flow]) -> Vec<Finding> {
             format!("if it should get there, see its label {} and `meshctl firewall ls --egress`", EGRESS_LABELS[0]);
         Finding::warning("egress", found, fix)
     };
-    flows.iter().filter(|flow| flow.drops.contains_key("EgressBanned")).take(MAX_LISTED).map(finding).collect()
+    capped(flows.iter().filter(|flow| flow.drops.contains_key("EgressBanned")).map(finding), MAX_LISTED, SEE_DROPS)
 }
 
 fn protocol(flow: &types::Flow) -> Option<Protocol> {
@@ -153,4 +153,12 @@ fn a_ban_is_named_with_its_source() {
         found.len() == 1 && found[0].found.contains("kept web from at least one of ::1, ::2 at 25/tcp"),
         "{found:?}"
     );
+}
+
+#[test]
+fn bans_beyond_the_limit_are_counted() {
+    let flow = types::Flow { drops: [("EgressBanned".to_owned(), 1)].into(), ..types::Flow::default() };
+    let last = |count| bans(&vec![flow.clone(); count]).pop().unwrap().found;
+    assert_eq!(last(MAX_LISTED + 2), "and 2 more");
+    assert!(last(MAX_LISTED).starts_with("a ban has kept"));
 }

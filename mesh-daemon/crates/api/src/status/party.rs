@@ -28,6 +28,8 @@ pub(super) struct Party {
     pub(super) running: usize,
     /// That of its spec and those of its tasks, in lower case.
     host_names: BTreeSet<String>,
+    /// Those of its tasks that do not run, in lower case.
+    idle_host_names: BTreeSet<String>,
 }
 
 impl Party {
@@ -71,8 +73,11 @@ impl Party {
         let node = |task: &Task| view.nodes().get(task.node_id?)?.description.as_ref();
         let own =
             running.clone().flat_map(|task| host_names(task, node(task))).chain([spec.container.hostname.clone()]);
-        let host_names = own.filter(|name| !name.is_empty()).map(|name| name.to_ascii_lowercase()).collect();
-        Self { running: running.count(), host_names, networks, spec, service, tasks }
+        let ever = tasks.iter().flat_map(|task| host_names(task, node(task))).map(|name| name.to_ascii_lowercase());
+        let host_names: BTreeSet<_> =
+            own.filter(|name| !name.is_empty()).map(|name| name.to_ascii_lowercase()).collect();
+        let idle_host_names = ever.filter(|name| !host_names.contains(name)).collect();
+        Self { running: running.count(), host_names, idle_host_names, networks, spec, service, tasks }
     }
 
     pub(super) fn serving(&self) -> impl Iterator<Item = &Arc<Task>> {
@@ -116,6 +121,11 @@ impl Party {
     pub(super) fn answers_to(&self, name: &str, network: NetworkId) -> bool {
         let is_host_name = self.host_names.contains(&name.to_ascii_lowercase());
         self.is_called(name, network) || is_host_name && self.networks.iter().any(|it| it.id == network)
+    }
+
+    /// Whether only a task that does not run has this host name.
+    pub(super) fn has_idle_host(&self, name: &str) -> bool {
+        self.idle_host_names.contains(&name.to_ascii_lowercase())
     }
 
     /// The network in which it has an address.

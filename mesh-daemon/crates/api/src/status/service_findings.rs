@@ -419,6 +419,13 @@ impl Examined<'_> {
     }
 }
 
+/// The first findings of one check, and one that counts the others.
+pub(super) fn capped(mut all: impl Iterator<Item = Finding>, max: usize, fix: &str) -> Vec<Finding> {
+    let mut first = Vec::from_iter(all.by_ref().take(max));
+    first.extend(all.next().map(|next| Finding::warning(&next.check, format!("and {} more", all.count() + 1), fix)));
+    first
+}
+
 /// The first few, sorted and each once.
 pub(super) fn listed(items: impl Iterator<Item = String>) -> String {
     let items: BTreeSet<_> = items.collect();

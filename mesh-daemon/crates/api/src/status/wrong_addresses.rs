@@ -16,7 +16,7 @@ use mesh_model::service::Protocol;
 use mesh_store::Tables;
 
 use super::party::Party;
-use super::service_findings::{MAX_LISTED, listed};
+use super::service_findings::{MAX_LISTED, capped, listed};
 use crate::types::{Call, Flow, Lookup};
 
 /// The unresolved names of one source that are reported.
@@ -101,6 +101,13 @@ fn is_called(party: &Party, name: &str) -> bool {
     party.networks.iter().any(|network| party.answers_to(first, network.id))
 }
 
+/// Why the host name of a task that does not run has no address, and the advice.
+pub(super) fn idle_host(owner: &Party) -> (String, String) {
+    let name = owner.name();
+    let command = if owner.is_container() { "ps -a` on its node".to_owned() } else { format!("service ps {name}`") };
+    (format!("no task of {name} runs with that host name"), format!("see `meshctl {command}"))
+}
+
 /// The tasks that have asked for a name that no service has, or only one with which they share no network.
 pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> {
     let parties = LazyCell::new(|| Vec::from_iter(Party::all(view)));
@@ -115,6 +122,9 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
         let source = by_name.get(&from.to_ascii_lowercase())?.iter().find(|it| it.name() == from)?;
         let failed = format!("{from} could not resolve {name} {age} s ago");
         let Some(owners) = by_name.get(name) else {
+            if let Some((cause, fix)) = parties.iter().find(|it| it.has_idle_host(name)).map(idle_host) {
+                return Some(Finding::warning("dns", format!("{failed}: {cause}"), fix));
+            }
             if *is_unanswered {
                 let fix = "check its --dns servers, else those of its node; if it is meant to be a service, none has that name";
                 return Some(Finding::warning("dns", format!("{failed}: no DNS server outside has answered"), fix));
@@ -136,7 +146,8 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
     newest.dedup_by_key(|it| (&it.source, &it.name));
     // Names of services come first, and one source that guesses names hides no other.
     newest.sort_by_key(|it| (&it.source, !by_name.contains_key(&it.name), it.name.contains('.')));
-    let of_source = |own: &[&Lookup]| Vec::from_iter(own.iter().copied().filter_map(finding).take(MAX_NAMES));
+    let of_source =
+        |own: &[&Lookup]| capped(own.iter().copied().filter_map(finding), MAX_NAMES, "see `meshctl flows -o json`");
     newest.chunk_by(|one, other| one.source == other.source).flat_map(of_source).collect()
 }
 
@@ -145,7 +156,8 @@ pub(super) fn findings<'a>(mistakes: impl Iterator<Item = &'a Mistake<'a>>) -> V
     let mut sorted = Vec::from_iter(mistakes);
     sorted.sort_by_key(|it| (&it.flow.source, it.meant(), it.call.seconds_ago));
     sorted.dedup_by_key(|it| (&it.flow.source, it.meant()));
-    let of_source = |own: &[&Mistake<'_>]| Vec::from_iter(own.iter().take(MAX_LISTED).map(|it| it.finding()));
+    let of_source =
+        |own: &[&Mistake<'_>]| capped(own.iter().map(|it| it.finding()), MAX_LISTED, "see `meshctl flows -o json`");
     sorted.chunk_by(|one, other| one.flow.source == other.flow.source).flat_map(of_source).collect()
 }
 

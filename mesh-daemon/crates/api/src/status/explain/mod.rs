@@ -2,6 +2,7 @@
 //!
 //! A step that cannot be checked is a warning, and never passes.
 
+mod bans;
 #[cfg(test)]
 mod tests;
 mod way;
@@ -39,7 +40,7 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
     let port = params.get("port").map(parse_port).transpose()?;
     let source = source(&view, from)?;
     let way = match Way::find(&view, source, to, port) {
-        Ok(way) => way,
+        Ok(way) => way.for_client(&view, from.parse().ok()),
         Err(dead_end) => return Ok(Json(vec![dead_end])),
     };
     let nodes = nodes_of(&view, way.tasks());

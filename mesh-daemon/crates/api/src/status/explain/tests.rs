@@ -1,5 +1,6 @@
 use mesh_model::clock::Clock;
-use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId};
+use mesh_model::cluster::Cluster;
+use mesh_model::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
 use mesh_model::inspection::Inspection;
 use mesh_model::network::Network;
 use mesh_model::node::{Availability, Node, NodeDescription, NodeState, Role};
@@ -19,6 +20,7 @@ struct Swarm {
     inspections: Inspections,
     flows: types::Flows,
     elapsed: std::time::Duration,
+    cluster: Option<Cluster>,
 }
 
 const NETWORKS: [&str; 4] = ["open", "closed", "other", "internal"];
@@ -89,6 +91,9 @@ impl Swarm {
             network.subnets = if name == "closed" { from_value(subnet).unwrap() } else { Vec::new() };
             store.update(|tx| tx.create(network.clone())).await.unwrap();
         }
+        if let Some(cluster) = &self.cluster {
+            store.update(|tx| tx.create(cluster.clone())).await.unwrap();
+        }
         for service in &self.services {
             store.update(|tx| tx.create(service.clone())).await.unwrap();
         }
@@ -106,7 +111,15 @@ impl Swarm {
             let (source, port) = (source(&view, words[0]).unwrap(), words.get(2).map(|it| parse_port(it).unwrap()));
             let findings = Way::find(&view, source, words[1], port).map_or_else(
                 |dead_end| vec![dead_end],
-                |way| steps(&view, &way, &self.inspections, &self.flows, Timestamp::UNIX_EPOCH + self.elapsed),
+                |way| {
+                    steps(
+                        &view,
+                        &way.for_client(&view, words[0].parse().ok()),
+                        &self.inspections,
+                        &self.flows,
+                        Timestamp::UNIX_EPOCH + self.elapsed,
+                    )
+                },
             );
             let says = |it: &Finding| it.level == *level && format!("{} -> {}", it.found, it.fix).contains(text);
             assert!(
@@ -210,10 +223,14 @@ async fn a_name_is_resolved_as_the_source_does() {
     swarm.add("pinned", &["open"], &none).task().spec.container.hosts = vec!["192.0.2.9 db".to_owned()];
     swarm.add("b_twin", &["open"], &none).task().spec.container.hostname = "web".to_owned();
     swarm.add("etcd", &["open"], &none).task().spec.container.hostname = "etcd-{{.Task.Slot}}".to_owned();
+    let idle = swarm.add("zk", &["open"], &none).task();
+    (idle.spec.container.hostname, idle.status.state) = ("zk-{{.Task.Slot}}".to_owned(), TaskState::Failed);
     swarm.add("seeker", &["open"], &none).task().spec.container.dns.search = vec!["example.com".to_owned()];
     let cases = [
         ("b_web etcd-1 80", Level::Ok, "the tasks of etcd"),
         ("b_web etcd-2 80", Level::Broken, "no service has the name"),
+        ("b_web zk-1 80", Level::Broken, "no task of zk runs with that host name"),
+        ("b_web db.other 80", Level::Broken, "db.other resolves only in other, which b_web is not in"),
         ("seeker mail 25", Level::Warning, "search domain"),
         ("b_twin web 80", Level::Broken, "it calls itself and not b_web"),
         ("b_web db 80", Level::Ok, "the tasks of b_db"),
@@ -225,6 +242,9 @@ async fn a_name_is_resolved_as_the_source_does() {
         ("pinned db 80", Level::Warning, "not checked: /etc/hosts"),
     ];
     swarm.check(&cases).await;
+    let lookup = types::Lookup { source: "b_web".to_owned(), name: "zk-1".to_owned(), ..types::Lookup::default() };
+    let found = wrong_addresses::failed_lookups(&swarm.store().await.view(), &[lookup]);
+    assert!(found[0].found.ends_with("no task of zk runs with that host name"), "{found:?}");
 }
 
 #[tokio::test]
@@ -363,4 +383,26 @@ async fn an_update_that_waits_for_what_its_old_task_has_is_told_to_stop_that_fir
         swarm.tasks.push(new);
         swarm.check(&[("web web 80", Level::Warning, advice)]).await;
     }
+}
+
+#[tokio::test]
+async fn the_longest_prefix_decides_on_a_ban() {
+    let mut cluster = Cluster::new(ClusterId::from_u128(1));
+    cluster.firewall = from_value(json!({"0.0.0.0/0": "ban", "203.0.113.7/32": "admit"})).unwrap();
+    cluster.egress_firewall = from_value(json!({"198.51.100.0/24": "ban", "192.0.2.1/32": "ban"})).unwrap();
+    let mut swarm = Swarm { cluster: Some(cluster), ..Swarm::default() };
+    swarm.add("web", &["open"], &port(8001, "ingress")).add("api", &["open"], &json!([]));
+    let labels = json!({"mesh.egress.admit": "198.51.100.0/24", "mesh.egress.ban": "2001:db8::/32, 198.51.100.9"});
+    swarm.service().spec.annotations.labels = from_value(labels).unwrap();
+    let cases = [
+        ("outside web 8001", Level::Warning, "bans all clients"),
+        ("203.0.113.8 web 8001", Level::Broken, "the swarm bans clients from 0.0.0.0/0"),
+        ("203.0.113.7 web 8001", Level::Ok, "it listens"),
+        ("web 198.51.100.1 443", Level::Broken, "the swarm bans web from 198.51.100.0/24"),
+        ("web 192.0.2.1 8001", Level::Broken, "the swarm bans web from 192.0.2.1/32"),
+        ("api 198.51.100.1 443", Level::Warning, "outside the swarm"),
+        ("api 198.51.100.9 443", Level::Broken, "mesh.egress.ban bans api from 198.51.100.9/32"),
+        ("api web 80", Level::Ok, "it listens"),
+    ];
+    swarm.check(&cases).await;
 }

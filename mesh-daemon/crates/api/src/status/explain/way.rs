@@ -19,6 +19,7 @@ use super::super::listeners::Entrance;
 use super::super::party::Party;
 use super::super::service_findings::{listed, nodes_of};
 use super::super::wrong_addresses;
+use super::bans;
 
 pub(super) struct Way {
     /// None for a client outside the swarm.
@@ -79,18 +80,17 @@ impl Way {
                 way.steps.insert(0, Finding::warning("dns", found, "only the hosts' DNS knows the names of nodes"));
                 return Ok(way);
             }
-            let fix = "see `meshctl service ls`; other names are resolved outside the swarm, short ones only by a search domain";
-            let finding = Finding::broken("dns", format!("no service has the name or alias {to:?}"), fix);
-            let is_network = |name: &str| view.networks().by_name(name).next().is_some();
-            let searches = source.as_ref().is_some_and(|it| !it.spec.container.dns.search.is_empty());
-            let is_foreign =
-                !to.starts_with("tasks.") && to.rsplit_once('.').map_or(searches, |(_, last)| !is_network(last));
-            if let Some(finding) = shut_in(source.as_ref(), to).filter(|_| is_foreign) {
-                return Err(finding);
-            }
-            return Err(Finding { level: if is_foreign { Level::Warning } else { Level::Broken }, ..finding });
+            return Err(unresolved(view, source.as_ref(), to));
         };
         Ok(Self::new(source, destination, port).by_name(view, to, rivals))
+    }
+
+    /// Adds the ban of a client outside the swarm, whose address may be known.
+    pub(super) fn for_client(mut self, view: &Tables, address: Option<IpAddr>) -> Self {
+        if self.source.is_none() {
+            self.steps.extend(bans::of_client(view, address));
+        }
+        self
     }
 
     fn new(source: Option<Party>, destination: Party, port: Option<(Protocol, u16)>) -> Self {
@@ -163,6 +163,7 @@ impl Way {
                 && it.host_ip.is_none_or(|ip| ip.is_unspecified() || ip == address)
         });
         let mut way = Self::new(source, destination, port).by_port(view, address.is_ipv6());
+        way.steps.extend(bans::of_destination(view, way.source.as_ref(), address));
         if !is_served && way.destination.running != 0 {
             let found = format!("{} does not publish that port at {address}", way.destination.name());
             way.steps.push(Finding::broken("port", found, "use an address at which it does"));
@@ -300,6 +301,29 @@ impl Way {
     }
 }
 
+/// What becomes of a name that no service, task or node has.
+fn unresolved(view: &Tables, source: Option<&Party>, name: &str) -> Finding {
+    if let Some(owner) = Party::all(view).find(|it| it.has_idle_host(name)) {
+        let (cause, fix) = wrong_addresses::idle_host(&owner);
+        return Finding::broken("dns", format!("{name} does not resolve: {cause}"), fix);
+    }
+    let last = name.rsplit_once('.').map(|(_, last)| last);
+    let network = last.filter(|last| view.networks().by_name(last).next().is_some());
+    // The suffix of a network of the source is gone by now.
+    if let Some((source, network)) = source.zip(network) {
+        let found = format!("{name} resolves only in {network}, which {} is not in", source.name());
+        return Finding::broken("network", found, format!("add {} to the network {network}", source.name()));
+    }
+    let fix =
+        "see `meshctl service ls`; other names are resolved outside the swarm, short ones only by a search domain";
+    let finding = Finding::broken("dns", format!("no service has the name or alias {name:?}"), fix);
+    let searches = source.is_some_and(|it| !it.spec.container.dns.search.is_empty());
+    if name.starts_with("tasks.") || network.is_some() || last.is_none() && !searches {
+        return finding;
+    }
+    shut_in(source, name).unwrap_or(Finding { level: Level::Warning, ..finding })
+}
+
 /// What becomes of a call to an address that no task, service or node has.
 fn vacant(view: &Tables, source: Option<&Party>, address: IpAddr) -> Finding {
     let own = source.iter().flat_map(|it| &it.networks).find(|it| has_address(it, address));
@@ -317,10 +341,8 @@ fn vacant(view: &Tables, source: Option<&Party>, address: IpAddr) -> Finding {
             fix,
         );
     }
-    shut_in(source, &address.to_string()).unwrap_or_else(|| {
-        let ban = source.and_then(|it| it.service.spec.annotations.labels.get_key_value(EGRESS_LABELS[0]));
-        let ban = ban.map(|(key, value)| format!("compare it with its label {key}={value}; ")).unwrap_or_default();
-        let fix = format!("{ban}see `meshctl doctor`, `meshctl firewall ls --egress` and `meshctl flows --drops`");
+    shut_in(source, &address.to_string()).or_else(|| bans::of_destination(view, source, address)).unwrap_or_else(|| {
+        let fix = "see `meshctl doctor`, `meshctl firewall ls --egress` and `meshctl flows --drops`";
         Finding::warning("network", format!("not checked: {address} is outside the swarm"), fix)
     })
 }

@@ -1,0 +1,48 @@
+//! The bans that the store has: those of the swarm and of a service's labels. A node keeps its own rules to itself.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use mesh_base::cidr::Cidr;
+use mesh_base::finding::Finding;
+use mesh_model::firewall::{Action, EGRESS_LABELS};
+use mesh_store::Tables;
+
+use super::super::party::Party;
+
+/// The ban of a client of published ports. Without an address, only a ban of all clients counts.
+pub(super) fn of_client(view: &Tables, client: Option<IpAddr>) -> Option<Finding> {
+    let (rules, all) = (&view.cluster()?.firewall, Cidr::new(Ipv4Addr::UNSPECIFIED.into(), 0)?);
+    let Some(client) = client else {
+        let finding = Finding::warning(
+            "rule",
+            "the swarm bans all clients that it does not admit",
+            "give the client's address as the source",
+        );
+        return (rules.get(&all) == Some(&Action::Ban)).then_some(finding);
+    };
+    let (subnet, ()) = ban(rules.iter().map(|(subnet, action)| (*subnet, *action, ())), client)?;
+    let fix = format!("unless its node admits it: `meshctl firewall admit --all-nodes {client}`");
+    Some(Finding::broken("rule", format!("the swarm bans clients from {subnet}"), fix))
+}
+
+/// The ban of a destination outside the source's networks.
+pub(super) fn of_destination(view: &Tables, source: Option<&Party>, address: IpAddr) -> Option<Finding> {
+    let source = source.filter(|it| !it.networks.iter().any(|it| it.is_host()))?;
+    let (name, labels) = (source.name(), &source.service.spec.annotations.labels);
+    let of_swarm = view.cluster().into_iter().flat_map(|it| &it.egress_firewall);
+    let of_service = EGRESS_LABELS.into_iter().zip([Action::Ban, Action::Admit]).flat_map(|(label, action)| {
+        let parts = labels.get(label).into_iter().flat_map(|list| list.split(','));
+        parts.filter_map(move |part| Some((Cidr::or_host(part.trim())?.canonical(), action, label)))
+    });
+    let (subnet, owner) =
+        ban(of_swarm.map(|(subnet, action)| (*subnet, *action, "the swarm")).chain(of_service), address)?;
+    let whom = if source.is_container() { "--all-nodes".to_owned() } else { format!("--service {name}") };
+    let fix = format!("unless its node admits it: `meshctl firewall admit --egress {whom} {address}`");
+    Some(Finding::broken("rule", format!("{owner} bans {name} from {subnet}"), fix))
+}
+
+/// The rule with the longest prefix, and of equal ones the last, if it is a ban.
+fn ban<T>(rules: impl Iterator<Item = (Cidr, Action, T)>, address: IpAddr) -> Option<(Cidr, T)> {
+    let (subnet, action, owner) = rules.filter(|it| it.0.contains(address)).max_by_key(|it| it.0.prefix)?;
+    (action == Action::Ban).then_some((subnet, owner))
+}
