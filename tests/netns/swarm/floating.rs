@@ -250,7 +250,6 @@ fn the_clients_stay_with_a_returning_node_until_the_manager_counts_its_tasks_aga
     let nodes = swarm(2, 1);
     docker(&nodes, &format!("service create -d --name web --constraint node.role==worker -p {PORT}:{TARGET} {IMAGE}"));
     nodes.until_running(0, "web", 1).unwrap();
-    // Either node may win an address.
     let addresses = [FLOATING, FLOATING6];
     addresses.iter().for_each(|address| nodes.move_address(*address, 0).unwrap());
     addresses.iter().for_each(|address| until_answers(&nodes, *address));
@@ -268,7 +267,7 @@ fn the_clients_stay_with_a_returning_node_until_the_manager_counts_its_tasks_aga
     let traffic = Traffic::to(&nodes, addresses.to_vec(), PORT);
     cut("2377");
     for address in addresses {
-        nodes.holder(address).unwrap();
+        assert_eq!(nodes.holder(address).unwrap(), 1);
     }
     Node::heal(&nodes.bed).unwrap();
     nodes.until_running(0, "web", 1).unwrap();

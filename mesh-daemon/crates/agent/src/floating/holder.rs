@@ -87,7 +87,7 @@ pub(super) struct Holder {
     rivals: BTreeSet<(NodeId, bool)>,
     /// One that gossip does not know of.
     unseen_rival: Rival,
-    /// When it last saw less than half of the eligible nodes.
+    /// When it last saw less than half of the eligible nodes, or a half that lacks a service.
     cut_off_at: Option<Instant>,
     gateway: Option<(Instant, Option<bool>)>,
     uplink: Uplink,
@@ -122,7 +122,9 @@ impl Holder {
         self.hook.iter_mut().for_each(|hook| hook.poll(self.address));
         self.notice_returns(&situation);
         self.cut_off_at.take_if(|at| at.elapsed() > MINORITY_MEMORY);
-        if 2 * (situation.others.present.len() + 1) < situation.others.count + 1 {
+        // Of two halves, the one that lacks a service yields: it would refuse the clients until the managers count the tasks again.
+        let (seen, all) = (situation.others.present.len() + 1, situation.others.count + 1);
+        if 2 * seen < all || 2 * seen == all && situation.lacks_service {
             self.cut_off_at = Some(Instant::now());
         }
         status.link = situation.place.link.clone().ok();
