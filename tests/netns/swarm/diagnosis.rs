@@ -184,6 +184,7 @@ fn calls_out_of_an_internal_network_and_to_a_shared_alias_are_named() {
 fn a_node_answers_more_questions_than_it_has_streams() {
     let _turn = turn();
     let nodes = swarm(2, 1);
+    nodes.until("the data paths run", |nodes| Ok(!meshctl(nodes, "flows").0.contains("WARNING"))).unwrap();
     for _ in 0..300 {
         nodes.ask(0, "/mesh/flows").unwrap();
     }

@@ -125,7 +125,7 @@ fn a_swarm_starts_on_loopback_and_grows_through_a_nat_on_other_ports() {
     let (public, private) = (first.host.ip4, Ipv4Addr::new(172, 30, 0, 2));
     first.ns().run(words("ip -4 addr flush scope global")).unwrap();
     let _occupied = first.ns().enter(|| TcpListener::bind("0.0.0.0:2377")).unwrap().unwrap();
-    assert_fails_cleanly(&nodes, 0, "swarm init --advertise-addr 127.0.0.1", "Address already in use");
+    assert_fails_cleanly(&nodes, 0, "swarm init --advertise-addr 127.0.0.1", "in use (os error 98)");
     docker(0, "swarm init --advertise-addr 127.0.0.1 --listen-addr 0.0.0.0:4577");
     docker(
         0,
@@ -150,7 +150,7 @@ fn a_swarm_starts_on_loopback_and_grows_through_a_nat_on_other_ports() {
     nodes.until("the manager has registered its new address", address).unwrap();
     assert_fails_cleanly(&nodes, 1, &format!("{join} --advertise-addr 127.0.0.1"), "cannot reach a loopback address");
     let gossip = second.ns().enter(|| TcpListener::bind("0.0.0.0:7946")).unwrap().unwrap();
-    assert_fails_cleanly(&nodes, 1, &valid, "Address already in use");
+    assert_fails_cleanly(&nodes, 1, &valid, "in use (os error 98)");
     drop(gossip);
     docker(1, &valid);
     assert_eq!(docker(0, "node ls --format {{.Hostname}}={{.Status}}"), "node1=Ready\nnode2=Ready");
