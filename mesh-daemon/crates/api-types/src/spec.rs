@@ -237,6 +237,9 @@ impl ServiceSpec {
     }
 }
 
+/// A service without published ports that always restarts after at least so many seconds is periodic: its program is meant to end.
+pub const PERIODIC_DELAY_SECONDS: u32 = 60;
+
 impl Mount {
     /// Its type. Swarm takes a mount without one for a bind mount; existing services have volumes without one.
     #[must_use]

@@ -235,7 +235,7 @@ const METRICS: &[Metric] = &[
     gauge(
         "mesh_service_tasks_desired",
         &["service"],
-        "Tasks of a service that should run, without those that have completed for good (managers only)",
+        "Tasks of a service that should run, without those that have completed for good or until their next periodic run (managers only)",
         desired_tasks,
     ),
     gauge("mesh_service_tasks_wanted", &["service"], "Alias of `mesh_service_tasks_desired`", desired_tasks),

@@ -23,6 +23,7 @@ use super::wrong_addresses;
 use crate::ApiContext;
 use crate::swarm::access_rules;
 use crate::swarm::services::task_count;
+use crate::types::PERIODIC_DELAY_SECONDS;
 
 pub(super) const CHECK: &str = "service";
 /// The end of a task counts for so long.
@@ -135,10 +136,14 @@ impl Examined<'_> {
         self.now.duration_since(time) < RECENT
     }
 
+    fn restart_delay(&self) -> SignedDuration {
+        self.service.spec.task.restart.delay.try_into().unwrap_or(SignedDuration::MAX)
+    }
+
     /// Whether it has ended without being told to.
     fn has_crashed(&self, task: &Task) -> bool {
-        let is_early =
-            task.status.state == TaskState::Complete && !self.service.spec.mode.is_job() && !task.is_last_attempt;
+        let may_end = self.service.spec.mode.is_job() || task.is_last_attempt || task_count::is_periodic(self.service);
+        let is_early = task.status.state == TaskState::Complete && !may_end;
         is_early || matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
     }
 
@@ -172,7 +177,9 @@ impl Examined<'_> {
                 && !task.status.err.is_empty()
         };
         let is_telling = |task: &&Arc<Task>| {
-            waits(task) || self.has_crashed(task) && (task.is_last_attempt || self.is_recent(task.status.timestamp))
+            let is_recent =
+                self.now.duration_since(task.status.timestamp) < RECENT.saturating_add(self.restart_delay());
+            waits(task) || self.has_crashed(task) && (task.is_last_attempt || is_recent)
         };
         self.all_tasks().filter(is_telling).max_by_key(|task| (waits(task), task.status.timestamp)).map(Arc::as_ref)
     }
@@ -198,6 +205,9 @@ impl Examined<'_> {
             _ if error.starts_with(WAITS_FOR_HOME) => {
                 "bring that node back; mesh.volumes=move gives the data up".to_owned()
             }
+            _ if self.absent_nodes(task).next().is_some() => {
+                "bring such a node back, or give it what it waits for on another".to_owned()
+            }
             state if state < TaskState::Running => "give it what it waits for, or ask for less".to_owned(),
             _ => format!("see `meshctl service logs {name}`"),
         };
@@ -207,14 +217,23 @@ impl Examined<'_> {
         (format!("{}: {error}{}", self.label(task), self.obstacles(task)), fix)
     }
 
+    /// The nodes that meet the constraints of a task without a node, but take no task.
+    fn absent_nodes(&self, task: &Task) -> impl Iterator<Item = &Arc<Node>> {
+        let is_unplaced = task.status.err.starts_with("no suitable node");
+        self.view.nodes().iter().filter(move |node| {
+            let fits =
+                || task.node_id.is_none_or(|id| id == node.id) && node_matches(node, &task.spec.placement.constraints);
+            is_unplaced && !node.takes_tasks() && fits()
+        })
+    }
+
     /// What the scheduler only counts: the constraints that no node meets, and the nodes that do but take no task.
     fn obstacles(&self, task: &Task) -> String {
         if !task.status.err.starts_with("no suitable node") {
             return String::new();
         }
         let constraints = &task.spec.placement.constraints;
-        let fits = |node: &&Arc<Node>| task.node_id.is_none_or(|id| id == node.id) && node_matches(node, constraints);
-        let away = self.view.nodes().iter().filter(fits).filter(|node| !node.takes_tasks()).map(|node| {
+        let away = self.absent_nodes(task).map(|node| {
             let state = match node.availability() {
                 Availability::Drain => "drained",
                 Availability::Pause => "paused",
@@ -248,15 +267,23 @@ impl Examined<'_> {
         } else {
             String::new()
         };
-        let found = format!("{}: {running}/{expected} tasks run{looping}; {cause}", self.name());
+        let is_delayed = self.restart_delay().as_secs() >= PERIODIC_DELAY_SECONDS.into()
+            && self.all_tasks().any(|task| task.desired_state == TaskState::Ready && !task.status.state.is_terminal());
+        let delay =
+            if is_delayed { format!("; its restart delay is {:#}", self.restart_delay()) } else { String::new() };
+        let found = format!("{}: {running}/{expected} tasks run{looping}; {cause}{delay}", self.name());
         let level = if running == 0 || is_looping { Level::Broken } else { Level::Warning };
         Some(Finding { level, ..Finding::warning(CHECK, found, fix) })
     }
 
-    /// The tasks that are to run, and do not yet.
+    /// The tasks that are to run, and do not yet. The next run of a periodic service counts when it is late.
     fn starting(&self) -> impl Iterator<Item = &Arc<Task>> {
-        self.all_tasks().filter(|task| {
-            task.desired_state <= TaskState::Complete && !task.status.state.is_terminal() && !self.is_running(task)
+        let in_time = |task: &&Task| self.age(task) <= self.restart_delay().saturating_add(START_TIMEOUT);
+        let next_runs = task_count::next_runs(self.view, self.service).into_iter().filter(in_time);
+        let next_runs = BTreeSet::from_iter(next_runs.map(|task| task.id));
+        self.all_tasks().filter(move |task| {
+            let is_wanted = task.desired_state <= TaskState::Complete && !next_runs.contains(&task.id);
+            is_wanted && !task.status.state.is_terminal() && !self.is_running(task)
         })
     }
 
@@ -316,6 +343,13 @@ impl Examined<'_> {
         if spec.mode.is_global() && !self.view.nodes().iter().any(fits) {
             let found = format!("{name} has no task: no node meets its constraints");
             return Some(Finding::warning(CHECK, found, "label a node, or change them"));
+        }
+        if !task_count::next_runs(self.view, self.service).is_empty() {
+            let delay = self.restart_delay();
+            return Some(Finding::ok(
+                CHECK,
+                format!("{name} has exited with 0, and runs again after its restart delay of {delay:#}"),
+            ));
         }
         let has_finished = |task: &&Arc<Task>| task.is_last_attempt && task.status.state == TaskState::Complete;
         let task = self.all_tasks().find(has_finished).filter(|_| !spec.mode.is_job())?;

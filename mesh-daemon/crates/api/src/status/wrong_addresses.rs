@@ -98,7 +98,7 @@ fn astray(source: &Party, owner: &Party, network: NetworkId) -> Option<Kind> {
 /// Whether a name of a service or of its tasks is one of this party, with or without a network after it.
 fn is_called(party: &Party, name: &str) -> bool {
     let first = name.trim_start_matches("tasks.").split('.').next().unwrap_or(name);
-    party.networks.iter().any(|network| party.answers_to(first, network.id))
+    party.has_idle_host(first) || party.networks.iter().any(|network| party.answers_to(first, network.id))
 }
 
 /// Why the host name of a task that does not run has no address, and the advice.

@@ -1,10 +1,11 @@
-//! The bans that the store has: those of the swarm and of a service's labels. A node keeps its own rules to itself.
+//! The bans and ACLs that the store has: those of the swarm and of a service's labels. A node keeps its own rules to itself.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use mesh_base::cidr::Cidr;
 use mesh_base::finding::Finding;
 use mesh_model::firewall::{Action, EGRESS_LABELS};
+use mesh_model::service::port_label;
 use mesh_store::Tables;
 
 use super::super::party::Party;
@@ -25,20 +26,41 @@ pub(super) fn of_client(view: &Tables, client: Option<IpAddr>) -> Option<Finding
     Some(Finding::broken("rule", format!("the swarm bans clients from {subnet}"), fix))
 }
 
+/// The labels of a published port that keep its client out, or that may.
+pub(super) fn at_port(destination: &Party, number: u16, client: Option<IpAddr>) -> Vec<Finding> {
+    let labels = &destination.service.spec.annotations.labels;
+    let [bind, allow, deny] = ["bind", "allow", "deny"].map(|what| labels.get_key_value(&port_label(number, what)));
+    let unchecked =
+        |(key, value)| Finding::warning("port", format!("not checked: whether {key}={value} admits the client"), "");
+    let Some(client) = client else { return [bind, allow, deny].into_iter().flatten().map(unchecked).collect() };
+    let all = Cidr { address: client, prefix: 0 };
+    let lists =
+        [(allow, Action::Admit), (deny, Action::Ban)].into_iter().filter_map(|(label, action)| Some((label?, action)));
+    let listed = lists.flat_map(|(label, action)| subnets(label.1).map(move |subnet| (subnet, action, label)));
+    let denial = ban(allow.map(|label| (all, Action::Ban, label)).into_iter().chain(listed), client);
+    let denial = denial.map(|(_, (key, value))| {
+        Finding::broken("port", format!("{key}={value} keeps {client} out"), "change that label")
+    });
+    denial.into_iter().chain(bind.map(unchecked)).collect()
+}
+
 /// The ban of a destination outside the source's networks.
 pub(super) fn of_destination(view: &Tables, source: Option<&Party>, address: IpAddr) -> Option<Finding> {
     let source = source.filter(|it| !it.networks.iter().any(|it| it.is_host()))?;
     let (name, labels) = (source.name(), &source.service.spec.annotations.labels);
     let of_swarm = view.cluster().into_iter().flat_map(|it| &it.egress_firewall);
     let of_service = EGRESS_LABELS.into_iter().zip([Action::Ban, Action::Admit]).flat_map(|(label, action)| {
-        let parts = labels.get(label).into_iter().flat_map(|list| list.split(','));
-        parts.filter_map(move |part| Some((Cidr::or_host(part.trim())?.canonical(), action, label)))
+        labels.get(label).into_iter().flat_map(|list| subnets(list)).map(move |subnet| (subnet, action, label))
     });
     let (subnet, owner) =
         ban(of_swarm.map(|(subnet, action)| (*subnet, *action, "the swarm")).chain(of_service), address)?;
     let whom = if source.is_container() { "--all-nodes".to_owned() } else { format!("--service {name}") };
     let fix = format!("unless its node admits it: `meshctl firewall admit --egress {whom} {address}`");
     Some(Finding::broken("rule", format!("{owner} bans {name} from {subnet}"), fix))
+}
+
+fn subnets(list: &str) -> impl Iterator<Item = Cidr> {
+    list.split(',').filter_map(|part| Cidr::or_host(part.trim())).map(Cidr::canonical)
 }
 
 /// The rule with the longest prefix, and of equal ones the last, if it is a ban.

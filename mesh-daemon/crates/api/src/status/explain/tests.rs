@@ -406,3 +406,47 @@ async fn the_longest_prefix_decides_on_a_ban() {
     ];
     swarm.check(&cases).await;
 }
+
+#[tokio::test]
+async fn the_acl_of_a_port_is_checked_for_a_known_client() {
+    let mut swarm = Swarm::default();
+    let labels = json!({"mesh.port.8001.allow": "203.0.113.0/24", "mesh.port.8001.deny": "203.0.113.9"});
+    swarm.add("web", &["open"], &port(8001, "ingress")).service().spec.annotations.labels = from_value(labels).unwrap();
+    let cases = [
+        ("outside web 8001", Level::Warning, "not checked: whether mesh.port.8001.allow"),
+        ("203.0.113.8 web 8001", Level::Ok, "it listens"),
+        ("203.0.113.9 web 8001", Level::Broken, "mesh.port.8001.deny=203.0.113.9 keeps"),
+        ("198.51.100.1 192.0.2.1 8001", Level::Broken, "mesh.port.8001.allow=203.0.113.0/24 keeps 198.51.100.1 out"),
+    ];
+    swarm.check(&cases).await;
+}
+
+#[tokio::test]
+async fn a_periodic_service_is_healthy_between_runs_that_end_well() {
+    const HOUR: u64 = 3600;
+    let (waits, starts) = (TaskState::Ready, TaskState::Running);
+    for (delay, end, desired, elapsed, expected) in [
+        (HOUR, TaskState::Complete, waits, 1800, Some((Level::Ok, "runs again after its restart delay of 1h"))),
+        (HOUR, TaskState::Complete, starts, HOUR + 5, None),
+        (HOUR, TaskState::Complete, starts, HOUR + 90, Some((Level::Broken, "backup.1 on node2 is still ready"))),
+        (HOUR, TaskState::Failed, waits, 1800, Some((Level::Broken, "non-zero exit (1); its restart delay is 1h"))),
+        (5, TaskState::Complete, waits, 1, Some((Level::Broken, "its program has exited with 0"))),
+    ] {
+        let mut swarm = Swarm::default();
+        swarm.add("backup", &["open"], &json!([])).service().spec.task.restart.delay =
+            std::time::Duration::from_secs(delay);
+        let last = swarm.task();
+        let mut next = Task { id: TaskId::from_u128(999), desired_state: desired, ..last.clone() };
+        next.status.state = TaskState::Ready;
+        (last.desired_state, last.status.state) = (TaskState::Shutdown, end);
+        last.status.err = if end == TaskState::Failed { "task: non-zero exit (1)" } else { "" }.to_owned();
+        swarm.tasks.push(next);
+        let view = swarm.store().await.view();
+        let Party { service, tasks, .. } = &Party::find(&view, "backup").unwrap();
+        let now = Timestamp::UNIX_EPOCH + std::time::Duration::from_secs(elapsed);
+        let found = Examined { view: &view, service, all: tasks, inspections: &swarm.inspections, now }.tasks();
+        let is_expected =
+            |it: &Finding| expected.is_some_and(|(level, text)| it.level == level && it.found.contains(text));
+        assert!(found.as_ref().map_or(expected.is_none(), is_expected), "{expected:?}: {found:?}");
+    }
+}

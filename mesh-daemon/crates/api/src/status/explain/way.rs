@@ -10,7 +10,7 @@ use mesh_model::firewall::EGRESS_LABELS;
 use mesh_model::id::NetworkId;
 use mesh_model::network::Network;
 use mesh_model::node::{Node, NodeState};
-use mesh_model::service::{EndpointMode, Port, Protocol, PublishMode, STACK_LABEL, port_label};
+use mesh_model::service::{EndpointMode, Port, Protocol, PublishMode, STACK_LABEL};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::Tables;
@@ -85,8 +85,11 @@ impl Way {
         Ok(Self::new(source, destination, port).by_name(view, to, rivals))
     }
 
-    /// Adds the ban of a client outside the swarm, whose address may be known.
+    /// Adds what a published port asks of its client. One outside the swarm may have a known address.
     pub(super) fn for_client(mut self, view: &Tables, address: Option<IpAddr>) -> Self {
+        let Some(Entrance::Published { port, .. }) = &self.entrance else { return self };
+        let address = address.filter(|_| self.source.is_none());
+        self.steps.extend(bans::at_port(&self.destination, port.published_port, address));
         if self.source.is_none() {
             self.steps.extend(bans::of_client(view, address));
         }
@@ -258,7 +261,9 @@ impl Way {
             } else {
                 "meshctl service update --publish-add"
             };
-            self.steps.push(Finding::broken("port", format!("{name} publishes {others}"), format!("see `{command}`")));
+            let fix =
+                if published.is_empty() { format!("see `{command}`") } else { format!("use that, or see `{command}`") };
+            self.steps.push(Finding::broken("port", format!("{name} publishes {others}"), fix));
             return self;
         };
         self.port = Some((port.protocol, port.target_port));
@@ -280,17 +285,14 @@ impl Way {
         } else {
             Finding::ok("port", leads)
         });
-        let labels = &destination.service.spec.annotations.labels;
-        let limits = ["bind", "allow", "deny"].map(|what| port_label(number, what)).into_iter();
-        self.steps.extend(limits.filter_map(|label| {
-            let found = format!("not checked: whether {label}={} admits the client", labels.get(&label)?);
-            Some(Finding::warning("port", found, ""))
-        }));
         // A task in the host's network is a client from outside.
         if let Some(source) = self.source.as_ref().filter(|it| !it.networks.iter().any(|it| it.is_host())) {
             let found = format!("{} reaches no published port: all its networks are internal", source.name());
-            self.steps
-                .extend(source.is_shut_in().then(|| Finding::broken("network", found, "put both into one network")));
+            self.steps.extend(
+                source
+                    .is_shut_in()
+                    .then(|| Finding::broken("network", found, "call its name, in a network that both are in")),
+            );
             let bans = source.service.spec.annotations.labels.iter().filter(|(key, _)| *key == EGRESS_LABELS[0]);
             self.steps.extend(bans.map(|(key, value)| {
                 Finding::warning("network", format!("not checked: whether {key}={value} bans that node"), "")

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_model::node::NodeState;
 use mesh_model::service::{Service, ServiceMode};
 use mesh_model::state::TaskState;
-use mesh_model::task::RestartCondition;
+use mesh_model::task::{RestartCondition, Task};
 use mesh_store::{Key, Tables};
 
-use crate::types::ServiceStatus;
+use crate::types::{PERIODIC_DELAY_SECONDS, ServiceStatus};
 
 pub(crate) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus {
     let (mut status, mut nodes) = (ServiceStatus::default(), BTreeSet::new());
@@ -40,7 +40,7 @@ pub(crate) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus {
     status
 }
 
-/// The tasks that should run now. Unlike the desired tasks of `status`, they exclude those whose work is done.
+/// The tasks that should run now. Unlike the desired tasks of `status`, they exclude those whose work is done or not yet due.
 pub(crate) fn expected(tables: &Tables, service: &Service, status: &ServiceStatus) -> u64 {
     match service.mode() {
         ServiceMode::ReplicatedJob { max_concurrent, total_completions } => {
@@ -52,6 +52,33 @@ pub(crate) fn expected(tables: &Tables, service: &Service, status: &ServiceStatu
             let last: BTreeMap<_, _> = tasks.iter().map(|task| (task.slot, task.status.state)).collect();
             replicas.saturating_sub(last.values().filter(|state| **state == TaskState::Complete).count() as u64)
         }
-        ServiceMode::Replicated { .. } | ServiceMode::Global | ServiceMode::GlobalJob => status.desired_tasks,
+        ServiceMode::Replicated { .. } | ServiceMode::Global | ServiceMode::GlobalJob => {
+            let waiting = next_runs(tables, service).into_iter().filter(|task| task.desired_state == TaskState::Ready);
+            status.desired_tasks.saturating_sub(waiting.count() as u64)
+        }
     }
+}
+
+/// Whether a long restart delay makes it run from time to time, as a backup does.
+pub(crate) fn is_periodic(service: &Service) -> bool {
+    let (spec, restart) = (&service.spec, &service.spec.task.restart);
+    restart.condition == RestartCondition::Any
+        && restart.delay.as_secs() >= PERIODIC_DELAY_SECONDS.into()
+        && spec.endpoint.ports.is_empty()
+        && !spec.mode.is_job()
+}
+
+/// The tasks of a periodic service that follow one which has exited with 0.
+pub(crate) fn next_runs<'a>(tables: &'a Tables, service: &Service) -> Vec<&'a Task> {
+    if !is_periodic(service) {
+        return Vec::new();
+    }
+    let slot = |task: &Task| (task.slot, task.node_id.filter(|_| task.slot == 0));
+    let mut tasks = Vec::from_iter(tables.tasks().by_key(Key::Service(service.id)).map(|task| &**task));
+    tasks.sort_by_key(|task| (slot(task), task.meta.created_at));
+    let next = |tasks: &[&'a Task]| match tasks {
+        [.., last, next] if last.status.state == TaskState::Complete && !next.status.state.is_terminal() => Some(*next),
+        _ => None,
+    };
+    tasks.chunk_by(|one, other| slot(one) == slot(other)).filter_map(next).collect()
 }
