@@ -257,8 +257,9 @@ impl Holder {
             self.hook.iter_mut().for_each(Hook::repeat);
         }
         let (due, count) = self.announce_at;
-        // Two holders that repeat it would send the clients back and forth.
-        let is_contested = count >= ANNOUNCE_INTERVALS.len() && self.unseen_rival.answers() == Some(true);
+        // Two holders that repeat it would send the clients back and forth, and one that lacks a service would refuse them.
+        let yields = count >= ANNOUNCE_INTERVALS.len() || situation.lacks_service;
+        let is_contested = yields && self.unseen_rival.answers() == Some(true);
         if due > Instant::now() || is_contested || self.is_deaf(link, situation).await {
             return;
         }
