@@ -149,8 +149,10 @@ fn a_missing_tag_is_refused_and_a_repeated_deployment_keeps_the_previous_spec() 
     let before = (identities(&nodes, 0, "s_db"), inspect(&nodes, "s_db", IMAGE_FIELD));
     meshctl(&nodes, &deploy, true, "Unchanged service s_db");
     assert_eq!(inspect(&nodes, "s_db", ".PreviousSpec.Labels.release"), "first");
-    docker(&nodes, 0, "service update -dq --with-registry-auth s_db");
+    docker(&nodes, 0, &deploy);
     assert_eq!(inspect(&nodes, "s_db", ".PreviousSpec.Labels.release"), "first");
+    docker(&nodes, 0, "service update -dq --with-registry-auth s_db");
+    assert_eq!(inspect(&nodes, "s_db", ".PreviousSpec.Labels.release"), "second");
 
     let absent = format!("has no image \"{db}:typo\", and no node");
     write("typo", "third");

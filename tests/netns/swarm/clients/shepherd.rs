@@ -3,7 +3,6 @@
 use super::{APP, Site, USER, turn};
 
 #[test]
-#[ignore = "takes minutes: `cargo xtask test netns --long`"]
 fn shepherd_updates_a_service_only_when_its_tag_has_moved() {
     let _turn = turn();
     let site = Site::start(1);
@@ -22,6 +21,7 @@ fn shepherd_updates_a_service_only_when_its_tag_has_moved() {
         docker(&format!("service update app --detach=false --with-registry-auth --image={image}"));
         image_of("PreviousSpec") != image_of("Spec")
     };
+    assert!(!updates());
     site.release("v2");
     assert!(updates());
     let container = docker("ps -q");

@@ -9,11 +9,34 @@ use mesh_model::task::{Task, TaskSpec};
 use mesh_store::{Key, Tables, is_current};
 
 use crate::http::error::Error;
+use crate::types;
+
+/// Where the spec of an update comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The client has read it from the service, as `service update` does.
+    Service,
+    /// The client has made it anew, as `stack deploy` does.
+    File,
+}
+
+impl Origin {
+    /// The API returns a runtime with each spec, and no file has one.
+    pub(crate) fn of(sent: &types::ServiceSpec) -> Self {
+        if sent.task_template.runtime.is_empty() { Self::File } else { Self::Service }
+    }
+}
 
 /// Gives a service its new spec. If that changes nothing but the credentials, the previous spec stays, so that a repeated
 /// deployment can still be rolled back, and an update in progress goes on. A service with data also keeps it in place of one that has
 /// not worked, so that a rollback leads to a running task.
-pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, now: Timestamp) {
+///
+/// A service that is at rest and gets its own spec back has that as its previous one too, as in Swarm. Shepherd compares the two to learn
+/// whether a tag has moved.
+pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, origin: Origin, now: Timestamp) {
+    let is_confirmed = origin == Origin::Service
+        && spec.task.registry_auth == service.spec.task.registry_auth
+        && !is_updating(view, service);
     let would_run = |previous: &&ServiceSpec| previous.mode != ServiceMode::Replicated { replicas: 0 };
     let keeps_previous = service.spec.task.container.writes_shared_files()
         && service
@@ -23,14 +46,15 @@ pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, 
             .is_some_and(|previous| has_other_tasks(previous, &service.spec))
         && !has_worked(view, service, now);
     let before = std::mem::replace(&mut service.spec, spec);
-    if settings(&before) != settings(&service.spec) {
+    let is_changed = settings(&before) != settings(&service.spec);
+    if is_changed {
         // Swarm replaces the tasks for new ports, so clients wait for an update to complete. Here none may be outdated.
         let has_new_ports = before.endpoint != service.spec.endpoint && !service.spec.mode.is_job();
-        if !keeps_previous {
-            service.previous_spec_version = Some(service.spec_version);
-            service.previous_spec = Some(Box::new(before));
-        }
         service.update_status = has_new_ports.then(|| UpdateStatus::begun(now));
+    }
+    if (is_changed || is_confirmed) && !keeps_previous {
+        service.previous_spec_version = Some(service.spec_version);
+        service.previous_spec = Some(Box::new(before));
     }
     // Any update resumes a paused one, and clients would take the outcome of an earlier one for its own.
     service

@@ -250,6 +250,7 @@ pub(crate) async fn update(
         Some(other) => return Err(Error::bad(format!("unrecognized rollback option {other}"))),
     };
     let sent = spec.mode.replicated.as_ref().and_then(|mode| mode.replicas).filter(|_| !is_rollback);
+    let origin = previous_spec::Origin::of(&spec);
     let (mut spec, view) = (spec.with_defaults(), api.store()?.view());
     if !is_rollback {
         validate::spec(&spec)?;
@@ -279,7 +280,7 @@ pub(crate) async fn update(
             let mut service = if is_rollback {
                 roll_back(tx, before.clone(), now)?
             } else {
-                replace(tx, before.clone(), &spec, &auth, now)?
+                replace(tx, before.clone(), &spec, origin, &auth, now)?
             };
             autoscale::carry_count(&before, &mut service, now);
             service.trust_search();
@@ -310,6 +311,7 @@ fn replace(
     tx: &mut Tx,
     mut service: Service,
     spec: &types::ServiceSpec,
+    origin: previous_spec::Origin,
     auth: &auth::AuthChange,
     now: jiff::Timestamp,
 ) -> Result<Service, Error> {
@@ -333,7 +335,7 @@ fn replace(
         // Only a new spec is a new iteration. This one is not worth a rollback.
         service.spec.task.force_update = service.spec.task.force_update.wrapping_add(1);
     } else {
-        previous_spec::set_spec(tx, &mut service, spec, now);
+        previous_spec::set_spec(tx, &mut service, spec, origin, now);
     }
     conflicts::check_size(&service)?;
     Ok(service)
