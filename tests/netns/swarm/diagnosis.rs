@@ -155,6 +155,10 @@ fn a_proxy_is_told_which_of_its_addresses_is_wrong() {
     until_line(&nodes, "doctor", &["proxy could not resolve db", "shares no network with db"]);
     assert!(nodes.nodes[0].resolve(&proxy.path(), "dbx").unwrap_or_default().is_empty());
     until_line(&nodes, "doctor", &["proxy could not resolve dbx", "has that name"]);
+    let once = "--restart-condition none --network back --entrypoint nc";
+    docker(&nodes, &format!("service create -d -q --name brief {once} {IMAGE} cahce 80"));
+    nodes.until("it has ended", |nodes| Ok(docker(nodes, "service ps brief").contains("non-zero exit"))).unwrap();
+    until_line(&nodes, "doctor", &["brief could not resolve cahce"]);
     let deaf = task(&nodes, "deaf", 0, "--dns 127.0.0.9 ");
     assert!(nodes.nodes[0].resolve(&deaf.path(), "example.com").unwrap_or_default().is_empty());
     until_line(&nodes, "doctor", &["deaf could not resolve example.com", "no DNS server outside has answered"]);

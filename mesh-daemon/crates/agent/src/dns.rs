@@ -1,7 +1,7 @@
 //! Service discovery for local tasks: keeps the DNS zone in sync with the assignments, and runs a resolver in the
 //! network namespace of each attached task.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -32,6 +32,8 @@ use crate::task_network::TaskNetwork;
 
 /// Poll interval while the data path loads.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The ended tasks whose failed names are kept. A program often ends because of one.
+const MAX_ENDED: usize = 64;
 
 /// Why a task's resolver has no sockets.
 #[derive(Debug, thiserror::Error)]
@@ -59,6 +61,8 @@ pub(super) struct TaskDns {
     records: Records,
     networks: Networks,
     served: BTreeMap<TaskId, (CancellationToken, Arc<View>)>,
+    /// The failed names of ended tasks, by service or container, the latest first.
+    ended: VecDeque<(String, Arc<View>)>,
     servers: JoinSet<()>,
     socket_store: SocketStore,
     pins: Pins,
@@ -78,6 +82,7 @@ impl TaskDns {
             records: Records::new(),
             networks: Networks::new(),
             served: BTreeMap::new(),
+            ended: VecDeque::new(),
             servers: JoinSet::new(),
             socket_store: config.resolvers.clone(),
             pins: config.datapath.pins.clone(),
@@ -121,8 +126,14 @@ impl TaskDns {
         }
         let gone: Vec<_> = self.served.keys().filter(|task| !links.contains_key(task)).copied().collect();
         for task in gone {
-            if let Some((stop, _)) = self.served.remove(&task) {
+            if let Some((stop, view)) = self.served.remove(&task) {
                 stop.cancel();
+                let client = assignments.tasks.get(&task).and_then(|it| flow_name(assignments, &it.task));
+                if let Some((client, remains)) = client.zip(view.remains()) {
+                    self.ended.retain(|(other, _)| *other != client);
+                    self.ended.truncate(MAX_ENDED - 1);
+                    self.ended.push_front((client, Arc::new(remains)));
+                }
             }
             self.socket_store.forget(task.to_u128());
         }
@@ -137,6 +148,9 @@ impl TaskDns {
                 continue;
             };
             views.entry(client).or_default().push(Arc::clone(view));
+        }
+        for (client, remains) in &self.ended {
+            views.entry(client.clone()).or_default().push(Arc::clone(remains));
         }
         views
     }

@@ -121,6 +121,12 @@ impl View {
             .collect()
     }
 
+    /// A view that has only the failed names, for a task that has ended. None if there are none.
+    pub fn remains(&self) -> Option<Self> {
+        let unresolved = self.unresolved.lock().clone();
+        (!unresolved.is_empty()).then(|| Self { unresolved: Mutex::new(unresolved), ..Self::default() })
+    }
+
     /// Replaces the visible networks.
     pub fn set(&self, networks: Vec<NetworkKey>) {
         self.networks.store(Arc::new(networks));

@@ -18,7 +18,7 @@ pub(super) const RECENT_SECONDS: u64 = 60;
 /// Maximum number of concurrent requests to nodes.
 const MAX_IN_FLIGHT: usize = 64;
 /// How far back the nodes know when they have counted something.
-const MAX_SECONDS: u64 = 900;
+pub(super) const MAX_SECONDS: u64 = 900;
 
 /// Without `seconds`, all that the nodes remember.
 pub(crate) async fn list(State(api): State<Arc<ApiContext>>, params: Params) -> Result<Json<types::Flows>, Error> {

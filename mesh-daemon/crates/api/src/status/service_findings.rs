@@ -30,6 +30,8 @@ pub(super) const CHECK: &str = "service";
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
 /// So many recent ends in one slot are a crash loop.
 const CRASH_LOOP: usize = 3;
+/// A task that has run for so long works: it has left a crash loop, and an exit with 0 is the end of its work.
+const STEADY: SignedDuration = SignedDuration::from_mins(1);
 /// A task without an error may take so long to start.
 const START_TIMEOUT: SignedDuration = SignedDuration::from_mins(1);
 /// The scheduler's verdict on a new task counts after so long: its predecessor may have to make room.
@@ -140,10 +142,17 @@ impl Examined<'_> {
         self.service.spec.task.restart.delay.try_into().unwrap_or(SignedDuration::MAX)
     }
 
+    /// Whether it has run for [`STEADY`].
+    pub(super) fn is_steady(&self, task: &Task) -> bool {
+        self.now.duration_since(task.status.timestamp) >= STEADY
+    }
+
     /// Whether it has ended without being told to.
     fn has_crashed(&self, task: &Task) -> bool {
         let may_end = self.service.spec.mode.is_job() || task.is_last_attempt || task_count::is_periodic(self.service);
-        let is_early = task.status.state == TaskState::Complete && !may_end;
+        let lifetime = task.status.timestamp.duration_since(task.meta.created_at);
+        let is_brief = lifetime < STEADY.saturating_add(self.restart_delay());
+        let is_early = task.status.state == TaskState::Complete && is_brief && !may_end;
         is_early || matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
     }
 
@@ -262,17 +271,18 @@ impl Examined<'_> {
             None => self.slowness(self.starting().find(|task| self.age(task) > START_TIMEOUT)?),
         };
         let has_run = witness.is_none_or(|task| task.status.state != TaskState::Rejected);
-        let looping = if is_looping && has_run {
-            format!(", in a crash loop ({crashes} ends in 10 minutes)")
-        } else {
-            String::new()
+        let has_recovered = running >= expected && self.serving().all(|task| self.is_steady(task));
+        let looping = match (is_looping && has_run, has_recovered) {
+            (true, false) => format!(", in a crash loop ({crashes} ends in 10 minutes)"),
+            (true, true) => format!(" again for a minute or more, after {crashes} ends in 10 minutes"),
+            (false, _) => String::new(),
         };
         let is_delayed = self.restart_delay().as_secs() >= PERIODIC_DELAY_SECONDS.into()
             && self.all_tasks().any(|task| task.desired_state == TaskState::Ready && !task.status.state.is_terminal());
         let delay =
             if is_delayed { format!("; its restart delay is {:#}", self.restart_delay()) } else { String::new() };
         let found = format!("{}: {running}/{expected} tasks run{looping}; {cause}{delay}", self.name());
-        let level = if running == 0 || is_looping { Level::Broken } else { Level::Warning };
+        let level = if running == 0 || is_looping && !has_recovered { Level::Broken } else { Level::Warning };
         Some(Finding { level, ..Finding::warning(CHECK, found, fix) })
     }
 

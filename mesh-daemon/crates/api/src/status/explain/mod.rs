@@ -19,7 +19,7 @@ use mesh_model::service::Protocol;
 
 use mesh_store::Tables;
 
-use self::way::Way;
+use self::way::{UNKNOWN_NAME, Way};
 use super::listeners::{Entrance, ports};
 use super::party::Party;
 use super::service_findings::{Examined, inspect, listed, nodes_of};
@@ -39,9 +39,16 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
     let (from, to) = (params.get("from").unwrap_or_default(), params.get("to").unwrap_or_default());
     let port = params.get("port").map(parse_port).transpose()?;
     let source = source(&view, from)?;
+    let callers = source.as_ref().map(|it| (it.name().to_owned(), nodes_of(&view, it.tasks.iter())));
     let way = match Way::find(&view, source, to, port) {
         Ok(way) => way.for_client(&view, from.parse().ok()),
-        Err(dead_end) => return Ok(Json(vec![dead_end])),
+        Err(mut dead_end) => {
+            if let Some((name, nodes)) = callers.filter(|_| dead_end.found.starts_with(UNKNOWN_NAME)) {
+                let flows = flows::collect(&api, nodes, Some(flows::MAX_SECONDS)).await;
+                dead_end.level = level_of_unknown(&flows, &name, to, port).unwrap_or(dead_end.level);
+            }
+            return Ok(Json(vec![dead_end]));
+        }
     };
     let nodes = nodes_of(&view, way.tasks());
     // A client from outside comes in at any node.
@@ -72,6 +79,23 @@ fn source(view: &Tables, from: &str) -> Result<Option<Party>, Error> {
             names => Err(Error::bad(format!("the source needs its full name: {names}"))),
         }
     })
+}
+
+/// What the source has lately made of a name of no service: it has failed to resolve it, or it reaches a host outside at that port.
+fn level_of_unknown(flows: &types::Flows, source: &str, name: &str, port: Option<(Protocol, u16)>) -> Option<Level> {
+    let has_failed = |it: &types::Lookup| {
+        it.source == source && it.name.eq_ignore_ascii_case(name) && it.seconds_ago <= flows::RECENT_SECONDS
+    };
+    if flows.failed_lookups.iter().any(has_failed) {
+        return Some(Level::Broken);
+    }
+    let gets_out = |it: &types::Flow| {
+        it.source == source
+            && it.destination == OUTSIDE_NAME
+            && it.connections != 0
+            && port.is_none_or(|(_, port)| port == it.port)
+    };
+    flows.flows.iter().any(gets_out).then_some(Level::Warning)
 }
 
 fn parse_port(text: &str) -> Result<(Protocol, u16), Error> {
@@ -146,8 +170,9 @@ fn backend(examined: &Examined<'_>, destination: &Party) -> Vec<Finding> {
     });
     // `doctor` only warns of a service that is meant to have no task.
     let is_absent = status.running_tasks == 0 && !examined.service.is_asleep();
-    // An update that hangs leaves the old tasks to serve.
-    let most = if examined.stall().as_ref() == Some(&tasks) { Level::Warning } else { Level::Broken };
+    // An update that hangs leaves the old tasks to serve, and a crash loop those of other slots.
+    let is_served = examined.stall().as_ref() == Some(&tasks) || examined.serving().any(|it| examined.is_steady(it));
+    let most = if is_served { Level::Warning } else { Level::Broken };
     let tasks = Finding { level: if is_absent { Level::Broken } else { tasks.level.min(most) }, ..tasks };
     // The tasks that run still serve.
     let others = [examined.update(), examined.images()]

@@ -231,7 +231,7 @@ async fn a_name_is_resolved_as_the_source_does() {
         ("b_web etcd-2 80", Level::Broken, "no service has the name"),
         ("b_web zk-1 80", Level::Broken, "no task of zk runs with that host name"),
         ("b_web db.other 80", Level::Broken, "db.other resolves only in other, which b_web is not in"),
-        ("seeker mail 25", Level::Warning, "search domain"),
+        ("seeker mail 25", Level::Warning, "outside the swarm"),
         ("b_twin web 80", Level::Broken, "it calls itself and not b_web"),
         ("b_web db 80", Level::Ok, "the tasks of b_db"),
         ("b_web db. 80", Level::Ok, "the tasks of b_db"),
@@ -335,6 +335,24 @@ async fn power_cuts_are_no_crash_loop() {
         let mut swarm = Swarm::default();
         let mut ended = swarm.add("web", &["open"], &json!([])).task().clone();
         (ended.status.state, ended.status.err) = (TaskState::Failed, error.to_owned());
+        swarm.tasks.extend((1..=3).map(|id| Task { id: TaskId::from_u128(id), ..ended.clone() }));
+        swarm.check(&[("web web 80", level, text)]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_crash_loop_breaks_no_way_to_a_task_that_has_run_for_a_minute() {
+    for (state, slot, lifetime, level, text) in [
+        (TaskState::Failed, 1, 1, Level::Warning, "1/1 tasks run again for a minute or more, after 3 ends"),
+        (TaskState::Failed, 2, 1, Level::Warning, "1/2 tasks run, in a crash loop"),
+        (TaskState::Complete, 1, 1, Level::Warning, "exited with 0"),
+        (TaskState::Complete, 1, 70, Level::Ok, "1/1 tasks run"),
+    ] {
+        let mut swarm = Swarm { elapsed: std::time::Duration::from_secs(90), ..Swarm::default() };
+        let mut ended = swarm.add("web", &["open"], &json!([])).task().clone();
+        swarm.service().spec.mode = mesh_model::service::ServiceMode::Replicated { replicas: slot };
+        (ended.status.state, ended.slot) = (state, slot);
+        ended.status.timestamp = Timestamp::from_second(lifetime).unwrap();
         swarm.tasks.extend((1..=3).map(|id| Task { id: TaskId::from_u128(id), ..ended.clone() }));
         swarm.check(&[("web web 80", level, text)]).await;
     }
@@ -449,4 +467,16 @@ async fn a_periodic_service_is_healthy_between_runs_that_end_well() {
             |it: &Finding| expected.is_some_and(|(level, text)| it.level == level && it.found.contains(text));
         assert!(found.as_ref().map_or(expected.is_none(), is_expected), "{expected:?}: {found:?}");
     }
+}
+
+#[test]
+fn an_unknown_name_is_judged_by_what_its_caller_has_got() {
+    let flows = from_value(json!({
+        "Flows": [{"Source": "web", "Destination": "(outside)", "Protocol": "tcp", "Port": 445, "Connections": 3}],
+        "FailedLookups": [{"Source": "web", "Name": "nsa", "SecondsAgo": 2}],
+    }));
+    let flows = flows.unwrap();
+    let level = |source, name, port| level_of_unknown(&flows, source, name, Some((Protocol::Tcp, port)));
+    assert_eq!([level("web", "nas", 445), level("web", "nsa", 445)], [Some(Level::Warning), Some(Level::Broken)]);
+    assert_eq!([level("web", "nas", 80), level("db", "nas", 445)], [None, None]);
 }

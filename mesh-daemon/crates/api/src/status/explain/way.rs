@@ -21,6 +21,9 @@ use super::super::service_findings::{listed, nodes_of};
 use super::super::wrong_addresses;
 use super::bans;
 
+/// How the finding for a name of nobody begins.
+pub(super) const UNKNOWN_NAME: &str = "no service has the name or alias";
+
 pub(super) struct Way {
     /// None for a client outside the swarm.
     pub(super) source: Option<Party>,
@@ -316,11 +319,11 @@ fn unresolved(view: &Tables, source: Option<&Party>, name: &str) -> Finding {
         let found = format!("{name} resolves only in {network}, which {} is not in", source.name());
         return Finding::broken("network", found, format!("add {} to the network {network}", source.name()));
     }
-    let fix =
-        "see `meshctl service ls`; other names are resolved outside the swarm, short ones only by a search domain";
-    let finding = Finding::broken("dns", format!("no service has the name or alias {name:?}"), fix);
-    let searches = source.is_some_and(|it| !it.spec.container.dns.search.is_empty());
-    if name.starts_with("tasks.") || network.is_some() || last.is_none() && !searches {
+    let fix = "see `meshctl service ls`; other names are resolved outside the swarm, which is not checked";
+    let finding = Finding::broken("dns", format!("{UNKNOWN_NAME} {name:?}"), fix);
+    let has_own_dns =
+        source.map(|it| &it.spec.container.dns).is_some_and(|it| !it.search.is_empty() || !it.nameservers.is_empty());
+    if name.starts_with("tasks.") || network.is_some() || last.is_none() && !has_own_dns {
         return finding;
     }
     shut_in(source, name).unwrap_or(Finding { level: Level::Warning, ..finding })
