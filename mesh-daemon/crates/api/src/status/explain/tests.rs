@@ -23,7 +23,7 @@ struct Swarm {
     cluster: Option<Cluster>,
 }
 
-const NETWORKS: [&str; 4] = ["open", "closed", "other", "internal"];
+const NETWORKS: [&str; 5] = ["open", "closed", "other", "internal", "host"];
 
 fn network_id(name: &str) -> NetworkId {
     NetworkId::from_u128(10 + NETWORKS.iter().position(|it| *it == name).unwrap() as u128)
@@ -87,6 +87,9 @@ impl Swarm {
             let labels = if name == "closed" { json!({"mesh.allow-from": "good"}) } else { json!({}) };
             let spec = json!({"annotations": {"name": name, "labels": labels}, "internal": name == "internal"});
             let mut network = Network::new(network_id(name), from_value(spec).unwrap());
+            if name == "host" {
+                name.clone_into(&mut network.spec.driver);
+            }
             let subnet = json!([{"subnet": "10.0.0.0/24", "gateway": "10.0.0.1"}]);
             network.subnets = if name == "closed" { from_value(subnet).unwrap() } else { Vec::new() };
             store.update(|tx| tx.create(network.clone())).await.unwrap();
@@ -479,4 +482,19 @@ fn an_unknown_name_is_judged_by_what_its_caller_has_got() {
     let level = |source, name, port| level_of_unknown(&flows, source, name, Some((Protocol::Tcp, port)));
     assert_eq!([level("web", "nas", 445), level("web", "nsa", 445)], [Some(Level::Warning), Some(Level::Broken)]);
     assert_eq!([level("web", "nas", 80), level("db", "nas", 445)], [None, None]);
+}
+
+#[tokio::test]
+async fn a_program_in_the_hosts_network_needs_no_published_port() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    swarm.add("web", &["open"], &none).add("exporter", &["host"], &none).add("container:solo", &["host"], &none);
+    swarm.add("shy", &["host"], &none).listening("127.0.0.1:80");
+    let cases = [
+        ("outside exporter 80", Level::Warning, "not checked: the firewall of node2"),
+        ("203.0.113.7 solo 80", Level::Warning, "not checked: the firewall of node2"),
+        ("outside exporter 81", Level::Broken, "nothing listens on 81/tcp"),
+        ("outside shy 80", Level::Broken, "only at 127.0.0.1"),
+        ("web exporter 80", Level::Broken, "call the address of a node on which exporter runs"),
+    ];
+    swarm.check(&cases).await;
 }

@@ -203,6 +203,9 @@ impl Way {
 
     /// Through a network. `rivals` get the name too.
     fn by_name(mut self, view: &Tables, to: &str, rivals: Vec<String>) -> Self {
+        if self.destination.networks.iter().any(|it| it.is_host()) && self.source.is_none() {
+            return self.by_host(view);
+        }
         let (Some(source), destination) = (&self.source, &self.destination) else { return self.by_port(view, false) };
         let (from, name) = (source.name(), destination.name());
         let shared = source.networks.iter().filter(|it| !it.is_host() && destination.networks.contains(it));
@@ -220,6 +223,9 @@ impl Way {
                 return self.by_port(view, false);
             }
             let fix = match destination.networks.iter().find(|network| !network.is_host()) {
+                _ if destination.networks.iter().any(|it| it.is_host()) => {
+                    format!("call the address of a node on which {name} runs")
+                }
                 _ if source.networks.iter().any(|it| it.is_host()) => {
                     format!("publish a port of {name}, and call that at the address of a node")
                 }
@@ -247,6 +253,14 @@ impl Way {
             self.steps.push(Finding::warning("rule", found, fix));
         }
         self.enter(network.map(|it| it.id));
+        self
+    }
+
+    /// From outside to a program in the host's network, which needs no published port.
+    fn by_host(mut self, view: &Tables) -> Self {
+        let nodes = listed(nodes_of(view, self.destination.tasks.iter()).iter().map(|it| it.name().to_owned()));
+        let found = format!("not checked: the firewall of {nodes}, in whose network {} is", self.destination.name());
+        self.steps.extend((self.destination.running != 0).then(|| Finding::warning("network", found, "")));
         self
     }
 
