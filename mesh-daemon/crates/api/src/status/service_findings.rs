@@ -115,7 +115,7 @@ impl Examined<'_> {
         &self.service.spec.annotations.name
     }
 
-    fn all_tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
+    fn all_tasks(&self) -> impl Iterator<Item = &Arc<Task>> + Clone {
         self.all.iter()
     }
 
@@ -405,7 +405,10 @@ impl Examined<'_> {
 
     pub(super) fn update(&self) -> Option<Finding> {
         let status = self.service.update_status.as_ref()?;
-        let failed = self.all_tasks().filter(|task| self.has_crashed(task)).max_by_key(|task| task.status.timestamp);
+        // The failures of the former spec may be what the update mends.
+        let is_new = |task: &&Arc<Task>| status.state != UpdateState::Paused || task.spec == self.service.spec.task;
+        let new = self.all_tasks().filter(is_new);
+        let failed = new.clone().filter(|task| self.has_crashed(task)).max_by_key(|task| task.status.timestamp);
         let cause = failed.map(|task| format!("; {}", self.cause(task).0)).unwrap_or_default();
         let name = self.name();
         let what = match status.state {
@@ -419,6 +422,14 @@ impl Examined<'_> {
                     format!("{name}: its update was rolled back{cause}"),
                     "deploy a corrected spec",
                 ));
+            }
+            UpdateState::Paused if failed.is_none() && new.clone().any(|it| it.status.state == TaskState::Complete) => {
+                let found =
+                    format!("{name}: its update is paused, since a new task has exited with 0 within the monitor time");
+                let fix = format!(
+                    "if it is meant to end, run `meshctl service update --update-failure-action continue {name}`"
+                );
+                return Some(Finding::warning(CHECK, found, fix));
             }
             UpdateState::Paused => "update",
             UpdateState::RollbackPaused => "rollback",
