@@ -58,6 +58,8 @@ pub(crate) fn cargo_for_bpf(verb: &str, args: &[&str]) -> Command {
         .arg("--target-dir")
         .arg(folder())
         .envs(CODEGEN.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('=')))
+        // Build scripts have it, and aya's own are run again when it differs.
+        .env("HOST", format!("{ARCH}-unknown-linux-gnu"))
         // build-std is unstable; the pinned stable compiler takes it with this leave.
         .env("RUSTC_BOOTSTRAP", "1")
         .env(

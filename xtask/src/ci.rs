@@ -1,14 +1,14 @@
-//! What continuous integration runs, in the order of what fails cheapest. Every static check runs even if one before it
-//! failed, so that one run shows all failures.
+//! What continuous integration runs. Every static check runs even if another one fails, so that one run shows all failures.
 
 use crate::build_ebpf::{self, cargo_for_bpf};
 use crate::reference::Gen;
 use crate::steps::Step;
 use crate::tidy::Tidy;
 use crate::{command, host, setup, test};
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use clap::Args;
 
+use std::thread;
 use std::time::Instant;
 
 /// Arguments of `cargo xtask ci`.
@@ -22,19 +22,17 @@ pub(crate) struct Ci {
 /// A check and its name in the summary.
 type Check = (&'static str, fn() -> Result<()>);
 
-const STATIC: &[Check] = &[
+/// Each keeps one core busy at most, so they run beside [`BUILD`].
+const SMALL: &[Check] = &[
     ("format", format),
     ("tidy", || Tidy {}.run()),
     ("kernel programs", || build_ebpf::build().map(drop)),
     ("clippy (bpf)", clippy_bpf),
     ("reference pages", || Gen { check: true }.run()),
     ("dependencies", dependencies),
-    ("compiler, clippy, rustdoc", || host::build_without_warnings(&["--all-targets"])),
-    // The benchmark stands behind a feature, since nothing but it needs the reference programs.
-    ("the same for the benchmark", || {
-        host::build_without_warnings(&["--features", "mesh-tests/bench", "--bin", "mesh-bench"])
-    }),
 ];
+
+const BUILD: Check = ("compiler, clippy, rustdoc", || host::build_without_warnings(&["--all-targets"]));
 
 /// Lints that the style guide requires for the eBPF programs and that are not errors by default.
 const DENIED: [&str; 4] = ["-D", "warnings", "-D", "clippy::too_many_lines"];
@@ -42,42 +40,44 @@ const DENIED: [&str; 4] = ["-D", "warnings", "-D", "clippy::too_many_lines"];
 impl Ci {
     pub(crate) fn run(self) -> Result<()> {
         setup::ensure(setup::Purpose::All)?;
-        let (mut failed, mut steps) = (Vec::new(), Vec::new());
-        for (name, check) in STATIC {
-            let start = Instant::now();
-            if !passes(name, *check) {
-                failed.push(*name);
-            }
-            steps.push(Step::since(start, format!("check {name}")));
-        }
+        let (build, small) = thread::scope(|scope| {
+            let small = scope.spawn(|| Vec::from_iter(SMALL.iter().map(run)));
+            (run(&BUILD), small.join())
+        });
+        let mut results = small.map_err(|_| anyhow!("the thread of the small checks panicked"))?;
+        results.push(build);
+        let failed = Vec::from_iter(results.iter().filter(|(_, passed)| !passed).map(|(step, _)| step.name.clone()));
+        let steps = results.into_iter().map(|(step, _)| step).collect();
         // The tests run all the same: their summary is the last thing a reader wants to see.
         let tested = if self.static_only { Ok(()) } else { test::all(steps) };
         if !failed.is_empty() {
-            bail!("static checks failed: {}", failed.join(", "));
+            bail!("failed: {}", failed.join(", "));
         }
         tested
     }
 }
 
-fn passes(name: &str, check: fn() -> Result<()>) -> bool {
-    println!("\ncheck {name}");
+/// Returns the duration of a check, and whether it passed.
+fn run((name, check): &Check) -> (Step, bool) {
     let start = Instant::now();
     let result = check();
-    let seconds = start.elapsed().as_secs_f64();
+    let step = Step::since(start, format!("check {name}"));
+    let seconds = step.took.as_secs_f64();
     match &result {
         Ok(()) => println!("check {name}: ok, {seconds:.1} s"),
         Err(error) => println!("check {name}: FAILED, {seconds:.1} s: {error:#}"),
     }
-    result.is_ok()
+    (step, result.is_ok())
 }
 
 fn format() -> Result<()> {
     command::run(command::cargo().args(["fmt", "--all", "--check"]))
 }
 
-/// Compiles them once more, by clippy: `cargo clippy` would check `core` first, which takes longer than all the rest.
+/// Compiles them once more, by clippy and without an object: `cargo clippy` would check `core` first, which takes longer than all the rest.
 fn clippy_bpf() -> Result<()> {
-    let mut cargo = cargo_for_bpf("build", &["--bins", "--quiet"]);
+    let mut cargo = cargo_for_bpf("rustc", &["--bins", "--quiet"]);
+    cargo.args(["--", "-Zno-codegen"]);
     cargo.env("CLIPPY_ARGS", DENIED.map(|lint| format!("{lint}__CLIPPY_HACKERY__")).concat());
     command::run(cargo.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver"))
 }

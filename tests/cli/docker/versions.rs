@@ -20,6 +20,7 @@ fn check(program: &Path, own: &[&str]) {
 }
 
 #[test]
+#[ignore = "takes most of a minute: `cargo xtask test cli --long`"]
 fn each_recorded_command_ends_alike_with_the_cli_of_debian() {
     // It knows neither `stack deploy --detach` nor the version of that Compose file.
     check("/usr/bin/docker".as_ref(), &["stack-deploy-full", "stack-deploy-full-again"]);

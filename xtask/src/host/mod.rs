@@ -13,7 +13,7 @@ const LINTS: [&str; 2] = ["-Wclippy::too_many_lines", "--cap-lints=warn"];
 /// `cargo VERB`, for every crate of the host.
 pub(crate) fn cargo(verb: &str) -> Command {
     let mut cargo = command::cargo();
-    cargo.args([verb, "--workspace", "--exclude", "mesh-ebpf"]);
+    cargo.args([verb, "--workspace", "--exclude", "mesh-ebpf", "--features", "mesh-tests/bench"]);
     // Clippy's own separator.
     cargo.env("CLIPPY_ARGS", LINTS.map(|lint| format!("{lint}__CLIPPY_HACKERY__")).concat());
     cargo.env("RUSTC_WORKSPACE_WRAPPER", workspace::root().join("xtask/src/host/rustc.sh"));

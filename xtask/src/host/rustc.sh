@@ -2,15 +2,19 @@
 # cargo calls it in place of rustc for the crates of this workspace: `rustc.sh RUSTC ARGUMENT..`. clippy lints what it
 # compiles, and rustdoc reads it, so that neither needs the crates below compiled once more for itself.
 
+# Questions that cargo has are about no crate.
+[ "$CARGO_PRIMARY_PACKAGE" ] || exec "$@"
+
 # A crate is linted once, as its tests have it: with all that it has otherwise. The benchmark has none.
 case " $* " in
-*' --test '* | *' build_script_build '* | *' mesh_bench '*) "${1%rustc}clippy-driver" "$@" || exit ;;
-*) "$@" || exit ;;
+*' --test '* | *' build_script_build '* | *' mesh_bench '*) driver=${1%rustc}clippy-driver ;;
+*) driver= ;;
 esac
+# The checks of the standard library's unsafe preconditions are a sixth of the time to compile. The option is not stable yet.
+RUSTC_BOOTSTRAP=1 ${driver:+"$driver"} "$@" -Zub-checks=no -Zallow-features= || exit
 
-# Tests and build scripts are documented nowhere, and questions that cargo has are about no crate.
+# Tests and build scripts are documented nowhere.
 case " $* " in *' --test '* | *' build_script_build '*) exit ;; esac
-[ "$CARGO_PRIMARY_PACKAGE" ] || exit 0
 
 rustdoc=${1%rustc}rustdoc
 shift

@@ -1,6 +1,6 @@
 //! The layers of tests, the cheapest first, and how cargo is asked for each.
 
-use super::scope::{SELECTED, Scope};
+use super::scope::{SELECTED, Scope, UNSELECTED};
 use crate::kernel::{GENERIC_KERNELS, KERNELS};
 use crate::{host, workspace};
 use clap::ValueEnum;
@@ -137,7 +137,9 @@ impl Layer {
             // They mostly wait: for packets, for daemons, for clusters to notice.
             Self::Netns => {
                 let mut cargo = test(&["env", "RUST_TEST_THREADS=4"], self.targets(), passed);
-                cargo.args(if scope == Scope::Selection { SELECTED } else { &[] });
+                if scope == Scope::Selection {
+                    cargo.args(SELECTED).args(["--skip", UNSELECTED]);
+                }
                 vec![cargo]
             }
             Self::Kernels => {
@@ -231,7 +233,7 @@ mod tests {
         let commands = Layer::Netns.commands(&["decap".to_owned()], Scope::Whole);
         let shown: Vec<_> = commands.iter().map(command::shell_line).collect();
         let [shown] = &shown[..] else { panic!("{shown:?}") };
-        assert!(shown.starts_with("cargo test --workspace --exclude mesh-ebpf --config "), "{shown}");
+        assert!(shown.starts_with("cargo test --workspace --exclude mesh-ebpf "), "{shown}");
         assert!(shown.ends_with(" --test netns --no-fail-fast -- -Zunstable-options --report-time decap"), "{shown}");
     }
 

@@ -26,7 +26,6 @@ pub(super) const SELECTED: &[&str] = &[
     "swarm::released::",
     "a_stack_lives_on_the_embedded_runtime",
     "updates_of_both_orders_scaling_and_draining",
-    "nodes_join_change_their_role",
     "daemons_end_crash_and_hang",
     "a_swarm_is_begun_again_from_its_backup",
     "a_slot_stays_with_its_data",
@@ -35,9 +34,13 @@ pub(super) const SELECTED: &[&str] = &[
     "a_label_closes_every_way_to_a_service",
     "a_proxy_is_told_which_of_its_addresses",
     "a_failed_migration_stays_failed",
+    "shepherd_updates_a_service_only_when",
     "a_locked_manager_waits_for_its_key",
     "a_container_run_by_hand_is_in_an_attachable_network",
 ];
+
+/// Tests with a Docker Engine on each node, whose names have a selected part too.
+pub(super) const UNSELECTED: &str = "docker_runtime::";
 
 #[test]
 fn every_selected_test_exists() {
