@@ -406,7 +406,8 @@ impl Examined<'_> {
     pub(super) fn update(&self) -> Option<Finding> {
         let status = self.service.update_status.as_ref()?;
         // The failures of the former spec may be what the update mends.
-        let is_new = |task: &&Arc<Task>| status.state != UpdateState::Paused || task.spec == self.service.spec.task;
+        let is_paused = matches!(status.state, UpdateState::Paused | UpdateState::RollbackPaused);
+        let is_new = |task: &&Arc<Task>| !is_paused || task.spec == self.service.spec.task;
         let new = self.all_tasks().filter(is_new);
         let failed = new.clone().filter(|task| self.has_crashed(task)).max_by_key(|task| task.status.timestamp);
         let cause = failed.map(|task| format!("; {}", self.cause(task).0)).unwrap_or_default();
@@ -423,14 +424,6 @@ impl Examined<'_> {
                     "deploy a corrected spec",
                 ));
             }
-            UpdateState::Paused if failed.is_none() && new.clone().any(|it| it.status.state == TaskState::Complete) => {
-                let found =
-                    format!("{name}: its update is paused, since a new task has exited with 0 within the monitor time");
-                let fix = format!(
-                    "if it is meant to end, run `meshctl service update --update-failure-action continue {name}`"
-                );
-                return Some(Finding::warning(CHECK, found, fix));
-            }
             UpdateState::Paused => "update",
             UpdateState::RollbackPaused => "rollback",
             UpdateState::Updating | UpdateState::RollbackStarted => {
@@ -439,7 +432,19 @@ impl Examined<'_> {
             }
             UpdateState::Completed | UpdateState::RollbackCompleted => return None,
         };
-        let fix = format!("deploy a corrected spec, or run `meshctl service rollback {name}`");
+        if failed.is_none() && new.clone().any(|it| it.status.state == TaskState::Complete) {
+            let found =
+                format!("{name}: its {what} is paused, since a new task has exited with 0 within the monitor time");
+            let command = format!("meshctl service update -d --force --update-failure-action continue {name}");
+            return Some(Finding::warning(CHECK, found, format!("if it is meant to end, run `{command}`")));
+        }
+        // Another rollback would lead to the spec that has failed first.
+        let back = if status.state == UpdateState::Paused {
+            format!(", or run `meshctl service rollback {name}`")
+        } else {
+            String::new()
+        };
+        let fix = format!("deploy a corrected spec{back}");
         Some(Finding::broken(CHECK, format!("{name}: its {what} is paused{cause}"), fix))
     }
 

@@ -504,16 +504,17 @@ async fn the_update_of_a_periodic_service_is_not_paused_for_a_failure_that_it_ha
     let mut swarm = Swarm::default();
     let service = swarm.add("backup", &["open"], &json!([])).service();
     service.spec.task.restart.delay = std::time::Duration::from_secs(60);
-    service.update_status =
-        Some(UpdateStatus { state: UpdateState::Paused, ..UpdateStatus::begun(Timestamp::UNIX_EPOCH) });
     let spec = service.spec.task.clone();
     swarm.task().status.state = TaskState::Failed;
     let mut new = Task { id: TaskId::from_u128(999), spec, ..swarm.task().clone() };
     new.status.state = TaskState::Complete;
     swarm.tasks.push(new);
-    let view = swarm.store().await.view();
-    let Party { service, tasks, .. } = &Party::find(&view, "backup").unwrap();
-    let (inspections, now) = (&swarm.inspections, Timestamp::UNIX_EPOCH);
-    let found = Examined { view: &view, service, all: tasks, inspections, now }.update().unwrap();
-    assert!(found.level == Level::Warning && found.fix.contains("--update-failure-action continue"), "{found:?}");
+    for state in [UpdateState::Paused, UpdateState::RollbackPaused] {
+        swarm.service().update_status = Some(UpdateStatus { state, ..UpdateStatus::begun(Timestamp::UNIX_EPOCH) });
+        let view = swarm.store().await.view();
+        let Party { service, tasks, .. } = &Party::find(&view, "backup").unwrap();
+        let (inspections, now) = (&swarm.inspections, Timestamp::UNIX_EPOCH);
+        let found = Examined { view: &view, service, all: tasks, inspections, now }.update().unwrap();
+        assert!(found.level == Level::Warning && found.fix.contains("--update-failure-action continue"), "{found:?}");
+    }
 }

@@ -259,7 +259,10 @@ impl Way {
     /// From outside to a program in the host's network, which needs no published port.
     fn by_host(mut self, view: &Tables) -> Self {
         let nodes = listed(nodes_of(view, self.destination.tasks.iter()).iter().map(|it| it.name().to_owned()));
-        let found = format!("not checked: the firewall of {nodes}, in whose network {} is", self.destination.name());
+        let found = format!(
+            "not checked: the firewall of {nodes}, and which sockets there are those of {}",
+            self.destination.name()
+        );
         self.steps.extend((self.destination.running != 0).then(|| Finding::warning("network", found, "")));
         self
     }
