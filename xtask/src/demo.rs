@@ -27,6 +27,8 @@ impl Demo {
         setup::ensure(setup::Purpose::Demo)?;
         println!("building the demo (takes minutes the first time)");
         let mut build = command::cargo();
+        // Line tables and the cache for incremental builds cost a first build time that it does not get back.
+        build.env("CARGO_INCREMENTAL", "0").env("CARGO_PROFILE_DEV_DEBUG", "0");
         build.args(["build", "-p", "mesh-daemon", "-p", "mesh-tests"]);
         build.args(["meshd", "meshctl", "whoami", "demo"].iter().flat_map(|program| ["--bin", program]));
         command::run(&mut build)?;
