@@ -15,6 +15,11 @@ pub const MAX_SERVICE_RULES: usize = 256;
 /// The service labels that list the destinations which its tasks are banned from, and the exceptions.
 pub const EGRESS_LABELS: [&str; 2] = ["mesh.egress.ban", "mesh.egress.admit"];
 
+/// The addresses and subnets in the value of a label. The API has refused any other item.
+pub fn subnets(list: &str) -> impl Iterator<Item = Cidr> {
+    list.split(',').filter_map(|part| Cidr::or_host(part.trim()))
+}
+
 /// What rules are about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {

@@ -31,9 +31,8 @@ pub(super) fn of_services(assignments: &Assignments, links: &BTreeMap<TaskId, Ta
             by_labels.entry(lists).or_default().extend(linked.names.iter().cloned());
         }
     }
-    let subnets = |list: Option<&String>| {
-        list.into_iter().flat_map(|list| list.split(',')).filter_map(|part| Subnet::or_host(part.trim())).collect()
-    };
+    let subnets =
+        |list: Option<&String>| list.into_iter().flat_map(|list| mesh_model::firewall::subnets(list)).collect();
     let rules = |([ban, admit], links): ([_; 2], _)| EgressRules {
         links: Some(links),
         ban: subnets(ban),

@@ -452,12 +452,15 @@ fn port(port: &service::Port, labels: Option<&Labels>) -> Option<Port> {
     // Fast path: most services have no port labels, and some have ten thousand ports.
     let labels = labels.filter(|labels| service::has_port_labels(labels));
     let label = |what| labels?.get(&service::port_label(port.published_port, what));
-    let parts = |what| label(what).into_iter().flat_map(|text| text.split(',')).map(str::trim);
-    let subnets = |what| parts(what).filter_map(Subnet::or_host).collect::<Vec<_>>();
+    let subnets = |what| Vec::from_iter(label(what).into_iter().flat_map(|list| mesh_model::firewall::subnets(list)));
     let (mut allow, deny) = (subnets("allow"), subnets("deny"));
     // The API rejects a prefix that is both allowed and denied. Here it would invalidate the whole desired state.
     allow.retain(|allowed| deny.iter().all(|denied| denied.to_prefix() != allowed.to_prefix()));
-    let bind = parts("bind").map(|part| Bind::from(part.to_owned())).collect();
+    let bind = label("bind")
+        .into_iter()
+        .flat_map(|list| list.split(','))
+        .map(|part| Bind::from(part.trim().to_owned()))
+        .collect();
     Some(Port { allow, deny, bind, ..Port::new(protocol, port.published_port, port.target_port) })
 }
 
