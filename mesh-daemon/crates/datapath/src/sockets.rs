@@ -5,6 +5,7 @@ use std::fs;
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
 
 use netlink_packet_core::NLM_F_DUMP;
 use netlink_packet_sock_diag::inet::nlas::Nla;
@@ -149,16 +150,29 @@ fn address_of(text: &str) -> Option<IpAddr> {
 
 /// Name and number of the process that has a socket.
 pub fn process_of(inode: u64) -> Option<String> {
-    let link = format!("socket:[{inode}]");
-    let has = |process: &fs::DirEntry| {
-        let descriptors = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
-        let mut links = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
-        links.any(|target| target.as_os_str() == link.as_str())
-    };
+    let process = processes().find(|process| sockets_of(process).any(|own| own == inode))?;
+    let name = fs::read_to_string(process.join("comm")).ok()?;
+    Some(format!("{} (process {})", name.trim(), process.file_name()?.to_string_lossy()))
+}
+
+/// The inodes of the sockets that the processes in the cgroup of this one have, or in a cgroup below.
+#[must_use]
+pub fn of_cgroup(pid: u32) -> Option<BTreeSet<u64>> {
+    let cgroup = |process: &Path| Some(PathBuf::from(fs::read_to_string(process.join("cgroup")).ok()?.lines().next()?));
+    let own = cgroup(Path::new(&format!("/proc/{pid}")))?;
+    let members = processes().filter(|process| cgroup(process).is_some_and(|it| it.starts_with(&own)));
+    Some(members.flat_map(|process| sockets_of(&process)).collect())
+}
+
+fn processes() -> impl Iterator<Item = PathBuf> {
     // `self` and `thread-self` are links.
-    let process = fs::read_dir("/proc").ok()?.flatten().filter(|entry| !entry.path().is_symlink()).find(has)?;
-    let name = fs::read_to_string(process.path().join("comm")).ok()?;
-    Some(format!("{} (process {})", name.trim(), process.file_name().to_string_lossy()))
+    fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path()).filter(|path| !path.is_symlink())
+}
+
+fn sockets_of(process: &Path) -> impl Iterator<Item = u64> + use<> {
+    fs::read_dir(process.join("fd")).into_iter().flatten().flatten().filter_map(|descriptor| {
+        fs::read_link(descriptor.path()).ok()?.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+    })
 }
 
 #[cfg(test)]

@@ -58,8 +58,15 @@ fn look_into(containers: Vec<Status>, oom_kills: &BTreeMap<String, u64>) -> Insp
     all.into_iter().map(|(_, task, inspection)| (task, inspection)).collect()
 }
 
+/// In the host's network, only the sockets of the task's own processes.
 fn sockets_of(pid: u32) -> Option<Vec<Listening>> {
-    netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), sockets::listening).ok()
+    let namespace = format!("/proc/{pid}/ns/net");
+    let mut all = netns::enter(Path::new(&namespace), sockets::listening).ok()?;
+    if std::fs::read_link(namespace).ok()? == std::fs::read_link("/proc/thread-self/ns/net").ok()? {
+        let own = sockets::of_cgroup(pid)?;
+        all.retain(|socket| own.contains(&socket.inode));
+    }
+    Some(all)
 }
 
 /// `ipOutNoRoutes` of RFC 1213. The file begins with the names of the IP counters, and has their values below.
