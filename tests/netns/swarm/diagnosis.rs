@@ -185,6 +185,21 @@ fn calls_out_of_an_internal_network_and_to_a_shared_alias_are_named() {
 }
 
 #[test]
+fn a_task_in_the_hosts_network_has_only_its_own_sockets_and_a_backup_may_end() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    docker(&nodes, &format!("service create -d --name exporter --network host {IMAGE}"));
+    until_line(&nodes, "explain outside exporter:2377", &["nothing listens on 2377/tcp in exporter.1"]);
+    assert!(until_line(&nodes, "explain outside node1:7000", &["where exporter is in the host's network"]));
+
+    let create = format!("service create -q --name backup --restart-delay 1h --entrypoint sh {IMAGE} -c true");
+    for line in [create.as_str(), "service update -q --env-add A=1 backup", "doctor"] {
+        let (said, has_passed) = meshctl(&nodes, line);
+        assert!(has_passed, "{line}: {said}");
+    }
+}
+
+#[test]
 fn a_node_answers_more_questions_than_it_has_streams() {
     let _turn = turn();
     let nodes = swarm(2, 1);

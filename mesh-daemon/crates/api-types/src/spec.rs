@@ -216,6 +216,18 @@ wire! {
 }
 
 impl ServiceSpec {
+    /// As [`mesh_model::service::ServiceSpec::is_periodic`], for clients.
+    #[must_use]
+    pub fn is_periodic(&self) -> bool {
+        let Some(restart) = &self.task_template.restart_policy else { return false };
+        let delay = restart.delay.and_then(|nanos| nanos.try_into().ok()).map(std::time::Duration::from_nanos);
+        matches!(restart.condition.as_str(), "" | "any")
+            && delay >= Some(mesh_model::service::PERIODIC_DELAY)
+            && self.endpoint_spec.as_ref().is_none_or(|it| it.ports.is_empty())
+            && self.mode.replicated_job.is_none()
+            && self.mode.global_job.is_none()
+    }
+
     /// Takes the mounts and ulimits of the deployed spec if only their order differs. The docker CLI sorts both in every update, which
     /// would replace the tasks.
     pub fn keep_order_of(&mut self, deployed: &Self) {
@@ -236,9 +248,6 @@ impl ServiceSpec {
         }
     }
 }
-
-/// A service without published ports that always restarts after at least so many seconds is periodic: its program is meant to end.
-pub const PERIODIC_DELAY_SECONDS: u32 = 60;
 
 impl Mount {
     /// Its type. Swarm takes a mount without one for a bind mount; existing services have volumes without one.

@@ -14,7 +14,7 @@ use super::history::{Move, Rollout};
 use super::home_record::{Home, Restored};
 use super::id::ServiceId;
 use super::meta::{Annotations, Labels, Meta, Version};
-use super::task::{NetworkAttachmentSpec, TaskSpec};
+use super::task::{NetworkAttachmentSpec, RestartCondition, TaskSpec};
 
 /// The label with the name of the stack that an object belongs to.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
@@ -32,6 +32,9 @@ pub const AFFINITY_LABEL: &str = "mesh.affinity-seconds";
 
 /// Service label that limits the new flows per second and node.
 pub const NEW_FLOWS_LABEL: &str = "mesh.new-flows-per-second";
+
+/// The shortest restart delay of a [periodic](ServiceSpec::is_periodic) service.
+pub const PERIODIC_DELAY: Duration = Duration::from_mins(1);
 
 /// Service label that selects the return path of replies.
 pub const RETURN_LABEL: &str = "mesh.return-path";
@@ -83,6 +86,16 @@ impl ServiceSpec {
     #[must_use]
     pub fn networks(&self) -> &[NetworkAttachmentSpec] {
         if self.task.networks.is_empty() { &self.networks } else { &self.task.networks }
+    }
+
+    /// Whether a long restart delay makes it run from time to time, as a backup does. Its program is meant to end.
+    #[must_use]
+    pub fn is_periodic(&self) -> bool {
+        let restart = &self.task.restart;
+        restart.condition == RestartCondition::Any
+            && restart.delay >= PERIODIC_DELAY
+            && self.endpoint.ports.is_empty()
+            && !self.mode.is_job()
     }
 
     /// Its policy, if it is autoscaled.

@@ -255,3 +255,22 @@ mod tests {
         assert!(super::super::service(&service).spec.endpoint_spec == sent.endpoint_spec);
     }
 }
+
+#[test]
+fn clients_and_managers_agree_on_what_is_periodic() {
+    use serde_json::json;
+    let minute = 60_000_000_000_i64;
+    for (restart, mode, ports, expected) in [
+        (json!({"Delay": minute}), "Replicated", json!([]), true),
+        (json!({"Delay": minute, "Condition": "any"}), "Global", json!([]), true),
+        (json!({"Delay": minute - 1}), "Replicated", json!([]), false),
+        (json!({"Delay": minute, "Condition": "on-failure"}), "Replicated", json!([]), false),
+        (json!({"Delay": minute}), "ReplicatedJob", json!([]), false),
+        (json!({"Delay": minute}), "Replicated", json!([{"TargetPort": 80}]), false),
+    ] {
+        let template = json!({"RestartPolicy": restart, "ContainerSpec": {"Image": "backup"}});
+        let spec = json!({"TaskTemplate": template, "Mode": {mode: {}}, "EndpointSpec": {"Ports": ports}});
+        let spec: types::ServiceSpec = serde_json::from_value(spec).unwrap();
+        assert_eq!([spec.is_periodic(), service_spec(&spec).unwrap().is_periodic()], [expected; 2], "{spec:?}");
+    }
+}

@@ -1,25 +1,31 @@
 //! The calls that have failed at a rule, at a task or for lack of a route, for `doctor` and `explain`.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
+use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_base::finding::Finding;
 use mesh_model::firewall::EGRESS_LABELS;
-use mesh_model::service::{Protocol, STACK_LABEL, Service};
+use mesh_model::inspection::FIRST_EPHEMERAL_PORT;
+use mesh_model::service::{NEW_FLOWS_LABEL, Protocol, STACK_LABEL, Service};
+use mesh_store::Tables;
 
 use super::listeners::Entrance;
 use super::party::Party;
-use super::service_findings::{CHECK, Examined, MAX_LISTED, capped, listed};
+use super::service_findings::{CHECK, Examined, MAX_LISTED, capped, listed, nodes_of};
 use crate::types;
 
 /// So many calls without a route mean nothing: programs find their own address by one.
 const ROUTE_PROBES: u64 = 4;
+/// The wrong ports of one service that are named.
+const MAX_WRONG_PORTS: usize = 3;
 /// Where the drops are that have no finding.
 const SEE_DROPS: &str = "see `meshctl flows --drops`";
 
 /// The tasks that a rule has just refused. One finding for each destination, so that one busy source hides no other.
-pub(super) fn denials(flows: &[types::Flow]) -> Vec<Finding> {
+pub(super) fn denials(view: &Tables, flows: &[types::Flow]) -> Vec<Finding> {
     let mut denied = BTreeMap::<_, Vec<_>>::new();
     for flow in flows.iter().filter(|flow| flow.drops.contains_key("NotAllowed")) {
         denied.entry(&flow.destination).or_default().push(flow);
@@ -28,11 +34,42 @@ pub(super) fn denials(flows: &[types::Flow]) -> Vec<Finding> {
         let (first, sources) = (flows.first()?, listed(flows.iter().map(|it| it.source.clone())));
         let ports = listed(flows.iter().map(|it| it.port_text()));
         let found = format!("{to} has refused {sources} at {ports} in the last minute");
-        let port = if first.port == 0 { String::new() } else { format!(":{}", first.port_text()) };
-        let fix = format!("if one should get in, see `meshctl explain {} {to}{port}`", first.source);
-        Some(Finding::warning("rule", found, if first.source.starts_with('(') { String::new() } else { fix }))
+        Some(Finding::warning("rule", found, format!("if one should get in, {}", denial_advice(view, first))))
     };
     capped(denied.into_iter().filter_map(finding), MAX_LISTED, SEE_DROPS)
+}
+
+/// The question that follows a denied flow on its way. A container may be gone.
+fn denial_advice(view: &Tables, flow: &types::Flow) -> String {
+    let (Ok(_), Ok(destination)) = (Party::find(view, &flow.source), Party::find(view, &flow.destination)) else {
+        return format!("add it to the label {ALLOW_LABEL}");
+    };
+    let published = destination.published();
+    let is_published = published.iter().any(|it| it.published_port == flow.port)
+        && published.iter().all(|it| it.target_port != flow.port);
+    let node = nodes_of(view, destination.tasks.iter()).iter().find_map(|node| node.vteps.first().copied());
+    let to = match node.filter(|_| is_published) {
+        Some(address) => format!("{}/{}", SocketAddr::new(address, flow.port), flow.protocol),
+        None if flow.port == 0 => flow.destination.clone(),
+        None => format!("{}:{}", flow.destination, flow.port_text()),
+    };
+    format!("see `meshctl explain {} {to}`", flow.source)
+}
+
+/// The connections that a service's rate limit has just dropped.
+pub(super) fn rate_limits(flows: &[types::Flow]) -> Vec<Finding> {
+    let finding = |flow: &types::Flow| {
+        let (from, to, port) = (&flow.source, &flow.destination, flow.port_text());
+        let found = || format!("a rate limit has dropped connections from {from} to {to} at {port} in the last minute");
+        rate_advice(flow).map(|fix| Finding::warning("rule", found(), fix))
+    };
+    capped(flows.iter().filter_map(finding), MAX_LISTED, SEE_DROPS)
+}
+
+pub(super) fn rate_advice(flow: &types::Flow) -> Option<String> {
+    flow.drops
+        .contains_key("OverBudget")
+        .then(|| format!("if they should get in, raise the service's label {NEW_FLOWS_LABEL}"))
 }
 
 /// The tasks that a rule for egress has just stopped.
@@ -58,12 +95,14 @@ fn protocol(flow: &types::Flow) -> Option<Protocol> {
 }
 
 impl Examined<'_> {
-    /// A port that is no target of a published one, at which a task has just refused another and still does not listen. `flows` lead to this service.
-    pub(super) fn refusal(&self, flows: &[&types::Flow]) -> Option<Finding> {
+    /// The ports that are no target of a published one, at which a task has just refused another and still does not listen. `flows` lead to this service.
+    pub(super) fn refusals(&self, flows: &[&types::Flow]) -> Vec<Finding> {
         let published = || self.service.endpoint.iter().flat_map(|it| &it.ports);
         let of_flow = |flow: &&types::Flow| {
             let protocol = protocol(flow)?;
-            if published().any(|it| it.protocol == protocol && it.target_port == flow.port) {
+            // A reply that comes after its client has closed the socket.
+            let is_reply = protocol == Protocol::Udp && flow.port >= FIRST_EPHEMERAL_PORT;
+            if is_reply || published().any(|it| it.protocol == protocol && it.target_port == flow.port) {
                 return None;
             }
             let mut networks = self.service.spec.networks().iter();
@@ -79,7 +118,9 @@ impl Examined<'_> {
         // One that was refused only while the task started comes last.
         let mut refused = Vec::from_iter(refused);
         refused.sort_by_key(|flow| Reverse(flow.refused));
-        refused.into_iter().take(MAX_LISTED).find_map(of_flow)
+        let mut ports = BTreeSet::new();
+        refused.retain(|flow| ports.insert((&flow.protocol, flow.port)));
+        refused.into_iter().take(MAX_LISTED).filter_map(of_flow).take(MAX_WRONG_PORTS).collect()
     }
 
     /// The advice for a source that gets this service and another for one alias.
@@ -138,7 +179,8 @@ fn one_busy_source_hides_no_other() {
         let drops = [("NotAllowed".to_owned(), 1)].into();
         types::Flow { source, destination, protocol, port, drops, ..types::Flow::default() }
     };
-    let found = denials(&Vec::from_iter((1..20).map(|port| flow("bad", port)).chain([flow("far", 1)])));
+    let found =
+        denials(&Tables::default(), &Vec::from_iter((1..20).map(|port| flow("bad", port)).chain([flow("far", 1)])));
     assert!(found.len() == 1 && found[0].found.starts_with("db has refused bad, far at 1/tcp"), "{found:?}");
 }
 

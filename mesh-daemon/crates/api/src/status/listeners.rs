@@ -1,7 +1,7 @@
 //! Whether the tasks of a service listen where their clients connect, for `doctor` and `explain`.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use mesh_base::access_rule::CONTAINER_PREFIX;
@@ -19,6 +19,8 @@ type Sockets = BTreeSet<(Protocol, SocketAddr)>;
 pub(super) enum Entrance {
     /// At this port of its addresses in a network; of any, if the two ends share none.
     Direct(Option<NetworkId>, Protocol, u16),
+    /// At this address in its network namespace: a loopback address, or that of its node.
+    At(IpAddr, Protocol, u16),
     /// By a published port. A packet keeps its family on the way.
     Published { port: Port, is_ipv6: bool },
 }
@@ -74,7 +76,9 @@ impl Examined<'_> {
     /// The port in a task. One that an update has not replaced keeps its target. None if that task lacks the published port.
     pub(super) fn target(&self, task: &Task, entrance: &Entrance) -> Option<(Protocol, u16)> {
         let port = match entrance {
-            Entrance::Direct(_, protocol, number) => return Some((*protocol, *number)),
+            Entrance::Direct(_, protocol, number) | Entrance::At(_, protocol, number) => {
+                return Some((*protocol, *number));
+            }
             Entrance::Published { port, .. } => port,
         };
         let key = (port.protocol, port.published_port);
@@ -107,14 +111,16 @@ impl Examined<'_> {
             let fix = format!("make the program listen on {}", if is_ipv6 { "[::] too" } else { "0.0.0.0" });
             Some(Fault { level, found: (String::new(), after), fix })
         };
-        if bound.iter().all(IpAddr::is_loopback) {
-            return only_at(Level::Broken, "", false);
-        }
+        let takes =
+            |own: &IpAddr| bound.iter().any(|at| at == own || at.is_unspecified() && at.is_ipv6() == own.is_ipv6());
         match entrance {
+            Entrance::At(address, ..) if takes(address) => None,
+            Entrance::At(address, ..) if address.is_loopback() => {
+                only_at(Level::Broken, "", false).filter(|_| !takes(&Ipv6Addr::LOCALHOST.into()))
+            }
+            _ if bound.iter().all(IpAddr::is_loopback) => only_at(Level::Broken, "", false),
+            Entrance::At(address, ..) => only_at(Level::Broken, "", address.is_ipv6()),
             Entrance::Direct(network, ..) => {
-                let takes = |own: &IpAddr| {
-                    bound.iter().any(|at| at == own || at.is_unspecified() && at.is_ipv6() == own.is_ipv6())
-                };
                 let attached = task.networks.iter().find(|it| Some(it.network_id) == *network)?;
                 let (taken, missed): (Vec<_>, Vec<_>) = attached.addresses.iter().map(|it| it.address).partition(takes);
                 let (missed, level) = (missed.first()?, if taken.is_empty() { Level::Broken } else { Level::Warning });
@@ -138,7 +144,7 @@ impl Examined<'_> {
 
     fn absent(&self, (protocol, number): (Protocol, u16), sockets: &Sockets, entrance: &Entrance) -> Fault {
         let is_other_protocol = sockets.iter().any(|(_, at)| at.port() == number);
-        let (after, fix) = if sockets.is_empty() {
+        let (after, mut fix) = if sockets.is_empty() {
             let fix = match self.name().strip_prefix(CONTAINER_PREFIX) {
                 Some(name) => format!("see `meshctl logs {name}` on its node"),
                 None => format!("see `meshctl service logs {}`", self.name()),
@@ -147,11 +153,14 @@ impl Examined<'_> {
         } else {
             let fix = match entrance {
                 _ if is_other_protocol => "use that protocol",
-                Entrance::Direct(..) => "use that port",
+                Entrance::Direct(..) | Entrance::At(..) => "use that port",
                 Entrance::Published { .. } => "make that the target of the published port",
             };
             (format!("; it listens on {}", ports(sockets)), fix.to_owned())
         };
+        if matches!(entrance, Entrance::At(address, ..) if address.is_loopback()) {
+            "localhost is the task itself: for another service, use its name".clone_into(&mut fix);
+        }
         Fault {
             level: Level::Broken,
             found: (format!("nothing listens on {number}/{} in ", protocol.as_str()), after),

@@ -18,6 +18,7 @@ use mesh_store::{Key, Tables, template};
 use crate::http::error::Error;
 use crate::http::find_object::find;
 
+#[derive(Clone)]
 pub(super) struct Party {
     pub(super) service: Arc<Service>,
     pub(super) tasks: Vec<Arc<Task>>,
@@ -91,6 +92,11 @@ impl Party {
 
     pub(super) fn is_container(&self) -> bool {
         self.name().starts_with(CONTAINER_PREFIX)
+    }
+
+    /// Whether its tasks use the network of their hosts.
+    pub(super) fn is_in_host(&self) -> bool {
+        self.networks.iter().any(|it| it.is_host())
     }
 
     /// Its name, aliases and host names, in lower case.

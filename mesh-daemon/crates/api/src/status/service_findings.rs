@@ -11,19 +11,18 @@ use mesh_base::finding::{Finding, Level};
 use mesh_model::id::NodeId;
 use mesh_model::inspection::Inspections;
 use mesh_model::node::{Availability, Node, NodeState};
-use mesh_model::service::{Service, UpdateState};
+use mesh_model::service::{PERIODIC_DELAY, Service, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_runtime::Exit;
 use mesh_store::{Key, Tables, is_current, node_matches};
 
-use super::flow_findings::{bans, denials};
+use super::flow_findings::{bans, denials, rate_limits};
 use super::flows::{self, ask_each};
 use super::wrong_addresses;
 use crate::ApiContext;
 use crate::swarm::access_rules;
 use crate::swarm::services::task_count;
-use crate::types::PERIODIC_DELAY_SECONDS;
 
 pub(super) const CHECK: &str = "service";
 /// The end of a task counts for so long.
@@ -63,7 +62,7 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let mut findings = wrong_addresses::findings(mistakes.iter());
     flows.retain(|flow| !is_removed(&flow.destination) && !misled.contains(&flow.key()));
     findings.extend(wrong_addresses::failed_lookups(&view, &lookups));
-    findings.extend(denials(&flows).into_iter().chain(bans(&flows)));
+    findings.extend([denials(&view, &flows), bans(&flows), rate_limits(&flows)].concat());
     let mut inward = BTreeMap::<_, Vec<_>>::new();
     for flow in &flows {
         inward.entry(&flow.destination).or_default().push(flow);
@@ -81,7 +80,6 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
             examined.update(),
             examined.images(),
             examined.target_ports(),
-            examined.refusal(inward),
             examined.calls_to_none(inward),
             examined.calls_without_route(),
             examined.backlog(None),
@@ -89,7 +87,8 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
             examined.killed_processes(),
         ];
         let doubts = access_rules::doubts(&view, service).into_iter();
-        let own: Vec<_> = own.into_iter().flatten().chain(doubts.map(|it| Finding::warning("rule", it, ""))).collect();
+        let own = own.into_iter().flatten().chain(examined.refusals(inward));
+        let own: Vec<_> = own.chain(doubts.map(|it| Finding::warning("rule", it, ""))).collect();
         healthy += usize::from(own.is_empty());
         findings.extend(own);
     }
@@ -149,7 +148,7 @@ impl Examined<'_> {
 
     /// Whether it has ended without being told to.
     fn has_crashed(&self, task: &Task) -> bool {
-        let may_end = self.service.spec.mode.is_job() || task.is_last_attempt || task_count::is_periodic(self.service);
+        let may_end = self.service.spec.mode.is_job() || task.is_last_attempt || self.service.spec.is_periodic();
         let lifetime = task.status.timestamp.duration_since(task.meta.created_at);
         let is_brief = lifetime < STEADY.saturating_add(self.restart_delay());
         let is_early = task.status.state == TaskState::Complete && is_brief && !may_end;
@@ -277,7 +276,7 @@ impl Examined<'_> {
             (true, true) => format!(" again for a minute or more, after {crashes} ends in 10 minutes"),
             (false, _) => String::new(),
         };
-        let is_delayed = self.restart_delay().as_secs() >= PERIODIC_DELAY_SECONDS.into()
+        let is_delayed = self.service.spec.task.restart.delay >= PERIODIC_DELAY
             && self.all_tasks().any(|task| task.desired_state == TaskState::Ready && !task.status.state.is_terminal());
         let delay =
             if is_delayed { format!("; its restart delay is {:#}", self.restart_delay()) } else { String::new() };
@@ -295,6 +294,11 @@ impl Examined<'_> {
             let is_wanted = task.desired_state <= TaskState::Complete && !next_runs.contains(&task.id);
             is_wanted && !task.status.state.is_terminal() && !self.is_running(task)
         })
+    }
+
+    /// Where a task that is about to run stays, and what to do.
+    pub(super) fn start(&self) -> Option<(String, String)> {
+        self.starting().next().map(|task| self.slowness(task))
     }
 
     fn age(&self, task: &Task) -> SignedDuration {
@@ -421,7 +425,7 @@ impl Examined<'_> {
                 return Some(Finding::warning(
                     CHECK,
                     format!("{name}: its update was rolled back{cause}"),
-                    "deploy a corrected spec",
+                    "the former spec runs: correct the new one before you deploy it again",
                 ));
             }
             UpdateState::Paused => "update",
@@ -437,6 +441,12 @@ impl Examined<'_> {
                 format!("{name}: its {what} is paused, since a new task has exited with 0 within the monitor time");
             let command = format!("meshctl service update -d --force --update-failure-action continue {name}");
             return Some(Finding::warning(CHECK, found, format!("if it is meant to end, run `{command}`")));
+        }
+        let wanted = Vec::from_iter(new.filter(|task| task.desired_state <= TaskState::Running));
+        let is_back = failed.is_some_and(|failed| wanted.iter().any(|task| task.slot == failed.slot));
+        if is_back && wanted.iter().all(|task| self.is_running(task) && self.is_steady(task)) {
+            let found = format!("{name}: its {what} is paused, but its new tasks have run for a minute or more{cause}");
+            return Some(Finding::warning(CHECK, found, "to go on, deploy the same spec again"));
         }
         // Another rollback would lead to the spec that has failed first.
         let back = if status.state == UpdateState::Paused {

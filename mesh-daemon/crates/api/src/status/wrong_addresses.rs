@@ -137,9 +137,11 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
         if owners.iter().any(is_near) {
             return None;
         }
+        let can_join = !source.is_in_host() && !owners.iter().all(|it| it.is_in_host());
+        let how = if can_join { "put both into one network" } else { "the host's network has no names of services" };
         let owners = listed(owners.iter().map(|it| it.name().to_owned()));
         let found = format!("{failed}: it shares no network with {owners}");
-        Some(Finding::warning("dns", found, format!("put both into one network: see `meshctl explain {from} {name}`")))
+        Some(Finding::warning("dns", found, format!("{how}: see `meshctl explain {from} {name}`")))
     };
     let mut newest = Vec::from_iter(lookups);
     newest.sort_by_key(|it| (&it.source, &it.name, it.seconds_ago));

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::super::client::{Client, escape, filters};
 use super::super::formatter::image;
-use crate::types::{Flow, Flows, Network, Node, NodeUsage, PERIODIC_DELAY_SECONDS, Revision, Service, Task};
+use crate::types::{Flow, Flows, Network, Node, NodeUsage, Revision, Service, Task};
 
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The services in trouble whose ended tasks are read, and the stacks whose revisions are.
@@ -98,7 +98,7 @@ fn service(service: &Service, networks: &BTreeMap<&str, &Network>, bytes: Option
         "running": status.running_tasks,
         "desired": status.desired_tasks,
         "completed": status.completed_tasks,
-    "isPeriodic": is_periodic(service),
+        "isPeriodic": spec.is_periodic(),
         "labels": spec.labels,
         "networks": Vec::from_iter(attached),
         "ports": Vec::from_iter(ports.map(|it| format!("{} → {}/{}", it.published_port, it.target_port, it.protocol))),
@@ -107,11 +107,6 @@ fn service(service: &Service, networks: &BTreeMap<&str, &Network>, bytes: Option
         "range": crate::service::autoscale_range(service),
         "autoscale": crate::service::autoscale_state(service),
     })
-}
-
-fn is_periodic(service: &Service) -> bool {
-    let delay = service.spec.task_template.restart_policy.as_ref().and_then(|it| it.delay).unwrap_or(0);
-    delay / 1_000_000_000 >= PERIODIC_DELAY_SECONDS.into() && service.endpoint.ports.is_empty()
 }
 
 fn node(node: &Node) -> Value {

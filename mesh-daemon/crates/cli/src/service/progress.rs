@@ -119,17 +119,34 @@ fn job<'a>(service: &types::Service, tasks: &'a [types::Task]) -> Option<(u64, V
     }
 }
 
+/// The replica of a task, or its node in a global service.
+fn slot(task: &types::Task) -> (u64, &str) {
+    (task.slot, if task.slot == 0 { &task.node_id } else { "" })
+}
+
+/// The slots of a periodic service whose last run has ended well, and whose next one has not begun.
+pub(crate) fn resting<'a>(service: &types::Service, tasks: impl Iterator<Item = &'a types::Task>) -> usize {
+    let has_begun = |task: &&types::Task| {
+        ["running", "complete", "failed", "rejected"].contains(&task.status.state.as_str())
+            && task.desired_state != "remove"
+    };
+    let mut begun = Vec::from_iter(tasks.filter(|_| service.spec.is_periodic()).filter(has_begun));
+    begun.sort_by_key(|task| (task.status.state == "running", task.version.index));
+    let last = BTreeMap::from_iter(begun.into_iter().map(|task| (slot(task), &task.status.state)));
+    last.into_values().filter(|state| *state == "complete").count()
+}
+
 /// Running and desired task counts.
 fn count(client: &Client, service: &types::Service, tasks: &[types::Task]) -> Result<(u64, u64)> {
     let running = tasks.iter().filter(|task| task.status.state == "running" && task.desired_state == "running");
-    let running = running.count() as u64;
+    let running = (running.count() + resting(service, tasks.iter())) as u64;
     let wanted = match &service.spec.mode.replicated {
         Some(replicated) => replicated.replicas.unwrap_or(1),
         None => {
             let nodes: Vec<types::Node> = client.get("/nodes")?;
             let live = |node: &&types::Node| node.status.state != "down";
             let live: Vec<_> = nodes.iter().filter(live).map(|node| &node.id).collect();
-            tasks.iter().filter(|task| live.contains(&&task.node_id)).count() as u64
+            BTreeSet::from_iter(tasks.iter().map(|task| &task.node_id).filter(|node| live.contains(node))).len() as u64
         }
     };
     Ok((running, wanted))

@@ -1,11 +1,12 @@
 //! Decides whether a service is ready: a job when it is complete, another service when all its tasks
-//! run. A task with a health check runs only once it is healthy.
+//! run, or are between periodic runs. A task with a health check runs only once it is healthy.
 
 use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 
 use super::super::client::{Client, filters};
+use super::super::service::progress::resting;
 use super::namespace::Namespace;
 use crate::types::{Service, ServiceSpec, Task};
 
@@ -91,7 +92,8 @@ pub(super) fn decide(service: &Service, tasks: &[Task], baseline: u64) -> Readin
     if mode.global.is_some() && slots.values().flatten().any(is_live) {
         slots.retain(|_, slot| slot.iter().any(is_live));
     }
-    let (done, open): (Vec<_>, Vec<_>) = slots.values().partition(|slot| slot.iter().any(is_done));
+    let (done, open): (Vec<_>, Vec<_>) =
+        slots.values().partition(|slot| slot.iter().any(is_done) || resting(service, slot.iter().copied()) != 0);
     if done.len() as u64 >= wanted.unwrap_or(slots.len().max(1) as u64) && update.state != "updating" {
         return Readiness::Ready;
     }
@@ -150,6 +152,26 @@ fn a_job_is_ready_when_complete_and_a_service_when_all_tasks_run() {
         };
         let found = decide(&from_value(service).unwrap(), &Vec::from_iter(tasks.split_terminator(',').map(task)), 5);
         assert!(format!("{found:?}").starts_with(expected), "{mode} {update} {tasks}: {found:?}");
+    }
+}
+
+#[test]
+fn a_periodic_service_is_ready_once_its_last_run_has_ended_well() {
+    use serde_json::{from_value, json};
+    for (seconds, ends, expected) in
+        [(60, "complete", true), (60, "failed complete", true), (60, "complete failed", false), (59, "complete", false)]
+    {
+        let template = json!({"RestartPolicy": {"Delay": seconds * 1_000_000_000_i64}});
+        let service = from_value(json!({"Spec": {"Mode": {"Replicated": {}}, "TaskTemplate": template}})).unwrap();
+        let task = |(index, state)| -> Task {
+            let desired = if state == "ready" { state } else { "shutdown" };
+            from_value(
+                json!({"Status": {"State": state}, "DesiredState": desired, "Slot": 1, "Version": {"Index": index}}),
+            )
+            .unwrap()
+        };
+        let tasks = Vec::from_iter(ends.split(' ').chain(["ready"]).enumerate().map(task));
+        assert_eq!(decide(&service, &tasks, 0) == Readiness::Ready, expected, "{seconds} {ends}");
     }
 }
 

@@ -9,7 +9,7 @@ use mesh_model::service::{FailureAction, Service, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 
-use super::slot::{Slot, has_ended_by_itself, is_dirty, is_live};
+use super::slot::{Slot, has_ended_by_itself, is_dirty, is_good_run, is_live};
 use super::{Action, Context, Plan, later};
 
 /// How an update is doing.
@@ -54,7 +54,8 @@ pub(super) fn plan(context: &Context<'_>, service: &Service, slots: &[&Slot], pl
         };
         last_done = last_done.max(since);
         let is_early = since.is_none_or(|since| seen_at <= later(since, config.monitor));
-        if is_early && has_failed(task, status.started_at) && config.failure_action != FailureAction::Continue {
+        if is_early && has_failed(service, task, status.started_at) && config.failure_action != FailureAction::Continue
+        {
             plan.actions.push(Action::Monitor { task: task.id, seen: Monitored::Failed });
             (rollout.failures, rollout.last_failed) = (rollout.failures + 1, Some(task.id));
         }
@@ -71,9 +72,9 @@ pub(super) fn earlier_failure(service: &Service, task: &Task) -> Option<Timestam
     task.history.first_failure.filter(|at| *at >= begun && task.spec_version == service.spec_version)
 }
 
-/// Whether the task has ended by itself since the update began. Outside jobs, a successful exit is a failure too.
+/// Whether the task has ended by itself since the update began. A successful exit is a failure too, unless the service is periodic.
 /// Earlier failures do not count, so that submitting the same spec resumes a paused update.
-fn has_failed(task: &Task, begun: Option<Timestamp>) -> bool {
+fn has_failed(service: &Service, task: &Task, begun: Option<Timestamp>) -> bool {
     let is_since = Some(task.meta.created_at) >= begun || (is_live(task) && Some(task.meta.updated_at) > begun);
-    has_ended_by_itself(task) && task.desired_state <= TaskState::Shutdown && is_since
+    has_ended_by_itself(task) && !is_good_run(service, task) && task.desired_state <= TaskState::Shutdown && is_since
 }

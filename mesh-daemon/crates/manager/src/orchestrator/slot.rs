@@ -67,6 +67,11 @@ pub(super) fn has_ended_by_itself(task: &Task) -> bool {
     matches!(task.status.state, TaskState::Failed | TaskState::Rejected | TaskState::Complete)
 }
 
+/// Whether the task is a run of a periodic service that has ended well.
+pub(super) fn is_good_run(service: &Service, task: &Task) -> bool {
+    task.status.state == TaskState::Complete && service.spec.is_periodic()
+}
+
 /// Whether the scheduler has found no node for the task.
 pub(super) fn has_no_node(task: &Task) -> bool {
     task.status.state == TaskState::Pending && !task.status.err.is_empty()

@@ -11,7 +11,7 @@ use mesh_store::{Tables, is_current};
 
 use super::super::action::Action;
 use super::monitor::{Progress, earlier_failure};
-use super::slot::{Slot, guards_data, is_dirty, is_finished, is_live};
+use super::slot::{Slot, guards_data, is_dirty, is_finished, is_good_run, is_live};
 use super::{Context, Plan, later};
 
 /// The time in which the scheduler looks at a waiting task again, once its predecessor has left it its host ports and resources.
@@ -185,7 +185,8 @@ fn unplaced_from(slot: &Slot, now: Timestamp) -> Option<Timestamp> {
 fn finish(context: &Context<'_>, service: &Service, slot: &Slot, plan: &mut Plan) {
     let view = context.view;
     let old = slot.live().filter(|task| !is_current(view, service, task));
-    if slot.live().any(|task| is_current(view, service, task) && context.is_due(service, task)) {
+    let takes_over = |task: &Task| context.is_due(service, task) || is_good_run(service, task);
+    if slot.live().any(|task| is_current(view, service, task) && takes_over(task)) {
         plan.actions.extend(old.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }));
     }
 }
@@ -197,7 +198,8 @@ fn is_in_progress(view: &Tables, service: &Service, slot: &Slot) -> bool {
     }
     let (new, old): (Vec<_>, Vec<_>) = slot.tasks.iter().partition(|task| is_current(view, service, task));
     let old_there = old.iter().any(|task| !is_finished(task) && !super::is_lost(view, task));
-    let starts = |task: &Task| is_live(task) && task.status.state != TaskState::Running;
+    let is_next_run = |task: &Task| slot.before(task).last().is_some_and(|last| is_good_run(service, last));
+    let starts = |task: &Task| is_live(task) && task.status.state != TaskState::Running && !is_next_run(task);
     let new_starts = new.iter().any(|task| starts(task) && earlier_failure(service, task).is_none());
     old_there || new_starts
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use mesh_base::cidr::Cidr;
 use mesh_base::finding::Finding;
-use mesh_model::firewall::{Action, EGRESS_LABELS};
+use mesh_model::firewall::{Action, EGRESS_LABELS, subnets};
 use mesh_model::service::port_label;
 use mesh_store::Tables;
 
@@ -44,9 +44,18 @@ pub(super) fn at_port(destination: &Party, number: u16, client: Option<IpAddr>) 
     denial.into_iter().chain(bind.map(unchecked)).collect()
 }
 
+/// The ban of a node whose address may be unknown.
+pub(super) fn of_node(view: &Tables, source: &Party, address: Option<IpAddr>) -> Option<Finding> {
+    if let Some(address) = address {
+        return of_destination(view, Some(source), address);
+    }
+    let (key, value) = source.service.spec.annotations.labels.get_key_value(EGRESS_LABELS[0])?;
+    Some(Finding::warning("network", format!("not checked: whether {key}={value} bans that node"), ""))
+}
+
 /// The ban of a destination outside the source's networks.
 pub(super) fn of_destination(view: &Tables, source: Option<&Party>, address: IpAddr) -> Option<Finding> {
-    let source = source.filter(|it| !it.networks.iter().any(|it| it.is_host()))?;
+    let source = source.filter(|it| !it.is_in_host())?;
     let (name, labels) = (source.name(), &source.service.spec.annotations.labels);
     let of_swarm = view.cluster().into_iter().flat_map(|it| &it.egress_firewall);
     let of_service = EGRESS_LABELS.into_iter().zip([Action::Ban, Action::Admit]).flat_map(|(label, action)| {
@@ -59,12 +68,9 @@ pub(super) fn of_destination(view: &Tables, source: Option<&Party>, address: IpA
     Some(Finding::broken("rule", format!("{owner} bans {name} from {subnet}"), fix))
 }
 
-fn subnets(list: &str) -> impl Iterator<Item = Cidr> {
-    list.split(',').filter_map(|part| Cidr::or_host(part.trim())).map(Cidr::canonical)
-}
-
 /// The rule with the longest prefix, and of equal ones the last, if it is a ban.
 fn ban<T>(rules: impl Iterator<Item = (Cidr, Action, T)>, address: IpAddr) -> Option<(Cidr, T)> {
+    let rules = rules.map(|(subnet, action, owner)| (subnet.canonical(), action, owner));
     let (subnet, action, owner) = rules.filter(|it| it.0.contains(address)).max_by_key(|it| it.0.prefix)?;
     (action == Action::Ban).then_some((subnet, owner))
 }

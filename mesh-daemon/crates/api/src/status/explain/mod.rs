@@ -19,11 +19,11 @@ use mesh_model::service::Protocol;
 
 use mesh_store::Tables;
 
-use self::way::{UNKNOWN_NAME, Way};
+use self::way::{DeadEnd, Way, nodes_called};
 use super::listeners::{Entrance, ports};
 use super::party::Party;
 use super::service_findings::{Examined, inspect, listed, nodes_of};
-use super::{flows, wrong_addresses};
+use super::{flow_findings, flows, wrong_addresses};
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::swarm::problems;
@@ -40,10 +40,11 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
     let port = params.get("port").map(parse_port).transpose()?;
     let source = source(&view, from)?;
     let callers = source.as_ref().map(|it| (it.name().to_owned(), nodes_of(&view, it.tasks.iter())));
-    let way = match Way::find(&view, source, to, port) {
+    let on_node = inspect(&api, nodes_called(&view, to)).await;
+    let way = match Way::find(&view, &on_node, source, to, port) {
         Ok(way) => way.for_client(&view, from.parse().ok()),
-        Err(mut dead_end) => {
-            if let Some((name, nodes)) = callers.filter(|_| dead_end.found.starts_with(UNKNOWN_NAME)) {
+        Err(DeadEnd { finding: mut dead_end, is_unknown_name }) => {
+            if let Some((name, nodes)) = callers.filter(|_| is_unknown_name) {
                 let flows = flows::collect(&api, nodes, Some(flows::MAX_SECONDS)).await;
                 dead_end.level = level_of_unknown(&flows, &name, to, port).unwrap_or(dead_end.level);
             }
@@ -125,7 +126,7 @@ fn steps(view: &Tables, way: &Way, inspections: &Inspections, flows: &types::Flo
         let is_pair = Some(flow.source.as_str()) == source && flow.destination == way.destination.name();
         is_pair && flow.calls.is_empty() && way.port.is_none_or(|(_, port)| port != flow.port)
     };
-    let elsewhere = examined.refusal(&Vec::from_iter(flows.flows.iter().filter(is_at_other_port)));
+    let elsewhere = examined.refusals(&Vec::from_iter(flows.flows.iter().filter(is_at_other_port)));
     let outdated = way.source.iter().chain([&way.destination]).filter_map(outdated);
     idle.into_iter()
         .chain(outdated)
@@ -165,7 +166,10 @@ fn backend(examined: &Examined<'_>, destination: &Party) -> Vec<Finding> {
         0 if examined.service.replicas() == Some(0) => {
             Finding::broken("", format!("{name} is scaled to 0"), format!("run `meshctl service scale {name}=1`"))
         }
-        0 => Finding::broken("", format!("{name}: {count}"), format!("see `meshctl service ps {name}`")),
+        0 => match examined.start() {
+            Some((cause, fix)) => Finding::broken("", format!("{name}: {count}; {cause}"), fix),
+            None => Finding::broken("", format!("{name}: {count}"), format!("see `meshctl service ps {name}`")),
+        },
         _ => Finding::ok("", count),
     });
     // `doctor` only warns of a service that is meant to have no task.
@@ -223,7 +227,7 @@ fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
             (port.published_port, port.protocol.as_str()) == (flow.port, &flow.protocol)
                 && (flow.destination.starts_with('(') || flow.destination == way.destination.name())
         }
-        Some(Entrance::Direct(..)) | None => false,
+        Some(Entrance::Direct(..) | Entrance::At(..)) | None => false,
     };
     let is_asked = |flow: &&types::Flow| {
         let is_port = way.port.is_none_or(|(protocol, port)| (protocol.as_str(), port) == (&flow.protocol, flow.port));
@@ -231,7 +235,11 @@ fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
     };
     let dropped = flows.flows.iter().filter(is_asked).filter(|flow| !flow.drops.is_empty()).take(3).map(|flow| {
         let found = format!("packets to {} were dropped in the last minute: {}", flow.port_text(), flow.drops_text());
-        Finding::warning("flows", found, "see `meshctl flows --drops`")
+        Finding::warning(
+            "flows",
+            found,
+            flow_findings::rate_advice(flow).unwrap_or_else(|| "see `meshctl flows --drops`".to_owned()),
+        )
     });
     let silent = (!flows.silent_nodes.is_empty()).then(|| {
         let found = format!("not checked: the drops at {}", listed(flows.silent_nodes.keys().cloned()));

@@ -112,8 +112,8 @@ impl Swarm {
         for (question, level, text) in cases {
             let words = Vec::from_iter(question.split(' '));
             let (source, port) = (source(&view, words[0]).unwrap(), words.get(2).map(|it| parse_port(it).unwrap()));
-            let findings = Way::find(&view, source, words[1], port).map_or_else(
-                |dead_end| vec![dead_end],
+            let findings = Way::find(&view, &self.inspections, source, words[1], port).map_or_else(
+                |dead_end| vec![dead_end.finding],
                 |way| {
                     steps(
                         &view,
@@ -228,12 +228,16 @@ async fn a_name_is_resolved_as_the_source_does() {
     swarm.add("etcd", &["open"], &none).task().spec.container.hostname = "etcd-{{.Task.Slot}}".to_owned();
     let idle = swarm.add("zk", &["open"], &none).task();
     (idle.spec.container.hostname, idle.status.state) = ("zk-{{.Task.Slot}}".to_owned(), TaskState::Failed);
+    swarm.add("d_db", &["other"], &none);
     swarm.add("seeker", &["open"], &none).task().spec.container.dns.search = vec!["example.com".to_owned()];
     let cases = [
         ("b_web etcd-1 80", Level::Ok, "the tasks of etcd"),
         ("b_web etcd-2 80", Level::Broken, "no service has the name"),
         ("b_web zk-1 80", Level::Broken, "no task of zk runs with that host name"),
         ("b_web db.other 80", Level::Broken, "db.other resolves only in other, which b_web is not in"),
+        ("b_web nosuch.other 80", Level::Broken, "no service has the name"),
+        ("b_web localhost 80", Level::Ok, "it listens on 80/tcp"),
+        ("b_web 127.0.0.1 5432", Level::Broken, "localhost is the task itself"),
         ("seeker mail 25", Level::Warning, "outside the swarm"),
         ("b_twin web 80", Level::Broken, "it calls itself and not b_web"),
         ("b_web db 80", Level::Ok, "the tasks of b_db"),
@@ -488,13 +492,20 @@ fn an_unknown_name_is_judged_by_what_its_caller_has_got() {
 async fn a_program_in_the_hosts_network_needs_no_published_port() {
     let (mut swarm, none) = (Swarm::default(), json!([]));
     swarm.add("web", &["open"], &none).add("exporter", &["host"], &none).add("container:solo", &["host"], &none);
-    swarm.add("shy", &["host"], &none).listening("127.0.0.1:80");
+    swarm.add("shy", &["host"], &none).listening("127.0.0.1:82").add("shut", &["internal"], &none);
+    swarm.add("bound", &["host"], &none).listening("192.0.2.2:83");
     let cases = [
         ("outside exporter 80", Level::Warning, "not checked: the firewall of node2"),
         ("203.0.113.7 solo 80", Level::Warning, "not checked: the firewall of node2"),
         ("outside exporter 81", Level::Broken, "nothing listens on 81/tcp"),
-        ("outside shy 80", Level::Broken, "only at 127.0.0.1"),
+        ("outside shy 82", Level::Broken, "only at 127.0.0.1"),
         ("web exporter 80", Level::Broken, "call the address of a node on which exporter runs"),
+        ("shy exporter 80", Level::Broken, "shy is in the host's network, which has no names"),
+        ("web 192.0.2.2 83", Level::Warning, "where bound is in the host's network"),
+        ("web fd00::2 83", Level::Broken, "bound.1 on node2 listens on 83/tcp only at 192.0.2.2"),
+        ("web node2 82", Level::Broken, "shy.1 on node2 listens on 82/tcp only at 127.0.0.1"),
+        ("web 192.0.2.1 80", Level::Broken, "listens only on its own node"),
+        ("shut 192.0.2.2 80", Level::Broken, "all its networks are internal"),
     ];
     swarm.check(&cases).await;
 }
@@ -516,5 +527,39 @@ async fn the_update_of_a_periodic_service_is_not_paused_for_a_failure_that_it_ha
         let (inspections, now) = (&swarm.inspections, Timestamp::UNIX_EPOCH);
         let found = Examined { view: &view, service, all: tasks, inspections, now }.update().unwrap();
         assert!(found.level == Level::Warning && found.fix.contains("--update-failure-action continue"), "{found:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_paused_update_whose_new_task_has_recovered_is_a_warning() {
+    let mut swarm = Swarm::default();
+    let mut failed = Task { id: TaskId::from_u128(99), ..swarm.add("web", &["open"], &json!([])).task().clone() };
+    (failed.desired_state, failed.status.state) = (TaskState::Shutdown, TaskState::Failed);
+    swarm.tasks.push(failed);
+    swarm.service().update_status = Some(UpdateStatus { state: UpdateState::Paused, ..UpdateStatus::default() });
+    let view = swarm.store().await.view();
+    let Party { service, tasks, .. } = &Party::find(&view, "web").unwrap();
+    for (seconds, level) in [(10, Level::Broken), (70, Level::Warning)] {
+        let (inspections, now) = (&swarm.inspections, Timestamp::from_second(seconds).unwrap());
+        assert_eq!(Examined { view: &view, service, all: tasks, inspections, now }.update().unwrap().level, level);
+    }
+}
+
+#[tokio::test]
+async fn the_hint_for_a_denied_flow_follows_its_way() {
+    let mut swarm = Swarm::default();
+    swarm.add("bad", &["closed"], &json!([])).add("web", &["closed"], &port(8001, "ingress"));
+    let view = swarm.store().await.view();
+    for (source, port, drop, expected) in [
+        ("bad", 80, "NotAllowed", "explain bad web:80/tcp`"),
+        ("bad", 8001, "NotAllowed", "explain bad 192.0.2.2:8001/tcp`"),
+        ("container:gone", 80, "NotAllowed", "add it to the label mesh.allow-from"),
+        ("bad", 80, "OverBudget", "label mesh.new-flows-per-second"),
+    ] {
+        let flow =
+            json!([{"Source": source, "Destination": "web", "Protocol": "tcp", "Port": port, "Drops": {drop: 1}}]);
+        let flows: Vec<types::Flow> = from_value(flow).unwrap();
+        let found = [flow_findings::denials(&view, &flows), flow_findings::rate_limits(&flows)].concat();
+        assert!(matches!(&found[..], [only] if only.fix.ends_with(expected)), "{found:?}");
     }
 }

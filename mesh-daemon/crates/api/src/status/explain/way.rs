@@ -1,13 +1,14 @@
 //! The steps that the store alone tells: the name, the network or the published port, and the rule.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use mesh_base::access_rule::{ALLOW_LABEL, AccessRule};
 use mesh_base::finding::{Finding, Level};
 use mesh_base::kinship::Kinship;
-use mesh_model::firewall::EGRESS_LABELS;
+
 use mesh_model::id::NetworkId;
+use mesh_model::inspection::Inspections;
 use mesh_model::network::Network;
 use mesh_model::node::{Node, NodeState};
 use mesh_model::service::{EndpointMode, Port, Protocol, PublishMode, STACK_LABEL};
@@ -21,8 +22,18 @@ use super::super::service_findings::{listed, nodes_of};
 use super::super::wrong_addresses;
 use super::bans;
 
-/// How the finding for a name of nobody begins.
-pub(super) const UNKNOWN_NAME: &str = "no service has the name or alias";
+/// Why there is no destination.
+pub(super) struct DeadEnd {
+    pub(super) finding: Finding,
+    /// Whether no service has the name, which the hosts' DNS may know.
+    pub(super) is_unknown_name: bool,
+}
+
+impl From<Finding> for DeadEnd {
+    fn from(finding: Finding) -> Self {
+        Self { finding, is_unknown_name: false }
+    }
+}
 
 pub(super) struct Way {
     /// None for a client outside the swarm.
@@ -36,27 +47,26 @@ pub(super) struct Way {
 }
 
 impl Way {
-    /// Fails with the reason why there is no destination.
+    /// `inspections` are those of the [nodes that `to` names](nodes_called).
     pub(super) fn find(
         view: &Tables,
+        inspections: &Inspections,
         mut source: Option<Party>,
         to: &str,
         port: Option<(Protocol, u16)>,
-    ) -> Result<Self, Finding> {
+    ) -> Result<Self, DeadEnd> {
         let of_task = || view.tasks().iter().find(|task| task.service_id.is_some() && task.name() == to);
         let of_task = || task_address(of_task()?, source.as_ref());
-        if let Some(address) = to.parse().ok().or_else(of_task) {
-            return Self::to_address(view, source, address, port);
-        }
-        if to.eq_ignore_ascii_case("localhost") {
-            return Err(Finding::broken("dns", "localhost is the task itself", "use the name of the other service"));
+        let localhost = to.eq_ignore_ascii_case("localhost").then_some(Ipv4Addr::LOCALHOST.into());
+        if let Some(address) = to.parse().ok().or(localhost).or_else(of_task) {
+            return Ok(Self::to_address(view, inspections, source, address, port)?);
         }
         let mut to = to.trim_end_matches('.');
         if let Some(source) = &mut source {
             let mut hosts = source.spec.container.hosts.iter();
             if let Some(line) = hosts.find(|it| it.split_whitespace().skip(1).any(|it| it.eq_ignore_ascii_case(to))) {
                 let found = format!("not checked: /etc/hosts of {} has {line:?}", source.name());
-                return Err(Finding::warning("dns", found, "name that address"));
+                return Err(Finding::warning("dns", found, "name that address").into());
             }
             if source.spec.container.hostname.eq_ignore_ascii_case(to) && !source.name().eq_ignore_ascii_case(to) {
                 let is_other =
@@ -67,7 +77,7 @@ impl Way {
                         source.name(),
                         other.name()
                     );
-                    return Err(Finding::broken("dns", found, "give it another host name"));
+                    return Err(Finding::broken("dns", found, "give it another host name").into());
                 }
             }
             let is_own = |network: &str| source.networks.iter().any(|it| it.spec.annotations.name == network);
@@ -78,7 +88,7 @@ impl Way {
         }
         let Some((destination, rivals)) = resolve(view, source.as_ref(), to) else {
             if let Some(address) = view.nodes().by_name(to).find_map(|node| node.vteps.first().copied()) {
-                let mut way = Self::to_address(view, source, address, port)?;
+                let mut way = Self::to_address(view, inspections, source, address, port)?;
                 let found = format!("not checked: whether the client resolves {to} to {address}");
                 way.steps.insert(0, Finding::warning("dns", found, "only the hosts' DNS knows the names of nodes"));
                 return Ok(way);
@@ -114,17 +124,20 @@ impl Way {
         self.destination.tasks.iter().chain(self.source.iter().flat_map(|source| &source.tasks))
     }
 
-    /// To a published port at the address of a node or at a floating one, or else to a VIP or a task.
+    /// To a port at the address of a node or at a floating one, or else to a VIP or a task.
     fn to_address(
         view: &Tables,
+        inspections: &Inspections,
         source: Option<Party>,
         address: IpAddr,
         port: Option<(Protocol, u16)>,
     ) -> Result<Self, Finding> {
-        let has_it = |node: &&Arc<Node>| node.vteps.iter().chain(&node.addresses).any(|it| *it == address);
+        if address.is_loopback() {
+            return Self::to_itself(source, address, port);
+        }
         let is_floating =
             view.cluster().is_some_and(|it| it.floating_addresses.iter().any(|it| it.address.address == address));
-        let nodes = view.nodes().iter().filter(has_it).filter(|_| !is_floating);
+        let nodes = view.nodes().iter().filter(|node| !is_floating && is_node_at(node, address));
         let node = nodes.min_by_key(|node| node.status.state == NodeState::Down);
         if let Some(node) = node.filter(|node| node.status.state == NodeState::Down) {
             let found = format!("{address} is an address of {}, which is down", node.name());
@@ -142,39 +155,82 @@ impl Way {
             return Self::to_overlay(view, source, address, port);
         }
         let publishers = Party::all(view).filter(|it| it.published().iter().any(|it| is_at(it, port)));
-        let destination = publishers.min_by_key(|it| (!is_there(it), it.running == 0)).ok_or_else(|| match port {
-            Some((protocol, number)) => {
-                let mut found = format!("no service or container publishes {number}/{}", protocol.as_str());
-                let has_number = |party: &Party| party.published().iter().any(|it| it.published_port == number);
-                if let Some(other) = Party::all(view).find(has_number) {
-                    found += &format!("; {} has that port for another protocol", other.name());
-                }
-                let finding =
-                    Finding::broken("port", found, "see `meshctl service ls`; a program of the host is not checked");
-                let mut listeners = node.iter().flat_map(|it| &it.description).flat_map(|it| &it.listeners);
-                match listeners.find(|it| (it.protocol, it.port) == (protocol, number)) {
-                    Some(it) => Finding::warning(
-                        "port",
-                        format!("not checked: {} listens there in the host's network", it.program),
-                        "",
-                    ),
-                    None => finding,
-                }
-            }
-            None => Finding::warning("port", format!("not checked: {address} is a node's address"), "add the port"),
-        })?;
+        let Some(destination) = publishers.min_by_key(|it| (!is_there(it), it.running == 0)) else {
+            return Self::to_host(view, inspections, source, (node, address), port);
+        };
         let mut ports = destination.published().into_iter().filter(|it| is_at(it, port));
         let is_served = ports.any(|it| {
             (it.publish_mode == PublishMode::Ingress || is_there(&destination))
                 && it.host_ip.is_none_or(|ip| ip.is_unspecified() || ip == address)
         });
-        let mut way = Self::new(source, destination, port).by_port(view, address.is_ipv6());
-        way.steps.extend(bans::of_destination(view, way.source.as_ref(), address));
+        let mut way = Self::new(source, destination, port).by_port(view, Some(address));
         if !is_served && way.destination.running != 0 {
             let found = format!("{} does not publish that port at {address}", way.destination.name());
             way.steps.push(Finding::broken("port", found, "use an address at which it does"));
         }
         Ok(way)
+    }
+
+    /// To a loopback address.
+    fn to_itself(source: Option<Party>, address: IpAddr, port: Option<(Protocol, u16)>) -> Result<Self, Finding> {
+        let Some(own) = source.clone().filter(|it| !it.is_in_host()) else {
+            let found = format!("not checked: {address} is the client's own host");
+            return Err(Finding::warning("network", found, "give the address of a node"));
+        };
+        let steps = vec![Finding::ok("network", format!("{address} is the task itself"))];
+        let entrance = port.map(|(protocol, number)| Entrance::At(address, protocol, number));
+        Ok(Self { steps, entrance, ..Self::new(source, own, port) })
+    }
+
+    /// To a port that nobody publishes, at the address of a node or at a floating one.
+    fn to_host(
+        view: &Tables,
+        inspections: &Inspections,
+        source: Option<Party>,
+        (node, address): (Option<&Arc<Node>>, IpAddr),
+        port: Option<(Protocol, u16)>,
+    ) -> Result<Self, Finding> {
+        let ban = || bans::of_destination(view, source.as_ref(), address);
+        if let Some(obstacle) = shut_in(source.as_ref(), &address.to_string()).or_else(ban) {
+            return Err(obstacle);
+        }
+        let Some((protocol, number)) = port else {
+            return Err(Finding::warning(
+                "port",
+                format!("not checked: {address} is a node's address"),
+                "add the port",
+            ));
+        };
+        let is_there = |task: &Arc<Task>| node.is_some_and(|node| task.node_id == Some(node.id));
+        let listens = |task: &Arc<Task>| {
+            let mut sockets = inspections.get(&task.id).into_iter().flat_map(|it| it.listeners.iter().flatten());
+            is_there(task) && sockets.any(|(kind, at)| (*kind, at.port()) == (protocol, number))
+        };
+        if let Some(mut destination) = Party::all(view).find(|it| it.is_in_host() && it.serving().any(listens)) {
+            destination.tasks.retain(is_there);
+            let entrance = Some(Entrance::At(address, protocol, number));
+            return Ok(Self { entrance, ..Self::new(source, destination, port).by_host(view) });
+        }
+        let mut listeners = node.iter().flat_map(|it| &it.description).flat_map(|it| &it.listeners);
+        if let Some(it) = listeners.find(|it| (it.protocol, it.port) == (protocol, number)) {
+            return Err(Finding::warning(
+                "port",
+                format!("not checked: {} listens there in the host's network", it.program),
+                "",
+            ));
+        }
+        let mut found = format!("no service or container publishes {number}/{}", protocol.as_str());
+        let has_number = |party: &Party| party.published().iter().any(|it| it.published_port == number);
+        if let Some(other) = Party::all(view).find(has_number) {
+            found += &format!("; {} has that port for another protocol", other.name());
+        }
+        let fix = "see `meshctl service ls`; a task in the host's network listens only on its own node";
+        // A task in the host's network also listens at a floating address of its node.
+        let may_listen = node.is_none() && Party::all(view).any(|it| it.is_in_host());
+        Err(Finding {
+            level: if may_listen { Level::Warning } else { Level::Broken },
+            ..Finding::broken("port", found, fix)
+        })
     }
 
     /// To a VIP or to the address of a task.
@@ -203,10 +259,10 @@ impl Way {
 
     /// Through a network. `rivals` get the name too.
     fn by_name(mut self, view: &Tables, to: &str, rivals: Vec<String>) -> Self {
-        if self.destination.networks.iter().any(|it| it.is_host()) && self.source.is_none() {
+        if self.destination.is_in_host() && self.source.is_none() {
             return self.by_host(view);
         }
-        let (Some(source), destination) = (&self.source, &self.destination) else { return self.by_port(view, false) };
+        let (Some(source), destination) = (&self.source, &self.destination) else { return self.by_port(view, None) };
         let (from, name) = (source.name(), destination.name());
         let shared = source.networks.iter().filter(|it| !it.is_host() && destination.networks.contains(it));
         let network = shared.clone().min_by_key(|it| !destination.answers_to(to, it.id));
@@ -214,19 +270,24 @@ impl Way {
             let both = Finding::ok("network", format!("both are in {}", network.spec.annotations.name));
             self.steps = vec![dns(from, destination, network.id, to, rivals), both];
         } else {
-            let (own, its) = (network_names(source), network_names(destination));
-            let found = format!("{to} does not resolve in {from}: {name} is in {its}, and {from} is in {own}");
+            let why = match [source, destination].into_iter().find(|it| it.is_in_host()) {
+                Some(party) => format!("{} is in the host's network, which has no names of services", party.name()),
+                None => {
+                    format!("{name} is in {}, and {from} is in {}", network_names(destination), network_names(source))
+                }
+            };
+            let found = format!("{to} does not resolve in {from}: {why}");
             let published = destination.published();
             let is_target = published.iter().any(|it| self.port == Some((it.protocol, it.target_port)));
             if !is_target && published.iter().any(|it| is_at(it, self.port)) {
                 self.steps.push(Finding::warning("network", found, "call the published port at the address of a node"));
-                return self.by_port(view, false);
+                return self.by_port(view, None);
             }
             let fix = match destination.networks.iter().find(|network| !network.is_host()) {
-                _ if destination.networks.iter().any(|it| it.is_host()) => {
+                _ if destination.is_in_host() => {
                     format!("call the address of a node on which {name} runs")
                 }
-                _ if source.networks.iter().any(|it| it.is_host()) => {
+                _ if source.is_in_host() => {
                     format!("publish a port of {name}, and call that at the address of a node")
                 }
                 Some(network) => format!("add {from} to the network {}", network.spec.annotations.name),
@@ -235,7 +296,7 @@ impl Way {
             self.steps.push(Finding::broken("network", found, fix));
         }
         // The rule of the network that the advice names would be the next obstacle.
-        let can_join = !source.networks.iter().any(|it| it.is_host());
+        let can_join = !source.is_in_host();
         let next = network.or_else(|| destination.networks.iter().find(|network| can_join && !network.is_host()));
         let rule_in = |network| rule(from, destination, std::slice::from_ref(network));
         let mut within = next.map(rule_in);
@@ -256,19 +317,17 @@ impl Way {
         self
     }
 
-    /// From outside to a program in the host's network, which needs no published port.
+    /// To a program in the host's network, which needs no published port.
     fn by_host(mut self, view: &Tables) -> Self {
         let nodes = listed(nodes_of(view, self.destination.tasks.iter()).iter().map(|it| it.name().to_owned()));
-        let found = format!(
-            "not checked: the firewall of {nodes}, and which sockets there are those of {}",
-            self.destination.name()
-        );
+        let found =
+            format!("not checked: the firewall of {nodes}, where {} is in the host's network", self.destination.name());
         self.steps.extend((self.destination.running != 0).then(|| Finding::warning("network", found, "")));
         self
     }
 
-    /// Through a published port, which is replaced by its target.
-    fn by_port(mut self, view: &Tables, is_ipv6: bool) -> Self {
+    /// Through a published port, which is replaced by its target. The address of the node may be unknown.
+    fn by_port(mut self, view: &Tables, address: Option<IpAddr>) -> Self {
         self.entrance = None;
         let (destination, wanted) = (&self.destination, self.port.take());
         let (name, published) = (destination.name(), destination.published());
@@ -287,7 +346,8 @@ impl Way {
             return self;
         };
         self.port = Some((port.protocol, port.target_port));
-        self.entrance = Some(Entrance::Published { port: (*port).clone(), is_ipv6 });
+        self.entrance =
+            Some(Entrance::Published { port: (*port).clone(), is_ipv6: address.is_some_and(|it| it.is_ipv6()) });
         let number = port.published_port;
         let place = match (port.host_ip.filter(|ip| !ip.is_unspecified()), port.publish_mode) {
             (Some(address), _) => format!(" at {address}"),
@@ -306,17 +366,14 @@ impl Way {
             Finding::ok("port", leads)
         });
         // A task in the host's network is a client from outside.
-        if let Some(source) = self.source.as_ref().filter(|it| !it.networks.iter().any(|it| it.is_host())) {
+        if let Some(source) = self.source.as_ref().filter(|it| !it.is_in_host()) {
             let found = format!("{} reaches no published port: all its networks are internal", source.name());
             self.steps.extend(
                 source
                     .is_shut_in()
                     .then(|| Finding::broken("network", found, "call its name, in a network that both are in")),
             );
-            let bans = source.service.spec.annotations.labels.iter().filter(|(key, _)| *key == EGRESS_LABELS[0]);
-            self.steps.extend(bans.map(|(key, value)| {
-                Finding::warning("network", format!("not checked: whether {key}={value} bans that node"), "")
-            }));
+            self.steps.extend(bans::of_node(view, source, address));
             self.steps.push(rule(source.name(), destination, &destination.networks));
         }
         self
@@ -324,26 +381,29 @@ impl Way {
 }
 
 /// What becomes of a name that no service, task or node has.
-fn unresolved(view: &Tables, source: Option<&Party>, name: &str) -> Finding {
+fn unresolved(view: &Tables, source: Option<&Party>, name: &str) -> DeadEnd {
     if let Some(owner) = Party::all(view).find(|it| it.has_idle_host(name)) {
         let (cause, fix) = wrong_addresses::idle_host(&owner);
-        return Finding::broken("dns", format!("{name} does not resolve: {cause}"), fix);
+        return Finding::broken("dns", format!("{name} does not resolve: {cause}"), fix).into();
     }
-    let last = name.rsplit_once('.').map(|(_, last)| last);
-    let network = last.filter(|last| view.networks().by_name(last).next().is_some());
+    let parts = name.rsplit_once('.');
+    let (last, network) =
+        (parts.map(|(_, last)| last), parts.and_then(|(_, last)| view.networks().by_name(last).next()));
+    let is_known = |id| parts.is_some_and(|(first, _)| Party::all(view).any(|it| it.answers_to(first, id)));
     // The suffix of a network of the source is gone by now.
-    if let Some((source, network)) = source.zip(network) {
+    if let Some((source, network)) = source.zip(last).filter(|_| network.is_some_and(|it| is_known(it.id))) {
         let found = format!("{name} resolves only in {network}, which {} is not in", source.name());
-        return Finding::broken("network", found, format!("add {} to the network {network}", source.name()));
+        return Finding::broken("network", found, format!("add {} to the network {network}", source.name())).into();
     }
     let fix = "see `meshctl service ls`; other names are resolved outside the swarm, which is not checked";
-    let finding = Finding::broken("dns", format!("{UNKNOWN_NAME} {name:?}"), fix);
+    let finding = Finding::broken("dns", format!("no service has the name or alias {name:?}"), fix);
     let has_own_dns =
         source.map(|it| &it.spec.container.dns).is_some_and(|it| !it.search.is_empty() || !it.nameservers.is_empty());
     if name.starts_with("tasks.") || network.is_some() || last.is_none() && !has_own_dns {
-        return finding;
+        return DeadEnd { finding, is_unknown_name: true };
     }
-    shut_in(source, name).unwrap_or(Finding { level: Level::Warning, ..finding })
+    let finding = Finding { level: Level::Warning, ..finding };
+    shut_in(source, name).map_or(DeadEnd { finding, is_unknown_name: true }, DeadEnd::from)
 }
 
 /// What becomes of a call to an address that no task, service or node has.
@@ -351,7 +411,7 @@ fn vacant(view: &Tables, source: Option<&Party>, address: IpAddr) -> Finding {
     let own = source.iter().flat_map(|it| &it.networks).find(|it| has_address(it, address));
     if let Some(network) = own {
         let name = &network.spec.annotations.name;
-        let is_of_node = view.nodes().iter().any(|it| it.vteps.iter().chain(&it.addresses).any(|it| *it == address));
+        let is_of_node = view.nodes().iter().any(|it| is_node_at(it, address));
         let fix = if is_of_node {
             "that network hides a node's address: give it another subnet".to_owned()
         } else {
@@ -374,6 +434,17 @@ fn shut_in(source: Option<&Party>, host: &str) -> Option<Finding> {
     let name = source.filter(|it| it.is_shut_in())?.name();
     let found = format!("{name} cannot reach {host}: all its networks are internal");
     Some(Finding::broken("network", found, format!("add {name} to a network that is not internal")))
+}
+
+/// The nodes with this name or address.
+pub(super) fn nodes_called(view: &Tables, to: &str) -> Vec<Arc<Node>> {
+    let is_called =
+        |node: &&Arc<Node>| to.parse().map_or_else(|_| node.name() == to, |address| is_node_at(node, address));
+    view.nodes().iter().filter(is_called).cloned().collect()
+}
+
+fn is_node_at(node: &Node, address: IpAddr) -> bool {
+    node.vteps.iter().chain(&node.addresses).any(|it| *it == address)
 }
 
 fn has_address(network: &Network, address: IpAddr) -> bool {

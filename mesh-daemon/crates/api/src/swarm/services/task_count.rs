@@ -8,7 +8,7 @@ use mesh_model::state::TaskState;
 use mesh_model::task::{RestartCondition, Task};
 use mesh_store::{Key, Tables};
 
-use crate::types::{PERIODIC_DELAY_SECONDS, ServiceStatus};
+use crate::types::ServiceStatus;
 
 pub(crate) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus {
     let (mut status, mut nodes) = (ServiceStatus::default(), BTreeSet::new());
@@ -59,18 +59,9 @@ pub(crate) fn expected(tables: &Tables, service: &Service, status: &ServiceStatu
     }
 }
 
-/// Whether a long restart delay makes it run from time to time, as a backup does.
-pub(crate) fn is_periodic(service: &Service) -> bool {
-    let (spec, restart) = (&service.spec, &service.spec.task.restart);
-    restart.condition == RestartCondition::Any
-        && restart.delay.as_secs() >= PERIODIC_DELAY_SECONDS.into()
-        && spec.endpoint.ports.is_empty()
-        && !spec.mode.is_job()
-}
-
 /// The tasks of a periodic service that follow one which has exited with 0.
 pub(crate) fn next_runs<'a>(tables: &'a Tables, service: &Service) -> Vec<&'a Task> {
-    if !is_periodic(service) {
+    if !service.spec.is_periodic() {
         return Vec::new();
     }
     let slot = |task: &Task| (task.slot, task.node_id.filter(|_| task.slot == 0));
