@@ -23,6 +23,7 @@ services:
   nowhere: {image: "whoami:1", deploy: {placement: {constraints: [node.labels.disk==ssd]}}}
   daemon: {image: "whoami:1", entrypoint: [sh, -c, "exit 0"], ports: ["8203:80"], deploy: {restart_policy: {condition: on-failure}}}
   worker: {image: "whoami:1", entrypoint: [sh, -c, "(x=1; while :; do x=$$x$$x; done); exec /whoami"], deploy: {resources: {limits: {memory: 32M}}}}
+  dump: {image: "whoami:1", entrypoint: [sh, -c, "(x=1; while :; do x=$$x$$x; done); true"], deploy: {resources: {limits: {memory: 16M}}, restart_policy: {delay: 1h}}}
   agent: {image: "whoami:1", deploy: {mode: global, placement: {constraints: [node.labels.disk==ssd]}}}
   four: {image: "whoami:1", entrypoint: [sh, -c, "exec -a httpd sh -f -p 0.0.0.0:80"], networks: [back]}
 networks: {back: {enable_ipv6: true}}
@@ -40,6 +41,7 @@ fn doctor_and_explain_name_the_cause() {
         &["s_loopback.1", "only at 127.0.0.1", "0.0.0.0"],
         &["s_health: 0/1", "unhealthy", "wget"],
         &["s_memory: 0/1", "out of memory", "16 MiB"],
+        &["s_dump has exited with 0", "out of memory", "16 MiB"],
         &["s_loop:", "crash loop", "(3)"],
         &["s_nowhere: 0/1", "no suitable node"],
         &["s_daemon.1", "exited with 0", "foreground"],

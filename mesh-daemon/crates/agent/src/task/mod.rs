@@ -467,6 +467,10 @@ impl TaskRunner {
 /// Maps a container's exit to a task state with SwarmKit's message.
 fn ended(exit: &Exit) -> TaskOutcome {
     match (exit.code, &exit.error) {
+        // A shell does not pass on the end of a process within a pipeline.
+        (0, None) if exit.oom_killed => {
+            TaskOutcome::State(TaskState::Complete, "task: a process was killed: out of memory".to_owned(), 0)
+        }
         (0, None) => TaskOutcome::State(TaskState::Complete, String::new(), 0),
         (code, Some(error)) => TaskOutcome::State(TaskState::Failed, error.clone(), code),
         (code, None) if exit.oom_killed => {

@@ -11,5 +11,6 @@ pub mod metrics;
 mod party;
 mod service_findings;
 pub(crate) mod system;
+mod update_findings;
 pub(crate) mod usage;
 mod wrong_addresses;

@@ -11,9 +11,9 @@ use mesh_base::finding::{Finding, Level};
 use mesh_model::id::NodeId;
 use mesh_model::inspection::Inspections;
 use mesh_model::node::{Availability, Node, NodeState};
-use mesh_model::service::{PERIODIC_DELAY, Service, UpdateState};
+use mesh_model::service::{PERIODIC_DELAY, Service};
 use mesh_model::state::TaskState;
-use mesh_model::task::Task;
+use mesh_model::task::{RestartCondition, Task};
 use mesh_runtime::Exit;
 use mesh_store::{Key, Tables, is_current, node_matches};
 
@@ -25,6 +25,8 @@ use crate::swarm::access_rules;
 use crate::swarm::services::task_count;
 
 pub(super) const CHECK: &str = "service";
+/// In the error of a task that has lost a process to the OOM killer.
+const OUT_OF_MEMORY: &str = ": out of memory";
 /// The end of a task counts for so long.
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
 /// So many recent ends in one slot are a crash loop.
@@ -32,9 +34,8 @@ const CRASH_LOOP: usize = 3;
 /// A task that has run for so long works: it has left a crash loop, and an exit with 0 is the end of its work.
 const STEADY: SignedDuration = SignedDuration::from_mins(1);
 /// A task without an error may take so long to start.
-const START_TIMEOUT: SignedDuration = SignedDuration::from_mins(1);
-/// The scheduler's verdict on a new task counts after so long: its predecessor may have to make room.
-const PLACEMENT_TIMEOUT: SignedDuration = SignedDuration::from_secs(5);
+pub(super) const START_TIMEOUT: SignedDuration = SignedDuration::from_mins(1);
+
 /// The target ports of one service that are checked, and the sockets, tasks and images that a finding names.
 pub(super) const MAX_LISTED: usize = 8;
 
@@ -56,7 +57,7 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let is_removed = |name: &str| !name.contains([':', '(']) && view.services().by_name(name).next().is_none();
     let (mut flows, lookups) = (flows.flows, flows.failed_lookups);
     flows.retain(|flow| !is_removed(&flow.source));
-    let mistakes = wrong_addresses::find(&view, &inspections, flows.iter());
+    let mistakes = wrong_addresses::find(&view, &inspections, flows.iter(), api.node.now());
     // A service that has got another one's address is not to blame for that one's clients.
     let misled = BTreeSet::from_iter(mistakes.iter().map(|mistake| mistake.flow.key()));
     let mut findings = wrong_addresses::findings(mistakes.iter());
@@ -84,7 +85,7 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
             examined.calls_without_route(),
             examined.backlog(None),
             examined.spread(),
-            examined.killed_processes(),
+            examined.killed_processes().or_else(|| examined.killed_run()),
         ];
         let doubts = access_rules::doubts(&view, service).into_iter();
         let own = own.into_iter().flatten().chain(examined.refusals(inward));
@@ -114,15 +115,15 @@ impl Examined<'_> {
         &self.service.spec.annotations.name
     }
 
-    fn all_tasks(&self) -> impl Iterator<Item = &Arc<Task>> + Clone {
+    pub(super) fn all_tasks(&self) -> impl Iterator<Item = &Arc<Task>> + Clone {
         self.all.iter()
     }
 
-    fn node(&self, task: &Task) -> Option<&Arc<Node>> {
+    pub(super) fn node(&self, task: &Task) -> Option<&Arc<Node>> {
         self.view.nodes().get(task.node_id?)
     }
 
-    fn is_running(&self, task: &Task) -> bool {
+    pub(super) fn is_running(&self, task: &Task) -> bool {
         task.status.state == TaskState::Running && self.node(task).is_some_and(|it| it.status.state != NodeState::Down)
     }
 
@@ -133,7 +134,7 @@ impl Examined<'_> {
         format!("{}{slot}{node}", self.name())
     }
 
-    fn is_recent(&self, time: Timestamp) -> bool {
+    pub(super) fn is_recent(&self, time: Timestamp) -> bool {
         self.now.duration_since(time) < RECENT
     }
 
@@ -147,12 +148,22 @@ impl Examined<'_> {
     }
 
     /// Whether it has ended without being told to.
-    fn has_crashed(&self, task: &Task) -> bool {
+    pub(super) fn has_crashed(&self, task: &Task) -> bool {
         let may_end = self.service.spec.mode.is_job() || task.is_last_attempt || self.service.spec.is_periodic();
         let lifetime = task.status.timestamp.duration_since(task.meta.created_at);
         let is_brief = lifetime < STEADY.saturating_add(self.restart_delay());
         let is_early = task.status.state == TaskState::Complete && is_brief && !may_end;
         is_early || matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
+    }
+
+    /// Whether it has exited with 0, and only the limit of attempts keeps its slot empty.
+    fn has_used_up_attempts(&self, task: &Task) -> bool {
+        let is_meant_to_restart =
+            task.spec.restart.condition == RestartCondition::Any && !self.service.spec.mode.is_job();
+        task.is_last_attempt
+            && task.status.state == TaskState::Complete
+            && is_meant_to_restart
+            && is_current(self.view, self.service, task)
     }
 
     fn slots(&self) -> impl Iterator<Item = Vec<&Task>> {
@@ -187,16 +198,18 @@ impl Examined<'_> {
         let is_telling = |task: &&Arc<Task>| {
             let is_recent =
                 self.now.duration_since(task.status.timestamp) < RECENT.saturating_add(self.restart_delay());
-            waits(task) || self.has_crashed(task) && (task.is_last_attempt || is_recent)
+            waits(task)
+                || self.has_used_up_attempts(task)
+                || self.has_crashed(task) && (task.is_last_attempt || is_recent)
         };
         self.all_tasks().filter(is_telling).max_by_key(|task| (waits(task), task.status.timestamp)).map(Arc::as_ref)
     }
 
     /// The cause that a task shows, and what to do.
-    fn cause(&self, task: &Task) -> (String, String) {
+    pub(super) fn cause(&self, task: &Task) -> (String, String) {
         let (name, error) = (self.name(), task.status.err.trim().replace(char::is_control, " "));
         let fix = match task.status.state {
-            _ if error.contains(": out of memory") => {
+            _ if error.contains(OUT_OF_MEMORY) => {
                 let limit = task.spec.resources.limits.memory_bytes >> 20;
                 match limit {
                     0 => "its node has run out of memory: give the services there limits and reservations".to_owned(),
@@ -208,6 +221,11 @@ impl Examined<'_> {
             }
             _ if error.contains("not found in $PATH") => {
                 "correct its command, or add that program to the image".to_owned()
+            }
+            _ if self.has_used_up_attempts(task) => {
+                format!(
+                    "an exit with 0 counts as an attempt: run `meshctl service update --restart-max-attempts 0 {name}`"
+                )
             }
             TaskState::Rejected => "correct the image, mount or option that the error names".to_owned(),
             _ if error.starts_with(WAITS_FOR_HOME) => {
@@ -260,13 +278,18 @@ impl Examined<'_> {
         let (crashes, witness) = (self.crashes(), self.witness());
         let is_looping = crashes >= CRASH_LOOP && (running < expected || !self.service.spec.mode.is_job());
         let was_short =
-            witness.is_some_and(|it| it.status.err.contains(": out of memory") && it.spec == self.service.spec.task);
+            witness.is_some_and(|it| it.status.err.contains(OUT_OF_MEMORY) && it.spec == self.service.spec.task);
         if running >= expected && !is_looping && !was_short {
             return self.absence().filter(|_| running == 0).or_else(|| self.stall());
         }
         let (cause, fix) = match witness {
             _ if !self.service.allocation_error.is_empty() => (self.service.allocation_error.clone(), String::new()),
             Some(task) => self.cause(task),
+            None if running < expected
+                && self.all_tasks().all(|task| task.desired_state > TaskState::Complete || self.is_running(task)) =>
+            {
+                ("no other is on its way".to_owned(), format!("see `meshctl service ps {}`", self.name()))
+            }
             None => self.slowness(self.starting().find(|task| self.age(task) > START_TIMEOUT)?),
         };
         let has_run = witness.is_none_or(|task| task.status.state != TaskState::Rejected);
@@ -286,7 +309,7 @@ impl Examined<'_> {
     }
 
     /// The tasks that are to run, and do not yet. The next run of a periodic service counts when it is late.
-    fn starting(&self) -> impl Iterator<Item = &Arc<Task>> {
+    pub(super) fn starting(&self) -> impl Iterator<Item = &Arc<Task>> {
         let in_time = |task: &&Task| self.age(task) <= self.restart_delay().saturating_add(START_TIMEOUT);
         let next_runs = task_count::next_runs(self.view, self.service).into_iter().filter(in_time);
         let next_runs = BTreeSet::from_iter(next_runs.map(|task| task.id));
@@ -301,12 +324,12 @@ impl Examined<'_> {
         self.starting().next().map(|task| self.slowness(task))
     }
 
-    fn age(&self, task: &Task) -> SignedDuration {
+    pub(super) fn age(&self, task: &Task) -> SignedDuration {
         self.now.duration_since(task.meta.created_at)
     }
 
     /// Where a task without an error stays, and what to do.
-    fn slowness(&self, task: &Task) -> (String, String) {
+    pub(super) fn slowness(&self, task: &Task) -> (String, String) {
         if task.status.state == TaskState::Starting && task.status.container.is_some() {
             let cause = format!("{} is still starting: it has not passed its health check", self.label(task));
             return (cause, "try that command in the task, as with `meshctl exec`".to_owned());
@@ -315,39 +338,6 @@ impl Examined<'_> {
             format!("{} is still {}", self.label(task), task.status.state),
             format!("see `meshctl service ps {}`", self.name()),
         )
-    }
-
-    /// A new task that does not start, while the one that it is to replace keeps the count full.
-    pub(super) fn stall(&self) -> Option<Finding> {
-        let is_unplaced = |task: &Task| task.status.state == TaskState::Pending && !task.status.err.is_empty();
-        let is_stalled = |task: &&Arc<Task>| {
-            let mut slot =
-                self.serving().filter(|it| it.slot == task.slot && (it.slot != 0 || it.node_id == task.node_id));
-            let timeout = if is_unplaced(task) && slot.next().is_some() { PLACEMENT_TIMEOUT } else { START_TIMEOUT };
-            self.age(task) > timeout
-        };
-        let task = self.starting().filter(is_stalled).max_by_key(|task| is_unplaced(task))?;
-        let (cause, mut fix) = if task.status.err.is_empty() { self.slowness(task) } else { self.cause(task) };
-        let held = [
-            ("port already in use", "that port"),
-            ("max replicas per node", "its place on the node"),
-            ("insufficient resources", "its reservation"),
-        ];
-        let reserves = self.serving().any(|old| old.spec.resources.reservations != Default::default());
-        let held = held.iter().take(if reserves { 3 } else { 2 }).find(|(error, _)| task.status.err.contains(error));
-        if let Some((_, held)) = held.filter(|_| is_unplaced(task) && task.starts_first) {
-            let command = format!("meshctl service update --force --update-order stop-first {}", self.name());
-            fix = format!("with start-first the old task keeps {held}: make room for both, or run `{command}`");
-        }
-        let what =
-            if self.is_updating() { "its update hangs, and the old tasks serve" } else { "a new task does not start" };
-        let level = if self.is_updating() && is_unplaced(task) { Level::Broken } else { Level::Warning };
-        Some(Finding { level, ..Finding::warning(CHECK, format!("{}: {what}; {cause}", self.name()), fix) })
-    }
-
-    fn is_updating(&self) -> bool {
-        let state = self.service.update_status.as_ref().map(|status| status.state);
-        matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted))
     }
 
     /// A service that has no task although it lacks none.
@@ -390,6 +380,26 @@ impl Examined<'_> {
         ))
     }
 
+    /// The last run of a slot, if it has exited with 0 although the OOM killer has ended a process of it.
+    pub(super) fn killed_run(&self) -> Option<Finding> {
+        let spec = &self.service.spec;
+        let last = |tasks: Vec<&Task>| {
+            let ended = tasks
+                .into_iter()
+                .filter(|task| task.status.state.is_terminal() && task.status.state != TaskState::Shutdown);
+            let task = ended.max_by_key(|task| task.meta.created_at)?;
+            let counts = spec.is_periodic() || spec.mode.is_job() || self.is_recent(task.status.timestamp);
+            let was_killed = task.status.state == TaskState::Complete && task.status.err.contains(OUT_OF_MEMORY);
+            (was_killed && counts && is_current(self.view, self.service, task)).then(|| self.cause(task))
+        };
+        let (cause, fix) = self.slots().find_map(last)?;
+        Some(Finding::warning(
+            CHECK,
+            format!("{} has exited with 0, but its work may be incomplete; {cause}", self.name()),
+            fix,
+        ))
+    }
+
     /// Replicas that have come together on one node, as after a reboot of the other.
     fn spread(&self) -> Option<Finding> {
         let (name, spec) = (self.name(), &self.service.spec.task);
@@ -405,82 +415,6 @@ impl Examined<'_> {
         let found = format!("{name} has all its replicas on {}, and is down if that fails", node.name());
         let fix = format!("run `meshctl service update --force {name}`, or give it the label mesh.rebalance-seconds");
         self.view.nodes().iter().any(is_other).then(|| Finding::warning(CHECK, found, fix))
-    }
-
-    pub(super) fn update(&self) -> Option<Finding> {
-        let status = self.service.update_status.as_ref()?;
-        // The failures of the former spec may be what the update mends.
-        let is_paused = matches!(status.state, UpdateState::Paused | UpdateState::RollbackPaused);
-        let is_new = |task: &&Arc<Task>| !is_paused || task.spec == self.service.spec.task;
-        let new = self.all_tasks().filter(is_new);
-        let failed = new.clone().filter(|task| self.has_crashed(task)).max_by_key(|task| task.status.timestamp);
-        let cause = failed.map(|task| format!("; {}", self.cause(task).0)).unwrap_or_default();
-        let name = self.name();
-        let what = match status.state {
-            UpdateState::RollbackCompleted
-                if failed.is_some_and(|task| {
-                    task.spec != self.service.spec.task && self.is_recent(task.status.timestamp)
-                }) =>
-            {
-                return Some(Finding::warning(
-                    CHECK,
-                    format!("{name}: its update was rolled back{cause}"),
-                    "the former spec runs: correct the new one before you deploy it again",
-                ));
-            }
-            UpdateState::Paused => "update",
-            UpdateState::RollbackPaused => "rollback",
-            UpdateState::Updating | UpdateState::RollbackStarted => {
-                let old = self.serving().filter(|task| !is_current(self.view, self.service, task)).count();
-                return Some(Finding::ok(CHECK, format!("{name} is being updated, with {old} of its old tasks left")));
-            }
-            UpdateState::Completed | UpdateState::RollbackCompleted => return None,
-        };
-        if failed.is_none() && new.clone().any(|it| it.status.state == TaskState::Complete) {
-            let found =
-                format!("{name}: its {what} is paused, since a new task has exited with 0 within the monitor time");
-            let command = format!("meshctl service update -d --force --update-failure-action continue {name}");
-            return Some(Finding::warning(CHECK, found, format!("if it is meant to end, run `{command}`")));
-        }
-        let wanted = Vec::from_iter(new.filter(|task| task.desired_state <= TaskState::Running));
-        let is_back = failed.is_some_and(|failed| wanted.iter().any(|task| task.slot == failed.slot));
-        if is_back && wanted.iter().all(|task| self.is_running(task) && self.is_steady(task)) {
-            let found = format!("{name}: its {what} is paused, but its new tasks have run for a minute or more{cause}");
-            return Some(Finding::warning(CHECK, found, "to go on, deploy the same spec again"));
-        }
-        // Another rollback would lead to the spec that has failed first.
-        let back = if status.state == UpdateState::Paused {
-            format!(", or run `meshctl service rollback {name}`")
-        } else {
-            String::new()
-        };
-        let fix = format!("deploy a corrected spec{back}");
-        Some(Finding::broken(CHECK, format!("{name}: its {what} is paused{cause}"), fix))
-    }
-
-    /// Tasks that run different images, outside an update. One tag may stand for other images on other nodes.
-    pub(super) fn images(&self) -> Option<Finding> {
-        if self.is_updating() {
-            return None;
-        }
-        let mut by_architecture = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
-        for task in self.serving() {
-            let Some(inspection) = self.inspections.get(&task.id) else { continue };
-            let architecture =
-                self.node(task).and_then(|it| it.description.as_ref()).map(|it| &it.platform.architecture);
-            let image = &task.spec.container.image;
-            let id = image.split_once('@').map_or(inspection.image_id.as_str(), |(_, digest)| digest);
-            by_architecture.entry(architecture).or_default().entry(id).or_default().push(task);
-        }
-        let describe = |(id, tasks): (&str, Vec<&Arc<Task>>)| {
-            let image = tasks.first().and_then(|it| it.spec.container.image.split('@').next()).unwrap_or_default();
-            let id: String = id.trim_start_matches("sha256:").chars().take(12).collect();
-            format!("{image} ({id}) in {}", listed(tasks.iter().map(|task| self.label(task))))
-        };
-        let images = by_architecture.into_values().find(|images| images.len() > 1)?;
-        let images: Vec<_> = images.into_iter().take(MAX_LISTED).map(describe).collect();
-        let fix = "deploy one image: from a registry, or with `meshctl image push`, which pin it to its digest";
-        Some(Finding::warning(CHECK, format!("{} runs different images: {}", self.name(), images.join("; ")), fix))
     }
 
     /// The tasks that get connections.

@@ -7,6 +7,7 @@ use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use jiff::Timestamp;
 use mesh_base::access_rule::OUTSIDE_NAME;
 use mesh_base::finding::Finding;
 use mesh_model::id::NetworkId;
@@ -42,6 +43,7 @@ pub(super) fn find<'a>(
     view: &Tables,
     inspections: &Inspections,
     flows: impl Iterator<Item = &'a Flow>,
+    now: Timestamp,
 ) -> Vec<Mistake<'a>> {
     let parties = LazyCell::new(|| Vec::from_iter(Party::all(view)));
     let by_name = LazyCell::new(|| BTreeMap::from_iter(parties.iter().map(|party| (party.name(), party))));
@@ -51,6 +53,11 @@ pub(super) fn find<'a>(
     });
     let kind = |flow: &Flow, call: &Call| {
         let source = by_name.get(flow.source.as_str())?;
+        // The caller has been replaced since, as the advice says.
+        let ages = source.serving().map(|task| now.duration_since(task.status.timestamp).as_secs().unsigned_abs());
+        if ages.max().is_some_and(|age| age + 1 < call.seconds_ago) {
+            return None;
+        }
         if !call.former_name.is_empty() {
             // A task that drains has lost its name, and still serves. A service that is gone had the address at the time.
             let reached = by_name.get(flow.destination.as_str());

@@ -2,6 +2,7 @@
 //!
 //! A step that cannot be checked is a warning, and never passes.
 
+mod address;
 mod bans;
 #[cfg(test)]
 mod tests;
@@ -19,7 +20,8 @@ use mesh_model::service::Protocol;
 
 use mesh_store::Tables;
 
-use self::way::{DeadEnd, Way, nodes_called};
+use self::address::nodes_called;
+use self::way::{DeadEnd, Way};
 use super::listeners::{Entrance, ports};
 use super::party::Party;
 use super::service_findings::{Examined, inspect, listed, nodes_of};
@@ -40,7 +42,7 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
     let port = params.get("port").map(parse_port).transpose()?;
     let source = source(&view, from)?;
     let callers = source.as_ref().map(|it| (it.name().to_owned(), nodes_of(&view, it.tasks.iter())));
-    let on_node = inspect(&api, nodes_called(&view, to)).await;
+    let on_node = inspect(&api, nodes_called(&view, source.as_ref(), to)).await;
     let way = match Way::find(&view, &on_node, source, to, port) {
         Ok(way) => way.for_client(&view, from.parse().ok()),
         Err(DeadEnd { finding: mut dead_end, is_unknown_name }) => {
@@ -120,6 +122,7 @@ fn steps(view: &Tables, way: &Way, inspections: &Inspections, flows: &types::Flo
         view,
         inspections,
         flows.flows.iter().filter(|flow| Some(flow.source.as_str()) == source),
+        now,
     );
     let mistakes = mistakes.iter().filter(|mistake| mistake.concerns(&way.destination, way.port));
     let is_at_other_port = |flow: &&types::Flow| {

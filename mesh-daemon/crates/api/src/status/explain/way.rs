@@ -1,6 +1,6 @@
 //! The steps that the store alone tells: the name, the network or the published port, and the rule.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use mesh_base::access_rule::{ALLOW_LABEL, AccessRule};
@@ -10,9 +10,9 @@ use mesh_base::kinship::Kinship;
 use mesh_model::id::NetworkId;
 use mesh_model::inspection::Inspections;
 use mesh_model::network::Network;
-use mesh_model::node::{Node, NodeState};
+
 use mesh_model::service::{EndpointMode, Port, Protocol, PublishMode, STACK_LABEL};
-use mesh_model::state::TaskState;
+
 use mesh_model::task::Task;
 use mesh_store::Tables;
 
@@ -20,7 +20,7 @@ use super::super::listeners::Entrance;
 use super::super::party::Party;
 use super::super::service_findings::{listed, nodes_of};
 use super::super::wrong_addresses;
-use super::bans;
+use super::{address, bans};
 
 /// Why there is no destination.
 pub(super) struct DeadEnd {
@@ -47,7 +47,7 @@ pub(super) struct Way {
 }
 
 impl Way {
-    /// `inspections` are those of the [nodes that `to` names](nodes_called).
+    /// `inspections` are those of the [nodes that `to` names](address::nodes_called).
     pub(super) fn find(
         view: &Tables,
         inspections: &Inspections,
@@ -57,8 +57,7 @@ impl Way {
     ) -> Result<Self, DeadEnd> {
         let of_task = || view.tasks().iter().find(|task| task.service_id.is_some() && task.name() == to);
         let of_task = || task_address(of_task()?, source.as_ref());
-        let localhost = to.eq_ignore_ascii_case("localhost").then_some(Ipv4Addr::LOCALHOST.into());
-        if let Some(address) = to.parse().ok().or(localhost).or_else(of_task) {
+        if let Some(address) = address::parse(to).or_else(of_task) {
             return Ok(Self::to_address(view, inspections, source, address, port)?);
         }
         let mut to = to.trim_end_matches('.');
@@ -109,152 +108,19 @@ impl Way {
         self
     }
 
-    fn new(source: Option<Party>, destination: Party, port: Option<(Protocol, u16)>) -> Self {
+    pub(super) fn new(source: Option<Party>, destination: Party, port: Option<(Protocol, u16)>) -> Self {
         let mut way = Self { source, destination, port, entrance: None, steps: Vec::new() };
         way.enter(None);
         way
     }
 
-    fn enter(&mut self, network: Option<NetworkId>) {
+    pub(super) fn enter(&mut self, network: Option<NetworkId>) {
         self.entrance = self.port.map(|(protocol, number)| Entrance::Direct(network, protocol, number));
     }
 
     /// The tasks of both ends.
     pub(super) fn tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
         self.destination.tasks.iter().chain(self.source.iter().flat_map(|source| &source.tasks))
-    }
-
-    /// To a port at the address of a node or at a floating one, or else to a VIP or a task.
-    fn to_address(
-        view: &Tables,
-        inspections: &Inspections,
-        source: Option<Party>,
-        address: IpAddr,
-        port: Option<(Protocol, u16)>,
-    ) -> Result<Self, Finding> {
-        if address.is_loopback() {
-            return Self::to_itself(source, address, port);
-        }
-        let is_floating =
-            view.cluster().is_some_and(|it| it.floating_addresses.iter().any(|it| it.address.address == address));
-        let nodes = view.nodes().iter().filter(|node| !is_floating && is_node_at(node, address));
-        let node = nodes.min_by_key(|node| node.status.state == NodeState::Down);
-        if let Some(node) = node.filter(|node| node.status.state == NodeState::Down) {
-            let found = format!("{address} is an address of {}, which is down", node.name());
-            return Err(Finding::broken("node", found, "use the address of another node"));
-        }
-        let is_there = |party: &Party| {
-            let mut running = party.tasks.iter().filter(|task| task.status.state == TaskState::Running);
-            running.any(|task| {
-                let mut ports = task.endpoint.iter().flat_map(|it| &it.ports).chain(&task.status.ports);
-                node.is_none_or(|node| task.node_id == Some(node.id)) && ports.any(|it| is_at(it, port))
-            })
-        };
-        let is_on_link = source.iter().flat_map(|it| &it.networks).any(|it| has_address(it, address));
-        if is_on_link || !is_floating && node.is_none() {
-            return Self::to_overlay(view, source, address, port);
-        }
-        let publishers = Party::all(view).filter(|it| it.published().iter().any(|it| is_at(it, port)));
-        let Some(destination) = publishers.min_by_key(|it| (!is_there(it), it.running == 0)) else {
-            return Self::to_host(view, inspections, source, (node, address), port);
-        };
-        let mut ports = destination.published().into_iter().filter(|it| is_at(it, port));
-        let is_served = ports.any(|it| {
-            (it.publish_mode == PublishMode::Ingress || is_there(&destination))
-                && it.host_ip.is_none_or(|ip| ip.is_unspecified() || ip == address)
-        });
-        let mut way = Self::new(source, destination, port).by_port(view, Some(address));
-        if !is_served && way.destination.running != 0 {
-            let found = format!("{} does not publish that port at {address}", way.destination.name());
-            way.steps.push(Finding::broken("port", found, "use an address at which it does"));
-        }
-        Ok(way)
-    }
-
-    /// To a loopback address.
-    fn to_itself(source: Option<Party>, address: IpAddr, port: Option<(Protocol, u16)>) -> Result<Self, Finding> {
-        let Some(own) = source.clone().filter(|it| !it.is_in_host()) else {
-            let found = format!("not checked: {address} is the client's own host");
-            return Err(Finding::warning("network", found, "give the address of a node"));
-        };
-        let steps = vec![Finding::ok("network", format!("{address} is the task itself"))];
-        let entrance = port.map(|(protocol, number)| Entrance::At(address, protocol, number));
-        Ok(Self { steps, entrance, ..Self::new(source, own, port) })
-    }
-
-    /// To a port that nobody publishes, at the address of a node or at a floating one.
-    fn to_host(
-        view: &Tables,
-        inspections: &Inspections,
-        source: Option<Party>,
-        (node, address): (Option<&Arc<Node>>, IpAddr),
-        port: Option<(Protocol, u16)>,
-    ) -> Result<Self, Finding> {
-        let ban = || bans::of_destination(view, source.as_ref(), address);
-        if let Some(obstacle) = shut_in(source.as_ref(), &address.to_string()).or_else(ban) {
-            return Err(obstacle);
-        }
-        let Some((protocol, number)) = port else {
-            return Err(Finding::warning(
-                "port",
-                format!("not checked: {address} is a node's address"),
-                "add the port",
-            ));
-        };
-        let is_there = |task: &Arc<Task>| node.is_some_and(|node| task.node_id == Some(node.id));
-        let listens = |task: &Arc<Task>| {
-            let mut sockets = inspections.get(&task.id).into_iter().flat_map(|it| it.listeners.iter().flatten());
-            is_there(task) && sockets.any(|(kind, at)| (*kind, at.port()) == (protocol, number))
-        };
-        if let Some(mut destination) = Party::all(view).find(|it| it.is_in_host() && it.serving().any(listens)) {
-            destination.tasks.retain(is_there);
-            let entrance = Some(Entrance::At(address, protocol, number));
-            return Ok(Self { entrance, ..Self::new(source, destination, port).by_host(view) });
-        }
-        let mut listeners = node.iter().flat_map(|it| &it.description).flat_map(|it| &it.listeners);
-        if let Some(it) = listeners.find(|it| (it.protocol, it.port) == (protocol, number)) {
-            return Err(Finding::warning(
-                "port",
-                format!("not checked: {} listens there in the host's network", it.program),
-                "",
-            ));
-        }
-        let mut found = format!("no service or container publishes {number}/{}", protocol.as_str());
-        let has_number = |party: &Party| party.published().iter().any(|it| it.published_port == number);
-        if let Some(other) = Party::all(view).find(has_number) {
-            found += &format!("; {} has that port for another protocol", other.name());
-        }
-        let fix = "see `meshctl service ls`; a task in the host's network listens only on its own node";
-        // A task in the host's network also listens at a floating address of its node.
-        let may_listen = node.is_none() && Party::all(view).any(|it| it.is_in_host());
-        Err(Finding {
-            level: if may_listen { Level::Warning } else { Level::Broken },
-            ..Finding::broken("port", found, fix)
-        })
-    }
-
-    /// To a VIP or to the address of a task.
-    fn to_overlay(
-        view: &Tables,
-        source: Option<Party>,
-        address: IpAddr,
-        port: Option<(Protocol, u16)>,
-    ) -> Result<Self, Finding> {
-        let is_joined = |network: &Network| source.iter().flat_map(|it| &it.networks).any(|it| it.id == network.id);
-        let owners = Party::all(view).filter_map(|it| Some((view.networks().get(it.network_of(address)?)?, it)));
-        let Some((network, destination)) = owners.min_by_key(|(network, _)| !is_joined(network)) else {
-            return Err(vacant(view, source.as_ref(), address));
-        };
-        let owner = format!("{address} is {} in {}", destination.name(), network.spec.annotations.name);
-        let from = source.as_ref().map_or("a client outside the swarm", Party::name);
-        if !is_joined(network) {
-            let fix = "unless a host outside the swarm has that address too, use the one in a network that both are in, or a published port";
-            return Err(Finding::broken("network", format!("{owner}, which {from} is not in"), fix));
-        }
-        let steps = vec![Finding::ok("network", owner), rule(from, &destination, std::slice::from_ref(network))];
-        let mut way = Self { steps, ..Self::new(source, destination, port) };
-        way.enter(Some(network.id));
-        Ok(way)
     }
 
     /// Through a network. `rivals` get the name too.
@@ -318,7 +184,7 @@ impl Way {
     }
 
     /// To a program in the host's network, which needs no published port.
-    fn by_host(mut self, view: &Tables) -> Self {
+    pub(super) fn by_host(mut self, view: &Tables) -> Self {
         let nodes = listed(nodes_of(view, self.destination.tasks.iter()).iter().map(|it| it.name().to_owned()));
         let found =
             format!("not checked: the firewall of {nodes}, where {} is in the host's network", self.destination.name());
@@ -327,7 +193,7 @@ impl Way {
     }
 
     /// Through a published port, which is replaced by its target. The address of the node may be unknown.
-    fn by_port(mut self, view: &Tables, address: Option<IpAddr>) -> Self {
+    pub(super) fn by_port(mut self, view: &Tables, address: Option<IpAddr>) -> Self {
         self.entrance = None;
         let (destination, wanted) = (&self.destination, self.port.take());
         let (name, published) = (destination.name(), destination.published());
@@ -406,49 +272,11 @@ fn unresolved(view: &Tables, source: Option<&Party>, name: &str) -> DeadEnd {
     shut_in(source, name).map_or(DeadEnd { finding, is_unknown_name: true }, DeadEnd::from)
 }
 
-/// What becomes of a call to an address that no task, service or node has.
-fn vacant(view: &Tables, source: Option<&Party>, address: IpAddr) -> Finding {
-    let own = source.iter().flat_map(|it| &it.networks).find(|it| has_address(it, address));
-    if let Some(network) = own {
-        let name = &network.spec.annotations.name;
-        let is_of_node = view.nodes().iter().any(|it| is_node_at(it, address));
-        let fix = if is_of_node {
-            "that network hides a node's address: give it another subnet".to_owned()
-        } else {
-            wrong_addresses::vacancy_advice(name)
-        };
-        return Finding::broken(
-            "network",
-            format!("no service or task has {address}, which lies in the network {name}"),
-            fix,
-        );
-    }
-    shut_in(source, &address.to_string()).or_else(|| bans::of_destination(view, source, address)).unwrap_or_else(|| {
-        let fix = "see `meshctl doctor`, `meshctl firewall ls --egress` and `meshctl flows --drops`";
-        Finding::warning("network", format!("not checked: {address} is outside the swarm"), fix)
-    })
-}
-
 /// The end of each way to a host outside, if the source has only internal networks.
-fn shut_in(source: Option<&Party>, host: &str) -> Option<Finding> {
+pub(super) fn shut_in(source: Option<&Party>, host: &str) -> Option<Finding> {
     let name = source.filter(|it| it.is_shut_in())?.name();
     let found = format!("{name} cannot reach {host}: all its networks are internal");
     Some(Finding::broken("network", found, format!("add {name} to a network that is not internal")))
-}
-
-/// The nodes with this name or address.
-pub(super) fn nodes_called(view: &Tables, to: &str) -> Vec<Arc<Node>> {
-    let is_called =
-        |node: &&Arc<Node>| to.parse().map_or_else(|_| node.name() == to, |address| is_node_at(node, address));
-    view.nodes().iter().filter(is_called).cloned().collect()
-}
-
-fn is_node_at(node: &Node, address: IpAddr) -> bool {
-    node.vteps.iter().chain(&node.addresses).any(|it| *it == address)
-}
-
-fn has_address(network: &Network, address: IpAddr) -> bool {
-    network.subnets.iter().any(|it| it.subnet.contains(address))
 }
 
 /// A task's address, if possible in a network of the source.
@@ -457,7 +285,7 @@ fn task_address(task: &Task, source: Option<&Party>) -> Option<IpAddr> {
     Some(task.networks.iter().min_by_key(|it| !is_joined(it.network_id))?.addresses.first()?.address)
 }
 
-fn is_at(published: &Port, port: Option<(Protocol, u16)>) -> bool {
+pub(super) fn is_at(published: &Port, port: Option<(Protocol, u16)>) -> bool {
     port == Some((published.protocol, published.published_port))
 }
 
@@ -511,7 +339,7 @@ fn dns(from: &str, destination: &Party, network: NetworkId, to: &str, rivals: Ve
 }
 
 /// The rule in one network, or with all the destination's networks that of its published ports.
-fn rule(from: &str, destination: &Party, networks: &[Arc<Network>]) -> Finding {
+pub(super) fn rule(from: &str, destination: &Party, networks: &[Arc<Network>]) -> Finding {
     let own = &destination.service.spec.annotations;
     let of_networks = || networks.iter().map(|it| &it.spec.annotations);
     let rule = AccessRule::at_ports(&own.labels, of_networks().map(|it| &it.labels));

@@ -74,7 +74,7 @@ function prepare(picture) {
   }
   const refusing = new Map(picture.flows.filter((it) => it.refused && 10 * it.refused >= it.connections).map((it) => [it.to, it]));
   for (const service of picture.services) {
-    const lastEnd = new Map(service.tasks.filter(hasEnded).reverse().map((task) => [task.name, task.state]));
+    const lastEnd = new Map(service.tasks.filter(hasEnded).reverse().map((task) => [task.name, task.error ? 'failed' : task.state]));
     const resting = service.tasks.filter((task) => service.isPeriodic && task.desired === 'ready' && lastEnd.get(task.name) === 'complete').length;
     const isJob = service.mode.endsWith('job'), lacks = service.running + resting < service.desired && !(isJob && service.completed);
     service.witness = (lacks || isPaused(service) || isRolling(service)) && service.tasks.find((task) => task.error && task.state !== 'running');

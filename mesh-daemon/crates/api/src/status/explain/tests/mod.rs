@@ -1,3 +1,5 @@
+mod tasks;
+
 use mesh_model::clock::Clock;
 use mesh_model::cluster::Cluster;
 use mesh_model::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
@@ -290,87 +292,12 @@ async fn what_is_not_known_to_work_does_not_pass() {
 }
 
 #[tokio::test]
-async fn a_waiting_task_and_a_rolled_back_update_have_their_causes() {
-    let (mut swarm, none) = (Swarm::default(), json!([]));
-    let task = swarm.add("web", &["open"], &none).add("pinned", &["open"], &none).task();
-    (task.node_id, task.status.state, task.status.err) = (None, TaskState::Pending, "no suitable node".to_owned());
-    task.spec.placement.constraints = vec![format!("node.id=={}", NodeId::from_u128(4))];
-    let mut failed = Task { id: TaskId::from_u128(99), ..swarm.add("back", &["open"], &none).task().clone() };
-    (failed.status.state, failed.spec.force_update) = (TaskState::Failed, 1);
-    "task: non-zero exit (0): dockerexec: unhealthy container".clone_into(&mut failed.status.err);
-    swarm.tasks.push(failed);
-    swarm.service().update_status =
-        Some(UpdateStatus { state: UpdateState::RollbackCompleted, ..UpdateStatus::default() });
-    let cases = [
-        ("web pinned 80", Level::Broken, "; its constraints are node.id=="),
-        ("web pinned 80", Level::Broken, "; node4 is drained ->"),
-        ("web back 80", Level::Warning, "its update was rolled back; back.1 on node2: dockerexec: unhealthy"),
-    ];
-    swarm.check(&cases).await;
-}
-
-#[tokio::test]
-async fn an_update_that_hangs_is_named_and_the_way_is_that_of_the_old_tasks() {
-    let (mut swarm, none) = (Swarm::default(), json!([]));
-    swarm.add("web", &["open"], &none).add("far", &["other"], &none);
-    for (name, state, error) in [("full", TaskState::Pending, "no suitable node"), ("sick", TaskState::Starting, "")] {
-        let old = swarm.add(name, &["open"], &port(8001, "ingress")).task().clone();
-        let mut new = Task { id: TaskId::from_u128(old.id.to_u128() + 100), ..old.clone() };
-        (new.status.state, new.status.err) = (state, error.to_owned());
-        swarm.tasks.push(new);
-        let service = swarm.service();
-        service.spec.task.networks[0].network_id = network_id("other");
-        service.update_status = Some(UpdateStatus::begun(Timestamp::UNIX_EPOCH));
-        let endpoint = service.endpoint.as_mut().unwrap();
-        let former = json!({"spec_version": old.spec_version, "protocol": Protocol::Tcp, "published_port": 8001, "target_port": 80});
-        (endpoint.ports[0].target_port, endpoint.former_targets) = (81, vec![from_value(former).unwrap()]);
-    }
-    swarm.elapsed = std::time::Duration::from_secs(61);
-    let cases = [
-        ("web full 80", Level::Warning, "its update hangs, and the old tasks serve; full.1 on node2: no suitable node"),
-        ("web sick 80", Level::Warning, "its update hangs, and the old tasks serve; sick.1 on node2 is still"),
-        ("web full 80", Level::Warning, "still runs in its former networks"),
-        ("far full 80", Level::Broken, "full is in open, and far is in other"),
-        ("outside full 8001", Level::Warning, "its update hangs"),
-    ];
-    swarm.check(&cases).await;
-}
-
-#[tokio::test]
-async fn power_cuts_are_no_crash_loop() {
-    for (error, level, text) in [(mesh_runtime::Exit::LOST, Level::Ok, "1/1"), ("exit", Level::Broken, "crash loop")] {
-        let mut swarm = Swarm::default();
-        let mut ended = swarm.add("web", &["open"], &json!([])).task().clone();
-        (ended.status.state, ended.status.err) = (TaskState::Failed, error.to_owned());
-        swarm.tasks.extend((1..=3).map(|id| Task { id: TaskId::from_u128(id), ..ended.clone() }));
-        swarm.check(&[("web web 80", level, text)]).await;
-    }
-}
-
-#[tokio::test]
-async fn a_crash_loop_breaks_no_way_to_a_task_that_has_run_for_a_minute() {
-    for (state, slot, lifetime, level, text) in [
-        (TaskState::Failed, 1, 1, Level::Warning, "1/1 tasks run again for a minute or more, after 3 ends"),
-        (TaskState::Failed, 2, 1, Level::Warning, "1/2 tasks run, in a crash loop"),
-        (TaskState::Complete, 1, 1, Level::Warning, "exited with 0"),
-        (TaskState::Complete, 1, 70, Level::Ok, "1/1 tasks run"),
-    ] {
-        let mut swarm = Swarm { elapsed: std::time::Duration::from_secs(90), ..Swarm::default() };
-        let mut ended = swarm.add("web", &["open"], &json!([])).task().clone();
-        swarm.service().spec.mode = mesh_model::service::ServiceMode::Replicated { replicas: slot };
-        (ended.status.state, ended.slot) = (state, slot);
-        ended.status.timestamp = Timestamp::from_second(lifetime).unwrap();
-        swarm.tasks.extend((1..=3).map(|id| Task { id: TaskId::from_u128(id), ..ended.clone() }));
-        swarm.check(&[("web web 80", level, text)]).await;
-    }
-}
-
-#[tokio::test]
 async fn a_wrong_address_is_named_for_the_service_that_was_meant() {
     let (mut swarm, none) = (Swarm::default(), json!([]));
     swarm.add("proxy", &["open"], &none).add("heir", &["open"], &none).add("good", &["closed"], &none);
     swarm.add("db", &["closed"], &none).add("web", &["open", "other"], &none);
     swarm.task().networks[1].addresses = vec!["10.0.7.5/24".parse().unwrap()];
+    swarm.elapsed = std::time::Duration::from_secs(3);
     let (fine, wrong) = ((Level::Ok, "it listens"), |text| (Level::Warning, text));
     let astray = "web has that address in other, which proxy is not in -> unless a host outside the swarm has it too, make it use open";
     for (question, (to, port, address, former_name), (level, text)) in [
@@ -393,20 +320,8 @@ async fn a_wrong_address_is_named_for_the_service_that_was_meant() {
         let flow = json!({"Source": source, "Destination": to, "Protocol": "tcp", "Port": port, "Drops": drops, "Calls": [call]});
         swarm.flows.flows = vec![from_value(flow).unwrap()];
         swarm.check(&[(question, level, text)]).await;
-    }
-}
-
-#[tokio::test]
-async fn an_update_that_waits_for_what_its_old_task_has_is_told_to_stop_that_first() {
-    for (reserved, advice) in [(1 << 30, "the old task keeps its reservation"), (0, "or ask for less")] {
-        let mut swarm = Swarm { elapsed: std::time::Duration::from_secs(6), ..Swarm::default() };
-        let old = swarm.add("web", &["open"], &json!([])).task();
-        old.spec.resources.reservations.memory_bytes = reserved;
-        let mut new = Task { id: TaskId::from_u128(99), starts_first: true, ..old.clone() };
-        new.status.state = TaskState::Pending;
-        "no suitable node (insufficient resources on 2 nodes)".clone_into(&mut new.status.err);
-        swarm.tasks.push(new);
-        swarm.check(&[("web web 80", Level::Warning, advice)]).await;
+        swarm.flows.flows[0].calls[0].seconds_ago = 30;
+        swarm.check(&[(question, Level::Ok, "it listens")]).await;
     }
 }
 
@@ -446,36 +361,6 @@ async fn the_acl_of_a_port_is_checked_for_a_known_client() {
     swarm.check(&cases).await;
 }
 
-#[tokio::test]
-async fn a_periodic_service_is_healthy_between_runs_that_end_well() {
-    const HOUR: u64 = 3600;
-    let (waits, starts) = (TaskState::Ready, TaskState::Running);
-    for (delay, end, desired, elapsed, expected) in [
-        (HOUR, TaskState::Complete, waits, 1800, Some((Level::Ok, "runs again after its restart delay of 1h"))),
-        (HOUR, TaskState::Complete, starts, HOUR + 5, None),
-        (HOUR, TaskState::Complete, starts, HOUR + 90, Some((Level::Broken, "backup.1 on node2 is still ready"))),
-        (HOUR, TaskState::Failed, waits, 1800, Some((Level::Broken, "non-zero exit (1); its restart delay is 1h"))),
-        (5, TaskState::Complete, waits, 1, Some((Level::Broken, "its program has exited with 0"))),
-    ] {
-        let mut swarm = Swarm::default();
-        swarm.add("backup", &["open"], &json!([])).service().spec.task.restart.delay =
-            std::time::Duration::from_secs(delay);
-        let last = swarm.task();
-        let mut next = Task { id: TaskId::from_u128(999), desired_state: desired, ..last.clone() };
-        next.status.state = TaskState::Ready;
-        (last.desired_state, last.status.state) = (TaskState::Shutdown, end);
-        last.status.err = if end == TaskState::Failed { "task: non-zero exit (1)" } else { "" }.to_owned();
-        swarm.tasks.push(next);
-        let view = swarm.store().await.view();
-        let Party { service, tasks, .. } = &Party::find(&view, "backup").unwrap();
-        let now = Timestamp::UNIX_EPOCH + std::time::Duration::from_secs(elapsed);
-        let found = Examined { view: &view, service, all: tasks, inspections: &swarm.inspections, now }.tasks();
-        let is_expected =
-            |it: &Finding| expected.is_some_and(|(level, text)| it.level == level && it.found.contains(text));
-        assert!(found.as_ref().map_or(expected.is_none(), is_expected), "{expected:?}: {found:?}");
-    }
-}
-
 #[test]
 fn an_unknown_name_is_judged_by_what_its_caller_has_got() {
     let flows = from_value(json!({
@@ -504,45 +389,12 @@ async fn a_program_in_the_hosts_network_needs_no_published_port() {
         ("web 192.0.2.2 83", Level::Warning, "where bound is in the host's network"),
         ("web fd00::2 83", Level::Broken, "bound.1 on node2 listens on 83/tcp only at 192.0.2.2"),
         ("web node2 82", Level::Broken, "shy.1 on node2 listens on 82/tcp only at 127.0.0.1"),
-        ("web 192.0.2.1 80", Level::Broken, "listens only on its own node"),
+        ("web 192.0.2.1 80", Level::Broken, "only at the nodes where they run: bound,"),
+        ("exporter localhost 82", Level::Ok, "127.0.0.1 is its node"),
+        ("exporter localhost 84", Level::Warning, "not checked"),
         ("shut 192.0.2.2 80", Level::Broken, "all its networks are internal"),
     ];
     swarm.check(&cases).await;
-}
-
-#[tokio::test]
-async fn the_update_of_a_periodic_service_is_not_paused_for_a_failure_that_it_has_mended() {
-    let mut swarm = Swarm::default();
-    let service = swarm.add("backup", &["open"], &json!([])).service();
-    service.spec.task.restart.delay = std::time::Duration::from_secs(60);
-    let spec = service.spec.task.clone();
-    swarm.task().status.state = TaskState::Failed;
-    let mut new = Task { id: TaskId::from_u128(999), spec, ..swarm.task().clone() };
-    new.status.state = TaskState::Complete;
-    swarm.tasks.push(new);
-    for state in [UpdateState::Paused, UpdateState::RollbackPaused] {
-        swarm.service().update_status = Some(UpdateStatus { state, ..UpdateStatus::begun(Timestamp::UNIX_EPOCH) });
-        let view = swarm.store().await.view();
-        let Party { service, tasks, .. } = &Party::find(&view, "backup").unwrap();
-        let (inspections, now) = (&swarm.inspections, Timestamp::UNIX_EPOCH);
-        let found = Examined { view: &view, service, all: tasks, inspections, now }.update().unwrap();
-        assert!(found.level == Level::Warning && found.fix.contains("--update-failure-action continue"), "{found:?}");
-    }
-}
-
-#[tokio::test]
-async fn a_paused_update_whose_new_task_has_recovered_is_a_warning() {
-    let mut swarm = Swarm::default();
-    let mut failed = Task { id: TaskId::from_u128(99), ..swarm.add("web", &["open"], &json!([])).task().clone() };
-    (failed.desired_state, failed.status.state) = (TaskState::Shutdown, TaskState::Failed);
-    swarm.tasks.push(failed);
-    swarm.service().update_status = Some(UpdateStatus { state: UpdateState::Paused, ..UpdateStatus::default() });
-    let view = swarm.store().await.view();
-    let Party { service, tasks, .. } = &Party::find(&view, "web").unwrap();
-    for (seconds, level) in [(10, Level::Broken), (70, Level::Warning)] {
-        let (inspections, now) = (&swarm.inspections, Timestamp::from_second(seconds).unwrap());
-        assert_eq!(Examined { view: &view, service, all: tasks, inspections, now }.update().unwrap().level, level);
-    }
 }
 
 #[tokio::test]
