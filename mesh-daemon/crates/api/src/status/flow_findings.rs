@@ -15,6 +15,7 @@ use mesh_store::Tables;
 use super::listeners::Entrance;
 use super::party::Party;
 use super::service_findings::{CHECK, Examined, MAX_LISTED, capped, listed, nodes_of};
+use crate::swarm::services::task_count;
 use crate::types;
 
 /// So many calls without a route mean nothing: programs find their own address by one.
@@ -160,15 +161,20 @@ impl Examined<'_> {
         Party::find(self.view, self.name()).ok()?.is_shut_in().then(|| Finding::warning(CHECK, found, fix))
     }
 
-    /// The tasks that have just called a service which is scaled to 0.
+    /// The tasks that have just called a service which is scaled to 0, or waits for its next periodic run.
     pub(super) fn calls_to_none(&self, flows: &[&types::Flow]) -> Option<Finding> {
         let unserved =
             flows.iter().filter(|flow| flow.drops.contains_key("NoBackend") && !flow.source.starts_with('('));
         let (name, callers) = (self.name(), listed(unserved.map(|flow| flow.source.clone())));
-        let is_off = self.service.replicas() == Some(0) && !self.service.is_asleep();
-        let found = format!("{name} is scaled to 0, and was called in the last minute by {callers}");
-        (is_off && !callers.is_empty())
-            .then(|| Finding::warning(CHECK, found, format!("run `meshctl service scale {name}=1`")))
+        let (state, fix) = if self.service.replicas() == Some(0) && !self.service.is_asleep() {
+            ("is scaled to 0", format!("run `meshctl service scale {name}=1`"))
+        } else if self.serving().next().is_none() && !task_count::next_runs(self.view, self.service).is_empty() {
+            ("has exited with 0 and waits for its restart delay", "if it is a server, shorten that delay".to_owned())
+        } else {
+            return None;
+        };
+        let found = format!("{name} {state}, and was called in the last minute by {callers}");
+        (!callers.is_empty()).then(|| Finding::warning(CHECK, found, fix))
     }
 }
 

@@ -143,6 +143,8 @@ impl Examined<'_> {
     }
 
     fn absent(&self, (protocol, number): (Protocol, u16), sockets: &Sockets, entrance: &Entrance) -> Fault {
+        let published = || self.service.endpoint.iter().flat_map(|it| &it.ports);
+        let is_target = |(_, at): &(Protocol, SocketAddr)| published().any(|it| it.target_port == at.port());
         let is_other_protocol = sockets.iter().any(|(_, at)| at.port() == number);
         let (after, mut fix) = if sockets.is_empty() {
             let fix = match self.name().strip_prefix(CONTAINER_PREFIX) {
@@ -154,6 +156,9 @@ impl Examined<'_> {
             let fix = match entrance {
                 _ if is_other_protocol => "use that protocol",
                 Entrance::Direct(..) | Entrance::At(..) => "use that port",
+                Entrance::Published { .. } if sockets.iter().all(is_target) => {
+                    "if clients need that port, make the program listen on it"
+                }
                 Entrance::Published { .. } => "make that the target of the published port",
             };
             (format!("; it listens on {}", ports(sockets)), fix.to_owned())

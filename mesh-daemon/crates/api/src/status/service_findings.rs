@@ -174,6 +174,11 @@ impl Examined<'_> {
         slots.into_values()
     }
 
+    /// The slots in which no task has ended well since the last crash, as a migration does once its database is up.
+    fn unsettled_slots(&self) -> impl Iterator<Item = Vec<&Task>> {
+        self.slots().filter(|tasks| last_end(tasks).is_none_or(|task| self.has_crashed(task)))
+    }
+
     /// The recent ends of the worst slot, under the present spec.
     fn crashes(&self) -> usize {
         let count = |tasks: Vec<&Task>| {
@@ -185,7 +190,7 @@ impl Examined<'_> {
             let inherited = tasks.map(|it| it.history.failures.iter().filter(|(_, at)| self.is_recent(*at)).count());
             ended.count().max(inherited.max().unwrap_or(0)).saturating_sub(lost)
         };
-        self.slots().map(count).max().unwrap_or(0)
+        self.unsettled_slots().map(count).max().unwrap_or(0)
     }
 
     /// The task that tells best what goes wrong: one that waits with a reason, else the last that has ended by itself.
@@ -195,12 +200,12 @@ impl Examined<'_> {
                 && task.status.state < TaskState::Running
                 && !task.status.err.is_empty()
         };
+        let unsettled = BTreeSet::from_iter(self.unsettled_slots().flatten().map(|task| task.id));
         let is_telling = |task: &&Arc<Task>| {
             let is_recent =
                 self.now.duration_since(task.status.timestamp) < RECENT.saturating_add(self.restart_delay());
-            waits(task)
-                || self.has_used_up_attempts(task)
-                || self.has_crashed(task) && (task.is_last_attempt || is_recent)
+            let has_crashed = self.has_crashed(task) && unsettled.contains(&task.id);
+            waits(task) || self.has_used_up_attempts(task) || has_crashed && (task.is_last_attempt || is_recent)
         };
         self.all_tasks().filter(is_telling).max_by_key(|task| (waits(task), task.status.timestamp)).map(Arc::as_ref)
     }
@@ -293,7 +298,7 @@ impl Examined<'_> {
             None => self.slowness(self.starting().find(|task| self.age(task) > START_TIMEOUT)?),
         };
         let has_run = witness.is_none_or(|task| task.status.state != TaskState::Rejected);
-        let has_recovered = running >= expected && self.serving().all(|task| self.is_steady(task));
+        let has_recovered = running >= expected.max(1) && self.serving().all(|task| self.is_steady(task));
         let looping = match (is_looping && has_run, has_recovered) {
             (true, false) => format!(", in a crash loop ({crashes} ends in 10 minutes)"),
             (true, true) => format!(" again for a minute or more, after {crashes} ends in 10 minutes"),
@@ -304,7 +309,11 @@ impl Examined<'_> {
         let delay =
             if is_delayed { format!("; its restart delay is {:#}", self.restart_delay()) } else { String::new() };
         let found = format!("{}: {running}/{expected} tasks run{looping}; {cause}{delay}", self.name());
-        let level = if running == 0 || is_looping && !has_recovered { Level::Broken } else { Level::Warning };
+        let level = if expected != 0 && (running == 0 || is_looping && !has_recovered) {
+            Level::Broken
+        } else {
+            Level::Warning
+        };
         Some(Finding { level, ..Finding::warning(CHECK, found, fix) })
     }
 
@@ -384,10 +393,7 @@ impl Examined<'_> {
     pub(super) fn killed_run(&self) -> Option<Finding> {
         let spec = &self.service.spec;
         let last = |tasks: Vec<&Task>| {
-            let ended = tasks
-                .into_iter()
-                .filter(|task| task.status.state.is_terminal() && task.status.state != TaskState::Shutdown);
-            let task = ended.max_by_key(|task| task.meta.created_at)?;
+            let task = last_end(&tasks)?;
             let counts = spec.is_periodic() || spec.mode.is_job() || self.is_recent(task.status.timestamp);
             let was_killed = task.status.state == TaskState::Complete && task.status.err.contains(OUT_OF_MEMORY);
             (was_killed && counts && is_current(self.view, self.service, task)).then(|| self.cause(task))
@@ -421,6 +427,13 @@ impl Examined<'_> {
     pub(super) fn serving(&self) -> impl Iterator<Item = &Arc<Task>> {
         self.all_tasks().filter(|task| self.is_running(task) && task.desired_state <= TaskState::Running)
     }
+}
+
+/// The last task of a slot that has ended by itself.
+fn last_end<'a>(slot: &[&'a Task]) -> Option<&'a Task> {
+    let has_ended =
+        |task: &&Task| matches!(task.status.state, TaskState::Complete | TaskState::Failed | TaskState::Rejected);
+    slot.iter().copied().filter(has_ended).max_by_key(|task| task.meta.created_at)
 }
 
 /// The first findings of one check, and one that counts the others.

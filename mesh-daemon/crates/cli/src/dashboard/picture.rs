@@ -42,7 +42,7 @@ impl Picture {
             "host": client.selected,
             "services": Vec::from_iter(services.iter().map(|it| service(it, &networks, rates.get(&it.id).copied()))),
             "nodes": Vec::from_iter(nodes.iter().map(node)),
-            "tasks": Vec::from_iter(tasks(client, &services)?.values().map(task)),
+            "tasks": Vec::from_iter(tasks(client, &services, nodes.len())?.values().map(task)),
             "flows": Vec::from_iter(ever.flows.iter().map(|it| flow(it, recent.get(&it.key()).copied()))),
             "silent": lately.silent_nodes,
             "stacks": stacks,
@@ -68,13 +68,19 @@ impl Picture {
 }
 
 /// The tasks that run or are to, and the ended ones of services in trouble, which tell why.
-fn tasks(client: &Client, services: &[Service]) -> Result<BTreeMap<String, Task>> {
+fn tasks(client: &Client, services: &[Service], nodes: usize) -> Result<BTreeMap<String, Task>> {
     let is_troubled = |service: &&Service| {
         service.service_status.as_ref().is_some_and(|it| it.running_tasks < it.desired_tasks)
             || service.update_status.as_ref().is_some_and(|it| it.state.ends_with("paused"))
     };
-    let troubled: Vec<_> =
-        services.iter().filter(is_troubled).take(MAX_REQUESTS).map(|it| ("service", it.id.as_str())).collect();
+    // A global task that is not restarted is no longer desired.
+    let may_lack_a_node = |service: &&Service| {
+        let (mode, status) = (&service.spec.mode, service.service_status.clone().unwrap_or_default());
+        let done = if mode.global.is_some() { 0 } else { status.completed_tasks };
+        (mode.global.is_some() || mode.global_job.is_some()) && status.desired_tasks + done < nodes as u64
+    };
+    let troubled = services.iter().filter(is_troubled).chain(services.iter().filter(may_lack_a_node));
+    let troubled = Vec::from_iter(troubled.take(MAX_REQUESTS).map(|it| ("service", it.id.as_str())));
     let mut tasks: Vec<Task> = client.get(&format!("/tasks{}", filters(&[("desired-state", "running")])))?;
     if !troubled.is_empty() {
         // One of them may have been removed meanwhile.

@@ -65,7 +65,9 @@ impl Way {
             let mut hosts = source.spec.container.hosts.iter();
             if let Some(line) = hosts.find(|it| it.split_whitespace().skip(1).any(|it| it.eq_ignore_ascii_case(to))) {
                 let found = format!("not checked: /etc/hosts of {} has {line:?}", source.name());
-                return Err(Finding::warning("dns", found, "name that address").into());
+                let is_host = line.starts_with("host-gateway");
+                let fix = if is_host { "name the address of its node instead" } else { "name that address instead" };
+                return Err(Finding::warning("dns", found, fix).into());
             }
             if source.spec.container.hostname.eq_ignore_ascii_case(to) && !source.name().eq_ignore_ascii_case(to) {
                 let is_other =

@@ -1,12 +1,14 @@
 //! Running and desired task counts of a service: `2/2` in `docker service ls`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use mesh_model::node::NodeState;
+use mesh_model::id::NodeId;
+use mesh_model::node::{Node, NodeState};
 use mesh_model::service::{Service, ServiceMode};
 use mesh_model::state::TaskState;
 use mesh_model::task::{RestartCondition, Task};
-use mesh_store::{Key, Tables};
+use mesh_store::{Key, Tables, node_matches};
 
 use crate::types::ServiceStatus;
 
@@ -40,7 +42,8 @@ pub(crate) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus {
     status
 }
 
-/// The tasks that should run now. Unlike the desired tasks of `status`, they exclude those whose work is done or not yet due.
+/// The tasks that should run now. Unlike the desired tasks of `status`, they exclude those whose work is done or not yet due, and
+/// include those that were given up.
 pub(crate) fn expected(tables: &Tables, service: &Service, status: &ServiceStatus) -> u64 {
     match service.mode() {
         ServiceMode::ReplicatedJob { max_concurrent, total_completions } => {
@@ -54,9 +57,26 @@ pub(crate) fn expected(tables: &Tables, service: &Service, status: &ServiceStatu
         }
         ServiceMode::Replicated { .. } | ServiceMode::Global | ServiceMode::GlobalJob => {
             let waiting = next_runs(tables, service).into_iter().filter(|task| task.desired_state == TaskState::Ready);
-            status.desired_tasks.saturating_sub(waiting.count() as u64)
+            status.desired_tasks.saturating_sub(waiting.count() as u64) + given_up(tables, service)
         }
     }
+}
+
+/// The nodes that should run a global service or job, but whose task is not restarted. Swarm no longer counts them as desired.
+fn given_up(tables: &Tables, service: &Service) -> u64 {
+    let (spec, iteration) = (&service.spec, service.job_status.map(|job| job.iteration));
+    let mut tasks = Vec::from_iter(tables.tasks().by_key(Key::Service(service.id)).filter(|_| spec.mode.is_global()));
+    tasks.sort_by_key(|task| task.meta.created_at);
+    let last = BTreeMap::from_iter(tasks.into_iter().filter_map(|task| Some((task.node_id?, task))));
+    let may_end = spec.mode.is_job() || spec.task.restart.condition != RestartCondition::Any;
+    let is_missed = |(node, task): &(NodeId, &Arc<Task>)| {
+        let is_eligible = |node: &Arc<Node>| node.takes_tasks() && node_matches(node, &spec.task.placement.constraints);
+        task.is_last_attempt
+            && task.job_iteration == iteration
+            && !(may_end && task.status.state == TaskState::Complete)
+            && tables.nodes().get(*node).is_some_and(is_eligible)
+    };
+    last.into_iter().filter(is_missed).count() as u64
 }
 
 /// The tasks of a periodic service that follow one which has exited with 0.

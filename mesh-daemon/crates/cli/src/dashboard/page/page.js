@@ -76,7 +76,11 @@ function prepare(picture) {
   for (const service of picture.services) {
     const lastEnd = new Map(service.tasks.filter(hasEnded).reverse().map((task) => [task.name, task.error ? 'failed' : task.state]));
     const resting = service.tasks.filter((task) => service.isPeriodic && task.desired === 'ready' && lastEnd.get(task.name) === 'complete').length;
-    const isJob = service.mode.endsWith('job'), lacks = service.running + resting < service.desired && !(isJob && service.completed);
+    const newest = new Map([...service.tasks].reverse().map((task) => [task.name, task])), isJob = service.mode.endsWith('job');
+    const isGivenUp = (task) => task.error.includes('not restarted') && task.state !== 'complete' && picture.nodeOf.get(task.node)?.availability === 'active';
+    const givenUp = service.mode.startsWith('global') ? [...newest.values()].filter(isGivenUp).length : 0;
+    service.desired += givenUp;
+    const lacks = givenUp > 0 || (service.running + resting < service.desired && !(isJob && service.completed));
     service.witness = (lacks || isPaused(service) || isRolling(service)) && service.tasks.find((task) => task.error && task.state !== 'running');
     service.refusal = service.running > 0 && refusing.get(service.name);
     service.kind = isPaused(service) || (lacks && !service.running && service.witness) ? 'bad'

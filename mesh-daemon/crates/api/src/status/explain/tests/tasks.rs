@@ -178,3 +178,34 @@ async fn a_periodic_run_that_has_lost_a_process_or_was_the_last_is_named() {
         assert!(found.contains(expected), "{found}");
     }
 }
+
+#[tokio::test]
+async fn a_task_that_is_not_restarted_is_missed_unless_it_has_done_its_work() {
+    use mesh_model::service::ServiceMode::{Global, GlobalJob, Replicated};
+    let (failed, complete, one) = (TaskState::Failed, TaskState::Complete, Replicated { replicas: 1 });
+    for (mode, node, end, expected) in [
+        (Global, 2, failed, Some(Level::Broken)),
+        (GlobalJob, 2, failed, Some(Level::Broken)),
+        (one, 2, failed, Some(Level::Broken)),
+        (Global, 4, failed, Some(Level::Warning)),
+        (GlobalJob, 2, complete, None),
+        (one, 2, complete, Some(Level::Warning)),
+    ] {
+        let mut swarm = Swarm::default();
+        let spec = &mut swarm.add("app", &["open"], &json!([])).service().spec;
+        (spec.mode, spec.task.restart.condition) = (mode, mesh_model::task::RestartCondition::OnFailure);
+        let (spec, task) = (spec.task.clone(), swarm.task());
+        (task.spec, task.desired_state, task.status.state) = (spec, TaskState::Shutdown, failed);
+        (task.node_id, task.slot) = (Some(NodeId::from_u128(node)), (mode == one).into());
+        let earlier = task.clone();
+        (task.is_last_attempt, task.status.state) = (true, end);
+        // The store stamps each with the same time, so the last one has the highest id.
+        swarm.tasks.extend((1..=3).map(|id| Task { id: TaskId::from_u128(id), ..earlier.clone() }));
+        let view = swarm.store().await.view();
+        let Party { service, tasks, .. } = &Party::find(&view, "app").unwrap();
+        let (inspections, now) = (&swarm.inspections, Timestamp::UNIX_EPOCH);
+        let found = Examined { view: &view, service, all: tasks, inspections, now }.tasks();
+        assert_eq!(found.as_ref().map(|it| it.level), expected, "{mode:?} {node} {end}: {found:?}");
+        assert!(end == failed || found.is_none_or(|it| it.found.contains("has exited with 0")));
+    }
+}
