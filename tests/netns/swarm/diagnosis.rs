@@ -202,6 +202,23 @@ fn a_task_in_the_hosts_network_has_only_its_own_sockets_and_a_backup_may_end() {
 }
 
 #[test]
+fn a_rule_resumes_no_paused_update_and_outlasts_its_rollback() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    docker(&nodes, "network create -d overlay net");
+    docker(&nodes, &format!("service create -q --name web --network net --replicas 2 --update-monitor 1s {IMAGE}"));
+    docker(&nodes, "service update -d --entrypoint absent web");
+    until_line(&nodes, "doctor", &["web: its update is paused"]);
+    let inspect = |field: &str| docker(&nodes, &format!("service inspect -f {{{{.{field}}}}} web"));
+    let paused = inspect("UpdateStatus.Message");
+    docker(&nodes, "service update -d --label-add mesh.allow-from=proxy web");
+    assert_eq!(inspect("UpdateStatus.Message"), paused);
+    docker(&nodes, "service rollback -q web");
+    until_line(&nodes, "service ls", &["web", "2/2"]);
+    assert_eq!(inspect("Spec.Labels").trim(), "map[mesh.allow-from:proxy]");
+}
+
+#[test]
 fn a_node_answers_more_questions_than_it_has_streams() {
     let _turn = turn();
     let nodes = swarm(2, 1);

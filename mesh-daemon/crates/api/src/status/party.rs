@@ -10,7 +10,7 @@ use mesh_model::id::{NetworkId, ServiceId};
 use mesh_model::meta::Annotations;
 use mesh_model::network::Network;
 use mesh_model::node::NodeState;
-use mesh_model::service::{EndpointMode, Port, Service, ServiceSpec};
+use mesh_model::service::{EndpointMode, Port, STACK_LABEL, Service, ServiceSpec};
 use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec};
 use mesh_store::{Key, Tables, template};
@@ -99,11 +99,22 @@ impl Party {
         self.networks.iter().any(|it| it.is_host())
     }
 
+    /// Its name in its Compose file, if it is in the host's network. Elsewhere that is an alias.
+    fn key_in_host(&self) -> Option<&str> {
+        let stack = self.service.spec.annotations.labels.get(STACK_LABEL).filter(|_| self.is_in_host())?;
+        self.name().strip_prefix(stack.as_str())?.strip_prefix('_')
+    }
+
     /// Its name, aliases and host names, in lower case.
     pub(super) fn names(&self) -> BTreeSet<String> {
         let aliases = self.spec.networks.iter().flat_map(|it| &it.aliases).map(String::as_str);
         let own = [self.name(), self.name().trim_start_matches(CONTAINER_PREFIX)];
-        aliases.chain(own).map(str::to_ascii_lowercase).chain(self.host_names.iter().cloned()).collect()
+        aliases
+            .chain(own)
+            .chain(self.key_in_host())
+            .map(str::to_ascii_lowercase)
+            .chain(self.host_names.iter().cloned())
+            .collect()
     }
 
     /// Whether it has no route out of its networks.
@@ -119,7 +130,8 @@ impl Party {
         let name = name.strip_prefix("tasks.").filter(|_| !self.is_container()).unwrap_or(name);
         let attached = self.spec.networks.iter().filter(|it| it.network_id == network);
         let own = self.name().trim_start_matches(CONTAINER_PREFIX);
-        let mut names = attached.flat_map(|it| it.aliases.iter().map(String::as_str).chain([own]));
+        let mut names =
+            attached.flat_map(|it| it.aliases.iter().map(String::as_str).chain([own]).chain(self.key_in_host()));
         names.any(|it| it.eq_ignore_ascii_case(name))
     }
 

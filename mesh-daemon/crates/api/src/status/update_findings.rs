@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use jiff::SignedDuration;
 use mesh_base::finding::{Finding, Level};
-use mesh_model::service::UpdateState;
+use mesh_model::service::{STACK_LABEL, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::is_current;
@@ -91,13 +91,25 @@ impl Examined<'_> {
             return Some(Finding::warning(CHECK, found, "to go on, deploy the same spec again"));
         }
         // Another rollback would lead to the spec that has failed first.
-        let back = if status.state == UpdateState::Paused {
-            format!(", or run `meshctl service rollback {name}`")
+        let fix = if status.state == UpdateState::Paused && self.has_working_previous_spec() {
+            format!("deploy a corrected spec, or run `meshctl service rollback {name}`")
+        } else if let Some(stack) = self.service.spec.annotations.labels.get(STACK_LABEL) {
+            format!("deploy a corrected spec, or one that has worked: see `meshctl stack history {stack}`")
         } else {
-            String::new()
+            "deploy a corrected spec, or one that has worked".to_owned()
         };
-        let fix = format!("deploy a corrected spec{back}");
         Some(Finding::broken(CHECK, format!("{name}: its {what} is paused{cause}"), fix))
+    }
+
+    /// After a second change, such as of its scale, the previous spec is that of the failed update.
+    fn has_working_previous_spec(&self) -> bool {
+        let Some(previous) = self.service.previous_spec.as_ref().filter(|it| it.task != self.service.spec.task) else {
+            return false;
+        };
+        let has_it = |task: &&Arc<Task>| task.spec == previous.task;
+        let old = Vec::from_iter(self.serving().filter(|task| !is_current(self.view, self.service, task)));
+        let has_failed = self.all_tasks().filter(has_it).any(|task| self.has_crashed(task));
+        old.iter().all(has_it) && (!has_failed || old.iter().any(|task| self.is_steady(task)))
     }
 
     /// Tasks that run different images, outside an update. One tag may stand for other images on other nodes.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
+use mesh_base::access_rule::{ALLOW_LABEL, MODE_LABEL};
 use mesh_model::service::{Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus};
 use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec};
@@ -33,7 +34,17 @@ impl Origin {
 ///
 /// A service that is at rest and gets its own spec back has that as its previous one too, as in Swarm. Shepherd compares the two to learn
 /// whether a tag has moved.
+///
+/// A new access rule does not resume a paused update, which would replace the tasks that still serve. It holds after a rollback too.
 pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, origin: Origin, now: Timestamp) {
+    let state = service.update_status.as_ref().map(|status| status.state);
+    if matches!(state, Some(UpdateState::Paused | UpdateState::RollbackPaused))
+        && differs_in_rule_only(&service.spec, &spec)
+    {
+        service.previous_spec.iter_mut().for_each(|previous| copy_rule(&spec, previous));
+        service.spec = spec;
+        return;
+    }
     let is_confirmed = origin == Origin::Service
         && spec.task.registry_auth == service.spec.task.registry_auth
         && !is_updating(view, service);
@@ -56,10 +67,28 @@ pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, 
         service.previous_spec_version = Some(service.spec_version);
         service.previous_spec = Some(Box::new(before));
     }
-    // Any update resumes a paused one, and clients would take the outcome of an earlier one for its own.
+    // Any other update resumes a paused one, and clients would take the outcome of an earlier one for its own.
     service
         .update_status
         .take_if(|status| !matches!(status.state, UpdateState::Updating | UpdateState::RollbackStarted));
+}
+
+fn differs_in_rule_only(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+    let (mut one, other) = (settings(one), settings(other));
+    let differs = one != other;
+    copy_rule(&other, &mut one);
+    differs && one == other
+}
+
+fn copy_rule(from: &ServiceSpec, to: &mut ServiceSpec) {
+    let labels = &mut to.annotations.labels;
+    for key in [ALLOW_LABEL, MODE_LABEL] {
+        labels.remove(key);
+        labels.extend(from.annotations.labels.get(key).map(|value| (key.to_owned(), value.clone())));
+    }
+    if let Some(original) = to.docker.as_mut().and_then(serde_json::Value::as_object_mut) {
+        original.insert("Labels".to_owned(), serde_json::json!(labels));
+    }
 }
 
 fn has_other_tasks(one: &ServiceSpec, other: &ServiceSpec) -> bool {

@@ -267,7 +267,10 @@ fn unresolved(view: &Tables, source: Option<&Party>, name: &str) -> DeadEnd {
     let finding = Finding::broken("dns", format!("no service has the name or alias {name:?}"), fix);
     let has_own_dns =
         source.map(|it| &it.spec.container.dns).is_some_and(|it| !it.search.is_empty() || !it.nameservers.is_empty());
-    if name.starts_with("tasks.") || network.is_some() || last.is_none() && !has_own_dns {
+    if name.starts_with("tasks.") || network.is_some() {
+        return finding.into();
+    }
+    if last.is_none() && !has_own_dns {
         return DeadEnd { finding, is_unknown_name: true };
     }
     let finding = Finding { level: Level::Warning, ..finding };

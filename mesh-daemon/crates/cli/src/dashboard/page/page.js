@@ -49,7 +49,7 @@ const hasEnded = (task) => ['complete', 'shutdown', 'failed', 'rejected', 'orpha
 const taskKind = (task) => (task.state === 'running' ? 'good' : ['failed', 'rejected'].includes(task.state) ? 'bad' : hasEnded(task) ? 'idle' : 'warn');
 const isRolling = (service) => ['updating', 'rollback_started'].includes(service.update?.state);
 const isPaused = (service) => service.update?.state.endsWith('paused');
-const hasRule = (service) => [service, ...service.networks].some((it) => it.labels?.[RULE] !== undefined);
+const hasRule = (service) => !service.networks.some((it) => it.name === 'host') && [service, ...service.networks].some((it) => it.labels?.[RULE] !== undefined);
 
 // A service without a rule of its own has that of each network.
 function allowed(service) {

@@ -378,6 +378,7 @@ async fn a_program_in_the_hosts_network_needs_no_published_port() {
     let (mut swarm, none) = (Swarm::default(), json!([]));
     swarm.add("web", &["open"], &none).add("exporter", &["host"], &none).add("container:solo", &["host"], &none);
     swarm.add("shy", &["host"], &none).listening("127.0.0.1:82").add("shut", &["internal"], &none);
+    swarm.add("mon_probe", &["host"], &none).task().spec.networks[0].aliases.clear();
     swarm.add("bound", &["host"], &none).listening("192.0.2.2:83");
     let cases = [
         ("outside exporter 80", Level::Warning, "not checked: the firewall of node2"),
@@ -393,6 +394,7 @@ async fn a_program_in_the_hosts_network_needs_no_published_port() {
         ("exporter localhost 82", Level::Ok, "127.0.0.1 is its node"),
         ("exporter localhost 84", Level::Warning, "not checked"),
         ("shut 192.0.2.2 80", Level::Broken, "all its networks are internal"),
+        ("web tasks.probe 80", Level::Broken, "mon_probe is in the host's network"),
     ];
     swarm.check(&cases).await;
 }

@@ -209,3 +209,30 @@ async fn a_task_that_is_not_restarted_is_missed_unless_it_has_done_its_work() {
         assert!(end == failed || found.is_none_or(|it| it.found.contains("has exited with 0")));
     }
 }
+
+#[tokio::test]
+async fn a_rollback_is_advised_only_to_the_spec_that_still_serves() {
+    // Specs are told apart by `force_update`: 0 serves, 1 has failed, and 2 is the present one, which has failed too.
+    for (previous, is_advised) in [(0, true), (1, false), (2, false)] {
+        let mut swarm = Swarm::default();
+        let good = swarm.add("s_web", &["open"], &json!([])).task().clone();
+        let service = swarm.service();
+        service.update_status = Some(UpdateStatus { state: UpdateState::Paused, ..UpdateStatus::default() });
+        service.spec.task.force_update = previous;
+        service.previous_spec = Some(Box::new(service.spec.clone()));
+        service.spec.task.force_update = 2;
+        for number in [1, 2] {
+            let mut failed = Task { id: TaskId::from_u128(number.into()), slot: 2, ..good.clone() };
+            (failed.spec.force_update, failed.status.state) = (number, TaskState::Failed);
+            swarm.tasks.push(failed);
+        }
+        let view = swarm.store().await.view();
+        let Party { service, tasks, .. } = &Party::find(&view, "s_web").unwrap();
+        let (inspections, now) = (&swarm.inspections, Timestamp::UNIX_EPOCH);
+        let fix = Examined { view: &view, service, all: tasks, inspections, now }.update().unwrap().fix;
+        assert!(
+            fix.contains(if is_advised { "service rollback s_web" } else { "stack history s" }),
+            "{previous}: {fix}"
+        );
+    }
+}
