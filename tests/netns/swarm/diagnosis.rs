@@ -202,7 +202,7 @@ fn a_task_in_the_hosts_network_has_only_its_own_sockets_and_a_backup_may_end() {
 }
 
 #[test]
-fn a_rule_resumes_no_paused_update_and_outlasts_its_rollback() {
+fn a_new_rule_leaves_an_unfinished_update_as_it_is_and_outlasts_its_rollback() {
     let _turn = turn();
     let nodes = swarm(1, 1);
     docker(&nodes, "network create -d overlay net");
@@ -214,8 +214,17 @@ fn a_rule_resumes_no_paused_update_and_outlasts_its_rollback() {
     docker(&nodes, "service update -d --label-add mesh.allow-from=proxy web");
     assert_eq!(inspect("UpdateStatus.Message"), paused);
     docker(&nodes, "service rollback -q web");
-    until_line(&nodes, "service ls", &["web", "2/2"]);
+    until_line(&nodes, "service inspect web", &["rollback_completed"]);
     assert_eq!(inspect("Spec.Labels").trim(), "map[mesh.allow-from:proxy]");
+
+    let sick = "--health-cmd false --health-interval 1s --health-retries 5 --update-monitor 20s";
+    docker(&nodes, &format!("service update -d --update-failure-action rollback {sick} web"));
+    docker(&nodes, "service update -d --label-add mesh.allow-from=other web");
+    until_line(&nodes, "service inspect web", &["rollback_completed"]);
+    assert_eq!(inspect("Spec.Labels").trim(), "map[mesh.allow-from:other]");
+    assert!(
+        !docker(&nodes, "service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Healthcheck}} web").contains("false")
+    );
 }
 
 #[test]

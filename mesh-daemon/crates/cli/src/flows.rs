@@ -123,29 +123,55 @@ fn dropped(flow: &Flow) -> String {
 }
 
 fn follow(client: &Client, output: Output, is_wanted: impl Fn(&Flow) -> bool) -> Result<()> {
-    let mut before: Flows = client.get("/mesh/flows")?;
-    warn_of_silence(&before);
+    let mut counts = Followed { last: client.get("/mesh/flows")?, fullest: None };
+    warn_of_silence(&counts.last);
     loop {
         let now = next_counts(client)?;
-        // The sums of other nodes cannot be compared.
-        if now.silent_nodes.keys().ne(before.silent_nodes.keys()) {
+        if !has_same_nodes(&now, &counts.last) {
             warn_of_silence(&now);
-        } else {
-            let time = Timestamp::now();
-            for flow in increase(&before.flows, &now.flows).filter(&is_wanted) {
-                let line = if output == Output::Json {
-                    serde_json::to_string(&flow)?
-                } else {
-                    format!("{time:.0} {}", sentence(&flow))
-                };
-                // Unlike `columns::line`, this ends the command when its reader has gone.
-                if std::io::Write::write_all(&mut std::io::stdout(), (line + "\n").as_bytes()).is_err() {
-                    return Ok(());
-                }
+        }
+        let time = Timestamp::now();
+        for flow in counts.advance(now).into_iter().filter(&is_wanted) {
+            let line = if output == Output::Json {
+                serde_json::to_string(&flow)?
+            } else {
+                format!("{time:.0} {}", sentence(&flow))
+            };
+            // Unlike `columns::line`, this ends the command when its reader has gone.
+            if std::io::Write::write_all(&mut std::io::stdout(), (line + "\n").as_bytes()).is_err() {
+                return Ok(());
             }
         }
-        before = now;
     }
+}
+
+/// The counts that `--follow` has accounted for. Only sums of the same nodes can be compared.
+struct Followed {
+    last: Flows,
+    /// Those from before nodes fell silent, and what was shown since.
+    fullest: Option<Flows>,
+}
+
+impl Followed {
+    /// What is new, also from the silence of nodes that have returned.
+    fn advance(&mut self, now: Flows) -> Vec<Flow> {
+        let before = std::mem::replace(&mut self.last, now);
+        let before = self.fullest.take_if(|it| has_same_nodes(it, &self.last)).unwrap_or(before);
+        if !has_same_nodes(&before, &self.last) {
+            self.fullest =
+                [Some(before), self.fullest.take()].into_iter().flatten().min_by_key(|it| it.silent_nodes.len());
+            return Vec::new();
+        }
+        let new = Vec::from_iter(increase(&before.flows, &self.last.flows));
+        if let Some(fullest) = &mut self.fullest {
+            fullest.flows = Flow::sum(std::mem::take(&mut fullest.flows).into_iter().chain(new.clone()));
+        }
+        new
+    }
+}
+
+fn has_same_nodes(one: &Flows, other: &Flows) -> bool {
+    one.silent_nodes.keys().eq(other.silent_nodes.keys())
 }
 
 fn next_counts(client: &Client) -> Result<Flows> {
@@ -281,6 +307,20 @@ mod tests {
         let flows = [flow("web", "container:solo", 1, 0)];
         assert_eq!(["solo", "web"].map(|name| container(&flows, name)), [Some("container:solo".to_owned()), None]);
         assert!(seconds("3d").unwrap_err().to_string().ends_with("--all shows more"));
+    }
+
+    #[test]
+    fn following_catches_up_on_a_node_that_was_silent() {
+        let counts = |count, is_silent: bool| Flows {
+            flows: vec![flow("a", "db", count, 0)],
+            silent_nodes: is_silent.then(Default::default).into_iter().collect(),
+            ..Flows::default()
+        };
+        let mut followed = Followed { last: counts(100, false), fullest: None };
+        let shown = [(52, true), (55, true), (120, false), (121, false)].map(|(count, is_silent)| {
+            followed.advance(counts(count, is_silent)).iter().map(|it| it.connections).sum::<u64>()
+        });
+        assert_eq!(shown, [0, 3, 17, 1]);
     }
 
     #[test]

@@ -139,10 +139,18 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
             let fix = "correct the name, or create that service: see `meshctl service ls`";
             return Some(Finding::warning("dns", format!("{failed}: no service has that name or alias"), fix));
         };
-        let is_near =
-            |owner: &&Party| owner.name() == from || owner.networks.iter().any(|it| source.networks.contains(it));
-        if owners.iter().any(is_near) {
+        let answers = |owner: &&Party| source.networks.iter().any(|it| owner.answers_to(name, it.id));
+        if owners.iter().any(|owner| owner.name() == from || answers(owner)) {
             return None;
+        }
+        let shares = |owner: &&Party| owner.networks.iter().any(|it| source.networks.contains(it));
+        if let Some(owner) = owners.iter().copied().find(shares).map(Party::name) {
+            let found = format!("{failed}: it is an alias of {owner} only in a network that {from} is not in");
+            return Some(Finding::warning(
+                "dns",
+                found,
+                format!("call {owner}, or give it that alias in the network of both"),
+            ));
         }
         let can_join = !source.is_in_host() && !owners.iter().all(|it| it.is_in_host());
         let how = if can_join { "put both into one network" } else { "the host's network has no names of services" };

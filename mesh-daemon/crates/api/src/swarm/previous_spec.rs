@@ -35,12 +35,12 @@ impl Origin {
 /// A service that is at rest and gets its own spec back has that as its previous one too, as in Swarm. Shepherd compares the two to learn
 /// whether a tag has moved.
 ///
-/// A new access rule does not resume a paused update, which would replace the tasks that still serve. It holds after a rollback too.
+/// A new access rule leaves an unfinished update as it is: a paused one would replace the tasks that still serve, and a failing one roll
+/// back to itself. The rule holds after that rollback too.
 pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, origin: Origin, now: Timestamp) {
     let state = service.update_status.as_ref().map(|status| status.state);
-    if matches!(state, Some(UpdateState::Paused | UpdateState::RollbackPaused))
-        && differs_in_rule_only(&service.spec, &spec)
-    {
+    let is_rolling_back = matches!(state, Some(UpdateState::RollbackStarted | UpdateState::RollbackPaused));
+    if differs_in_rule_only(&service.spec, &spec) && (is_rolling_back || is_updating(view, service)) {
         service.previous_spec.iter_mut().for_each(|previous| copy_rule(&spec, previous));
         service.spec = spec;
         return;

@@ -8,6 +8,7 @@ use mesh_model::id::TaskId;
 use mesh_model::service::{FailureAction, Service, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
+use mesh_store::is_current;
 
 use super::slot::{Slot, has_ended_by_itself, is_dirty, is_good_run, is_live};
 use super::{Action, Context, Plan, later};
@@ -36,7 +37,12 @@ pub(super) fn plan(context: &Context<'_>, service: &Service, slots: &[&Slot], pl
         rollout
     });
     let mut last_done = None;
-    let tasks = slots.iter().flat_map(|slot| &slot.tasks).filter(|task| task.spec_version == service.spec_version);
+    // An update goes on when only the access rule changes.
+    let is_new = |task: &Task| {
+        let is_since = status.started_at.is_some_and(|begun| task.meta.created_at >= begun);
+        task.spec_version == service.spec_version || is_since && is_current(context.view, service, task)
+    };
+    let tasks = slots.iter().flat_map(|slot| &slot.tasks).filter(|task| is_new(task));
     for task in tasks {
         if let Some(failed_at) = earlier_failure(service, task) {
             last_done = last_done.max(Some(failed_at.min(context.now)));

@@ -351,6 +351,26 @@ fn a_periodic_run_that_ends_well_does_not_fail_its_update() {
 }
 
 #[test]
+fn an_update_that_goes_on_under_a_new_version_still_monitors_its_tasks() {
+    let mut world = Fixture::new(2);
+    world.with_service(|spec| {
+        replicas(2)(spec);
+        spec.update = Some(UpdateConfig { delay: Duration::from_secs(10), ..UpdateConfig::default() });
+    });
+    world.change(image("new"));
+    world.pass_time(1.0);
+    world.write(|tx| {
+        tx.modify::<Service>(SERVICE, |it| drop(it.spec.annotations.labels.insert("a".into(), "b".into())))
+    });
+    world.pass_time(1.0);
+    let new = Vec::from_iter(world.running().into_iter().filter(|task| task.spec.container.image == "new"));
+    assert_eq!(new.len(), 1, "the delay holds: {:#?}", world.states());
+    world.end(new[0].id, TaskState::Failed);
+    world.pass_time(1.0);
+    assert_eq!(world.update_state(), Some(UpdateState::Paused));
+}
+
+#[test]
 fn a_broken_change_goes_back_if_it_is_to() {
     let mut world = Fixture::new(3);
     world.fails.lock().insert("broken".into());

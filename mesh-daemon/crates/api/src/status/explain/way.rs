@@ -158,7 +158,10 @@ impl Way {
                 _ if source.is_in_host() => {
                     format!("publish a port of {name}, and call that at the address of a node")
                 }
-                Some(network) => format!("add {from} to the network {}", network.spec.annotations.name),
+                Some(network) => {
+                    let back = source.networks.first().map(|it| format!(", or {name} to {}", it.spec.annotations.name));
+                    format!("add {from} to the network {}{}", network.spec.annotations.name, back.unwrap_or_default())
+                }
                 None => "put both into an overlay network, or use a published port".to_owned(),
             };
             self.steps.push(Finding::broken("network", found, fix));

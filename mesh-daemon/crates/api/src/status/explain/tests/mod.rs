@@ -417,3 +417,14 @@ async fn the_hint_for_a_denied_flow_follows_its_way() {
         assert!(matches!(&found[..], [only] if only.fix.ends_with(expected)), "{found:?}");
     }
 }
+
+#[tokio::test]
+async fn a_failed_lookup_is_named_if_the_shared_network_lacks_the_alias() {
+    let mut swarm = Swarm::default();
+    swarm.add("proxy", &["open"], &json!([])).add("s_web", &["open", "other"], &json!([]));
+    swarm.task().spec.networks[0].aliases.clear();
+    let view = swarm.store().await.view();
+    let lookup = |name: &str| types::Lookup { source: "proxy".to_owned(), name: name.to_owned(), ..Default::default() };
+    let found = wrong_addresses::failed_lookups(&view, &[lookup("web"), lookup("s_web")]);
+    assert!(matches!(&found[..], [only] if only.found.contains("an alias of s_web only in")), "{found:?}");
+}
