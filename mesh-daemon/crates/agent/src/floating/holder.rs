@@ -69,6 +69,14 @@ pub(super) struct Situation<'a> {
     pub(super) silence: Duration,
 }
 
+impl Situation<'_> {
+    /// Whether an unseen holder may serve better. A majority does not assume so: the kernel of a holder whose daemon and tasks were killed
+    /// answers too.
+    fn may_serve_worse(&self) -> bool {
+        self.lacks_service && 2 * (self.others.present.len() + 1) <= self.others.count + 1
+    }
+}
+
 /// One address on this node.
 pub(super) struct Holder {
     address: IpAddr,
@@ -124,7 +132,7 @@ impl Holder {
         self.cut_off_at.take_if(|at| at.elapsed() > MINORITY_MEMORY);
         // Of two halves, the one that lacks a service yields: it would refuse the clients until the managers count the tasks again.
         let (seen, all) = (situation.others.present.len() + 1, situation.others.count + 1);
-        if 2 * seen < all || 2 * seen == all && situation.lacks_service {
+        if 2 * seen < all || situation.may_serve_worse() {
             self.cut_off_at = Some(Instant::now());
         }
         status.link = situation.place.link.clone().ok();
@@ -242,7 +250,7 @@ impl Holder {
     fn yields_to_rival(&mut self, link: &Link, situation: &Situation<'_>, able_for: Duration) -> bool {
         let others = situation.others;
         let is_unknown = others.present.len() < others.count && !others.candidates.iter().any(|it| it.offer.holds);
-        if !(is_unknown && (situation.lacks_service || able_for < RETURN_TIMEOUT)) {
+        if !(is_unknown && (situation.may_serve_worse() || able_for < RETURN_TIMEOUT)) {
             return false;
         }
         self.unseen_rival.has_vanished(self.address, link);
@@ -258,7 +266,7 @@ impl Holder {
         }
         let (due, count) = self.announce_at;
         // Two holders that repeat it would send the clients back and forth, and one that lacks a service would refuse them.
-        let yields = count >= ANNOUNCE_INTERVALS.len() || situation.lacks_service;
+        let yields = count >= ANNOUNCE_INTERVALS.len() || situation.may_serve_worse();
         let is_contested = yields && self.unseen_rival.answers() == Some(true);
         if due > Instant::now() || is_contested || self.is_deaf(link, situation).await {
             return;
