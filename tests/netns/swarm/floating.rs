@@ -321,6 +321,22 @@ fn a_node_that_boots_cut_off_and_lacks_a_service_takes_the_address_only_from_a_d
 }
 
 #[test]
+fn a_majority_that_lacks_a_service_takes_the_address_from_the_kernel_of_a_killed_holder() {
+    let _turn = turn();
+    let mut nodes = swarm(3, 1);
+    publish(&nodes);
+    let pinned = format!("--constraint node.hostname=={} -p 5432:{TARGET}", nodes.nodes[1].host.name);
+    docker(&nodes, &format!("service create -d --name db {pinned} {IMAGE}"));
+    nodes.until_running(0, "db", 1).unwrap();
+    agree(&nodes, 0);
+    nodes.move_address(FLOATING, 1).unwrap();
+    nodes.nodes[1].kill_all().unwrap();
+    nodes.until("another has it", |nodes| Ok(nodes.having(FLOATING)?.iter().any(|at| *at != 1))).unwrap();
+    assert!(nodes.having(FLOATING).unwrap().contains(&1), "it has only moved when its lifetime ended");
+    until_answers(&nodes, FLOATING);
+}
+
+#[test]
 fn a_holder_sends_no_clients_to_a_node_that_only_others_reach() {
     let _turn = turn();
     let nodes = swarm(3, 1);
