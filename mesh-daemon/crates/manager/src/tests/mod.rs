@@ -4,6 +4,7 @@ mod history;
 mod homes;
 mod leaders;
 mod leadership;
+mod monitoring;
 mod networking;
 mod partial_updates;
 mod properties;
