@@ -110,6 +110,13 @@ fn addresses(frame: &[u8]) -> Option<(IpAddr, IpAddr)> {
     }
 }
 
+/// The source of an IP packet, also of one that ends within its IPv4 options. Its receiver drops such a packet.
+fn source(frame: &[u8]) -> Option<IpAddr> {
+    let is_ipv4 = frame.read::<EthHeader>(0)?.ether_type == ether_type::IPV4;
+    let fixed = || Some(<[u8; 4]>::try_from(frame.get(ETH_LEN + 12..ETH_LEN + 16).filter(|_| is_ipv4)?).ok()?.into());
+    addresses(frame).map(|(src, _)| src).or_else(fixed)
+}
+
 /// Whether a frame is for another address than the node's, or for one of its ports that mesh does not use.
 fn is_foreign(frame: &[u8]) -> bool {
     let Some((_, dst)) = addresses(frame) else { return true };
@@ -193,6 +200,10 @@ fn ebpf_task() {
         site.nodes[0].run(BULK, &site.topology.tunnel((1, 0), INGRESS, request).build()).unwrap();
         seeds.push(udp(&*at(&task, 53), &*at(&client, 40000)).macs(mac(TASK), ROUTER).build());
     }
+    // A later fragment that ends within its options.
+    let mut cut = udp(&*at(&V4.host(TASK), 40000), &*at(&V4.host(11), 53)).macs(mac(TASK), mac(11)).build();
+    (cut[ETH_LEN], cut[ETH_LEN + 7]) = (0x4f, 2);
+    seeds.push(cut);
     let own = [V4.host(TASK), V6.host(TASK), link_local(TASK)].map(|own| own.parse::<IpAddr>().unwrap());
     Target::new(seeds).mutations(MUTATIONS).run(move |frame| {
         let node = self::node(&site);
@@ -206,8 +217,8 @@ fn ebpf_task() {
                 .find(|outcome| outcome.action != Action::Pass)
                 .unwrap_or_else(|| panic!("passed: {}", describe(frame)));
             let is_answered = outcome.counters.contains_key(&Counter::NeighbourAnswered);
-            let is_own = frame[6..12] == mac(TASK)
-                && (is_answered || addresses(frame).is_some_and(|(src, _)| own.contains(&src)));
+            let is_own =
+                frame[6..12] == mac(TASK) && (is_answered || source(frame).is_some_and(|src| own.contains(&src)));
             assert!(is_own || outcome.action == Action::Drop, "{}", report(from_task(0), frame, &outcome));
         }
     });
