@@ -166,7 +166,7 @@ impl Examined<'_> {
             && is_current(self.view, self.service, task)
     }
 
-    fn slots(&self) -> impl Iterator<Item = Vec<&Task>> {
+    pub(super) fn slots(&self) -> impl Iterator<Item = Vec<&Task>> {
         let mut slots = BTreeMap::<_, Vec<&Task>>::new();
         for task in self.all_tasks() {
             slots.entry((task.slot, task.node_id.filter(|_| task.slot == 0))).or_default().push(task);
@@ -222,7 +222,8 @@ impl Examined<'_> {
                 }
             }
             _ if error.contains("unhealthy container") => {
-                "its health check has failed: try that command in the image".to_owned()
+                "its health check has failed: try that command in the image, and give a slow start a start period"
+                    .to_owned()
             }
             _ if error.contains("not found in $PATH") => {
                 "correct its command, or add that program to the image".to_owned()
@@ -236,6 +237,9 @@ impl Examined<'_> {
             _ if error.starts_with(WAITS_FOR_HOME) => {
                 "bring that node back; mesh.volumes=move gives the data up".to_owned()
             }
+            TaskState::Pending if let Some(home) = self.home(task) => {
+                format!("let {home} take it again: its data is there, and on another node it starts without that")
+            }
             _ if self.absent_nodes(task).next().is_some() => {
                 "bring such a node back, or give it what it waits for on another".to_owned()
             }
@@ -246,6 +250,12 @@ impl Examined<'_> {
         // Docker's text for an unhealthy program that ends well when it is told to.
         let error = error.trim_start_matches("task: non-zero exit (0): ").trim_end_matches(':');
         (format!("{}: {error}{}", self.label(task), self.obstacles(task)), fix)
+    }
+
+    /// The node that has the volumes of a task which fits no node.
+    fn home(&self, task: &Task) -> Option<&str> {
+        let home = self.service.homes.get(&task.slot).filter(|_| task.status.err.starts_with("no suitable node"))?;
+        Some(self.view.nodes().get(home.node)?.name())
     }
 
     /// The nodes that meet the constraints of a task without a node, but take no task.
@@ -430,7 +440,7 @@ impl Examined<'_> {
 }
 
 /// The last task of a slot that has ended by itself.
-fn last_end<'a>(slot: &[&'a Task]) -> Option<&'a Task> {
+pub(super) fn last_end<'a>(slot: &[&'a Task]) -> Option<&'a Task> {
     let has_ended =
         |task: &&Task| matches!(task.status.state, TaskState::Complete | TaskState::Failed | TaskState::Rejected);
     slot.iter().copied().filter(has_ended).max_by_key(|task| task.meta.created_at)

@@ -10,7 +10,7 @@ use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::is_current;
 
-use super::service_findings::{CHECK, Examined, MAX_LISTED, START_TIMEOUT, listed};
+use super::service_findings::{CHECK, Examined, MAX_LISTED, START_TIMEOUT, last_end, listed};
 
 /// The scheduler's verdict on a new task counts after so long: its predecessor may have to make room.
 const PLACEMENT_TIMEOUT: SignedDuration = SignedDuration::from_secs(5);
@@ -84,10 +84,8 @@ impl Examined<'_> {
             let command = format!("meshctl service update -d --force --update-failure-action continue {name}");
             return Some(Finding::warning(CHECK, found, format!("if it is meant to end, run `{command}`")));
         }
-        let wanted = Vec::from_iter(new.filter(|task| task.desired_state <= TaskState::Running));
-        let is_back = failed.is_some_and(|failed| wanted.iter().any(|task| task.slot == failed.slot));
-        if is_back && wanted.iter().all(|task| self.is_running(task) && self.is_steady(task)) {
-            let found = format!("{name}: its {what} is paused, but its new tasks have run for a minute or more{cause}");
+        if failed.is_some() && self.slots().all(|slot| self.has_recovered(slot)) {
+            let found = format!("{name}: its {what} is paused by a failure that has passed{cause}");
             return Some(Finding::warning(CHECK, found, "to go on, deploy the same spec again"));
         }
         // Another rollback would lead to the spec that has failed first.
@@ -99,6 +97,13 @@ impl Examined<'_> {
             "deploy a corrected spec, or one that has worked".to_owned()
         };
         Some(Finding::broken(CHECK, format!("{name}: its {what} is paused{cause}"), fix))
+    }
+
+    /// Whether the present spec has not failed in a slot, or has since run steadily or ended well there, as a migration does.
+    fn has_recovered(&self, mut slot: Vec<&Task>) -> bool {
+        slot.retain(|task| task.spec == self.service.spec.task);
+        last_end(&slot).is_none_or(|task| !self.has_crashed(task))
+            || slot.iter().any(|task| self.is_running(task) && self.is_steady(task))
     }
 
     /// After a second change, such as of its scale, the previous spec is that of the failed update.

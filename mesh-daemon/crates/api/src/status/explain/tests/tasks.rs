@@ -236,3 +236,28 @@ async fn a_rollback_is_advised_only_to_the_spec_that_still_serves() {
         );
     }
 }
+
+#[tokio::test]
+async fn the_paused_update_of_a_migration_that_has_succeeded_since_is_a_warning() {
+    let mut swarm = Swarm::default();
+    let done = swarm.add("migrate", &["open"], &json!([])).task();
+    (done.desired_state, done.status.state) = (TaskState::Shutdown, TaskState::Failed);
+    let failed = Task { id: TaskId::from_u128(1), ..done.clone() };
+    (done.status.state, done.is_last_attempt) = (TaskState::Complete, true);
+    swarm.tasks.push(failed);
+    swarm.service().update_status = Some(UpdateStatus { state: UpdateState::Paused, ..UpdateStatus::default() });
+    let view = swarm.store().await.view();
+    let Party { service, tasks, .. } = &Party::find(&view, "migrate").unwrap();
+    let (inspections, now) = (&swarm.inspections, Timestamp::UNIX_EPOCH);
+    let found = Examined { view: &view, service, all: tasks, inspections, now }.update().unwrap();
+    assert!(found.level == Level::Warning && found.found.contains("a failure that has passed"), "{found:?}");
+}
+
+#[tokio::test]
+async fn a_task_with_data_is_not_sent_to_another_node() {
+    let mut swarm = Swarm::default();
+    let task = swarm.add("web", &["open"], &json!([])).add("db", &["open"], &json!([])).task();
+    (task.node_id, task.status.state, task.status.err) = (None, TaskState::Pending, "no suitable node".to_owned());
+    swarm.service().homes = from_value(json!({"1": {"node": NodeId::from_u128(4), "hostname": "node4"}})).unwrap();
+    swarm.check(&[("web db 80", Level::Broken, "-> let node4 take it again: its data is there")]).await;
+}
