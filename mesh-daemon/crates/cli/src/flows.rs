@@ -15,6 +15,8 @@ use crate::types::{Flow, Flows, Network, Service, human_duration};
 
 /// The nodes read their counts so often.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
+/// What the API calls an end that its node can no longer name.
+const UNKNOWN_NAME: &str = "(unknown)";
 /// `--follow` asks so often in a row without an answer, which outlasts a restart of the daemon.
 const MAX_FAILURES: u32 = 30;
 
@@ -197,7 +199,13 @@ fn sentence(flow: &Flow) -> String {
 fn increase<'a>(before: &'a [Flow], now: &'a [Flow]) -> impl Iterator<Item = Flow> + 'a {
     let before: BTreeMap<_, _> = before.iter().map(|flow| (flow.key(), flow)).collect();
     now.iter().cloned().filter_map(move |mut flow| {
-        if let Some(then) = before.get(&flow.key()) {
+        let then = before.get(&flow.key());
+        // A restarted daemon no longer knows the names of removed services, and their earlier counts have no time.
+        let is_unknown = [&flow.source, &flow.destination].iter().any(|name| *name == UNKNOWN_NAME);
+        if is_unknown && flow.last_seen <= then.map_or(0, |it| it.last_seen) {
+            return None;
+        }
+        if let Some(then) = then {
             flow.connections = flow.connections.saturating_sub(then.connections);
             flow.refused = flow.refused.saturating_sub(then.refused);
             flow.audited = flow.audited.saturating_sub(then.audited);
@@ -321,6 +329,12 @@ mod tests {
             followed.advance(counts(count, is_silent)).iter().map(|it| it.connections).sum::<u64>()
         });
         assert_eq!(shown, [0, 3, 17, 1]);
+    }
+
+    #[test]
+    fn counts_that_have_only_lost_their_name_are_not_new() {
+        let unknown = |last_seen| [Flow { last_seen, ..flow("(unknown)", "db", 5, 0) }];
+        assert_eq!([0, 7].map(|last_seen| increase(&[flow("gone", "db", 5, 0)], &unknown(last_seen)).count()), [0, 1]);
     }
 
     #[test]
