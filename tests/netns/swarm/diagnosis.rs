@@ -228,6 +228,20 @@ fn a_new_rule_leaves_an_unfinished_update_as_it_is_and_outlasts_its_rollback() {
 }
 
 #[test]
+fn a_denied_job_is_named_although_its_node_runs_nothing_else() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    docker(&nodes, "network create -d overlay net");
+    let _server = task(&nodes, "db", 0, "--label mesh.allow-from=web ");
+    let job = "service create -d --name migrate --mode replicated-job --restart-condition none --network net";
+    let call = "exec -a wget sh -T 2 -O - http://db:7000";
+    let place = ["--constraint", "node.hostname==node2", "--entrypoint", "sh", IMAGE, "-c", call];
+    nodes.docker(0, &Vec::from_iter(job.split(' ').chain(place))).unwrap();
+    until_line(&nodes, "doctor", &["migrate: 0/1"]);
+    until_line(&nodes, "doctor", &["db has refused migrate"]);
+}
+
+#[test]
 fn a_node_answers_more_questions_than_it_has_streams() {
     let _turn = turn();
     let nodes = swarm(2, 1);

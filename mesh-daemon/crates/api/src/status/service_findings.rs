@@ -52,8 +52,10 @@ pub(super) struct Examined<'a> {
 pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
     let nodes = nodes_of(&view, view.tasks().iter());
+    // A caller may have ended, and have been the only task of its node.
+    let senders = view.nodes().iter().cloned().collect();
     let (inspections, flows) =
-        tokio::join!(inspect(api, nodes.clone()), flows::collect(api, nodes, Some(flows::RECENT_SECONDS)));
+        tokio::join!(inspect(api, nodes), flows::collect(api, senders, Some(flows::RECENT_SECONDS)));
     let is_removed = |name: &str| !name.contains([':', '(']) && view.services().by_name(name).next().is_none();
     let (mut flows, lookups) = (flows.flows, flows.failed_lookups);
     flows.retain(|flow| !is_removed(&flow.source));
@@ -238,7 +240,9 @@ impl Examined<'_> {
                 "bring that node back; mesh.volumes=move gives the data up".to_owned()
             }
             TaskState::Pending if let Some(home) = self.home(task) => {
-                format!("let {home} take it again: its data is there, and on another node it starts without that")
+                format!(
+                    "it has last run on {home}, and starts without that data elsewhere: bring that node back, or make the task fit it"
+                )
             }
             _ if self.absent_nodes(task).next().is_some() => {
                 "bring such a node back, or give it what it waits for on another".to_owned()
@@ -255,7 +259,7 @@ impl Examined<'_> {
     /// The node that has the volumes of a task which fits no node.
     fn home(&self, task: &Task) -> Option<&str> {
         let home = self.service.homes.get(&task.slot).filter(|_| task.status.err.starts_with("no suitable node"))?;
-        Some(self.view.nodes().get(home.node)?.name())
+        Some(self.view.nodes().get(home.node).map_or(home.hostname.as_str(), |node| node.name()))
     }
 
     /// The nodes that meet the constraints of a task without a node, but take no task.
