@@ -232,10 +232,11 @@ fn a_denied_job_is_named_although_its_node_runs_nothing_else() {
     let _turn = turn();
     let nodes = swarm(2, 1);
     docker(&nodes, "network create -d overlay net");
-    let _server = task(&nodes, "db", 0, "--label mesh.allow-from=web ");
+    task(&nodes, "db", 0, "--label mesh.allow-from=web ");
+    let vip = nodes.docker(0, &["service", "inspect", "db", "-f", "{{(index .Endpoint.VirtualIPs 0).Addr}}"]).unwrap();
     let job = "service create -d --name migrate --mode replicated-job --restart-condition none --network net";
-    let call = "exec -a wget sh -T 2 -O - http://db:7000";
-    let place = ["--constraint", "node.hostname==node2", "--entrypoint", "sh", IMAGE, "-c", call];
+    let call = format!("exec -a nc sh -w 2 {} {TARGET}", vip.split('/').next().unwrap());
+    let place = ["--constraint", "node.hostname==node2", "--entrypoint", "sh", IMAGE, "-c", &call];
     nodes.docker(0, &Vec::from_iter(job.split(' ').chain(place))).unwrap();
     until_line(&nodes, "doctor", &["migrate: 0/1"]);
     until_line(&nodes, "doctor", &["db has refused migrate"]);
