@@ -15,8 +15,9 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Time for the kernel to free namespaces, links and programs, which it does asynchronously.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time for the kernel to free namespaces, links and programs. A closed TCP socket whose peer is gone holds its namespace, with the
+/// programs in it, while it retransmits: 102 s by default (`tcp_orphan_retries` in tcp(7)).
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// One line per resource: `namespace a`, `bpf program 12 xdp underlay`.
 type Resources = BTreeSet<String>;
@@ -42,7 +43,7 @@ impl Snapshot {
         Ok(Self(resources))
     }
 
-    /// Lists resources leaked or wrongly removed since the snapshot. Waits briefly for the kernel, then kills leaked processes.
+    /// Lists resources leaked or wrongly removed since the snapshot. Waits for the kernel, then kills leaked processes.
     pub(super) fn differences(&self) -> Result<Vec<String>> {
         let deadline = Instant::now() + RELEASE_TIMEOUT;
         loop {
