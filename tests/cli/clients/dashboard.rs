@@ -54,6 +54,17 @@ fn large_swarm() -> Manager {
 }
 
 #[test]
+fn only_the_dashboard_is_told_how_many_tasks_should_run_now() {
+    let manager = Manager::new();
+    let job = json!({"ReplicatedJob": {"MaxConcurrent": 5, "TotalCompletions": 0}});
+    let spec = json!({"Name": "job", "TaskTemplate": {"ContainerSpec": {"Image": "a"}}, "Mode": job});
+    assert_eq!(manager.post("/services/create", &spec).status, 201);
+    let status = |query: &str| manager.get(&format!("/services?status=true{query}")).json()[0]["ServiceStatus"].clone();
+    assert_eq!(status(""), json!({"RunningTasks": 0, "DesiredTasks": 5, "CompletedTasks": 0}));
+    assert_eq!(status("&expected=true")["ExpectedTasks"], 0);
+}
+
+#[test]
 fn a_large_swarm_is_shown_by_keyboard_and_on_a_phone_and_markup_stays_text() {
     let manager = large_swarm();
     let (_server, address) = Server::start(&mut dashboard(&manager, "0"), "http://");

@@ -47,6 +47,7 @@ wire! {
         running_tasks "RunningTasks": u64,
         desired_tasks "DesiredTasks": u64,
         completed_tasks "CompletedTasks": u64,
+        expected_tasks "ExpectedTasks"?: Option<u64>,
     }
     JobStatus {
         job_iteration "JobIteration": JobIteration,

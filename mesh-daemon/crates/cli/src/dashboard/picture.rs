@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::super::client::{Client, escape, filters};
 use super::super::formatter::image;
-use crate::types::{Flow, Flows, Network, Node, NodeUsage, Revision, Service, Task};
+use crate::types::{Flow, Flows, Network, Node, NodeUsage, Revision, Service, ServiceStatus, Task};
 
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The services in trouble whose ended tasks are read, and the stacks whose revisions are.
@@ -24,7 +24,7 @@ pub(super) struct Picture {
 
 impl Picture {
     pub(super) fn take(&mut self, client: &Client) -> Result<Value> {
-        let services: Vec<Service> = client.get("/services?status=true")?;
+        let services: Vec<Service> = client.get("/services?status=true&expected=true")?;
         let networks: Vec<Network> = client.get("/networks")?;
         let networks = networks.iter().map(|network| (network.id.as_str(), network)).collect();
         let nodes: Vec<Node> = client.get("/nodes")?;
@@ -42,7 +42,7 @@ impl Picture {
             "host": client.selected,
             "services": Vec::from_iter(services.iter().map(|it| service(it, &networks, rates.get(&it.id).copied()))),
             "nodes": Vec::from_iter(nodes.iter().map(node)),
-            "tasks": Vec::from_iter(tasks(client, &services, nodes.len())?.values().map(task)),
+            "tasks": Vec::from_iter(tasks(client, &services)?.values().map(task)),
             "flows": Vec::from_iter(ever.flows.iter().map(|it| flow(it, recent.get(&it.key()).copied()))),
             "silent": lately.silent_nodes,
             "stacks": stacks,
@@ -68,18 +68,12 @@ impl Picture {
 }
 
 /// The tasks that run or are to, and the ended ones of services in trouble, which tell why.
-fn tasks(client: &Client, services: &[Service], nodes: usize) -> Result<BTreeMap<String, Task>> {
+fn tasks(client: &Client, services: &[Service]) -> Result<BTreeMap<String, Task>> {
     let is_troubled = |service: &&Service| {
-        service.service_status.as_ref().is_some_and(|it| it.running_tasks < it.desired_tasks)
+        service.service_status.as_ref().is_some_and(|it| it.running_tasks < it.desired_tasks.max(expected(it)))
             || service.update_status.as_ref().is_some_and(|it| it.state.ends_with("paused"))
     };
-    // A global task that is not restarted is no longer desired.
-    let may_lack_a_node = |service: &&Service| {
-        let (mode, status) = (&service.spec.mode, service.service_status.clone().unwrap_or_default());
-        let done = if mode.global.is_some() { 0 } else { status.completed_tasks };
-        (mode.global.is_some() || mode.global_job.is_some()) && status.desired_tasks + done < nodes as u64
-    };
-    let troubled = services.iter().filter(is_troubled).chain(services.iter().filter(may_lack_a_node));
+    let troubled = services.iter().filter(is_troubled);
     let troubled = Vec::from_iter(troubled.take(MAX_REQUESTS).map(|it| ("service", it.id.as_str())));
     let mut tasks: Vec<Task> = client.get(&format!("/tasks{}", filters(&[("desired-state", "running")])))?;
     if !troubled.is_empty() {
@@ -87,6 +81,11 @@ fn tasks(client: &Client, services: &[Service], nodes: usize) -> Result<BTreeMap
         tasks.extend(client.get::<Vec<Task>>(&format!("/tasks{}", filters(&troubled))).unwrap_or_default());
     }
     Ok(tasks.into_iter().filter(|task| !task.service_id.is_empty()).map(|task| (task.id.clone(), task)).collect())
+}
+
+/// The tasks that should run now. An older daemon does not tell.
+fn expected(status: &ServiceStatus) -> u64 {
+    status.expected_tasks.unwrap_or(status.desired_tasks)
 }
 
 fn service(service: &Service, networks: &BTreeMap<&str, &Network>, bytes: Option<u64>) -> Value {
@@ -102,7 +101,8 @@ fn service(service: &Service, networks: &BTreeMap<&str, &Network>, bytes: Option
         "image": spec.task_template.container_spec.as_ref().map(|container| image(&container.image)),
         "mode": crate::service::count(service).0,
         "running": status.running_tasks,
-        "desired": status.desired_tasks,
+        "desired": status.desired_tasks.max(expected(&status)),
+        "expected": expected(&status),
         "completed": status.completed_tasks,
         "isPeriodic": spec.is_periodic(),
         "labels": spec.labels,

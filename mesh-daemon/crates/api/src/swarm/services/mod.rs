@@ -43,7 +43,8 @@ const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
 pub(crate) async fn list(State(api): Api, params: Params) -> Result<json_cache::Json, Error> {
     let filters = params.filters(FILTERS)?;
     filters.check("mode", |mode| ["replicated", "global", "replicated-job", "global-job"].contains(&mode))?;
-    let status = params.flag("status");
+    // `expected` is an extension, for the dashboard.
+    let (status, expected) = (params.flag("status"), params.flag("expected"));
     let view = api.view().await?;
     let fits = |service: &Service| {
         let mode = match service.spec.mode {
@@ -58,8 +59,12 @@ pub(crate) async fn list(State(api): Api, params: Params) -> Result<json_cache::
             && filters.any("mode", |wanted| wanted == mode)
             && filters.any("runtime", |wanted| wanted == "container")
     };
-    let to_json =
-        |service: &Arc<Service>| api.json_cache.service(service, status.then(|| task_count::tasks(&view, service)));
+    let count = |service: &Service| {
+        let counts = task_count::tasks(&view, service);
+        let expected_tasks = expected.then(|| task_count::expected(&view, service, &counts));
+        types::ServiceStatus { expected_tasks, ..counts }
+    };
+    let to_json = |service: &Arc<Service>| api.json_cache.service(service, status.then(|| count(service)));
     json_cache::Json::list(view.services().iter().filter(|service| fits(service)).map(to_json))
 }
 

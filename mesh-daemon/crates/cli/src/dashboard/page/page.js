@@ -74,19 +74,14 @@ function prepare(picture) {
   }
   const refusing = new Map(picture.flows.filter((it) => it.refused && 10 * it.refused >= it.connections).map((it) => [it.to, it]));
   for (const service of picture.services) {
-    const lastEnd = new Map(service.tasks.filter(hasEnded).reverse().map((task) => [task.name, task.error ? 'failed' : task.state]));
-    const resting = service.tasks.filter((task) => service.isPeriodic && task.desired === 'ready' && lastEnd.get(task.name) === 'complete').length;
-    const newest = new Map([...service.tasks].reverse().map((task) => [task.name, task])), isJob = service.mode.endsWith('job');
-    const isGivenUp = (task) => task.error.includes('not restarted') && task.state !== 'complete' && picture.nodeOf.get(task.node)?.availability === 'active';
-    const givenUp = service.mode.startsWith('global') ? [...newest.values()].filter(isGivenUp).length : 0;
-    service.desired += givenUp;
-    const lacks = givenUp > 0 || (service.running + resting < service.desired && !(isJob && service.completed));
+    const isJob = service.mode.endsWith('job'), lacks = service.running < service.expected;
+    const isBetweenRuns = service.isPeriodic && service.expected < service.desired;
     service.witness = (lacks || isPaused(service) || isRolling(service)) && service.tasks.find((task) => task.error && task.state !== 'running');
     service.refusal = service.running > 0 && refusing.get(service.name);
     service.kind = isPaused(service) || (lacks && !service.running && service.witness) ? 'bad'
       : lacks || isRolling(service) || service.refusal ? 'warn' : service.running ? 'good' : 'idle';
     service.count = isJob && !service.running ? `${service.completed} completed` : `${service.running}/${service.desired}`;
-    service.note = [service.range?.startsWith('asleep') ? 'asleep' : service.count, resting > 0 && 'between runs', service.range?.replace(/^\w+ /, ''), isRolling(service) && 'updating', isPaused(service) && 'paused',
+    service.note = [service.range?.startsWith('asleep') ? 'asleep' : service.count, isBetweenRuns && 'between runs', service.range?.replace(/^\w+ /, ''), isRolling(service) && 'updating', isPaused(service) && 'paused',
       hasRule(service) && (isAudited(service) ? 'audit' : isPartlyOpen(service) ? 'partly open' : 'rule'), service.bytes && `${number(service.bytes)}B/s`].filter(Boolean).join(' · ');
   }
   return picture;
