@@ -13,6 +13,8 @@ pub const AUDIT: &str = "audit";
 pub const CONTAINER_PREFIX: &str = "container:";
 /// What flows call all that is no task.
 pub const OUTSIDE_NAME: &str = "(outside)";
+/// What they call an end that its node can no longer name.
+pub const UNKNOWN_NAME: &str = "(unknown)";
 /// What they call both ends of what a node had no room for.
 pub const OTHERS_NAME: &str = "(others)";
 /// The names and patterns of one label.

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use jiff::Timestamp;
-use mesh_base::access_rule::{self, ALLOW_LABEL, AUDIT, AccessRule, CONTAINER_PREFIX, MODE_LABEL, OTHERS_NAME};
+use mesh_base::access_rule::{
+    self, ALLOW_LABEL, AUDIT, AccessRule, CONTAINER_PREFIX, MODE_LABEL, OTHERS_NAME, UNKNOWN_NAME,
+};
 
 use super::client::{Client, escape, is_not_found};
 use super::columns::{self, Listing, warn};
@@ -15,8 +17,6 @@ use crate::types::{Flow, Flows, Network, Service, human_duration};
 
 /// The nodes read their counts so often.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
-/// What the API calls an end that its node can no longer name.
-const UNKNOWN_NAME: &str = "(unknown)";
 /// `--follow` asks so often in a row without an answer, which outlasts a restart of the daemon.
 const MAX_FAILURES: u32 = 30;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
-use mesh_base::access_rule::{OTHERS_NAME, OUTSIDE_NAME};
+use mesh_base::access_rule::{OTHERS_NAME, OUTSIDE_NAME, UNKNOWN_NAME};
 use mesh_common::access::{CallKey, OUTSIDE, PairKey, UNKNOWN, outcome};
 use mesh_common::limits;
 
@@ -13,7 +13,6 @@ use super::observability::dissect::ip;
 
 /// How far back counts have a time.
 pub const MAX_WINDOW_SECONDS: u64 = 900;
-const UNKNOWN_NAME: &str = "(unknown)";
 
 const SAMPLE_INTERVAL_SECONDS: u64 = 2;
 const BUCKET_SECONDS: u64 = 10;

@@ -125,7 +125,7 @@ fn slot(task: &types::Task) -> (u64, &str) {
 }
 
 /// The slots of a periodic service whose last run has ended well, and whose next one has not begun.
-pub(crate) fn resting<'a>(service: &types::Service, tasks: impl Iterator<Item = &'a types::Task>) -> usize {
+pub(crate) fn between_runs<'a>(service: &types::Service, tasks: impl Iterator<Item = &'a types::Task>) -> usize {
     let has_begun = |task: &&types::Task| {
         ["running", "complete", "failed", "rejected"].contains(&task.status.state.as_str())
             && task.desired_state != "remove"
@@ -139,7 +139,7 @@ pub(crate) fn resting<'a>(service: &types::Service, tasks: impl Iterator<Item = 
 /// Running and desired task counts.
 fn count(client: &Client, service: &types::Service, tasks: &[types::Task]) -> Result<(u64, u64)> {
     let running = tasks.iter().filter(|task| task.status.state == "running" && task.desired_state == "running");
-    let running = (running.count() + resting(service, tasks.iter())) as u64;
+    let running = (running.count() + between_runs(service, tasks.iter())) as u64;
     let wanted = match &service.spec.mode.replicated {
         Some(replicated) => replicated.replicas.unwrap_or(1),
         None => {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use anyhow::{Result, ensure};
 
 use super::super::client::{Client, filters};
-use super::super::service::progress::resting;
+use super::super::service::progress::between_runs;
 use super::namespace::Namespace;
 use crate::types::{Service, ServiceSpec, Task};
 
@@ -93,7 +93,7 @@ pub(super) fn decide(service: &Service, tasks: &[Task], baseline: u64) -> Readin
         slots.retain(|_, slot| slot.iter().any(is_live));
     }
     let (done, open): (Vec<_>, Vec<_>) =
-        slots.values().partition(|slot| slot.iter().any(is_done) || resting(service, slot.iter().copied()) != 0);
+        slots.values().partition(|slot| slot.iter().any(is_done) || between_runs(service, slot.iter().copied()) != 0);
     if done.len() as u64 >= wanted.unwrap_or(slots.len().max(1) as u64) && update.state != "updating" {
         return Readiness::Ready;
     }

@@ -134,7 +134,7 @@ fn is_nowhere(service: &Service, tasks: &[Task]) -> bool {
 fn status(service: &Service, tasks: &[Task], found: &Readiness) -> String {
     let live = || tasks.iter().filter(|task| task.desired_state != "shutdown" && task.desired_state != "remove");
     let state = if readiness::is_job(&service.spec) { "complete" } else { "running" };
-    let done = live().filter(|task| task.status.state == state).count() + progress::resting(service, tasks.iter());
+    let done = live().filter(|task| task.status.state == state).count() + progress::between_runs(service, tasks.iter());
     let mode = &service.spec.mode;
     let wanted =
         mode.replicated.as_ref().map(|it| it.replicas).or(mode.replicated_job.as_ref().map(|it| it.total_completions));
