@@ -240,6 +240,10 @@ fn a_denied_job_is_named_although_its_node_runs_nothing_else() {
     nodes.docker(0, &Vec::from_iter(job.split(' ').chain(place))).unwrap();
     until_line(&nodes, "doctor", &["migrate: 0/1"]);
     until_line(&nodes, "doctor", &["db has refused migrate"]);
+    until_line(&nodes, "explain migrate db", &["dropped in the last minute", "NotAllowed"]);
+    // The denial has to leave the last minute, and a wait lasts only one.
+    std::thread::sleep(std::time::Duration::from_secs(20));
+    until_line(&nodes, "doctor", &["db has refused migrate", "during a run that has failed"]);
 }
 
 #[test]

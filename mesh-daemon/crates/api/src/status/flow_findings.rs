@@ -5,13 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use mesh_base::access_rule::ALLOW_LABEL;
-use mesh_base::finding::Finding;
+use mesh_base::finding::{Finding, Level};
 use mesh_model::firewall::EGRESS_LABELS;
 use mesh_model::inspection::FIRST_EPHEMERAL_PORT;
 use mesh_model::service::{NEW_FLOWS_LABEL, Protocol, STACK_LABEL, Service};
 use mesh_store::Tables;
 
+use super::explain::rule;
 use super::listeners::Entrance;
 use super::party::Party;
 use super::service_findings::{CHECK, Examined, MAX_LISTED, capped, listed, nodes_of};
@@ -25,19 +27,43 @@ const MAX_WRONG_PORTS: usize = 3;
 /// Where the drops are that have no finding.
 const SEE_DROPS: &str = "see `meshctl flows --drops`";
 
-/// The tasks that a rule has just refused. One finding for each destination, so that one busy source hides no other.
-pub(super) fn denials(view: &Tables, flows: &[types::Flow]) -> Vec<Finding> {
+/// The tasks that a rule has refused at a time. One finding for each destination, so that one busy source hides no other.
+pub(super) fn denials(view: &Tables, flows: &[types::Flow], when: &str) -> Vec<Finding> {
     let mut denied = BTreeMap::<_, Vec<_>>::new();
     for flow in flows.iter().filter(|flow| flow.drops.contains_key("NotAllowed")) {
         denied.entry(&flow.destination).or_default().push(flow);
     }
     let finding = |(to, flows): (&String, Vec<&types::Flow>)| {
-        let (first, sources) = (flows.first()?, listed(flows.iter().map(|it| it.source.clone())));
+        let first = flows.iter().take(MAX_LISTED).min_by_key(|flow| !is_denied(view, flow))?;
+        let sources = listed(flows.iter().map(|it| it.source.clone()));
         let ports = listed(flows.iter().map(|it| it.port_text()));
-        let found = format!("{to} has refused {sources} at {ports} in the last minute");
+        let found = format!("{to} has refused {sources} at {ports} {when}");
         Some(Finding::warning("rule", found, format!("if one should get in, {}", denial_advice(view, first))))
     };
     capped(denied.into_iter().filter_map(finding), MAX_LISTED, SEE_DROPS)
+}
+
+/// Whether a rule denies the source now, which it may have been mended to allow.
+fn is_denied(view: &Tables, flow: &types::Flow) -> bool {
+    let (Ok(source), Ok(to)) = (Party::find(view, &flow.source), Party::find(view, &flow.destination)) else {
+        return false;
+    };
+    let denies = |networks: &[_]| rule(source.name(), &to, networks).level == Level::Broken;
+    let mut shared = to.networks.iter().filter(|it| source.networks.contains(it));
+    denies(&to.networks) || shared.any(|network| denies(std::slice::from_ref(network)))
+}
+
+/// Those of all remembered flows that may have failed a task, such as last night's backup. `failed` has the time at which it was created.
+pub(super) fn denials_of_failed(
+    view: &Tables,
+    mut flows: Vec<types::Flow>,
+    failed: &BTreeMap<&str, Timestamp>,
+) -> Vec<Finding> {
+    flows.retain(|flow| {
+        let is_since = |began: &Timestamp| flow.last_seen >= began.as_second().unsigned_abs();
+        failed.get(flow.source.as_str()).is_some_and(is_since) && is_denied(view, flow)
+    });
+    denials(view, &flows, "during a run that has failed")
 }
 
 /// The question that follows a denied flow on its way. A container may be gone.
@@ -185,8 +211,8 @@ fn one_busy_source_hides_no_other() {
         let drops = [("NotAllowed".to_owned(), 1)].into();
         types::Flow { source, destination, protocol, port, drops, ..types::Flow::default() }
     };
-    let found =
-        denials(&Tables::default(), &Vec::from_iter((1..20).map(|port| flow("bad", port)).chain([flow("far", 1)])));
+    let flows = Vec::from_iter((1..20).map(|port| flow("bad", port)).chain([flow("far", 1)]));
+    let found = denials(&Tables::default(), &flows, "");
     assert!(found.len() == 1 && found[0].found.starts_with("db has refused bad, far at 1/tcp"), "{found:?}");
 }
 

@@ -17,7 +17,7 @@ use mesh_model::task::{RestartCondition, Task};
 use mesh_runtime::Exit;
 use mesh_store::{Key, Tables, is_current, node_matches};
 
-use super::flow_findings::{bans, denials, rate_limits};
+use super::flow_findings::{bans, denials, denials_of_failed, rate_limits};
 use super::flows::{self, ask_each};
 use super::wrong_addresses;
 use crate::ApiContext;
@@ -53,9 +53,9 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
     let nodes = nodes_of(&view, view.tasks().iter());
     // A caller may have ended, and have been the only task of its node.
-    let senders = view.nodes().iter().cloned().collect();
+    let senders = || view.nodes().iter().cloned().collect();
     let (inspections, flows) =
-        tokio::join!(inspect(api, nodes), flows::collect(api, senders, Some(flows::RECENT_SECONDS)));
+        tokio::join!(inspect(api, nodes), flows::collect(api, senders(), Some(flows::RECENT_SECONDS)));
     let is_removed = |name: &str| !name.contains([':', '(']) && view.services().by_name(name).next().is_none();
     let (mut flows, lookups) = (flows.flows, flows.failed_lookups);
     flows.retain(|flow| !is_removed(&flow.source));
@@ -65,18 +65,19 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let mut findings = wrong_addresses::findings(mistakes.iter());
     flows.retain(|flow| !is_removed(&flow.destination) && !misled.contains(&flow.key()));
     findings.extend(wrong_addresses::failed_lookups(&view, &lookups));
-    findings.extend([denials(&view, &flows), bans(&flows), rate_limits(&flows)].concat());
+    findings.extend([denials(&view, &flows, "in the last minute"), bans(&flows), rate_limits(&flows)].concat());
     let mut inward = BTreeMap::<_, Vec<_>>::new();
     for flow in &flows {
         inward.entry(&flow.destination).or_default().push(flow);
     }
     let services: BTreeMap<_, _> = view.services().iter().map(|it| (&it.spec.annotations.name, it)).collect();
-    let mut healthy = 0;
+    let (mut healthy, mut failed) = (0, BTreeMap::new());
     let doubts = view.networks().iter().flat_map(|network| access_rules::network_doubts(&view, &network.spec));
     findings.extend(doubts.map(|doubt| Finding::warning("rule", doubt, "")));
     for service in services.into_values() {
         let all = &Vec::from_iter(view.tasks().by_key(Key::Service(service.id)).cloned());
         let examined = Examined { view: &view, service, all, inspections: &inspections, now: api.node.now() };
+        failed.extend(examined.failed_run().map(|began| (service.spec.annotations.name.as_str(), began)));
         let inward = inward.get(&service.spec.annotations.name).map_or(&[][..], Vec::as_slice);
         let own = [
             examined.tasks(),
@@ -94,6 +95,12 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
         let own: Vec<_> = own.chain(doubts.map(|it| Finding::warning("rule", it, ""))).collect();
         healthy += usize::from(own.is_empty());
         findings.extend(own);
+    }
+    for flow in flows.iter().filter(|flow| flow.drops.contains_key("NotAllowed")) {
+        failed.remove(flow.source.as_str());
+    }
+    if !failed.is_empty() {
+        findings.extend(denials_of_failed(&view, flows::collect(api, senders(), None).await.flows, &failed));
     }
     findings.extend((healthy != 0).then(|| Finding::ok(CHECK, format!("{healthy} without a problem"))));
     findings
@@ -177,8 +184,15 @@ impl Examined<'_> {
     }
 
     /// The slots in which no task has ended well since the last crash, as a migration does once its database is up.
-    fn unsettled_slots(&self) -> impl Iterator<Item = Vec<&Task>> {
+    fn failing_slots(&self) -> impl Iterator<Item = Vec<&Task>> {
         self.slots().filter(|tasks| last_end(tasks).is_none_or(|task| self.has_crashed(task)))
+    }
+
+    /// When the earliest task was created that has failed and left its slot without a running one.
+    fn failed_run(&self) -> Option<Timestamp> {
+        let idle = self.failing_slots().filter(|tasks| !tasks.iter().any(|task| self.is_running(task)));
+        let began = idle.filter_map(|tasks| Some(last_end(&tasks)?.meta.created_at)).min();
+        began.filter(|_| self.tasks().is_some())
     }
 
     /// The recent ends of the worst slot, under the present spec.
@@ -192,7 +206,7 @@ impl Examined<'_> {
             let inherited = tasks.map(|it| it.history.failures.iter().filter(|(_, at)| self.is_recent(*at)).count());
             ended.count().max(inherited.max().unwrap_or(0)).saturating_sub(lost)
         };
-        self.unsettled_slots().map(count).max().unwrap_or(0)
+        self.failing_slots().map(count).max().unwrap_or(0)
     }
 
     /// The task that tells best what goes wrong: one that waits with a reason, else the last that has ended by itself.
@@ -202,11 +216,11 @@ impl Examined<'_> {
                 && task.status.state < TaskState::Running
                 && !task.status.err.is_empty()
         };
-        let unsettled = BTreeSet::from_iter(self.unsettled_slots().flatten().map(|task| task.id));
+        let failing = BTreeSet::from_iter(self.failing_slots().flatten().map(|task| task.id));
         let is_telling = |task: &&Arc<Task>| {
             let is_recent =
                 self.now.duration_since(task.status.timestamp) < RECENT.saturating_add(self.restart_delay());
-            let has_crashed = self.has_crashed(task) && unsettled.contains(&task.id);
+            let has_crashed = self.has_crashed(task) && failing.contains(&task.id);
             waits(task) || self.has_used_up_attempts(task) || has_crashed && (task.is_last_attempt || is_recent)
         };
         self.all_tasks().filter(is_telling).max_by_key(|task| (waits(task), task.status.timestamp)).map(Arc::as_ref)

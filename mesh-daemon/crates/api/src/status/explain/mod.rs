@@ -8,6 +8,7 @@ mod bans;
 mod tests;
 mod way;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::Json;
@@ -16,11 +17,13 @@ use jiff::Timestamp;
 use mesh_base::access_rule::OUTSIDE_NAME;
 use mesh_base::finding::{Finding, Level};
 use mesh_model::inspection::Inspections;
+use mesh_model::node::{Node, NodeState};
 use mesh_model::service::Protocol;
-
+use mesh_model::task::Task;
 use mesh_store::Tables;
 
 use self::address::nodes_called;
+pub(super) use self::way::rule;
 use self::way::{DeadEnd, Way};
 use super::listeners::{Entrance, ports};
 use super::party::Party;
@@ -41,7 +44,7 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
     let (from, to) = (params.get("from").unwrap_or_default(), params.get("to").unwrap_or_default());
     let port = params.get("port").map(parse_port).transpose()?;
     let source = source(&view, from)?;
-    let callers = source.as_ref().map(|it| (it.name().to_owned(), nodes_of(&view, it.tasks.iter())));
+    let callers = source.as_ref().map(|it| (it.name().to_owned(), hosts_of(&view, it.tasks.iter())));
     let on_node = inspect(&api, nodes_called(&view, source.as_ref(), to)).await;
     let way = match Way::find(&view, &on_node, source, to, port) {
         Ok(way) => way.for_client(&view, from.parse().ok()),
@@ -55,7 +58,8 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
     };
     let nodes = nodes_of(&view, way.tasks());
     // A client from outside comes in at any node.
-    let senders = if way.source.is_some() { nodes.clone() } else { view.nodes().iter().cloned().collect() };
+    let senders =
+        if way.source.is_some() { hosts_of(&view, way.tasks()) } else { view.nodes().iter().cloned().collect() };
     let (inspections, flows) = tokio::join!(
         inspect(&api, nodes_of(&view, way.destination.tasks.iter())),
         flows::collect(&api, senders, Some(flows::RECENT_SECONDS))
@@ -67,6 +71,16 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
         ..Finding::warning("node", problem.message, "see `meshctl doctor`")
     }));
     Ok(Json(findings))
+}
+
+/// The nodes that may have counted flows of these tasks, also of those that have ended. Without a task that runs, an absent node is not missed.
+fn hosts_of<'a>(view: &Tables, tasks: impl Iterator<Item = &'a Arc<Task>>) -> Vec<Arc<Node>> {
+    let ids = BTreeSet::from_iter(tasks.filter_map(|task| Some((task.node_id?, task.status.state.is_terminal()))));
+    let nodes = ids.into_iter().filter_map(|(id, has_ended)| Some((view.nodes().get(id)?, has_ended)));
+    let nodes = nodes.filter(|(node, has_ended)| !has_ended || node.status.state == NodeState::Ready);
+    let mut nodes = Vec::from_iter(nodes.map(|(node, _)| Arc::clone(node)));
+    nodes.dedup_by_key(|node| node.id);
+    nodes
 }
 
 /// None for a client outside the swarm, which an address of no task stands for too.

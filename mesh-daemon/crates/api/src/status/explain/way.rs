@@ -347,7 +347,7 @@ fn dns(from: &str, destination: &Party, network: NetworkId, to: &str, rivals: Ve
 }
 
 /// The rule in one network, or with all the destination's networks that of its published ports.
-pub(super) fn rule(from: &str, destination: &Party, networks: &[Arc<Network>]) -> Finding {
+pub(in super::super) fn rule(from: &str, destination: &Party, networks: &[Arc<Network>]) -> Finding {
     let own = &destination.service.spec.annotations;
     let of_networks = || networks.iter().map(|it| &it.spec.annotations);
     let rule = AccessRule::at_ports(&own.labels, of_networks().map(|it| &it.labels));

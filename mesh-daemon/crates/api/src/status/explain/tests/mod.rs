@@ -5,10 +5,9 @@ use mesh_model::cluster::Cluster;
 use mesh_model::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
 use mesh_model::inspection::Inspection;
 use mesh_model::network::Network;
-use mesh_model::node::{Availability, Node, NodeDescription, NodeState, Role};
+use mesh_model::node::{Availability, NodeDescription, Role};
 use mesh_model::service::{Service, UpdateState, UpdateStatus};
 use mesh_model::state::TaskState;
-use mesh_model::task::Task;
 use mesh_store::Store;
 use serde_json::{Value, from_value, json};
 
@@ -413,9 +412,27 @@ async fn the_hint_for_a_denied_flow_follows_its_way() {
         let flow =
             json!([{"Source": source, "Destination": "web", "Protocol": "tcp", "Port": port, "Drops": {drop: 1}}]);
         let flows: Vec<types::Flow> = from_value(flow).unwrap();
-        let found = [flow_findings::denials(&view, &flows), flow_findings::rate_limits(&flows)].concat();
+        let found = [flow_findings::denials(&view, &flows, ""), flow_findings::rate_limits(&flows)].concat();
         assert!(matches!(&found[..], [only] if only.fix.ends_with(expected)), "{found:?}");
     }
+}
+
+#[tokio::test]
+async fn an_earlier_denial_is_named_while_it_may_be_the_cause_of_a_failed_run() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    swarm.add("bad", &["closed"], &none).add("good", &["closed"], &none).add("db", &["closed"], &none);
+    let view = swarm.store().await.view();
+    let flow = |source: &str, last_seen: u64| -> types::Flow {
+        let flow = json!({"Source": source, "Destination": "db", "Drops": {"NotAllowed": 1}, "LastSeen": last_seen});
+        from_value(flow).unwrap()
+    };
+    let failed = ["bad", "good"].map(|name| (name, Timestamp::from_second(100).unwrap())).into();
+    for (source, last_seen, count) in [("bad", 100, 1), ("bad", 99, 0), ("good", 100, 0), ("db", 100, 0)] {
+        let found = flow_findings::denials_of_failed(&view, vec![flow(source, last_seen)], &failed);
+        assert_eq!(found.len(), count, "{source} {last_seen}: {found:?}");
+    }
+    let found = flow_findings::denials(&view, &[flow("good", 1), flow("bad", 1)], "");
+    assert!(found[0].fix.contains("explain bad db"), "{found:?}");
 }
 
 #[tokio::test]
