@@ -67,7 +67,8 @@ impl Bench {
         bench.args(self.parts.iter().map(|part| part.name()));
         if self.quick {
             bench.arg("--quick");
-        } else {
+        } else if std::env::var_os("MESH_CASE").is_none() {
+            // A selection of rows would replace the whole table.
             bench.arg("--page").arg("docs/bench/README.md");
         }
         command::run(&mut bench)
