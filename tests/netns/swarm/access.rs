@@ -103,6 +103,7 @@ fn a_label_closes_every_way_to_a_service_and_flows_show_who_knocks() {
     assert!(!until_line(&nodes, "explain far db:7000", &["BROKEN", "rule", "does not allow far"]));
     assert!(until_line(&nodes, "explain shop_web db:7000", &["ok", "resolves to", "allows shop_web", "7000/tcp"]));
     until_line(&nodes, "maps dump SERVICES --names", &["db.1", "node2", "100 %"]);
+    until_line(&nodes, "maps dump RULES --names", &["shop_web", " db"]);
 
     // The network's rule is the default, and the replies to a closed service's datagrams arrive.
     docker(&nodes, "service update -d --label-rm mesh.allow-from db");

@@ -1,6 +1,6 @@
 //! The maps for a person: every number that stands for something is replaced by its name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
 use anyhow::Result;
@@ -32,19 +32,30 @@ const HEADINGS: [(&str, &str); 6] = [
     ("addr6", "ipv6"),
 ];
 
+/// The destinations that a row of `RULES` names. A network's rule may have hundreds.
+const MAX_DESTINATIONS: usize = 4;
+
 /// The maps of a node, and the names of what they hold.
 pub(super) struct Named {
     pub(super) names: Names,
     pub(super) tables: Tables,
     identities: BTreeMap<u64, String>,
+    /// The services and containers that have each rule.
+    destinations: BTreeMap<u64, BTreeSet<String>>,
 }
 
 impl Named {
     pub(super) fn new(names: Names, tables: Tables) -> Self {
         let containers = names.0.tasks.values().filter(|name| name.starts_with(CONTAINER_PREFIX));
         let known = names.0.services.values().chain(containers).map(|name| (identity(name), name.clone()));
-        let identities = known.chain([(OUTSIDE, OUTSIDE_NAME.to_owned())]).collect();
-        Self { names, tables, identities }
+        let identities = BTreeMap::from_iter(known.chain([(OUTSIDE, OUTSIDE_NAME.to_owned())]));
+        let mut destinations = BTreeMap::<_, BTreeSet<_>>::new();
+        let tasks = tables.endpoints.values().map(|it| (it.rule, it.identity));
+        let ports = tables.port_owners.values().map(|it| (it.rule, it.identity));
+        for (rule, identity) in tasks.chain(ports).chain(tables.services.values().map(|it| (it.rule, it.identity))) {
+            destinations.entry(rule).or_default().extend(identities.get(&identity).cloned());
+        }
+        Self { names, tables, identities, destinations }
     }
 
     pub(super) fn write(&self, out: &mut impl Write, maps: &Maps, wanted: &[&str]) -> Result<()> {
@@ -100,6 +111,10 @@ impl Named {
         row.retain(|column, _| {
             !former.contains(column) && (map != maps::FLOWS || !["index", "sequence"].contains(&column.as_str()))
         });
+        if let Some(rule) = row.get("rule").and_then(Value::as_u64).filter(|_| map == "RULES") {
+            row.shift_remove("value");
+            row.insert("may_call".to_owned(), self.destinations(rule).into());
+        }
         let cell = |(column, value): (String, Value)| {
             let named = match &value {
                 Value::Number(number) => number.as_u64().and_then(|number| self.number(map, &column, number)),
@@ -113,6 +128,12 @@ impl Named {
             (heading, named.map_or(value, Value::String))
         };
         row.into_iter().map(cell).collect()
+    }
+
+    fn destinations(&self, rule: u64) -> String {
+        let Some(all) = self.destinations.get(&rule).filter(|all| !all.is_empty()) else { return "-".to_owned() };
+        let more = (all.len() > MAX_DESTINATIONS).then(|| format!("{} more", all.len() - MAX_DESTINATIONS));
+        Vec::from_iter(all.iter().take(MAX_DESTINATIONS).cloned().chain(more)).join(", ")
     }
 
     fn text(&self, map: &str, column: &str, text: &str) -> Option<String> {
