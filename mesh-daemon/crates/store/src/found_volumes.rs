@@ -84,6 +84,17 @@ pub enum UncertainData {
         /// The node with the copy.
         other: String,
     },
+    /// The home of a backup lacks the volume. A new host that has taken its place has no record of the data, and would start empty.
+    #[error(
+        "volume {volume} is not on node {home}, where the restored backup expects it: copy its files there, or run \
+         `docker volume create {volume}` there to start without the data"
+    )]
+    NotRestored {
+        /// The volume.
+        volume: String,
+        /// The present name of the slot's home.
+        home: String,
+    },
     /// The home is known only from a backup. Has the node that has not answered.
     #[error(
         "node {0} has not answered, and may have data that is later than the restored backup: try again when it is ready, or \
@@ -140,6 +151,7 @@ pub fn add_found_homes(
         search.check_copies(known)?;
         let Some((node, notice)) = search.outcome(known) else {
             search.check_excluded(known)?;
+            search.check_restored(known)?;
             warning = warning.or_else(|| search.warning().filter(|_| known.is_none()));
             continue;
         };
@@ -241,6 +253,19 @@ impl<'a> Search<'a> {
             Some((node, it)) => Err(UncertainData::Excluded { volume: it.name.clone(), other: node.name().to_owned() }),
             None => Ok(()),
         }
+    }
+
+    /// The update that ends the wait after a restore does not start a slot on a new volume.
+    fn check_restored(&self, known: Option<&Home>) -> Result<(), UncertainData> {
+        let is_released = self.service.spec.waits() && !self.service.is_doubted(self.slot, &self.service.spec.task);
+        let lost = known.filter(|home| {
+            is_released && home.restored.is_some() && self.is_gone(home) && self.on(home.node).next().is_none()
+        });
+        let (Some(node), Some(volume)) = (lost.and_then(|home| self.view.nodes().get(home.node)), self.own.first())
+        else {
+            return Ok(());
+        };
+        Err(UncertainData::NotRestored { volume: volume.clone(), home: node.name().to_owned() })
     }
 
     /// For a slot without a home. It is no refusal, because a large swarm always has a node that is down.

@@ -49,10 +49,23 @@ pub(super) fn plan(view: &Tables, service: &Service, slots: &BTreeMap<SlotId, Sl
         .iter()
         .filter_map(|(slot, home)| Some((*slot, with_notice(home, slots.get(&SlotId::Slot(*slot))?)?)));
     let confirmed = confirmed(view, service, slots, now, plan);
-    let homes: Vec<_> = confirmed.into_iter().chain(noticed).chain(changed).chain(vacated).collect();
+    let renamed = service
+        .homes
+        .iter()
+        .filter_map(|(slot, home)| Some((*slot, with_new_name(view, home, slots.get(&SlotId::Slot(*slot))?)?)));
+    let homes: Vec<_> = renamed.chain(confirmed).chain(noticed).chain(changed).chain(vacated).collect();
     if !homes.is_empty() {
         plan.actions.push(Action::Homes { service: service.id, homes });
     }
+}
+
+/// The home under the name that its node has now, as after a restore on another host. The former host may join again with older data.
+fn with_new_name(view: &Tables, home: &Home, slot: &Slot) -> Option<Home> {
+    let name = Some(view.nodes().get(home.node)?.name()).filter(|name| *name != home.hostname && !name.is_empty())?;
+    let runs = |task: &Arc<Task>| {
+        task.node_id == Some(home.node) && task.status.state == TaskState::Running && !task.is_restored
+    };
+    slot.live().any(runs).then(|| Home { hostname: name.to_owned(), ..home.clone() })
 }
 
 /// The home with the notice of a task that has started there, if that is new to it, or without the one that a forced

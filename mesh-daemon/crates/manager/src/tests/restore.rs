@@ -336,3 +336,17 @@ fn a_slot_follows_a_home_that_has_joined_again_with_its_name_and_its_data() {
         assert_eq!(place(&world), (4, String::new()));
     }
 }
+
+#[test]
+fn a_slot_starts_empty_on_the_new_host_of_a_restore_only_when_told_to() {
+    let mut world = database(policy("wait"));
+    restore(&mut world);
+    let rename = |node: &mut Node| node.description.as_mut().unwrap().hostname = "fresh".to_owned();
+    world.write(|tx| tx.modify(NodeId::from_u128(3), rename));
+    world.end(world.running()[0].id, TaskState::Failed);
+    let refusal = try_update(&mut world, &[], force).unwrap_err().to_string();
+    assert!(refusal.contains("is not on node fresh, where the restored backup expects it"), "{refusal}");
+    update(&mut world, &[(3, "empty", 1)], force);
+    assert_eq!(place(&world).0, 3);
+    assert_eq!(world.store.view().services().get(SERVICE).unwrap().homes[&1].hostname, "fresh");
+}
