@@ -1,4 +1,4 @@
-//! Warnings about specs that endanger a service's data.
+//! Warns of specs that endanger a service's data, and refuses the one that is sure to.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,13 +11,23 @@ use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Key, Tables, data_elsewhere, node_matches};
 
+use crate::http::error::Error;
 use crate::swarm::previous_spec::has_started;
 
-/// The warnings for a service that has just been stored.
+/// Refuses two writers for a service that has said that it keeps data. One that has them already can still be scaled.
+pub(super) fn check(spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
+    let fault = |spec: &ServiceSpec| two_writers(spec).filter(|_| spec.waits());
+    let is_new = |why: &String| current.and_then(|it| fault(&it.spec)).as_ref() != Some(why);
+    fault(spec)
+        .filter(is_new)
+        .map_or(Ok(()), |why| Err(Error::invalid(format!("{VOLUMES_LABEL}=wait allows one writer, but {why}"))))
+}
+
+/// The warnings for a service that has just got its spec.
 pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item = String> {
     let spec = &service.spec;
     [
-        two_writers(spec),
+        two_writers(spec).map(|why| format!("WARNING: {why}")),
         misplaced_label(spec),
         loses_label(service),
         waits_in_vain(spec),
@@ -203,13 +213,33 @@ fn unstable_device(spec: &ServiceSpec) -> Option<String> {
     Some(format!("WARNING: {device} may be another disk after a reboot: name it by its link in /dev/disk/by-uuid"))
 }
 
-/// Warns if an update or rollback runs a slot's old and new task on one volume.
+/// Says so if an update or rollback runs a slot's old and new task on one volume.
 fn two_writers(spec: &ServiceSpec) -> Option<String> {
     let orders = [("update", spec.update().order), ("rollback", spec.rollback().order)];
     let (what, _) = orders.into_iter().find(|(_, order)| *order == UpdateOrder::StartFirst && !spec.mode.is_job())?;
-    let mount = spec.task.container.mounts.iter().find(|mount| mount.is_passed_on() && !mount.read_only)?;
+    let mount = spec.task.container.mounts.iter().find(|mount| mount.is_passed_on() && !mount.read_only);
+    let source = mount.map(|it| it.source.as_str()).or_else(|| spec.data_directories().next())?;
     Some(format!(
-        "WARNING: service {} has the {what} order start-first, so its old and new task write to volume {} at the same time, which corrupts a database: use stop-first, or mount the volume read-only",
-        spec.annotations.name, mount.source
+        "service {} has the {what} order start-first, so its old and new task write to volume {source} at the same time, which corrupts a database: use stop-first, or mount the volume read-only",
+        spec.annotations.name
     ))
+}
+
+#[test]
+fn a_service_that_keeps_data_cannot_get_two_writers() {
+    use serde_json::json;
+    for (policy, mount, is_refused) in [
+        ("wait", json!({"source": "data"}), true),
+        ("wait", json!({"kind": "bind", "source": "/srv/db"}), true),
+        ("wait", json!({"source": "data", "read_only": true}), false),
+        ("move", json!({"source": "data"}), false),
+    ] {
+        let spec =
+            json!({"annotations": {"labels": {VOLUMES_LABEL: policy}}, "task": {"container": {"mounts": [mount]}}});
+        let mut spec: ServiceSpec = serde_json::from_value(spec).unwrap();
+        assert!(check(&spec, None).is_ok());
+        spec.update.get_or_insert_default().order = UpdateOrder::StartFirst;
+        assert_eq!(check(&spec, None).is_err(), is_refused, "{policy} {mount}");
+        assert!(check(&spec, Some(&Service::new(mesh_model::id::ServiceId::from_u128(1), spec.clone()))).is_ok());
+    }
 }
