@@ -183,7 +183,7 @@ fn calls_out_of_an_internal_network_and_to_a_shared_alias_are_named() {
     }
     let one = nodes.nodes[0].resolve(&shut.path(), "one").unwrap()[0];
     assert!(ask(&shut, Transport::Tcp, one, 81).is_err());
-    until_line(&nodes, "doctor", &["api is an alias of two too"]);
+    until_line(&nodes, "doctor", &["api is a name of two too"]);
 }
 
 #[test]

@@ -38,8 +38,14 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     doctor::verdict(&findings)
 }
 
-/// Separates the name or address from the port.
+/// Separates the name or address from the port, also in a URL.
 fn split(destination: &str) -> (&str, Option<&str>) {
+    if let Some((scheme, rest)) = destination.split_once("://") {
+        let authority = rest.split(['/', '?']).next().unwrap_or(rest);
+        let (name, port) = split(authority.rsplit('@').next().unwrap_or(authority));
+        let default = [("http", "80"), ("https", "443")].into_iter().find(|(known, _)| *known == scheme);
+        return (name, port.or(default.map(|(_, port)| port)));
+    }
     let destination = destination.strip_prefix(CONTAINER_PREFIX).unwrap_or(destination);
     let is_address = destination.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok();
     let parts = destination.rsplit_once(':').filter(|_| !is_address);
@@ -51,6 +57,8 @@ fn split(destination: &str) -> (&str, Option<&str>) {
 fn a_destination_is_a_name_or_an_address_of_either_family() {
     for (destination, expected) in [
         ("db:53/udp", ("db", Some("53/udp"))),
+        ("http://web/a:b", ("web", Some("80"))),
+        ("postgres://shop:secret@db:5432/shop", ("db", Some("5432"))),
         ("container:solo", ("solo", None)),
         ("container:solo:80", ("solo", Some("80"))),
         ("[2001:db8::1]:80", ("2001:db8::1", Some("80"))),

@@ -218,7 +218,7 @@ fn increase<'a>(before: &'a [Flow], now: &'a [Flow]) -> impl Iterator<Item = Flo
     })
 }
 
-/// The sources that have reached a listener of each service.
+/// The sources that have reached a listener of each service, or have called it while it had no task.
 fn sources<'a>(flows: &'a [Flow], services: &'a BTreeSet<String>) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
     let mut sources: BTreeMap<_, BTreeSet<_>> = services.iter().map(|name| (name.as_str(), BTreeSet::new())).collect();
     // The output is for a shell.
@@ -226,9 +226,8 @@ fn sources<'a>(flows: &'a [Flow], services: &'a BTreeSet<String>) -> BTreeMap<&'
         !name.contains(['*', ',', ' ']) && access_rule::check(&[(ALLOW_LABEL.to_owned(), name.clone())].into()).is_ok()
     };
     let is_task = |name: &String| services.contains(name) || name.starts_with(CONTAINER_PREFIX) && is_valid(name);
-    for flow in
-        flows.iter().filter(|it| it.connections > it.refused && it.source != it.destination && is_task(&it.source))
-    {
+    let is_call = |flow: &Flow| flow.connections > flow.refused || flow.drops.contains_key("NoBackend");
+    for flow in flows.iter().filter(|it| is_call(it) && it.source != it.destination && is_task(&it.source)) {
         sources.entry(&flow.destination).and_modify(|own| own.extend([flow.source.as_str()]));
     }
     sources.retain(|name, _| services.contains(*name));
@@ -306,7 +305,8 @@ mod tests {
         let sources_of_db = ["web", "db", "(outside)", "removed", "container:backup", "container:$(x)"];
         let mut flows = sources_of_db.map(|source| flow(source, "db", 2, 1)).to_vec();
         flows.extend([flow("scanner", "db", 2, 2), flow("web", "(outside)", 1, 0)]);
-        let expected = serde_json::json!({"db": ["container:backup", "web"], "scanner": [], "web": []});
+        flows.push(Flow { drops: [("NoBackend".to_owned(), 1)].into(), ..flow("db", "web", 0, 0) });
+        let expected = serde_json::json!({"db": ["container:backup", "web"], "scanner": [], "web": ["db"]});
         assert_eq!(serde_json::json!(sources(&flows, &services)), expected);
     }
 

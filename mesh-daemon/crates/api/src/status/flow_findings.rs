@@ -3,20 +3,20 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use jiff::Timestamp;
 use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_base::finding::{Finding, Level};
 use mesh_model::firewall::EGRESS_LABELS;
 use mesh_model::inspection::FIRST_EPHEMERAL_PORT;
-use mesh_model::service::{NEW_FLOWS_LABEL, Protocol, STACK_LABEL, Service};
+use mesh_model::service::{NEW_FLOWS_LABEL, Protocol, STACK_LABEL};
 use mesh_store::Tables;
 
 use super::explain::rule;
 use super::listeners::Entrance;
 use super::party::Party;
 use super::service_findings::{CHECK, Examined, MAX_LISTED, capped, listed, nodes_of};
+use super::wrong_addresses::{ambiguity_advice, may_serve};
 use crate::swarm::services::task_count;
 use crate::types;
 
@@ -38,7 +38,9 @@ pub(super) fn denials(view: &Tables, flows: &[types::Flow], when: &str) -> Vec<F
         let sources = listed(flows.iter().map(|it| it.source.clone()));
         let ports = listed(flows.iter().map(|it| it.port_text()));
         let found = format!("{to} has refused {sources} at {ports} {when}");
-        Some(Finding::warning("rule", found, format!("if one should get in, {}", denial_advice(view, first))))
+        // A proxy knows many services as `web`, and calls none by that name.
+        let doubt = ambiguity(view, first, |_| is_in_one_stack(view, first)).unwrap_or_default();
+        Some(Finding::warning("rule", found, format!("{doubt}if one should get in, {}", denial_advice(view, first))))
     };
     capped(denied.into_iter().filter_map(finding), MAX_LISTED, SEE_DROPS)
 }
@@ -117,6 +119,20 @@ pub(super) fn bans(flows: &[types::Flow]) -> Vec<Finding> {
     capped(flows.iter().filter(|flow| flow.drops.contains_key("EgressBanned")).map(finding), MAX_LISTED, SEE_DROPS)
 }
 
+/// Begins the advice if the source knows another by a name of the destination.
+fn ambiguity(view: &Tables, flow: &types::Flow, may_be_meant: impl Fn(&Party) -> bool) -> Option<String> {
+    let (source, reached) = (Party::find(view, &flow.source).ok()?, Party::find(view, &flow.destination).ok()?);
+    let names = Vec::from_iter(reached.names().into_iter().filter(|name| source.knows(&reached, name)));
+    let mut others = Party::all(view).filter(|it| it.name() != reached.name() && may_be_meant(it));
+    others.find_map(|other| Some(ambiguity_advice(names.iter().find(|name| source.knows(&other, name))?, other.name())))
+}
+
+/// The resolver prefers the source's own stack.
+fn is_in_one_stack(view: &Tables, flow: &types::Flow) -> bool {
+    let stack = |name| view.services().by_name(name).next()?.spec.annotations.labels.get(STACK_LABEL);
+    stack(&flow.source).is_some_and(|own| stack(&flow.destination) == Some(own))
+}
+
 fn protocol(flow: &types::Flow) -> Option<Protocol> {
     [Protocol::Tcp, Protocol::Udp].into_iter().find(|it| it.as_str() == flow.protocol)
 }
@@ -135,10 +151,12 @@ impl Examined<'_> {
             let mut networks = self.service.spec.networks().iter();
             let fault =
                 networks.find_map(|it| self.listener(&Entrance::Direct(Some(it.network_id), protocol, flow.port)))?;
+            let may_be_meant =
+                |it: &Party| !is_in_one_stack(self.view, flow) || may_serve(it, self.inspections, flow.port);
             Some(Finding::warning(
                 CHECK,
                 format!("{} was refused in the last minute: {}", flow.source, fault.found),
-                self.ambiguity(&flow.source).unwrap_or(fault.fix),
+                ambiguity(self.view, flow, may_be_meant).unwrap_or_default() + &fault.fix,
             ))
         };
         let refused = flows.iter().filter(|flow| flow.refused != 0 && flow.port != 0 && !flow.source.starts_with('('));
@@ -148,28 +166,6 @@ impl Examined<'_> {
         let mut ports = BTreeSet::new();
         refused.retain(|flow| ports.insert((&flow.protocol, flow.port)));
         refused.into_iter().take(MAX_LISTED).filter_map(of_flow).take(MAX_WRONG_PORTS).collect()
-    }
-
-    /// The advice for a source that gets this service and another for one alias.
-    fn ambiguity(&self, source: &str) -> Option<String> {
-        let source = Party::find(self.view, source).ok()?;
-        let stack = |service: &Service| service.spec.annotations.labels.get(STACK_LABEL).cloned();
-        // The resolver prefers the source's own stack.
-        if stack(&source.service).is_some() && stack(&source.service) == stack(self.service) {
-            return None;
-        }
-        let shared =
-            self.service.spec.networks().iter().filter(|own| source.networks.iter().any(|it| it.id == own.network_id));
-        shared.flat_map(|it| it.aliases.iter().map(|alias| (alias, it.network_id))).find_map(|(alias, network)| {
-            let has_it = |other: &&Arc<Service>| {
-                other.id != self.service.id
-                    && other.spec.networks().iter().any(|it| it.network_id == network && it.aliases.contains(alias))
-            };
-            let other = &self.view.services().iter().find(has_it)?.spec.annotations.name;
-            Some(format!(
-                "{alias} is an alias of {other} too: call the one that is meant by its full name, or use that port"
-            ))
-        })
     }
 
     /// A task with only internal networks that keeps calling a host outside. Its kernel does not say when, so once a minute on average counts.

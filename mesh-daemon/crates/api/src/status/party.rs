@@ -141,6 +141,11 @@ impl Party {
         self.is_called(name, network) || is_host_name && self.networks.iter().any(|it| it.id == network)
     }
 
+    /// Whether another has this name in one of its networks.
+    pub(super) fn knows(&self, other: &Self, name: &str) -> bool {
+        self.networks.iter().any(|network| other.answers_to(name, network.id))
+    }
+
     /// Whether only a task that does not run has this host name.
     pub(super) fn has_idle_host(&self, name: &str) -> bool {
         self.idle_host_names.contains(&name.to_ascii_lowercase())

@@ -81,9 +81,14 @@ pub(super) fn find<'a>(
     calls.filter_map(|(flow, call)| Some(Mistake { kind: kind(flow, call)?, flow, call })).collect()
 }
 
-fn may_serve(party: &Party, inspections: &Inspections, port: u16) -> bool {
+pub(super) fn may_serve(party: &Party, inspections: &Inspections, port: u16) -> bool {
     let mut known = party.serving().filter_map(|task| inspections.get(&task.id)?.listeners.as_ref()).peekable();
     known.peek().is_none() || known.flatten().any(|(_, at)| at.port() == port)
+}
+
+/// Begins the advice about a destination, if the name that has led there is one of others too.
+pub(super) fn ambiguity_advice(name: &str, others: &str) -> String {
+    format!("{name} is a name of {others} too: if that is meant, call it by its full name; else ")
 }
 
 /// The two reasons for a call to an address that nobody has in the caller's network.
@@ -139,8 +144,7 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
             let fix = "correct the name, or create that service: see `meshctl service ls`";
             return Some(Finding::warning("dns", format!("{failed}: no service has that name or alias"), fix));
         };
-        let answers = |owner: &&Party| source.networks.iter().any(|it| owner.answers_to(name, it.id));
-        if owners.iter().any(|owner| owner.name() == from || answers(owner)) {
+        if owners.iter().any(|owner| owner.name() == from || source.knows(owner, name)) {
             return None;
         }
         let shares = |owner: &&Party| owner.networks.iter().any(|it| source.networks.contains(it));

@@ -145,10 +145,13 @@ fn steps(view: &Tables, way: &Way, inspections: &Inspections, flows: &types::Flo
     };
     let elsewhere = examined.refusals(&Vec::from_iter(flows.flows.iter().filter(is_at_other_port)));
     let outdated = way.source.iter().chain([&way.destination]).filter_map(outdated);
+    let with_doubt = |step: Finding| match step.level {
+        Level::Broken if !step.fix.is_empty() => Finding { fix: way.ambiguity.clone() + &step.fix, ..step },
+        Level::Broken | Level::Warning | Level::Ok => step,
+    };
     idle.into_iter()
         .chain(outdated)
-        .chain(way.steps.clone())
-        .chain(in_tasks)
+        .chain(way.steps.iter().cloned().chain(in_tasks).map(with_doubt))
         .chain(wrong_addresses::findings(mistakes))
         .chain(elsewhere)
         .chain(drops(way, flows))

@@ -44,6 +44,8 @@ pub(super) struct Way {
     /// None without a port.
     pub(super) entrance: Option<Entrance>,
     pub(super) steps: Vec<Finding>,
+    /// Begins each advice about the destination, if the source may mean another.
+    pub(super) ambiguity: String,
 }
 
 impl Way {
@@ -96,7 +98,17 @@ impl Way {
             }
             return Err(unresolved(view, source.as_ref(), to));
         };
-        Ok(Self::new(source, destination, port).by_name(view, to, rivals))
+        let is_hidden = |other: &Party| {
+            other.name() != destination.name() && rivals.is_empty() && source.iter().any(|it| it.knows(other, to))
+        };
+        let hidden = listed(Party::all(view).filter(is_hidden).map(|it| it.name().to_owned()));
+        let mut way = Self::new(source, destination, port).by_name(view, to, rivals);
+        if !hidden.is_empty() {
+            way.steps
+                .insert(0, Finding::ok("dns", format!("{to} stands for {}, not for {hidden}", way.destination.name())));
+            way.ambiguity = wrong_addresses::ambiguity_advice(to, &hidden);
+        }
+        Ok(way)
     }
 
     /// Adds what a published port asks of its client. One outside the swarm may have a known address.
@@ -111,7 +123,7 @@ impl Way {
     }
 
     pub(super) fn new(source: Option<Party>, destination: Party, port: Option<(Protocol, u16)>) -> Self {
-        let mut way = Self { source, destination, port, entrance: None, steps: Vec::new() };
+        let mut way = Self { source, destination, port, entrance: None, steps: Vec::new(), ambiguity: String::new() };
         way.enter(None);
         way
     }

@@ -445,3 +445,23 @@ async fn a_failed_lookup_is_named_if_the_shared_network_lacks_the_alias() {
     let found = wrong_addresses::failed_lookups(&view, &[lookup("web"), lookup("s_web")]);
     assert!(matches!(&found[..], [only] if only.found.contains("an alias of s_web only in")), "{found:?}");
 }
+
+#[tokio::test]
+async fn a_service_that_another_hides_by_its_name_is_named() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    swarm.add("t_web", &["other", "open"], &none).add("t_db", &["open"], &none);
+    swarm.add("u_web", &["other", "closed"], &none).add("u_db", &["closed"], &none);
+    swarm.add("shop_db", &["other"], &none).listening("0.0.0.0:5432");
+    let cases = [
+        ("t_web db 80", Level::Ok, "db stands for t_db, not for shop_db"),
+        ("t_web db 5432", Level::Broken, "-> db is a name of shop_db too"),
+        ("t_web t_db 5432", Level::Broken, "-> use that port"),
+        ("u_web db 80", Level::Broken, "by its full name; else to allow it"),
+    ];
+    swarm.check(&cases).await;
+    for (port, advice) in [(5432, "-> db is a name of shop_db too"), (81, "-> use that port")] {
+        let flow = json!([{"Source": "t_web", "Destination": "t_db", "Protocol": "tcp", "Port": port, "Refused": 1}]);
+        swarm.flows.flows = from_value(flow).unwrap();
+        swarm.check(&[("t_web t_db 80", Level::Warning, advice)]).await;
+    }
+}
