@@ -62,3 +62,24 @@ fn a_job_that_others_wait_for_runs_first_and_once() {
     std::fs::remove_file(folder.join("state/broken")).unwrap();
     deploy("2", 0, "db migrate1 app1 migrate2 migrate2 app2");
 }
+
+#[test]
+fn a_dry_run_warns_of_what_the_deployment_would_lose() {
+    super::docker::require_docker();
+    let nodes = Nodes::start(&Plan { nodes: 1, clients: 0, ..Plan::default() }, &shell()).unwrap();
+    nodes.form(1).unwrap();
+    let file = nodes.bed.folder("stack").unwrap().join("stack.yml");
+    let deploy = |flag: &str, volume: &str, deploy: &str| {
+        let db = format!("image: 'shell:1', entrypoint: [sleep, '999'], volumes: ['{volume}:/data'], deploy: {deploy}");
+        std::fs::write(&file, format!("services: {{db: {{{db}}}}}\nvolumes: {{{volume}: {{}}}}")).unwrap();
+        let arguments = ["stack", "deploy", "--resolve-image=never", flag, "-c", file.to_str().unwrap(), "s"];
+        nodes.nodes[0].meshctl_command(&arguments).unwrap().attempt().unwrap()
+    };
+    assert!(deploy("--detach=false", "old", "{labels: {mesh.volumes: wait, mesh.allow-from: ''}}").status.success());
+    let plan = deploy("--dry-run", "new", "{labels: {mesh.volume: wait}, update_config: {order: start-first}}");
+    for part in ["no longer mounts s_old", "corrupts a database", "no longer has the label", "loses its label"] {
+        assert!(plan.status.success() && plan.stderr.contains(part), "{part}: {plan}");
+    }
+    let refused = deploy("--detach", "old", "{labels: {mesh.volumes: wait}, update_config: {order: start-first}}");
+    assert!(!refused.status.success() && refused.stderr.contains("allows one writer"), "{refused}");
+}

@@ -1,6 +1,6 @@
 //! Rules between services, and the flows that show them at work.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, TcpStream};
 
 use harness::clients::{Ping, ask, ping};
 use harness::nodes::Nodes;
@@ -84,11 +84,16 @@ fn a_label_closes_every_way_to_a_service_and_flows_show_who_knocks() {
     until_line(&nodes, "flows --suggest", &["# meshctl", "runs the job again"]);
     until_line(&nodes, "flows --suggest", &["mode=audit --label-add mesh.allow-from=shop_web db"]);
 
+    let pools = [&near, &web].map(|from| from.enter(|| TcpStream::connect((to[0], TARGET))).unwrap().unwrap());
     let (said, _) = meshctl(
         &nodes,
-        "service update -d --label-add mesh.allow-from=shop_*,gone --label-add mesh.allow-from-mode=audit db",
+        "service update -d --label-add mesh.allow-from=shop_*,web,gone --label-add mesh.allow-from-mode=audit db",
     );
     assert!(said.contains("names gone, and there is no such service"), "{said}");
+    assert!(said.contains("give a full name, such as shop_web"), "{said}");
+    assert!(said.contains("near has connections open to db") && !said.contains("shop_web has"), "{said}");
+    until_line(&nodes, "doctor", &["near has connections open to db", "after the audit"]);
+    drop(pools);
     let is_audited = |nodes: &Nodes| {
         ask(&far, Transport::Tcp, to[0], TARGET)?;
         Ok(meshctl(nodes, "flows --drops").0.contains("would be NotAllowed"))

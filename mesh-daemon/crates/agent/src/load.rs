@@ -94,7 +94,7 @@ fn memory(stats: &Stats) -> u64 {
 /// The open connections that the network namespace of a process has accepted.
 pub(super) async fn connections(pid: u32) -> Option<usize> {
     let count = move || netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), sockets::accepted_connections);
-    tokio::task::spawn_blocking(count).await.ok()?.ok()?.ok()
+    tokio::task::spawn_blocking(count).await.ok()?.ok()?.ok().map(|clients| clients.len())
 }
 
 /// Tells from growing counters which services have just had traffic.

@@ -59,11 +59,11 @@ pub fn listening_tcp() -> Vec<Listening> {
     [("tcp", AF_INET), ("tcp6", AF_INET6)].into_iter().flat_map(of).collect()
 }
 
-/// The open TCP connections that this thread's network namespace has accepted from others.
+/// The client of each open TCP connection that this thread's network namespace has accepted from others.
 ///
 /// # Errors
 /// The kernel has no `tcp_diag`.
-pub fn accepted_connections() -> io::Result<usize> {
+pub fn accepted_connections() -> io::Result<Vec<IpAddr>> {
     const TCP_LISTEN: u8 = 10;
     // A client that has closed its side may still wait for the answer.
     let states = || StateFlags::LISTEN | StateFlags::ESTABLISHED | StateFlags::CLOSE_WAIT;
@@ -73,7 +73,8 @@ pub fn accepted_connections() -> io::Result<usize> {
     let is_own = |id: &SocketId| {
         id.destination_address == id.source_address || id.destination_address.to_canonical().is_loopback()
     };
-    Ok(open.iter().filter(|it| ports.contains(&it.socket_id.source_port) && !is_own(&it.socket_id)).count())
+    let accepted = open.iter().map(|it| &it.socket_id).filter(|id| ports.contains(&id.source_port) && !is_own(id));
+    Ok(accepted.map(|id| id.destination_address.to_canonical()).collect())
 }
 
 /// The TCP listeners of one address family.

@@ -1,7 +1,7 @@
 //! What only its node knows of a running task.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +24,8 @@ pub struct Inspection {
     pub listeners: Option<BTreeSet<(Protocol, SocketAddr)>>,
     /// The TCP ports at which connections wait to be accepted, and their number.
     pub backlogs: BTreeMap<u16, u32>,
+    /// The addresses from which it has accepted TCP connections that are still open.
+    pub clients: BTreeSet<IpAddr>,
     /// Its processes that the OOM killer has ended.
     pub oom_kills: u64,
     /// How often it has tried to reach an IPv4 address without a route. No packet is sent then, so the data path counts none.

@@ -1,7 +1,7 @@
-//! Looks into this node's running tasks: which image they have, where they listen, and what has failed in them.
+//! Looks into this node's running tasks: which image they have, where they listen, who is connected, and what has failed in them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,6 +16,9 @@ use crate::runtime::{Runtime, State, Status, netns};
 
 /// The sockets of one task that are listed.
 const MAX_LISTENERS: usize = 64;
+/// The clients of one task that are listed, and the connections above which none is.
+const MAX_CLIENTS: usize = 256;
+const MAX_CONNECTIONS: u64 = 10_000;
 /// The containers whose statistics are read at once, and the time for all. The others count as without a kill.
 const MAX_IN_FLIGHT: usize = 8;
 const STATS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -43,8 +46,9 @@ fn look_into(containers: Vec<Status>, oom_kills: &BTreeMap<String, u64>) -> Insp
         let State::Running { pid, .. } = container.state else { return None };
         let (sockets, oom_kills) = (sockets_of(pid), oom_kills.get(&container.id.0).copied().unwrap_or(0));
         let (backlogs, listeners) = (backlogs(sockets.iter().flatten()), sockets.and_then(listeners));
-        let (image_id, no_routes) = (container.image_id, no_routes(pid).unwrap_or(0));
-        Some((pid, container.task?, Inspection { image_id, listeners, backlogs, oom_kills, no_routes }))
+        let (image_id, no_routes) = (container.image_id, counter(pid, "OutNoRoutes").unwrap_or(0));
+        let clients = clients(pid).unwrap_or_default();
+        Some((pid, container.task?, Inspection { image_id, listeners, backlogs, clients, oom_kills, no_routes }))
     };
     let mut all = Vec::from_iter(containers.into_iter().filter_map(inspect));
     let mut waiting = all.iter_mut().filter(|(.., it)| !it.backlogs.is_empty()).peekable();
@@ -69,11 +73,17 @@ fn sockets_of(pid: u32) -> Option<Vec<Listening>> {
     Some(all)
 }
 
-/// `ipOutNoRoutes` of RFC 1213. The file begins with the names of the IP counters, and has their values below.
-fn no_routes(pid: u32) -> Option<u64> {
+fn clients(pid: u32) -> Option<BTreeSet<IpAddr>> {
+    counter(pid, "CurrEstab").filter(|count| (1..=MAX_CONNECTIONS).contains(count))?;
+    let all = netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), sockets::accepted_connections).ok()?.ok()?;
+    Some(BTreeSet::from_iter(all).into_iter().take(MAX_CLIENTS).collect())
+}
+
+/// A counter of RFC 1213. Each protocol has a line of names, and one of values below.
+fn counter(pid: u32, wanted: &str) -> Option<u64> {
     let counters = std::fs::read_to_string(format!("/proc/{pid}/net/snmp")).ok()?;
-    let mut lines = counters.lines().map(str::split_whitespace);
-    lines.next()?.zip(lines.next()?).find(|(name, _)| *name == "OutNoRoutes")?.1.parse().ok()
+    let words = |first| counters.lines().skip(first).step_by(2).flat_map(str::split_whitespace);
+    words(0).zip(words(1)).find(|(name, _)| *name == wanted)?.1.parse().ok()
 }
 
 fn backlogs<'a>(sockets: impl Iterator<Item = &'a Listening>) -> BTreeMap<u16, u32> {

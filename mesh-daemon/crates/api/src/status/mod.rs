@@ -8,6 +8,7 @@ mod flow_findings;
 pub(crate) mod flows;
 mod listeners;
 pub mod metrics;
+pub(crate) mod open_connections;
 mod party;
 mod service_findings;
 pub(crate) mod system;

@@ -19,7 +19,7 @@ use mesh_store::{Key, Tables, is_current, node_matches};
 
 use super::flow_findings::{bans, denials, denials_of_failed, rate_limits};
 use super::flows::{self, ask_each};
-use super::wrong_addresses;
+use super::{open_connections, wrong_addresses};
 use crate::ApiContext;
 use crate::swarm::access_rules;
 use crate::swarm::services::task_count;
@@ -66,6 +66,7 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     flows.retain(|flow| !is_removed(&flow.destination) && !misled.contains(&flow.key()));
     findings.extend(wrong_addresses::failed_lookups(&view, &lookups));
     findings.extend([denials(&view, &flows, "in the last minute"), bans(&flows), rate_limits(&flows)].concat());
+    findings.extend(open_connections::findings(&view, &inspections));
     let mut inward = BTreeMap::<_, Vec<_>>::new();
     for flow in &flows {
         inward.entry(&flow.destination).or_default().push(flow);

@@ -14,6 +14,7 @@ use mesh_store::Tables;
 
 use crate::http::error::Error;
 use crate::http::{body, find_object};
+use crate::status::open_connections;
 use crate::{ApiContext, types};
 
 /// Maximum number of warnings about the sources of one label.
@@ -21,9 +22,7 @@ const MAX_WARNINGS: usize = 10;
 
 /// Checks the labels that replace `before`. An unchanged rule is no obstacle, so that its service can always be scaled.
 pub(crate) fn check(view: &Tables, labels: &Labels, before: Option<&Labels>) -> Result<(), Error> {
-    let of_rules =
-        |labels: &Labels| Vec::from_iter(labels.clone().into_iter().filter(|(key, _)| access_rule::is_label(key)));
-    if before.is_some_and(|before| of_rules(before) == of_rules(labels)) {
+    if before.is_some_and(|before| has_same_rule(before, labels)) {
         return Ok(());
     }
     access_rule::check(labels).map_err(Error::invalid)?;
@@ -33,7 +32,12 @@ pub(crate) fn check(view: &Tables, labels: &Labels, before: Option<&Labels>) -> 
     super::problems::check_format(view, ACCESS_RULES, &format!("label {ALLOW_LABEL} would not be enforced"))
 }
 
-/// The same for a network.
+pub(crate) fn has_same_rule(one: &Labels, other: &Labels) -> bool {
+    let [one, other] = [one, other].map(|labels| labels.iter().filter(|(key, _)| access_rule::is_label(key)));
+    one.eq(other)
+}
+
+/// As [`check`], for a network.
 pub(crate) fn check_network(view: &Tables, spec: &NetworkSpec, before: Option<&Labels>) -> Result<(), Error> {
     if spec.ingress && spec.annotations.labels.contains_key(ALLOW_LABEL) {
         return Err(Error::invalid(format!(
@@ -81,7 +85,12 @@ fn unknown_sources(view: &Tables, labels: &Labels) -> Vec<String> {
         false => view.services().by_name(source).next().is_some(),
     };
     let unknown = sources.filter(|source| !is_known(source)).take(MAX_WARNINGS);
-    unknown.map(|source| format!("label {ALLOW_LABEL} names {source}, and there is no such service")).collect()
+    let doubt = |source: String| {
+        let (mut names, suffix) = (view.services().iter().map(|it| &it.spec.annotations.name), format!("_{source}"));
+        let full = names.find(|name| name.ends_with(&suffix)).map(|name| format!(": give a full name, such as {name}"));
+        format!("label {ALLOW_LABEL} names {source}, and there is no such service{}", full.unwrap_or_default())
+    };
+    unknown.map(doubt).collect()
 }
 
 pub(crate) async fn relabel_network(
@@ -90,7 +99,7 @@ pub(crate) async fn relabel_network(
     body: Body,
 ) -> Result<Json<types::Updated>, Error> {
     let change: types::LabelChange = body::parse(&body::read(body).await?)?;
-    let warnings = api
+    let (warnings, with_new_rule) = api
         .update(|tx| {
             let before = find_object::find::<Network>(tx, &name)?;
             if before.is_host() || change.add.contains_key("") {
@@ -104,12 +113,17 @@ pub(crate) async fn relabel_network(
             labels.extend(change.add.clone());
             check_network(tx, &network.spec, Some(&before.spec.annotations.labels))?;
             let warnings = network_doubts(tx, &network.spec);
+            let is_same = has_same_rule(&before.spec.annotations.labels, &network.spec.annotations.labels);
             tx.update(network)?;
-            Ok(warnings)
+            Ok((warnings, (!is_same).then_some(before.id)))
         })
         .await?;
-    let warnings = warnings.into_iter().map(|warning| format!("WARNING: {warning}"));
-    Ok(Json(types::Updated { warnings: Some(warnings.collect()), ..types::Updated::default() }))
+    let mut warnings = Vec::from_iter(warnings.into_iter().map(|warning| format!("WARNING: {warning}")));
+    if let Some(id) = with_new_rule {
+        warnings
+            .extend(open_connections::warnings(&api, |task| task.networks.iter().any(|it| it.network_id == id)).await);
+    }
+    Ok(Json(types::Updated { warnings: Some(warnings), ..types::Updated::default() }))
 }
 
 #[test]

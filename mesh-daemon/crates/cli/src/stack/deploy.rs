@@ -67,6 +67,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let existing = existing.into_iter().map(|service| (service.spec.name.clone(), service)).collect();
 
     let mut references = check(client, &stack, &name, &mut desired, &existing)?;
+    let warnings = options.dry_run.then(|| preflight::warnings(client, &desired));
     let images = images::resolve(client, &args.registry, &mut desired, &existing, &stack, lookups)?;
     let specs: BTreeMap<_, _> =
         desired.services.iter().map(|(key, service)| (key.clone(), service.spec.clone())).collect();
@@ -89,7 +90,8 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         references.create(client, &desired)?;
     }
     deployment.specs.values_mut().try_for_each(|spec| references.resolve(spec))?;
-    if options.dry_run {
+    if let Some(warnings) = warnings {
+        warnings.iter().for_each(|warning| warn(warning));
         return deployment.print_plan(client);
     }
     match deployment.run(client, &options, "deploy")? {

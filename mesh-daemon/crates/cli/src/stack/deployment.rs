@@ -14,7 +14,7 @@ use super::compose::Dependencies;
 use super::history::{self, FAILED, History, SUBMITTED, SUCCEEDED, UNFINISHED};
 use super::namespace::Namespace;
 use super::readiness::is_job;
-use super::service_change::Planner;
+use super::service_change::{Planner, warn_of_lost_rule};
 use super::{difference, port_conflicts, rollout, watch};
 use crate::types::{Revision, Service, ServiceSpec};
 
@@ -87,6 +87,9 @@ impl Deployment<'_> {
         let differences =
             difference::readable(client, difference::between(&history::specs(self.live), &self.wanted()))?;
         difference::print(&differences)?;
+        for spec in self.specs.values() {
+            warn_of_lost_rule(self.live.iter().find(|it| it.spec.name == spec.name), spec);
+        }
         let is_awaited =
             |key: &String| self.dependencies.values().flatten().any(|it| it.is_awaited && it.service == *key);
         for (_, job) in self.specs.iter().filter(|(key, spec)| is_job(spec) && !is_awaited(key)) {

@@ -12,7 +12,7 @@ use super::compose::{ComposeError, Diagnostics};
 use super::desired::DesiredStack;
 use super::objects::Declared;
 use super::references::References;
-use crate::types::{Service, ServiceMode};
+use crate::types::{Service, ServiceMode, Updated};
 
 /// Reports every invalid spec. `existing` has the deployed services by name.
 pub(super) fn check(
@@ -44,6 +44,12 @@ pub(super) fn check(
         }
     }
     Ok(())
+}
+
+/// What the daemon would say about data and about settings without effect. [`check`] reports a refusal, and older daemons do not tell.
+pub(super) fn warnings(client: &Client, desired: &DesiredStack) -> Vec<String> {
+    let ask = |spec| client.post::<Updated>("/mesh/validate/service?warnings=true", spec).ok()?.warnings;
+    desired.services.values().filter_map(|service| ask(&service.spec)).flatten().collect()
 }
 
 fn dry_run(client: &Client, kind: &str, name: &str, object: &Declared<impl Serialize>) -> Result<Option<ComposeError>> {

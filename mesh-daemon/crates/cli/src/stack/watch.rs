@@ -91,9 +91,7 @@ impl Watched {
             Readiness::Pending(_) if is_nowhere && waited > PLACEMENT_TIMEOUT => {
                 Readiness::Failed("it has lost all its tasks, because no node meets its constraints".to_owned())
             }
-            Readiness::Pending(error)
-                if error.starts_with("no suitable node") && waited > placement_patience(service, &error) =>
-            {
+            Readiness::Pending(error) if fits_no_node(&error) && waited > placement_patience(service, &error) => {
                 Readiness::Failed(error)
             }
             Readiness::Pending(_) if !timeout.is_zero() && waited > timeout => Readiness::Failed(format!(
@@ -104,6 +102,11 @@ impl Watched {
             found => found,
         }
     }
+}
+
+/// A task that waits for its home names only the constraints.
+fn fits_no_node(error: &str) -> bool {
+    error.starts_with("no suitable node") || error.contains("constraints not satisfied")
 }
 
 /// The task of a global service waits for its own node.
@@ -241,6 +244,7 @@ fn a_service_must_stay_ready_and_may_not_wait_for_ever() {
         (&["0 running ", "3 starting ", "5 running "], "Pending"),
         (&["0 pending no suitable node", "29 pending no suitable node"], "Pending"),
         (&["0 pending no suitable node", "31 pending no suitable node"], "Failed(\"no suitable node"),
+        (&["0 pending constraints not satisfied", "31 pending constraints not satisfied"], "Failed"),
         (&["0 preparing ", "90 preparing slow", "150 preparing slow"], "Pending"),
         (&["0 preparing ", "101 preparing "], "Failed(\"no progress"),
     ] {

@@ -33,7 +33,8 @@ use crate::convert::{self, name_generator};
 use crate::http::error::{Code, Error};
 use crate::http::query::Params;
 use crate::http::{body, find_object};
-use crate::swarm::{ignored, previous_spec};
+use crate::status::open_connections;
+use crate::swarm::{access_rules, ignored, previous_spec};
 use crate::{ApiContext, types};
 
 type Api = State<Arc<ApiContext>>;
@@ -154,7 +155,7 @@ fn warnings(api: &ApiContext, name: &str) -> Vec<String> {
         .chain(is_closed.then(|| closed.to_owned()))
         .chain(problems::shadowed([&service].into_iter(), &view))
         .chain(rejection::warning(&service, &view))
-        .chain(super::access_rules::doubts(&view, &service).into_iter().map(|doubt| format!("WARNING: {doubt}")))
+        .chain(access_rules::doubts(&view, &service).into_iter().map(|doubt| format!("WARNING: {doubt}")))
         .chain(data::warnings(&view, &service))
         .chain(autoscale::warning(&service.spec))
         .chain(ignored::warnings(&convert::service(&service).spec, rejection::has_embedded_runtime(&view)))
@@ -162,12 +163,14 @@ fn warnings(api: &ApiContext, name: &str) -> Vec<String> {
 }
 
 /// Checks a spec without storing it. The objects that it refers to need not exist, and other services may still hold its
-/// ports, because a client changes both before it submits the spec.
-pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, Error> {
+/// ports, because a client changes both before it submits the spec. With `warnings`, the answer has those about data and about
+/// settings without effect.
+pub(crate) async fn dry_run(State(api): Api, params: Params, body: Body) -> Result<Response, Error> {
     let mut spec = body::parse::<types::ServiceSpec>(&body::read(body).await?)?.with_defaults();
     let view = api.store()?.view();
     validate::spec(&spec)?;
     check_host(&spec)?;
+    let mut warnings = ignored::warnings(&spec, rejection::has_embedded_runtime(&view));
     // A network that does not exist yet may have egress.
     let networks = spec.task_template.networks.iter().chain(&spec.networks);
     let mut networks = networks.map(|attachment| find_object::find::<Network>(&view, &attachment.target));
@@ -180,14 +183,24 @@ pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, E
     }
     let spec = convert::service_spec(&spec)?;
     validate::health_test(&spec, None)?;
-    rejection::check(&view, &spec, view.services().by_name(&spec.annotations.name).next().map(Arc::as_ref))?;
+    let current = view.services().by_name(&spec.annotations.name).next().cloned();
+    rejection::check(&view, &spec, current.as_deref())?;
     if needs_ingress {
         conflicts::check_ingress(&view, &spec)?;
     }
     let ports = spec.endpoint.ports.iter().map(|port| ((port.protocol, port.published_port), port));
     conflicts::check_reserved_ports(&ports.collect(), &view)?;
-    conflicts::check_size(&Service::new(ServiceId::from_u128(1), spec))?;
-    Ok(StatusCode::NO_CONTENT)
+    let new = Service::new(ServiceId::from_u128(1), spec);
+    conflicts::check_size(&new)?;
+    if !params.flag("warnings") {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    }
+    let planned = match current.as_deref() {
+        Some(it) => Service { spec: new.spec, previous_spec: Some(Box::new(it.spec.clone())), ..it.clone() },
+        None => Service { homes: store::inherited_homes(&view, &new.spec, api.node.now()), ..new },
+    };
+    warnings.extend(data::warnings(&view, &planned));
+    Ok(Json(types::Updated { warnings: Some(warnings), ..types::Updated::default() }).into_response())
 }
 
 /// Resolves network names to ids and converts the spec.
@@ -279,7 +292,7 @@ pub(crate) async fn update(
         None => store::FoundVolumes::new(),
     };
     let now = api.node.now();
-    let notices = api
+    let (notices, with_new_rule) = api
         .update(|tx| {
             let before = to_change(tx, &name, version)?;
             let mut service = if is_rollback {
@@ -292,11 +305,16 @@ pub(crate) async fn update(
             let warning = store::add_found_homes(tx, &mut service, &found, now)
                 .map_err(|error| Error::precondition(error.to_string()))?;
             let notices = [warning, autoscale::notice(&before, &service, sent)];
+            let is_same =
+                access_rules::has_same_rule(&before.spec.annotations.labels, &service.spec.annotations.labels);
             tx.update(service)?;
-            Ok(notices)
+            Ok((notices, (!is_same).then_some(before.id)))
         })
         .await?;
-    let warnings: Vec<_> = warnings(&api, &name).into_iter().chain(notices.into_iter().flatten()).collect();
+    let mut warnings: Vec<_> = warnings(&api, &name).into_iter().chain(notices.into_iter().flatten()).collect();
+    if let Some(id) = with_new_rule {
+        warnings.extend(open_connections::warnings(&api, |task| task.service_id == Some(id)).await);
+    }
     let warnings = Some(warnings).filter(|lines| !lines.is_empty());
     Ok(Json(types::Updated { warnings, ..types::Updated::default() }))
 }
