@@ -100,7 +100,9 @@ fn a_label_closes_every_way_to_a_service_and_flows_show_who_knocks() {
     };
     nodes.until("far is audited", is_audited).unwrap();
 
-    docker(&nodes, "service update -d --label-rm mesh.allow-from-mode db");
+    until_line(&nodes, "doctor", &["far has called db", "after the audit"]);
+    let (said, _) = meshctl(&nodes, "service update -d --label-rm mesh.allow-from-mode db");
+    assert!(said.contains("far has called db"), "{said}");
     [&far, &near].into_iter().for_each(|from| until_reaches(&nodes, from, &to, false));
     [&web, &db].into_iter().for_each(|from| until_reaches(&nodes, from, &to, true));
     ask(&nodes.bed.clients[0].ns, Transport::Tcp, nodes.nodes[0].host.ip4, PORT).unwrap();

@@ -286,7 +286,9 @@ fn suggest(flows: &[Flow], enforced: &BTreeMap<String, Present>, only: Option<&s
         }
     };
     columns::lines(sources.into_iter().map(command))?;
-    warn(&format!("Sources that have not connected so far are missing: watch --drops, then remove {MODE_LABEL}"));
+    warn(&format!(
+        "Sources that have not connected so far are missing: watch `meshctl doctor`, then remove {MODE_LABEL}"
+    ));
     Ok(())
 }
 

@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 
 use jiff::Timestamp;
 use mesh_base::access_rule::ALLOW_LABEL;
-use mesh_base::finding::{Finding, Level};
+use mesh_base::finding::Finding;
 use mesh_model::firewall::EGRESS_LABELS;
 use mesh_model::inspection::FIRST_EPHEMERAL_PORT;
 use mesh_model::service::{NEW_FLOWS_LABEL, Protocol, STACK_LABEL};
 use mesh_store::Tables;
 
-use super::explain::rule;
+use super::denial::Denial;
 use super::listeners::Entrance;
 use super::party::Party;
 use super::service_findings::{CHECK, Examined, MAX_LISTED, capped, listed, nodes_of};
@@ -47,12 +47,7 @@ pub(super) fn denials(view: &Tables, flows: &[types::Flow], when: &str) -> Vec<F
 
 /// Whether a rule denies the source now, which it may have been mended to allow.
 fn is_denied(view: &Tables, flow: &types::Flow) -> bool {
-    let (Ok(source), Ok(to)) = (Party::find(view, &flow.source), Party::find(view, &flow.destination)) else {
-        return false;
-    };
-    let denies = |networks: &[_]| rule(source.name(), &to, networks).level == Level::Broken;
-    let mut shared = to.networks.iter().filter(|it| source.networks.contains(it));
-    denies(&to.networks) || shared.any(|network| denies(std::slice::from_ref(network)))
+    Denial::of_flow(view, flow).is_some_and(|denial| !denial.rule.is_audit)
 }
 
 /// Those of all remembered flows that may have failed a task, such as last night's backup. `failed` has the time at which it was created.
@@ -62,7 +57,8 @@ pub(super) fn denials_of_failed(
     failed: &BTreeMap<&str, Timestamp>,
 ) -> Vec<Finding> {
     flows.retain(|flow| {
-        let is_since = |began: &Timestamp| flow.last_seen >= began.as_second().unsigned_abs();
+        // What was counted before a restart of the daemon has no time.
+        let is_since = |began: &Timestamp| flow.last_seen == 0 || flow.last_seen >= began.as_second().unsigned_abs();
         failed.get(flow.source.as_str()).is_some_and(is_since) && is_denied(view, flow)
     });
     denials(view, &flows, "during a run that has failed")

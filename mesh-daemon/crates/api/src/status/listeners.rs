@@ -154,6 +154,9 @@ impl Examined<'_> {
             (", nor on any port".to_owned(), fix)
         } else {
             let fix = match entrance {
+                Entrance::Published { .. } if is_other_protocol => {
+                    "publish the port with that protocol, as in 53:53/udp"
+                }
                 _ if is_other_protocol => "use that protocol",
                 Entrance::Direct(..) | Entrance::At(..) => "use that port",
                 Entrance::Published { .. } if sockets.iter().all(is_target) => {

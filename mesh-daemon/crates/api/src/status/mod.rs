@@ -1,6 +1,7 @@
 //! What describes the node and the swarm as a whole: `docker info`, events, metrics and diagnostics.
 
 pub(crate) mod auth;
+pub(crate) mod denial;
 pub(crate) mod doctor;
 pub(crate) mod events;
 pub(crate) mod explain;
@@ -8,7 +9,6 @@ mod flow_findings;
 pub(crate) mod flows;
 mod listeners;
 pub mod metrics;
-pub(crate) mod open_connections;
 mod party;
 mod service_findings;
 pub(crate) mod system;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use mesh_base::access_rule::CONTAINER_PREFIX;
+use mesh_base::access_rule::{AccessRule, CONTAINER_PREFIX};
 use mesh_model::host_names::host_names;
 use mesh_model::id::{NetworkId, ServiceId};
 use mesh_model::meta::Annotations;
@@ -115,6 +115,14 @@ impl Party {
             .map(str::to_ascii_lowercase)
             .chain(self.host_names.iter().cloned())
             .collect()
+    }
+
+    /// Its rule in one network, or with all its networks that of its published ports.
+    pub(super) fn rule_in(&self, networks: &[Arc<Network>]) -> Option<AccessRule> {
+        AccessRule::at_ports(
+            &self.service.spec.annotations.labels,
+            networks.iter().map(|it| &it.spec.annotations.labels),
+        )
     }
 
     /// Whether it has no route out of its networks.

@@ -19,7 +19,7 @@ use mesh_store::{Key, Tables, is_current, node_matches};
 
 use super::flow_findings::{bans, denials, denials_of_failed, rate_limits};
 use super::flows::{self, ask_each};
-use super::{open_connections, wrong_addresses};
+use super::{denial, wrong_addresses};
 use crate::ApiContext;
 use crate::swarm::access_rules;
 use crate::swarm::services::task_count;
@@ -66,7 +66,6 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     flows.retain(|flow| !is_removed(&flow.destination) && !misled.contains(&flow.key()));
     findings.extend(wrong_addresses::failed_lookups(&view, &lookups));
     findings.extend([denials(&view, &flows, "in the last minute"), bans(&flows), rate_limits(&flows)].concat());
-    findings.extend(open_connections::findings(&view, &inspections));
     let mut inward = BTreeMap::<_, Vec<_>>::new();
     for flow in &flows {
         inward.entry(&flow.destination).or_default().push(flow);
@@ -100,9 +99,10 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     for flow in flows.iter().filter(|flow| flow.drops.contains_key("NotAllowed")) {
         failed.remove(flow.source.as_str());
     }
-    if !failed.is_empty() {
-        findings.extend(denials_of_failed(&view, flows::collect(api, senders(), None).await.flows, &failed));
-    }
+    let needs_history = !failed.is_empty() || denial::has_audit(&view);
+    let ever = if needs_history { flows::collect(api, senders(), None).await.flows } else { Vec::new() };
+    findings.extend(denial::findings(&view, &inspections, &ever, |_, denial| denial.rule.is_audit));
+    findings.extend(denials_of_failed(&view, ever, &failed));
     findings.extend((healthy != 0).then(|| Finding::ok(CHECK, format!("{healthy} without a problem"))));
     findings
 }

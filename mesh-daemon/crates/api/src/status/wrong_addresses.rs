@@ -144,6 +144,12 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
             let fix = "correct the name, or create that service: see `meshctl service ls`";
             return Some(Finding::warning("dns", format!("{failed}: no service has that name or alias"), fix));
         };
+        let is_off =
+            |it: &&&Party| it.service.replicas() == Some(0) && !it.service.is_asleep() && source.knows(it, name);
+        if let Some(owner) = owners.iter().find(is_off).map(|it| it.name()) {
+            let fix = format!("run `meshctl service scale {owner}=1`");
+            return Some(Finding::warning("dns", format!("{failed}: {owner} is scaled to 0"), fix));
+        }
         if owners.iter().any(|owner| owner.name() == from || source.knows(owner, name)) {
             return None;
         }

@@ -14,7 +14,7 @@ use mesh_store::Tables;
 
 use crate::http::error::Error;
 use crate::http::{body, find_object};
-use crate::status::open_connections;
+use crate::status::denial;
 use crate::{ApiContext, types};
 
 /// Maximum number of warnings about the sources of one label.
@@ -51,13 +51,16 @@ pub(crate) fn check_network(view: &Tables, spec: &NetworkSpec, before: Option<&L
 pub(crate) fn doubts(view: &Tables, service: &Service) -> Vec<String> {
     let (spec, labels) = (&service.spec, &service.spec.annotations.labels);
     let networks = spec.networks().iter().filter_map(|it| view.networks().get(it.network_id));
-    let has_rule = AccessRule::at_ports(labels, networks.map(|it| &it.spec.annotations.labels)).is_some();
+    let rule = |own: &Labels| AccessRule::at_ports(own, networks.clone().map(|it| &it.spec.annotations.labels));
+    let has_rule = rule(labels).is_some();
+    let is_opened = rule(labels).is_some_and(|it| it.is_audit) && rule(&Labels::new()).is_some_and(|it| !it.is_audit);
     let doubts = [
         (
             spec.task.container.labels.contains_key(ALLOW_LABEL) && !labels.contains_key(ALLOW_LABEL),
             "has no effect as a container label: use --label, or deploy.labels in Compose",
         ),
         (has_rule && spec.networks().iter().any(|it| it.network_id == HOST_ID), "has no effect in the host network"),
+        (is_opened, "of its network is not enforced for it during its audit"),
         (!has_rule && labels.contains_key(MODE_LABEL), "is missing, so its mode has no effect"),
     ];
     let doubts =
@@ -120,8 +123,7 @@ pub(crate) async fn relabel_network(
         .await?;
     let mut warnings = Vec::from_iter(warnings.into_iter().map(|warning| format!("WARNING: {warning}")));
     if let Some(id) = with_new_rule {
-        warnings
-            .extend(open_connections::warnings(&api, |task| task.networks.iter().any(|it| it.network_id == id)).await);
+        warnings.extend(denial::warnings(&api, |task| task.networks.iter().any(|it| it.network_id == id)).await);
     }
     Ok(Json(types::Updated { warnings: Some(warnings), ..types::Updated::default() }))
 }

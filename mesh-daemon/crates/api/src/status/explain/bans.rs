@@ -30,8 +30,9 @@ pub(super) fn of_client(view: &Tables, client: Option<IpAddr>) -> Option<Finding
 pub(super) fn at_port(destination: &Party, number: u16, client: Option<IpAddr>) -> Vec<Finding> {
     let labels = &destination.service.spec.annotations.labels;
     let [bind, allow, deny] = ["bind", "allow", "deny"].map(|what| labels.get_key_value(&port_label(number, what)));
+    let fix = if client.is_none() { "give its address as the source; a task comes with that of its node" } else { "" };
     let unchecked =
-        |(key, value)| Finding::warning("port", format!("not checked: whether {key}={value} admits the client"), "");
+        |(key, value)| Finding::warning("port", format!("not checked: whether {key}={value} admits the client"), fix);
     let Some(client) = client else { return [bind, allow, deny].into_iter().flatten().map(unchecked).collect() };
     let all = Cidr { address: client, prefix: 0 };
     let lists =

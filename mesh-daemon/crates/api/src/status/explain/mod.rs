@@ -23,7 +23,6 @@ use mesh_model::task::Task;
 use mesh_store::Tables;
 
 use self::address::nodes_called;
-pub(super) use self::way::rule;
 use self::way::{DeadEnd, Way};
 use super::listeners::{Entrance, ports};
 use super::party::Party;

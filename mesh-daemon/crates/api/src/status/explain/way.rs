@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use mesh_base::access_rule::{ALLOW_LABEL, AccessRule};
+use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_base::finding::{Finding, Level};
 use mesh_base::kinship::Kinship;
 
@@ -16,6 +16,7 @@ use mesh_model::service::{EndpointMode, Port, Protocol, PublishMode, STACK_LABEL
 use mesh_model::task::Task;
 use mesh_store::Tables;
 
+use super::super::denial::Denial;
 use super::super::listeners::Entrance;
 use super::super::party::Party;
 use super::super::service_findings::{listed, nodes_of};
@@ -359,26 +360,16 @@ fn dns(from: &str, destination: &Party, network: NetworkId, to: &str, rivals: Ve
 }
 
 /// The rule in one network, or with all the destination's networks that of its published ports.
-pub(in super::super) fn rule(from: &str, destination: &Party, networks: &[Arc<Network>]) -> Finding {
-    let own = &destination.service.spec.annotations;
-    let of_networks = || networks.iter().map(|it| &it.spec.annotations);
-    let rule = AccessRule::at_ports(&own.labels, of_networks().map(|it| &it.labels));
-    let Some(rule) = rule.filter(|_| from != own.name) else { return Finding::ok("rule", "no rule applies") };
-    if rule.allows(from) {
-        return Finding::ok("rule", format!("{ALLOW_LABEL} allows {from}"));
-    }
+pub(super) fn rule(from: &str, destination: &Party, networks: &[Arc<Network>]) -> Finding {
+    let Some(denial) = Denial::of(from, destination, networks) else {
+        let applies = from != destination.name() && destination.rule_in(networks).is_some();
+        return Finding::ok(
+            "rule",
+            if applies { format!("{ALLOW_LABEL} allows {from}") } else { "no rule applies".to_owned() },
+        );
+    };
+    let Denial { kind, owner, rule } = &denial;
     let level = if rule.is_audit { Level::Warning } else { Level::Broken };
-    // A label of the service would also replace the rules of its other networks.
-    let inherited = of_networks().filter(|_| !own.labels.contains_key(ALLOW_LABEL));
-    let inherited =
-        inherited.filter_map(|it| Some(("network", &it.name, AccessRule::in_network(&own.labels, &it.labels)?)));
-    let (kind, owner, rule) =
-        inherited.min_by_key(|(_, _, rule)| rule.is_audit).unwrap_or(("service", &own.name, rule));
-    let wider = Vec::from_iter(rule.sources.iter().map(String::as_str).chain([from])).join(",");
-    let reach = if kind == "network" { " at all services of the network" } else { "" };
-    let fix = format!("to allow it{reach}: `meshctl {kind} update --label-add '{ALLOW_LABEL}={wider}' {owner}`");
-    Finding {
-        level,
-        ..Finding::warning("rule", format!("{kind} {owner} has {rule}, which does not allow {from}"), fix)
-    }
+    let found = format!("{kind} {owner} has {rule}, which does not allow {from}");
+    Finding { level, ..Finding::warning("rule", found, denial.advice(&[from].into())) }
 }

@@ -33,7 +33,7 @@ use crate::convert::{self, name_generator};
 use crate::http::error::{Code, Error};
 use crate::http::query::Params;
 use crate::http::{body, find_object};
-use crate::status::open_connections;
+use crate::status::denial;
 use crate::swarm::{access_rules, ignored, previous_spec};
 use crate::{ApiContext, types};
 
@@ -313,7 +313,7 @@ pub(crate) async fn update(
         .await?;
     let mut warnings: Vec<_> = warnings(&api, &name).into_iter().chain(notices.into_iter().flatten()).collect();
     if let Some(id) = with_new_rule {
-        warnings.extend(open_connections::warnings(&api, |task| task.service_id == Some(id)).await);
+        warnings.extend(denial::warnings(&api, |task| task.service_id == Some(id)).await);
     }
     let warnings = Some(warnings).filter(|lines| !lines.is_empty());
     Ok(Json(types::Updated { warnings, ..types::Updated::default() }))

@@ -427,7 +427,8 @@ async fn an_earlier_denial_is_named_while_it_may_be_the_cause_of_a_failed_run() 
         from_value(flow).unwrap()
     };
     let failed = ["bad", "good"].map(|name| (name, Timestamp::from_second(100).unwrap())).into();
-    for (source, last_seen, count) in [("bad", 100, 1), ("bad", 99, 0), ("good", 100, 0), ("db", 100, 0)] {
+    for (source, last_seen, count) in [("bad", 100, 1), ("bad", 99, 0), ("bad", 0, 1), ("good", 100, 0), ("db", 100, 0)]
+    {
         let found = flow_findings::denials_of_failed(&view, vec![flow(source, last_seen)], &failed);
         assert_eq!(found.len(), count, "{source} {last_seen}: {found:?}");
     }
@@ -464,4 +465,31 @@ async fn a_service_that_another_hides_by_its_name_is_named() {
         swarm.flows.flows = from_value(flow).unwrap();
         swarm.check(&[("t_web t_db 80", Level::Warning, advice)]).await;
     }
+}
+
+#[tokio::test]
+async fn one_command_allows_all_that_an_audit_has_ever_counted() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    for name in ["cron", "stat", "good", "db"] {
+        swarm.add(name, &["closed"], &none);
+    }
+    swarm.service().spec.annotations.labels.insert("mesh.allow-from-mode".to_owned(), "audit".to_owned());
+    let flows =
+        ["cron", "stat", "good", "removed"].map(|source| json!({"Source": source, "Destination": "db", "Audited": 1}));
+    let (view, flows) = (swarm.store().await.view(), flows.map(|flow| from_value(flow).unwrap()));
+    let found = super::super::denial::findings(&view, &swarm.inspections, &flows, |_, _| true);
+    let [only] = &found[..] else { panic!("{found:?}") };
+    assert_eq!(only.found, "cron has called db, stat has called db: network closed denies such calls after the audit");
+    assert!(only.fix.ends_with("'mesh.allow-from=good,cron,stat' closed`"), "{only:?}");
+    assert!(crate::swarm::access_rules::doubts(&view, swarm.service())[0].contains("not enforced for it"));
+}
+
+#[tokio::test]
+async fn a_failed_lookup_of_a_service_without_replicas_is_named() {
+    let mut swarm = Swarm::default();
+    swarm.add("web", &["open"], &json!([])).add("db", &["open"], &json!([]));
+    swarm.service().spec.mode = mesh_model::service::ServiceMode::Replicated { replicas: 0 };
+    let lookup = from_value(json!({"Source": "web", "Name": "db"})).unwrap();
+    let found = wrong_addresses::failed_lookups(&swarm.store().await.view(), &[lookup]);
+    assert!(found[0].found.ends_with("db is scaled to 0"), "{found:?}");
 }
