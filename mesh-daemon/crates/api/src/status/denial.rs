@@ -8,7 +8,7 @@ use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_base::access_rule::{ALLOW_LABEL, AccessRule, MODE_LABEL};
+use mesh_base::access_rule::{ALLOW_LABEL, AccessRule};
 use mesh_base::finding::Finding;
 use mesh_model::inspection::Inspections;
 use mesh_model::network::Network;
@@ -65,12 +65,6 @@ impl Denial {
         let reach = if *kind == "network" { " at all services of the network" } else { "" };
         format!("to allow {whom}{reach}: `meshctl {kind} update --label-add '{ALLOW_LABEL}={wider}' {owner}`")
     }
-}
-
-/// Whether any rule may be in audit mode.
-pub(super) fn has_audit(view: &Tables) -> bool {
-    let networks = view.networks().iter().map(|it| &it.spec.annotations);
-    view.services().iter().map(|it| &it.spec.annotations).chain(networks).any(|it| it.labels.contains_key(MODE_LABEL))
 }
 
 /// The warnings for a rule that has just changed, and that `guards` these tasks.

@@ -24,6 +24,8 @@ use crate::types;
 const ROUTE_PROBES: u64 = 4;
 /// The wrong ports of one service that are named.
 const MAX_WRONG_PORTS: usize = 3;
+/// The denial of a task that still runs is named for an hour: a pool may wait minutes between its attempts.
+const DENIAL_SECONDS: i64 = 3600;
 /// Where the drops are that have no finding.
 const SEE_DROPS: &str = "see `meshctl flows --drops`";
 
@@ -62,6 +64,18 @@ pub(super) fn denials_of_failed(
         failed.get(flow.source.as_str()).is_some_and(is_since) && is_denied(view, flow)
     });
     denials(view, &flows, "during a run that has failed")
+}
+
+/// Those whose source has not been replaced since, and is still denied.
+pub(super) fn denials_of_running(view: &Tables, mut flows: Vec<types::Flow>, now: Timestamp) -> Vec<Finding> {
+    flows.retain(|flow| {
+        let seen = flow.last_seen.cast_signed();
+        let has_run_since = |source: Party| source.serving().any(|task| task.meta.created_at.as_second() <= seen);
+        now.as_second().saturating_sub(seen) <= DENIAL_SECONDS
+            && Party::find(view, &flow.source).is_ok_and(has_run_since)
+            && is_denied(view, flow)
+    });
+    denials(view, &flows, "in the last hour")
 }
 
 /// The question that follows a denied flow on its way. A container may be gone.

@@ -17,12 +17,13 @@ use mesh_model::task::{RestartCondition, Task};
 use mesh_runtime::Exit;
 use mesh_store::{Key, Tables, is_current, node_matches};
 
-use super::flow_findings::{bans, denials, denials_of_failed, rate_limits};
+use super::flow_findings::{bans, denials, denials_of_failed, denials_of_running, rate_limits};
 use super::flows::{self, ask_each};
 use super::{denial, wrong_addresses};
 use crate::ApiContext;
 use crate::swarm::access_rules;
 use crate::swarm::services::task_count;
+use crate::types::Flow;
 
 pub(super) const CHECK: &str = "service";
 /// In the error of a task that has lost a process to the OOM killer.
@@ -54,8 +55,11 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
     let nodes = nodes_of(&view, view.tasks().iter());
     // A caller may have ended, and have been the only task of its node.
     let senders = || view.nodes().iter().cloned().collect();
-    let (inspections, flows) =
-        tokio::join!(inspect(api, nodes), flows::collect(api, senders(), Some(flows::RECENT_SECONDS)));
+    let (inspections, flows, ever) = tokio::join!(
+        inspect(api, nodes),
+        flows::collect(api, senders(), Some(flows::RECENT_SECONDS)),
+        flows::collect(api, senders(), None)
+    );
     let is_removed = |name: &str| !name.contains([':', '(']) && view.services().by_name(name).next().is_none();
     let (mut flows, lookups) = (flows.flows, flows.failed_lookups);
     flows.retain(|flow| !is_removed(&flow.source));
@@ -96,13 +100,12 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
         healthy += usize::from(own.is_empty());
         findings.extend(own);
     }
-    for flow in flows.iter().filter(|flow| flow.drops.contains_key("NotAllowed")) {
-        failed.remove(flow.source.as_str());
-    }
-    let needs_history = !failed.is_empty() || denial::has_audit(&view);
-    let ever = if needs_history { flows::collect(api, senders(), None).await.flows } else { Vec::new() };
-    findings.extend(denial::findings(&view, &inspections, &ever, |_, denial| denial.rule.is_audit));
-    findings.extend(denials_of_failed(&view, ever, &failed));
+    findings.extend(denial::findings(&view, &inspections, &ever.flows, |_, denial| denial.rule.is_audit));
+    let was_denied = |flow: &&Flow| flow.drops.contains_key("NotAllowed");
+    let named = BTreeSet::from_iter(flows.iter().filter(was_denied).map(Flow::key).chain(misled));
+    let earlier = Vec::from_iter(ever.flows.iter().filter(was_denied).filter(|it| !named.contains(&it.key())).cloned());
+    findings.extend(denials_of_running(&view, earlier.clone(), api.node.now()));
+    findings.extend(denials_of_failed(&view, earlier, &failed));
     findings.extend((healthy != 0).then(|| Finding::ok(CHECK, format!("{healthy} without a problem"))));
     findings
 }

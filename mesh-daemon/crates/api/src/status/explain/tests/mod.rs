@@ -418,7 +418,7 @@ async fn the_hint_for_a_denied_flow_follows_its_way() {
 }
 
 #[tokio::test]
-async fn an_earlier_denial_is_named_while_it_may_be_the_cause_of_a_failed_run() {
+async fn an_earlier_denial_is_named_while_it_may_be_the_cause_of_a_failure() {
     let (mut swarm, none) = (Swarm::default(), json!([]));
     swarm.add("bad", &["closed"], &none).add("good", &["closed"], &none).add("db", &["closed"], &none);
     let view = swarm.store().await.view();
@@ -431,6 +431,11 @@ async fn an_earlier_denial_is_named_while_it_may_be_the_cause_of_a_failed_run() 
     {
         let found = flow_findings::denials_of_failed(&view, vec![flow(source, last_seen)], &failed);
         assert_eq!(found.len(), count, "{source} {last_seen}: {found:?}");
+    }
+    for (source, now, count) in [("bad", 3700, 1), ("bad", 3701, 0), ("good", 200, 0)] {
+        let found =
+            flow_findings::denials_of_running(&view, vec![flow(source, 100)], Timestamp::from_second(now).unwrap());
+        assert_eq!(found.len(), count, "{source} {now}: {found:?}");
     }
     let found = flow_findings::denials(&view, &[flow("good", 1), flow("bad", 1)], "");
     assert!(found[0].fix.contains("explain bad db"), "{found:?}");
