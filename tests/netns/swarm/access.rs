@@ -90,7 +90,7 @@ fn a_label_closes_every_way_to_a_service_and_flows_show_who_knocks() {
         "service update -d --label-add mesh.allow-from=shop_*,web,gone --label-add mesh.allow-from-mode=audit db",
     );
     assert!(said.contains("names gone, and there is no such service"), "{said}");
-    assert!(said.contains("give a full name, such as shop_web"), "{said}");
+    assert!(said.contains("give its full name, STACK_web"), "{said}");
     assert!(said.contains("near has connections open to db") && !said.contains("shop_web has"), "{said}");
     until_line(&nodes, "doctor", &["near has connections open to db", "after the audit"]);
     drop(pools);

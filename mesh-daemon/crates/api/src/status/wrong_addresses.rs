@@ -13,7 +13,7 @@ use mesh_base::finding::Finding;
 use mesh_model::id::NetworkId;
 use mesh_model::inspection::{FIRST_EPHEMERAL_PORT, Inspections};
 use mesh_model::network::Network;
-use mesh_model::service::Protocol;
+use mesh_model::service::{Protocol, STACK_LABEL};
 use mesh_store::Tables;
 
 use super::party::Party;
@@ -91,6 +91,15 @@ pub(super) fn ambiguity_advice(name: &str, others: &str) -> String {
     format!("{name} is a name of {others} too: if that is meant, call it by its full name; else ")
 }
 
+/// Begins the advice if only another stack has a short name. Joining its network may lead staging to the database of production.
+pub(super) fn other_stack_advice(source: &Party, owner: &Party, name: &str) -> Option<String> {
+    let [own, its] = [source, owner].map(|it| it.service.spec.annotations.labels.get(STACK_LABEL));
+    let (own, its) = own.zip(its).filter(|(own, its)| own != its && !own.is_empty())?;
+    (owner.name().eq_ignore_ascii_case(&format!("{its}_{name}")) && !source.knows(owner, name)).then(|| {
+        format!("stack {own} has no {name}: take a name from `meshctl stack services {own}`; only if another stack's is meant, ")
+    })
+}
+
 /// The two reasons for a call to an address that nobody has in the caller's network.
 pub(super) fn vacancy_advice(network: &str) -> String {
     format!(
@@ -164,9 +173,11 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
         }
         let can_join = !source.is_in_host() && !owners.iter().all(|it| it.is_in_host());
         let how = if can_join { "put both into one network" } else { "the host's network has no names of services" };
+        let doubts: Option<Vec<_>> = owners.iter().map(|owner| other_stack_advice(source, owner, name)).collect();
+        let doubt = doubts.and_then(|mut all| all.pop()).unwrap_or_default();
         let owners = listed(owners.iter().map(|it| it.name().to_owned()));
         let found = format!("{failed}: it shares no network with {owners}");
-        Some(Finding::warning("dns", found, format!("{how}: see `meshctl explain {from} {name}`")))
+        Some(Finding::warning("dns", found, format!("{doubt}{how}: see `meshctl explain {from} {name}`")))
     };
     let mut newest = Vec::from_iter(lookups);
     newest.sort_by_key(|it| (&it.source, &it.name, it.seconds_ago));

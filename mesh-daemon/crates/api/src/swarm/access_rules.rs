@@ -89,9 +89,10 @@ fn unknown_sources(view: &Tables, labels: &Labels) -> Vec<String> {
     };
     let unknown = sources.filter(|source| !is_known(source)).take(MAX_WARNINGS);
     let doubt = |source: String| {
-        let (mut names, suffix) = (view.services().iter().map(|it| &it.spec.annotations.name), format!("_{source}"));
-        let full = names.find(|name| name.ends_with(&suffix)).map(|name| format!(": give a full name, such as {name}"));
-        format!("label {ALLOW_LABEL} names {source}, and there is no such service{}", full.unwrap_or_default())
+        let suffix = format!("_{source}");
+        let is_short = view.services().iter().any(|it| it.spec.annotations.name.ends_with(&suffix));
+        let hint = if is_short { format!(": give its full name, STACK{suffix}") } else { String::new() };
+        format!("label {ALLOW_LABEL} names {source}, and there is no such service{hint}")
     };
     unknown.map(doubt).collect()
 }

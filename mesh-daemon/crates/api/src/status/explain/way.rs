@@ -103,7 +103,9 @@ impl Way {
             other.name() != destination.name() && rivals.is_empty() && source.iter().any(|it| it.knows(other, to))
         };
         let hidden = listed(Party::all(view).filter(is_hidden).map(|it| it.name().to_owned()));
+        let doubt = source.as_ref().and_then(|it| wrong_addresses::other_stack_advice(it, &destination, to));
         let mut way = Self::new(source, destination, port).by_name(view, to, rivals);
+        way.ambiguity = doubt.unwrap_or_default();
         if !hidden.is_empty() {
             way.steps
                 .insert(0, Finding::ok("dns", format!("{to} stands for {}, not for {hidden}", way.destination.name())));
@@ -334,7 +336,10 @@ fn resolve(view: &Tables, source: Option<&Party>, name: &str) -> Option<(Party, 
     let is_own = |party: &Party| party.name().rsplit(':').next().is_some_and(|own| own.eq_ignore_ascii_case(&name));
     let elsewhere =
         Party::all(view).filter(|it| is_own(it) || it.networks.iter().any(|at| it.answers_to(&name, at.id)));
-    Some((elsewhere.min_by_key(|it| (!is_own(it), it.is_container(), it.running == 0))?, Vec::new()))
+    let is_foreign = |party: &Party| {
+        party.service.spec.annotations.labels.get(STACK_LABEL).is_none_or(|its| !its.eq_ignore_ascii_case(&stack))
+    };
+    Some((elsewhere.min_by_key(|it| (!is_own(it), is_foreign(it), it.is_container(), it.running == 0))?, Vec::new()))
 }
 
 fn dns(from: &str, destination: &Party, network: NetworkId, to: &str, rivals: Vec<String>) -> Finding {

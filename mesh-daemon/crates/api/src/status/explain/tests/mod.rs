@@ -498,3 +498,19 @@ async fn a_failed_lookup_of_a_service_without_replicas_is_named() {
     let found = wrong_addresses::failed_lookups(&swarm.store().await.view(), &[lookup]);
     assert!(found[0].found.ends_with("db is scaled to 0"), "{found:?}");
 }
+
+#[tokio::test]
+async fn a_short_name_is_missed_in_its_own_stack_first() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    swarm.add("prod_db", &["closed"], &none).add("stg_web", &["open"], &none);
+    let cases = [
+        ("stg_web db 80", Level::Broken, "-> stack stg has no db"),
+        ("stg_web prod_db 80", Level::Broken, "-> add stg_web"),
+    ];
+    swarm.check(&cases).await;
+    let lookup = from_value(json!({"Source": "stg_web", "Name": "db"})).unwrap();
+    let found = wrong_addresses::failed_lookups(&swarm.store().await.view(), &[lookup]);
+    assert!(found[0].fix.starts_with("stack stg has no db"), "{found:?}");
+    swarm.add("stg_db", &["other"], &none);
+    swarm.check(&[("stg_web db 80", Level::Broken, "-> add stg_web to the network other")]).await;
+}
