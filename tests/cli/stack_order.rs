@@ -82,4 +82,13 @@ fn a_dry_run_warns_of_what_the_deployment_would_lose() {
     }
     let refused = deploy("--detach", "old", "{labels: {mesh.volumes: wait}, update_config: {order: start-first}}");
     assert!(!refused.status.success() && refused.stderr.contains("allows one writer"), "{refused}");
+    for (volume, is_left) in [("old", false), ("new", true)] {
+        let renamed =
+            format!("services: {{pg: {{image: 'shell:1', volumes: ['{volume}:/data']}}}}\nvolumes: {{{volume}: {{}}}}");
+        std::fs::write(&file, renamed).unwrap();
+        let arguments =
+            ["stack", "deploy", "--resolve-image=never", "--prune", "--dry-run", "-c", file.to_str().unwrap(), "s"];
+        let said = nodes.nodes[0].meshctl_command(&arguments).unwrap().run().unwrap().stderr;
+        assert!(said.contains("gets the data of volume s_old") == is_left && !said.contains("corrupt"), "{said}");
+    }
 }

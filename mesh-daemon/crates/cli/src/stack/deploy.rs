@@ -91,7 +91,11 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     }
     deployment.specs.values_mut().try_for_each(|spec| references.resolve(spec))?;
     if let Some(warnings) = warnings {
-        warnings.iter().for_each(|warning| warn(warning));
+        // The daemon does not know which services would be gone.
+        let is_moot = |warning: &String| {
+            deployment.pruned.iter().any(|it| warning.contains(&format!("service {} writes", it.spec.name)))
+        };
+        warnings.iter().filter(|warning| !is_moot(warning)).for_each(|warning| warn(warning));
         return deployment.print_plan(client);
     }
     match deployment.run(client, &options, "deploy")? {

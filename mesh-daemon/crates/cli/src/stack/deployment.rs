@@ -87,6 +87,7 @@ impl Deployment<'_> {
         let differences =
             difference::readable(client, difference::between(&history::specs(self.live), &self.wanted()))?;
         difference::print(&differences)?;
+        self.warn_of_left_data();
         for spec in self.specs.values() {
             warn_of_lost_rule(self.live.iter().find(|it| it.spec.name == spec.name), spec);
         }
@@ -100,7 +101,27 @@ impl Deployment<'_> {
         line(format!("Dry run: {} of the services of stack {} would change", differences.len(), self.name.text()))
     }
 
+    /// A service that is renamed together with its volume starts empty, and the daemon sees two unrelated changes.
+    fn warn_of_left_data(&self) {
+        fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
+            let mounts = spec.task_template.container_spec.iter().flat_map(|it| &it.mounts);
+            mounts
+                .filter(|it| it.effective_kind() == "volume" && !it.read_only && !it.source.is_empty())
+                .map(|it| &it.source)
+        }
+        let wanted = self.wanted();
+        for Service { spec, .. } in &self.pruned {
+            for volume in sources(spec).filter(|volume| !wanted.iter().flat_map(sources).any(|it| it == *volume)) {
+                warn(&format!(
+                    "WARNING: service {} is pruned, and no service of the stack gets the data of volume {volume}",
+                    spec.name
+                ));
+            }
+        }
+    }
+
     pub(super) fn prune(&self, client: &Client) -> Result<()> {
+        self.warn_of_left_data();
         self.pruned.iter().try_for_each(|service| {
             line(format!("Removing service {}", service.spec.name))?;
             client.delete(&format!("/services/{}", service.id))
