@@ -202,3 +202,35 @@ fn check_refusals_and_silence(mut nodes: Nodes, web: &Netns, db: IpAddr) {
     let flows = flows(&nodes);
     assert!(flows["SilentNodes"]["node2"].is_string() && flows["Flows"][0].is_object(), "{flows}");
 }
+
+#[test]
+fn a_dry_run_names_whom_the_deployment_would_cut_off() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let file = nodes.bed.folder("stack").unwrap().join("stack.yml");
+    let deploy = |flag: &str, key: &str, more: &str, labels: &str| {
+        let networks = format!("networks: {{default: {{name: net, labels: {{{labels}}}}}, new: {{}}}}");
+        std::fs::write(&file, format!("services: {{{key}: {{image: '{IMAGE}', {more}}}}}\n{networks}")).unwrap();
+        meshctl(&nodes, &format!("stack deploy --resolve-image=never --prune {flag} -c {} s", file.display()))
+    };
+    assert!(deploy("--detach=false", "db", "", "").1);
+    let client = task(&nodes, "stat", 0, "--label mesh.allow-from=s_db ");
+    let db = nodes.nodes[0].resolve(&client.path(), "db").unwrap()[0];
+    nodes.until("db answers", |_| ask(&client, Transport::Udp, db, TARGET).map(|_| true)).unwrap();
+    until_line(&nodes, "flows", &["stat", "s_db"]);
+    for (key, more, labels, expected) in [
+        ("db", "deploy: {labels: {mesh.allow-from: ''}}", "", "stat has called s_db: service s_db denies"),
+        ("db", "", "mesh.allow-from: 's_*'", "give network net the label mesh.allow-from=s_*,stat"),
+        ("db", "", "mesh.allow-from: 'stat,db'", "give its full name"),
+        ("db", "networks: [new]", "", "stat has called s_db: they no longer share a network"),
+        ("pg", "", "", "stat has called s_db: that service is removed"),
+        ("pg", "", "", "service stat: label mesh.allow-from names s_db, and there is no such service"),
+    ] {
+        let (said, succeeded) = deploy("--dry-run", key, more, labels);
+        assert!(succeeded && said.contains(expected), "{expected}: {said}");
+    }
+    let (said, succeeded) = deploy("--dry-run", "db", "", "mesh.allow-from: stat");
+    assert!(succeeded && !said.contains("WARNING"), "{said}");
+    assert!(!deploy("--dry-run", "db", "", "mesh.allow-from: 'a;b'").1);
+    assert!(until_line(&nodes, "explain stat db:7000", &["no rule applies"]));
+}

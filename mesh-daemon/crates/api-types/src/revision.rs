@@ -1,6 +1,6 @@
 //! The revisions of stacks, and the versions of their secrets and configs. A mesh extension.
 
-use super::{ServiceSpec, wire};
+use super::{NetworkCreateRequest, ServiceSpec, wire};
 
 wire! {
     /// `Outcome` is `unfinished`, `submitted`, `succeeded` or `failed`. `Payloads` has the IDs of the secrets and configs of
@@ -12,6 +12,12 @@ wire! {
         outcome "Outcome": String,
         payloads "Payloads": Vec<String>,
         services "Services"?: Vec<ServiceSpec>,
+    }
+    /// What a deployment would submit, and the IDs of the services that it would remove.
+    StackPlan {
+        networks "Networks": Vec<NetworkCreateRequest>,
+        services "Services": Vec<ServiceSpec>,
+        removed "Removed": Vec<String>,
     }
     /// The name under which a stack's secret or config has, or will have, some content.
     PayloadVersion {

@@ -18,6 +18,7 @@ pub struct Tx {
     tables: Tables,
     changes: Vec<Change>,
     bytes: usize,
+    is_draft: bool,
 }
 
 impl std::ops::Deref for Tx {
@@ -31,7 +32,13 @@ impl std::ops::Deref for Tx {
 impl Tx {
     pub(super) fn new(base: View) -> Self {
         let tables = Tables::clone(&base);
-        Self { base, tables, changes: Vec::new(), bytes: 0 }
+        Self { base, tables, changes: Vec::new(), bytes: 0, is_draft: false }
+    }
+
+    /// One that only shows what the tables would be. It records no change, and so is never full.
+    #[must_use]
+    pub fn draft(base: View) -> Self {
+        Self { is_draft: true, ..Self::new(base) }
     }
 
     /// Adds an object.
@@ -153,6 +160,9 @@ impl Tx {
 
     /// Adds a change, replacing an earlier change of the same object.
     fn record(&mut self, change: Change) -> Result<(), Error> {
+        if self.is_draft {
+            return Ok(());
+        }
         let bytes = self.bytes + size(&change)?;
         if bytes > MAX_BYTES {
             return Err(Error::TooManyBytes { bytes });

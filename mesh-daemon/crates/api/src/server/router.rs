@@ -74,6 +74,7 @@ fn swarm_routes() -> Router<Arc<ApiContext>> {
         .route("/networks/{id}/disconnect", post(containers::disconnect))
         .route("/mesh/networks/{id}/labels", post(access_rules::relabel_network))
         .route("/mesh/validate/service", post(services::dry_run))
+        .route("/mesh/validate/stack", post(services::plan::dry_run))
         .route("/mesh/validate/image", post(services::image::dry_run))
         .route("/mesh/validate/network", post(networks::dry_run))
         .route("/mesh/validate/secret", post(secrets_configs::dry_run_secret))

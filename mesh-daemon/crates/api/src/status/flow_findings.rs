@@ -83,11 +83,8 @@ fn denial_advice(view: &Tables, flow: &types::Flow) -> String {
     let (Ok(_), Ok(destination)) = (Party::find(view, &flow.source), Party::find(view, &flow.destination)) else {
         return format!("add it to the label {ALLOW_LABEL}");
     };
-    let published = destination.published();
-    let is_published = published.iter().any(|it| it.published_port == flow.port)
-        && published.iter().all(|it| it.target_port != flow.port);
     let node = nodes_of(view, destination.tasks.iter()).iter().find_map(|node| node.vteps.first().copied());
-    let to = match node.filter(|_| is_published) {
+    let to = match node.filter(|_| destination.is_only_published(flow.port)) {
         Some(address) => format!("{}/{}", SocketAddr::new(address, flow.port), flow.protocol),
         None if flow.port == 0 => flow.destination.clone(),
         None => format!("{}:{}", flow.destination, flow.port_text()),

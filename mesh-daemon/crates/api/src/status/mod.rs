@@ -1,6 +1,7 @@
 //! What describes the node and the swarm as a whole: `docker info`, events, metrics and diagnostics.
 
 pub(crate) mod auth;
+pub(crate) mod cut_off;
 pub(crate) mod denial;
 pub(crate) mod doctor;
 pub(crate) mod events;

@@ -125,6 +125,17 @@ impl Party {
         )
     }
 
+    /// The overlay networks of both, in the order in which this one resolves names.
+    pub(super) fn shared_networks(&self, other: &Self) -> impl Iterator<Item = &Arc<Network>> {
+        self.networks.iter().filter(|own| !own.is_host() && other.networks.iter().any(|it| it.id == own.id))
+    }
+
+    /// Whether a flow with this port has come by a published port, as far as the number tells.
+    pub(super) fn is_only_published(&self, port: u16) -> bool {
+        let published = self.published();
+        published.iter().any(|it| it.published_port == port) && published.iter().all(|it| it.target_port != port)
+    }
+
     /// Whether it has no route out of its networks.
     pub(super) fn is_shut_in(&self) -> bool {
         !self.networks.is_empty()

@@ -17,9 +17,10 @@ use mesh_model::task::{RestartCondition, Task};
 use mesh_runtime::Exit;
 use mesh_store::{Key, Tables, is_current, node_matches};
 
+use super::cut_off::Parties;
 use super::flow_findings::{bans, denials, denials_of_failed, denials_of_running, rate_limits};
 use super::flows::{self, ask_each};
-use super::{denial, wrong_addresses};
+use super::wrong_addresses;
 use crate::ApiContext;
 use crate::swarm::access_rules;
 use crate::swarm::services::task_count;
@@ -100,7 +101,7 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
         healthy += usize::from(own.is_empty());
         findings.extend(own);
     }
-    findings.extend(denial::findings(&view, &inspections, &ever.flows, |_, denial| denial.rule.is_audit));
+    findings.extend(Parties::of(&view).tolerated(&inspections, &ever.flows));
     let was_denied = |flow: &&Flow| flow.drops.contains_key("NotAllowed");
     let named = BTreeSet::from_iter(flows.iter().filter(was_denied).map(Flow::key).chain(misled));
     let earlier = Vec::from_iter(ever.flows.iter().filter(was_denied).filter(|it| !named.contains(&it.key())).cloned());

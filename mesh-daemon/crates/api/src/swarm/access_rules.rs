@@ -14,7 +14,8 @@ use mesh_store::Tables;
 
 use crate::http::error::Error;
 use crate::http::{body, find_object};
-use crate::status::denial;
+use crate::status::cut_off;
+use crate::status::denial::Remedy;
 use crate::{ApiContext, types};
 
 /// Maximum number of warnings about the sources of one label.
@@ -103,7 +104,7 @@ pub(crate) async fn relabel_network(
     body: Body,
 ) -> Result<Json<types::Updated>, Error> {
     let change: types::LabelChange = body::parse(&body::read(body).await?)?;
-    let (warnings, with_new_rule) = api
+    let (warnings, former, after) = api
         .update(|tx| {
             let before = find_object::find::<Network>(tx, &name)?;
             if before.is_host() || change.add.contains_key("") {
@@ -117,15 +118,13 @@ pub(crate) async fn relabel_network(
             labels.extend(change.add.clone());
             check_network(tx, &network.spec, Some(&before.spec.annotations.labels))?;
             let warnings = network_doubts(tx, &network.spec);
-            let is_same = has_same_rule(&before.spec.annotations.labels, &network.spec.annotations.labels);
+            let former = Tables::clone(tx);
             tx.update(network)?;
-            Ok((warnings, (!is_same).then_some(before.id)))
+            Ok((warnings, former, Tables::clone(tx)))
         })
         .await?;
     let mut warnings = Vec::from_iter(warnings.into_iter().map(|warning| format!("WARNING: {warning}")));
-    if let Some(id) = with_new_rule {
-        warnings.extend(denial::warnings(&api, |task| task.networks.iter().any(|it| it.network_id == id)).await);
-    }
+    warnings.extend(cut_off::warnings(&api, &former, &after, Remedy::Command).await);
     Ok(Json(types::Updated { warnings: Some(warnings), ..types::Updated::default() }))
 }
 

@@ -67,7 +67,6 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let existing = existing.into_iter().map(|service| (service.spec.name.clone(), service)).collect();
 
     let mut references = check(client, &stack, &name, &mut desired, &existing)?;
-    let warnings = options.dry_run.then(|| preflight::warnings(client, &desired));
     let images = images::resolve(client, &args.registry, &mut desired, &existing, &stack, lookups)?;
     let specs: BTreeMap<_, _> =
         desired.services.iter().map(|(key, service)| (key.clone(), service.spec.clone())).collect();
@@ -90,13 +89,8 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         references.create(client, &desired)?;
     }
     deployment.specs.values_mut().try_for_each(|spec| references.resolve(spec))?;
-    if let Some(warnings) = warnings {
-        // The daemon does not know which services would be gone.
-        let is_moot = |warning: &String| {
-            deployment.pruned.iter().any(|it| warning.contains(&format!("service {} writes", it.spec.name)))
-        };
-        warnings.iter().filter(|warning| !is_moot(warning)).for_each(|warning| warn(warning));
-        return deployment.print_plan(client);
+    if options.dry_run {
+        return deployment.print_plan(client, desired.networks.own.into_values().map(|it| it.spec).collect());
     }
     match deployment.run(client, &options, "deploy")? {
         (revision, Err(error)) if args.rollback_on_failure && !error.is::<ProgramExit>() => {

@@ -15,8 +15,8 @@ use super::history::{self, FAILED, History, SUBMITTED, SUCCEEDED, UNFINISHED};
 use super::namespace::Namespace;
 use super::readiness::is_job;
 use super::service_change::{Planner, warn_of_lost_rule};
-use super::{difference, port_conflicts, rollout, watch};
-use crate::types::{Revision, Service, ServiceSpec};
+use super::{difference, port_conflicts, preflight, rollout, watch};
+use crate::types::{NetworkCreateRequest, Revision, Service, ServiceSpec, StackPlan};
 
 #[derive(Clone, clap::Args)]
 pub(super) struct DeploymentOpts {
@@ -83,10 +83,15 @@ impl Deployment<'_> {
         self.specs.values().chain(others).cloned().collect()
     }
 
-    pub(super) fn print_plan(&self, client: &Client) -> Result<()> {
+    /// `networks` are those that the file declares.
+    pub(super) fn print_plan(&self, client: &Client, networks: Vec<NetworkCreateRequest>) -> Result<()> {
         let differences =
             difference::readable(client, difference::between(&history::specs(self.live), &self.wanted()))?;
         difference::print(&differences)?;
+        let (services, removed) =
+            (self.specs.values().cloned().collect(), self.pruned.iter().map(|it| it.id.clone()).collect());
+        let plan = StackPlan { networks, services, removed, ..StackPlan::default() };
+        preflight::warnings(client, &plan)?.iter().for_each(|warning| warn(warning));
         self.warn_of_left_data();
         for spec in self.specs.values() {
             warn_of_lost_rule(self.live.iter().find(|it| it.spec.name == spec.name), spec);

@@ -7,12 +7,12 @@ use hyper::StatusCode;
 use serde::Serialize;
 
 use super::super::batch;
-use super::super::client::{ApiError, Client};
+use super::super::client::{ApiError, Client, is_not_found};
 use super::compose::{ComposeError, Diagnostics};
 use super::desired::DesiredStack;
 use super::objects::Declared;
 use super::references::References;
-use crate::types::{Service, ServiceMode, Updated};
+use crate::types::{Service, ServiceMode, StackPlan, Updated};
 
 /// Reports every invalid spec. `existing` has the deployed services by name.
 pub(super) fn check(
@@ -46,10 +46,14 @@ pub(super) fn check(
     Ok(())
 }
 
-/// What the daemon would say about data and about settings without effect. [`check`] reports a refusal, and older daemons do not tell.
-pub(super) fn warnings(client: &Client, desired: &DesiredStack) -> Vec<String> {
-    let ask = |spec| client.post::<Updated>("/mesh/validate/service?warnings=true", spec).ok()?.warnings;
-    desired.services.values().filter_map(|service| ask(&service.spec)).flatten().collect()
+/// What the daemon would warn of.
+pub(super) fn warnings(client: &Client, plan: &StackPlan) -> Result<Vec<String>> {
+    match client.post::<Updated>("/mesh/validate/stack", plan) {
+        Err(error) if is_not_found(&error) => {
+            Ok(vec![format!("WARNING: the daemon has not checked the plan: {error}")])
+        }
+        answer => Ok(answer?.warnings.unwrap_or_default()),
+    }
 }
 
 fn dry_run(client: &Client, kind: &str, name: &str, object: &Declared<impl Serialize>) -> Result<Option<ComposeError>> {

@@ -114,7 +114,7 @@ pub(super) fn to(client: &Client, name: &Namespace<'_>, number: u64, options: &D
     }
     deployment.follow_live(options, |_| true);
     if options.dry_run {
-        return deployment.print_plan(client);
+        return deployment.print_plan(client, Vec::new());
     }
     history.keep_live(&live)?;
     let busy = busy_jobs(client, name, &deployment.pruned)?;

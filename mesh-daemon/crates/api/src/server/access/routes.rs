@@ -81,6 +81,7 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("POST /mesh/networks/*/labels", "network.update", AuditedWithBody),
     ("DELETE /networks/*", "network.remove", Audited),
     ("POST /mesh/validate/service", "service.validate", Closed),
+    ("POST /mesh/validate/stack", "stack.validate", Closed),
     ("POST /mesh/validate/image", "image.validate", Closed),
     ("POST /mesh/validate/network", "network.validate", Closed),
     ("POST /mesh/validate/secret", "secret.validate", Closed),

@@ -16,7 +16,7 @@ use mesh_model::service::{EndpointMode, Port, Protocol, PublishMode, STACK_LABEL
 use mesh_model::task::Task;
 use mesh_store::Tables;
 
-use super::super::denial::Denial;
+use super::super::denial::{Denial, Remedy};
 use super::super::listeners::Entrance;
 use super::super::party::Party;
 use super::super::service_findings::{listed, nodes_of};
@@ -147,8 +147,7 @@ impl Way {
         }
         let (Some(source), destination) = (&self.source, &self.destination) else { return self.by_port(view, None) };
         let (from, name) = (source.name(), destination.name());
-        let shared = source.networks.iter().filter(|it| !it.is_host() && destination.networks.contains(it));
-        let network = shared.clone().min_by_key(|it| !destination.answers_to(to, it.id));
+        let network = source.shared_networks(destination).min_by_key(|it| !destination.answers_to(to, it.id));
         if let Some(network) = network {
             let both = Finding::ok("network", format!("both are in {}", network.spec.annotations.name));
             self.steps = vec![dns(from, destination, network.id, to, rivals), both];
@@ -186,7 +185,7 @@ impl Way {
         let next = network.or_else(|| destination.networks.iter().find(|network| can_join && !network.is_host()));
         let rule_in = |network| rule(from, destination, std::slice::from_ref(network));
         let mut within = next.map(rule_in);
-        let open = shared.clone().find(|it| rule_in(it).level == Level::Ok);
+        let open = source.shared_networks(destination).find(|it| rule_in(it).level == Level::Ok);
         if let Some((denial, open)) = within.as_mut().filter(|it| it.level != Level::Ok).zip(open) {
             denial.fix =
                 format!("call {name}.{}, in a network that allows it; or, {}", open.spec.annotations.name, denial.fix);
@@ -376,5 +375,5 @@ pub(super) fn rule(from: &str, destination: &Party, networks: &[Arc<Network>]) -
     let Denial { kind, owner, rule } = &denial;
     let level = if rule.is_audit { Level::Warning } else { Level::Broken };
     let found = format!("{kind} {owner} has {rule}, which does not allow {from}");
-    Finding { level, ..Finding::warning("rule", found, denial.advice(&[from].into())) }
+    Finding { level, ..Finding::warning("rule", found, denial.advice(&[from].into(), Remedy::Command)) }
 }

@@ -167,7 +167,7 @@ fn verbose(tables: &Tables, here: &LocalNetworks, network: &Network) -> types::N
 }
 
 /// Validates and converts a create request.
-fn checked_spec(api: &ApiContext, mut request: types::NetworkCreateRequest) -> Result<NetworkSpec, Error> {
+pub(super) fn checked_spec(api: &ApiContext, mut request: types::NetworkCreateRequest) -> Result<NetworkSpec, Error> {
     if request.name.is_empty() {
         return Err(Error::bad("network name cannot be empty"));
     }

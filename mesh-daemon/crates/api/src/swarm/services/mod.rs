@@ -6,6 +6,7 @@ mod conflicts;
 mod data;
 mod defaults;
 pub(crate) mod image;
+pub(crate) mod plan;
 mod rejection;
 pub(crate) mod task_count;
 mod validate;
@@ -24,7 +25,7 @@ use mesh_model::network::Network;
 use mesh_model::service::{
     JobStatus, PORT_LABEL, PublishMode, Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus,
 };
-use mesh_store::{self as store, Tx};
+use mesh_store::{self as store, Tables, Tx};
 
 use super::networks::is_host;
 use super::node_volumes::search;
@@ -33,7 +34,8 @@ use crate::convert::{self, name_generator};
 use crate::http::error::{Code, Error};
 use crate::http::query::Params;
 use crate::http::{body, find_object};
-use crate::status::denial;
+use crate::status::cut_off;
+use crate::status::denial::Remedy;
 use crate::swarm::{access_rules, ignored, previous_spec};
 use crate::{ApiContext, types};
 
@@ -128,7 +130,10 @@ pub(crate) async fn create(
 /// Warnings about a service that was just created or updated.
 fn warnings(api: &ApiContext, name: &str) -> Vec<String> {
     let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
-    let Ok(service) = find_object::find::<Service>(&view, name) else { return Vec::new() };
+    find_object::find::<Service>(&view, name).map(|service| warnings_in(&view, &service)).unwrap_or_default()
+}
+
+fn warnings_in(view: &Tables, service: &Arc<Service>) -> Vec<String> {
     let (ports, labels) = (&service.spec.endpoint.ports, service.spec.annotations.labels.keys());
     let number = |label: &str| label.strip_prefix(PORT_LABEL)?.split('.').next()?.parse::<u16>().ok();
     // Port 0 is allocated later, and may then match the label.
@@ -153,35 +158,29 @@ fn warnings(api: &ApiContext, name: &str) -> Vec<String> {
     idle.chain(misplaced)
         .chain(attached.flat_map(|network| ignored::of_network(&network.spec)))
         .chain(is_closed.then(|| closed.to_owned()))
-        .chain(problems::shadowed([&service].into_iter(), &view))
-        .chain(rejection::warning(&service, &view))
-        .chain(access_rules::doubts(&view, &service).into_iter().map(|doubt| format!("WARNING: {doubt}")))
-        .chain(data::warnings(&view, &service))
+        .chain(problems::shadowed([service].into_iter(), view))
+        .chain(rejection::warning(service, view))
+        .chain(access_rules::doubts(view, service).into_iter().map(|doubt| format!("WARNING: {doubt}")))
+        .chain(data::warnings(view, service))
         .chain(autoscale::warning(&service.spec))
-        .chain(ignored::warnings(&convert::service(&service).spec, rejection::has_embedded_runtime(&view)))
+        .chain(ignored::warnings(&convert::service(service).spec, rejection::has_embedded_runtime(view)))
         .collect()
 }
 
 /// Checks a spec without storing it. The objects that it refers to need not exist, and other services may still hold its
-/// ports, because a client changes both before it submits the spec. With `warnings`, the answer has those about data and about
-/// settings without effect.
-pub(crate) async fn dry_run(State(api): Api, params: Params, body: Body) -> Result<Response, Error> {
+/// ports, because a client changes both before it submits the spec.
+pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, Error> {
     let mut spec = body::parse::<types::ServiceSpec>(&body::read(body).await?)?.with_defaults();
     let view = api.store()?.view();
     validate::spec(&spec)?;
     check_host(&spec)?;
-    let mut warnings = ignored::warnings(&spec, rejection::has_embedded_runtime(&view));
     // A network that does not exist yet may have egress.
     let networks = spec.task_template.networks.iter().chain(&spec.networks);
     let mut networks = networks.map(|attachment| find_object::find::<Network>(&view, &attachment.target));
     let needs_ingress = networks.all(|network| network.is_ok_and(|network| network.spec.internal));
     spec.networks.clear();
     spec.task_template.networks.clear();
-    if let Some(container) = &mut spec.task_template.container_spec {
-        container.secrets.clear();
-        container.configs.clear();
-    }
-    let spec = convert::service_spec(&spec)?;
+    let spec = convert::service_spec(&without_payloads(spec))?;
     validate::health_test(&spec, None)?;
     let current = view.services().by_name(&spec.annotations.name).next().cloned();
     rejection::check(&view, &spec, current.as_deref())?;
@@ -190,17 +189,17 @@ pub(crate) async fn dry_run(State(api): Api, params: Params, body: Body) -> Resu
     }
     let ports = spec.endpoint.ports.iter().map(|port| ((port.protocol, port.published_port), port));
     conflicts::check_reserved_ports(&ports.collect(), &view)?;
-    let new = Service::new(ServiceId::from_u128(1), spec);
-    conflicts::check_size(&new)?;
-    if !params.flag("warnings") {
-        return Ok(StatusCode::NO_CONTENT.into_response());
+    conflicts::check_size(&Service::new(ServiceId::from_u128(1), spec))?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// In a dry run, secrets and configs may have no ID yet.
+fn without_payloads(mut spec: types::ServiceSpec) -> types::ServiceSpec {
+    if let Some(container) = &mut spec.task_template.container_spec {
+        container.secrets.clear();
+        container.configs.clear();
     }
-    let planned = match current.as_deref() {
-        Some(it) => Service { spec: new.spec, previous_spec: Some(Box::new(it.spec.clone())), ..it.clone() },
-        None => Service { homes: store::inherited_homes(&view, &new.spec, api.node.now()), ..new },
-    };
-    warnings.extend(data::warnings(&view, &planned));
-    Ok(Json(types::Updated { warnings: Some(warnings), ..types::Updated::default() }).into_response())
+    spec
 }
 
 /// Resolves network names to ids and converts the spec.
@@ -292,7 +291,7 @@ pub(crate) async fn update(
         None => store::FoundVolumes::new(),
     };
     let now = api.node.now();
-    let (notices, with_new_rule) = api
+    let (notices, change) = api
         .update(|tx| {
             let before = to_change(tx, &name, version)?;
             let mut service = if is_rollback {
@@ -307,13 +306,14 @@ pub(crate) async fn update(
             let notices = [warning, autoscale::notice(&before, &service, sent)];
             let is_same =
                 access_rules::has_same_rule(&before.spec.annotations.labels, &service.spec.annotations.labels);
+            let former = (!is_same).then(|| Tables::clone(tx));
             tx.update(service)?;
-            Ok((notices, (!is_same).then_some(before.id)))
+            Ok((notices, former.map(|former| (former, Tables::clone(tx)))))
         })
         .await?;
     let mut warnings: Vec<_> = warnings(&api, &name).into_iter().chain(notices.into_iter().flatten()).collect();
-    if let Some(id) = with_new_rule {
-        warnings.extend(denial::warnings(&api, |task| task.service_id == Some(id)).await);
+    if let Some((before, after)) = change {
+        warnings.extend(cut_off::warnings(&api, &before, &after, Remedy::Command).await);
     }
     let warnings = Some(warnings).filter(|lines| !lines.is_empty());
     Ok(Json(types::Updated { warnings, ..types::Updated::default() }))
@@ -399,13 +399,14 @@ fn roll_back(tx: &Tx, mut service: Service, now: jiff::Timestamp) -> Result<Serv
 }
 
 pub(crate) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
-    api.update(|tx| {
-        let service = find_object::find::<Service>(tx, &name)?;
-        if let Some(cluster) = tx.cluster().map(|cluster| cluster.id).filter(|_| !service.homes.is_empty()) {
-            tx.modify::<Cluster>(cluster, |cluster| cluster.keep_homes(&service, api.node.now()))?;
-        }
-        Ok(tx.remove::<Service>(service.id)?)
-    })
-    .await?;
+    api.update(|tx| take_out(tx, &name, api.node.now())).await?;
     Ok(StatusCode::OK)
+}
+
+fn take_out(tx: &mut Tx, name: &str, now: jiff::Timestamp) -> Result<(), Error> {
+    let service = find_object::find::<Service>(tx, name)?;
+    if let Some(cluster) = tx.cluster().map(|cluster| cluster.id).filter(|_| !service.homes.is_empty()) {
+        tx.modify::<Cluster>(cluster, |cluster| cluster.keep_homes(&service, now))?;
+    }
+    Ok(tx.remove::<Service>(service.id)?)
 }

@@ -1,3 +1,4 @@
+mod changes;
 mod tasks;
 
 use mesh_model::clock::Clock;
@@ -11,6 +12,7 @@ use mesh_model::state::TaskState;
 use mesh_store::Store;
 use serde_json::{Value, from_value, json};
 
+use super::super::cut_off::Parties;
 use super::*;
 
 /// The objects of a swarm. Node N has 192.0.2.N, and node3 is down. Only the network `closed` has a rule.
@@ -482,7 +484,7 @@ async fn one_command_allows_all_that_an_audit_has_ever_counted() {
     let flows =
         ["cron", "stat", "good", "removed"].map(|source| json!({"Source": source, "Destination": "db", "Audited": 1}));
     let (view, flows) = (swarm.store().await.view(), flows.map(|flow| from_value(flow).unwrap()));
-    let found = super::super::denial::findings(&view, &swarm.inspections, &flows, |_, _| true);
+    let found = Parties::of(&view).tolerated(&swarm.inspections, &flows);
     let [only] = &found[..] else { panic!("{found:?}") };
     assert_eq!(only.found, "cron has called db, stat has called db: network closed denies such calls after the audit");
     assert!(only.fix.ends_with("'mesh.allow-from=good,cron,stat' closed`"), "{only:?}");

@@ -1,0 +1,192 @@
+//! The clients that a change, or the end of an audit, cuts off from their service.
+//!
+//! Recent flows do not show those. A pool or a stream of datagrams opens no new flow, and a nightly client seldom does.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::slice::from_ref;
+use std::time::Duration;
+
+use mesh_base::finding::Finding;
+use mesh_model::id::NetworkId;
+use mesh_model::inspection::Inspections;
+use mesh_store::Tables;
+use tokio::time::timeout;
+
+use super::denial::{Denial, Remedy};
+use super::flows;
+use super::party::Party;
+use super::service_findings::{MAX_LISTED, capped, inspect, listed, nodes_of};
+use crate::ApiContext;
+use crate::types::Flow;
+
+/// A node that hangs delays the answer to a change by so long.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// All services and containers by name.
+pub(super) struct Parties(BTreeMap<String, Party>);
+
+/// A source that is known to use a destination.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Client<'a> {
+    from: &'a str,
+    to: &'a str,
+    evidence: Evidence,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Evidence {
+    /// A flow does not tell its network.
+    FlowInNetwork,
+    FlowAtPort,
+    /// An audit has counted a flow, so that has met a rule.
+    Audit,
+    Connection(NetworkId),
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Obstacle {
+    Removed,
+    NoSharedNetwork,
+    Rule(Denial),
+}
+
+/// Asks the nodes only if a service goes, or gets other networks or rules.
+pub(crate) async fn warnings(api: &ApiContext, view: &Tables, after: &Tables, remedy: Remedy) -> Vec<String> {
+    let (before, after) = (Parties::of(view), Parties::of(after));
+    let access = |party: &Party| {
+        let within = party.networks.iter().map(|it| (it.id, party.rule_in(from_ref(it))));
+        (Vec::from_iter(within), party.rule_in(&party.networks))
+    };
+    let changed = Vec::from_iter(before.0.values().filter(|it| after.0.get(it.name()).map(access) != Some(access(it))));
+    if changed.is_empty() {
+        return Vec::new();
+    }
+    let (nodes, senders) =
+        (nodes_of(view, changed.iter().flat_map(|it| &it.tasks)), view.nodes().iter().cloned().collect());
+    let answers = async { tokio::join!(inspect(api, nodes), flows::collect(api, senders, None)) };
+    let unchecked = |why: &str| format!("WARNING: not checked whom this cuts off{why}: see `meshctl doctor`");
+    let Ok((inspections, ever)) = timeout(CHECK_TIMEOUT, answers).await else {
+        return vec![unchecked(", because a node is slow")];
+    };
+    let silent = Some(listed(ever.silent_nodes.into_keys())).filter(|it| !it.is_empty());
+    let findings = before.cut_by(&after, &inspections, &ever.flows, remedy).into_iter();
+    let findings = findings.map(|it| format!("WARNING: {}; {}", it.found, it.fix));
+    findings.chain(silent.map(|nodes| unchecked(&format!(" on {nodes}")))).collect()
+}
+
+impl Parties {
+    pub(super) fn of(view: &Tables) -> Self {
+        // Containers on different nodes may have one name.
+        let mut all = Vec::from_iter(Party::all(view));
+        all.sort_by_key(|it| it.running);
+        Self(all.into_iter().map(|it| (it.name().to_owned(), it)).collect())
+    }
+
+    /// The clients that get through now, and not `after` a change.
+    pub(super) fn cut_by(
+        &self,
+        after: &Self,
+        inspections: &Inspections,
+        ever: &[Flow],
+        remedy: Remedy,
+    ) -> Vec<Finding> {
+        findings(self.clients(inspections, ever), remedy, |client| {
+            let before = self.obstacle(client);
+            let gets_through = client.is_connected() || before.as_ref().is_none_or(Obstacle::is_audit);
+            after.obstacle(client).filter(|it| gets_through && Some(it) != before.as_ref())
+        })
+    }
+
+    /// The clients that get through only because of an audit, or because their connections are older than the rule.
+    pub(super) fn tolerated(&self, inspections: &Inspections, ever: &[Flow]) -> Vec<Finding> {
+        findings(self.clients(inspections, ever), Remedy::Command, |client| {
+            self.obstacle(client).filter(|it| it.is_audit() || client.is_connected() && matches!(it, Obstacle::Rule(_)))
+        })
+    }
+
+    fn clients(&self, inspections: &Inspections, ever: &[Flow]) -> BTreeSet<Client<'_>> {
+        let mut clients = BTreeSet::new();
+        for flow in ever {
+            let Some((from, to)) = self.0.get(&flow.source).zip(self.0.get(&flow.destination)) else { continue };
+            let is_apart = from.shared_networks(to).next().is_none();
+            let is_at_port = to.is_only_published(flow.port)
+                || is_apart && to.published().iter().any(|it| it.published_port == flow.port);
+            let way = if is_at_port { Evidence::FlowAtPort } else { Evidence::FlowInNetwork };
+            // Of a UDP flow, each refused datagram counts, and its beginning may have been dropped.
+            let was_served = flow.connections > flow.refused || flow.protocol == "udp";
+            let evidence = [was_served.then_some(way), (flow.audited != 0).then_some(Evidence::Audit)];
+            clients.extend(evidence.into_iter().flatten().map(|evidence| Client {
+                from: from.name(),
+                to: to.name(),
+                evidence,
+            }));
+        }
+        let owners =
+            BTreeMap::from_iter(self.0.values().flat_map(|it| it.addresses().map(|address| (address, it.name()))));
+        for to in self.0.values() {
+            let addresses = to.serving().filter_map(|task| inspections.get(&task.id)).flat_map(|it| &it.clients);
+            for key in addresses.flat_map(|address| to.networks.iter().map(|network| (network.id, *address))) {
+                let evidence = Evidence::Connection(key.0);
+                clients.extend(owners.get(&key).map(|from| Client { from, to: to.name(), evidence }));
+            }
+        }
+        clients
+    }
+
+    fn obstacle(&self, client: Client<'_>) -> Option<Obstacle> {
+        let source = self.0.get(client.from)?;
+        let Some(to) = self.0.get(client.to) else { return Some(Obstacle::Removed) };
+        let denial = match client.evidence {
+            Evidence::Audit => Denial::on_any_way(source, to),
+            Evidence::FlowAtPort => Denial::of(client.from, to, &to.networks),
+            Evidence::FlowInNetwork | Evidence::Connection(_) => {
+                let network =
+                    source.shared_networks(to).min_by_key(|it| client.evidence != Evidence::Connection(it.id));
+                let Some(network) = network else { return Some(Obstacle::NoSharedNetwork) };
+                Denial::of(client.from, to, from_ref(network))
+            }
+        };
+        denial.map(Obstacle::Rule)
+    }
+}
+
+impl Client<'_> {
+    fn is_connected(self) -> bool {
+        matches!(self.evidence, Evidence::Connection(_))
+    }
+}
+
+impl Obstacle {
+    fn is_audit(&self) -> bool {
+        matches!(self, Self::Rule(denial) if denial.rule.is_audit)
+    }
+}
+
+/// One finding for each obstacle, so that one command allows all clients of a rule.
+fn findings(
+    clients: BTreeSet<Client<'_>>,
+    remedy: Remedy,
+    obstacle: impl Fn(Client<'_>) -> Option<Obstacle>,
+) -> Vec<Finding> {
+    let mut stopped = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for (obstacle, client) in clients.into_iter().filter_map(|it| Some((obstacle(it)?, it))) {
+        let how = if client.is_connected() { "has connections open to" } else { "has called" };
+        stopped.entry(obstacle).or_default().insert((client.from, client.to), how);
+    }
+    let findings = stopped.into_iter().map(|(obstacle, pairs)| {
+        let calls = listed(pairs.iter().map(|((from, to), how)| format!("{from} {how} {to}")));
+        let (why, fix) = match obstacle {
+            Obstacle::Removed => ("that service is removed".to_owned(), "give its clients another".to_owned()),
+            Obstacle::NoSharedNetwork => {
+                ("they no longer share a network".to_owned(), "if those calls go on, keep both in one".to_owned())
+            }
+            Obstacle::Rule(denial) => {
+                let when = if denial.rule.is_audit { "such calls after the audit" } else { "further calls" };
+                let fix = denial.advice(&pairs.keys().map(|(from, _)| *from).collect(), remedy);
+                (format!("{} {} denies {when}", denial.kind, denial.owner), fix)
+            }
+        };
+        Finding::warning("rule", format!("{calls}: {why}"), fix)
+    });
+    capped(findings, MAX_LISTED, "mend these first")
+}

@@ -1,0 +1,46 @@
+//! Whom a change cuts off.
+
+use super::*;
+use crate::status::denial::Remedy;
+
+/// What a change of `db` is warned of. It is in `open` and `closed`, and publishes 8080.
+async fn cut_by(flow: Value, change: impl Fn(&mut Swarm)) -> String {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    swarm.add("web", &["open", "closed"], &none).add("bad", &["closed"], &none).add("far", &[], &none);
+    swarm.add("db", &["open", "closed"], &port(8080, "ingress")).tasks.clear();
+    let before = Parties::of(&swarm.store().await.view());
+    change(&mut swarm);
+    let flow = types::Flow { destination: "db".to_owned(), connections: 1, ..from_value(flow).unwrap() };
+    let found = before.cut_by(&Parties::of(&swarm.store().await.view()), &swarm.inspections, &[flow], Remedy::Command);
+    found.into_iter().map(|it| it.found).collect()
+}
+
+#[tokio::test]
+async fn a_new_rule_names_only_the_clients_that_got_through() {
+    let close = |swarm: &mut Swarm| {
+        swarm.service().spec.annotations.labels.insert("mesh.allow-from".to_owned(), String::new());
+    };
+    let named = "web has called db: service db denies further calls";
+    for (flow, expected) in [
+        (json!({"Source": "web"}), named),
+        (json!({"Source": "web", "Protocol": "udp", "Refused": 9}), named),
+        (json!({"Source": "web", "Protocol": "tcp", "Refused": 1}), ""),
+        (json!({"Source": "web", "Port": 8080}), ""),
+        (json!({"Source": "bad"}), ""),
+        (json!({"Source": "far"}), ""),
+        (json!({"Source": "removed"}), ""),
+    ] {
+        assert_eq!(cut_by(flow.clone(), close).await, expected, "{flow}");
+    }
+}
+
+#[tokio::test]
+async fn the_clients_of_a_service_that_moves_or_goes_are_named() {
+    let web = || json!({"Source": "web"});
+    assert_eq!(cut_by(web(), |_| ()).await, "");
+    assert_eq!(cut_by(web(), |it| it.services.clear()).await, "");
+    assert!(cut_by(web(), |it| drop(it.services.pop())).await.ends_with("is removed"));
+    assert!(cut_by(web(), |it| it.service().spec.task.networks.clear()).await.ends_with("no longer share a network"));
+    let moved = cut_by(web(), |it| drop(it.service().spec.task.networks.remove(0))).await;
+    assert!(moved.contains("network closed denies"), "{moved}");
+}

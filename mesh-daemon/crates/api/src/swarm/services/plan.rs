@@ -1,0 +1,76 @@
+//! `POST /mesh/validate/stack`: the warnings of a whole deployment, which is applied to a draft of the store.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::State;
+use mesh_base::access_rule;
+use mesh_model::id::{NetworkId, ServiceId};
+use mesh_model::network::Network;
+use mesh_model::service::Service;
+use mesh_model::task::Task;
+use mesh_store::{Key, Tables, Tx, inherited_homes};
+
+use super::{Api, resolve, take_out, validate, warnings_in, without_payloads};
+use crate::http::body;
+use crate::http::error::Error;
+use crate::status::cut_off;
+use crate::status::denial::Remedy;
+use crate::swarm::{access_rules, networks};
+use crate::{ApiContext, types};
+
+pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<Json<types::Updated>, Error> {
+    let plan: types::StackPlan = body::parse(&body::read(body).await?)?;
+    let before = api.view().await?;
+    let mut draft = Tx::draft(Arc::clone(&before));
+    plan.removed.iter().try_for_each(|id| take_out(&mut draft, id, api.node.now()))?;
+    plan.networks.into_iter().try_for_each(|request| put_network(&api, &mut draft, request))?;
+    let ids = plan.services.into_iter().map(|spec| put_service(&api, &mut draft, spec));
+    let ids = ids.collect::<Result<Vec<_>, _>>()?;
+
+    let services = ids.iter().filter_map(|id| draft.services().get(*id));
+    let mut warnings = Vec::from_iter(services.flat_map(|service| warnings_in(&draft, service)));
+    // The rule of another stack may name a service that goes.
+    warnings.extend(doubts(&draft).difference(&doubts(&before)).map(|doubt| format!("WARNING: {doubt}")));
+    // Without tasks, a service is in the networks of its spec.
+    for task in ids.iter().flat_map(|id| before.tasks().by_key(Key::Service(*id))) {
+        draft.remove::<Task>(task.id)?;
+    }
+    warnings.extend(cut_off::warnings(&api, &before, &draft, Remedy::File).await);
+    let mut said = BTreeSet::new();
+    warnings.retain(|warning| said.insert(warning.clone()));
+    Ok(Json(types::Updated { warnings: Some(warnings), ..types::Updated::default() }))
+}
+
+/// A network that exists takes only the labels of its rule.
+fn put_network(api: &ApiContext, draft: &mut Tx, request: types::NetworkCreateRequest) -> Result<(), Error> {
+    let Some(before) = draft.networks().named(&request.name).cloned() else {
+        let spec = networks::checked_spec(api, request)?;
+        return Ok(draft.create(Network::new(NetworkId::from_u128(api.node.random()), spec))?);
+    };
+    let mut network = Network::clone(&before);
+    let rule = request.labels.into_iter().flatten().filter(|(key, _)| access_rule::is_label(key));
+    network.spec.annotations.labels.extend(rule);
+    access_rules::check_network(draft, &network.spec, Some(&before.spec.annotations.labels))?;
+    Ok(draft.update(network)?)
+}
+
+fn put_service(api: &ApiContext, draft: &mut Tx, spec: types::ServiceSpec) -> Result<ServiceId, Error> {
+    let spec = without_payloads(spec.with_defaults());
+    validate::spec(&spec)?;
+    let spec = resolve(draft, &spec)?;
+    if let Some(id) = draft.services().named(&spec.annotations.name).map(|it| it.id) {
+        draft.modify::<Service>(id, |it| it.previous_spec = Some(Box::new(std::mem::replace(&mut it.spec, spec))))?;
+        return Ok(id);
+    }
+    let (id, homes) = (ServiceId::from_u128(api.node.random()), inherited_homes(draft, &spec, api.node.now()));
+    draft.create(Service { homes, ..Service::new(id, spec) })?;
+    Ok(id)
+}
+
+fn doubts(view: &Tables) -> BTreeSet<String> {
+    let of_networks = view.networks().iter().flat_map(|it| access_rules::network_doubts(view, &it.spec));
+    view.services().iter().flat_map(|it| access_rules::doubts(view, it)).chain(of_networks).collect()
+}
