@@ -65,6 +65,8 @@ impl Lease {
 
     /// Creates a pin directory for this testbed, mounting bpffs if necessary.
     pub(crate) fn pin_dir(&self, short: &str) -> Result<PathBuf> {
+        // Two tests must not both mount it.
+        let _registry = lock_registry()?;
         if statfs(BPFFS).context("looking at /sys/fs/bpf")?.filesystem_type() != BPF_FS_MAGIC {
             mount(Some("bpf"), BPFFS, Some("bpf"), MsFlags::empty(), None::<&str>).context("mounting bpffs")?;
         }
