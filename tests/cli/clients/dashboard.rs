@@ -77,10 +77,11 @@ fn a_large_swarm_is_shown_by_keyboard_and_on_a_phone_and_markup_stays_text() {
     browser.until_text("#summary", "100 nodes · 20 services · 2000 tasks");
     browser.until_text("#map .label.bad", "7 dropped");
     browser.until_text("#trouble", "node2");
+    browser.until_text("#trouble", "denies s");
     assert_eq!(browser.eval("document.querySelectorAll('#nodes .task').length"), 2000);
     assert!(!browser.eval("location.href").as_str().unwrap().contains(token));
 
-    browser.press(&format!("/s19{TAB}{TAB}{ENTER}"));
+    browser.press(&format!("/s19{TAB}{TAB}{TAB}{ENTER}"));
     browser.until_text("#details h2", "s19");
     browser.until_text("#details", MARKUP);
     browser.until_text("#logs", MARKUP);

@@ -68,7 +68,7 @@ function prepare(picture) {
   picture.tasks.sort((a, b) => hasEnded(a) - hasEnded(b) || a.slot - b.slot || b.since.localeCompare(a.since));
   for (const task of picture.tasks) {
     const [service, node] = [picture.serviceOf.get(task.service), picture.nodeOf.get(task.node)];
-    Object.assign(task, { owner: service, host: node?.name ?? '', name: `${service?.name}.${task.slot || (node?.name ?? 0)}` });
+    Object.assign(task, { owner: service, host: node?.name ?? '', name: `${service?.name}.${service?.mode.startsWith('global') ? node?.name ?? 0 : task.slot}` });
     service?.tasks.push(task);
     if (service && !hasEnded(task)) node?.tasks.push(task);
   }
@@ -141,7 +141,7 @@ function showServices(picture) {
     !picture.services.length && h('p', {}, 'The swarm has no services yet.'));
 }
 
-function showTrouble({ services, nodes, silent }) {
+function showTrouble({ services, nodes, silent, flows }) {
   const ofServices = services.filter((it) => ['bad', 'warn'].includes(it.kind) && isWanted(it.name)).sort((a, b) => a.kind.localeCompare(b.kind)).map((it) => {
     const why = it.witness ? `${it.witness.name} ${hasEnded(it.witness) ? 'has ended' : 'waits'}: ${it.witness.error}`
       : it.refusal && !isRolling(it) && !isPaused(it) ? `refuses ${it.refusal.from} at ${it.refusal.port}: see meshctl explain` : it.update?.message;
@@ -151,7 +151,10 @@ function showTrouble({ services, nodes, silent }) {
     h('li', { class: 'bad' }, h('b', {}, node.name), badge('bad', node.state), h('span', {}, silent[node.name] ? `its flows are missing: ${silent[node.name]}` : 'see meshctl doctor'))));
   const ofSwarm = nodes.some((node) => node.role === 'leader') ? [] : [
     h('li', { class: 'bad' }, h('b', {}, 'swarm'), badge('bad', 'no leader'), h('span', {}, 'tasks and states may be stale: see meshctl doctor'))];
-  const all = [...ofSwarm, ...ofNodes, ...ofServices];
+  const denied = flows.filter((it) => it.reasons.includes('NotAllowed') && [it.from, it.to].some(isWanted));
+  const ofRules = services.map((it) => [it, denied.filter((flow) => flow.to === it.name)]).filter(([, own]) => own.length).map(([it, [first, ...more]]) => (
+    h('li', { class: 'warn' }, link('denial', it, it.name), badge('warn', 'rule'), h('span', {}, `denies ${first.from} at ${first.port}`, more.length > 0 && `, and ${more.length} more`))));
+  const all = [...ofSwarm, ...ofNodes, ...ofServices, ...ofRules];
   show('trouble', all.length > 0 && h('ul', {}, all.slice(0, MAX_ROWS), all.length > MAX_ROWS && h('li', {}, `and ${all.length - MAX_ROWS} more`)));
 }
 
