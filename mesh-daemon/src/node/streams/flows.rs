@@ -20,7 +20,7 @@ const SERIES_SECONDS: u64 = 3600;
 /// The addresses that one flow names. Private ones come first, because networks have such.
 const MAX_CALLS: usize = 32;
 
-/// The counts of the last seconds with the addresses and names that may be wrong, or all counts.
+/// The counts of the last seconds with the addresses and names that may be wrong, or all counts and names.
 pub(crate) fn counted(snapshot: &AgentSnapshot, now: Timestamp, seconds: Option<u64>) -> Result<Flows, RpcError> {
     let pairs = snapshot.pairs.lock();
     if !pairs.has_sample() {
@@ -56,7 +56,7 @@ pub(crate) fn counted(snapshot: &AgentSnapshot, now: Timestamp, seconds: Option<
         seconds_ago: age.as_secs(),
         ..Lookup::default()
     };
-    let is_recent = |lookup: &Lookup| seconds.is_some_and(|seconds| lookup.seconds_ago <= seconds);
+    let is_recent = |lookup: &Lookup| seconds.is_none_or(|seconds| lookup.seconds_ago <= seconds);
     let failed_lookups = snapshot.unresolved_names().into_iter().map(lookup).filter(is_recent).collect();
     Ok(Flows { flows: Flow::sum(pairs.rows(since).map(flow)), failed_lookups, ..Flows::default() })
 }

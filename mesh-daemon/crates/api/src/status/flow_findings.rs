@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use jiff::Timestamp;
 use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_base::finding::Finding;
 use mesh_model::firewall::EGRESS_LABELS;
@@ -24,8 +23,8 @@ use crate::types;
 const ROUTE_PROBES: u64 = 4;
 /// The wrong ports of one service that are named.
 const MAX_WRONG_PORTS: usize = 3;
-/// The denial of a task that still runs is named for an hour: a pool may wait minutes between its attempts.
-const DENIAL_SECONDS: i64 = 3600;
+/// When the recent flows were counted.
+pub(super) const LATELY: &str = "in the last minute";
 /// Where the drops are that have no finding.
 const SEE_DROPS: &str = "see `meshctl flows --drops`";
 
@@ -48,34 +47,8 @@ pub(super) fn denials(view: &Tables, flows: &[types::Flow], when: &str) -> Vec<F
 }
 
 /// Whether a rule denies the source now, which it may have been mended to allow.
-fn is_denied(view: &Tables, flow: &types::Flow) -> bool {
+pub(super) fn is_denied(view: &Tables, flow: &types::Flow) -> bool {
     Denial::of_flow(view, flow).is_some_and(|denial| !denial.rule.is_audit)
-}
-
-/// Those of all remembered flows that may have failed a task, such as last night's backup. `failed` has the time at which it was created.
-pub(super) fn denials_of_failed(
-    view: &Tables,
-    mut flows: Vec<types::Flow>,
-    failed: &BTreeMap<&str, Timestamp>,
-) -> Vec<Finding> {
-    flows.retain(|flow| {
-        // What was counted before a restart of the daemon has no time.
-        let is_since = |began: &Timestamp| flow.last_seen == 0 || flow.last_seen >= began.as_second().unsigned_abs();
-        failed.get(flow.source.as_str()).is_some_and(is_since) && is_denied(view, flow)
-    });
-    denials(view, &flows, "during a run that has failed")
-}
-
-/// Those whose source has not been replaced since, and is still denied.
-pub(super) fn denials_of_running(view: &Tables, mut flows: Vec<types::Flow>, now: Timestamp) -> Vec<Finding> {
-    flows.retain(|flow| {
-        let seen = flow.last_seen.cast_signed();
-        let has_run_since = |source: Party| source.serving().any(|task| task.meta.created_at.as_second() <= seen);
-        now.as_second().saturating_sub(seen) <= DENIAL_SECONDS
-            && Party::find(view, &flow.source).is_ok_and(has_run_since)
-            && is_denied(view, flow)
-    });
-    denials(view, &flows, "in the last hour")
 }
 
 /// The question that follows a denied flow on its way. A container may be gone.
@@ -108,8 +81,8 @@ pub(super) fn rate_advice(flow: &types::Flow) -> Option<String> {
         .then(|| format!("if they should get in, raise the service's label {NEW_FLOWS_LABEL}"))
 }
 
-/// The tasks that a rule for egress has just stopped.
-pub(super) fn bans(flows: &[types::Flow]) -> Vec<Finding> {
+/// The tasks that a rule for egress has stopped.
+pub(super) fn bans(flows: &[types::Flow], when: &str) -> Vec<Finding> {
     let finding = |flow: &types::Flow| {
         let addresses = listed(flow.calls.iter().map(|call| call.address.clone()));
         // A flow has one count for all its addresses.
@@ -118,7 +91,7 @@ pub(super) fn bans(flows: &[types::Flow]) -> Vec<Finding> {
             1 => addresses,
             _ => format!("at least one of {addresses}"),
         };
-        let found = format!("a ban has kept {} from {to} at {} in the last minute", flow.source, flow.port_text());
+        let found = format!("a ban has kept {} from {to} at {} {when}", flow.source, flow.port_text());
         let fix =
             format!("if it should get there, see its label {} and `meshctl firewall ls --egress`", EGRESS_LABELS[0]);
         Finding::warning("egress", found, fix)
@@ -145,8 +118,8 @@ fn protocol(flow: &types::Flow) -> Option<Protocol> {
 }
 
 impl Examined<'_> {
-    /// The ports that are no target of a published one, at which a task has just refused another and still does not listen. `flows` lead to this service.
-    pub(super) fn refusals(&self, flows: &[&types::Flow]) -> Vec<Finding> {
+    /// The ports that are no target of a published one, at which a task has refused another and still does not listen. `flows` lead to this service.
+    pub(super) fn refusals(&self, flows: &[&types::Flow], when: &str) -> Vec<Finding> {
         let published = || self.service.endpoint.iter().flat_map(|it| &it.ports);
         let of_flow = |flow: &&types::Flow| {
             let protocol = protocol(flow)?;
@@ -162,7 +135,7 @@ impl Examined<'_> {
                 |it: &Party| !is_in_one_stack(self.view, flow) || may_serve(it, self.inspections, flow.port);
             Some(Finding::warning(
                 CHECK,
-                format!("{} was refused in the last minute: {}", flow.source, fault.found),
+                format!("{} was refused {when}: {}", flow.source, fault.found),
                 ambiguity(self.view, flow, may_be_meant).unwrap_or_default() + &fault.fix,
             ))
         };
@@ -190,8 +163,8 @@ impl Examined<'_> {
         Party::find(self.view, self.name()).ok()?.is_shut_in().then(|| Finding::warning(CHECK, found, fix))
     }
 
-    /// The tasks that have just called a service which is scaled to 0, or waits for its next periodic run.
-    pub(super) fn calls_to_none(&self, flows: &[&types::Flow]) -> Option<Finding> {
+    /// The tasks that have called a service which is scaled to 0, or waits for its next periodic run.
+    pub(super) fn calls_to_none(&self, flows: &[&types::Flow], when: &str) -> Option<Finding> {
         let unserved =
             flows.iter().filter(|flow| flow.drops.contains_key("NoBackend") && !flow.source.starts_with('('));
         let (name, callers) = (self.name(), listed(unserved.map(|flow| flow.source.clone())));
@@ -202,7 +175,7 @@ impl Examined<'_> {
         } else {
             return None;
         };
-        let found = format!("{name} {state}, and was called in the last minute by {callers}");
+        let found = format!("{name} {state}, and was called {when} by {callers}");
         (!callers.is_empty()).then(|| Finding::warning(CHECK, found, fix))
     }
 }
@@ -225,7 +198,7 @@ fn a_ban_is_named_with_its_source() {
     let flow =
         types::Flow { source: "web".to_owned(), protocol: "tcp".to_owned(), port: 25, drops, ..types::Flow::default() };
     let call = |address: &str| types::Call { address: address.to_owned(), ..types::Call::default() };
-    let found = bans(&[types::Flow::default(), types::Flow { calls: vec![call("::1"), call("::2")], ..flow }]);
+    let found = bans(&[types::Flow::default(), types::Flow { calls: vec![call("::1"), call("::2")], ..flow }], "");
     assert!(
         found.len() == 1 && found[0].found.contains("kept web from at least one of ::1, ::2 at 25/tcp"),
         "{found:?}"
@@ -235,7 +208,7 @@ fn a_ban_is_named_with_its_source() {
 #[test]
 fn bans_beyond_the_limit_are_counted() {
     let flow = types::Flow { drops: [("EgressBanned".to_owned(), 1)].into(), ..types::Flow::default() };
-    let last = |count| bans(&vec![flow.clone(); count]).pop().unwrap().found;
+    let last = |count| bans(&vec![flow.clone(); count], "").pop().unwrap().found;
     assert_eq!(last(MAX_LISTED + 2), "and 2 more");
     assert!(last(MAX_LISTED).starts_with("a ban has kept"));
 }

@@ -4,6 +4,7 @@ pub(crate) mod auth;
 pub(crate) mod cut_off;
 pub(crate) mod denial;
 pub(crate) mod doctor;
+mod earlier_calls;
 pub(crate) mod events;
 pub(crate) mod explain;
 mod flow_findings;

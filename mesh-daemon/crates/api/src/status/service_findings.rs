@@ -18,7 +18,9 @@ use mesh_runtime::Exit;
 use mesh_store::{Key, Tables, is_current, node_matches};
 
 use super::cut_off::Parties;
-use super::flow_findings::{bans, denials, denials_of_failed, denials_of_running, rate_limits};
+use super::earlier_calls::EarlierCalls;
+use super::explain::bans::of_tasks;
+use super::flow_findings::{LATELY, bans, denials, rate_limits};
 use super::flows::{self, ask_each};
 use super::wrong_addresses;
 use crate::ApiContext;
@@ -62,15 +64,16 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
         flows::collect(api, senders(), None)
     );
     let is_removed = |name: &str| !name.contains([':', '(']) && view.services().by_name(name).next().is_none();
-    let (mut flows, lookups) = (flows.flows, flows.failed_lookups);
+    let (mut flows, mut lookups) = (flows.flows, flows.failed_lookups);
     flows.retain(|flow| !is_removed(&flow.source));
     let mistakes = wrong_addresses::find(&view, &inspections, flows.iter(), api.node.now());
     // A service that has got another one's address is not to blame for that one's clients.
     let misled = BTreeSet::from_iter(mistakes.iter().map(|mistake| mistake.flow.key()));
     let mut findings = wrong_addresses::findings(mistakes.iter());
     flows.retain(|flow| !is_removed(&flow.destination) && !misled.contains(&flow.key()));
-    findings.extend(wrong_addresses::failed_lookups(&view, &lookups));
-    findings.extend([denials(&view, &flows, "in the last minute"), bans(&flows), rate_limits(&flows)].concat());
+    findings.extend([denials(&view, &flows, LATELY), bans(&flows, LATELY), rate_limits(&flows)].concat());
+    let kept_out = of_tasks(&view, &flows).map(|(_, it)| Finding { level: Level::Warning, ..it });
+    findings.extend(capped(kept_out, MAX_LISTED, "see `meshctl flows --drops`"));
     let mut inward = BTreeMap::<_, Vec<_>>::new();
     for flow in &flows {
         inward.entry(&flow.destination).or_default().push(flow);
@@ -89,24 +92,25 @@ pub(super) async fn of_all(api: &ApiContext) -> Vec<Finding> {
             examined.update(),
             examined.images(),
             examined.target_ports(),
-            examined.calls_to_none(inward),
+            examined.calls_to_none(inward, LATELY),
             examined.calls_without_route(),
             examined.backlog(None),
             examined.spread(),
             examined.killed_processes().or_else(|| examined.killed_run()),
         ];
         let doubts = access_rules::doubts(&view, service).into_iter();
-        let own = own.into_iter().flatten().chain(examined.refusals(inward));
+        let own = own.into_iter().flatten().chain(examined.refusals(inward, LATELY));
         let own: Vec<_> = own.chain(doubts.map(|it| Finding::warning("rule", it, ""))).collect();
         healthy += usize::from(own.is_empty());
         findings.extend(own);
     }
     findings.extend(Parties::of(&view).tolerated(&inspections, &ever.flows));
-    let was_denied = |flow: &&Flow| flow.drops.contains_key("NotAllowed");
-    let named = BTreeSet::from_iter(flows.iter().filter(was_denied).map(Flow::key).chain(misled));
-    let earlier = Vec::from_iter(ever.flows.iter().filter(was_denied).filter(|it| !named.contains(&it.key())).cloned());
-    findings.extend(denials_of_running(&view, earlier.clone(), api.node.now()));
-    findings.extend(denials_of_failed(&view, earlier, &failed));
+    let earlier = EarlierCalls { view: &view, failed, now: api.node.now() };
+    let named = BTreeSet::from_iter(flows.iter().filter(|it| it.has_trouble()).map(Flow::key).chain(misled));
+    let others = ever.flows.into_iter().filter(|it| it.has_trouble() && !named.contains(&it.key()));
+    findings.extend(earlier.findings(&inspections, others.collect()));
+    lookups.extend(ever.failed_lookups.into_iter().filter(|lookup| earlier.may_be_cause(lookup)));
+    findings.extend(wrong_addresses::failed_lookups(&view, &lookups));
     findings.extend((healthy != 0).then(|| Finding::ok(CHECK, format!("{healthy} without a problem"))));
     findings
 }
@@ -256,7 +260,10 @@ impl Examined<'_> {
             }
             TaskState::Rejected => "correct the image, mount or option that the error names".to_owned(),
             _ if error.starts_with(WAITS_FOR_HOME) => {
-                "bring that node back; mesh.volumes=move gives the data up".to_owned()
+                let home = self.service.homes.get(&task.slot).and_then(|home| self.view.nodes().get(home.node));
+                let is_there = home.is_some_and(|node| node.takes_tasks());
+                let fix = if is_there { "make the task fit that node" } else { "bring that node back" };
+                format!("{fix}; mesh.volumes=move gives the data up")
             }
             TaskState::Pending if let Some(home) = self.home(task) => {
                 format!(
@@ -293,7 +300,7 @@ impl Examined<'_> {
 
     /// What the scheduler only counts: the constraints that no node meets, and the nodes that do but take no task.
     fn obstacles(&self, task: &Task) -> String {
-        if !task.status.err.starts_with("no suitable node") {
+        if !task.status.err.starts_with("no suitable node") && !task.status.err.contains("scheduling constraints") {
             return String::new();
         }
         let constraints = &task.spec.placement.constraints;

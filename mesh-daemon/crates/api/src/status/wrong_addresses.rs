@@ -1,4 +1,4 @@
-//! The tasks that have called a wrong address, or got none for a service, in the last minute, for `doctor` and `explain`.
+//! The tasks that have called a wrong address in the last minute, or got none for a service, for `doctor` and `explain`.
 //!
 //! A proxy does so in two ways. It keeps an address that a name had once, as nginx does, or it picks a task's address in a network that
 //! it is not in, as Traefik may.
@@ -141,7 +141,8 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
     });
     let finding = |Lookup { source: from, name, seconds_ago: age, is_unanswered, .. }: &Lookup| {
         let source = by_name.get(&from.to_ascii_lowercase())?.iter().find(|it| it.name() == from)?;
-        let failed = format!("{from} could not resolve {name} {age} s ago");
+        let age = if *age < 120 { format!("{age} s") } else { format!("{} min", age / 60) };
+        let failed = format!("{from} could not resolve {name} {age} ago");
         let Some(owners) = by_name.get(name) else {
             if let Some((cause, fix)) = parties.iter().find(|it| it.has_idle_host(name)).map(idle_host) {
                 return Some(Finding::warning("dns", format!("{failed}: {cause}"), fix));
@@ -184,8 +185,9 @@ pub(super) fn failed_lookups(view: &Tables, lookups: &[Lookup]) -> Vec<Finding> 
     newest.dedup_by_key(|it| (&it.source, &it.name));
     // Names of services come first, and one source that guesses names hides no other.
     newest.sort_by_key(|it| (&it.source, !by_name.contains_key(&it.name), it.name.contains('.')));
-    let of_source =
-        |own: &[&Lookup]| capped(own.iter().copied().filter_map(finding), MAX_NAMES, "see `meshctl flows -o json`");
+    let of_source = |own: &[&Lookup]| {
+        capped(own.iter().copied().filter_map(finding), MAX_NAMES, "see `meshctl flows --all -o json`")
+    };
     newest.chunk_by(|one, other| one.source == other.source).flat_map(of_source).collect()
 }
 

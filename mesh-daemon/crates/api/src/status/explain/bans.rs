@@ -1,14 +1,17 @@
 //! The bans and ACLs that the store has: those of the swarm and of a service's labels. A node keeps its own rules to itself.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use mesh_base::cidr::Cidr;
-use mesh_base::finding::Finding;
+use mesh_base::finding::{Finding, Level};
 use mesh_model::firewall::{Action, EGRESS_LABELS, subnets};
 use mesh_model::service::port_label;
 use mesh_store::Tables;
 
 use super::super::party::Party;
+use super::hosts_of;
+use crate::types::Flow;
 
 /// The ban of a client of published ports. Without an address, only a ban of all clients counts.
 pub(super) fn of_client(view: &Tables, client: Option<IpAddr>) -> Option<Finding> {
@@ -43,6 +46,31 @@ pub(super) fn at_port(destination: &Party, number: u16, client: Option<IpAddr>) 
         Finding::broken("port", format!("{key}={value} keeps {client} out"), "change that label")
     });
     denial.into_iter().chain(bind.map(unchecked)).collect()
+}
+
+/// The recent flows of tasks to a port whose ACL keeps their node out. The drops are counted for a client from outside.
+pub(in crate::status) fn of_tasks<'a>(view: &Tables, flows: &'a [Flow]) -> impl Iterator<Item = (&'a Flow, Finding)> {
+    let port = |flow: &'a Flow| (&flow.protocol, flow.port);
+    let dropping = BTreeSet::from_iter(flows.iter().filter(|it| it.drops.contains_key("NotAdmitted")).map(port));
+    flows.iter().filter(move |flow| dropping.contains(&port(flow))).filter_map(|flow| {
+        let (from, to) = (Party::find(view, &flow.source).ok()?, Party::find(view, &flow.destination).ok()?);
+        let is_at_port = to.is_only_published(flow.port) || from.shared_networks(&to).next().is_none();
+        let nodes = Some(hosts_of(view, from.tasks.iter())).filter(|_| is_at_port)?;
+        let denial = |address| at_port(&to, flow.port, Some(address)).into_iter().find(|it| it.level == Level::Broken);
+        let addresses = nodes.iter().flat_map(|node| node.vteps.iter().chain(&node.addresses));
+        let denials = Vec::from_iter(addresses.copied().map(denial));
+        // The node's routes choose the address.
+        let level = if denials.iter().all(Option::is_some) { Level::Broken } else { Level::Warning };
+        let why = denials.into_iter().flatten().next()?.found;
+        let found = format!(
+            "{} calls {} at {} with an address of its node, and {why}",
+            from.name(),
+            to.name(),
+            flow.port_text()
+        );
+        let fix = "if its calls time out, admit the nodes, or call the service's name in a network that both are in";
+        Some((flow, Finding { level, ..Finding::warning("port", found, fix) }))
+    })
 }
 
 /// The ban of a node whose address may be unknown.

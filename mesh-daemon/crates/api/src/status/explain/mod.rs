@@ -3,7 +3,7 @@
 //! A step that cannot be checked is a warning, and never passes.
 
 mod address;
-mod bans;
+pub(super) mod bans;
 #[cfg(test)]
 mod tests;
 mod way;
@@ -56,9 +56,9 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>, params: Params)
         }
     };
     let nodes = nodes_of(&view, way.tasks());
-    // A client from outside comes in at any node.
-    let senders =
-        if way.source.is_some() { hosts_of(&view, way.tasks()) } else { view.nodes().iter().cloned().collect() };
+    // The client of a published port comes in at any node.
+    let is_direct = way.source.is_some() && !matches!(way.entrance, Some(Entrance::Published { .. }));
+    let senders = if is_direct { hosts_of(&view, way.tasks()) } else { view.nodes().iter().cloned().collect() };
     let (inspections, flows) = tokio::join!(
         inspect(&api, nodes_of(&view, way.destination.tasks.iter())),
         flows::collect(&api, senders, Some(flows::RECENT_SECONDS))
@@ -142,7 +142,13 @@ fn steps(view: &Tables, way: &Way, inspections: &Inspections, flows: &types::Flo
         let is_pair = Some(flow.source.as_str()) == source && flow.destination == way.destination.name();
         is_pair && flow.calls.is_empty() && way.port.is_none_or(|(_, port)| port != flow.port)
     };
-    let elsewhere = examined.refusals(&Vec::from_iter(flows.flows.iter().filter(is_at_other_port)));
+    let elsewhere =
+        examined.refusals(&Vec::from_iter(flows.flows.iter().filter(is_at_other_port)), flow_findings::LATELY);
+    let kept_out = bans::of_tasks(view, &flows.flows).filter(|(flow, _)| {
+        let is_asked =
+            matches!(&way.entrance, Some(Entrance::Published { port, .. }) if port.published_port == flow.port);
+        is_asked && Some(flow.source.as_str()) == source
+    });
     let outdated = way.source.iter().chain([&way.destination]).filter_map(outdated);
     let with_doubt = |step: Finding| match step.level {
         Level::Broken if !step.fix.is_empty() => Finding { fix: way.ambiguity.clone() + &step.fix, ..step },
@@ -153,6 +159,7 @@ fn steps(view: &Tables, way: &Way, inspections: &Inspections, flows: &types::Flo
         .chain(way.steps.iter().cloned().chain(in_tasks).map(with_doubt))
         .chain(wrong_addresses::findings(mistakes))
         .chain(elsewhere)
+        .chain(kept_out.map(|(_, finding)| finding))
         .chain(drops(way, flows))
         .chain(tunnels)
         .collect()

@@ -13,6 +13,7 @@ use mesh_store::Store;
 use serde_json::{Value, from_value, json};
 
 use super::super::cut_off::Parties;
+use super::super::earlier_calls::EarlierCalls;
 use super::*;
 
 /// The objects of a swarm. Node N has 192.0.2.N, and node3 is down. Only the network `closed` has a rule.
@@ -420,7 +421,7 @@ async fn the_hint_for_a_denied_flow_follows_its_way() {
 }
 
 #[tokio::test]
-async fn an_earlier_denial_is_named_while_it_may_be_the_cause_of_a_failure() {
+async fn an_earlier_call_is_named_while_it_may_be_the_cause_of_a_failure() {
     let (mut swarm, none) = (Swarm::default(), json!([]));
     swarm.add("bad", &["closed"], &none).add("good", &["closed"], &none).add("db", &["closed"], &none);
     let view = swarm.store().await.view();
@@ -428,16 +429,27 @@ async fn an_earlier_denial_is_named_while_it_may_be_the_cause_of_a_failure() {
         let flow = json!({"Source": source, "Destination": "db", "Drops": {"NotAllowed": 1}, "LastSeen": last_seen});
         from_value(flow).unwrap()
     };
-    let failed = ["bad", "good"].map(|name| (name, Timestamp::from_second(100).unwrap())).into();
+    let time = |seconds| Timestamp::from_second(seconds).unwrap();
+    let earlier = |failed: &[&'static str], now| EarlierCalls {
+        view: &view,
+        failed: failed.iter().map(|name| (*name, time(100))).collect(),
+        now: time(now),
+    };
     for (source, last_seen, count) in [("bad", 100, 1), ("bad", 99, 0), ("bad", 0, 1), ("good", 100, 0), ("db", 100, 0)]
     {
-        let found = flow_findings::denials_of_failed(&view, vec![flow(source, last_seen)], &failed);
+        let found = earlier(&["bad", "good"], 9000).findings(&swarm.inspections, vec![flow(source, last_seen)]);
         assert_eq!(found.len(), count, "{source} {last_seen}: {found:?}");
     }
     for (source, now, count) in [("bad", 3700, 1), ("bad", 3701, 0), ("good", 200, 0)] {
-        let found =
-            flow_findings::denials_of_running(&view, vec![flow(source, 100)], Timestamp::from_second(now).unwrap());
+        let found = earlier(&[], now).findings(&swarm.inspections, vec![flow(source, 100)]);
         assert_eq!(found.len(), count, "{source} {now}: {found:?}");
+    }
+    for (failed, now, is_named) in [("good", 9000, true), ("bad", 700, true), ("bad", 701, false)] {
+        let refused = |port| types::Flow { protocol: "tcp".to_owned(), port, refused: 1, ..flow("good", 100) };
+        let found = earlier(&[failed], now).findings(&swarm.inspections, vec![refused(80), refused(81)]);
+        assert_eq!(found.len(), usize::from(is_named), "{failed} {now}: {found:?}");
+        let lookup = from_value(json!({"Source": "good", "SecondsAgo": now - 100})).unwrap();
+        assert_eq!(earlier(&[failed], now).may_be_cause(&lookup), is_named, "{failed} {now}");
     }
     let found = flow_findings::denials(&view, &[flow("good", 1), flow("bad", 1)], "");
     assert!(found[0].fix.contains("explain bad db"), "{found:?}");
@@ -515,4 +527,21 @@ async fn a_short_name_is_missed_in_its_own_stack_first() {
     assert!(found[0].fix.starts_with("stack stg has no db"), "{found:?}");
     swarm.add("stg_db", &["other"], &none);
     swarm.check(&[("stg_web db 80", Level::Broken, "-> add stg_web to the network other")]).await;
+}
+
+#[tokio::test]
+async fn a_task_that_an_acl_keeps_out_is_named() {
+    let mut swarm = Swarm::default();
+    swarm.add("web", &["open"], &json!([])).add("api", &["other"], &port(8080, "ingress"));
+    let flow =
+        |from, to, drops| json!({"Source": from, "Destination": to, "Protocol": "tcp", "Port": 8080, "Drops": drops});
+    let flows = [flow("web", "api", json!({})), flow("(outside)", "(outside)", json!({"NotAdmitted": 1}))];
+    swarm.flows.flows = from_value(json!(flows)).unwrap();
+    for (allowed, level, text) in [
+        ("10.1.0.0/16", Level::Broken, "keeps 192.0.2.2 out"),
+        ("192.0.2.0/24,fd00::/8", Level::Warning, "not checked"),
+    ] {
+        swarm.service().spec.annotations.labels.insert("mesh.port.8080.allow".to_owned(), allowed.to_owned());
+        swarm.check(&[("web 192.0.2.1 8080", level, text)]).await;
+    }
 }
