@@ -23,6 +23,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use checks::CHECKS;
 use cluster::{Cluster, NODES};
+use harness::nodes::Node;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use steps::{Kind, STEPS, Step};
@@ -47,11 +48,18 @@ fn main() -> Result<()> {
     if released.is_some() {
         first.push_front((Kind::Upgrade, 0));
     }
+    let has_fixed_clocks = cluster.nodes.nodes.iter().any(Node::has_fixed_clock);
+    if has_fixed_clocks {
+        println!("seed {seed}: no clock jumps, because meshd is linked statically");
+    }
     let (begun, mut played, mut kinds, mut outcome) = (Instant::now(), 0, Vec::new(), Ok(()));
     while outcome.is_ok() && (begun.elapsed().as_secs() < seconds || !first.is_empty()) {
         let step = match first.pop_front() {
             Some((kind, much)) => Step { kind, node: home, much }.aimed(&cluster)?,
-            None => steps::draw(&mut chance, &cluster)?,
+            None => match steps::draw(&mut chance, &cluster)? {
+                Step { kind: Kind::Clock, .. } if has_fixed_clocks => continue,
+                step => step,
+            },
         };
         played += 1;
         if !kinds.contains(&step.kind) {

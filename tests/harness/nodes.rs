@@ -332,13 +332,19 @@ impl Node {
         self.folder.join("clock")
     }
 
-    /// Offsets its wall clock by this many seconds.
-    pub fn set_clock(&self, seconds: i64) -> Result<()> {
+    /// Whether its daemon runs without libfaketime, as the static one of the packages does.
+    #[must_use]
+    pub fn has_fixed_clock(&self) -> bool {
         let lacks_faketime = |pid| {
             std::fs::read_to_string(format!("/proc/{pid}/maps"))
                 .is_ok_and(|it| !it.is_empty() && !it.contains("faketime"))
         };
-        ensure!(!self.pid().is_some_and(lacks_faketime), "the clock of a static meshd cannot be moved");
+        self.pid().is_some_and(lacks_faketime)
+    }
+
+    /// Offsets its wall clock by this many seconds.
+    pub fn set_clock(&self, seconds: i64) -> Result<()> {
+        ensure!(!self.has_fixed_clock(), "the clock of a static meshd cannot be moved");
         // Written beside and moved: a daemon may read it at any moment.
         let (file, new) = (self.clock_file(), self.folder.join("clock.new"));
         std::fs::write(&new, format!("{seconds:+}\n"))?;
