@@ -13,7 +13,7 @@ use mesh_model::service::Service;
 use mesh_model::task::Task;
 use mesh_store::{Key, Tables, Tx, inherited_homes};
 
-use super::{Api, resolve, take_out, validate, warnings_in, without_payloads};
+use super::{Api, resolve, take_out, warnings_in, without_payloads};
 use crate::http::body;
 use crate::http::error::Error;
 use crate::status::cut_off;
@@ -57,10 +57,9 @@ fn put_network(api: &ApiContext, draft: &mut Tx, request: types::NetworkCreateRe
     Ok(draft.update(network)?)
 }
 
+/// The spec is not validated: an image that is yet to be built has no digest.
 fn put_service(api: &ApiContext, draft: &mut Tx, spec: types::ServiceSpec) -> Result<ServiceId, Error> {
-    let spec = without_payloads(spec.with_defaults());
-    validate::spec(&spec)?;
-    let spec = resolve(draft, &spec)?;
+    let spec = resolve(draft, &without_payloads(spec.with_defaults()))?;
     if let Some(id) = draft.services().named(&spec.annotations.name).map(|it| it.id) {
         draft.modify::<Service>(id, |it| it.previous_spec = Some(Box::new(std::mem::replace(&mut it.spec, spec))))?;
         return Ok(id);
