@@ -113,7 +113,7 @@ fn a_label_closes_every_way_to_a_service_and_flows_show_who_knocks() {
     until_line(&nodes, "maps dump RULES --names", &["shop_web", " db"]);
 
     // The network's rule is the default, and the replies to a closed service's datagrams arrive.
-    docker(&nodes, "service update -d --label-rm mesh.allow-from db");
+    assert!(meshctl(&nodes, "service update -d --label-rm mesh.allow-from db").0.contains("loses its label"));
     assert!(meshctl(&nodes, "network update --label-add mesh.allow-from=far net").1);
     until_reaches(&nodes, &far, &to, true);
     until_reaches(&nodes, &web, &to, false);

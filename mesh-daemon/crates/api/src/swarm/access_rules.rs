@@ -38,6 +38,13 @@ pub(crate) fn has_same_rule(one: &Labels, other: &Labels) -> bool {
     one.eq(other)
 }
 
+/// A Compose file may lack a label that was added by hand.
+pub(crate) fn lost_rule(before: &Service, after: &Service) -> Option<String> {
+    let (name, rule) = (&before.spec.annotations.name, before.spec.annotations.labels.get(ALLOW_LABEL)?);
+    (!after.spec.annotations.labels.contains_key(ALLOW_LABEL))
+        .then(|| format!("WARNING: service {name} loses its label {ALLOW_LABEL}={rule}"))
+}
+
 /// As [`check`], for a network.
 pub(crate) fn check_network(view: &Tables, spec: &NetworkSpec, before: Option<&Labels>) -> Result<(), Error> {
     if spec.ingress && spec.annotations.labels.contains_key(ALLOW_LABEL) {

@@ -14,7 +14,7 @@ use super::compose::Dependencies;
 use super::history::{self, FAILED, History, SUBMITTED, SUCCEEDED, UNFINISHED};
 use super::namespace::Namespace;
 use super::readiness::is_job;
-use super::service_change::{Planner, warn_of_lost_rule};
+use super::service_change::Planner;
 use super::{difference, port_conflicts, preflight, rollout, watch};
 use crate::types::{NetworkCreateRequest, Revision, Service, ServiceSpec, StackPlan};
 
@@ -93,9 +93,6 @@ impl Deployment<'_> {
         let plan = StackPlan { networks, services, removed, ..StackPlan::default() };
         preflight::warnings(client, &plan)?.iter().for_each(|warning| warn(warning));
         self.warn_of_left_data();
-        for spec in self.specs.values() {
-            warn_of_lost_rule(self.live.iter().find(|it| it.spec.name == spec.name), spec);
-        }
         let is_awaited =
             |key: &String| self.dependencies.values().flatten().any(|it| it.is_awaited && it.service == *key);
         for (_, job) in self.specs.iter().filter(|(key, spec)| is_job(spec) && !is_awaited(key)) {

@@ -114,7 +114,6 @@ impl ServiceChange<'_> {
             Some(before) if is_update => format!("Updating service {name} (id: {})", before.id),
             Some(before) => format!("Unchanged service {name} (id: {})", before.id),
         })?;
-        warn_of_lost_rule(self.before, &self.spec);
         Ok(self)
     }
 
@@ -159,12 +158,5 @@ impl ServiceChange<'_> {
         let id = self.before.map_or(response.id, |before| before.id.clone());
         let unchanged = self.before.filter(|_| !self.is_needed()).map(|before| before.spec.clone());
         Ok(Submitted { id, name: self.spec.name, baseline, unchanged, was_on_nodes })
-    }
-}
-
-pub(super) fn warn_of_lost_rule(before: Option<&Service>, spec: &ServiceSpec) {
-    let (name, rule) = (&spec.name, before.and_then(|before| before.spec.labels.get(ALLOW_LABEL)));
-    if let Some(rule) = rule.filter(|_| !spec.labels.contains_key(ALLOW_LABEL)) {
-        warn(&format!("Service {name} loses its label {ALLOW_LABEL}={rule}: put it into the Compose file to keep it"));
     }
 }

@@ -303,7 +303,8 @@ pub(crate) async fn update(
             service.trust_search();
             let warning = store::add_found_homes(tx, &mut service, &found, now)
                 .map_err(|error| Error::precondition(error.to_string()))?;
-            let notices = [warning, autoscale::notice(&before, &service, sent)];
+            let notices =
+                [warning, autoscale::notice(&before, &service, sent), access_rules::lost_rule(&before, &service)];
             let is_same =
                 access_rules::has_same_rule(&before.spec.annotations.labels, &service.spec.annotations.labels);
             let former = (!is_same).then(|| Tables::clone(tx));

@@ -31,7 +31,8 @@ pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<Json<types::U
     let ids = ids.collect::<Result<Vec<_>, _>>()?;
 
     let services = ids.iter().filter_map(|id| draft.services().get(*id));
-    let mut warnings = Vec::from_iter(services.flat_map(|service| warnings_in(&draft, service)));
+    let mut warnings = Vec::from_iter(services.clone().flat_map(|service| warnings_in(&draft, service)));
+    warnings.extend(services.filter_map(|it| access_rules::lost_rule(before.services().get(it.id)?, it)));
     // The rule of another stack may name a service that goes.
     warnings.extend(doubts(&draft).difference(&doubts(&before)).map(|doubt| format!("WARNING: {doubt}")));
     // Without tasks, a service is in the networks of its spec.
