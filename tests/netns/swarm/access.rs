@@ -234,3 +234,27 @@ fn a_dry_run_names_whom_the_deployment_would_cut_off() {
     assert!(!deploy("--dry-run", "db", "", "mesh.allow-from: 'a;b'").1);
     assert!(until_line(&nodes, "explain stat db:7000", &["no rule applies"]));
 }
+
+#[test]
+fn a_client_that_both_files_allow_gets_in_during_a_failed_deployment_and_after_its_rollback() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let file = nodes.bed.folder("stack").unwrap().join("stack.yml");
+    let deploy = |flag: &str, code: u8, own: &str, default: &str| {
+        let job = format!("entrypoint: [sh, -c, 'exit {code}'], deploy: {{restart_policy: {{condition: none}}}}");
+        let api = format!(
+            "depends_on: {{job: {{condition: service_completed_successfully}}}}, deploy: {{labels: {{{own}}}}}"
+        );
+        let services = format!("services: {{job: {{image: '{IMAGE}', {job}}}, api: {{image: '{IMAGE}', {api}}}}}");
+        std::fs::write(&file, format!("{services}\nnetworks: {{default: {{name: net, labels: {{{default}}}}}}}"))
+            .unwrap();
+        meshctl(&nodes, &format!("stack deploy --resolve-image=never {flag} -c {} s", file.display()))
+    };
+    assert!(deploy("--detach=false", 0, "", "").1);
+    task(&nodes, "ext", 0, "");
+    for (flag, verdict) in [("--rollback-on-failure", "no rule applies"), ("--detach=false", "allows ext")] {
+        let (said, succeeded) = deploy(flag, 1, "mesh.allow-from: ext", "mesh.allow-from: 's_*'");
+        assert!(!succeeded && said.contains("Updating the rule of service s_api\nUpdating network net"), "{said}");
+        assert!(until_line(&nodes, "explain ext api:7000", &[verdict]), "{said}");
+    }
+}

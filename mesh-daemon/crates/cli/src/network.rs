@@ -113,7 +113,9 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
         }
         Command::Ls { style } => list(client, &style),
         Command::Update { network, label_add, label_rm } => {
-            relabel(client, &network, key_value::labels(&label_add), label_rm)?;
+            relabel(client, &network, key_value::labels(&label_add), label_rm)?
+                .iter()
+                .for_each(|warning| warn(warning));
             line(network)
         }
         Command::Inspect { networks, verbose } => {
@@ -144,11 +146,11 @@ fn list(client: &Client, style: &Style) -> Result<()> {
 }
 
 /// Adds and removes labels, and prints the daemon's warnings.
-pub(super) fn relabel(client: &Client, network: &str, add: types::Labels, remove: Vec<String>) -> Result<()> {
+/// Returns the warnings.
+pub(super) fn relabel(client: &Client, network: &str, add: types::Labels, remove: Vec<String>) -> Result<Vec<String>> {
     let change = types::LabelChange { add, remove, ..types::LabelChange::default() };
     let updated: types::Updated = client.post(&format!("/mesh/networks/{}/labels", escape(network)), &change)?;
-    updated.warnings.iter().flatten().for_each(|warning| warn(warning));
-    Ok(())
+    Ok(updated.warnings.unwrap_or_default())
 }
 
 fn ipam(subnets: &[String], gateways: &[String], ranges: &[String]) -> Result<types::Ipam> {

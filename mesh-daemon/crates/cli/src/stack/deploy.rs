@@ -16,6 +16,7 @@ use super::field_reader::Fields;
 use super::history::{History, UNFINISHED};
 use super::images::{self, RegistryOpts};
 use super::namespace::Namespace;
+use super::network_rules::NetworkRules;
 use super::references::References;
 use super::{Files, port_conflicts, preflight, rollback, versions};
 use crate::types::{Revision, Service};
@@ -76,8 +77,9 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     stack.diagnostics.check().map_err(batch::bare)?;
     images.digests.warn();
 
+    let (dependencies, rules) = (&stack.dependencies, references.rules.clone());
     let mut deployment =
-        Deployment { name: &name, live: &live, pruned, specs, dependencies: &stack.dependencies, auths: images.auths };
+        Deployment { name: &name, live: &live, pruned, specs, dependencies, rules, auths: images.auths };
     deployment.follow_live(&options, |replicas| replicas.is_none());
     let history = History::new(client, &name);
     if options.dry_run {
@@ -95,7 +97,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     match deployment.run(client, &options, "deploy")? {
         (revision, Err(error)) if args.rollback_on_failure && !error.is::<ProgramExit>() => {
             warn(&format!("{error:#}"));
-            Err(take_back(client, &name, revision.as_ref(), &options)?)
+            Err(take_back(client, &name, revision.as_ref(), references.rules, &options)?)
         }
         (_, result) => {
             let current = Vec::from_iter(desired.payloads.into_iter().map(|(kind, payload)| (kind, payload.spec.name)));
@@ -125,6 +127,7 @@ fn take_back(
     client: &Client,
     name: &Namespace<'_>,
     failed: Option<&Revision>,
+    rules: NetworkRules,
     options: &DeploymentOpts,
 ) -> Result<anyhow::Error> {
     let not = |why: &str| Ok(batch::bare(format!("Stack {} is not rolled back: {why}", name.text())));
@@ -139,7 +142,7 @@ fn take_back(
     let Some(target) = revisions.iter().rfind(|it| it.number < failed.number && rollback::is_good(it)) else {
         return not("no earlier revision has worked");
     };
-    rollback::to(client, name, target.number, options)?;
+    rollback::to(client, name, target.number, rules.reversed(client)?, options)?;
     Ok(batch::bare(format!(
         "Revision {} of stack {} has failed, and was rolled back to {}",
         failed.number,

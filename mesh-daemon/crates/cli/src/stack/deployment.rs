@@ -13,6 +13,7 @@ use super::super::service::AUTOSCALE_LABEL;
 use super::compose::Dependencies;
 use super::history::{self, FAILED, History, SUBMITTED, SUCCEEDED, UNFINISHED};
 use super::namespace::Namespace;
+use super::network_rules::NetworkRules;
 use super::readiness::is_job;
 use super::service_change::Planner;
 use super::{difference, port_conflicts, preflight, rollout, watch};
@@ -46,6 +47,7 @@ pub(super) struct Deployment<'a> {
     /// The specs to submit, by their key in `dependencies`.
     pub(super) specs: BTreeMap<String, ServiceSpec>,
     pub(super) dependencies: &'a Dependencies,
+    pub(super) rules: NetworkRules,
     /// The registry credentials to send, by service name.
     pub(super) auths: BTreeMap<String, String>,
 }
@@ -177,7 +179,9 @@ impl Deployment<'_> {
 
     fn submit(self, client: &Client, options: &DeploymentOpts, is_watched: bool) -> Result<()> {
         let mut existing = self.kept().map(|service| (service.spec.name.clone(), service.clone())).collect();
-        let released = port_conflicts::release(client, &Vec::from_iter(self.specs.values().cloned()), &mut existing)?;
+        let wanted = Vec::from_iter(self.specs.values().cloned());
+        self.rules.apply(client, &wanted, &mut existing)?;
+        let released = port_conflicts::release(client, &wanted, &mut existing)?;
         let is_ordered = self.dependencies.values().flatten().any(|dependency| dependency.is_awaited);
         let names = Vec::from_iter(self.specs.values().map(|spec| spec.name.clone()));
         let planner = Planner { client, existing: &existing, auths: &self.auths, is_ordered, names: &names };

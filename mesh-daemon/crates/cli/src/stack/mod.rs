@@ -13,6 +13,7 @@ mod history;
 mod images;
 mod mounts;
 mod namespace;
+mod network_rules;
 mod objects;
 mod port_conflicts;
 mod preflight;

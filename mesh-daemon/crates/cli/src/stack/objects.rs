@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sha2::{Digest as _, Sha256};
 
+use mesh_base::access_rule::is_label;
+
+use super::super::columns::warn;
 use super::super::input;
 use super::super::payload::PayloadKind;
 use super::compose::{ComposeError, Node, Span, Stack};
@@ -45,6 +48,11 @@ pub(super) fn networks(tree: &Node, name: &Namespace<'_>) -> Networks {
         let node = declared.node(key);
         let network = Fields::of(node);
         if let Some(node) = node.filter(|_| network.bool("external")) {
+            if let Some(label) = network.labels("labels").keys().find(|label| is_label(label)) {
+                warn(&format!(
+                    "The external network {key} does not get the label {label}: use `meshctl network update`"
+                ));
+            }
             networks.external.push((network.text("name"), node.at.clone()));
             continue;
         }

@@ -24,7 +24,8 @@ pub(super) fn check(
 ) -> Result<()> {
     let mut errors =
         batch::in_parallel(&desired.services, Ok, |(key, service)| dry_run(client, "service", key, service))?;
-    for (name, network) in desired.networks.own.iter().filter(|(name, _)| !references.has_network(name)) {
+    let is_submitted = |name: &str| !references.has_network(name) || references.rules.changes(name);
+    for (name, network) in desired.networks.own.iter().filter(|(name, _)| is_submitted(name)) {
         errors.push(dry_run(client, "network", name, network)?);
     }
     for (kind, payload) in &desired.payloads {

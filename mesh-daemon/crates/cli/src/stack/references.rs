@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 
 use anyhow::{Context as _, Result};
-use mesh_base::access_rule::is_label;
 
 use super::super::batch;
 use super::super::client::{Client, escape, is_not_found};
@@ -12,6 +11,7 @@ use super::super::columns::{line, warn};
 use super::super::payload::PayloadKind;
 use super::compose::{ComposeError, Diagnostics};
 use super::desired::DesiredStack;
+use super::network_rules::NetworkRules;
 use super::objects::HOST_NETWORK;
 use crate::types::{self, ServiceSpec};
 
@@ -19,8 +19,7 @@ use crate::types::{self, ServiceSpec};
 #[derive(Default)]
 pub(super) struct References {
     networks: BTreeMap<String, String>,
-    /// The labels of rules that the file gives existing networks anew.
-    rules: BTreeMap<String, types::Labels>,
+    pub(super) rules: NetworkRules,
     payloads: BTreeMap<(PayloadKind, String), types::Payload>,
 }
 
@@ -36,7 +35,7 @@ impl References {
         let own: Vec<types::Network> = client.get(&format!("/networks{query}"))?;
         for network in &own {
             let Some(wanted) = desired.networks.own.get(&network.name) else { continue };
-            self.rules.insert(network.name.clone(), changed_rule(network, &wanted.spec));
+            self.rules.compare(network, &wanted.spec);
             for setting in changed_settings(network, &wanted.spec) {
                 let advice = "a network cannot be changed: give it another name, or remove the stack first";
                 warn(&format!("network {} keeps its former setting of `{setting}`, because {advice}", network.name));
@@ -113,10 +112,6 @@ impl References {
 
     /// Creates the stack's missing objects, and updates the labels of its secrets and configs.
     pub(super) fn create(&mut self, client: &Client, desired: &DesiredStack) -> Result<()> {
-        for (name, labels) in self.rules.iter().filter(|(_, labels)| !labels.is_empty()) {
-            line(format!("Updating network {name}"))?;
-            super::super::network::relabel(client, name, labels.clone(), Vec::new())?;
-        }
         for (name, network) in &desired.networks.own {
             if self.has_network(name) {
                 continue;
@@ -149,9 +144,7 @@ impl References {
 
     /// Names the objects that [`Self::create`] would create, and takes their names for their IDs.
     pub(super) fn print_missing(&mut self, desired: &DesiredStack) -> Result<()> {
-        for (name, labels) in &self.rules {
-            labels.iter().try_for_each(|(label, value)| line(format!("~ network {name}: {label}={value}")))?;
-        }
+        self.rules.print()?;
         for name in desired.networks.own.keys() {
             if let Entry::Vacant(missing) = self.networks.entry(name.clone()) {
                 line(format!("+ network {name}"))?;
@@ -198,14 +191,4 @@ fn changed_settings(has: &types::Network, wanted: &types::NetworkCreateRequest) 
         ("encrypted", is_encrypted(has.options.as_ref()) != is_encrypted(wanted.options.as_ref())),
     ];
     settings.into_iter().filter_map(|(name, differs)| differs.then_some(name))
-}
-
-/// The labels of its rule that the file changes. One that the file lacks stays, because a deployment must not open a network by chance.
-fn changed_rule(has: &types::Network, wanted: &types::NetworkCreateRequest) -> types::Labels {
-    let [has_labels, mut wanted] = [&has.labels, &wanted.labels].map(|labels| labels.clone().unwrap_or_default());
-    for label in has_labels.keys().filter(|label| is_label(label) && !wanted.contains_key(*label)) {
-        warn(&format!("network {} keeps its label {label}: `meshctl network update --label-rm` removes it", has.name));
-    }
-    wanted.retain(|label, value| is_label(label) && has_labels.get(label) != Some(value));
-    wanted
 }

@@ -12,6 +12,7 @@ use super::compose::Dependencies;
 use super::deployment::{Deployment, DeploymentOpts};
 use super::history::{self, FOUND, History, SUBMITTED, SUCCEEDED};
 use super::namespace::Namespace;
+use super::network_rules::NetworkRules;
 use super::readiness::{self, Readiness, is_job};
 use super::{difference, port_conflicts};
 use crate::types::{Network, Payload, Revision, Service, ServiceSpec};
@@ -41,7 +42,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
             args.stack
         )
     })?;
-    to(client, &name, number, &args.options)
+    to(client, &name, number, NetworkRules::default(), &args.options)
 }
 
 /// Whether a rollback may choose it unasked.
@@ -75,7 +76,13 @@ fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<u64>> {
     Ok(None)
 }
 
-pub(super) fn to(client: &Client, name: &Namespace<'_>, number: u64, options: &DeploymentOpts) -> Result<()> {
+pub(super) fn to(
+    client: &Client,
+    name: &Namespace<'_>,
+    number: u64,
+    rules: NetworkRules,
+    options: &DeploymentOpts,
+) -> Result<()> {
     let (history, live) = (History::new(client, name), name.services(client)?);
     let target = history.services(number)?;
     let differing: BTreeSet<_> =
@@ -92,8 +99,15 @@ pub(super) fn to(client: &Client, name: &Namespace<'_>, number: u64, options: &D
     let pruned = live.iter().filter(is_pruned).cloned().collect();
     let (jobs, specs): (Vec<_>, Vec<_>) = target.into_iter().partition(is_job);
     let specs = specs.into_iter().map(|spec| (spec.name.clone(), spec)).collect();
-    let mut deployment =
-        Deployment { name, live: &live, pruned, specs, dependencies: &Dependencies::new(), auths: BTreeMap::new() };
+    let mut deployment = Deployment {
+        name,
+        live: &live,
+        pruned,
+        specs,
+        dependencies: &Dependencies::new(),
+        rules,
+        auths: BTreeMap::new(),
+    };
     let mut problems =
         check(client, deployment.specs.values().filter(|spec| differing.contains(&spec.name)).collect())?;
     problems.extend(port_conflicts::find(

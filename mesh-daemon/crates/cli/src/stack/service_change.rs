@@ -149,14 +149,18 @@ impl ServiceChange<'_> {
             let failed = |error| batch::bare(format!("failed to {verb} service {}: {error:#}", self.spec.name));
             response = client.post_with(&path, &self.spec, &registry::headers(self.auth.as_deref())).map_err(failed)?;
         }
-        // A rule may name a service that this deployment creates later.
-        let is_early = |line: &str| {
-            let rest = line.split_once(&format!("{ALLOW_LABEL} names ")).and_then(|(_, rest)| rest.split_once(','));
-            rest.is_some_and(|(source, _)| self.names.iter().any(|name| access_rule::matches(source, name)))
-        };
-        response.warnings.iter().filter(|line| !is_early(line)).for_each(|line| warn(line));
+        print_warnings(&response.warnings, self.names);
         let id = self.before.map_or(response.id, |before| before.id.clone());
         let unchanged = self.before.filter(|_| !self.is_needed()).map(|before| before.spec.clone());
         Ok(Submitted { id, name: self.spec.name, baseline, unchanged, was_on_nodes })
     }
+}
+
+/// Omits those about a source of a rule that the deployment creates later. `names` has all its services.
+pub(super) fn print_warnings(warnings: &[String], names: &[String]) {
+    let is_early = |line: &str| {
+        let rest = line.split_once(&format!("{ALLOW_LABEL} names ")).and_then(|(_, rest)| rest.split_once(','));
+        rest.is_some_and(|(source, _)| names.iter().any(|name| access_rule::matches(source, name)))
+    };
+    warnings.iter().filter(|line| !is_early(line)).for_each(|line| warn(line));
 }
