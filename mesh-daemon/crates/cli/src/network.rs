@@ -145,8 +145,7 @@ fn list(client: &Client, style: &Style) -> Result<()> {
     )
 }
 
-/// Adds and removes labels, and prints the daemon's warnings.
-/// Returns the warnings.
+/// Adds and removes labels, and returns the daemon's warnings.
 pub(super) fn relabel(client: &Client, network: &str, add: types::Labels, remove: Vec<String>) -> Result<Vec<String>> {
     let change = types::LabelChange { add, remove, ..types::LabelChange::default() };
     let updated: types::Updated = client.post(&format!("/mesh/networks/{}/labels", escape(network)), &change)?;

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::slice::from_ref;
 use std::time::Duration;
 
+use mesh_base::access_rule::OUTSIDE_NAME;
 use mesh_base::finding::Finding;
 use mesh_model::id::NetworkId;
 use mesh_model::inspection::Inspections;
@@ -35,9 +36,11 @@ struct Client<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Evidence {
+    /// The flow's port is both a published one and a target, and the published one has had clients.
+    FlowPerhapsAtPort(u16),
     /// A flow does not tell its network.
     FlowInNetwork,
-    FlowAtPort,
+    FlowAtPort(u16),
     /// An audit has counted a flow, so that has met a rule.
     Audit,
     Connection(NetworkId),
@@ -47,15 +50,16 @@ enum Evidence {
 enum Obstacle {
     Removed,
     NoSharedNetwork,
+    Unpublished(u16),
     Rule(Denial),
 }
 
-/// Asks the nodes only if a service goes, or gets other networks or rules.
+/// Asks the nodes only if a service goes, or gets other networks, ports or rules.
 pub(crate) async fn warnings(api: &ApiContext, view: &Tables, after: &Tables, remedy: Remedy) -> Vec<String> {
     let (before, after) = (Parties::of(view), Parties::of(after));
     let access = |party: &Party| {
         let within = party.networks.iter().map(|it| (it.id, party.rule_in(from_ref(it))));
-        (Vec::from_iter(within), party.rule_in(&party.networks))
+        (Vec::from_iter(within), party.rule_in(&party.networks), party.service.spec.endpoint.ports.clone())
     };
     let changed = Vec::from_iter(before.0.values().filter(|it| after.0.get(it.name()).map(access) != Some(access(it))));
     if changed.is_empty() {
@@ -100,21 +104,33 @@ impl Parties {
     /// The clients that get through only because of an audit, or because their connections are older than the rule.
     pub(super) fn tolerated(&self, inspections: &Inspections, ever: &[Flow]) -> Vec<Finding> {
         findings(self.clients(inspections, ever), Remedy::Command, |client| {
-            self.obstacle(client).filter(|it| it.is_audit() || client.is_connected() && matches!(it, Obstacle::Rule(_)))
+            // An audit settles that doubt by itself.
+            let is_certain = !matches!(client.evidence, Evidence::FlowPerhapsAtPort(_));
+            self.obstacle(client)
+                .filter(|it| it.is_audit() && is_certain || client.is_connected() && matches!(it, Obstacle::Rule(_)))
         })
     }
 
     fn clients(&self, inspections: &Inspections, ever: &[Flow]) -> BTreeSet<Client<'_>> {
         let mut clients = BTreeSet::new();
+        // A task that calls a published port is counted again as a client from outside.
+        let entered = BTreeSet::from_iter(
+            ever.iter().filter(|it| it.source == OUTSIDE_NAME).map(|it| (&it.destination, it.port)),
+        );
         for flow in ever {
             let Some((from, to)) = self.0.get(&flow.source).zip(self.0.get(&flow.destination)) else { continue };
-            let is_apart = from.shared_networks(to).next().is_none();
-            let is_at_port = to.is_only_published(flow.port)
-                || is_apart && to.published().iter().any(|it| it.published_port == flow.port);
-            let way = if is_at_port { Evidence::FlowAtPort } else { Evidence::FlowInNetwork };
+            let is_published = to.published().iter().any(|it| it.published_port == flow.port);
+            let is_at_port =
+                to.is_only_published(flow.port) || is_published && from.shared_networks(to).next().is_none();
+            let way = if is_at_port { Evidence::FlowAtPort(flow.port) } else { Evidence::FlowInNetwork };
+            let is_in_doubt = is_published && !is_at_port && entered.contains(&(&flow.destination, flow.port));
             // Of a UDP flow, each refused datagram counts, and its beginning may have been dropped.
             let was_served = flow.connections > flow.refused || flow.protocol == "udp";
-            let evidence = [was_served.then_some(way), (flow.audited != 0).then_some(Evidence::Audit)];
+            let evidence = [
+                was_served.then_some(way),
+                (was_served && is_in_doubt).then_some(Evidence::FlowPerhapsAtPort(flow.port)),
+                (flow.audited != 0).then_some(Evidence::Audit),
+            ];
             clients.extend(evidence.into_iter().flatten().map(|evidence| Client {
                 from: from.name(),
                 to: to.name(),
@@ -138,7 +154,15 @@ impl Parties {
         let Some(to) = self.0.get(client.to) else { return Some(Obstacle::Removed) };
         let denial = match client.evidence {
             Evidence::Audit => Denial::on_any_way(source, to),
-            Evidence::FlowAtPort => Denial::of(client.from, to, &to.networks),
+            Evidence::FlowAtPort(port) | Evidence::FlowPerhapsAtPort(port) => {
+                // Port 0 is chosen later.
+                if !to.is_container()
+                    && to.service.spec.endpoint.ports.iter().all(|it| ![0, port].contains(&it.published_port))
+                {
+                    return Some(Obstacle::Unpublished(port));
+                }
+                Denial::of(client.from, to, &to.networks)
+            }
             Evidence::FlowInNetwork | Evidence::Connection(_) => {
                 let network =
                     source.shared_networks(to).min_by_key(|it| client.evidence != Evidence::Connection(it.id));
@@ -170,7 +194,12 @@ fn findings(
 ) -> Vec<Finding> {
     let mut stopped = BTreeMap::<_, BTreeMap<_, _>>::new();
     for (obstacle, client) in clients.into_iter().filter_map(|it| Some((obstacle(it)?, it))) {
-        let how = if client.is_connected() { "has connections open to" } else { "has called" };
+        let how = match client.evidence {
+            Evidence::FlowPerhapsAtPort(_) => "may have called a published port of",
+            Evidence::FlowAtPort(_) => "has called a published port of",
+            Evidence::FlowInNetwork | Evidence::Audit => "has called",
+            Evidence::Connection(_) => "has connections open to",
+        };
         stopped.entry(obstacle).or_default().insert((client.from, client.to), how);
     }
     let findings = stopped.into_iter().map(|(obstacle, pairs)| {
@@ -180,6 +209,7 @@ fn findings(
             Obstacle::NoSharedNetwork => {
                 ("they no longer share a network".to_owned(), "if those calls go on, keep both in one".to_owned())
             }
+            Obstacle::Unpublished(port) => (format!("port {port} is closed"), "give its clients another".to_owned()),
             Obstacle::Rule(denial) => {
                 let when = if denial.rule.is_audit { "such calls after the audit" } else { "further calls" };
                 let fix = denial.advice(&pairs.keys().map(|(from, _)| *from).collect(), remedy);

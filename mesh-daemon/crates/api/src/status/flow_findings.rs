@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::slice::from_ref;
 
 use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_base::finding::Finding;
@@ -29,9 +30,9 @@ pub(super) const LATELY: &str = "in the last minute";
 const SEE_DROPS: &str = "see `meshctl flows --drops`";
 
 /// The tasks that a rule has refused at a time. One finding for each destination, so that one busy source hides no other.
-pub(super) fn denials(view: &Tables, flows: &[types::Flow], when: &str) -> Vec<Finding> {
+pub(super) fn denials(view: &Tables, all: &[types::Flow], when: &str) -> Vec<Finding> {
     let mut denied = BTreeMap::<_, Vec<_>>::new();
-    for flow in flows.iter().filter(|flow| flow.drops.contains_key("NotAllowed")) {
+    for flow in all.iter().filter(|flow| flow.drops.contains_key("NotAllowed")) {
         denied.entry(&flow.destination).or_default().push(flow);
     }
     let finding = |(to, flows): (&String, Vec<&types::Flow>)| {
@@ -39,8 +40,11 @@ pub(super) fn denials(view: &Tables, flows: &[types::Flow], when: &str) -> Vec<F
         let sources = listed(flows.iter().map(|it| it.source.clone()));
         let ports = listed(flows.iter().map(|it| it.port_text()));
         let found = format!("{to} has refused {sources} at {ports} {when}");
-        // A proxy knows many services as `web`, and calls none by that name.
-        let doubt = ambiguity(view, first, |_| is_in_one_stack(view, first)).unwrap_or_default();
+        // A proxy knows many services as `web`. A client that calls that name falls back to the one that lets it in.
+        let is_fallback = |other: &Party| {
+            all.iter().any(|it| (&it.source, it.port) == (&first.source, first.port) && it.destination == other.name())
+        };
+        let doubt = ambiguity(view, first, |it| is_in_one_stack(view, first) || is_fallback(it)).unwrap_or_default();
         Some(Finding::warning("rule", found, format!("{doubt}if one should get in, {}", denial_advice(view, first))))
     };
     capped(denied.into_iter().filter_map(finding), MAX_LISTED, SEE_DROPS)
@@ -53,11 +57,15 @@ pub(super) fn is_denied(view: &Tables, flow: &types::Flow) -> bool {
 
 /// The question that follows a denied flow on its way. A container may be gone.
 fn denial_advice(view: &Tables, flow: &types::Flow) -> String {
-    let (Ok(_), Ok(destination)) = (Party::find(view, &flow.source), Party::find(view, &flow.destination)) else {
+    let (Ok(source), Ok(destination)) = (Party::find(view, &flow.source), Party::find(view, &flow.destination)) else {
         return format!("add it to the label {ALLOW_LABEL}");
     };
     let node = nodes_of(view, destination.tasks.iter()).iter().find_map(|node| node.vteps.first().copied());
-    let to = match node.filter(|_| destination.is_only_published(flow.port)) {
+    let is_denied_within =
+        source.shared_networks(&destination).any(|it| Denial::of(source.name(), &destination, from_ref(it)).is_some());
+    let is_at_port = destination.is_only_published(flow.port)
+        || !is_denied_within && destination.published().iter().any(|it| it.published_port == flow.port);
+    let to = match node.filter(|_| is_at_port) {
         Some(address) => format!("{}/{}", SocketAddr::new(address, flow.port), flow.protocol),
         None if flow.port == 0 => flow.destination.clone(),
         None => format!("{}:{}", flow.destination, flow.port_text()),
@@ -103,8 +111,10 @@ pub(super) fn bans(flows: &[types::Flow], when: &str) -> Vec<Finding> {
 fn ambiguity(view: &Tables, flow: &types::Flow, may_be_meant: impl Fn(&Party) -> bool) -> Option<String> {
     let (source, reached) = (Party::find(view, &flow.source).ok()?, Party::find(view, &flow.destination).ok()?);
     let names = Vec::from_iter(reached.names().into_iter().filter(|name| source.knows(&reached, name)));
-    let mut others = Party::all(view).filter(|it| it.name() != reached.name() && may_be_meant(it));
-    others.find_map(|other| Some(ambiguity_advice(names.iter().find(|name| source.knows(&other, name))?, other.name())))
+    Party::all(view).filter(|it| it.name() != reached.name()).find_map(|other| {
+        let name = names.iter().find(|name| source.knows(&other, name))?;
+        may_be_meant(&other).then(|| ambiguity_advice(name, other.name()))
+    })
 }
 
 /// The resolver prefers the source's own stack.

@@ -206,7 +206,10 @@ impl Mistake<'_> {
     pub(super) fn concerns(&self, party: &Party, port: Option<(Protocol, u16)>) -> bool {
         match &self.kind {
             Kind::Stale => is_called(party, &self.call.former_name),
-            Kind::Vacant { .. } => port.is_none_or(|(_, port)| port == self.flow.port),
+            Kind::Vacant { network } => {
+                party.networks.iter().any(|it| it.spec.annotations.name == *network)
+                    && port.is_none_or(|(_, port)| port == self.flow.port)
+            }
             Kind::Astray { owner, .. } => owner == party.name(),
         }
     }

@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sha2::{Digest as _, Sha256};
-
 use mesh_base::access_rule::is_label;
+use sha2::{Digest as _, Sha256};
 
 use super::super::columns::warn;
 use super::super::input;

@@ -5,8 +5,9 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use mesh_base::cidr::Cidr;
 use mesh_base::finding::{Finding, Level};
+use mesh_model::cluster::PublishedAt;
 use mesh_model::firewall::{Action, EGRESS_LABELS, subnets};
-use mesh_model::service::port_label;
+use mesh_model::service::{Port, port_label};
 use mesh_store::Tables;
 
 use super::super::party::Party;
@@ -46,6 +47,32 @@ pub(super) fn at_port(destination: &Party, number: u16, client: Option<IpAddr>) 
         Finding::broken("port", format!("{key}={value} keeps {client} out"), "change that label")
     });
     denial.into_iter().chain(bind.map(unchecked)).collect()
+}
+
+/// The swarm may publish only on the data path interface, of whose addresses the store has just the tunnel endpoints.
+pub(super) fn of_interface(
+    view: &Tables,
+    destination: &Party,
+    port: &Port,
+    address: Option<IpAddr>,
+) -> Option<Finding> {
+    let cluster = view.cluster()?;
+    let at = PublishedAt::of(&cluster.spec.annotations.labels).ok()?.unwrap_or_else(|| cluster.first_published_at());
+    let is_bound = port.host_ip.is_some_and(|ip| !ip.is_unspecified())
+        || destination.service.spec.annotations.labels.contains_key(&port_label(port.published_port, "bind"));
+    let is_on_it = address.is_some_and(|address| view.nodes().iter().any(|node| node.vteps.contains(&address)));
+    (at == PublishedAt::DataPath && !is_bound && !is_on_it).then(|| {
+        let address = address.map_or_else(|| "the called address".to_owned(), |it| it.to_string());
+        let found = format!(
+            "the swarm publishes ports only on the data path interface, and refuses the call unless {address} is on it"
+        );
+        let label = port_label(port.published_port, "bind");
+        Finding::warning(
+            "port",
+            found,
+            format!("name another interface in the label {label}, or see `meshctl swarm update --published-at`"),
+        )
+    })
 }
 
 /// The recent flows of tasks to a port whose ACL keeps their node out. The drops are counted for a client from outside.

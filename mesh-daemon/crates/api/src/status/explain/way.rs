@@ -104,8 +104,9 @@ impl Way {
         };
         let hidden = listed(Party::all(view).filter(is_hidden).map(|it| it.name().to_owned()));
         let doubt = source.as_ref().and_then(|it| wrong_addresses::other_stack_advice(it, &destination, to));
+        let tie = (!rivals.is_empty()).then(|| wrong_addresses::ambiguity_advice(to, &listed(rivals.iter().cloned())));
         let mut way = Self::new(source, destination, port).by_name(view, to, rivals);
-        way.ambiguity = doubt.unwrap_or_default();
+        way.ambiguity = tie.or(doubt).unwrap_or_default();
         if !hidden.is_empty() {
             way.steps
                 .insert(0, Finding::ok("dns", format!("{to} stands for {}, not for {hidden}", way.destination.name())));
@@ -195,7 +196,7 @@ impl Way {
         let at_ports = rule(from, destination, &destination.networks);
         if can_join && is_open && at_ports.level == Level::Broken && !destination.published().is_empty() {
             let found = format!("at the published ports of {name}, {}", at_ports.found);
-            let fix = format!("only if {from} calls a node's address: give {name} its own label {ALLOW_LABEL}");
+            let fix = format!("only if {from} calls a node's address: {}", at_ports.fix);
             self.steps.push(Finding::warning("rule", found, fix));
         }
         self.enter(network.map(|it| it.id));
@@ -237,10 +238,13 @@ impl Way {
         let place = match (port.host_ip.filter(|ip| !ip.is_unspecified()), port.publish_mode) {
             (Some(address), _) => format!(" at {address}"),
             (None, PublishMode::Host) if destination.running != 0 => {
-                format!(
-                    " of {}",
-                    listed(nodes_of(view, destination.tasks.iter()).iter().map(|it| it.name().to_owned()))
-                )
+                let has_it = |task: &&Arc<Task>| {
+                    let mut ports = task.endpoint.iter().flat_map(|it| &it.ports).chain(&task.status.ports);
+                    ports.any(|it| it.published_port == number)
+                };
+                let nodes = nodes_of(view, destination.tasks.iter().filter(has_it));
+                let nodes = listed(nodes.iter().map(|it| it.name().to_owned()));
+                format!(" of {}", if nodes.is_empty() { "no node yet" } else { &nodes })
             }
             (None, PublishMode::Host | PublishMode::Ingress) => String::new(),
         };
@@ -250,6 +254,7 @@ impl Way {
         } else {
             Finding::ok("port", leads)
         });
+        self.steps.extend(bans::of_interface(view, destination, port, address));
         // A task in the host's network is a client from outside.
         if let Some(source) = self.source.as_ref().filter(|it| !it.is_in_host()) {
             let found = format!("{} reaches no published port: all its networks are internal", source.name());
@@ -375,5 +380,9 @@ pub(super) fn rule(from: &str, destination: &Party, networks: &[Arc<Network>]) -
     let Denial { kind, owner, rule } = &denial;
     let level = if rule.is_audit { Level::Warning } else { Level::Broken };
     let found = format!("{kind} {owner} has {rule}, which does not allow {from}");
-    Finding { level, ..Finding::warning("rule", found, denial.advice(&[from].into(), Remedy::Command)) }
+    let mut fix = denial.advice(&[from].into(), Remedy::Command);
+    if *kind == "network" && networks.len() > 1 && !destination.is_container() {
+        fix = format!("give {} its own label {ALLOW_LABEL}, with all its clients; or, {fix}", destination.name());
+    }
+    Finding { level, ..Finding::warning("rule", found, fix) }
 }

@@ -44,3 +44,23 @@ async fn the_clients_of_a_service_that_moves_or_goes_are_named() {
     let moved = cut_by(web(), |it| drop(it.service().spec.task.networks.remove(0))).await;
     assert!(moved.contains("network closed denies"), "{moved}");
 }
+
+#[tokio::test]
+async fn a_call_whose_port_is_both_published_and_a_target_may_have_come_either_way() {
+    let mut swarm = Swarm::default();
+    swarm.add("web", &["open"], &json!([])).add("api", &["open"], &port(80, "ingress")).tasks.clear();
+    let before = Parties::of(&swarm.store().await.view());
+    let flow =
+        |source| from_value(json!({"Source": source, "Destination": "api", "Port": 80, "Connections": 1})).unwrap();
+    let flows = ["web", "(outside)"].map(flow);
+    let cut = async |swarm: &Swarm, flows| {
+        before.cut_by(&Parties::of(&swarm.store().await.view()), &swarm.inspections, flows, Remedy::File)
+    };
+    swarm.service().spec.task.networks.push(from_value(json!({"network_id": network_id("closed")})).unwrap());
+    assert_eq!(cut(&swarm, &flows[..1]).await, []);
+    assert!(
+        cut(&swarm, &flows).await[0].found.starts_with("web may have called a published port of api: network closed")
+    );
+    swarm.service().spec.endpoint.ports.clear();
+    assert!(cut(&swarm, &flows).await[0].found.ends_with("port 80 is closed"));
+}

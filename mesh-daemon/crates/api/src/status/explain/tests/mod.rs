@@ -545,3 +545,27 @@ async fn a_task_that_an_acl_keeps_out_is_named() {
         swarm.check(&[("web 192.0.2.1 8080", level, text)]).await;
     }
 }
+
+#[tokio::test]
+async fn a_name_of_two_stacks_comes_before_the_advice_to_open_one() {
+    let (mut swarm, none) = (Swarm::default(), json!([]));
+    swarm.add("bad", &["closed"], &none).add("a_web", &["closed"], &none).add("b_web", &["closed"], &none);
+    swarm.check(&[("bad web 80", Level::Broken, "-> web is a name of b_web too")]).await;
+    let flows = json!([{"Source": "bad", "Destination": "a_web", "Drops": {"NotAllowed": 1}}, {"Source": "bad", "Destination": "b_web"}]);
+    let found = flow_findings::denials(&swarm.store().await.view(), &from_value::<Vec<_>>(flows).unwrap(), "");
+    assert!(found[0].fix.starts_with("web is a name of b_web too"), "{found:?}");
+}
+
+#[tokio::test]
+async fn a_port_may_be_published_only_on_the_data_path_interface() {
+    let spec = from_value(json!({"annotations": {"labels": {"mesh.published-at": "data-path"}}})).unwrap();
+    let mut swarm =
+        Swarm { cluster: Some(Cluster { spec, ..Cluster::new(ClusterId::from_u128(1)) }), ..Swarm::default() };
+    swarm.add("web", &["open"], &port(8080, "ingress")).listening("0.0.0.0:80 [::]:80");
+    let cases = [
+        ("outside 192.0.2.1 8080", Level::Ok, "leads to port 80"),
+        ("outside fd00::1 8080", Level::Warning, "unless fd00::1 is on it"),
+        ("outside web 8080", Level::Warning, "only on the data path interface"),
+    ];
+    swarm.check(&cases).await;
+}
