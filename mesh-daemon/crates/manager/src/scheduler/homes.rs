@@ -82,9 +82,11 @@ fn hold_homes(view: &Tables, nodes: &mut [Candidate]) {
 
 /// Assigns the task to its home or lets it wait. None if it must move.
 fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, home: &Home, policy: Policy) -> Option<Decision> {
+    // A restored node may have another name.
+    let name = view.nodes().get(home.node).map_or(home.hostname.as_str(), |node| node.name());
     let wait = |why: &str| Decision::Wait {
         task: task.id,
-        reason: format!("{WAITS_FOR_HOME} {}, which has its data: {why}", home.hostname),
+        reason: format!("{WAITS_FOR_HOME} {name}, which has its data: {why}"),
     };
     let Some(candidate) = nodes.iter_mut().find(|candidate| candidate.node.id == home.node) else {
         let advice = format!(
