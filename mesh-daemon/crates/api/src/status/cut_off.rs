@@ -26,7 +26,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// All services and containers by name.
 pub(super) struct Parties(BTreeMap<String, Party>);
 
-/// A source that is known to use a destination.
+/// A source that is known to use a destination. Either may be outside the swarm.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Client<'a> {
     from: &'a str,
@@ -41,6 +41,7 @@ enum Evidence {
     /// A flow does not tell its network.
     FlowInNetwork,
     FlowAtPort(u16),
+    FlowToOutside,
     /// An audit has counted a flow, so that has met a rule.
     Audit,
     Connection(NetworkId),
@@ -50,7 +51,9 @@ enum Evidence {
 enum Obstacle {
     Removed,
     NoSharedNetwork,
+    NoWayOut,
     Unpublished(u16),
+    LostAlias(String),
     Rule(Denial),
 }
 
@@ -58,8 +61,8 @@ enum Obstacle {
 pub(crate) async fn warnings(api: &ApiContext, view: &Tables, after: &Tables, remedy: Remedy) -> Vec<String> {
     let (before, after) = (Parties::of(view), Parties::of(after));
     let access = |party: &Party| {
-        let within = party.networks.iter().map(|it| (it.id, party.rule_in(from_ref(it))));
-        (Vec::from_iter(within), party.rule_in(&party.networks), party.service.spec.endpoint.ports.clone())
+        let rules = party.networks.chunks(1).chain([&party.networks[..]]).map(|networks| party.rule_in(networks));
+        (Vec::from_iter(rules), party.spec.networks.clone(), party.service.spec.endpoint.ports.clone())
     };
     let changed = Vec::from_iter(before.0.values().filter(|it| after.0.get(it.name()).map(access) != Some(access(it))));
     if changed.is_empty() {
@@ -97,7 +100,10 @@ impl Parties {
         findings(self.clients(inspections, ever), remedy, |client| {
             let before = self.obstacle(client);
             let gets_through = client.is_connected() || before.as_ref().is_none_or(Obstacle::is_audit);
-            after.obstacle(client).filter(|it| gets_through && Some(it) != before.as_ref())
+            after
+                .obstacle(client)
+                .or_else(|| self.lost_alias(after, client))
+                .filter(|it| gets_through && Some(it) != before.as_ref())
         })
     }
 
@@ -118,6 +124,7 @@ impl Parties {
             ever.iter().filter(|it| it.source == OUTSIDE_NAME).map(|it| (&it.destination, it.port)),
         );
         for flow in ever {
+            clients.extend(self.with_outside(flow));
             let Some((from, to)) = self.0.get(&flow.source).zip(self.0.get(&flow.destination)) else { continue };
             let is_published = to.published().iter().any(|it| it.published_port == flow.port);
             let is_at_port =
@@ -149,23 +156,50 @@ impl Parties {
         clients
     }
 
+    /// A flow from outside has only the target port, so each published one that leads there counts.
+    fn with_outside(&self, flow: &Flow) -> Vec<Client<'_>> {
+        match (self.0.get(&flow.source), self.0.get(&flow.destination)) {
+            _ if flow.connections == 0 => Vec::new(),
+            (Some(from), _) if flow.destination == OUTSIDE_NAME => {
+                vec![Client { from: from.name(), to: OUTSIDE_NAME, evidence: Evidence::FlowToOutside }]
+            }
+            (_, Some(to)) if flow.source == OUTSIDE_NAME => {
+                let ports = to.published().into_iter().filter(|it| it.target_port == flow.port);
+                let evidence = ports.map(|it| Evidence::FlowAtPort(it.published_port));
+                evidence.map(|evidence| Client { from: OUTSIDE_NAME, to: to.name(), evidence }).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Nothing records by which name a client calls.
+    fn lost_alias(&self, after: &Self, client: Client<'_>) -> Option<Obstacle> {
+        let knows = |all: &Self, alias: &str| Some(all.0.get(client.from)?.knows(all.0.get(client.to)?, alias));
+        let mut aliases = self.0.get(client.to)?.spec.networks.iter().flat_map(|it| &it.aliases);
+        aliases
+            .find(|alias| [self, after].map(|all| knows(all, alias)) == [Some(true), Some(false)])
+            .cloned()
+            .map(Obstacle::LostAlias)
+    }
+
     fn obstacle(&self, client: Client<'_>) -> Option<Obstacle> {
-        let source = self.0.get(client.from)?;
-        let Some(to) = self.0.get(client.to) else { return Some(Obstacle::Removed) };
+        let source = if client.from == OUTSIDE_NAME { None } else { Some(self.0.get(client.from)?) };
+        let shut_in = source.filter(|it| has_no_way_out(it)).map(|_| Obstacle::NoWayOut);
+        let Some(to) = self.0.get(client.to) else {
+            return if client.to == OUTSIDE_NAME { shut_in } else { Some(Obstacle::Removed) };
+        };
         let denial = match client.evidence {
-            Evidence::Audit => Denial::on_any_way(source, to),
+            Evidence::FlowToOutside => None,
+            Evidence::Audit => Denial::on_any_way(source?, to),
             Evidence::FlowAtPort(port) | Evidence::FlowPerhapsAtPort(port) => {
                 // Port 0 is chosen later.
-                if !to.is_container()
-                    && to.service.spec.endpoint.ports.iter().all(|it| ![0, port].contains(&it.published_port))
-                {
-                    return Some(Obstacle::Unpublished(port));
-                }
-                Denial::of(client.from, to, &to.networks)
+                let is_open = to.service.spec.endpoint.ports.iter().any(|it| [0, port].contains(&it.published_port));
+                let closed = (!is_open && !to.is_container()).then_some(Obstacle::Unpublished(port));
+                return closed.or(shut_in).or_else(|| Denial::of(source?.name(), to, &to.networks).map(Obstacle::Rule));
             }
             Evidence::FlowInNetwork | Evidence::Connection(_) => {
                 let network =
-                    source.shared_networks(to).min_by_key(|it| client.evidence != Evidence::Connection(it.id));
+                    source?.shared_networks(to).min_by_key(|it| client.evidence != Evidence::Connection(it.id));
                 let Some(network) = network else { return Some(Obstacle::NoSharedNetwork) };
                 Denial::of(client.from, to, from_ref(network))
             }
@@ -186,6 +220,12 @@ impl Obstacle {
     }
 }
 
+/// By its spec, because a planned service has no endpoint yet.
+fn has_no_way_out(party: &Party) -> bool {
+    let is_internal = !party.networks.is_empty() && party.networks.iter().all(|it| it.spec.internal);
+    is_internal && party.service.spec.endpoint.ports.is_empty() && !party.is_container()
+}
+
 /// One finding for each obstacle, so that one command allows all clients of a rule.
 fn findings(
     clients: BTreeSet<Client<'_>>,
@@ -197,7 +237,7 @@ fn findings(
         let how = match client.evidence {
             Evidence::FlowPerhapsAtPort(_) => "may have called a published port of",
             Evidence::FlowAtPort(_) => "has called a published port of",
-            Evidence::FlowInNetwork | Evidence::Audit => "has called",
+            Evidence::FlowInNetwork | Evidence::FlowToOutside | Evidence::Audit => "has called",
             Evidence::Connection(_) => "has connections open to",
         };
         stopped.entry(obstacle).or_default().insert((client.from, client.to), how);
@@ -208,6 +248,12 @@ fn findings(
             Obstacle::Removed => ("that service is removed".to_owned(), "give its clients another".to_owned()),
             Obstacle::NoSharedNetwork => {
                 ("they no longer share a network".to_owned(), "if those calls go on, keep both in one".to_owned())
+            }
+            Obstacle::NoWayOut => {
+                ("the caller has only internal networks".to_owned(), "keep one that is not".to_owned())
+            }
+            Obstacle::LostAlias(alias) => {
+                (format!("it loses the alias {alias}"), "keep that if they use it".to_owned())
             }
             Obstacle::Unpublished(port) => (format!("port {port} is closed"), "give its clients another".to_owned()),
             Obstacle::Rule(denial) => {

@@ -8,9 +8,11 @@ async fn cut_by(flow: Value, change: impl Fn(&mut Swarm)) -> String {
     let (mut swarm, none) = (Swarm::default(), json!([]));
     swarm.add("web", &["open", "closed"], &none).add("bad", &["closed"], &none).add("far", &[], &none);
     swarm.add("db", &["open", "closed"], &port(8080, "ingress")).tasks.clear();
+    swarm.service().spec.task.networks[0].aliases.push("pg".to_owned());
     let before = Parties::of(&swarm.store().await.view());
     change(&mut swarm);
-    let flow = types::Flow { destination: "db".to_owned(), connections: 1, ..from_value(flow).unwrap() };
+    let destination = flow["Destination"].as_str().unwrap_or("db").to_owned();
+    let flow = types::Flow { destination, connections: 1, ..from_value(flow).unwrap() };
     let found = before.cut_by(&Parties::of(&swarm.store().await.view()), &swarm.inspections, &[flow], Remedy::Command);
     found.into_iter().map(|it| it.found).collect()
 }
@@ -41,6 +43,8 @@ async fn the_clients_of_a_service_that_moves_or_goes_are_named() {
     assert_eq!(cut_by(web(), |it| it.services.clear()).await, "");
     assert!(cut_by(web(), |it| drop(it.services.pop())).await.ends_with("is removed"));
     assert!(cut_by(web(), |it| it.service().spec.task.networks.clear()).await.ends_with("no longer share a network"));
+    let renamed = |it: &mut Swarm| it.service().spec.task.networks[0].aliases.clear();
+    assert!(cut_by(web(), renamed).await.ends_with("it loses the alias pg"));
     let moved = cut_by(web(), |it| drop(it.service().spec.task.networks.remove(0))).await;
     assert!(moved.contains("network closed denies"), "{moved}");
 }
@@ -63,4 +67,16 @@ async fn a_call_whose_port_is_both_published_and_a_target_may_have_come_either_w
     );
     swarm.service().spec.endpoint.ports.clear();
     assert!(cut(&swarm, &flows).await[0].found.ends_with("port 80 is closed"));
+}
+
+#[tokio::test]
+async fn calls_from_and_to_the_outside_count() {
+    let shut_in = |it: &mut Swarm| {
+        it.services[2].spec.task.networks = from_value(json!([{"network_id": network_id("internal")}])).unwrap();
+    };
+    let outward = cut_by(json!({"Source": "far", "Destination": "(outside)"}), shut_in).await;
+    assert_eq!(outward, "far has called (outside): the caller has only internal networks");
+    let inward = || json!({"Source": "(outside)", "Port": 80});
+    assert_eq!(cut_by(inward(), shut_in).await, "");
+    assert!(cut_by(inward(), |it| it.service().spec.endpoint.ports.clear()).await.ends_with("port 8080 is closed"));
 }
