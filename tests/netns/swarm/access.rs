@@ -258,3 +258,19 @@ fn a_client_that_both_files_allow_gets_in_during_a_failed_deployment_and_after_i
         assert!(until_line(&nodes, "explain ext api:7000", &[verdict]), "{said}");
     }
 }
+
+#[test]
+fn an_acl_that_keeps_a_task_out_is_named_and_a_wrong_name_outlasts_the_minute() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    docker(&nodes, "network create -d overlay net");
+    task(&nodes, "api", 0, &format!("-p {PORT}:{TARGET} --label mesh.port.{PORT}.allow=203.0.113.1 "));
+    let (web, address) = (task(&nodes, "web", 1, ""), nodes.nodes[0].host.ip4);
+    assert!(nodes.nodes[1].resolve(&web.path(), "tpyo").unwrap_or_default().is_empty());
+    assert!(ask(&web, Transport::Tcp, address, PORT).is_err());
+    let cause = ["web calls api at 8080/tcp", "allow=203.0.113.1 keeps"];
+    until_line(&nodes, "doctor", &cause);
+    assert!(!until_line(&nodes, &format!("explain web {address}:{PORT}"), &cause));
+    std::thread::sleep(std::time::Duration::from_secs(65));
+    until_line(&nodes, "doctor", &["web could not resolve tpyo"]);
+}

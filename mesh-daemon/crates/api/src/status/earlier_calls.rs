@@ -53,11 +53,11 @@ impl EarlierCalls<'_> {
         findings
     }
 
-    /// Silent servers may be back, so they count only for a run that has failed.
+    /// A name with dots has met silent servers. They may be back, so it counts only for a run that has failed.
     pub(super) fn may_be_cause(&self, lookup: &Lookup) -> bool {
         let seen = seconds(self.now).saturating_sub(lookup.seconds_ago);
         self.has_failed_since(&lookup.source, seen)
-            || !lookup.is_unanswered && self.has_run_since(&lookup.source, seen, MISTAKE_SECONDS)
+            || !lookup.name.contains('.') && self.has_run_since(&lookup.source, seen, MISTAKE_SECONDS)
     }
 
     /// What was counted before a restart of the daemon has the time 0.

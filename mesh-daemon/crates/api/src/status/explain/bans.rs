@@ -75,11 +75,11 @@ pub(super) fn of_interface(
     })
 }
 
-/// The recent flows of tasks to a port whose ACL keeps their node out. The drops are counted for a client from outside.
+/// The recent flows of tasks to a port whose ACL keeps their node out. The drops are counted for a client from outside, at the target port.
 pub(in crate::status) fn of_tasks<'a>(view: &Tables, flows: &'a [Flow]) -> impl Iterator<Item = (&'a Flow, Finding)> {
-    let port = |flow: &'a Flow| (&flow.protocol, flow.port);
-    let dropping = BTreeSet::from_iter(flows.iter().filter(|it| it.drops.contains_key("NotAdmitted")).map(port));
-    flows.iter().filter(move |flow| dropping.contains(&port(flow))).filter_map(|flow| {
+    let key = |flow: &'a Flow| (&flow.destination, &flow.protocol);
+    let dropping = BTreeSet::from_iter(flows.iter().filter(|it| it.drops.contains_key("NotAdmitted")).map(key));
+    flows.iter().filter(move |flow| dropping.contains(&key(flow))).filter_map(|flow| {
         let (from, to) = (Party::find(view, &flow.source).ok()?, Party::find(view, &flow.destination).ok()?);
         let is_at_port = to.is_only_published(flow.port) || from.shared_networks(&to).next().is_none();
         let nodes = Some(hosts_of(view, from.tasks.iter())).filter(|_| is_at_port)?;

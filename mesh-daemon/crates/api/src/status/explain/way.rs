@@ -296,7 +296,10 @@ fn unresolved(view: &Tables, source: Option<&Party>, name: &str) -> DeadEnd {
         return DeadEnd { finding, is_unknown_name: true };
     }
     let finding = Finding { level: Level::Warning, ..finding };
-    shut_in(source, name).map_or(DeadEnd { finding, is_unknown_name: true }, DeadEnd::from)
+    // A misspelt service is no reason to open an internal network.
+    let doubt = if last.is_none() { "no service has that name; only if a host outside is meant, " } else { "" };
+    let shut_in = shut_in(source, name).map(|it| Finding { fix: format!("{doubt}{}", it.fix), ..it });
+    shut_in.map_or(DeadEnd { finding, is_unknown_name: true }, DeadEnd::from)
 }
 
 /// The end of each way to a host outside, if the source has only internal networks.

@@ -448,7 +448,8 @@ async fn an_earlier_call_is_named_while_it_may_be_the_cause_of_a_failure() {
         let refused = |port| types::Flow { protocol: "tcp".to_owned(), port, refused: 1, ..flow("good", 100) };
         let found = earlier(&[failed], now).findings(&swarm.inspections, vec![refused(80), refused(81)]);
         assert_eq!(found.len(), usize::from(is_named), "{failed} {now}: {found:?}");
-        let lookup = from_value(json!({"Source": "good", "SecondsAgo": now - 100})).unwrap();
+        let lookup =
+            from_value(json!({"Source": "good", "Name": "db", "Unanswered": true, "SecondsAgo": now - 100})).unwrap();
         assert_eq!(earlier(&[failed], now).may_be_cause(&lookup), is_named, "{failed} {now}");
     }
     let found = flow_findings::denials(&view, &[flow("good", 1), flow("bad", 1)], "");
@@ -527,23 +528,6 @@ async fn a_short_name_is_missed_in_its_own_stack_first() {
     assert!(found[0].fix.starts_with("stack stg has no db"), "{found:?}");
     swarm.add("stg_db", &["other"], &none);
     swarm.check(&[("stg_web db 80", Level::Broken, "-> add stg_web to the network other")]).await;
-}
-
-#[tokio::test]
-async fn a_task_that_an_acl_keeps_out_is_named() {
-    let mut swarm = Swarm::default();
-    swarm.add("web", &["open"], &json!([])).add("api", &["other"], &port(8080, "ingress"));
-    let flow =
-        |from, to, drops| json!({"Source": from, "Destination": to, "Protocol": "tcp", "Port": 8080, "Drops": drops});
-    let flows = [flow("web", "api", json!({})), flow("(outside)", "(outside)", json!({"NotAdmitted": 1}))];
-    swarm.flows.flows = from_value(json!(flows)).unwrap();
-    for (allowed, level, text) in [
-        ("10.1.0.0/16", Level::Broken, "keeps 192.0.2.2 out"),
-        ("192.0.2.0/24,fd00::/8", Level::Warning, "not checked"),
-    ] {
-        swarm.service().spec.annotations.labels.insert("mesh.port.8080.allow".to_owned(), allowed.to_owned());
-        swarm.check(&[("web 192.0.2.1 8080", level, text)]).await;
-    }
 }
 
 #[tokio::test]
