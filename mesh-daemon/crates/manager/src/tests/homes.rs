@@ -321,6 +321,7 @@ fn with_the_label_a_slot_waits_for_its_node() {
     world.on_node(3, |node| node.spec.annotations.name = "new".to_owned());
     world.pass_time(10.0);
     assert_eq!(pending(&world), "waits for node new, which has its data: the node is down");
+    world.on_node(3, |node| node.spec.annotations.name = "node3".to_owned());
     world.on_node(3, |node| node.status.state = NodeState::Ready);
     assert_eq!(place(&world), (3, String::new()));
     set(&mut world, 3, Availability::Drain);
