@@ -277,7 +277,9 @@ impl Node {
             argv.extend(["unshare", "--mount", "--propagation", "slave", "sh", "-c", script].map(Into::into));
             argv.push(file.into());
         }
-        argv.push(self.runs.meshd.clone().map_or_else(|| program("meshd"), Ok)?.into());
+        // libfaketime cannot move the clock of a package's static daemon.
+        let dynamic = std::env::var_os("MESH_DYNAMIC_DAEMON").filter(|_| self.runs.own_clock).map(PathBuf::from);
+        argv.push(self.runs.meshd.clone().or(dynamic).map_or_else(|| program("meshd"), Ok)?.into());
         argv.extend(["--pin-dir".into(), self.pins.clone().into(), "node".into()]);
         argv.extend(["--root".into(), self.root().into(), "--run".into(), self.run_dir().into()]);
         argv.extend((self.has_xdp && self.runs.meshd.is_none()).then(|| "--xdp=eth0=on".into()));

@@ -1,5 +1,6 @@
 //! Builds and runs the drill (tests/drill): a chaos test of a swarm under load.
 
+use crate::programs::{self, Programs};
 use crate::test::released;
 use crate::{bpffs, command, setup, workspace};
 use anyhow::{Result, bail, ensure};
@@ -23,8 +24,10 @@ pub(crate) struct Drill {
     #[arg(long, value_name = "COMMIT")]
     from: Option<String>,
     /// Use release builds, so that several drills fit on two cores.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "package")]
     release: bool,
+    #[command(flatten)]
+    programs: Programs,
 }
 
 impl Drill {
@@ -33,19 +36,15 @@ impl Drill {
             bail!("nodes are network namespaces: `sudo -E env PATH=\"$PATH\" cargo xtask drill`");
         }
         setup::ensure(setup::Purpose::Test)?;
-        let mut build = command::cargo();
-        build.args(["build", "--quiet", "-p", "mesh-daemon", "-p", "mesh-tests"]);
-        build.args(["meshd", "meshctl", "whoami", "drill"].iter().flat_map(|program| ["--bin", program]));
-        command::run(&mut build)?;
+        let mut daemons = self.programs.build(&["drill"])?;
         let _bpffs = bpffs::ensure()?;
-        let programs = workspace::target().join("debug");
         if self.release {
             command::run(command::cargo().args(["build", "--release"]))?;
+            daemons = workspace::target().join("release");
         }
-        let daemons = if self.release { workspace::target().join("release") } else { programs.clone() };
         let released = self.from.as_deref().map(released::meshd).transpose()?;
         let play = |seed: u64| {
-            let mut drill = command::program(programs.join("drill"));
+            let mut drill = command::program(programs::built().join("drill"));
             drill.env("MESH_BIN_DIR", &daemons).envs(released.iter().map(|meshd| ("MESH_RELEASED", meshd)));
             drill.args([seed, 60 * self.minutes].map(|number| number.to_string())).args(&self.first);
             command::run(&mut drill)

@@ -18,6 +18,7 @@ mod drill;
 mod fuzz;
 mod host;
 mod kernel;
+mod programs;
 mod reference;
 mod setup;
 mod steps;

@@ -4,6 +4,7 @@ use anyhow::Result;
 use clap::Args;
 
 use crate::conformance;
+use crate::programs::Programs;
 
 /// Arguments of `cargo xtask twin`.
 #[derive(Args)]
@@ -14,10 +15,12 @@ pub(crate) struct Twin {
     /// How many seeds. With 1, the spec is printed.
     #[arg(default_value_t = 1000)]
     count: u64,
+    #[command(flatten)]
+    programs: Programs,
 }
 
 impl Twin {
     pub(crate) fn run(self) -> Result<()> {
-        conformance::run_beside_docker("twin", &[self.first.to_string(), self.count.to_string()])
+        conformance::run_beside_docker("twin", &self.programs, &[self.first.to_string(), self.count.to_string()])
     }
 }

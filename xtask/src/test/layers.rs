@@ -214,13 +214,11 @@ fn under(machine: &[&str], telling: &[SmokeTests], passed: &[String]) -> Vec<Com
     telling.iter().map(command).collect()
 }
 
-/// The commands that build the programs which tests start, and the tests.
-pub(super) fn build(layers: &[Layer]) -> [Command; 2] {
-    let (mut programs, mut tests) = (host::cargo("build"), host::cargo("test"));
-    // mesh-cli has a `meshctl` of its own, for laptops.
-    programs.args(["--exclude", "mesh-cli", "--bin", "meshd", "--bin", "meshctl", "--bin", "whoami"]);
-    tests.arg("--no-run").args(layers.iter().flat_map(|layer| layer.targets()));
-    [programs, tests]
+/// The command that builds the tests.
+pub(super) fn build(layers: &[Layer]) -> Command {
+    let mut cargo = host::cargo("test");
+    cargo.arg("--no-run").args(layers.iter().flat_map(|layer| layer.targets()));
+    cargo
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ pub(crate) mod released;
 mod runner;
 mod scope;
 
+use crate::programs::{self, Programs};
 use crate::setup::Purpose;
 use crate::steps::{Step, slowest};
 use crate::{bpffs, command, setup, workspace};
@@ -33,6 +34,9 @@ use std::time::{Duration, Instant};
 /// A command of a layer that takes longer than this hangs. On a slow machine one has taken twenty minutes.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(40 * 60);
 
+/// The same with `--long`, where the layer netns takes most of an hour.
+const LONG_COMMAND_TIMEOUT: Duration = Duration::from_secs(120 * 60);
+
 /// Arguments of `cargo xtask test`.
 #[derive(Args, Default)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -45,6 +49,11 @@ pub(crate) struct Test {
     /// Run each layer whole, and also the tests that take minutes each. Use it after changing the code they cover.
     #[arg(long)]
     long: bool,
+    #[command(flatten)]
+    programs: Programs,
+    /// The directory of those programs, once they are built.
+    #[arg(skip)]
+    bin_dir: PathBuf,
     /// The daemon of an earlier version, for the tests that upgrade it.
     #[arg(skip)]
     released: Option<PathBuf>,
@@ -112,14 +121,14 @@ impl Test {
                 self.passed
                     .splice(..0, ["--ignored", layers::UPGRADE, "--skip", "an_encrypted_network"].map(str::to_owned));
             }
-            Some(ExtraSuite::Boot) => return boot::run(),
+            Some(ExtraSuite::Boot) => return boot::run(self.programs.package()?),
             Some(ExtraSuite::Mutants { rules }) => return mutants::run(rules),
             None => {}
         }
         self.run_after(Vec::new())
     }
 
-    fn run_after(self, mut steps: Vec<Step>) -> Result<()> {
+    fn run_after(mut self, mut steps: Vec<Step>) -> Result<()> {
         let layers = if self.layers.is_empty() { Layer::ALL } else { &self.layers };
         if !Uid::effective().is_root()
             && let Some(layer) = layers.iter().find(|layer| layer.is_privileged())
@@ -135,10 +144,9 @@ impl Test {
         let _bpffs = if privileged { Some(bpffs::ensure()?) } else { None };
         println!("building the tests and their programs");
         let start = Instant::now();
-        let [mut programs, mut tests] = layers::build(layers);
-        command::run(&mut programs)?;
+        self.bin_dir = self.programs.build(&[])?;
         // Tests that do not compile fail their layer alone, which says so.
-        let _ = command::run(&mut tests);
+        let _ = command::run(&mut layers::build(layers));
         steps.push(Step::since(start, "build of the tests"));
         let outcomes = self.run_layers(layers)?;
         report(&outcomes, steps);
@@ -191,14 +199,15 @@ impl Test {
         let start = Instant::now();
         let mut outcome = Outcome { layer, took: Duration::ZERO, summary: Summary::default(), failures: Vec::new() };
         for mut command in layer.commands(&self.passed, self.scope()) {
-            command.env("MESH_BIN_DIR", workspace::target().join("debug"));
+            command.env("MESH_BIN_DIR", &self.bin_dir).env("MESH_DYNAMIC_DAEMON", programs::built().join("meshd"));
             if env::var_os("CI").is_some_and(|value| value == OsStr::new("true")) {
                 // A test that cannot run on this machine must fail there instead of passing by.
                 command.env("MESH_CI", "1");
             }
             command.envs(self.released.iter().map(|released| ("MESH_RELEASED", released)));
             let mut summary = Summary::default();
-            let ran = runner::run(command, COMMAND_TIMEOUT, out, &mut summary);
+            let timeout = if self.long { LONG_COMMAND_TIMEOUT } else { COMMAND_TIMEOUT };
+            let ran = runner::run(command, timeout, out, &mut summary);
             if let (Err(error), 0) = (ran, summary.failed) {
                 outcome.failures.push(format!("{error:#}"));
             }

@@ -27,12 +27,12 @@ enum End {
     Continue,
 }
 
-pub(super) fn run() -> Result<()> {
+pub(super) fn run(package: Option<PathBuf>) -> Result<()> {
     if !Uid::effective().is_root() {
         bail!("files of a system belong to root: `sudo -E env PATH=\"$PATH\" cargo xtask test boot`");
     }
     setup::ensure(Purpose::Test)?;
-    let package = Dist::for_this_machine()?;
+    let package = package.map_or_else(Dist::for_this_machine, Ok)?;
     let folder = workspace::target().join("boot");
     let system = system(&folder)?;
     let disk = folder.join("disk");
