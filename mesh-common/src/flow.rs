@@ -1,6 +1,28 @@
 //! The conntrack table `FLOWS`: entries, keys, and the order of eviction. See docs/design/flow-table.md.
 //!
 //! Programs of all ABI versions share the table during an upgrade, so its layout and hash never change.
+//!
+//! There are 32,768 sets of eight cache lines. Seven lines hold one flow each, and the first has their one-byte tags and eviction
+//! ranks. Memory latency dominates with many flows, so most hits read only the flow's preferred way, most misses only the tags,
+//! and choosing a victim reads no entry.
+//!
+//! A set can fill up long before the table does. So sets form groups of eight, and a flow may overflow into a sibling before it
+//! evicts an open one. The home set records that by a tag, and a lookup reads at most two sets.
+//!
+//! # Alternatives
+//!
+//! | Alternative | Drawback |
+//! |---|---|
+//! | LRU hash map | inserting into a full map is expensive, and eviction by age lets a SYN flood displace established connections |
+//! | hash map aged by the daemon | refuses flows when full, and needs constant scanning |
+//! | no table | reverse NAT needs the original destination, and draining must recognise old flows |
+//! | direct-mapped array | two colliding flows evict each other |
+//! | requesting the set earlier, or inlining the search | gains less than 3 % on a new flow |
+//! | fetching only a set's first line, and earlier | a flood to a local task takes longer |
+//! | in a flood, no search for an earlier entry of a SYN | saves about a twentieth, and a retransmitted SYN could go to another backend |
+//! | `bpf_spin_lock` per set | forbids calls while held, and makes readers wait |
+//!
+//! The cost of this design is 16 MiB of preallocated memory, and locking and replacement code that mesh must test itself.
 
 use core::hint::black_box;
 

@@ -1,4 +1,4 @@
-//! All [`shared!`] types and limits, for docs/reference/maps-abi.md. `cargo xtask gen` fails if one is missing.
+//! All [`shared!`] types and limits, for abi.lock and docs/reference/maps.md. `cargo xtask gen` fails if one is missing.
 //!
 //! The types of [`crate::header`] are not listed: RFCs define them.
 

@@ -7,7 +7,70 @@
 //! parse     classify   check    select   track       rewrite    verdict
 //! ```
 //!
-//! Imports point along that way, and to `packet` and `kernel`. docs/design/ebpf-constraints.md explains the use of `inline`.
+//! Imports point along that way, and to `packet` and `kernel`.
+//!
+//! The verifier sets the constraints below. It differs between kernels, so run `cargo xtask test kernels` after a change.
+//!
+//! # Stack and calls
+//!
+//! A program has 512 bytes of stack for its whole call chain. The slow path keeps headers, frontend, backend and decision in a
+//! per-CPU array instead (`PacketContext`). This is safe because the programs do not preempt each other on a CPU. The context is
+//! not cleared between packets, so a field must be written before it is read; `mesh-ebpf/src/context.rs` lists writers and
+//! readers.
+//!
+//! - Use `#[inline(always)]` on common paths, closures included. Calls are expensive on CPUs with return mitigations (SRSO,
+//!   retbleed), and inlining preserves what the verifier knows about a pointer.
+//! - Use `#[inline(never)]` for rare or shared steps, so that their stack frames do not add to the caller's. `slow_path` calls
+//!   its steps one after another, and a step names its successor (`Next`) instead of calling it. At XDP it inlines the common
+//!   ones.
+//! - Return one fully initialised register (`Verdict`, `Selection`, `Outcome`). A Rust enum with a payload has undefined bits,
+//!   which the verifier refuses to read.
+//! - Only four registers survive a call. `bpf::reload` makes the compiler read fields again instead of spilling them to the
+//!   stack.
+//!
+//! Tail calls would give each stage a fresh stack, but would still need the context. They also need a program array that is
+//! updated in order at every upgrade, and fall through silently on a missing entry. Packet metadata is too small for the context.
+//!
+//! # Verifier complexity
+//!
+//! The verifier explores every path, up to a million instructions. A loop that exits early multiplies the work for all code after
+//! it. `tests/datapath/verifier_complexity.rs` checks the totals.
+//!
+//! - Search without branches. BPF compares only by jumping, so `flow::is_zero` uses arithmetic.
+//! - Hide values with `opaque` or `black_box` where the optimiser would restore a branch or remove a bounds check.
+//! - Let event reporting return nothing, so that the rest of the program is verified once.
+//! - Make a function with many callers or in a loop global, so that it is verified once (`search_key`, `try_port`), and likewise
+//!   a large step that many paths reach (`track_flow`). It takes numbers and raw pointers, which it must check for null, and
+//!   returns a number; `PacketContext::call` carries a result.
+//! - Put large, rare paths in a separate program on the same hook, as `outward` and `host_lend` are.
+//!
+//! No panic may be reachable, so avoid indexing, slicing and division that the compiler cannot prove safe. `cargo xtask
+//! build-ebpf` checks this.
+//!
+//! # Packet access and alignment
+//!
+//! `packet` checks bounds on every access and caps variable offsets at 512. At TC, `pull` makes the headers linear first. XDP
+//! updates checksums arithmetically (RFC 1624); TC uses the helper, which understands checksum offload.
+//!
+//! `mesh-ebpf/codegen.env` selects BPF v3 (Linux 5.1), misaligned access, and copies in any order. Header types have alignment 1,
+//! and LLVM would otherwise access them byte by byte. The CPU must support misaligned access, as x86-64 and arm64 do. The feature
+//! is passed to the linker because rustc warns about it. Packed structs would need an explicit unaligned access at every use.
+//!
+//! The verifier still requires aligned access to the stack. Arrays whose elements must start on a cache line need
+//! `maps::PAGE_ALIGNED`.
+//!
+//! # Verifier errors
+//!
+//! The error of `meshd datapath` includes the verifier's log.
+//!
+//! | Symptom | Cause | Fix |
+//! |---|---|---|
+//! | invalid packet access | an unbounded offset, or a pointer kept across a call that moves the packet | read again through `Packet` |
+//! | invalid context access | the compiler widened a 32-bit field or precomputed its address | `packet::context_word` |
+//! | stack too large | more than 512 bytes along a call chain | move data to `PacketContext`, or split off a function |
+//! | `!read_ok` | undefined bits of an enum were copied | pack it into an integer; unpack an `Option` on its own |
+//! | misaligned stack access | a header or key was built on the stack with 8-byte stores | write headers in parts (`header::Part`); align the key as `maps::route` does |
+//! | too many instructions processed | branches multiply | compare all candidates without branches |
 #![no_std]
 #![no_main]
 #![feature(core_intrinsics)]

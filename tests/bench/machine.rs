@@ -2,7 +2,7 @@
 
 use std::fs;
 
-/// CPU, cores, kernel, memory and load in one line each.
+/// CPU, cores, kernel, memory and load in one line.
 pub(crate) fn describe() -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let cpuinfo = read("/proc/cpuinfo");
@@ -14,12 +14,8 @@ pub(crate) fn describe() -> String {
     let hypervisor = field("flags").first().is_some_and(|flags| flags.contains(" hypervisor"));
     let memory = read("/proc/meminfo").lines().next().unwrap_or_default().replace("MemTotal:", "");
     let kernel = read("/proc/sys/kernel/osrelease");
-    let load = read("/proc/loadavg").split(' ').take(3).collect::<Vec<_>>().join(" ");
+    let load = read("/proc/loadavg").split(' ').next().unwrap_or_default().to_owned();
     let cores = field("processor").len();
     let kind = if hypervisor { "virtual machine" } else { "no hypervisor seen" };
-    format!(
-        "- CPU: {model}, {cores} cores ({kind})\n- kernel: {}\n- memory: {}\n- load average at the end (1, 5, 15 min): {load}\n",
-        kernel.trim(),
-        memory.trim()
-    )
+    format!("{model}, {cores} cores ({kind}), {}, Linux {}, final load {load}\n", memory.trim(), kernel.trim())
 }

@@ -103,6 +103,8 @@ fn run() -> Result<()> {
             let folder = file.parent().context("a page lies in a folder")?;
             let pictures = plot::draw(folder, name, &section)?;
             let is_control_plane = ["api", "cluster", "deploy", "scale"].contains(&name);
+            // The reference balancer is no peer that users have, so the page shows only its chart.
+            let section = if name == "datapath" { machine::describe() } else { section };
             page::put(
                 &if is_control_plane { folder.join("control-plane.md") } else { file.clone() },
                 name,

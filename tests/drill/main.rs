@@ -4,6 +4,18 @@
 //! from the seed. After each step the swarm must be healthy: every node ready, each task once, no acknowledged write or
 //! row lost, the data paths of all nodes as the managers say. No request may fail but for a reason that the step names.
 //! With `MESH_RELEASED`, the swarm is made by that daemon and upgraded first.
+//!
+//! Each node stores everything on an ext4 of its own, which a step may fill. PostgreSQL runs with a volume and
+//! `mesh.volumes=wait`, and psql inserts ten rows a second. A second service has a volume without the label. After each step the
+//! drill checks:
+//!
+//! | Check | Evidence |
+//! |---|---|
+//! | No acknowledged row is missing | the rows that psql printed, against a `select` |
+//! | No directory has two writers | a file lock that each task takes; a task needs 2 to 15 seconds to stop |
+//! | No ended container holds a volume or secrets | the kernel's table of mounts |
+//! | A full disk stops no healthy task | both services have health checks, and keep their task ids |
+//! | A task leaves its data only if it must, and says so | `service ps`, the events and `doctor` |
 
 #![expect(clippy::print_stdout, reason = "the drill prints to the terminal")]
 

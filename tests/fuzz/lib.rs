@@ -6,6 +6,12 @@
 //! | `MESH_SEED=N` | other mutations |
 //! | `MESH_FUZZ_INPUT=FILE` | its seeds, then that file |
 //! | `MESH_FUZZ_CORPUS=DIRECTORY` | what libFuzzer generates; `cargo xtask fuzz` links it and sets `MESH_FUZZ_OPTIONS` |
+//!
+//! A target gives [`Target`] a few seeds and a check that panics when a property is broken. It opens no socket, and reads only
+//! files that it wrote. The eBPF programs and mesh's own parsers have targets; TLS, HTTP and Raft messages are parsed by
+//! libraries and have none.
+//!
+//! An eBPF target keeps flows between inputs, and a replay has only those of the seeds.
 #![expect(clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod heap;

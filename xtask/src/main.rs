@@ -3,6 +3,14 @@
 //!
 //! A command is a `clap` argument struct with `run`; its file is the only place that knows how it is done, and the list
 //! below the only place that knows which there are.
+//!
+//! # Adding a command
+//!
+//! 1. Add a module with a `clap::Args` struct and `run(self) -> anyhow::Result<()>`. Keep logic in pure functions with unit
+//!    tests.
+//! 2. Add a variant to `Command` and an arm to `Command::run`. The variant's comment is the help text.
+//! 3. Start programs with `command::run` (output shown) or `command::read` (output returned), whose errors name the command line.
+//! 4. Call `setup::ensure` if it needs tools. To run it in CI, add it to `STATIC` in `xtask/src/ci.rs`.
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "xtask prints to the terminal")]
 

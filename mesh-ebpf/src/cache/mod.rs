@@ -7,6 +7,25 @@
 //! ```
 //!
 //! Readers write nothing, and read the head before and after the rest.
+//!
+//! An entry of `FLOW_CACHE4` (8 MiB) or `FLOW_CACHE6` (7 MiB) has a flow's addresses and ports, the number of an action, and its
+//! operands. `FLOW_ACTIONS` (4 MiB) stores equal actions once. All remote backends of a service thus share one action, and a
+//! packet waits for memory once however many there are.
+//!
+//! All CPUs share the tables, and they are new with each start of the daemon. An entry is never evicted within the tick that made
+//! it. A flow that finds no room stays on the slow path (`CacheFull`).
+//!
+//! # Alternatives
+//!
+//! | Design | Why not |
+//! |---|---|
+//! | key and action in one 64-byte entry | With 100,000 flows a packet takes 1.4 times as long. |
+//! | 16-byte entries, with the operands in the action | With 12,800 backends a packet takes 1.5 times as long. |
+//! | reading both lines of a set at once, or choosing its entry without branches | Neither gains with 100,000 flows. |
+//! | an entry for every eight hits, or no entries at all | Short connections are no faster. |
+//! | one generation for all changes | Every change would send all flows through the slow path. |
+//! | a table per CPU | Conntrack could not remove the entries of other CPUs, and memory would grow with their number. |
+//! | ready tunnel headers in the action | They need two cache lines, and a changed next hop would invalidate flows. |
 #![expect(unsafe_code, reason = "sets are map elements that other CPUs write")]
 
 pub(crate) mod action_table;

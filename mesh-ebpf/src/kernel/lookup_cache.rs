@@ -1,6 +1,9 @@
 //! Per-CPU cache of hash map lookups, which cost about ten times as much as an array lookup.
 //!
 //! Entries are valid for one generation of the tables. While the daemon writes, `GENERATION` is odd and no entry is valid.
+//!
+//! So all writes to configuration maps must go through `Maps::write`. Invalidating by key would make the daemon write to memory
+//! that each CPU is reading, and arrays in place of the hash maps would cost their full capacity on an idle node.
 
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link};

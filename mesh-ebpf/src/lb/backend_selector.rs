@@ -1,5 +1,9 @@
 //! Stateful balancing: round robin, least connections and client affinity. The ingress node records each selection as a service
 //! entry in `FLOWS`, so that it survives changes of the slots. Another node that takes over the flow knows only the slot.
+//!
+//! - `least-connections` uses the power of two choices, so its cost is independent of the number of backends. Counts are per
+//!   node: shared counts would be stale and send all nodes to the same backend.
+//! - With `round-robin`, two CPUs may occasionally take the same turn.
 
 use mesh_common::addr::Mac;
 use mesh_common::counter::Counter;

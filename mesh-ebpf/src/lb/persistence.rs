@@ -1,6 +1,10 @@
 //! Keeps a TCP connection on the backend of its SYN when the slots change. The ingress node finds it by its original destination.
 //!
 //! A SYN writes one entry: the flow of a local backend, which also translates its replies, or else a service entry.
+//!
+//! A slot's current and previous backend are not enough alone: a rolling update changes a slot at least twice, and a longer
+//! history would add a hop per change. Slots that depend on a node's own history would make nodes disagree, and replicating
+//! entries would cost a message per flow.
 
 use mesh_common::counter::Counter;
 use mesh_common::endpoint::Endpoint;

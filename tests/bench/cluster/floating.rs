@@ -1,4 +1,7 @@
 //! What the clients of one address notice when its holder fails, reboots or is upgraded, beside keepalived with its defaults.
+//!
+//! There are two nodes with a replica each. *Loses power* takes the link down first, so nothing answers. A client connects every
+//! 30 ms, and the outage ends with the first of 20 answers in a row. keepalived is Debian's, with its defaults.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;

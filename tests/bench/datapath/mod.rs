@@ -1,4 +1,18 @@
-//! Time per packet of the eBPF programs, as a ratio to a reference balancer: the first table of docs/bench/README.md.
+//! Time per packet of the eBPF programs, as a ratio to a reference balancer: see docs/bench/README.md.
+//!
+//! # Method
+//!
+//! - The reference (`tests/bench-ebpf`) has Katran's steps and map types: a VIP hash map, an LRU map as large as mesh's
+//!   conntrack, a Maglev ring, a flood limit, per-CPU statistics and IP in IP.
+//! - `BPF_PROG_TEST_RUN` repeats a driver, which writes the 128-byte packet of the next flow and tail-calls the program. The time
+//!   of an empty program is subtracted. mesh and the reference alternate within a round.
+//! - Encapsulation and decapsulation at TC cannot be undone, so those two rows take one system call per packet.
+//! - A flow that is *seen seldom* has one packet after its SYN, in a system call of its own. Those rows are means.
+//! - Every packet must be counted as its row says, and return codes are checked: a drop is not a fast packet.
+//! - Katran gets the reference's LRU map as its connection table. The benchmark sets the flood counters of both programs before
+//!   each slice.
+//! - New flows meet full tables. A change adds or removes a task of the first service, through the daemon's own code.
+//! - Code and packet are in the CPU's caches, which flatters both programs.
 
 mod cases;
 pub(crate) mod driver;

@@ -2,6 +2,12 @@
 //! have it.
 //!
 //! All worlds of a wire exist at once, and take turns in each row of each round.
+//!
+//! - The loads are iperf3, a request and response of 64 bytes, and wrk against nginx with a connection per request. Small packets
+//!   are UDP in frames of 64 bytes, as fast as one CPU sends them. The flood has 20,000 SYNs a second from forged sources.
+//! - At a local published port mesh has an MSS of 1,410 and Swarm's mode host one of 1,460. The smaller lets a connection move to
+//!   another ingress node.
+//! - Clients run on one CPU and servers on another.
 
 mod flood;
 mod kernel_parts;

@@ -268,19 +268,23 @@ pub(super) fn page() -> String {
         let _ = writeln!(page, "- kept: {}", names(|fate| matches!(fate, FieldOutcome::Kept)));
         for (name, fate) in &members {
             if let FieldOutcome::Refused(text) = fate {
-                let _ = writeln!(page, "- refused: `{name}`: {}", text.replace('\n', " "));
+                let reason = text.split_once(" desc = ").map_or(text.as_str(), |(_, reason)| reason);
+                let _ = writeln!(page, "- refused: `{name}`: {}", reason.replace('\n', " "));
             }
         }
     }
-    page.push_str(
-        "\n## What the docker CLI reads\n\nMembers without which its output changes, as found before the real Swarm. Those that are not answered are \
-         zero, or of what a swarm in memory has none of: certificates, sandboxes, host ports, failures.\n\n| endpoint | answered | not answered |\n|---|---|---|\n",
-    );
-    for (endpoint, there, absent) in answered() {
-        let absent: Vec<_> = absent.iter().map(String::as_str).collect();
-        let _ = writeln!(page, "| `{endpoint}` | {there} | {} |", list(&absent));
-    }
     page
+}
+
+/// Members without which the docker CLI's output changes, as found before the real Swarm. Those that are not answered are zero, or of
+/// what a swarm in memory has none of: certificates, sandboxes, host ports, failures.
+#[test]
+fn the_members_that_the_docker_cli_reads_are_answered() {
+    let mut found = String::new();
+    for (endpoint, there, absent) in answered() {
+        let _ = writeln!(found, "{endpoint}: {there}, without [{}]", absent.join(", "));
+    }
+    assert_eq!(found, include_str!("answered.txt"));
 }
 
 #[test]

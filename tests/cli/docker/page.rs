@@ -47,29 +47,15 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ),
     ("/plugins", "engine; else none"),
     ("GET /metrics", "served: mesh's own, for Prometheus (metrics.md)"),
-    ("GET /mesh/audit", "served: this node's audit log, for meshctl audit"),
-    ("GET /mesh/flows, /mesh/explain, /mesh/names; POST /mesh/networks/{id}/labels", "served: mesh's own, for meshctl"),
-    ("GET /mesh/usage", "served: packets and flows by service and node, for meshctl top"),
-    (
-        "/mesh/blobs, /mesh/images, /mesh/stacks/{name}/revisions, /mesh/versions",
-        "served: pushed images and revisions, for meshctl image and stack",
-    ),
-    (
-        "GET /mesh/volumes, /mesh/node/volumes; DELETE /mesh/nodes/{id}/volumes/{name}",
-        "served: volumes by node, for meshctl volume",
-    ),
-    (
-        "GET /doctor, /health, /swarm/backup; POST /swarm/restore; POST, DELETE /mesh/drain; GET, POST, DELETE /mesh/addresses",
-        "served: mesh's own, for meshctl",
-    ),
+    ("/mesh/.., /doctor, /health, /swarm/backup, /swarm/restore", "served: mesh's own, for meshctl"),
     ("POST /auth", "engine; else served"),
     ("/build, /commit, /session, /grpc", "engine; else 404"),
 ];
 
 /// The page after these comparisons.
 pub(super) fn page(compared: &[String]) -> String {
-    let explained: Vec<_> = EXPLAINED.iter().filter(|(name, _)| compared.iter().any(|other| other == name)).collect();
-    let same = compared.len() - explained.len();
+    let explained = EXPLAINED.iter().filter(|(name, _)| compared.iter().any(|other| other == name));
+    let same = compared.len() - explained.count();
     let mut page = String::from(
         "# The Docker API\n\nWritten by the test `docker` of the layer cli; not edited by hand.\n\n\
          Versions 1.24 to 1.54. A path without a version gets 1.47.\n\n## Endpoints\n\n| endpoint | answer |\n|---|---|\n",
@@ -79,18 +65,9 @@ pub(super) fn page(compared: &[String]) -> String {
     }
     let _ = write!(
         page,
-        "\n## The docker CLI's output\n\ndocker 28.2.2 against the router and the store of a manager, with tasks that only are said to run; \
-         compared with recordings of the same commands before dockerd 20.10.24: output, errors and exit code, after ids, times and \
-         addresses are named. **{same} of {} commands are the same**; the others differ on purpose.\n\n| command | why it differs |\n|---|---|\n",
+        "\n## The docker CLI's output\n\nBeside recordings of dockerd 20.10.24, {same} of {} commands print the same against a manager with simulated tasks. \
+         `tests/cli/docker/known_differences.rs` explains the others.\n",
         compared.len()
     );
-    for (name, reason) in explained {
-        let _ = writeln!(page, "| {name} | {reason} |");
-    }
-    page.push_str("\nThe same:\n\n");
-    let names = compared.iter().filter(|name| !EXPLAINED.iter().any(|(other, _)| other == name));
-    for name in names {
-        let _ = writeln!(page, "- {name}");
-    }
     page + &super::fields::page()
 }

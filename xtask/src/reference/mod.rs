@@ -1,4 +1,4 @@
-//! Writes docs/reference from the lists of mesh-common, so that no page is kept by hand.
+//! Writes docs/reference and mesh-common/abi.lock from the lists of mesh-common, so that no page is kept by hand.
 //!
 //! It also holds the promise of [`mesh_common::ABI_VERSION`]: pinned maps of one version have one
 //! shape. A layout, list or limit that differs from the committed page while the version does not
@@ -14,8 +14,6 @@ use clap::Args;
 use contract::Contract;
 use std::fs;
 
-const FOLDER: &str = "docs/reference";
-
 /// Arguments of `cargo xtask gen`.
 #[derive(Args)]
 pub(crate) struct Gen {
@@ -24,9 +22,9 @@ pub(crate) struct Gen {
     pub(crate) check: bool,
 }
 
-/// A page of docs/reference.
+/// A generated file.
 struct Page {
-    name: &'static str,
+    path: &'static str,
     text: String,
 }
 
@@ -36,18 +34,17 @@ impl Gen {
         for page in &pages {
             refuse_a_silent_change(page)?;
         }
-        let folder = workspace::root().join(FOLDER);
-        let differs = |page: &&Page| fs::read_to_string(folder.join(page.name)).ok().as_ref() != Some(&page.text);
+        let root = workspace::root();
+        let differs = |page: &&Page| fs::read_to_string(root.join(page.path)).ok().as_ref() != Some(&page.text);
         let stale: Vec<_> = pages.iter().filter(differs).collect();
         if self.check && !stale.is_empty() {
-            let names: Vec<_> = stale.iter().map(|page| format!("{FOLDER}/{}", page.name)).collect();
+            let names: Vec<_> = stale.iter().map(|page| page.path).collect();
             bail!("out of date: {}; run `cargo xtask gen`", names.join(", "));
         }
-        fs::create_dir_all(&folder).with_context(|| format!("make {}", folder.display()))?;
         for page in &stale {
-            let path = folder.join(page.name);
+            let path = root.join(page.path);
             fs::write(&path, &page.text).with_context(|| format!("write {}", path.display()))?;
-            println!("gen: wrote {FOLDER}/{}", page.name);
+            println!("gen: wrote {}", page.path);
         }
         if stale.is_empty() {
             println!("gen: {} pages are up to date", pages.len());
@@ -65,9 +62,9 @@ fn refuse_a_silent_change(page: &Page) -> Result<()> {
     let breaks = now.breaks(&Contract::read(&text));
     if !breaks.is_empty() {
         bail!(
-            "{FOLDER}/{} changes what ABI version {} promised in commit {commit}:\n  {}\n\
+            "{} changes what ABI version {} promised in commit {commit}:\n  {}\n\
              pinned maps of that version have the old shape: raise ABI_VERSION in mesh-common/src/lib.rs",
-            page.name,
+            page.path,
             now.version.unwrap_or(0),
             breaks.join("\n  ")
         );
@@ -77,8 +74,8 @@ fn refuse_a_silent_change(page: &Page) -> Result<()> {
 
 /// The last committed text of the page that is not its text now, with its commit.
 fn last_other_version(page: &Page) -> Result<Option<(String, String)>> {
-    let path = format!("{FOLDER}/{}", page.name);
-    let log = ["log", "--max-count=10", "--format=%h", "--", &path];
+    let path = page.path;
+    let log = ["log", "--max-count=10", "--format=%h", "--", path];
     // A repository without a commit yet, or a copy without git, has no version to keep to.
     let Ok(commits) = command::read(command::program("git").args(log)) else {
         println!("gen: no git history here, so layouts are not compared with an earlier commit");

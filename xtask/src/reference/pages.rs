@@ -1,12 +1,11 @@
-//! The pages of docs/reference, made from the lists of mesh-common.
+//! The pages of docs/reference and the lock file of the ABI, made from the lists of mesh-common.
 
 use super::Page;
 use super::contract::{TYPE_HEADING, VERSION_LINE};
-use super::source_docs::{SourceDocs, StructDocs};
+use super::source_docs::SourceDocs;
 use crate::workspace;
 use anyhow::{Context as _, Result, bail};
 use mesh_common::ABI_VERSION;
-use mesh_common::abi::Layout;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::layouts::{LAYOUTS, LIMITS};
@@ -17,9 +16,10 @@ use std::fs;
 pub(super) fn all() -> Result<Vec<Page>> {
     let reasons = DropReason::ALL.iter().map(|reason| (*reason as u32, reason.name(), reason.describe()));
     let counters = Counter::ALL.iter().map(|counter| (*counter as u32, counter.name(), counter.describe()));
+    let sources = source_docs()?;
     Ok(vec![
         Page {
-            name: "drop-reasons.md",
+            path: "docs/reference/drop-reasons.md",
             text: numbered(
                 "Drop reasons",
                 "Every packet that mesh drops has one of these reasons, counted by number in the per-CPU array `DROPS`.",
@@ -27,10 +27,11 @@ pub(super) fn all() -> Result<Vec<Page>> {
             ),
         },
         Page {
-            name: "counters.md",
+            path: "docs/reference/counters.md",
             text: numbered("Counters", "What the programs count, by number in the per-CPU array `COUNTERS`.", counters),
         },
-        Page { name: "maps-abi.md", text: maps_abi(&source_docs()?)? },
+        Page { path: "docs/reference/maps.md", text: limits(&sources)? },
+        Page { path: "mesh-common/abi.lock", text: layouts(&sources)? },
     ])
 }
 
@@ -50,13 +51,12 @@ fn numbered<'a>(title: &str, story: &str, rows: impl Iterator<Item = (u32, &'a s
     page
 }
 
-fn maps_abi(sources: &[Source]) -> Result<String> {
+fn limits(sources: &[Source]) -> Result<String> {
     let mut page = head(
-        "Layout of maps",
-        "The types that lie in BPF maps, byte by byte, and how many of each there may be. Pinned maps carry the version in \
-         their path, so that an upgrade never reads bytes of another shape.",
+        "Capacities of maps",
+        "`cargo doc -p mesh-common --open` describes the fields that `meshctl maps dump` shows.",
     );
-    page.push_str("\n## Limits\n\n| limit | value | what is counted |\n|---|---:|---|\n");
+    page.push_str("\n| limit | value | what is counted |\n|---|---:|---|\n");
     let constants =
         || sources.iter().filter(|source| source.name == "limits").flat_map(|source| &source.docs.constants);
     for limit in LIMITS {
@@ -68,37 +68,25 @@ fn maps_abi(sources: &[Source]) -> Result<String> {
     if let Some((name, _)) = constants().find(|(name, _)| !LIMITS.iter().any(|limit| limit.name == name)) {
         bail!("mesh-common/src/limits.rs declares {name}, which layouts::LIMITS does not name");
     }
-    page.push_str("\n## Types\n");
-    for layout in LAYOUTS {
-        page.push_str(&one_type(layout, sources)?);
-    }
-    none_is_missing(sources)?;
     Ok(page)
 }
 
-fn one_type(layout: &Layout, sources: &[Source]) -> Result<String> {
-    let docs = sources.iter().find_map(|source| source.docs.structs.get(layout.name));
-    let docs = docs.with_context(|| format!("no source of mesh-common declares type {}", layout.name))?;
-    let mut text = format!("\n{TYPE_HEADING}`{}` ({} bytes)\n\n{}\n\n", layout.name, layout.size, docs.text);
-    text.push_str("| offset | size | field | type | meaning |\n|---:|---:|---|---|---|\n");
-    for (index, field) in layout.fields.iter().enumerate() {
-        let words = field_docs(docs, index, field.name)
-            .with_context(|| format!("field {} of {} is not found in its source", field.name, layout.name))?;
-        let (at, size, name) = (field.offset, field.size, field.name);
-        writeln!(text, "| {at} | {size} | `{name}` | `{}` | {} |", words.0, in_cell(words.1))?;
+fn layouts(sources: &[Source]) -> Result<String> {
+    none_is_missing(sources)?;
+    let mut text = head("Layout of maps", "Offset, size and name of each field.");
+    for layout in LAYOUTS {
+        writeln!(text, "\n{TYPE_HEADING}{} ({} bytes)", layout.name, layout.size)?;
+        for field in layout.fields {
+            writeln!(text, "| {} | {} | {} |", field.offset, field.size, field.name)?;
+        }
     }
     Ok(text)
-}
-
-/// A field's type and doc comment, if the source declares it at this position.
-fn field_docs<'a>(docs: &'a StructDocs, index: usize, name: &str) -> Option<(&'a str, &'a str)> {
-    docs.fields.get(index).filter(|field| field.name == name).map(|field| (field.ty.as_str(), field.text.as_str()))
 }
 
 /// Fails if a source with [`shared!`](mesh_common::shared) types has one that is not in the list.
 fn none_is_missing(sources: &[Source]) -> Result<()> {
     for source in sources.iter().filter(|source| source.shares_types) {
-        if let Some(name) = source.docs.structs.keys().find(|name| !LAYOUTS.iter().any(|layout| layout.name == *name)) {
+        if let Some(name) = source.docs.structs.iter().find(|name| !LAYOUTS.iter().any(|layout| layout.name == *name)) {
             bail!("mesh-common/src/{}.rs shares type {name}, which layouts::LAYOUTS does not name", source.name);
         }
     }
@@ -140,13 +128,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_shared_type_and_limit_is_on_the_page() {
-        let page = all().unwrap().pop().unwrap();
+    fn every_shared_type_and_limit_is_recorded() {
+        let sources = source_docs().unwrap();
+        let (lock, page) = (layouts(&sources).unwrap(), limits(&sources).unwrap());
         for layout in LAYOUTS {
-            assert!(page.text.contains(&format!("### `{}` ({} bytes)", layout.name, layout.size)), "{}", layout.name);
+            assert!(lock.contains(&format!("### {} ({} bytes)", layout.name, layout.size)), "{}", layout.name);
         }
         for limit in LIMITS {
-            assert!(page.text.contains(&format!("| `{}` | {} |", limit.name, limit.value)), "{}", limit.name);
+            assert!(page.contains(&format!("| `{}` | {} |", limit.name, limit.value)), "{}", limit.name);
         }
     }
 
@@ -159,9 +148,9 @@ mod tests {
     }
 
     #[test]
-    fn a_moved_field_is_seen_through_the_page() {
+    fn a_moved_field_is_seen_through_the_lock_file() {
         let sources = source_docs().unwrap();
-        let page = maps_abi(&sources).unwrap();
+        let page = layouts(&sources).unwrap();
         let moved = page.replacen("| 16 | 2 |", "| 18 | 2 |", 1);
         assert_ne!(page, moved);
         assert_eq!(Contract::read(&moved).breaks(&Contract::read(&page)), ["type NodeConfig has another layout"]);

@@ -1,7 +1,16 @@
 //! Runs the tests, layer by layer, and checks that they leave the machine as they found it.
 //!
-//! The test runner is `cargo test` (CONTRIBUTING.md, "Test runner"). Its own summary lines are
+//! The test runner is `cargo test`. Its own summary lines are
 //! the last thing printed.
+//!
+//! nextest takes minutes to compile on a fresh machine and runs no doctests. Instead:
+//!
+//! - Tests enter namespaces per thread. They must not change the working directory, environment or signal handlers. An abort ends
+//!   all tests of that binary.
+//! - Every wait has a deadline. xtask kills a command's process group after a timeout.
+//! - xtask reaps orphans and compares namespaces, links, BPF objects, pins, mounts, firewall tables and processes before and
+//!   after each privileged layer. A leftover fails the layer.
+//! - In CI, a layer that has tests but runs none fails.
 
 mod boot;
 mod failures;

@@ -1,4 +1,4 @@
-//! `cargo xtask test mutants`: shows that the simulation of managers can fail. Each rule of docs/design/managers.md is taken out
+//! `cargo xtask test mutants`: shows that the simulation of managers can fail. Each rule of `node::manager::roles` is taken out
 //! of a copy of the sources in `target/mutants`, and the simulation must name that rule.
 
 use std::fs;

@@ -4,6 +4,17 @@
 //! (`worker`, `task`) and derives the data path's state (`desired`). All of this continues without managers, by
 //! gossip (`peers`, `floating`). After a
 //! restart the agent adopts the running containers and the data path.
+//!
+//! # Sessions
+//!
+//! Each agent keeps one stream to the leader. Assignments flow down in versioned batches, and statuses flow up. Versions start
+//! from the leader's term, so that acknowledgements of different leaders cannot be confused. Reconnecting restarts no task.
+//!
+//! - Tasks are announced as soon as they are assigned, and while their node is down, so that their own connections get replies.
+//!   They are neither balanced nor in DNS then.
+//! - A node programs its own data path before it reports a task as running.
+//! - A node fetches only the secrets and configs of its own tasks, and keeps them in memory. It saves the other assignments in
+//!   `assignments.json`.
 
 mod address_status;
 mod adoption;

@@ -1,4 +1,16 @@
 //! Which cached actions a change of the maps invalidates. See docs/design/flow-cache.md.
+//!
+//! | Event | Effect |
+//! |---|---|
+//! | an entry expires | The next packet refreshes conntrack. |
+//! | a task, link, service, network or route changes | The daemon raises its version, and the actions derived from it fail. |
+//! | a Maglev slot gets another backend | The UDP flows of that slot are decided again. |
+//! | an ACL, a ban, a local address or the node's settings change | All versions are raised. |
+//! | the route or MTU to a node changes | Nothing: `NODES` is read for each packet. |
+//! | conntrack replaces or removes a flow, or a new flow has its tuple | Its entries are removed. |
+//!
+//! `tests/datapath/flow_cache.rs` compares a node with the cache and one without under random traffic. `MESH_CACHE_SEEDS=400`
+//! lengthens it.
 
 use std::collections::BTreeSet;
 

@@ -5,6 +5,15 @@
 //! packets flow while no daemon runs, and the next one adopts what it finds.
 //!
 //! It knows nothing of Raft, tasks or Docker.
+//!
+//! | Event | What the daemon does |
+//! |---|---|
+//! | first start | pins and fills maps, and attaches TC and then XDP |
+//! | every 0.5 s | rereads facts if netlink reported a change; renders, plans and applies |
+//! | missing veth or next hop | reports it once as `waiting`, and retries |
+//! | exit | leaves maps and programs in place |
+//! | restart | adopts pinned maps, applies the difference, and replaces each program atomically |
+//! | other ABI version | shares `FLOWS` with the old programs, and copies the other maps by BTF field name |
 
 pub mod attach;
 pub mod clsact;

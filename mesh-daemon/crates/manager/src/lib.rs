@@ -11,6 +11,10 @@
 //! [`dispatcher`] sends the result to the nodes. [`autoscaler`] sets the counts of services by the load that nodes report to it.
 //!
 //! A new leader starts with a full pass, which completes its predecessor's unfinished work.
+//!
+//! It decides as the old one would have, because restarts, failures and homes are stored with the tasks and services
+//! (`model::history`). Only the timeouts for silent nodes, the autoscaler's samples and the allocator's search position start
+//! anew.
 
 pub mod action;
 pub mod allocator;

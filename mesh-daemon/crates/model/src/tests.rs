@@ -151,7 +151,7 @@ fn members_that_are_missing_get_their_defaults() {
     assert_eq!(task, TaskSpec::default());
 }
 
-/// docs/design/swarm-compatibility.md: these numbers are Swarm's.
+/// These numbers are Swarm's.
 #[test]
 fn defaults_are_those_of_swarm() {
     let update = UpdateConfig::default();

@@ -3,6 +3,13 @@
 //! [`Runtime`] has three implementations: [`oci`] drives an OCI runtime's command line, [`docker`] delegates to a Docker
 //! Engine, and [`fake`] simulates. Containers outlive the daemon, which finds them again with [`Runtime::list`]. This module
 //! knows nothing of services, networks or the cluster: callers pass fully resolved containers.
+//!
+//! # Adding a runtime
+//!
+//! 1. Implement `Runtime` under `mesh-daemon/crates/runtime/src`. Return `RuntimeError::Unsupported` for missing features.
+//! 2. In `tests/netns/runtime`, build a `Testbed` and run `lifecycle::ALL`. If it runs real processes, add `lifecycle::CHECKED`
+//!    and `process::ALL`.
+//! 3. Add it to `node::startup::runtime`.
 
 mod anonymous_volumes;
 mod api_socket;

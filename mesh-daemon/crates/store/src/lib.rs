@@ -10,6 +10,9 @@
 //!
 //! Transaction size ([`MAX_CHANGES`], [`MAX_BYTES`]), retries ([`MAX_TRIES`]) and the lag of a watch
 //! ([`WATCH_BATCHES`]) are bounded.
+//!
+//! A user's request is retried unchanged across a leader change, and the version checks make it apply once. Versions count
+//! transactions, not log entries, so they continue after a recovery.
 
 mod change;
 mod error;

@@ -3,6 +3,59 @@
 //! A promoted node first receives a Raft id in its session, obtains a manager certificate and opens its log. It
 //! replicates as a learner and becomes a voter once it has caught up. An earlier vote could deadlock the swarm: writes
 //! might need the new voter, whose certificate needs a write. Demotion takes the same steps in reverse.
+//!
+//! The operator sets `spec.role`. The leader and the node (by its plan) then take the steps below. Each is recorded in the store
+//! or the Raft configuration, so a new leader can continue. It first completes any joint configuration left by its predecessor.
+//!
+//! | State | Actor | Condition | Action |
+//! |---|---|---|---|
+//! | worker | leader | the role is manager, and the node has reported its address | assign a new Raft ID |
+//! | ID assigned | node | its session delivers the ID | get a manager certificate (a write), create an empty log, listen |
+//! | listening | leader | it answers a ping | add it as learner |
+//! | learner | leader | rule 1 | make it a voter by joint consensus |
+//! | voter | leader | the role is worker, and rule 5 | transfer leadership if needed; remove vote, learner and ID |
+//! | removed | node | its session says worker, without an ID | delete log and backups, get a worker certificate |
+//!
+//! A node that receives a higher ID than its log has was demoted and promoted while offline, and starts with an empty log.
+//!
+//! # Rules
+//!
+//! Raft keeps the log consistent through any membership change. These rules also keep the swarm writable and its tasks running.
+//! `node::simulation` checks them.
+//!
+//! **1. A learner becomes a voter only after it has caught up and just answered a ping.** Caught up means that it has all entries
+//! from before the request. Commits may need it as soon as the new configuration is appended. The ping uses mutual TLS, which
+//! proves that its certificate is already committed. A node with a blocked port never counts towards a quorum, and can be demoted
+//! or removed at any time.
+//!
+//! **2. Only missed heartbeats in the current term count.** Agents talk only to the leader, so each timeout starts with the
+//! leadership and excludes time in which the leader was stalled. Before marking a node down, the leader has a quorum confirm it
+//! within one second. An isolated leader hears no agent, and Raft could commit its verdict after the partition heals.
+//!
+//! - A leader whose port is blocked keeps its quorum, because it dials its followers, but has no sessions except its own. It
+//!   marks nodes that are alive in gossip as `Disconnected`, and transfers leadership after 7 s if the others form a quorum.
+//! - A leader without a quorum for 4 s, from a partition or a hung disk, closes its sessions so that agents find its successor in
+//!   time.
+//!
+//! **3. A manager accepts the log from any holder of a manager certificate, unless its own records are known to be newer.** While
+//! it catches up, its records may show the leader as a worker or not at all. Trusting them would block the entries that correct
+//! them. The first matching row applies:
+//!
+//! | Caller | Accepted as manager |
+//! |---|---|
+//! | recorded as removed | no: node IDs are never reused |
+//! | named as manager in this node's session | yes: sessions are ahead of the log |
+//! | any, while there are no records | only if no session has named a manager, so that a removed manager cannot capture a new one |
+//! | not recorded, or with a certificate that expires later than the recorded one | yes: certificates are recorded before they are issued |
+//! | any other | as recorded |
+//!
+//! **4. After a write with an unknown outcome, controllers wait for a no-op transaction of the same term.** A leader's proposals
+//! are ordered, so the write is applied before the no-op or never. Controller transactions are also fenced by term. Every plan
+//! therefore sees all earlier plans, and no slot is filled twice.
+//!
+//! **5. A voter is removed only if a majority of the remaining voters responds.** The API checks before accepting the demotion,
+//! and the leader again before changing the configuration. Each voter must sync a write within 4 s, which excludes full and hung
+//! disks. A command thus cannot destroy the quorum, though a later failure can.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! The local manager, and the steps of a [plan](crate::node::membership::plan) that concern it. `manager::roles` is the leader's
-//! side of a role change; docs/design/managers.md has the rules of both.
+//! side of a role change, and has the rules of both.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

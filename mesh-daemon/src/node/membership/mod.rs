@@ -2,6 +2,9 @@
 //!
 //! A command stores an [`intent::Intent`] before it changes anything. [`plan::plan`] derives the remaining steps from that and
 //! from what exists, so the daemon does the same after a crash as it would have done without. ARCHITECTURE.md has the diagram.
+//!
+//! Each step must be atomic, and harmless if it is repeated. A new change needs a case in `tests.rs`, which cuts the plan after
+//! every step.
 
 pub(crate) mod files;
 pub(crate) mod intent;

@@ -1,4 +1,4 @@
-//! Invariants during and after a fault, numbered as in docs/design/managers.md.
+//! Invariants during and after a fault, numbered as in `node::manager::roles`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

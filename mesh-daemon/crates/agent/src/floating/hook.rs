@@ -1,4 +1,7 @@
 //! Runs the program that leads a cloud's traffic to the holder of an address (`meshd node --address-hook`).
+//!
+//! A run is killed, with its children, after 30 s or when the daemon ends. Failed runs are repeated after 1, 2, 4 and up to 60 s.
+//! After three failures another node takes over, if one can, and for two minutes this one is the last choice.
 
 use std::io;
 use std::net::IpAddr;

@@ -1,4 +1,7 @@
 //! Whether this node's ports in host mode answer. They lead to the holder's own tasks, so the address follows those.
+//!
+//! A handover to a host that has just become active waits up to 20 s for its task. A node on which such a task crashes three
+//! times in two minutes counts as without it, until an update.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;

@@ -1,6 +1,13 @@
 //! Floating addresses: follows the offers of all eligible nodes, and holds the addresses that this node wins.
 //!
 //! Two holders do no harm on a link, because every eligible node serves the address. So each node decides by itself, without a quorum.
+//!
+//! If a node lacks the tasks of some published ports and sees no majority, or has just returned, it first asks for the address,
+//! which takes 0.3 s, and leaves it to a machine that still answers. One that hears no other node takes and announces an address
+//! only if its gateway answers, or if it has none. So a node that can send but not receive on its gateway's link draws no
+//! clients. On another link it does, for a few seconds.
+//!
+//! A holder that lacks a service waits up to 15 s for the other side's tasks before it announces the address after a partition.
 
 mod election;
 mod holder;

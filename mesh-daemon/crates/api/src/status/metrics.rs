@@ -171,7 +171,7 @@ const METRICS: &[Metric] = &[
          answered, forwarded, failed (upstream), refused (over a limit), malformed",
         |values| values.packets.dns_queries.iter().map(|(outcome, count)| (vec![*outcome], *count)).collect(),
     ),
-    gauge("mesh_map_entries", &["map"], "Entries in use in an eBPF map (maps-abi.md)", |values| {
+    gauge("mesh_map_entries", &["map"], "Entries in use in an eBPF map (maps.md)", |values| {
         values.packets.map_usage.iter().map(|(map, used, _)| (vec![*map], *used as u64)).collect()
     }),
     gauge("mesh_map_limit", &["map"], "Maximum number of entries in an eBPF map", |values| {

@@ -2,6 +2,9 @@
 //!
 //! Both files have mode 0600, are replaced atomically and end with a checksum. A damaged file is reported and left
 //! untouched, never regenerated.
+//!
+//! `node.pem` holds the certificate and all keys, because two files cannot be replaced together. With autolock, the unlock key
+//! encrypts them. Changing it rotates the data key, and encrypts the Raft file anew in one transaction.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

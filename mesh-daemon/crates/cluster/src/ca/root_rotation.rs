@@ -2,9 +2,15 @@
 //!
 //! Pure: the caller reads [`RootCa`] from the store and writes the result back.
 //!
-//! In a rotation, the old root cross-signs the new one. The new root then signs all certificates, which carry the
-//! cross-signed intermediate and so verify against either root. Once every node has renewed, the old root is dropped
-//! and new join tokens are generated.
+//! A rotation has these steps:
+//!
+//! 1. The transaction that requests the rotation also starts it. The docker CLI checks right after its request, and would take a
+//!    later start for completion.
+//! 2. The old root cross-signs the new one. Both are trusted, and new certificates come from the new root.
+//! 3. Sessions tell the nodes to renew. Each node confirms its new certificate itself, since the manager's answer may be lost.
+//! 4. When all unexpired nodes have confirmed, the leader removes the old root and issues new join tokens. It waits for absent
+//!    nodes, because they could never learn the new root afterwards.
+//! 5. Connections that depend on the old root close within a second, and reconnect.
 
 use std::time::{Duration, SystemTime};
 

@@ -20,6 +20,12 @@
 //!
 //! A simulation drives a [`Detector`] itself: [`Detector::receive`], [`Detector::tick`] at
 //! [`Detector::deadline`], then [`Detector::transmits`].
+//!
+//! Each node also broadcasts a report of what cannot wait for a manager: whether it is draining, which of its tasks have stopped,
+//! and its state of each floating address. A report replaces the previous one, and never expires. A node that was dead gets
+//! connections again once it has sent a new report.
+//!
+//! A node saves its keys and its peers. If it restarts without a manager, it probes the silent peers before it changes its maps.
 
 mod awareness;
 mod broadcasts;

@@ -25,6 +25,17 @@
 //!
 //! [`backup`] saves one manager's state. [`RecoveredState`] starts a new cluster from a backup, or from the log of a
 //! surviving manager.
+//!
+//! Recovery starts from objects, so it needs neither a stopped daemon nor the same file layout. It replaces the log by a snapshot
+//! with a single member and a new epoch, and managers of the old epoch are refused.
+//!
+//! # Pitfalls
+//!
+//! - `enable_leader_restore` must stay off. The commit index is not synced, so a restored leader could miss an acknowledged write
+//!   in a linearizable read.
+//! - `Status::leads` is not a lease. An isolated leader still reports it, while its writes and `fresh_view` fail.
+//! - A lost response leaves a write's outcome unknown. The Raft layer reports `Interrupted` and does not retry.
+//! - A follower may lag, so a closure that fails there is rerun on a fresh view.
 
 mod election;
 mod encoding;

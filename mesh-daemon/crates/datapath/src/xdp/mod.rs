@@ -1,5 +1,14 @@
 //! Chooses the hook of each interface by which clients or tunnels arrive. TC is attached to all of them; XDP runs in front of it
 //! where that pays. Generic XDP is never used: it costs more than it saves.
+//!
+//! Even with `on`, an interface has TC alone if:
+//!
+//! - its driver refuses XDP or cannot redirect;
+//! - the kernel is older than 5.18, or older than 6.3 with an MTU above 1500;
+//! - it is a layer-3 device, or its card strips VLAN tags;
+//! - it is a bond or has other members, and is not the only data path interface;
+//! - a node is reached through anything but a data path interface with XDP;
+//! - it is a public card, and the data path interface is a bond or takes no XDP frames from other cards.
 
 mod plan;
 mod record;

@@ -3,6 +3,9 @@
 //! Blobs are content-addressed, and stored only when complete and verified. References point to manifests, manifests to
 //! configurations and layers. Each layer is unpacked once into its own directory, for overlayfs to stack. Never runs
 //! anything.
+//!
+//! The registry client and the tar reader are mesh's own, because oci-client and the `tar` crate buffer manifests, tokens and
+//! headers of any size.
 
 mod archive;
 mod blob_source;
