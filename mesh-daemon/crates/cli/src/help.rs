@@ -1,6 +1,7 @@
 //! Gives the derived command tree the docker CLI's aliases and option order, and words shared options per command.
 
-use clap::{Arg, Command};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command};
 
 use super::payload;
 use super::service::update_flags;
@@ -46,6 +47,21 @@ fn sort_options(command: Command) -> Command {
     })
 }
 
+/// The options that follow the image of `service create`. The docker CLI gives those to the program, but scripts rely on meshctl's reading.
+pub(super) fn options_after_image<'a>(command: &'a Command, matches: &ArgMatches) -> Vec<&'a str> {
+    let create = ["service", "create"].iter().try_fold((command, matches), |(command, matches), name| {
+        command.find_subcommand(name).zip(matches.subcommand_matches(name))
+    });
+    let Some((command, matches)) = create else { return Vec::new() };
+    let is_late = |option: &&Arg| {
+        let id = option.get_id().as_str();
+        !option.is_global_set()
+            && matches.value_source(id) == Some(ValueSource::CommandLine)
+            && matches.indices_of(id).and_then(Iterator::max) > matches.index_of("image")
+    };
+    command.get_arguments().filter(is_late).filter_map(Arg::get_long).collect()
+}
+
 #[cfg(test)]
 mod tests {
     fn command() -> clap::Command {
@@ -71,6 +87,22 @@ mod tests {
         ] {
             let help = parse(&format!("{line} --help")).unwrap_err();
             assert!(help.contains(shown) && !help.contains(absent), "{help}");
+        }
+    }
+
+    #[test]
+    fn options_after_the_image_are_found() {
+        for (line, expected) in [
+            ("service create redis -p 6379 ping", &["publish"][..]),
+            ("service create -e A redis -e B", &["env"]),
+            ("service create redis -q", &["quiet"]),
+            ("-H unix:///a service create -d -p 80 redis cli -p 6379", &[]),
+            ("service create redis -- -p 6379", &[]),
+            ("service update web --force", &[]),
+        ] {
+            let mut command = command();
+            let matches = command.try_get_matches_from_mut(format!("meshctl {line}").split(' ')).unwrap();
+            assert_eq!(super::options_after_image(&command, &matches), expected, "{line}");
         }
     }
 

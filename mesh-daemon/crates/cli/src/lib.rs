@@ -196,7 +196,14 @@ pub fn exit(program: &str, result: Result<()>) -> ExitCode {
 /// # Errors
 /// The command fails.
 pub fn main<D: Diagnostics>() -> Result<()> {
-    let args = Args::<D>::from_arg_matches(&command::<D>().get_matches())?;
+    let mut command = command::<D>();
+    let matches = command.get_matches_mut();
+    for option in help::options_after_image(&command, &matches) {
+        columns::warn(&format!(
+            "WARNING: --{option} after the image is read as an option of meshctl: put `--` before the arguments of the program"
+        ));
+    }
+    let args = Args::<D>::from_arg_matches(&matches)?;
     let host = client::select(args.host, args.context);
     let client = || Client::new(&host);
     match args.command {
@@ -226,7 +233,7 @@ pub fn main<D: Diagnostics>() -> Result<()> {
         Command::Diagnostics(command) => command.run(&host),
         Command::System(dial_stdio::Command::DialStdio) => dial_stdio::run(&host),
         Command::Completion { shell } => {
-            man_pages::complete(command::<D>(), shell);
+            man_pages::complete(self::command::<D>(), shell);
             Ok(())
         }
     }

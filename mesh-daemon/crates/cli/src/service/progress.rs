@@ -66,6 +66,9 @@ pub(crate) fn wait(client: &Client, id: &str, quiet: bool) -> Result<()> {
             let done =
                 since.elapsed() >= monitor || update.state == "completed" || update.state == "rollback_completed";
             if done {
+                if update.state == "rollback_completed" {
+                    screen.print_line(&format!("rollback: {}", update.message))?;
+                }
                 return screen.end(&format!("verify: Service {} converged", service.spec.name));
             }
             let left = (monitor - since.elapsed()).as_secs() + 1;

@@ -112,7 +112,9 @@ pub(super) fn decide(service: &Service, tasks: &[Task], baseline: u64) -> Readin
     let error = errors.max_by_key(|task| (is_failed && is_failure(task), task.version.index));
     let error = error.map(|task| task.status.err.clone());
     if is_failed {
-        return Readiness::Failed(error.unwrap_or_else(|| "a task has stopped".to_owned()));
+        let has_exited = open.iter().copied().flatten().any(|task| is_failure(task) && task.status.state == "complete");
+        let end = if has_exited { "its program has exited with 0" } else { "a task has stopped" };
+        return Readiness::Failed(error.unwrap_or_else(|| end.to_owned()));
     }
     Readiness::Pending(error.unwrap_or_default())
 }
@@ -137,6 +139,7 @@ fn a_job_is_ready_when_complete_and_a_service_when_all_tasks_run() {
         ("Replicated", "paused", "ready ready 1 9", "Failed"),
         ("Replicated", "", "failed shutdown 1 2", "Pending"),
         ("Replicated", "", "failed shutdown 1 9", "Failed"),
+        ("Replicated", "", "complete shutdown 1 9", "Failed(\"its program has exited with 0"),
         ("Replicated", "updating", "rejected shutdown 1 9", "Pending"),
         ("Replicated", "", "failed shutdown 1 6,failed shutdown 1 7,failed running 1 8", "Failed"),
     ] {

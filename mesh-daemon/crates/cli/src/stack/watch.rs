@@ -141,8 +141,9 @@ fn status(service: &Service, tasks: &[Task], found: &Readiness) -> String {
     let mode = &service.spec.mode;
     let wanted =
         mode.replicated.as_ref().map(|it| it.replicas).or(mode.replicated_job.as_ref().map(|it| it.total_completions));
-    let counts =
-        format!("{done} out of {} tasks {state}", wanted.map_or(live().count() as u64, |wanted| wanted.unwrap_or(1)));
+    // A global update creates its tasks one by one, so they tell no total.
+    let total = wanted.map(|wanted| format!(" out of {}", wanted.unwrap_or(1))).unwrap_or_default();
+    let counts = format!("{done}{total} tasks {state}");
     match found {
         Readiness::Pending(error) if !error.is_empty() => format!("{counts}: {}", error.trim_end()),
         Readiness::Pending(_) | Readiness::Ready | Readiness::Failed(_) => counts,
