@@ -224,7 +224,7 @@ impl<'a> Search<'a> {
         let lost = known.filter(|home| self.is_gone(home) && self.idle_copy(known).is_none());
         let silent = self.silent().find(|node| self.is_eligible(node));
         let (Some(home), Some(node), Some(volume)) = (lost, silent, self.own.first()) else { return Ok(()) };
-        Err(UncertainData::Gone { volume: volume.clone(), home: home.hostname.clone(), silent: node.name().to_owned() })
+        Err(UncertainData::Gone { volume: volume.clone(), home: self.name_of(home), silent: node.name().to_owned() })
     }
 
     /// A slot that waits leaves its home only if the constraints say so.
@@ -234,11 +234,7 @@ impl<'a> Search<'a> {
             return Ok(());
         };
         let (Some(other), Some(volume)) = (self.idle_copy(known), self.own.first()) else { return Ok(()) };
-        Err(UncertainData::Copied {
-            volume: volume.clone(),
-            home: home.hostname.clone(),
-            other: other.name().to_owned(),
-        })
+        Err(UncertainData::Copied { volume: volume.clone(), home: self.name_of(home), other: other.name().to_owned() })
     }
 
     /// A slot that waits does not start empty beside data that no other service has.
@@ -283,6 +279,11 @@ impl<'a> Search<'a> {
         nodes.filter(|node: &&Node| self.service.spec.waits() && !self.found.contains_key(&node.id))
     }
 
+    /// The present name of a home. After a restore, another host may have taken its place.
+    fn name_of(&self, home: &Home) -> String {
+        self.view.nodes().get(home.node).map_or(home.hostname.as_str(), |node| node.name()).to_owned()
+    }
+
     fn is_eligible(&self, node: &Node) -> bool {
         node_matches(node, &self.service.spec.task.placement.constraints)
     }
@@ -293,7 +294,7 @@ impl<'a> Search<'a> {
         let has_directories = self.service.spec.data_directories().next().is_some();
         match known {
             Some(home) if self.is_gone(home) => {
-                let gone = |what: &str| Some(format!("its data was not on node {}: {what}", home.hostname));
+                let gone = |what: &str| Some(format!("its data was not on node {}: {what}", self.name_of(home)));
                 let Some(node) = self.idle_copy(known).filter(|_| !has_directories) else {
                     // The node sees what an existing service has lost, and the data may be back by then.
                     let is_new = self.view.services().get(self.service.id).is_none();

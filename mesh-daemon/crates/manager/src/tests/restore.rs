@@ -346,6 +346,8 @@ fn a_slot_starts_empty_on_the_new_host_of_a_restore_only_when_told_to() {
     world.end(world.running()[0].id, TaskState::Failed);
     let refusal = try_update(&mut world, &[], force).unwrap_err().to_string();
     assert!(refusal.contains("is not on node fresh, where the restored backup expects it"), "{refusal}");
+    let refusal = try_update(&mut world, &[(2, "SELF.1.a", 1)], force).unwrap_err().to_string();
+    assert!(refusal.contains("gone on node fresh, where its data was"), "{refusal}");
     update(&mut world, &[(3, "empty", 1)], force);
     assert_eq!(place(&world).0, 3);
     assert_eq!(world.store.view().services().get(SERVICE).unwrap().homes[&1].hostname, "fresh");
