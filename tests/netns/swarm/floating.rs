@@ -50,6 +50,12 @@ fn until_answers(nodes: &Nodes, address: IpAddr) {
     nodes.until(&format!("{address} answers"), |_| (0..20).try_for_each(answers).map(|()| true)).unwrap();
 }
 
+fn block_control_plane(nodes: &Nodes) {
+    let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
+    let rule = "add rule bridge cut frames meta l4proto { tcp, udp } th dport { 2377, 7946 } drop";
+    nodes.bed.wire.run(["nft", &format!("{chain}; {rule}")]).unwrap();
+}
+
 fn talk(mut stream: &TcpStream) -> anyhow::Result<String> {
     stream.set_read_timeout(Some(Duration::from_secs(20)))?;
     stream.write_all(b"hello\n")?;
@@ -307,9 +313,7 @@ fn a_node_that_boots_cut_off_and_lacks_a_service_takes_the_address_only_from_a_d
     agree(&nodes, 0);
     nodes.move_address(FLOATING, 0).unwrap();
     nodes.nodes[1].power_off(&nodes.bed).unwrap();
-    let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
-    let rule = "add rule bridge cut frames meta l4proto { tcp, udp } th dport { 2377, 7946 } drop";
-    nodes.bed.wire.run(["nft", &format!("{chain}; {rule}")]).unwrap();
+    block_control_plane(&nodes);
     nodes.nodes[1].plug(&nodes.bed).unwrap();
     nodes.nodes[1].start().unwrap();
     until_answers(&nodes, nodes.nodes[1].host.ip4.into());
@@ -318,6 +322,25 @@ fn a_node_that_boots_cut_off_and_lacks_a_service_takes_the_address_only_from_a_d
     assert_eq!(nodes.having(FLOATING).unwrap(), [0]);
     nodes.nodes[0].power_off(&nodes.bed).unwrap();
     nodes.until("the survivor has it", |nodes| Ok(nodes.having(FLOATING)?.contains(&1))).unwrap();
+}
+
+#[test]
+fn a_manager_that_boots_and_meets_no_other_node_takes_the_address_only_from_a_dead_holder() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 1);
+    publish(&nodes);
+    nodes.move_address(FLOATING, 1).unwrap();
+    nodes.nodes[0].power_off(&nodes.bed).unwrap();
+    // As after a restore on another machine, which gives the others new keys.
+    block_control_plane(&nodes);
+    nodes.nodes[0].plug(&nodes.bed).unwrap();
+    nodes.nodes[0].start().unwrap();
+    until_answers(&nodes, nodes.nodes[0].host.ip4.into());
+    // Beyond the times in which any node that returns waits for the others.
+    std::thread::sleep(Duration::from_secs(7));
+    assert_eq!(nodes.having(FLOATING).unwrap(), [1]);
+    nodes.nodes[1].power_off(&nodes.bed).unwrap();
+    nodes.until("the survivor has it", |nodes| Ok(nodes.having(FLOATING)?.contains(&0))).unwrap();
 }
 
 #[test]
@@ -366,9 +389,7 @@ fn a_node_that_boots_without_tasks_and_peers_leaves_the_address_to_its_holder() 
     nodes.move_address(FLOATING, 0).unwrap();
     meshctl(&nodes, 1, "node drain");
     nodes.nodes[1].power_off(&nodes.bed).unwrap();
-    let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
-    let rule = "add rule bridge cut frames meta l4proto { tcp, udp } th dport { 2377, 7946 } drop";
-    nodes.bed.wire.run(["nft", &format!("{chain}; {rule}")]).unwrap();
+    block_control_plane(&nodes);
     nodes.nodes[1].plug(&nodes.bed).unwrap();
     nodes.nodes[1].start().unwrap();
     until_said(&nodes, 1, "doctor", "it reaches no task behind a published port");
@@ -482,9 +503,7 @@ fn with_a_hook_a_node_that_lacks_a_service_takes_the_address_only_when_its_pings
     }
 
     nodes.nodes[1].power_off(&nodes.bed).unwrap();
-    let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
-    let rule = "add rule bridge cut frames meta l4proto { tcp, udp } th dport { 2377, 7946 } drop";
-    nodes.bed.wire.run(["nft", &format!("{chain}; {rule}")]).unwrap();
+    block_control_plane(&nodes);
     nodes.nodes[1].plug(&nodes.bed).unwrap();
     nodes.nodes[1].start().unwrap();
     until_answers(&nodes, nodes.nodes[1].host.ip4.into());

@@ -93,6 +93,8 @@ pub(super) struct Holder {
     returned_at: Option<Instant>,
     /// The other holders of the last step, and whether each was reluctant.
     rivals: BTreeSet<(NodeId, bool)>,
+    /// Whether it has had the offer of another node since its start. One that a restored swarm has left behind never gets any.
+    has_met_others: bool,
     /// One that gossip does not know of.
     unseen_rival: Rival,
     /// When it last saw less than half of the eligible nodes, or a half that lacks a service.
@@ -117,6 +119,7 @@ impl Holder {
             present: BTreeSet::new(),
             returned_at: None,
             rivals: BTreeSet::new(),
+            has_met_others: false,
             unseen_rival: Rival::new(if config.hook.is_some() { Question::Ping } else { Question::Neighbour }),
             cut_off_at: None,
             gateway: None,
@@ -129,6 +132,7 @@ impl Holder {
     pub(super) async fn step(&mut self, situation: Situation<'_>, status: &mut AddressStatus) -> Option<Candidate> {
         self.hook.iter_mut().for_each(|hook| hook.poll(self.address));
         self.notice_returns(&situation);
+        self.has_met_others |= !situation.others.candidates.is_empty();
         self.cut_off_at.take_if(|at| at.elapsed() > MINORITY_MEMORY);
         // Of two halves, the one that lacks a service yields: it would refuse the clients until the managers count the tasks again.
         let (seen, all) = (situation.others.present.len() + 1, situation.others.count + 1);
@@ -245,12 +249,12 @@ impl Holder {
         Ok(true)
     }
 
-    /// A node that has just returned, or cannot serve every port, leaves the clients to a holder that gossip does not know of. Asking
-    /// takes 300 ms.
+    /// A node that has just returned, has met no other, or cannot serve every port, leaves the clients to a holder that gossip does not
+    /// know of. Asking takes 300 ms.
     fn yields_to_rival(&mut self, link: &Link, situation: &Situation<'_>, able_for: Duration) -> bool {
         let others = situation.others;
         let is_unknown = others.present.len() < others.count && !others.candidates.iter().any(|it| it.offer.holds);
-        if !(is_unknown && (situation.may_serve_worse() || able_for < RETURN_TIMEOUT)) {
+        if !(is_unknown && (situation.may_serve_worse() || !self.has_met_others || able_for < RETURN_TIMEOUT)) {
             return false;
         }
         self.unseen_rival.has_vanished(self.address, link);
