@@ -44,6 +44,7 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
         service: Some("web".to_owned()),
         draining,
         drain_until: None,
+        is_silent: false,
         ports: Vec::new(),
         weight: 1,
     };

@@ -426,6 +426,7 @@ fn endpoint(at: usize, task: &Task, me: usize) -> Endpoint {
         service: task.service.map(str::to_owned),
         draining: task.draining,
         drain_until: None,
+        is_silent: false,
         ports: Vec::new(),
         weight: task.weight,
     }

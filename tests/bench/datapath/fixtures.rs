@@ -246,6 +246,7 @@ fn local(task: &Task, link: &str, service: &str) -> Result<Endpoint> {
         service: Some(service.to_owned()),
         draining: false,
         drain_until: None,
+        is_silent: false,
         ports: Vec::new(),
         weight: 1,
     })
@@ -265,6 +266,7 @@ fn far(number: u32, service: String) -> Endpoint {
         service: Some(service),
         draining: false,
         drain_until: None,
+        is_silent: false,
         ports: Vec::new(),
         weight: 1,
     }

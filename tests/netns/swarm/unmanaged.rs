@@ -1,14 +1,16 @@
 //! Traffic and tasks while no manager is reachable.
 
 use std::collections::BTreeSet;
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use harness::Transport;
 use harness::clients::ask;
-use harness::nodes::Nodes;
+use harness::nodes::{NodeOptions, Nodes};
+use harness::{Testbed, Transport};
 
 use super::slots::{assert_log, create, docker};
-use super::{ENOUGH, IMAGE, TARGET, agree, identities, swarm, turn};
+use super::{ENOUGH, IMAGE, TARGET, agree, identities, plan, swarm, swarm_on, turn};
 
 const PORT: u16 = 8080;
 
@@ -72,6 +74,41 @@ fn without_a_manager_restarted_daemons_keep_their_traffic_and_avoid_dead_nodes_a
     nodes.nodes[0].start().unwrap();
     nodes.until("it has its data path", |nodes| Ok(nodes.nodes[0].current_log()?.contains("hook: "))).unwrap();
     traffic.assert_whole();
+}
+
+#[test]
+fn without_a_manager_a_silent_host_gets_no_new_clients_and_one_without_a_daemon_does() {
+    let _turn = turn();
+    let options = |_| NodeOptions { arguments: vec!["--restart-grace=1".to_owned()], ..NodeOptions::default() };
+    let mut nodes = swarm_on(Testbed::new(&plan(2)).unwrap(), 1, options);
+    docker(
+        &nodes,
+        &format!(
+            "service create -d --name db --hostname db --constraint node.role==manager -p {PORT}:{TARGET} {IMAGE}"
+        ),
+    );
+    until_served_by(&nodes, 1, &["db"]);
+    agree(&nodes, 0);
+    let dial = |nodes: &Nodes| {
+        let entry = (nodes.nodes[1].host.ip4, PORT).into();
+        nodes.bed.clients[0].ns.enter(|| TcpStream::connect_timeout(&entry, Duration::from_secs(1))).unwrap()
+    };
+    let traffic = super::Traffic::begin(&nodes, &[1], PORT);
+    nodes.nodes[0].terminate().unwrap();
+    // Beyond the grace period and all attempts of the probe.
+    std::thread::sleep(Duration::from_secs(9));
+    traffic.assert_whole();
+
+    let mut open = dial(&nodes).unwrap();
+    nodes.nodes[0].unplug(&nodes.bed).unwrap();
+    let is_refused = |nodes: &Nodes| Ok(dial(nodes).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused));
+    nodes.until("new clients are refused", is_refused).unwrap();
+    nodes.nodes[1].dump("SERVICES").unwrap();
+    open.write_all(b"hello\n").unwrap();
+    nodes.nodes[0].plug(&nodes.bed).unwrap();
+    until_served_by(&nodes, 1, &["db"]);
+    open.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    open.read_exact(&mut [0]).unwrap();
 }
 
 #[test]

@@ -45,6 +45,7 @@ mod restart;
 mod runners;
 mod running;
 mod session;
+mod silent_hosts;
 pub mod simulated;
 mod slots;
 mod snapshot;

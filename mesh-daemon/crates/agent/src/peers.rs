@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::desired::GossipState;
 use super::node_report::{Broadcaster, NodeReport};
+use super::silent_hosts::SilentHosts;
 use super::task_network::TaskNetwork;
 
 /// The time that peers have to answer a daemon which has started without a manager.
@@ -40,6 +41,7 @@ pub(super) struct Peers {
     leader_timeout: Duration,
     /// The nodes that were dead and have not reported since. After a reboot, their last report lists none of the lost tasks.
     unconfirmed: BTreeSet<NodeId>,
+    silent_hosts: SilentHosts,
     /// The time of the last pass.
     followed_at: Instant,
 }
@@ -64,6 +66,7 @@ impl Peers {
             is_settled: false,
             leader_timeout: LEADER_TIMEOUT,
             unconfirmed: BTreeSet::new(),
+            silent_hosts: SilentHosts::default(),
             followed_at: started_at,
         }
     }
@@ -105,6 +108,10 @@ impl Peers {
         });
         self.unconfirmed.extend(&state.dead);
         state.unconfirmed.clone_from(&self.unconfirmed);
+        let unmanaged = state.dead.iter().filter(|_| !has_session);
+        state.silent = self
+            .silent_hosts
+            .follow(unmanaged.filter_map(|node| Some((*node, assignments.members.get(node)?.gossip?))));
         state.draining.extend(self.draining.borrow_and_update().then_some(self.own));
         state
     }
@@ -140,7 +147,7 @@ impl Peers {
             Ok(()) = self.members.changed() => {}
             Ok(()) = self.draining.changed() => {}
             () = sleep_until(due.unwrap_or(self.followed_at)), if due.is_some() => {}
-            else => std::future::pending().await,
+            () = self.silent_hosts.changed() => {}
         }
     }
 }

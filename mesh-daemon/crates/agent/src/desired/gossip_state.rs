@@ -12,6 +12,8 @@ use crate::floating;
 pub(crate) struct GossipState {
     /// Nodes that are dead.
     pub(crate) dead: BTreeSet<NodeId>,
+    /// Those of them whose hosts do not answer either, while there is no manager.
+    pub(crate) silent: BTreeSet<NodeId>,
     /// Nodes that were dead and have not reported since.
     pub(crate) unconfirmed: BTreeSet<NodeId>,
     /// Nodes that are about to shut down.

@@ -117,7 +117,13 @@ pub(super) fn desired(
         let is_idle = backend.is_non_serving || gossip_state.stopped.contains(&backend.id);
         let of_none = is_idle.then(|| Backend { service: None, ..backend.clone() });
         let backend = of_none.as_ref().unwrap_or(backend);
+        let first = desired.endpoints.len();
         endpoints(backend, drains(backend), linked.filter(|_| local), assignments, &made, &mut desired.endpoints);
+        desired
+            .endpoints
+            .iter_mut()
+            .skip(first)
+            .for_each(|it| it.is_silent = gossip_state.silent.contains(&backend.node));
     }
     let is_own = |linked: &TaskNetwork| !linked.own.is_empty();
     if links.values().any(is_own) {
@@ -292,6 +298,7 @@ fn bridge_endpoint(
         service: None,
         draining: false,
         drain_until: None,
+        is_silent: false,
         ports: Vec::new(),
         weight: 1,
     })
@@ -497,6 +504,7 @@ fn endpoints(
             service: service.map(|service| service_name(service, network)),
             draining,
             drain_until: None,
+            is_silent: false,
             ports: Vec::new(),
             weight: 1,
         });

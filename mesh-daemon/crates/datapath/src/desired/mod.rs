@@ -282,6 +282,9 @@ pub struct Endpoint {
     pub draining: bool,
     /// When its drain ends even if connections are left, in seconds since 1970: they are reset then.
     pub drain_until: Option<u64>,
+    /// Whether its host does not answer. It keeps its connections, but gets no new ones even if no other task can.
+    #[serde(skip)]
+    pub is_silent: bool,
     /// Its share of new flows, beside those of the service's other tasks.
     #[serde(default = "balancing::default_weight")]
     pub weight: u32,

@@ -214,6 +214,7 @@ struct ServiceTask {
     number: u32,
     backend: Backend,
     draining: bool,
+    is_silent: bool,
     weight: u32,
 }
 
@@ -222,7 +223,13 @@ fn members(tasks: &[&desired::Endpoint], vni: u32, tables: &Tables) -> Vec<Servi
         // A local task whose interface is not there yet is no endpoint, and so no backend.
         let value = tables.endpoints.get(&EndpointKey::new(vni, endpoint.mac))?;
         let backend = backend(value, endpoint);
-        Some(ServiceTask { number: value.backend, backend, draining: endpoint.draining, weight: endpoint.weight })
+        Some(ServiceTask {
+            number: value.backend,
+            backend,
+            draining: endpoint.draining,
+            is_silent: endpoint.is_silent,
+            weight: endpoint.weight,
+        })
     };
     tasks.iter().filter_map(member).collect()
 }
@@ -297,12 +304,17 @@ impl Table<'_> {
         tables: &mut Tables,
     ) -> Option<SlotRange> {
         let candidates = |draining: bool| -> Vec<_> {
-            fit.iter().filter(|member| draining || !member.draining).map(|member| member.candidate()).collect()
+            fit.iter()
+                .filter(|member| !member.is_silent && (draining || !member.draining))
+                .map(|member| member.candidate())
+                .collect()
         };
         // If all are draining, they keep serving.
         let candidates =
             Some(candidates(false)).filter(|active| !active.is_empty()).unwrap_or_else(|| candidates(true));
         let table = match self.service.balancing {
+            // Backend 0 rejects new flows. Without slots, the recorded connections would be reset too.
+            _ if candidates.is_empty() && !fit.is_empty() => vec![0; self.size as usize],
             Balancing::RoundRobin => maglev::round_robin_table(&candidates, self.size),
             Balancing::Maglev | Balancing::LeastConnections | Balancing::Client | Balancing::PreferLocal => {
                 maglev::table(&candidates, self.size)
