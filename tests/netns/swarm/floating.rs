@@ -331,11 +331,31 @@ fn a_manager_that_boots_and_meets_no_other_node_takes_the_address_only_from_a_de
     publish(&nodes);
     nodes.move_address(FLOATING, 1).unwrap();
     nodes.nodes[0].power_off(&nodes.bed).unwrap();
-    // As after a restore on another machine, which gives the others new keys.
     block_control_plane(&nodes);
+    check_return_of_manager(nodes);
+}
+
+#[test]
+fn a_former_manager_leaves_the_address_to_the_restored_swarm() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 1);
+    publish(&nodes);
+    nodes.move_address(FLOATING, 0).unwrap();
+    let backup = nodes.bed.folder("backup").unwrap().join("file").display().to_string();
+    meshctl(&nodes, 0, &format!("swarm backup {backup}"));
+    nodes.nodes[0].power_off(&nodes.bed).unwrap();
+    meshctl(&nodes, 1, "swarm leave");
+    meshctl(&nodes, 1, &format!("swarm restore {backup} --advertise-addr {}", nodes.nodes[1].host.ip4));
+    until_answers(&nodes, FLOATING);
+    check_return_of_manager(nodes);
+}
+
+/// The first node boots, and takes the address only once the second has died.
+fn check_return_of_manager(mut nodes: Nodes) {
     nodes.nodes[0].plug(&nodes.bed).unwrap();
     nodes.nodes[0].start().unwrap();
-    until_answers(&nodes, nodes.nodes[0].host.ip4.into());
+    let own_task = |nodes: &Nodes| ask(&nodes.bed.clients[0].ns, Transport::Tcp, nodes.nodes[0].host.ip4, PORT);
+    nodes.until("its own task answers", |nodes| Ok(own_task(nodes)?.name == "node1")).unwrap();
     // Beyond the times in which any node that returns waits for the others.
     std::thread::sleep(Duration::from_secs(7));
     assert_eq!(nodes.having(FLOATING).unwrap(), [1]);

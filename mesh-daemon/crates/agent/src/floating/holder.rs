@@ -93,8 +93,8 @@ pub(super) struct Holder {
     returned_at: Option<Instant>,
     /// The other holders of the last step, and whether each was reluctant.
     rivals: BTreeSet<(NodeId, bool)>,
-    /// Whether it has had the offer of another node since its start. One that a restored swarm has left behind never gets any.
-    has_met_others: bool,
+    /// Whether gossip has named a holder since its start. A node that a restored swarm has left behind learns of none.
+    has_met_holder: bool,
     /// One that gossip does not know of.
     unseen_rival: Rival,
     /// When it last saw less than half of the eligible nodes, or a half that lacks a service.
@@ -119,7 +119,7 @@ impl Holder {
             present: BTreeSet::new(),
             returned_at: None,
             rivals: BTreeSet::new(),
-            has_met_others: false,
+            has_met_holder: false,
             unseen_rival: Rival::new(if config.hook.is_some() { Question::Ping } else { Question::Neighbour }),
             cut_off_at: None,
             gateway: None,
@@ -132,7 +132,6 @@ impl Holder {
     pub(super) async fn step(&mut self, situation: Situation<'_>, status: &mut AddressStatus) -> Option<Candidate> {
         self.hook.iter_mut().for_each(|hook| hook.poll(self.address));
         self.notice_returns(&situation);
-        self.has_met_others |= !situation.others.candidates.is_empty();
         self.cut_off_at.take_if(|at| at.elapsed() > MINORITY_MEMORY);
         // Of two halves, the one that lacks a service yields: it would refuse the clients until the managers count the tasks again.
         let (seen, all) = (situation.others.present.len() + 1, situation.others.count + 1);
@@ -146,6 +145,7 @@ impl Holder {
         status.hook_failure = self.hook.as_ref().and_then(Hook::problem);
         self.refusal.take_if(|(at, _)| at.elapsed() > RENEW_INTERVAL);
         let has_holder = situation.others.candidates.iter().any(|it| it.offer.holds);
+        self.has_met_holder |= has_holder;
         let outcome = match (&situation.place.link, &self.refusal) {
             (Err(why), _) | (_, Some((_, why))) => Err(why.clone()),
             (Ok(_), None) if !situation.is_served && !situation.place.is_held => {
@@ -249,12 +249,14 @@ impl Holder {
         Ok(true)
     }
 
-    /// A node that has just returned, has met no other, or cannot serve every port, leaves the clients to a holder that gossip does not
+    /// A node that has just returned, has met no holder, or cannot serve every port, leaves the clients to a holder that gossip does not
     /// know of. Asking takes 300 ms.
     fn yields_to_rival(&mut self, link: &Link, situation: &Situation<'_>, able_for: Duration) -> bool {
         let others = situation.others;
-        let is_unknown = others.present.len() < others.count && !others.candidates.iter().any(|it| it.offer.holds);
-        if !(is_unknown && (situation.may_serve_worse() || !self.has_met_others || able_for < RETURN_TIMEOUT)) {
+        // A node with other gossip keys accepts connections, and so passes for one whose daemon restarts.
+        let misses_node = others.present.len() < others.count || others.has_unknown;
+        let is_unknown = misses_node && !others.candidates.iter().any(|it| it.offer.holds);
+        if !(is_unknown && (situation.may_serve_worse() || !self.has_met_holder || able_for < RETURN_TIMEOUT)) {
             return false;
         }
         self.unseen_rival.has_vanished(self.address, link);
