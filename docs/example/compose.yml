@@ -32,6 +32,8 @@ services:
       test: [CMD, wget, -qO, /dev/null, "http://127.0.0.1:8080/"]
     deploy:
       <<: *rolling
+      # Spreads the replicas again when a host has returned.
+      labels: {mesh.rebalance-seconds: 60}
       resources: {limits: {memory: 256M}}
 
   app:
@@ -48,7 +50,7 @@ services:
     stop_grace_period: 35s
     deploy:
       <<: *rolling
-      labels: {mesh.allow-from: shop_proxy}
+      labels: {mesh.allow-from: shop_proxy, mesh.rebalance-seconds: 60}
       resources: {limits: {memory: 512M}}
 
   # Runs once for each new image, while the old application still serves.
