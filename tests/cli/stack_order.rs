@@ -75,9 +75,12 @@ fn a_dry_run_warns_of_what_the_deployment_would_lose() {
         let arguments = ["stack", "deploy", "--resolve-image=never", flag, "-c", file.to_str().unwrap(), "s"];
         nodes.nodes[0].meshctl_command(&arguments).unwrap().attempt().unwrap()
     };
-    assert!(deploy("--detach=false", "old", "{labels: {mesh.volumes: wait, mesh.allow-from: ''}}").status.success());
+    let labels =
+        "{labels: {mesh.volumes: wait, mesh.allow-from: '', mesh.egress.ban: 192.0.2.9, mesh.port.80.bind: eth0}}";
+    let lost = "loses its label mesh.allow-from= and mesh.egress.ban=192.0.2.9 and mesh.port.80.bind=eth0";
+    assert!(deploy("--detach=false", "old", labels).status.success());
     let plan = deploy("--dry-run", "new", "{labels: {mesh.volume: wait}, update_config: {order: start-first}}");
-    for part in ["no longer mounts s_old", "corrupts a database", "no longer has the label", "loses its label"] {
+    for part in ["no longer mounts s_old", "corrupts a database", "no longer has the label", lost] {
         assert!(plan.status.success() && plan.stderr.contains(part), "{part}: {plan}");
     }
     let refused = deploy("--detach", "old", "{labels: {mesh.volumes: wait}, update_config: {order: start-first}}");

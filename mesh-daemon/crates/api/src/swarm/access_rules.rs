@@ -6,10 +6,11 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use mesh_base::access_rule::{self, ALLOW_LABEL, AccessRule, CONTAINER_PREFIX, MODE_LABEL};
+use mesh_model::firewall::EGRESS_LABELS;
 use mesh_model::format::ACCESS_RULES;
 use mesh_model::meta::Labels;
 use mesh_model::network::{HOST_ID, Network, NetworkSpec};
-use mesh_model::service::Service;
+use mesh_model::service::{PORT_LABEL, Service};
 use mesh_store::Tables;
 
 use crate::http::error::Error;
@@ -18,7 +19,7 @@ use crate::status::cut_off;
 use crate::status::denial::Remedy;
 use crate::{ApiContext, types};
 
-/// Maximum number of warnings about the sources of one label.
+/// Maximum number of warnings about the sources of one label, or the labels of one service.
 const MAX_WARNINGS: usize = 10;
 
 /// Checks the labels that replace `before`. An unchanged rule is no obstacle, so that its service can always be scaled.
@@ -38,11 +39,13 @@ pub(crate) fn has_same_rule(one: &Labels, other: &Labels) -> bool {
     one.eq(other)
 }
 
-/// A Compose file may lack a label that was added by hand.
+/// Names the lost labels that restrict traffic. A Compose file may lack one that was added by hand, or by `meshctl firewall`.
 pub(crate) fn lost_rule(before: &Service, after: &Service) -> Option<String> {
-    let (name, rule) = (&before.spec.annotations.name, before.spec.annotations.labels.get(ALLOW_LABEL)?);
-    (!after.spec.annotations.labels.contains_key(ALLOW_LABEL))
-        .then(|| format!("WARNING: service {name} loses its label {ALLOW_LABEL}={rule}"))
+    let is_rule = |key: &str| key == ALLOW_LABEL || EGRESS_LABELS.contains(&key) || key.starts_with(PORT_LABEL);
+    let (before, after) = (&before.spec.annotations, &after.spec.annotations);
+    let lost = before.labels.iter().filter(|(key, _)| is_rule(key) && !after.labels.contains_key(*key));
+    let lost = Vec::from_iter(lost.take(MAX_WARNINGS).map(|(key, rule)| format!("{key}={rule}")));
+    (!lost.is_empty()).then(|| format!("WARNING: service {} loses its label {}", before.name, lost.join(" and ")))
 }
 
 /// As [`check`], for a network.
