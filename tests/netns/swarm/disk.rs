@@ -52,7 +52,8 @@ fn a_leader_whose_disk_is_full_steps_down_says_so_and_comes_back() {
         })
         .unwrap();
     println!("a change is taken elsewhere {:?} later", begun.elapsed());
-    assert_ne!(nodes.leader(other).unwrap(), full);
+    // The new leader records itself in writes of its own.
+    nodes.until("another is listed as the leader", |nodes| Ok(nodes.leader(other)? != full)).unwrap();
     assert!(nodes.docker(full, &["service", "ls", "-q"]).unwrap().len() > 1, "it is still read from");
     // It takes no part, so that no other may go.
     let third = nodes.nodes[3 - full - other].host.name.clone();
