@@ -28,7 +28,7 @@ fn each_recorded_command_ends_alike_with_the_cli_of_debian() {
 
 #[test]
 fn each_recorded_command_ends_alike_with_the_newest_cli() {
-    let program = harness::program("meshd").unwrap().with_file_name("../docker-cli/bin/docker");
+    let program = std::env::current_exe().unwrap().with_file_name("../../docker-cli/bin/docker");
     // `cargo xtask setup` installs it where there is micromamba.
     if program.exists() || std::env::var_os("MESH_CI").is_some() {
         assert!(program.exists(), "there is no {}: install micromamba, and run `cargo xtask setup`", program.display());
