@@ -350,7 +350,7 @@ fn a_former_manager_leaves_the_address_to_the_restored_swarm() {
     check_return_of_manager(nodes);
 }
 
-/// The first node boots, and takes the address only once the second has died.
+/// The first node boots, and takes the address only once the second has died and has no successor.
 fn check_return_of_manager(mut nodes: Nodes) {
     nodes.nodes[0].plug(&nodes.bed).unwrap();
     nodes.nodes[0].start().unwrap();
@@ -360,6 +360,13 @@ fn check_return_of_manager(mut nodes: Nodes) {
     std::thread::sleep(Duration::from_secs(7));
     assert_eq!(nodes.having(FLOATING).unwrap(), [1]);
     nodes.nodes[1].power_off(&nodes.bed).unwrap();
+    // The client answers for the address, as a slow standby of the dead holder would.
+    let standby = |verb: &str| nodes.bed.clients[0].ns.ip(&[format!("address {verb} {FLOATING}/32 dev eth0")]).unwrap();
+    std::thread::sleep(Duration::from_secs(3));
+    standby("add");
+    std::thread::sleep(Duration::from_secs(6));
+    assert!(nodes.having(FLOATING).unwrap().is_empty());
+    standby("del");
     nodes.until("the survivor has it", |nodes| Ok(nodes.having(FLOATING)?.contains(&0))).unwrap();
 }
 

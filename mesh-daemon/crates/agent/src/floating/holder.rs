@@ -25,6 +25,8 @@ const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// For so long after it has become able, the nodes that it takes for dead may be those that it has not heard again yet.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time that an unknown holder's own standby has to succeed it.
+const SUCCESSION_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a holder that lacks a service leaves the clients with a node that has returned: the managers have yet to count its tasks.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time between two renewals of the address's lifetime.
@@ -95,6 +97,8 @@ pub(super) struct Holder {
     rivals: BTreeSet<(NodeId, bool)>,
     /// Whether gossip has named a holder since its start. A node that a restored swarm has left behind learns of none.
     has_met_holder: bool,
+    /// When one that it has never met stopped answering.
+    vacant_since: Option<Instant>,
     /// One that gossip does not know of.
     unseen_rival: Rival,
     /// When it last saw less than half of the eligible nodes, or a half that lacks a service.
@@ -120,6 +124,7 @@ impl Holder {
             returned_at: None,
             rivals: BTreeSet::new(),
             has_met_holder: false,
+            vacant_since: None,
             unseen_rival: Rival::new(if config.hook.is_some() { Question::Ping } else { Question::Neighbour }),
             cut_off_at: None,
             gateway: None,
@@ -259,8 +264,11 @@ impl Holder {
         if !(is_unknown && (situation.may_serve_worse() || !self.has_met_holder || able_for < RETURN_TIMEOUT)) {
             return false;
         }
-        self.unseen_rival.has_vanished(self.address, link);
+        if self.unseen_rival.has_vanished(self.address, link) && !self.has_met_holder {
+            self.vacant_since = Some(Instant::now());
+        }
         self.unseen_rival.answers() != Some(false)
+            || self.vacant_since.is_some_and(|at| at.elapsed() < SUCCESSION_TIMEOUT)
     }
 
     async fn announce(&mut self, link: &Link, situation: &Situation<'_>) {
