@@ -10,7 +10,7 @@
 //!    tests.
 //! 2. Add a variant to `Command` and an arm to `Command::run`. The variant's comment is the help text.
 //! 3. Start programs with `command::run` (output shown) or `command::read` (output returned), whose errors name the command line.
-//! 4. Call `setup::ensure` if it needs tools. To run it in CI, add it to `STATIC` in `xtask/src/ci.rs`.
+//! 4. Call `setup::ensure` if it needs tools. To run it in CI, add it to `SMALL` in `xtask/src/ci.rs`.
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "xtask prints to the terminal")]
 
