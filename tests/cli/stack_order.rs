@@ -83,6 +83,10 @@ fn a_dry_run_warns_of_what_the_deployment_would_lose() {
     for part in ["no longer mounts s_old", "corrupts a database", "no longer has the label", lost] {
         assert!(plan.status.success() && plan.stderr.contains(part), "{part}: {plan}");
     }
+    for (bans, is_lost) in [("192.0.2.8", true), ("192.0.2.8, 192.0.2.9", false)] {
+        let plan = deploy("--dry-run", "old", &format!("{{labels: {{mesh.egress.ban: '{bans}'}}}}"));
+        assert_eq!(plan.stderr.contains("mesh.egress.ban=192.0.2.9"), is_lost, "{plan}");
+    }
     let refused = deploy("--detach", "old", "{labels: {mesh.volumes: wait}, update_config: {order: start-first}}");
     assert!(!refused.status.success() && refused.stderr.contains("allows one writer"), "{refused}");
     for (volume, is_left) in [("old", false), ("new", true)] {

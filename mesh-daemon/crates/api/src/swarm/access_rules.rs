@@ -39,11 +39,16 @@ pub(crate) fn has_same_rule(one: &Labels, other: &Labels) -> bool {
     one.eq(other)
 }
 
-/// Names the lost labels that restrict traffic. A Compose file may lack one that was added by hand, or by `meshctl firewall`.
+/// Names the lost labels that restrict traffic, and bans that lose an entry. A Compose file may lack what was added by hand, or by
+/// `meshctl firewall`.
 pub(crate) fn lost_rule(before: &Service, after: &Service) -> Option<String> {
     let is_rule = |key: &str| key == ALLOW_LABEL || EGRESS_LABELS.contains(&key) || key.starts_with(PORT_LABEL);
     let (before, after) = (&before.spec.annotations, &after.spec.annotations);
-    let lost = before.labels.iter().filter(|(key, _)| is_rule(key) && !after.labels.contains_key(*key));
+    let is_kept = |key: &str, old: &str| {
+        let has_all = |new: &str| old.split(',').all(|entry| new.split(',').any(|it| it.trim() == entry.trim()));
+        after.labels.get(key).is_some_and(|new| !key.ends_with(".ban") || has_all(new))
+    };
+    let lost = before.labels.iter().filter(|(key, old)| is_rule(key) && !is_kept(key, old));
     let lost = Vec::from_iter(lost.take(MAX_WARNINGS).map(|(key, rule)| format!("{key}={rule}")));
     (!lost.is_empty()).then(|| format!("WARNING: service {} loses its label {}", before.name, lost.join(" and ")))
 }
