@@ -15,9 +15,9 @@ use harness::{Plan, Testbed, Transport};
 use super::slots::docker;
 use super::{IMAGE, TARGET, Traffic, agree, plan, swarm, swarm_on, turn};
 
-const PORT: u16 = 8080;
+pub(super) const PORT: u16 = 8080;
 
-fn publish(nodes: &Nodes) {
+pub(super) fn publish(nodes: &Nodes) {
     let options = format!("--mode global --hostname {{{{.Node.Hostname}}}} -p {PORT}:{TARGET}");
     docker(nodes, &format!("service create -d --name web {options} {IMAGE}"));
     nodes.until_running(0, "web", nodes.nodes.len()).unwrap();
@@ -25,7 +25,7 @@ fn publish(nodes: &Nodes) {
 }
 
 #[track_caller]
-fn meshctl(nodes: &Nodes, at: usize, line: &str) -> String {
+pub(super) fn meshctl(nodes: &Nodes, at: usize, line: &str) -> String {
     nodes.nodes[at].meshctl(&line.split(' ').collect::<Vec<_>>()).unwrap()
 }
 
@@ -36,7 +36,7 @@ fn attempt(nodes: &Nodes, at: usize, line: &str) -> String {
 }
 
 #[track_caller]
-fn until_said(nodes: &Nodes, at: usize, line: &str, text: &str) {
+pub(super) fn until_said(nodes: &Nodes, at: usize, line: &str, text: &str) {
     let is_said = |nodes: &Nodes| match attempt(nodes, at, line) {
         said if said.contains(text) => Ok(true),
         said => anyhow::bail!(said),
@@ -45,7 +45,7 @@ fn until_said(nodes: &Nodes, at: usize, line: &str, text: &str) {
 }
 
 #[track_caller]
-fn until_answers(nodes: &Nodes, address: IpAddr) {
+pub(super) fn until_answers(nodes: &Nodes, address: IpAddr) {
     let answers = |_| ask(&nodes.bed.clients[0].ns, Transport::Tcp, address, PORT).map(drop);
     nodes.until(&format!("{address} answers"), |_| (0..20).try_for_each(answers).map(|()| true)).unwrap();
 }
@@ -332,26 +332,6 @@ fn a_manager_that_boots_and_meets_no_other_node_takes_the_address_only_from_a_de
     nodes.move_address(FLOATING, 1).unwrap();
     nodes.nodes[0].power_off(&nodes.bed).unwrap();
     block_control_plane(&nodes);
-    check_return_of_manager(nodes);
-}
-
-#[test]
-fn a_former_manager_leaves_the_address_to_the_restored_swarm() {
-    let _turn = turn();
-    let mut nodes = swarm(2, 1);
-    publish(&nodes);
-    nodes.move_address(FLOATING, 0).unwrap();
-    let backup = nodes.bed.folder("backup").unwrap().join("file").display().to_string();
-    meshctl(&nodes, 0, &format!("swarm backup {backup}"));
-    nodes.nodes[0].power_off(&nodes.bed).unwrap();
-    meshctl(&nodes, 1, "swarm leave");
-    meshctl(&nodes, 1, &format!("swarm restore {backup} --advertise-addr {}", nodes.nodes[1].host.ip4));
-    until_answers(&nodes, FLOATING);
-    check_return_of_manager(nodes);
-}
-
-/// The first node boots, and takes the address only once the second has died and has no successor.
-fn check_return_of_manager(mut nodes: Nodes) {
     nodes.nodes[0].plug(&nodes.bed).unwrap();
     nodes.nodes[0].start().unwrap();
     let own_task = |nodes: &Nodes| ask(&nodes.bed.clients[0].ns, Transport::Tcp, nodes.nodes[0].host.ip4, PORT);

@@ -21,6 +21,7 @@ mod encrypted;
 mod example;
 mod failure;
 mod fault_injection;
+mod fencing;
 mod floating;
 mod hosts;
 mod images;

@@ -93,9 +93,11 @@ impl Running {
         (running, saver)
     }
 
-    /// The assignments that the data path follows. Other nodes drop traffic from a removed node, so only its own tasks can serve.
+    /// The assignments that the data path follows. Other nodes drop traffic from a removed node or a duplicate, so only its
+    /// own tasks can serve.
     pub(super) fn in_force(&self, standing: Standing) -> Cow<'_, Assignments> {
-        standing.removal.map_or(Cow::Borrowed(&self.assignments), |_| Cow::Owned(self.assignments.local_only()))
+        let is_excluded = standing.removal.is_some() || standing.is_duplicate;
+        if is_excluded { Cow::Owned(self.assignments.local_only()) } else { Cow::Borrowed(&self.assignments) }
     }
 
     /// Gives up all tasks if the node is dismissed.

@@ -1,5 +1,6 @@
 //! The agent's session with the leader's dispatcher. Reconnects for as long as the node runs.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,8 @@ const MAX_UNKNOWN_CA_FAILURES: u32 = 10;
 /// Refusals as a duplicate since the last session after which this host no longer competes for the session. They span more time than
 /// the leader needs to see that the session of a rebooted host is dead.
 const MAX_DUPLICATE_REFUSALS: u32 = 10;
+/// The least time between two log lines with the same reason during an outage.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for opening a session.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Capacity of the outgoing queue.
@@ -102,12 +105,13 @@ impl Session {
     /// Tries the managers in turn until the agent stops.
     pub(super) async fn run(mut self) {
         let mut wait = BACKOFF.0;
-        let mut last_error = String::new();
+        let (mut last_error, mut logged) = (String::new(), BTreeMap::new());
         loop {
             // Without its address the node would get tasks that are unreachable.
             let managers = if self.managers.has_advertise_addr() { self.managers.known() } else { Vec::new() };
             let guesses =
                 if self.snapshot.disconnected_warning().is_some() { self.candidates(&managers) } else { Vec::new() };
+            logged.retain(|_, at: &mut tokio::time::Instant| at.elapsed() < LOG_INTERVAL);
             for manager in managers.iter().chain(&guesses) {
                 let began = tokio::time::Instant::now();
                 let rpc_error = match self.run_once(manager).await {
@@ -120,7 +124,9 @@ impl Session {
                         chain(&rpc_error)
                     }
                 };
-                self.leader.send_replace(None);
+                if self.leader.send_replace(None).is_some() {
+                    logged.clear();
+                }
                 self.snapshot.lose_session(&rpc_error);
                 if self.messages.is_closed() {
                     return;
@@ -128,11 +134,13 @@ impl Session {
                 if began.elapsed() > BACKOFF.1 {
                     wait = BACKOFF.0;
                 }
-                // Log each distinct reason once. While the leader refuses this node, the answers of its followers are no news.
-                if rpc_error != last_error && self.snapshot.refusal().is_none() {
+                // While the leader refuses this node, the answers of its followers are no news.
+                let is_due = !logged.contains_key(&rpc_error);
+                if is_due && rpc_error != last_error && self.snapshot.refusal().is_none() {
                     tracing::info!(%manager, reason = rpc_error, "no session with the manager");
-                    last_error = rpc_error;
+                    logged.insert(rpc_error.clone(), began);
                 }
+                last_error = rpc_error;
             }
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(BACKOFF.1);
@@ -148,6 +156,9 @@ impl Session {
         }
         let is_duplicate = rpc_error.code == Code::AlreadyExists;
         self.duplicate_refusals = self.duplicate_refusals.saturating_add(is_duplicate.into());
+        if is_duplicate {
+            self.snapshot.put_duplicate();
+        }
         if let Some(reason) = rpc_error.refusal().filter(|why| self.snapshot.refusal().as_deref() != Some(why)) {
             tracing::warn!(reason, "the leader refuses this node");
             self.snapshot.put_refusal(reason);

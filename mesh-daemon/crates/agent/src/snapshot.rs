@@ -86,6 +86,8 @@ pub struct Standing {
     pub has_session: bool,
     /// What the managers have said since the last session.
     pub removal: Option<Removal>,
+    /// The leader has refused it since the last session, because another host has its identity.
+    pub is_duplicate: bool,
     /// The agent runs no task until its next session.
     pub is_dismissed: bool,
 }
@@ -305,6 +307,7 @@ impl AgentSnapshot {
     pub fn unfit_for_clients(&self, own: NodeId) -> Option<&'static str> {
         let status = self.read();
         let reasons = [
+            (status.standing.is_duplicate, "another host has this node's identity"),
             (status.standing.removal.is_some(), "this node was removed from its swarm"),
             (status.datapath_failure.is_some(), "the data path is not working"),
             (status.firewall.is_none(), "the data path is starting"),
@@ -393,6 +396,10 @@ impl AgentSnapshot {
 
     pub(super) fn put_removal(&self, removal: Removal) {
         self.set(|status| &mut status.standing.removal, Some(removal));
+    }
+
+    pub(super) fn put_duplicate(&self) {
+        self.set(|status| &mut status.standing.is_duplicate, true);
     }
 
     /// Makes the agent stop all tasks with their grace periods and forget their secrets, unless it has a session by now.

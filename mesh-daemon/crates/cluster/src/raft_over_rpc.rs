@@ -11,7 +11,7 @@ use super::ca::Peer;
 use super::raft::{RaftId, RaftMember, Transport, TransportError};
 use super::rpc::{Code, Peers, Raft, RpcError, async_trait};
 
-/// The `kind` of all Raft requests; other values are reserved.
+/// The `kind` of all Raft requests; the daemon has other calls between managers.
 const REQUEST_KIND: u32 = 1;
 /// A backstop: callers have their own timeouts, of which the snapshot's is the longest.
 const CALL_TIMEOUT: Duration = Duration::from_secs(150);

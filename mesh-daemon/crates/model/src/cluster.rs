@@ -1,6 +1,7 @@
 //! The cluster object: settings, CA and keys. A swarm has exactly one.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
@@ -369,6 +370,21 @@ pub struct Cluster {
     /// Removed networks in which tasks are still stopping. Nodes keep them, and their VNIs stay reserved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retired_networks: Vec<Network>,
+    /// The last recovery from the loss of managers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<Recovery>,
+    /// The time of the last recovery elsewhere for which this swarm has drained its nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fenced_for: Option<Timestamp>,
+}
+
+/// A restore, or a `--force-new-cluster`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recovery {
+    /// Later than that of the recovered state, whatever the clocks say.
+    pub at: Timestamp,
+    /// The addresses of the managers that it has left out.
+    pub former_managers: Vec<SocketAddr>,
 }
 
 impl Cluster {
@@ -393,6 +409,8 @@ impl Cluster {
             floating_addresses: Vec::new(),
             former_homes: Vec::new(),
             retired_networks: Vec::new(),
+            recovery: None,
+            fenced_for: None,
             firewall: Rules::new(),
             egress_firewall: Rules::new(),
         }

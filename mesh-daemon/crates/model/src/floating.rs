@@ -22,10 +22,14 @@ pub struct FloatingAddress {
 }
 
 impl FloatingAddress {
-    /// Whether the node meets the constraints.
+    /// Whether the node meets the constraints, and its swarm has not been replaced.
     #[must_use]
     pub fn admits(&self, node: &Node) -> bool {
-        self.constraints.iter().all(|text| Constraint::parse(text).is_ok_and(|constraint| constraint.matches(node)))
+        node.replaced_by.is_none()
+            && self
+                .constraints
+                .iter()
+                .all(|text| Constraint::parse(text).is_ok_and(|constraint| constraint.matches(node)))
     }
 }
 

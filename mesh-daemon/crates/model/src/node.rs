@@ -278,6 +278,9 @@ pub struct Node {
     /// Its X25519 public key for IPsec key derivation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_key: Option<super::payload::Payload>,
+    /// The manager of the recovered swarm for which it was drained, until the user ends the drain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_by: Option<SocketAddr>,
 }
 
 impl Node {
@@ -307,6 +310,7 @@ impl Node {
             listens: None,
             salt: None,
             public_key: None,
+            replaced_by: None,
         }
     }
 

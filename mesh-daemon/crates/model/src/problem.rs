@@ -27,7 +27,8 @@ pub const NO_ENCRYPTION: &str = "no_encryption";
 pub const ENGINE: &str = "engine";
 /// A component of its daemon has failed.
 pub const DAEMON: &str = "daemon";
-
+/// Its swarm was recovered elsewhere.
+pub const REPLACED: &str = "replaced";
 /// A second host has its identity.
 pub const DUPLICATE: &str = "duplicate";
 
@@ -77,7 +78,12 @@ impl Node {
         let end = self.certificate.not_after.filter(|end| end.duration_since(now).as_secs_f64() < soon.as_secs_f64());
         let end = end.map(|end| Problem::new(CERTIFICATE, format!("its certificate expires {end:.0}")));
         let duplicate = self.has_duplicate().then(|| Problem::new(DUPLICATE, &self.status.message));
-        silent.into_iter().chain(end).chain(duplicate)
+        let replaced = self.replaced_by.map(|manager| {
+            let fix = "run `docker swarm leave --force` on it, and join there";
+            Problem::new(REPLACED, format!("drained, because its swarm was recovered at {manager}: {fix}"))
+        });
+        // One that does not answer has followed the recovery, and must not leave.
+        silent.or(replaced.filter(|_| self.status.state == NodeState::Ready)).into_iter().chain(end).chain(duplicate)
     }
 
     /// Whether the leader refuses a second host with this node's identity.

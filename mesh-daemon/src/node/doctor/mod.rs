@@ -189,6 +189,10 @@ impl Doctor {
 
     /// Checks all nodes: this one directly, which works without a leader, and the others through their sessions.
     pub(super) async fn all(&self, view: &Tables, node_streams: &NodeStreams) -> Vec<Finding> {
+        // The other checks would advise to repair a swarm that must stay down.
+        if let Some(replaced) = swarm::replaced(view, self.key_store.credentials().identity().node) {
+            return named(vec![replaced], &self.hostname);
+        }
         let (findings, is_lost) = self.check_cluster(view, node_streams).await;
         // Retry once: probes can be lost by chance, or on a node that is just starting.
         if is_lost { self.check_cluster(view, node_streams).await.0 } else { findings }

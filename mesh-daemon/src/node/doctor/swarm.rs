@@ -8,10 +8,19 @@ use super::{MAX_MEMBERS, Report};
 use crate::doctor::Finding;
 use crate::model::cidr::Cidr;
 use crate::model::home::{WAITS_AFTER_RESTORE, WAITS_FOR_DATA, WAITS_FOR_HOME, WAITS_FOR_TASK};
+use crate::model::id::NodeId;
 use crate::model::listener;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::Tables;
+
+/// This node has been fenced.
+pub(super) fn replaced(view: &Tables, own: NodeId) -> Option<Finding> {
+    let found = format!("drained, because its swarm was recovered at {}", view.nodes().get(own)?.replaced_by?);
+    let fix = "run `docker swarm leave --force`, and join there; to keep this swarm instead, shut that one down, and run \
+               `docker node update --availability active` for each node";
+    Some(Finding::broken("swarm", found, fix))
+}
 
 /// Published ports that shadow host processes.
 pub(super) fn ports(view: &Tables) -> impl Iterator<Item = Finding> {

@@ -1,6 +1,7 @@
 //! Runs a manager: Raft, the store, the management port and, on the leader, the controllers.
 
 pub(crate) mod backups;
+pub(crate) mod fencing;
 pub(crate) mod handover;
 pub(crate) mod presence;
 pub(crate) mod pushed_images;
@@ -19,6 +20,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use self::fencing::{Admission, Fencing};
 use self::pushed_images::BlobReplica;
 use self::resignation::ResignError;
 use super::address::remotes::{Remotes, Serving};
@@ -107,16 +109,19 @@ impl Manager {
         let draw = || NodeId::random(&mut rand::rng());
         let authority = Arc::new(Authority::new(Arc::new(store.clone()), parts.clock.clone(), draw, named));
         let own = parts.key_store.credentials().identity().node;
+        let (remotes, members, clock) = (Arc::clone(&parts.remotes), parts.members.clone(), parts.clock.clone());
+        let fencing = Arc::new(Fencing { own, raft: raft.clone(), store: store.clone(), remotes, members, clock });
         let replica = BlobReplica { own, blobs: parts.blobs, store: store.clone(), remotes: parts.remotes };
         let services = Services {
             trust: Arc::clone(&authority) as _,
-            raft: Arc::new(raft.clone()),
+            raft: Arc::clone(&fencing) as _,
             dispatcher: Arc::new(dispatcher.clone()),
             relay: Arc::new(dispatcher.clone()),
             health: Arc::new(Serving { raft: raft.clone() }),
             blobs: Arc::new(replica.clone()),
         };
-        let server = Arc::new(Server::new(parts.key_store.credentials(), authority, services));
+        let admission = Arc::new(Admission { authority, dispatcher: dispatcher.clone() });
+        let server = Arc::new(Server::new(parts.key_store.credentials(), admission, services));
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         tasks.spawn(server.serve(listener, stop.clone()));
@@ -125,6 +130,7 @@ impl Manager {
         let (confirms, confirmed) = mpsc::channel(1);
         tasks.spawn(confirm_views(store.clone(), confirms));
         tasks.spawn(replica.run());
+        tasks.spawn(fencing.run());
         let leader = Leader {
             raft: raft.clone(),
             store: store.clone(),

@@ -9,14 +9,16 @@ use crate::api::{Init, Restore};
 use crate::cluster::backup::{self, BackupError};
 use crate::cluster::ca::{self, UnlockKey};
 use crate::cluster::raft::{RaftMember, RecoveredState, Storage, StorageError};
+use crate::cluster::rpc::Peers;
 use crate::cluster::trust::Joined;
 use crate::cluster::trust::{self, KeyStore};
-use crate::model::cluster::Cluster;
+use crate::model::cluster::{Cluster, Recovery};
 use crate::model::id::NodeId;
 use crate::model::node::{Certificate, ManagerStatus, Node as Object, Reachability, Role};
 use crate::node::address::listen_addr;
 use crate::node::address::settings::{KnownManager, Settings};
 use crate::node::error::{NodeError, blocking};
+use crate::node::manager::fencing::recovery_of;
 use crate::node::manager::renewed;
 use crate::node::member::bind_gossip;
 use crate::node::membership::files::Staging;
@@ -35,8 +37,15 @@ impl Node {
         let (key_store, mut settings) = (Arc::clone(&member.key_store), member.remotes.settings());
         let own = key_store.credentials().identity().node;
         settings.set_addresses(&init.listen_addr, &init.advertise_addr, &init.data_path_addr).await?;
+        let view = self.manager().ok_or(NodeError::NotManager)?.store.view();
+        // A sole manager replaces nobody.
+        let recovery = if view.nodes().iter().any(|node| node.id != own && node.manager.is_some()) {
+            recovery_of(&view, own, &Peers::new(key_store.credentials()), self.context.clock.now()).await
+        } else {
+            None
+        };
         self.state = State::Stopped(self.stop().await);
-        let recovered = self.recover(key_store, own, settings).await;
+        let recovered = self.recover(key_store, settings, recovery).await;
         self.reconcile().await?;
         recovered?;
         self.until_it_leads().await;
@@ -76,8 +85,9 @@ impl Node {
         let key_store = Arc::new(KeyStore::adopt(staging.keys(), Joined { lock: lock.clone(), ..joined }, clock)?);
         let node = only_manager(own, raft_id, advertise, key_store.to_record());
         let now = self.context.clock.now();
+        let recovery = recovery_of(&view, own, &Peers::new(key_store.credentials()), now).await;
         let edit = |tx: &mut Tx| {
-            keep_only_self(tx, &node, now)?;
+            keep_only_self(tx, &node, recovery.as_ref(), now)?;
             replace_credentials(tx, now)
         };
         let store = self.to_amend(&recovered);
@@ -105,13 +115,19 @@ impl Node {
         Store::new(replica.clone(), Arc::new(Local::new(replica)), self.context.clock.clone())
     }
 
-    async fn recover(&self, key_store: Arc<KeyStore>, own: NodeId, settings: Settings) -> Result<(), NodeError> {
+    async fn recover(
+        &self,
+        key_store: Arc<KeyStore>,
+        settings: Settings,
+        recovery: Option<Recovery>,
+    ) -> Result<(), NodeError> {
+        let own = key_store.credentials().identity().node;
         let raft_id = settings.raft_id.ok_or(NodeError::NotManager)?;
         let log = self.open_log(&key_store).await?;
         let recovered = blocking(move || Ok(RecoveredState::of_log(&log)?)).await?;
         let (node, now) =
             (only_manager(own, raft_id, settings.advertise, key_store.to_record()), self.context.clock.now());
-        self.to_amend(&recovered).update(|tx| keep_only_self(tx, &node, now)).await?;
+        self.to_amend(&recovered).update(|tx| keep_only_self(tx, &node, recovery.as_ref(), now)).await?;
         commit(self.files.stage()?, key_store, recovered, settings).await
     }
 
@@ -168,7 +184,12 @@ pub(crate) fn only_manager(id: NodeId, raft_id: u64, addr: SocketAddr, certifica
 }
 
 /// Makes `own` the only manager, creating the node if needed. The other managers are removed, as by `docker node rm --force`.
-fn keep_only_self(tx: &mut Tx, own: &Object, now: jiff::Timestamp) -> Result<(), crate::store::Error> {
+fn keep_only_self(
+    tx: &mut Tx,
+    own: &Object,
+    recovery: Option<&Recovery>,
+    now: jiff::Timestamp,
+) -> Result<(), crate::store::Error> {
     let others: Vec<_> =
         tx.nodes().iter().filter(|node| node.id != own.id && node.manager.is_some()).map(Arc::clone).collect();
     let Some(cluster) = tx.cluster().map(|cluster| cluster.id) else {
@@ -178,6 +199,7 @@ fn keep_only_self(tx: &mut Tx, own: &Object, now: jiff::Timestamp) -> Result<(),
     let raft_id = own.manager.as_ref().map_or(0, |manager| manager.raft_id);
     tx.modify::<Cluster>(cluster, |cluster| {
         cluster.last_raft_id = cluster.last_raft_id.max(raft_id);
+        cluster.recovery = recovery.cloned().or(cluster.recovery.take());
         others.iter().for_each(|node| cluster.remember_removed(node, now));
     })?;
     others.iter().try_for_each(|node| tx.remove::<Object>(node.id))?;
@@ -243,7 +265,7 @@ mod tests {
         let own = only_manager(id(3), 7, addr, Certificate::default());
         for as_what in [None, Some(Role::Worker), Some(Role::Manager)] {
             let store = Store::local(Clock::new(|| Timestamp::UNIX_EPOCH));
-            let stand = async || store.update(|tx| keep_only_self(tx, &own, Timestamp::UNIX_EPOCH)).await;
+            let stand = async || store.update(|tx| keep_only_self(tx, &own, None, Timestamp::UNIX_EPOCH)).await;
             let refused = stand().await.unwrap_err().to_string();
             assert!(refused.contains("nothing to recover from"), "{refused}");
             let former = only_manager(id(1), 6, addr, Certificate::default());

@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use mesh_model::cluster::Cluster;
 use mesh_model::id::NodeId;
-use mesh_model::node::{Node, NodeState, Reachability, Role};
+use mesh_model::node::{Availability, Node, NodeState, Reachability, Role};
 use mesh_store::{self as store, Tx};
 
 use super::json_cache::Json;
@@ -140,6 +140,7 @@ pub(crate) async fn update(
             read.map_err(Error::precondition)?;
         }
         (node.former_spec, node.spec) = (node.meta.version, spec.clone());
+        node.replaced_by.take_if(|_| spec.availability != Availability::Drain);
         Ok(tx.update(node)?)
     })
     .await?;

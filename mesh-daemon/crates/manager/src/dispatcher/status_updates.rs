@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use mesh_cluster::rpc::{Code, REFUSED, RpcError};
+use mesh_cluster::rpc::{Code, REFUSED, REMOVED, RpcError};
 use mesh_model::assignment::{Announcement, Report};
 use mesh_model::id::{NodeId, TaskId};
 use mesh_model::node::{Node, NodeState};
@@ -35,6 +35,14 @@ pub(super) fn description(body: &[u8]) -> Result<Announcement, RpcError> {
         return Err(RpcError::new(Code::ResourceExhausted, text));
     }
     json::read(body, "description")
+}
+
+impl super::Dispatcher {
+    /// The refusal of a node that the store lacks.
+    #[must_use]
+    pub fn refusal_of(&self, node: NodeId) -> Option<RpcError> {
+        self.inner.registered(node).err()
+    }
 }
 
 impl Inner {
@@ -88,8 +96,14 @@ impl Inner {
     }
 
     pub(super) fn registered(&self, node: NodeId) -> Result<Arc<Node>, RpcError> {
-        let unknown = || format!("node {node} is not known to this manager, or not yet");
-        self.store.view().nodes().get(node).cloned().ok_or_else(|| RpcError::new(Code::Unavailable, unknown()))
+        let view = self.store.view();
+        view.nodes().get(node).cloned().ok_or_else(|| {
+            // The leader knows of all joins, so this one was lost in the recovery.
+            if self.leading.borrow().is_some() && view.cluster().is_some_and(|cluster| cluster.recovery.is_some()) {
+                return RpcError::new(Code::PermissionDenied, format!("Permission denied: node {node} {REMOVED}"));
+            }
+            RpcError::new(Code::Unavailable, format!("node {node} is not known to this manager, or not yet"))
+        })
     }
 
     fn judge(&self, claim: &Claim<'_>) -> Verdict {

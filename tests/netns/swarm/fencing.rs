@@ -1,0 +1,161 @@
+//! Former managers that return after a recovery.
+
+use std::time::Duration;
+
+use harness::Transport;
+use harness::clients::ask;
+use harness::floating::FLOATING;
+use harness::nodes::Nodes;
+
+use super::floating::{PORT, meshctl, publish, until_answers, until_said};
+use super::{IMAGE, swarm, turn};
+
+/// A swarm whose first node has the address and a database, and its backup.
+fn backed_up(count: u8, managers: usize) -> (Nodes, String) {
+    let nodes = swarm(count, managers);
+    publish(&nodes);
+    meshctl(
+        &nodes,
+        0,
+        &format!("service create -d --name db --mount src=db,dst=/data --constraint node.hostname==node1 {IMAGE}"),
+    );
+    meshctl(
+        &nodes,
+        0,
+        &format!("service create -d --name app --update-order start-first --constraint node.hostname==node1 {IMAGE}"),
+    );
+    for service in ["db", "app"] {
+        nodes.until_running(0, service, 1).unwrap();
+    }
+    nodes.move_address(FLOATING, 0).unwrap();
+    let backup = nodes.bed.folder("backup").unwrap().join("file").display().to_string();
+    meshctl(&nodes, 0, &format!("swarm backup {backup}"));
+    (nodes, backup)
+}
+
+fn restore(nodes: &Nodes, at: usize, backup: &str) {
+    meshctl(nodes, at, &format!("swarm restore {backup} --advertise-addr {}", nodes.nodes[at].host.ip4));
+}
+
+fn boot(nodes: &mut Nodes, at: usize) {
+    nodes.nodes[at].plug(&nodes.bed).unwrap();
+    nodes.nodes[at].start().unwrap();
+}
+
+/// Gives the address of the first node to another, and a new one to the first.
+fn pass_address(nodes: &mut Nodes, to: usize) {
+    for (at, last) in [(0, 51), (to, 1)] {
+        let host = &mut nodes.nodes[at].host;
+        let old = std::mem::replace(&mut host.ip4, [192, 0, 2, last].into());
+        host.ns.ip(&[format!("addr del {old}/24 dev eth0"), format!("addr add {}/24 dev eth0", host.ip4)]).unwrap();
+    }
+    nodes.nodes.iter().for_each(|node| node.host.ns.ip(&["neighbour flush all".to_owned()]).unwrap());
+}
+
+#[track_caller]
+fn until_fenced(nodes: &Nodes, at: usize) {
+    until_said(nodes, at, "doctor", "its swarm was recovered at");
+    nodes.until("its tasks have stopped", |nodes| Ok(nodes.docker(at, &["ps", "-q"])?.trim().is_empty())).unwrap();
+    assert!(!nodes.having(FLOATING).unwrap().contains(&at));
+}
+
+/// Waits longer than a node leaves the address to an unknown standby.
+#[track_caller]
+fn check_stays_without_address(nodes: &Nodes, at: usize) {
+    std::thread::sleep(Duration::from_secs(10));
+    assert!(!nodes.having(FLOATING).unwrap().contains(&at));
+}
+
+#[test]
+fn a_manager_that_was_cut_off_yields_to_the_restored_swarm_until_it_is_activated() {
+    let _turn = turn();
+    let (mut nodes, backup) = backed_up(2, 1);
+    nodes.nodes[0].unplug(&nodes.bed).unwrap();
+    meshctl(&nodes, 1, "swarm leave");
+    restore(&nodes, 1, &backup);
+    nodes.nodes[0].plug(&nodes.bed).unwrap();
+    until_fenced(&nodes, 0);
+    until_answers(&nodes, FLOATING);
+    nodes.nodes.iter_mut().for_each(|node| node.power_off(&nodes.bed).unwrap());
+    boot(&mut nodes, 0);
+    check_stays_without_address(&nodes, 0);
+    until_fenced(&nodes, 0);
+    meshctl(&nodes, 0, "node update --availability active node1");
+    nodes.until_running(0, "db", 1).unwrap();
+    until_answers(&nodes, FLOATING);
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn a_manager_with_a_new_address_finds_the_restored_swarm_at_its_old_one() {
+    let _turn = turn();
+    let (mut nodes, backup) = backed_up(3, 1);
+    nodes.nodes[0].power_off(&nodes.bed).unwrap();
+    meshctl(&nodes, 2, "swarm leave");
+    pass_address(&mut nodes, 2);
+    restore(&nodes, 2, &backup);
+    boot(&mut nodes, 0);
+    until_fenced(&nodes, 0);
+    until_answers(&nodes, FLOATING);
+    assert!(!meshctl(&nodes, 2, "node ls").contains("Drain"));
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn a_former_majority_yields_to_a_forced_new_cluster() {
+    let _turn = turn();
+    let (mut nodes, _) = backed_up(3, 3);
+    nodes.nodes[..2].iter_mut().for_each(|node| node.power_off(&nodes.bed).unwrap());
+    nodes.docker(2, &["swarm", "init", "--force-new-cluster"]).unwrap();
+    (0..2).for_each(|at| boot(&mut nodes, at));
+    (0..2).for_each(|at| until_fenced(&nodes, at));
+    until_answers(&nodes, FLOATING);
+    assert!(!meshctl(&nodes, 2, "node ls").contains("Drain"));
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn a_former_manager_without_a_quorum_takes_no_address() {
+    let _turn = turn();
+    let (mut nodes, backup) = backed_up(3, 2);
+    nodes.nodes[..2].iter_mut().for_each(|node| node.power_off(&nodes.bed).unwrap());
+    meshctl(&nodes, 2, "swarm leave");
+    pass_address(&mut nodes, 2);
+    restore(&nodes, 2, &backup);
+    boot(&mut nodes, 0);
+    let has_none = |nodes: &Nodes| Ok(nodes.ask(0, "/mesh/addresses")?.as_array().is_some_and(Vec::is_empty));
+    until_said(&nodes, 0, "doctor", "refused by the leader");
+    nodes.until("it is no candidate", has_none).unwrap();
+    nodes.nodes[2].power_off(&nodes.bed).unwrap();
+    check_stays_without_address(&nodes, 0);
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn a_rehearsed_restore_leaves_the_original_running() {
+    let _turn = turn();
+    let (nodes, backup) = backed_up(2, 1);
+    meshctl(&nodes, 1, "swarm leave");
+    restore(&nodes, 1, &backup);
+    // Several rounds of calls.
+    std::thread::sleep(Duration::from_secs(7));
+    assert!(!meshctl(&nodes, 0, "node ls").contains("Drain"));
+    assert_eq!(ask(&nodes.bed.clients[0].ns, Transport::Tcp, nodes.nodes[0].host.ip4, PORT).unwrap().name, "node1");
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn a_node_that_is_newer_than_the_backup_releases_the_address() {
+    let _turn = turn();
+    let (nodes, backup) = backed_up(2, 1);
+    meshctl(&nodes, 1, "swarm leave");
+    meshctl(&nodes, 0, "node rm --force node2");
+    let token = meshctl(&nodes, 0, "swarm join-token -q worker");
+    meshctl(&nodes, 1, &format!("swarm join --token {} {}", token.trim(), nodes.nodes[0].host.ip4));
+    nodes.move_address(FLOATING, 1).unwrap();
+    meshctl(&nodes, 0, "swarm leave --force");
+    restore(&nodes, 0, &backup);
+    until_said(&nodes, 1, "doctor", "removed");
+    nodes.until("the manager has it", |nodes| Ok(nodes.having(FLOATING)? == [0])).unwrap();
+    assert!(!nodes.docker(1, &["ps", "-q"]).unwrap().trim().is_empty(), "its tasks stay");
+}
