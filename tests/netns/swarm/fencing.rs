@@ -115,17 +115,17 @@ fn a_former_majority_yields_to_a_forced_new_cluster() {
 
 #[test]
 #[ignore = "restarts daemons: `cargo xtask test netns --long`"]
-fn a_former_manager_without_a_quorum_takes_no_address() {
+fn a_former_manager_without_a_quorum_releases_the_address() {
     let _turn = turn();
     let (mut nodes, backup) = backed_up(3, 2);
-    nodes.nodes[..2].iter_mut().for_each(|node| node.power_off(&nodes.bed).unwrap());
+    nodes.nodes[0].unplug(&nodes.bed).unwrap();
+    nodes.nodes[1].power_off(&nodes.bed).unwrap();
     meshctl(&nodes, 2, "swarm leave");
     pass_address(&mut nodes, 2);
     restore(&nodes, 2, &backup);
-    boot(&mut nodes, 0);
-    let has_none = |nodes: &Nodes| Ok(nodes.ask(0, "/mesh/addresses")?.as_array().is_some_and(Vec::is_empty));
-    until_said(&nodes, 0, "doctor", "refused by the leader");
-    nodes.until("it is no candidate", has_none).unwrap();
+    assert!(nodes.having(FLOATING).unwrap().contains(&0));
+    nodes.nodes[0].plug(&nodes.bed).unwrap();
+    nodes.until("it has released it", |nodes| Ok(nodes.having(FLOATING)? == [2])).unwrap();
     nodes.nodes[2].power_off(&nodes.bed).unwrap();
     check_stays_without_address(&nodes, 0);
 }

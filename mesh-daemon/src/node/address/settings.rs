@@ -63,6 +63,9 @@ pub(crate) struct Settings {
     pub(crate) gossip_keys: Vec<SharedKey>,
     /// Where `advertise` comes from; None behind a NAT.
     pub(crate) advertise_origin: Option<Origin>,
+    /// What `advertise` was before the interface last got a new address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) former_advertise: Option<SocketAddr>,
     /// Where `data_path` comes from.
     pub(crate) data_path_origin: Option<Origin>,
 }
@@ -105,6 +108,7 @@ impl Settings {
             gossip_port: None,
             gossip_keys: Vec::new(),
             advertise_origin: None,
+            former_advertise: None,
             data_path_origin: None,
         }
     }
@@ -168,6 +172,9 @@ impl Settings {
     pub(crate) fn relocated(mut self, own: &[InterfaceAddr]) -> Self {
         let (advertise, data_path) = (self.advertise, self.data_path);
         self.advertise.set_ip(follow(advertise.ip(), &mut self.advertise_origin, own));
+        if self.advertise != advertise {
+            self.former_advertise = Some(advertise);
+        }
         self.data_path = follow(data_path, &mut self.data_path_origin, own);
         if self.listen.ip() == advertise.ip() {
             self.listen.set_ip(self.advertise.ip());

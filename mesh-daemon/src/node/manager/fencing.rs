@@ -110,9 +110,8 @@ impl Fencing {
     /// Calls the addresses at which another side may be, until it is dropped.
     pub(super) async fn run(self: Arc<Self>) {
         let (began, settings) = (Instant::now(), self.remotes.settings());
-        let saved = settings.managers.iter().filter(|it| it.node == Some(self.own));
         let chosen = settings.advertise_origin.map(|it| SocketAddr::new(it.address, settings.advertise.port()));
-        let old = saved.filter_map(|it| it.address.parse().ok()).chain(chosen);
+        let old = settings.former_advertise.into_iter().chain(chosen);
         let old: Vec<_> = old.filter(|address| *address != settings.advertise).collect();
         loop {
             join_all(self.targets(&old, began).into_iter().map(|address| self.call_at(address))).await;
