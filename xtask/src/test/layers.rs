@@ -167,9 +167,9 @@ impl Layer {
     }
 }
 
-/// Splits layers into those that change the machine and run serially, and those that can run alongside.
+/// Splits layers into the privileged ones, which run serially, and those that can run alongside. Both lanes take about as long.
 pub(super) fn lanes(layers: &[Layer]) -> (Vec<Layer>, Vec<Layer>) {
-    let (here, beside): (Vec<Layer>, Vec<Layer>) = layers.iter().partition(|layer| layer.changes_machine());
+    let (here, beside): (Vec<Layer>, Vec<Layer>) = layers.iter().partition(|layer| layer.is_privileged());
     // What has nothing beside it is shown as it comes.
     if here.is_empty() { (beside, here) } else { (here, beside) }
 }

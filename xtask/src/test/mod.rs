@@ -177,7 +177,7 @@ impl Test {
         }
     }
 
-    /// Runs the layers that change this machine serially, and the others alongside at lower priority.
+    /// Runs the privileged layers serially, and the others alongside at lower priority.
     fn run_layers(&self, layers: &[Layer]) -> Result<Vec<Outcome>> {
         let (here, beside) = layers::lanes(layers);
         let before = layers.iter().any(|layer| layer.is_privileged()).then(Snapshot::take).transpose()?;

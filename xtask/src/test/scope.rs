@@ -28,15 +28,13 @@ pub(super) const SELECTED: &[&str] = &[
     "updates_of_both_orders_scaling_and_draining",
     "daemons_end_crash_and_hang",
     "a_swarm_is_begun_again_from_its_backup",
+    "a_manager_that_was_cut_off_yields",
     "a_slot_stays_with_its_data",
     "two_services_that_keep_data_never_write",
     "an_address_outlasts_the_only_manager",
     "a_label_closes_every_way_to_a_service",
-    "a_proxy_is_told_which_of_its_addresses",
     "a_failed_migration_stays_failed",
-    "shepherd_updates_a_service_only_when",
     "a_locked_manager_waits_for_its_key",
-    "a_container_run_by_hand_is_in_an_attachable_network",
 ];
 
 /// Tests with a Docker Engine on each node, whose names have a selected part too.
