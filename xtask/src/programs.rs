@@ -36,8 +36,11 @@ impl Programs {
         let digest = command::read(command::program("sha256sum").arg(&package))?;
         let root = workspace::target().join("packaged").join(digest.get(..16).context("sha256sum gave no digest")?);
         let programs = root.join("usr/bin");
-        if !programs.join("whoami").exists() {
-            fs::create_dir_all(&root).with_context(|| format!("make {}", root.display()))?;
+        fs::create_dir_all(&root).with_context(|| format!("make {}", root.display()))?;
+        // Several runs may start at once.
+        let directory = fs::File::open(&root).with_context(|| format!("open {}", root.display()))?;
+        directory.lock().with_context(|| format!("lock {}", root.display()))?;
+        if !programs.join("whoami").is_symlink() {
             command::run(command::program("dpkg-deb").arg("--extract").arg(package).arg(&root))?;
             std::os::unix::fs::symlink(built().join("whoami"), programs.join("whoami")).context("link whoami")?;
         }
