@@ -331,6 +331,16 @@ impl<'a> Search<'a> {
                 notice,
             ));
         }
+        // A host that has got the home's identity may have a volume from a rehearsal, or from long ago.
+        let node = self.view.nodes().get(home.node).filter(|node| node.name() != home.hostname);
+        if let Some(node) = node.filter(|_| self.on(home.node).any(|it| by_slot(it).is_some())) {
+            let notice = format!(
+                "its data was on host {}: it uses a volume that {} had before the restore",
+                home.hostname,
+                node.name()
+            );
+            return Some((node, Some(notice)));
+        }
         let by_others = |it: &FoundVolume| it.last_use(|user| self.slot_of(user).is_none());
         let (other, _) = self.copies(Some(home)).find(|(_, it)| by_others(it) > Some(at_home))?;
         let notice = format!("placed as a restored backup says: the volume on node {} was used later", other.name());

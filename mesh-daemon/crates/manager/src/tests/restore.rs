@@ -275,6 +275,20 @@ fn after_a_restore_a_slot_goes_where_it_ran_last() {
 }
 
 #[test]
+fn a_host_that_replaces_the_home_says_that_its_volume_is_a_leftover() {
+    let leftover = "its data was on host node3: it uses a volume that spare had before the restore";
+    for (user, notice) in [("SELF.1.y", leftover), ("copy", "")] {
+        let mut world = database(policy("wait"));
+        restore(&mut world);
+        world.end(world.running()[0].id, TaskState::Failed);
+        let rename = |node: &mut Node| node.description.as_mut().unwrap().hostname = "spare".to_owned();
+        world.write(|tx| tx.modify::<Node>(NodeId::from_u128(3), rename));
+        update(&mut world, &[(3, user, 6)], force);
+        assert_eq!(place(&world), (3, notice.to_owned()));
+    }
+}
+
+#[test]
 fn without_the_label_a_slot_says_that_a_backup_has_placed_it() {
     let mut world = database(|_| ());
     restore(&mut world);
