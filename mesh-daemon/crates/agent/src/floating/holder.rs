@@ -95,7 +95,8 @@ pub(super) struct Holder {
     returned_at: Option<Instant>,
     /// The other holders of the last step, and whether each was reluctant.
     rivals: BTreeSet<(NodeId, bool)>,
-    /// Whether gossip has named a holder since its start. A node that a restored swarm has left behind learns of none.
+    /// Whether gossip has named a holder since this node started or was last cut off. One that a restored swarm has left behind
+    /// learns of none.
     has_met_holder: bool,
     /// When one that it has never met stopped answering.
     vacant_since: Option<Instant>,
@@ -151,6 +152,9 @@ impl Holder {
         self.refusal.take_if(|(at, _)| at.elapsed() > RENEW_INTERVAL);
         let has_holder = situation.others.candidates.iter().any(|it| it.offer.holds);
         self.has_met_holder |= has_holder;
+        if situation.place.link.is_err() {
+            self.forget_holders();
+        }
         let outcome = match (&situation.place.link, &self.refusal) {
             (Err(why), _) | (_, Some((_, why))) => Err(why.clone()),
             (Ok(_), None) if !situation.is_served && !situation.place.is_held => {
@@ -234,8 +238,11 @@ impl Holder {
         }
         if !is_held {
             let wait = if situation.others.has_unknown { REPORT_TIMEOUT } else { OFFER_TIMEOUT };
-            if able_for < wait || self.yields_to_rival(link, situation, able_for) || self.is_deaf(link, situation).await
-            {
+            if self.is_deaf(link, situation).await {
+                self.forget_holders();
+                return Ok(false);
+            }
+            if able_for < wait || self.yields_to_rival(link, situation, able_for) {
                 return Ok(false);
             }
             tracing::info!(%address, interface = link.name, "taking a floating address");
@@ -252,6 +259,12 @@ impl Holder {
             self.run_hook(link, situation).await;
         }
         Ok(true)
+    }
+
+    /// While this node is cut off, its swarm may be restored elsewhere.
+    fn forget_holders(&mut self) {
+        (self.has_met_holder, self.able_since) = (false, None);
+        self.unseen_rival.forget();
     }
 
     /// A node that has just returned, has met no holder, or cannot serve every port, leaves the clients to a holder that gossip does not
