@@ -5,9 +5,9 @@ use std::time::Duration;
 use harness::Transport;
 use harness::clients::ask;
 use harness::floating::FLOATING;
-use harness::nodes::Nodes;
+use harness::nodes::{Direction, Node, Nodes};
 
-use super::floating::{PORT, meshctl, publish, until_answers, until_said};
+use super::floating::{PORT, attempt, meshctl, publish, until_answers, until_said};
 use super::{IMAGE, swarm, turn};
 
 /// A swarm whose first node has the address and a database, and its backup.
@@ -37,14 +37,21 @@ fn restore(nodes: &Nodes, at: usize, backup: &str) {
     meshctl(nodes, at, &format!("swarm restore {backup} --advertise-addr {}", nodes.nodes[at].host.ip4));
 }
 
+/// The node keeps its carrier, and so the address.
+fn cut_off_first(nodes: &Nodes) {
+    for way in [Direction::In, Direction::Out] {
+        nodes.nodes[0].cut(&nodes.bed, way).unwrap();
+    }
+}
+
 fn boot(nodes: &mut Nodes, at: usize) {
     nodes.nodes[at].plug(&nodes.bed).unwrap();
     nodes.nodes[at].start().unwrap();
 }
 
-/// Gives the address of the first node to another, and a new one to the first.
-fn pass_address(nodes: &mut Nodes, to: usize) {
-    for (at, last) in [(0, 51), (to, 1)] {
+/// Gives each of these nodes another last byte of its address.
+fn readdress(nodes: &mut Nodes, moves: &[(usize, u8)]) {
+    for &(at, last) in moves {
         let host = &mut nodes.nodes[at].host;
         let old = std::mem::replace(&mut host.ip4, [192, 0, 2, last].into());
         host.ns.ip(&[format!("addr del {old}/24 dev eth0"), format!("addr add {}/24 dev eth0", host.ip4)]).unwrap();
@@ -70,10 +77,10 @@ fn check_stays_without_address(nodes: &Nodes, at: usize) {
 fn a_manager_that_was_cut_off_yields_to_the_restored_swarm_until_it_is_activated() {
     let _turn = turn();
     let (mut nodes, backup) = backed_up(2, 1);
-    nodes.nodes[0].unplug(&nodes.bed).unwrap();
+    cut_off_first(&nodes);
     meshctl(&nodes, 1, "swarm leave");
     restore(&nodes, 1, &backup);
-    nodes.nodes[0].plug(&nodes.bed).unwrap();
+    Node::heal(&nodes.bed).unwrap();
     until_fenced(&nodes, 0);
     until_answers(&nodes, FLOATING);
     nodes.nodes.iter_mut().for_each(|node| node.power_off(&nodes.bed).unwrap());
@@ -92,7 +99,7 @@ fn a_manager_with_a_new_address_finds_the_restored_swarm_at_its_old_one() {
     let (mut nodes, backup) = backed_up(3, 1);
     nodes.nodes[0].power_off(&nodes.bed).unwrap();
     meshctl(&nodes, 2, "swarm leave");
-    pass_address(&mut nodes, 2);
+    readdress(&mut nodes, &[(0, 51), (2, 1)]);
     restore(&nodes, 2, &backup);
     boot(&mut nodes, 0);
     until_fenced(&nodes, 0);
@@ -118,13 +125,13 @@ fn a_former_majority_yields_to_a_forced_new_cluster() {
 fn a_former_manager_without_a_quorum_releases_the_address() {
     let _turn = turn();
     let (mut nodes, backup) = backed_up(3, 2);
-    nodes.nodes[0].unplug(&nodes.bed).unwrap();
+    cut_off_first(&nodes);
     nodes.nodes[1].power_off(&nodes.bed).unwrap();
     meshctl(&nodes, 2, "swarm leave");
-    pass_address(&mut nodes, 2);
+    readdress(&mut nodes, &[(0, 51), (2, 1)]);
     restore(&nodes, 2, &backup);
     assert!(nodes.having(FLOATING).unwrap().contains(&0));
-    nodes.nodes[0].plug(&nodes.bed).unwrap();
+    Node::heal(&nodes.bed).unwrap();
     nodes.until("it has released it", |nodes| Ok(nodes.having(FLOATING)? == [2])).unwrap();
     nodes.nodes[2].power_off(&nodes.bed).unwrap();
     check_stays_without_address(&nodes, 0);
@@ -136,11 +143,14 @@ fn a_rehearsed_restore_leaves_the_original_running() {
     let _turn = turn();
     let (nodes, backup) = backed_up(2, 1);
     meshctl(&nodes, 1, "swarm leave");
-    restore(&nodes, 1, &backup);
-    // Several rounds of calls.
-    std::thread::sleep(Duration::from_secs(7));
+    let said = attempt(&nodes, 1, &format!("swarm restore {backup} --advertise-addr {}", nodes.nodes[1].host.ip4));
+    assert!(said.contains("the original swarm still runs at 192.0.2.1:2377"), "{said}");
+    let listed = nodes.ask(1, "/nodes").unwrap();
+    let former = listed.as_array().unwrap().iter().find(|node| node["Spec"]["Role"] == "worker").unwrap();
+    meshctl(&nodes, 1, &format!("node rm --force {}", former["ID"].as_str().unwrap()));
+    check_stays_without_address(&nodes, 1);
     assert!(!meshctl(&nodes, 0, "node ls").contains("Drain"));
-    assert_eq!(ask(&nodes.bed.clients[0].ns, Transport::Tcp, nodes.nodes[0].host.ip4, PORT).unwrap().name, "node1");
+    assert_eq!(ask(&nodes.bed.clients[0].ns, Transport::Tcp, FLOATING, PORT).unwrap().name, "node1");
 }
 
 #[test]
@@ -158,4 +168,45 @@ fn a_node_that_is_newer_than_the_backup_releases_the_address() {
     until_said(&nodes, 1, "doctor", "removed");
     nodes.until("the manager has it", |nodes| Ok(nodes.having(FLOATING)? == [0])).unwrap();
     assert!(!nodes.docker(1, &["ps", "-q"]).unwrap().trim().is_empty(), "its tasks stay");
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn a_manager_that_hears_again_asks_for_the_address_before_it_is_fenced() {
+    let _turn = turn();
+    let (nodes, backup) = backed_up(2, 1);
+    nodes.move_address(FLOATING, 1).unwrap();
+    nodes.nodes[0].host.ns.ip(&[format!("route replace default via {}", nodes.bed.clients[0].ip4)]).unwrap();
+    nodes.nodes[0].cut(&nodes.bed, Direction::In).unwrap();
+    meshctl(&nodes, 1, "swarm leave");
+    restore(&nodes, 1, &backup);
+    until_answers(&nodes, FLOATING);
+    let rule = "flush chain bridge cut frames; add rule bridge cut frames tcp dport 2377 drop";
+    nodes.bed.wire.run(["nft", rule]).unwrap();
+    check_stays_without_address(&nodes, 0);
+    Node::heal(&nodes.bed).unwrap();
+    until_fenced(&nodes, 0);
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn a_worker_fences_a_former_manager_that_has_the_address_of_the_new_one() {
+    let _turn = turn();
+    let (mut nodes, backup) = backed_up(3, 1);
+    nodes.nodes[0].power_off(&nodes.bed).unwrap();
+    meshctl(&nodes, 2, "swarm leave");
+    readdress(&mut nodes, &[(2, 1)]);
+    restore(&nodes, 2, &backup);
+    meshctl(&nodes, 2, &format!("service create -d --name new --constraint node.hostname==node2 {IMAGE}"));
+    nodes.until_running(2, "new", 1).unwrap();
+    let tasks = |nodes: &Nodes| nodes.docker(1, &["ps", "-q", "--filter", "name=new.1."]).unwrap();
+    let before = tasks(&nodes);
+    nodes.nodes[1].terminate().unwrap();
+    let mac = harness::netns::mac_text(nodes.nodes[0].host.mac);
+    nodes.nodes[1].host.ns.ip(&[format!("neighbour replace 192.0.2.1 lladdr {mac} dev eth0")]).unwrap();
+    (0..2).for_each(|at| boot(&mut nodes, at));
+    until_fenced(&nodes, 0);
+    assert!(!before.is_empty() && tasks(&nodes) == before);
+    meshctl(&nodes, 0, "node update --availability active node2");
+    nodes.until("the worker is taken back", |nodes| Ok(tasks(nodes).is_empty())).unwrap();
 }

@@ -30,7 +30,7 @@ pub(super) fn meshctl(nodes: &Nodes, at: usize, line: &str) -> String {
 }
 
 /// Both outputs of a command that may fail.
-fn attempt(nodes: &Nodes, at: usize, line: &str) -> String {
+pub(super) fn attempt(nodes: &Nodes, at: usize, line: &str) -> String {
     let output = nodes.nodes[at].meshctl_command(&line.split(' ').collect::<Vec<_>>()).unwrap().attempt().unwrap();
     output.stdout + &output.stderr
 }

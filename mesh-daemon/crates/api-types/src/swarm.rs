@@ -1,5 +1,7 @@
 //! Swarm types: the cluster object, its spec, and the init, join and unlock requests.
 
+pub use mesh_model::cluster::COPY_OF_LABEL;
+
 use super::{Labels, TlsInfo, Version, wire};
 
 wire! {

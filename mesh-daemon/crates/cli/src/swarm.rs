@@ -496,6 +496,13 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
     super::columns::warn(
         "WARNING: the swarm knows where data is only as of the backup: wait until all nodes are ready, and check `meshctl volume ls`, before you deploy newer services again",
     );
+    let swarm: types::Swarm = client.get("/swarm").context("inspect the restored swarm")?;
+    if let Some(original) = swarm.spec.labels.get(types::COPY_OF_LABEL) {
+        super::columns::warn(&format!(
+            "WARNING: the original swarm still runs at {original}: this copy has no floating addresses, and will not stop it. \
+             After a rehearsal, leave the swarm and remove its volumes"
+        ));
+    }
     line(format!("Swarm restored: current node ({node}) is now its only manager."))?;
     line("The join tokens and the keys of gossip and encrypted networks are new.".to_owned())?;
     let mut known: Vec<types::Node> = client.get("/nodes").context("list the nodes of the restored swarm")?;

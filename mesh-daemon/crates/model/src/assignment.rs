@@ -11,7 +11,7 @@ use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::cluster::PublishedAt;
+use super::cluster::{PublishedAt, RecoveryProof};
 use super::endpoint::{Endpoint, EndpointMode, Port};
 use super::firewall::Rules;
 use super::id::{NetworkId, NodeId, ServiceId, TaskId};
@@ -164,6 +164,9 @@ pub struct Announcement {
     /// Whether another host has had the node's session for a while. This one then stays refused, and tries only to keep the warning up.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_duplicate: bool,
+    /// That of its last [`NodeRecord`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<RecoveryProof>,
 }
 
 /// A batch of task status updates.
@@ -193,6 +196,9 @@ pub struct NodeRecord {
     /// Those for the destinations of tasks.
     #[serde(skip_serializing_if = "Rules::is_empty")]
     pub egress_firewall: Rules,
+    /// The swarm's last recovery.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<RecoveryProof>,
 }
 
 /// Identifies an assignment item.

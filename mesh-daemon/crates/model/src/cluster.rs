@@ -35,6 +35,9 @@ pub const PUBLISHED_AT_LABEL: &str = "mesh.published-at";
 /// Cluster label with the UDP port that carries ESP (RFC 3948). Without it, or with 0, ESP is IP protocol 50.
 pub const ESP_UDP_PORT_LABEL: &str = "mesh.esp-udp-port";
 
+/// The label of a swarm that was recovered while its original ran. It has the address of a manager of that.
+pub const COPY_OF_LABEL: &str = "mesh.copy-of";
+
 /// Parses [`ESP_UDP_PORT_LABEL`].
 ///
 /// # Errors
@@ -385,6 +388,15 @@ pub struct Recovery {
     pub at: Timestamp,
     /// The addresses of the managers that it has left out.
     pub former_managers: Vec<SocketAddr>,
+}
+
+/// What a node knows of the last [`Recovery`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryProof {
+    /// Its time.
+    pub at: Timestamp,
+    /// Authenticates the time to managers.
+    pub tag: Payload,
 }
 
 impl Cluster {

@@ -10,7 +10,7 @@ use super::relocation::{Origin, follow};
 use crate::atomic_file::{self, ReadError};
 use crate::cluster::rpc::ManagerAddr;
 pub use crate::model::cluster::PublishedAt;
-use crate::model::cluster::{MANAGEMENT_PORT, SharedKey};
+use crate::model::cluster::{MANAGEMENT_PORT, RecoveryProof, SharedKey};
 use crate::model::id::NodeId;
 
 /// Why the settings could not be loaded or saved.
@@ -61,6 +61,9 @@ pub(crate) struct Settings {
     /// The keys of gossip, so that it works after a restart without a leader. A sealed manager has them only in its log.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) gossip_keys: Vec<SharedKey>,
+    /// The last recovery of the swarm.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) recovery: Option<RecoveryProof>,
     /// Where `advertise` comes from; None behind a NAT.
     pub(crate) advertise_origin: Option<Origin>,
     /// What `advertise` was before the interface last got a new address.
@@ -109,6 +112,7 @@ impl Settings {
             gossip_keys: Vec::new(),
             advertise_origin: None,
             former_advertise: None,
+            recovery: None,
             data_path_origin: None,
         }
     }

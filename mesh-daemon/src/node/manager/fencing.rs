@@ -23,13 +23,11 @@ use crate::agent::Managers as _;
 use crate::cluster::ca::Peer;
 use crate::cluster::gossip::{Liveness, Members, NodeKey};
 use crate::cluster::raft::Raft;
-use crate::cluster::rpc::{self, Authorizer, Code, ManagerAddr, Peers, RpcError, async_trait};
-use crate::cluster::trust::Authority;
-use crate::manager::dispatcher::Dispatcher;
+use crate::cluster::rpc::{self, Code, ManagerAddr, Peers, RpcError, async_trait};
 use crate::model::clock::Clock;
-use crate::model::cluster::{Cluster, Recovery};
+use crate::model::cluster::{COPY_OF_LABEL, Cluster, Recovery};
 use crate::model::id::NodeId;
-use crate::model::node::{Availability, Node, NodeState, Role};
+use crate::model::node::{Availability, Node, NodeState};
 use crate::node::address::remotes::Remotes;
 use crate::report::chain;
 use crate::store::{self, Store, Tables};
@@ -62,8 +60,7 @@ struct Claim {
 impl Claim {
     /// Whether it is of a later recovery that has a host of this swarm, and at least as many as this one has workers left.
     fn replaces(&self, view: &Tables) -> bool {
-        let Some(cluster) = view.cluster() else { return false };
-        if self.recovered_at <= cluster.recovery.as_ref().map(|it| it.at).max(cluster.fenced_for) {
+        if !self.recovered_at.is_some_and(|at| is_news(view, at)) {
             return false;
         }
         let addresses: BTreeSet<_> = self.hosts.values().collect();
@@ -76,20 +73,44 @@ impl Claim {
     }
 }
 
-/// The record of a recovery of this state by the manager `own`.
-pub(crate) async fn recovery_of(view: &Tables, own: NodeId, peers: &Peers, now: Timestamp) -> Option<Recovery> {
-    let earlier = view.cluster()?.recovery.clone();
-    let others = view.nodes().iter().filter(|node| node.id != own);
-    let mut former_managers: Vec<_> = others.filter_map(|node| Some(node.manager.as_ref()?.addr)).collect();
-    let checks = former_managers.iter().map(|at| async { peers.to(&at.to_string(), None)?.check(CALL_TIMEOUT).await });
-    if join_all(checks).await.into_iter().flatten().any(|checked| checked.serving) {
-        tracing::warn!("the original swarm still has a leader; this one is a copy, and will not stop it");
-        return earlier.map(|it| Recovery { former_managers: Vec::new(), ..it });
+/// What a recovery finds of the swarm whose state it uses.
+pub(crate) enum Original {
+    /// The manager at this address has a leader.
+    Running(SocketAddr),
+    /// None of the managers at these addresses has one.
+    Lost(Vec<SocketAddr>),
+}
+
+impl Original {
+    /// Asks its managers.
+    pub(crate) async fn find(managers: Vec<SocketAddr>, peers: &Peers) -> Self {
+        let checks = managers.iter().map(|at| async move {
+            let checked = peers.to(&at.to_string(), None).ok()?.check(CALL_TIMEOUT).await.ok()?;
+            checked.serving.then_some(*at)
+        });
+        let Some(manager) = join_all(checks).await.into_iter().flatten().next() else { return Self::Lost(managers) };
+        tracing::warn!(%manager, "the original swarm still runs; this copy has no floating addresses, and will not stop it");
+        Self::Running(manager)
     }
-    let after_earlier = earlier.as_ref().and_then(|it| it.at.checked_add(Duration::from_secs(1)).ok());
-    former_managers.extend(earlier.filter(|it| is_recent(it, now)).into_iter().flat_map(|it| it.former_managers));
-    former_managers.truncate(MAX_FORMER_MANAGERS);
-    Some(Recovery { at: now.max(after_earlier.unwrap_or(now)), former_managers })
+
+    /// Makes the recovered swarm its copy or its successor.
+    pub(crate) fn record(&self, cluster: &mut Cluster, now: Timestamp) {
+        let (labels, earlier) = (&mut cluster.spec.annotations.labels, cluster.recovery.take());
+        match self {
+            Self::Running(manager) => {
+                labels.insert(COPY_OF_LABEL.to_owned(), manager.to_string());
+                cluster.floating_addresses.clear();
+                cluster.recovery = earlier.map(|it| Recovery { former_managers: Vec::new(), ..it });
+            }
+            Self::Lost(managers) => {
+                labels.remove(COPY_OF_LABEL);
+                let next = earlier.as_ref().and_then(|it| it.at.checked_add(Duration::from_secs(1)).ok());
+                let older = earlier.filter(|it| is_recent(it, now)).into_iter().flat_map(|it| it.former_managers);
+                let former_managers = managers.iter().copied().chain(older).take(MAX_FORMER_MANAGERS).collect();
+                cluster.recovery = Some(Recovery { at: now.max(next.unwrap_or(now)), former_managers });
+            }
+        }
+    }
 }
 
 fn is_recent(recovery: &Recovery, now: Timestamp) -> bool {
@@ -169,21 +190,33 @@ impl Fencing {
             self.remotes.add_candidates(vec![ManagerAddr { node: claim.manager, address, leader: false }]);
             return Ok(());
         };
-        fence(&self.store, &view, &claim).await.map_err(|error| RpcError::new(Code::Unavailable, chain(&error)))
+        let Some(at) = claim.recovered_at.filter(|_| claim.replaces(&view)) else { return Ok(()) };
+        fence(&self.store, &view, at, claim.address)
+            .await
+            .map_err(|error| RpcError::new(Code::Unavailable, chain(&error)))
     }
 }
 
-/// Drains all nodes if the claim replaces their swarm. The next claim completes an interrupted attempt.
-async fn fence(store: &Store, view: &Tables, claim: &Claim) -> Result<(), store::Error> {
-    let Some(cluster) = view.cluster().filter(|_| claim.replaces(view)) else { return Ok(()) };
-    tracing::warn!(manager = %claim.address, "this swarm was recovered elsewhere; draining all its nodes");
+/// Whether a recovery is later than this swarm's own, and has not fenced it yet.
+pub(super) fn is_news(view: &Tables, at: Timestamp) -> bool {
+    view.cluster().is_some_and(|cluster| Some(at) > cluster.recovery.as_ref().map(|own| own.at).max(cluster.fenced_for))
+}
+
+/// Drains all nodes for the recovery `at` by `manager`. The next call completes an interrupted one.
+pub(super) async fn fence(
+    store: &Store,
+    view: &Tables,
+    at: Timestamp,
+    manager: SocketAddr,
+) -> Result<(), store::Error> {
+    let Some(cluster) = view.cluster().filter(|_| is_news(view, at)) else { return Ok(()) };
+    tracing::warn!(%manager, "this swarm was recovered elsewhere; draining all its nodes");
     let nodes: Vec<_> = view.nodes().iter().filter(|node| node.replaced_by.is_none()).map(|node| node.id).collect();
-    let drain =
-        |node: &mut Node| (node.spec.availability, node.replaced_by) = (Availability::Drain, Some(claim.address));
+    let drain = |node: &mut Node| (node.spec.availability, node.replaced_by) = (Availability::Drain, Some(manager));
     for some in nodes.chunks(NODES_PER_WRITE) {
         store.update(|tx| some.iter().try_for_each(|id| tx.modify::<Node>(*id, drain))).await?;
     }
-    store.update(|tx| tx.modify::<Cluster>(cluster.id, |cluster| cluster.fenced_for = claim.recovered_at)).await
+    store.update(|tx| tx.modify::<Cluster>(cluster.id, |cluster| cluster.fenced_for = Some(at))).await
 }
 
 #[async_trait]
@@ -197,25 +230,11 @@ impl rpc::Raft for Fencing {
     }
 }
 
-/// Lets the leader refuse for good a node that is newer than the backup, which then gives up the floating addresses.
-pub(super) struct Admission {
-    pub(super) authority: Arc<Authority>,
-    pub(super) dispatcher: Dispatcher,
-}
-
-impl Authorizer for Admission {
-    fn admits(&self, peer: &Peer) -> Result<Role, RpcError> {
-        self.authority.admits(peer).map_err(|error| {
-            self.dispatcher.refusal_of(peer.node).filter(|_| error.code == Code::Unavailable).unwrap_or(error)
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::model::id::ClusterId;
-    use crate::model::node::Certificate;
+    use crate::model::node::{Certificate, Role};
     use crate::node::swarm::recovery::only_manager;
 
     fn address(host: u8) -> SocketAddr {
@@ -264,7 +283,8 @@ mod tests {
     async fn a_recovery_drains_all_nodes_and_only_once() {
         let store = swarm(250).await;
         let claim = claim(11, &Vec::from_iter((1..200).map(|host| (host.into(), host))));
-        fence(&store, &store.view(), &claim).await.unwrap();
+        assert!(claim.replaces(&store.view()));
+        fence(&store, &store.view(), claim.recovered_at.unwrap(), claim.address).await.unwrap();
         let view = store.view();
         assert!(
             view.nodes().iter().all(|node| node.availability() == Availability::Drain && node.replaced_by.is_some())

@@ -1,5 +1,6 @@
 //! Runs a manager: Raft, the store, the management port and, on the leader, the controllers.
 
+mod admission;
 pub(crate) mod backups;
 pub(crate) mod fencing;
 pub(crate) mod handover;
@@ -20,7 +21,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::fencing::{Admission, Fencing};
+use self::admission::Admission;
+use self::fencing::Fencing;
 use self::pushed_images::BlobReplica;
 use self::resignation::ResignError;
 use super::address::remotes::{Remotes, Serving};
@@ -112,15 +114,17 @@ impl Manager {
         let (remotes, members, clock) = (Arc::clone(&parts.remotes), parts.members.clone(), parts.clock.clone());
         let fencing = Arc::new(Fencing { own, raft: raft.clone(), store: store.clone(), remotes, members, clock });
         let replica = BlobReplica { own, blobs: parts.blobs, store: store.clone(), remotes: parts.remotes };
+        let address = settings.advertise;
+        let admission =
+            Arc::new(Admission { authority, dispatcher: dispatcher.clone(), store: store.clone(), address });
         let services = Services {
-            trust: Arc::clone(&authority) as _,
+            trust: Arc::clone(&admission.authority) as _,
             raft: Arc::clone(&fencing) as _,
-            dispatcher: Arc::new(dispatcher.clone()),
+            dispatcher: Arc::clone(&admission) as _,
             relay: Arc::new(dispatcher.clone()),
             health: Arc::new(Serving { raft: raft.clone() }),
             blobs: Arc::new(replica.clone()),
         };
-        let admission = Arc::new(Admission { authority, dispatcher: dispatcher.clone() });
         let server = Arc::new(Server::new(parts.key_store.credentials(), admission, services));
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();

@@ -154,6 +154,7 @@ fn announcement(context: &NodeContext, key_store: &KeyStore, settings: &Settings
         gossip: Some(std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(context, settings))),
         listens: Some(settings.advertise),
         boot_id: settings.boot_id,
+        recovery: settings.recovery.clone(),
         ..Announcement::default()
     }
 }
@@ -354,7 +355,10 @@ impl RunningMember {
                         settings.published_at = own.first_published_at;
                     }
                     settings.swarm_published_at = own.published_at;
+                    settings.recovery.clone_from(&own.recovery);
                 });
+                self.announcement
+                    .send_if_modified(|it| std::mem::replace(&mut it.recovery, own.recovery.clone()) != own.recovery);
                 self.role.set_record(&own);
             }
             AgentEvent::Keys(keys) => self.rotate(&keys),

@@ -12,18 +12,18 @@ use crate::cluster::raft::{RaftMember, RecoveredState, Storage, StorageError};
 use crate::cluster::rpc::Peers;
 use crate::cluster::trust::Joined;
 use crate::cluster::trust::{self, KeyStore};
-use crate::model::cluster::{Cluster, Recovery};
+use crate::model::cluster::Cluster;
 use crate::model::id::NodeId;
 use crate::model::node::{Certificate, ManagerStatus, Node as Object, Reachability, Role};
 use crate::node::address::listen_addr;
 use crate::node::address::settings::{KnownManager, Settings};
 use crate::node::error::{NodeError, blocking};
-use crate::node::manager::fencing::recovery_of;
+use crate::node::manager::fencing::Original;
 use crate::node::manager::renewed;
 use crate::node::member::bind_gossip;
 use crate::node::membership::files::Staging;
 use crate::node::membership::plan::File;
-use crate::store::{Local, Store, Tx, doubt_homes};
+use crate::store::{Local, Store, Tables, Tx, doubt_homes};
 
 /// Maximum wait for the old Raft log to be closed.
 const LOG_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,15 +37,15 @@ impl Node {
         let (key_store, mut settings) = (Arc::clone(&member.key_store), member.remotes.settings());
         let own = key_store.credentials().identity().node;
         settings.set_addresses(&init.listen_addr, &init.advertise_addr, &init.data_path_addr).await?;
-        let view = self.manager().ok_or(NodeError::NotManager)?.store.view();
-        // A sole manager replaces nobody.
-        let recovery = if view.nodes().iter().any(|node| node.id != own && node.manager.is_some()) {
-            recovery_of(&view, own, &Peers::new(key_store.credentials()), self.context.clock.now()).await
-        } else {
-            None
+        let managers = other_managers(&self.manager().ok_or(NodeError::NotManager)?.store.view(), own);
+        let original = match managers.len() {
+            0 => None,
+            // Of two, the other one has no quorum without this one.
+            1 => Some(Original::Lost(managers)),
+            _ => Some(Original::find(managers, &Peers::new(key_store.credentials())).await),
         };
         self.state = State::Stopped(self.stop().await);
-        let recovered = self.recover(key_store, settings, recovery).await;
+        let recovered = self.recover(key_store, settings, original).await;
         self.reconcile().await?;
         recovered?;
         self.until_it_leads().await;
@@ -85,9 +85,9 @@ impl Node {
         let key_store = Arc::new(KeyStore::adopt(staging.keys(), Joined { lock: lock.clone(), ..joined }, clock)?);
         let node = only_manager(own, raft_id, advertise, key_store.to_record());
         let now = self.context.clock.now();
-        let recovery = recovery_of(&view, own, &Peers::new(key_store.credentials()), now).await;
+        let original = Original::find(other_managers(&view, own), &Peers::new(key_store.credentials())).await;
         let edit = |tx: &mut Tx| {
-            keep_only_self(tx, &node, recovery.as_ref(), now)?;
+            keep_only_self(tx, &node, Some(&original), now)?;
             replace_credentials(tx, now)
         };
         let store = self.to_amend(&recovered);
@@ -119,7 +119,7 @@ impl Node {
         &self,
         key_store: Arc<KeyStore>,
         settings: Settings,
-        recovery: Option<Recovery>,
+        original: Option<Original>,
     ) -> Result<(), NodeError> {
         let own = key_store.credentials().identity().node;
         let raft_id = settings.raft_id.ok_or(NodeError::NotManager)?;
@@ -127,7 +127,7 @@ impl Node {
         let recovered = blocking(move || Ok(RecoveredState::of_log(&log)?)).await?;
         let (node, now) =
             (only_manager(own, raft_id, settings.advertise, key_store.to_record()), self.context.clock.now());
-        self.to_amend(&recovered).update(|tx| keep_only_self(tx, &node, recovery.as_ref(), now)).await?;
+        self.to_amend(&recovered).update(|tx| keep_only_self(tx, &node, original.as_ref(), now)).await?;
         commit(self.files.stage()?, key_store, recovered, settings).await
     }
 
@@ -176,6 +176,10 @@ pub(crate) async fn commit(
     .await
 }
 
+fn other_managers(view: &Tables, own: NodeId) -> Vec<SocketAddr> {
+    view.nodes().iter().filter(|node| node.id != own).filter_map(|node| Some(node.manager.as_ref()?.addr)).collect()
+}
+
 /// The node object of a sole manager.
 pub(crate) fn only_manager(id: NodeId, raft_id: u64, addr: SocketAddr, certificate: Certificate) -> Object {
     let reachability = Reachability::Reachable;
@@ -187,7 +191,7 @@ pub(crate) fn only_manager(id: NodeId, raft_id: u64, addr: SocketAddr, certifica
 fn keep_only_self(
     tx: &mut Tx,
     own: &Object,
-    recovery: Option<&Recovery>,
+    original: Option<&Original>,
     now: jiff::Timestamp,
 ) -> Result<(), crate::store::Error> {
     let others: Vec<_> =
@@ -199,7 +203,7 @@ fn keep_only_self(
     let raft_id = own.manager.as_ref().map_or(0, |manager| manager.raft_id);
     tx.modify::<Cluster>(cluster, |cluster| {
         cluster.last_raft_id = cluster.last_raft_id.max(raft_id);
-        cluster.recovery = recovery.cloned().or(cluster.recovery.take());
+        original.into_iter().for_each(|original| original.record(cluster, now));
         others.iter().for_each(|node| cluster.remember_removed(node, now));
     })?;
     others.iter().try_for_each(|node| tx.remove::<Object>(node.id))?;

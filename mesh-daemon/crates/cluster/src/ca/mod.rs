@@ -7,6 +7,7 @@
 mod cipher;
 mod key_files;
 mod peer;
+mod recovery;
 mod renew;
 mod root;
 mod root_rotation;
@@ -19,6 +20,7 @@ pub use cipher::{Cipher, CipherError, DataKey, MAX_DATA_KEYS};
 pub(super) use key_files::checksum;
 pub use key_files::{KeyFileError, Keys, LockedKeys, NODE_FILE, NodeFiles, ROOTS_FILE, Stored};
 pub use peer::{KeyId, Peer, PeerError};
+pub use recovery::{is_recovery_proven, prove_recovery};
 pub use renew::{renew_at, retry_after};
 pub use root::{Root, RootError, Subject, root_digest};
 pub use root_rotation::{
