@@ -139,17 +139,34 @@ fn a_former_manager_without_a_quorum_releases_the_address() {
 
 #[test]
 #[ignore = "restarts daemons: `cargo xtask test netns --long`"]
-fn a_rehearsed_restore_leaves_the_original_running() {
+fn a_restore_beside_the_running_original_is_a_copy() {
     let _turn = turn();
     let (nodes, backup) = backed_up(2, 1);
     meshctl(&nodes, 1, "swarm leave");
     let said = attempt(&nodes, 1, &format!("swarm restore {backup} --advertise-addr {}", nodes.nodes[1].host.ip4));
-    assert!(said.contains("the original swarm still runs at 192.0.2.1:2377"), "{said}");
+    assert!(said.contains("a copy of the swarm at 192.0.2.1:2377, which still runs"), "{said}");
+    check_copy_is_harmless(&nodes);
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn a_rehearsal_in_isolation_may_be_connected() {
+    let _turn = turn();
+    let (nodes, backup) = backed_up(2, 1);
+    meshctl(&nodes, 1, "swarm leave");
+    nodes.nodes[1].cut(&nodes.bed, Direction::Out).unwrap();
+    restore(&nodes, 1, &format!("--rehearsal {backup}"));
+    Node::heal(&nodes.bed).unwrap();
+    check_copy_is_harmless(&nodes);
+}
+
+/// The copy on the second node misses no node, and so would not ask before it takes the address.
+fn check_copy_is_harmless(nodes: &Nodes) {
     let listed = nodes.ask(1, "/nodes").unwrap();
     let former = listed.as_array().unwrap().iter().find(|node| node["Spec"]["Role"] == "worker").unwrap();
-    meshctl(&nodes, 1, &format!("node rm --force {}", former["ID"].as_str().unwrap()));
-    check_stays_without_address(&nodes, 1);
-    assert!(!meshctl(&nodes, 0, "node ls").contains("Drain"));
+    meshctl(nodes, 1, &format!("node rm --force {}", former["ID"].as_str().unwrap()));
+    check_stays_without_address(nodes, 1);
+    assert!(!meshctl(nodes, 0, "node ls").contains("Drain"));
     assert_eq!(ask(&nodes.bed.clients[0].ns, Transport::Tcp, FLOATING, PORT).unwrap().name, "node1");
 }
 

@@ -306,6 +306,8 @@ pub struct Init {
 pub struct Restore {
     /// Content of the backup file.
     pub backup: Bytes,
+    /// Whether the result is a copy, even if the original does not answer.
+    pub is_rehearsal: bool,
     /// The key of an encrypted backup: `SWMKEY-1-..`.
     pub unlock_key: Option<String>,
     /// Listen address and port.

@@ -194,6 +194,9 @@ pub(super) struct Restore {
     /// Read the unlock key of an encrypted backup from STDIN.
     #[arg(long)]
     unlock: bool,
+    /// Make a copy without floating addresses, which never stops the original.
+    #[arg(long)]
+    rehearsal: bool,
 }
 
 #[derive(clap::Args)]
@@ -484,10 +487,11 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
     let backup = std::fs::read(&restore.file).with_context(|| format!("read {}", restore.file.display()))?;
     let key = if restore.unlock { vec![("Mesh-Unlock-Key", prompt_key()?)] } else { Vec::new() };
     let path = format!(
-        "/swarm/restore?advertiseAddr={}&listenAddr={}&dataPathAddr={}",
+        "/swarm/restore?advertiseAddr={}&listenAddr={}&dataPathAddr={}&rehearsal={}",
         escape(&restore.at.advertise_addr),
         escape(&restore.at.listen_addr),
-        escape(&restore.at.data_path_addr)
+        escape(&restore.at.data_path_addr),
+        restore.rehearsal
     );
     let node: String = client.post_bytes(&path, backup, &key).map_err(with_hint)?;
     super::columns::warn(
@@ -498,9 +502,10 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
     );
     let swarm: types::Swarm = client.get("/swarm").context("inspect the restored swarm")?;
     if let Some(original) = swarm.spec.labels.get(types::COPY_OF_LABEL) {
+        let why = if restore.rehearsal { "" } else { ", which still runs" };
         super::columns::warn(&format!(
-            "WARNING: the original swarm still runs at {original}: this copy has no floating addresses, and will not stop it. \
-             After a rehearsal, leave the swarm and remove its volumes"
+            "WARNING: this is a copy of the swarm at {original}{why}: it has no floating addresses, and will not stop that. \
+             After a rehearsal, run `docker swarm leave --force` and `docker volume rm`"
         ));
     }
     line(format!("Swarm restored: current node ({node}) is now its only manager."))?;

@@ -75,7 +75,7 @@ impl Claim {
 
 /// What a recovery finds of the swarm whose state it uses.
 pub(crate) enum Original {
-    /// The manager at this address has a leader.
+    /// The manager at this address has a leader, or the user says that this is a rehearsal.
     Running(SocketAddr),
     /// None of the managers at these addresses has one.
     Lost(Vec<SocketAddr>),

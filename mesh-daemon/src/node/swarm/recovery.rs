@@ -85,7 +85,12 @@ impl Node {
         let key_store = Arc::new(KeyStore::adopt(staging.keys(), Joined { lock: lock.clone(), ..joined }, clock)?);
         let node = only_manager(own, raft_id, advertise, key_store.to_record());
         let now = self.context.clock.now();
-        let original = Original::find(other_managers(&view, own), &Peers::new(key_store.credentials())).await;
+        let managers = other_managers(&view, own);
+        let original = if restore.is_rehearsal {
+            Original::Running(managers.first().copied().unwrap_or(advertise))
+        } else {
+            Original::find(managers, &Peers::new(key_store.credentials())).await
+        };
         let edit = |tx: &mut Tx| {
             keep_only_self(tx, &node, Some(&original), now)?;
             replace_credentials(tx, now)

@@ -49,6 +49,7 @@ pub(crate) async fn restore(
     let unlock_key = headers.get(UNLOCK_KEY).and_then(|key| key.to_str().ok()).map(str::to_owned);
     let node = api.membership.restore(Restore {
         backup,
+        is_rehearsal: params.flag("rehearsal"),
         unlock_key,
         listen_addr: listen_addr(given("listenAddr")),
         advertise_addr: given("advertiseAddr"),
