@@ -25,6 +25,8 @@ const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// For so long after it has become able, the nodes that it takes for dead may be those that it has not heard again yet.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time in which a node that was isolated learns that its swarm has been restored elsewhere.
+const FENCING_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time that an unknown holder's own standby has to succeed it.
 const SUCCESSION_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a holder that lacks a service leaves the clients with a node that has returned: the managers have yet to count its tasks.
@@ -95,8 +97,9 @@ pub(super) struct Holder {
     returned_at: Option<Instant>,
     /// The other holders of the last step, and whether each was reluctant.
     rivals: BTreeSet<(NodeId, bool)>,
-    /// Whether gossip has named a holder since this node started or was last cut off. One that a restored swarm has left behind
-    /// learns of none.
+    /// When it last had no link, or heard nobody.
+    isolated_at: Option<Instant>,
+    /// Whether gossip has named a holder since its start. A node that a restored swarm has left behind learns of none.
     has_met_holder: bool,
     /// When one that it has never met stopped answering.
     vacant_since: Option<Instant>,
@@ -124,6 +127,7 @@ impl Holder {
             present: BTreeSet::new(),
             returned_at: None,
             rivals: BTreeSet::new(),
+            isolated_at: None,
             has_met_holder: false,
             vacant_since: None,
             unseen_rival: Rival::new(if config.hook.is_some() { Question::Ping } else { Question::Neighbour }),
@@ -153,7 +157,7 @@ impl Holder {
         let has_holder = situation.others.candidates.iter().any(|it| it.offer.holds);
         self.has_met_holder |= has_holder;
         if situation.place.link.is_err() {
-            self.forget_holders();
+            self.note_isolation();
         }
         let outcome = match (&situation.place.link, &self.refusal) {
             (Err(why), _) | (_, Some((_, why))) => Err(why.clone()),
@@ -239,7 +243,7 @@ impl Holder {
         if !is_held {
             let wait = if situation.others.has_unknown { REPORT_TIMEOUT } else { OFFER_TIMEOUT };
             if self.is_deaf(link, situation).await {
-                self.forget_holders();
+                self.note_isolation();
                 return Ok(false);
             }
             if able_for < wait || self.yields_to_rival(link, situation, able_for) {
@@ -261,9 +265,9 @@ impl Holder {
         Ok(true)
     }
 
-    /// While this node is cut off, its swarm may be restored elsewhere.
-    fn forget_holders(&mut self) {
-        (self.has_met_holder, self.able_since) = (false, None);
+    /// That nobody has answered for the address says nothing then.
+    fn note_isolation(&mut self) {
+        self.isolated_at = Some(Instant::now());
         self.unseen_rival.forget();
     }
 
@@ -274,7 +278,9 @@ impl Holder {
         // A node with other gossip keys accepts connections, and so passes for one whose daemon restarts.
         let misses_node = others.present.len() < others.count || others.has_unknown;
         let is_unknown = misses_node && !others.candidates.iter().any(|it| it.offer.holds);
-        if !(is_unknown && (situation.may_serve_worse() || !self.has_met_holder || able_for < RETURN_TIMEOUT)) {
+        let has_returned =
+            able_for < RETURN_TIMEOUT || self.isolated_at.is_some_and(|at| at.elapsed() < FENCING_TIMEOUT);
+        if !(is_unknown && (situation.may_serve_worse() || !self.has_met_holder || has_returned)) {
             return false;
         }
         if self.unseen_rival.has_vanished(self.address, link) && !self.has_met_holder {
