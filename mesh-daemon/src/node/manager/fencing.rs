@@ -254,13 +254,13 @@ mod tests {
         let recovery = Some(Recovery { at: Timestamp::from_second(10).unwrap(), former_managers: Vec::new() });
         let made = store.update(|tx| {
             tx.create(Cluster { recovery: recovery.clone(), ..Cluster::new(ClusterId::from_u128(1)) })?;
-            tx.create(only_manager(NodeId::from_u128(1), 1, address(1), Certificate::default()))?;
-            (2..2 + workers).try_for_each(|host| {
-                let worker = Node::new(NodeId::from_u128(host.into()), Role::Worker);
-                tx.create(Node { gossip_addr: Some(address(host)), ..worker })
-            })
+            tx.create(only_manager(NodeId::from_u128(1), 1, address(1), Certificate::default()))
         });
         made.await.unwrap();
+        for host in 2..2 + workers {
+            let worker = Node::new(NodeId::from_u128(host.into()), Role::Worker);
+            store.update(|tx| tx.create(Node { gossip_addr: Some(address(host)), ..worker.clone() })).await.unwrap();
+        }
         store
     }
 
