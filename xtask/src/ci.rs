@@ -32,7 +32,7 @@ const SMALL: &[Check] = &[
     ("dependencies", dependencies),
 ];
 
-const BUILD: Check = ("compiler, clippy, rustdoc", || host::build_without_warnings(&["--all-targets"]));
+const BUILD: Check = ("compiler, clippy, rustdoc", || host::build_without_warnings(&["--bins", "--tests"]));
 
 /// Lints that the style guide requires for the eBPF programs and that are not errors by default.
 const DENIED: [&str; 4] = ["-D", "warnings", "-D", "clippy::too_many_lines"];

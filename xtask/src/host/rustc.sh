@@ -5,9 +5,9 @@
 # Questions that cargo has are about no crate.
 [ "$CARGO_PRIMARY_PACKAGE" ] || exec "$@"
 
-# A crate is linted once, as its tests have it: with all that it has otherwise. The benchmark has none.
+# A crate is linted once, as its tests have it: with all that it has otherwise. The programs in tests/ have none.
 case " $* " in
-*' --test '* | *' build_script_build '* | *' mesh_bench '*) driver=${1%rustc}clippy-driver ;;
+*' --test '* | *' build_script_build '* | *' tests/'*'/main.rs '*) driver=${1%rustc}clippy-driver ;;
 *) driver= ;;
 esac
 # The checks of the standard library's unsafe preconditions are a sixth of the time to compile. The option is not stable yet.

@@ -116,7 +116,8 @@ impl Layer {
     /// The test programs that hold its tests, for cargo.
     const fn targets(self) -> &'static [&'static str] {
         match self {
-            Self::Unit => &["--lib", "--bins"],
+            // `--bins` would also compile the programs with `test = false` once more.
+            Self::Unit => &["--lib", "--bin", "meshd", "--bin", "xtask"],
             Self::Datapath => &["--test", "datapath"],
             Self::Netns => &["--test", "netns"],
             Self::Cluster => &["--test", "cluster"],
@@ -167,11 +168,19 @@ impl Layer {
     }
 }
 
-/// Splits layers into the privileged ones, which run serially, and those that can run alongside. Both lanes take about as long.
-pub(super) fn lanes(layers: &[Layer]) -> (Vec<Layer>, Vec<Layer>) {
-    let (here, beside): (Vec<Layer>, Vec<Layer>) = layers.iter().partition(|layer| layer.is_privileged());
-    // What has nothing beside it is shown as it comes.
-    if here.is_empty() { (beside, here) } else { (here, beside) }
+/// Splits layers into lanes that run side by side. The first has those that change the machine, if there are any.
+pub(super) fn lanes(layers: &[Layer], scope: Scope) -> Vec<Vec<Layer>> {
+    let mut lanes = [Vec::new(), Vec::new(), Vec::new()];
+    for &layer in layers {
+        let lane = match layer {
+            Layer::Unit | Layer::Cluster => 1,
+            // At the end of a lane, the emulator would leave a core idle. Daemons in it would starve beside others.
+            Layer::Kernels if scope == Scope::Selection => 2,
+            Layer::Datapath | Layer::Netns | Layer::Cli | Layer::Kernels => 0,
+        };
+        lanes[lane].push(layer);
+    }
+    lanes.into_iter().filter(|lane| !lane.is_empty()).collect()
 }
 
 /// Gives CPU priority to tests that wait for packets.
@@ -204,10 +213,8 @@ fn under(machine: &[&str], telling: &[SmokeTests], passed: &[String]) -> Vec<Com
         let mut cargo = if passed.is_empty() { test(&runner, &what, telling) } else { test(&runner, &what, passed) };
         // Those are ignored that this machine's kernel need not be able to run.
         cargo.arg("--include-ignored");
-        if !passed.is_empty() || *target == "netns" {
-            // Some start many daemons, which are late there beside each other.
-            cargo.arg("--test-threads=1");
-        }
+        // Each further thread loads the programs once more, which takes the emulator half a minute.
+        cargo.arg("--test-threads=1");
         cargo.envs([("TMPDIR", "/var/tmp"), ("MESH_OCI_RUNTIME", "/usr/bin/crun")]);
         cargo
     };
@@ -241,6 +248,14 @@ mod tests {
         for layer in Layer::ALL.iter().filter(|layer| !matches!(layer, Layer::Unit | Layer::Kernels)) {
             assert!(manifest.contains(&format!("[[test]]\nname = \"{}\"\n", layer.name())), "{layer:?}");
         }
+    }
+
+    #[test]
+    fn layers_that_start_daemons_share_a_lane() {
+        use Layer::{Cli, Cluster, Datapath, Kernels, Netns, Unit};
+        assert_eq!(lanes(Layer::ALL, Scope::Selection), [&[Datapath, Netns, Cli][..], &[Unit, Cluster], &[Kernels]]);
+        assert_eq!(lanes(Layer::ALL, Scope::Long), [&[Datapath, Netns, Cli, Kernels][..], &[Unit, Cluster]]);
+        assert_eq!(lanes(&[Unit], Scope::Whole), [[Unit]]);
     }
 
     #[test]

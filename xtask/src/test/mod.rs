@@ -177,23 +177,25 @@ impl Test {
         }
     }
 
-    /// Runs the privileged layers serially, and the others alongside at lower priority.
+    /// Runs the lanes. The output of the first is shown as it comes, that of the others after each layer.
     fn run_layers(&self, layers: &[Layer]) -> Result<Vec<Outcome>> {
-        let (here, beside) = layers::lanes(layers);
+        let mut lanes = layers::lanes(layers, self.scope()).into_iter();
+        let first = lanes.next().unwrap_or_default();
         let before = layers.iter().any(|layer| layer.is_privileged()).then(Snapshot::take).transpose()?;
+        let buffered = |layer| {
+            let mut shown = Vec::new();
+            let outcome = self.run_layer(layer, &mut shown);
+            io::stdout().write_all(&shown).context("print a layer's output")?;
+            outcome
+        };
         let mut outcomes = thread::scope(|scope| {
-            let beside = scope.spawn(|| {
-                let whole = |layer: &Layer| {
-                    let mut shown = Vec::new();
-                    let outcome = self.run_layer(*layer, &mut shown);
-                    io::stdout().write_all(&shown).context("print a layer's output")?;
-                    outcome
-                };
-                beside.iter().map(whole).collect::<Result<Vec<_>>>()
-            });
-            let here = here.iter().map(|layer| self.run_layer(*layer, &mut io::stdout())).collect::<Result<Vec<_>>>();
-            let beside = beside.join().map_err(|_| anyhow!("the thread of the concurrent layers panicked"))?;
-            Ok::<_, anyhow::Error>([here?, beside?].concat())
+            let others =
+                Vec::from_iter(lanes.map(|lane| scope.spawn(|| Vec::from_iter(lane.into_iter().map(buffered)))));
+            let mut outcomes = Vec::from_iter(first.into_iter().map(|layer| self.run_layer(layer, &mut io::stdout())));
+            for lane in others {
+                outcomes.extend(lane.join().map_err(|_| anyhow!("the thread of a lane panicked"))?);
+            }
+            outcomes.into_iter().collect::<Result<Vec<_>>>()
         })?;
         outcomes.sort_by_key(|outcome| layers.iter().position(|layer| *layer == outcome.layer));
         if let (Some(before), Some(last)) = (before, outcomes.last_mut()) {
