@@ -1,4 +1,4 @@
-//! The known managers (SwarmKit's remotes), and the health service of the local one.
+//! The known managers (SwarmKit's remotes).
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,8 +11,7 @@ use parking_lot::Mutex;
 use super::listen_addr;
 use super::settings::{KnownManager, Settings, SettingsError};
 use crate::agent::Managers;
-use crate::cluster::raft::Raft;
-use crate::cluster::rpc::{self, Code, ManagerAddr, ManagerClient, Peers, RpcError, async_trait};
+use crate::cluster::rpc::{Code, ManagerAddr, ManagerClient, Peers, RpcError};
 use crate::model::standalone::ContainerRequest;
 use crate::model::task::TaskStatus;
 
@@ -20,19 +19,6 @@ use crate::model::task::TaskStatus;
 const MAX_MANAGERS: usize = 64;
 /// Long enough for a manager to watch a container before it responds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Reports whether this manager is serving.
-pub(crate) struct Serving {
-    pub(crate) raft: Raft,
-}
-
-#[async_trait]
-impl rpc::Health for Serving {
-    async fn serving(&self) -> bool {
-        let status = self.raft.status();
-        status.leader.is_some() && status.stopped.is_none()
-    }
-}
 
 /// The known managers, saved with the node's settings.
 pub(crate) struct Remotes {

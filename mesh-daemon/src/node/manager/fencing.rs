@@ -4,7 +4,7 @@
 //! Both sides have the same root CA, so their managers can exchange a [`Claim`]. The recovered side calls the addresses of the former
 //! managers. A manager with a new address calls its old one, where a backup may have been restored.
 //!
-//! A rehearsal must never stop the original. So a recovery claims nothing if the original answers at that time, and a claim counts
+//! A rehearsal must never stop the original. So a recovery claims nothing if the original has a quorum at that time, and a claim counts
 //! only with hosts of the original. Fencing drains nodes once and deletes no state, so that the user can undo it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,7 +75,7 @@ impl Claim {
 
 /// What a recovery finds of the swarm whose state it uses.
 pub(crate) enum Original {
-    /// The manager at this address has a leader, or the user says that this is a rehearsal.
+    /// The manager at this address has a quorum, or the user says that this is a rehearsal.
     Running(SocketAddr),
     /// None of the managers at these addresses has one.
     Lost(Vec<SocketAddr>),

@@ -4,6 +4,7 @@ mod admission;
 pub(crate) mod backups;
 pub(crate) mod fencing;
 pub(crate) mod handover;
+mod health;
 pub(crate) mod presence;
 pub(crate) mod pushed_images;
 mod resignation;
@@ -23,9 +24,10 @@ use tokio_util::sync::CancellationToken;
 
 use self::admission::Admission;
 use self::fencing::Fencing;
+use self::health::Health;
 use self::pushed_images::BlobReplica;
 use self::resignation::ResignError;
-use super::address::remotes::{Remotes, Serving};
+use super::address::remotes::Remotes;
 use super::error::{NodeError, blocking};
 use super::membership::files::SwarmFiles;
 use super::membership::plan::{File, FileStep};
@@ -122,7 +124,7 @@ impl Manager {
             raft: Arc::clone(&fencing) as _,
             dispatcher: Arc::clone(&admission) as _,
             relay: Arc::new(dispatcher.clone()),
-            health: Arc::new(Serving { raft: raft.clone() }),
+            health: Arc::new(Health::new(raft.clone(), store.clone())),
             blobs: Arc::new(replica.clone()),
         };
         let server = Arc::new(Server::new(parts.key_store.credentials(), admission, services));
