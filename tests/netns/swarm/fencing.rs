@@ -160,6 +160,51 @@ fn a_rehearsal_in_isolation_may_be_connected() {
     check_copy_is_harmless(&nodes);
 }
 
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn a_restore_beside_a_manager_without_a_quorum_is_no_copy() {
+    let _turn = turn();
+    let (mut nodes, backup) = backed_up(4, 3);
+    nodes.nodes[..2].iter_mut().for_each(|node| node.power_off(&nodes.bed).unwrap());
+    until_said(&nodes, 3, "doctor", "192.0.2.3:2377 is reachable but has no leader");
+    meshctl(&nodes, 3, "swarm leave");
+    restore(&nodes, 3, &backup);
+    nodes.until("it has the address", |nodes| Ok(nodes.having(FLOATING)?.contains(&3))).unwrap();
+    (0..2).for_each(|at| boot(&mut nodes, at));
+    (0..2).for_each(|at| until_fenced(&nodes, at));
+    until_answers(&nodes, FLOATING);
+    assert_eq!(nodes.having(FLOATING).unwrap(), [3]);
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn a_rehearsal_at_the_address_of_a_manager_draws_no_worker() {
+    let _turn = turn();
+    let (nodes, backup) = backed_up(2, 1);
+    nodes.move_address(FLOATING, 1).unwrap();
+    meshctl(&nodes, 0, "swarm leave --force");
+    restore(&nodes, 0, &format!("--rehearsal {backup}"));
+    check_stays_without_address(&nodes, 0);
+    assert_eq!(nodes.having(FLOATING).unwrap(), [1]);
+    until_said(&nodes, 0, "doctor", "a copy of the swarm at");
+    meshctl(&nodes, 0, "swarm leave --force");
+    restore(&nodes, 0, &backup);
+    meshctl(&nodes, 0, &format!("service create -d --name new --constraint node.hostname==node2 {IMAGE}"));
+    nodes.until_running(0, "new", 1).unwrap();
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn a_restore_on_a_removed_manager_finds_the_running_original() {
+    let _turn = turn();
+    let (nodes, backup) = backed_up(2, 2);
+    meshctl(&nodes, 0, "node demote node2");
+    nodes.until("it is removed", |nodes| nodes.docker(0, &["node", "rm", "--force", "node2"]).map(|_| true)).unwrap();
+    meshctl(&nodes, 1, "swarm leave --force");
+    let said = attempt(&nodes, 1, &format!("swarm restore {backup} --advertise-addr {}", nodes.nodes[1].host.ip4));
+    assert!(said.contains("which still runs"), "{said}");
+}
+
 /// The copy on the second node misses no node, and so would not ask before it takes the address.
 fn check_copy_is_harmless(nodes: &Nodes) {
     let listed = nodes.ask(1, "/nodes").unwrap();

@@ -236,7 +236,7 @@ impl Doctor {
         findings.extend(subnets(view));
         findings.extend(floating::without_nodes(view));
         findings.extend(left_behind(view).chain(held_for_data(view)).chain(held_by_writer(view)));
-        findings.extend(named(ports(view).collect(), &self.hostname));
+        findings.extend(named(ports(view).chain(swarm::copy(view)).collect(), &self.hostname));
         (findings, is_lost)
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::{MAX_MEMBERS, Report};
 use crate::doctor::Finding;
 use crate::model::cidr::Cidr;
+use crate::model::cluster::COPY_OF_LABEL;
 use crate::model::home::{WAITS_AFTER_RESTORE, WAITS_FOR_DATA, WAITS_FOR_HOME, WAITS_FOR_TASK};
 use crate::model::id::NodeId;
 use crate::model::listener;
@@ -20,6 +21,12 @@ pub(super) fn replaced(view: &Tables, own: NodeId) -> Option<Finding> {
     let fix = "run `docker swarm leave --force`, and join there; to keep this swarm instead, shut that one down, and run \
                `docker node update --availability active` for each node";
     Some(Finding::broken("swarm", found, fix))
+}
+
+/// This swarm is a copy. That is no fault: its user may have adopted it.
+pub(super) fn copy(view: &Tables) -> Option<Finding> {
+    let original = view.cluster()?.spec.annotations.labels.get(COPY_OF_LABEL)?;
+    Some(Finding::ok("swarm", format!("a copy of the swarm at {original}, without its floating addresses")))
 }
 
 /// Published ports that shadow host processes.

@@ -9,11 +9,10 @@ use crate::api::{Init, Restore};
 use crate::cluster::backup::{self, BackupError};
 use crate::cluster::ca::{self, UnlockKey};
 use crate::cluster::raft::{RaftMember, RecoveredState, Storage, StorageError};
-use crate::cluster::rpc::Peers;
-use crate::cluster::trust::Joined;
-use crate::cluster::trust::{self, KeyStore};
+use crate::cluster::rpc::{Credentials, Peers};
+use crate::cluster::trust::{self, Joined, KeyStore, KeyStoreError};
 use crate::model::cluster::Cluster;
-use crate::model::id::NodeId;
+use crate::model::id::{ClusterId, NodeId};
 use crate::model::node::{Certificate, ManagerStatus, Node as Object, Reachability, Role};
 use crate::node::address::listen_addr;
 use crate::node::address::settings::{KnownManager, Settings};
@@ -68,8 +67,18 @@ impl Node {
         let cluster = view.cluster().ok_or(BackupError::Foreign)?;
         let is_at = |node: &&Arc<Object>| node.manager.as_ref().is_some_and(|manager| manager.addr == advertise);
         let own = view.nodes().iter().find(is_at).map_or_else(|| NodeId::random(&mut rand::rng()), |node| node.id);
-        let joined =
-            trust::bootstrap_existing(&cluster.root_ca, cluster.id, own, cluster.spec.ca.node_cert_expiry, &clock)?;
+        let managers = other_managers(&view, own);
+        let original = if restore.is_rehearsal {
+            Original::Running(managers.first().copied().unwrap_or(advertise))
+        } else {
+            Original::find(managers, &self.peers_as_stranger(cluster)?).await
+        };
+        let id = match original {
+            // Certificates name the swarm, so no node of the original accepts the copy, whatever its address.
+            Original::Running(_) => ClusterId::random(&mut rand::rng()),
+            Original::Lost(_) => cluster.id,
+        };
+        let joined = trust::bootstrap_existing(&cluster.root_ca, id, own, cluster.spec.ca.node_cert_expiry, &clock)?;
         let raft_id = cluster.last_raft_id + 1;
         let settings = Settings {
             data_path_port: Some(cluster.data_path_port),
@@ -85,13 +94,11 @@ impl Node {
         let key_store = Arc::new(KeyStore::adopt(staging.keys(), Joined { lock: lock.clone(), ..joined }, clock)?);
         let node = only_manager(own, raft_id, advertise, key_store.to_record());
         let now = self.context.clock.now();
-        let managers = other_managers(&view, own);
-        let original = if restore.is_rehearsal {
-            Original::Running(managers.first().copied().unwrap_or(advertise))
-        } else {
-            Original::find(managers, &Peers::new(key_store.credentials())).await
-        };
         let edit = |tx: &mut Tx| {
+            if id != cluster.id {
+                tx.remove::<Cluster>(cluster.id)?;
+                tx.create(Cluster { id, ..Cluster::clone(cluster) })?;
+            }
             keep_only_self(tx, &node, Some(&original), now)?;
             replace_credentials(tx, now)
         };
@@ -102,6 +109,15 @@ impl Node {
         self.resume_with(lock.as_ref()).await?;
         self.until_it_leads().await;
         Ok(own)
+    }
+
+    /// Calls a swarm as a manager that it does not know. It may have removed the one whose identity a restore takes.
+    fn peers_as_stranger(&self, cluster: &Cluster) -> Result<Peers, NodeError> {
+        let (node, clock) = (NodeId::random(&mut rand::rng()), &self.context.clock);
+        let joined =
+            trust::bootstrap_existing(&cluster.root_ca, cluster.id, node, cluster.spec.ca.node_cert_expiry, clock)?;
+        let credentials = Credentials::new(&joined.keys, &joined.roots, clock.clone()).map_err(KeyStoreError::from)?;
+        Ok(Peers::new(Arc::new(credentials)))
     }
 
     /// Applies the plan for staged files, and unlocks their keys if `lock` has sealed them.
@@ -246,7 +262,6 @@ mod tests {
 
     use super::*;
     use crate::model::clock::Clock;
-    use crate::model::id::ClusterId;
 
     #[tokio::test]
     async fn no_token_or_shared_key_of_a_backup_survives() {
