@@ -122,6 +122,28 @@ fn a_former_majority_yields_to_a_forced_new_cluster() {
 
 #[test]
 #[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn a_worker_that_reaches_the_former_majority_first_follows_the_recovery() {
+    let _turn = turn();
+    let (mut nodes, _) = backed_up(4, 3);
+    for at in [3, 0, 1] {
+        nodes.nodes[at].power_off(&nodes.bed).unwrap();
+    }
+    nodes.docker(2, &["swarm", "init", "--force-new-cluster"]).unwrap();
+    (0..2).for_each(|at| boot(&mut nodes, at));
+    (0..2).for_each(|at| until_fenced(&nodes, at));
+    nodes.nodes[3].host.ns.ip(&["route add unreachable 192.0.2.3".to_owned()]).unwrap();
+    boot(&mut nodes, 3);
+    let state = ["node", "inspect", "--format", "{{.Status.State}}", "node4"];
+    nodes.until("it is with the former managers", |nodes| Ok(nodes.docker(0, &state)? == "ready")).unwrap();
+    // That state may still be the one from before the power cut.
+    check_stays_without_address(&nodes, 3);
+    nodes.nodes[3].host.ns.ip(&["route del unreachable 192.0.2.3".to_owned()]).unwrap();
+    meshctl(&nodes, 2, &format!("service create -d --name new --constraint node.hostname==node4 {IMAGE}"));
+    nodes.until_running(2, "new", 1).unwrap();
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_former_manager_without_a_quorum_releases_the_address() {
     let _turn = turn();
     let (mut nodes, backup) = backed_up(3, 2);

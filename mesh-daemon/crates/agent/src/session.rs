@@ -8,7 +8,8 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use mesh_base::report::chain;
 use mesh_cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerClient, ManagerMessage, RpcError};
-use mesh_model::assignment::{Announcement, Batch, ItemKey, UnknownItem};
+use mesh_model::assignment::{Announcement, Batch, ItemKey, NodeRecord, UnknownItem};
+use mesh_model::node::Role;
 use tokio::sync::{mpsc, watch};
 
 use super::payloads::Leader;
@@ -29,6 +30,8 @@ const MAX_DUPLICATE_REFUSALS: u32 = 10;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for opening a session.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause before each call to the manager of a recovery.
+const SUCCESSOR_INTERVAL: Duration = Duration::from_secs(2);
 /// Capacity of the outgoing queue.
 const SEND_QUEUE: usize = 64;
 
@@ -113,6 +116,10 @@ impl Session {
                 if self.snapshot.disconnected_warning().is_some() { self.candidates(&managers) } else { Vec::new() };
             logged.retain(|_, at: &mut tokio::time::Instant| at.elapsed() < LOG_INTERVAL);
             for manager in managers.iter().chain(&guesses) {
+                // A session has replaced the list.
+                if !guesses.contains(manager) && !self.managers.known().contains(manager) {
+                    continue;
+                }
                 let began = tokio::time::Instant::now();
                 let rpc_error = match self.run_once(manager).await {
                     Ok(()) => "the session ended".to_owned(),
@@ -195,6 +202,7 @@ impl Session {
         let mut load = self.snapshot.load.subscribe();
         // Statuses sent in the previous session may be lost.
         let (mut reported, mut acknowledged) = (0, 0);
+        let mut successor = std::pin::pin!(find_successor(Arc::clone(&self.managers), manager, None));
 
         self.report(&up, &mut reported).await;
         loop {
@@ -202,11 +210,20 @@ impl Session {
                 next = down.next() => match next {
                     None => return Ok(()),
                     Some(next) => {
+                        if let Ok(ManagerMessage::Node(record)) = &next {
+                            let record = serde_json::from_slice(record).ok();
+                            successor.set(find_successor(Arc::clone(&self.managers), manager, record));
+                        }
                         self.receive(next?, &link, &mut heartbeat).await?;
                         // Send the statuses that did not fit into the previous report.
                         self.report(&up, &mut reported).await;
                     }
                 },
+                successor = &mut successor => {
+                    let text = format!("following the recovery at {}", successor.address);
+                    self.managers.learn(vec![successor]);
+                    return Err(RpcError::new(Code::Unavailable, text));
+                }
                 _ = heartbeat.tick() => {
                     if !self.managers.has_advertise_addr() {
                         return Err(RpcError::new(Code::Unavailable, "this node has lost its advertised address"));
@@ -302,6 +319,23 @@ impl Session {
             }
             *reported = batch;
             send(up, AgentMessage::Statuses { batch, body: json(&report) }).await;
+        }
+    }
+}
+
+/// Waits until the recovered swarm admits a worker that the `current` manager's side has drained for it. The worker would have gone there
+/// by itself, had it not reached the former managers first.
+async fn find_successor(managers: Arc<dyn Managers>, current: &str, record: Option<NodeRecord>) -> ManagerAddr {
+    let address = record.filter(|it| it.role == Role::Worker).and_then(|it| Some(it.replaced_by?.to_string()));
+    let Some(address) = address.filter(|address| address != current) else { return std::future::pending().await };
+    loop {
+        tokio::time::sleep(SUCCESSOR_INTERVAL).await;
+        if managers.known().contains(&address)
+            && let Ok(link) = managers.link(&address)
+            && let Ok(checked) = link.check(REGISTER_TIMEOUT).await
+            && checked.serving
+        {
+            return ManagerAddr { node: checked.node, address, leader: true };
         }
     }
 }

@@ -199,6 +199,9 @@ pub struct NodeRecord {
     /// The swarm's last recovery.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery: Option<RecoveryProof>,
+    /// The manager whose recovery has drained the node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaced_by: Option<SocketAddr>,
 }
 
 /// Identifies an assignment item.

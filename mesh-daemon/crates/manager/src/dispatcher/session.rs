@@ -188,6 +188,7 @@ impl Session {
         if let Some(node) = &node {
             let own = write(&NodeRecord {
                 role: node.role,
+                replaced_by: node.replaced_by,
                 recovery: cluster.recovery.as_ref().map(|it| mesh_cluster::ca::prove_recovery(&cluster.root_ca, it.at)),
                 data_path_port: cluster.data_path_port,
                 published_at: PublishedAt::of(&cluster.spec.annotations.labels).unwrap_or_default(),
