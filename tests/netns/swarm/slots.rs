@@ -236,6 +236,36 @@ fn a_slot_whose_data_has_moved_since_a_backup_waits_after_the_restore() {
 }
 
 #[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn the_late_boot_of_a_former_home_does_not_make_its_copy_the_latest() {
+    let _turn = turn();
+    let mut nodes = swarm(3, 1);
+    let [out, folder] = ["out", "backup"].map(|name| nodes.bed.folder(name).unwrap());
+    let file = folder.join("file").display().to_string();
+    docker(&nodes, "node update --availability pause node3");
+    let options = "--name db -l mesh.volumes=wait --mount src=data,dst=/data --constraint node.role==worker";
+    let script = SLOW_TO_STOP.replace("echo start", "date >/data/file; echo $NODE");
+    create(&nodes, &format!("{options} -e NODE={{{{.Node.Hostname}}}}"), &out, &script);
+    nodes.until_running(0, "db", 1).unwrap();
+    assert_log(&nodes, &out, "node2");
+    docker(&nodes, "node update --availability active node3");
+    nodes.nodes[0].meshctl(&["swarm", "backup", &file]).unwrap();
+    nodes.nodes[1].power_off(&nodes.bed).unwrap();
+    docker(&nodes, "service update -d -q --label-add mesh.volumes=move db");
+    assert_log(&nodes, &out, "node2 node3");
+
+    docker(&nodes, "swarm leave --force");
+    let address = nodes.nodes[0].host.ip4.to_string();
+    nodes.nodes[0].meshctl(&["swarm", "restore", &file, "--advertise-addr", &address]).unwrap();
+    nodes.until("the later task has ended", |nodes| Ok(nodes.docker(2, &["ps", "-q"])?.is_empty())).unwrap();
+    nodes.nodes[1].plug(&nodes.bed).unwrap();
+    nodes.nodes[1].start().unwrap();
+    let force = ["service", "update", "-d", "-q", "--no-resolve-image", "--force", "db"];
+    nodes.until("all nodes answer", |nodes| nodes.docker(0, &force).map(|_| true)).unwrap();
+    assert_log(&nodes, &out, "node2 node3 end node3");
+}
+
+#[test]
 fn a_leave_gives_tasks_their_grace_period_and_a_slot_follows_the_task_that_a_restore_has_forgotten() {
     let _turn = turn();
     let nodes = swarm(2, 1);

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, openat2, statat};
+use jiff::Timestamp;
+use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat, openat2, statat};
 use rustix::io::Errno;
 use tokio::sync::Semaphore;
 
@@ -16,6 +17,8 @@ use crate::{RuntimeError, TreeSize};
 
 /// The time for all trees of a request. Those that are not finished by then are partial.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time to search one tree for its last write.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
 /// Trees of up to this many entries are measured first. The others share the remaining time.
 const SMALL_TREE_ENTRIES: u64 = 1000;
 /// Each level holds a file descriptor. A deeper tree is partial.
@@ -59,6 +62,19 @@ fn measure_all(trees: &[PathBuf], deadline: Instant) -> Vec<Option<TreeSize>> {
 }
 
 fn measure(tree: &Path, entries: u64, deadline: Instant) -> Option<TreeSize> {
+    walk(tree, entries, deadline, &mut |_| {})
+}
+
+/// The latest modification time up to `limit` among the files of a tree. For a large tree it is a lower bound.
+pub(super) fn last_write(tree: &Path, limit: Timestamp) -> Option<Timestamp> {
+    let mut last = None;
+    walk(tree, u64::MAX, Instant::now() + SEARCH_TIMEOUT, &mut |file| {
+        last = last.max(Timestamp::from_second(file.st_mtime).ok().filter(|at| *at <= limit));
+    });
+    last
+}
+
+fn walk(tree: &Path, entries: u64, deadline: Instant, visit: &mut dyn FnMut(&Stat)) -> Option<TreeSize> {
     let parent = rustix::fs::open(tree.parent()?, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
     let name = tree.file_name()?;
     let top = match parent.and_then(|parent| open_directory(parent, name)) {
@@ -66,7 +82,7 @@ fn measure(tree: &Path, entries: u64, deadline: Instant) -> Option<TreeSize> {
         Err(Errno::NOENT) => return Some(TreeSize::default()),
         Err(_) => return None,
     };
-    let mut walk = Walk { size: TreeSize::default(), linked: HashSet::new(), entries, deadline };
+    let mut walk = Walk { size: TreeSize::default(), linked: HashSet::new(), entries, deadline, visit };
     let ended = walk.add(top, 0);
     Some(TreeSize { is_partial: walk.size.is_partial || ended.is_err(), ..walk.size })
 }
@@ -76,16 +92,18 @@ fn open_directory(parent: impl AsFd, name: impl rustix::path::Arg) -> Result<Own
     openat2(parent, name, flags, Mode::empty(), here)
 }
 
-struct Walk {
+struct Walk<'a> {
     size: TreeSize,
     /// The inodes with several links that are counted.
     linked: HashSet<u64>,
     /// How many more entries may be read.
     entries: u64,
     deadline: Instant,
+    /// Called for each regular file.
+    visit: &'a mut dyn FnMut(&Stat),
 }
 
-impl Walk {
+impl Walk<'_> {
     /// Adds the files below a directory. An error ends the walk.
     fn add(&mut self, directory: OwnedFd, depth: usize) -> Result<(), Errno> {
         let mut entries = Dir::new(directory)?;
@@ -108,6 +126,7 @@ impl Walk {
                 && FileType::from_raw_mode(file.st_mode) == FileType::RegularFile
                 && !self.linked.contains(&file.st_ino)
             {
+                (self.visit)(&file);
                 if file.st_nlink > 1 && self.linked.len() < MAX_LINKED_FILES {
                     self.linked.insert(file.st_ino);
                 }
@@ -125,6 +144,17 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn the_last_write_ignores_files_that_are_later_than_the_limit() {
+        let (root, at) = (tempfile::tempdir().unwrap(), |second| Timestamp::from_second(second).unwrap());
+        fs::create_dir(root.path().join("below")).unwrap();
+        for (name, second) in [("old", 10), ("below/last", 20), ("later", 40)] {
+            let modified = std::time::UNIX_EPOCH + Duration::from_secs(second);
+            fs::File::create(root.path().join(name)).unwrap().set_modified(modified).unwrap();
+        }
+        assert_eq!([5, 30].map(|limit| last_write(root.path(), at(limit))), [None, Some(at(20))]);
+    }
 
     #[test]
     fn each_byte_of_a_tree_counts_once_and_an_unfinished_tree_is_partial() {

@@ -12,9 +12,11 @@ use jiff::Timestamp;
 use mesh_base::report::chain;
 use parking_lot::Mutex;
 
+use super::mounting::DATA;
 use super::state_dir::{self, Phase, Record, StateDir};
+use super::tree_size::last_write;
 use super::{Inner, blocking};
-use crate::{ContainerId, RuntimeError, State, VolumeUsage, VolumeUser};
+use crate::{ContainerId, Exit, RuntimeError, State, VolumeUsage, VolumeUser};
 
 /// The file beside a volume's data with the last of its removed users.
 const LAST_USER: &str = "last-user.json";
@@ -54,7 +56,7 @@ impl Inner {
     fn volumes_with_users(&self) -> Result<Vec<VolumeUsage>, RuntimeError> {
         let containers = self.directories()?;
         let users: BTreeMap<_, _> =
-            containers.iter().filter_map(as_user).map(|(user, _)| (user.id.clone(), user)).collect();
+            containers.iter().filter_map(|it| self.as_user(it)).map(|(user, _)| (user.id.clone(), user)).collect();
         let usage = self.volumes.list(&containers)?.into_iter().map(|volume| {
             let present = volume.containers.iter().filter_map(|id| users.get(id).cloned());
             let removed = state_dir::read_if_valid(&self.last_user_file(&volume.name));
@@ -67,10 +69,27 @@ impl Inner {
 
     /// Records a container that is being removed as a user of its volumes. Keep the result until its files are gone.
     pub(super) fn save_volume_use(&self, directory: &StateDir) -> Option<UnsavedUse> {
-        let (user, volumes) = as_user(directory)?;
+        let (user, volumes) = self.as_user(directory)?;
         let mut files: Vec<_> = volumes.iter().map(|name| self.last_user_file(name)).collect();
         files.retain(|file| save(file, &user).is_err());
         Some(UnsavedUse { user, files })
+    }
+
+    /// A container and the names of its volumes, if it has run.
+    fn as_user(&self, directory: &StateDir) -> Option<(VolumeUser, Vec<String>)> {
+        let record: Record = state_dir::read_if_valid(&directory.record())?;
+        let until = match directory.phase().ok()? {
+            Phase::Is(State::Running { .. }) | Phase::Lost => None,
+            // Its exit has the time of the next boot. By that, a stale copy would look later than the one that replaced it.
+            Phase::Is(State::Exited(exit)) if exit.error.as_deref() == Some(Exit::LOST) => {
+                let started = directory.running().metadata().ok()?.modified().ok()?.try_into().ok()?;
+                let trees = record.mounted.iter().map(|name| self.volumes.root.join(name).join(DATA));
+                Some(trees.filter_map(|tree| last_write(&tree, exit.at)).fold(started, Timestamp::max))
+            }
+            Phase::Is(State::Exited(exit)) if directory.running().exists() => Some(exit.at),
+            Phase::Is(State::Created | State::Exited(_)) => return None,
+        };
+        Some((VolumeUser { id: record.id, name: record.name, until }, record.mounted))
     }
 
     fn last_user_file(&self, volume: &str) -> PathBuf {
@@ -84,17 +103,6 @@ impl Drop for UnsavedUse {
             tracing::warn!(error = chain(&error), "failed to record the last user of a volume");
         }
     }
-}
-
-/// A container and the names of its volumes, if it has run.
-fn as_user(directory: &StateDir) -> Option<(VolumeUser, Vec<String>)> {
-    let record: Record = state_dir::read_if_valid(&directory.record())?;
-    let until = match directory.phase().ok()? {
-        Phase::Is(State::Running { .. }) | Phase::Lost => None,
-        Phase::Is(State::Exited(exit)) if directory.running().exists() => Some(exit.at),
-        Phase::Is(State::Created | State::Exited(_)) => return None,
-    };
-    Some((VolumeUser { id: record.id, name: record.name, until }, record.mounted))
 }
 
 fn end(user: &VolumeUser) -> Timestamp {
