@@ -73,7 +73,7 @@ pub enum UncertainData {
         /// The node that has not answered.
         silent: String,
     },
-    /// A slot has no home, and the only copy is on a node that it may not use.
+    /// A slot has no home with its volume, and the only copy is on a node that it may not use.
     #[error(
         "volume {volume} has data on node {other}, which the service's constraints exclude: allow that node, or run \
          `docker volume create {volume}` on an allowed one to start without the data"
@@ -261,6 +261,10 @@ impl<'a> Search<'a> {
         else {
             return Ok(());
         };
+        if let Some((other, it)) = self.copies(known).find(|(other, it)| it.is_spare_copy() && !self.is_eligible(other))
+        {
+            return Err(UncertainData::Excluded { volume: it.name.clone(), other: other.name().to_owned() });
+        }
         Err(UncertainData::NotRestored { volume: volume.clone(), home: node.name().to_owned() })
     }
 

@@ -362,6 +362,12 @@ fn a_slot_starts_empty_on_the_new_host_of_a_restore_only_when_told_to() {
     assert!(refusal.contains("is not on node fresh, where the restored backup expects it"), "{refusal}");
     let refusal = try_update(&mut world, &[(2, "SELF.1.a", 1)], force).unwrap_err().to_string();
     assert!(refusal.contains("gone on node fresh, where its data was"), "{refusal}");
+    let elsewhere = |spec: &mut _| {
+        force(spec);
+        on(1)(spec);
+    };
+    let refusal = try_update(&mut world, &[(2, "SELF.1.a", 1)], elsewhere).unwrap_err().to_string();
+    assert!(refusal.contains("has data on node node2, which the service's constraints exclude"), "{refusal}");
     update(&mut world, &[(3, "empty", 1)], force);
     assert_eq!(place(&world).0, 3);
     assert_eq!(world.store.view().services().get(SERVICE).unwrap().homes[&1].hostname, "fresh");
