@@ -338,7 +338,7 @@ impl Examined<'_> {
             None => self.slowness(self.starting().find(|task| self.age(task) > START_TIMEOUT)?),
         };
         let has_run = witness.is_none_or(|task| task.status.state != TaskState::Rejected);
-        let has_recovered = running >= expected.max(1) && self.serving().all(|task| self.is_steady(task));
+        let has_recovered = running >= expected.max(1) && (!has_run || self.serving().all(|task| self.is_steady(task)));
         let looping = match (is_looping && has_run, has_recovered) {
             (true, false) => format!(", in a crash loop ({crashes} ends in 10 minutes)"),
             (true, true) => format!(" again for a minute or more, after {crashes} ends in 10 minutes"),

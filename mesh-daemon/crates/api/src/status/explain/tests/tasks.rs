@@ -61,6 +61,15 @@ async fn power_cuts_are_no_crash_loop() {
 }
 
 #[tokio::test]
+async fn rejected_tasks_break_nothing_once_their_successor_runs() {
+    let mut swarm = Swarm::default();
+    let mut ended = swarm.add("web", &["open"], &json!([])).task().clone();
+    (ended.status.state, ended.status.err) = (TaskState::Rejected, "no such image".to_owned());
+    swarm.tasks.extend((1..=3).map(|id| Task { id: TaskId::from_u128(id), ..ended.clone() }));
+    swarm.check(&[("web web 80", Level::Warning, "1/1 tasks run")]).await;
+}
+
+#[tokio::test]
 async fn a_crash_loop_breaks_no_way_to_a_task_that_has_run_for_a_minute() {
     for (state, slot, lifetime, level, text) in [
         (TaskState::Failed, 1, 1, Level::Warning, "1/1 tasks run again for a minute or more, after 3 ends"),
