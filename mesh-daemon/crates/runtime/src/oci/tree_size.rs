@@ -17,8 +17,6 @@ use crate::{RuntimeError, TreeSize};
 
 /// The time for all trees of a request. Those that are not finished by then are partial.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time to search one tree for its last write.
-const SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
 /// Trees of up to this many entries are measured first. The others share the remaining time.
 const SMALL_TREE_ENTRIES: u64 = 1000;
 /// Each level holds a file descriptor. A deeper tree is partial.
@@ -65,10 +63,10 @@ fn measure(tree: &Path, entries: u64, deadline: Instant) -> Option<TreeSize> {
     walk(tree, entries, deadline, &mut |_| {})
 }
 
-/// The latest modification time up to `limit` among the files of a tree. For a large tree it is a lower bound.
-pub(super) fn last_write(tree: &Path, limit: Timestamp) -> Option<Timestamp> {
+/// The latest modification time up to `limit` among the files of a tree. After the deadline it is a lower bound.
+pub(super) fn last_write(tree: &Path, limit: Timestamp, deadline: Instant) -> Option<Timestamp> {
     let mut last = None;
-    walk(tree, u64::MAX, Instant::now() + SEARCH_TIMEOUT, &mut |file| {
+    walk(tree, u64::MAX, deadline, &mut |file| {
         last = last.max(Timestamp::from_second(file.st_mtime).ok().filter(|at| *at <= limit));
     });
     last
@@ -153,7 +151,9 @@ mod tests {
             let modified = std::time::UNIX_EPOCH + Duration::from_secs(second);
             fs::File::create(root.path().join(name)).unwrap().set_modified(modified).unwrap();
         }
-        assert_eq!([5, 30].map(|limit| last_write(root.path(), at(limit))), [None, Some(at(20))]);
+        let deadline = Instant::now() + Duration::from_hours(1);
+        assert_eq!([5, 30].map(|limit| last_write(root.path(), at(limit), deadline)), [None, Some(at(20))]);
+        assert_eq!(last_write(root.path(), at(30), Instant::now()), None);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use mesh_base::report::chain;
@@ -24,6 +25,8 @@ const LAST_USER: &str = "last-user.json";
 const LAST_TASKS: &str = "last-tasks.json";
 /// The slots that a volume remembers; the earliest is forgotten.
 const MAX_SLOTS: usize = 16;
+/// The time in which a request looks for the last writes of all lost containers. Without one, their start counts.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Serialises the changes of these files: containers that share a volume may be removed together.
 static SAVING: Mutex<()> = Mutex::new(());
@@ -55,8 +58,12 @@ impl Inner {
 
     fn volumes_with_users(&self) -> Result<Vec<VolumeUsage>, RuntimeError> {
         let containers = self.directories()?;
-        let users: BTreeMap<_, _> =
-            containers.iter().filter_map(|it| self.as_user(it)).map(|(user, _)| (user.id.clone(), user)).collect();
+        let deadline = Instant::now() + SEARCH_TIMEOUT;
+        let users: BTreeMap<_, _> = containers
+            .iter()
+            .filter_map(|it| self.as_user(it, deadline))
+            .map(|(user, _)| (user.id.clone(), user))
+            .collect();
         let usage = self.volumes.list(&containers)?.into_iter().map(|volume| {
             let present = volume.containers.iter().filter_map(|id| users.get(id).cloned());
             let removed = state_dir::read_if_valid(&self.last_user_file(&volume.name));
@@ -69,14 +76,14 @@ impl Inner {
 
     /// Records a container that is being removed as a user of its volumes. Keep the result until its files are gone.
     pub(super) fn save_volume_use(&self, directory: &StateDir) -> Option<UnsavedUse> {
-        let (user, volumes) = self.as_user(directory)?;
+        let (user, volumes) = self.as_user(directory, Instant::now() + SEARCH_TIMEOUT)?;
         let mut files: Vec<_> = volumes.iter().map(|name| self.last_user_file(name)).collect();
         files.retain(|file| save(file, &user).is_err());
         Some(UnsavedUse { user, files })
     }
 
     /// A container and the names of its volumes, if it has run.
-    fn as_user(&self, directory: &StateDir) -> Option<(VolumeUser, Vec<String>)> {
+    fn as_user(&self, directory: &StateDir, deadline: Instant) -> Option<(VolumeUser, Vec<String>)> {
         let record: Record = state_dir::read_if_valid(&directory.record())?;
         let until = match directory.phase().ok()? {
             Phase::Is(State::Running { .. }) | Phase::Lost => None,
@@ -84,7 +91,7 @@ impl Inner {
             Phase::Is(State::Exited(exit)) if exit.error.as_deref() == Some(Exit::LOST) => {
                 let started = directory.running().metadata().ok()?.modified().ok()?.try_into().ok()?;
                 let trees = record.mounted.iter().map(|name| self.volumes.root.join(name).join(DATA));
-                Some(trees.filter_map(|tree| last_write(&tree, exit.at)).fold(started, Timestamp::max))
+                Some(trees.filter_map(|tree| last_write(&tree, exit.at, deadline)).fold(started, Timestamp::max))
             }
             Phase::Is(State::Exited(exit)) if directory.running().exists() => Some(exit.at),
             Phase::Is(State::Created | State::Exited(_)) => return None,
