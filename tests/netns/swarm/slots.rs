@@ -1,6 +1,6 @@
 //! A slot has one writer, stays with its data, and keeps its network to the end.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use harness::nodes::Nodes;
 
@@ -235,10 +235,8 @@ fn a_slot_whose_data_has_moved_since_a_backup_waits_after_the_restore() {
     nodes.until("the other has a notice", |nodes| Ok(states(nodes).lines().any(is_noticed))).unwrap();
 }
 
-#[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
-fn the_late_boot_of_a_former_home_does_not_make_its_copy_the_latest() {
-    let _turn = turn();
+/// Moves a database from node2, which `lose` takes away, to node3. Then restores an earlier backup. Returns the folder of the log too.
+fn restored_after_a_move(lose: impl FnOnce(&mut Nodes)) -> (Nodes, PathBuf) {
     let mut nodes = swarm(3, 1);
     let [out, folder] = ["out", "backup"].map(|name| nodes.bed.folder(name).unwrap());
     let file = folder.join("file").display().to_string();
@@ -250,7 +248,7 @@ fn the_late_boot_of_a_former_home_does_not_make_its_copy_the_latest() {
     assert_log(&nodes, &out, "node2");
     docker(&nodes, "node update --availability active node3");
     nodes.nodes[0].meshctl(&["swarm", "backup", &file]).unwrap();
-    nodes.nodes[1].power_off(&nodes.bed).unwrap();
+    lose(&mut nodes);
     docker(&nodes, "service update -d -q --label-add mesh.volumes=move db");
     assert_log(&nodes, &out, "node2 node3");
 
@@ -258,6 +256,28 @@ fn the_late_boot_of_a_former_home_does_not_make_its_copy_the_latest() {
     let address = nodes.nodes[0].host.ip4.to_string();
     nodes.nodes[0].meshctl(&["swarm", "restore", &file, "--advertise-addr", &address]).unwrap();
     nodes.until("the later task has ended", |nodes| Ok(nodes.docker(2, &["ps", "-q"])?.is_empty())).unwrap();
+    (nodes, out)
+}
+
+#[test]
+#[ignore = "waits for a node's timeout: `cargo xtask test netns --long`"]
+fn a_task_that_has_outlasted_its_successor_stops_after_a_restore_and_the_user_chooses_a_copy() {
+    let _turn = turn();
+    let (nodes, out) = restored_after_a_move(|nodes| nodes.nodes[1].unplug(&nodes.bed).unwrap());
+    nodes.nodes[1].plug(&nodes.bed).unwrap();
+    assert_log(&nodes, &out, "node2 node3 end end");
+    let force = "service update -d -q --no-resolve-image --force db";
+    let refusal = nodes.docker(0, &Vec::from_iter(force.split(' '))).unwrap_err();
+    assert!(format!("{refusal:#}").contains("volume data has diverged"), "{refusal:#}");
+    docker(&nodes, &format!("{force} --constraint-add node.hostname!=node2"));
+    assert_log(&nodes, &out, "node2 node3 end end node3");
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn the_late_boot_of_a_former_home_does_not_make_its_copy_the_latest() {
+    let _turn = turn();
+    let (mut nodes, out) = restored_after_a_move(|nodes| nodes.nodes[1].power_off(&nodes.bed).unwrap());
     nodes.nodes[1].plug(&nodes.bed).unwrap();
     nodes.nodes[1].start().unwrap();
     let force = ["service", "update", "-d", "-q", "--no-resolve-image", "--force", "db"];

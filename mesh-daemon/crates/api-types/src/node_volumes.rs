@@ -21,6 +21,7 @@ wire! {
         container_id "ContainerID": String,
         name "Name": String,
         running "Running": bool,
+        created "Created"?: String,
         until "Until"?: String,
     }
 }

@@ -34,6 +34,8 @@ pub struct VolumeUser {
     pub id: ContainerId,
     /// The container name, which for a service is that of the task.
     pub name: String,
+    /// When it was created, which a restart does not change. None in the files of earlier versions.
+    pub created: Option<Timestamp>,
     /// When it ended. None while it runs.
     pub until: Option<Timestamp>,
 }

@@ -10,6 +10,7 @@ use mesh_model::node::Node;
 use mesh_model::service::{Service, ServiceMode};
 use mesh_model::state::TaskState;
 
+use super::diverged::Divergence;
 use super::volume_data::{homes_of_others, names, of_slot};
 use super::{Key, Tables, node_matches};
 
@@ -28,8 +29,18 @@ pub struct FoundVolume {
     pub is_remote: bool,
     /// The name of the task or container that used it last; empty if unknown.
     pub user: String,
-    /// That user and the last task of each slot, with their ends; the greatest time while one runs. Without any, its creation.
-    pub uses: Vec<(String, Timestamp)>,
+    /// That user and the last task of each slot. Without any, its creation.
+    pub uses: Vec<FoundUse>,
+}
+
+/// A container that has run with a volume.
+pub struct FoundUse {
+    /// Its name.
+    pub user: String,
+    /// When it was created, if its node has recorded that.
+    pub created: Option<Timestamp>,
+    /// Its end; the greatest time while it runs.
+    pub end: Timestamp,
 }
 
 impl FoundVolume {
@@ -39,7 +50,7 @@ impl FoundVolume {
     }
 
     fn last_use(&self, counts: impl Fn(&str) -> bool) -> Option<Timestamp> {
-        self.uses.iter().filter(|(user, _)| counts(user)).map(|(_, end)| *end).max()
+        self.uses.iter().filter(|it| counts(&it.user)).map(|it| it.end).max()
     }
 }
 
@@ -95,6 +106,19 @@ pub enum UncertainData {
         /// The present name of the slot's home.
         home: String,
     },
+    /// Two nodes have copies that each may have writes of their own.
+    #[error(
+        "volume {volume} has diverged: its task ran on, on node {former}, after a later one had started on node {successor}. Repeat \
+         this with changed constraints that allow only the one whose copy is to be used, as by `--constraint-add node.hostname!=OTHER`"
+    )]
+    Diverged {
+        /// The volume.
+        volume: String,
+        /// The node of the earlier task.
+        former: String,
+        /// The node of the later task.
+        successor: String,
+    },
     /// The home is known only from a backup. Has the node that has not answered.
     #[error(
         "node {0} has not answered, and may have data that is later than the restored backup: try again when it is ready, or \
@@ -149,7 +173,7 @@ pub fn add_found_homes(
         let known = service.homes.get(&slot);
         search.check_answers(known)?;
         search.check_copies(known)?;
-        let Some((node, notice)) = search.outcome(known) else {
+        let Some((node, notice)) = search.chosen_outcome(known)? else {
             search.check_excluded(known)?;
             search.check_restored(known)?;
             warning = warning.or_else(|| search.warning().filter(|_| known.is_none()));
@@ -177,7 +201,7 @@ fn rejoined(view: &Tables, found: &FoundVolumes, home: &Home, own: &BTreeSet<Str
 }
 
 /// The copies of a service's volumes on nodes where no service is known to have had them, as on one that has joined after the service
-/// began afresh elsewhere.
+/// began afresh elsewhere. Also those that a slot has moved to since a restored backup.
 #[must_use]
 pub fn stray_copies<'a>(view: &'a Tables, service: &Service, found: &'a FoundVolumes) -> Vec<(&'a Node, &'a str)> {
     let name = &service.spec.annotations.name;
@@ -187,10 +211,14 @@ pub fn stray_copies<'a>(view: &'a Tables, service: &Service, found: &'a FoundVol
     let own: BTreeSet<_> = answered.flat_map(|(slot, _)| of_slot(&volumes, *slot)).collect();
     let others = homes_of_others(view, name, &volumes);
     let copies = found.iter().flat_map(|(node, volumes)| volumes.iter().map(move |it| (*node, it)));
+    let diverged = service.homes.iter().filter(|(_, home)| !home.older.is_empty()).filter_map(|(slot, home)| {
+        Divergence::find(view, service, *slot, found).filter(|it| home.older.contains(&it.successor.id))
+    });
     copies
         .filter(|(_, it)| it.is_spare_copy() && own.contains(&it.name))
         .filter(|(node, _)| !service.homes.values().chain(others.iter().copied()).any(|home| home.has_been_on(*node)))
         .filter_map(|(node, it)| Some((view.nodes().get(node)?.as_ref(), it.name.as_str())))
+        .chain(diverged.map(|it| (it.successor, it.volume)))
         .collect()
 }
 
@@ -292,6 +320,23 @@ impl<'a> Search<'a> {
         node_matches(node, &self.service.spec.task.placement.constraints)
     }
 
+    /// The [outcome](Self::outcome), unless copies have diverged and the managers do not know which one counts.
+    fn chosen_outcome(&self, known: Option<&Home>) -> Result<Outcome<'a>, UncertainData> {
+        let Self { view, service, slot, found, .. } = *self;
+        let is_open = known.map_or(self.others.is_empty(), |home| home.restored.is_some());
+        let Some(divergence) = is_open.then(|| Divergence::find(view, service, slot, found)).flatten() else {
+            return Ok(self.outcome(known));
+        };
+        if service.spec.waits() && service.is_doubted(slot, &service.spec.task) {
+            return Ok(None);
+        }
+        let [chosen, other] = divergence.choice(view, service, slot)?;
+        if self.holder(chosen.id).is_some_and(|its| its != slot) {
+            return Ok(self.outcome(known));
+        }
+        Ok(Some((chosen, Some(another_copy(other)))))
+    }
+
     /// None if the slot's home, or its lack of one, stands.
     fn outcome(&self, known: Option<&Home>) -> Outcome<'a> {
         // Nodes report no bind mounts, so a home without the volumes may still have data.
@@ -319,7 +364,7 @@ impl<'a> Search<'a> {
     /// Names a copy beside the chosen one, whose last user may only have looked at it.
     fn other_copy(&self, known: Option<&Home>, chosen: &Node) -> Option<String> {
         let (other, _) = self.copies(known).find(|(node, it)| node.id != chosen.id && it.is_spare_copy())?;
-        Some(format!("node {} has another copy; check the volume here", other.name()))
+        Some(another_copy(other))
     }
 
     /// Where the slot has run since it left the home of a backup. If only others have used a copy since, the home gets a notice.
@@ -405,8 +450,16 @@ impl<'a> Search<'a> {
             && self.on(home.node).all(|it| it.is_empty && it.is_idle && is_elsewhere())
     }
 
-    /// The slot of a task of this service, by the name of its container.
     fn slot_of(&self, user: &str) -> Option<u64> {
-        user.strip_prefix(&self.service.spec.annotations.name)?.strip_prefix('.')?.split('.').next()?.parse().ok()
+        slot_of(self.service, user)
     }
+}
+
+fn another_copy(node: &Node) -> String {
+    format!("node {} has another copy; check the volume here", node.name())
+}
+
+/// The slot of a task of this service, by the name of its container.
+pub(super) fn slot_of(service: &Service, user: &str) -> Option<u64> {
+    user.strip_prefix(&service.spec.annotations.name)?.strip_prefix('.')?.split('.').next()?.parse().ok()
 }

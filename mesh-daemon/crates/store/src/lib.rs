@@ -15,6 +15,7 @@
 //! transactions, not log entries, so they continue after a recovery.
 
 mod change;
+mod diverged;
 mod error;
 mod found_volumes;
 mod local;
@@ -40,8 +41,11 @@ use mesh_model::clock::Clock;
 use mesh_model::meta::Version;
 
 pub use change::{Change, Proposal};
+pub use diverged::{hold_slot, replaced_tasks, surviving_tasks};
 pub use error::{Error, Rejection};
-pub use found_volumes::{FoundVolume, FoundVolumes, UncertainData, add_found_homes, stray_copies, unplaced_slots};
+pub use found_volumes::{
+    FoundUse, FoundVolume, FoundVolumes, UncertainData, add_found_homes, stray_copies, unplaced_slots,
+};
 pub use local::Local;
 pub use object::{AnyObject, Key, Kind, Object};
 pub use proposer::{Pending, ProposeError, Proposer};

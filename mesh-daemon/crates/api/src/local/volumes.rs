@@ -40,6 +40,7 @@ pub(crate) async fn with_usage(api: &ApiContext) -> Result<Vec<types::Volume>, E
         container_id: user.id.0,
         name: user.name,
         running: user.until.is_none(),
+        created: user.created.map(crate::convert::time).unwrap_or_default(),
         until: user.until.map(crate::convert::time).unwrap_or_default(),
         ..types::VolumeUser::default()
     };

@@ -13,6 +13,7 @@ pub(crate) mod nodes;
 pub(crate) mod previous_spec;
 pub(crate) mod problems;
 pub(crate) mod pushed_images;
+pub(crate) mod restored_tasks;
 pub(crate) mod revisions;
 pub(crate) mod secrets_configs;
 pub(crate) mod services;

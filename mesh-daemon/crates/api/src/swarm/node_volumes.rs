@@ -14,7 +14,7 @@ use mesh_base::finding::Finding;
 use mesh_model::home::{VOLUMES_LABEL, bound_directory, is_disk};
 use mesh_model::id::{NodeId, ServiceId, TaskId};
 use mesh_model::node::{Node, NodeState};
-use mesh_store::{FoundVolume, FoundVolumes, Tables, stray_copies, unplaced_slots};
+use mesh_store::{FoundUse, FoundVolume, FoundVolumes, Tables, stray_copies, unplaced_slots};
 use tokio::time::{Instant, timeout_at};
 
 use super::problems;
@@ -83,7 +83,7 @@ pub(crate) async fn search(api: &ApiContext, id: ServiceId, spec: &types::Servic
     // Since a backup the service may have got other volumes.
     let is_restored = view.services().get(id).is_some_and(|it| it.homes.values().any(|home| home.restored.is_some()));
     let prefixes = if is_restored { String::new() } else { prefixes.join(",") };
-    find_volumes(api, &view, &prefixes).await
+    find_volumes(api, &view, &prefixes, &FoundVolumes::new()).await
 }
 
 /// Warns of the copies of volumes that services with `mesh.volumes=wait` do not know of. Only a manager can ask the nodes.
@@ -97,7 +97,7 @@ pub(crate) async fn findings(api: &ApiContext) -> Vec<Finding> {
         1..=MAX_PREFIXES => Vec::from_iter(prefixes).join(","),
         _ => String::new(),
     };
-    let found = find_volumes(api, &view, &prefixes).await;
+    let found = find_volumes(api, &view, &prefixes, &FoundVolumes::new()).await;
     let warnings = services().flat_map(|service| {
         stray_copies(&view, service, &found).into_iter().map(|(node, volume)| {
             let (name, node) = (&service.spec.annotations.name, node.name());
@@ -116,8 +116,19 @@ fn before_template(name: &str) -> String {
     name.chars().take_while(|it| it.is_ascii_alphanumeric() || "_.-".contains(*it)).collect()
 }
 
-async fn find_volumes(api: &ApiContext, view: &Tables, prefixes: &str) -> FoundVolumes {
-    let ready = view.nodes().iter().filter(|node| node.status.state == NodeState::Ready).map(Arc::clone).collect();
+/// Asks the ready nodes whose answer is not `known`.
+pub(super) async fn find_volumes(
+    api: &ApiContext,
+    view: &Tables,
+    prefixes: &str,
+    known: &FoundVolumes,
+) -> FoundVolumes {
+    let ready = view
+        .nodes()
+        .iter()
+        .filter(|node| node.status.state == NodeState::Ready && !known.contains_key(&node.id))
+        .map(Arc::clone)
+        .collect();
     // A task that a restore has forgotten is being stopped, and its node lets no successor start before it has ended.
     let is_forgotten = |user: &types::VolumeUser| {
         let task = user.name.rsplit_once('.').and_then(|(_, id)| id.parse::<TaskId>().ok());
@@ -135,7 +146,10 @@ async fn find_volumes(api: &ApiContext, view: &Tables, prefixes: &str) -> FoundV
         let user = volume
             .last_user
             .unwrap_or_else(|| types::VolumeUser { until: volume.created_at, ..types::VolumeUser::default() });
-        let uses = volume.last_tasks.iter().chain([&user]).filter_map(|it| Some((it.name.clone(), end(it)?))).collect();
+        let to_use = |it: &types::VolumeUser| {
+            Some(FoundUse { user: it.name.clone(), created: it.created.parse().ok(), end: end(it)? })
+        };
+        let uses = volume.last_tasks.iter().chain([&user]).filter_map(to_use).collect();
         FoundVolume { name: volume.name, is_idle, is_empty, is_remote, user: user.name, uses }
     };
     let answers = of_nodes(api, ready, prefixes, SEARCH_TIMEOUT).await.into_iter();

@@ -1,6 +1,6 @@
 //! Tests of slots whose homes are known from a backup, or from the volumes that nodes report.
 
-use mesh_store::{FoundVolume, FoundVolumes, UncertainData, add_found_homes};
+use mesh_store::{FoundUse, FoundVolume, FoundVolumes, UncertainData, add_found_homes};
 
 use super::homes::{database, pending, place, policy};
 use super::*;
@@ -23,7 +23,7 @@ fn a_restore_marks_more_services_and_tasks_than_fit_one_transaction() {
 }
 
 /// Updates the service as the API does, after a search that has found these uses of copies: node, user, and the second of its end.
-/// A user `VOLUME:NAME` has had another volume.
+/// A user `VOLUME:NAME` has had another volume, and `NAME@SECOND` was created then.
 fn update(world: &mut Fixture, copies: &[(u128, &str, i64)], change: impl Fn(&mut ServiceSpec)) {
     try_update(world, copies, change).unwrap();
 }
@@ -35,6 +35,18 @@ fn try_update(
 ) -> Result<(), UncertainData> {
     let (view, now) = (world.store.view(), world.now());
     let mut service = Service::clone(view.services().get(SERVICE).unwrap());
+    let found = found(world, copies);
+    change(&mut service.spec);
+    service.trust_search();
+    add_found_homes(&view, &mut service, &found, now)?;
+    world.write(|tx| tx.update(service.clone()));
+    world.pass_time(10.0);
+    Ok(())
+}
+
+fn found(world: &Fixture, copies: &[(u128, &str, i64)]) -> FoundVolumes {
+    let view = world.store.view();
+    let service = view.services().get(SERVICE).unwrap();
     let (name, volume) = (&service.spec.annotations.name, &service.spec.task.container.mounts[0].source);
     let mut found: FoundVolumes = view.nodes().iter().map(|node| (node.id, Vec::new())).collect();
     for (node, user, second) in copies {
@@ -42,16 +54,12 @@ fn try_update(
         let (volume, user) =
             user.split_once(':').map_or((volume.clone(), user.clone()), |(it, by)| (it.into(), by.into()));
         let mut uses = copy.pop_if(|earlier| earlier.name == volume).map(|earlier| earlier.uses).unwrap_or_default();
-        uses.push((user.clone(), Timestamp::from_second(*second).unwrap()));
+        let created = user.split_once('@').map(|(_, at)| Timestamp::from_second(at.parse().unwrap()).unwrap());
+        uses.push(FoundUse { user: user.clone(), created, end: Timestamp::from_second(*second).unwrap() });
         let (is_empty, is_remote) = (user == "empty", user == "share");
         copy.push(FoundVolume { name: volume, is_idle: true, is_empty, is_remote, user, uses });
     }
-    change(&mut service.spec);
-    service.trust_search();
-    add_found_homes(&view, &mut service, &found, now)?;
-    world.write(|tx| tx.update(service.clone()));
-    world.pass_time(10.0);
-    Ok(())
+    found
 }
 
 /// Scales to 1 on a node.
@@ -92,6 +100,75 @@ fn after_a_restore_a_slot_returns_to_its_home_only_if_it_still_ran_there_or_the_
         }
         assert_eq!(place(&world), (3, String::new()));
     }
+}
+
+/// The task on node 3 has outlasted its successor.
+const DIVERGED: &[(u128, &str, i64)] = &[(3, "SELF.1.a@1", 9), (2, "SELF.1.b@2", 8)];
+
+/// Stops replaced tasks as the API does.
+fn hold(world: &mut Fixture, copies: &[(u128, &str, i64)]) {
+    let now = world.now();
+    for task in mesh_store::replaced_tasks(&world.store.view(), &found(world, copies), now) {
+        world.write(|tx| mesh_store::hold_slot(tx, task, now));
+    }
+    world.pass_time(200.0);
+}
+
+#[test]
+fn a_restored_task_stops_if_a_node_shows_its_successor_during_the_recovery() {
+    for (other, end, after, stops) in [
+        ("SELF.1.b@6", 8, 1.0, true),
+        ("SELF.1.b@6", 9, 1.0, true),
+        ("SELF.1.b@6", 8, 600.0, true),
+        ("SELF.1.b@6", 8, 3601.0, false),
+        ("SELF.1.b@4", 9, 1.0, false),
+        ("SELF.1.b", 8, 1.0, false),
+        ("SELF.2.b@6", 8, 1.0, false),
+        ("look@6", 8, 1.0, false),
+    ] {
+        let mut world = database(policy("wait"));
+        restore(&mut world);
+        world.pass_time(after);
+        hold(&mut world, &[(3, "SELF.1.a@5", 9), (2, other, end)]);
+        assert_eq!(world.running().is_empty(), stops, "{other} {end} {after}");
+        assert!(!stops || pending(&world).starts_with("waits after a restore: its data was last seen on node node3"));
+    }
+}
+
+#[test]
+fn only_new_constraints_choose_between_diverged_copies() {
+    for (pinned, chosen, other) in [(false, 2, 3), (false, 3, 2), (true, 2, 3), (true, 3, 2)] {
+        let mut world = database(|spec| {
+            policy("wait")(spec);
+            spec.task.placement.constraints.extend(pinned.then(|| "node.hostname==node3".to_owned()));
+        });
+        restore(&mut world);
+        hold(&mut world, DIVERGED);
+        update(&mut world, DIVERGED, |_| {});
+        let neither = |spec: &mut ServiceSpec| {
+            force(spec);
+            on(1)(spec);
+        };
+        for change in [&force as &dyn Fn(&mut ServiceSpec), &policy("move"), &neither] {
+            let refused = try_update(&mut world, DIVERGED, change);
+            assert!(matches!(refused, Err(UncertainData::Diverged { .. })), "{refused:?}");
+        }
+        assert!(world.running().is_empty());
+        update(&mut world, DIVERGED, |spec| {
+            force(spec);
+            spec.task.placement.constraints = vec![format!("node.hostname!=node{other}")];
+        });
+        hold(&mut world, DIVERGED);
+        assert_eq!(place(&world), (chosen, format!("node node{other} has another copy; check the volume here")));
+    }
+}
+
+#[test]
+fn a_service_that_is_newer_than_the_backup_does_not_guess_between_diverged_copies() {
+    let mut world = unused();
+    assert!(matches!(try_update(&mut world, DIVERGED, replicas(1)), Err(UncertainData::Diverged { .. })));
+    update(&mut world, DIVERGED, on(2));
+    assert_eq!(place(&world).0, 2);
 }
 
 #[test]

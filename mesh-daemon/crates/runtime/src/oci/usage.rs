@@ -96,7 +96,7 @@ impl Inner {
             Phase::Is(State::Exited(exit)) if directory.running().exists() => Some(exit.at),
             Phase::Is(State::Created | State::Exited(_)) => return None,
         };
-        Some((VolumeUser { id: record.id, name: record.name, until }, record.mounted))
+        Some((VolumeUser { id: record.id, name: record.name, created: Some(record.created), until }, record.mounted))
     }
 
     fn last_user_file(&self, volume: &str) -> PathBuf {

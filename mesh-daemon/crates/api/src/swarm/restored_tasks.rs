@@ -1,0 +1,36 @@
+//! Stops the tasks of a restored backup that run on an outdated copy of their volume. Only the nodes know what has run since the backup.
+
+use std::time::Duration;
+
+use mesh_store::{FoundVolumes, hold_slot, replaced_tasks, surviving_tasks};
+
+use super::node_volumes::find_volumes;
+use crate::ApiContext;
+
+/// The time between two looks for nodes that have returned.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Asks each node once, for as long as such tasks run. Every manager does, and a restored swarm begins with one.
+pub(crate) async fn watch(api: &ApiContext) {
+    let mut found = FoundVolumes::new();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let (view, now) = (api.node.stores().borrow().as_ref().map(mesh_store::Store::view), api.node.now());
+        let Some(view) = view.filter(|view| surviving_tasks(view, now).next().is_some()) else {
+            found.clear();
+            continue;
+        };
+        let answers = find_volumes(api, &view, "", &found).await;
+        if answers.is_empty() {
+            continue;
+        }
+        found.extend(answers);
+        for task in replaced_tasks(&view, &found, now) {
+            tracing::warn!(%task, "stopping a restored task, because its slot has since run on another node");
+            if let Err(error) = api.update(|tx| Ok(hold_slot(tx, task, now)?)).await {
+                tracing::warn!(%task, %error, "failed to stop a restored task; retrying");
+                found.clear();
+            }
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Detects slots that have two histories: a task ran on, on a node that was cut off, after the managers had replaced it elsewhere.
+//!
+//! Those managers would stop it and keep to the successor's copy. A restore may know only the earlier task. Either copy can have writes
+//! that the other lacks, and the later task may be that of a rehearsal, so the user chooses.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use jiff::{SignedDuration, Timestamp};
+use mesh_model::home::Restored;
+use mesh_model::id::TaskId;
+use mesh_model::node::Node;
+use mesh_model::service::Service;
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+
+use super::found_volumes::slot_of;
+use super::volume_data::{names, of_slot};
+use super::{Error, FoundVolumes, Key, Tables, Tx, UncertainData, node_matches};
+
+/// How long after a restore a returning node can stop a slot. Later nobody may be there to release it.
+const RECOVERY_PERIOD: SignedDuration = SignedDuration::from_hours(1);
+
+/// Two copies of a slot's volume.
+pub(super) struct Divergence<'a> {
+    pub(super) volume: &'a str,
+    /// The node whose task ended last, or still runs.
+    former: &'a Node,
+    /// The node whose task was created last.
+    pub(super) successor: &'a Node,
+}
+
+impl<'a> Divergence<'a> {
+    pub(super) fn find(view: &'a Tables, service: &Service, slot: u64, found: &'a FoundVolumes) -> Option<Self> {
+        let volumes = names(&service.spec.annotations.name, service.spec.data_sources(), std::iter::empty());
+        let own = of_slot(&volumes, slot);
+        let copies = found.iter().flat_map(|(node, volumes)| volumes.iter().map(move |copy| (*node, copy)));
+        let uses = copies
+            .filter(|(_, copy)| own.contains(&copy.name) && !copy.is_empty && !copy.is_remote)
+            .filter(|(_, copy)| slot_of(service, &copy.user).is_none_or(|its| its == slot))
+            .flat_map(|(node, copy)| copy.uses.iter().map(move |it| (node, copy, it)))
+            .filter(|(.., it)| slot_of(service, &it.user) == Some(slot));
+        let (former, _, longest) = uses.clone().max_by_key(|(.., it)| (it.end, Reverse(it.created)))?;
+        let (successor, copy, newest) = uses.max_by_key(|(.., it)| it.created)?;
+        let (former, successor) = (view.nodes().get(former)?.as_ref(), view.nodes().get(successor)?.as_ref());
+        (former.id != successor.id && longest.created? < newest.created?).then_some(Self {
+            volume: &copy.name,
+            former,
+            successor,
+        })
+    }
+
+    /// The node that the constraints of a changed service choose, and the other one. Unchanged ones choose nothing: they may
+    /// be older than the move, or name labels that a node has lost by joining again.
+    pub(super) fn choice(&self, view: &Tables, service: &Service, slot: u64) -> Result<[&'a Node; 2], UncertainData> {
+        let constraints = &service.spec.task.placement.constraints;
+        let are_restored = view.services().get(service.id).is_some_and(|stored| {
+            stored.is_doubted(slot, &stored.spec.task) && stored.spec.task.placement.constraints == *constraints
+        });
+        match [self.former, self.successor].map(|node| node_matches(node, constraints)) {
+            [false, allowed] if !are_restored && (allowed || !service.spec.waits()) => {
+                Ok([self.successor, self.former])
+            }
+            [true, false] if !are_restored => Ok([self.former, self.successor]),
+            _ => Err(UncertainData::Diverged {
+                volume: self.volume.to_owned(),
+                former: self.former.name().to_owned(),
+                successor: self.successor.name().to_owned(),
+            }),
+        }
+    }
+}
+
+/// The tasks of a recently restored backup that keep data and still run, with their services.
+pub fn surviving_tasks(view: &Tables, now: Timestamp) -> impl Iterator<Item = (&Arc<Service>, &Arc<Task>)> {
+    let restored = view.services().iter().filter(|service| service.restored.is_some() && service.spec.waits());
+    let tasks = restored.flat_map(|it| view.tasks().by_key(Key::Service(it.id)).map(move |task| (it, task)));
+    tasks.filter(move |(service, task)| {
+        let is_recent = service.restored.is_some_and(|it| now.duration_since(it.at) < RECOVERY_PERIOD);
+        task.is_restored
+            && (task.desired_state, task.status.state) == (TaskState::Running, TaskState::Running)
+            && task.spec.force_update == service.spec.task.force_update
+            && service.homes.get(&task.slot).is_some_and(|home| is_recent || home.restored.is_some())
+    })
+}
+
+/// The [`surviving_tasks`] that have had a successor on another node.
+#[must_use]
+pub fn replaced_tasks(view: &Tables, found: &FoundVolumes, now: Timestamp) -> Vec<TaskId> {
+    let replaced = surviving_tasks(view, now).filter(|(service, task)| {
+        Divergence::find(view, service, task.slot, found).is_some_and(|it| Some(it.former.id) == task.node_id)
+    });
+    replaced.map(|(_, task)| task.id).collect()
+}
+
+/// Stops one of the [`surviving_tasks`], and lets its slot wait for a forced update.
+///
+/// # Errors
+/// A write fails.
+pub fn hold_slot(tx: &mut Tx, id: TaskId, now: Timestamp) -> Result<(), Error> {
+    let task = surviving_tasks(tx, now).find(|(_, task)| task.id == id);
+    let Some((service, slot)) = task.map(|(service, task)| (service.id, task.slot)) else { return Ok(()) };
+    tx.modify::<Service>(service, |service| {
+        let restored = Restored { at: now, force_update: service.spec.task.force_update };
+        service.homes.entry(slot).and_modify(|home| home.restored = Some(restored));
+    })?;
+    tx.modify::<Task>(id, |task| {
+        task.history.has_written = task.has_written();
+        task.desired_state = TaskState::Shutdown;
+    })
+}
