@@ -1,6 +1,6 @@
 //! The layers of tests, the cheapest first, and how cargo is asked for each.
 
-use super::scope::{SELECTED, Scope, UNSELECTED};
+use super::scope::{SELECTED, SLOW_UNITS, Scope, UNSELECTED};
 use crate::kernel::{GENERIC_KERNELS, KERNELS};
 use crate::{host, workspace};
 use clap::ValueEnum;
@@ -130,6 +130,9 @@ impl Layer {
     pub(super) fn commands(self, passed: &[String], scope: Scope) -> Vec<Command> {
         let long = scope == Scope::Long;
         let mut commands = match self {
+            Self::Unit if scope == Scope::Selection => {
+                vec![test(&[NICE], self.targets(), &SLOW_UNITS.map(|name| format!("--skip={name}")))]
+            }
             Self::Unit => vec![test(&[NICE], self.targets(), passed), documented(passed)],
             Self::Cluster if passed.is_empty() => {
                 vec![test(&[], self.targets(), &[REAL_TIME]), test(&[NICE], self.targets(), &["--skip", REAL_TIME])]

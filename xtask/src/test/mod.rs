@@ -50,7 +50,7 @@ const LONG_COMMAND_TIMEOUT: Duration = Duration::from_secs(120 * 60);
 #[derive(Args, Default)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Test {
-    /// Layers to run whole (default: all, with a selection of netns).
+    /// Layers to run whole (default: a selection of all).
     layers: Vec<Layer>,
     /// Report changes to the machine without failing; for machines that others use too.
     #[arg(long)]

@@ -3,7 +3,7 @@
 /// From the least to the most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// Of the netns layer, only [`SELECTED`]. With a cold build, CI has 25 minutes on two cores, which that layer alone would take.
+    /// Of the netns layer only [`SELECTED`], and neither [`SLOW_UNITS`] nor doctests. With a cold build, CI has 25 minutes on two cores.
     Selection,
     /// All tests that are not ignored.
     Whole,
@@ -24,21 +24,21 @@ pub(super) const SELECTED: &[&str] = &[
     "a_removed_packet_path_leaves_nothing",
     "the_tutorial_works_as_it_is_written",
     "swarm::released::",
-    "a_stack_lives_on_the_embedded_runtime",
     "updates_of_both_orders_scaling_and_draining",
     "daemons_end_crash_and_hang",
     "a_swarm_is_begun_again_from_its_backup",
-    "a_manager_that_was_cut_off_yields",
     "a_slot_stays_with_its_data",
     "two_services_that_keep_data_never_write",
     "an_address_outlasts_the_only_manager",
-    "a_label_closes_every_way_to_a_service",
-    "a_failed_migration_stays_failed",
     "a_locked_manager_waits_for_its_key",
 ];
 
 /// Tests with a Docker Engine on each node, whose names have a selected part too.
 pub(super) const UNSELECTED: &str = "docker_runtime::";
+
+/// Unit tests that fill a limit or damage a file at every place, which takes long without optimisation.
+pub(super) const SLOW_UNITS: [&str; 3] =
+    ["a_file_that_is_too_long_says", "a_damaged_file_is_named_and_never", "many_addresses_are_remembered"];
 
 #[test]
 fn every_selected_test_exists() {
