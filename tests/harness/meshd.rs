@@ -19,8 +19,8 @@ use crate::process::{Output, POLL_INTERVAL, Proc};
 use crate::topology::{Host, Plan, Task, TaskPlan, Testbed, Wire};
 use crate::{Netns, XdpPass, program};
 
-/// Time for a daemon to start, apply a file or exit; allows for an emulated kernel on a busy host.
-const DAEMON_TIMEOUT: Duration = Duration::from_secs(180);
+/// Time for a daemon to start, apply a file or exit; allows for an emulated kernel whose verifier shares the CPUs with a flood.
+const DAEMON_TIMEOUT: Duration = Duration::from_mins(8);
 /// Network identifier of the tasks' network.
 pub const VNI: u32 = 77;
 /// Its identifier if it is encrypted.
