@@ -6,6 +6,7 @@ mod tls;
 
 use std::fmt;
 use std::io::Read;
+use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -299,7 +300,17 @@ async fn exchange_over(
     // The connection lives as long as the response's body, on the client's own runtime.
     #[expect(clippy::disallowed_methods, reason = "it ends with its socket, which the response holds")]
     tokio::spawn(connection.with_upgrades());
-    sender.send_request(request).await.context("send the request to meshd")
+    sender.send_request(request).await.inspect(warn_if_stale).context("send the request to meshd")
+}
+
+/// Without a quorum, a manager lists dead tasks as running.
+fn warn_if_stale(response: &Response<Incoming>) {
+    static WARNED: Once = Once::new();
+    if response.status().is_success() && response.headers().contains_key("mesh-stale") {
+        WARNED.call_once(|| {
+            crate::columns::warn("WARNING: this manager reaches no leader, so its state may be outdated")
+        });
+    }
 }
 
 /// Whether an error is a 404 response.
