@@ -267,10 +267,42 @@ fn a_task_that_has_outlasted_its_successor_stops_after_a_restore_and_the_user_ch
     nodes.nodes[1].plug(&nodes.bed).unwrap();
     assert_log(&nodes, &out, "node2 node3 end end");
     let force = "service update -d -q --no-resolve-image --force db";
-    let refusal = nodes.docker(0, &Vec::from_iter(force.split(' '))).unwrap_err();
-    assert!(format!("{refusal:#}").contains("volume data has diverged"), "{refusal:#}");
+    let refusal = nodes.nodes[0].refused(&Vec::from_iter(force.split(' '))).unwrap();
+    assert!(refusal.contains("volume data has diverged"), "{refusal}");
     docker(&nodes, &format!("{force} --constraint-add node.hostname!=node2"));
     assert_log(&nodes, &out, "node2 node3 end end node3");
+}
+
+#[test]
+#[ignore = "waits for a node's timeout: `cargo xtask test netns --long`"]
+fn the_log_of_a_manager_that_has_missed_a_move_counts_as_a_backup() {
+    let _turn = turn();
+    let mut nodes = swarm(4, 3);
+    let out = nodes.bed.folder("out").unwrap();
+    let options = "--name db -l mesh.volumes=wait --mount src=data,dst=/data -e NODE={{.Node.Hostname}}";
+    let script = SLOW_TO_STOP.replace("echo start", "date >/data/file; echo $NODE");
+    create(&nodes, &format!("{options} --constraint node.hostname==node2"), &out, &script);
+    nodes.until_running(1, "db", 1).unwrap();
+    // The home is recorded after the start, and a read waits for all earlier writes.
+    docker(&nodes, "node update --label-add seen=1 node2");
+    nodes.docker(1, &["node", "ls"]).unwrap();
+    nodes.nodes[1].unplug(&nodes.bed).unwrap();
+    let elsewhere = "--constraint-rm node.hostname==node2 --constraint-add node.hostname==node4";
+    docker(&nodes, &format!("service update -d -q --label-add mesh.volumes=move {elsewhere} db"));
+    assert_log(&nodes, &out, "node2 node4");
+    [0, 2].into_iter().for_each(|at| nodes.nodes[at].power_off(&nodes.bed).unwrap());
+
+    let survivor = &nodes.nodes[1];
+    survivor.plug(&nodes.bed).unwrap();
+    let listed = survivor.meshctl_command(&["service", "ls"]).unwrap().run().unwrap();
+    assert_eq!(listed.stderr.matches("may be outdated").count(), 1, "{listed}");
+    nodes.docker(1, &["swarm", "init", "--force-new-cluster"]).unwrap();
+    assert_log(&nodes, &out, "node2 node4 end end");
+    let force = "service update -d -q --no-resolve-image --force db".split(' ');
+    let refusal = survivor.refused(&Vec::from_iter(force.clone())).unwrap();
+    assert!(refusal.contains("the former manager at"), "{refusal}");
+    nodes.docker(1, &Vec::from_iter(force.chain(elsewhere.split(' ')))).unwrap();
+    assert_log(&nodes, &out, "node2 node4 end end node4");
 }
 
 #[test]

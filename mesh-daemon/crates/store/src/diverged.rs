@@ -24,13 +24,14 @@ const RECOVERY_PERIOD: SignedDuration = SignedDuration::from_hours(1);
 /// Two copies of a slot's volume.
 pub(super) struct Divergence<'a> {
     pub(super) volume: &'a str,
-    /// The node whose task ended last, or still runs.
-    former: &'a Node,
-    /// The node whose task was created last.
+    /// The node of the earlier task.
+    pub(super) former: &'a Node,
+    /// The node of the later task.
     pub(super) successor: &'a Node,
 }
 
 impl<'a> Divergence<'a> {
+    /// Finds that the task which ended last, or still runs, is not the one that was created last.
     pub(super) fn find(view: &'a Tables, service: &Service, slot: u64, found: &'a FoundVolumes) -> Option<Self> {
         let volumes = names(&service.spec.annotations.name, service.spec.data_sources(), std::iter::empty());
         let own = of_slot(&volumes, slot);
@@ -50,13 +51,10 @@ impl<'a> Divergence<'a> {
         })
     }
 
-    /// The node that the constraints of a changed service choose, and the other one. Unchanged ones choose nothing: they may
-    /// be older than the move, or name labels that a node has lost by joining again.
+    /// The node that the constraints of a changed service choose, and the other one.
     pub(super) fn choice(&self, view: &Tables, service: &Service, slot: u64) -> Result<[&'a Node; 2], UncertainData> {
         let constraints = &service.spec.task.placement.constraints;
-        let are_restored = view.services().get(service.id).is_some_and(|stored| {
-            stored.is_doubted(slot, &stored.spec.task) && stored.spec.task.placement.constraints == *constraints
-        });
+        let are_restored = keeps_restored_constraints(view, service, slot);
         match [self.former, self.successor].map(|node| node_matches(node, constraints)) {
             [false, allowed] if !are_restored && (allowed || !service.spec.waits()) => {
                 Ok([self.successor, self.former])
@@ -69,6 +67,15 @@ impl<'a> Divergence<'a> {
             }),
         }
     }
+}
+
+/// Whether the slot has been waiting after a restore, and a change leaves the constraints alone. They then are no choice of a copy: they
+/// may be older than a move, or name labels that a node has lost by joining again.
+pub(super) fn keeps_restored_constraints(view: &Tables, service: &Service, slot: u64) -> bool {
+    view.services().get(service.id).is_some_and(|stored| {
+        let before = &stored.spec.task;
+        stored.is_doubted(slot, before) && before.placement.constraints == service.spec.task.placement.constraints
+    })
 }
 
 /// The tasks of a recently restored backup that keep data and still run, with their services.

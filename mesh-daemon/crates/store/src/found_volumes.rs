@@ -1,6 +1,7 @@
 //! Gives slots the homes that the volumes on the nodes show, where the managers know none or only that of a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 
 use jiff::Timestamp;
 use mesh_model::container::Mount;
@@ -10,7 +11,7 @@ use mesh_model::node::Node;
 use mesh_model::service::{Service, ServiceMode};
 use mesh_model::state::TaskState;
 
-use super::diverged::Divergence;
+use super::diverged::{Divergence, keeps_restored_constraints};
 use super::volume_data::{homes_of_others, names, of_slot};
 use super::{Key, Tables, node_matches};
 
@@ -108,7 +109,7 @@ pub enum UncertainData {
     },
     /// Two nodes have copies that each may have writes of their own.
     #[error(
-        "volume {volume} has diverged: its task ran on, on node {former}, after a later one had started on node {successor}. Repeat \
+        "volume {volume} has diverged: node {former} has a copy, and a newer task has used another on node {successor}. Repeat \
          this with changed constraints that allow only the one whose copy is to be used, as by `--constraint-add node.hostname!=OTHER`"
     )]
     Diverged {
@@ -125,6 +126,12 @@ pub enum UncertainData {
          remove it with `docker node rm` if it is lost"
     )]
     Restored(String),
+    /// The same for a manager that the restore has removed. Has its address.
+    #[error(
+        "the former manager at {0} has not joined again, and may have data that is later than the restored backup: join it first, or \
+         if it is lost, repeat this with a new constraint, such as `--constraint-add node.hostname!=LOST`"
+    )]
+    FormerManager(IpAddr),
 }
 
 /// The slots among the first `replicas` for which a search is of any use: they have no live task on a node, or only by a backup.
@@ -247,12 +254,24 @@ impl<'a> Search<'a> {
         if restored.is_some() && !self.service.is_doubted(self.slot, &self.service.spec.task) {
             // A node that had not registered by the time of the backup has no name.
             let name = |node: &Node| if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() };
-            return self.silent().next().map_or(Ok(()), |node| Err(UncertainData::Restored(name(node))));
+            let silent = self.silent().next().map(|node| UncertainData::Restored(name(node)));
+            return silent.or_else(|| self.absent_manager().map(UncertainData::FormerManager)).map_or(Ok(()), Err);
         }
         let lost = known.filter(|home| self.is_gone(home) && self.idle_copy(known).is_none());
         let silent = self.silent().find(|node| self.is_eligible(node));
         let (Some(home), Some(node), Some(volume)) = (lost, silent, self.own.first()) else { return Ok(()) };
         Err(UncertainData::Gone { volume: volume.clone(), home: self.name_of(home), silent: node.name().to_owned() })
+    }
+
+    /// A former manager that has not joined again. It has no node that the user could remove, so a new constraint gives it up.
+    fn absent_manager(&self) -> Option<IpAddr> {
+        let is_awaited = self.service.spec.waits() && keeps_restored_constraints(self.view, self.service, self.slot);
+        let recovery = self.view.cluster()?.recovery.as_ref().filter(|_| is_awaited)?;
+        let is_at = |node: &Node, host: IpAddr| {
+            node.status.addr.parse() == Ok(host) || node.listens.is_some_and(|at| at.ip() == host)
+        };
+        let mut hosts = recovery.former_managers.iter().map(SocketAddr::ip);
+        hosts.find(|host| !self.view.nodes().iter().any(|node| is_at(node, *host)))
     }
 
     /// A slot that waits leaves its home only if the constraints say so.
@@ -324,7 +343,8 @@ impl<'a> Search<'a> {
     fn chosen_outcome(&self, known: Option<&Home>) -> Result<Outcome<'a>, UncertainData> {
         let Self { view, service, slot, found, .. } = *self;
         let is_open = known.map_or(self.others.is_empty(), |home| home.restored.is_some());
-        let Some(divergence) = is_open.then(|| Divergence::find(view, service, slot, found)).flatten() else {
+        let find = || Divergence::find(view, service, slot, found).or_else(|| self.taken_over(known?));
+        let Some(divergence) = is_open.then(find).flatten() else {
             return Ok(self.outcome(known));
         };
         if service.spec.waits() && service.is_doubted(slot, &service.spec.task) {
@@ -335,6 +355,22 @@ impl<'a> Search<'a> {
             return Ok(self.outcome(known));
         }
         Ok(Some((chosen, Some(another_copy(other)))))
+    }
+
+    /// A copy that a service which the backup lacks has used after the slot's last task. It may be this one under a new name.
+    fn taken_over(&self, home: &Home) -> Option<Divergence<'a>> {
+        let is_forgotten = |user: &str| {
+            let name = user.rsplit_once('.').and_then(|(it, _)| it.strip_suffix(&format!(".{}", self.slot)));
+            name.is_some_and(|name| self.slot_of(user).is_none() && self.view.services().named(name).is_none())
+        };
+        let last = |counts: &dyn Fn(&str) -> bool| {
+            let at_home = self.on(home.node).filter_map(|it| Some((self.view.nodes().get(home.node)?.as_ref(), it)));
+            let copies = at_home.chain(self.copies(Some(home))).filter(|(_, it)| !it.is_empty && !it.is_remote);
+            copies.filter_map(|(node, it)| Some((it.last_use(counts)?, node, it))).max_by_key(|(end, ..)| *end)
+        };
+        let (left, former, _) = last(&|user| self.slot_of(user) == Some(self.slot))?;
+        let (end, successor, copy) = last(&is_forgotten)?;
+        (end > left && former.id != successor.id).then_some(Divergence { volume: &copy.name, former, successor })
     }
 
     /// None if the slot's home, or its lack of one, stands.

@@ -148,7 +148,13 @@ impl Node {
         let recovered = blocking(move || Ok(RecoveredState::of_log(&log)?)).await?;
         let (node, now) =
             (only_manager(own, raft_id, settings.advertise, key_store.to_record()), self.context.clock.now());
-        self.to_amend(&recovered).update(|tx| keep_only_self(tx, &node, original.as_ref(), now)).await?;
+        let store = self.to_amend(&recovered);
+        // Two other managers have had a quorum without this one, so its log may be as outdated as a backup.
+        let may_lag = other_managers(&store.view(), own).len() > 1;
+        store.update(|tx| keep_only_self(tx, &node, original.as_ref(), now)).await?;
+        if may_lag {
+            doubt_homes(&store, now).await?;
+        }
         commit(self.files.stage()?, key_store, recovered, settings).await
     }
 

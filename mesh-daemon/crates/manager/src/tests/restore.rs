@@ -172,6 +172,39 @@ fn a_service_that_is_newer_than_the_backup_does_not_guess_between_diverged_copie
 }
 
 #[test]
+fn the_user_decides_on_a_copy_that_a_forgotten_service_has_used_later() {
+    let mut world = database(policy("wait"));
+    restore(&mut world);
+    world.end(world.running()[0].id, TaskState::Failed);
+    let copies = [(3, "SELF.1.a", 5), (2, "renamed.1.b", 6)];
+    assert!(matches!(try_update(&mut world, &copies, force), Err(UncertainData::Diverged { .. })));
+    update(&mut world, &copies, |spec| {
+        force(spec);
+        on(2)(spec);
+    });
+    assert_eq!(place(&world).0, 2);
+}
+
+#[test]
+fn a_forced_update_waits_for_a_former_manager_until_it_joins_or_a_constraint_gives_it_up() {
+    for joins in [true, false] {
+        let (mut world, copies) = (database(policy("wait")), [(3, "SELF.1.a", 5)]);
+        let address = std::net::SocketAddr::from(([198, 51, 100, 9], 2377));
+        let recovery = mesh_model::cluster::Recovery { at: world.now(), former_managers: vec![address] };
+        world.write(|tx| tx.modify::<Cluster>(ClusterId::from_u128(1), |it| it.recovery = Some(recovery.clone())));
+        restore(&mut world);
+        world.end(world.running()[0].id, TaskState::Failed);
+        assert!(matches!(try_update(&mut world, &copies, force), Err(UncertainData::FormerManager(_))));
+        world.write(|tx| tx.modify::<Node>(NodeId::from_u128(2), |node| node.listens = joins.then_some(address)));
+        update(&mut world, &copies, |spec| {
+            force(spec);
+            spec.task.placement.constraints.extend((!joins).then(|| "node.hostname!=lost".to_owned()));
+        });
+        assert_eq!(place(&world), (3, String::new()));
+    }
+}
+
+#[test]
 fn one_forced_update_ends_the_wait_that_a_new_service_has_inherited_from_a_restore() {
     let mut world = database(policy("wait"));
     let mut spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
