@@ -345,7 +345,8 @@ impl<'a> Search<'a> {
         let is_open = known.map_or(self.others.is_empty(), |home| home.restored.is_some());
         let find = || Divergence::find(view, service, slot, found).or_else(|| self.taken_over(known?));
         let Some(divergence) = is_open.then(find).flatten() else {
-            return Ok(self.outcome(known));
+            let removed = known.filter(|home| is_open && view.nodes().get(home.node).is_none());
+            return removed.map_or_else(|| Ok(self.outcome(known)), |home| self.without_home(home));
         };
         if service.spec.waits() && service.is_doubted(slot, &service.spec.task) {
             return Ok(None);
@@ -355,6 +356,24 @@ impl<'a> Search<'a> {
             return Ok(self.outcome(known));
         }
         Ok(Some((chosen, Some(another_copy(other)))))
+    }
+
+    /// The latest copy, once the user has given up a backup's home whose node is removed. The slot may have left that home long ago.
+    fn without_home(&self, home: &Home) -> Result<Outcome<'a>, UncertainData> {
+        if self.service.spec.waits() {
+            return Ok(None);
+        }
+        let is_own = |it: &FoundVolume| it.is_spare_copy() && self.slot_of(&it.user) == Some(self.slot);
+        match (self.idle_copy(None), self.copies(None).find(|(_, it)| is_own(it))) {
+            (Some(node), _) => Ok(Some((
+                node,
+                Some(format!("a restored backup had its data on node {}: check the volume here", home.hostname)),
+            ))),
+            (None, Some((node, it))) => {
+                Err(UncertainData::Excluded { volume: it.name.clone(), other: node.name().to_owned() })
+            }
+            (None, None) => Ok(None),
+        }
     }
 
     /// A copy that a service which the backup lacks has used after the slot's last task. It may be this one under a new name.

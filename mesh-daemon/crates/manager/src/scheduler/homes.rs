@@ -24,7 +24,10 @@ pub(super) fn schedule_homes(
     waiting.retain(|task| {
         let Some(service) = task.service_id.and_then(|id| view.services().get(id)) else { return true };
         let is_doubted = service.is_doubted(task.slot, &task.spec);
-        if is_doubted && service.spec.home_policy() == Some(Policy::Wait) {
+        // A forced update replaces the task that has waited, even if it also takes the label away.
+        let is_superseded =
+            task.status.err.starts_with(WAITS_AFTER_RESTORE) && !service.is_doubted(task.slot, &service.spec.task);
+        if is_doubted && (is_superseded || service.spec.home_policy() == Some(Policy::Wait)) {
             decisions.push(wait_after_restore(service, task));
             return false;
         }

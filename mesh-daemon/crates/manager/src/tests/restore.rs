@@ -205,6 +205,35 @@ fn a_forced_update_waits_for_a_former_manager_until_it_joins_or_a_constraint_giv
 }
 
 #[test]
+fn a_slot_that_gives_up_the_removed_home_of_a_backup_goes_to_its_copy_with_one_task() {
+    for (node, other, at_once) in [(1, 2, true), (2, 1, true), (1, 2, false), (2, 1, false)] {
+        let (mut world, copies) = (database(policy("wait")), [(node, "SELF.1.b", 5)]);
+        restore(&mut world);
+        world.end(world.running()[0].id, TaskState::Failed);
+        world.write(|tx| tx.remove::<Node>(NodeId::from_u128(3)));
+        world.pass_time(10.0);
+        let excluded = try_update(&mut world, &copies, |spec| {
+            policy("move")(spec);
+            on(other)(spec);
+        });
+        assert!(matches!(excluded, Err(UncertainData::Excluded { .. })), "{excluded:?}");
+        if !at_once {
+            update(&mut world, &copies, force);
+            assert!(world.running().is_empty());
+        }
+        update(&mut world, &copies, |spec| {
+            policy("move")(spec);
+            spec.task.force_update = 1;
+        });
+        assert_eq!(
+            place(&world),
+            (node, "a restored backup had its data on node node3: check the volume here".to_owned())
+        );
+        assert_eq!(world.tasks().iter().filter(|task| task.node_id.is_some() && !task.is_restored).count(), 1);
+    }
+}
+
+#[test]
 fn one_forced_update_ends_the_wait_that_a_new_service_has_inherited_from_a_restore() {
     let mut world = database(policy("wait"));
     let mut spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
