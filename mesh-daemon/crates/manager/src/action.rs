@@ -81,6 +81,8 @@ pub enum Action {
         /// What was seen.
         seen: Monitored,
     },
+    /// Clears [`Task::restored_at`].
+    Confirm(TaskId),
     /// Sets [`Task::is_left_behind`].
     LeaveBehind {
         /// The task.
@@ -222,10 +224,10 @@ impl Action {
                 on_spec(tx, *service, rollout.version, |service| service.rollout = Some(*rollout))
             }
             Self::Monitor { task, seen } => monitor(tx, *task, *seen),
-            Self::LeaveBehind { task, is_left } => match tx.tasks().get(*task) {
-                Some(_) => tx.modify::<Task>(*task, |task| task.is_left_behind = *is_left),
-                None => Ok(()),
-            },
+            Self::Confirm(task) => ignore_not_found(tx.modify::<Task>(*task, |task| task.restored_at = None)),
+            Self::LeaveBehind { task, is_left } => {
+                ignore_not_found(tx.modify::<Task>(*task, |task| task.is_left_behind = *is_left))
+            }
             Self::Relabel { task, policy } => ignore_not_found(tx.modify::<Task>(*task, |task| {
                 task.service_labels.remove(VOLUMES_LABEL);
                 task.service_labels.extend(policy.clone().map(|policy| (VOLUMES_LABEL.to_owned(), policy)));
@@ -311,6 +313,7 @@ impl Action {
             | Self::Remove(_)
             | Self::Rollout { .. }
             | Self::Monitor { .. }
+            | Self::Confirm(_)
             | Self::LeaveBehind { .. }
             | Self::Relabel { .. }
             | Self::Constrain { .. }

@@ -189,9 +189,10 @@ pub struct Task {
     /// The [notice](super::home::Home::notice) that it runs without its slot's data.
     #[serde(default, skip_serializing_if = "is_default")]
     pub notice: Option<String>,
-    /// Whether only a [backup](super::home::Restored) has placed it with its data. It may go on running, but must not start.
+    /// The time of the restore, while only a [backup](super::home::Restored) places it with its data. It may go on running, but must not
+    /// start.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub is_restored: bool,
+    pub restored_at: Option<Timestamp>,
     /// Whether it was shut down only because its node was down, and may yet be reinstated. See [`Task::is_spared`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub may_return: bool,
@@ -236,7 +237,7 @@ impl Task {
             monitored: None,
             is_left_behind: false,
             notice: None,
-            is_restored: false,
+            restored_at: None,
             may_return: false,
         }
     }

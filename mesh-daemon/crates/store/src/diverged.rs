@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use mesh_model::home::Restored;
 use mesh_model::id::TaskId;
 use mesh_model::node::Node;
@@ -17,9 +17,6 @@ use mesh_model::task::Task;
 use super::found_volumes::slot_of;
 use super::volume_data::{names, of_slot};
 use super::{Error, FoundVolumes, Key, Tables, Tx, UncertainData, node_matches};
-
-/// How long after a restore a returning node can stop a slot. Later nobody may be there to release it.
-const RECOVERY_PERIOD: SignedDuration = SignedDuration::from_hours(1);
 
 /// Two copies of a slot's volume.
 pub(super) struct Divergence<'a> {
@@ -79,22 +76,21 @@ pub(super) fn keeps_restored_constraints(view: &Tables, service: &Service, slot:
 }
 
 /// The tasks of a recently restored backup that keep data and still run, with their services.
-pub fn surviving_tasks(view: &Tables, now: Timestamp) -> impl Iterator<Item = (&Arc<Service>, &Arc<Task>)> {
-    let restored = view.services().iter().filter(|service| service.restored.is_some() && service.spec.waits());
-    let tasks = restored.flat_map(|it| view.tasks().by_key(Key::Service(it.id)).map(move |task| (it, task)));
-    tasks.filter(move |(service, task)| {
-        let is_recent = service.restored.is_some_and(|it| now.duration_since(it.at) < RECOVERY_PERIOD);
-        task.is_restored
+pub fn surviving_tasks(view: &Tables) -> impl Iterator<Item = (&Arc<Service>, &Arc<Task>)> {
+    let waiting = view.services().iter().filter(|service| service.spec.waits());
+    let tasks = waiting.flat_map(|it| view.tasks().by_key(Key::Service(it.id)).map(move |task| (it, task)));
+    tasks.filter(|(service, task)| {
+        task.restored_at.is_some()
             && (task.desired_state, task.status.state) == (TaskState::Running, TaskState::Running)
             && task.spec.force_update == service.spec.task.force_update
-            && service.homes.get(&task.slot).is_some_and(|home| is_recent || home.restored.is_some())
+            && service.homes.contains_key(&task.slot)
     })
 }
 
 /// The [`surviving_tasks`] that have had a successor on another node.
 #[must_use]
-pub fn replaced_tasks(view: &Tables, found: &FoundVolumes, now: Timestamp) -> Vec<TaskId> {
-    let replaced = surviving_tasks(view, now).filter(|(service, task)| {
+pub fn replaced_tasks(view: &Tables, found: &FoundVolumes) -> Vec<TaskId> {
+    let replaced = surviving_tasks(view).filter(|(service, task)| {
         Divergence::find(view, service, task.slot, found).is_some_and(|it| Some(it.former.id) == task.node_id)
     });
     replaced.map(|(_, task)| task.id).collect()
@@ -105,7 +101,7 @@ pub fn replaced_tasks(view: &Tables, found: &FoundVolumes, now: Timestamp) -> Ve
 /// # Errors
 /// A write fails.
 pub fn hold_slot(tx: &mut Tx, id: TaskId, now: Timestamp) -> Result<(), Error> {
-    let task = surviving_tasks(tx, now).find(|(_, task)| task.id == id);
+    let task = surviving_tasks(tx).find(|(_, task)| task.id == id);
     let Some((service, slot)) = task.map(|(service, task)| (service.id, task.slot)) else { return Ok(()) };
     tx.modify::<Service>(service, |service| {
         let restored = Restored { at: now, force_update: service.spec.task.force_update };

@@ -251,21 +251,20 @@ impl<'a> Search<'a> {
     fn check_answers(&self, known: Option<&Home>) -> Result<(), UncertainData> {
         // The constraints are the backup's too, so any node counts.
         let restored = known.map_or(self.service.restored, |home| home.restored);
-        if restored.is_some() && !self.service.is_doubted(self.slot, &self.service.spec.task) {
+        if restored.is_some() && !self.is_held() {
             // A node that had not registered by the time of the backup has no name.
             let name = |node: &Node| if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() };
             let silent = self.silent().next().map(|node| UncertainData::Restored(name(node)));
             return silent.or_else(|| self.absent_manager().map(UncertainData::FormerManager)).map_or(Ok(()), Err);
         }
         let lost = known.filter(|home| self.is_gone(home) && self.idle_copy(known).is_none());
-        let silent = self.silent().find(|node| self.is_eligible(node));
-        let (Some(home), Some(node), Some(volume)) = (lost, silent, self.own.first()) else { return Ok(()) };
+        let (Some(home), Some(node), Some(volume)) = (lost, self.awaited(), self.own.first()) else { return Ok(()) };
         Err(UncertainData::Gone { volume: volume.clone(), home: self.name_of(home), silent: node.name().to_owned() })
     }
 
     /// A former manager that has not joined again. It has no node that the user could remove, so a new constraint gives it up.
     fn absent_manager(&self) -> Option<IpAddr> {
-        let is_awaited = self.service.spec.waits() && keeps_restored_constraints(self.view, self.service, self.slot);
+        let is_awaited = keeps_restored_constraints(self.view, self.service, self.slot);
         let recovery = self.view.cluster()?.recovery.as_ref().filter(|_| is_awaited)?;
         let is_at = |node: &Node, host: IpAddr| {
             node.status.addr.parse() == Ok(host) || node.listens.is_some_and(|at| at.ip() == host)
@@ -300,7 +299,7 @@ impl<'a> Search<'a> {
 
     /// The update that ends the wait after a restore does not start a slot on a new volume.
     fn check_restored(&self, known: Option<&Home>) -> Result<(), UncertainData> {
-        let is_released = self.service.spec.waits() && !self.service.is_doubted(self.slot, &self.service.spec.task);
+        let is_released = self.service.spec.waits() && !self.is_held();
         let lost = known.filter(|home| {
             is_released && home.restored.is_some() && self.is_gone(home) && self.on(home.node).next().is_none()
         });
@@ -317,17 +316,27 @@ impl<'a> Search<'a> {
 
     /// For a slot without a home. It is no refusal, because a large swarm always has a node that is down.
     fn warning(&self) -> Option<String> {
-        let (node, volume) = (self.silent().find(|node| self.is_eligible(node))?.name(), self.own.first()?);
+        let (node, volume) = (self.awaited()?.name(), self.own.first()?);
         let service = &self.service.spec.annotations.name;
         Some(format!(
             "WARNING: node {node} has not answered: if it has volume {volume}, service {service} may start without that data"
         ))
     }
 
-    /// The nodes that have not answered, if the slot waits for its data.
+    /// Whether the slot still waits after a restore. A forced update ends that, and so does one that takes the label away.
+    fn is_held(&self) -> bool {
+        self.service.spec.waits() && self.service.is_doubted(self.slot, &self.service.spec.task)
+    }
+
+    /// An eligible node that has not answered, if the slot waits for its data.
+    fn awaited(&self) -> Option<&'a Node> {
+        self.silent().find(|node| self.service.spec.waits() && self.is_eligible(node))
+    }
+
+    /// The nodes that have not answered.
     fn silent(&self) -> impl Iterator<Item = &'a Node> {
         let nodes = self.view.nodes().iter().map(AsRef::as_ref);
-        nodes.filter(|node: &&Node| self.service.spec.waits() && !self.found.contains_key(&node.id))
+        nodes.filter(|node: &&Node| !self.found.contains_key(&node.id))
     }
 
     /// The present name of a home. After a restore, another host may have taken its place.
@@ -348,7 +357,7 @@ impl<'a> Search<'a> {
             let removed = known.filter(|home| is_open && view.nodes().get(home.node).is_none());
             return removed.map_or_else(|| Ok(self.outcome(known)), |home| self.without_home(home));
         };
-        if service.spec.waits() && service.is_doubted(slot, &service.spec.task) {
+        if self.is_held() {
             return Ok(None);
         }
         let [chosen, other] = divergence.choice(view, service, slot)?;

@@ -23,7 +23,7 @@ pub async fn doubt_homes(store: &Store, now: Timestamp) -> Result<(), Error> {
     let tasks: Vec<_> = placed.map(|task| task.id).collect();
     let marked = async {
         store.batch(None, &services, |tx, id| tx.modify::<Service>(*id, |service| service.doubt_homes(now))).await?;
-        store.batch(None, &tasks, |tx, id| tx.modify::<Task>(*id, |task| task.is_restored = true)).await
+        store.batch(None, &tasks, |tx, id| tx.modify::<Task>(*id, |task| task.restored_at = Some(now))).await
     };
     marked.await.map_err(|(_, error)| error)
 }

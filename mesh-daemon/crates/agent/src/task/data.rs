@@ -25,7 +25,7 @@ impl TaskRunner {
         let mut told = String::new();
         loop {
             let task = &self.assigned()?.task;
-            if task.is_restored {
+            if task.restored_at.is_some() {
                 // It may have ended long ago, and its data have moved: only the managers may place a successor.
                 return Err(TaskOutcome::State(TaskState::Failed, "was not running after a restore".to_owned(), 0));
             }

@@ -72,7 +72,7 @@ impl LocalRestarts {
 fn is_restartable(task: &Task) -> bool {
     let runs = (task.desired_state, task.status.state) == (TaskState::Running, TaskState::Running);
     let is_safe = !task.spec.container.writes_shared_files() || task.is_pinned();
-    runs && is_safe && task.job_iteration.is_none() && !task.is_restored
+    runs && is_safe && task.job_iteration.is_none()
 }
 
 /// Whether a start is as safe, after predecessors here with these spec versions. Another spec may have placed a writer elsewhere, where it
@@ -80,7 +80,7 @@ fn is_restartable(task: &Task) -> bool {
 fn may_follow(task: &Task, predecessors: &[Version]) -> bool {
     let has_stayed = task.is_pinned() && (task.slot == 0 || predecessors.contains(&task.spec_version));
     let is_safe = !task.spec.container.writes_shared_files() || has_stayed;
-    !predecessors.is_empty() && is_safe && task.job_iteration.is_none() && !task.is_restored
+    !predecessors.is_empty() && is_safe && task.job_iteration.is_none() && task.restored_at.is_none()
 }
 
 impl TaskRunner {
@@ -138,7 +138,7 @@ impl TaskRunner {
         loop {
             let assigned = self.assigned().ok().filter(|_| self.container.is_some())?;
             let task = &assigned.task;
-            if !is_restartable(task) || !self.restarts.is_allowed(task, end, now) {
+            if !is_restartable(task) || task.restored_at.is_some() || !self.restarts.is_allowed(task, end, now) {
                 return None;
             }
             let is_due = ended_at.elapsed() >= task.spec.restart.delay.max(MIN_DELAY)

@@ -15,8 +15,8 @@ pub(crate) async fn watch(api: &ApiContext) {
     let mut found = FoundVolumes::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let (view, now) = (api.node.stores().borrow().as_ref().map(mesh_store::Store::view), api.node.now());
-        let Some(view) = view.filter(|view| surviving_tasks(view, now).next().is_some()) else {
+        let view = api.node.stores().borrow().as_ref().map(mesh_store::Store::view);
+        let Some(view) = view.filter(|view| surviving_tasks(view).next().is_some()) else {
             found.clear();
             continue;
         };
@@ -25,7 +25,8 @@ pub(crate) async fn watch(api: &ApiContext) {
             continue;
         }
         found.extend(answers);
-        for task in replaced_tasks(&view, &found, now) {
+        let now = api.node.now();
+        for task in replaced_tasks(&view, &found) {
             tracing::warn!(%task, "stopping a restored task, because its slot has since run on another node");
             if let Err(error) = api.update(|tx| Ok(hold_slot(tx, task, now)?)).await {
                 tracing::warn!(%task, %error, "failed to stop a restored task; retrying");

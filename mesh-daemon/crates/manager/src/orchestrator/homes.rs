@@ -17,10 +17,13 @@ use super::{Action, Plan, later};
 
 /// Longer than nodes have to reconnect to a new leader.
 const CONFIRM_DELAY: Duration = Duration::from_mins(2);
+/// How long after a restore a returning node can stop a slot. Later nobody may be there to release it.
+const RECOVERY_PERIOD: Duration = Duration::from_hours(1);
 
 /// Records new homes, and those that come into use or out of it. Only a task that has served moves a home, so a slot returns to its data after a failed start on
 /// an empty volume.
 pub(super) fn plan(view: &Tables, service: &Service, slots: &BTreeMap<SlotId, Slot>, now: Timestamp, plan: &mut Plan) {
+    confirm_tasks(view, slots, now, plan);
     if service.spec.home_policy().is_none() {
         return;
     }
@@ -63,7 +66,7 @@ pub(super) fn plan(view: &Tables, service: &Service, slots: &BTreeMap<SlotId, Sl
 fn with_new_name(view: &Tables, home: &Home, slot: &Slot) -> Option<Home> {
     let name = Some(view.nodes().get(home.node)?.name()).filter(|name| *name != home.hostname && !name.is_empty())?;
     let runs = |task: &Arc<Task>| {
-        task.node_id == Some(home.node) && task.status.state == TaskState::Running && !task.is_restored
+        task.node_id == Some(home.node) && task.status.state == TaskState::Running && task.restored_at.is_none()
     };
     slot.live().any(runs).then(|| Home { hostname: name.to_owned(), ..home.clone() })
 }
@@ -93,10 +96,8 @@ fn confirmed(
 ) -> Vec<(u64, Home)> {
     let confirm = |(slot, home): (&u64, &Home)| {
         let restored_at = home.restored?.at;
-        let node = view.nodes().get(home.node).filter(|node| node.status.state == NodeState::Ready)?;
-        let mut tasks = slots.get(&SlotId::Slot(*slot))?.live();
-        tasks.find(|task| task.node_id == Some(node.id) && task.status.state == TaskState::Running)?;
-        let due = later(restored_at.max(node.status.since.unwrap_or(restored_at)), CONFIRM_DELAY);
+        let mut tasks = slots.get(&SlotId::Slot(*slot))?.live().filter(|task| task.node_id == Some(home.node));
+        let due = tasks.find_map(|task| known_to_run(view, task, restored_at))?;
         if due > now {
             plan.wake_at(due);
             return None;
@@ -104,4 +105,22 @@ fn confirmed(
         Some((*slot, Home { restored: None, ..home.clone() }))
     };
     service.homes.iter().filter_map(confirm).collect()
+}
+
+/// Makes ordinary tasks of those that have run on through the recovery.
+fn confirm_tasks(view: &Tables, slots: &BTreeMap<SlotId, Slot>, now: Timestamp, plan: &mut Plan) {
+    for task in slots.values().flat_map(Slot::live) {
+        match task.restored_at.and_then(|at| Some(known_to_run(view, task, at)?.max(later(at, RECOVERY_PERIOD)))) {
+            Some(due) if due > now => plan.wake_at(due),
+            Some(_) => plan.actions.push(Action::Confirm(task.id)),
+            None => {}
+        }
+    }
+}
+
+/// The time by which a ready node would have corrected a backup that shows the task as running.
+fn known_to_run(view: &Tables, task: &Task, restored_at: Timestamp) -> Option<Timestamp> {
+    let node = view.nodes().get(task.node_id?).filter(|node| node.status.state == NodeState::Ready)?;
+    let since = restored_at.max(node.status.since.unwrap_or(restored_at));
+    (task.status.state == TaskState::Running).then(|| later(since, CONFIRM_DELAY))
 }

@@ -19,7 +19,7 @@ fn a_restore_marks_more_services_and_tasks_than_fit_one_transaction() {
     }
     restore(&mut world);
     assert!(world.store.view().services().iter().all(|service| service.restored.is_some()));
-    assert_eq!(world.tasks().iter().filter(|task| task.is_restored).count(), mesh_store::MAX_CHANGES + 1);
+    assert_eq!(world.tasks().iter().filter(|task| task.restored_at.is_some()).count(), mesh_store::MAX_CHANGES + 1);
 }
 
 /// Updates the service as the API does, after a search that has found these uses of copies: node, user, and the second of its end.
@@ -108,7 +108,7 @@ const DIVERGED: &[(u128, &str, i64)] = &[(3, "SELF.1.a@1", 9), (2, "SELF.1.b@2",
 /// Stops replaced tasks as the API does.
 fn hold(world: &mut Fixture, copies: &[(u128, &str, i64)]) {
     let now = world.now();
-    for task in mesh_store::replaced_tasks(&world.store.view(), &found(world, copies), now) {
+    for task in mesh_store::replaced_tasks(&world.store.view(), &found(world, copies)) {
         world.write(|tx| mesh_store::hold_slot(tx, task, now));
     }
     world.pass_time(200.0);
@@ -129,9 +129,51 @@ fn a_restored_task_stops_if_a_node_shows_its_successor_during_the_recovery() {
         let mut world = database(policy("wait"));
         restore(&mut world);
         world.pass_time(after);
+        update(&mut world, &[(3, "SELF.1.a@5", 9)], |_| {});
         hold(&mut world, &[(3, "SELF.1.a@5", 9), (2, other, end)]);
         assert_eq!(world.running().is_empty(), stops, "{other} {end} {after}");
         assert!(!stops || pending(&world).starts_with("waits after a restore: its data was last seen on node node3"));
+    }
+}
+
+#[test]
+fn a_restored_task_that_runs_for_an_hour_becomes_an_ordinary_one() {
+    for label in ["wait", "move"] {
+        let mut world = database(policy(label));
+        let task = world.running()[0].id;
+        restore(&mut world);
+        for (seconds, is_marked) in [(3590.0, true), (20.0, false)] {
+            world.pass_time(seconds);
+            assert_eq!((world.running()[0].id, world.running()[0].restored_at.is_some()), (task, is_marked));
+        }
+    }
+}
+
+#[test]
+fn giving_up_the_label_after_a_restore_waits_for_a_silent_node() {
+    let mut world = database(policy("wait"));
+    restore(&mut world);
+    world.end(world.running()[0].id, TaskState::Failed);
+    let (view, mut found) = (world.store.view(), found(&world, &[]));
+    found.remove(&NodeId::from_u128(2));
+    let mut service = Service::clone(view.services().get(SERVICE).unwrap());
+    policy("move")(&mut service.spec);
+    let refused = add_found_homes(&view, &mut service, &found, world.now());
+    assert!(matches!(refused, Err(UncertainData::Restored(node)) if node == "node2"));
+}
+
+#[test]
+fn a_successors_copy_on_an_earlier_home_is_reported() {
+    let mut world = database(|_| ());
+    for node in [2, 3] {
+        world.change(on(node));
+        world.pass_time(10.0);
+    }
+    let view = world.store.view();
+    for (copies, expected) in [(DIVERGED, &["node2"][..]), (&[(3, "SELF.1.a@3", 9), (2, "SELF.1.b@1", 2)], &[])] {
+        let found = found(&world, copies);
+        let strays = mesh_store::stray_copies(&view, view.services().get(SERVICE).unwrap(), &found);
+        assert_eq!(Vec::from_iter(strays.iter().map(|(node, _)| node.name())), expected);
     }
 }
 
@@ -186,7 +228,7 @@ fn the_user_decides_on_a_copy_that_a_forgotten_service_has_used_later() {
 }
 
 #[test]
-fn a_forced_update_waits_for_a_former_manager_until_it_joins_or_a_constraint_gives_it_up() {
+fn a_release_waits_for_a_former_manager_until_it_joins_or_a_constraint_gives_it_up() {
     for joins in [true, false] {
         let (mut world, copies) = (database(policy("wait")), [(3, "SELF.1.a", 5)]);
         let address = std::net::SocketAddr::from(([198, 51, 100, 9], 2377));
@@ -194,7 +236,9 @@ fn a_forced_update_waits_for_a_former_manager_until_it_joins_or_a_constraint_giv
         world.write(|tx| tx.modify::<Cluster>(ClusterId::from_u128(1), |it| it.recovery = Some(recovery.clone())));
         restore(&mut world);
         world.end(world.running()[0].id, TaskState::Failed);
-        assert!(matches!(try_update(&mut world, &copies, force), Err(UncertainData::FormerManager(_))));
+        for release in [&force as &dyn Fn(&mut ServiceSpec), &policy("move")] {
+            assert!(matches!(try_update(&mut world, &copies, release), Err(UncertainData::FormerManager(_))));
+        }
         world.write(|tx| tx.modify::<Node>(NodeId::from_u128(2), |node| node.listens = joins.then_some(address)));
         update(&mut world, &copies, |spec| {
             force(spec);
@@ -229,7 +273,7 @@ fn a_slot_that_gives_up_the_removed_home_of_a_backup_goes_to_its_copy_with_one_t
             place(&world),
             (node, "a restored backup had its data on node node3: check the volume here".to_owned())
         );
-        assert_eq!(world.tasks().iter().filter(|task| task.node_id.is_some() && !task.is_restored).count(), 1);
+        assert_eq!(world.tasks().iter().filter(|task| task.node_id.is_some() && task.restored_at.is_none()).count(), 1);
     }
 }
 
