@@ -7,19 +7,12 @@ use harness::nodes::{NodeOptions, Nodes};
 use harness::{Netns, Plan, Testbed, Transport, Wire, servers};
 use serde_json::Value;
 
-use super::{IMAGE, TARGET, image, plan};
+use super::{IMAGE, TARGET, image, patiently, plan};
 
 const IPERF: u16 = 5201;
 /// The published ports of the task on the first node; those of the second are the next.
 const BULK_PORT: u16 = 8000;
 const DATAGRAM_PORT: u16 = 8010;
-
-/// In qemu, the programs take minutes to load.
-#[track_caller]
-fn patiently(nodes: &Nodes, what: &str, so: impl Fn(&Nodes) -> anyhow::Result<bool>) {
-    let wait = || nodes.until(what, &so);
-    (0..10).fold(wait(), |waited, _| waited.or_else(|_| wait())).unwrap();
-}
 
 #[track_caller]
 fn assert_bulk(from: &Netns, to: impl Into<IpAddr>, port: u16) {

@@ -167,6 +167,13 @@ fn until_ready(nodes: &Nodes, count: usize) {
         .unwrap();
 }
 
+/// In qemu, the programs take minutes to load.
+#[track_caller]
+fn patiently(nodes: &Nodes, what: &str, so: impl Fn(&Nodes) -> anyhow::Result<bool>) {
+    let wait = || nodes.until(what, &so);
+    (0..10).fold(wait(), |waited, _| waited.or_else(|_| wait())).unwrap();
+}
+
 /// Asks every node from outside until it was answered for by every one of `tasks`; each answer tells the
 /// client's own address.
 #[track_caller]

@@ -7,7 +7,7 @@ use harness::nodes::{NodeOptions, Nodes};
 use harness::vpn::Vpn;
 use harness::{Testbed, Transport};
 
-use super::{IMAGE, NAMED, TARGET, assert_served, image, is_served, names, plan, turn, until_ready};
+use super::{IMAGE, NAMED, TARGET, assert_served, image, is_served, names, patiently, plan, turn, until_ready};
 
 const PORT: u16 = 8080;
 
@@ -29,8 +29,8 @@ fn nodes_that_a_vpn_joins_serve_and_talk() {
     let publish = format!("{PORT}:{TARGET}");
     let create =
         ["service", "create", "-d", "-q", "--name", "web", "--network", "net", "--replicas", "2", "-p", &publish];
-    nodes.docker(0, &[&create[..], &NAMED, &[IMAGE]].concat()).unwrap();
-    nodes.until_running(0, "web", 2).unwrap();
+    nodes.docker(0, &[&create[..], &NAMED, &["--no-resolve-image", IMAGE]].concat()).unwrap();
+    patiently(&nodes, "both tasks run", |nodes| Ok(nodes.running(0, "web")?.len() == 2));
     // Clients come by the card, and half of them are led through the VPN.
     nodes.until("both tasks are reached", |nodes| Ok(is_served(nodes, &[0, 1], PORT, &names(2)))).unwrap();
     assert_served(&nodes, PORT, &names(2));

@@ -65,10 +65,10 @@ impl Kernel {
         let initramfs = initramfs::running(&self.line()?, &modules.join(&*release))?;
         let image = folder.join(format!("boot/vmlinuz-{release}"));
         let cards = self.card.as_deref().map(cards::plug).transpose()?.unwrap_or_default();
-        let mut end = boot(&image, &modules, &initramfs, &cards)?;
+        let mut end = boot(&image, &modules, &initramfs, &cards, "tcg")?;
         if end == End::Emulator {
-            println!("qemu executed stale code; retrying");
-            end = boot(&image, &modules, &initramfs, &cards)?;
+            println!("qemu executed stale code; retrying with all CPUs on one thread");
+            end = boot(&image, &modules, &initramfs, &cards, "tcg,thread=single")?;
         }
         match end {
             End::Status(status) if status == "0" => Ok(()),
@@ -121,7 +121,7 @@ fn unpacked(version: &str) -> Result<PathBuf> {
 const PARAMETERS: &str = "console=ttyS0 quiet panic=-1 mitigations=off no_timer_check";
 
 /// Runs a kernel until it ends.
-fn boot(image: &Path, modules: &Path, initramfs: &[u8], cards: &[String]) -> Result<End> {
+fn boot(image: &Path, modules: &Path, initramfs: &[u8], cards: &[String], accel: &str) -> Result<End> {
     // Neither the socket nor the archive has a name in the file system: however this ends, nothing stays.
     let socket = format!("mesh-kernel-{}", process::id());
     let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&socket)?).context("open a socket")?;
@@ -134,7 +134,7 @@ fn boot(image: &Path, modules: &Path, initramfs: &[u8], cards: &[String]) -> Res
     let files = files.stderr(Stdio::null()).spawn().context("start virtiofsd, which comes with qemu")?;
 
     let mut qemu = command::program("qemu-system-x86_64");
-    qemu.args(["-machine", "pc,memory-backend=memory", "-accel", "tcg", "-cpu", "Westmere", "-smp", "2", "-m", "3G"])
+    qemu.args(["-machine", "pc,memory-backend=memory", "-accel", accel, "-cpu", "Westmere", "-smp", "2", "-m", "3G"])
         .args(["-object", "memory-backend-memfd,id=memory,size=3G,share=on"])
         .args(["-chardev", &format!("socket,id=files,path={socket},abstract=on")])
         .args(["-device", "vhost-user-fs-pci,chardev=files,tag=machine"])
