@@ -10,6 +10,10 @@ has_dump_within() {
     [ -n "$(find . -name '*.dump' -mmin "-$1")" ]
 }
 
+admin() {
+    psql --quiet --dbname postgres --command "$1"
+}
+
 case ${1:-} in
 now)
     name=$(date -u +%Y-%m-%dT%H%M%SZ)
@@ -32,7 +36,13 @@ check)
     has_dump_within $((INTERVAL_MINUTES + 60)) || { echo "no recent dump"; exit 1; }
     ;;
 restore)
-    pg_restore --clean --if-exists --single-transaction --dbname "$PGDATABASE" "${2:?name a dump}"
+    dump=${2:?name a dump}
+    # Into a new database: objects newer than the dump would be in the way, and a bad dump must change nothing.
+    admin "drop database if exists restoring"
+    admin "create database restoring"
+    pg_restore --single-transaction --dbname restoring "$dump"
+    admin "drop database if exists $PGDATABASE with (force)"
+    admin "alter database restoring rename to $PGDATABASE"
     ;;
 *)
     echo "usage: backup now | loop | check | restore DUMP" >&2

@@ -53,7 +53,7 @@ push nginx --cmd 'nginx -g "daemon off;"' --stop-signal SIGQUIT
 begin
 cd /usr/lib/postgresql/15
 add_with_libraries /usr/bin/setpriv "$PWD/lib/plpgsql.so" "$PWD/lib/dict_snowball.so" \
-    $(printf "$PWD/bin/%s " postgres initdb pg_isready pg_dump pg_restore)
+    $(printf "$PWD/bin/%s " postgres initdb pg_isready pg_dump pg_restore psql)
 cd "$OLDPWD"
 add /usr/share/postgresql/15 /usr/share/zoneinfo/UTC
 install "$scripts/postgres.sh" "$root/usr/local/bin"

@@ -150,6 +150,13 @@ fn a_dump_replaces_a_lost_volume(site: &Site) -> Result<()> {
     site.shell(&commands("After a lost volume")?)?;
     ensure!(site.request(0, "notes", &[]).is_err(), "the table has survived");
     site.shell(&restore)?;
+    // A later migration is not in the way, and a file that is no dump changes nothing.
+    site.shell(
+        "meshctl exec shop_backup.1 sh -c 'PGPASSWORD=$(cat /run/secrets/db_password) \
+        psql -c \"create table tags (note bigint references notes)\"'",
+    )?;
+    site.shell(&restore)?;
+    ensure!(site.shell("meshctl exec shop_backup.1 backup restore /usr/local/bin/backup").is_err());
     ensure!(notes.starts_with(NOTE) && site.request(1, "notes", &[])? == notes, "the rows differ");
     Ok(())
 }
