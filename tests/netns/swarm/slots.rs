@@ -300,7 +300,8 @@ fn the_log_of_a_manager_that_has_missed_a_move_counts_as_a_backup() {
     assert_log(&nodes, &out, "node2 node4 end end");
     let force = "service update -d -q --no-resolve-image --force db".split(' ');
     let refusal = survivor.refused(&Vec::from_iter(force.clone())).unwrap();
-    assert!(refusal.contains("the former manager at"), "{refusal}");
+    let absent = format!("backup: {}, {}.", nodes.nodes[0].host.ip4, nodes.nodes[2].host.ip4);
+    assert!(refusal.contains(&absent), "{refusal}");
     nodes.docker(1, &Vec::from_iter(force.chain(elsewhere.split(' ')))).unwrap();
     assert_log(&nodes, &out, "node2 node4 end end node4");
 }

@@ -409,7 +409,21 @@ mod tests {
             let (id, node) = (TaskId::from_u128(3), NodeId::from_u128(4));
             let (name, draining, is_non_serving, guard) = ("shop_web.1".to_owned(), false, false, None);
             let (networks, host_names) = (vec![attachment], vec!["web-1".to_owned()]);
-            (id, Backend { id, name, service, node, networks, draining, is_non_serving, host_names, guard })
+            (
+                id,
+                Backend {
+                    id,
+                    name,
+                    service,
+                    node,
+                    networks,
+                    draining,
+                    is_non_serving,
+                    is_unverified: false,
+                    host_names,
+                    guard,
+                },
+            )
         };
         let vip = Vip { network_id, address: "10.0.1.2/24".parse().unwrap() };
         let reachable = ServiceEndpoint {

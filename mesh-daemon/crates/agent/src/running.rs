@@ -183,7 +183,8 @@ impl Running {
                 self.coming = Some(Assignments::default());
                 self.unread.clear();
             }
-            SessionMessage::Change(version, batch, unread) => {
+            SessionMessage::Change(version, mut batch, unread) => {
+                self.assignments.withhold_unverified(&mut batch);
                 self.unread.extend(unread);
                 let more = batch.more;
                 match &mut self.coming {

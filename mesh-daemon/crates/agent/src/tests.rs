@@ -303,6 +303,7 @@ fn a_drain_waits_while_the_only_other_task_of_a_service_is_starting() {
         networks: Vec::new(),
         draining: false,
         is_non_serving,
+        is_unverified: false,
         host_names: Vec::new(),
         guard: None,
     };

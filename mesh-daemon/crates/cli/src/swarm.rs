@@ -510,6 +510,10 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
     }
     line(format!("Swarm restored: current node ({node}) is now its only manager."))?;
     line("The join tokens and the keys of gossip and encrypted networks are new.".to_owned())?;
+    line(
+        "Former managers and nodes newer than the backup must leave and join again, before you release a database."
+            .to_owned(),
+    )?;
     let mut known: Vec<types::Node> = client.get("/nodes").context("list the nodes of the restored swarm")?;
     known.retain(|other| other.id != node);
     if known.is_empty() {

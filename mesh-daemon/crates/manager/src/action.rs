@@ -81,7 +81,7 @@ pub enum Action {
         /// What was seen.
         seen: Monitored,
     },
-    /// Clears [`Task::restored_at`].
+    /// Clears [`Task::restored_at`] and [`Task::is_unverified`].
     Confirm(TaskId),
     /// Sets [`Task::is_left_behind`].
     LeaveBehind {
@@ -224,7 +224,9 @@ impl Action {
                 on_spec(tx, *service, rollout.version, |service| service.rollout = Some(*rollout))
             }
             Self::Monitor { task, seen } => monitor(tx, *task, *seen),
-            Self::Confirm(task) => ignore_not_found(tx.modify::<Task>(*task, |task| task.restored_at = None)),
+            Self::Confirm(task) => ignore_not_found(
+                tx.modify::<Task>(*task, |task| (task.restored_at, task.is_unverified) = (None, false)),
+            ),
             Self::LeaveBehind { task, is_left } => {
                 ignore_not_found(tx.modify::<Task>(*task, |task| task.is_left_behind = *is_left))
             }

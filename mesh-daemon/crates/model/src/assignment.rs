@@ -119,6 +119,9 @@ pub struct Backend {
     /// Whether it is non-serving, because it is starting or its node is down. It can still open connections and receive replies.
     #[serde(default, rename = "only_speaks", skip_serializing_if = "std::ops::Not::not")]
     pub is_non_serving: bool,
+    /// Whether it is [unverified](Task::is_unverified), and so may have outdated data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unverified: bool,
     /// Its host name and short container id, which resolve like its name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_names: Vec<String>,
@@ -402,6 +405,18 @@ impl Assignments {
     #[must_use]
     pub fn esp_udp_port(&self) -> Option<NonZeroU16> {
         self.encryption?.udp_port
+    }
+
+    /// Makes the unverified backends of a batch non-serving, unless they serve here already. A restore thus neither interrupts a
+    /// database, nor leads its clients back to a task that they have left.
+    pub fn withhold_unverified(&self, batch: &mut Batch) {
+        for item in &mut batch.set {
+            if let Item::Backend(new) = item
+                && new.is_unverified
+            {
+                new.is_non_serving |= self.backends.get(&new.id).is_none_or(|old| old.is_non_serving || old.draining);
+            }
+        }
     }
 
     /// Applies a batch.

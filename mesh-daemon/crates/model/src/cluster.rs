@@ -388,6 +388,9 @@ pub struct Recovery {
     pub at: Timestamp,
     /// The addresses of the managers that it has left out.
     pub former_managers: Vec<SocketAddr>,
+    /// The addresses from which nodes have called that are newer than the recovered state.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub newer_nodes: Vec<std::net::IpAddr>,
 }
 
 /// What a node knows of the last [`Recovery`].

@@ -193,6 +193,9 @@ pub struct Task {
     /// start.
     #[serde(default, skip_serializing_if = "is_default")]
     pub restored_at: Option<Timestamp>,
+    /// Whether the nodes have yet to say if this restored task has had a successor.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_unverified: bool,
     /// Whether it was shut down only because its node was down, and may yet be reinstated. See [`Task::is_spared`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub may_return: bool,
@@ -238,6 +241,7 @@ impl Task {
             is_left_behind: false,
             notice: None,
             restored_at: None,
+            is_unverified: false,
             may_return: false,
         }
     }

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use mesh_model::home::Restored;
 use mesh_model::id::TaskId;
 use mesh_model::node::Node;
@@ -17,6 +17,9 @@ use mesh_model::task::Task;
 use super::found_volumes::slot_of;
 use super::volume_data::{names, of_slot};
 use super::{Error, FoundVolumes, Key, Tables, Tx, UncertainData, node_matches};
+
+/// How long after a restore a silent node keeps the tasks of other nodes unverified.
+const ANSWER_TIMEOUT: SignedDuration = SignedDuration::from_mins(1);
 
 /// Two copies of a slot's volume.
 pub(super) struct Divergence<'a> {
@@ -79,21 +82,40 @@ pub(super) fn keeps_restored_constraints(view: &Tables, service: &Service, slot:
 pub fn surviving_tasks(view: &Tables) -> impl Iterator<Item = (&Arc<Service>, &Arc<Task>)> {
     let waiting = view.services().iter().filter(|service| service.spec.waits());
     let tasks = waiting.flat_map(|it| view.tasks().by_key(Key::Service(it.id)).map(move |task| (it, task)));
-    tasks.filter(|(service, task)| {
+    tasks.filter(|(_, task)| {
         task.restored_at.is_some()
             && (task.desired_state, task.status.state) == (TaskState::Running, TaskState::Running)
-            && task.spec.force_update == service.spec.task.force_update
-            && service.homes.contains_key(&task.slot)
     })
 }
 
 /// The [`surviving_tasks`] that have had a successor on another node.
 #[must_use]
 pub fn replaced_tasks(view: &Tables, found: &FoundVolumes) -> Vec<TaskId> {
-    let replaced = surviving_tasks(view).filter(|(service, task)| {
-        Divergence::find(view, service, task.slot, found).is_some_and(|it| Some(it.former.id) == task.node_id)
-    });
+    let replaced = surviving_tasks(view)
+        .filter(|(service, task)| may_hold(service, task) && is_replaced(view, service, task, found));
     replaced.map(|(_, task)| task.id).collect()
+}
+
+/// The [unverified](Task::is_unverified) ones of the [`surviving_tasks`] that the answers of the nodes clear.
+#[must_use]
+pub fn verified_tasks(view: &Tables, found: &FoundVolumes, now: Timestamp) -> Vec<TaskId> {
+    let is_complete = view.nodes().iter().all(|node| found.contains_key(&node.id));
+    let verified = surviving_tasks(view).filter(|(service, task)| {
+        task.is_unverified
+            && task.node_id.is_some_and(|node| found.contains_key(&node))
+            && (is_complete || task.restored_at.is_some_and(|at| now.duration_since(at) > ANSWER_TIMEOUT))
+            && !is_replaced(view, service, task, found)
+    });
+    verified.map(|(_, task)| task.id).collect()
+}
+
+fn is_replaced(view: &Tables, service: &Service, task: &Task, found: &FoundVolumes) -> bool {
+    Divergence::find(view, service, task.slot, found).is_some_and(|it| Some(it.former.id) == task.node_id)
+}
+
+/// Whether the slot has a home, and no forced update has released it.
+fn may_hold(service: &Service, task: &Task) -> bool {
+    task.spec.force_update == service.spec.task.force_update && service.homes.contains_key(&task.slot)
 }
 
 /// Stops one of the [`surviving_tasks`], and lets its slot wait for a forced update.
@@ -101,7 +123,7 @@ pub fn replaced_tasks(view: &Tables, found: &FoundVolumes) -> Vec<TaskId> {
 /// # Errors
 /// A write fails.
 pub fn hold_slot(tx: &mut Tx, id: TaskId, now: Timestamp) -> Result<(), Error> {
-    let task = surviving_tasks(tx).find(|(_, task)| task.id == id);
+    let task = surviving_tasks(tx).find(|(service, task)| task.id == id && may_hold(service, task));
     let Some((service, slot)) = task.map(|(service, task)| (service.id, task.slot)) else { return Ok(()) };
     tx.modify::<Service>(service, |service| {
         let restored = Restored { at: now, force_update: service.spec.task.force_update };

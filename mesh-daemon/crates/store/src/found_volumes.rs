@@ -126,12 +126,12 @@ pub enum UncertainData {
          remove it with `docker node rm` if it is lost"
     )]
     Restored(String),
-    /// The same for a manager that the restore has removed. Has its address.
+    /// The same for the managers that the restore has removed, and for nodes that are newer than the backup. Has their addresses.
     #[error(
-        "the former manager at {0} has not joined again, and may have data that is later than the restored backup: join it first, or \
-         if it is lost, repeat this with a new constraint, such as `--constraint-add node.hostname!=LOST`"
+        "these hosts have not joined again, and may have data that is later than the restored backup: {0}. Let each leave and join. \
+         Only when all that remain are lost, give them up: repeat this with a new constraint, such as `--constraint-add node.hostname!=LOST`"
     )]
-    FormerManager(IpAddr),
+    AbsentHosts(String),
 }
 
 /// The slots among the first `replicas` for which a search is of any use: they have no live task on a node, or only by a backup.
@@ -255,22 +255,24 @@ impl<'a> Search<'a> {
             // A node that had not registered by the time of the backup has no name.
             let name = |node: &Node| if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() };
             let silent = self.silent().next().map(|node| UncertainData::Restored(name(node)));
-            return silent.or_else(|| self.absent_manager().map(UncertainData::FormerManager)).map_or(Ok(()), Err);
+            return silent.or_else(|| self.absent_hosts().map(UncertainData::AbsentHosts)).map_or(Ok(()), Err);
         }
         let lost = known.filter(|home| self.is_gone(home) && self.idle_copy(known).is_none());
         let (Some(home), Some(node), Some(volume)) = (lost, self.awaited(), self.own.first()) else { return Ok(()) };
         Err(UncertainData::Gone { volume: volume.clone(), home: self.name_of(home), silent: node.name().to_owned() })
     }
 
-    /// A former manager that has not joined again. It has no node that the user could remove, so a new constraint gives it up.
-    fn absent_manager(&self) -> Option<IpAddr> {
+    /// The former members that have not joined again. They have no nodes that the user could remove, so a new constraint gives them up.
+    fn absent_hosts(&self) -> Option<String> {
         let is_awaited = keeps_restored_constraints(self.view, self.service, self.slot);
         let recovery = self.view.cluster()?.recovery.as_ref().filter(|_| is_awaited)?;
         let is_at = |node: &Node, host: IpAddr| {
             node.status.addr.parse() == Ok(host) || node.listens.is_some_and(|at| at.ip() == host)
         };
-        let mut hosts = recovery.former_managers.iter().map(SocketAddr::ip);
-        hosts.find(|host| !self.view.nodes().iter().any(|node| is_at(node, *host)))
+        let hosts = recovery.former_managers.iter().map(SocketAddr::ip).chain(recovery.newer_nodes.iter().copied());
+        let absent: BTreeSet<_> =
+            hosts.filter(|host| !self.view.nodes().iter().any(|node| is_at(node, *host))).collect();
+        absent.iter().map(IpAddr::to_string).reduce(|all, next| format!("{all}, {next}"))
     }
 
     /// A slot that waits leaves its home only if the constraints say so.

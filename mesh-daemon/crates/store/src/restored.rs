@@ -21,9 +21,10 @@ pub async fn doubt_homes(store: &Store, now: Timestamp) -> Result<(), Error> {
     let tasks = services.iter().flat_map(|service| view.tasks().by_key(Key::Service(*service)));
     let placed = tasks.filter(|task| task.status.state.is_on_node() && task.spec.container.writes_shared_files());
     let tasks: Vec<_> = placed.map(|task| task.id).collect();
+    let mark = |task: &mut Task| (task.restored_at, task.is_unverified) = (Some(now), true);
     let marked = async {
         store.batch(None, &services, |tx, id| tx.modify::<Service>(*id, |service| service.doubt_homes(now))).await?;
-        store.batch(None, &tasks, |tx, id| tx.modify::<Task>(*id, |task| task.restored_at = Some(now))).await
+        store.batch(None, &tasks, |tx, id| tx.modify::<Task>(*id, mark)).await
     };
     marked.await.map_err(|(_, error)| error)
 }

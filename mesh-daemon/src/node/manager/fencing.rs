@@ -100,14 +100,16 @@ impl Original {
             Self::Running(manager) => {
                 labels.insert(COPY_OF_LABEL.to_owned(), manager.to_string());
                 cluster.floating_addresses.clear();
-                cluster.recovery = earlier.map(|it| Recovery { former_managers: Vec::new(), ..it });
+                cluster.recovery =
+                    earlier.map(|it| Recovery { former_managers: Vec::new(), newer_nodes: Vec::new(), ..it });
             }
             Self::Lost(managers) => {
                 labels.remove(COPY_OF_LABEL);
                 let next = earlier.as_ref().and_then(|it| it.at.checked_add(Duration::from_secs(1)).ok());
                 let older = earlier.filter(|it| is_recent(it, now)).into_iter().flat_map(|it| it.former_managers);
                 let former_managers = managers.iter().copied().chain(older).take(MAX_FORMER_MANAGERS).collect();
-                cluster.recovery = Some(Recovery { at: now.max(next.unwrap_or(now)), former_managers });
+                cluster.recovery =
+                    Some(Recovery { at: now.max(next.unwrap_or(now)), former_managers, newer_nodes: Vec::new() });
             }
         }
     }
@@ -251,7 +253,11 @@ mod tests {
     /// A manager and its workers, recovered at second 10.
     async fn swarm(workers: u8) -> Store {
         let store = Store::local(Clock::new(|| Timestamp::UNIX_EPOCH));
-        let recovery = Some(Recovery { at: Timestamp::from_second(10).unwrap(), former_managers: Vec::new() });
+        let recovery = Some(Recovery {
+            at: Timestamp::from_second(10).unwrap(),
+            former_managers: Vec::new(),
+            newer_nodes: Vec::new(),
+        });
         let made = store.update(|tx| {
             tx.create(Cluster { recovery: recovery.clone(), ..Cluster::new(ClusterId::from_u128(1)) })?;
             tx.create(only_manager(NodeId::from_u128(1), 1, address(1), Certificate::default()))

@@ -117,8 +117,14 @@ impl Manager {
         let fencing = Arc::new(Fencing { own, raft: raft.clone(), store: store.clone(), remotes, members, clock });
         let replica = BlobReplica { own, blobs: parts.blobs, store: store.clone(), remotes: parts.remotes };
         let address = settings.advertise;
-        let admission =
-            Arc::new(Admission { authority, dispatcher: dispatcher.clone(), store: store.clone(), address });
+        let (unknown_callers, callers) = mpsc::channel(admission::MAX_NEWER_NODES);
+        let admission = Arc::new(Admission {
+            authority,
+            dispatcher: dispatcher.clone(),
+            store: store.clone(),
+            address,
+            unknown_callers,
+        });
         let services = Services {
             trust: Arc::clone(&admission.authority) as _,
             raft: Arc::clone(&fencing) as _,
@@ -137,6 +143,7 @@ impl Manager {
         tasks.spawn(confirm_views(store.clone(), confirms));
         tasks.spawn(replica.run());
         tasks.spawn(fencing.run());
+        tasks.spawn(admission::record_newer_nodes(store.clone(), callers));
         let leader = Leader {
             raft: raft.clone(),
             store: store.clone(),

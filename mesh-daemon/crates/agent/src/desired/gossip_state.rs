@@ -84,6 +84,7 @@ fn a_draining_node_keeps_its_clients_unless_a_living_one_can_have_them() {
         networks: Vec::new(),
         draining: false,
         is_non_serving: false,
+        is_unverified: false,
         host_names: Vec::new(),
         guard: None,
     };

@@ -167,6 +167,7 @@ fn own_backend(task: &mesh_model::task::Task, node: NodeId, serves: bool) -> Bac
         networks: task.networks.clone(),
         draining: false,
         is_non_serving: false,
+        is_unverified: false,
         host_names: Vec::new(),
         guard: None,
     }

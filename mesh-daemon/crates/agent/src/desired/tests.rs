@@ -78,6 +78,7 @@ fn backend(number: u8) -> Backend {
         networks: vec![attachment(number)],
         draining: false,
         is_non_serving: false,
+        is_unverified: false,
         host_names: Vec::new(),
         guard: None,
     }

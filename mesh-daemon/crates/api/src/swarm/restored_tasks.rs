@@ -1,8 +1,10 @@
-//! Stops the tasks of a restored backup that run on an outdated copy of their volume. Only the nodes know what has run since the backup.
+//! Stops the tasks of a restored backup that run on an outdated copy of their volume, and verifies the others. Only the nodes know what
+//! has run since the backup.
 
 use std::time::Duration;
 
-use mesh_store::{FoundVolumes, hold_slot, replaced_tasks, surviving_tasks};
+use mesh_model::task::Task;
+use mesh_store::{FoundVolumes, hold_slot, replaced_tasks, surviving_tasks, verified_tasks};
 
 use super::node_volumes::find_volumes;
 use crate::ApiContext;
@@ -21,11 +23,18 @@ pub(crate) async fn watch(api: &ApiContext) {
             continue;
         };
         let answers = find_volumes(api, &view, "", &found).await;
-        if answers.is_empty() {
-            continue;
-        }
+        let has_news = !answers.is_empty();
         found.extend(answers);
         let now = api.node.now();
+        for task in verified_tasks(&view, &found, now) {
+            if let Err(error) = api.update(|tx| Ok(tx.modify::<Task>(task, |it| it.is_unverified = false)?)).await {
+                tracing::debug!(%task, %error, "failed to mark a restored task as verified; retrying");
+            }
+        }
+        // An unverified task may have come back after the last answer.
+        if !has_news && !surviving_tasks(&view).any(|(_, task)| task.is_unverified) {
+            continue;
+        }
         for task in replaced_tasks(&view, &found) {
             tracing::warn!(%task, "stopping a restored task, because its slot has since run on another node");
             if let Err(error) = api.update(|tx| Ok(hold_slot(tx, task, now)?)).await {

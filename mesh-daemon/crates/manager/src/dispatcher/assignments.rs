@@ -249,6 +249,7 @@ impl AssignmentSet {
                 networks: task.networks.clone(),
                 draining: !wanted,
                 is_non_serving,
+                is_unverified: task.is_unverified && task.is_exclusive(),
                 host_names: if is_non_serving { Vec::new() } else { host_names(task, node.description.as_ref()) },
                 guard,
             })

@@ -150,6 +150,21 @@ fn a_restored_task_that_runs_for_an_hour_becomes_an_ordinary_one() {
 }
 
 #[test]
+fn a_restored_task_is_verified_by_its_own_node_and_those_that_answer_in_time() {
+    for (copies, silent, after, count) in
+        [(1, 0, 1.0, 1), (1, 2, 1.0, 0), (1, 2, 61.0, 1), (1, 3, 61.0, 0), (2, 0, 61.0, 0)]
+    {
+        let mut world = database(policy("wait"));
+        restore(&mut world);
+        world.pass_time(after);
+        let mut found = found(&world, &DIVERGED[..copies]);
+        found.remove(&NodeId::from_u128(silent));
+        let verified = mesh_store::verified_tasks(&world.store.view(), &found, world.now());
+        assert_eq!(verified.len(), count, "{copies} {silent} {after}");
+    }
+}
+
+#[test]
 fn giving_up_the_label_after_a_restore_waits_for_a_silent_node() {
     let mut world = database(policy("wait"));
     restore(&mut world);
@@ -232,12 +247,13 @@ fn a_release_waits_for_a_former_manager_until_it_joins_or_a_constraint_gives_it_
     for joins in [true, false] {
         let (mut world, copies) = (database(policy("wait")), [(3, "SELF.1.a", 5)]);
         let address = std::net::SocketAddr::from(([198, 51, 100, 9], 2377));
-        let recovery = mesh_model::cluster::Recovery { at: world.now(), former_managers: vec![address] };
+        let recovery =
+            mesh_model::cluster::Recovery { at: world.now(), former_managers: vec![address], newer_nodes: Vec::new() };
         world.write(|tx| tx.modify::<Cluster>(ClusterId::from_u128(1), |it| it.recovery = Some(recovery.clone())));
         restore(&mut world);
         world.end(world.running()[0].id, TaskState::Failed);
         for release in [&force as &dyn Fn(&mut ServiceSpec), &policy("move")] {
-            assert!(matches!(try_update(&mut world, &copies, release), Err(UncertainData::FormerManager(_))));
+            assert!(matches!(try_update(&mut world, &copies, release), Err(UncertainData::AbsentHosts(_))));
         }
         world.write(|tx| tx.modify::<Node>(NodeId::from_u128(2), |node| node.listens = joins.then_some(address)));
         update(&mut world, &copies, |spec| {

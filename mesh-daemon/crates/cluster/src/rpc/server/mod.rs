@@ -43,6 +43,9 @@ pub trait Authorizer: Send + Sync {
     /// # Errors
     /// If the peer is denied all access.
     fn admits(&self, peer: &Peer) -> Result<Role, RpcError>;
+
+    /// Learns of a call that [`admits`](Self::admits) has refused.
+    fn note_refusal(&self, _peer: &Peer, _from: SocketAddr) {}
 }
 
 /// The services of a manager.

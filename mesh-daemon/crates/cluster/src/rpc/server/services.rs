@@ -56,7 +56,7 @@ fn any_node<T>(request: &Request<T>) -> Result<Peer, RpcError> {
 fn renewing_node<T>(request: &Request<T>) -> Result<Peer, RpcError> {
     let caller = caller(request)?;
     let peer = caller.peer.ok_or_else(|| RpcError::new(Code::Unauthenticated, "no client certificates in request"))?;
-    caller.authorizer.admits(&peer)?;
+    caller.authorizer.admits(&peer).inspect_err(|_| caller.authorizer.note_refusal(&peer, caller.from))?;
     Ok(peer)
 }
 

@@ -1,0 +1,109 @@
+//! A restored swarm leads no client to a database's outdated copy.
+
+use harness::Transport;
+use harness::clients::ask;
+use harness::nodes::Nodes;
+
+use super::slots::{create, docker};
+use super::{TARGET, swarm, turn, until_ready};
+
+const PORT: u16 = 8080;
+const MOVE: &str = "service update -d -q --no-resolve-image --label-add mesh.volumes=move \
+    --constraint-rm node.hostname==node2 --constraint-add node.hostname==node3 db";
+const FORCE: [&str; 7] = ["service", "update", "-d", "-q", "--no-resolve-image", "--force", "db"];
+
+/// Starts a database on node2 that answers with its node's name, and returns the path of a backup.
+fn backup_with_database(nodes: &Nodes) -> String {
+    let out = nodes.bed.folder("out").unwrap();
+    let options = "--name db --no-resolve-image -l mesh.volumes=wait --mount src=data,dst=/data \
+        --constraint node.hostname==node2 --stop-grace-period 1s --hostname {{.Node.Hostname}}";
+    create(nodes, &format!("{options} -p {PORT}:{TARGET}"), &out, "date >/data/file; exec /whoami");
+    until_served_by(nodes, "node2");
+    let file = out.join("backup").display().to_string();
+    nodes.nodes[0].meshctl(&["swarm", "backup", &file]).unwrap();
+    file
+}
+
+fn restore(nodes: &Nodes, file: &str) {
+    let address = nodes.nodes[0].host.ip4.to_string();
+    nodes.nodes[0].meshctl(&["swarm", "restore", file, "--advertise-addr", &address]).unwrap();
+}
+
+/// The node whose task answers a client of this node.
+fn server(nodes: &Nodes, entry: usize) -> Option<String> {
+    ask(&nodes.bed.clients[0].ns, Transport::Tcp, nodes.nodes[entry].host.ip4, PORT).ok().map(|seen| seen.name)
+}
+
+#[track_caller]
+fn until_served_by(nodes: &Nodes, node: &str) {
+    nodes.until(&format!("{node} serves"), |nodes| Ok(server(nodes, 0).as_deref() == Some(node))).unwrap();
+}
+
+fn waits(nodes: &Nodes) -> bool {
+    docker(nodes, "service ps --no-trunc db").contains("waits after a restore")
+}
+
+#[test]
+fn a_database_that_has_stayed_serves_throughout_a_restore() {
+    let _turn = turn();
+    let nodes = swarm(3, 1);
+    let file = backup_with_database(&nodes);
+    docker(&nodes, "swarm leave --force");
+    restore(&nodes, &file);
+    let is_verified = |nodes: &Nodes| {
+        assert_eq!(server(nodes, 2).as_deref(), Some("node2"));
+        Ok(server(nodes, 0).is_some())
+    };
+    nodes.until("the new manager leads clients to it", is_verified).unwrap();
+}
+
+#[test]
+fn no_client_returns_to_the_task_of_a_removed_node() {
+    let _turn = turn();
+    let nodes = swarm(3, 1);
+    let file = backup_with_database(&nodes);
+    nodes.nodes[1].unplug(&nodes.bed).unwrap();
+    docker(&nodes, "node rm --force node2");
+    docker(&nodes, MOVE);
+    until_served_by(&nodes, "node3");
+    docker(&nodes, "swarm leave --force");
+    nodes.nodes[1].plug(&nodes.bed).unwrap();
+    restore(&nodes, &file);
+    let is_held = |nodes: &Nodes| {
+        for entry in [0, 2] {
+            assert_ne!(server(nodes, entry).as_deref(), Some("node2"), "through node {entry}");
+        }
+        Ok(waits(nodes))
+    };
+    nodes.until("the slot waits", is_held).unwrap();
+}
+
+#[test]
+fn a_release_waits_for_a_node_that_is_newer_than_the_backup() {
+    let _turn = turn();
+    let nodes = swarm(3, 1);
+    let join = || {
+        let (token, manager) = (docker(&nodes, "swarm join-token -q worker"), nodes.nodes[0].host.ip4);
+        nodes.docker(2, &["swarm", "join", "--token", &token, &format!("{manager}:2377")]).unwrap();
+        until_ready(&nodes, 3);
+    };
+    nodes.docker(2, &["swarm", "leave"]).unwrap();
+    docker(&nodes, "node rm --force node3");
+    let file = backup_with_database(&nodes);
+    join();
+    docker(&nodes, MOVE);
+    until_served_by(&nodes, "node3");
+    docker(&nodes, "swarm leave --force");
+    restore(&nodes, &file);
+    let is_refused = |nodes: &Nodes| Ok(nodes.docker(2, &["info"])?.contains("was removed from the swarm"));
+    nodes.until("the newer node has called", is_refused).unwrap();
+    nodes.until("the slot waits", |nodes| Ok(waits(nodes))).unwrap();
+    let refusal = nodes.nodes[0].refused(&FORCE).unwrap();
+    assert!(refusal.contains(&format!("backup: {}.", nodes.nodes[2].host.ip4)), "{refusal}");
+
+    nodes.docker(2, &["swarm", "leave"]).unwrap();
+    join();
+    nodes.docker(0, &FORCE).unwrap();
+    docker(&nodes, "service update -d -q --no-resolve-image --constraint-rm node.hostname==node2 db");
+    until_served_by(&nodes, "node3");
+}
