@@ -61,7 +61,7 @@ impl Bench {
         let what = ["--features", "mesh-tests/bench", "--bin", "mesh-bench", "--bin", "meshd", "--bin", "meshctl"];
         command::run(command::cargo().args(build).args(what))?;
         let programs = workspace::target().join("release");
-        let _bpffs = bpffs::ensure()?;
+        bpffs::ensure()?;
         let mut bench = command::program(programs.join("mesh-bench"));
         bench.env("MESH_BIN_DIR", &programs);
         bench.args(self.parts.iter().map(|part| part.name()));

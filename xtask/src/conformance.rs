@@ -26,6 +26,6 @@ pub(crate) fn run_beside_docker(name: &str, programs: &Programs, arguments: &[St
     }
     setup::ensure(setup::Purpose::Test)?;
     let daemons = programs.build(&[name])?;
-    let _bpffs = bpffs::ensure()?;
+    bpffs::ensure()?;
     command::run(command::program(programs::built().join(name)).args(arguments).env("MESH_BIN_DIR", daemons))
 }

@@ -32,7 +32,7 @@ impl Demo {
         build.args(["build", "-p", "mesh-daemon", "-p", "mesh-tests"]);
         build.args(["meshd", "meshctl", "whoami", "demo"].iter().flat_map(|program| ["--bin", program]));
         command::run(&mut build)?;
-        let _bpffs = bpffs::ensure()?;
+        bpffs::ensure()?;
         let programs = workspace::target().join("debug");
         let mut demo = command::program(programs.join("demo"));
         demo.env("MESH_BIN_DIR", &programs);

@@ -37,7 +37,7 @@ impl Drill {
         }
         setup::ensure(setup::Purpose::Test)?;
         let mut daemons = self.programs.build(&["drill"])?;
-        let _bpffs = bpffs::ensure()?;
+        bpffs::ensure()?;
         if self.release {
             command::run(command::cargo().args(["build", "--release"]))?;
             daemons = workspace::target().join("release");

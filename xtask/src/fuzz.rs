@@ -78,7 +78,9 @@ impl Fuzz {
             bail!("the eBPF targets need root: `sudo -E env PATH=\"$PATH\" cargo xtask fuzz`");
         }
         setup::ensure(if loads_programs { setup::Purpose::Demo } else { setup::Purpose::Build })?;
-        let _bpffs = loads_programs.then(bpffs::ensure).transpose()?;
+        if loads_programs {
+            bpffs::ensure()?;
+        }
         let (library, mut failed) = (libfuzzer()?, Vec::new());
         for program in &programs {
             let executable = program.build(&library)?;

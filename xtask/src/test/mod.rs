@@ -150,7 +150,9 @@ impl Test {
             setup::ANSIBLE.ensure()?;
         }
         leftovers::become_reaper()?;
-        let _bpffs = if privileged { Some(bpffs::ensure()?) } else { None };
+        if privileged {
+            bpffs::ensure()?;
+        }
         println!("building the tests and their programs");
         let start = Instant::now();
         self.bin_dir = self.programs.build(&[])?;
