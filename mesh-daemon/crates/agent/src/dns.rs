@@ -397,6 +397,7 @@ mod tests {
     #[test]
     fn an_alias_of_a_service_leads_to_its_vip_alone() {
         let (service, network_id, aliases) = (ServiceId::from_u128(1), NetworkId::from_u128(2), vec!["web".to_owned()]);
+        let (id, node) = (TaskId::from_u128(3), NodeId::from_u128(4));
         let attachment = |service| {
             let address = "10.0.1.3/24".parse().unwrap();
             let attachment = NetworkAttachment {
@@ -406,24 +407,9 @@ mod tests {
                 aliases: aliases.clone(),
                 driver_options: BTreeMap::new(),
             };
-            let (id, node) = (TaskId::from_u128(3), NodeId::from_u128(4));
             let (name, draining, is_non_serving, guard) = ("shop_web.1".to_owned(), false, false, None);
-            let (networks, host_names) = (vec![attachment], vec!["web-1".to_owned()]);
-            (
-                id,
-                Backend {
-                    id,
-                    name,
-                    service,
-                    node,
-                    networks,
-                    draining,
-                    is_non_serving,
-                    is_unverified: false,
-                    host_names,
-                    guard,
-                },
-            )
+            let (networks, host_names, is_unverified) = (vec![attachment], vec!["web-1".to_owned()], false);
+            Backend { id, name, service, node, networks, draining, is_non_serving, is_unverified, host_names, guard }
         };
         let vip = Vip { network_id, address: "10.0.1.2/24".parse().unwrap() };
         let reachable = ServiceEndpoint {
@@ -451,7 +437,7 @@ mod tests {
         };
         let services = [(service, reachable)].into();
         let assignments =
-            Assignments { services, backends: [attachment(Some(service))].into(), ..Assignments::default() };
+            Assignments { services, backends: [(id, attachment(Some(service)))].into(), ..Assignments::default() };
         assert_eq!(called(&assignments), ["10.0.1.2"]);
         let is_task = |record| matches!(record, Record::Host(host) if host.names == ["shop_web.1", "web-1"]);
         assert!(records(&assignments, &GossipState::default()).into_values().any(is_task));
@@ -477,7 +463,7 @@ mod tests {
             let still = without_additions(now.clone(), known);
             assert_eq!(still.into_keys().collect::<Vec<_>>(), [(key(network_id), service.to_u128())]);
         }
-        let alone = Assignments { backends: [attachment(None)].into(), ..Assignments::default() };
+        let alone = Assignments { backends: [(id, attachment(None))].into(), ..Assignments::default() };
         assert_eq!(called(&alone), ["10.0.1.3"], "a container of no service has no other");
     }
 }

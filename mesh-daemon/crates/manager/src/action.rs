@@ -211,9 +211,7 @@ impl Action {
             Self::SetDesiredState { task, state } => set_desired_state(tx, *task, *state),
             Self::Replace { old, new } => replace(tx, *old, new),
             Self::GiveUp { task, reason } => give_up(tx, *task, reason),
-            Self::Spare { task, may_return } => {
-                ignore_not_found(tx.modify::<Task>(*task, |task| task.may_return = *may_return))
-            }
+            Self::Spare { task, may_return } => on_task(tx, *task, |task| task.may_return = *may_return),
             Self::Reinstate { task, successors } => reinstate(tx, *task, successors),
             Self::Remove(task) => ignore_not_found(tx.remove::<Task>(*task)),
             // Each new status begins or ends a rollout.
@@ -224,19 +222,15 @@ impl Action {
                 on_spec(tx, *service, rollout.version, |service| service.rollout = Some(*rollout))
             }
             Self::Monitor { task, seen } => monitor(tx, *task, *seen),
-            Self::Confirm(task) => ignore_not_found(
-                tx.modify::<Task>(*task, |task| (task.restored_at, task.is_unverified) = (None, false)),
-            ),
-            Self::LeaveBehind { task, is_left } => {
-                ignore_not_found(tx.modify::<Task>(*task, |task| task.is_left_behind = *is_left))
-            }
-            Self::Relabel { task, policy } => ignore_not_found(tx.modify::<Task>(*task, |task| {
+            Self::Confirm(task) => on_task(tx, *task, |task| (task.restored_at, task.is_unverified) = (None, false)),
+            Self::LeaveBehind { task, is_left } => on_task(tx, *task, |task| task.is_left_behind = *is_left),
+            Self::Relabel { task, policy } => on_task(tx, *task, |task| {
                 task.service_labels.remove(VOLUMES_LABEL);
                 task.service_labels.extend(policy.clone().map(|policy| (VOLUMES_LABEL.to_owned(), policy)));
-            })),
-            Self::Constrain { task, constraints } => ignore_not_found(
-                tx.modify::<Task>(*task, |task| task.spec.placement.constraints.clone_from(constraints)),
-            ),
+            }),
+            Self::Constrain { task, constraints } => {
+                on_task(tx, *task, |task| task.spec.placement.constraints.clone_from(constraints))
+            }
             Self::Move { service, last } => on_service(tx, *service, |service| service.last_move = Some(*last)),
             Self::Homes { service, homes } => on_service(tx, *service, |service| service.homes.extend(homes.clone())),
             Self::RollBack { service, version, message } => {
@@ -461,6 +455,10 @@ fn move_task(
         task.status.timestamp = now;
         change(task);
     })
+}
+
+fn on_task(tx: &mut Tx, id: TaskId, change: impl FnOnce(&mut Task)) -> Result<(), Error> {
+    ignore_not_found(tx.modify(id, change))
 }
 
 fn on_service(tx: &mut Tx, service: ServiceId, change: impl FnOnce(&mut Service)) -> Result<(), Error> {
