@@ -96,7 +96,11 @@ impl Root {
     /// If either is invalid, or they do not match.
     pub fn load(certificate: &str, key: &str) -> Result<Self, RootError> {
         // PKCS #8, or as openssl's `ecparam -genkey` writes it.
-        let key = KeyPair::from_pem_and_sign_algo(key, &PKCS_ECDSA_P256_SHA256).map_err(|_| RootError::Key)?;
+        // `openssl ecparam` writes the curve's parameters first.
+        let blocks = pem::parse_many(key).map_err(|_| RootError::Key)?;
+        let key = blocks.iter().find(|block| block.tag().ends_with("PRIVATE KEY")).ok_or(RootError::Key)?;
+        let key =
+            KeyPair::from_pem_and_sign_algo(&pem::encode(key), &PKCS_ECDSA_P256_SHA256).map_err(|_| RootError::Key)?;
         let block = single(certificate)?;
         let (_, parsed) = X509Certificate::from_der(block.contents())
             .map_err(|_| RootError::Certificate("not an X.509 certificate"))?;

@@ -140,7 +140,9 @@ fn a_key_as_openssl_writes_it_is_one() {
     let pkcs8 = pem::parse(given.key()).unwrap();
     let inner = pkcs8.contents().windows(2).position(|pair| pair == [0x04, 0x6d]).unwrap() + 2;
     let older = pem::encode(&pem::Pem::new("EC PRIVATE KEY", with_curve(&pkcs8.contents()[inner..])));
-    let loaded = Root::load(given.certificate(), &older).unwrap();
+    Root::load(given.certificate(), &older).unwrap();
+    let parameters = "-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n";
+    let loaded = Root::load(given.certificate(), &format!("{parameters}{older}")).unwrap();
     let again = Root::load(loaded.certificate(), &loaded.key()).unwrap();
     assert_eq!(again.digest(), given.digest());
 }
