@@ -100,6 +100,8 @@ fn a_release_waits_for_a_node_that_is_newer_than_the_backup() {
     nodes.until("the slot waits", |nodes| Ok(waits(nodes))).unwrap();
     let refusal = nodes.nodes[0].refused(&FORCE).unwrap();
     assert!(refusal.contains(&format!("backup: {}.", nodes.nodes[2].host.ip4)), "{refusal}");
+    let said = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
+    assert!(said.stdout.contains(&format!("{} did not join", nodes.nodes[2].host.ip4)), "{said}");
 
     nodes.docker(2, &["swarm", "leave"]).unwrap();
     join();

@@ -498,7 +498,7 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
         "WARNING: standalone containers that are newer than the backup stop; their files stay until `docker rm`",
     );
     super::columns::warn(
-        "WARNING: the swarm knows where data is only as of the backup: wait until all nodes are ready, and check `meshctl volume ls`, before you deploy newer services again",
+        "WARNING: the swarm knows where data is only as of the backup: wait until all hosts have joined and are ready, and check `meshctl volume ls`, before you deploy newer services again",
     );
     let swarm: types::Swarm = client.get("/swarm").context("inspect the restored swarm")?;
     if let Some(original) = swarm.spec.labels.get(types::COPY_OF_LABEL) {

@@ -1,9 +1,8 @@
 //! Gives slots the homes that the volumes on the nodes show, where the managers know none or only that of a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use mesh_model::container::Mount;
 use mesh_model::home::{Home, MAX_HOMES};
 use mesh_model::id::{NodeId, ServiceId};
@@ -13,7 +12,12 @@ use mesh_model::state::TaskState;
 
 use super::diverged::{Divergence, keeps_restored_constraints};
 use super::volume_data::{homes_of_others, names, of_slot};
-use super::{Key, Tables, node_matches};
+use super::{Key, Tables, absent_hosts, node_matches};
+
+/// How long after a recovery a first placement warns of absent hosts. The lost ones never join.
+const ABSENCE_PERIOD: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// Maximum number of silent nodes that a warning names.
+const MAX_NAMED: usize = 8;
 
 /// The volumes of a service on each node that has answered.
 pub type FoundVolumes = BTreeMap<NodeId, Vec<FoundVolume>>;
@@ -94,6 +98,17 @@ pub enum UncertainData {
         /// The volume.
         volume: String,
         /// The node with the copy.
+        other: String,
+    },
+    /// A slot has no home, and may use only copies that it has left. A restore may have undone the change of a node's labels.
+    #[error(
+        "the service has last used volume {volume} on node {other}, which its constraints exclude: check the labels of that node and \
+         allow it, or remove that copy to use an older one"
+    )]
+    Outdated {
+        /// The volume.
+        volume: String,
+        /// The node with the latest copy.
         other: String,
     },
     /// The home of a backup lacks the volume. A new host that has taken its place has no record of the data, and would start empty.
@@ -183,7 +198,7 @@ pub fn add_found_homes(
         let Some((node, notice)) = search.chosen_outcome(known)? else {
             search.check_excluded(known)?;
             search.check_restored(known)?;
-            warning = warning.or_else(|| search.warning().filter(|_| known.is_none()));
+            warning = warning.or_else(|| search.warning(now).filter(|_| known.is_none()));
             continue;
         };
         let moved = notice.map(|notice| (service.spec.task.force_update, notice));
@@ -255,24 +270,16 @@ impl<'a> Search<'a> {
             // A node that had not registered by the time of the backup has no name.
             let name = |node: &Node| if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() };
             let silent = self.silent().next().map(|node| UncertainData::Restored(name(node)));
-            return silent.or_else(|| self.absent_hosts().map(UncertainData::AbsentHosts)).map_or(Ok(()), Err);
+            // Absent hosts have no nodes that the user could remove, so a new constraint gives them up.
+            let absent =
+                || absent_hosts(self.view).filter(|_| keeps_restored_constraints(self.view, self.service, self.slot));
+            return silent.or_else(|| absent().map(UncertainData::AbsentHosts)).map_or(Ok(()), Err);
         }
         let lost = known.filter(|home| self.is_gone(home) && self.idle_copy(known).is_none());
-        let (Some(home), Some(node), Some(volume)) = (lost, self.awaited(), self.own.first()) else { return Ok(()) };
-        Err(UncertainData::Gone { volume: volume.clone(), home: self.name_of(home), silent: node.name().to_owned() })
-    }
-
-    /// The former members that have not joined again. They have no nodes that the user could remove, so a new constraint gives them up.
-    fn absent_hosts(&self) -> Option<String> {
-        let is_awaited = keeps_restored_constraints(self.view, self.service, self.slot);
-        let recovery = self.view.cluster()?.recovery.as_ref().filter(|_| is_awaited)?;
-        let is_at = |node: &Node, host: IpAddr| {
-            node.status.addr.parse() == Ok(host) || node.listens.is_some_and(|at| at.ip() == host)
+        let (Some(home), Some(node), Some(volume)) = (lost, self.awaited().next(), self.own.first()) else {
+            return Ok(());
         };
-        let hosts = recovery.former_managers.iter().map(SocketAddr::ip).chain(recovery.newer_nodes.iter().copied());
-        let absent: BTreeSet<_> =
-            hosts.filter(|host| !self.view.nodes().iter().any(|node| is_at(node, *host))).collect();
-        absent.iter().map(IpAddr::to_string).reduce(|all, next| format!("{all}, {next}"))
+        Err(UncertainData::Gone { volume: volume.clone(), home: self.name_of(home), silent: node.name().to_owned() })
     }
 
     /// A slot that waits leaves its home only if the constraints say so.
@@ -299,6 +306,17 @@ impl<'a> Search<'a> {
         }
     }
 
+    /// A first placement does not return to a copy that the slot has left, unless something else has used that since.
+    fn check_latest(&self) -> Result<(), UncertainData> {
+        let by_slot = |it: &FoundVolume| it.last_use(|user| self.slot_of(user) == Some(self.slot));
+        let Some(chosen) = self.idle_copy(None) else { return Ok(()) };
+        let used = self.on(chosen.id).filter_map(|it| it.last_use(|_| true)).max();
+        match self.copies(None).find(|(node, it)| !self.is_eligible(node) && it.is_spare_copy() && by_slot(it) > used) {
+            Some((node, it)) => Err(UncertainData::Outdated { volume: it.name.clone(), other: node.name().to_owned() }),
+            None => Ok(()),
+        }
+    }
+
     /// The update that ends the wait after a restore does not start a slot on a new volume.
     fn check_restored(&self, known: Option<&Home>) -> Result<(), UncertainData> {
         let is_released = self.service.spec.waits() && !self.is_held();
@@ -317,12 +335,19 @@ impl<'a> Search<'a> {
     }
 
     /// For a slot without a home. It is no refusal, because a large swarm always has a node that is down.
-    fn warning(&self) -> Option<String> {
-        let (node, volume) = (self.awaited()?.name(), self.own.first()?);
-        let service = &self.service.spec.annotations.name;
-        Some(format!(
-            "WARNING: node {node} has not answered: if it has volume {volume}, service {service} may start without that data"
-        ))
+    fn warning(&self, now: Timestamp) -> Option<String> {
+        let volume = self.own.first().filter(|_| self.service.spec.waits())?;
+        let mut silent = self.awaited().map(|node| format!("node {} has not answered", node.name()));
+        let mut causes: Vec<_> = silent.by_ref().take(MAX_NAMED).collect();
+        causes.extend(silent.next().map(|_| "nor have others".to_owned()));
+        let recovery = self.view.cluster().and_then(|cluster| cluster.recovery.as_ref());
+        if recovery.is_some_and(|it| now.duration_since(it.at) < ABSENCE_PERIOD) {
+            causes.extend(absent_hosts(self.view).map(|hosts| format!("{hosts} did not join after the recovery")));
+        }
+        let (causes, service) = (causes.join("; "), &self.service.spec.annotations.name);
+        (!causes.is_empty()).then(|| {
+            format!("WARNING: {causes}: if volume {volume} is there, service {service} may start without that data")
+        })
     }
 
     /// Whether the slot still waits after a restore. A forced update ends that, and so does one that takes the label away.
@@ -330,9 +355,9 @@ impl<'a> Search<'a> {
         self.service.spec.waits() && self.service.is_doubted(self.slot, &self.service.spec.task)
     }
 
-    /// An eligible node that has not answered, if the slot waits for its data.
-    fn awaited(&self) -> Option<&'a Node> {
-        self.silent().find(|node| self.service.spec.waits() && self.is_eligible(node))
+    /// The eligible nodes that have not answered, if the slot waits for its data.
+    fn awaited(&self) -> impl Iterator<Item = &'a Node> {
+        self.silent().filter(|node| self.service.spec.waits() && self.is_eligible(node))
     }
 
     /// The nodes that have not answered.
@@ -356,6 +381,9 @@ impl<'a> Search<'a> {
         let is_open = known.map_or(self.others.is_empty(), |home| home.restored.is_some());
         let find = || Divergence::find(view, service, slot, found).or_else(|| self.taken_over(known?));
         let Some(divergence) = is_open.then(find).flatten() else {
+            if is_open && known.is_none() && service.spec.waits() {
+                self.check_latest()?;
+            }
             let removed = known.filter(|home| is_open && view.nodes().get(home.node).is_none());
             return removed.map_or_else(|| Ok(self.outcome(known)), |home| self.without_home(home));
         };
@@ -457,7 +485,7 @@ impl<'a> Search<'a> {
             return Some((node, Some(notice)));
         }
         let by_others = |it: &FoundVolume| it.last_use(|user| self.slot_of(user).is_none());
-        let (other, _) = self.copies(Some(home)).find(|(_, it)| by_others(it) > Some(at_home))?;
+        let (other, _) = self.copies(Some(home)).find(|(_, it)| !it.is_empty && by_others(it) > Some(at_home))?;
         let notice = format!("placed as a restored backup says: the volume on node {} was used later", other.name());
         Some((self.view.nodes().get(home.node)?, Some(notice)))
     }

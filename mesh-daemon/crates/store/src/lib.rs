@@ -50,7 +50,7 @@ pub use local::Local;
 pub use object::{AnyObject, Key, Kind, Object};
 pub use proposer::{Pending, ProposeError, Proposer};
 pub use replica::Replica;
-pub use restored::doubt_homes;
+pub use restored::{absent_hosts, doubt_homes};
 pub use snapshot::SnapshotError;
 pub use state::Tables;
 pub use table::Table;

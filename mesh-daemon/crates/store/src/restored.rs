@@ -1,11 +1,14 @@
-//! Marks what a backup says about the places of data as [uncertain](mesh_model::home::Restored).
+//! Marks what a backup says about the places of data as [uncertain](mesh_model::home::Restored), and lists the hosts that may know better.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 
 use jiff::Timestamp;
 use mesh_model::cluster::Cluster;
 use mesh_model::service::Service;
 use mesh_model::task::Task;
 
-use super::{Error, Key, Store};
+use super::{Error, Key, Store, Tables};
 
 /// Marks the homes, and the tasks that are placed on them. Takes as many transactions as that needs.
 ///
@@ -27,4 +30,17 @@ pub async fn doubt_homes(store: &Store, now: Timestamp) -> Result<(), Error> {
         store.batch(None, &tasks, |tx, id| tx.modify::<Task>(*id, mark)).await
     };
     marked.await.map_err(|(_, error)| error)
+}
+
+/// The addresses of the former managers and newer nodes that have not joined since the last recovery, for a message.
+#[must_use]
+pub fn absent_hosts(view: &Tables) -> Option<String> {
+    let recovery = view.cluster()?.recovery.as_ref()?;
+    let mut absent: BTreeSet<_> = recovery.former_managers.iter().map(SocketAddr::ip).collect();
+    absent.extend(&recovery.newer_nodes);
+    let present = view.nodes().iter().flat_map(|node| [node.status.addr.parse().ok(), node.listens.map(|at| at.ip())]);
+    for host in present.flatten() {
+        absent.remove(&host);
+    }
+    absent.iter().map(IpAddr::to_string).reduce(|all, next| format!("{all}, {next}"))
 }

@@ -109,7 +109,16 @@ pub(crate) async fn findings(api: &ApiContext) -> Vec<Finding> {
             )
         })
     });
-    warnings.collect()
+    warnings.chain(absence(&view)).collect()
+}
+
+/// Names the hosts that have not joined after a recovery, while that leaves the place of any data in doubt.
+fn absence(view: &Tables) -> Option<Finding> {
+    let mut homes = view.services().iter().filter(|it| it.spec.waits()).flat_map(|it| it.homes.values());
+    let is_in_doubt = homes.any(|home| home.restored.is_some()) || mesh_store::surviving_tasks(view).next().is_some();
+    let hosts = mesh_store::absent_hosts(view).filter(|_| is_in_doubt)?;
+    let found = format!("{hosts} did not join after the recovery, and may have later data");
+    Some(Finding::warning("volumes", found, "let each host that still exists leave and join".to_owned()))
 }
 
 fn before_template(name: &str) -> String {

@@ -165,6 +165,25 @@ fn a_restored_task_is_verified_by_its_own_node_and_those_that_answer_in_time() {
 }
 
 #[test]
+fn a_first_placement_names_every_host_that_may_have_its_volume() {
+    let mut world = unused();
+    let (former_managers, newer_nodes) = (vec![([198, 51, 100, 8], 2377).into()], vec![[198, 51, 100, 9].into()]);
+    let recovery = mesh_model::cluster::Recovery { at: world.now(), former_managers, newer_nodes };
+    world.write(|tx| tx.modify::<Cluster>(ClusterId::from_u128(1), |it| it.recovery = Some(recovery.clone())));
+    let (view, found) = (world.store.view(), [(NodeId::from_u128(1), Vec::new())].into());
+    let mut service = Service::clone(view.services().get(SERVICE).unwrap());
+    replicas(1)(&mut service.spec);
+    for (days, absent) in [(6, "; 198.51.100.8, 198.51.100.9 did not join after the recovery"), (8, "")] {
+        let now = world.now() + jiff::SignedDuration::from_hours(24 * days);
+        let warning = add_found_homes(&view, &mut service, &found, now).unwrap().unwrap();
+        assert!(
+            warning.contains(&format!("node2 has not answered; node node3 has not answered{absent}:")),
+            "{warning}"
+        );
+    }
+}
+
+#[test]
 fn giving_up_the_label_after_a_restore_waits_for_a_silent_node() {
     let mut world = database(policy("wait"));
     restore(&mut world);
@@ -405,7 +424,7 @@ fn a_first_placement_warns_of_a_node_that_has_not_answered() {
     let mut service = Service::clone(view.services().get(SERVICE).unwrap());
     replicas(1)(&mut service.spec);
     let warning = add_found_homes(&view, &mut service, &found, world.now()).unwrap().unwrap();
-    assert!(warning.starts_with("WARNING: node node2 has not answered: if it has volume"), "{warning}");
+    assert!(warning.starts_with("WARNING: node node2 has not answered: if volume"), "{warning}");
     found.insert(NodeId::from_u128(2), Vec::new());
     assert_eq!(add_found_homes(&view, &mut service, &found, world.now()).unwrap(), None);
 }
@@ -450,7 +469,7 @@ fn a_scaling_passes_the_wait_after_a_restore_only_once_the_homes_are_confirmed()
 fn after_a_restore_a_slot_goes_where_it_ran_last() {
     let doubt = "placed as a restored backup says: the volume on node node2 was used later";
     let renamed = "mounts what a restored backup says: it has used volume new on node node3 later";
-    let cases: [(&[_], _, _); 8] = [
+    let cases: [(&[_], _, _); 9] = [
         (&[(3, "new:SELF.1.y", 6)], 3, renamed),
         (&[(2, "SELF.1.y", 6), (2, "new:SELF.1.y", 6)], 2, ""),
         (&[(2, "SELF.1.y", 6)], 2, ""),
@@ -458,6 +477,7 @@ fn after_a_restore_a_slot_goes_where_it_ran_last() {
         (&[(2, "SELF.2.y", 6)], 3, ""),
         (&[(2, "backup", 6)], 3, doubt),
         (&[(2, "SELF.1.y", 6), (3, "look", 7)], 2, ""),
+        (&[(2, "empty", 6)], 3, ""),
         (&[(2, "SELF.1.y", 6), (2, "look", 7)], 2, ""),
     ];
     for ((uses, node, notice), most) in cases.into_iter().flat_map(|case| [(case, 1), (case, 3)]) {
@@ -521,8 +541,10 @@ fn a_share_that_another_node_has_mounted_is_not_a_copy() {
 }
 
 #[test]
-fn a_slot_does_not_start_empty_because_its_constraints_exclude_the_only_copy() {
+fn a_slot_does_not_start_if_its_constraints_exclude_the_only_or_latest_copy() {
     let mut world = unused();
+    let older = try_update(&mut world, &[(2, "SELF.1.a", 1), (3, "SELF.1.b", 2)], on(2));
+    assert!(matches!(older, Err(UncertainData::Outdated { other, .. }) if other == "node3"));
     let refusal = try_update(&mut world, &[(3, "import", 1)], on(2)).unwrap_err();
     assert!(refusal.to_string().contains("has data on node node3, which the service's constraints exclude"));
     update(&mut world, &[(3, "import", 1), (2, "empty", 2)], on(2));
