@@ -12,7 +12,7 @@ use mesh_model::state::TaskState;
 
 use super::diverged::{Divergence, keeps_restored_constraints};
 use super::volume_data::{homes_of_others, names, of_slot};
-use super::{Key, Tables, absent_hosts, node_matches};
+use super::{Key, Tables, UncertainData, absent_hosts, node_matches};
 
 /// How long after a recovery a first placement warns of absent hosts. The lost ones never join.
 const ABSENCE_PERIOD: SignedDuration = SignedDuration::from_hours(7 * 24);
@@ -57,96 +57,6 @@ impl FoundVolume {
     fn last_use(&self, counts: impl Fn(&str) -> bool) -> Option<Timestamp> {
         self.uses.iter().filter(|it| counts(&it.user)).map(|it| it.end).max()
     }
-}
-
-/// A slot could start on an empty or older volume, although another node may have its data.
-#[derive(Debug, thiserror::Error)]
-pub enum UncertainData {
-    /// The home has lost the volume or its files, and another node has a copy. Only the user knows whether that is the latest: the home
-    /// may just lack a disk.
-    #[error(
-        "volume {volume} is empty or gone on node {home}, where its data was, and node {other} has a copy: bring the data back, or \
-         constrain the service to the node whose volume it is to use"
-    )]
-    Copied {
-        /// The volume.
-        volume: String,
-        /// The slot's home.
-        home: String,
-        /// The node with the copy.
-        other: String,
-    },
-    /// The home has lost the volume, and a node has not answered.
-    #[error(
-        "volume {volume} is no longer on node {home}, and node {silent}, which may have it, has not answered: try again when \
-         that is ready, or create the volume on {home} to start without the data"
-    )]
-    Gone {
-        /// The volume.
-        volume: String,
-        /// The slot's home.
-        home: String,
-        /// The node that has not answered.
-        silent: String,
-    },
-    /// A slot has no home with its volume, and the only copy is on a node that it may not use.
-    #[error(
-        "volume {volume} has data on node {other}, which the service's constraints exclude: allow that node, or run \
-         `docker volume create {volume}` on an allowed one to start without the data"
-    )]
-    Excluded {
-        /// The volume.
-        volume: String,
-        /// The node with the copy.
-        other: String,
-    },
-    /// A slot has no home, and may use only copies that it has left. A restore may have undone the change of a node's labels.
-    #[error(
-        "the service has last used volume {volume} on node {other}, which its constraints exclude: check the labels of that node and \
-         allow it, or remove that copy to use an older one"
-    )]
-    Outdated {
-        /// The volume.
-        volume: String,
-        /// The node with the latest copy.
-        other: String,
-    },
-    /// The home of a backup lacks the volume. A new host that has taken its place has no record of the data, and would start empty.
-    #[error(
-        "volume {volume} is not on node {home}, where the restored backup expects it: copy its files there, or run \
-         `docker volume create {volume}` there to start without the data"
-    )]
-    NotRestored {
-        /// The volume.
-        volume: String,
-        /// The present name of the slot's home.
-        home: String,
-    },
-    /// Two nodes have copies that each may have writes of their own.
-    #[error(
-        "volume {volume} has diverged: node {former} has a copy, and a newer task has used another on node {successor}. Repeat \
-         this with changed constraints that allow only the one whose copy is to be used, as by `--constraint-add node.hostname!=OTHER`"
-    )]
-    Diverged {
-        /// The volume.
-        volume: String,
-        /// The node of the earlier task.
-        former: String,
-        /// The node of the later task.
-        successor: String,
-    },
-    /// The home is known only from a backup. Has the node that has not answered.
-    #[error(
-        "node {0} has not answered, and may have data that is later than the restored backup: try again when it is ready, or \
-         remove it with `docker node rm` if it is lost"
-    )]
-    Restored(String),
-    /// The same for the managers that the restore has removed, and for nodes that are newer than the backup. Has their addresses.
-    #[error(
-        "these hosts have not joined again, and may have data that is later than the restored backup: {0}. Let each leave and join. \
-         Only when all that remain are lost, give them up: repeat this with a new constraint, such as `--constraint-add node.hostname!=LOST`"
-    )]
-    AbsentHosts(String),
 }
 
 /// The slots among the first `replicas` for which a search is of any use: they have no live task on a node, or only by a backup.
@@ -299,29 +209,31 @@ impl<'a> Search<'a> {
             let is_own = self.slot_of(&it.user).is_none_or(|its| its == self.slot);
             it.is_spare_copy() && is_own && !is_of_other && !self.is_eligible(node)
         };
-        let has_volume = self.copies(None).any(|(node, _)| self.is_eligible(node));
+        let has_volume = self.copies(None).any(|(node, it)| self.is_eligible(node) && !self.is_by_product(it));
         match self.copies(None).find(is_stray).filter(|_| known.is_none() && self.service.spec.waits() && !has_volume) {
             Some((node, it)) => Err(UncertainData::Excluded { volume: it.name.clone(), other: node.name().to_owned() }),
             None => Ok(()),
         }
     }
 
-    /// A first placement does not return to a copy that the slot has left, unless something else has used that since.
+    /// A first placement gives up the slot's latest copy only for a later one that the slot has never had.
     fn check_latest(&self) -> Result<(), UncertainData> {
-        let by_slot = |it: &FoundVolume| it.last_use(|user| self.slot_of(user) == Some(self.slot));
-        let Some(chosen) = self.idle_copy(None) else { return Ok(()) };
-        let used = self.on(chosen.id).filter_map(|it| it.last_use(|_| true)).max();
-        match self.copies(None).find(|(node, it)| !self.is_eligible(node) && it.is_spare_copy() && by_slot(it) > used) {
-            Some((node, it)) => Err(UncertainData::Outdated { volume: it.name.clone(), other: node.name().to_owned() }),
-            None => Ok(()),
+        let (Some(chosen), Some((node, latest))) = (self.idle_copy(None), self.latest_copy(None)) else {
+            return Ok(());
+        };
+        let mut new = self.on(chosen.id).filter(|it| self.use_by_slot(it).is_none() && !self.is_by_product(it));
+        if self.is_eligible(node) || new.any(|it| it.last_use(|_| true) >= self.use_by_slot(latest)) {
+            return Ok(());
         }
+        Err(UncertainData::Outdated { volume: latest.name.clone(), other: node.name().to_owned() })
     }
 
     /// The update that ends the wait after a restore does not start a slot on a new volume.
     fn check_restored(&self, known: Option<&Home>) -> Result<(), UncertainData> {
         let is_released = self.service.spec.waits() && !self.is_held();
         let lost = known.filter(|home| {
-            is_released && home.restored.is_some() && self.is_gone(home) && self.on(home.node).next().is_none()
+            let is_missing = self.is_listed(home) && self.on(home.node).all(|it| self.is_by_product(it));
+            is_released && home.restored.is_some() && is_missing
         });
         let (Some(node), Some(volume)) = (lost.and_then(|home| self.view.nodes().get(home.node)), self.own.first())
         else {
@@ -382,6 +294,7 @@ impl<'a> Search<'a> {
         let find = || Divergence::find(view, service, slot, found).or_else(|| self.taken_over(known?));
         let Some(divergence) = is_open.then(find).flatten() else {
             if is_open && known.is_none() && service.spec.waits() {
+                self.check_excluded(known)?;
                 self.check_latest()?;
             }
             let removed = known.filter(|home| is_open && view.nodes().get(home.node).is_none());
@@ -463,7 +376,7 @@ impl<'a> Search<'a> {
 
     /// Where the slot has run since it left the home of a backup. If only others have used a copy since, the home gets a notice.
     fn since_backup(&self, home: &Home) -> Outcome<'a> {
-        let by_slot = |it: &FoundVolume| it.last_use(|user| self.slot_of(user) == Some(self.slot));
+        let by_slot = |it: &FoundVolume| self.use_by_slot(it);
         let at_home = self.on(home.node).filter_map(|it| by_slot(it).or_else(|| it.last_use(|_| true))).max()?;
         let later = self.copies(Some(home)).filter(|(_, it)| by_slot(it) > Some(at_home));
         let latest = later.max_by_key(|(_, it)| by_slot(it));
@@ -493,9 +406,7 @@ impl<'a> Search<'a> {
     /// Names a volume that the backup's spec lacks, and that the slot has used since it left its own at `left`.
     fn later_volume(&self, left: Timestamp) -> Option<String> {
         let mut all = self.found.iter().flat_map(|(node, volumes)| volumes.iter().map(move |it| (node, it)));
-        let (node, volume) = all.find(|(_, it)| {
-            !self.own.contains(&it.name) && it.last_use(|user| self.slot_of(user) == Some(self.slot)) > Some(left)
-        })?;
+        let (node, volume) = all.find(|(_, it)| !self.own.contains(&it.name) && self.use_by_slot(it) > Some(left))?;
         let (volume, node) = (&volume.name, self.view.nodes().get(*node)?.name());
         Some(format!("mounts what a restored backup says: it has used volume {volume} on node {node} later"))
     }
@@ -510,10 +421,27 @@ impl<'a> Search<'a> {
             };
             it.is_idle && self.slot_of(&it.user).is_none_or(is_own) && self.is_eligible(node)
         };
+        let latest = self.latest_copy(known).map(|(node, _)| node.id);
+        let is_left = |node: &Node, it| self.use_by_slot(it).is_some() && Some(node.id) != latest;
         self.copies(known)
             .filter(fits)
-            .max_by_key(|(_, it)| (!it.is_empty, it.last_use(|_| true)))
+            .max_by_key(|(node, it)| (!it.is_empty, !is_left(node, *it), it.last_use(|_| true)))
             .map(|(node, _)| node)
+    }
+
+    /// The spare copy that the slot has used last. A look at another one with `docker run` does not change that.
+    fn latest_copy(&self, known: Option<&Home>) -> Option<(&'a Node, &'a FoundVolume)> {
+        let used = self.copies(known).filter(|(_, it)| it.is_spare_copy() && self.use_by_slot(it).is_some());
+        used.max_by_key(|(_, it)| self.use_by_slot(it))
+    }
+
+    fn use_by_slot(&self, copy: &FoundVolume) -> Option<Timestamp> {
+        copy.last_use(|user| self.slot_of(user) == Some(self.slot))
+    }
+
+    /// Whether a look with `docker run` may have created it. Unlike `docker volume create`, that is no decision to start without data.
+    fn is_by_product(&self, copy: &FoundVolume) -> bool {
+        copy.is_empty && !copy.user.is_empty() && copy.last_use(|user| self.slot_of(user).is_some()).is_none()
     }
 
     /// The copies on nodes that are no slot's home. A slot that a scaling has removed cedes its home to one that has had another.
@@ -532,16 +460,20 @@ impl<'a> Search<'a> {
         self.taken.get(&(node, self.own.clone())).copied()
     }
 
-    /// Whether the node has answered, and has none of the volumes, or empty ones beside a copy that is not. Only a node can expand most templates.
+    /// Whether the node has none of the volumes, or empty ones beside a copy that is not.
     fn is_gone(&self, home: &Home) -> bool {
-        let is_literal = !self.own.is_empty() && self.own.iter().all(|volume| !volume.contains("{{"));
         let is_elsewhere = || self.copies(Some(home)).any(|(_, it)| it.is_spare_copy());
+        self.is_listed(home) && self.on(home.node).all(|it| it.is_empty && it.is_idle && is_elsewhere())
+    }
+
+    /// Whether the node has answered, and its answer would show the data. Only a node can expand most templates.
+    fn is_listed(&self, home: &Home) -> bool {
+        let is_literal = !self.own.is_empty() && self.own.iter().all(|volume| !volume.contains("{{"));
         // The data of a volume with a device outlasts the volume.
         let has_no_device = |mount: &Mount| mount.is_passed_on() && mount.location()[1].is_empty();
         is_literal
             && self.service.spec.task.container.mounts.iter().any(has_no_device)
             && self.found.contains_key(&home.node)
-            && self.on(home.node).all(|it| it.is_empty && it.is_idle && is_elsewhere())
     }
 
     fn slot_of(&self, user: &str) -> Option<u64> {

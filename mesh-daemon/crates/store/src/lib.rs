@@ -31,6 +31,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod tx;
+mod uncertain_data;
 mod up_to_date;
 mod volume_data;
 mod watch;
@@ -43,9 +44,7 @@ use mesh_model::meta::Version;
 pub use change::{Change, Proposal};
 pub use diverged::{hold_slot, replaced_tasks, surviving_tasks, verified_tasks};
 pub use error::{Error, Rejection};
-pub use found_volumes::{
-    FoundUse, FoundVolume, FoundVolumes, UncertainData, add_found_homes, stray_copies, unplaced_slots,
-};
+pub use found_volumes::{FoundUse, FoundVolume, FoundVolumes, add_found_homes, stray_copies, unplaced_slots};
 pub use local::Local;
 pub use object::{AnyObject, Key, Kind, Object};
 pub use proposer::{Pending, ProposeError, Proposer};
@@ -55,6 +54,7 @@ pub use snapshot::SnapshotError;
 pub use state::Tables;
 pub use table::Table;
 pub use tx::Tx;
+pub use uncertain_data::UncertainData;
 pub use up_to_date::{is_current, node_matches, template};
 pub use volume_data::{Elsewhere, data_elsewhere, data_notice, inherited_homes};
 pub use watch::{Event, Transaction, Watch, WatchEvent};

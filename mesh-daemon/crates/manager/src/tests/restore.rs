@@ -1,7 +1,8 @@
-//! Tests of slots whose homes are known from a backup, or from the volumes that nodes report.
+//! Tests of slots whose homes are known from a backup.
 
-use mesh_store::{FoundUse, FoundVolume, FoundVolumes, UncertainData, add_found_homes};
+use mesh_store::{UncertainData, add_found_homes};
 
+use super::found_volumes::{force, found, on, try_update, unused, update};
 use super::homes::{database, pending, place, policy};
 use super::*;
 
@@ -20,66 +21,6 @@ fn a_restore_marks_more_services_and_tasks_than_fit_one_transaction() {
     restore(&mut world);
     assert!(world.store.view().services().iter().all(|service| service.restored.is_some()));
     assert_eq!(world.tasks().iter().filter(|task| task.restored_at.is_some()).count(), mesh_store::MAX_CHANGES + 1);
-}
-
-/// Updates the service as the API does, after a search that has found these uses of copies: node, user, and the second of its end.
-/// A user `VOLUME:NAME` has had another volume, and `NAME@SECOND` was created then.
-fn update(world: &mut Fixture, copies: &[(u128, &str, i64)], change: impl Fn(&mut ServiceSpec)) {
-    try_update(world, copies, change).unwrap();
-}
-
-fn try_update(
-    world: &mut Fixture,
-    copies: &[(u128, &str, i64)],
-    change: impl Fn(&mut ServiceSpec),
-) -> Result<(), UncertainData> {
-    let (view, now) = (world.store.view(), world.now());
-    let mut service = Service::clone(view.services().get(SERVICE).unwrap());
-    let found = found(world, copies);
-    change(&mut service.spec);
-    service.trust_search();
-    add_found_homes(&view, &mut service, &found, now)?;
-    world.write(|tx| tx.update(service.clone()));
-    world.pass_time(10.0);
-    Ok(())
-}
-
-fn found(world: &Fixture, copies: &[(u128, &str, i64)]) -> FoundVolumes {
-    let view = world.store.view();
-    let service = view.services().get(SERVICE).unwrap();
-    let (name, volume) = (&service.spec.annotations.name, &service.spec.task.container.mounts[0].source);
-    let mut found: FoundVolumes = view.nodes().iter().map(|node| (node.id, Vec::new())).collect();
-    for (node, user, second) in copies {
-        let (user, copy) = (user.replace("SELF", name), found.entry(NodeId::from_u128(*node)).or_default());
-        let (volume, user) =
-            user.split_once(':').map_or((volume.clone(), user.clone()), |(it, by)| (it.into(), by.into()));
-        let mut uses = copy.pop_if(|earlier| earlier.name == volume).map(|earlier| earlier.uses).unwrap_or_default();
-        let created = user.split_once('@').map(|(_, at)| Timestamp::from_second(at.parse().unwrap()).unwrap());
-        uses.push(FoundUse { user: user.clone(), created, end: Timestamp::from_second(*second).unwrap() });
-        let (is_empty, is_remote) = (user == "empty", user == "share");
-        copy.push(FoundVolume { name: volume, is_idle: true, is_empty, is_remote, user, uses });
-    }
-    found
-}
-
-/// Scales to 1 on a node.
-fn on(node: u128) -> impl Fn(&mut ServiceSpec) {
-    move |spec| {
-        replicas(1)(spec);
-        spec.task.placement.constraints = vec![format!("node.hostname==node{node}")];
-    }
-}
-
-fn force(spec: &mut ServiceSpec) {
-    spec.task.force_update += 1;
-}
-
-/// A service with the label that has never run.
-fn unused() -> Fixture {
-    database(|spec| {
-        policy("wait")(spec);
-        replicas(0)(spec);
-    })
 }
 
 #[test]
@@ -324,86 +265,6 @@ fn one_forced_update_ends_the_wait_that_a_new_service_has_inherited_from_a_resto
 }
 
 #[test]
-fn a_slot_finds_data_that_was_copied_to_a_node_while_it_had_no_task() {
-    let mut world = unused();
-    update(&mut world, &[(2, "import", 1)], replicas(1));
-    assert_eq!(place(&world), (2, String::new()));
-    for (from, to) in [(2, 3), (3, 2)] {
-        world.change(replicas(0));
-        update(&mut world, &[(to, "import", 2)], on(to));
-        assert_eq!(place(&world), (to, format!("its data was not on node node{from}: check the volume here")));
-    }
-}
-
-#[test]
-fn a_slot_whose_home_is_empty_takes_no_older_copy() {
-    for user in ["SELF.1.x", "SELF.2.x"] {
-        let mut world = database(policy("wait"));
-        world.change(replicas(0));
-        update(&mut world, &[(2, "import", 1)], on(2));
-        world.change(|spec| {
-            (spec.mode, spec.task.placement.constraints) = (ServiceMode::Replicated { replicas: 0 }, Vec::new())
-        });
-        update(&mut world, &[(3, user, 1), (2, "empty", 2)], replicas(1));
-        assert_eq!(place(&world).0, 2, "{user}");
-    }
-}
-
-#[test]
-fn a_first_placement_names_another_copy() {
-    let mut world = unused();
-    update(&mut world, &[(1, "SELF.1.x", 1), (2, "look", 2), (3, "empty", 3)], replicas(1));
-    assert_eq!(place(&world), (2, "node node1 has another copy; check the volume here".to_owned()));
-}
-
-#[test]
-fn only_a_constraint_leads_a_slot_from_its_home_to_a_copy() {
-    for copies in [[(2, "import", 1), (1, "empty", 2)], [(2, "import", 1), (3, "empty", 2)]] {
-        for node in [2, 3] {
-            let mut world = database(policy("wait"));
-            world.change(replicas(0));
-            let refusal = try_update(&mut world, &copies, replicas(1)).unwrap_err().to_string();
-            assert!(refusal.contains("on node node3, where its data was, and node node2 has a copy"), "{refusal}");
-            update(&mut world, &copies, on(node));
-            assert_eq!(place(&world).0, node, "{copies:?}");
-        }
-    }
-    let mut world = database(policy("wait"));
-    world.change(replicas(0));
-    update(&mut world, &[(2, "empty", 2), (3, "empty", 1)], replicas(1));
-    assert_eq!(place(&world).0, 3);
-}
-
-#[test]
-fn a_slot_finds_data_that_was_moved_to_the_node_of_a_removed_slot() {
-    let mut world = database(policy("wait"));
-    for count in [3, 1, 0] {
-        world.change(replicas(count));
-        world.pass_time(10.0);
-    }
-    update(&mut world, &[(1, "SELF.3.x", 1), (2, "import", 2)], on(2));
-    let notice = "its data was not on node node3: node node1 has another copy; check the volume here";
-    assert_eq!(place(&world), (2, notice.to_owned()));
-    world.change(|spec| {
-        (spec.mode, spec.task.placement.constraints) = (ServiceMode::Replicated { replicas: 3 }, Vec::new())
-    });
-    world.pass_time(10.0);
-    assert_eq!(world.running().iter().map(|task| task.node_id).collect::<std::collections::BTreeSet<_>>().len(), 3);
-}
-
-#[test]
-fn a_slot_whose_volume_is_gone_does_not_start_until_all_nodes_have_answered() {
-    let mut world = database(policy("wait"));
-    world.change(replicas(0));
-    let view = world.store.view();
-    let mut service = Service::clone(view.services().get(SERVICE).unwrap());
-    replicas(1)(&mut service.spec);
-    let found = [1, 3].map(|node| (NodeId::from_u128(node), Vec::new())).into();
-    let refusal = add_found_homes(&view, &mut service, &found, world.now()).unwrap_err().to_string();
-    assert!(refusal.contains("no longer on node node3, and node node2, which may have it, has not"), "{refusal}");
-}
-
-#[test]
 fn a_forced_update_after_a_restore_needs_the_answers_of_all_nodes() {
     let mut world = database(policy("wait"));
     restore(&mut world);
@@ -415,33 +276,6 @@ fn a_forced_update_after_a_restore_needs_the_answers_of_all_nodes() {
     force(&mut service.spec);
     let refusal = add_found_homes(&view, &mut service, &found, world.now()).unwrap_err().to_string();
     assert!(refusal.starts_with("node node3 has not answered, and may have data that is later"), "{refusal}");
-}
-
-#[test]
-fn a_first_placement_warns_of_a_node_that_has_not_answered() {
-    let (world, mut found) = (unused(), FoundVolumes::from([1, 3].map(|node| (NodeId::from_u128(node), Vec::new()))));
-    let view = world.store.view();
-    let mut service = Service::clone(view.services().get(SERVICE).unwrap());
-    replicas(1)(&mut service.spec);
-    let warning = add_found_homes(&view, &mut service, &found, world.now()).unwrap().unwrap();
-    assert!(warning.starts_with("WARNING: node node2 has not answered: if volume"), "{warning}");
-    found.insert(NodeId::from_u128(2), Vec::new());
-    assert_eq!(add_found_homes(&view, &mut service, &found, world.now()).unwrap(), None);
-}
-
-#[test]
-fn a_new_service_says_that_the_volume_of_its_predecessor_was_gone() {
-    let mut world = database(policy("wait"));
-    world.change(replicas(0));
-    let (view, now) = (world.store.view(), world.now());
-    let spec = view.services().get(SERVICE).unwrap().spec.clone();
-    let mut heir = Service::new(ServiceId::from_u128(2), spec);
-    (heir.spec.annotations.name, heir.spec.mode) = ("heir".to_owned(), ServiceMode::Replicated { replicas: 1 });
-    heir.homes = mesh_store::inherited_homes(&view, &heir.spec, now);
-    add_found_homes(&view, &mut heir, &view.nodes().iter().map(|node| (node.id, Vec::new())).collect(), now).unwrap();
-    world.write(|tx| tx.create(heir.clone()));
-    world.pass_time(10.0);
-    assert_eq!(place(&world), (3, "its data was not on node node3: it started with an empty volume".to_owned()));
 }
 
 #[test]
@@ -522,36 +356,6 @@ fn without_the_label_a_slot_says_that_a_backup_has_placed_it() {
 }
 
 #[test]
-fn a_home_does_not_lose_a_disk_with_its_volume() {
-    let mut world = database(|spec| {
-        policy("wait")(spec);
-        let options = serde_json::json!({"driver_options": {"type": "ext4", "device": "/dev/sdb"}});
-        spec.task.container.mounts[0].volume = serde_json::from_value(options).unwrap();
-    });
-    world.change(replicas(0));
-    update(&mut world, &[(2, "import", 1)], replicas(1));
-    assert_eq!(place(&world), (3, String::new()));
-}
-
-#[test]
-fn a_share_that_another_node_has_mounted_is_not_a_copy() {
-    let mut world = unused();
-    update(&mut world, &[(3, "share", 1)], on(2));
-    assert_eq!(place(&world), (2, String::new()));
-}
-
-#[test]
-fn a_slot_does_not_start_if_its_constraints_exclude_the_only_or_latest_copy() {
-    let mut world = unused();
-    let older = try_update(&mut world, &[(2, "SELF.1.a", 1), (3, "SELF.1.b", 2)], on(2));
-    assert!(matches!(older, Err(UncertainData::Outdated { other, .. }) if other == "node3"));
-    let refusal = try_update(&mut world, &[(3, "import", 1)], on(2)).unwrap_err();
-    assert!(refusal.to_string().contains("has data on node node3, which the service's constraints exclude"));
-    update(&mut world, &[(3, "import", 1), (2, "empty", 2)], on(2));
-    assert_eq!(place(&world), (2, "node node3 has another copy; check the volume here".to_owned()));
-}
-
-#[test]
 fn a_slot_follows_a_home_that_has_joined_again_with_its_name_and_its_data() {
     for is_restored in [false, true] {
         let mut world = database(policy("wait"));
@@ -589,7 +393,8 @@ fn a_slot_starts_empty_on_the_new_host_of_a_restore_only_when_told_to() {
     };
     let refusal = try_update(&mut world, &[(2, "SELF.1.a", 1)], elsewhere).unwrap_err().to_string();
     assert!(refusal.contains("has data on node node2, which the service's constraints exclude"), "{refusal}");
-    update(&mut world, &[(3, "empty", 1)], force);
+    assert!(matches!(try_update(&mut world, &[(3, "empty", 1)], force), Err(UncertainData::NotRestored { .. })));
+    update(&mut world, &[(3, "created", 1)], force);
     assert_eq!(place(&world).0, 3);
     assert_eq!(world.store.view().services().get(SERVICE).unwrap().homes[&1].hostname, "fresh");
 }
