@@ -500,6 +500,9 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
     super::columns::warn(
         "WARNING: the swarm knows where data is only as of the backup: wait until all hosts have joined and are ready, and check `meshctl volume ls`, before you deploy newer services again",
     );
+    super::columns::warn(
+        "WARNING: former managers and nodes newer than the backup must leave and join again, before you release a database",
+    );
     let swarm: types::Swarm = client.get("/swarm").context("inspect the restored swarm")?;
     if let Some(original) = swarm.spec.labels.get(types::COPY_OF_LABEL) {
         let why = if restore.rehearsal { "" } else { ", which still runs" };
@@ -510,10 +513,6 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
     }
     line(format!("Swarm restored: current node ({node}) is now its only manager."))?;
     line("The join tokens and the keys of gossip and encrypted networks are new.".to_owned())?;
-    line(
-        "Former managers and nodes newer than the backup must leave and join again, before you release a database."
-            .to_owned(),
-    )?;
     let mut known: Vec<types::Node> = client.get("/nodes").context("list the nodes of the restored swarm")?;
     known.retain(|other| other.id != node);
     if known.is_empty() {

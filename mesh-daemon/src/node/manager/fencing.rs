@@ -106,10 +106,10 @@ impl Original {
             Self::Lost(managers) => {
                 labels.remove(COPY_OF_LABEL);
                 let next = earlier.as_ref().and_then(|it| it.at.checked_add(Duration::from_secs(1)).ok());
-                let older = earlier.filter(|it| is_recent(it, now)).into_iter().flat_map(|it| it.former_managers);
+                let recent = earlier.filter(|it| is_recent(it, now));
+                let (older, newer_nodes) = recent.map(|it| (it.former_managers, it.newer_nodes)).unwrap_or_default();
                 let former_managers = managers.iter().copied().chain(older).take(MAX_FORMER_MANAGERS).collect();
-                cluster.recovery =
-                    Some(Recovery { at: now.max(next.unwrap_or(now)), former_managers, newer_nodes: Vec::new() });
+                cluster.recovery = Some(Recovery { at: now.max(next.unwrap_or(now)), former_managers, newer_nodes });
             }
         }
     }
@@ -283,6 +283,16 @@ mod tests {
         ] {
             assert_eq!(claim.replaces(&swarm(workers).await.view()), replaces, "{what}");
         }
+    }
+
+    #[test]
+    fn a_second_recovery_still_misses_the_hosts_of_the_first() {
+        let (at, newer_nodes) = (Timestamp::UNIX_EPOCH, vec![address(3).ip()]);
+        let recovery = Some(Recovery { at, former_managers: vec![address(2)], newer_nodes: newer_nodes.clone() });
+        let mut cluster = Cluster { recovery, ..Cluster::new(ClusterId::from_u128(1)) };
+        Original::Lost(vec![address(1)]).record(&mut cluster, at);
+        let second = cluster.recovery.unwrap();
+        assert_eq!((second.former_managers, second.newer_nodes), (vec![address(1), address(2)], newer_nodes));
     }
 
     #[tokio::test]
