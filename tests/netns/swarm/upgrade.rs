@@ -77,6 +77,10 @@ fn check_upgrade(order: [usize; NODES]) {
     let all = [0, 1, 2, 3];
     nodes.until("all are reached", |nodes| Ok(is_served(nodes, &all, PORT, &names(REPLICAS)))).unwrap();
     let (tasks, processes) = identities(&nodes, 0, "web");
+    // 0.1 plans a task twice if its write commits late. The checks below would blame the upgrade for that.
+    let listed = nodes.docker(0, &["service", "ps", "web"]).unwrap();
+    let live = listed.lines().filter(|row| !row.contains("Shutdown")).skip(1).count();
+    assert_eq!(live, REPLICAS as usize, "the earlier version has made surplus tasks:\n{listed}");
     // Only a swarm of the first format keeps its ports to one interface.
     let answered = answers_on_new_ways(&nodes);
     let has_first_format = answered == [false; 2];
