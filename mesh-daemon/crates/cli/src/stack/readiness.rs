@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 use super::super::client::{Client, filters};
 use super::super::service::progress::between_runs;
 use super::namespace::Namespace;
+use super::service_change::Submitted;
 use crate::types::{Service, ServiceSpec, Task};
 
 /// Failures of one replica after which a service counts as failed, although the swarm keeps restarting it. A job
@@ -26,18 +27,18 @@ pub(super) fn is_job(spec: &ServiceSpec) -> bool {
     spec.mode.replicated_job.is_some() || spec.mode.global_job.is_some()
 }
 
-/// Queries a service. `baseline` is its version before this deployment; earlier failures do not count. Fails if
-/// the service no longer runs the containers of `expected`.
-pub(super) fn query(client: &Client, id: &str, baseline: u64, expected: &ServiceSpec) -> Result<Readiness> {
+/// Queries a service. Failures before its baseline do not count. Fails if it no longer runs the containers of `expected`.
+pub(super) fn query(client: &Client, submitted: &Submitted, expected: &ServiceSpec) -> Result<Readiness> {
+    let id = submitted.id.as_str();
     // Tasks first: a rollback makes the old tasks up to date, and must not go unseen.
     let tasks: Vec<Task> = client.get(&format!("/tasks{}", filters(&[("service", id), ("_up-to-date", "true")])))?;
-    let service: Service = client.get(&format!("/services/{id}"))?;
+    let service = submitted.view_of(client.get(&format!("/services/{id}"))?);
     ensure!(
         !is_superseded(&service, expected),
         "service {} was changed by another client during this deployment",
         expected.name
     );
-    Ok(decide(&service, &tasks, baseline))
+    Ok(decide(&service, &tasks, submitted.baseline))
 }
 
 /// The tasks that have their service's spec, for all services of a stack.

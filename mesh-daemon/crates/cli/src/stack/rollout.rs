@@ -115,8 +115,8 @@ fn first_settled(
 ) -> Result<(String, Option<String>)> {
     loop {
         for (key, wait) in &mut *waiting {
-            let Submitted { id, name, baseline, .. } = &wait.service;
-            let why = match readiness::query(client, id, *baseline, &wait.spec)? {
+            let name = &wait.service.name;
+            let why = match readiness::query(client, &wait.service, &wait.spec)? {
                 Readiness::Ready => return Ok((key.clone(), None)),
                 Readiness::Failed(why) => why,
                 Readiness::Pending(_) if !timeout.is_zero() && wait.since.elapsed() > timeout => {

@@ -47,6 +47,18 @@ pub(super) struct Submitted {
     pub(super) unchanged: Option<ServiceSpec>,
     /// Whether it is a global service that had tasks before it got this spec.
     pub(super) was_on_nodes: bool,
+    /// Whether an earlier rollback has given it the wanted spec.
+    pub(super) was_rolled_back: bool,
+}
+
+impl Submitted {
+    /// The service as this deployment judges it: a rollback to the wanted spec counts as an update.
+    pub(super) fn view_of(&self, mut service: Service) -> Service {
+        if let Some(update) = service.update_status.as_mut().filter(|_| self.was_rolled_back) {
+            update.state = update.state.replace("rollback_started", "updating").replace("rollback_", "");
+        }
+        service
+    }
 }
 
 impl<'a> Planner<'a> {
@@ -61,7 +73,8 @@ impl<'a> Planner<'a> {
         let mut change = self.change(spec)?;
         // Any update runs a job again: a new token is no reason.
         if let Some(before) = change.before.filter(|_| change.is_same_spec()) {
-            match readiness::query(self.client, &before.id, before.version.index, &before.spec)? {
+            let last_run = Submitted { id: before.id.clone(), baseline: before.version.index, ..Submitted::default() };
+            match readiness::query(self.client, &last_run, &before.spec)? {
                 Readiness::Failed(_) => change.spec.task_template.force_update += 1,
                 // It is retrying, and may need the new credentials.
                 Readiness::Pending(error) if !error.is_empty() => {}
@@ -152,7 +165,9 @@ impl ServiceChange<'_> {
         print_warnings(&response.warnings, self.names);
         let id = self.before.map_or(response.id, |before| before.id.clone());
         let unchanged = self.before.filter(|_| !self.is_needed()).map(|before| before.spec.clone());
-        Ok(Submitted { id, name: self.spec.name, baseline, unchanged, was_on_nodes })
+        let update = self.before.and_then(|before| before.update_status.as_ref());
+        let was_rolled_back = !self.is_update() && update.is_some_and(|update| update.state.starts_with("rollback"));
+        Ok(Submitted { id, name: self.spec.name, baseline, unchanged, was_on_nodes, was_rolled_back })
     }
 }
 

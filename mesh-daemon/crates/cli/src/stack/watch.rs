@@ -57,6 +57,7 @@ impl Watched {
 
     /// `timeout` counts from the last progress; zero is none.
     fn observe(&mut self, service: &Service, tasks: &[Task], timeout: Duration, now: Instant) -> Readiness {
+        let service = &self.submitted.view_of(service.clone());
         let is_unchanged = self.submitted.unchanged.is_some();
         if self.spec.is_none() && is_unchanged {
             self.submitted.baseline = self.submitted.baseline.max(readiness::last_retried(tasks));
@@ -286,6 +287,26 @@ fn an_update_that_completes_despite_failures_proves_nothing() {
         Watched::new(Submitted::default(), now).observe(&service, tasks, Duration::ZERO, now) == Readiness::Ready
     };
     assert_eq!((is_ready(&tasks[..1]), is_ready(&tasks)), (true, false));
+}
+
+#[test]
+fn a_rollback_to_the_wanted_spec_is_no_failure() {
+    use serde_json::{from_value, json};
+    let task = json!({"Status": {"State": "running"}, "DesiredState": "running", "Slot": 1});
+    let (tasks, now) = ([from_value(task).unwrap()], Instant::now());
+    for (was_rolled_back, state, running, expected) in [
+        (true, "rollback_started", 1, "Pending"),
+        (true, "rollback_completed", 1, "Ready"),
+        (true, "rollback_paused", 0, "Failed"),
+        (false, "rollback_completed", 1, "Failed"),
+    ] {
+        let spec = json!({"Mode": {"Replicated": {"Replicas": 1}}});
+        let service =
+            from_value(json!({"Version": {"Index": 9}, "Spec": spec, "UpdateStatus": {"State": state}})).unwrap();
+        let mut watched = Watched::new(Submitted { was_rolled_back, ..Submitted::default() }, now);
+        let found = watched.observe(&service, &tasks[..running], Duration::ZERO, now);
+        assert!(format!("{found:?}").starts_with(expected), "{state}: {found:?}");
+    }
 }
 
 #[test]
