@@ -106,8 +106,6 @@ pub fn add_found_homes(
         search.check_answers(known)?;
         search.check_copies(known)?;
         let Some((node, notice)) = search.chosen_outcome(known)? else {
-            search.check_excluded(known)?;
-            search.check_restored(known)?;
             warning = warning.or_else(|| search.warning(now).filter(|_| known.is_none()));
             continue;
         };
@@ -216,16 +214,55 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// A first placement gives up the slot's latest copy only for a later one that the slot has never had.
-    fn check_latest(&self) -> Result<(), UncertainData> {
-        let (Some(chosen), Some((node, latest))) = (self.idle_copy(None), self.latest_copy(None)) else {
-            return Ok(());
+    /// Has the last word on a slot that waits: it starts on the copy that its own tasks used last, unless the user names another node.
+    /// No other trace is proof, because a look at a missing volume with the database's image leaves a new database.
+    fn keep_to_own_copy(&self, known: Option<&Home>, outcome: Outcome<'a>) -> Result<Outcome<'a>, UncertainData> {
+        let has_waited = self.view.services().get(self.service.id).is_some_and(|it| it.spec.waits());
+        let is_guarded = self.service.spec.waits() || (has_waited && known.is_some_and(|home| home.restored.is_some()));
+        let Some((own, copy)) = self.own_copy(known).filter(|_| is_guarded && !self.is_held()) else {
+            return Ok(outcome);
         };
-        let mut new = self.on(chosen.id).filter(|it| self.use_by_slot(it).is_none() && !self.is_by_product(it));
-        if self.is_eligible(node) || new.any(|it| it.last_use(|_| true) >= self.use_by_slot(latest)) {
-            return Ok(());
+        let other = match (&outcome, known) {
+            (Some((node, _)), _) => Some(node.id),
+            // It may have a later copy.
+            (None, Some(home)) if !self.found.contains_key(&home.node) => return Ok(None),
+            (None, Some(home)) => Some(home.node),
+            (None, None) => self.idle_copy(None).map(|node| node.id).filter(|node| *node != own.id),
+        };
+        let there = || other.into_iter().flat_map(|node| self.on(node));
+        let (latest, used) = (self.use_by_slot(copy), there().filter_map(|it| self.use_by_slot(it)).max());
+        let is_import = used.is_none() && there().any(|it| !self.is_by_product(it) && it.last_use(|_| true) >= latest);
+        if used >= latest || (is_import && self.is_ruled_out(own)) {
+            return Ok(outcome);
         }
-        Err(UncertainData::Outdated { volume: latest.name.clone(), other: node.name().to_owned() })
+        // In a first placement of several slots, the other copy may be meant for the next.
+        let rival =
+            other.and_then(|node| self.view.nodes().get(node)).filter(|_| known.is_some() || self.replicas == 1);
+        // Tasks, named SERVICE.SLOT.ID, are subject to the rule of one writer. Other containers are not.
+        let is_free = copy.is_idle || copy.user.matches('.').count() >= 2;
+        if is_free && self.is_eligible(own) && rival.is_none_or(|node| used.is_some() || self.is_ruled_out(node)) {
+            return Ok(Some((own, rival.map(|node| another_copy(node)))));
+        }
+        Err(UncertainData::Outdated { volume: copy.name.clone(), own: own.name().to_owned() })
+    }
+
+    /// The copy with data that the slot has used last, apart from its home. None if the managers have seen the slot leave that.
+    fn own_copy(&self, known: Option<&Home>) -> Option<(&'a Node, &'a FoundVolume)> {
+        let used =
+            self.copies(known).filter(|(_, it)| !it.is_empty && !it.is_remote && self.last_slot(it) == Some(self.slot));
+        let is_left = |node: &Node| known.is_some_and(|home| home.restored.is_none() && home.older.contains(&node.id));
+        used.max_by_key(|(_, it)| self.use_by_slot(it)).filter(|(node, _)| !is_left(node))
+    }
+
+    /// Whether the user has excluded a node by name or id. Labels and a backup's constraints may be older than a move.
+    fn is_ruled_out(&self, node: &Node) -> bool {
+        let excludes = |text: &String| {
+            let key = text.trim_start().to_ascii_lowercase();
+            (key.starts_with("node.hostname") || key.starts_with("node.id"))
+                && !node_matches(node, std::slice::from_ref(text))
+        };
+        self.service.spec.task.placement.constraints.iter().any(excludes)
+            && !keeps_restored_constraints(self.view, self.service, self.slot)
     }
 
     /// The update that ends the wait after a restore does not start a slot on a new volume.
@@ -293,12 +330,13 @@ impl<'a> Search<'a> {
         let is_open = known.map_or(self.others.is_empty(), |home| home.restored.is_some());
         let find = || Divergence::find(view, service, slot, found).or_else(|| self.taken_over(known?));
         let Some(divergence) = is_open.then(find).flatten() else {
-            if is_open && known.is_none() && service.spec.waits() {
-                self.check_excluded(known)?;
-                self.check_latest()?;
-            }
             let removed = known.filter(|home| is_open && view.nodes().get(home.node).is_none());
-            return removed.map_or_else(|| Ok(self.outcome(known)), |home| self.without_home(home));
+            let outcome = removed.map_or_else(|| Ok(self.outcome(known)), |home| self.without_home(home))?;
+            self.check_excluded(known)?;
+            if outcome.is_none() {
+                self.check_restored(known)?;
+            }
+            return self.keep_to_own_copy(known, outcome);
         };
         if self.is_held() {
             return Ok(None);
@@ -419,20 +457,19 @@ impl<'a> Search<'a> {
                 Some(home) => its == self.slot && !home.older.contains(&node.id),
                 None => its == self.slot || its > self.replicas,
             };
-            it.is_idle && self.slot_of(&it.user).is_none_or(is_own) && self.is_eligible(node)
+            // The user may have brought a home's data to any copy.
+            let slot = if known.is_some() { self.slot_of(&it.user) } else { self.last_slot(it) };
+            it.is_idle && slot.is_none_or(is_own) && self.is_eligible(node)
         };
-        let latest = self.latest_copy(known).map(|(node, _)| node.id);
-        let is_left = |node: &Node, it| self.use_by_slot(it).is_some() && Some(node.id) != latest;
         self.copies(known)
             .filter(fits)
-            .max_by_key(|(node, it)| (!it.is_empty, !is_left(node, *it), it.last_use(|_| true)))
+            .max_by_key(|(_, it)| (!it.is_empty, it.last_use(|_| true)))
             .map(|(node, _)| node)
     }
 
-    /// The spare copy that the slot has used last. A look at another one with `docker run` does not change that.
-    fn latest_copy(&self, known: Option<&Home>) -> Option<(&'a Node, &'a FoundVolume)> {
-        let used = self.copies(known).filter(|(_, it)| it.is_spare_copy() && self.use_by_slot(it).is_some());
-        used.max_by_key(|(_, it)| self.use_by_slot(it))
+    /// The slot that has used a copy last. A look with `docker run` does not change that.
+    fn last_slot(&self, copy: &FoundVolume) -> Option<u64> {
+        copy.uses.iter().filter_map(|it| Some((it.end, self.slot_of(&it.user)?))).max().map(|(_, slot)| slot)
     }
 
     fn use_by_slot(&self, copy: &FoundVolume) -> Option<Timestamp> {

@@ -41,16 +41,17 @@ pub enum UncertainData {
         /// The node with the copy.
         other: String,
     },
-    /// A slot has no home, and may use only copies that it has left. A restore may have undone the change of a node's labels.
+    /// A slot would leave the copy that it has used last. A restore may have undone a move, or the change of a node's labels.
     #[error(
-        "the service has last used volume {volume} on node {other}, which its constraints exclude: check the labels of that node and \
-         allow it. To use another copy instead, save this one and remove it"
+        "the service has last used volume {volume} on node {own}, but could start elsewhere: stop any container that uses it, check \
+         the node labels, and choose a copy with a new constraint, such as `node.hostname=={own}`. To return to an older copy, first \
+         save and remove the one on {own}"
     )]
     Outdated {
         /// The volume.
         volume: String,
-        /// The node with the latest copy.
-        other: String,
+        /// The node with the slot's latest copy.
+        own: String,
     },
     /// The home of a backup lacks the volume. A new host that has taken its place has no record of the data, and would start empty.
     #[error(

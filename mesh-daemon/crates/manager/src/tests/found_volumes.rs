@@ -96,7 +96,7 @@ fn a_slot_whose_home_is_empty_takes_no_older_copy() {
 #[test]
 fn a_first_placement_names_another_copy() {
     let mut world = unused();
-    update(&mut world, &[(1, "SELF.1.x", 1), (2, "look", 2), (3, "empty", 3)], replicas(1));
+    update(&mut world, &[(1, "container", 1), (2, "import", 2), (3, "empty", 3)], replicas(1));
     assert_eq!(place(&world), (2, "node node1 has another copy; check the volume here".to_owned()));
 }
 
@@ -197,7 +197,7 @@ fn a_share_that_another_node_has_mounted_is_not_a_copy() {
 fn a_slot_does_not_start_if_its_constraints_exclude_the_only_or_latest_copy() {
     let mut world = unused();
     let older = try_update(&mut world, &[(2, "SELF.1.a", 1), (3, "SELF.1.b", 2)], on(2));
-    assert!(matches!(older, Err(UncertainData::Outdated { other, .. }) if other == "node3"));
+    assert!(matches!(older, Err(UncertainData::Outdated { own, .. }) if own == "node3"));
     let refusal = try_update(&mut world, &[(3, "import", 1)], on(2)).unwrap_err();
     assert!(refusal.to_string().contains("has data on node node3, which the service's constraints exclude"));
     update(&mut world, &[(3, "import", 1), (2, "created", 2)], on(2));
@@ -219,5 +219,60 @@ fn a_look_at_a_volume_is_no_decision_for_it() {
         let mut world = unused();
         update(&mut world, &[(3, "SELF.1.b", 2), (2, decision, 3)], on(2));
         assert_eq!(place(&world).0, 2);
+    }
+}
+
+#[test]
+fn only_the_name_of_a_node_decides_between_the_slots_copy_and_a_later_one() {
+    let copies = [(2, "SELF.1.b", 5), (3, "look", 6)];
+    for (is_restored, node) in [(false, 2), (false, 3), (true, 2), (true, 3)] {
+        let mut world = if is_restored { database(policy("wait")) } else { unused() };
+        if is_restored {
+            super::restore::restore(&mut world);
+            world.end(world.running()[0].id, TaskState::Failed);
+        }
+        let label = |node: &mut Node| drop(node.spec.annotations.labels.insert("db".to_owned(), "true".to_owned()));
+        world.write(|tx| tx.modify(NodeId::from_u128(3), label));
+        let mut release = |constraint: &str| {
+            try_update(&mut world, &copies, |spec| {
+                force(spec);
+                replicas(1)(spec);
+                spec.task.placement.constraints = vec![constraint.to_owned()];
+            })
+        };
+        for vague in ["node.hostname!=node1", "node.labels.db==true"] {
+            assert!(matches!(release(vague), Err(UncertainData::Outdated { .. })), "{is_restored} {vague}");
+        }
+        release(&format!("node.hostname==node{node}")).unwrap();
+        assert_eq!(place(&world).0, node);
+    }
+}
+
+#[test]
+fn a_slot_keeps_to_its_copy_although_it_has_inherited_another_home() {
+    let mut world = database(policy("wait"));
+    world.change(replicas(0));
+    update(&mut world, &[(3, "SELF.1.a", 1), (2, "SELF.1.b", 2), (3, "look.1.c", 3)], replicas(1));
+    assert_eq!(place(&world), (2, "node node3 has another copy; check the volume here".to_owned()));
+}
+
+#[test]
+fn a_look_does_not_swap_the_copies_of_slots() {
+    let mut world = unused();
+    update(&mut world, &[(1, "SELF.1.a", 1), (2, "SELF.2.a", 1), (2, "look", 2), (3, "import", 3)], replicas(3));
+    assert_eq!(world.running().len(), 3);
+    assert!(world.running().iter().all(|task| task.node_id == Some(NodeId::from_u128(task.slot.into()))));
+}
+
+#[test]
+fn a_slot_does_not_start_empty_because_its_copy_is_in_use() {
+    for (user, home) in [("look", None), ("sidecar.1.a", Some(NodeId::from_u128(2)))] {
+        let world = unused();
+        let (view, mut found) = (world.store.view(), found(&world, &[(2, "SELF.1.a", 1), (2, user, 2)]));
+        found.values_mut().flatten().for_each(|copy| copy.is_idle = false);
+        let mut service = Service::clone(view.services().get(SERVICE).unwrap());
+        replicas(1)(&mut service.spec);
+        let placed = add_found_homes(&view, &mut service, &found, world.now());
+        assert_eq!(placed.ok().map(|_| service.homes[&1].node), home);
     }
 }

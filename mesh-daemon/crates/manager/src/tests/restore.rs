@@ -237,6 +237,8 @@ fn a_slot_that_gives_up_the_removed_home_of_a_backup_goes_to_its_copy_with_one_t
             on(other)(spec);
         });
         assert!(matches!(excluded, Err(UncertainData::Excluded { .. })), "{excluded:?}");
+        let looked = try_update(&mut world, &[copies[0], (other, "look", 6)], policy("move"));
+        assert!(matches!(looked, Err(UncertainData::Outdated { .. })), "{looked:?}");
         if !at_once {
             update(&mut world, &copies, force);
             assert!(world.running().is_empty());
