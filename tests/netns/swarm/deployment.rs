@@ -369,6 +369,21 @@ fn a_failed_migration_stays_failed_and_costs_no_later_change() {
 }
 
 #[test]
+fn a_failed_deployment_undoes_no_earlier_change_because_another_service_waits() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let deploy = |more: &str| {
+        let common = format!("image: '{IMAGE}', deploy: {{update_config: {{monitor: 1s}}}}");
+        deploy_text(&nodes, &format!("web: {{{common}{more}}}, side: {{{common}}}"))
+    };
+    assert_has(&deploy(""), &["has converged (revision 1)"]);
+    docker(&nodes, "service update -d --constraint-add node.role==worker s_side");
+    docker(&nodes, "service update -q --env-add PASSWORD=new s_web");
+    assert_has(&deploy(", entrypoint: [absent]"), &["Rolling stack s back to revision 2"]);
+    assert!(nodes.ask(0, "/services/s_web").unwrap()["Spec"].to_string().contains("PASSWORD"));
+}
+
+#[test]
 fn a_deployment_that_resumes_an_update_is_judged_by_its_own_tasks() {
     let _turn = turn();
     let nodes = swarm(1, 1);

@@ -38,7 +38,7 @@ pub(crate) struct Args {
     /// Program that builds (default: the first that works).
     #[arg(long, value_enum, env = "MESH_BUILDER")]
     builder: Option<Program>,
-    /// Wait for the services to converge, and return to the last good revision if one does not.
+    /// Wait for the services to converge, and undo the deployment if one does not.
     #[arg(long)]
     rollback_on_failure: bool,
     #[command(flatten)]
@@ -81,12 +81,15 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let mut deployment =
         Deployment { name: &name, live: &live, pruned, specs, dependencies, rules, auths: images.auths };
     deployment.follow_live(&options, |replicas| replicas.is_none());
-    let history = History::new(client, &name);
+    let (history, mut start) = (History::new(client, &name), None);
     if options.dry_run {
         references.print_missing(&desired)?;
     } else {
         built.into_iter().try_for_each(|image| image.commit(client, &mut deployment.specs))?;
         history.keep_live(&live)?;
+        if args.rollback_on_failure {
+            start = history.starting_point(&live)?;
+        }
         deployment.prune(client)?;
         references.create(client, &desired)?;
     }
@@ -97,7 +100,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     match deployment.run(client, &options, "deploy")? {
         (revision, Err(error)) if args.rollback_on_failure && !error.is::<ProgramExit>() => {
             warn(&format!("{error:#}"));
-            Err(take_back(client, &name, revision.as_ref(), references.rules, &options)?)
+            Err(take_back(client, &name, revision.as_ref(), start, references.rules, &options)?)
         }
         (_, result) => {
             let current = Vec::from_iter(desired.payloads.into_iter().map(|(kind, payload)| (kind, payload.spec.name)));
@@ -122,11 +125,12 @@ fn check(
     Ok(references)
 }
 
-/// Rolls back after the revision `failed`, and returns the verdict.
+/// Rolls back after the revision `failed`, to `start` or else to the last good one, and returns the verdict.
 fn take_back(
     client: &Client,
     name: &Namespace<'_>,
     failed: Option<&Revision>,
+    start: Option<u64>,
     rules: NetworkRules,
     options: &DeploymentOpts,
 ) -> Result<anyhow::Error> {
@@ -139,7 +143,8 @@ fn take_back(
     if revisions.last().is_some_and(|last| last.number != failed.number) {
         return not("another deployment has begun since");
     }
-    let Some(target) = revisions.iter().rfind(|it| it.number < failed.number && rollback::is_good(it)) else {
+    let is_target = |it: &&Revision| it.number < failed.number && (Some(it.number) == start || rollback::is_good(it));
+    let Some(target) = revisions.iter().rfind(is_target) else {
         return not("no earlier revision has worked");
     };
     rollback::to(client, name, target.number, rules.reversed(client)?, options)?;

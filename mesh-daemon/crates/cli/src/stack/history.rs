@@ -18,6 +18,8 @@ pub(super) const UNFINISHED: &str = "unfinished";
 pub(super) const SUBMITTED: &str = "submitted";
 pub(super) const SUCCEEDED: &str = "succeeded";
 pub(super) const FAILED: &str = "failed";
+/// The outcomes with which a rollback may choose a revision unasked.
+pub(super) const GOOD: [&str; 2] = [SUCCEEDED, SUBMITTED];
 /// The description of a revision that has what ran before a deployment, if no other has that.
 pub(super) const FOUND: &str = "as found";
 
@@ -74,7 +76,8 @@ impl<'a> History<'a> {
             && self.has(Some(last), &specs)?
         {
             let is_open = [UNFINISHED, SUBMITTED].contains(&last.outcome.as_str());
-            return if is_open { self.finish(last.number, self.judge(live)?) } else { Ok(()) };
+            let live = Vec::from_iter(live.iter().cloned().map(readiness::as_updated));
+            return if is_open { self.finish(last.number, self.judge(&live)?) } else { Ok(()) };
         }
         let good = last_good.map(|revision| self.services(revision.number)).transpose()?.unwrap_or_default();
         let changed: BTreeSet<_> = difference::between(&good, &specs).into_iter().map(|it| it.name).collect();
@@ -89,6 +92,20 @@ impl<'a> History<'a> {
         Ok(())
     }
 
+    /// The revision with the `live` services, to which a deployment returns if it fails. An earlier one would undo more than the
+    /// deployment, such as the change of a password. None if they are what another deployment has left broken.
+    pub(super) fn starting_point(&self, live: &[Service]) -> Result<Option<u64>> {
+        let revisions = self.list()?;
+        if !self.has(revisions.last(), &specs(live))? {
+            return Ok(None);
+        }
+        let deployed = revisions.iter().rfind(|revision| revision.description != FOUND);
+        let services = live.iter().filter(|it| !readiness::is_job(&it.spec)).cloned().map(readiness::as_updated);
+        let is_sound = deployed.is_none_or(|it| GOOD.contains(&it.outcome.as_str()))
+            || GOOD.contains(&self.judge(&Vec::from_iter(services))?);
+        Ok(revisions.last().filter(|_| is_sound).map(|last| last.number))
+    }
+
     fn judge(&self, live: &[Service]) -> Result<&'static str> {
         let tasks = readiness::current_tasks(self.client, self.name)?;
         let own = |it: &Service| tasks.get(&it.id).map_or(&[][..], Vec::as_slice);
@@ -96,7 +113,8 @@ impl<'a> History<'a> {
         // Nothing shows that it works, so no rollback may choose it.
         let is_untried = |(it, found): (&Service, &Readiness)| {
             let runs = !readiness::is_job(&it.spec) && own(it).iter().any(|task| task.status.state == "running");
-            *found != Readiness::Ready && !own(it).is_empty() && !runs
+            let waits = matches!(found, Readiness::Pending(error) if readiness::waits_for_home(error));
+            *found != Readiness::Ready && !own(it).is_empty() && !runs && !waits
         };
         Ok(match found.iter().any(|it| matches!(it, Readiness::Failed(_))) {
             true => FAILED,

@@ -68,6 +68,20 @@ pub(super) fn is_superseded(service: &Service, expected: &ServiceSpec) -> bool {
         && service.update_status.as_ref().is_none_or(|update| !update.state.starts_with("rollback"))
 }
 
+/// Lets a rollback count as an update, for a service that it has given the wanted spec.
+pub(super) fn as_updated(mut service: Service) -> Service {
+    if let Some(update) = &mut service.update_status {
+        update.state = update.state.replace("rollback_started", "updating").replace("rollback_", "");
+    }
+    service
+}
+
+/// Whether a task waits for a node that is down or drained, which says nothing about its spec.
+pub(super) fn waits_for_home(error: &str) -> bool {
+    error.starts_with("waits for node")
+        && ["is down", "is away", "is drained or paused"].iter().any(|why| error.contains(why))
+}
+
 pub(super) fn decide(service: &Service, tasks: &[Task], baseline: u64) -> Readiness {
     let (mode, is_job) = (&service.spec.mode, is_job(&service.spec));
     let update = service.update_status.clone().unwrap_or_default();

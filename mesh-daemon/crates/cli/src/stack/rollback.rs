@@ -10,7 +10,7 @@ use super::super::columns::{line, warn};
 use super::super::{batch, digests};
 use super::compose::Dependencies;
 use super::deployment::{Deployment, DeploymentOpts};
-use super::history::{self, FOUND, History, SUBMITTED, SUCCEEDED};
+use super::history::{self, FOUND, GOOD, History};
 use super::namespace::Namespace;
 use super::network_rules::NetworkRules;
 use super::readiness::{self, Readiness, is_job};
@@ -45,9 +45,8 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     to(client, &name, number, NetworkRules::default(), &args.options)
 }
 
-/// Whether a rollback may choose it unasked.
 pub(super) fn is_good(revision: &Revision) -> bool {
-    [SUCCEEDED, SUBMITTED].contains(&revision.outcome.as_str())
+    GOOD.contains(&revision.outcome.as_str())
 }
 
 /// The last good revision that differs from what runs. Scaling since the last deployment is not what a user means to undo.

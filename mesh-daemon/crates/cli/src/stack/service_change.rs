@@ -52,12 +52,9 @@ pub(super) struct Submitted {
 }
 
 impl Submitted {
-    /// The service as this deployment judges it: a rollback to the wanted spec counts as an update.
-    pub(super) fn view_of(&self, mut service: Service) -> Service {
-        if let Some(update) = service.update_status.as_mut().filter(|_| self.was_rolled_back) {
-            update.state = update.state.replace("rollback_started", "updating").replace("rollback_", "");
-        }
-        service
+    /// The service as this deployment judges it.
+    pub(super) fn view_of(&self, service: Service) -> Service {
+        if self.was_rolled_back { readiness::as_updated(service) } else { service }
     }
 }
 
