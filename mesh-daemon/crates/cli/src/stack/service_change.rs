@@ -137,10 +137,10 @@ impl ServiceChange<'_> {
         Ok(were_excluded || !self.is_same_spec() && tasks.iter().any(|task| task.desired_state == "running"))
     }
 
-    /// The failures that have paused an update do not count when it is resumed, also those after the pause.
+    /// No earlier failure counts against an update, which may resume or return to the failed task's spec.
     fn baseline(&self, client: &Client) -> Result<u64> {
         let Some(before) = self.before else { return Ok(0) };
-        if !(self.is_same_spec() && self.is_update()) {
+        if !self.is_update() {
             return Ok(before.version.index);
         }
         let tasks: Vec<Task> = client.get(&format!("/tasks{}", filters(&[("service", &before.id)])))?;
