@@ -71,8 +71,8 @@ pub fn unplaced_slots(view: &Tables, service: ServiceId, replicas: u64) -> Vec<u
 }
 
 /// Leads unplaced slots to the node where their volume was last used, if the managers know no copy that still exists, or know it only
-/// from a backup. A container or the user has filled it, or a task that a restore has forgotten. Returns a warning if a slot has no
-/// data anywhere, unless on a node that has not answered.
+/// from a backup. A container or the user has filled it, or a task that a restore has forgotten. Returns a warning if a node that
+/// has not answered may have a slot's data.
 ///
 /// # Errors
 /// See [`UncertainData`].
@@ -105,10 +105,8 @@ pub fn add_found_homes(
         let known = service.homes.get(&slot);
         search.check_answers(known)?;
         search.check_copies(known)?;
-        let Some((node, notice)) = search.chosen_outcome(known)? else {
-            warning = warning.or_else(|| search.warning(now).filter(|_| known.is_none()));
-            continue;
-        };
+        warning = warning.or_else(|| search.warning(known, now));
+        let Some((node, notice)) = search.chosen_outcome(known)? else { continue };
         let moved = notice.map(|notice| (service.spec.task.force_update, notice));
         let restored = known.map_or(service.restored, |home| home.restored);
         let home = Home { restored, ..Home::after(known, node, moved).idle(now) };
@@ -283,9 +281,11 @@ impl<'a> Search<'a> {
         Err(UncertainData::NotRestored { volume: volume.clone(), home: node.name().to_owned() })
     }
 
-    /// For a slot without a home. It is no refusal, because a large swarm always has a node that is down.
-    fn warning(&self, now: Timestamp) -> Option<String> {
-        let volume = self.own.first().filter(|_| self.service.spec.waits())?;
+    /// For a slot without a home of its own. It is no refusal, because a large swarm always has a node that is down.
+    fn warning(&self, known: Option<&Home>, now: Timestamp) -> Option<String> {
+        let is_new = self.view.services().get(self.service.id).is_none();
+        let is_inherited = |home: &Home| is_new && self.on(home.node).any(|it| self.slot_of(&it.user).is_none());
+        let volume = self.own.first().filter(|_| self.service.spec.waits() && known.is_none_or(is_inherited))?;
         let mut silent = self.awaited().map(|node| format!("node {} has not answered", node.name()));
         let mut causes: Vec<_> = silent.by_ref().take(MAX_NAMED).collect();
         causes.extend(silent.next().map(|_| "nor have others".to_owned()));

@@ -113,6 +113,21 @@ fn a_first_placement_warns_of_a_node_that_has_not_answered() {
 }
 
 #[test]
+fn another_copy_does_not_silence_the_warning_of_a_node_that_has_not_answered() {
+    for (world, user, warns) in [
+        (unused(), "SELF.1.a", true),
+        (database(policy("wait")), "look.1.a", true),
+        (database(policy("wait")), "SELF.1.a", false),
+    ] {
+        let (view, mut found) = (world.store.view(), found(&world, &[(3, user, 1)]));
+        found.remove(&NodeId::from_u128(2));
+        let mut new = Service { id: ServiceId::from_u128(2), ..Service::clone(view.services().get(SERVICE).unwrap()) };
+        replicas(1)(&mut new.spec);
+        assert_eq!(add_found_homes(&view, &mut new, &found, world.now()).unwrap().is_some(), warns, "{user}");
+    }
+}
+
+#[test]
 fn only_a_constraint_leads_a_slot_from_its_home_to_a_copy() {
     for copies in [[(2, "import", 1), (1, "empty", 2)], [(2, "import", 1), (3, "empty", 2)]] {
         for node in [2, 3] {
