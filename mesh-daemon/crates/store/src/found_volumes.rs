@@ -236,8 +236,8 @@ impl<'a> Search<'a> {
         // In a first placement of several slots, the other copy may be meant for the next.
         let rival =
             other.and_then(|node| self.view.nodes().get(node)).filter(|_| known.is_some() || self.replicas == 1);
-        // Tasks, named SERVICE.SLOT.ID, are subject to the rule of one writer. Other containers are not.
-        let is_free = copy.is_idle || copy.user.matches('.').count() >= 2;
+        // Tasks are subject to the rule of one writer. Other containers are not.
+        let is_free = copy.is_idle || is_task(&copy.user);
         if is_free && self.is_eligible(own) && rival.is_none_or(|node| used.is_some() || self.is_ruled_out(node)) {
             return Ok(Some((own, rival.map(|node| another_copy(node)))));
         }
@@ -461,10 +461,10 @@ impl<'a> Search<'a> {
             let slot = if known.is_some() { self.slot_of(&it.user) } else { self.last_slot(it) };
             it.is_idle && slot.is_none_or(is_own) && self.is_eligible(node)
         };
-        self.copies(known)
-            .filter(fits)
-            .max_by_key(|(_, it)| (!it.is_empty, it.last_use(|_| true)))
-            .map(|(node, _)| node)
+        // The service may have had another name, and a look at its older copy is no use of it.
+        let used =
+            |it: &FoundVolume| it.last_use(|user| known.is_none() && is_task(user)).or_else(|| it.last_use(|_| true));
+        self.copies(known).filter(fits).max_by_key(|(_, it)| (!it.is_empty, used(it))).map(|(node, _)| node)
     }
 
     /// The slot that has used a copy last. A look with `docker run` does not change that.
@@ -516,6 +516,11 @@ impl<'a> Search<'a> {
     fn slot_of(&self, user: &str) -> Option<u64> {
         slot_of(self.service, user)
     }
+}
+
+/// Whether a container is named SERVICE.SLOT.ID.
+fn is_task(user: &str) -> bool {
+    user.matches('.').count() >= 2
 }
 
 fn another_copy(node: &Node) -> String {

@@ -225,7 +225,8 @@ fn a_look_at_a_volume_is_no_decision_for_it() {
     let missing = [(3, "SELF.1.b", 2), (2, "empty", 3)];
     assert!(matches!(try_update(&mut unused(), &older, on(2)), Err(UncertainData::Outdated { .. })));
     assert!(matches!(try_update(&mut unused(), &missing, on(2)), Err(UncertainData::Excluded { .. })));
-    for copies in [&older[..], &missing] {
+    let renamed = [(2, "former.1.a", 1), (3, "former.1.b", 2), (2, "look", 3)];
+    for copies in [&older[..], &missing, &renamed] {
         let mut world = unused();
         update(&mut world, copies, replicas(1));
         assert_eq!(place(&world).0, 3);
