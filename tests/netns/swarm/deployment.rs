@@ -403,3 +403,44 @@ fn a_deployment_that_resumes_an_update_is_judged_by_its_own_tasks() {
     std::fs::create_dir(source).unwrap();
     assert_has(&deploy_text(&nodes, &broken), &["has converged (revision 2)"]);
 }
+
+/// Runs `meshctl stack`, with a stack whose database has further keys. Returns both outputs.
+fn stack_with_database(nodes: &Nodes, command: &str, more: &str) -> String {
+    let deploy = "deploy: {labels: {mesh.volumes: wait}, update_config: {monitor: 2s, failure_action: rollback}}";
+    let db = format!("db: {{image: '{IMAGE}', volumes: ['data:/data'], {more}{deploy}}}");
+    let file =
+        format!("services: {{{db}, web: {{image: '{IMAGE}', deploy: {{replicas: 0}}}}}}\nvolumes: {{data: {{}}}}");
+    let line = format!("stack {command} --resolve-image=never -c - s");
+    let command = nodes.nodes[0].meshctl_command(&Vec::from_iter(line.split(' '))).unwrap();
+    let output = command.input(file.as_bytes()).attempt().unwrap();
+    output.stdout + &output.stderr
+}
+
+#[test]
+fn a_rollback_chooses_the_last_revision_that_has_run() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let deploy = |more| stack_with_database(&nodes, "deploy --detach=false", more);
+    let rollback = |flag| nodes.nodes[0].meshctl(&["stack", "rollback", flag, "s"]).unwrap();
+    let broken = "entrypoint: [absent], ";
+    assert_has(&deploy("hostname: first, "), &["has converged (revision 1)"]);
+    assert_has(&deploy(""), &["has converged (revision 2)"]);
+    assert_has(&deploy(broken), &["its update was rolled back"]);
+    assert_has(&rollback("--detach=false"), &["back to revision 2"]);
+
+    // The database still has the status of its rollback.
+    docker(&nodes, "service update -d --env-add HOTFIX=1 s_web");
+    assert_has(&deploy(""), &["has converged (revision 6)"]);
+    assert_has(&rollback("--dry-run"), &["back to revision 5"]);
+
+    docker(&nodes, "node update --availability drain node1");
+    for more in [broken, "hostname: last, "] {
+        assert_has(&stack_with_database(&nodes, "deploy --detach=true", more), &["Updating service s_db"]);
+        let waits = |nodes: &Nodes| {
+            let current = docker(nodes, "service ps --no-trunc --filter _up-to-date=true s_db");
+            Ok(current.contains("waits for node"))
+        };
+        nodes.until("the database waits", waits).unwrap();
+    }
+    assert_has(&rollback("--dry-run"), &["back to revision 6"]);
+}

@@ -33,6 +33,11 @@ pub(super) fn specs(services: &[Service]) -> Vec<ServiceSpec> {
     services.iter().map(|service| service.spec.clone()).collect()
 }
 
+/// The revision of the last deployment or rollback.
+pub(super) fn last_deployed(revisions: &[Revision]) -> Option<&Revision> {
+    revisions.iter().rfind(|revision| revision.description != FOUND)
+}
+
 impl<'a> History<'a> {
     pub(super) fn new(client: &'a Client, name: &'a Namespace<'a>) -> Self {
         Self { client, name, path: format!("/mesh/stacks/{}/revisions", escape(name.text())) }
@@ -71,22 +76,24 @@ impl<'a> History<'a> {
     /// its outcome.
     pub(super) fn keep_live(&self, live: &[Service]) -> Result<()> {
         let (revisions, specs) = (self.list()?, specs(live));
-        let last_good = revisions.iter().rfind(|revision| revision.outcome == SUCCEEDED);
+        let good = self.last_succeeded(&revisions)?;
         if let Some(last) = revisions.last()
             && self.has(Some(last), &specs)?
         {
             let is_open = [UNFINISHED, SUBMITTED].contains(&last.outcome.as_str());
             let live = Vec::from_iter(live.iter().cloned().map(readiness::as_updated));
-            return if is_open { self.finish(last.number, self.judge(&live)?) } else { Ok(()) };
+            return if is_open { self.finish(last.number, self.judge(&live, &good)?) } else { Ok(()) };
         }
-        let good = last_good.map(|revision| self.services(revision.number)).transpose()?.unwrap_or_default();
         let changed: BTreeSet<_> = difference::between(&good, &specs).into_iter().map(|it| it.name).collect();
         // No rollback runs a job: one that has changed is nothing to return to, and one that a rollback has left is no failure.
         let is_job =
             |name: &String| good.iter().chain(&specs).any(|spec| spec.name == *name && readiness::is_job(spec));
         if !live.is_empty() && !changed.iter().all(is_job) {
             let counts = |it: &&Service| !readiness::is_job(&it.spec) || changed.contains(&it.spec.name);
-            let outcome = self.judge(&Vec::from_iter(live.iter().filter(counts).cloned()))?;
+            // A service keeps the status of a rollback through later deployments that leave it alone.
+            let has_succeeded = last_deployed(&revisions).is_some_and(|it| it.outcome == SUCCEEDED);
+            let seen = |it: &Service| if has_succeeded { readiness::as_updated(it.clone()) } else { it.clone() };
+            let outcome = self.judge(&Vec::from_iter(live.iter().filter(counts).map(seen)), &good)?;
             self.create(specs, FOUND, outcome);
         }
         Ok(())
@@ -99,14 +106,20 @@ impl<'a> History<'a> {
         if !self.has(revisions.last(), &specs(live))? {
             return Ok(None);
         }
-        let deployed = revisions.iter().rfind(|revision| revision.description != FOUND);
         let services = live.iter().filter(|it| !readiness::is_job(&it.spec)).cloned().map(readiness::as_updated);
-        let is_sound = deployed.is_none_or(|it| GOOD.contains(&it.outcome.as_str()))
-            || GOOD.contains(&self.judge(&Vec::from_iter(services))?);
+        let is_sound = last_deployed(&revisions).is_none_or(|it| GOOD.contains(&it.outcome.as_str()))
+            || GOOD.contains(&self.judge(&Vec::from_iter(services), &self.last_succeeded(&revisions)?)?);
         Ok(revisions.last().filter(|_| is_sound).map(|last| last.number))
     }
 
-    fn judge(&self, live: &[Service]) -> Result<&'static str> {
+    fn last_succeeded(&self, revisions: &[Revision]) -> Result<Vec<ServiceSpec>> {
+        let last = revisions.iter().rfind(|revision| revision.outcome == SUCCEEDED);
+        last.map_or(Ok(Vec::new()), |revision| self.services(revision.number))
+    }
+
+    /// A service that waits for its node counts as working only with one of the `good` specs.
+    fn judge(&self, live: &[Service], good: &[ServiceSpec]) -> Result<&'static str> {
+        let changed: BTreeSet<_> = difference::between(good, &specs(live)).into_iter().map(|it| it.name).collect();
         let tasks = readiness::current_tasks(self.client, self.name)?;
         let own = |it: &Service| tasks.get(&it.id).map_or(&[][..], Vec::as_slice);
         let found: Vec<_> = live.iter().map(|it| readiness::decide(it, own(it), 0)).collect();
@@ -114,7 +127,7 @@ impl<'a> History<'a> {
         let is_untried = |(it, found): (&Service, &Readiness)| {
             let runs = !readiness::is_job(&it.spec) && own(it).iter().any(|task| task.status.state == "running");
             let waits = matches!(found, Readiness::Pending(error) if readiness::waits_for_home(error));
-            *found != Readiness::Ready && !own(it).is_empty() && !runs && !waits
+            *found != Readiness::Ready && !own(it).is_empty() && !runs && (!waits || changed.contains(&it.spec.name))
         };
         Ok(match found.iter().any(|it| matches!(it, Readiness::Failed(_))) {
             true => FAILED,

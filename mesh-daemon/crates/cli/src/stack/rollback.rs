@@ -10,7 +10,7 @@ use super::super::columns::{line, warn};
 use super::super::{batch, digests};
 use super::compose::Dependencies;
 use super::deployment::{Deployment, DeploymentOpts};
-use super::history::{self, FOUND, GOOD, History};
+use super::history::{self, FAILED, FOUND, GOOD, History};
 use super::namespace::Namespace;
 use super::network_rules::NetworkRules;
 use super::readiness::{self, Readiness, is_job};
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Args {
     /// Stack name.
     stack: String,
-    /// Revision to return to (default: the last one that differs and has not failed).
+    /// Revision to return to (default: the last good one before the latest change).
     revision: Option<u64>,
     #[command(flatten)]
     options: DeploymentOpts,
@@ -61,6 +61,10 @@ fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<u64>> {
         specs
     };
     let (mut revisions, live) = (history.list()?, without_jobs(history::specs(live)));
+    // The services may have undone a failed deployment by themselves, and must not go back a second time.
+    if history::last_deployed(&revisions).is_some_and(|it| it.outcome == FAILED) {
+        return Ok(revisions.iter().rfind(|it| is_good(it)).map(|it| it.number));
+    }
     if let Some(at) = revisions.iter().rposition(|revision| revision.description != FOUND)
         && difference::between(&unscaled(&without_jobs(history.services(revisions[at].number)?)), &unscaled(&live))
             .is_empty()
