@@ -444,3 +444,26 @@ fn a_rollback_chooses_the_last_revision_that_has_run() {
     }
     assert_has(&rollback("--dry-run"), &["back to revision 6"]);
 }
+
+#[test]
+fn a_rollback_skips_an_unwatched_revision_that_the_swarm_has_undone() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let submit = |more| stack_with_database(&nodes, "deploy --detach=true", more);
+    let target = || nodes.nodes[0].meshctl(&["stack", "rollback", "--dry-run", "s"]).unwrap();
+    let until = |line: &str, text: &str| nodes.until(text, |nodes| Ok(docker(nodes, line).contains(text))).unwrap();
+    assert_has(&stack_with_database(&nodes, "deploy --detach=false", ""), &["has converged (revision 1)"]);
+    submit("entrypoint: [absent], ");
+    until("service inspect s_db", "rollback_completed");
+    assert_has(&target(), &["back to revision 1"]);
+    submit("");
+    let history = nodes.nodes[0].meshctl(&["stack", "history", "s"]).unwrap();
+    assert_has(history.lines().nth(2).unwrap(), &["failed"]);
+
+    // Neither the status of that rollback nor the wait for a node counts against another service's change.
+    docker(&nodes, "node update --availability drain node1");
+    until("service ps --no-trunc s_db", "waits for node");
+    docker(&nodes, "service update -d --env-add HOTFIX=1 s_web");
+    submit("");
+    assert_has(&target(), &["back to revision 4", "HOTFIX"]);
+}

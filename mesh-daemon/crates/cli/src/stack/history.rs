@@ -20,6 +20,8 @@ pub(super) const SUCCEEDED: &str = "succeeded";
 pub(super) const FAILED: &str = "failed";
 /// The outcomes with which a rollback may choose a revision unasked.
 pub(super) const GOOD: [&str; 2] = [SUCCEEDED, SUBMITTED];
+/// The outcomes of a revision that nobody has watched to its end.
+const OPEN: [&str; 2] = [UNFINISHED, SUBMITTED];
 /// The description of a revision that has what ran before a deployment, if no other has that.
 pub(super) const FOUND: &str = "as found";
 
@@ -31,6 +33,10 @@ pub(super) struct History<'a> {
 
 pub(super) fn specs(services: &[Service]) -> Vec<ServiceSpec> {
     services.iter().map(|service| service.spec.clone()).collect()
+}
+
+pub(super) fn changed_names(before: &[ServiceSpec], after: &[ServiceSpec]) -> BTreeSet<String> {
+    difference::between(before, after).into_iter().map(|it| it.name).collect()
 }
 
 /// The revision of the last deployment or rollback.
@@ -72,27 +78,46 @@ impl<'a> History<'a> {
         Ok(difference::between(&self.services(revision.number)?, specs).is_empty())
     }
 
+    /// The last revision, if nobody has watched it and a service has rolled back from it.
+    pub(super) fn undone(&self, live: &[Service]) -> Result<Option<u64>> {
+        let revisions = self.list()?;
+        let [.., before, last] = &revisions[..] else { return Ok(None) };
+        if !OPEN.contains(&last.outcome.as_str()) {
+            return Ok(None);
+        }
+        let (before, wanted) = (self.services(before.number)?, self.services(last.number)?);
+        let [changed, missed] = [before, wanted].map(|it| changed_names(&it, &specs(live)));
+        let is_back = |it: &Service| {
+            let has_rolled_back = it.update_status.as_ref().is_some_and(|update| update.state.starts_with("rollback"));
+            has_rolled_back && missed.contains(&it.spec.name) && !changed.contains(&it.spec.name)
+        };
+        Ok(live.iter().any(is_back).then_some(last.number))
+    }
+
     /// Makes sure that a revision has the `live` services before they are changed. If nobody has watched them, their tasks decide
     /// its outcome.
     pub(super) fn keep_live(&self, live: &[Service]) -> Result<()> {
+        if let Some(number) = self.undone(live)? {
+            self.finish(number, FAILED)?;
+        }
         let (revisions, specs) = (self.list()?, specs(live));
         let good = self.last_succeeded(&revisions)?;
         if let Some(last) = revisions.last()
             && self.has(Some(last), &specs)?
         {
-            let is_open = [UNFINISHED, SUBMITTED].contains(&last.outcome.as_str());
+            let is_open = OPEN.contains(&last.outcome.as_str());
             let live = Vec::from_iter(live.iter().cloned().map(readiness::as_updated));
             return if is_open { self.finish(last.number, self.judge(&live, &good)?) } else { Ok(()) };
         }
-        let changed: BTreeSet<_> = difference::between(&good, &specs).into_iter().map(|it| it.name).collect();
+        let changed = changed_names(&good, &specs);
         // No rollback runs a job: one that has changed is nothing to return to, and one that a rollback has left is no failure.
         let is_job =
             |name: &String| good.iter().chain(&specs).any(|spec| spec.name == *name && readiness::is_job(spec));
         if !live.is_empty() && !changed.iter().all(is_job) {
             let counts = |it: &&Service| !readiness::is_job(&it.spec) || changed.contains(&it.spec.name);
             // A service keeps the status of a rollback through later deployments that leave it alone.
-            let has_succeeded = last_deployed(&revisions).is_some_and(|it| it.outcome == SUCCEEDED);
-            let seen = |it: &Service| if has_succeeded { readiness::as_updated(it.clone()) } else { it.clone() };
+            let is_past = last_deployed(&revisions).is_some_and(|it| GOOD.contains(&it.outcome.as_str()));
+            let seen = |it: &Service| if is_past { readiness::as_updated(it.clone()) } else { it.clone() };
             let outcome = self.judge(&Vec::from_iter(live.iter().filter(counts).map(seen)), &good)?;
             self.create(specs, FOUND, outcome);
         }
@@ -119,7 +144,7 @@ impl<'a> History<'a> {
 
     /// A service that waits for its node counts as working only with one of the `good` specs.
     fn judge(&self, live: &[Service], good: &[ServiceSpec]) -> Result<&'static str> {
-        let changed: BTreeSet<_> = difference::between(good, &specs(live)).into_iter().map(|it| it.name).collect();
+        let changed = changed_names(good, &specs(live));
         let tasks = readiness::current_tasks(self.client, self.name)?;
         let own = |it: &Service| tasks.get(&it.id).map_or(&[][..], Vec::as_slice);
         let found: Vec<_> = live.iter().map(|it| readiness::decide(it, own(it), 0)).collect();

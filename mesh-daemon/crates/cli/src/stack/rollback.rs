@@ -60,10 +60,11 @@ fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<u64>> {
         specs.iter_mut().filter_map(|spec| spec.mode.replicated.as_mut()).for_each(|mode| mode.replicas = None);
         specs
     };
+    let undone = history.undone(live)?;
     let (mut revisions, live) = (history.list()?, without_jobs(history::specs(live)));
     // The services may have undone a failed deployment by themselves, and must not go back a second time.
-    if history::last_deployed(&revisions).is_some_and(|it| it.outcome == FAILED) {
-        return Ok(revisions.iter().rfind(|it| is_good(it)).map(|it| it.number));
+    if undone.is_some() || history::last_deployed(&revisions).is_some_and(|it| it.outcome == FAILED) {
+        return Ok(revisions.iter().rfind(|it| is_good(it) && Some(it.number) != undone).map(|it| it.number));
     }
     if let Some(at) = revisions.iter().rposition(|revision| revision.description != FOUND)
         && difference::between(&unscaled(&without_jobs(history.services(revisions[at].number)?)), &unscaled(&live))
@@ -88,8 +89,7 @@ pub(super) fn to(
 ) -> Result<()> {
     let (history, live) = (History::new(client, name), name.services(client)?);
     let target = history.services(number)?;
-    let differing: BTreeSet<_> =
-        difference::between(&history::specs(&live), &target).into_iter().map(|it| it.name).collect();
+    let differing = history::changed_names(&history::specs(&live), &target);
     // A job of the release that is taken back must not go on trying.
     let tasks = readiness::current_tasks(client, name)?;
     let is_retrying = |it: &Service| {
