@@ -194,6 +194,8 @@ fn the_volumes_of_all_nodes_are_listed_with_size_and_last_user() {
     run(&nodes.nodes[1], &["--name", "look", "--rm", "-v", "data:/data"], "true");
     let volume = serde_json::from_str::<Value>(&inspect().unwrap()).unwrap()[0].take();
     assert!(volume["LastUser"]["Name"] == "look" && volume["LastTasks"] == serde_json::json!([user]), "{volume}");
+    let (rows, _) = volumes(&nodes.nodes[1], &["--node", "self"]);
+    assert!(rows[0].contains(" look ") && rows[0].contains(" ago db.1 ("), "{rows:?}");
     nodes.nodes[0].meshctl(&remove).unwrap();
     assert!(format!("{:#}", nodes.nodes[0].meshctl(&remove).unwrap_err()).contains("no such volume"));
     nodes.nodes[0].meshctl(&["volume", "rm", "--node", "node1", "unused"]).unwrap();

@@ -11,6 +11,9 @@ use super::columns::{Listing, Style, json, warn};
 use super::formatter::{ago, decimal};
 use crate::types;
 
+/// The latest tasks that a row names beside the last user.
+const MAX_OTHER_TASKS: usize = 3;
+
 #[derive(Subcommand)]
 pub(super) enum Command {
     /// List the volumes of all nodes.
@@ -100,16 +103,20 @@ fn fetch(client: &Client, node: Option<&str>, wanted: &[(&str, &str)]) -> Result
 }
 
 fn list(all: &[PlacedVolume]) -> Listing {
-    let mut listing = Listing::new(["VOLUME NAME", "NODE", "DRIVER", "SIZE", "LAST USER", "LAST USED"]);
+    let mut listing = Listing::new(["VOLUME NAME", "NODE", "DRIVER", "SIZE", "LAST USER", "LAST USED", "OTHER TASKS"]);
     let now = Timestamp::now();
+    let when = |user: &types::VolumeUser| if user.running { "in use".to_owned() } else { ago(&user.until, now) };
     for PlacedVolume { node, volume, .. } in all {
         let size = volume.usage_data.as_ref().and_then(|usage| {
             Some(format!("{}{}", if usage.partial { ">" } else { "" }, decimal(usage.size.try_into().ok()?)))
         });
         let user = volume.last_user.clone().unwrap_or_default();
-        let used = if user.running { "in use".to_owned() } else { ago(&user.until, now) };
+        // The last user may only have looked at the files.
+        let others = volume.last_tasks.iter().filter(|task| task.name != user.name).take(MAX_OTHER_TASKS);
+        let others = others.filter_map(|task| Some(format!("{} ({})", task.name.rsplit_once('.')?.0, when(task))));
+        let (used, others) = (when(&user), Vec::from_iter(others).join(", "));
         let size = size.unwrap_or_else(|| "N/A".to_owned());
-        listing.push([volume.name.clone(), node.clone(), volume.driver.clone(), size, user.name, used]);
+        listing.push([volume.name.clone(), node.clone(), volume.driver.clone(), size, user.name, used, others]);
     }
     listing
 }
