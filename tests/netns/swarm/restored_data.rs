@@ -5,7 +5,7 @@ use harness::clients::ask;
 use harness::nodes::Nodes;
 
 use super::slots::{create, docker};
-use super::{TARGET, swarm, turn, until_ready};
+use super::{IMAGE, TARGET, swarm, turn, until_ready};
 
 const PORT: u16 = 8080;
 const MOVE: &str = "service update -d -q --no-resolve-image --label-add mesh.volumes=move \
@@ -102,6 +102,9 @@ fn a_release_waits_for_a_node_that_is_newer_than_the_backup() {
     assert!(refusal.contains(&format!("backup: {}.", nodes.nodes[2].host.ip4)), "{refusal}");
     let said = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
     assert!(said.stdout.contains(&format!("{} did not join", nodes.nodes[2].host.ip4)), "{said}");
+    let newer = format!("service create -d --no-resolve-image -l mesh.volumes=wait --mount src=new,dst=/data {IMAGE}");
+    let refusal = nodes.nodes[0].refused(&Vec::from_iter(newer.split(' '))).unwrap();
+    assert!(refusal.contains(&format!("node.ip!={}", nodes.nodes[2].host.ip4)), "{refusal}");
 
     nodes.docker(2, &["swarm", "leave"]).unwrap();
     join();

@@ -54,7 +54,19 @@ impl Constraint {
     /// Whether it asks for one node by its id or host name.
     #[must_use]
     pub fn names_one_node(&self) -> bool {
-        self.equal && ["node.id", "node.hostname"].iter().any(|key| self.key.eq_ignore_ascii_case(key))
+        self.equal && self.is_about_identity()
+    }
+
+    /// Whether its key is the id or the host name.
+    #[must_use]
+    pub fn is_about_identity(&self) -> bool {
+        ["node.id", "node.hostname"].iter().any(|key| self.key.eq_ignore_ascii_case(key))
+    }
+
+    /// Whether no node with this address meets it.
+    #[must_use]
+    pub fn excludes_address(&self, address: &str) -> bool {
+        self.key.eq_ignore_ascii_case("node.ip") && !self.compare_address(address)
     }
 
     /// Whether the node meets the constraint. An unknown key matches no node.

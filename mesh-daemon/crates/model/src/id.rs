@@ -101,6 +101,15 @@ ids! {
     RevisionId;
 }
 
+impl TaskId {
+    /// Splits the name of a task's container into `SERVICE.SLOT` and the id. None for any other name.
+    #[must_use]
+    pub fn split_name(container: &str) -> Option<(&str, Self)> {
+        let (slot, id) = container.rsplit_once('.').filter(|(slot, _)| slot.contains('.'))?;
+        Some((slot, id.parse().ok()?))
+    }
+}
+
 /// The digits of a number, most significant first; always [`DIGITS`] of them.
 fn digits(number: u128) -> String {
     base36::digits(number.to_be_bytes(), DIGITS)

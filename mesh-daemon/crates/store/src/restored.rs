@@ -35,12 +35,16 @@ pub async fn doubt_homes(store: &Store, now: Timestamp) -> Result<(), Error> {
 /// The addresses of the former managers and newer nodes that have not joined since the last recovery, for a message.
 #[must_use]
 pub fn absent_hosts(view: &Tables) -> Option<String> {
-    let recovery = view.cluster()?.recovery.as_ref()?;
+    absent_addresses(view).iter().map(IpAddr::to_string).reduce(|all, next| format!("{all}, {next}"))
+}
+
+pub(super) fn absent_addresses(view: &Tables) -> BTreeSet<IpAddr> {
+    let Some(recovery) = view.cluster().and_then(|it| it.recovery.as_ref()) else { return BTreeSet::new() };
     let mut absent: BTreeSet<_> = recovery.former_managers.iter().map(SocketAddr::ip).collect();
     absent.extend(&recovery.newer_nodes);
     let present = view.nodes().iter().flat_map(|node| [node.status.addr.parse().ok(), node.listens.map(|at| at.ip())]);
     for host in present.flatten() {
         absent.remove(&host);
     }
-    absent.iter().map(IpAddr::to_string).reduce(|all, next| format!("{all}, {next}"))
+    absent
 }

@@ -77,6 +77,42 @@ pub enum UncertainData {
         /// The node of the later task.
         successor: String,
     },
+    /// A new service finds two copies that different services or containers have used.
+    #[error(
+        "volume {volume} has data on nodes {one} and {other}: compare them in `meshctl volume ls`, and choose one with a constraint \
+         `node.hostname==NODE`"
+    )]
+    Unrelated {
+        /// The volume.
+        volume: String,
+        /// The node that the slot would go to.
+        one: String,
+        /// The node with the other copy.
+        other: String,
+    },
+    /// A container that is no task runs with the copy of a slot that has waited after a restore.
+    #[error("container {container} uses volume {volume} on node {node}: stop it first, or both could write")]
+    InUse {
+        /// The volume.
+        volume: String,
+        /// The node with the copy.
+        node: String,
+        /// The container's name.
+        container: String,
+    },
+    /// A slot has no home soon after a recovery, and hosts have not answered.
+    #[error(
+        "volume {volume} may have data from before the recovery on hosts that do not answer: {hosts}. Start them, and let those that \
+         `docker node ls` lacks leave and join. If they are lost or never had the volume, add the constraints {constraints}"
+    )]
+    Forgotten {
+        /// The volume.
+        volume: String,
+        /// Their names or addresses.
+        hosts: String,
+        /// The constraints that exclude them.
+        constraints: String,
+    },
     /// The home is known only from a backup. Has the node that has not answered.
     #[error(
         "node {0} has not answered, and may have data that is later than the restored backup: try again when it is ready, or \

@@ -140,8 +140,7 @@ pub(super) async fn find_volumes(
         .collect();
     // A task that a restore has forgotten is being stopped, and its node lets no successor start before it has ended.
     let is_forgotten = |user: &types::VolumeUser| {
-        let task = user.name.rsplit_once('.').and_then(|(_, id)| id.parse::<TaskId>().ok());
-        task.is_some_and(|task| view.tasks().get(task).is_none())
+        TaskId::split_name(&user.name).is_some_and(|(_, task)| view.tasks().get(task).is_none())
     };
     let found = |volume: types::Volume| {
         // Options that nothing has used yet may name a share, which every node can mount.

@@ -7,7 +7,7 @@ use super::*;
 
 /// Updates the service as the API does, after a search that has found these uses of copies: node, user, and the second of its end.
 /// A user `VOLUME:NAME` has had another volume, and `NAME@SECOND` was created then. The user `empty` has left no files, and
-/// `created` stands for `docker volume create`.
+/// `created` stands for `docker volume create`. One letter stands for the id of a task.
 pub(super) fn update(world: &mut Fixture, copies: &[(u128, &str, i64)], change: impl Fn(&mut ServiceSpec)) {
     try_update(world, copies, change).unwrap();
 }
@@ -39,6 +39,10 @@ pub(super) fn found(world: &Fixture, copies: &[(u128, &str, i64)]) -> FoundVolum
             user.split_once(':').map_or((volume.clone(), user.clone()), |(it, by)| (it.into(), by.into()));
         let mut uses = copy.pop_if(|earlier| earlier.name == volume).map(|earlier| earlier.uses).unwrap_or_default();
         let created = user.split_once('@').map(|(_, at)| Timestamp::from_second(at.parse().unwrap()).unwrap());
+        let user = match user.split('@').next().unwrap().rsplit_once('.') {
+            Some((slot, id)) if id.len() == 1 => format!("{slot}.{id:0>25}"),
+            _ => user,
+        };
         uses.push(FoundUse { user: user.clone(), created, end: Timestamp::from_second(*second).unwrap() });
         let (is_empty, is_remote) = (user == "empty" || user == "created", user == "share");
         let user = if user == "created" { String::new() } else { user };
@@ -282,7 +286,9 @@ fn a_look_does_not_swap_the_copies_of_slots() {
 
 #[test]
 fn a_slot_does_not_start_empty_because_its_copy_is_in_use() {
-    for (user, home) in [("look", None), ("sidecar.1.a", Some(NodeId::from_u128(2)))] {
+    for (user, home) in
+        [("look", None), ("pg.15.old", None), ("SELF.1.old", None), ("sidecar.1.a", Some(NodeId::from_u128(2)))]
+    {
         let world = unused();
         let (view, mut found) = (world.store.view(), found(&world, &[(2, "SELF.1.a", 1), (2, user, 2)]));
         found.values_mut().flatten().for_each(|copy| copy.is_idle = false);
@@ -290,5 +296,18 @@ fn a_slot_does_not_start_empty_because_its_copy_is_in_use() {
         replicas(1)(&mut service.spec);
         let placed = add_found_homes(&view, &mut service, &found, world.now());
         assert_eq!(placed.ok().map(|_| service.homes[&1].node), home);
+    }
+}
+
+#[test]
+fn a_renamed_service_does_not_guess_between_the_copies_of_different_users() {
+    let by_service = [(2, "former.1.a", 1), (3, "former.1.b", 2), (2, "look.1.c", 3)];
+    for copies in [&by_service[..], &[(3, "former.1.b", 2), (2, "look", 3)]] {
+        for node in [2, 3] {
+            let mut world = unused();
+            assert!(matches!(try_update(&mut world, copies, replicas(1)), Err(UncertainData::Unrelated { .. })));
+            update(&mut world, copies, on(node));
+            assert_eq!(place(&world).0, node);
+        }
     }
 }

@@ -106,7 +106,7 @@ fn a_restored_task_is_verified_by_its_own_node_and_those_that_answer_in_time() {
 }
 
 #[test]
-fn a_first_placement_names_every_host_that_may_have_its_volume() {
+fn a_first_placement_after_a_recovery_needs_every_host_that_may_have_its_volume() {
     let mut world = unused();
     let (former_managers, newer_nodes) = (vec![([198, 51, 100, 8], 2377).into()], vec![[198, 51, 100, 9].into()]);
     let recovery = mesh_model::cluster::Recovery { at: world.now(), former_managers, newer_nodes };
@@ -114,13 +114,31 @@ fn a_first_placement_names_every_host_that_may_have_its_volume() {
     let (view, found) = (world.store.view(), [(NodeId::from_u128(1), Vec::new())].into());
     let mut service = Service::clone(view.services().get(SERVICE).unwrap());
     replicas(1)(&mut service.spec);
-    for (days, absent) in [(6, "; 198.51.100.8, 198.51.100.9 did not join after the recovery"), (8, "")] {
-        let now = world.now() + jiff::SignedDuration::from_hours(24 * days);
-        let warning = add_found_homes(&view, &mut service, &found, now).unwrap().unwrap();
-        assert!(
-            warning.contains(&format!("node2 has not answered; node node3 has not answered{absent}:")),
-            "{warning}"
-        );
+    let mut refusal = |days: i64, constraints: &str| {
+        service.spec.task.placement.constraints = constraints.split_terminator(", ").map(str::to_owned).collect();
+        match add_found_homes(&view, &mut service, &found, world.now() + jiff::SignedDuration::from_hours(24 * days)) {
+            Err(UncertainData::Forgotten { hosts, constraints, .. }) => Some((hosts, constraints)),
+            other => other.map(|_| None).unwrap(),
+        }
+    };
+    let (hosts, advice) = refusal(6, "node.labels.db==true").unwrap();
+    assert_eq!(hosts, "node2, node3, 198.51.100.8, 198.51.100.9");
+    assert_eq!(refusal(6, "node.hostname!=node2, node.ip!=198.51.100.9").unwrap().0, "node3, 198.51.100.8");
+    assert_eq!([refusal(6, &advice), refusal(6, "node.hostname==node1"), refusal(8, "")], [None, None, None]);
+}
+
+#[test]
+fn a_release_starts_no_task_beside_a_container_that_checks_the_copy() {
+    for (user, is_released, is_refused) in [("look", true, true), ("look", false, false), ("side.1.a", true, false)] {
+        let mut world = database(policy("wait"));
+        restore(&mut world);
+        world.end(world.running()[0].id, TaskState::Failed);
+        let (view, mut found) = (world.store.view(), found(&world, &[(3, "SELF.1.a", 1), (3, user, 2)]));
+        found.values_mut().flatten().for_each(|copy| copy.is_idle = false);
+        let mut service = Service::clone(view.services().get(SERVICE).unwrap());
+        service.spec.task.force_update += u64::from(is_released);
+        let result = add_found_homes(&view, &mut service, &found, world.now());
+        assert_eq!(result.err().map(|it| matches!(it, UncertainData::InUse { .. })), is_refused.then_some(true));
     }
 }
 
@@ -303,7 +321,7 @@ fn a_scaling_passes_the_wait_after_a_restore_only_once_the_homes_are_confirmed()
 
 #[test]
 fn after_a_restore_a_slot_goes_where_it_ran_last() {
-    let doubt = "placed as a restored backup says: the volume on node node2 was used later";
+    let doubt = "it last ran here, but another container has opened the copy on node node2 since";
     let renamed = "mounts what a restored backup says: it has used volume new on node node3 later";
     let cases: [(&[_], _, _); 9] = [
         (&[(3, "new:SELF.1.y", 6)], 3, renamed),

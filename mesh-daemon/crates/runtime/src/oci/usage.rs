@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use mesh_base::report::chain;
+use mesh_model::id::TaskId;
 use parking_lot::Mutex;
 
 use super::mounting::DATA;
@@ -122,10 +123,7 @@ fn last_tasks(file: &Path, users: &[VolumeUser]) -> Vec<VolumeUser> {
     tasks.extend_from_slice(users);
     tasks.sort_by_key(|task| Reverse(end(task)));
     let mut slots = BTreeSet::new();
-    // A task's name is SERVICE.SLOT.ID.
-    tasks.retain(|task| {
-        task.name.rsplit_once('.').is_some_and(|(slot, _)| slot.contains('.') && slots.insert(slot.to_owned()))
-    });
+    tasks.retain(|task| TaskId::split_name(&task.name).is_some_and(|(slot, _)| slots.insert(slot.to_owned())));
     tasks.truncate(MAX_SLOTS);
     tasks
 }

@@ -1,11 +1,14 @@
 //! Gives slots the homes that the volumes on the nodes show, where the managers know none or only that of a backup.
 
+mod first_placement;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
+use mesh_model::constraint::Constraint;
 use mesh_model::container::Mount;
 use mesh_model::home::{Home, MAX_HOMES};
-use mesh_model::id::{NodeId, ServiceId};
+use mesh_model::id::{NodeId, ServiceId, TaskId};
 use mesh_model::node::Node;
 use mesh_model::service::{Service, ServiceMode};
 use mesh_model::state::TaskState;
@@ -13,11 +16,6 @@ use mesh_model::state::TaskState;
 use super::diverged::{Divergence, keeps_restored_constraints};
 use super::volume_data::{homes_of_others, names, of_slot};
 use super::{Key, Tables, UncertainData, absent_hosts, node_matches};
-
-/// How long after a recovery a first placement warns of absent hosts. The lost ones never join.
-const ABSENCE_PERIOD: SignedDuration = SignedDuration::from_hours(7 * 24);
-/// Maximum number of silent nodes that a warning names.
-const MAX_NAMED: usize = 8;
 
 /// The volumes of a service on each node that has answered.
 pub type FoundVolumes = BTreeMap<NodeId, Vec<FoundVolume>>;
@@ -105,8 +103,14 @@ pub fn add_found_homes(
         let known = service.homes.get(&slot);
         search.check_answers(known)?;
         search.check_copies(known)?;
-        warning = warning.or_else(|| search.warning(known, now));
-        let Some((node, notice)) = search.chosen_outcome(known)? else { continue };
+        search.check_recovery(known, now)?;
+        warning = warning.or_else(|| search.warning(known));
+        let outcome = search.chosen_outcome(known)?;
+        if let Some(chosen) = outcome.as_ref().map(|(node, _)| node.id).or(known.map(|home| home.node)) {
+            search.check_rivals(known, chosen)?;
+            search.check_unused(chosen)?;
+        }
+        let Some((node, notice)) = outcome else { continue };
         let moved = notice.map(|notice| (service.spec.task.force_update, notice));
         let restored = known.map_or(service.restored, |home| home.restored);
         let home = Home { restored, ..Home::after(known, node, moved).idle(now) };
@@ -173,9 +177,7 @@ impl<'a> Search<'a> {
         // The constraints are the backup's too, so any node counts.
         let restored = known.map_or(self.service.restored, |home| home.restored);
         if restored.is_some() && !self.is_held() {
-            // A node that had not registered by the time of the backup has no name.
-            let name = |node: &Node| if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() };
-            let silent = self.silent().next().map(|node| UncertainData::Restored(name(node)));
+            let silent = self.silent().next().map(|node| UncertainData::Restored(name_or_id(node)));
             // Absent hosts have no nodes that the user could remove, so a new constraint gives them up.
             let absent =
                 || absent_hosts(self.view).filter(|_| keeps_restored_constraints(self.view, self.service, self.slot));
@@ -254,12 +256,7 @@ impl<'a> Search<'a> {
 
     /// Whether the user has excluded a node by name or id. Labels and a backup's constraints may be older than a move.
     fn is_ruled_out(&self, node: &Node) -> bool {
-        let excludes = |text: &String| {
-            let key = text.trim_start().to_ascii_lowercase();
-            (key.starts_with("node.hostname") || key.starts_with("node.id"))
-                && !node_matches(node, std::slice::from_ref(text))
-        };
-        self.service.spec.task.placement.constraints.iter().any(excludes)
+        self.constraints().any(|it| it.is_about_identity() && !it.matches(node))
             && !keeps_restored_constraints(self.view, self.service, self.slot)
     }
 
@@ -281,22 +278,19 @@ impl<'a> Search<'a> {
         Err(UncertainData::NotRestored { volume: volume.clone(), home: node.name().to_owned() })
     }
 
-    /// For a slot without a home of its own. It is no refusal, because a large swarm always has a node that is down.
-    fn warning(&self, known: Option<&Home>, now: Timestamp) -> Option<String> {
-        let is_new = self.view.services().get(self.service.id).is_none();
-        let is_inherited = |home: &Home| is_new && self.on(home.node).any(|it| self.slot_of(&it.user).is_none());
-        let volume = self.own.first().filter(|_| self.service.spec.waits() && known.is_none_or(is_inherited))?;
-        let mut silent = self.awaited().map(|node| format!("node {} has not answered", node.name()));
-        let mut causes: Vec<_> = silent.by_ref().take(MAX_NAMED).collect();
-        causes.extend(silent.next().map(|_| "nor have others".to_owned()));
-        let recovery = self.view.cluster().and_then(|cluster| cluster.recovery.as_ref());
-        if recovery.is_some_and(|it| now.duration_since(it.at) < ABSENCE_PERIOD) {
-            causes.extend(absent_hosts(self.view).map(|hosts| format!("{hosts} did not join after the recovery")));
+    /// A release does not start a second database beside one that the user has run to check the copy.
+    fn check_unused(&self, node: NodeId) -> Result<(), UncertainData> {
+        let stored = self.view.services().get(self.service.id);
+        let was_held = stored.is_some_and(|it| it.spec.waits() && it.is_doubted(self.slot, &it.spec.task));
+        let used = self.on(node).find(|it| !it.is_idle && !it.user.is_empty() && !is_task(&it.user));
+        match (used, self.view.nodes().get(node)) {
+            (Some(it), Some(node)) if was_held && !self.is_held() => Err(UncertainData::InUse {
+                volume: it.name.clone(),
+                node: node.name().to_owned(),
+                container: it.user.clone(),
+            }),
+            _ => Ok(()),
         }
-        let (causes, service) = (causes.join("; "), &self.service.spec.annotations.name);
-        (!causes.is_empty()).then(|| {
-            format!("WARNING: {causes}: if volume {volume} is there, service {service} may start without that data")
-        })
     }
 
     /// Whether the slot still waits after a restore. A forced update ends that, and so does one that takes the label away.
@@ -318,6 +312,10 @@ impl<'a> Search<'a> {
     /// The present name of a home. After a restore, another host may have taken its place.
     fn name_of(&self, home: &Home) -> String {
         self.view.nodes().get(home.node).map_or(home.hostname.as_str(), |node| node.name()).to_owned()
+    }
+
+    fn constraints(&self) -> impl Iterator<Item = Constraint> {
+        self.service.spec.task.placement.constraints.iter().filter_map(|text| Constraint::parse(text).ok())
     }
 
     fn is_eligible(&self, node: &Node) -> bool {
@@ -369,7 +367,7 @@ impl<'a> Search<'a> {
     /// A copy that a service which the backup lacks has used after the slot's last task. It may be this one under a new name.
     fn taken_over(&self, home: &Home) -> Option<Divergence<'a>> {
         let is_forgotten = |user: &str| {
-            let name = user.rsplit_once('.').and_then(|(it, _)| it.strip_suffix(&format!(".{}", self.slot)));
+            let name = TaskId::split_name(user).and_then(|(it, _)| it.strip_suffix(&format!(".{}", self.slot)));
             name.is_some_and(|name| self.slot_of(user).is_none() && self.view.services().named(name).is_none())
         };
         let last = |counts: &dyn Fn(&str) -> bool| {
@@ -437,7 +435,8 @@ impl<'a> Search<'a> {
         }
         let by_others = |it: &FoundVolume| it.last_use(|user| self.slot_of(user).is_none());
         let (other, _) = self.copies(Some(home)).find(|(_, it)| !it.is_empty && by_others(it) > Some(at_home))?;
-        let notice = format!("placed as a restored backup says: the volume on node {} was used later", other.name());
+        let notice =
+            format!("it last ran here, but another container has opened the copy on node {} since", other.name());
         Some((self.view.nodes().get(home.node)?, Some(notice)))
     }
 
@@ -518,9 +517,13 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Whether a container is named SERVICE.SLOT.ID.
 fn is_task(user: &str) -> bool {
-    user.matches('.').count() >= 2
+    TaskId::split_name(user).is_some()
+}
+
+/// A node that had not registered by the time of a backup has no name.
+fn name_or_id(node: &Node) -> String {
+    if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() }
 }
 
 fn another_copy(node: &Node) -> String {
@@ -529,5 +532,5 @@ fn another_copy(node: &Node) -> String {
 
 /// The slot of a task of this service, by the name of its container.
 pub(super) fn slot_of(service: &Service, user: &str) -> Option<u64> {
-    user.strip_prefix(&service.spec.annotations.name)?.strip_prefix('.')?.split('.').next()?.parse().ok()
+    TaskId::split_name(user)?.0.strip_prefix(&service.spec.annotations.name)?.strip_prefix('.')?.parse().ok()
 }
