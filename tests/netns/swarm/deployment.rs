@@ -467,3 +467,30 @@ fn a_rollback_skips_an_unwatched_revision_that_the_swarm_has_undone() {
     submit("");
     assert_has(&target(), &["back to revision 4", "HOTFIX"]);
 }
+
+#[test]
+fn a_rollback_repeats_a_pause_only_by_its_number() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let deploy = |more| stack_with_database(&nodes, "deploy --detach=false", more);
+    let state =
+        "service inspect -f {{.Spec.Mode.Replicated.Replicas}},{{.Spec.TaskTemplate.ContainerSpec.Hostname}} s_db";
+    assert_has(&deploy("hostname: old, "), &["has converged (revision 1)"]);
+    docker(&nodes, "service scale -d s_db=0");
+    assert_has(&deploy("hostname: new, "), &["has converged (revision 3)"]);
+    for (line, expected) in [("stack rollback --detach=false s", "1,old"), ("stack rollback s 2", "0,old")] {
+        nodes.nodes[0].meshctl(&Vec::from_iter(line.split(' '))).unwrap();
+        assert_eq!(docker(&nodes, state), expected);
+    }
+}
+
+#[test]
+fn a_deployment_ends_if_no_leader_records_its_revision() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 2);
+    let web = |name: &str| format!("web: {{image: '{IMAGE}', hostname: {name}, deploy: {{replicas: 0}}}}");
+    assert_has(&deploy_text(&nodes, &web("old")), &["has converged"]);
+    nodes.nodes[1].kill().unwrap();
+    let said = deploy_text(&nodes, &web("new"));
+    assert!(said.contains("record the revision") && !said.contains("Updating"), "{said}");
+}

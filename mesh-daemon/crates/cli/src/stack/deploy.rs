@@ -13,7 +13,7 @@ use super::compose::{Builds, ComposeError, Node, Stack};
 use super::deployment::{Deployment, DeploymentOpts};
 use super::desired::DesiredStack;
 use super::field_reader::Fields;
-use super::history::{History, UNFINISHED};
+use super::history::{DEPLOYED, History, UNFINISHED};
 use super::images::{self, RegistryOpts};
 use super::namespace::Namespace;
 use super::network_rules::NetworkRules;
@@ -97,7 +97,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     if options.dry_run {
         return deployment.print_plan(client, desired.networks.own.into_values().map(|it| it.spec).collect());
     }
-    match deployment.run(client, &options, "deploy")? {
+    match deployment.run(client, &options, DEPLOYED)? {
         (revision, Err(error)) if args.rollback_on_failure && !error.is::<ProgramExit>() => {
             warn(&format!("{error:#}"));
             Err(take_back(client, &name, revision.as_ref(), start, references.rules, &options)?)
@@ -147,7 +147,8 @@ fn take_back(
     let Some(target) = revisions.iter().rfind(is_target) else {
         return not("no earlier revision has worked");
     };
-    rollback::to(client, name, target.number, rules.reversed(client)?, options)?;
+    let specs = History::new(client, name).services(target.number)?;
+    rollback::to(client, name, (target.number, specs), rules.reversed(client)?, options)?;
     Ok(batch::bare(format!(
         "Revision {} of stack {} has failed, and was rolled back to {}",
         failed.number,

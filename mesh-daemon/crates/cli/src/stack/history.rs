@@ -22,6 +22,8 @@ pub(super) const FAILED: &str = "failed";
 pub(super) const GOOD: [&str; 2] = [SUCCEEDED, SUBMITTED];
 /// The outcomes of a revision that nobody has watched to its end.
 const OPEN: [&str; 2] = [UNFINISHED, SUBMITTED];
+/// The description of a revision that has the services of a file.
+pub(super) const DEPLOYED: &str = "deploy";
 /// The description of a revision that has what ran before a deployment, if no other has that.
 pub(super) const FOUND: &str = "as found";
 
@@ -119,7 +121,7 @@ impl<'a> History<'a> {
             let is_past = last_deployed(&revisions).is_some_and(|it| GOOD.contains(&it.outcome.as_str()));
             let seen = |it: &Service| if is_past { readiness::as_updated(it.clone()) } else { it.clone() };
             let outcome = self.judge(&Vec::from_iter(live.iter().filter(counts).map(seen)), &good)?;
-            self.create(specs, FOUND, outcome);
+            self.create(specs, FOUND, outcome)?;
         }
         Ok(())
     }
@@ -175,22 +177,26 @@ impl<'a> History<'a> {
         if difference::between(&specs(live), &wanted).is_empty() && self.has(last.as_ref(), &wanted)? {
             return Ok(last);
         }
-        Ok(self.create(wanted, description, UNFINISHED))
+        self.create(wanted, description, UNFINISHED)
     }
 
-    /// A swarm that cannot keep a revision still gets its deployment.
-    fn create(&self, services: Vec<ServiceSpec>, description: &str, outcome: &str) -> Option<Revision> {
+    /// A swarm that refuses a revision still gets its deployment. One without a leader does not: it may have one again in a moment.
+    fn create(&self, services: Vec<ServiceSpec>, description: &str, outcome: &str) -> Result<Option<Revision>> {
         let revision = Revision {
             services,
             description: description.to_owned(),
             outcome: outcome.to_owned(),
             ..Revision::default()
         };
+        self.client.take_doubt();
         let created = self.client.post(&self.path, &revision);
+        if self.client.take_doubt() {
+            return created.map(Some).context("record the revision");
+        }
         if let Some(error) = created.as_ref().err().filter(|error| !is_not_found(error)) {
             warn(&format!("No revision of stack {} is kept: {error:#}", self.name.text()));
         }
-        created.ok()
+        Ok(created.ok())
     }
 
     pub(super) fn finish(&self, number: u64, outcome: &str) -> Result<()> {

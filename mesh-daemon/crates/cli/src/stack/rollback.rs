@@ -10,7 +10,7 @@ use super::super::columns::{line, warn};
 use super::super::{batch, digests};
 use super::compose::Dependencies;
 use super::deployment::{Deployment, DeploymentOpts};
-use super::history::{self, FAILED, FOUND, GOOD, History};
+use super::history::{self, DEPLOYED, FAILED, FOUND, GOOD, History};
 use super::namespace::Namespace;
 use super::network_rules::NetworkRules;
 use super::readiness::{self, Readiness, is_job};
@@ -20,6 +20,9 @@ use crate::types::{Network, Payload, Revision, Service, ServiceSpec};
 /// How long a rollback waits for the present attempt of a job that it removes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The number of a revision, and the specs to deploy for it.
+type Target = (u64, Vec<ServiceSpec>);
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -35,14 +38,17 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let name = Namespace::new(&args.stack)?;
     let (history, live) = (History::new(client, &name), name.services(client)?);
     history.existing()?;
-    let number = args.revision.map_or_else(|| previous(&history, &live), |number| Ok(Some(number)))?;
-    let number = number.with_context(|| {
+    let target = match args.revision {
+        Some(number) => Some((number, history.services(number)?)),
+        None => previous(&history, &live)?,
+    };
+    let target = target.with_context(|| {
         format!(
             "stack {0} has no earlier revision that worked and differs from what runs: see `meshctl stack history {0}`",
             args.stack
         )
     })?;
-    to(client, &name, number, NetworkRules::default(), &args.options)
+    to(client, &name, target, NetworkRules::default(), &args.options)
 }
 
 pub(super) fn is_good(revision: &Revision) -> bool {
@@ -50,7 +56,7 @@ pub(super) fn is_good(revision: &Revision) -> bool {
 }
 
 /// The last good revision that differs from what runs. Scaling since the last deployment is not what a user means to undo.
-fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<u64>> {
+fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<Target>> {
     let without_jobs = |mut specs: Vec<ServiceSpec>| {
         specs.retain(|spec| !is_job(spec));
         specs
@@ -64,7 +70,8 @@ fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<u64>> {
     let (mut revisions, live) = (history.list()?, without_jobs(history::specs(live)));
     // The services may have undone a failed deployment by themselves, and must not go back a second time.
     if undone.is_some() || history::last_deployed(&revisions).is_some_and(|it| it.outcome == FAILED) {
-        return Ok(revisions.iter().rfind(|it| is_good(it) && Some(it.number) != undone).map(|it| it.number));
+        let good = revisions.iter().rfind(|it| is_good(it) && Some(it.number) != undone);
+        return good.map(|it| without_pauses(history, it, &live)).transpose();
     }
     if let Some(at) = revisions.iter().rposition(|revision| revision.description != FOUND)
         && difference::between(&unscaled(&without_jobs(history.services(revisions[at].number)?)), &unscaled(&live))
@@ -73,22 +80,34 @@ fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<u64>> {
         revisions.truncate(at);
     }
     for revision in revisions.iter().rev().filter(|revision| is_good(revision)) {
-        if !difference::between(&without_jobs(history.services(revision.number)?), &live).is_empty() {
-            return Ok(Some(revision.number));
+        let target = without_pauses(history, revision, &live)?;
+        if !difference::between(&without_jobs(target.1.clone()), &live).is_empty() {
+            return Ok(Some(target));
         }
     }
     Ok(None)
 }
 
+/// A service that was scaled to 0 by hand, as for maintenance, keeps its `live` count.
+fn without_pauses(history: &History<'_>, revision: &Revision, live: &[ServiceSpec]) -> Result<Target> {
+    let mut specs = history.services(revision.number)?;
+    for spec in specs.iter_mut().filter(|_| revision.description != DEPLOYED) {
+        let now = live.iter().find(|it| it.name == spec.name).and_then(|it| it.mode.replicated.as_ref());
+        if let (Some(now), Some(mode)) = (now, spec.mode.replicated.as_mut().filter(|it| it.replicas == Some(0))) {
+            mode.replicas = now.replicas;
+        }
+    }
+    Ok((revision.number, specs))
+}
+
 pub(super) fn to(
     client: &Client,
     name: &Namespace<'_>,
-    number: u64,
+    (number, target): Target,
     rules: NetworkRules,
     options: &DeploymentOpts,
 ) -> Result<()> {
     let (history, live) = (History::new(client, name), name.services(client)?);
-    let target = history.services(number)?;
     let differing = history::changed_names(&history::specs(&live), &target);
     // A job of the release that is taken back must not go on trying.
     let tasks = readiness::current_tasks(client, name)?;
