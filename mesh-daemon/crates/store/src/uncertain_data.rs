@@ -43,9 +43,9 @@ pub enum UncertainData {
     },
     /// A slot would leave the copy that it has used last. A restore may have undone a move, or the change of a node's labels.
     #[error(
-        "the service has last used volume {volume} on node {own}, but could start elsewhere: stop any container that uses it, check \
-         the node labels, and choose a copy with a new constraint, such as `node.hostname=={own}`. To return to an older copy, first \
-         save and remove the one on {own}"
+        "a service of this name has last used volume {volume} on node {own}, but could start elsewhere: stop any container that uses \
+         it, check the node labels, compare the copies in `meshctl volume ls`, and choose one with a new constraint \
+         `node.hostname==NODE`. For a copy that this service has left, first save and remove the one on {own}"
     )]
     Outdated {
         /// The volume.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use mesh_model::home::{Claim, FormerHomes, Home, MAX_HOMES, Restored, is_disk};
+use mesh_model::id::NodeId;
 use mesh_model::node::Node;
 use mesh_model::service::{Service, ServiceMode, ServiceSpec};
 use mesh_model::task::Task;
@@ -91,6 +92,14 @@ pub(super) fn homes_of_others<'a>(view: &'a Tables, service: &str, volumes: &[St
         .filter(|it| it.volumes.iter().any(|volume| volumes.contains(volume)))
         .flat_map(|it| it.homes.values())
         .collect()
+}
+
+/// Whether the managers have seen a service with `mesh.volumes=wait` use one of these volumes on a node. A backup is no proof.
+pub(super) fn is_proven_home(view: &Tables, volumes: &BTreeSet<String>, node: NodeId) -> bool {
+    writers(view).filter(|it| it.claim == Claim::Labelled).any(|writer| {
+        let mut homes = writer.homes.iter().filter(|(_, home)| home.node == node && home.restored.is_none());
+        homes.any(|(slot, _)| !of_slot(&writer.volumes, *slot).is_disjoint(volumes))
+    })
 }
 
 /// Of two homes, a new service takes the greater.

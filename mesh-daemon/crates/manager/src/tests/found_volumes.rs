@@ -302,7 +302,9 @@ fn a_slot_does_not_start_empty_because_its_copy_is_in_use() {
 #[test]
 fn a_renamed_service_does_not_guess_between_the_copies_of_different_users() {
     let by_service = [(2, "former.1.a", 1), (3, "former.1.b", 2), (2, "look.1.c", 3)];
-    for copies in [&by_service[..], &[(3, "former.1.b", 2), (2, "look", 3)]] {
+    let cut_off = [(3, "former.1.a@1", 9), (2, "former.1.b@2", 8)];
+    let named_back = [(3, "SELF.1.a@1", 9), (2, "former.1.b@2", 8)];
+    for copies in [&by_service[..], &cut_off, &named_back, &[(3, "former.1.b", 2), (2, "look", 3)]] {
         for node in [2, 3] {
             let mut world = unused();
             assert!(matches!(try_update(&mut world, copies, replicas(1)), Err(UncertainData::Unrelated { .. })));

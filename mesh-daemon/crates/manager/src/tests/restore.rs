@@ -128,6 +128,25 @@ fn a_first_placement_after_a_recovery_needs_every_host_that_may_have_its_volume(
 }
 
 #[test]
+fn a_silent_node_does_not_stop_the_renaming_of_a_database_that_has_run_since_the_recovery() {
+    for (label, is_accepted) in [("wait", true), ("move", false)] {
+        let mut world = database(policy(label));
+        let (at, former_managers, newer_nodes) = (world.now(), Vec::new(), Vec::new());
+        let recovery = mesh_model::cluster::Recovery { at, former_managers, newer_nodes };
+        world.write(|tx| tx.modify::<Cluster>(ClusterId::from_u128(1), |it| it.recovery = Some(recovery.clone())));
+        let spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
+        world.change(replicas(0));
+        let (view, mut found) = (world.store.view(), found(&world, &[(3, "SELF.1.a", 2), (1, "stray.1.a", 1)]));
+        found.remove(&NodeId::from_u128(2));
+        let mut heir = Service::new(ServiceId::from_u128(2), spec);
+        heir.spec.annotations.name = "heir".to_owned();
+        policy("wait")(&mut heir.spec);
+        heir.homes = mesh_store::inherited_homes(&view, &heir.spec, at);
+        assert_eq!(add_found_homes(&view, &mut heir, &found, at).is_ok(), is_accepted, "{label}");
+    }
+}
+
+#[test]
 fn a_release_starts_no_task_beside_a_container_that_checks_the_copy() {
     for (user, is_released, is_refused) in [("look", true, true), ("look", false, false), ("side.1.a", true, false)] {
         let mut world = database(policy("wait"));

@@ -5,9 +5,10 @@ use mesh_model::home::Home;
 use mesh_model::id::{NodeId, TaskId};
 use mesh_model::node::Node;
 
-use super::{FoundVolume, Search, name_or_id};
+use super::{FoundUse, FoundVolume, Search, is_task, name_or_id};
 use crate::UncertainData;
 use crate::restored::absent_addresses;
+use crate::volume_data::is_proven_home;
 
 /// How long after a recovery a first placement needs the answer of every host.
 const ABSENCE_PERIOD: SignedDuration = SignedDuration::from_hours(7 * 24);
@@ -28,7 +29,9 @@ impl Search<'_> {
         let is_recent = recovery.is_some_and(|it| now.duration_since(it.at) < ABSENCE_PERIOD);
         // A slot that the backup has is checked at its release.
         let is_open = is_recent && known.map_or(self.service.restored, |home| home.restored).is_none();
-        let Some(volume) = self.unplaced_volume(known).filter(|_| is_open) else { return Ok(()) };
+        let Some(volume) = self.unplaced_volume(known).filter(|_| is_open && !self.is_proven(known)) else {
+            return Ok(());
+        };
         let silent = self.silent().filter(|node| !self.is_ruled_out(node));
         let silent = silent.map(|node| (name_or_id(node), format!("node.id!={}", node.id)));
         let absent = absent_addresses(self.view)
@@ -44,19 +47,16 @@ impl Search<'_> {
         Err(UncertainData::Forgotten { volume: volume.clone(), hosts, constraints })
     }
 
-    /// A single replica passes over the copy of an unknown service only if that service has moved on to the `chosen` one.
+    /// A single replica passes over the copy of an unknown service only if the `chosen` one has taken its place.
     pub(super) fn check_rivals(&self, known: Option<&Home>, chosen: NodeId) -> Result<(), UncertainData> {
-        let is_own = self.on(chosen).any(|it| self.use_by_slot(it).is_some());
-        if is_own || self.replicas != 1 || self.unplaced_volume(known).is_none() {
+        if self.replicas != 1 || self.unplaced_volume(known).is_none() || self.is_proven(known) {
             return Ok(());
         }
-        let slot = |user: &str| TaskId::split_name(user).map(|(slot, _)| slot.to_owned());
         let is_rival = |(node, copy): &(&Node, &FoundVolume)| {
-            let has_stayed = copy.uses.iter().filter(|it| slot(&it.user).is_some()).any(|task| {
-                self.on(chosen).all(|it| it.last_use(|user| slot(user) == slot(&task.user)) < Some(task.end))
-            });
+            let mut tasks = copy.uses.iter().filter(|it| is_task(&it.user) && self.slot_of(&it.user).is_none());
+            let has_data = !copy.is_empty && !copy.is_remote && tasks.any(|it| !self.has_successor(it, chosen));
             let is_known = self.others.iter().any(|other| other.has_been_on(node.id));
-            node.id != chosen && has_stayed && !is_known && copy.is_spare_copy() && self.is_eligible(node)
+            node.id != chosen && has_data && !is_known && self.is_eligible(node)
         };
         let (Some((other, copy)), Some(one)) = (self.copies(known).find(is_rival), self.view.nodes().get(chosen))
         else {
@@ -64,6 +64,20 @@ impl Search<'_> {
         };
         let (one, other) = (one.name().to_owned(), other.name().to_owned());
         Err(UncertainData::Unrelated { volume: copy.name.clone(), one, other })
+    }
+
+    /// Whether a later task of its own slot or of this one has used a node's copy. A node that was cut off ends an earlier task last.
+    fn has_successor(&self, task: &FoundUse, node: NodeId) -> bool {
+        let uses = self.on(node).flat_map(|copy| &copy.uses);
+        uses.filter(|it| it.created >= task.created && it.end >= task.end).any(|later| {
+            let [its, other] = [task, later].map(|it| TaskId::split_name(&it.user).map(|(slot, _)| slot));
+            its == other || self.slot_of(&later.user) == Some(self.slot)
+        })
+    }
+
+    /// Such a home needs no second check. A refusal would come after `--prune` has removed the predecessor.
+    fn is_proven(&self, known: Option<&Home>) -> bool {
+        known.is_some_and(|home| is_proven_home(self.view, self.own, home.node))
     }
 
     /// Without a recovery this is no refusal, because a large swarm always has a node that is down.

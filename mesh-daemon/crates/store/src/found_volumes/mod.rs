@@ -231,7 +231,9 @@ impl<'a> Search<'a> {
         };
         let there = || other.into_iter().flat_map(|node| self.on(node));
         let (latest, used) = (self.use_by_slot(copy), there().filter_map(|it| self.use_by_slot(it)).max());
-        let is_import = used.is_none() && there().any(|it| !self.is_by_product(it) && it.last_use(|_| true) >= latest);
+        // A task on a node that was cut off ends after its successor.
+        let begun = copy.uses.iter().filter(|it| Some(it.end) == latest).find_map(|it| it.created).or(latest);
+        let is_import = used.is_none() && there().any(|it| !self.is_by_product(it) && it.last_use(|_| true) >= begun);
         if used >= latest || (is_import && self.is_ruled_out(own)) {
             return Ok(outcome);
         }
