@@ -86,7 +86,7 @@ fn with_notice(home: &Home, slot: &Slot) -> Option<Home> {
     is_new.then(|| Home { moved, ..home.clone() })
 }
 
-/// The [restored](Home::restored) homes on which the slot has been running for long enough that its node would have said otherwise.
+/// The [restored](Home::restored) homes on which a released task runs, or the backup's for so long that its node would have said otherwise.
 fn confirmed(
     view: &Tables,
     service: &Service,
@@ -95,10 +95,11 @@ fn confirmed(
     plan: &mut Plan,
 ) -> Vec<(u64, Home)> {
     let confirm = |(slot, home): (&u64, &Home)| {
-        let restored_at = home.restored?.at;
+        let restored = home.restored?;
         let mut tasks = slots.get(&SlotId::Slot(*slot))?.live().filter(|task| task.node_id == Some(home.node));
-        let due = tasks.find_map(|task| known_to_run(view, task, restored_at))?;
-        if due > now {
+        let (task, due) = tasks.find_map(|task| Some((task, known_to_run(view, task, restored.at)?)))?;
+        let is_released = task.restored_at.is_none() && !service.is_doubted(*slot, &task.spec);
+        if due > now && !is_released {
             plan.wake_at(due);
             return None;
         }

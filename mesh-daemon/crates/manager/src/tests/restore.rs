@@ -304,6 +304,41 @@ fn one_forced_update_ends_the_wait_that_a_new_service_has_inherited_from_a_resto
 }
 
 #[test]
+fn the_successor_of_a_released_service_does_not_wait_again() {
+    let mut world = database(policy("wait"));
+    restore(&mut world);
+    world.end(world.running()[0].id, TaskState::Failed);
+    update(&mut world, &[(3, "SELF.1.a", 1)], force);
+    let mut spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
+    spec.annotations.name = "heir".to_owned();
+    assert!(mesh_store::inherited_homes(&world.store.view(), &spec, world.now())[&1].restored.is_none());
+}
+
+#[test]
+fn a_constraint_releases_a_slot_that_has_moved_back_since_the_backup() {
+    for at_once in [true, false] {
+        let (mut world, copies) = (database(policy("wait")), [(3, "SELF.1.c", 5)]);
+        world.change(replicas(0));
+        update(&mut world, &[(2, "import", 1)], on(2));
+        restore(&mut world);
+        world.end(world.running()[0].id, TaskState::Failed);
+        let unpinned = try_update(&mut world, &copies, |spec| {
+            force(spec);
+            spec.task.placement.constraints.clear();
+        });
+        assert!(matches!(unpinned, Err(UncertainData::Copied { other, .. }) if other == "node3"));
+        if !at_once {
+            update(&mut world, &copies, on(3));
+        }
+        update(&mut world, &copies, |spec| {
+            force(spec);
+            on(3)(spec);
+        });
+        assert_eq!(place(&world).0, 3);
+    }
+}
+
+#[test]
 fn a_forced_update_after_a_restore_needs_the_answers_of_all_nodes() {
     let mut world = database(policy("wait"));
     restore(&mut world);

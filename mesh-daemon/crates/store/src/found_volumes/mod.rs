@@ -252,8 +252,8 @@ impl<'a> Search<'a> {
     fn own_copy(&self, known: Option<&Home>) -> Option<(&'a Node, &'a FoundVolume)> {
         let used =
             self.copies(known).filter(|(_, it)| !it.is_empty && !it.is_remote && self.last_slot(it) == Some(self.slot));
-        let is_left = |node: &Node| known.is_some_and(|home| home.restored.is_none() && home.older.contains(&node.id));
-        used.max_by_key(|(_, it)| self.use_by_slot(it)).filter(|(node, _)| !is_left(node))
+        used.max_by_key(|(_, it)| self.use_by_slot(it))
+            .filter(|(node, _)| known.is_none_or(|home| !has_left(home, node)))
     }
 
     /// Whether the user has excluded a node by name or id. Labels and a backup's constraints may be older than a move.
@@ -455,7 +455,7 @@ impl<'a> Search<'a> {
     fn idle_copy(&self, known: Option<&Home>) -> Option<&'a Node> {
         let fits = |(node, it): &(&Node, &FoundVolume)| {
             let is_own = |its: u64| match known {
-                Some(home) => its == self.slot && !home.older.contains(&node.id),
+                Some(home) => its == self.slot && !has_left(home, node),
                 None => its == self.slot || its > self.replicas,
             };
             // The user may have brought a home's data to any copy.
@@ -517,6 +517,11 @@ impl<'a> Search<'a> {
     fn slot_of(&self, user: &str) -> Option<u64> {
         slot_of(self.service, user)
     }
+}
+
+/// Whether a slot has left a node for its home. Since a backup it may have returned.
+fn has_left(home: &Home, node: &Node) -> bool {
+    home.restored.is_none() && home.older.contains(&node.id)
 }
 
 fn is_task(user: &str) -> bool {
