@@ -80,6 +80,8 @@ fn programs(cluster: &Cluster, node: usize) -> Vec<u64> {
 #[track_caller]
 fn check_restart(arguments: &[&str], pinned_links: usize) {
     let mut cluster = cluster(&Plan::default(), two_tasks(), arguments);
+    // The first pass after the start still changes the maps.
+    cluster.apply(cluster.state.clone()).unwrap();
     let before = programs(&cluster, 0);
     assert_eq!(before.len(), pinned_links);
     let mut changes = Vec::new();

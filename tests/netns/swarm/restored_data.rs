@@ -48,6 +48,7 @@ fn a_database_that_has_stayed_serves_throughout_a_restore() {
     let _turn = turn();
     let nodes = swarm(3, 1);
     let file = backup_with_database(&nodes);
+    nodes.until("node3 leads clients to it", |nodes| Ok(server(nodes, 2).is_some())).unwrap();
     docker(&nodes, "swarm leave --force");
     restore(&nodes, &file);
     let is_verified = |nodes: &Nodes| {
