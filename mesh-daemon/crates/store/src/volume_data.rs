@@ -156,6 +156,12 @@ pub fn inherited_homes(view: &Tables, spec: &ServiceSpec, now: Timestamp) -> BTr
                     format!("data stayed on node {}: another service has used the volume here since", home.hostname);
                 other.moved = Some((0, notice));
             }
+            // The user has released this copy under another name.
+            Some((its, other))
+                if its.claim == Claim::Labelled
+                    && other.node == home.node
+                    && home.restored.is_some()
+                    && other.restored.is_none() => {}
             Some(_) | None => drop(latest.insert(*slot, (rank, home.clone()))),
         }
     }

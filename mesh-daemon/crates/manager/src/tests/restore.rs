@@ -309,9 +309,13 @@ fn the_successor_of_a_released_service_does_not_wait_again() {
     restore(&mut world);
     world.end(world.running()[0].id, TaskState::Failed);
     update(&mut world, &[(3, "SELF.1.a", 1)], force);
-    let mut spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
-    spec.annotations.name = "heir".to_owned();
-    assert!(mesh_store::inherited_homes(&world.store.view(), &spec, world.now())[&1].restored.is_none());
+    let (mut heir, now) = (Service::clone(world.store.view().services().get(SERVICE).unwrap()), world.now());
+    heir.spec.annotations.name = "heir".to_owned();
+    assert!(mesh_store::inherited_homes(&world.store.view(), &heir.spec, now)[&1].restored.is_none());
+    // The same if the backup had a service of that name.
+    heir.doubt_homes(now);
+    world.write(|tx| tx.modify::<Cluster>(ClusterId::from_u128(1), |it| it.keep_homes(&heir, now)));
+    assert!(mesh_store::inherited_homes(&world.store.view(), &heir.spec, now)[&1].restored.is_none());
 }
 
 #[test]
