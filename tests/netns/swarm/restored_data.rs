@@ -80,6 +80,25 @@ fn no_client_returns_to_the_task_of_a_removed_node() {
 }
 
 #[test]
+fn a_release_needs_the_volume_that_has_replaced_that_of_the_backup() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let file = backup_with_database(&nodes);
+    let change = "service update -d -q --no-resolve-image --mount-add src=next,dst=/data --hostname next db";
+    docker(&nodes, change);
+    until_served_by(&nodes, "next");
+    docker(&nodes, "swarm leave --force");
+    restore(&nodes, &file);
+    until_ready(&nodes, 2);
+    nodes.until("the slot waits", |nodes| Ok(waits(nodes))).unwrap();
+    let refusal = nodes.nodes[0].refused(&FORCE).unwrap();
+    assert!(refusal.contains("changed to volume next on node node2"), "{refusal}");
+    docker(&nodes, change);
+    nodes.docker(0, &FORCE).unwrap();
+    until_served_by(&nodes, "next");
+}
+
+#[test]
 fn a_release_waits_for_a_node_that_is_newer_than_the_backup() {
     let _turn = turn();
     let nodes = swarm(3, 1);

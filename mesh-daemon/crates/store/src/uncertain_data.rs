@@ -64,6 +64,17 @@ pub enum UncertainData {
         /// The present name of the slot's home.
         home: String,
     },
+    /// The spec of a backup mounts a volume that the slot has since left for another.
+    #[error(
+        "the service has changed to volume {volume} on node {node} since the restored backup: deploy that mount again, and then \
+         repeat this. To start on the older volume, set the label mesh.volumes=move until the task runs"
+    )]
+    Superseded {
+        /// The later volume.
+        volume: String,
+        /// Its node.
+        node: String,
+    },
     /// Two nodes have copies that each may have writes of their own.
     #[error(
         "volume {volume} has diverged: node {former} has a copy, and a newer task has used another on node {successor}. Repeat \

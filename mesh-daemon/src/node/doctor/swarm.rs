@@ -42,9 +42,10 @@ pub(super) fn left_behind(view: &Tables) -> impl Iterator<Item = Finding> {
     let slots: BTreeMap<_, _> = live.map(|task| ((task.service_id, task.slot, task.node_id), task)).collect();
     slots.into_values().filter_map(|task| {
         let (notice, name) = (task.notice.as_ref()?, &task.service_name);
+        let prevention = if task.is_exclusive() { "" } else { "; only mesh.volumes=wait prevents moves" };
         let fix = format!(
             "compare the volumes with `meshctl volume ls`; keep this one with `meshctl service update --force {name}`, \
-             or take another, if there is one, with a constraint and mesh.volumes=move; only mesh.volumes=wait prevents moves"
+             or take another, if there is one, with a constraint and mesh.volumes=move{prevention}"
         );
         let node = view.nodes().get(task.node_id?)?.name().to_owned();
         Some(Finding { node, ..Finding::warning("volumes", format!("{name}.{}: {notice}", task.slot), fix) })

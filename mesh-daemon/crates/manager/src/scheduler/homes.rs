@@ -93,8 +93,8 @@ fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, home: &Home, pol
     };
     let Some(candidate) = nodes.iter_mut().find(|candidate| candidate.node.id == home.node) else {
         let advice = format!(
-            "if it has joined again, run `docker service update --force {}`; else constrain the service to a node that has its volume, \
-             if any does, and set the label mesh.volumes=move",
+            "if it has joined again with the volume, run `docker service update --force {}`; else constrain the service to a node \
+             that has its volume, if any does, and set the label mesh.volumes=move",
             task.service_name
         );
         return (policy == Policy::Wait).then(|| wait(&format!("the node was removed; {advice}")));

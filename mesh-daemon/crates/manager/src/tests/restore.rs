@@ -380,9 +380,9 @@ fn a_scaling_passes_the_wait_after_a_restore_only_once_the_homes_are_confirmed()
 #[test]
 fn after_a_restore_a_slot_goes_where_it_ran_last() {
     let doubt = "it last ran here, but another container has opened the copy on node node2 since";
-    let renamed = "mounts what a restored backup says: it has used volume new on node node3 later";
-    let cases: [(&[_], _, _); 9] = [
-        (&[(3, "new:SELF.1.y", 6)], 3, renamed),
+    let cases: [(&[_], _, _); 10] = [
+        (&[(3, "new:SELF.1.x", 6)], 3, ""),
+        (&[(3, "old:SELF.1.w", 4)], 3, ""),
         (&[(2, "SELF.1.y", 6), (2, "new:SELF.1.y", 6)], 2, ""),
         (&[(2, "SELF.1.y", 6)], 2, ""),
         (&[(2, "SELF.1.y", 4)], 3, ""),
@@ -402,6 +402,35 @@ fn after_a_restore_a_slot_goes_where_it_ran_last() {
         world.end(world.running()[0].id, TaskState::Failed);
         update(&mut world, &[&[(3, "SELF.1.x", 5)], uses].concat(), force);
         assert_eq!(place(&world), (node, notice.to_owned()), "{uses:?} {most}");
+    }
+}
+
+#[test]
+fn a_release_does_not_return_to_a_volume_that_the_slot_has_left_for_another() {
+    let notice = "mounts what a restored backup says: it has used volume new on node node3 later";
+    let uses = [(3, "SELF.1.x", 5), (3, "new:SELF.1.y", 6), (3, "wal:SELF.1.y", 6)];
+    for (has_second_volume, is_given_up) in [(false, false), (true, false), (true, true)] {
+        let mut world = database(|spec| {
+            policy("wait")(spec);
+            let mounts = &mut spec.task.container.mounts;
+            let mut second = mounts[0].clone();
+            (second.source, second.target) = ("wal".to_owned(), "/wal".to_owned());
+            mounts.extend(has_second_volume.then_some(second));
+        });
+        let uses = &uses[..2 + usize::from(has_second_volume)];
+        restore(&mut world);
+        world.end(world.running()[0].id, TaskState::Failed);
+        update(&mut world, uses, |_| ());
+        let refusal = try_update(&mut world, uses, force).unwrap_err().to_string();
+        assert!(refusal.contains("changed to volume new on node node3"), "{refusal}");
+        update(&mut world, uses, |spec| {
+            force(spec);
+            match is_given_up {
+                true => policy("move")(spec),
+                false => spec.task.container.mounts[0].source = "new".to_owned(),
+            }
+        });
+        assert_eq!(place(&world), (3, if is_given_up { notice } else { "" }.to_owned()));
     }
 }
 

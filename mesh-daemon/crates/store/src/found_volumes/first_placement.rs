@@ -39,7 +39,9 @@ impl Search<'_> {
             .map(|address| address.to_string())
             .filter(|address| !self.constraints().any(|it| it.names_one_node() || it.excludes_address(address)));
         let absent = absent.map(|address| (address.clone(), format!("node.ip!={address}")));
-        let (hosts, constraints): (Vec<_>, Vec<_>) = silent.chain(absent).take(MAX_NAMED).unzip();
+        let mut all = silent.chain(absent);
+        let (mut hosts, constraints): (Vec<_>, Vec<_>) = all.by_ref().take(MAX_NAMED).unzip();
+        hosts.extend(all.next().map(|_| "and others".to_owned()));
         if hosts.is_empty() {
             return Ok(());
         }
@@ -75,7 +77,7 @@ impl Search<'_> {
         })
     }
 
-    /// Such a home needs no second check. A refusal would come after `--prune` has removed the predecessor.
+    /// Such a home needs no second check.
     fn is_proven(&self, known: Option<&Home>) -> bool {
         known.is_some_and(|home| is_proven_home(self.view, self.own, home.node))
     }

@@ -102,6 +102,7 @@ pub fn add_found_homes(
         let search = Search { view, service, found, others: &others, taken: &taken, replicas, slot, own: &own };
         let known = service.homes.get(&slot);
         search.check_answers(known)?;
+        search.check_mounts(known)?;
         search.check_copies(known)?;
         search.check_recovery(known, now)?;
         warning = warning.or_else(|| search.warning(known));
@@ -188,6 +189,14 @@ impl<'a> Search<'a> {
             return Ok(());
         };
         Err(UncertainData::Gone { volume: volume.clone(), home: self.name_of(home), silent: node.name().to_owned() })
+    }
+
+    /// A restore may have undone a change of the mounts, as for a database's next major version.
+    fn check_mounts(&self, known: Option<&Home>) -> Result<(), UncertainData> {
+        let is_restored = known.is_some_and(|home| home.restored.is_some());
+        let is_released = is_restored && self.service.spec.waits() && !self.is_held();
+        let Some((node, volume)) = is_released.then(|| self.later_volume()).flatten() else { return Ok(()) };
+        Err(UncertainData::Superseded { volume: volume.to_owned(), node: node.name().to_owned() })
     }
 
     /// A slot that waits leaves its home only if the constraints say so.
@@ -418,7 +427,9 @@ impl<'a> Search<'a> {
         let at_home = self.on(home.node).filter_map(|it| by_slot(it).or_else(|| it.last_use(|_| true))).max()?;
         let later = self.copies(Some(home)).filter(|(_, it)| by_slot(it) > Some(at_home));
         let latest = later.max_by_key(|(_, it)| by_slot(it));
-        let notice = self.later_volume(latest.and_then(|(_, it)| by_slot(it)).unwrap_or(at_home));
+        let notice = self.later_volume().map(|(node, volume)| {
+            format!("mounts what a restored backup says: it has used volume {volume} on node {} later", node.name())
+        });
         if latest.is_some() || notice.is_some() {
             return Some((
                 latest.map_or_else(|| self.view.nodes().get(home.node).map(AsRef::as_ref), |(node, _)| Some(node))?,
@@ -442,12 +453,20 @@ impl<'a> Search<'a> {
         Some((self.view.nodes().get(home.node)?, Some(notice)))
     }
 
-    /// Names a volume that the backup's spec lacks, and that the slot has used since it left its own at `left`.
-    fn later_volume(&self, left: Timestamp) -> Option<String> {
-        let mut all = self.found.iter().flat_map(|(node, volumes)| volumes.iter().map(move |it| (node, it)));
-        let (node, volume) = all.find(|(_, it)| !self.own.contains(&it.name) && self.use_by_slot(it) > Some(left))?;
-        let (volume, node) = (&volume.name, self.view.nodes().get(*node)?.name());
-        Some(format!("mounts what a restored backup says: it has used volume {volume} on node {node} later"))
+    /// The last volume that the spec lacks, if a task of the slot has used it after the slot left one of the spec's.
+    fn later_volume(&self) -> Option<(&'a Node, &'a str)> {
+        let copies = self.found.iter().flat_map(|(node, volumes)| volumes.iter().map(move |it| (*node, it)));
+        let uses = copies
+            .flat_map(|(node, copy)| copy.uses.iter().map(move |it| (node, copy, it)))
+            .filter(|(.., it)| self.slot_of(&it.user) == Some(self.slot));
+        let others = uses.clone().filter(|(_, copy, _)| !self.own.contains(&copy.name) && !copy.is_empty);
+        let (node, later, last) = others.max_by_key(|(.., it)| it.end)?;
+        let was_left = |volume: &String| {
+            let mut its = uses.clone().filter(|(_, copy, _)| copy.name == *volume).peekable();
+            // After a power cut, each volume of a task has another end.
+            its.peek().is_some() && its.all(|(.., it)| it.end < last.end && it.user != last.user)
+        };
+        self.own.iter().any(was_left).then_some((self.view.nodes().get(node)?, &later.name))
     }
 
     /// The eligible node with the latest copy that is neither in use nor another slot's. An empty one is the last choice. A slot with a
