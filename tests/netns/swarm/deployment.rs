@@ -485,6 +485,32 @@ fn a_rollback_repeats_a_pause_only_by_its_number() {
 }
 
 #[test]
+fn a_database_is_not_pruned_if_its_successor_is_refused() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let deploy = |flag: &str, key: &str, policy: &str, node: &str| {
+        let deploy =
+            format!("{{labels: {{mesh.volumes: {policy}}}, placement: {{constraints: [node.hostname=={node}]}}}}");
+        let program = "entrypoint: [sh, -c, 'date >/data/file; exec /whoami'], stop_grace_period: 1s";
+        let db = format!("{{image: '{IMAGE}', volumes: ['{key}:/data'], {program}, deploy: {deploy}}}");
+        let file = format!("services: {{{key}: {db}}}\nvolumes: {{{key}: {{name: {key}}}}}");
+        let line = ["stack", "deploy", "--resolve-image=never", "--prune", flag, "-c", "-", "s"];
+        let output = nodes.nodes[0].meshctl_command(&line).unwrap().input(file.as_bytes()).attempt().unwrap();
+        output.stdout + &output.stderr
+    };
+    assert_has(&deploy("--detach=false", "db", "move", "node1"), &["has converged (revision 1)"]);
+    let import =
+        ["run", "--rm", "--network=none", "-v", "pg:/data", "--entrypoint", "sh", IMAGE, "-c", "date >/data/file"];
+    nodes.docker(1, &import).unwrap();
+    let before = tasks(&nodes, "s_db");
+    for flag in ["--dry-run", "--detach=false"] {
+        assert_has(&deploy(flag, "pg", "wait", "node1"), &["s_pg cannot be created: volume pg has data on node node2"]);
+        assert_eq!(tasks(&nodes, "s_db"), before);
+    }
+    assert_has(&deploy("--detach=false", "pg", "wait", "node2"), &["Removing service s_db", "converged (revision 2)"]);
+}
+
+#[test]
 fn a_deployment_ends_if_no_leader_records_its_revision() {
     let _turn = turn();
     let mut nodes = swarm(2, 2);

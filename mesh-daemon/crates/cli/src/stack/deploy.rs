@@ -90,7 +90,6 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         if args.rollback_on_failure {
             start = history.starting_point(&live)?;
         }
-        deployment.prune(client)?;
         references.create(client, &desired)?;
     }
     deployment.specs.values_mut().try_for_each(|spec| references.resolve(spec))?;

@@ -124,7 +124,18 @@ impl Deployment<'_> {
         }
     }
 
-    pub(super) fn prune(&self, client: &Client) -> Result<()> {
+    /// The daemon may refuse a renamed database, and must do so while its predecessor exists.
+    fn check_successors(&self, client: &Client) -> Result<()> {
+        let is_new = |spec: &&ServiceSpec| self.live.iter().all(|it| it.spec.name != spec.name);
+        let services = Vec::from_iter(self.specs.values().filter(is_new).cloned());
+        let removed = Vec::from_iter(self.pruned.iter().map(|it| it.id.clone()));
+        if services.is_empty() || removed.is_empty() {
+            return Ok(());
+        }
+        preflight::warnings(client, &StackPlan { services, removed, ..StackPlan::default() }).map(drop)
+    }
+
+    fn prune(&self, client: &Client) -> Result<()> {
         self.warn_of_left_data();
         self.pruned.iter().try_for_each(|service| {
             line(format!("Removing service {}", service.spec.name))?;
@@ -140,6 +151,7 @@ impl Deployment<'_> {
         description: &str,
     ) -> Result<(Option<Revision>, Result<()>)> {
         let (name, history) = (self.name, History::new(client, self.name));
+        self.check_successors(client)?;
         let revision = history.begin(self.live, self.wanted(), description)?;
         let is_watched = !options.detach.unwrap_or_else(|| !std::io::stdout().is_terminal());
         client.take_doubt();
@@ -178,6 +190,7 @@ impl Deployment<'_> {
     }
 
     fn submit(self, client: &Client, options: &DeploymentOpts, is_watched: bool) -> Result<()> {
+        self.prune(client)?;
         let mut existing = self.kept().map(|service| (service.spec.name.clone(), service.clone())).collect();
         let wanted = Vec::from_iter(self.specs.values().cloned());
         self.rules.apply(client, &wanted, &mut existing)?;

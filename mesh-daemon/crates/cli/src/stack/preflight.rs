@@ -47,7 +47,7 @@ pub(super) fn check(
     Ok(())
 }
 
-/// What the daemon would warn of.
+/// What the daemon would warn of. Fails if it would refuse a new service for the place of its data.
 pub(super) fn warnings(client: &Client, plan: &StackPlan) -> Result<Vec<String>> {
     match client.post::<Updated>("/mesh/validate/stack", plan) {
         Err(error) if is_not_found(&error) => {

@@ -157,7 +157,6 @@ pub(super) fn to(
     for job in deployment.pruned.extract_if(.., |service| busy.contains(&service.id)) {
         warn(&format!("Job {0} is under way, and is left to finish: `meshctl service rm {0}` ends it", job.spec.name));
     }
-    deployment.prune(client)?;
     deployment.run(client, options, &format!("rollback to {number}"))?.1
 }
 

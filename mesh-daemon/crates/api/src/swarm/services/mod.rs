@@ -110,10 +110,8 @@ pub(crate) async fn create(
             conflicts::check(tx, None, &spec)?;
             conflicts::check_ingress(tx, &spec)?;
             rejection::check(tx, &spec, None)?;
-            let mut service = Service::new(id, spec);
-            service.homes = mesh_store::inherited_homes(tx, &service.spec, now);
-            let warning = store::add_found_homes(tx, &mut service, &found, now)
-                .map_err(|error| Error::precondition(error.to_string()))?;
+            let (mut service, warning) =
+                new_service(tx, id, spec, &found, now).map_err(|error| Error::precondition(error.to_string()))?;
             if service.spec.mode.is_job() {
                 service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });
             }
@@ -125,6 +123,20 @@ pub(crate) async fn create(
     let warnings = warnings(&api, &id.to_string()).into_iter().chain(warning).collect();
     let created = types::Created { id: id.to_string(), warnings, ..types::Created::default() };
     Ok((StatusCode::CREATED, Json(created)))
+}
+
+/// A service with the homes of its data, and the warning of the search.
+fn new_service(
+    view: &Tables,
+    id: ServiceId,
+    spec: ServiceSpec,
+    found: &store::FoundVolumes,
+    now: jiff::Timestamp,
+) -> Result<(Service, Option<String>), store::UncertainData> {
+    let homes = store::inherited_homes(view, &spec, now);
+    let mut service = Service { homes, ..Service::new(id, spec) };
+    let warning = store::add_found_homes(view, &mut service, found, now)?;
+    Ok((service, warning))
 }
 
 /// Warnings about a service that was just created or updated.

@@ -1,4 +1,4 @@
-//! `POST /mesh/validate/stack`: the warnings of a whole deployment, which is applied to a draft of the store.
+//! `POST /mesh/validate/stack`: the warnings and refusals of a whole deployment, which is applied to a draft of the store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use mesh_model::id::{NetworkId, ServiceId};
 use mesh_model::network::Network;
 use mesh_model::service::Service;
 use mesh_model::task::Task;
-use mesh_store::{Key, Tables, Tx, inherited_homes};
+use mesh_store::{FoundVolumes, Key, Tables, Tx};
 
-use super::{Api, resolve, take_out, warnings_in, without_payloads};
+use super::{Api, new_service, resolve, search, take_out, warnings_in, without_payloads};
 use crate::http::body;
 use crate::http::error::Error;
 use crate::status::cut_off;
@@ -24,15 +24,23 @@ use crate::{ApiContext, types};
 pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<Json<types::Updated>, Error> {
     let plan: types::StackPlan = body::parse(&body::read(body).await?)?;
     let before = api.view().await?;
+    let mut services = Vec::new();
+    for spec in plan.services.into_iter().map(types::ServiceSpec::with_defaults) {
+        let id = ServiceId::from_u128(api.node.random());
+        let is_new = before.services().named(&spec.name).is_none();
+        let found = if is_new { search(&api, id, &spec).await } else { FoundVolumes::new() };
+        services.push((spec, id, found));
+    }
     let mut draft = Tx::draft(Arc::clone(&before));
     plan.removed.iter().try_for_each(|id| take_out(&mut draft, id, api.node.now()))?;
     plan.networks.into_iter().try_for_each(|request| put_network(&api, &mut draft, request))?;
-    let ids = plan.services.into_iter().map(|spec| put_service(&api, &mut draft, spec));
-    let ids = ids.collect::<Result<Vec<_>, _>>()?;
+    let ids = services.into_iter().map(|(spec, id, found)| put_service(&api, &mut draft, spec, id, &found));
+    let (ids, of_search): (Vec<_>, Vec<_>) = ids.collect::<Result<_, _>>()?;
 
     let services = ids.iter().filter_map(|id| draft.services().get(*id));
     let mut warnings = Vec::from_iter(services.clone().flat_map(|service| warnings_in(&draft, service)));
     warnings.extend(services.filter_map(|it| access_rules::lost_rule(before.services().get(it.id)?, it)));
+    warnings.extend(of_search.into_iter().flatten());
     // The rule of another stack may name a service that goes.
     warnings.extend(doubts(&draft).difference(&doubts(&before)).map(|doubt| format!("WARNING: {doubt}")));
     // Without tasks, a service is in the networks of its spec.
@@ -58,16 +66,24 @@ fn put_network(api: &ApiContext, draft: &mut Tx, request: types::NetworkCreateRe
     Ok(draft.update(network)?)
 }
 
-/// The spec is not validated: an image that is yet to be built has no digest.
-fn put_service(api: &ApiContext, draft: &mut Tx, spec: types::ServiceSpec) -> Result<ServiceId, Error> {
-    let spec = resolve(draft, &without_payloads(spec.with_defaults()))?;
+/// The spec is not validated: an image that is yet to be built has no digest. `id` and `found` are for a new service.
+fn put_service(
+    api: &ApiContext,
+    draft: &mut Tx,
+    spec: types::ServiceSpec,
+    id: ServiceId,
+    found: &FoundVolumes,
+) -> Result<(ServiceId, Option<String>), Error> {
+    let spec = resolve(draft, &without_payloads(spec))?;
     if let Some(id) = draft.services().named(&spec.annotations.name).map(|it| it.id) {
         draft.modify::<Service>(id, |it| it.previous_spec = Some(Box::new(std::mem::replace(&mut it.spec, spec))))?;
-        return Ok(id);
+        return Ok((id, None));
     }
-    let (id, homes) = (ServiceId::from_u128(api.node.random()), inherited_homes(draft, &spec, api.node.now()));
-    draft.create(Service { homes, ..Service::new(id, spec) })?;
-    Ok(id)
+    let name = spec.annotations.name.clone();
+    let (service, warning) = new_service(draft, id, spec, found, api.node.now())
+        .map_err(|error| Error::precondition(format!("service {name} cannot be created: {error}")))?;
+    draft.create(service)?;
+    Ok((id, warning))
 }
 
 fn doubts(view: &Tables) -> BTreeSet<String> {
