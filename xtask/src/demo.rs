@@ -29,6 +29,8 @@ impl Demo {
         let mut build = command::cargo();
         // Line tables and the cache for incremental builds cost a first build time that it does not get back.
         build.env("CARGO_INCREMENTAL", "0").env("CARGO_PROFILE_DEV_DEBUG", "0");
+        // As in .ci/run: one unit for each crate, and huge pages for rustc's allocator, save CPU time.
+        build.env("CARGO_PROFILE_DEV_CODEGEN_UNITS", "1").env("MALLOC_CONF", "thp:always,metadata_thp:always");
         build.args(["build", "-p", "mesh-daemon", "-p", "mesh-tests"]);
         build.args(["meshd", "meshctl", "whoami", "demo"].iter().flat_map(|program| ["--bin", program]));
         command::run(&mut build)?;
