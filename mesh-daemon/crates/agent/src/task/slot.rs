@@ -19,12 +19,17 @@ impl TaskRunner {
     /// Finds out where the prepared container can write. Fails if its service keeps data, and a part of that would not last.
     pub(super) async fn find_places(&mut self, assigned: &AssignedTask, container: &Container) -> Result<(), String> {
         let (runtime, spec) = (&*self.shared.runtime, &container.spec);
-        let Some(id) = self.container.as_ref().filter(|_| spec.writes_shared_files()) else { return Ok(()) };
-        self.places = places_of(runtime, id, spec.clone()).await;
+        let Some(id) = &self.container else { return Ok(()) };
+        if spec.writes_shared_files() {
+            self.places = places_of(runtime, id, spec.clone()).await;
+        }
         if !assigned.task.is_exclusive() {
             return Ok(());
         }
         let declared = runtime.details(id, spec.clone()).await.unwrap_or_default().image_volumes;
+        if !spec.writes_shared_files() {
+            return check_first_targets(spec, &declared);
+        }
         let Some(mounts) = data_mounts(&self.shared, &assigned.task) else { return Ok(()) };
         let former = self.shared.ledger.targets(&mounts).await;
         check_image_volumes(spec, &declared, &former)?;
