@@ -96,6 +96,8 @@ fn a_release_needs_the_volume_that_has_replaced_that_of_the_backup() {
     docker(&nodes, change);
     nodes.docker(0, &FORCE).unwrap();
     until_served_by(&nodes, "next");
+    let previous = nodes.ask(0, "/services/db").unwrap()["PreviousSpec"].to_string();
+    assert!(!previous.contains(r#""Source":"data""#), "a rollback would mount the older volume: {previous}");
 }
 
 #[test]
