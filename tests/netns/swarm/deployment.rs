@@ -43,7 +43,7 @@ fn refused(laptop: &Workstation, line: &str) -> String {
 }
 
 #[track_caller]
-fn assert_has(text: &str, parts: &[&str]) {
+pub(super) fn assert_has(text: &str, parts: &[&str]) {
     assert!(parts.iter().all(|part| text.contains(part)), "not all of {parts:?} in:\n{text}");
 }
 
@@ -59,7 +59,7 @@ fn until_version(nodes: &Nodes, version: &str) {
 
 /// The ids of the tasks that are meant to run.
 #[track_caller]
-fn tasks(nodes: &Nodes, service: &str) -> String {
+pub(super) fn tasks(nodes: &Nodes, service: &str) -> String {
     docker(nodes, &format!("service ps -q --filter desired-state=running {service}"))
 }
 
@@ -485,32 +485,6 @@ fn a_rollback_repeats_a_pause_only_by_its_number() {
 }
 
 #[test]
-fn a_database_is_not_pruned_if_its_successor_is_refused() {
-    let _turn = turn();
-    let nodes = swarm(2, 1);
-    let deploy = |flag: &str, key: &str, policy: &str, node: &str| {
-        let deploy =
-            format!("{{labels: {{mesh.volumes: {policy}}}, placement: {{constraints: [node.hostname=={node}]}}}}");
-        let program = "entrypoint: [sh, -c, 'date >/data/file; exec /whoami'], stop_grace_period: 1s";
-        let db = format!("{{image: '{IMAGE}', volumes: ['{key}:/data'], {program}, deploy: {deploy}}}");
-        let file = format!("services: {{{key}: {db}}}\nvolumes: {{{key}: {{name: {key}}}}}");
-        let line = ["stack", "deploy", "--resolve-image=never", "--prune", flag, "-c", "-", "s"];
-        let output = nodes.nodes[0].meshctl_command(&line).unwrap().input(file.as_bytes()).attempt().unwrap();
-        output.stdout + &output.stderr
-    };
-    assert_has(&deploy("--detach=false", "db", "move", "node1"), &["has converged (revision 1)"]);
-    let import =
-        ["run", "--rm", "--network=none", "-v", "pg:/data", "--entrypoint", "sh", IMAGE, "-c", "date >/data/file"];
-    nodes.docker(1, &import).unwrap();
-    let before = tasks(&nodes, "s_db");
-    for flag in ["--dry-run", "--detach=false"] {
-        assert_has(&deploy(flag, "pg", "wait", "node1"), &["s_pg cannot be created: volume pg has data on node node2"]);
-        assert_eq!(tasks(&nodes, "s_db"), before);
-    }
-    assert_has(&deploy("--detach=false", "pg", "wait", "node2"), &["Removing service s_db", "converged (revision 2)"]);
-}
-
-#[test]
 fn a_deployment_ends_if_no_leader_records_its_revision() {
     let _turn = turn();
     let mut nodes = swarm(2, 2);
@@ -519,4 +493,24 @@ fn a_deployment_ends_if_no_leader_records_its_revision() {
     nodes.nodes[1].kill().unwrap();
     let said = deploy_text(&nodes, &web("new"));
     assert!(said.contains("record the revision") && !said.contains("Updating"), "{said}");
+}
+
+#[test]
+fn a_database_keeps_running_if_a_file_has_lost_its_mount() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let mut laptop = Workstation::new(&nodes.bed, &nodes.bed.clients[0], &nodes.nodes[0]).unwrap();
+    laptop.use_ssh(&nodes.nodes[0]).unwrap();
+    laptop.write_dockerfile(&[], &[]).unwrap();
+    laptop.write("Dockerfile", say(&laptop, "cat Dockerfile") + "\nVOLUME /data\n").unwrap();
+    let write = |mounts: &str| {
+        let db = format!("{{build: ., volumes: [{mounts}], deploy: {{labels: {{mesh.volumes: wait}}}}}}");
+        laptop.write("stack.yml", format!("services: {{db: {db}}}\nvolumes: {{data: {{}}}}")).unwrap();
+    };
+    write("'data:/data'");
+    say(&laptop, DEPLOY);
+    let before = docker(&nodes, "ps -q");
+    write("");
+    assert_has(&refused(&laptop, DEPLOY), &["the image keeps its data in the VOLUME /data"]);
+    assert_eq!(docker(&nodes, "ps -q"), before);
 }

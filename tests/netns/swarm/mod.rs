@@ -37,6 +37,7 @@ mod problems;
 mod reboot;
 mod recovery;
 mod released;
+mod renaming;
 mod restored_data;
 mod secrets_configs;
 mod service;

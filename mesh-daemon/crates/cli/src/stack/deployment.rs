@@ -14,6 +14,7 @@ use super::compose::Dependencies;
 use super::history::{self, FAILED, History, SUBMITTED, SUCCEEDED, UNFINISHED};
 use super::namespace::Namespace;
 use super::network_rules::NetworkRules;
+use super::pruning::{Pruning, volumes};
 use super::readiness::is_job;
 use super::service_change::Planner;
 use super::{difference, port_conflicts, preflight, rollout, watch};
@@ -107,15 +108,9 @@ impl Deployment<'_> {
 
     /// A service that is renamed together with its volume starts empty, and the daemon sees two unrelated changes.
     fn warn_of_left_data(&self) {
-        fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
-            let mounts = spec.task_template.container_spec.iter().flat_map(|it| &it.mounts);
-            mounts
-                .filter(|it| it.effective_kind() == "volume" && !it.read_only && !it.source.is_empty())
-                .map(|it| &it.source)
-        }
         let wanted = self.wanted();
         for Service { spec, .. } in &self.pruned {
-            for volume in sources(spec).filter(|volume| !wanted.iter().flat_map(sources).any(|it| it == *volume)) {
+            for volume in volumes(spec).filter(|volume| !wanted.iter().flat_map(volumes).any(|it| it == *volume)) {
                 warn(&format!(
                     "WARNING: service {} is pruned, and no service of the stack gets the data of volume {volume}",
                     spec.name
@@ -133,14 +128,6 @@ impl Deployment<'_> {
             return Ok(());
         }
         preflight::warnings(client, &StackPlan { services, removed, ..StackPlan::default() }).map(drop)
-    }
-
-    fn prune(&self, client: &Client) -> Result<()> {
-        self.warn_of_left_data();
-        self.pruned.iter().try_for_each(|service| {
-            line(format!("Removing service {}", service.spec.name))?;
-            client.delete(&format!("/services/{}", service.id))
-        })
     }
 
     /// Records the revision, and returns it with the result. `description` is that of a new one.
@@ -190,7 +177,7 @@ impl Deployment<'_> {
     }
 
     fn submit(self, client: &Client, options: &DeploymentOpts, is_watched: bool) -> Result<()> {
-        self.prune(client)?;
+        self.warn_of_left_data();
         let mut existing = self.kept().map(|service| (service.spec.name.clone(), service.clone())).collect();
         let wanted = Vec::from_iter(self.specs.values().cloned());
         self.rules.apply(client, &wanted, &mut existing)?;
@@ -199,7 +186,8 @@ impl Deployment<'_> {
         let names = Vec::from_iter(self.specs.values().map(|spec| spec.name.clone()));
         let planner = Planner { client, existing: &existing, auths: &self.auths, is_ordered, names: &names };
         let timeout = Duration::from_secs(options.wait_timeout);
-        let deployed = match rollout::run(&planner, self.specs, self.dependencies, timeout) {
+        let pruning = Pruning { live: self.live, remaining: self.pruned };
+        let deployed = match rollout::run(&planner, pruning, self.specs, self.dependencies, timeout) {
             Ok(submitted) if is_watched => watch::run(client, self.name, submitted, timeout, options.quiet),
             submitted => submitted.map(drop),
         };

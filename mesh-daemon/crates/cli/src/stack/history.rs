@@ -11,6 +11,7 @@ use super::super::formatter::ago;
 use super::super::table::Output;
 use super::difference;
 use super::namespace::Namespace;
+use super::pruning::{keeps_data, volumes};
 use super::readiness::{self, Readiness};
 use crate::types::{Revision, Service, ServiceSpec};
 
@@ -103,11 +104,11 @@ impl<'a> History<'a> {
             self.finish(number, FAILED)?;
         }
         let (revisions, specs) = (self.list()?, specs(live));
-        let good = self.last_succeeded(&revisions)?;
+        let (good, is_halfway) = (self.last_succeeded(&revisions)?, self.is_halfway(&revisions, &specs)?);
         if let Some(last) = revisions.last()
             && self.has(Some(last), &specs)?
         {
-            let is_open = OPEN.contains(&last.outcome.as_str());
+            let is_open = OPEN.contains(&last.outcome.as_str()) && !is_halfway;
             let live = Vec::from_iter(live.iter().cloned().map(readiness::as_updated));
             return if is_open { self.finish(last.number, self.judge(&live, &good)?) } else { Ok(()) };
         }
@@ -121,7 +122,7 @@ impl<'a> History<'a> {
             let is_past = last_deployed(&revisions).is_some_and(|it| GOOD.contains(&it.outcome.as_str()));
             let seen = |it: &Service| if is_past { readiness::as_updated(it.clone()) } else { it.clone() };
             let outcome = self.judge(&Vec::from_iter(live.iter().filter(counts).map(seen)), &good)?;
-            self.create(specs, FOUND, outcome)?;
+            self.create(specs, FOUND, if is_halfway && outcome != FAILED { UNFINISHED } else { outcome })?;
         }
         Ok(())
     }
@@ -130,13 +131,30 @@ impl<'a> History<'a> {
     /// deployment, such as the change of a password. None if they are what another deployment has left broken.
     pub(super) fn starting_point(&self, live: &[Service]) -> Result<Option<u64>> {
         let revisions = self.list()?;
-        if !self.has(revisions.last(), &specs(live))? {
+        if !self.has(revisions.last(), &specs(live))? || self.is_halfway(&revisions, &specs(live))? {
             return Ok(None);
         }
         let services = live.iter().filter(|it| !readiness::is_job(&it.spec)).cloned().map(readiness::as_updated);
         let is_sound = last_deployed(&revisions).is_none_or(|it| GOOD.contains(&it.outcome.as_str()))
             || GOOD.contains(&self.judge(&Vec::from_iter(services), &self.last_succeeded(&revisions)?)?);
         Ok(revisions.last().filter(|_| is_sound).map(|last| last.number))
+    }
+
+    /// Whether the last deployment has changed only some of its services. Their tasks may all run, and yet not find each other. Not if a
+    /// database has got a new volume: the revision before would serve older data.
+    fn is_halfway(&self, revisions: &[Revision], live: &[ServiceSpec]) -> Result<bool> {
+        let is_good = |it: &Revision| GOOD.contains(&it.outcome.as_str());
+        let Some(last) = last_deployed(revisions).filter(|it| !is_good(it)) else { return Ok(false) };
+        let Some(before) = revisions.iter().rfind(|it| it.number < last.number && is_good(it)) else {
+            return Ok(false);
+        };
+        let (before, wanted) = (self.services(before.number)?, self.services(last.number)?);
+        let mut planned = changed_names(&before, &wanted);
+        planned.retain(|name| !before.iter().chain(&wanted).any(|it| it.name == *name && readiness::is_job(it)));
+        let has_some_of = |specs: &[ServiceSpec]| !planned.is_subset(&changed_names(specs, live));
+        let mut data = live.iter().filter(|it| keeps_data(it)).flat_map(volumes);
+        let has_same_data = data.all(|volume| before.iter().flat_map(volumes).any(|it| it == volume));
+        Ok(has_some_of(&before) && has_some_of(&wanted) && has_same_data)
     }
 
     fn last_succeeded(&self, revisions: &[Revision]) -> Result<Vec<ServiceSpec>> {

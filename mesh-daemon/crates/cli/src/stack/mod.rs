@@ -17,6 +17,7 @@ mod network_rules;
 mod objects;
 mod port_conflicts;
 mod preflight;
+mod pruning;
 mod readiness;
 mod references;
 mod remove;

@@ -79,7 +79,7 @@ pub(super) fn check_taken(client: &Client, released: &[PortConfig]) -> Result<()
     Ok(())
 }
 
-fn published(service: &ServiceSpec) -> impl Iterator<Item = &PortConfig> {
+pub(super) fn published(service: &ServiceSpec) -> impl Iterator<Item = &PortConfig> {
     let ports = service.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
     ports.filter(|port| port.published_port != 0)
 }

@@ -10,6 +10,7 @@ use super::super::client::Client;
 use super::super::columns::{line, warn};
 use super::compose::Dependencies;
 use super::failure;
+use super::pruning::Pruning;
 use super::readiness::{self, Readiness};
 use super::service_change::{Planner, Submitted};
 use crate::types::{Service, ServiceSpec};
@@ -46,6 +47,7 @@ impl Wait {
 /// Submits `pending`, the specs by key. Returns the services that it has not waited for.
 pub(super) fn run(
     planner: &Planner<'_>,
+    mut pruning: Pruning<'_>,
     mut pending: BTreeMap<String, ServiceSpec>,
     dependencies: &Dependencies,
     timeout: Duration,
@@ -58,6 +60,7 @@ pub(super) fn run(
         let blocked = blocked(dependencies, &unready);
         let next: BTreeMap<_, _>;
         (pending, next) = pending.into_iter().partition(|(key, _)| blocked.contains(key.as_str()));
+        pruning.make_way(client, &next, &pending)?;
         let plan = |(key, spec): (String, ServiceSpec)| {
             let is_once = unready.contains(key.as_str()) && readiness::is_job(&spec);
             Ok((key, if is_once { planner.plan_once(spec)? } else { planner.plan(spec)? }))

@@ -1,10 +1,10 @@
-//! Warns of specs that endanger a service's data, and refuses the one that is sure to.
+//! Warns of specs that endanger a service's data, and refuses those that are sure to.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use mesh_model::container::{Mount, MountKind};
-use mesh_model::home::{Claim, Home, VOLUMES_LABEL, is_disk};
+use mesh_model::home::{Claim, Home, Policy, VOLUMES_LABEL, is_disk};
 use mesh_model::node::Node;
 use mesh_model::service::{Service, ServiceMode, ServiceSpec, UpdateOrder};
 use mesh_model::state::TaskState;
@@ -21,6 +21,29 @@ pub(super) fn check(spec: &ServiceSpec, current: Option<&Service>) -> Result<(),
     fault(spec)
         .filter(is_new)
         .map_or(Ok(()), |why| Err(Error::invalid(format!("{VOLUMES_LABEL}=wait allows one writer, but {why}"))))
+}
+
+/// Refuses to replace a running database by `new` services that have its volume, unless one of them would start on its node.
+pub(super) fn check_succession(view: &Tables, removed: &Service, new: &[&Service]) -> Result<(), Error> {
+    let runs = |task: &&Arc<Task>| task.slot == 1 && task.status.state == TaskState::Running && removed.spec.waits();
+    let mut tasks = view.tasks().by_key(Key::Service(removed.id)).filter(|it| it.desired_state == TaskState::Running);
+    let Some(node) = tasks.find(runs).and_then(|task| view.nodes().get(task.node_id?)) else { return Ok(()) };
+    let is_inherited = |mount: &Mount| {
+        let mut had = removed.spec.task.container.shared_writable_mounts();
+        mount.is_passed_on() && !mount.source.contains(".Service.") && had.any(|it| it.source == mount.source)
+    };
+    let mut heirs = new.iter().filter(|it| {
+        it.spec.home_policy() == Some(Policy::Wait) && it.spec.task.container.shared_writable_mounts().any(is_inherited)
+    });
+    let starts_there = |it: &&Service| {
+        it.homes.values().any(|home| home.node == node.id) && node_matches(node, &it.spec.task.placement.constraints)
+    };
+    let Some(heir) = heirs.clone().next().filter(|_| !heirs.any(starts_there)) else { return Ok(()) };
+    let (old, new, node) = (&removed.spec.annotations.name, &heir.spec.annotations.name, node.name());
+    Err(Error::precondition(format!(
+        "service {old} runs with its data on node {node}, and {new} would not start there: constrain {new} to that node. If it is not \
+         to have that data, remove {old} first"
+    )))
 }
 
 /// The warnings for a service that has just got its spec.

@@ -13,7 +13,7 @@ use mesh_model::service::Service;
 use mesh_model::task::Task;
 use mesh_store::{FoundVolumes, Key, Tables, Tx};
 
-use super::{Api, new_service, resolve, search, take_out, warnings_in, without_payloads};
+use super::{Api, data, new_service, resolve, search, take_out, warnings_in, without_payloads};
 use crate::http::body;
 use crate::http::error::Error;
 use crate::status::cut_off;
@@ -38,6 +38,10 @@ pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<Json<types::U
     let (ids, of_search): (Vec<_>, Vec<_>) = ids.collect::<Result<_, _>>()?;
 
     let services = ids.iter().filter_map(|id| draft.services().get(*id));
+    let new = Vec::from_iter(services.clone().filter(|it| before.services().get(it.id).is_none()).map(AsRef::as_ref));
+    for removed in before.services().iter().filter(|it| draft.services().get(it.id).is_none()) {
+        data::check_succession(&before, removed, &new)?;
+    }
     let mut warnings = Vec::from_iter(services.clone().flat_map(|service| warnings_in(&draft, service)));
     warnings.extend(services.filter_map(|it| access_rules::lost_rule(before.services().get(it.id)?, it)));
     warnings.extend(of_search.into_iter().flatten());

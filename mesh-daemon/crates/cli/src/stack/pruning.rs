@@ -1,0 +1,57 @@
+//! Removes the services that a stack has lost. A renamed one goes on serving while its successor waits, as for a migration.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+
+use super::super::client::Client;
+use super::super::columns::line;
+use super::port_conflicts::published;
+use super::readiness::is_job;
+use crate::types::{Mount, Service, ServiceSpec};
+
+type Specs = BTreeMap<String, ServiceSpec>;
+
+pub(super) struct Pruning<'a> {
+    pub(super) live: &'a [Service],
+    /// Those of them that are yet to be removed.
+    pub(super) remaining: Vec<Service>,
+}
+
+impl Pruning<'_> {
+    /// Makes way for the `next` services. The `later` ones wait for a dependency.
+    pub(super) fn make_way(&mut self, client: &Client, next: &Specs, later: &Specs) -> Result<()> {
+        let is_successor = |spec: &ServiceSpec| !is_job(spec) && self.live.iter().all(|it| it.spec.name != spec.name);
+        let is_early = later.values().any(is_successor) && !next.values().any(is_successor);
+        let is_due = |it: &mut Service| {
+            !is_early
+                || is_job(&it.spec)
+                || keeps_data(&it.spec)
+                || next.values().any(|spec| may_obstruct(&it.spec, spec))
+        };
+        self.remaining.extract_if(.., is_due).try_for_each(|service| {
+            line(format!("Removing service {}", service.spec.name))?;
+            client.delete(&format!("/services/{}", service.id))
+        })
+    }
+}
+
+/// A port has one service, and a job may convert the files of the old one.
+fn may_obstruct(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let shares_port = published(old).any(|port| published(new).any(|it| it.published_port == port.published_port));
+    shares_port || mounts(old).any(|own| !own.read_only && mounts(new).any(|it| it.source == own.source))
+}
+
+fn mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
+    spec.task_template.container_spec.iter().flat_map(|it| &it.mounts).filter(|it| !it.source.is_empty())
+}
+
+/// Whether the service has asked to stay with its data.
+pub(super) fn keeps_data(spec: &ServiceSpec) -> bool {
+    spec.labels.get("mesh.volumes").is_some_and(|policy| policy == "wait")
+}
+
+/// The named volumes that a service can write to.
+pub(super) fn volumes(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
+    mounts(spec).filter(|it| it.effective_kind() == "volume" && !it.read_only).map(|it| &it.source)
+}

@@ -1,0 +1,80 @@
+//! A deployment that renames a service fails as harmlessly as one that updates it.
+
+use harness::nodes::Nodes;
+
+use super::deployment::{assert_has, tasks};
+use super::{IMAGE, swarm, turn};
+
+/// Both outputs of a watched deployment with `--prune`.
+fn deploy(nodes: &Nodes, flags: &[&str], file: &str) -> String {
+    let line = [&["stack", "deploy", "--resolve-image=never", "--prune", "--detach=false", "-c", "-", "s"], flags];
+    let output = nodes.nodes[0].meshctl_command(&line.concat()).unwrap().input(file.as_bytes()).attempt().unwrap();
+    output.stdout + &output.stderr
+}
+
+fn database(key: &str, volume: &str, node: &str) -> String {
+    let deploy = format!("{{labels: {{mesh.volumes: wait}}, placement: {{constraints: [node.hostname=={node}]}}}}");
+    let program = "entrypoint: [sh, -c, 'date >/data/file; exec /whoami'], stop_grace_period: 1s";
+    let db = format!("{{image: '{IMAGE}', volumes: ['data:/data'], {program}, deploy: {deploy}}}");
+    format!("services: {{{key}: {db}}}\nvolumes: {{data: {{name: {volume}}}}}")
+}
+
+/// A client waits for a migration, which ends with the status `exit`. Its host name stands for its reference to the server.
+fn shop(server: &str, client: &str, exit: u8) -> String {
+    let common = format!("image: '{IMAGE}', stop_grace_period: 1s, deploy: {{update_config: {{monitor: 1s}}}}");
+    let once = "deploy: {restart_policy: {condition: none}}";
+    let job = format!("job: {{image: '{IMAGE}', entrypoint: [sh, -c, 'exit {exit}'], {once}}}");
+    let needs = "ports: ['8080:7000'], depends_on: {job: {condition: service_completed_successfully}}";
+    format!("services: {{{job}, {server}: {{{common}}}, {client}: {{{common}, hostname: {server}, {needs}}}}}")
+}
+
+#[test]
+fn a_database_is_not_pruned_for_a_successor_that_would_lack_its_data() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    assert_has(&deploy(&nodes, &[], &database("db", "own", "node1")), &["has converged (revision 1)"]);
+    let import =
+        ["run", "--rm", "--network=none", "-v", "new:/data", "--entrypoint=sh", IMAGE, "-c", "date >/data/file"];
+    nodes.docker(1, &import).unwrap();
+    let before = tasks(&nodes, "s_db");
+    for (volume, node, refusal) in [
+        ("new", "node1", "s_pg cannot be created: volume new has data on node node2"),
+        ("own", "node2", "s_db runs with its data on node node1, and s_pg would not start there"),
+    ] {
+        for flags in [&["--dry-run"][..], &[]] {
+            assert_has(&deploy(&nodes, flags, &database("pg", volume, node)), &[refusal]);
+            assert_eq!(tasks(&nodes, "s_db"), before);
+        }
+    }
+    let said = deploy(&nodes, &[], &database("pg", "own", "node1"));
+    assert_has(&said, &["Removing service s_db", "has converged (revision 2)"]);
+}
+
+#[test]
+fn a_service_stays_until_the_migration_of_its_successor_has_run() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    assert_has(&deploy(&nodes, &[], &shop("db", "web", 0)), &["has converged"]);
+    let before = tasks(&nodes, "s_web");
+    assert_has(&deploy(&nodes, &[], &shop("db", "front", 1)), &["Not deployed: s_front"]);
+    assert_eq!(tasks(&nodes, "s_web"), before);
+    assert_has(&deploy(&nodes, &[], &shop("db", "front", 0)), &["Removing service s_web", "has converged"]);
+}
+
+#[test]
+fn no_rollback_chooses_half_a_deployment() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    // Without the failed job, all that runs is healthy.
+    let leave_halfway = || {
+        assert_has(&deploy(&nodes, &[], &shop("pg", "web", 1)), &["Not deployed: s_web"]);
+        nodes.docker(0, &["service", "rm", "s_job"]).unwrap();
+        nodes.until("it runs", |nodes| Ok(!nodes.docker(0, &["service", "ls"])?.contains("0/1"))).unwrap();
+    };
+    assert_has(&deploy(&nodes, &[], &shop("db", "web", 0)), &["has converged (revision 1)"]);
+    leave_halfway();
+    assert_has(&deploy(&nodes, &["--rollback-on-failure"], &shop("pg", "web", 2)), &["was rolled back to 1"]);
+    leave_halfway();
+    assert_has(&deploy(&nodes, &[], &shop("pg", "web", 0)), &["has converged"]);
+    assert_has(&nodes.nodes[0].meshctl(&["stack", "rollback", "--dry-run", "s"]).unwrap(), &["+ service s_db"]);
+}
