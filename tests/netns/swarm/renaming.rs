@@ -51,6 +51,25 @@ fn a_database_is_not_pruned_for_a_successor_that_would_lack_its_data() {
 }
 
 #[test]
+fn a_rollback_gives_a_database_its_former_volume_only_by_number() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let refusal = "revision 1 mounts volume old instead of new";
+    let source = || {
+        let service = nodes.ask(0, "/services/s_db").unwrap();
+        service["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"].clone()
+    };
+    assert_has(&deploy(&nodes, &[], &database("db", "old", "node1")), &["has converged (revision 1)"]);
+    let broken = database("db", "new", "node1").replace("[sh,", "[absent,");
+    assert_has(&deploy(&nodes, &["--rollback-on-failure"], &broken), &[refusal]);
+    let plain = nodes.nodes[0].meshctl_command(&["stack", "rollback", "s"]).unwrap().attempt().unwrap();
+    assert_has(&plain.stderr, &[refusal]);
+    assert_eq!(source(), "new");
+    nodes.nodes[0].meshctl(&["stack", "rollback", "s", "1"]).unwrap();
+    assert_eq!(source(), "old");
+}
+
+#[test]
 fn a_service_stays_until_the_migration_of_its_successor_has_run() {
     let _turn = turn();
     let nodes = swarm(1, 1);

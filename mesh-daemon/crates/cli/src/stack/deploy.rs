@@ -146,8 +146,9 @@ fn take_back(
     let Some(target) = revisions.iter().rfind(is_target) else {
         return not("no earlier revision has worked");
     };
-    let specs = History::new(client, name).services(target.number)?;
-    rollback::to(client, name, (target.number, specs), rules.reversed(client)?, options)?;
+    let specs = (target.number, History::new(client, name).services(target.number)?);
+    rollback::check_volumes(name, &name.services(client)?, &specs)?;
+    rollback::to(client, name, specs, rules.reversed(client)?, options)?;
     Ok(batch::bare(format!(
         "Revision {} of stack {} has failed, and was rolled back to {}",
         failed.number,

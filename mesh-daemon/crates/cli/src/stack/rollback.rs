@@ -1,9 +1,9 @@
-//! `meshctl stack rollback`: deploys the specs of an earlier revision. Jobs, volumes and networks stay as they are.
+//! `meshctl stack rollback`: deploys the specs of an earlier revision. Jobs, networks and the files in volumes stay as they are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 
 use super::super::client::Client;
 use super::super::columns::{line, warn};
@@ -13,6 +13,7 @@ use super::deployment::{Deployment, DeploymentOpts};
 use super::history::{self, DEPLOYED, FAILED, FOUND, GOOD, History};
 use super::namespace::Namespace;
 use super::network_rules::NetworkRules;
+use super::pruning::{keeps_data, volumes};
 use super::readiness::{self, Readiness, is_job};
 use super::{difference, port_conflicts};
 use crate::types::{Network, Payload, Revision, Service, ServiceSpec};
@@ -48,7 +49,23 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
             args.stack
         )
     })?;
+    if args.revision.is_none() {
+        check_volumes(&name, &live, &target)?;
+    }
     to(client, &name, target, NetworkRules::default(), &args.options)
+}
+
+/// Refuses a revision that nobody has named, if it would give a database another volume. Only the user knows which has the latest data.
+pub(super) fn check_volumes(name: &Namespace<'_>, live: &[Service], (number, target): &Target) -> Result<()> {
+    let (live, stack) = (history::specs(live), name.text());
+    let lacks = |specs: &[ServiceSpec], volume: &String| specs.iter().flat_map(volumes).all(|it| it != volume);
+    let left = live.iter().filter(|it| keeps_data(it)).flat_map(volumes).find(|it| lacks(target, it));
+    let former = target.iter().flat_map(volumes).find(|it| lacks(&live, it));
+    let (Some(left), Some(former)) = (left, former) else { return Ok(()) };
+    bail!(
+        "stack {stack} is not rolled back: revision {number} mounts volume {former} instead of {left}, and may serve older data. Deploy a \
+         corrected file, or accept that with `meshctl stack rollback {stack} {number}`"
+    )
 }
 
 pub(super) fn is_good(revision: &Revision) -> bool {
