@@ -70,6 +70,17 @@ fn a_rollback_gives_a_database_its_former_volume_only_by_number() {
 }
 
 #[test]
+fn a_rollback_repeats_no_pause_from_before_a_renaming() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    assert_has(&deploy(&nodes, &[], &database("db", "own", "node1")), &["has converged"]);
+    nodes.docker(0, &["service", "scale", "-d", "s_db=0"]).unwrap();
+    assert_has(&deploy(&nodes, &[], &database("pg", "own", "node1")), &["has converged"]);
+    nodes.nodes[0].meshctl(&["stack", "rollback", "s"]).unwrap();
+    assert_eq!(nodes.ask(0, "/services/s_db").unwrap()["Spec"]["Mode"]["Replicated"]["Replicas"], 1);
+}
+
+#[test]
 fn a_service_stays_until_the_migration_of_its_successor_has_run() {
     let _turn = turn();
     let nodes = swarm(1, 1);

@@ -105,11 +105,14 @@ fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<Target>> {
     Ok(None)
 }
 
-/// A service that was scaled to 0 by hand, as for maintenance, keeps its `live` count.
+/// A service that was scaled to 0 by hand, as for maintenance, keeps its `live` count. One that was renamed since gets its last deployed one.
 fn without_pauses(history: &History<'_>, revision: &Revision, live: &[ServiceSpec]) -> Result<Target> {
     let mut specs = history.services(revision.number)?;
+    let deployed = history.list()?.into_iter().rfind(|it| it.number < revision.number && it.description != FOUND);
+    let deployed = deployed.map(|it| history.services(it.number)).transpose()?.unwrap_or_default();
     for spec in specs.iter_mut().filter(|_| revision.description != DEPLOYED) {
-        let now = live.iter().find(|it| it.name == spec.name).and_then(|it| it.mode.replicated.as_ref());
+        let now =
+            live.iter().chain(&deployed).find(|it| it.name == spec.name).and_then(|it| it.mode.replicated.as_ref());
         if let (Some(now), Some(mode)) = (now, spec.mode.replicated.as_mut().filter(|it| it.replicas == Some(0))) {
             mode.replicas = now.replicas;
         }
