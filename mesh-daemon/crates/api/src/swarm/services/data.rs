@@ -129,9 +129,13 @@ fn leaves_data(view: &Tables, service: &Service) -> Option<String> {
                 "WARNING: service {name} now mounts another device or subpath as volume {source}: its data is not copied there"
             ));
         }
-        let node = &home.filter(|_| previous.data_sources().any(|other| other == source))?.hostname;
-        Some(format!("WARNING: service {name} no longer mounts {source}, whose data stays on node {node}"))
+        (home.is_some() && previous.data_sources().any(|other| other == source)).then(|| left_behind(name, source))
     })
+}
+
+/// Names no node: the home may be that of the new volume already, and the user may have moved or removed the old one.
+fn left_behind(service: &str, source: &str) -> String {
+    format!("WARNING: service {service} no longer mounts {source}, and mesh neither copies nor removes its data")
 }
 
 /// Warns if the last update has left the path of a volume with data uncovered. The program then starts afresh there.
@@ -156,8 +160,7 @@ fn leaves_former_data(view: &Tables, service: &Service) -> Option<String> {
     let former = former.find(|former| former.service == *name && former.claim == Claim::Labelled && former.wrote)?;
     let source =
         former.volumes.iter().find(|had| !had.starts_with('/') && mounts.iter().all(|it| it.source != **had))?;
-    let node = &former.homes.values().next()?.hostname;
-    Some(format!("WARNING: service {name} no longer mounts {source}, whose data stays on node {node}"))
+    Some(left_behind(name, source))
 }
 
 /// Warns if the service has just got a volume whose data another has written on another node.
@@ -174,7 +177,7 @@ fn misses_data(view: &Tables, service: &Service) -> Option<String> {
     let (name, volume, node) = (&service.spec.annotations.name, &data.volume, &data.home.hostname);
     let is_allowed = |other: &&Arc<Node>| node_matches(other, &service.spec.task.placement.constraints);
     view.nodes().iter().filter(is_allowed).any(|other| other.id != data.home.node).then(|| {
-        format!("WARNING: the data of volume {volume} is on node {node}: service {name} finds it only with a constraint to that node")
+        format!("WARNING: service {} has used volume {volume} on node {node}: if the data is still there, service {name} finds it only with a constraint to that node", data.service)
     })
 }
 
