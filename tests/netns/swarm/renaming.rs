@@ -108,3 +108,43 @@ fn no_rollback_chooses_half_a_deployment() {
     assert_has(&deploy(&nodes, &[], &shop("pg", "web", 0)), &["has converged"]);
     assert_has(&nodes.nodes[0].meshctl(&["stack", "rollback", "--dry-run", "s"]).unwrap(), &["+ service s_db"]);
 }
+
+#[test]
+fn a_rollback_replaces_no_database_by_one_whose_volume_is_gone() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    assert_has(&deploy(&nodes, &[], &database("db", "old", "node1")), &["has converged"]);
+    assert_has(&deploy(&nodes, &[], &database("pg", "new", "node1")), &["has converged"]);
+    nodes.until("the volume is removed", |nodes| Ok(nodes.docker(0, &["volume", "rm", "old"]).is_ok())).unwrap();
+    let (before, line) = (tasks(&nodes, "s_pg"), ["stack", "rollback", "--detach=false", "s", "1"]);
+    let refused = nodes.nodes[0].meshctl_command(&line).unwrap().attempt().unwrap();
+    assert_has(&refused.stderr, &["s_db: no node that answers has volume old"]);
+    assert_eq!(tasks(&nodes, "s_pg"), before);
+    nodes.docker(0, &["volume", "create", "old"]).unwrap();
+    nodes.nodes[0].meshctl(&line).unwrap();
+}
+
+#[test]
+fn rules_allow_a_renamed_client_for_as_long_as_it_stays() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let file = |client: &str, allowed: &str, exit| {
+        let rule = format!("labels: {{mesh.allow-from: {allowed}}}");
+        let services = shop("db", client, exit).replacen("update_config", &format!("{rule}, update_config"), 1);
+        format!("{services}\nnetworks: {{default: {{{rule}}}}}")
+    };
+    let assert_rules = |allowed: &str| {
+        assert_eq!(nodes.ask(0, "/services/s_db").unwrap()["Spec"]["Labels"]["mesh.allow-from"], allowed);
+        assert_eq!(nodes.ask(0, "/networks/s_default").unwrap()["Labels"]["mesh.allow-from"], allowed);
+    };
+    assert_has(&deploy(&nodes, &[], &file("web", "s_web", 0)), &["has converged"]);
+    let before = tasks(&nodes, "s_db");
+    assert_has(&deploy(&nodes, &["--rollback-on-failure"], &file("front", "s_front", 1)), &["was rolled back to 1"]);
+    assert_rules("s_web");
+    assert_has(&deploy(&nodes, &[], &file("front", "s_front", 1)), &["Not deployed: s_front"]);
+    assert_rules("s_front,s_web");
+    assert_has(&deploy(&nodes, &[], &file("front", "s_front", 0)), &["has converged"]);
+    assert_rules("s_front");
+    assert_eq!(tasks(&nodes, "s_db"), before);
+    assert_has(&deploy(&nodes, &[], &file("app", "s_front", 0)), &["names s_front, which is pruned"]);
+}

@@ -13,7 +13,7 @@ use super::compose::{Builds, ComposeError, Node, Stack};
 use super::deployment::{Deployment, DeploymentOpts};
 use super::desired::DesiredStack;
 use super::field_reader::Fields;
-use super::history::{DEPLOYED, History, UNFINISHED};
+use super::history::{self, DEPLOYED, History, UNFINISHED};
 use super::images::{self, RegistryOpts};
 use super::namespace::Namespace;
 use super::network_rules::NetworkRules;
@@ -138,7 +138,8 @@ fn take_back(
     if failed.outcome != UNFINISHED && rollback::is_good(failed) {
         return not("this deployment has changed nothing");
     }
-    let revisions = History::new(client, name).list()?;
+    let (history, live) = (History::new(client, name), name.services(client)?);
+    let revisions = history.list()?;
     if revisions.last().is_some_and(|last| last.number != failed.number) {
         return not("another deployment has begun since");
     }
@@ -146,8 +147,12 @@ fn take_back(
     let Some(target) = revisions.iter().rfind(is_target) else {
         return not("no earlier revision has worked");
     };
-    let specs = (target.number, History::new(client, name).services(target.number)?);
-    rollback::check_volumes(name, &name.services(client)?, &specs)?;
+    let specs = if Some(target.number) == start {
+        (target.number, history.services(target.number)?)
+    } else {
+        rollback::without_pauses(&history, target, &history::specs(&live))?
+    };
+    rollback::check_volumes(name, &live, &specs)?;
     rollback::to(client, name, specs, rules.reversed(client)?, options)?;
     Ok(batch::bare(format!(
         "Revision {} of stack {} has failed, and was rolled back to {}",

@@ -5,6 +5,7 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use anyhow::Result;
+use mesh_base::access_rule::{ALLOW_LABEL, AccessRule};
 
 use super::super::batch::{self, ProgramExit};
 use super::super::client::Client;
@@ -12,13 +13,14 @@ use super::super::columns::{line, warn};
 use super::super::service::AUTOSCALE_LABEL;
 use super::compose::Dependencies;
 use super::history::{self, FAILED, History, SUBMITTED, SUCCEEDED, UNFINISHED};
+use super::interim_rules::InterimRules;
 use super::namespace::Namespace;
 use super::network_rules::NetworkRules;
 use super::pruning::{Pruning, volumes};
 use super::readiness::is_job;
 use super::service_change::Planner;
 use super::{difference, port_conflicts, preflight, rollout, watch};
-use crate::types::{NetworkCreateRequest, Revision, Service, ServiceSpec, StackPlan};
+use crate::types::{Labels, NetworkCreateRequest, Revision, Service, ServiceSpec, StackPlan};
 
 #[derive(Clone, clap::Args)]
 pub(super) struct DeploymentOpts {
@@ -119,6 +121,19 @@ impl Deployment<'_> {
         }
     }
 
+    /// A rule that still has the old name of a client denies it under the new one.
+    fn warn_of_stale_rules(&self) {
+        for spec in self.specs.values() {
+            let sources = AccessRule::in_network(&spec.labels, &Labels::new()).unwrap_or_default().sources;
+            for gone in self.pruned.iter().filter(|it| sources.contains(&it.spec.name.to_ascii_lowercase())) {
+                warn(&format!(
+                    "WARNING: service {}: {ALLOW_LABEL} names {}, which is pruned",
+                    spec.name, gone.spec.name
+                ));
+            }
+        }
+    }
+
     /// The daemon may refuse a renamed database, and must do so while its predecessor exists.
     fn check_successors(&self, client: &Client) -> Result<()> {
         let is_new = |spec: &&ServiceSpec| self.live.iter().all(|it| it.spec.name != spec.name);
@@ -176,21 +191,26 @@ impl Deployment<'_> {
         Ok((revision, result))
     }
 
-    fn submit(self, client: &Client, options: &DeploymentOpts, is_watched: bool) -> Result<()> {
+    fn submit(mut self, client: &Client, options: &DeploymentOpts, is_watched: bool) -> Result<()> {
         self.warn_of_left_data();
+        self.warn_of_stale_rules();
         let mut existing = self.kept().map(|service| (service.spec.name.clone(), service.clone())).collect();
+        let is_ordered = self.dependencies.values().flatten().any(|dependency| dependency.is_awaited);
+        let pruning = Pruning { live: self.live, remaining: self.pruned };
+        let lingering = if is_ordered { pruning.lingering(&self.specs) } else { Vec::new() };
+        let interim = InterimRules::begin(&lingering, self.live, self.specs.values_mut(), &mut self.rules);
         let wanted = Vec::from_iter(self.specs.values().cloned());
         self.rules.apply(client, &wanted, &mut existing)?;
         let released = port_conflicts::release(client, &wanted, &mut existing)?;
-        let is_ordered = self.dependencies.values().flatten().any(|dependency| dependency.is_awaited);
-        let names = Vec::from_iter(self.specs.values().map(|spec| spec.name.clone()));
+        let names = Vec::from_iter(self.specs.values().map(|spec| spec.name.clone()).chain(lingering));
         let planner = Planner { client, existing: &existing, auths: &self.auths, is_ordered, names: &names };
         let timeout = Duration::from_secs(options.wait_timeout);
-        let pruning = Pruning { live: self.live, remaining: self.pruned };
         let deployed = match rollout::run(&planner, pruning, self.specs, self.dependencies, timeout) {
             Ok(submitted) if is_watched => watch::run(client, self.name, submitted, timeout, options.quiet),
             submitted => submitted.map(drop),
         };
+        // After the verdict, because an update clears the status of the one before.
+        let deployed = deployed.and_then(|()| interim.end(client, &names));
         let taken = port_conflicts::check_taken(client, &released);
         if let (Err(_), Err(closed)) = (&deployed, &taken) {
             warn(&format!("{closed:#}"));

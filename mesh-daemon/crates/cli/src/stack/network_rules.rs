@@ -46,6 +46,11 @@ impl NetworkRules {
         self.0.contains_key(network)
     }
 
+    /// Each network's name, with its labels before and after.
+    pub(super) fn labels(&mut self) -> impl Iterator<Item = (&String, &Labels, &mut Labels)> {
+        self.0.iter_mut().map(|(name, change)| (name, &change.before, &mut change.after))
+    }
+
     pub(super) fn print(&self) -> Result<()> {
         let mut labels = self.0.iter().flat_map(|(name, change)| change.after.iter().map(move |label| (name, label)));
         labels.try_for_each(|(name, (label, value))| line(format!("~ network {name}: {label}={value}")))
@@ -56,7 +61,9 @@ impl NetworkRules {
         let networks: Vec<Network> = client.get("/networks")?;
         self.0.retain(|name, change| {
             let mut labels = networks.iter().filter(|it| it.name == *name).filter_map(|it| it.labels.as_ref());
-            labels.any(|has| change.after.iter().all(|(label, value)| has.get(label) == Some(value)))
+            // An interim rule has more names at its end.
+            let is_set = |has: &Labels, label, value| has.get(label).is_some_and(|it| it.starts_with(value));
+            labels.any(|has| change.after.iter().all(|(label, value)| is_set(has, label, value)))
         });
         self.0.values_mut().for_each(|change| std::mem::swap(&mut change.before, &mut change.after));
         Ok(self)
@@ -87,7 +94,7 @@ impl NetworkRules {
     }
 }
 
-fn set_rule(client: &Client, service: &mut Service, labels: &Labels, names: &[String]) -> Result<()> {
+pub(super) fn set_rule(client: &Client, service: &mut Service, labels: &Labels, names: &[String]) -> Result<()> {
     let (mut spec, path) = (service.spec.clone(), format!("/services/{}", service.id));
     spec.labels.retain(|label, _| !is_label(label));
     spec.labels.extend(labels.clone().into_iter().filter(|(label, _)| is_label(label)));

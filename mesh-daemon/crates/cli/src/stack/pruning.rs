@@ -19,15 +19,23 @@ pub(super) struct Pruning<'a> {
 }
 
 impl Pruning<'_> {
+    fn is_successor(&self, spec: &ServiceSpec) -> bool {
+        !is_job(spec) && self.live.iter().all(|it| it.spec.name != spec.name)
+    }
+
+    /// The names of those that may stay while one of `specs` waits.
+    pub(super) fn lingering(&self, specs: &Specs) -> Vec<String> {
+        let has_successor = specs.values().any(|spec| self.is_successor(spec));
+        let staying = self.remaining.iter().filter(|it| has_successor && may_linger(&it.spec));
+        staying.map(|it| it.spec.name.clone()).collect()
+    }
+
     /// Makes way for the `next` services. The `later` ones wait for a dependency.
     pub(super) fn make_way(&mut self, client: &Client, next: &Specs, later: &Specs) -> Result<()> {
-        let is_successor = |spec: &ServiceSpec| !is_job(spec) && self.live.iter().all(|it| it.spec.name != spec.name);
+        let is_successor = |spec: &ServiceSpec| self.is_successor(spec);
         let is_early = later.values().any(is_successor) && !next.values().any(is_successor);
         let is_due = |it: &mut Service| {
-            !is_early
-                || is_job(&it.spec)
-                || keeps_data(&it.spec)
-                || next.values().any(|spec| may_obstruct(&it.spec, spec))
+            !is_early || !may_linger(&it.spec) || next.values().any(|spec| may_obstruct(&it.spec, spec))
         };
         self.remaining.extract_if(.., is_due).try_for_each(|service| {
             line(format!("Removing service {}", service.spec.name))?;
@@ -36,14 +44,23 @@ impl Pruning<'_> {
     }
 }
 
+fn may_linger(spec: &ServiceSpec) -> bool {
+    !is_job(spec) && !keeps_data(spec)
+}
+
 /// A port has one service, and a job may convert the files of the old one.
 fn may_obstruct(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     let shares_port = published(old).any(|port| published(new).any(|it| it.published_port == port.published_port));
-    shares_port || mounts(old).any(|own| !own.read_only && mounts(new).any(|it| it.source == own.source))
+    shares_port || writable(old).any(|own| mounts(new).any(|it| it.source == own.source))
 }
 
 fn mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
     spec.task_template.container_spec.iter().flat_map(|it| &it.mounts).filter(|it| !it.source.is_empty())
+}
+
+/// The named volumes and the directories that a service can write to.
+pub(super) fn writable(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
+    mounts(spec).filter(|it| !it.read_only)
 }
 
 /// Whether the service has asked to stay with its data.
@@ -53,5 +70,5 @@ pub(super) fn keeps_data(spec: &ServiceSpec) -> bool {
 
 /// The named volumes that a service can write to.
 pub(super) fn volumes(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
-    mounts(spec).filter(|it| it.effective_kind() == "volume" && !it.read_only).map(|it| &it.source)
+    writable(spec).filter(|it| it.effective_kind() == "volume").map(|it| &it.source)
 }

@@ -13,10 +13,10 @@ use super::deployment::{Deployment, DeploymentOpts};
 use super::history::{self, DEPLOYED, FAILED, FOUND, GOOD, History};
 use super::namespace::Namespace;
 use super::network_rules::NetworkRules;
-use super::pruning::{keeps_data, volumes};
+use super::pruning::{keeps_data, volumes, writable};
 use super::readiness::{self, Readiness, is_job};
 use super::{difference, port_conflicts};
-use crate::types::{Network, Payload, Revision, Service, ServiceSpec};
+use crate::types::{Mount, Network, NodeVolumes, Payload, Revision, Service, ServiceSpec};
 
 /// How long a rollback waits for the present attempt of a job that it removes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,14 +58,24 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
 /// Refuses a revision that nobody has named, if it would give a database another volume. Only the user knows which has the latest data.
 pub(super) fn check_volumes(name: &Namespace<'_>, live: &[Service], (number, target): &Target) -> Result<()> {
     let (live, stack) = (history::specs(live), name.text());
-    let lacks = |specs: &[ServiceSpec], volume: &String| specs.iter().flat_map(volumes).all(|it| it != volume);
-    let left = live.iter().filter(|it| keeps_data(it)).flat_map(volumes).find(|it| lacks(target, it));
-    let former = target.iter().flat_map(volumes).find(|it| lacks(&live, it));
-    let (Some(left), Some(former)) = (left, former) else { return Ok(()) };
+    let Some((left, former)) = exchanged_volume(&live, target) else { return Ok(()) };
     bail!(
         "stack {stack} is not rolled back: revision {number} mounts volume {former} instead of {left}, and may serve older data. Deploy a \
          corrected file, or accept that with `meshctl stack rollback {stack} {number}`"
     )
+}
+
+/// A volume or directory that a database has, and the one that it would get for it. A renamed database is any service that returns.
+fn exchanged_volume<'a>(live: &'a [ServiceSpec], target: &'a [ServiceSpec]) -> Option<(&'a str, &'a str)> {
+    let has = |specs: &[ServiceSpec], name: &str| specs.iter().any(|it| it.name == name);
+    let sources = |spec| writable(spec).map(|it| it.source.as_str());
+    live.iter().filter(|it| keeps_data(it) && !is_job(it)).find_map(|now| {
+        let is_renamed = !has(target, &now.name);
+        let is_former = |it: &&ServiceSpec| it.name == now.name || is_renamed && !is_job(it) && !has(live, &it.name);
+        let then = BTreeSet::from_iter(target.iter().filter(is_former).flat_map(sources));
+        let now = BTreeSet::from_iter(sources(now));
+        Some((*now.difference(&then).next()?, *then.difference(&now).next()?))
+    })
 }
 
 pub(super) fn is_good(revision: &Revision) -> bool {
@@ -106,7 +116,7 @@ fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<Target>> {
 }
 
 /// A service that was scaled to 0 by hand, as for maintenance, keeps its `live` count. One that was renamed since gets its last deployed one.
-fn without_pauses(history: &History<'_>, revision: &Revision, live: &[ServiceSpec]) -> Result<Target> {
+pub(super) fn without_pauses(history: &History<'_>, revision: &Revision, live: &[ServiceSpec]) -> Result<Target> {
     let mut specs = history.services(revision.number)?;
     let deployed = history.list()?.into_iter().rfind(|it| it.number < revision.number && it.description != FOUND);
     let deployed = deployed.map(|it| history.services(it.number)).transpose()?.unwrap_or_default();
@@ -152,6 +162,7 @@ pub(super) fn to(
     };
     let mut problems =
         check(client, deployment.specs.values().filter(|spec| differing.contains(&spec.name)).collect())?;
+    problems.extend(missing_volumes(client, &live, deployment.specs.values())?);
     problems.extend(port_conflicts::find(
         client,
         &Vec::from_iter(deployment.specs.values().cloned()),
@@ -211,4 +222,55 @@ fn check(client: &Client, specs: Vec<&ServiceSpec>) -> Result<Vec<String>> {
         Ok(Vec::from_iter(gone.chain(image).map(|why| format!("service {}: {why}", spec.name))))
     };
     Ok(batch::in_parallel(specs, Ok, check_one)?.concat())
+}
+
+/// Names the volumes that databases would get back and that no node has. Under another name, such a database would start empty.
+fn missing_volumes<'a>(
+    client: &Client,
+    live: &[Service],
+    specs: impl Iterator<Item = &'a ServiceSpec>,
+) -> Result<Vec<String>> {
+    let is_wanted = |mount: &&Mount| {
+        // The data of a volume with a device outlasts the volume.
+        let driver = mount.volume_options.as_ref().and_then(|it| it.driver_config.as_ref());
+        mount.effective_kind() == "volume"
+            && driver.is_none_or(|it| it.options.is_empty())
+            && live.iter().filter(|it| !is_job(&it.spec)).flat_map(|it| volumes(&it.spec)).all(|it| *it != mount.source)
+    };
+    let databases = specs.filter(|spec| keeps_data(spec));
+    let wanted = databases.flat_map(|spec| writable(spec).filter(is_wanted).map(|it| (&spec.name, &it.source)));
+    let mut wanted = Vec::from_iter(wanted);
+    if !wanted.is_empty() {
+        let nodes: Vec<NodeVolumes> = client.get("/mesh/volumes")?;
+        // Only a node can expand a template.
+        let fits =
+            |name: &str, source: &str| source.split_once("{{").map_or(name == source, |it| name.starts_with(it.0));
+        wanted.retain(|(_, source)| !nodes.iter().flat_map(|it| &it.volumes).any(|it| fits(&it.name, source)));
+    }
+    let advice = "bring it back, or create it to start without its data";
+    let describe = |(name, volume)| format!("service {name}: no node that answers has volume {volume}: {advice}");
+    Ok(wanted.into_iter().map(describe).collect())
+}
+
+#[test]
+fn volumes_are_compared_for_each_database() {
+    let specs = |stack: &str| -> Vec<ServiceSpec> {
+        let spec = |(name, source): (&str, &str)| {
+            let mount =
+                serde_json::json!({"Type": if source.starts_with('/') { "bind" } else { "volume" }, "Source": source});
+            let policy = if name == "web" { "move" } else { "wait" };
+            let task = serde_json::json!({"ContainerSpec": {"Mounts": [mount]}});
+            serde_json::json!({"Name": name, "Labels": {"mesh.volumes": policy}, "TaskTemplate": task})
+        };
+        serde_json::from_value(stack.split(' ').filter_map(|it| it.split_once(':')).map(spec).collect()).unwrap()
+    };
+    for (live, target, exchanged) in [
+        ("db:new web:old", "db:old", Some(("new", "old"))),
+        ("db:/new", "db:/old", Some(("/new", "/old"))),
+        ("pg:new", "db:old", Some(("new", "old"))),
+        ("pg:own", "db:own web:old", None),
+        ("db:own web:new", "web:old", None),
+    ] {
+        assert_eq!(exchanged_volume(&specs(live), &specs(target)), exchanged, "{live}");
+    }
 }
