@@ -39,7 +39,7 @@ const DENIED: [&str; 4] = ["-D", "warnings", "-D", "clippy::too_many_lines"];
 
 impl Ci {
     pub(crate) fn run(self) -> Result<()> {
-        setup::ensure(setup::Purpose::All)?;
+        setup::ensure_while_building(setup::Purpose::All, command::cargo())?;
         let (build, small) = thread::scope(|scope| {
             let small = scope.spawn(|| Vec::from_iter(SMALL.iter().map(run)));
             (run(&BUILD), small.join())

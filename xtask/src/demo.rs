@@ -4,6 +4,21 @@ use crate::{bpffs, command, setup, workspace};
 use anyhow::{Result, bail};
 use clap::Args;
 use nix::unistd::Uid;
+use std::process::Command;
+
+/// The settings of the profile `dev` that shorten a first build.
+const PROFILE: [&str; 8] = [
+    "incremental=false",
+    "debug=false",
+    "debug-assertions=false",
+    "overflow-checks=false",
+    // Nothing outlasts the demo, so its daemons need not survive a panic.
+    "panic='abort'",
+    "package.tokio.opt-level=0",
+    // One unit takes the least CPU time, but the last crate is compiled alone.
+    "codegen-units=1",
+    "package.mesh-daemon.codegen-units=4",
+];
 
 /// Arguments of `cargo xtask demo`.
 #[derive(Args)]
@@ -24,13 +39,9 @@ impl Demo {
         if !Uid::effective().is_root() {
             bail!("the demo makes network namespaces: `sudo -E env PATH=\"$PATH\" cargo xtask demo`");
         }
-        setup::ensure(setup::Purpose::Demo)?;
         println!("building the demo (takes minutes the first time)");
-        let mut build = command::cargo();
-        // Line tables and the cache for incremental builds cost a first build time that it does not get back.
-        build.env("CARGO_INCREMENTAL", "0").env("CARGO_PROFILE_DEV_DEBUG", "0");
-        // As in .ci/run: one unit for each crate, and huge pages for rustc's allocator, save CPU time.
-        build.env("CARGO_PROFILE_DEV_CODEGEN_UNITS", "1").env("MALLOC_CONF", "thp:always,metadata_thp:always");
+        setup::ensure_while_building(setup::Purpose::Demo, cargo())?;
+        let mut build = cargo();
         build.args(["build", "-p", "mesh-daemon", "-p", "mesh-tests"]);
         build.args(["meshd", "meshctl", "whoami", "demo"].iter().flat_map(|program| ["--bin", program]));
         command::run(&mut build)?;
@@ -42,4 +53,12 @@ impl Demo {
         demo.args(wanted.into_iter().filter_map(|(is_wanted, word)| is_wanted.then_some(word)));
         command::run(&mut demo)
     }
+}
+
+fn cargo() -> Command {
+    let mut cargo = command::cargo();
+    cargo.args(PROFILE.map(|setting| format!("--config=profile.dev.{setting}")));
+    // As in .ci/run: huge pages for rustc's allocator save CPU time.
+    cargo.env("MALLOC_CONF", "thp:always,metadata_thp:always");
+    cargo
 }

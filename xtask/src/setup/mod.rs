@@ -21,6 +21,11 @@ use cargo_tools::{CARGO_TOOLS, CargoTool};
 use clap::Args;
 use packages::Package;
 use python::{ENVIRONMENTS, Environment};
+use std::process::{Command, Stdio};
+
+/// Large libraries that compile with only cargo and cc.
+const EARLY_LIBRARIES: [&str; 10] =
+    ["aya", "bollard-stubs", "hickory-proto", "jiff", "oci-spec", "redb", "rtnetlink", "rustls", "tonic", "zstd"];
 
 /// Arguments of `cargo xtask setup`.
 #[derive(Args)]
@@ -79,6 +84,19 @@ impl Setup {
 /// Installs what is missing for a purpose; other commands call it first.
 pub(crate) fn ensure(purpose: Purpose) -> Result<()> {
     Setup { purpose, check: false }.run()
+}
+
+/// As [`ensure`], which leaves cores idle. Meanwhile `cargo`, with the profile of the next build, compiles some libraries.
+pub(crate) fn ensure_while_building(purpose: Purpose, mut cargo: Command) -> Result<()> {
+    cargo.arg("build").args(EARLY_LIBRARIES.map(|name| format!("--package={name}")));
+    let mut build = cargo.stderr(Stdio::null()).spawn().context("start cargo")?;
+    let installed = ensure(purpose);
+    if installed.is_err() {
+        build.kill().context("stop cargo")?;
+    }
+    // The next build repeats and reports what has failed.
+    build.wait().context("wait for cargo")?;
+    installed
 }
 
 impl Missing {

@@ -1,6 +1,6 @@
 //! The layers of tests, the cheapest first, and how cargo is asked for each.
 
-use super::scope::{SELECTED, SLOW_UNITS, Scope, UNSELECTED};
+use super::scope::{SELECTED, SLOW, Scope, UNSELECTED};
 use crate::kernel::{GENERIC_KERNELS, KERNELS};
 use crate::{host, workspace};
 use clap::ValueEnum;
@@ -130,9 +130,7 @@ impl Layer {
     pub(super) fn commands(self, passed: &[String], scope: Scope) -> Vec<Command> {
         let long = scope == Scope::Long;
         let mut commands = match self {
-            Self::Unit if scope == Scope::Selection => {
-                vec![test(&[NICE], self.targets(), &SLOW_UNITS.map(|name| format!("--skip={name}")))]
-            }
+            Self::Unit if scope == Scope::Selection => vec![test(&[NICE], self.targets(), passed)],
             Self::Unit => vec![test(&[NICE], self.targets(), passed), documented(passed)],
             Self::Cluster if passed.is_empty() => {
                 vec![test(&[], self.targets(), &[REAL_TIME]), test(&[NICE], self.targets(), &["--skip", REAL_TIME])]
@@ -161,6 +159,9 @@ impl Layer {
                 return commands;
             }
         };
+        for command in commands.iter_mut().filter(|_| scope == Scope::Selection && !self.is_privileged()) {
+            command.args(SLOW.map(|name| format!("--skip={name}")));
+        }
         if long && self != Self::Unit {
             for command in &mut commands {
                 command.args(["--include-ignored", "--skip", ENCRYPTED, "--skip", MODULES, "--skip", UPGRADE]);

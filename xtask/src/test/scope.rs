@@ -3,7 +3,7 @@
 /// From the least to the most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// Of the netns layer only [`SELECTED`], and neither [`SLOW_UNITS`] nor doctests. With a cold build, CI has 25 minutes on two cores.
+    /// Of the netns layer only [`SELECTED`], and neither [`SLOW`] nor doctests. With a cold build, CI has 25 minutes on two cores.
     Selection,
     /// All tests that are not ignored.
     Whole,
@@ -36,9 +36,16 @@ pub(super) const SELECTED: &[&str] = &[
 /// Tests with a Docker Engine on each node, whose names have a selected part too.
 pub(super) const UNSELECTED: &str = "docker_runtime::";
 
-/// Unit tests that fill a limit or damage a file at every place, which takes long without optimisation.
-pub(super) const SLOW_UNITS: [&str; 3] =
-    ["a_file_that_is_too_long_says", "a_damaged_file_is_named_and_never", "many_addresses_are_remembered"];
+/// Unit and cluster tests that fill a limit, damage a file at every place or simulate minutes, which takes long without optimisation.
+pub(super) const SLOW: [&str; 7] = [
+    "a_leader_whose_port_is_closed",
+    "a_leader_without_a_quorum_sends",
+    "a_log_of_large_entries_is_cut",
+    "whoever_writes_beside_others",
+    "a_file_that_is_too_long_says",
+    "a_damaged_file_is_named_and_never",
+    "many_addresses_are_remembered",
+];
 
 #[test]
 fn every_selected_test_exists() {
