@@ -86,8 +86,11 @@ fn a_service_stays_until_the_migration_of_its_successor_has_run() {
     let nodes = swarm(1, 1);
     assert_has(&deploy(&nodes, &[], &shop("db", "web", 0)), &["has converged"]);
     let before = tasks(&nodes, "s_web");
-    assert_has(&deploy(&nodes, &[], &shop("db", "front", 1)), &["Not deployed: s_front"]);
-    assert_eq!(tasks(&nodes, "s_web"), before);
+    // Also beside a new service that does not wait.
+    for server in ["db", "pg"] {
+        assert_has(&deploy(&nodes, &[], &shop(server, "front", 1)), &["Not deployed: s_front"]);
+        assert_eq!(tasks(&nodes, "s_web"), before);
+    }
     assert_has(&deploy(&nodes, &[], &shop("db", "front", 0)), &["Removing service s_web", "has converged"]);
 }
 
@@ -99,6 +102,7 @@ fn no_rollback_chooses_half_a_deployment() {
     let leave_halfway = || {
         assert_has(&deploy(&nodes, &[], &shop("pg", "web", 1)), &["Not deployed: s_web"]);
         nodes.docker(0, &["service", "rm", "s_job"]).unwrap();
+        nodes.docker(0, &["service", "update", "-d", "--label-add", "by=hand", "s_web"]).unwrap();
         nodes.until("it runs", |nodes| Ok(!nodes.docker(0, &["service", "ls"])?.contains("0/1"))).unwrap();
     };
     assert_has(&deploy(&nodes, &[], &shop("db", "web", 0)), &["has converged (revision 1)"]);
@@ -143,8 +147,32 @@ fn rules_allow_a_renamed_client_for_as_long_as_it_stays() {
     assert_rules("s_web");
     assert_has(&deploy(&nodes, &[], &file("front", "s_front", 1)), &["Not deployed: s_front"]);
     assert_rules("s_front,s_web");
+    assert_has(&deploy(&nodes, &["--rollback-on-failure"], &file("front", "s_front", 1)), &["was rolled back"]);
+    assert_eq!(nodes.ask(0, "/services/s_db").unwrap()["Spec"]["Labels"]["mesh.allow-from"], "s_web");
     assert_has(&deploy(&nodes, &[], &file("front", "s_front", 0)), &["has converged"]);
     assert_rules("s_front");
+    let refused = nodes.nodes[0].meshctl_command(&["stack", "rollback", "s"]).unwrap().attempt().unwrap();
+    assert_has(&refused.stderr, &["network s_default: mesh.allow-from allows s_front but not s_web"]);
     assert_eq!(tasks(&nodes, "s_db"), before);
     assert_has(&deploy(&nodes, &[], &file("app", "s_front", 0)), &["names s_front, which is pruned"]);
+}
+
+#[test]
+fn a_rollback_during_a_migration_undoes_that_deployment_alone() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    assert_has(&deploy(&nodes, &[], &shop("db", "web", 0)), &["has converged (revision 1)"]);
+    assert_has(&deploy(&nodes, &[], &shop("pg", "web", 0)), &["has converged (revision 2)"]);
+    let (before, gate) = (tasks(&nodes, "s_web"), nodes.bed.folder("gate").unwrap());
+    let job = format!("'touch /g/begun; until [ -e /g/go ]; do sleep 0.2; done'], volumes: ['{}:/g']", gate.display());
+    let file = shop("pg", "front", 0).replace("'exit 0']", &job);
+    std::thread::scope(|scope| {
+        let deployment = scope.spawn(|| deploy(&nodes, &[], &file));
+        nodes.until("the migration runs", |_| Ok(gate.join("begun").exists())).unwrap();
+        let said = nodes.nodes[0].meshctl(&["stack", "rollback", "s"]);
+        std::fs::write(gate.join("go"), "").unwrap();
+        assert_has(&said.unwrap(), &["back to revision 2"]);
+        assert_has(&deployment.join().unwrap(), &["has rolled the stack back", "Not deployed: s_front"]);
+    });
+    assert_eq!(tasks(&nodes, "s_web"), before);
 }

@@ -157,7 +157,8 @@ impl Deployment<'_> {
         let revision = history.begin(self.live, self.wanted(), description)?;
         let is_watched = !options.detach.unwrap_or_else(|| !std::io::stdout().is_terminal());
         client.take_doubt();
-        let result = self.submit(client, options, is_watched);
+        let check_current = || revision.iter().try_for_each(|own| history.check_current(own));
+        let result = self.submit(client, options, is_watched, &check_current);
         let outcome = match &result {
             Err(error) if error.is::<ProgramExit>() => return Ok((revision, result)),
             Err(error) if client.take_doubt() => {
@@ -191,7 +192,13 @@ impl Deployment<'_> {
         Ok((revision, result))
     }
 
-    fn submit(mut self, client: &Client, options: &DeploymentOpts, is_watched: bool) -> Result<()> {
+    fn submit(
+        mut self,
+        client: &Client,
+        options: &DeploymentOpts,
+        is_watched: bool,
+        check_current: &dyn Fn() -> Result<()>,
+    ) -> Result<()> {
         self.warn_of_left_data();
         self.warn_of_stale_rules();
         let mut existing = self.kept().map(|service| (service.spec.name.clone(), service.clone())).collect();
@@ -205,7 +212,7 @@ impl Deployment<'_> {
         let names = Vec::from_iter(self.specs.values().map(|spec| spec.name.clone()).chain(lingering));
         let planner = Planner { client, existing: &existing, auths: &self.auths, is_ordered, names: &names };
         let timeout = Duration::from_secs(options.wait_timeout);
-        let deployed = match rollout::run(&planner, pruning, self.specs, self.dependencies, timeout) {
+        let deployed = match rollout::run(&planner, pruning, self.specs, self.dependencies, timeout, check_current) {
             Ok(submitted) if is_watched => watch::run(client, self.name, submitted, timeout, options.quiet),
             submitted => submitted.map(drop),
         };

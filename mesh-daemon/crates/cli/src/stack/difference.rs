@@ -34,6 +34,14 @@ struct FieldDifference {
     to: Option<String>,
 }
 
+impl ServiceDifference {
+    /// Whether it changes each field that `other` does. The values may differ, as after a scaling or by an interim rule.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        let has = |field: &FieldDifference| self.fields.iter().any(|it| it.path == field.path);
+        (&self.name, self.action) == (&other.name, other.action) && other.fields.iter().all(has)
+    }
+}
+
 /// The services that differ, by name. Neither a forced update nor the count of an autoscaled service is a difference.
 pub(super) fn between(before: &[ServiceSpec], after: &[ServiceSpec]) -> Vec<ServiceDifference> {
     let [before, after] =

@@ -27,6 +27,8 @@ const OPEN: [&str; 2] = [UNFINISHED, SUBMITTED];
 pub(super) const DEPLOYED: &str = "deploy";
 /// The description of a revision that has what ran before a deployment, if no other has that.
 pub(super) const FOUND: &str = "as found";
+/// What precedes the target's number in the description of a rollback.
+pub(super) const ROLLBACK: &str = "rollback to ";
 
 pub(super) struct History<'a> {
     client: &'a Client,
@@ -149,12 +151,12 @@ impl<'a> History<'a> {
             return Ok(false);
         };
         let (before, wanted) = (self.services(before.number)?, self.services(last.number)?);
-        let mut planned = changed_names(&before, &wanted);
-        planned.retain(|name| !before.iter().chain(&wanted).any(|it| it.name == *name && readiness::is_job(it)));
-        let has_some_of = |specs: &[ServiceSpec]| !planned.is_subset(&changed_names(specs, live));
+        let [mut planned, made] = [&wanted[..], live].map(|specs| difference::between(&before, specs));
+        planned.retain(|own| !before.iter().chain(&wanted).any(|it| it.name == own.name && readiness::is_job(it)));
+        let done = planned.iter().filter(|own| made.iter().any(|it| it.covers(own))).count();
         let mut data = live.iter().filter(|it| keeps_data(it)).flat_map(volumes);
         let has_same_data = data.all(|volume| before.iter().flat_map(volumes).any(|it| it == volume));
-        Ok(has_some_of(&before) && has_some_of(&wanted) && has_same_data)
+        Ok((1..planned.len()).contains(&done) && has_same_data)
     }
 
     fn last_succeeded(&self, revisions: &[Revision]) -> Result<Vec<ServiceSpec>> {
@@ -215,6 +217,13 @@ impl<'a> History<'a> {
             warn(&format!("No revision of stack {} is kept: {error:#}", self.name.text()));
         }
         Ok(created.ok())
+    }
+
+    /// Fails if a rollback has begun after this revision. Its deployment would undo that by going on.
+    pub(super) fn check_current(&self, own: &Revision) -> Result<()> {
+        let is_undone = self.list()?.iter().any(|it| it.number > own.number && it.description.starts_with(ROLLBACK));
+        ensure!(!is_undone, "another client has rolled the stack back during this deployment");
+        Ok(())
     }
 
     pub(super) fn finish(&self, number: u64, outcome: &str) -> Result<()> {

@@ -32,10 +32,15 @@ impl Pruning<'_> {
 
     /// Makes way for the `next` services. The `later` ones wait for a dependency.
     pub(super) fn make_way(&mut self, client: &Client, next: &Specs, later: &Specs) -> Result<()> {
-        let is_successor = |spec: &ServiceSpec| self.is_successor(spec);
-        let is_early = later.values().any(is_successor) && !next.values().any(is_successor);
+        let new = [next, later].map(|specs| Vec::from_iter(specs.values().filter(|spec| self.is_successor(spec))));
         let is_due = |it: &mut Service| {
-            !is_early || !may_linger(&it.spec) || next.values().any(|spec| may_obstruct(&it.spec, spec))
+            // Nothing says which of the new services succeeds it.
+            let likeness = |new: &&ServiceSpec| (shares_port(&it.spec, new), repository(&it.spec) == repository(new));
+            let [of_next, of_later] = new.each_ref().map(|specs| specs.iter().map(likeness).max());
+            of_later.is_none()
+                || of_next > of_later
+                || !may_linger(&it.spec)
+                || next.values().any(|spec| may_obstruct(&it.spec, spec))
         };
         self.remaining.extract_if(.., is_due).try_for_each(|service| {
             line(format!("Removing service {}", service.spec.name))?;
@@ -50,8 +55,16 @@ fn may_linger(spec: &ServiceSpec) -> bool {
 
 /// A port has one service, and a job may convert the files of the old one.
 fn may_obstruct(old: &ServiceSpec, new: &ServiceSpec) -> bool {
-    let shares_port = published(old).any(|port| published(new).any(|it| it.published_port == port.published_port));
-    shares_port || writable(old).any(|own| mounts(new).any(|it| it.source == own.source))
+    shares_port(old, new) || writable(old).any(|own| mounts(new).any(|it| it.source == own.source))
+}
+
+fn shares_port(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    published(old).any(|port| published(new).any(|it| it.published_port == port.published_port))
+}
+
+/// The last part of the image's name, without tag or digest.
+fn repository(spec: &ServiceSpec) -> Option<&str> {
+    spec.task_template.container_spec.as_ref()?.image.rsplit('/').next()?.split([':', '@']).next()
 }
 
 fn mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {

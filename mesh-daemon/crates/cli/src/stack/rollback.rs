@@ -4,19 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
+use mesh_base::access_rule::{ALLOW_LABEL, AccessRule};
 
 use super::super::client::Client;
 use super::super::columns::{line, warn};
 use super::super::{batch, digests};
 use super::compose::Dependencies;
 use super::deployment::{Deployment, DeploymentOpts};
-use super::history::{self, DEPLOYED, FAILED, FOUND, GOOD, History};
+use super::history::{self, DEPLOYED, FAILED, FOUND, GOOD, History, ROLLBACK, UNFINISHED};
 use super::namespace::Namespace;
 use super::network_rules::NetworkRules;
 use super::pruning::{keeps_data, volumes, writable};
 use super::readiness::{self, Readiness, is_job};
 use super::{difference, port_conflicts};
-use crate::types::{Mount, Network, NodeVolumes, Payload, Revision, Service, ServiceSpec};
+use crate::types::{Labels, Mount, Network, NodeVolumes, Payload, Revision, Service, ServiceSpec};
 
 /// How long a rollback waits for the present attempt of a job that it removes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -95,8 +96,9 @@ fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<Target>> {
     };
     let undone = history.undone(live)?;
     let (mut revisions, live) = (history.list()?, without_jobs(history::specs(live)));
-    // The services may have undone a failed deployment by themselves, and must not go back a second time.
-    if undone.is_some() || history::last_deployed(&revisions).is_some_and(|it| it.outcome == FAILED) {
+    // The services may have undone a failed deployment by themselves, or not have begun it, and must not go back further.
+    let is_abandoned = |it: &Revision| it.outcome == FAILED || it.outcome == UNFINISHED && it.description == DEPLOYED;
+    if undone.is_some() || history::last_deployed(&revisions).is_some_and(is_abandoned) {
         let good = revisions.iter().rfind(|it| is_good(it) && Some(it.number) != undone);
         return good.map(|it| without_pauses(history, it, &live)).transpose();
     }
@@ -163,6 +165,7 @@ pub(super) fn to(
     let mut problems =
         check(client, deployment.specs.values().filter(|spec| differing.contains(&spec.name)).collect())?;
     problems.extend(missing_volumes(client, &live, deployment.specs.values())?);
+    problems.extend(locked_out(client, &deployment)?);
     problems.extend(port_conflicts::find(
         client,
         &Vec::from_iter(deployment.specs.values().cloned()),
@@ -188,7 +191,7 @@ pub(super) fn to(
     for job in deployment.pruned.extract_if(.., |service| busy.contains(&service.id)) {
         warn(&format!("Job {0} is under way, and is left to finish: `meshctl service rm {0}` ends it", job.spec.name));
     }
-    deployment.run(client, options, &format!("rollback to {number}"))?.1
+    deployment.run(client, options, &format!("{ROLLBACK}{number}"))?.1
 }
 
 /// The ids of the jobs among `services` whose present attempt does not end soon. A migration must not be cut off.
@@ -222,6 +225,24 @@ fn check(client: &Client, specs: Vec<&ServiceSpec>) -> Result<Vec<String>> {
         Ok(Vec::from_iter(gone.chain(image).map(|why| format!("service {}: {why}", spec.name))))
     };
     Ok(batch::in_parallel(specs, Ok, check_one)?.concat())
+}
+
+/// Names the networks whose rules allow a service only under its present name. A revision has no networks.
+fn locked_out(client: &Client, deployment: &Deployment<'_>) -> Result<Vec<String>> {
+    let Deployment { live, pruned, specs, rules, .. } = deployment;
+    let check_one = |network: &Network| {
+        let rule = AccessRule::in_network(&Labels::new(), network.labels.as_ref()?).filter(|it| !it.is_audit)?;
+        let is_in = |spec: &&ServiceSpec| spec.task_template.networks.iter().any(|it| it.target == network.id);
+        let gone = pruned.iter().find(|it| !is_job(&it.spec) && rule.allows(&it.spec.name))?;
+        let mut returning = specs.values().filter(is_in).filter(|spec| live.iter().all(|it| it.spec.name != spec.name));
+        let denied = returning.clone().next().filter(|_| !returning.any(|it| rule.allows(&it.name)))?;
+        Some(format!(
+            "network {}: {ALLOW_LABEL} allows {} but not {}: first change that with `meshctl network update`",
+            network.name, gone.spec.name, denied.name
+        ))
+    };
+    let networks: Vec<Network> = client.get("/networks")?;
+    Ok(networks.iter().filter(|it| !rules.changes(&it.name)).filter_map(check_one).collect())
 }
 
 /// Names the volumes that databases would get back and that no node has. Under another name, such a database would start empty.

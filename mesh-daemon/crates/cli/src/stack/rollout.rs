@@ -13,6 +13,7 @@ use super::failure;
 use super::pruning::Pruning;
 use super::readiness::{self, Readiness};
 use super::service_change::{Planner, Submitted};
+use super::watch::{RECONNECT_INTERVAL, RECONNECT_TIMEOUT};
 use crate::types::{Service, ServiceSpec};
 
 /// Interval between polls of the awaited services.
@@ -42,15 +43,29 @@ impl Wait {
         };
         Ok(Self { service, spec, since: Instant::now(), error: None })
     }
+
+    /// Outlasts a restart of the daemon.
+    fn query(&self, client: &Client) -> Result<Readiness> {
+        let begun = Instant::now();
+        loop {
+            match readiness::query(client, &self.service, &self.spec) {
+                Err(_) if begun.elapsed() < RECONNECT_TIMEOUT && client.take_doubt() => {
+                    std::thread::sleep(RECONNECT_INTERVAL)
+                }
+                answer => return answer,
+            }
+        }
+    }
 }
 
-/// Submits `pending`, the specs by key. Returns the services that it has not waited for.
+/// Submits `pending`, the specs by key, while `check_current` passes after each wait. Returns the services that it has not waited for.
 pub(super) fn run(
     planner: &Planner<'_>,
     mut pruning: Pruning<'_>,
     mut pending: BTreeMap<String, ServiceSpec>,
     dependencies: &Dependencies,
     timeout: Duration,
+    check_current: &dyn Fn() -> Result<()>,
 ) -> Result<Vec<Submitted>> {
     let client = planner.client;
     let waits = || dependencies.values().flatten().filter(|dependency| dependency.is_awaited);
@@ -83,6 +98,7 @@ pub(super) fn run(
             }
             warn(&format!("optional {failure}"));
         }
+        check_current().map_err(|error| aborted(&format!("{error:#}"), &pending))?;
         waiting.remove(&key);
         unready.remove(key.as_str());
     }
@@ -119,7 +135,7 @@ fn first_settled(
     loop {
         for (key, wait) in &mut *waiting {
             let name = &wait.service.name;
-            let why = match readiness::query(client, &wait.service, &wait.spec)? {
+            let why = match wait.query(client)? {
                 Readiness::Ready => return Ok((key.clone(), None)),
                 Readiness::Failed(why) => why,
                 Readiness::Pending(_) if !timeout.is_zero() && wait.since.elapsed() > timeout => {

@@ -28,8 +28,8 @@ const SHORT_LIFE: Duration = Duration::from_mins(1);
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the daemon may be unreachable, as while it restarts.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// What a shell reports after SIGINT.
 const INTERRUPTED: u8 = 130;
 
