@@ -450,3 +450,15 @@ fn a_service_without_tasks_is_warned_that_it_leaves_its_volume() {
     let said = nodes.nodes[0].command(&["service", "update", "-d", "--label-rm", "mesh.volumes", "db"]).run().unwrap();
     assert!(said.stderr.contains("no longer has the label mesh.volumes=wait"), "{said}");
 }
+
+#[test]
+fn a_program_that_is_stopped_while_it_starts_gets_its_signal_once() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let out = nodes.bed.folder("out").unwrap();
+    let script = "exec >/out/log; echo start; sleep 5; trap 'echo term' TERM; sleep 999 & wait; sleep 1; echo end";
+    create(&nodes, "--name db --stop-grace-period 5m", &out, script);
+    assert_log(&nodes, &out, "start");
+    docker(&nodes, "service rm db");
+    assert_log(&nodes, &out, "start term end");
+}

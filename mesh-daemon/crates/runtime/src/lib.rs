@@ -31,6 +31,7 @@ pub mod netns;
 pub mod oci;
 mod secret_files;
 mod stats;
+mod stop_signal;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

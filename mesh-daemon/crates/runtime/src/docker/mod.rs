@@ -46,6 +46,7 @@ use super::{
     ApiSocket, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, Health, LogQuery, LogStream,
     NetworkOrder, Output, Runtime, RuntimeError, RuntimeFuture, Started, State, Stats, Status, Stream,
 };
+use crate::stop_signal::Unhandled;
 
 /// Timeout of an engine request. A wait for a container is retried after it.
 const REQUEST_TIMEOUT_SECONDS: u64 = 120;
@@ -251,21 +252,23 @@ impl DockerRuntime {
     async fn stop(&self, id: &ContainerId, grace: Option<Duration>) -> Result<Exit, RuntimeError> {
         let response = self.inspect_raw(id).await?;
         let config = response.config.clone().unwrap_or_default();
-        match from_engine::status(id.clone(), response).state {
+        let signal = config.stop_signal.as_deref().unwrap_or("SIGTERM");
+        let unhandled = match from_engine::status(id.clone(), response).state {
             State::Exited(_) => return self.ended(id).await,
             State::Created => {
                 self.pending_files.take(id);
                 return Ok(Exit::unstarted(Timestamp::UNIX_EPOCH));
             }
-            State::Running { .. } => {}
-        }
+            State::Running { pid, .. } => Unhandled::find(pid, signal),
+        };
         let own = config.stop_timeout.and_then(|grace| u64::try_from(grace).ok()).unwrap_or(10);
         let grace = grace.unwrap_or(Duration::from_secs(own));
         // The container may have exited, or the signal may be invalid; SIGKILL follows if needed.
-        if let Err(error) = self.signal(id, config.stop_signal.as_deref().unwrap_or("SIGTERM")).await {
+        if let Err(error) = self.signal(id, signal).await {
             tracing::debug!(container = %id, error = chain(&error), "failed to send the stop signal");
         }
-        if let Ok(exit) = tokio::time::timeout(grace, self.ended(id)).await {
+        let end = unhandled.repeat_until(self.ended(id), self.signal(id, signal));
+        if let Ok(exit) = tokio::time::timeout(grace, end).await {
             return exit;
         }
         if let Err(error) = self.signal(id, "SIGKILL").await {

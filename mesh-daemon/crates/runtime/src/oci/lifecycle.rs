@@ -29,6 +29,7 @@ use super::{Inner, blocking, details, docker_layout, exec, mounting, rootfs};
 use crate::health::{self, Check};
 use crate::images::pull_policy::PullPolicy;
 use crate::images::{Digest, Image};
+use crate::stop_signal::Unhandled;
 use crate::{Container, ContainerId, Exec, Exit, Health, Probe, RuntimeError, SecurityLabels, State};
 
 /// Fallback interval for checking a shim whose exit the FIFO did not signal.
@@ -254,9 +255,15 @@ impl Inner {
             let _guard = self.locker.lock(&id.0).await;
             self.end_if_created(&directory).await?;
         }
-        if let Phase::Is(State::Exited(exit)) = directory.phase()? {
+        let phase = directory.phase()?;
+        if let Phase::Is(State::Exited(exit)) = phase {
             return Ok(exit);
         }
+        let unhandled = if let Phase::Is(State::Running { pid, .. }) = phase {
+            Unhandled::find(pid, &record.stop_signal)
+        } else {
+            Unhandled::default()
+        };
         let asked = match self.control.kill(id, &record.stop_signal).await {
             Err(RuntimeError::Refused { reason, .. }) if !is_not_running(&reason) => {
                 tracing::warn!(container = %record.name, signal = record.stop_signal, reason, "failed to send the stop signal");
@@ -267,7 +274,8 @@ impl Inner {
         };
         let own = || Duration::from_millis(record.grace_ms);
         let grace = if asked { grace.unwrap_or_else(own) } else { Duration::ZERO };
-        if let Ok(exit) = tokio::time::timeout(grace, self.wait(id)).await {
+        let end = unhandled.repeat_until(self.wait(id), self.control.kill(id, &record.stop_signal));
+        if let Ok(exit) = tokio::time::timeout(grace, end).await {
             return exit;
         }
         match self.control.kill(id, "SIGKILL").await {
