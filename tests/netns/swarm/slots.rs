@@ -455,10 +455,15 @@ fn a_service_without_tasks_is_warned_that_it_leaves_its_volume() {
 fn a_program_that_is_stopped_while_it_starts_gets_its_signal_once() {
     let _turn = turn();
     let nodes = swarm(1, 1);
-    let out = nodes.bed.folder("out").unwrap();
-    let script = "exec >/out/log; echo start; sleep 5; trap 'echo term' TERM; sleep 999 & wait; sleep 1; echo end";
-    create(&nodes, "--name db --stop-grace-period 5m", &out, script);
-    assert_log(&nodes, &out, "start");
-    docker(&nodes, "service rm db");
-    assert_log(&nodes, &out, "start term end");
+    let program = r#"trap "echo term" TERM; sleep 999 & wait; sleep 1; echo end"#;
+    let late = format!("echo start; sleep 5; {program}");
+    // An entry point takes the signal, and then becomes another program.
+    let replaced = format!("cp /bin/sh /sh; trap : TERM; echo start; sleep 999 & wait; exec /sh -c '{program}'");
+    for (name, script) in [("late", late), ("replaced", replaced)] {
+        let out = nodes.bed.folder(name).unwrap();
+        create(&nodes, &format!("--name {name} --stop-grace-period 5m"), &out, &format!("exec >/out/log; {script}"));
+        assert_log(&nodes, &out, "start");
+        docker(&nodes, &format!("service rm {name}"));
+        assert_log(&nodes, &out, "start term end");
+    }
 }

@@ -259,7 +259,7 @@ impl DockerRuntime {
                 self.pending_files.take(id);
                 return Ok(Exit::unstarted(Timestamp::UNIX_EPOCH));
             }
-            State::Running { pid, .. } => Unhandled::find(pid, signal),
+            State::Running { pid, since } => Unhandled::find(pid, since, signal),
         };
         let own = config.stop_timeout.and_then(|grace| u64::try_from(grace).ok()).unwrap_or(10);
         let grace = grace.unwrap_or(Duration::from_secs(own));
@@ -267,7 +267,7 @@ impl DockerRuntime {
         if let Err(error) = self.signal(id, signal).await {
             tracing::debug!(container = %id, error = chain(&error), "failed to send the stop signal");
         }
-        let end = unhandled.repeat_until(self.ended(id), self.signal(id, signal));
+        let end = unhandled.repeat_until(self.ended(id), || self.signal(id, signal));
         if let Ok(exit) = tokio::time::timeout(grace, end).await {
             return exit;
         }

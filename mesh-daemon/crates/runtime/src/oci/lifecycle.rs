@@ -259,8 +259,8 @@ impl Inner {
         if let Phase::Is(State::Exited(exit)) = phase {
             return Ok(exit);
         }
-        let unhandled = if let Phase::Is(State::Running { pid, .. }) = phase {
-            Unhandled::find(pid, &record.stop_signal)
+        let unhandled = if let Phase::Is(State::Running { pid, since }) = phase {
+            Unhandled::find(pid, since, &record.stop_signal)
         } else {
             Unhandled::default()
         };
@@ -274,7 +274,7 @@ impl Inner {
         };
         let own = || Duration::from_millis(record.grace_ms);
         let grace = if asked { grace.unwrap_or_else(own) } else { Duration::ZERO };
-        let end = unhandled.repeat_until(self.wait(id), self.control.kill(id, &record.stop_signal));
+        let end = unhandled.repeat_until(self.wait(id), || self.control.kill(id, &record.stop_signal));
         if let Ok(exit) = tokio::time::timeout(grace, end).await {
             return exit;
         }
