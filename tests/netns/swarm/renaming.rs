@@ -86,6 +86,8 @@ fn a_service_stays_until_the_migration_of_its_successor_has_run() {
     let nodes = swarm(1, 1);
     assert_has(&deploy(&nodes, &[], &shop("db", "web", 0)), &["has converged"]);
     let before = tasks(&nodes, "s_web");
+    let moved = shop("db", "web", 0) + "\nnetworks: {default: {name: other}}";
+    assert_has(&deploy(&nodes, &["--dry-run"], &moved), &["s_web shares no network with s_db while it awaits"]);
     // Also beside a new service that does not wait.
     for server in ["db", "pg"] {
         assert_has(&deploy(&nodes, &[], &shop(server, "front", 1)), &["Not deployed: s_front"]);

@@ -98,6 +98,7 @@ impl Deployment<'_> {
         let plan = StackPlan { networks, services, removed, ..StackPlan::default() };
         preflight::warnings(client, &plan)?.iter().for_each(|warning| warn(warning));
         self.warn_of_left_data();
+        self.warn_of_separation();
         let is_awaited =
             |key: &String| self.dependencies.values().flatten().any(|it| it.is_awaited && it.service == *key);
         for (_, job) in self.specs.iter().filter(|(key, spec)| is_job(spec) && !is_awaited(key)) {
@@ -116,6 +117,31 @@ impl Deployment<'_> {
                 warn(&format!(
                     "WARNING: service {} is pruned, and no service of the stack gets the data of volume {volume}",
                     spec.name
+                ));
+            }
+        }
+    }
+
+    /// Of two services that change to another network, one may have to wait for a dependency first.
+    fn warn_of_separation(&self) {
+        let waiting = rollout::blocked(self.dependencies, &self.specs.keys().map(String::as_str).collect());
+        let share = |one: &ServiceSpec, other: &ServiceSpec| {
+            one.task_template
+                .networks
+                .iter()
+                .any(|own| other.task_template.networks.iter().any(|it| it.target == own.target))
+        };
+        let updates = self.specs.iter().filter(|(_, spec)| !is_job(spec)).filter_map(|(key, new)| {
+            Some((waiting.contains(key.as_str()), &self.live.iter().find(|it| it.spec.name == new.name)?.spec, new))
+        });
+        let (late, early): (Vec<_>, Vec<_>) = updates.partition(|(waits, ..)| *waits);
+        for (_, old, new) in late {
+            for (_, peer, _) in
+                early.iter().filter(|(_, from, to)| share(old, from) && share(new, to) && !share(old, to))
+            {
+                warn(&format!(
+                    "WARNING: service {} shares no network with {} while it awaits its dependencies: first deploy with both networks",
+                    old.name, peer.name
                 ));
             }
         }
@@ -201,6 +227,7 @@ impl Deployment<'_> {
     ) -> Result<()> {
         self.warn_of_left_data();
         self.warn_of_stale_rules();
+        self.warn_of_separation();
         let mut existing = self.kept().map(|service| (service.spec.name.clone(), service.clone())).collect();
         let is_ordered = self.dependencies.values().flatten().any(|dependency| dependency.is_awaited);
         let pruning = Pruning { live: self.live, remaining: self.pruned };
