@@ -34,7 +34,6 @@ struct Failed {
 
 /// The clients.
 pub(crate) struct Requests {
-    begun: Instant,
     stop: Arc<AtomicBool>,
     asked: Arc<AtomicU64>,
     failed: Arc<Mutex<Vec<Failed>>>,
@@ -56,8 +55,7 @@ impl Requests {
     /// Starts sending requests to a port of these nodes.
     pub(crate) fn begin(from: &Netns, nodes: &[Ipv4Addr], port: u16) -> Self {
         let (stop, asked, failed) = Default::default();
-        let mut requests =
-            Self { begun: Instant::now(), stop, asked, failed, outages: Vec::new(), clients: Vec::new() };
+        let mut requests = Self { stop, asked, failed, outages: Vec::new(), clients: Vec::new() };
         nodes.iter().for_each(|node| requests.add_client(from, (*node).into(), port));
         requests
     }
@@ -101,8 +99,9 @@ impl Requests {
             !self.outages.iter().any(covers)
         };
         let say = |failed: &Failed| {
-            let since = failed.from.duration_since(self.begun).as_secs_f64();
-            format!("at {since:.1} s: {}", failed.why)
+            // Logs of daemons have the time of day.
+            let time = (jiff::Timestamp::now() - failed.from.elapsed()).strftime("%T%.3f");
+            format!("at {time}: {}", failed.why)
         };
         let expected = failed.len() - failed.iter().filter(is_unexpected).count();
         let mut reported: Vec<_> = failed.iter().filter(is_unexpected).map(say).take(MAX_REPORTED).collect();

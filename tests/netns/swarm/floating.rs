@@ -251,6 +251,29 @@ fn a_partition_ends_with_one_holder_that_the_clients_know_and_a_deaf_node_takes_
 }
 
 #[test]
+fn a_holder_that_returns_from_a_minority_leaves_the_connections_of_its_successor_alone() {
+    let _turn = turn();
+    let nodes = swarm(3, 1);
+    publish(&nodes);
+    for _ in 0..3 {
+        nodes.move_address(FLOATING, 2).unwrap();
+        nodes.nodes[2].cut(&nodes.bed, Direction::Out).unwrap();
+        nodes.until("it is down", |nodes| Ok(nodes.docker(0, &["node", "ls"])?.contains("Down"))).unwrap();
+        let is_alone = |nodes: &Nodes| Ok(nodes.ask(2, "/mesh/addresses")?[0]["Standby"][0].is_null());
+        nodes.until("it takes the others for dead", is_alone).unwrap();
+        until_answers(&nodes, FLOATING);
+        let streams = connections(&nodes, FLOATING, "node1");
+        std::thread::scope(|scope| {
+            let healing = scope.spawn(|| Node::heal(&nodes.bed).and_then(|()| nodes.until_standby(2)).unwrap());
+            while !healing.is_finished() {
+                streams.iter().for_each(|stream| assert_eq!(talk(stream).unwrap(), "node1"));
+            }
+        });
+        nodes.until_running(0, "web", 3).unwrap();
+    }
+}
+
+#[test]
 fn the_clients_stay_with_a_returning_node_until_the_manager_counts_its_tasks_again() {
     let _turn = turn();
     let nodes = swarm(2, 1);

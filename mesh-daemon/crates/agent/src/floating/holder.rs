@@ -47,7 +47,7 @@ const ANNOUNCE_INTERVALS: [Duration; 5] = [
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a node ranks below other holders after it has been in a minority: the time until all have its offer.
 const MINORITY_MEMORY: Duration = Duration::from_secs(10);
-/// How long it runs no hook after that: the time until it has their offers.
+/// How long it runs no hook after that, and announces nothing: the time until it has their offers.
 const MINORITY_DELAY: Duration = Duration::from_secs(3);
 /// How long the gateway's answer, or the lack of one, counts.
 const GATEWAY_INTERVAL: Duration = Duration::from_secs(1);
@@ -95,6 +95,8 @@ pub(super) struct Holder {
     present: BTreeSet<(NodeId, u64)>,
     /// When another node last returned to a holder, unless one has gone since.
     returned_at: Option<Instant>,
+    /// When another node last returned to a holder without a majority, unless a rival has yielded since.
+    rejoined_at: Option<Instant>,
     /// The other holders of the last step, and whether each was reluctant.
     rivals: BTreeSet<(NodeId, bool)>,
     /// When it last had no link, or heard nobody.
@@ -126,6 +128,7 @@ impl Holder {
             announce_at: (now, 0),
             present: BTreeSet::new(),
             returned_at: None,
+            rejoined_at: None,
             rivals: BTreeSet::new(),
             isolated_at: None,
             has_met_holder: false,
@@ -215,8 +218,13 @@ impl Holder {
             self.returned_at = None;
         } else if present.len() > self.present.len() && !self.present.is_empty() {
             self.returned_at = Some(Instant::now());
+            if 2 * self.present.len() <= situation.others.count + 1 {
+                self.rejoined_at = self.returned_at;
+            }
         }
-        if has_return || !self.rivals.is_subset(&rivals) {
+        let has_lost_rival = !self.rivals.is_subset(&rivals);
+        self.rejoined_at.take_if(|at| has_lost_rival || !situation.place.is_held || at.elapsed() > MINORITY_DELAY);
+        if has_return || has_lost_rival {
             self.announce_at = (Instant::now(), 0);
         }
         // A reluctant holder has handed it over, and runs no hook.
@@ -301,7 +309,8 @@ impl Holder {
         // Two holders that repeat it would send the clients back and forth, and one that lacks a service would refuse them.
         let yields = count >= ANNOUNCE_INTERVALS.len() || situation.may_serve_worse();
         let is_contested = yields && self.unseen_rival.answers() == Some(true);
-        if due > Instant::now() || is_contested || self.is_deaf(link, situation).await {
+        // A holder that rejoins has yet to learn who has the clients. Its backends are outdated, so it would reset their connections.
+        if due > Instant::now() || is_contested || self.rejoined_at.is_some() || self.is_deaf(link, situation).await {
             return;
         }
         let (address, link) = (self.address, link.clone());
