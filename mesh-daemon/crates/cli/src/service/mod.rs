@@ -97,7 +97,7 @@ pub(super) struct Update {
     #[arg(long)]
     image: Option<String>,
     /// Service command args.
-    #[arg(long)]
+    #[arg(long, allow_hyphen_values = true)]
     args: Option<String>,
     /// Force update even if no changes require it.
     #[arg(long)]
