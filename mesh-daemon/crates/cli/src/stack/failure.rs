@@ -11,8 +11,11 @@ const LOG_LINES: usize = 10;
 pub(super) fn explain(client: &Client, service: &Submitted, why: &str) -> String {
     let tasks: Vec<Task> = client.get(&format!("/tasks{}", filters(&[("service", &service.id)]))).unwrap_or_default();
     let has_ended = |task: &Task| ["failed", "rejected", "complete"].contains(&task.status.state.as_str());
+    // An update touches the tasks of a job's earlier runs too.
+    let run = |task: &Task| task.job_iteration.as_ref().map(|it| it.index);
+    let last_run = tasks.iter().map(run).max().flatten();
     let is_telling = |task: &&Task| {
-        (has_ended(task) && task.version.index > service.baseline)
+        (has_ended(task) && run(task) == last_run && task.version.index > service.baseline)
             || why.contains(task.status.err.as_str()) && !task.status.err.is_empty()
     };
     let Some(task) = tasks.iter().filter(is_telling).max_by_key(|task| task.version.index) else {

@@ -17,7 +17,7 @@ use super::network_rules::NetworkRules;
 use super::pruning::{keeps_data, volumes, writable};
 use super::readiness::{self, Readiness, is_job};
 use super::{difference, port_conflicts};
-use crate::types::{Labels, Mount, Network, NodeVolumes, Payload, Revision, Service, ServiceSpec};
+use crate::types::{Labels, Mount, Network, NodeVolumes, Payload, Revision, Service, ServiceSpec, Task};
 
 /// How long a rollback waits for the present attempt of a job that it removes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -188,9 +188,14 @@ pub(super) fn to(
     }
     history.keep_live(&live)?;
     let busy = busy_jobs(client, name, &deployment.pruned)?;
-    for job in deployment.pruned.extract_if(.., |service| busy.contains(&service.id)) {
+    let is_left = |it: &&Service| match deployment.pruned.iter().any(|pruned| pruned.id == it.id) {
+        true => busy.contains(&it.id),
+        false => is_job(&it.spec) && differing.contains(&it.spec.name) && is_busy(tasks.get(&it.id)),
+    };
+    for job in live.iter().filter(is_left) {
         warn(&format!("Job {0} is under way, and is left to finish: `meshctl service rm {0}` ends it", job.spec.name));
     }
+    deployment.pruned.retain(|it| !busy.contains(&it.id));
     deployment.run(client, options, &format!("{ROLLBACK}{number}"))?.1
 }
 
@@ -201,11 +206,13 @@ fn busy_jobs(client: &Client, name: &Namespace<'_>, services: &[Service]) -> Res
     while !busy.is_empty() && begun.elapsed() < ATTEMPT_TIMEOUT {
         std::thread::sleep(POLL_INTERVAL);
         let tasks = readiness::current_tasks(client, name)?;
-        busy.retain(|id| {
-            tasks.get(id).into_iter().flatten().any(|task| ["starting", "running"].contains(&&*task.status.state))
-        });
+        busy.retain(|id| is_busy(tasks.get(id)));
     }
     Ok(busy)
+}
+
+fn is_busy(tasks: Option<&Vec<Task>>) -> bool {
+    tasks.into_iter().flatten().any(|task| ["starting", "running"].contains(&&*task.status.state))
 }
 
 /// Names what the specs need and the swarm no longer has.
