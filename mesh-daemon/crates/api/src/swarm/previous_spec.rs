@@ -19,12 +19,20 @@ pub(crate) enum Origin {
     Service,
     /// The client has made it anew, as `stack deploy` does.
     File,
+    /// `meshctl stack deploy` completes its last update with the final access rule.
+    Amendment,
 }
 
 impl Origin {
     /// The API returns a runtime with each spec, and no file has one.
-    pub(crate) fn of(sent: &types::ServiceSpec) -> Self {
-        if sent.task_template.runtime.is_empty() { Self::File } else { Self::Service }
+    pub(crate) fn of(sent: &types::ServiceSpec, amends: bool) -> Self {
+        if amends {
+            Self::Amendment
+        } else if sent.task_template.runtime.is_empty() {
+            Self::File
+        } else {
+            Self::Service
+        }
     }
 }
 
@@ -40,7 +48,9 @@ impl Origin {
 pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, origin: Origin, now: Timestamp) {
     let state = service.update_status.as_ref().map(|status| status.state);
     let is_rolling_back = matches!(state, Some(UpdateState::RollbackStarted | UpdateState::RollbackPaused));
-    if differs_in_rule_only(&service.spec, &spec) && (is_rolling_back || is_updating(view, service)) {
+    if differs_in_rule_only(&service.spec, &spec)
+        && (origin == Origin::Amendment || is_rolling_back || is_updating(view, service))
+    {
         service.previous_spec.iter_mut().for_each(|previous| copy_rule(&spec, previous));
         service.spec = spec;
         return;

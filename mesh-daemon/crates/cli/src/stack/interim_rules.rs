@@ -39,7 +39,7 @@ impl InterimRules {
     pub(super) fn end(self, client: &Client, names: &[String]) -> Result<()> {
         for (name, labels) in self.services {
             let mut service = client.get(&format!("/services/{name}"))?;
-            set_rule(client, &mut service, &labels, names)
+            set_rule(client, &mut service, &labels, names, true)
                 .with_context(|| format!("failed to update service {name}"))?;
         }
         self.networks.into_iter().try_for_each(|(name, labels)| relabel(client, &name, labels, Vec::new()).map(drop))

@@ -82,7 +82,7 @@ impl NetworkRules {
         // An update would run the old job again.
         for spec in wanted.iter().filter(|spec| !is_job(spec) && spec.labels.keys().any(|label| is_label(label))) {
             if let Some(service) = existing.get_mut(&spec.name).filter(|it| !it.spec.labels.contains_key(ALLOW_LABEL)) {
-                set_rule(client, service, &spec.labels, &names)
+                set_rule(client, service, &spec.labels, &names, false)
                     .with_context(|| format!("failed to update service {}", spec.name))?;
             }
         }
@@ -94,13 +94,21 @@ impl NetworkRules {
     }
 }
 
-pub(super) fn set_rule(client: &Client, service: &mut Service, labels: &Labels, names: &[String]) -> Result<()> {
+/// With `amends` the change counts as a part of the last update, which `service rollback` then undoes.
+pub(super) fn set_rule(
+    client: &Client,
+    service: &mut Service,
+    labels: &Labels,
+    names: &[String],
+    amends: bool,
+) -> Result<()> {
     let (mut spec, path) = (service.spec.clone(), format!("/services/{}", service.id));
     spec.labels.retain(|label, _| !is_label(label));
     spec.labels.extend(labels.clone().into_iter().filter(|(label, _)| is_label(label)));
     if spec.labels != service.spec.labels {
         line(format!("Updating the rule of service {}", spec.name))?;
-        let updated: Updated = client.post(&format!("{path}/update?version={}", service.version.index), &spec)?;
+        let updated: Updated =
+            client.post(&format!("{path}/update?version={}&mesh-amend={amends}", service.version.index), &spec)?;
         print_warnings(&updated.warnings.unwrap_or_default(), names);
         *service = client.get(&path)?;
     }

@@ -279,7 +279,7 @@ pub(crate) async fn update(
         Some(other) => return Err(Error::bad(format!("unrecognized rollback option {other}"))),
     };
     let sent = spec.mode.replicated.as_ref().and_then(|mode| mode.replicas).filter(|_| !is_rollback);
-    let origin = previous_spec::Origin::of(&spec);
+    let origin = previous_spec::Origin::of(&spec, params.get("mesh-amend") == Some("true"));
     let (mut spec, view) = (spec.with_defaults(), api.store()?.view());
     if !is_rollback {
         validate::spec(&spec)?;
