@@ -86,14 +86,38 @@ fn a_service_stays_until_the_migration_of_its_successor_has_run() {
     let nodes = swarm(1, 1);
     assert_has(&deploy(&nodes, &[], &shop("db", "web", 0)), &["has converged"]);
     let before = tasks(&nodes, "s_web");
-    let moved = shop("db", "web", 0) + "\nnetworks: {default: {name: other}}";
-    assert_has(&deploy(&nodes, &["--dry-run"], &moved), &["s_web shares no network with s_db while it awaits"]);
     // Also beside a new service that does not wait.
     for server in ["db", "pg"] {
         assert_has(&deploy(&nodes, &[], &shop(server, "front", 1)), &["Not deployed: s_front"]);
         assert_eq!(tasks(&nodes, "s_web"), before);
     }
     assert_has(&deploy(&nodes, &[], &shop("db", "front", 0)), &["Removing service s_web", "has converged"]);
+}
+
+#[test]
+fn a_client_reaches_its_server_in_a_renamed_network_before_the_migration_has_run() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    assert_has(&deploy(&nodes, &[], &shop("db", "web", 0)), &["has converged"]);
+    let networks = |name: &str| {
+        let service = nodes.ask(0, &format!("/services/{name}")).unwrap();
+        Vec::from_iter(
+            service["Spec"]["TaskTemplate"]["Networks"].as_array().unwrap().iter().map(|it| it["Target"].clone()),
+        )
+    };
+    for client in ["web", "front"] {
+        let file = |exit| format!("{}\nnetworks: {{default: {{name: for-{client}}}}}", shop("db", client, exit));
+        assert_has(&deploy(&nodes, &["--dry-run"], &file(0)), &["s_web first restarts in both"]);
+        assert_has(&deploy(&nodes, &[], &file(1)), &["Not deployed"]);
+        let is_moved = |nodes: &Nodes| Ok(nodes.ask(0, "/services/s_db")?["UpdateStatus"]["State"] == "completed");
+        nodes.until("the server has moved", is_moved).unwrap();
+        let container = nodes.docker(0, &["ps", "-q", "--filter", "name=s_web"]).unwrap();
+        nodes.docker(0, &["exec", &container, "sh", "-c", "ping -c1 -w5 db"]).unwrap();
+        assert_has(&deploy(&nodes, &[], &file(0)), &["has converged"]);
+        assert_eq!(networks(&format!("s_{client}")), networks("s_db"));
+    }
+    let said = deploy(&nodes, &[], &shop("db", "front", 0));
+    assert_has(&said, &["s_front first restarts in both", "has converged"]);
 }
 
 #[test]
@@ -153,6 +177,7 @@ fn rules_allow_a_renamed_client_for_as_long_as_it_stays() {
     assert_eq!(nodes.ask(0, "/services/s_db").unwrap()["Spec"]["Labels"]["mesh.allow-from"], "s_web");
     assert_has(&deploy(&nodes, &[], &file("front", "s_front", 0)), &["has converged"]);
     assert_rules("s_front");
+    assert_eq!(nodes.ask(0, "/services/s_db").unwrap()["PreviousSpec"]["Labels"]["mesh.allow-from"], "s_front");
     let refused = nodes.nodes[0].meshctl_command(&["stack", "rollback", "s"]).unwrap().attempt().unwrap();
     assert_has(&refused.stderr, &["network s_default: mesh.allow-from allows s_front but not s_web"]);
     assert_eq!(tasks(&nodes, "s_db"), before);
@@ -171,9 +196,9 @@ fn a_rollback_during_a_migration_undoes_that_deployment_alone() {
     std::thread::scope(|scope| {
         let deployment = scope.spawn(|| deploy(&nodes, &[], &file));
         nodes.until("the migration runs", |_| Ok(gate.join("begun").exists())).unwrap();
-        let said = nodes.nodes[0].meshctl(&["stack", "rollback", "s"]);
+        let said = nodes.nodes[0].meshctl_command(&["stack", "rollback", "s"]).unwrap().run();
         std::fs::write(gate.join("go"), "").unwrap();
-        assert_has(&said.unwrap(), &["back to revision 2"]);
+        assert_has(&said.map(|it| it.stdout + &it.stderr).unwrap(), &["back to revision 2", "s_job is under way"]);
         assert_has(&deployment.join().unwrap(), &["has rolled the stack back", "Not deployed: s_front"]);
     });
     assert_eq!(tasks(&nodes, "s_web"), before);

@@ -19,7 +19,7 @@ use super::network_rules::NetworkRules;
 use super::pruning::{Pruning, volumes};
 use super::readiness::is_job;
 use super::service_change::Planner;
-use super::{difference, port_conflicts, preflight, rollout, watch};
+use super::{difference, interim_networks, port_conflicts, preflight, rollout, watch};
 use crate::types::{Labels, NetworkCreateRequest, Revision, Service, ServiceSpec, StackPlan};
 
 #[derive(Clone, clap::Args)]
@@ -98,7 +98,7 @@ impl Deployment<'_> {
         let plan = StackPlan { networks, services, removed, ..StackPlan::default() };
         preflight::warnings(client, &plan)?.iter().for_each(|warning| warn(warning));
         self.warn_of_left_data();
-        self.warn_of_separation();
+        interim_networks::plan(client, self)?;
         let is_awaited =
             |key: &String| self.dependencies.values().flatten().any(|it| it.is_awaited && it.service == *key);
         for (_, job) in self.specs.iter().filter(|(key, spec)| is_job(spec) && !is_awaited(key)) {
@@ -122,29 +122,17 @@ impl Deployment<'_> {
         }
     }
 
-    /// Of two services that change to another network, one may have to wait for a dependency first.
-    fn warn_of_separation(&self) {
-        let waiting = rollout::blocked(self.dependencies, &self.specs.keys().map(String::as_str).collect());
-        let share = |one: &ServiceSpec, other: &ServiceSpec| {
-            one.task_template
-                .networks
-                .iter()
-                .any(|own| other.task_template.networks.iter().any(|it| it.target == own.target))
-        };
-        let updates = self.specs.iter().filter(|(_, spec)| !is_job(spec)).filter_map(|(key, new)| {
-            Some((waiting.contains(key.as_str()), &self.live.iter().find(|it| it.spec.name == new.name)?.spec, new))
-        });
-        let (late, early): (Vec<_>, Vec<_>) = updates.partition(|(waits, ..)| *waits);
-        for (_, old, new) in late {
-            for (_, peer, _) in
-                early.iter().filter(|(_, from, to)| share(old, from) && share(new, to) && !share(old, to))
-            {
-                warn(&format!(
-                    "WARNING: service {} shares no network with {} while it awaits its dependencies: first deploy with both networks",
-                    old.name, peer.name
-                ));
-            }
+    /// Deploys the specs of [`interim_networks::plan`], and returns the services that are kept, by name.
+    fn join_networks(&self, client: &Client, timeout: Duration) -> Result<BTreeMap<String, Service>> {
+        let named = |service: &Service| (service.spec.name.clone(), service.clone());
+        let (existing, mut kept) = (self.live.iter().map(named).collect(), BTreeMap::from_iter(self.kept().map(named)));
+        let planner = Planner { client, existing: &existing, auths: &BTreeMap::new(), is_ordered: true, names: &[] };
+        let specs = interim_networks::plan(client, self)?;
+        rollout::run_first(&planner, &specs, timeout)?;
+        for service in kept.values_mut().filter(|it| specs.iter().any(|spec| spec.name == it.spec.name)) {
+            *service = client.get(&format!("/services/{}", service.id))?;
         }
+        Ok(kept)
     }
 
     /// A rule that still has the old name of a client denies it under the new one.
@@ -227,8 +215,9 @@ impl Deployment<'_> {
     ) -> Result<()> {
         self.warn_of_left_data();
         self.warn_of_stale_rules();
-        self.warn_of_separation();
-        let mut existing = self.kept().map(|service| (service.spec.name.clone(), service.clone())).collect();
+        let timeout = Duration::from_secs(options.wait_timeout);
+        let mut existing = self.join_networks(client, timeout)?;
+        check_current()?;
         let is_ordered = self.dependencies.values().flatten().any(|dependency| dependency.is_awaited);
         let pruning = Pruning { live: self.live, remaining: self.pruned };
         let lingering = if is_ordered { pruning.lingering(&self.specs) } else { Vec::new() };
@@ -238,7 +227,6 @@ impl Deployment<'_> {
         let released = port_conflicts::release(client, &wanted, &mut existing)?;
         let names = Vec::from_iter(self.specs.values().map(|spec| spec.name.clone()).chain(lingering));
         let planner = Planner { client, existing: &existing, auths: &self.auths, is_ordered, names: &names };
-        let timeout = Duration::from_secs(options.wait_timeout);
         let deployed = match rollout::run(&planner, pruning, self.specs, self.dependencies, timeout, check_current) {
             Ok(submitted) if is_watched => watch::run(client, self.name, submitted, timeout, options.quiet),
             submitted => submitted.map(drop),

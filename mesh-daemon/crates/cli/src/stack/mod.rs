@@ -11,6 +11,7 @@ mod failure;
 mod field_reader;
 mod history;
 mod images;
+mod interim_networks;
 mod interim_rules;
 mod mounts;
 mod namespace;

@@ -34,9 +34,7 @@ impl Pruning<'_> {
     pub(super) fn make_way(&mut self, client: &Client, next: &Specs, later: &Specs) -> Result<()> {
         let new = [next, later].map(|specs| Vec::from_iter(specs.values().filter(|spec| self.is_successor(spec))));
         let is_due = |it: &mut Service| {
-            // Nothing says which of the new services succeeds it.
-            let likeness = |new: &&ServiceSpec| (shares_port(&it.spec, new), repository(&it.spec) == repository(new));
-            let [of_next, of_later] = new.each_ref().map(|specs| specs.iter().map(likeness).max());
+            let [of_next, of_later] = new.each_ref().map(|specs| specs.iter().map(|new| likeness(&it.spec, new)).max());
             of_later.is_none()
                 || of_next > of_later
                 || !may_linger(&it.spec)
@@ -49,7 +47,12 @@ impl Pruning<'_> {
     }
 }
 
-fn may_linger(spec: &ServiceSpec) -> bool {
+/// Ranks the new services as successors of an old one, because no file says which it is.
+pub(super) fn likeness(old: &ServiceSpec, new: &ServiceSpec) -> (bool, bool) {
+    (shares_port(old, new), repository(old) == repository(new))
+}
+
+pub(super) fn may_linger(spec: &ServiceSpec) -> bool {
     !is_job(spec) && !keeps_data(spec)
 }
 

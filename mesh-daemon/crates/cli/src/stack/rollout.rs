@@ -104,6 +104,21 @@ pub(super) fn run(
     }
 }
 
+/// Submits specs that the whole deployment waits for.
+pub(super) fn run_first(planner: &Planner<'_>, specs: &[ServiceSpec], timeout: Duration) -> Result<()> {
+    let (client, mut waiting) = (planner.client, BTreeMap::new());
+    for spec in specs {
+        waiting.insert(spec.name.clone(), Wait::start(client, planner.plan(spec.clone())?.submit(client)?)?);
+    }
+    while !waiting.is_empty() {
+        match first_settled(client, &mut waiting, timeout)? {
+            (_, Some(failure)) => return Err(batch::bare(format!("{failure}\nNothing else was deployed"))),
+            (name, None) => waiting.remove(&name),
+        };
+    }
+    Ok(())
+}
+
 fn aborted(why: &str, pending: &BTreeMap<String, ServiceSpec>) -> anyhow::Error {
     let names: Vec<_> = pending.values().map(|spec| spec.name.as_str()).collect();
     batch::bare(format!("{why}\nNot deployed: {}", names.join(", ")))
