@@ -121,6 +121,24 @@ fn a_client_reaches_its_server_in_a_renamed_network_before_the_migration_has_run
 }
 
 #[test]
+fn a_client_that_rolls_back_task_by_task_joins_the_former_network_first() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let file = shop("db", "web", 0).replace("1s}}, hostname", "1s}, replicas: 2}, hostname");
+    assert_has(&deploy(&nodes, &[], &file), &["has converged"]);
+    assert_has(&deploy(&nodes, &[], &(file + "\nnetworks: {default: {name: other}}")), &["has converged"]);
+    let roll_back = |flag| nodes.nodes[0].meshctl_command(&["stack", "rollback", flag, "s"]).unwrap().run().unwrap();
+    assert_has(&roll_back("--dry-run").stderr, &["s_web loses its peers", "--detach=false avoids that"]);
+    let said = roll_back("--detach=false").stdout;
+    assert_has(said.split_once("Updating service s_db").unwrap().0, &["Waiting for service s_web"]);
+    for (name, counts) in [("s_db", [1, 1]), ("s_web", [2, 1])] {
+        let service = nodes.ask(0, &format!("/services/{name}")).unwrap();
+        let count = |spec: &str| service[spec]["TaskTemplate"]["Networks"].as_array().unwrap().len();
+        assert_eq!(["PreviousSpec", "Spec"].map(count), counts, "{name}");
+    }
+}
+
+#[test]
 fn no_rollback_chooses_half_a_deployment() {
     let _turn = turn();
     let nodes = swarm(1, 1);

@@ -94,7 +94,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     }
     deployment.specs.values_mut().try_for_each(|spec| references.resolve(spec))?;
     if options.dry_run {
-        return deployment.print_plan(client, desired.networks.own.into_values().map(|it| it.spec).collect());
+        return deployment.print_plan(client, &options, desired.networks.own.into_values().map(|it| it.spec).collect());
     }
     match deployment.run(client, &options, DEPLOYED)? {
         (revision, Err(error)) if args.rollback_on_failure && !error.is::<ProgramExit>() => {

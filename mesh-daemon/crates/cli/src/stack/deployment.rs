@@ -41,6 +41,12 @@ pub(super) struct DeploymentOpts {
     quiet: bool,
 }
 
+impl DeploymentOpts {
+    fn is_watched(&self) -> bool {
+        !self.detach.unwrap_or_else(|| !std::io::stdout().is_terminal())
+    }
+}
+
 /// The services of a stack as they are, and as they are to be.
 pub(super) struct Deployment<'a> {
     pub(super) name: &'a Namespace<'a>,
@@ -89,7 +95,12 @@ impl Deployment<'_> {
     }
 
     /// `networks` are those that the file declares.
-    pub(super) fn print_plan(&self, client: &Client, networks: Vec<NetworkCreateRequest>) -> Result<()> {
+    pub(super) fn print_plan(
+        &self,
+        client: &Client,
+        options: &DeploymentOpts,
+        networks: Vec<NetworkCreateRequest>,
+    ) -> Result<()> {
         let differences =
             difference::readable(client, difference::between(&history::specs(self.live), &self.wanted()))?;
         difference::print(&differences)?;
@@ -98,7 +109,7 @@ impl Deployment<'_> {
         let plan = StackPlan { networks, services, removed, ..StackPlan::default() };
         preflight::warnings(client, &plan)?.iter().for_each(|warning| warn(warning));
         self.warn_of_left_data();
-        interim_networks::plan(client, self)?;
+        interim_networks::plan(client, self, options.is_watched())?;
         let is_awaited =
             |key: &String| self.dependencies.values().flatten().any(|it| it.is_awaited && it.service == *key);
         for (_, job) in self.specs.iter().filter(|(key, spec)| is_job(spec) && !is_awaited(key)) {
@@ -123,11 +134,11 @@ impl Deployment<'_> {
     }
 
     /// Deploys the specs of [`interim_networks::plan`], and returns the services that are kept, by name.
-    fn join_networks(&self, client: &Client, timeout: Duration) -> Result<BTreeMap<String, Service>> {
+    fn join_networks(&self, client: &Client, is_watched: bool, timeout: Duration) -> Result<BTreeMap<String, Service>> {
         let named = |service: &Service| (service.spec.name.clone(), service.clone());
         let (existing, mut kept) = (self.live.iter().map(named).collect(), BTreeMap::from_iter(self.kept().map(named)));
         let planner = Planner { client, existing: &existing, auths: &BTreeMap::new(), is_ordered: true, names: &[] };
-        let specs = interim_networks::plan(client, self)?;
+        let specs = interim_networks::plan(client, self, is_watched)?;
         rollout::run_first(&planner, &specs, timeout)?;
         for service in kept.values_mut().filter(|it| specs.iter().any(|spec| spec.name == it.spec.name)) {
             *service = client.get(&format!("/services/{}", service.id))?;
@@ -169,7 +180,7 @@ impl Deployment<'_> {
         let (name, history) = (self.name, History::new(client, self.name));
         self.check_successors(client)?;
         let revision = history.begin(self.live, self.wanted(), description)?;
-        let is_watched = !options.detach.unwrap_or_else(|| !std::io::stdout().is_terminal());
+        let is_watched = options.is_watched();
         client.take_doubt();
         let check_current = || revision.iter().try_for_each(|own| history.check_current(own));
         let result = self.submit(client, options, is_watched, &check_current);
@@ -216,7 +227,7 @@ impl Deployment<'_> {
         self.warn_of_left_data();
         self.warn_of_stale_rules();
         let timeout = Duration::from_secs(options.wait_timeout);
-        let mut existing = self.join_networks(client, timeout)?;
+        let mut existing = self.join_networks(client, is_watched, timeout)?;
         check_current()?;
         let is_ordered = self.dependencies.values().flatten().any(|dependency| dependency.is_awaited);
         let pruning = Pruning { live: self.live, remaining: self.pruned };

@@ -184,7 +184,7 @@ pub(super) fn to(
     }
     deployment.follow_live(options, |_| true);
     if options.dry_run {
-        return deployment.print_plan(client, Vec::new());
+        return deployment.print_plan(client, options, Vec::new());
     }
     history.keep_live(&live)?;
     let busy = busy_jobs(client, name, &deployment.pruned)?;

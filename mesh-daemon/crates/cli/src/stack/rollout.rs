@@ -104,17 +104,16 @@ pub(super) fn run(
     }
 }
 
-/// Submits specs that the whole deployment waits for.
+/// Submits specs that the whole deployment waits for. It goes on after a failure, because it may be the correction.
 pub(super) fn run_first(planner: &Planner<'_>, specs: &[ServiceSpec], timeout: Duration) -> Result<()> {
     let (client, mut waiting) = (planner.client, BTreeMap::new());
     for spec in specs {
         waiting.insert(spec.name.clone(), Wait::start(client, planner.plan(spec.clone())?.submit(client)?)?);
     }
     while !waiting.is_empty() {
-        match first_settled(client, &mut waiting, timeout)? {
-            (_, Some(failure)) => return Err(batch::bare(format!("{failure}\nNothing else was deployed"))),
-            (name, None) => waiting.remove(&name),
-        };
+        let (name, failure) = first_settled(client, &mut waiting, timeout)?;
+        failure.iter().for_each(|failure| warn(&format!("optional {failure}")));
+        waiting.remove(&name);
     }
     Ok(())
 }
