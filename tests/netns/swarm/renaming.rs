@@ -203,6 +203,25 @@ fn rules_allow_a_renamed_client_for_as_long_as_it_stays() {
 }
 
 #[test]
+fn a_service_that_awaits_its_migration_admits_a_renamed_proxy() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let file = |proxy: &str, exit| {
+        let rule = format!("1s}}, labels: {{mesh.allow-from: s_{proxy}}}}}, hostname");
+        shop(proxy, "web", exit).replace("1s}}, hostname", &rule)
+    };
+    let rule = || nodes.ask(0, "/services/s_web").unwrap()["Spec"]["Labels"]["mesh.allow-from"].clone();
+    assert_has(&deploy(&nodes, &[], &file("proxy", 0)), &["has converged"]);
+    let before = tasks(&nodes, "s_web");
+    assert_has(&deploy(&nodes, &["--rollback-on-failure"], &file("edge", 1)), &["was rolled back to 1"]);
+    assert_eq!(rule(), "s_proxy");
+    assert_has(&deploy(&nodes, &[], &file("edge", 1)), &["Not deployed: s_web"]);
+    assert_eq!((rule(), tasks(&nodes, "s_web")), ("s_proxy,s_edge".into(), before));
+    assert_has(&deploy(&nodes, &[], &file("edge", 0)), &["has converged"]);
+    assert_eq!(rule(), "s_edge");
+}
+
+#[test]
 fn a_rollback_during_a_migration_undoes_that_deployment_alone() {
     let _turn = turn();
     let nodes = swarm(1, 1);

@@ -13,7 +13,7 @@ use super::super::columns::{line, warn};
 use super::super::service::AUTOSCALE_LABEL;
 use super::compose::Dependencies;
 use super::history::{self, FAILED, History, SUBMITTED, SUCCEEDED, UNFINISHED};
-use super::interim_rules::InterimRules;
+use super::interim_rules::{self, InterimRules};
 use super::namespace::Namespace;
 use super::network_rules::NetworkRules;
 use super::pruning::{Pruning, volumes};
@@ -140,7 +140,8 @@ impl Deployment<'_> {
         let planner = Planner { client, existing: &existing, auths: &BTreeMap::new(), is_ordered: true, names: &[] };
         let specs = interim_networks::plan(client, self, is_watched)?;
         rollout::run_first(&planner, &specs, timeout)?;
-        for service in kept.values_mut().filter(|it| specs.iter().any(|spec| spec.name == it.spec.name)) {
+        // The others may have been scaled meanwhile.
+        for service in kept.values_mut().filter(|_| !specs.is_empty()) {
             *service = client.get(&format!("/services/{}", service.id))?;
         }
         Ok(kept)
@@ -237,6 +238,13 @@ impl Deployment<'_> {
         self.rules.apply(client, &wanted, &mut existing)?;
         let released = port_conflicts::release(client, &wanted, &mut existing)?;
         let names = Vec::from_iter(self.specs.values().map(|spec| spec.name.clone()).chain(lingering));
+        let waiting = rollout::blocked(self.dependencies, &self.specs.keys().map(String::as_str).collect());
+        interim_rules::admit_early(
+            client,
+            waiting.iter().filter_map(|key| self.specs.get(*key)),
+            &mut existing,
+            &names,
+        )?;
         let planner = Planner { client, existing: &existing, auths: &self.auths, is_ordered, names: &names };
         let deployed = match rollout::run(&planner, pruning, self.specs, self.dependencies, timeout, check_current) {
             Ok(submitted) if is_watched => watch::run(client, self.name, submitted, timeout, options.quiet),

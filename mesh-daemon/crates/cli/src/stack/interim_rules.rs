@@ -1,4 +1,5 @@
-//! Keeps a pruned service in the access rules that name it, while it serves in place of its successor.
+//! Widens access rules while services wait for their dependencies. A pruned client stays allowed while it serves in place of its
+//! successor, and a new client is allowed before its server has its turn.
 
 use std::collections::BTreeMap;
 
@@ -46,13 +47,30 @@ impl InterimRules {
     }
 }
 
-/// Returns `after` as it was, if it has got a name.
-fn widen(before: &Labels, after: &mut Labels, lingering: &[String]) -> Option<Labels> {
+/// Adds to the present rules of the `waiting` services those of `names` that their new rules allow.
+pub(super) fn admit_early<'a>(
+    client: &Client,
+    waiting: impl Iterator<Item = &'a ServiceSpec>,
+    existing: &mut BTreeMap<String, Service>,
+    names: &[String],
+) -> Result<()> {
+    for spec in waiting.filter(|spec| !is_job(spec)) {
+        let Some(service) = existing.get_mut(&spec.name) else { continue };
+        let mut labels = service.spec.labels.clone();
+        widen(&spec.labels, &mut labels, names);
+        set_rule(client, service, &labels, names, false)
+            .with_context(|| format!("failed to update service {}", spec.name))?;
+    }
+    Ok(())
+}
+
+/// Adds to the rule in `labels` those of `names` that only the `other` rule allows. Returns `labels` as they were, if it has added one.
+fn widen(other: &Labels, labels: &mut Labels, names: &[String]) -> Option<Labels> {
     let rule = |labels| AccessRule::in_network(labels, &Labels::new());
-    let (old, new, wanted) = (rule(before)?, rule(after)?, after.clone());
-    let dropped = lingering.iter().filter(|name| old.allows(name) && !new.allows(name));
-    after.get_mut(ALLOW_LABEL)?.extend(dropped.map(|name| format!(",{name}")));
-    (*after != wanted).then_some(wanted)
+    let (other, own, original) = (rule(other)?, rule(labels)?, labels.clone());
+    let denied = names.iter().filter(|name| other.allows(name) && !own.allows(name));
+    labels.get_mut(ALLOW_LABEL)?.extend(denied.map(|name| format!(",{name}")));
+    (*labels != original).then_some(original)
 }
 
 #[test]
