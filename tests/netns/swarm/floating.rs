@@ -56,7 +56,7 @@ fn block_control_plane(nodes: &Nodes) {
     nodes.bed.wire.run(["nft", &format!("{chain}; {rule}")]).unwrap();
 }
 
-fn talk(mut stream: &TcpStream) -> anyhow::Result<String> {
+pub(super) fn talk(mut stream: &TcpStream) -> anyhow::Result<String> {
     stream.set_read_timeout(Some(Duration::from_secs(20)))?;
     stream.write_all(b"hello\n")?;
     let mut line = String::new();
@@ -65,7 +65,7 @@ fn talk(mut stream: &TcpStream) -> anyhow::Result<String> {
 }
 
 /// Open connections through an address to the task on a node.
-fn connections(nodes: &Nodes, address: IpAddr, task: &str) -> Vec<TcpStream> {
+pub(super) fn connections(nodes: &Nodes, address: IpAddr, task: &str) -> Vec<TcpStream> {
     let open = || connect((address, PORT).into(), Duration::from_secs(3)).unwrap();
     let all = nodes.bed.clients[0].ns.enter(|| (0..40).map(|_| open()).collect::<Vec<_>>()).unwrap();
     let own: Vec<_> = all.into_iter().filter(|stream| talk(stream).unwrap() == task).collect();
@@ -248,29 +248,6 @@ fn a_partition_ends_with_one_holder_that_the_clients_know_and_a_deaf_node_takes_
     until_said(&nodes, 1 - holder, "doctor", "no node holds 192.0.2.200");
     until_answers(&nodes, FLOATING);
     assert_eq!(nodes.having(FLOATING).unwrap(), [holder]);
-}
-
-#[test]
-fn a_holder_that_returns_from_a_minority_leaves_the_connections_of_its_successor_alone() {
-    let _turn = turn();
-    let nodes = swarm(3, 1);
-    publish(&nodes);
-    for _ in 0..3 {
-        nodes.move_address(FLOATING, 2).unwrap();
-        nodes.nodes[2].cut(&nodes.bed, Direction::Out).unwrap();
-        nodes.until("it is down", |nodes| Ok(nodes.docker(0, &["node", "ls"])?.contains("Down"))).unwrap();
-        let is_alone = |nodes: &Nodes| Ok(nodes.ask(2, "/mesh/addresses")?[0]["Standby"][0].is_null());
-        nodes.until("it takes the others for dead", is_alone).unwrap();
-        until_answers(&nodes, FLOATING);
-        let streams = connections(&nodes, FLOATING, "node1");
-        std::thread::scope(|scope| {
-            let healing = scope.spawn(|| Node::heal(&nodes.bed).and_then(|()| nodes.until_standby(2)).unwrap());
-            while !healing.is_finished() {
-                streams.iter().for_each(|stream| assert_eq!(talk(stream).unwrap(), "node1"));
-            }
-        });
-        nodes.until_running(0, "web", 3).unwrap();
-    }
 }
 
 #[test]

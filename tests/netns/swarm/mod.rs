@@ -23,6 +23,7 @@ mod failure;
 mod fault_injection;
 mod fencing;
 mod floating;
+mod floating_staleness;
 mod hosts;
 mod images;
 mod intent;

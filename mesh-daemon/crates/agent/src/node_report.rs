@@ -33,6 +33,8 @@ pub(super) struct NodeReport {
     pub(super) is_draining: bool,
     /// Its tasks that do not serve, although its assignments say so or lately did.
     stopped: Vec<[u8; 4]>,
+    /// Whether it has offers, and has had no session with the managers for some seconds.
+    pub(super) is_unmanaged: bool,
 }
 
 /// A node's state of one floating address.
@@ -111,8 +113,9 @@ impl Broadcaster {
         });
     }
 
-    pub(super) fn put_offers(&self, offers: Vec<Offer>, grace: u8) {
+    pub(super) fn put_offers(&self, offers: Vec<Offer>, grace: u8, is_unmanaged: bool) {
         self.change(|parts| {
+            parts.next.is_unmanaged = is_unmanaged && !offers.is_empty();
             (parts.next.offers, parts.next.grace) = (offers, grace);
             parts.has_offers = true;
         });

@@ -1,6 +1,6 @@
 //! Floating addresses: follows the offers of all eligible nodes, and holds the addresses that this node wins.
 //!
-//! Two holders do no harm on a link, because every eligible node serves the address. So each node decides by itself, without a quorum.
+//! Two holders on a link both serve, because every eligible node serves the address. So each node decides by itself, without a quorum.
 //!
 //! If a node lacks the tasks of some published ports and sees no majority, or has just returned, it first asks for the address,
 //! which takes 0.3 s, and leaves it to a machine that still answers. One that hears no other node takes and announces an address
@@ -14,6 +14,7 @@ mod holder;
 mod hook;
 mod host_ports;
 mod rival;
+mod staleness;
 mod uplink;
 mod view;
 
@@ -36,6 +37,7 @@ use self::election::{Decision, decide};
 use self::holder::{Holder, Situation};
 use self::host_ports::{HostPorts, Losses};
 pub(crate) use self::host_ports::{host_ports, serves, tasks_with_ports};
+use self::staleness::Staleness;
 use self::view::View;
 use super::address_status::{AddressStatus, HolderStatus};
 use super::node_report::Broadcaster;
@@ -68,6 +70,8 @@ pub(super) struct Eligibility {
     nodes: BTreeMap<Cidr, BTreeSet<NodeId>>,
     /// Whether this node's availability is `drain`.
     is_drained: bool,
+    /// See [`staleness::is_irreplaceable`]; false without floating addresses.
+    is_irreplaceable: bool,
     host_ports: HostPorts,
     /// For each published service, the nodes with a task that serves; empty without floating addresses.
     serving: BTreeSet<BTreeSet<NodeId>>,
@@ -84,14 +88,16 @@ impl Eligibility {
         let serving = if nodes.is_empty() { BTreeSet::new() } else { gossip_state.serving_nodes(assignments) };
         let host_ports = HostPorts::of(assignments, &gossip_state.stopped);
         let is_drained = assignments.members.get(&own).is_some_and(|member| member.is_drained);
-        Self { nodes, is_drained, host_ports, serving }
+        let is_irreplaceable = !nodes.is_empty() && staleness::is_irreplaceable(assignments, own);
+        Self { nodes, is_drained, is_irreplaceable, host_ports, serving }
     }
 }
 
 /// This node's state for all addresses, as in [`Situation`].
 #[derive(Clone, Copy)]
 struct Fitness {
-    is_active: bool,
+    is_willing: bool,
+    is_unmanaged: bool,
     is_starting: bool,
     lacks_port: bool,
 }
@@ -115,6 +121,7 @@ impl Floating {
     pub(super) async fn run(mut self) -> io::Result<()> {
         let (mut members, mut view, mut holders) = (self.gossip.members(), View::default(), BTreeMap::new());
         let (mut active_since, mut losses, mut is_starting) = (None, Losses::default(), false);
+        let mut staleness = Staleness::default();
         loop {
             let eligibility = self.eligibility.borrow_and_update().clone();
             if let Some(eligibility) = &eligibility {
@@ -126,8 +133,11 @@ impl Floating {
                 is_starting = active_since.is_some_and(|since| since.elapsed() < start_time);
                 self.snapshot.put_starting(is_starting && !has_ports);
                 let lacks_port = losses.follow(eligibility.host_ports, Instant::now());
-                self.reconcile(eligibility, Fitness { is_active, is_starting, lacks_port }, &mut view, &mut holders)
-                    .await?;
+                let is_unmanaged = self.snapshot.is_unmanaged_for(staleness::REPORT_DELAY);
+                let is_stale =
+                    staleness.follow(is_unmanaged && view.has_managed_node() && !eligibility.is_irreplaceable);
+                let fitness = Fitness { is_willing: is_active && !is_stale, is_unmanaged, is_starting, lacks_port };
+                self.reconcile(eligibility, fitness, &mut view, &mut holders).await?;
             }
             let is_used = is_starting || eligibility.is_some_and(|it| !it.nodes.is_empty());
             tokio::time::sleep(MIN_PAUSE).await;
@@ -154,7 +164,7 @@ impl Floating {
         let has_hook = self.config.hook.is_some();
         let mut places = blocking(move || find_places(&own, has_hook)).await?;
         let has_fault = self.snapshot.datapath_failure().is_some();
-        let is_reluctant = !fitness.is_active || has_fault;
+        let is_reluctant = !fitness.is_willing || has_fault;
         view.follow(eligibility.nodes.values().flatten().copied().filter(|node| *node != self.own));
         let is_lost = |nodes: &BTreeSet<NodeId>| nodes.iter().all(|node| view.is_down(*node));
         let is_stranded =
@@ -199,7 +209,8 @@ impl Floating {
             }
             statuses.push(status);
         }
-        self.broadcaster.put_offers(offers, self.config.restart_grace.as_secs().try_into().unwrap_or(u8::MAX));
+        let grace = self.config.restart_grace.as_secs().try_into().unwrap_or(u8::MAX);
+        self.broadcaster.put_offers(offers, grace, fitness.is_unmanaged);
         self.snapshot.put_addresses(statuses);
         Ok(())
     }

@@ -40,6 +40,13 @@ impl View {
         self.members.get(&NodeKey(node.to_u128())).is_some_and(|member| member.liveness == Liveness::Down)
     }
 
+    /// Whether another node that can hold an address has a session with the managers.
+    pub(super) fn has_managed_node(&self) -> bool {
+        self.reports
+            .values()
+            .any(|(report, absent_since)| absent_since.is_none() && !report.offers.is_empty() && !report.is_unmanaged)
+    }
+
     /// Reads the reports of these nodes.
     pub(super) fn follow(&mut self, eligible: impl Iterator<Item = NodeId>) {
         let read = |node| {

@@ -101,7 +101,7 @@ pub(crate) async fn findings(api: &ApiContext) -> Vec<Finding> {
     let warnings = services().flat_map(|service| {
         stray_copies(&view, service, &found).into_iter().map(|(node, volume)| {
             let (name, node) = (&service.spec.annotations.name, node.name());
-            let fix = format!("see `meshctl volume ls`: move {name} there, or remove that copy if another is newer");
+            let fix = format!("see `meshctl volume ls`: remove that copy if it is outdated, or else move {name} there");
             Finding::warning(
                 "volumes",
                 format!("{name} does not use the data that volume {volume} has on node {node}"),
