@@ -43,6 +43,8 @@ const ANNOUNCE_INTERVALS: [Duration; 5] = [
     Duration::from_secs(3),
     Duration::from_secs(30),
 ];
+/// A holder in a minority sends only so many. A later one may arrive when its link has just recovered, before gossip has.
+const MINORITY_ANNOUNCEMENTS: usize = 3;
 /// A node that has had no gossip for so long hears nobody. It is several probe periods, and less than the time to find a node dead.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a node ranks below other holders after it has been in a minority: the time until all have its offer.
@@ -74,6 +76,10 @@ pub(super) struct Situation<'a> {
 }
 
 impl Situation<'_> {
+    fn is_minority(&self) -> bool {
+        2 * (self.others.present.len() + 1) < self.others.count + 1
+    }
+
     /// Whether an unseen holder may serve better. A majority does not assume so: the kernel of a holder whose daemon and tasks were killed
     /// answers too.
     fn may_serve_worse(&self) -> bool {
@@ -147,8 +153,7 @@ impl Holder {
         self.notice_returns(&situation);
         self.cut_off_at.take_if(|at| at.elapsed() > MINORITY_MEMORY);
         // Of two halves, the one that lacks a service yields: it would refuse the clients until the managers count the tasks again.
-        let (seen, all) = (situation.others.present.len() + 1, situation.others.count + 1);
-        if 2 * seen < all || situation.may_serve_worse() {
+        if situation.is_minority() || situation.may_serve_worse() {
             self.cut_off_at = Some(Instant::now());
         }
         status.link = situation.place.link.clone().ok();
@@ -310,7 +315,8 @@ impl Holder {
         let yields = count >= ANNOUNCE_INTERVALS.len() || situation.may_serve_worse();
         let is_contested = yields && self.unseen_rival.answers() == Some(true);
         // A holder that rejoins has yet to learn who has the clients. Its backends are outdated, so it would reset their connections.
-        if due > Instant::now() || is_contested || self.rejoined_at.is_some() || self.is_deaf(link, situation).await {
+        let is_unsure = self.rejoined_at.is_some() || situation.is_minority() && count >= MINORITY_ANNOUNCEMENTS;
+        if due > Instant::now() || is_contested || is_unsure || self.is_deaf(link, situation).await {
             return;
         }
         let (address, link) = (self.address, link.clone());
