@@ -101,7 +101,7 @@ pub(super) struct Holder {
     present: BTreeSet<(NodeId, u64)>,
     /// When another node last returned to a holder, unless one has gone since.
     returned_at: Option<Instant>,
-    /// When another node last returned to a holder without a majority, unless a rival has yielded since.
+    /// When it last learnt that it was taken for dead, or met a node again without a majority. The end of a rival clears it.
     rejoined_at: Option<Instant>,
     /// The other holders of the last step, and whether each was reluctant.
     rivals: BTreeSet<(NodeId, bool)>,
@@ -227,8 +227,13 @@ impl Holder {
                 self.rejoined_at = self.returned_at;
             }
         }
+        if self.present.iter().any(|(node, generation)| *node == self.own && *generation != situation.generation) {
+            self.rejoined_at = Some(Instant::now());
+        }
+        // A node that can receive but not send hears of its death long before it gets any offer.
+        let delay = if self.returned_at.is_some() { MINORITY_DELAY } else { MINORITY_MEMORY };
         let has_lost_rival = !self.rivals.is_subset(&rivals);
-        self.rejoined_at.take_if(|at| has_lost_rival || !situation.place.is_held || at.elapsed() > MINORITY_DELAY);
+        self.rejoined_at.take_if(|at| has_lost_rival || !situation.place.is_held || at.elapsed() > delay);
         if has_return || has_lost_rival {
             self.announce_at = (Instant::now(), 0);
         }
@@ -307,7 +312,7 @@ impl Holder {
         if situation.others.present.len() == situation.others.count {
             self.unseen_rival.forget();
         } else if self.unseen_rival.has_vanished(self.address, link) {
-            self.announce_at = (Instant::now(), 0);
+            (self.announce_at, self.rejoined_at) = ((Instant::now(), 0), None);
             self.hook.iter_mut().for_each(Hook::repeat);
         }
         let (due, count) = self.announce_at;
