@@ -128,6 +128,33 @@ fn origins_have_a_limit() {
 }
 
 #[test]
+fn a_member_that_declares_this_node_dead_and_then_dies_is_found_dead() {
+    let (mut survivor, mut accuser) = (detector(1), detector(2));
+    let peer =
+        |node: u8| Peer { node: NodeKey(node.into()), address: ([10, 0, 0, node], PORT).into(), generation: Some(1) };
+    survivor.add_peers(&[peer(2)], Duration::ZERO);
+    accuser.add_peers(&[peer(1)], Duration::ZERO);
+    let until_down = |detector: &mut Detector, node| {
+        while detector.members()[&NodeKey(node)].liveness != Liveness::Down {
+            let now = detector.deadline().unwrap();
+            assert!(now < Duration::from_secs(10), "node {node} still counts as alive");
+            detector.tick(now);
+        }
+    };
+    until_down(&mut accuser, 1);
+    // All is lost but the notice of its death.
+    let notice = accuser.transmits().into_iter().find_map(|transmit| {
+        let Transmit::Datagram { packet, .. } = transmit else { return None };
+        let mut reader = detector(1);
+        reader.receive(&packet, Duration::ZERO);
+        (reader.generation() == 2).then_some(packet)
+    });
+    survivor.receive(&notice.unwrap(), Duration::ZERO);
+    assert_eq!(survivor.generation(), 2);
+    until_down(&mut survivor, 2);
+}
+
+#[test]
 fn too_much_metadata_is_refused_by_name() {
     let error = detector(1).broadcast(vec![0; 257], NOW).unwrap_err();
     assert_eq!(error.to_string(), "membership: 257 bytes of metadata exceed the limit of 256");

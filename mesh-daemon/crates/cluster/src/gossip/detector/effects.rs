@@ -26,20 +26,20 @@ pub(super) enum Rebroadcast {
 }
 
 impl Detector {
-    /// Drains foca's pending packets, timers and notifications.
+    /// Drains foca's pending notifications, and then the packets and timers, to which those may add.
     pub(super) fn apply_effects(&mut self, now: Duration) {
-        while let Some((to, data)) = self.effects.to_send() {
-            self.send(to.address, &Frame::Protocol(data.to_vec()));
-        }
-        while let Some((after, timer)) = self.effects.to_schedule() {
-            self.schedule(after, timer, now);
-        }
         while let Some(notification) = self.effects.to_notify() {
             self.stale = true;
             // In large clusters most notifications are plain joins, which need no scan for restarts.
             self.restarts_stale |=
                 matches!(notification, OwnedNotification::MemberDown(_)) || !self.restarts.is_empty();
             self.handle_notification(notification);
+        }
+        while let Some((to, data)) = self.effects.to_send() {
+            self.send(to.address, &Frame::Protocol(data.to_vec()));
+        }
+        while let Some((after, timer)) = self.effects.to_schedule() {
+            self.schedule(after, timer, now);
         }
         self.mark_restarting(now);
     }
@@ -56,6 +56,9 @@ impl Detector {
                 self.counters.rejoined += 1;
                 // Wakes those who watch the members, so that they see the new generation.
                 self.members = Arc::new(Members::clone(&self.members));
+                // foca resumes its probes only with the next update. If the accuser dies first, none comes, and it stays alive for ever.
+                let resumed = self.protocol.apply_many(std::iter::empty(), false, &mut self.effects);
+                self.count(resumed);
             }
             // A node that has just started needs the members and their metadata before it acts.
             OwnedNotification::Active => {
