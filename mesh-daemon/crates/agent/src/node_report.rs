@@ -20,7 +20,10 @@ const MAX_STOPPED: usize = 40;
 /// own node has new assignments before the others do.
 const ENDED_MEMORY: Duration = Duration::from_mins(1);
 
-/// A node's gossip metadata. Fields are appended, never changed.
+/// More than the bytes of an empty report.
+const PADDING_BYTES: usize = 32;
+
+/// A node's gossip metadata. Fields are appended, never changed, and zero bytes must decode as their default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct NodeReport {
     /// Its gossip generation at the time. With another one, the report is from before a restart or a partition.
@@ -37,7 +40,7 @@ pub(super) struct NodeReport {
     pub(super) is_unmanaged: bool,
 }
 
-/// A node's state of one floating address.
+/// A node's state of one floating address. It cannot grow, because other fields follow the offers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Offer {
     /// A hash of the address.
@@ -61,7 +64,13 @@ fn key_of(task: TaskId) -> [u8; 4] {
 impl NodeReport {
     /// None if the member has sent none, as an older version does.
     pub(super) fn of(member: &gossip::Member) -> Option<Self> {
-        postcard::from_bytes(&member.metadata).ok()
+        Self::decode(&member.metadata)
+    }
+
+    /// The fields that an older sender lacks are read from padding, and those of a newer one are ignored.
+    fn decode(metadata: &[u8]) -> Option<Self> {
+        let padded = (!metadata.is_empty()).then(|| [metadata, &[0; PADDING_BYTES]].concat())?;
+        postcard::from_bytes(&padded).ok()
     }
 
     pub(super) fn has_stopped_tasks(&self) -> bool {
@@ -145,6 +154,16 @@ fn the_longest_report_fits_into_the_metadata() {
         ..NodeReport::default()
     };
     assert!(postcard::to_allocvec(&report).unwrap().len() <= gossip::MAX_METADATA);
+}
+
+#[test]
+fn a_report_of_an_older_or_newer_version_is_read() {
+    let report =
+        NodeReport { generation: 7, grace: 60, is_draining: true, is_unmanaged: true, ..NodeReport::default() };
+    assert_eq!(postcard::to_allocvec(&report).unwrap(), [7, 60, 0, 1, 0, 1]);
+    assert_eq!(NodeReport::decode(&[7, 60, 0, 1, 0, 1, 9, 9]), Some(report.clone()));
+    assert_eq!(NodeReport::decode(&[7, 60, 0, 1]), Some(NodeReport { is_unmanaged: false, ..report }));
+    assert_eq!(NodeReport::decode(&[]), None);
 }
 
 #[test]
