@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 use super::desired::GossipState;
 use super::node_report::{Broadcaster, NodeReport};
 use super::silent_hosts::SilentHosts;
-use super::task_network::TaskNetwork;
+use super::task_network::{Readiness, TaskNetwork};
 
 /// The time that peers have to answer a daemon which has started without a manager.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -121,7 +121,7 @@ impl Peers {
         self.is_settled
     }
 
-    /// Broadcasts the local tasks that are assigned as backends and do not serve, and returns them.
+    /// Broadcasts the local tasks that are assigned as backends and do not serve. Returns those that the local data path must not use.
     pub(super) fn report(&self, assignments: &Assignments, links: &BTreeMap<TaskId, TaskNetwork>) -> BTreeSet<TaskId> {
         let serves = |backend: &&Backend| {
             let has_links = backend.networks.iter().any(|attachment| attachment.network_id != HOST_ID);
@@ -131,10 +131,14 @@ impl Peers {
                 && !backend.is_non_serving
                 && !backend.draining
         };
-        let is_stopped = |task: &TaskId| links.get(task).is_none_or(|linked| linked.is_restarted && !linked.ready);
-        let (stopped, serving) =
-            assignments.backends.values().filter(serves).map(|backend| backend.id).partition(is_stopped);
+        let is_below = |task: &TaskId, readiness| {
+            links.get(task).is_none_or(|linked| linked.is_restarted && linked.readiness < readiness)
+        };
+        // The local data path comes first, or it would refuse the clients that peers send.
+        let backends = assignments.backends.values().filter(serves).map(|backend| backend.id);
+        let (mut stopped, serving): (BTreeSet<_>, _) = backends.partition(|task| is_below(task, Readiness::Linked));
         self.broadcaster.put_tasks(&stopped, &serving, *self.draining.borrow());
+        stopped.retain(|task| is_below(task, Readiness::Listening));
         stopped
     }
 

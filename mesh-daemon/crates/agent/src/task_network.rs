@@ -22,6 +22,16 @@ pub(super) struct TaskNetwork {
     pub(super) has_derived_ipv6: bool,
     /// Whether its node has restarted it. The assignments then list it as a backend before it is ready.
     pub(super) is_restarted: bool,
-    /// Whether it accepts connections.
-    pub(super) ready: bool,
+    pub(super) readiness: Readiness,
+}
+
+/// Who may send connections to a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Readiness {
+    /// Nobody.
+    Starting,
+    /// Its own node: the task accepts them.
+    Listening,
+    /// All nodes: the local data path has it as a backend.
+    Linked,
 }

@@ -29,7 +29,7 @@ use serde::de::value::StrDeserializer;
 
 use super::veth::{VethSpec, host_name};
 use super::{bridge_network, ipv6};
-use crate::task_network::TaskNetwork;
+use crate::task_network::{Readiness, TaskNetwork};
 
 pub(super) use self::access::flow_name;
 pub(super) use self::firewall::{FirewallSubnets, firewall};
@@ -140,8 +140,8 @@ pub(super) fn desired(
     let is_known = |task: TaskId| assignments.backends.get(&task).is_some_and(|backend| !backend.is_non_serving);
     for assigned in assignments.tasks.values().filter(|assigned| !is_known(assigned.task.id)) {
         if let Some(linked) = links.get(&assigned.task.id) {
-            let serves =
-                linked.ready && (assigned.task.desired_state <= TaskState::Running || assigned.task.is_spared());
+            let serves = linked.readiness >= Readiness::Listening
+                && (assigned.task.desired_state <= TaskState::Running || assigned.task.is_spared());
             let backend = own_backend(&assigned.task, facts.node, serves);
             endpoints(&backend, false, Some(linked), assignments, &made, &mut desired.endpoints);
         }

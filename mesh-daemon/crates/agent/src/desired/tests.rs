@@ -246,7 +246,7 @@ fn a_task_serves_on_its_own_node_before_the_managers_say_so() {
         ports: Vec::new(),
         has_derived_ipv6: false,
         is_restarted: false,
-        ready: false,
+        readiness: Readiness::Starting,
     };
     let mut links = BTreeMap::from([(id, linked)]);
     for (wanted, ready, serves) in
@@ -255,7 +255,7 @@ fn a_task_serves_on_its_own_node_before_the_managers_say_so() {
         task.desired_state = wanted;
         let assigned = AssignedTask { task: task.clone(), secrets: Vec::new(), configs: Vec::new(), drained: false };
         assignments.tasks.insert(id, assigned);
-        links.get_mut(&id).unwrap().ready = ready;
+        links.get_mut(&id).unwrap().readiness = if ready { Readiness::Listening } else { Readiness::Starting };
         let (desired, _) = desired(&assignments, &facts("192.0.2.1", 1), &links, &GossipState::default(), 1);
         assert_eq!(desired.endpoints[0].service.is_some(), serves, "{wanted:?}, ready: {ready}");
     }

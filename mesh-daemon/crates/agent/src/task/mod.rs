@@ -88,13 +88,6 @@ pub(super) struct TaskContext {
 /// Returns the veths that a task needs, given its addresses in the bridge network.
 pub(super) type VethSpecs = Box<dyn Fn(&AssignedTask, &[Cidr]) -> Result<Vec<VethSpec>, String> + Send + Sync>;
 
-impl TaskNetwork {
-    /// Returns whether the flag changed.
-    const fn set_ready(&mut self) -> bool {
-        !std::mem::replace(&mut self.ready, true)
-    }
-}
-
 /// Drives one task.
 pub(super) struct TaskRunner {
     shared: Arc<TaskContext>,

@@ -15,7 +15,7 @@ use super::{TaskContext, TaskOutcome, TaskRunner};
 use crate::ipv6;
 use crate::linger::until_sent;
 use crate::ports::{self, UsedPorts};
-use crate::task_network::TaskNetwork;
+use crate::task_network::{Readiness, TaskNetwork};
 use crate::veth::{VethSpec, add_ipv6, egress_link, host_name, reroute};
 
 /// How long an engine may take to notice the exit of a process.
@@ -159,7 +159,7 @@ impl TaskRunner {
             pinned_link,
             has_derived_ipv6,
             is_restarted,
-            ready: false,
+            readiness: Readiness::Starting,
         };
         self.ports = self.link(assigned, linked).await.map_err(failed)?;
         Ok(())
@@ -266,7 +266,7 @@ impl TaskRunner {
             pinned_link,
             has_derived_ipv6,
             is_restarted: false,
-            ready: false,
+            readiness: Readiness::Starting,
         };
         self.shared.links.send_modify(|links| drop(links.insert(self.id, linked)));
         Ok(routed?)

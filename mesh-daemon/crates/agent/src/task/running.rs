@@ -13,7 +13,7 @@ use super::{TaskCommand, TaskOutcome, TaskRunner, ended, network};
 use crate::floating::host_ports;
 use crate::load;
 use crate::readiness::Expected;
-use crate::task_network::TaskNetwork;
+use crate::task_network::Readiness;
 
 /// Maximum wait for the managers to report a stopping task as drained. Longer than their own wait for slow nodes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
@@ -38,13 +38,18 @@ impl TaskRunner {
         if is_new {
             self.until_listening(assigned).await?;
         }
-        self.shared.links.send_if_modified(|links| links.get_mut(&self.id).is_some_and(TaskNetwork::set_ready));
+        self.shared.links.send_if_modified(|links| {
+            links.get_mut(&self.id).map(|linked| linked.readiness = Readiness::Listening).is_some()
+        });
         if is_new {
             self.until_linked(assigned).await?;
         }
         self.report(TaskState::Running, "started");
-        // Without a manager, the agent learns of it when it next looks at the links.
-        self.shared.links.send_if_modified(|_| !self.shared.snapshot.standing().has_session);
+        // Without a manager, the agent learns of it when it next looks at the links. So do the peers, of a restarted task.
+        self.shared.links.send_if_modified(|links| {
+            links.get_mut(&self.id).into_iter().for_each(|linked| linked.readiness = Readiness::Linked);
+            !self.restarts.is_empty() || !self.shared.snapshot.standing().has_session
+        });
         let (shared, prefetch) = (Arc::clone(&self.shared), Box::pin(self.prefetch_payloads(assigned)));
         tokio::select! {
             end = self.while_running() => end,
