@@ -50,6 +50,14 @@ pub(super) fn until_answers(nodes: &Nodes, address: IpAddr) {
     nodes.until(&format!("{address} answers"), |_| (0..20).try_for_each(answers).map(|()| true)).unwrap();
 }
 
+/// Drops what these nodes send to each other.
+pub(super) fn separate(nodes: &Nodes, one: usize, other: usize) {
+    let pair = format!("{{ {}, {} }}", nodes.nodes[one].host.ip4, nodes.nodes[other].host.ip4);
+    let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
+    let rule = format!("add rule bridge cut frames ip saddr {pair} ip daddr {pair} drop");
+    nodes.bed.wire.run(["nft", &format!("{chain}; {rule}")]).unwrap();
+}
+
 fn block_control_plane(nodes: &Nodes) {
     let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
     let rule = "add rule bridge cut frames meta l4proto { tcp, udp } th dport { 2377, 7946 } drop";
@@ -267,7 +275,7 @@ fn the_clients_stay_with_a_returning_node_until_the_manager_counts_its_tasks_aga
     cut("2377, 7946");
     nodes.until("the worker is down", |nodes| Ok(nodes.docker(0, &["node", "ls"])?.contains("Down"))).unwrap();
     for address in addresses {
-        nodes.until("both hold it", |nodes| Ok(nodes.having(address)? == [0, 1])).unwrap();
+        nodes.until("the node with the task holds it", |nodes| Ok(nodes.having(address)? == [1])).unwrap();
         until_answers(&nodes, address);
     }
     let traffic = Traffic::to(&nodes, addresses.to_vec(), PORT);
@@ -372,10 +380,7 @@ fn a_holder_sends_no_clients_to_a_node_that_only_others_reach() {
     let nodes = swarm(3, 1);
     publish(&nodes);
     nodes.move_address(FLOATING, 1).unwrap();
-    let pair = format!("{{ {}, {} }}", nodes.nodes[1].host.ip4, nodes.nodes[2].host.ip4);
-    let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
-    let rule = format!("add rule bridge cut frames ip saddr {pair} ip daddr {pair} drop");
-    nodes.bed.wire.run(["nft", &format!("{chain}; {rule}")]).unwrap();
+    separate(&nodes, 1, 2);
     let tasks = || -> anyhow::Result<BTreeSet<String>> {
         (0..60).map(|_| Ok(ask(&nodes.bed.clients[0].ns, Transport::Tcp, FLOATING, PORT)?.name)).collect()
     };

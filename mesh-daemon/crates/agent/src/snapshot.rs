@@ -217,9 +217,12 @@ impl AgentSnapshot {
 
     /// Whether no manager has answered this node for so long. One that refuses it has answered.
     pub(super) fn is_unmanaged_for(&self, time: Duration) -> bool {
-        let status = self.read();
-        let is_refused = status.refusal.is_some() || status.standing.removal.is_some();
-        !is_refused && status.disconnected_at.as_ref().is_some_and(|(since, _)| since.elapsed() >= time)
+        self.refusal().is_none() && self.standing().removal.is_none() && self.is_disconnected_for(time)
+    }
+
+    /// Whether this node has had no session for so long, for whatever reason.
+    pub(super) fn is_disconnected_for(&self, time: Duration) -> bool {
+        self.read().disconnected_at.as_ref().is_some_and(|(since, _)| since.elapsed() >= time)
     }
 
     /// The names of the tasks that have ended while this node has no session, and that it has not restarted so far.

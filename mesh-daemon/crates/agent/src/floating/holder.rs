@@ -65,7 +65,7 @@ pub(super) struct Situation<'a> {
     pub(super) lacks_port: bool,
     /// Whether all tasks behind published ports are on nodes that it takes for dead. They may be alive, and have the clients.
     pub(super) is_stranded: bool,
-    /// Whether that holds for one published service, or none of its tasks serves.
+    /// Whether that holds for one service, published or not, or none of its tasks serves.
     pub(super) lacks_service: bool,
     /// Whether the data path has the address's frontends.
     pub(super) is_served: bool,
@@ -80,10 +80,10 @@ impl Situation<'_> {
         2 * (self.others.present.len() + 1) < self.others.count + 1
     }
 
-    /// Whether an unseen holder may serve better. A majority does not assume so: the kernel of a holder whose daemon and tasks were killed
-    /// answers too.
-    fn may_serve_worse(&self) -> bool {
-        self.lacks_service && 2 * (self.others.present.len() + 1) <= self.others.count + 1
+    /// Whether an unseen holder may serve better: this node is in a minority, or in a half that lacks a service. A majority does not assume
+    /// so: the kernel of a holder whose daemon and tasks were killed answers too.
+    fn is_cut_off(&self) -> bool {
+        self.is_minority() || self.lacks_service && 2 * (self.others.present.len() + 1) <= self.others.count + 1
     }
 }
 
@@ -152,8 +152,7 @@ impl Holder {
         self.hook.iter_mut().for_each(|hook| hook.poll(self.address));
         self.notice_returns(&situation);
         self.cut_off_at.take_if(|at| at.elapsed() > MINORITY_MEMORY);
-        // Of two halves, the one that lacks a service yields: it would refuse the clients until the managers count the tasks again.
-        if situation.is_minority() || situation.may_serve_worse() {
+        if situation.is_cut_off() {
             self.cut_off_at = Some(Instant::now());
         }
         status.link = situation.place.link.clone().ok();
@@ -162,7 +161,7 @@ impl Holder {
         }
         status.hook_failure = self.hook.as_ref().and_then(Hook::problem);
         self.refusal.take_if(|(at, _)| at.elapsed() > RENEW_INTERVAL);
-        let has_holder = situation.others.candidates.iter().any(|it| it.offer.holds);
+        let has_holder = situation.others.has_holder();
         self.has_met_holder |= has_holder;
         if situation.place.link.is_err() {
             self.note_isolation();
@@ -250,8 +249,13 @@ impl Holder {
         let able_for = self.able_since.get_or_insert_with(Instant::now).elapsed();
         let candidates = [&situation.others.candidates[..], &[self.candidate(is_held, situation)]].concat();
         let decision = decide(address, self.own, &candidates);
-        if decision == Decision::Release {
+        // What answers then is no unseen rival.
+        if decision == Decision::Release || situation.others.has_holder() {
             self.unseen_rival.forget();
+        }
+        // Both would answer ARP, so some clients would stay. With a hook, the cloud leads all of them to one holder.
+        let is_outdone = self.hook.is_none() && situation.is_cut_off() && self.unseen_rival.answers() == Some(true);
+        if decision == Decision::Release || is_held && is_outdone {
             if is_held {
                 tracing::info!(%address, "releasing a floating address: another node holds it");
                 blocking(move || host::release(address, ifindex)).await?;
@@ -289,16 +293,16 @@ impl Holder {
         self.unseen_rival.forget();
     }
 
-    /// A node that has just returned, has met no holder, or cannot serve every port, leaves the clients to a holder that gossip does not
+    /// A node that has just returned, has met no holder, or is or lately was cut off, leaves the clients to a holder that gossip does not
     /// know of. Asking takes 300 ms.
     fn yields_to_rival(&mut self, link: &Link, situation: &Situation<'_>, able_for: Duration) -> bool {
         let others = situation.others;
         // A node with other gossip keys accepts connections, and so passes for one whose daemon restarts.
         let misses_node = others.present.len() < others.count || others.has_unknown;
-        let is_unknown = misses_node && !others.candidates.iter().any(|it| it.offer.holds);
+        let is_unknown = misses_node && !others.has_holder();
         let has_returned =
             able_for < RETURN_TIMEOUT || self.isolated_at.is_some_and(|at| at.elapsed() < FENCING_TIMEOUT);
-        if !(is_unknown && (situation.may_serve_worse() || !self.has_met_holder || has_returned)) {
+        if !(is_unknown && (self.cut_off_at.is_some() || !self.has_met_holder || has_returned)) {
             return false;
         }
         if self.unseen_rival.has_vanished(self.address, link) && !self.has_met_holder {
@@ -309,15 +313,16 @@ impl Holder {
     }
 
     async fn announce(&mut self, link: &Link, situation: &Situation<'_>) {
-        if situation.others.present.len() == situation.others.count {
+        let others = situation.others;
+        if others.present.len() == others.count || others.has_holder() {
             self.unseen_rival.forget();
         } else if self.unseen_rival.has_vanished(self.address, link) {
             (self.announce_at, self.rejoined_at) = ((Instant::now(), 0), None);
             self.hook.iter_mut().for_each(Hook::repeat);
         }
         let (due, count) = self.announce_at;
-        // Two holders that repeat it would send the clients back and forth, and one that lacks a service would refuse them.
-        let yields = count >= ANNOUNCE_INTERVALS.len() || situation.may_serve_worse();
+        // Two holders that repeat it would send the clients back and forth, and one that is cut off would refuse them.
+        let yields = count >= ANNOUNCE_INTERVALS.len() || situation.is_cut_off();
         let is_contested = yields && self.unseen_rival.answers() == Some(true);
         // A holder that rejoins has yet to learn who has the clients. Its backends are outdated, so it would reset their connections.
         let is_unsure = self.rejoined_at.is_some() || situation.is_minority() && count >= MINORITY_ANNOUNCEMENTS;

@@ -2,8 +2,8 @@
 //!
 //! Two holders on a link both serve, because every eligible node serves the address. So each node decides by itself, without a quorum.
 //!
-//! If a node lacks the tasks of some published ports and sees no majority, or has just returned, it first asks for the address,
-//! which takes 0.3 s, and leaves it to a machine that still answers. One that hears no other node takes and announces an address
+//! A node in a minority, or in a half that lacks a service, leaves the address to a machine that still answers for it. So does one
+//! that has just returned. Asking takes 0.3 s. One that hears no other node takes and announces an address
 //! only if its gateway answers, or if it has none. So a node that can send but not receive on its gateway's link draws no
 //! clients. On another link it does, for a few seconds.
 //!
@@ -42,7 +42,7 @@ use self::view::View;
 use super::address_status::{AddressStatus, HolderStatus};
 use super::node_report::Broadcaster;
 use super::snapshot::AgentSnapshot;
-use crate::desired::GossipState;
+use crate::desired::{GossipState, Selection};
 
 /// The time between two looks at the links.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -75,6 +75,8 @@ pub(super) struct Eligibility {
     host_ports: HostPorts,
     /// For each published service, the nodes with a task that serves; empty without floating addresses.
     serving: BTreeSet<BTreeSet<NodeId>>,
+    /// The same for all services that this node knows: those that its tasks may depend on, too.
+    serving_any: BTreeSet<BTreeSet<NodeId>>,
 }
 
 impl Eligibility {
@@ -85,11 +87,13 @@ impl Eligibility {
                 nodes.entry(*address).or_default().insert(member.id);
             }
         }
-        let serving = if nodes.is_empty() { BTreeSet::new() } else { gossip_state.serving_nodes(assignments) };
+        let [serving, serving_any] = [Selection::Published, Selection::All].map(|selection| {
+            if nodes.is_empty() { BTreeSet::new() } else { gossip_state.serving_nodes(assignments, selection) }
+        });
         let host_ports = HostPorts::of(assignments, &gossip_state.stopped);
         let is_drained = assignments.members.get(&own).is_some_and(|member| member.is_drained);
         let is_irreplaceable = !nodes.is_empty() && staleness::is_irreplaceable(assignments, own);
-        Self { nodes, is_drained, is_irreplaceable, host_ports, serving }
+        Self { nodes, is_drained, is_irreplaceable, host_ports, serving, serving_any }
     }
 }
 
@@ -133,7 +137,7 @@ impl Floating {
                 is_starting = active_since.is_some_and(|since| since.elapsed() < start_time);
                 self.snapshot.put_starting(is_starting && !has_ports);
                 let lacks_port = losses.follow(eligibility.host_ports, Instant::now());
-                let is_unmanaged = self.snapshot.is_unmanaged_for(staleness::REPORT_DELAY);
+                let is_unmanaged = self.snapshot.is_disconnected_for(staleness::REPORT_DELAY);
                 let is_stale =
                     staleness.follow(is_unmanaged && view.has_managed_node() && !eligibility.is_irreplaceable);
                 let fitness = Fitness { is_willing: is_active && !is_stale, is_unmanaged, is_starting, lacks_port };
@@ -169,7 +173,7 @@ impl Floating {
         let is_lost = |nodes: &BTreeSet<NodeId>| nodes.iter().all(|node| view.is_down(*node));
         let is_stranded =
             eligibility.serving.iter().any(|nodes| !nodes.is_empty()) && eligibility.serving.iter().all(is_lost);
-        let lacks_service = eligibility.serving.iter().any(is_lost);
+        let lacks_service = eligibility.serving_any.iter().any(is_lost);
         let (mut offers, mut statuses) = (Vec::new(), Vec::new());
         for (cidr, nodes) in &eligibility.nodes {
             let (address, mut others) = (cidr.address, view.others(cidr.address, nodes, self.own));

@@ -1,13 +1,15 @@
 //! Watches the network for a second holder while gossip misses an eligible node. That node may be alive, and have the clients.
 
 use std::net::IpAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use mesh_datapath::floating::{self as host, Link};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two probes is random, so that two holders do not keep yielding to each other at the same moment.
+const PROBE_INTERVAL: Range<Duration> = Duration::from_millis(500)..Duration::from_secs(1);
 
 /// How to ask for an address.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -23,14 +25,14 @@ pub(super) struct Rival {
     question: Question,
     /// The probe under way. It waits for an answer, which no step of a holder may.
     probe: JoinSet<bool>,
-    probed_at: Option<Instant>,
+    due_at: Instant,
     /// None before the first result.
     answers: Option<bool>,
 }
 
 impl Rival {
     pub(super) fn new(question: Question) -> Self {
-        Self { question, probe: JoinSet::new(), probed_at: None, answers: None }
+        Self { question, probe: JoinSet::new(), due_at: Instant::now(), answers: None }
     }
 
     /// Drops the probe under way and the last answer.
@@ -42,13 +44,13 @@ impl Rival {
     pub(super) fn has_vanished(&mut self, address: IpAddr, link: &Link) -> bool {
         let answered = self.answers;
         self.answers = self.probe.try_join_next().and_then(Result::ok).or(answered);
-        if self.probe.is_empty() && self.probed_at.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL) {
+        if self.probe.is_empty() && self.due_at <= Instant::now() {
             let (link, question) = (link.clone(), self.question);
             self.probe.spawn_blocking(move || match question {
                 Question::Neighbour => host::resolve(address, &link).is_ok_and(|mac| mac.is_some()),
                 Question::Ping => host::answers_ping(address).is_ok_and(|answers| answers),
             });
-            self.probed_at = Some(Instant::now());
+            self.due_at = Instant::now() + rand::random_range(PROBE_INTERVAL);
         }
         (answered, self.answers) == (Some(true), Some(false))
     }

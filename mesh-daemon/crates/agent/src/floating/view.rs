@@ -31,6 +31,12 @@ pub(super) struct Others {
     pub(super) has_unknown: bool,
 }
 
+impl Others {
+    pub(super) fn has_holder(&self) -> bool {
+        self.candidates.iter().any(|it| it.offer.holds)
+    }
+}
+
 impl View {
     fn living(&self, node: NodeId) -> Option<&Member> {
         self.members.get(&NodeKey(node.to_u128())).filter(|member| member.liveness != Liveness::Down)
