@@ -112,7 +112,9 @@ pub(super) fn run_first(planner: &Planner<'_>, specs: &[ServiceSpec], timeout: D
     }
     while !waiting.is_empty() {
         let (name, failure) = first_settled(client, &mut waiting, timeout)?;
-        failure.iter().for_each(|failure| warn(&format!("optional {failure}")));
+        if let Some(failure) = failure {
+            warn(&format!("{failure}\nWARNING: service {name} may lose its peers until it has changed networks too"));
+        }
         waiting.remove(&name);
     }
     Ok(())
