@@ -2,7 +2,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use mesh_daemon::cluster::rpc::{AgentMessage, Code, Hello, ManagerMessage, RpcError, Stream};
+use mesh_daemon::cluster::rpc::{AgentMessage, Code, Hello, ManagerClient, ManagerMessage, RpcError, Stream, tcp};
+use mesh_daemon::cluster::trust::RegisteredNode;
 use mesh_daemon::model::id::NodeId;
 use mesh_daemon::model::node::Role;
 
@@ -29,6 +30,24 @@ async fn a_session_begins_with_a_hello_and_goes_both_ways() {
     assert_eq!(down.next().await, Some(Ok(ManagerMessage::StatusesTaken(9))));
     let without = fixture.link(&member).session(stream::iter([statuses]), WAIT_TIMEOUT).await.err().unwrap();
     assert_eq!(without, RpcError::new(Code::InvalidArgument, "the first message of a session must be Hello"));
+}
+
+#[tokio::test]
+async fn a_forwarded_call_has_the_identity_and_the_rights_of_its_node() {
+    let fixture = TestManager::new().await;
+    let member = fixture.join(Role::Worker).await;
+    let link = fixture.link(&member).to_leader();
+    let up = [AgentMessage::Hello(Hello::default()), AgentMessage::Statuses { batch: 9, body: Bytes::new() }];
+    let mut down = link.session(stream::iter(up).chain(stream::pending()), WAIT_TIMEOUT).await.unwrap();
+    assert!(matches!(down.next().await, Some(Ok(ManagerMessage::Welcome { .. }))));
+    assert_eq!(down.next().await, Some(Ok(ManagerMessage::StatusesTaken(9))));
+    assert_eq!(fixture.echo.callers.lock().unwrap().last().unwrap().node, member.node);
+    assert_eq!(link.raft(1, Bytes::new(), WAIT_TIMEOUT).await.unwrap_err().code, Code::PermissionDenied);
+
+    let stranger = ManagerClient::insecure(&tcp(), &fixture.address, &fixture.hands.clock()).unwrap();
+    assert_eq!(stranger.to_leader().root(WAIT_TIMEOUT).await.unwrap_err().code, Code::Unauthenticated);
+    fixture.record(member.node, RegisteredNode::Unknown);
+    TestManager::ends(down).await;
 }
 
 #[tokio::test]

@@ -194,9 +194,13 @@ impl TestManager {
             health: echo.clone(),
             blobs: echo.clone(),
         };
-        let server = Arc::new(Server::new(own.credentials(), authority, services));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
+        // It is its own leader, and forwards to itself.
+        let leader = ManagerAddr { node: manager, address: address.clone(), leader: true };
+        let peers = Arc::new(Peers::new(own.credentials()));
+        let route = rpc::LeaderRoute { peers, leader: Box::new(move || Some(leader.clone())) };
+        let server = Arc::new(Server::new(own.credentials(), authority, services, route));
         let stop = Mutex::new(CancellationToken::new());
         let serving = Mutex::default();
         let fixture = Self { hands, records, echo, relays, address, manager, own, server, stop, serving, disk };

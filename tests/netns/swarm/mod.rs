@@ -8,6 +8,7 @@ mod changes;
 mod clients;
 mod clouds;
 mod deployment;
+mod detour;
 mod diagnosis;
 mod disk;
 mod disk_space;

@@ -8,7 +8,8 @@
 //! # Sessions
 //!
 //! Each agent keeps one stream to the leader. Assignments flow down in versioned batches, and statuses flow up. Versions start
-//! from the leader's term, so that acknowledgements of different leaders cannot be confused. Reconnecting restarts no task.
+//! from the leader's term, so that acknowledgements of different leaders cannot be confused. Reconnecting restarts no task. If only
+//! followers answer, one of them forwards the stream (`detour`).
 //!
 //! - Tasks are announced as soon as they are assigned, and while their node is down, so that their own connections get replies.
 //!   They are neither balanced nor in DNS then.
@@ -23,6 +24,7 @@ mod bridge_network;
 mod container;
 mod datapath;
 mod desired;
+mod detour;
 mod dns;
 mod floating;
 mod host;

@@ -11,7 +11,9 @@ use mesh_cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerClient, M
 use mesh_model::assignment::{Announcement, Batch, ItemKey, NodeRecord, UnknownItem};
 use mesh_model::node::Role;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 
+use super::detour;
 use super::payloads::Leader;
 use super::reporter::StatusReporter;
 use super::snapshot::{AgentSnapshot, Removal};
@@ -104,54 +106,92 @@ pub(super) struct Session {
     pub(super) version: u64,
 }
 
+/// What the attempts since the last session have in common.
+struct Outage {
+    /// The pause after this round.
+    wait: Duration,
+    last_error: String,
+    /// When each reason, or a detour through each follower, was logged.
+    logged: BTreeMap<String, Instant>,
+}
+
 impl Session {
     /// Tries the managers in turn until the agent stops.
     pub(super) async fn run(mut self) {
-        let mut wait = BACKOFF.0;
-        let (mut last_error, mut logged) = (String::new(), BTreeMap::new());
-        loop {
+        let mut outage = Outage { wait: BACKOFF.0, last_error: String::new(), logged: BTreeMap::new() };
+        while !self.messages.is_closed() {
             // Without its address the node would get tasks that are unreachable.
             let managers = if self.managers.has_advertise_addr() { self.managers.known() } else { Vec::new() };
             let guesses =
                 if self.snapshot.disconnected_warning().is_some() { self.candidates(&managers) } else { Vec::new() };
-            logged.retain(|_, at: &mut tokio::time::Instant| at.elapsed() < LOG_INTERVAL);
+            outage.logged.retain(|_, at| at.elapsed() < LOG_INTERVAL);
+            let mut followers = Vec::new();
             for manager in managers.iter().chain(&guesses) {
                 // A session has replaced the list.
                 if !guesses.contains(manager) && !self.managers.known().contains(manager) {
                     continue;
                 }
-                let began = tokio::time::Instant::now();
-                let rpc_error = match self.run_once(manager).await {
-                    Ok(()) => "the session ended".to_owned(),
-                    Err(_) if !self.managers.known().contains(manager) && guesses.contains(manager) => {
-                        last_error.clone()
-                    }
-                    Err(rpc_error) => {
-                        self.note_failure(&rpc_error);
-                        chain(&rpc_error)
-                    }
-                };
-                if self.leader.send_replace(None).is_some() {
-                    logged.clear();
+                let began = Instant::now();
+                let ended = async { self.run_once(manager, self.managers.link(manager)?).await }.await;
+                if ended.as_ref().is_err_and(|error| error.code == Code::FailedPrecondition) {
+                    followers.push(manager.as_str());
                 }
-                self.snapshot.lose_session(&rpc_error);
+                let reason = match ended {
+                    Err(_) if !self.managers.known().contains(manager) && guesses.contains(manager) => {
+                        outage.last_error.clone()
+                    }
+                    ended => self.explain(ended),
+                };
+                self.note_end(&mut outage, manager, began, reason);
                 if self.messages.is_closed() {
                     return;
                 }
-                if began.elapsed() > BACKOFF.1 {
-                    wait = BACKOFF.0;
-                }
-                // While the leader refuses this node, the answers of its followers are no news.
-                let is_due = !logged.contains_key(&rpc_error);
-                if is_due && rpc_error != last_error && self.snapshot.refusal().is_none() {
-                    tracing::info!(%manager, reason = rpc_error, "no session with the manager");
-                    logged.insert(rpc_error.clone(), began);
-                }
-                last_error = rpc_error;
             }
-            tokio::time::sleep(wait).await;
-            wait = (wait * 2).min(BACKOFF.1);
+            self.run_detour(&followers, &mut outage).await;
+            tokio::time::sleep(outage.wait).await;
+            outage.wait = (outage.wait * 2).min(BACKOFF.1);
         }
+    }
+
+    /// Keeps a session through one of these followers, for as long as the leader does not answer directly.
+    async fn run_detour(&mut self, followers: &[&str], outage: &mut Outage) {
+        let managers = Arc::clone(&self.managers);
+        let leader = managers.known().into_iter().next().filter(|_| self.snapshot.is_unmanaged_for(detour::DELAY));
+        let Some(leader) = leader else { return };
+        let Some((follower, link)) = detour::find(&*managers, followers).await else { return };
+        if outage.logged.insert(follower.to_owned(), Instant::now()).is_none() {
+            tracing::warn!(leader, follower, "the leader does not answer; opening the session through a follower");
+        }
+        let began = Instant::now();
+        let reason = tokio::select! {
+            ended = self.run_once(&leader, link) => self.explain(ended),
+            () = detour::until_needless(managers) => "the leader answers directly again".to_owned(),
+        };
+        self.note_end(outage, follower, began, reason);
+    }
+
+    /// Why an attempt has ended. A failure may change the node's standing.
+    fn explain(&mut self, ended: Result<(), RpcError>) -> String {
+        let Err(rpc_error) = ended else { return "the session ended".to_owned() };
+        self.note_failure(&rpc_error);
+        chain(&rpc_error)
+    }
+
+    fn note_end(&self, outage: &mut Outage, manager: &str, began: Instant, reason: String) {
+        if self.leader.send_replace(None).is_some() {
+            outage.logged.clear();
+        }
+        self.snapshot.lose_session(&reason);
+        if began.elapsed() > BACKOFF.1 {
+            outage.wait = BACKOFF.0;
+        }
+        // While the leader refuses this node, the answers of its followers are no news.
+        let is_due = !outage.logged.contains_key(&reason) && !self.messages.is_closed();
+        if is_due && reason != outage.last_error && self.snapshot.refusal().is_none() {
+            tracing::info!(%manager, reason, "no session with the manager");
+            outage.logged.insert(reason.clone(), began);
+        }
+        outage.last_error = reason;
     }
 
     fn note_failure(&mut self, rpc_error: &RpcError) {
@@ -186,8 +226,7 @@ impl Session {
         )
     }
 
-    async fn run_once(&mut self, manager: &str) -> Result<(), RpcError> {
-        let link = self.managers.link(manager)?;
+    async fn run_once(&mut self, manager: &str, link: ManagerClient) -> Result<(), RpcError> {
         let (up, sent) = mpsc::channel(SEND_QUEUE);
         let is_duplicate = self.duplicate_refusals >= MAX_DUPLICATE_REFUSALS;
         let description = json(&Announcement { is_duplicate, ..self.announcement.borrow_and_update().clone() });

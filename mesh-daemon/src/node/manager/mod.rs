@@ -34,7 +34,7 @@ use super::membership::plan::{File, FileStep};
 use super::paths::Paths;
 use super::streams::relay::NodeStreams;
 use crate::cluster::raft::{Raft, Storage, StorageError, Timing};
-use crate::cluster::rpc::{Peers, Relays, Server, Services};
+use crate::cluster::rpc::{LeaderRoute, ManagerAddr, Peers, Relays, Server, Services};
 use crate::cluster::trust::{Authority, KeyStore};
 use crate::cluster::{RpcTransport, gossip};
 use crate::manager::autoscaler;
@@ -133,7 +133,12 @@ impl Manager {
             health: Arc::new(Health::new(raft.clone(), store.clone())),
             blobs: Arc::new(replica.clone()),
         };
-        let server = Arc::new(Server::new(parts.key_store.credentials(), admission, services));
+        let server = Arc::new(Server::new(
+            parts.key_store.credentials(),
+            admission,
+            services,
+            leader_route(&raft, &parts.peers),
+        ));
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         tasks.spawn(server.serve(listener, stop.clone()));
@@ -193,6 +198,16 @@ impl Manager {
         self.tasks.shutdown().await;
         self.raft.stop().await;
     }
+}
+
+fn leader_route(raft: &Raft, peers: &Arc<Peers>) -> LeaderRoute {
+    let raft = raft.clone();
+    let leader = move || {
+        let status = raft.status();
+        let leader = status.voters.get(&status.leader?)?;
+        Some(ManagerAddr { node: leader.node_id, address: leader.addr.to_string(), leader: true })
+    };
+    LeaderRoute { peers: Arc::clone(peers), leader: Box::new(leader) }
 }
 
 /// Opens the log of the manager `raft_id`. It must exist if that is the `saved` id.

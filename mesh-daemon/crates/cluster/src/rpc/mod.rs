@@ -3,7 +3,7 @@
 //! Each service of a manager is a trait: [`Trust`], [`Raft`], [`Dispatcher`], [`Relay`], [`Blobs`], [`Health`].
 //! Implementations see neither gRPC nor TLS, only the authorised [`Peer`]. All calls except those for joining need a certificate;
 //! `Raft` needs a manager's. [`Server`] serves the management port, and [`Peers`] pools a [`ManagerClient`] per
-//! address. Both use the current [`Credentials`].
+//! address. Both use the current [`Credentials`]. A follower forwards the calls of [`ManagerClient::to_leader`].
 //!
 //! An [`RpcError`] has a gRPC code and a text familiar from Docker. An incomplete stream ends with an error. Dropping a
 //! stream or call cancels it on the other side.
@@ -17,6 +17,7 @@ mod client;
 mod convert;
 mod limits;
 mod network;
+mod path;
 mod relays;
 mod server;
 mod service_traits;
@@ -29,7 +30,7 @@ pub use client::{Checked, ManagerClient, Peers};
 pub use limits::{MAX_MESSAGE, MAX_RAFT_MESSAGE, MAX_TRUST_MESSAGE};
 pub use network::{Listener, Network, Socket, tcp};
 pub use relays::{Invitation, Relays};
-pub use server::{Authorizer, Server, Services};
+pub use server::{Authorizer, LeaderRoute, Server, Services};
 pub use service_traits::{
     AgentMessage, Blobs, CertRequest, CertStatus, Dispatcher, Health, Hello, IssuedCert, JoinProof, ManagerAddr,
     ManagerMessage, PayloadChunk, Raft, Relay, Stream, Trust,

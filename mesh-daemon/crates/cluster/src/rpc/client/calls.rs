@@ -48,7 +48,7 @@ impl ManagerClient {
     /// # Errors
     /// If the call times out.
     pub async fn root(&self, deadline: Duration) -> Result<Bytes, RpcError> {
-        let mut client = proto::trust_client::TrustClient::new(self.channel.clone());
+        let mut client = proto::trust_client::TrustClient::new(self.service());
         Ok(within(deadline, client.get_root(proto::RootRequest {})).await?.roots)
     }
 
@@ -84,7 +84,7 @@ impl ManagerClient {
     }
 
     async fn issue(&self, request: proto::IssueRequest, deadline: Duration) -> Result<IssuedCert, RpcError> {
-        let mut client = proto::trust_client::TrustClient::new(self.channel.clone());
+        let mut client = proto::trust_client::TrustClient::new(self.service());
         let proto::IssueReply { node, chain, roots, unlock_key } = within(deadline, client.issue(request)).await?;
         Ok(IssuedCert { node: convert::id(&node)?, chain, roots, lock: UnlockKey::from_slice(&unlock_key) })
     }
@@ -94,7 +94,7 @@ impl ManagerClient {
     /// # Errors
     /// If the manager returns an error or the call times out.
     pub async fn status(&self, deadline: Duration) -> Result<CertStatus, RpcError> {
-        let mut client = proto::trust_client::TrustClient::new(self.channel.clone());
+        let mut client = proto::trust_client::TrustClient::new(self.service());
         let proto::StatusReply { role, renew, roots } =
             within(deadline, client.status(proto::StatusRequest {})).await?;
         Ok(CertStatus { role: convert::role(&role)?, renew, roots })
@@ -105,7 +105,7 @@ impl ManagerClient {
     /// # Errors
     /// If the manager returns an error or the call times out.
     pub async fn raft(&self, kind: u32, body: Bytes, deadline: Duration) -> Result<Bytes, RpcError> {
-        let mut client = proto::raft_client::RaftClient::new(self.channel.clone())
+        let mut client = proto::raft_client::RaftClient::new(self.service())
             .max_decoding_message_size(MAX_RAFT_MESSAGE)
             .max_encoding_message_size(MAX_RAFT_MESSAGE);
         Ok(within(deadline, client.call(proto::RaftRequest { kind, body })).await?.body)
@@ -121,8 +121,8 @@ impl ManagerClient {
         deadline: Duration,
     ) -> Result<Stream<ManagerMessage>, RpcError> {
         // A manager of format 1 embeds secrets and configs in each task, so messages can be large.
-        let mut client = proto::dispatcher_client::DispatcherClient::new(self.channel.clone())
-            .max_decoding_message_size(MAX_RAFT_MESSAGE);
+        let mut client =
+            proto::dispatcher_client::DispatcherClient::new(self.service()).max_decoding_message_size(MAX_RAFT_MESSAGE);
         let down = within(deadline, client.session(up.map(proto::AgentMessage::from))).await?;
         Ok(convert::decode_stream(down))
     }
@@ -132,7 +132,7 @@ impl ManagerClient {
     /// # Errors
     /// If the manager returns an error or the call times out.
     pub async fn standalone(&self, container_request: Bytes, deadline: Duration) -> Result<Bytes, RpcError> {
-        let mut client = proto::dispatcher_client::DispatcherClient::new(self.channel.clone());
+        let mut client = proto::dispatcher_client::DispatcherClient::new(self.service());
         Ok(within(deadline, client.standalone(proto::ContainerRequest { body: container_request })).await?.body)
     }
 
@@ -141,7 +141,7 @@ impl ManagerClient {
     /// # Errors
     /// If the manager returns an error or the call times out.
     pub async fn payload(&self, id: PayloadId, offset: u64, deadline: Duration) -> Result<PayloadChunk, RpcError> {
-        let mut client = proto::dispatcher_client::DispatcherClient::new(self.channel.clone());
+        let mut client = proto::dispatcher_client::DispatcherClient::new(self.service());
         Ok(within(deadline, client.payload(proto::PayloadRequest::new(id, offset))).await?.into())
     }
 
@@ -150,8 +150,7 @@ impl ManagerClient {
     /// # Errors
     /// If the manager refuses the stream or does not accept it in time.
     pub async fn relay(&self, relay: u64, up: Stream<Bytes>, deadline: Duration) -> Result<Stream<Bytes>, RpcError> {
-        let mut client =
-            proto::relay_client::RelayClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
+        let mut client = proto::relay_client::RelayClient::new(self.service()).max_decoding_message_size(MAX_MESSAGE);
         let head = proto::RelayChunk { of: Some(relay_chunk::Of::Relay(relay)) };
         let down = within(deadline, client.open(convert::chunks(Some(head), up))).await?;
         Ok(convert::bytes(down))
@@ -169,8 +168,7 @@ impl ManagerClient {
         down: Stream<Bytes>,
         deadline: Duration,
     ) -> Result<Stream<Bytes>, RpcError> {
-        let mut client =
-            proto::relay_client::RelayClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
+        let mut client = proto::relay_client::RelayClient::new(self.service()).max_decoding_message_size(MAX_MESSAGE);
         let ask = proto::Ask { node: node.to_string(), request };
         let head = proto::RelayChunk { of: Some(relay_chunk::Of::Ask(ask)) };
         let up = within(deadline, client.reach(convert::chunks(Some(head), down))).await?;
@@ -182,7 +180,7 @@ impl ManagerClient {
     /// # Errors
     /// If the manager lacks or refuses it, or does not begin in time. The stream fails if it pauses for as long.
     pub async fn blob(&self, digest: String, deadline: Duration) -> Result<Stream<Bytes>, RpcError> {
-        let mut client = proto::blobs_client::BlobsClient::new(self.channel.clone());
+        let mut client = proto::blobs_client::BlobsClient::new(self.service());
         let chunks = within(deadline, client.read(proto::BlobRequest { digest })).await?;
         let next = move |(mut chunks, client): (tonic::Streaming<proto::BlobChunk>, _)| async move {
             let chunk = within(deadline, async { chunks.message().await.map(tonic::Response::new) }).await?;
@@ -196,7 +194,7 @@ impl ManagerClient {
     /// # Errors
     /// If it cannot get or store one.
     pub async fn replicate(&self, digests: Vec<String>) -> Result<(), RpcError> {
-        let mut client = proto::blobs_client::BlobsClient::new(self.channel.clone());
+        let mut client = proto::blobs_client::BlobsClient::new(self.service());
         Ok(client.replicate(proto::ReplicateRequest { digests }).await.map(drop)?)
     }
 
@@ -205,7 +203,7 @@ impl ManagerClient {
     /// # Errors
     /// If the call times out.
     pub async fn check(&self, deadline: Duration) -> Result<Checked, RpcError> {
-        let mut client = proto::health_client::HealthClient::new(self.channel.clone());
+        let mut client = proto::health_client::HealthClient::new(self.service());
         let proto::CheckReply { node, serving, seen_from } =
             within(deadline, client.check(proto::CheckRequest {})).await?;
         Ok(Checked { node: convert::id(&node)?, serving, seen_from: seen_from.parse().ok() })

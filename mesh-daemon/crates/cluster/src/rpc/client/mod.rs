@@ -8,10 +8,15 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
+use hyper::{Request, Response};
+use mesh_base::report::chain;
 use mesh_model::clock::Clock;
 use mesh_model::id::NodeId;
 use parking_lot::Mutex;
+use tonic::body::Body;
 use tonic::transport::{Channel, Endpoint};
+use tower::ServiceExt as _;
+use tower::util::MapRequest;
 
 use self::dial::{Dialler, ExpectedPeer};
 use self::source::Sources;
@@ -19,6 +24,7 @@ use super::limits::{
     DIAL_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_HEADERS, MAX_PEERS, MAX_STREAMS, STREAM_WINDOW_BYTES,
 };
 use super::network::{Network, tcp};
+use super::path::{TO_LEADER, add_prefix};
 use super::status::{Code, RpcError};
 use super::tls::{self, Credentials};
 
@@ -53,6 +59,8 @@ struct PeerEntry {
 #[derive(Clone)]
 pub struct ManagerClient {
     channel: Channel,
+    /// What precedes the path of each call.
+    prefix: Option<&'static str>,
 }
 
 impl fmt::Debug for ManagerClient {
@@ -136,6 +144,25 @@ impl ManagerClient {
         Self::new(Dialler::new(network, address, config, ExpectedPeer::Unknown))
     }
 
+    /// A client whose calls this manager forwards to the leader.
+    #[must_use]
+    pub fn to_leader(self) -> Self {
+        Self { prefix: Some(TO_LEADER), ..self }
+    }
+
+    /// Sends a call that is encoded already.
+    pub(super) async fn send(&self, request: Request<Body>) -> Result<Response<Body>, RpcError> {
+        self.service().oneshot(request).await.map_err(|error| RpcError::new(Code::Unavailable, chain(&error)))
+    }
+
+    fn service(&self) -> MapRequest<Channel, impl FnMut(Request<Body>) -> Request<Body> + Send + use<>> {
+        let prefix = self.prefix;
+        MapRequest::new(self.channel.clone(), move |mut request: Request<Body>| {
+            prefix.into_iter().for_each(|prefix| add_prefix(&mut request, prefix));
+            request
+        })
+    }
+
     fn new(dialler: Dialler) -> Result<Self, RpcError> {
         let bad = |error: tonic::transport::Error| {
             let text = format!("invalid address \"{}\": expected host:port ({error})", dialler.address());
@@ -151,6 +178,6 @@ impl ManagerClient {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW_BYTES)
             .http2_max_header_list_size(MAX_HEADERS);
-        Ok(Self { channel: endpoint.connect_with_connector_lazy(dialler.service()) })
+        Ok(Self { channel: endpoint.connect_with_connector_lazy(dialler.service()), prefix: None })
     }
 }

@@ -4,8 +4,10 @@
 //! certificate after the handshake, on each call and every second: a node that is removed or changes its role loses its
 //! connections promptly.
 
+mod forwarding;
 mod services;
 
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,8 +23,11 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::body::Body;
 use tonic::service::Routes;
 
+use self::forwarding::{Destination, Forwarder};
 use super::limits::{
     CERT_CHECK_INTERVAL, HANDSHAKE_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_CONNECTIONS, MAX_HEADERS,
     MAX_STREAMS, MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_ADDRESS, MAX_UNAUTHENTICATED_STREAMS,
@@ -34,6 +39,8 @@ use super::status::RpcError;
 use super::tls::Credentials;
 use crate::ca::Peer;
 use crate::unauthenticated::{HandshakeLimit, HandshakePermit};
+
+pub use self::forwarding::LeaderRoute;
 
 /// Checks a valid certificate against the cluster state: the node may have been removed or changed its role. Called
 /// often, so it must answer from memory.
@@ -70,6 +77,7 @@ pub struct Server {
     credentials: Arc<Credentials>,
     authorizer: Arc<dyn Authorizer>,
     routes: Routes,
+    leader: Arc<LeaderRoute>,
 }
 
 /// The client's identity, attached to each request.
@@ -83,11 +91,37 @@ struct Caller {
     authorizer: Arc<dyn Authorizer>,
 }
 
+/// Routes the calls of one connection.
+struct Router {
+    caller: Caller,
+    routes: Routes,
+    forwarder: Forwarder,
+}
+
+impl Router {
+    async fn answer(self: Arc<Self>, mut request: hyper::Request<Body>) -> Result<hyper::Response<Body>, Infallible> {
+        let answered = match forwarding::destination(&mut request, &self.caller) {
+            Ok(Destination::Local(caller)) => {
+                request.extensions_mut().insert(caller);
+                return tower::ServiceExt::oneshot(self.routes.clone(), request).await;
+            }
+            Ok(Destination::Leader) => self.forwarder.forward(request, &self.caller).await,
+            Err(rpc_error) => Err(rpc_error),
+        };
+        Ok(answered.unwrap_or_else(|rpc_error| Status::from(rpc_error).into_http()))
+    }
+}
+
 impl Server {
     /// A server with these services.
-    pub fn new(credentials: Arc<Credentials>, authorizer: Arc<dyn Authorizer>, services: Services) -> Self {
+    pub fn new(
+        credentials: Arc<Credentials>,
+        authorizer: Arc<dyn Authorizer>,
+        services: Services,
+        leader: LeaderRoute,
+    ) -> Self {
         let routes = services::routes(services, credentials.identity().node).prepare();
-        Self { credentials, authorizer, routes }
+        Self { credentials, authorizer, routes, leader: Arc::new(leader) }
     }
 
     /// Serves until `stop`, then closes all connections. A failed connection does not affect others.
@@ -166,10 +200,11 @@ impl Server {
     }
 
     async fn serve_http(&self, tls: TlsStream<Box<dyn Socket>>, caller: Caller, streams: u32) {
-        let routes = self.routes.clone();
-        let service = tower::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
-            request.extensions_mut().insert(caller.clone());
-            tower::ServiceExt::oneshot(routes.clone(), request)
+        let certificate = tls.get_ref().1.peer_certificates().and_then(<[_]>::first).cloned();
+        let forwarder = Forwarder::new(Arc::clone(&self.leader), certificate);
+        let router = Arc::new(Router { caller, routes: self.routes.clone(), forwarder });
+        let service = tower::service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
+            Arc::clone(&router).answer(request.map(Body::new))
         });
         let connection = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())

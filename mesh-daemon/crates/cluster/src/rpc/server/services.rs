@@ -39,31 +39,30 @@ pub(super) fn routes(services: Services, own: NodeId) -> Routes {
 }
 
 /// The caller, which the server attaches to every request.
-fn caller<T>(request: &Request<T>) -> Result<Caller, RpcError> {
-    let caller = request.extensions().get::<Caller>().cloned();
-    caller.ok_or_else(|| RpcError::new(Code::Internal, "call without a connection"))
+fn caller<T>(request: &Request<T>) -> Result<&Caller, RpcError> {
+    request.extensions().get().ok_or_else(|| RpcError::new(Code::Internal, "call without a connection"))
 }
 
 /// Authorises any node of the cluster.
-fn any_node<T>(request: &Request<T>) -> Result<Peer, RpcError> {
-    if caller(request)?.has_expired {
+pub(super) fn authorize_node(caller: &Caller) -> Result<Peer, RpcError> {
+    if caller.has_expired {
         return Err(RpcError::new(Code::Unauthenticated, "x509: certificate has expired or is not yet valid"));
     }
-    renewing_node(request)
+    authorize_renewal(caller)
 }
 
-/// Like `any_node`, but accepts an expired certificate, for renewal.
-fn renewing_node<T>(request: &Request<T>) -> Result<Peer, RpcError> {
-    let caller = caller(request)?;
-    let peer = caller.peer.ok_or_else(|| RpcError::new(Code::Unauthenticated, "no client certificates in request"))?;
+/// Like `authorize_node`, but accepts an expired certificate.
+fn authorize_renewal(caller: &Caller) -> Result<Peer, RpcError> {
+    let peer =
+        caller.peer.clone().ok_or_else(|| RpcError::new(Code::Unauthenticated, "no client certificates in request"))?;
     caller.authorizer.admits(&peer).inspect_err(|_| caller.authorizer.note_refusal(&peer, caller.from))?;
     Ok(peer)
 }
 
 /// Authorises managers only.
-fn manager<T>(request: &Request<T>) -> Result<Peer, RpcError> {
-    let peer = any_node(request)?;
-    match caller(request)?.authorizer.admits(&peer)? {
+pub(super) fn authorize_manager(caller: &Caller) -> Result<Peer, RpcError> {
+    let peer = authorize_node(caller)?;
+    match caller.authorizer.admits(&peer)? {
         Role::Manager => Ok(peer),
         Role::Worker => {
             let text = "Permission denied: remote certificate not authorized for a manager's calls";
@@ -91,7 +90,7 @@ impl proto::trust_server::Trust for TrustService {
     async fn issue(&self, request: Request<proto::IssueRequest>) -> Result<Response<proto::IssueReply>, Status> {
         let from = caller(&request)?.from;
         // A token creates a new node, even if the caller has a certificate. Without a token this is a renewal.
-        let known = if request.get_ref().token.is_empty() { Some(renewing_node(&request)?) } else { None };
+        let known = if request.get_ref().token.is_empty() { Some(authorize_renewal(caller(&request)?)?) } else { None };
         let proto::IssueRequest { csr, token, availability, data_path, format } = request.into_inner();
         let data_path = data_path.parse().ok();
         let proof = known
@@ -112,7 +111,7 @@ impl proto::trust_server::Trust for TrustService {
     }
 
     async fn status(&self, request: Request<proto::StatusRequest>) -> Result<Response<proto::StatusReply>, Status> {
-        let peer = any_node(&request)?;
+        let peer = authorize_node(caller(&request)?)?;
         answer(async {
             let cert_status = self.0.status(peer).await?;
             let role = convert::role_name(cert_status.role).to_owned();
@@ -127,7 +126,7 @@ struct RaftService(Arc<dyn service_traits::Raft>);
 #[async_trait]
 impl proto::raft_server::Raft for RaftService {
     async fn call(&self, request: Request<proto::RaftRequest>) -> Result<Response<proto::RaftReply>, Status> {
-        let peer = manager(&request)?;
+        let peer = authorize_manager(caller(&request)?)?;
         let proto::RaftRequest { kind, body } = request.into_inner();
         answer(async { Ok(proto::RaftReply { body: self.0.call(peer, kind, body).await? }) }).await
     }
@@ -143,7 +142,7 @@ impl proto::dispatcher_server::Dispatcher for DispatcherService {
         &self,
         request: Request<Streaming<proto::AgentMessage>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let peer = any_node(&request)?;
+        let peer = authorize_node(caller(&request)?)?;
         let source = caller(&request)?.from.ip().to_canonical();
         let mut up = convert::decode_stream::<_, AgentMessage>(request.into_inner());
         let Some(AgentMessage::Hello(mut hello)) = up.next().await.transpose()? else {
@@ -159,13 +158,13 @@ impl proto::dispatcher_server::Dispatcher for DispatcherService {
         &self,
         request: Request<proto::ContainerRequest>,
     ) -> Result<Response<proto::ContainerReply>, Status> {
-        let peer = any_node(&request)?;
+        let peer = authorize_node(caller(&request)?)?;
         let container_request = request.into_inner().body;
         answer(async { Ok(proto::ContainerReply { body: self.0.standalone(peer, container_request).await? }) }).await
     }
 
     async fn payload(&self, request: Request<proto::PayloadRequest>) -> Result<Response<proto::PayloadChunk>, Status> {
-        let peer = any_node(&request)?;
+        let peer = authorize_node(caller(&request)?)?;
         let (id, offset) = (request.get_ref().payload()?, request.get_ref().offset);
         answer(async { Ok(self.0.payload(peer, id, offset).await?.into()) }).await
     }
@@ -179,7 +178,7 @@ impl proto::relay_server::Relay for RelayService {
     type ReachStream = BoxStream<'static, Result<proto::RelayChunk, Status>>;
 
     async fn open(&self, request: Request<Streaming<proto::RelayChunk>>) -> Result<Response<Self::OpenStream>, Status> {
-        let peer = any_node(&request)?;
+        let peer = authorize_node(caller(&request)?)?;
         let mut chunks = request.into_inner();
         let Some(relay_chunk::Of::Relay(relay)) = chunks.message().await?.and_then(|chunk| chunk.of) else {
             return Err(RpcError::new(Code::InvalidArgument, "a relay must start with its invitation number").into());
@@ -192,7 +191,7 @@ impl proto::relay_server::Relay for RelayService {
         &self,
         request: Request<Streaming<proto::RelayChunk>>,
     ) -> Result<Response<Self::ReachStream>, Status> {
-        manager(&request)?;
+        authorize_manager(caller(&request)?)?;
         let mut chunks = request.into_inner();
         let Some(relay_chunk::Of::Ask(ask)) = chunks.message().await?.and_then(|chunk| chunk.of) else {
             return Err(RpcError::new(Code::InvalidArgument, "a stream to a node must start with the node id").into());
@@ -210,7 +209,7 @@ impl proto::blobs_server::Blobs for BlobsService {
     type ReadStream = BoxStream<'static, Result<proto::BlobChunk, Status>>;
 
     async fn read(&self, request: Request<proto::BlobRequest>) -> Result<Response<Self::ReadStream>, Status> {
-        let peer = any_node(&request)?;
+        let peer = authorize_node(caller(&request)?)?;
         let role = caller(&request)?.authorizer.admits(&peer)?;
         let chunks = self.0.read(peer.node, role, request.into_inner().digest).await?;
         Ok(Response::new(chunks.map(|chunk| chunk.map(|data| proto::BlobChunk { data }).map_err(Into::into)).boxed()))
@@ -221,7 +220,7 @@ impl proto::blobs_server::Blobs for BlobsService {
         &self,
         request: Request<proto::ReplicateRequest>,
     ) -> Result<Response<proto::ReplicateReply>, Status> {
-        manager(&request)?;
+        authorize_manager(caller(&request)?)?;
         self.0.replicate(request.into_inner().digests).await?;
         Ok(Response::new(proto::ReplicateReply {}))
     }
@@ -235,7 +234,7 @@ struct HealthService {
 #[async_trait]
 impl proto::health_server::Health for HealthService {
     async fn check(&self, request: Request<proto::CheckRequest>) -> Result<Response<proto::CheckReply>, Status> {
-        any_node(&request)?;
+        authorize_node(caller(&request)?)?;
         let seen_from = caller(&request)?.from.ip().to_canonical().to_string();
         answer(async {
             Ok(proto::CheckReply { node: self.own.to_string(), serving: self.health.serving().await, seen_from })
