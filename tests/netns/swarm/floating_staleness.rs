@@ -85,17 +85,29 @@ fn a_minority_leaves_the_address_to_a_majority_that_answers_for_it() {
 #[test]
 fn of_two_hosts_that_lose_each_other_the_one_with_the_database_has_the_address() {
     let _turn = turn();
-    let nodes = swarm(2, 1);
+    let mut nodes = swarm(2, 1);
     docker(&nodes, "network create -d overlay back");
-    docker(&nodes, &format!("service create -d --name web --mode global --network back -p 8080:{TARGET} {IMAGE}"));
-    docker(&nodes, &format!("service create -d --name db --network back --constraint node.role==worker {IMAGE}"));
-    let until_whole = || {
-        [("web", 2), ("db", 1)]
-            .into_iter()
-            .for_each(|(name, count)| drop(nodes.until_running(0, name, count).unwrap()));
-        agree(&nodes, 0);
+    let services = [
+        ("web", format!("--mode global -p 8080:{TARGET}"), 2),
+        ("db", "--constraint node.role==worker".to_owned(), 1),
+        ("backup", "--constraint node.role==manager".to_owned(), 1),
+        ("monitor", format!("--constraint node.role==manager -p 9090:{TARGET}"), 1),
+    ];
+    for (name, options, _) in &services {
+        docker(&nodes, &format!("service create -d --name {name} --network back {options} {IMAGE}"));
+    }
+    let until_whole = |nodes: &Nodes| {
+        services.iter().for_each(|(name, _, count)| drop(nodes.until_running(0, name, *count).unwrap()));
+        agree(nodes, 0);
     };
-    until_whole();
+    until_whole(&nodes);
+    for at in [0, 1] {
+        let web = nodes.docker(at, &["ps", "-q", "-f", "name=web"]).unwrap();
+        nodes.docker(at, &["exec", &web, "sh", "-c", &format!("echo | nc -w 5 db {TARGET}")]).unwrap();
+    }
+    // The node with the database must remember that call.
+    nodes.nodes[1].terminate().unwrap();
+    nodes.nodes[1].start().unwrap();
     nodes.move_address(FLOATING, 1).unwrap();
     let takes = || nodes.nodes[0].log().unwrap().matches("taking a floating address").count();
     let before = takes();
@@ -106,7 +118,7 @@ fn of_two_hosts_that_lose_each_other_the_one_with_the_database_has_the_address()
     assert_eq!(takes(), before);
 
     Node::heal(&nodes.bed).unwrap();
-    until_whole();
+    until_whole(&nodes);
     nodes.move_address(FLOATING, 0).unwrap();
     separate(&nodes, 0, 1);
     nodes.until("only the database's host has it", |nodes| Ok(nodes.having(FLOATING)? == [1])).unwrap();

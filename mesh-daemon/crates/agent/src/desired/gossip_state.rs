@@ -24,14 +24,6 @@ pub(crate) struct GossipState {
     pub(crate) stopped: BTreeSet<TaskId>,
 }
 
-/// Which services count.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Selection {
-    /// Those with published ports.
-    Published,
-    All,
-}
-
 impl GossipState {
     /// Returns whether a backend should get no new connections. Each service uses the best of its nodes: healthy ones, else
     /// draining ones, else those that are reached only indirectly.
@@ -55,14 +47,11 @@ impl GossipState {
         }
     }
 
-    /// For each of these services with tasks, the nodes on which one serves.
-    pub(crate) fn serving_nodes(&self, assignments: &Assignments, selection: Selection) -> BTreeSet<BTreeSet<NodeId>> {
-        let is_selected = |id: &ServiceId| {
-            assignments.services.get(id).is_some_and(|it| selection == Selection::All || !it.endpoint.ports.is_empty())
-        };
+    /// For each service with tasks, the nodes on which one serves.
+    pub(crate) fn serving_nodes(&self, assignments: &Assignments) -> BTreeMap<ServiceId, BTreeSet<NodeId>> {
         let mut nodes = BTreeMap::<_, BTreeSet<_>>::new();
         for backend in assignments.backends.values().filter(|backend| !backend.draining) {
-            let Some(service) = backend.service.filter(is_selected) else { continue };
+            let Some(service) = backend.service else { continue };
             let serves = !backend.is_non_serving && !self.stopped.contains(&backend.id);
             nodes.entry(service).or_default().extend(serves.then_some(backend.node));
         }
@@ -72,14 +61,12 @@ impl GossipState {
                 nodes.entry(service).or_default().insert(node);
             }
         }
-        nodes.into_values().collect()
+        nodes
     }
 
-    /// Whether all nodes with tasks of published services are dead, as this node sees them.
+    /// Whether all tasks behind published ports are on nodes that this one takes for dead.
     pub(crate) fn is_stranded(&self, assignments: &Assignments) -> bool {
-        let is_covered = |serving: BTreeSet<NodeId>| !serving.is_empty() && serving.is_subset(&self.dead);
-        !self.dead.is_empty()
-            && is_covered(self.serving_nodes(assignments, Selection::Published).into_iter().flatten().collect())
+        !self.dead.is_empty() && floating::Services::of(assignments, self).is_stranded(|node| self.dead.contains(&node))
     }
 }
 

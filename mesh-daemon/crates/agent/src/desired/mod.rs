@@ -33,7 +33,7 @@ use crate::task_network::{Readiness, TaskNetwork};
 
 pub(super) use self::access::flow_name;
 pub(super) use self::firewall::{FirewallSubnets, firewall};
-pub(super) use self::gossip_state::{GossipState, Selection};
+pub(super) use self::gossip_state::GossipState;
 pub use super::host::Host;
 pub use super::host::Publishing;
 

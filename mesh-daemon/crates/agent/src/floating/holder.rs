@@ -65,7 +65,7 @@ pub(super) struct Situation<'a> {
     pub(super) lacks_port: bool,
     /// Whether all tasks behind published ports are on nodes that it takes for dead. They may be alive, and have the clients.
     pub(super) is_stranded: bool,
-    /// Whether that holds for one service, published or not, or none of its tasks serves.
+    /// Whether a service that clients [need](super::services) has no task that serves on a living node.
     pub(super) lacks_service: bool,
     /// Whether the data path has the address's frontends.
     pub(super) is_served: bool,

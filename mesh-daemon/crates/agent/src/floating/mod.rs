@@ -14,6 +14,7 @@ mod holder;
 mod hook;
 mod host_ports;
 mod rival;
+mod services;
 mod staleness;
 mod uplink;
 mod view;
@@ -22,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_base::cidr::Cidr;
@@ -37,12 +39,14 @@ use self::election::{Decision, decide};
 use self::holder::{Holder, Situation};
 use self::host_ports::{HostPorts, Losses};
 pub(crate) use self::host_ports::{host_ports, serves, tasks_with_ports};
+use self::services::Calls;
+pub(crate) use self::services::Services;
 use self::staleness::Staleness;
 use self::view::View;
 use super::address_status::{AddressStatus, HolderStatus};
 use super::node_report::Broadcaster;
 use super::snapshot::AgentSnapshot;
-use crate::desired::{GossipState, Selection};
+use crate::desired::GossipState;
 
 /// The time between two looks at the links.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -73,10 +77,8 @@ pub(super) struct Eligibility {
     /// See [`staleness::is_irreplaceable`]; false without floating addresses.
     is_irreplaceable: bool,
     host_ports: HostPorts,
-    /// For each published service, the nodes with a task that serves; empty without floating addresses.
-    serving: BTreeSet<BTreeSet<NodeId>>,
-    /// The same for all services that this node knows: those that its tasks may depend on, too.
-    serving_any: BTreeSet<BTreeSet<NodeId>>,
+    /// Empty without floating addresses.
+    services: Arc<Services>,
 }
 
 impl Eligibility {
@@ -87,13 +89,12 @@ impl Eligibility {
                 nodes.entry(*address).or_default().insert(member.id);
             }
         }
-        let [serving, serving_any] = [Selection::Published, Selection::All].map(|selection| {
-            if nodes.is_empty() { BTreeSet::new() } else { gossip_state.serving_nodes(assignments, selection) }
-        });
+        let services =
+            if nodes.is_empty() { Arc::default() } else { Arc::new(Services::of(assignments, gossip_state)) };
         let host_ports = HostPorts::of(assignments, &gossip_state.stopped);
         let is_drained = assignments.members.get(&own).is_some_and(|member| member.is_drained);
         let is_irreplaceable = !nodes.is_empty() && staleness::is_irreplaceable(assignments, own);
-        Self { nodes, is_drained, is_irreplaceable, host_ports, serving, serving_any }
+        Self { nodes, is_drained, is_irreplaceable, host_ports, services }
     }
 }
 
@@ -170,10 +171,8 @@ impl Floating {
         let has_fault = self.snapshot.datapath_failure().is_some();
         let is_reluctant = !fitness.is_willing || has_fault;
         view.follow(eligibility.nodes.values().flatten().copied().filter(|node| *node != self.own));
-        let is_lost = |nodes: &BTreeSet<NodeId>| nodes.iter().all(|node| view.is_down(*node));
-        let is_stranded =
-            eligibility.serving.iter().any(|nodes| !nodes.is_empty()) && eligibility.serving.iter().all(is_lost);
-        let lacks_service = eligibility.serving_any.iter().any(is_lost);
+        let is_stranded = eligibility.services.is_stranded(|node| view.is_down(node));
+        let lacks_service = eligibility.services.lacks_one(|node| view.is_down(node), || self.calls());
         let (mut offers, mut statuses) = (Vec::new(), Vec::new());
         for (cidr, nodes) in &eligibility.nodes {
             let (address, mut others) = (cidr.address, view.others(cidr.address, nodes, self.own));
@@ -217,6 +216,15 @@ impl Floating {
         self.broadcaster.put_offers(offers, grace, fitness.is_unmanaged);
         self.snapshot.put_addresses(statuses);
         Ok(())
+    }
+
+    /// The data path keeps them through a restart of the daemon, as the tasks keep their connections.
+    fn calls(&self) -> Calls {
+        let mut calls = Calls::new();
+        for row in self.snapshot.pairs.lock().rows(None) {
+            calls.entry(row.source.to_owned()).or_default().insert(row.destination.to_owned());
+        }
+        calls
     }
 }
 
