@@ -51,6 +51,16 @@ fn a_database_is_not_pruned_for_a_successor_that_would_lack_its_data() {
 }
 
 #[test]
+fn a_dependency_that_fits_no_node_fails_the_deployment_before_its_timeout() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let nowhere = "deploy: {placement: {constraints: [node.labels.db==ture]}, restart_policy";
+    let said =
+        deploy(&nodes, &["--wait-timeout=50"], &shop("db", "web", 0).replace("deploy: {restart_policy", nowhere));
+    assert_has(&said, &["dependency s_job failed: no suitable node", "Not deployed: s_web"]);
+}
+
+#[test]
 fn a_rollback_gives_a_database_its_former_volume_only_by_number() {
     let _turn = turn();
     let nodes = swarm(1, 1);

@@ -13,7 +13,7 @@ use super::failure;
 use super::pruning::Pruning;
 use super::readiness::{self, Readiness};
 use super::service_change::{Planner, Submitted};
-use super::watch::{RECONNECT_INTERVAL, RECONNECT_TIMEOUT};
+use super::watch::{RECONNECT_INTERVAL, RECONNECT_TIMEOUT, fits_no_node};
 use crate::types::{Service, ServiceSpec};
 
 /// Interval between polls of the awaited services.
@@ -25,8 +25,8 @@ struct Wait {
     /// Its spec as the daemon has stored it.
     spec: ServiceSpec,
     since: Instant,
-    /// The task error that was printed last.
-    error: Option<String>,
+    /// The task error that was printed last, and when.
+    error: Option<(String, Instant)>,
 }
 
 impl Wait {
@@ -158,11 +158,15 @@ fn first_settled(
                     format!("not ready after {} seconds (--wait-timeout)", timeout.as_secs())
                 }
                 Readiness::Pending(error) => {
-                    if wait.error.as_ref() != Some(&error) {
+                    let Some((_, since)) = wait.error.as_ref().filter(|(last, _)| *last == error) else {
                         line(format!("Waiting for service {name}{}{error}", if error.is_empty() { "" } else { ": " }))?;
-                        wait.error = Some(error);
+                        wait.error = Some((error, Instant::now()));
+                        continue;
+                    };
+                    if !fits_no_node(&wait.spec, &error, since.elapsed()) {
+                        continue;
                     }
-                    continue;
+                    error
                 }
             };
             return Ok((

@@ -92,9 +92,7 @@ impl Watched {
             Readiness::Pending(_) if is_nowhere && waited > PLACEMENT_TIMEOUT => {
                 Readiness::Failed("it has lost all its tasks, because no node meets its constraints".to_owned())
             }
-            Readiness::Pending(error) if fits_no_node(&error) && waited > placement_patience(service, &error) => {
-                Readiness::Failed(error)
-            }
+            Readiness::Pending(error) if fits_no_node(&service.spec, &error, waited) => Readiness::Failed(error),
             Readiness::Pending(_) if !timeout.is_zero() && waited > timeout => Readiness::Failed(format!(
                 "no progress for {} seconds (--wait-timeout): {}",
                 timeout.as_secs(),
@@ -105,15 +103,12 @@ impl Watched {
     }
 }
 
-/// A task that waits for its home names only the constraints.
-fn fits_no_node(error: &str) -> bool {
-    error.starts_with("no suitable node") || error.contains("constraints not satisfied")
-}
-
-/// The task of a global service waits for its own node.
-fn placement_patience(service: &Service, error: &str) -> Duration {
-    let is_away = service.spec.mode.global.is_some() && error.contains("not available for new tasks");
-    if is_away { RESTART_TIMEOUT } else { UNSCHEDULABLE_TIMEOUT }
+/// Whether a task has waited for a node in vain. One that waits for its home names only the constraints.
+pub(super) fn fits_no_node(spec: &ServiceSpec, error: &str, waited: Duration) -> bool {
+    // The task of a global service waits for its own node.
+    let is_away = spec.mode.global.is_some() && error.contains("not available for new tasks");
+    let patience = if is_away { RESTART_TIMEOUT } else { UNSCHEDULABLE_TIMEOUT };
+    (error.starts_with("no suitable node") || error.contains("constraints not satisfied")) && waited > patience
 }
 
 /// The longest life of a task that has just ended by itself, soon after its start. Its successor has to outlive that.
