@@ -108,6 +108,7 @@ fn of_two_hosts_that_lose_each_other_the_one_with_the_database_has_the_address()
     // The node with the database must remember that call.
     nodes.nodes[1].terminate().unwrap();
     nodes.nodes[1].start().unwrap();
+    until_whole(&nodes);
     nodes.move_address(FLOATING, 1).unwrap();
     let takes = || nodes.nodes[0].log().unwrap().matches("taking a floating address").count();
     let before = takes();

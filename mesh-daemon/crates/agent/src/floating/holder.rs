@@ -299,10 +299,11 @@ impl Holder {
         let others = situation.others;
         // A node with other gossip keys accepts connections, and so passes for one whose daemon restarts.
         let misses_node = others.present.len() < others.count || others.has_unknown;
-        let is_unknown = misses_node && !others.has_holder();
         let has_returned =
             able_for < RETURN_TIMEOUT || self.isolated_at.is_some_and(|at| at.elapsed() < FENCING_TIMEOUT);
-        if !(is_unknown && (self.cut_off_at.is_some() || !self.has_met_holder || has_returned)) {
+        // After a partition it misses nobody, but has the reports from before.
+        let is_unsure = self.cut_off_at.is_some() || misses_node && (!self.has_met_holder || has_returned);
+        if others.has_holder() || !is_unsure {
             return false;
         }
         if self.unseen_rival.has_vanished(self.address, link) && !self.has_met_holder {
