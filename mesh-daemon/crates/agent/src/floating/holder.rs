@@ -302,7 +302,10 @@ impl Holder {
         let has_returned =
             able_for < RETURN_TIMEOUT || self.isolated_at.is_some_and(|at| at.elapsed() < FENCING_TIMEOUT);
         // After a partition it misses nobody, but has the reports from before.
-        let is_unsure = self.cut_off_at.is_some() || misses_node && (!self.has_met_holder || has_returned);
+        let was_cut_off = self.cut_off_at.is_some_and(|at| at.elapsed() < RETURN_TIMEOUT);
+        // At its beginning it finds the others dead one by one, and the holder may be the first.
+        let doubts_most = others.suspects > 0 && 2 * (others.present.len() - others.suspects + 1) <= others.count + 1;
+        let is_unsure = was_cut_off || misses_node && (doubts_most || !self.has_met_holder || has_returned);
         if others.has_holder() || !is_unsure {
             return false;
         }
@@ -326,7 +329,10 @@ impl Holder {
         let yields = count >= ANNOUNCE_INTERVALS.len() || situation.is_cut_off();
         let is_contested = yields && self.unseen_rival.answers() == Some(true);
         // A holder that rejoins has yet to learn who has the clients. Its backends are outdated, so it would reset their connections.
-        let is_unsure = self.rejoined_at.is_some() || situation.is_minority() && count >= MINORITY_ANNOUNCEMENTS;
+        // So are those of a data path that this daemon has not updated yet.
+        let is_unsure = !situation.is_served
+            || self.rejoined_at.is_some()
+            || situation.is_minority() && count >= MINORITY_ANNOUNCEMENTS;
         if due > Instant::now() || is_contested || is_unsure || self.is_deaf(link, situation).await {
             return;
         }

@@ -27,6 +27,8 @@ pub(super) struct Others {
     pub(super) candidates: Vec<Candidate>,
     /// Those that are not down, with their generations.
     pub(super) present: BTreeSet<(NodeId, u64)>,
+    /// How many of those are under suspicion.
+    pub(super) suspects: usize,
     /// Whether one may be the holder without this node knowing it yet.
     pub(super) has_unknown: bool,
 }
@@ -70,6 +72,7 @@ impl View {
         for node in eligible.iter().copied().filter(|node| *node != own) {
             others.count += 1;
             others.present.extend(self.living(node).map(|member| (node, member.generation)));
+            others.suspects += usize::from(self.living(node).is_some_and(|it| it.liveness == Liveness::Suspect));
             let Some((report, absent_since)) = self.reports.get(&node) else {
                 others.has_unknown |=
                     self.living(node).is_some() || !self.members.contains_key(&NodeKey(node.to_u128()));

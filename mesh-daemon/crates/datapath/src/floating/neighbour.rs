@@ -23,6 +23,8 @@ const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 /// RFC 4861 section 4.4: the flag that replaces a cached MAC address.
 const OVERRIDE: u8 = 0x20;
+/// The flag of an answer.
+const SOLICITED: u8 = 0x40;
 /// The options with the MAC address of the source and of the target.
 const SOURCE_MAC: u8 = 1;
 const TARGET_MAC: u8 = 2;
@@ -127,9 +129,10 @@ fn arp(operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr)) -> Vec<u
     [&header[..], &sender.0.bytes, &sender.1.octets(), &target.0.bytes, &target.1.octets()].concat()
 }
 
-/// The sender of an ARP reply from `ip`.
+/// The sender of an ARP reply from `ip`. An announcement is no answer: it also reaches a node whose requests are lost.
 fn arp_sender(frame: &[u8], ip: Ipv4Addr) -> Option<Mac> {
-    let is_reply = frame.get(20..22)? == [0, ARP_REPLY] && frame.get(28..32)? == ip.octets();
+    let is_of_ip = frame.get(28..32)? == ip.octets() && frame.get(38..42)? != ip.octets();
+    let is_reply = frame.get(20..22)? == [0, ARP_REPLY] && is_of_ip;
     Some(Mac { bytes: frame.get(22..28).filter(|_| is_reply)?.try_into().ok()? })
 }
 
@@ -137,9 +140,19 @@ fn discovery([kind, flags, option]: [u8; 3], target: Ipv6Addr, mac: Mac) -> Vec<
     [&[kind, 0, 0, 0, flags, 0, 0, 0][..], &target.octets(), &[option, 1], &mac.bytes].concat()
 }
 
-/// The MAC address in an advertisement of `ip`. The answer to a multicast solicitation has it (RFC 4861 section 7.2.4).
+/// The MAC address in a solicited advertisement of `ip`. The answer to a multicast solicitation has it (RFC 4861 section 7.2.4).
 fn advertised(message: &[u8], ip: Ipv6Addr) -> Option<Mac> {
-    let is_of_ip = *message.first()? == ADVERTISEMENT && message.get(8..24)? == ip.octets();
+    let is_of_ip =
+        *message.first()? == ADVERTISEMENT && message.get(4)? & SOLICITED != 0 && message.get(8..24)? == ip.octets();
     let option = message.get(24..).filter(|_| is_of_ip)?.chunks_exact(8).find(|it| it[..2] == [TARGET_MAC, 1])?;
     Some(Mac { bytes: option[2..].try_into().ok()? })
+}
+
+#[test]
+fn an_announcement_is_no_answer() {
+    let (mac, v4, v6) = (Mac { bytes: [2; 6] }, Ipv4Addr::new(192, 0, 2, 200), Ipv6Addr::from_bits(200));
+    let reply_to = |target| arp_sender(&arp(ARP_REPLY, (mac, v4), (mac, target)), v4);
+    assert_eq!([Ipv4Addr::UNSPECIFIED, v4].map(reply_to), [Some(mac), None]);
+    let with_flags = |flags| advertised(&discovery([ADVERTISEMENT, flags, TARGET_MAC], v6, mac), v6);
+    assert_eq!([SOLICITED | OVERRIDE, OVERRIDE].map(with_flags), [Some(mac), None]);
 }
