@@ -105,7 +105,7 @@ pub(super) struct Holder {
     rejoined_at: Option<Instant>,
     /// The other holders of the last step, and whether each was reluctant.
     rivals: BTreeSet<(NodeId, bool)>,
-    /// When it last had no link, or heard nobody.
+    /// When it last had no link, or heard nobody; None once it has met all nodes and their holder again.
     isolated_at: Option<Instant>,
     /// Whether gossip has named a holder since its start. A node that a restored swarm has left behind learns of none.
     has_met_holder: bool,
@@ -163,6 +163,9 @@ impl Holder {
         self.refusal.take_if(|(at, _)| at.elapsed() > RENEW_INTERVAL);
         let has_holder = situation.others.has_holder();
         self.has_met_holder |= has_holder;
+        let Others { present, count, candidates, .. } = situation.others;
+        let is_whole = present.len() == *count && candidates.iter().any(|it| it.offer.holds && !it.is_absent);
+        self.isolated_at.take_if(|_| is_whole);
         if situation.place.link.is_err() {
             self.note_isolation();
         }
