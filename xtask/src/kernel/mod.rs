@@ -37,7 +37,8 @@ enum End {
     /// The command finished with this exit status.
     Status(String),
     /// An emulator fault: one CPU ran stale code that the other had just patched. The kernel patches itself through a temporary
-    /// breakpoint (`Oops: int3`), which qemu executes too late on a busy host.
+    /// breakpoint, which qemu executes too late on a busy host: once (`Oops: int3`), or for ever (a soft lockup). A lockup with another
+    /// cause also ends the second attempt.
     Emulator,
     /// The kernel stopped for another reason.
     Kernel,
@@ -170,8 +171,19 @@ fn follow(qemu: &mut Child) -> Result<End> {
             end = End::Emulator;
         }
         println!("{line}");
+        if stuck_seconds(&line).is_some_and(|seconds| seconds > MAX_STUCK_SECONDS) {
+            return Ok(End::Emulator);
+        }
     }
     Ok(end)
+}
+
+/// A shorter soft lockup may come from a busy host.
+const MAX_STUCK_SECONDS: u32 = 60;
+
+fn stuck_seconds(line: &str) -> Option<u32> {
+    let (_, rest) = line.split_once("BUG: soft lockup")?.1.split_once(" stuck for ")?;
+    rest.split_once('s')?.0.parse().ok()
 }
 
 fn end(mut child: Child) -> Result<()> {
@@ -193,6 +205,8 @@ mod tests {
             (&format!("{patched}\n\u{4}101\n"), status("101")),
             (&format!("{patched}\nKernel panic - not syncing\n"), End::Emulator),
             ("[    1.000000] Oops: 0002 [#1] PREEMPT SMP NOPTI\n", End::Kernel),
+            ("[ 120.5] watchdog: BUG: soft lockup - CPU#0 stuck for 45s! [ping:457]\n\u{4}0\n", status("0")),
+            ("[ 148.5] watchdog: BUG: soft lockup - CPU#0 stuck for 71s! [ping:457]\n\u{4}0\n", End::Emulator),
             ("", End::Kernel),
         ] {
             let mut printer = command::program("printf");
