@@ -11,7 +11,7 @@ use mesh_base::finding::{Finding, Level};
 use mesh_model::id::NodeId;
 use mesh_model::inspection::Inspections;
 use mesh_model::node::{Availability, Node, NodeState};
-use mesh_model::service::{PERIODIC_DELAY, Service};
+use mesh_model::service::{PERIODIC_DELAY, REBALANCE_LABEL, Service};
 use mesh_model::state::TaskState;
 use mesh_model::task::{RestartCondition, Task};
 use mesh_runtime::Exit;
@@ -459,7 +459,9 @@ impl Examined<'_> {
         let could_move = self.service.replicas() > Some(1) && !spec.container.writes_shared_files();
         let node = self.node(first).filter(|_| could_move && wanted.iter().all(is_with_it))?;
         let found = format!("{name} has all its replicas on {}, and is down if that fails", node.name());
-        let fix = format!("run `meshctl service update --force {name}`, or give it the label mesh.rebalance-seconds");
+        let has_label = self.service.spec.annotations.labels.contains_key(REBALANCE_LABEL);
+        let other = if has_label { "wait for its label" } else { "give it the label" };
+        let fix = format!("run `meshctl service update --force {name}`, or {other} {REBALANCE_LABEL}");
         self.view.nodes().iter().any(is_other).then(|| Finding::warning(CHECK, found, fix))
     }
 
