@@ -121,7 +121,7 @@ struct Owned {
     addresses: Box<[IpAddr]>,
 }
 
-/// The names of all networks.
+/// The names of all networks, behind a briefly held lock. Swapping them whole would copy them at every task start.
 #[derive(Debug, Default)]
 pub struct Zone {
     networks: RwLock<HashMap<NetworkKey, Network>>,

@@ -3,6 +3,7 @@
 //! A packet is the cleartext header `version, key, node, boot id, salt, counter` and an AES-256-GCM payload. The header
 //! is authenticated. Each boot of a node derives its own key from the ring key, by HKDF over node, boot id and salt, so
 //! the counter is a unique nonce regardless of other nodes. The counter also detects replays.
+//! Random nonces of 96 bits would be too short for a thousand nodes under one key.
 //!
 //! Any holder of a ring key is a member and can impersonate other members. A receiver that has just started has no
 //! replay state; at worst, a replayed packet announces a dead node, which probing then detects.
