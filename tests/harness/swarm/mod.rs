@@ -150,10 +150,7 @@ fn description(hostname: &str) -> NodeDescription {
             cert_issuer_public_key: KEY.to_owned(),
         },
         format: FORMAT,
-        leaving: false,
-        problems: Vec::new(),
-        cannot_encrypt: String::new(),
-        listeners: Vec::new(),
+        ..NodeDescription::default()
     }
 }
 

@@ -35,6 +35,7 @@ mod meshctl;
 mod missing_data;
 mod multihoming;
 mod parity;
+mod partial_partition;
 mod problems;
 mod reboot;
 mod recovery;

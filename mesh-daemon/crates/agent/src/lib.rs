@@ -41,6 +41,7 @@ mod payloads;
 mod peers;
 mod ports;
 mod pushed_image;
+mod reach;
 mod readiness;
 mod reporter;
 mod restart;
@@ -248,6 +249,7 @@ impl Agent {
                 let (now, omitted) = desired(&assignments, &facts, &linked, &gossip_state, running.version);
                 config.snapshot.put_omitted(omitted);
                 config.snapshot.put_stranded(gossip_state.is_stranded(&assignments));
+                config.snapshot.put_unreachable(gossip_state.unreachable(&assignments));
                 set_if_changed(&wanted, Some(now));
             }
             stop.run_until_cancelled(tokio::time::sleep(storage::throttle_delay(&running.assignments))).await;

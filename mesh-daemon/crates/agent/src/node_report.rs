@@ -48,7 +48,7 @@ pub(super) struct Offer {
     pub(super) holds: bool,
     /// It wants the address only if no other node does.
     pub(super) is_reluctant: bool,
-    /// One of its ports in host mode has lost its task.
+    /// One of its ports in host mode has lost its task, or it does not reach a published service that others do.
     pub(super) lacks_port: bool,
     /// It has lately seen less than half of the eligible nodes, so a holder on the other side has served the clients.
     pub(super) was_cut_off: bool,

@@ -20,6 +20,7 @@ use tokio::time::{Duration, Instant};
 
 use super::address_status::AddressStatus;
 use super::desired::{self, Omitted};
+use super::reach::Unreachable;
 
 /// Time without a session before a warning; longer than a leader election.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,6 +38,8 @@ pub struct AgentSnapshot {
     pub(super) datapath: Arc<tokio::sync::Mutex<()>>,
     /// Who has talked to whom. Apart from the status, because nobody waits for it.
     pub pairs: Arc<parking_lot::Mutex<PairHistory>>,
+    /// The services that only other nodes reach. Nobody waits for them either.
+    pub(super) unreachable: Arc<parking_lot::Mutex<Unreachable>>,
     /// The resolvers of local tasks, by the name that flows have for them.
     pub(super) views: Arc<parking_lot::Mutex<BTreeMap<String, Vec<Arc<View>>>>>,
     /// The next load report. Only the session waits for it.
@@ -413,6 +416,7 @@ impl AgentSnapshot {
     /// Resets the status after the agent has stopped. What describes the containers and the data path stays, as they do.
     pub fn end(&self) {
         *self.pairs.lock() = PairHistory::default();
+        self.put_unreachable(BTreeSet::new());
         self.views.lock().clear();
         self.load.send_replace(LoadReport::default());
         self.write(|status| {

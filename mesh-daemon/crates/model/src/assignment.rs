@@ -73,6 +73,9 @@ pub struct PeerNode {
     /// Whether its version [reports](super::format::NODE_REPORTS) by gossip which of its tasks have stopped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sends_reports: bool,
+    /// The services that are [cut off](super::node::NodeDescription::cut_off) on it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cut_off: Vec<String>,
 }
 
 /// The swarm's settings of encryption. They exist from [`super::format::PAIR_KEYS`] on, when all nodes also encrypt the

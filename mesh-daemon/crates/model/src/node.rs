@@ -1,5 +1,6 @@
 //! Nodes: spec, description and status.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 
@@ -80,6 +81,9 @@ pub struct NodeDescription {
     /// Listening ports of host processes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub listeners: Vec<super::listener::Listener>,
+    /// The names of the services that are cut off on this node: they call one that works only on nodes that it does not reach.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub cut_off: BTreeSet<String>,
 }
 
 impl Default for NodeDescription {
@@ -95,6 +99,7 @@ impl Default for NodeDescription {
             problems: Vec::new(),
             cannot_encrypt: String::new(),
             listeners: Vec::new(),
+            cut_off: BTreeSet::new(),
         }
     }
 }

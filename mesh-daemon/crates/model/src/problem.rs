@@ -50,6 +50,12 @@ impl Node {
         current.flat_map(|description| &description.problems)
     }
 
+    /// The services that it reports as [cut off](super::node::NodeDescription::cut_off), while it is ready.
+    pub fn cut_off_services(&self) -> impl Iterator<Item = &String> {
+        let current = self.description.iter().filter(|_| self.status.state == NodeState::Ready);
+        current.flat_map(|description| &description.cut_off)
+    }
+
     /// Why a node with the manager role is not a healthy voter.
     pub fn manager_problem(&self, has_vote: impl Fn(&Self) -> bool) -> Option<Problem> {
         if self.spec.role != Role::Manager {

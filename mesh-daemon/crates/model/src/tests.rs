@@ -250,6 +250,7 @@ fn what_a_node_cannot_read_costs_only_itself() {
             floating: Vec::new(),
             is_drained: false,
             sends_reports: false,
+            cut_off: Vec::new(),
             id: NodeId::from_u128(1),
             hostname: "a".to_owned(),
             vteps: Vec::new(),

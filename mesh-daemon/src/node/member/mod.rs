@@ -280,6 +280,7 @@ impl RunningMember {
                 self.keep_gossip_keys();
                 self.find_moved_managers();
                 self.announce_problems();
+                self.announce_cut_off();
                 let now = tokio::time::Instant::now();
                 if self.renew_again.is_some_and(|at| at <= now) {
                     self.renew_again = Some(now + RENEW_RETRY_DELAY);
@@ -321,6 +322,19 @@ impl RunningMember {
             }
             is_new
         });
+    }
+
+    fn announce_cut_off(&self) {
+        let services = self.context.snapshot.cut_off_services();
+        if self.announcement.borrow().description.cut_off == services {
+            return;
+        }
+        if services.is_empty() {
+            tracing::info!("no service is cut off on this node any more");
+        } else {
+            tracing::warn!(?services, "services are cut off on this node: it does not reach the nodes that they call");
+        }
+        self.announcement.send_modify(|announced| announced.description.cut_off = services);
     }
 
     /// Learns new manager addresses from gossip: a sole manager that moved has no session in which to send its address.

@@ -232,11 +232,7 @@ pub(crate) fn description(runtime: &dyn Runtime, generic: Vec<GenericResource>) 
             labels: Labels::from([("mesh.runtime".to_owned(), runtime.description().engine)]),
             plugins: vec![plugin("Log", "json-file"), plugin("Network", "overlay"), plugin("Volume", "local")],
         },
-        tls: Default::default(),
         format: FORMAT,
-        leaving: false,
-        problems: Vec::new(),
-        cannot_encrypt: String::new(),
-        listeners: Vec::new(),
+        ..NodeDescription::default()
     }
 }

@@ -26,14 +26,18 @@ pub(crate) struct GossipState {
 
 impl GossipState {
     /// Returns whether a backend should get no new connections. Each service uses the best of its nodes: healthy ones, else
-    /// draining ones, else those that are reached only indirectly.
+    /// draining ones, else those on which it is cut off, else those that are reached only indirectly.
     pub(super) fn drains(&self, assignments: &Assignments) -> impl Fn(&Backend) -> bool {
         let is_lost = |backend: &Backend| self.dead.contains(&backend.node) || self.unconfirmed.contains(&backend.node);
-        let rank = |backend: &Backend| (self.indirect.contains(&backend.node), self.draining.contains(&backend.node));
+        let cut_off = self.cut_off(assignments);
+        let has_ranks = !self.draining.is_empty() || !self.indirect.is_empty() || !cut_off.is_empty();
+        let rank = move |Backend { node, service, .. }: &Backend| {
+            let is_cut_off = service.is_some_and(|service| cut_off.contains(&(service, *node)));
+            (self.indirect.contains(node), is_cut_off, self.draining.contains(node))
+        };
         let serves = |backend: &&Backend| {
             !backend.draining && !backend.is_non_serving && !self.stopped.contains(&backend.id) && !is_lost(backend)
         };
-        let has_ranks = !self.draining.is_empty() || !self.indirect.is_empty();
         let mut best = BTreeMap::<ServiceId, _>::new();
         for backend in assignments.backends.values().take_while(|_| has_ranks).filter(serves) {
             let Some(service) = backend.service else { continue };
@@ -45,6 +49,38 @@ impl GossipState {
             // Drained, not removed: a short link failure must not cut connections before the managers mark the node down.
             backend.draining || is_lost(backend) || is_spare
         }
+    }
+
+    /// The nodes on which each service is cut off. None counts if most of its nodes are, or the others would get all its load.
+    fn cut_off(&self, assignments: &Assignments) -> BTreeSet<(ServiceId, NodeId)> {
+        let mut all = BTreeSet::new();
+        if assignments.members.values().all(|member| member.cut_off.is_empty()) {
+            return all;
+        }
+        for (id, nodes) in self.serving_nodes(assignments) {
+            let Some(service) = assignments.services.get(&id) else { continue };
+            let reports =
+                |node: &&NodeId| assignments.members.get(node).is_some_and(|it| it.cut_off.contains(&service.name));
+            if 2 * nodes.iter().filter(reports).count() <= nodes.len() {
+                all.extend(nodes.iter().filter(reports).map(|node| (id, *node)));
+            }
+        }
+        all
+    }
+
+    /// The names of the services that work only on nodes that this one reaches indirectly.
+    pub(crate) fn unreachable(&self, assignments: &Assignments) -> BTreeSet<String> {
+        if self.indirect.is_empty() {
+            return BTreeSet::new();
+        }
+        let cut_off = self.cut_off(assignments);
+        let is_unreachable = |(id, nodes): &(ServiceId, BTreeSet<NodeId>)| {
+            let works = |node: &&NodeId| !self.dead.contains(node) && !cut_off.contains(&(*id, **node));
+            let mut working = nodes.iter().filter(works).peekable();
+            working.peek().is_some() && working.all(|node| self.indirect.contains(node))
+        };
+        let unreachable = self.serving_nodes(assignments).into_iter().filter(is_unreachable);
+        unreachable.filter_map(|(id, _)| Some(assignments.services.get(&id)?.name.clone())).collect()
     }
 
     /// For each service with tasks, the nodes on which one serves.

@@ -56,6 +56,7 @@ fn member(number: u128, vteps: &[&str]) -> Reached {
         floating: Vec::new(),
         is_drained: false,
         sends_reports: true,
+        cut_off: Vec::new(),
     }
 }
 

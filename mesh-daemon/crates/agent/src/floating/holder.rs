@@ -10,6 +10,7 @@ use mesh_model::floating::HookState;
 use mesh_model::id::NodeId;
 use tokio::time::Instant;
 
+use super::defence::Defence;
 use super::election::{Candidate, Decision, decide, key_of};
 use super::hook::Hook;
 use super::rival::{Question, Rival};
@@ -61,7 +62,7 @@ pub(super) struct Situation<'a> {
     pub(super) is_reluctant: bool,
     /// Whether the node has just become active, and its ports in host mode may not answer yet.
     pub(super) is_starting: bool,
-    /// Whether one of its ports in host mode has lost its task.
+    /// See [`Offer::lacks_port`].
     pub(super) lacks_port: bool,
     /// Whether all tasks behind published ports are on nodes that it takes for dead. They may be alive, and have the clients.
     pub(super) is_stranded: bool,
@@ -113,6 +114,7 @@ pub(super) struct Holder {
     vacant_since: Option<Instant>,
     /// One that gossip does not know of.
     unseen_rival: Rival,
+    defence: Defence,
     /// When it last saw less than half of the eligible nodes, or a half that lacks a service.
     cut_off_at: Option<Instant>,
     gateway: Option<(Instant, Option<bool>)>,
@@ -140,6 +142,7 @@ impl Holder {
             has_met_holder: false,
             vacant_since: None,
             unseen_rival: Rival::new(if config.hook.is_some() { Question::Ping } else { Question::Neighbour }),
+            defence: Defence::default(),
             cut_off_at: None,
             gateway: None,
             uplink: Uplink::default(),
@@ -188,6 +191,7 @@ impl Holder {
         };
         if outcome != Ok(true) {
             self.hook.iter_mut().for_each(Hook::reset);
+            self.defence = Defence::default();
             (self.renew_at, self.announce_at) = (Instant::now(), (Instant::now(), 0));
         }
         self.able_since.take_if(|_| outcome.is_err());
@@ -326,6 +330,10 @@ impl Holder {
         } else if self.unseen_rival.has_vanished(self.address, link) {
             (self.announce_at, self.rejoined_at) = ((Instant::now(), 0), None);
             self.hook.iter_mut().for_each(Hook::repeat);
+        }
+        // Also while it rejoins, since a deaf node reports all others as dead. A cloud heeds no announcement.
+        if self.hook.is_none() && situation.is_served && !situation.is_cut_off() {
+            self.defence.poll(self.address, link);
         }
         let (due, count) = self.announce_at;
         // Two holders that repeat it would send the clients back and forth, and one that is cut off would refuse them.

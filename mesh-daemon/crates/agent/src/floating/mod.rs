@@ -5,10 +5,11 @@
 //! A node in a minority, or in a half that lacks a service, leaves the address to a machine that still answers for it. So does one
 //! that has just returned. Asking takes 0.3 s. One that hears no other node takes and announces an address
 //! only if its gateway answers, or if it has none. So a node that can send but not receive on its gateway's link draws no
-//! clients. On another link it does, for a few seconds.
+//! clients. On another link it does, until the holder [defends](self::defence) the address.
 //!
 //! A holder that lacks a service waits up to 15 s for the other side's tasks before it announces the address after a partition.
 
+mod defence;
 mod election;
 mod holder;
 mod hook;
@@ -169,7 +170,8 @@ impl Floating {
         let has_hook = self.config.hook.is_some();
         let mut places = blocking(move || find_places(&own, has_hook)).await?;
         let has_fault = self.snapshot.datapath_failure().is_some();
-        let is_reluctant = !fitness.is_willing || has_fault;
+        let is_reluctant = !fitness.is_willing || has_fault || !self.snapshot.cut_off_services().is_empty();
+        let misses_published = eligibility.services.publishes_one_of(&self.snapshot.unreachable_services());
         view.follow(eligibility.nodes.values().flatten().copied().filter(|node| *node != self.own));
         let is_stranded = eligibility.services.is_stranded(|node| view.is_down(node));
         let lacks_service = eligibility.services.lacks_one(|node| view.is_down(node), || self.calls());
@@ -193,7 +195,7 @@ impl Floating {
                     others: &others,
                     is_reluctant,
                     is_starting: fitness.is_starting,
-                    lacks_port: fitness.lacks_port,
+                    lacks_port: fitness.lacks_port || misses_published,
                     is_stranded,
                     lacks_service,
                     is_served: self.snapshot.serves(address),

@@ -55,6 +55,10 @@ impl Services {
         lacks_published && !is_needed || !self.called_by(own, &calls).all(is_here)
     }
 
+    pub(super) fn publishes_one_of(&self, names: &BTreeSet<String>) -> bool {
+        names.iter().any(|name| self.0.get(name).is_some_and(|it| it.is_published))
+    }
+
     fn published(&self) -> impl Iterator<Item = (&String, &Placement)> {
         self.0.iter().filter(|(_, it)| it.is_published)
     }

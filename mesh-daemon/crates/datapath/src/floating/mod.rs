@@ -1,5 +1,5 @@
 //! The host's side of floating addresses. The holder has one on an interface, so that the kernel answers ARP, neighbour solicitations
-//! and pings for it, also while no daemon runs (docs/decisions/0036-floating-addresses.md). All calls block.
+//! and pings for it, also while no daemon runs (docs/decisions/0036-floating-addresses.md). All functions block.
 
 mod echo;
 mod neighbour;
@@ -15,7 +15,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use netlink_sys::protocols::NETLINK_ROUTE;
 
 pub use self::echo::answers_ping;
-pub use self::neighbour::{announce, resolve};
+pub use self::neighbour::{Announcements, announce, resolve};
 pub use super::facts::addresses::HostAddresses;
 use super::facts::addresses::METRIC;
 use super::facts::{self, Interface};

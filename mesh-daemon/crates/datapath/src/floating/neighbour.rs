@@ -16,6 +16,8 @@ use super::Link;
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 /// Requests before a neighbour counts as absent.
 const MAX_REQUESTS: usize = 3;
+/// The most messages that one look for announcements reads.
+const MAX_READS: usize = 512;
 
 const ARP_REQUEST: u8 = 1;
 const ARP_REPLY: u8 = 2;
@@ -69,8 +71,38 @@ pub fn resolve(ip: IpAddr, link: &Link) -> io::Result<Option<Mac>> {
             let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0).to_bits() | ip.to_bits() & 0xff_ffff;
             let (socket, request) = (icmp_socket(link)?, discovery([SOLICITATION, 0, SOURCE_MAC], ip, mac));
             let send = || socket.send_to(&request, &on_link(Ipv6Addr::from_bits(group), link));
-            exchange(&socket, send, |message| advertised(message, ip).filter(|it| *it != mac))
+            exchange(&socket, send, |message| advertised(message, ip, SOLICITED).filter(|it| *it != mac))
         }
+    }
+}
+
+/// What other machines on a link announce of one address. No method blocks.
+pub struct Announcements {
+    socket: Socket,
+    ip: IpAddr,
+    own: Mac,
+}
+
+impl Announcements {
+    /// Starts to collect them.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn listen(ip: IpAddr, link: &Link) -> io::Result<Self> {
+        let socket = if ip.is_ipv4() { packet_socket(link, ether_type::ARP)? } else { icmp_socket(link)? };
+        socket.set_nonblocking(true)?;
+        Ok(Self { socket, ip, own: link.interface.mac })
+    }
+
+    /// Returns whether there was one since the last call.
+    #[must_use]
+    pub fn take(&self) -> bool {
+        let mut buffer = [0; 128];
+        let read = |_| {
+            let length = (&self.socket).read(&mut buffer).ok()?;
+            Some(announcer(&buffer[..length], self.ip))
+        };
+        (0..MAX_READS).map_while(read).flatten().filter(|mac| *mac != self.own).count() > 0
     }
 }
 
@@ -136,14 +168,26 @@ fn arp_sender(frame: &[u8], ip: Ipv4Addr) -> Option<Mac> {
     Some(Mac { bytes: frame.get(22..28).filter(|_| is_reply)?.try_into().ok()? })
 }
 
+/// The sender of an announcement of `ip`.
+fn announcer(message: &[u8], ip: IpAddr) -> Option<Mac> {
+    match ip {
+        IpAddr::V4(ip) => {
+            let is_of_ip = message.get(28..32)? == ip.octets() && message.get(38..42)? == ip.octets();
+            Some(Mac { bytes: message.get(22..28).filter(|_| is_of_ip)?.try_into().ok()? })
+        }
+        IpAddr::V6(ip) => advertised(message, ip, 0),
+    }
+}
+
 fn discovery([kind, flags, option]: [u8; 3], target: Ipv6Addr, mac: Mac) -> Vec<u8> {
     [&[kind, 0, 0, 0, flags, 0, 0, 0][..], &target.octets(), &[option, 1], &mac.bytes].concat()
 }
 
-/// The MAC address in a solicited advertisement of `ip`. The answer to a multicast solicitation has it (RFC 4861 section 7.2.4).
-fn advertised(message: &[u8], ip: Ipv6Addr) -> Option<Mac> {
-    let is_of_ip =
-        *message.first()? == ADVERTISEMENT && message.get(4)? & SOLICITED != 0 && message.get(8..24)? == ip.octets();
+/// The MAC address in an advertisement of `ip` with this `solicited` flag. The answer to a multicast solicitation has it (RFC 4861 section 7.2.4).
+fn advertised(message: &[u8], ip: Ipv6Addr, solicited: u8) -> Option<Mac> {
+    let is_of_ip = *message.first()? == ADVERTISEMENT
+        && message.get(4)? & SOLICITED == solicited
+        && message.get(8..24)? == ip.octets();
     let option = message.get(24..).filter(|_| is_of_ip)?.chunks_exact(8).find(|it| it[..2] == [TARGET_MAC, 1])?;
     Some(Mac { bytes: option[2..].try_into().ok()? })
 }
@@ -153,6 +197,15 @@ fn an_announcement_is_no_answer() {
     let (mac, v4, v6) = (Mac { bytes: [2; 6] }, Ipv4Addr::new(192, 0, 2, 200), Ipv6Addr::from_bits(200));
     let reply_to = |target| arp_sender(&arp(ARP_REPLY, (mac, v4), (mac, target)), v4);
     assert_eq!([Ipv4Addr::UNSPECIFIED, v4].map(reply_to), [Some(mac), None]);
-    let with_flags = |flags| advertised(&discovery([ADVERTISEMENT, flags, TARGET_MAC], v6, mac), v6);
+    let with_flags = |flags| advertised(&discovery([ADVERTISEMENT, flags, TARGET_MAC], v6, mac), v6, SOLICITED);
     assert_eq!([SOLICITED | OVERRIDE, OVERRIDE].map(with_flags), [Some(mac), None]);
+}
+
+#[test]
+fn an_answer_is_no_announcement() {
+    let (mac, v4, v6) = (Mac { bytes: [2; 6] }, Ipv4Addr::new(192, 0, 2, 200), Ipv6Addr::from_bits(200));
+    let reply_to = |target| announcer(&arp(ARP_REPLY, (mac, v4), (mac, target)), v4.into());
+    assert_eq!([Ipv4Addr::UNSPECIFIED, v4].map(reply_to), [None, Some(mac)]);
+    let with_flags = |flags| announcer(&discovery([ADVERTISEMENT, flags, TARGET_MAC], v6, mac), v6.into());
+    assert_eq!([SOLICITED | OVERRIDE, OVERRIDE].map(with_flags), [None, Some(mac)]);
 }

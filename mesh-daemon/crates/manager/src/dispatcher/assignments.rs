@@ -195,6 +195,7 @@ impl AssignmentSet {
             floating: floating.filter(|it| it.admits(node)).map(|it| it.address).collect(),
             is_drained: node.spec.availability == Availability::Drain,
             sends_reports: node.format() >= mesh_model::format::NODE_REPORTS,
+            cut_off: node.cut_off_services().cloned().collect(),
         };
         // A down node's data path may still forward clients, so peers keep accepting its traffic, unless its host has
         // rejoined as another node.

@@ -1,8 +1,10 @@
-//! Rebalances services with the label `mesh.rebalance-seconds`: moves one task per interval, start-first unless
-//! it writes files. Slots with a home stay.
+//! Moves running replicas to better nodes, one per interval. Slots with a home stay.
 //!
-//! A move starts only if the scheduler would choose a node with at least two fewer tasks of the service, so tasks never
-//! oscillate.
+//! A service with the label `mesh.rebalance-seconds` is rebalanced, start-first unless it writes files. A move starts only if the
+//! scheduler would choose a node with at least two fewer tasks of the service, so tasks never oscillate.
+//!
+//! A task that is [cut off](mesh_model::node::NodeDescription::cut_off) and writes no files moves without the label, in the order of
+//! its updates, if the scheduler would choose a node on which nothing is cut off.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,11 +20,13 @@ use mesh_store::{Tables, is_current};
 
 use super::super::action::Action;
 use super::super::scheduler::{Candidate, Decision, Failures, schedule};
-use super::slot::{NodeFit, Slot, node_fit};
+use super::slot::{NodeFit, Slot, is_cut_off, node_fit};
 use super::{Context, Plan, later, starts_first};
 
 /// Limit of the exponential backoff after failed moves.
 const MAX_BACKOFF_DOUBLINGS: u32 = 6;
+/// The interval between the moves of tasks that are cut off.
+const CUT_OFF_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The interval between moves; None if rebalancing is off.
 pub(super) fn wait(labels: &Labels) -> Option<Duration> {
@@ -32,9 +36,11 @@ pub(super) fn wait(labels: &Labels) -> Option<Duration> {
 
 /// Starts a move. Once the new task runs, `surplus` stops the old one.
 pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot], plan: &mut Plan) {
-    let asked = wait(&service.spec.annotations.labels);
+    let (view, writes_files) = (context.view, service.spec.task.container.writes_shared_files());
+    let cut_off = slots.iter().find(|slot| !writes_files && slot.live().any(|task| is_cut_off(view, task))).copied();
+    let asked = cut_off.map(|_| CUT_OFF_INTERVAL).or_else(|| wait(&service.spec.annotations.labels));
     let (Some(wait), ServiceMode::Replicated { .. }) = (asked, service.spec.mode) else { return };
-    if service.spec.home_policy().is_some() || !is_quiet(context.view, service, slots) {
+    if service.spec.home_policy().is_some() || !is_quiet(view, service, slots) {
         return;
     }
     let failures = count_failures(service, slots);
@@ -48,8 +54,12 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
     }
     // Poll, because a returning node does not mark this service dirty.
     plan.wake_at(later(context.now, wait));
-    let Some(moving) = candidate(context.view, service, slots) else { return };
-    let alone = service.spec.task.container.writes_shared_files() && !starts_first(service);
+    let moving = match cut_off {
+        Some(slot) => slot.live().next().and_then(|task| target(view, service, task)).map(|_| slot),
+        None => candidate(view, service, slots),
+    };
+    let Some(moving) = moving else { return };
+    let alone = (writes_files || cut_off.is_some()) && !starts_first(service);
     let old = moving.live().next().filter(|_| alone).map(|old| old.id);
     let new = context.task(service, moving.slot_id, if alone { TaskState::Ready } else { TaskState::Running });
     plan.actions.push(Action::Move { service: service.id, last: Move { task: new.id, begun: context.now, failures } });
@@ -100,7 +110,7 @@ fn candidate<'a>(view: &Tables, service: &Service, slots: &[&'a Slot]) -> Option
     (to != *from && there + 2 <= fullest.len()).then_some(*slot)
 }
 
-/// The node that the scheduler would choose if the task were new.
+/// The node that the scheduler would choose if the task were new, unless a service is cut off there.
 fn target(view: &Tables, service: &Service, moving: &Task) -> Option<NodeId> {
     let others = view.tasks().iter().filter(|task| task.id != moving.id);
     let mut nodes = Candidate::all(view.nodes().iter(), others);
@@ -108,8 +118,9 @@ fn target(view: &Tables, service: &Service, moving: &Task) -> Option<NodeId> {
     task.node_id = None;
     task.service_id = Some(service.id);
     let decided = schedule(&mut nodes, &[Arc::new(task)], &Failures::default());
-    decided.into_iter().find_map(|decision| match decision {
+    let chosen = decided.into_iter().find_map(|decision| match decision {
         Decision::Assign { node, .. } => Some(node),
         Decision::Wait { .. } => None,
-    })
+    });
+    chosen.filter(|node| view.nodes().get(*node).is_some_and(|node| node.cut_off_services().next().is_none()))
 }

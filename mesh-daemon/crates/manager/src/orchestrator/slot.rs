@@ -92,6 +92,12 @@ pub(super) fn has_full_disk(view: &Tables, task: &Task) -> bool {
     description.is_some_and(|it| it.problems.iter().any(|problem| problem.kind == DISK_FULL))
 }
 
+/// Whether the task's node reports that it does not reach a service that the task calls.
+pub(super) fn is_cut_off(view: &Tables, task: &Task) -> bool {
+    let node = task.node_id.and_then(|node| view.nodes().get(node));
+    node.is_some_and(|node| node.cut_off_services().any(|name| *name == task.service_name))
+}
+
 fn order(task: &Task) -> (mesh_model::meta::Version, jiff::Timestamp, mesh_model::id::TaskId) {
     (task.spec_version, task.meta.created_at, task.id)
 }

@@ -15,7 +15,7 @@ use mesh_store::{Tables, is_current};
 
 use super::job::is_of_run;
 use super::rebalance::wait;
-use super::slot::{NodeFit, Slot, SlotId, is_live, node_fit};
+use super::slot::{NodeFit, Slot, SlotId, is_cut_off, is_live, node_fit};
 use super::{Action, Plan};
 
 /// Stops surplus tasks, and updates `slots` for the later planning steps.
@@ -42,8 +42,8 @@ pub(super) fn plan(view: &Tables, service: &Service, slots: &mut BTreeMap<SlotId
 
 /// The rank of a task within its slot.
 struct Claim {
-    /// Whether its spec is current, and whether its node is eligible.
-    fits: (bool, bool),
+    /// Whether its spec is current, whether its node is eligible, and whether that reaches what it calls.
+    fits: (bool, bool, bool),
     runs: bool,
     state: TaskState,
     /// Its index in the slot, oldest first.
@@ -53,7 +53,7 @@ struct Claim {
 impl Claim {
     fn new(view: &Tables, service: &Service, task: &Task, age: usize) -> Self {
         let state = task.status.state;
-        let fits = (is_current(view, service, task), node_fit(view, task) == NodeFit::Fine);
+        let fits = (is_current(view, service, task), node_fit(view, task) == NodeFit::Fine, !is_cut_off(view, task));
         Self { fits, runs: state == TaskState::Running, state, age }
     }
 

@@ -97,6 +97,11 @@ impl Candidate {
         }
     }
 
+    /// Whether any service is cut off on the node. Two services that call each other would otherwise keep changing places.
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.node.cut_off_services().next().is_some()
+    }
+
     pub(super) fn tasks_of(&self, service: Option<ServiceId>) -> u64 {
         service.and_then(|service| self.by_service.get(&service).copied()).unwrap_or(0)
     }

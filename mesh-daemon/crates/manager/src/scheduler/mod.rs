@@ -93,10 +93,13 @@ fn place(nodes: &mut [Candidate], group: &[&Arc<Task>], failures: &Failures, exc
     let mut decisions = Vec::with_capacity(group.len());
     let Some(first) = group.first() else { return decisions };
     let preferences = &first.spec.placement.preferences;
+    // If most nodes are cut off, the fault lies with what they call, and the others must not get all tasks.
+    let heeds_cuts = 2 * nodes.iter().filter(|candidate| candidate.is_cut_off()).count() <= nodes.len() + 1;
     let rank = |index: usize, candidate: &Candidate| -> Rank {
         let failed = failures.too_many(candidate.node.id, first.service_id, first.spec_version);
         let is_full = candidate.node.reported_problems().any(|problem| problem.kind == mesh_model::problem::DISK_FULL);
-        (failed || is_full, candidate.tasks_of(first.service_id), candidate.tasks, index)
+        let is_avoided = failed || is_full || heeds_cuts && candidate.is_cut_off();
+        (is_avoided, candidate.tasks_of(first.service_id), candidate.tasks, index)
     };
     let filters = Filters::new(first);
     let mut spread = Spread::new();

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use mesh_model::node::Node;
 use mesh_model::resources::Preference;
 
-/// Sort key, lowest first: recent failures or a full disk, tasks of the service, all tasks, and the node's index for determinism.
+/// Sort key, lowest first: recent failures, a full disk or a cut, tasks of the service, all tasks, and the node's index for determinism.
 pub(super) type Rank = (bool, u64, u64, usize);
 
 /// Nodes by preference.

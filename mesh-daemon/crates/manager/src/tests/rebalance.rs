@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mesh_model::node::{Availability, NodeState};
-use mesh_model::service::{REBALANCE_LABEL, ServiceSpec};
+use mesh_model::service::{REBALANCE_LABEL, ServiceSpec, UpdateConfig, UpdateOrder};
 use mesh_model::state::TaskState;
 
 use super::{Fixture, image, replicas};
@@ -102,4 +102,44 @@ fn a_change_of_the_service_comes_first_and_another_leader_goes_on() {
     assert!(world.running().iter().all(|task| task.spec.container.image == "other"));
     let slots: Vec<_> = world.running().iter().map(|task| task.slot).collect();
     assert_eq!(slots, [1, 2, 3, 4, 5, 6]);
+}
+
+fn cut_off(world: &mut Fixture, node: u128, service: &str) {
+    let names = [service.to_owned()].into();
+    world.on_node(node, move |node| node.description.as_mut().unwrap().cut_off.clone_from(&names));
+}
+
+#[test]
+fn tasks_that_are_cut_off_move_to_a_node_on_which_nothing_is() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        let mut world = Fixture::new(3);
+        world.with_service(|spec| {
+            replicas(6)(spec);
+            spec.update = Some(UpdateConfig { order, ..UpdateConfig::default() });
+        });
+        let name = world.running()[0].service_name.clone();
+        cut_off(&mut world, 2, "other");
+        cut_off(&mut world, 1, &name);
+        for _ in 0..200 {
+            world.pass_time(0.1);
+            let (running, starts_first) = (world.running().len(), order == UpdateOrder::StartFirst);
+            assert!(if starts_first { running >= 6 } else { (5..=6).contains(&running) }, "{order:?}: {running}");
+        }
+        assert_eq!(world.on_nodes(), BTreeMap::from([(2, 2), (3, 4)]), "{order:?}");
+    }
+}
+
+#[test]
+fn tasks_that_are_cut_off_stay_if_most_nodes_are_or_no_other_takes_them() {
+    for (nodes, cut, constraint) in [(5, 4, "node.hostname != none"), (3, 1, "node.hostname == node1")] {
+        let mut world = Fixture::new(nodes);
+        world.with_service(|spec| {
+            replicas(10)(spec);
+            spec.task.placement.constraints = vec![constraint.to_owned()];
+        });
+        let (name, before) = (world.running()[0].service_name.clone(), world.on_nodes());
+        (1..=cut).for_each(|node| cut_off(&mut world, node, &name));
+        world.pass_time(60.0);
+        assert_eq!(world.on_nodes(), before, "{cut} of {nodes}");
+    }
 }

@@ -1,0 +1,99 @@
+//! Nodes that lose only each other, and a node that can send but not receive.
+
+use std::time::Duration;
+
+use harness::Transport;
+use harness::clients::ask;
+use harness::floating::{FLOATING, FLOATING6};
+use harness::nodes::{Direction, Node, Nodes};
+
+use super::floating::{PORT, publish, separate, until_answers};
+use super::slots::docker;
+use super::{IMAGE, TARGET, agree, swarm, turn};
+
+/// Lets the first task of a service on a node call another service, and returns the answer.
+fn call(nodes: &Nodes, at: usize, caller: &str, called: &str) -> anyhow::Result<String> {
+    let tasks = nodes.docker(at, &["ps", "-q", "-f", &format!("name={caller}")])?;
+    let task = tasks.lines().next().unwrap_or_default();
+    nodes.docker(at, &["exec", task, "sh", "-c", &format!("echo | nc -w 2 {called} {TARGET}")])
+}
+
+#[test]
+fn the_callers_of_a_database_that_their_node_has_lost_move_or_are_avoided() {
+    let _turn = turn();
+    let nodes = swarm(3, 1);
+    docker(&nodes, "network create -d overlay back");
+    let services = [
+        ("db", "--constraint node.hostname==node3".to_owned(), 1),
+        ("app", "--replicas 3".to_owned(), 3),
+        ("writer", "--replicas 3 --mount src=files,dst=/files --label mesh.volumes=move".to_owned(), 3),
+        ("idle", "--replicas 3".to_owned(), 3),
+        ("web", format!("--mode global --hostname {{{{.Node.Hostname}}}} -p {PORT}:{TARGET}"), 3),
+    ];
+    for (name, options, count) in &services {
+        docker(&nodes, &format!("service create -d --name {name} --network back {options} {IMAGE}"));
+        nodes.until_running(0, name, *count).unwrap();
+    }
+    agree(&nodes, 0);
+    ["app", "writer", "web"].iter().for_each(|caller| drop(call(&nodes, 1, caller, "db").unwrap()));
+    nodes.move_address(FLOATING, 1).unwrap();
+    let staying = || ["db", "writer", "idle", "web"].map(|name| nodes.running(0, name).unwrap());
+    let before = staying();
+
+    separate(&nodes, 1, 2);
+    let has_left = |nodes: &Nodes| Ok(nodes.docker(1, &["ps", "-q", "-f", "name=app"])?.is_empty());
+    nodes.until("the application leaves the node", has_left).unwrap();
+    nodes.until_running(0, "app", 3).unwrap();
+    nodes.until("the address leaves it", |nodes| Ok(nodes.holder(FLOATING)? != 1)).unwrap();
+    let answering = |nodes: &Nodes| -> anyhow::Result<Vec<String>> {
+        let (client, node) = (&nodes.bed.clients[0].ns, nodes.nodes[0].host.ip4);
+        (0..60).map(|_| Ok(ask(client, Transport::Tcp, node, PORT)?.name)).collect()
+    };
+    assert!(!answering(&nodes).unwrap().contains(&"node2".to_owned()));
+    // A new task does not go there either, although the node has the fewest.
+    docker(&nodes, "service scale -d app=4");
+    nodes.until_running(0, "app", 4).unwrap();
+    assert!(has_left(&nodes).unwrap());
+    assert_eq!(staying(), before);
+
+    Node::heal(&nodes.bed).unwrap();
+    nodes.until("its task serves again", |nodes| Ok(answering(nodes)?.contains(&"node2".to_owned()))).unwrap();
+}
+
+#[test]
+fn the_address_leaves_a_node_that_has_lost_the_only_task_of_a_published_service() {
+    let _turn = turn();
+    let nodes = swarm(3, 1);
+    docker(
+        &nodes,
+        &format!("service create -d --name web --constraint node.hostname==node3 -p {PORT}:{TARGET} {IMAGE}"),
+    );
+    nodes.until_running(0, "web", 1).unwrap();
+    nodes.move_address(FLOATING, 1).unwrap();
+    separate(&nodes, 1, 2);
+    until_answers(&nodes, FLOATING);
+    assert_ne!(nodes.holder(FLOATING).unwrap(), 1);
+}
+
+#[test]
+fn a_holder_takes_its_clients_back_from_a_deaf_node_without_a_gateway() {
+    let _turn = turn();
+    let nodes = swarm(3, 1);
+    publish(&nodes);
+    let addresses = [FLOATING, FLOATING6];
+    addresses.iter().for_each(|address| nodes.move_address(*address, 0).unwrap());
+    addresses.iter().for_each(|address| until_answers(&nodes, *address));
+    // The holder's own first announcements are over then.
+    std::thread::sleep(Duration::from_secs(6));
+    nodes.nodes[2].cut(&nodes.bed, Direction::In).unwrap();
+    let mac = harness::netns::mac_text(nodes.nodes[0].host.mac);
+    for address in addresses {
+        nodes.until("the deaf node takes it", |nodes| Ok(nodes.having(address)?.contains(&2))).unwrap();
+    }
+    // After its last announcement, and long before the holder would repeat its own.
+    std::thread::sleep(Duration::from_secs(4));
+    for address in addresses {
+        let known = nodes.bed.clients[0].ns.run(["ip", "neighbour", "show", &address.to_string()]).unwrap().stdout;
+        assert!(known.contains(&mac), "{known}");
+    }
+}
