@@ -446,6 +446,17 @@ fn a_rollback_chooses_the_last_revision_that_has_run() {
 }
 
 #[test]
+fn a_rollback_that_the_service_has_begun_itself_succeeds_after_a_forced_update() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let deploy = |more| stack_with_database(&nodes, "deploy --detach=false --rollback-on-failure", more);
+    assert_has(&deploy(""), &["has converged (revision 1)"]);
+    // It also spells empty fields of the spec in another way.
+    docker(&nodes, "service update --force --quiet s_db");
+    assert_has(&deploy("entrypoint: [absent], "), &["has failed, and was rolled back to 1"]);
+}
+
+#[test]
 fn a_rollback_skips_an_unwatched_revision_that_the_swarm_has_undone() {
     let _turn = turn();
     let nodes = swarm(1, 1);

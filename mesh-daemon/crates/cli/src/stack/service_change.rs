@@ -47,14 +47,15 @@ pub(super) struct Submitted {
     pub(super) unchanged: Option<ServiceSpec>,
     /// Whether it is a global service that had tasks before it got this spec.
     pub(super) was_on_nodes: bool,
-    /// Whether an earlier rollback has given it the wanted spec.
-    pub(super) was_rolled_back: bool,
+    /// When its last update or rollback before the change began. That one goes on if the change leaves the spec as it is.
+    pub(super) earlier_update: Option<String>,
 }
 
 impl Submitted {
     /// The service as this deployment judges it.
     pub(super) fn view_of(&self, service: Service) -> Service {
-        if self.was_rolled_back { readiness::as_updated(service) } else { service }
+        let begun = service.update_status.as_ref().and_then(|update| update.started_at.as_ref());
+        if begun.is_some() && begun == self.earlier_update.as_ref() { readiness::as_updated(service) } else { service }
     }
 }
 
@@ -162,9 +163,8 @@ impl ServiceChange<'_> {
         print_warnings(&response.warnings, self.names);
         let id = self.before.map_or(response.id, |before| before.id.clone());
         let unchanged = self.before.filter(|_| !self.is_needed()).map(|before| before.spec.clone());
-        let update = self.before.and_then(|before| before.update_status.as_ref());
-        let was_rolled_back = !self.is_update() && update.is_some_and(|update| update.state.starts_with("rollback"));
-        Ok(Submitted { id, name: self.spec.name, baseline, unchanged, was_on_nodes, was_rolled_back })
+        let earlier_update = self.before.and_then(|before| before.update_status.as_ref()?.started_at.clone());
+        Ok(Submitted { id, name: self.spec.name, baseline, unchanged, was_on_nodes, earlier_update })
     }
 }
 

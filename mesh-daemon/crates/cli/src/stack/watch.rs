@@ -289,16 +289,19 @@ fn a_rollback_to_the_wanted_spec_is_no_failure() {
     use serde_json::{from_value, json};
     let task = json!({"Status": {"State": "running"}, "DesiredState": "running", "Slot": 1});
     let (tasks, now) = ([from_value(task).unwrap()], Instant::now());
-    for (was_rolled_back, state, running, expected) in [
+    for (is_earlier, state, running, expected) in [
         (true, "rollback_started", 1, "Pending"),
         (true, "rollback_completed", 1, "Ready"),
         (true, "rollback_paused", 0, "Failed"),
         (false, "rollback_completed", 1, "Failed"),
     ] {
         let spec = json!({"Mode": {"Replicated": {"Replicas": 1}}});
-        let service =
-            from_value(json!({"Version": {"Index": 9}, "Spec": spec, "UpdateStatus": {"State": state}})).unwrap();
-        let mut watched = Watched::new(Submitted { was_rolled_back, ..Submitted::default() }, now);
+        let service = from_value(
+            json!({"Version": {"Index": 9}, "Spec": spec, "UpdateStatus": {"State": state, "StartedAt": "1"}}),
+        )
+        .unwrap();
+        let earlier_update = Some(if is_earlier { "1" } else { "0" }.to_owned());
+        let mut watched = Watched::new(Submitted { earlier_update, ..Submitted::default() }, now);
         let found = watched.observe(&service, &tasks[..running], Duration::ZERO, now);
         assert!(format!("{found:?}").starts_with(expected), "{state}: {found:?}");
     }
