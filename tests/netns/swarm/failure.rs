@@ -300,3 +300,24 @@ fn all_are_met(nodes: &Nodes, entries: &[usize], tasks: &BTreeSet<String>) -> bo
         asked.collect::<Result<BTreeSet<_>, _>>().is_ok_and(|met| met == *tasks)
     })
 }
+
+#[test]
+fn an_unhealthy_task_gets_no_clients_while_it_stops() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let create = format!(
+        "service create -d --name web --mode global --hostname {{{{.Node.Hostname}}}} -p {PORT}:{TARGET} --stop-grace-period 5m \
+         --stop-signal SIGWINCH --health-interval 1s --health-retries 2 --health-timeout 30s --health-cmd"
+    );
+    nodes.docker(0, &Vec::from_iter(create.split(' ').chain(["test ! -e /bad", IMAGE]))).unwrap();
+    nodes.until_running(0, "web", 2).unwrap();
+    agree(&nodes, 0);
+    let task = nodes.docker(1, &["ps", "-q"]).unwrap();
+    nodes.docker(1, &["exec", &task, "sh", "-c", ": > /bad"]).unwrap();
+    for node in &nodes.nodes {
+        let answer = |_| ask(&nodes.bed.clients[0].ns, Transport::Tcp, node.host.ip4, PORT);
+        let is_avoided = |_: &_| Ok((0..30).map(answer).all(|it| it.is_ok_and(|it| it.name == "node1")));
+        nodes.until("only the healthy task answers", is_avoided).unwrap();
+    }
+    assert_eq!(nodes.docker(1, &["ps", "-q"]).unwrap(), task);
+}

@@ -132,7 +132,9 @@ impl Peers {
                 && !backend.draining
         };
         let is_below = |task: &TaskId, readiness| {
-            links.get(task).is_none_or(|linked| linked.is_restarted && linked.readiness < readiness)
+            links.get(task).is_none_or(|linked| {
+                linked.readiness == Readiness::Unhealthy || linked.is_restarted && linked.readiness < readiness
+            })
         };
         // The local data path comes first, or it would refuse the clients that peers send.
         let backends = assignments.backends.values().filter(serves).map(|backend| backend.id);

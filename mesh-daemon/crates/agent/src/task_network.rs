@@ -28,7 +28,9 @@ pub(super) struct TaskNetwork {
 /// Who may send connections to a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Readiness {
-    /// Nobody.
+    /// Nobody any more. The managers count it as running until it has stopped.
+    Unhealthy,
+    /// Nobody yet.
     Starting,
     /// Its own node: the task accepts them.
     Listening,

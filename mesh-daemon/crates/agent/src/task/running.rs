@@ -195,12 +195,16 @@ impl TaskRunner {
     }
 
     async fn stop_unhealthy(&mut self, output: &str) -> TaskOutcome {
+        self.shared.links.send_if_modified(|links| {
+            links.get_mut(&self.id).map(|linked| linked.readiness = Readiness::Unhealthy).is_some()
+        });
         let end = self.stop(TaskOutcome::State(TaskState::Failed, String::new(), 0)).await;
         let tail: String = output.trim_end().chars().take(256).collect();
+        let colon = if tail.is_empty() { "" } else { ": " };
         match end {
             TaskOutcome::State(state, _, code) => TaskOutcome::State(
                 state,
-                format!("task: non-zero exit ({code}): dockerexec: unhealthy container: {tail}"),
+                format!("task: non-zero exit ({code}): dockerexec: unhealthy container{colon}{tail}"),
                 code,
             ),
             TaskOutcome::Gone => TaskOutcome::Gone,
