@@ -97,3 +97,27 @@ fn a_holder_takes_its_clients_back_from_a_deaf_node_without_a_gateway() {
         assert!(known.contains(&mac), "{known}");
     }
 }
+
+#[test]
+fn where_no_side_has_a_majority_the_one_with_the_database_gets_the_address() {
+    let _turn = turn();
+    let nodes = swarm(3, 1);
+    docker(&nodes, "network create -d overlay back");
+    for (name, options, count) in [
+        ("db", "--constraint node.hostname==node3".to_owned(), 1),
+        ("web", format!("--mode global -p {PORT}:{TARGET}"), 3),
+    ] {
+        docker(&nodes, &format!("service create -d --name {name} --network back {options} {IMAGE}"));
+        nodes.until_running(0, name, count).unwrap();
+    }
+    agree(&nodes, 0);
+    (0..3).for_each(|at| drop(call(&nodes, at, "web", "db").unwrap()));
+    nodes.move_address(FLOATING, 1).unwrap();
+    until_answers(&nodes, FLOATING);
+    [(0, 1), (0, 2), (1, 2)].into_iter().for_each(|(one, other)| separate(&nodes, one, other));
+    nodes.until("only the database's host has it", |nodes| Ok(nodes.having(FLOATING)? == [2])).unwrap();
+    std::thread::sleep(Duration::from_secs(8));
+    assert_eq!(nodes.having(FLOATING).unwrap(), [2]);
+    let known = nodes.bed.clients[0].ns.run(["ip", "neighbour", "show", &FLOATING.to_string()]).unwrap().stdout;
+    assert!(known.contains(&harness::netns::mac_text(nodes.nodes[2].host.mac)), "{known}");
+}

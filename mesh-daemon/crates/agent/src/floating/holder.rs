@@ -15,6 +15,7 @@ use super::election::{Candidate, Decision, decide, key_of};
 use super::hook::Hook;
 use super::rival::{Question, Rival};
 use super::uplink::Uplink;
+use super::vacancy::Vacancy;
 use super::view::Others;
 use super::{FloatingConfig, LOOPBACK, Place, blocking};
 use crate::address_status::AddressStatus;
@@ -110,11 +111,12 @@ pub(super) struct Holder {
     isolated_at: Option<Instant>,
     /// Whether gossip has named a holder since its start. A node that a restored swarm has left behind learns of none.
     has_met_holder: bool,
-    /// When one that it has never met stopped answering.
+    /// When a holder stopped answering that it has never met, or whose clients it could not serve.
     vacant_since: Option<Instant>,
     /// One that gossip does not know of.
     unseen_rival: Rival,
     defence: Defence,
+    vacancy: Vacancy,
     /// When it last saw less than half of the eligible nodes, or a half that lacks a service.
     cut_off_at: Option<Instant>,
     gateway: Option<(Instant, Option<bool>)>,
@@ -143,6 +145,7 @@ impl Holder {
             vacant_since: None,
             unseen_rival: Rival::new(if config.hook.is_some() { Question::Ping } else { Question::Neighbour }),
             defence: Defence::default(),
+            vacancy: Vacancy::default(),
             cut_off_at: None,
             gateway: None,
             uplink: Uplink::default(),
@@ -269,14 +272,23 @@ impl Holder {
             }
             return Ok(false);
         }
+        if self.vacancy.follow(self.cannot_serve(situation), is_held, Instant::now()) {
+            tracing::info!(%address, "releasing a floating address: this node is in a minority and lacks a service");
+            self.unseen_rival.forget();
+            return blocking(move || host::release(address, ifindex)).await.map(|()| false);
+        }
         if !is_held {
             let wait = if situation.others.has_unknown { REPORT_TIMEOUT } else { OFFER_TIMEOUT };
             if self.is_deaf(link, situation).await {
                 self.note_isolation();
                 return Ok(false);
             }
-            if able_for < wait || self.yields_to_rival(link, situation, able_for) {
+            if able_for < wait || self.yields_to_rival(link, situation, able_for) || self.vacancy.lasts(Instant::now())
+            {
                 return Ok(false);
+            }
+            if self.vacancy.is_recent(Instant::now()) {
+                self.announce_at.1 = MINORITY_ANNOUNCEMENTS;
             }
             tracing::info!(%address, interface = link.name, "taking a floating address");
         }
@@ -292,6 +304,11 @@ impl Holder {
             self.run_hook(link, situation).await;
         }
         Ok(true)
+    }
+
+    /// Whether any other side of a partition should have the address. A minority runs no hook.
+    fn cannot_serve(&self, situation: &Situation<'_>) -> bool {
+        self.hook.is_none() && situation.is_minority() && situation.lacks_service
     }
 
     /// That nobody has answered for the address says nothing then.
@@ -316,7 +333,8 @@ impl Holder {
         if others.has_holder() || !is_unsure {
             return false;
         }
-        if self.unseen_rival.has_vanished(self.address, link) && !self.has_met_holder {
+        if self.unseen_rival.has_vanished(self.address, link) && (!self.has_met_holder || self.cannot_serve(situation))
+        {
             self.vacant_since = Some(Instant::now());
         }
         self.unseen_rival.answers() != Some(false)

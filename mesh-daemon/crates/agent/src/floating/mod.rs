@@ -18,6 +18,7 @@ mod rival;
 mod services;
 mod staleness;
 mod uplink;
+mod vacancy;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
