@@ -11,6 +11,9 @@ use crate::model::floating::Survey;
 use crate::model::id::NodeId;
 use crate::node::streams::survey;
 
+/// The time in which a node that a script has just made active says that it would take an address.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
+
 impl ApiBackend {
     /// Waits until other nodes have this one's floating addresses and have started their tasks, and a load balancer has had `delay` to
     /// notice the drain.
@@ -18,6 +21,10 @@ impl ApiBackend {
         let Some(own) = self.local().node_id else { return };
         let snapshot = &self.context.snapshot;
         tokio::join!(snapshot.until_handed_over(own), snapshot.until_others_serve(own), tokio::time::sleep(delay));
+        if self.held_address().is_some() {
+            tokio::time::sleep(SUCCESSOR_TIMEOUT).await;
+            tokio::join!(snapshot.until_handed_over(own), snapshot.until_others_serve(own));
+        }
     }
 
     /// A floating address that this node holds.
