@@ -297,6 +297,7 @@ impl Endpoint {
 }
 
 /// Listens with `SO_REUSEPORT`, because the previous port holder exits only after this socket is bound.
+/// The UDP port excludes a second daemon, so the socket need not be passed on.
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
