@@ -248,8 +248,7 @@ impl Agent {
                 let facts = NodeFacts { port, ..facts(&config.node_addresses, salt, &running.keys) };
                 let (now, omitted) = desired(&assignments, &facts, &linked, &gossip_state, running.version);
                 config.snapshot.put_omitted(omitted);
-                config.snapshot.put_stranded(gossip_state.is_stranded(&assignments));
-                config.snapshot.put_unreachable(gossip_state.unreachable(&assignments));
+                config.snapshot.put_reach(&gossip_state, &assignments);
                 set_if_changed(&wanted, Some(now));
             }
             stop.run_until_cancelled(tokio::time::sleep(storage::throttle_delay(&running.assignments))).await;

@@ -5,8 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mesh_model::assignment::Assignments;
 use tokio::time::Instant;
 
+use super::desired::GossipState;
 use super::snapshot::AgentSnapshot;
 
 /// How long a service must be unreachable before it counts, so that a lossy link moves nothing.
@@ -33,7 +35,10 @@ impl Unreachable {
 }
 
 impl AgentSnapshot {
-    pub(super) fn put_unreachable(&self, names: BTreeSet<String>) {
+    /// Records which services this node does not reach.
+    pub(super) fn put_reach(&self, gossip_state: &GossipState, assignments: &Assignments) {
+        self.put_stranded(gossip_state.is_stranded(assignments));
+        let names = gossip_state.unreachable(assignments);
         self.unreachable.lock().follow(names, Instant::now());
     }
 

@@ -416,7 +416,7 @@ impl AgentSnapshot {
     /// Resets the status after the agent has stopped. What describes the containers and the data path stays, as they do.
     pub fn end(&self) {
         *self.pairs.lock() = PairHistory::default();
-        self.put_unreachable(BTreeSet::new());
+        *self.unreachable.lock() = Unreachable::default();
         self.views.lock().clear();
         self.load.send_replace(LoadReport::default());
         self.write(|status| {
