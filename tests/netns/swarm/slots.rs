@@ -362,7 +362,7 @@ fn a_service_that_keeps_data_finds_the_volume_that_a_container_has_filled_last()
     }
     let reads = |at: usize, text: &str| {
         nodes.until_running(0, "db", 1).unwrap();
-        let container = nodes.docker(at, &["ps", "-q", "-f", "name=db"]).unwrap();
+        let container = nodes.docker(at, &["ps", "-q", "-f", "label=com.docker.swarm.service.name=db"]).unwrap();
         assert_eq!(nodes.docker(at, &["exec", &container, "sh", "-c", "cat /data/file"]).unwrap(), text);
     };
     let create = |options: &str| {
