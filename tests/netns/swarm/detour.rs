@@ -4,11 +4,18 @@ use std::time::Duration;
 
 use harness::nodes::{Node, Nodes};
 
-use super::floating::separate;
+use super::floating::{publish, separate};
 use super::slots::docker;
 use super::{IMAGE, TARGET, Traffic, agree, swarm, turn};
 
 const PORT: u16 = 8080;
+
+/// The leader once all nodes have loaded their programs. Loading them all on one machine can delay heartbeats, and cause an election.
+fn settled_leader(nodes: &Nodes) -> usize {
+    publish(nodes);
+    docker(nodes, "service rm web");
+    nodes.leader(0).unwrap()
+}
 
 /// Cuts node `lost` off from the leader. `other` is a follower that reaches both.
 fn check_detour(nodes: &Nodes, leader: usize, other: usize, lost: usize) {
@@ -44,7 +51,7 @@ fn check_detour(nodes: &Nodes, leader: usize, other: usize, lost: usize) {
 fn a_worker_that_loses_only_the_leader_keeps_its_tasks_and_gets_new_ones() {
     let _turn = turn();
     let nodes = swarm(4, 3);
-    let leader = nodes.leader(0).unwrap();
+    let leader = settled_leader(&nodes);
     check_detour(&nodes, leader, (leader + 1) % 3, 3);
 }
 
@@ -52,6 +59,6 @@ fn a_worker_that_loses_only_the_leader_keeps_its_tasks_and_gets_new_ones() {
 fn a_manager_that_loses_only_the_leader_keeps_its_tasks_and_gets_new_ones() {
     let _turn = turn();
     let nodes = swarm(3, 3);
-    let leader = nodes.leader(0).unwrap();
+    let leader = settled_leader(&nodes);
     check_detour(&nodes, leader, (leader + 1) % 3, (leader + 2) % 3);
 }
