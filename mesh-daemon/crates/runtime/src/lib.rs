@@ -24,6 +24,7 @@ pub mod fake;
 mod file_stream;
 mod health;
 pub mod images;
+mod lock_guard;
 mod locker;
 pub mod mount_table;
 mod name_files;

@@ -18,6 +18,7 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use rustix::fs::{OFlags, XattrFlags};
 use serde_json::Value;
 
+use crate::lock_guard::LockGuard;
 use crate::oci::{find_init, open_below};
 use crate::{Container, RuntimeError, Status};
 
@@ -42,13 +43,8 @@ pub(super) struct Gates {
 
 /// A closed gate. Dropping it lets the container's program start.
 #[derive(Debug)]
-pub struct Gate(File);
-
-impl Drop for Gate {
-    fn drop(&mut self) {
-        // Closing the file unlocks it too, but only once every child of the daemon has executed its program.
-        let _closed = self.0.unlock();
-    }
+pub struct Gate {
+    _lock: LockGuard,
 }
 
 impl Gates {
@@ -98,7 +94,7 @@ impl Gates {
     /// Closes the gate of a container that is about to start. None if it has no gate.
     pub(super) fn close(&self, task: TaskId) -> Option<Gate> {
         let file = File::open(self.path(task)).ok()?;
-        file.try_lock().ok().map(|()| Gate(file))
+        file.try_lock().ok().map(|()| Gate { _lock: LockGuard(file) })
     }
 
     pub(super) fn remove(&self, task: TaskId) -> Result<(), RuntimeError> {

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::health::Check;
 use crate::images::Digest;
+use crate::lock_guard::LockGuard;
 use crate::secret_files::MemoryFiles;
 use crate::{ContainerId, Exit, RuntimeError, State};
 
@@ -144,12 +145,12 @@ impl StateDir {
         let _ = File::options().read(true).write(true).open(self.alive());
     }
 
-    /// Marks the container as starting until the file is closed. A new shim would look lost until it takes its own lock.
-    pub(super) fn lock_for_start(&self) -> Result<File, RuntimeError> {
+    /// Marks the container as starting until the guard is dropped. A new shim would look lost until it takes its own lock.
+    pub(super) fn lock_for_start(&self) -> Result<LockGuard, RuntimeError> {
         let file = File::open(&self.path).map_err(RuntimeError::file("open", &self.path))?;
         // Only `is_locked` competes, for an instant.
         file.lock().map_err(RuntimeError::file("lock", &self.path))?;
-        Ok(file)
+        Ok(LockGuard(file))
     }
 
     /// The current phase. A starting container counts as created.
@@ -251,12 +252,12 @@ impl StateDir {
 
 /// Whether a file or directory is locked exclusively.
 fn is_locked(path: &Path) -> Result<bool, RuntimeError> {
-    let file = match File::open(path) {
-        Ok(file) => file,
+    let probe = match File::open(path) {
+        Ok(file) => LockGuard(file),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         Err(error) => return Err(RuntimeError::file("open", path)(error)),
     };
-    match file.try_lock_shared() {
+    match probe.0.try_lock_shared() {
         Ok(()) => Ok(false),
         Err(TryLockError::WouldBlock) => Ok(true),
         Err(TryLockError::Error(error)) => Err(RuntimeError::file("lock", path)(error)),
@@ -300,6 +301,7 @@ fn a_container_is_not_lost_while_its_shim_is_spawned() {
     let starting = directory.lock_for_start().unwrap();
     fs::write(directory.shim(), "{}").unwrap();
     assert_eq!(directory.phase().unwrap(), Phase::Is(State::Created));
-    starting.unlock().unwrap();
+    let _inherited = starting.0.try_clone().unwrap();
+    drop(starting);
     assert_eq!(directory.phase().unwrap(), Phase::Lost);
 }

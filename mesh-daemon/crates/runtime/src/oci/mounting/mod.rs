@@ -20,12 +20,13 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use self::fill::RootAttributes;
-use self::shared::{Hold, SharedMount};
+use self::shared::SharedMount;
 use super::local_driver;
 use super::rootfs::{self, open_below, open_inside};
 use super::state_dir::{self, StateDir};
 use crate::RuntimeError;
 use crate::images::Digest;
+use crate::lock_guard::LockGuard;
 
 pub(super) use self::check::check;
 pub(super) use self::shared::release_unused;
@@ -44,7 +45,7 @@ pub(super) struct VolumeMount {
 
 /// Keeps volumes with options mounted. Dropping it unmounts nothing: see [`unmount_unused`].
 #[derive(Default)]
-pub(super) struct Holds(Vec<Hold>);
+pub(super) struct Holds(Vec<LockGuard>);
 
 impl Holds {
     /// Mounts the volumes that have options, unless another container has.

@@ -15,6 +15,7 @@ use rustix::fs::{Mode, OFlags};
 
 use super::UNTRIED;
 use crate::images::Digest;
+use crate::lock_guard::LockGuard;
 use crate::oci::{local_driver, rootfs};
 use crate::{RuntimeError, mount_table};
 
@@ -32,19 +33,11 @@ pub(super) struct SharedMount {
     pub(super) point: PathBuf,
 }
 
-/// A lock that ends with this value, even if a process that is being spawned has a copy of the descriptor.
-pub(super) struct Hold(File);
-
-impl Drop for Hold {
-    fn drop(&mut self) {
-        // Closing releases it too.
-        let _ = self.0.unlock();
-    }
-}
-
 /// Serialises mounting, filling and unmounting a volume among the processes of a node.
-pub(super) fn lock(volume: &Path) -> Result<Hold, RuntimeError> {
-    File::open(volume).and_then(|file| file.lock().map(|()| Hold(file))).map_err(RuntimeError::file("lock", volume))
+pub(super) fn lock(volume: &Path) -> Result<LockGuard, RuntimeError> {
+    File::open(volume)
+        .and_then(|file| file.lock().map(|()| LockGuard(file)))
+        .map_err(RuntimeError::file("lock", volume))
 }
 
 /// Unmounts all volumes in the directory `volumes` that have no user, such as that of a copy during which the daemon died.
@@ -73,10 +66,10 @@ impl SharedMount {
     }
 
     /// Becomes a user, and mounts the volume if it is the first.
-    pub(super) fn hold(&self, options: &Labels) -> Result<Hold, RuntimeError> {
+    pub(super) fn hold(&self, options: &Labels) -> Result<LockGuard, RuntimeError> {
         let _alone = lock(&self.volume)?;
         let users = File::options().append(true).create(true).open(&self.users);
-        let hold = users.and_then(|file| file.lock_shared().map(|()| Hold(file)));
+        let hold = users.and_then(|file| file.lock_shared().map(|()| LockGuard(file)));
         let hold = hold.map_err(RuntimeError::file("lock", &self.users))?;
         fs::create_dir_all(&self.point).map_err(RuntimeError::file("create", &self.point))?;
         if self.source()?.is_none() {
@@ -92,7 +85,7 @@ impl SharedMount {
     pub(super) fn release(&self) -> Result<(), RuntimeError> {
         // A volume that was removed has no users.
         let _alone = self.volume.exists().then(|| lock(&self.volume)).transpose()?;
-        match File::open(&self.users).map(Hold).map(|hold| hold.0.try_lock()) {
+        match File::open(&self.users).map(LockGuard).map(|hold| hold.0.try_lock()) {
             Ok(Err(TryLockError::WouldBlock)) => return Ok(()),
             Err(error) | Ok(Err(TryLockError::Error(error))) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(RuntimeError::file("lock", &self.users)(error));
