@@ -1,4 +1,5 @@
-//! Forwards external queries to a task's own servers or the host's. Messages pass unmodified and are not cached.
+//! Forwards external queries to a task's own servers or the host's. Messages pass unmodified, which preserves all record
+//! types, DNSSEC and letter case. Nothing is cached.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
