@@ -137,6 +137,19 @@ fn tasks_of_a_node_that_seems_dead_keep_what_connections_they_have() {
 }
 
 #[test]
+fn tasks_that_are_cut_off_drain_unless_most_are() {
+    for (reporting, expected) in [(1, [true, false, false]), (2, [false; 3])] {
+        let mut members = [2, 3, 4].map(|number| member(number, &[]));
+        members.iter_mut().take(reporting).for_each(|member| member.cut_off = vec!["web".to_owned()]);
+        let mut assignments = assignments(&members);
+        assignments.services.insert(SERVICE, service_endpoint());
+        assignments.backends.values_mut().for_each(|backend| backend.service = Some(SERVICE));
+        let gossip_state = GossipState::default();
+        assert_eq!(Vec::from_iter(assignments.backends.values().map(gossip_state.drains(&assignments))), expected);
+    }
+}
+
+#[test]
 fn a_port_by_which_nodes_speak_is_no_services() {
     let mut assignments = assignments(&[]);
     let port = |published_port| service::Port { published_port, target_port: 80, ..service::Port::default() };
