@@ -2,7 +2,7 @@
 
 mod applications;
 mod balancing;
-mod clients;
+pub(crate) mod clients;
 mod clsact;
 mod connectivity;
 mod drain;

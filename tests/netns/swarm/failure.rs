@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use harness::clients::ask;
 use harness::load_generator::Load;
-use harness::nodes::Nodes;
+use harness::nodes::{Node, Nodes};
 use harness::{Transport, api};
 use mesh_daemon::dns;
 use mesh_daemon::runtime::netns;
 use nix::sys::signal::Signal;
 
 use super::{ENOUGH, IMAGE, NAMED, TARGET, agree, identities, is_served, names, swarm, turn};
+use crate::path::clients::LongConnection;
 
 const PORT: u16 = 8080;
 /// The worker of four nodes.
@@ -302,7 +303,7 @@ fn all_are_met(nodes: &Nodes, entries: &[usize], tasks: &BTreeSet<String>) -> bo
 }
 
 #[test]
-fn an_unhealthy_task_gets_no_clients_while_it_stops() {
+fn an_unhealthy_task_gets_no_clients_and_keeps_its_connections_while_it_stops() {
     let _turn = turn();
     let nodes = swarm(2, 1);
     let create = format!(
@@ -313,6 +314,11 @@ fn an_unhealthy_task_gets_no_clients_while_it_stops() {
     nodes.until_running(0, "web", 2).unwrap();
     agree(&nodes, 0);
     let task = nodes.docker(1, &["ps", "-q"]).unwrap();
+    let to_it = |node: &Node| {
+        let open = |_| LongConnection::open(&nodes.bed.clients[0].ns, node.host.ip4.into(), PORT);
+        (0..100).map(open).find(|connection| connection.name == "node2").unwrap()
+    };
+    let connections = Vec::from_iter(nodes.nodes.iter().map(to_it));
     nodes.docker(1, &["exec", &task, "sh", "-c", ": > /bad"]).unwrap();
     for node in &nodes.nodes {
         let answer = |_| ask(&nodes.bed.clients[0].ns, Transport::Tcp, node.host.ip4, PORT);
@@ -320,4 +326,7 @@ fn an_unhealthy_task_gets_no_clients_while_it_stops() {
         nodes.until("only the healthy task answers", is_avoided).unwrap();
     }
     assert_eq!(nodes.docker(1, &["ps", "-q"]).unwrap(), task);
+    for mut connection in connections {
+        assert_eq!(connection.ask().unwrap().name, "node2");
+    }
 }

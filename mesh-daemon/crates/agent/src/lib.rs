@@ -235,7 +235,7 @@ impl Agent {
             let mut gossip_state = peers.follow(&running.assignments, standing.has_session);
             let is_adopted = adoption.is_complete(&running.assignments.tasks, running.fresh, &linked);
             if is_adopted {
-                gossip_state.stopped.extend(peers.report(&running.assignments, &linked));
+                peers.report(&running.assignments, &linked, &mut gossip_state);
             }
 
             names.follow(&running.assignments, &gossip_state, &linked, applied_version.has(running.version));

@@ -38,6 +38,8 @@ pub(super) struct NodeReport {
     stopped: Vec<[u8; 4]>,
     /// Whether it has offers, and has had no session with the managers for some seconds.
     pub(super) is_unmanaged: bool,
+    /// How many at the start of `stopped` are unhealthy, and have yet to exit.
+    unhealthy: u8,
 }
 
 /// A node's state of one floating address. It cannot grow, because other fields follow the offers.
@@ -80,6 +82,10 @@ impl NodeReport {
     pub(super) fn is_stopped(&self, task: TaskId) -> bool {
         self.stopped.contains(&key_of(task))
     }
+
+    pub(super) fn is_unhealthy(&self, task: TaskId) -> bool {
+        self.stopped.iter().take(self.unhealthy.into()).any(|key| *key == key_of(task))
+    }
 }
 
 /// Broadcasts this node's report whenever it changes. Until both of its parts are known, peers keep that of the previous daemon.
@@ -87,6 +93,15 @@ impl NodeReport {
 pub(super) struct Broadcaster {
     gossip: gossip::Handle,
     parts: Arc<Mutex<Parts>>,
+}
+
+/// The local tasks that are assigned as backends.
+#[derive(Default)]
+pub(super) struct LocalBackends {
+    pub(super) serving: BTreeSet<TaskId>,
+    pub(super) stopped: BTreeSet<TaskId>,
+    /// Those of `stopped` that are unhealthy, and have yet to exit.
+    pub(super) unhealthy: BTreeSet<TaskId>,
 }
 
 #[derive(Default)]
@@ -100,12 +115,14 @@ struct Parts {
 }
 
 impl Parts {
-    fn put_tasks(&mut self, stopped: &BTreeSet<TaskId>, serving: &BTreeSet<TaskId>, now: Instant) {
+    fn put_tasks(&mut self, LocalBackends { serving, stopped, unhealthy }: &LocalBackends, now: Instant) {
         self.reported.retain(|task, at| !serving.contains(task) && now - *at < ENDED_MEMORY);
         self.reported.extend(stopped.iter().map(|task| (*task, now)));
         let ended = self.reported.keys().filter(|task| !stopped.contains(task));
-        self.next.stopped = stopped.iter().chain(ended).copied().take(MAX_STOPPED).map(key_of).collect();
-        self.next.stopped.sort_unstable();
+        let mut listed = Vec::from_iter(stopped.iter().chain(ended).copied().take(MAX_STOPPED));
+        listed.sort_unstable_by_key(|task| (!unhealthy.contains(task), *task));
+        self.next.unhealthy = listed.iter().map(|task| u8::from(unhealthy.contains(task))).sum();
+        self.next.stopped = listed.into_iter().map(key_of).collect();
     }
 }
 
@@ -114,11 +131,10 @@ impl Broadcaster {
         Self { gossip, parts: Arc::default() }
     }
 
-    /// `stopped` and `serving` are the local tasks that are assigned as backends.
-    pub(super) fn put_tasks(&self, stopped: &BTreeSet<TaskId>, serving: &BTreeSet<TaskId>, is_draining: bool) {
+    pub(super) fn put_tasks(&self, backends: &LocalBackends, is_draining: bool) {
         self.change(|parts| {
-            parts.put_tasks(stopped, serving, Instant::now());
-            (parts.next.is_draining, parts.has_tasks) = (is_draining || stopped.len() > MAX_STOPPED, true);
+            parts.put_tasks(backends, Instant::now());
+            (parts.next.is_draining, parts.has_tasks) = (is_draining || backends.stopped.len() > MAX_STOPPED, true);
         });
     }
 
@@ -160,8 +176,8 @@ fn the_longest_report_fits_into_the_metadata() {
 fn a_report_of_an_older_or_newer_version_is_read() {
     let report =
         NodeReport { generation: 7, grace: 60, is_draining: true, is_unmanaged: true, ..NodeReport::default() };
-    assert_eq!(postcard::to_allocvec(&report).unwrap(), [7, 60, 0, 1, 0, 1]);
-    assert_eq!(NodeReport::decode(&[7, 60, 0, 1, 0, 1, 9, 9]), Some(report.clone()));
+    assert_eq!(postcard::to_allocvec(&report).unwrap(), [7, 60, 0, 1, 0, 1, 0]);
+    assert_eq!(NodeReport::decode(&[7, 60, 0, 1, 0, 1, 0, 9, 9]), Some(report.clone()));
     assert_eq!(NodeReport::decode(&[7, 60, 0, 1]), Some(NodeReport { is_unmanaged: false, ..report }));
     assert_eq!(NodeReport::decode(&[]), None);
 }
@@ -169,10 +185,23 @@ fn a_report_of_an_older_or_newer_version_is_read() {
 #[test]
 fn a_stopped_task_stays_in_the_report_for_peers_with_older_assignments() {
     let (lost, restarted) = (TaskId::from_u128(1), TaskId::from_u128(2));
-    let (mut parts, now, none) = (Parts::default(), Instant::now(), BTreeSet::new());
-    parts.put_tasks(&[lost, restarted].into(), &none, now);
-    parts.put_tasks(&none, &[restarted].into(), now + ENDED_MEMORY / 2);
+    let (mut parts, now) = (Parts::default(), Instant::now());
+    parts.put_tasks(&LocalBackends { stopped: [lost, restarted].into(), ..LocalBackends::default() }, now);
+    parts.put_tasks(&LocalBackends { serving: [restarted].into(), ..LocalBackends::default() }, now + ENDED_MEMORY / 2);
     assert_eq!([lost, restarted].map(|task| parts.next.is_stopped(task)), [true, false]);
-    parts.put_tasks(&none, &none, now + ENDED_MEMORY);
+    parts.put_tasks(&LocalBackends::default(), now + ENDED_MEMORY);
     assert!(!parts.next.has_stopped_tasks());
+}
+
+#[test]
+fn an_unhealthy_task_is_told_from_one_that_has_exited() {
+    let (tasks, mut parts) = ([1, 2, 3].map(TaskId::from_u128), Parts::default());
+    let mut backends =
+        LocalBackends { stopped: tasks.into(), unhealthy: [tasks[1]].into(), ..LocalBackends::default() };
+    for expected in [[false, true, false], [false; 3]] {
+        parts.put_tasks(&backends, Instant::now());
+        assert_eq!(tasks.map(|task| parts.next.is_stopped(task)), [true; 3]);
+        assert_eq!(tasks.map(|task| parts.next.is_unhealthy(task)), expected);
+        backends.unhealthy.clear();
+    }
 }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::desired::GossipState;
-use super::node_report::{Broadcaster, NodeReport};
+use super::node_report::{Broadcaster, LocalBackends, NodeReport};
 use super::silent_hosts::SilentHosts;
 use super::task_network::{Readiness, TaskNetwork};
 
@@ -121,8 +121,13 @@ impl Peers {
         self.is_settled
     }
 
-    /// Broadcasts the local tasks that are assigned as backends and do not serve. Returns those that the local data path must not use.
-    pub(super) fn report(&self, assignments: &Assignments, links: &BTreeMap<TaskId, TaskNetwork>) -> BTreeSet<TaskId> {
+    /// Broadcasts the local tasks that are assigned as backends and do not serve. Adds those to `state` that the local data path must not use.
+    pub(super) fn report(
+        &self,
+        assignments: &Assignments,
+        links: &BTreeMap<TaskId, TaskNetwork>,
+        state: &mut GossipState,
+    ) {
         let serves = |backend: &&Backend| {
             let has_links = backend.networks.iter().any(|attachment| attachment.network_id != HOST_ID);
             backend.node == self.own
@@ -131,17 +136,18 @@ impl Peers {
                 && !backend.is_non_serving
                 && !backend.draining
         };
+        let is_unhealthy = |task: &TaskId| links.get(task).is_some_and(|it| it.readiness == Readiness::Unhealthy);
         let is_below = |task: &TaskId, readiness| {
-            links.get(task).is_none_or(|linked| {
-                linked.readiness == Readiness::Unhealthy || linked.is_restarted && linked.readiness < readiness
-            })
+            is_unhealthy(task) || links.get(task).is_none_or(|it| it.is_restarted && it.readiness < readiness)
         };
         // The local data path comes first, or it would refuse the clients that peers send.
         let backends = assignments.backends.values().filter(serves).map(|backend| backend.id);
-        let (mut stopped, serving): (BTreeSet<_>, _) = backends.partition(|task| is_below(task, Readiness::Linked));
-        self.broadcaster.put_tasks(&stopped, &serving, *self.draining.borrow());
-        stopped.retain(|task| is_below(task, Readiness::Listening));
-        stopped
+        let (stopped, serving): (BTreeSet<_>, _) = backends.partition(|task| is_below(task, Readiness::Linked));
+        let unhealthy = stopped.iter().copied().filter(is_unhealthy).collect();
+        let local = LocalBackends { serving, stopped, unhealthy };
+        self.broadcaster.put_tasks(&local, *self.draining.borrow());
+        state.stopped.extend(local.stopped.iter().filter(|task| is_below(task, Readiness::Listening)));
+        state.unhealthy.extend(local.unhealthy);
     }
 
     /// Waits until [`Self::follow`] may give another result.
@@ -173,8 +179,11 @@ fn gossip_state(members: &Members, assignments: &Assignments) -> GossipState {
         state.indirect.extend(member.is_indirect.then_some(node));
         reports.extend(report.has_stopped_tasks().then_some((node, report)));
     }
-    let is_stopped = |backend: &&Backend| reports.get(&backend.node).is_some_and(|it| it.is_stopped(backend.id));
-    state.stopped = assignments.backends.values().filter(is_stopped).map(|backend| backend.id).collect();
+    for Backend { id, node, .. } in assignments.backends.values() {
+        let Some(report) = reports.get(node) else { continue };
+        state.stopped.extend(report.is_stopped(*id).then_some(id));
+        state.unhealthy.extend(report.is_unhealthy(*id).then_some(id));
+    }
     state
 }
 

@@ -20,8 +20,10 @@ pub(crate) struct GossipState {
     pub(crate) draining: BTreeSet<NodeId>,
     /// Nodes that others reach and this one does not. Only gossip may be blocked, so their tasks remain the last resort.
     pub(crate) indirect: BTreeSet<NodeId>,
-    /// Tasks that have ended, or are being restarted.
+    /// Tasks that have ended, or are being stopped or restarted.
     pub(crate) stopped: BTreeSet<TaskId>,
+    /// Those of them that are unhealthy and have yet to exit. They drain, so that they can finish their requests.
+    pub(crate) unhealthy: BTreeSet<TaskId>,
 }
 
 impl GossipState {
@@ -47,8 +49,13 @@ impl GossipState {
             let is_spare =
                 backend.service.and_then(|service| best.get(&service)).is_some_and(|best| *best < rank(backend));
             // Drained, not removed: a short link failure must not cut connections before the managers mark the node down.
-            backend.draining || is_lost(backend) || is_spare
+            backend.draining || is_lost(backend) || is_spare || self.unhealthy.contains(&backend.id)
         }
+    }
+
+    /// Whether a task has lost its connections.
+    pub(super) fn has_exited(&self, task: TaskId) -> bool {
+        self.stopped.contains(&task) && !self.unhealthy.contains(&task)
     }
 
     /// The nodes on which each service is cut off. None counts if most of its nodes are, or the others would get all its load.
@@ -124,6 +131,7 @@ fn a_draining_node_keeps_its_clients_unless_a_living_one_can_have_them() {
     let assignments =
         Assignments { backends: [1, 2].map(|it| (backend(it).id, backend(it))).into(), ..Assignments::default() };
     let draining = GossipState { draining: [node(1)].into(), ..GossipState::default() };
+    let second = || BTreeSet::from([backend(2).id]);
     for (state, expected) in [
         (draining.clone(), [true, false]),
         (GossipState { indirect: [node(2)].into(), ..GossipState::default() }, [false, true]),
@@ -131,7 +139,8 @@ fn a_draining_node_keeps_its_clients_unless_a_living_one_can_have_them() {
         (GossipState { indirect: [node(1), node(2)].into(), ..GossipState::default() }, [false, false]),
         (GossipState { dead: [node(2)].into(), ..draining.clone() }, [false, true]),
         (GossipState { unconfirmed: [node(2)].into(), ..draining.clone() }, [false, true]),
-        (GossipState { stopped: [backend(2).id].into(), ..draining }, [false, false]),
+        (GossipState { stopped: second(), ..draining }, [false, false]),
+        (GossipState { stopped: second(), unhealthy: second(), ..GossipState::default() }, [false, true]),
     ] {
         assert_eq!([1, 2].map(|number| state.drains(&assignments)(&backend(number))), expected, "{state:?}");
     }

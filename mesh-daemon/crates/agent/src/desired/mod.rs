@@ -114,7 +114,7 @@ pub(super) fn desired(
         if local && (linked.is_none() || backend.is_non_serving) {
             continue;
         }
-        let is_idle = backend.is_non_serving || gossip_state.stopped.contains(&backend.id);
+        let is_idle = backend.is_non_serving || gossip_state.has_exited(backend.id);
         let of_none = is_idle.then(|| Backend { service: None, ..backend.clone() });
         let backend = of_none.as_ref().unwrap_or(backend);
         let first = desired.endpoints.len();
