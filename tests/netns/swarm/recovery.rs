@@ -4,6 +4,8 @@ use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
+use harness::Transport;
+use harness::clients::ask;
 use harness::nodes::Nodes;
 
 use super::{IMAGE, NAMED, TARGET, agree, identities, is_served, names, swarm, turn};
@@ -169,6 +171,36 @@ fn tasks_that_ended_since_the_backup_are_replaced() {
     nodes.nodes[0].meshctl(&["swarm", "restore", &file, "--advertise-addr", &address]).unwrap();
     nodes.until("the service answers", |nodes| Ok(is_served(nodes, &[0, 1], PORT, &names(2)))).unwrap();
     agree(&nodes, 0);
+}
+
+#[test]
+fn a_task_that_a_restore_creates_again_gets_no_clients_until_it_is_healthy() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let folder = nodes.bed.folder("out").unwrap();
+    let (file, mark) = (folder.join("backup").display().to_string(), folder.join("healthy"));
+    std::fs::write(&mark, "").unwrap();
+    let create = format!(
+        "service create -d --name web --mode global --hostname {{{{.Node.Hostname}}}} -p {PORT}:{TARGET} \
+         --mount type=bind,src={},dst=/out,ro --health-interval 1s --health-retries 1000 --health-cmd",
+        folder.display()
+    );
+    nodes.docker(0, &Vec::from_iter(create.split(' ').chain(["test -e /out/healthy", IMAGE]))).unwrap();
+    nodes.until_running(0, "web", 2).unwrap();
+    nodes.nodes[0].meshctl(&["swarm", "backup", &file]).unwrap();
+    nodes.docker(0, &["swarm", "leave", "--force"]).unwrap();
+    std::fs::remove_file(&mark).unwrap();
+    let address = nodes.nodes[0].host.ip4.to_string();
+    nodes.nodes[0].meshctl(&["swarm", "restore", &file, "--advertise-addr", &address]).unwrap();
+    nodes.until("the task starts", |nodes| Ok(nodes.docker(0, &["ps"])?.contains("health: starting"))).unwrap();
+    for node in &nodes.nodes {
+        let answer = |_| ask(&nodes.bed.clients[0].ns, Transport::Tcp, node.host.ip4, PORT);
+        let is_avoided = |_: &_| Ok((0..30).map(answer).all(|it| it.is_ok_and(|it| it.name == "node2")));
+        nodes.until("only the healthy task answers", is_avoided).unwrap();
+    }
+    std::fs::write(&mark, "").unwrap();
+    let both = ["node1", "node2"].map(str::to_owned).into();
+    nodes.until("both answer", |nodes| Ok(is_served(nodes, &[0, 1], PORT, &both))).unwrap();
 }
 
 fn node_id(nodes: &Nodes, at: usize) -> String {

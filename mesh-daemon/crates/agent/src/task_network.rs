@@ -20,7 +20,7 @@ pub(super) struct TaskNetwork {
     pub(super) pinned_link: Option<String>,
     /// Whether its egress links have the addresses of [`crate::ipv6`].
     pub(super) has_derived_ipv6: bool,
-    /// Whether its node has restarted it. The assignments then list it as a backend before it is ready.
+    /// Whether its node has restarted it, or created it again. The assignments then list it as a backend before it is ready.
     pub(super) is_restarted: bool,
     pub(super) readiness: Readiness,
 }

@@ -107,6 +107,8 @@ pub(super) struct TaskRunner {
     /// The number of the link that keeps the ports and default routes while networks change.
     pinned_link: Option<usize>,
     restarts: unmanaged::LocalRestarts,
+    /// Whether the managers counted it as running while it had no process, as after a restore on a new host.
+    is_recreated: bool,
 }
 
 /// How a task ended.
@@ -132,6 +134,7 @@ impl TaskRunner {
             ports: Vec::new(),
             pinned_link: None,
             restarts: unmanaged::LocalRestarts::default(),
+            is_recreated: false,
         }
     }
 
@@ -178,11 +181,12 @@ impl TaskRunner {
         if let Some(State::Exited(exit)) = found {
             return Ok(ended(&exit));
         }
+        self.is_recreated = !ran_before && assigned.task.status.state == TaskState::Running;
         let mut permit = None;
         if found.is_none() {
             let runs_once = assigned.task.spec.restart.condition == RestartCondition::None;
             // One that keeps data may have to wait for that, and would count as running meanwhile.
-            if (runs_once || assigned.task.is_exclusive()) && assigned.task.status.state == TaskState::Running {
+            if (runs_once || assigned.task.is_exclusive()) && self.is_recreated {
                 let why = "container was removed while the daemon was stopped";
                 return Err(TaskOutcome::State(TaskState::Failed, why.to_owned(), 0));
             }

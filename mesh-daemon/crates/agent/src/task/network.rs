@@ -150,7 +150,7 @@ impl TaskRunner {
         let has_ports = publishes || ports::requested(&assigned.task).next().is_some();
         let has_derived_ipv6 = has_ports && derive_ipv6(assigned, &veth_specs, &space).await;
         let pinned_link = self.pinned_link.map(|number| host_name(self.id, number));
-        let is_restarted = !self.restarts.is_empty();
+        let is_restarted = self.is_recreated || !self.restarts.is_empty();
         let linked = TaskNetwork {
             names,
             netns: space,

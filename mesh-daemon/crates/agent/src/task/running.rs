@@ -48,7 +48,8 @@ impl TaskRunner {
         // Without a manager, the agent learns of it when it next looks at the links. So do the peers, of a restarted task.
         self.shared.links.send_if_modified(|links| {
             links.get_mut(&self.id).into_iter().for_each(|linked| linked.readiness = Readiness::Linked);
-            !self.restarts.is_empty() || !self.shared.snapshot.standing().has_session
+            links.get(&self.id).is_some_and(|linked| linked.is_restarted)
+                || !self.shared.snapshot.standing().has_session
         });
         let (shared, prefetch) = (Arc::clone(&self.shared), Box::pin(self.prefetch_payloads(assigned)));
         tokio::select! {
