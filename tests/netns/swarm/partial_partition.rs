@@ -1,4 +1,4 @@
-//! Nodes that lose only each other, and a node that can send but not receive.
+//! Nodes that lose each other but not their clients, and a node that can send but not receive.
 
 use std::time::Duration;
 
@@ -98,26 +98,59 @@ fn a_holder_takes_its_clients_back_from_a_deaf_node_without_a_gateway() {
     }
 }
 
-#[test]
-fn where_no_side_has_a_majority_the_one_with_the_database_gets_the_address() {
-    let _turn = turn();
-    let nodes = swarm(3, 1);
+/// A swarm with a published task on each node, which has called a database on the last.
+fn with_database(count: u8) -> Nodes {
+    let (nodes, count) = (swarm(count, 1), usize::from(count));
     docker(&nodes, "network create -d overlay back");
     for (name, options, count) in [
-        ("db", "--constraint node.hostname==node3".to_owned(), 1),
-        ("web", format!("--mode global -p {PORT}:{TARGET}"), 3),
+        ("db", format!("--constraint node.hostname==node{count}"), 1),
+        ("web", format!("--mode global -p {PORT}:{TARGET}"), count),
     ] {
         docker(&nodes, &format!("service create -d --name {name} --network back {options} {IMAGE}"));
         nodes.until_running(0, name, count).unwrap();
     }
     agree(&nodes, 0);
-    (0..3).for_each(|at| drop(call(&nodes, at, "web", "db").unwrap()));
+    (0..count).for_each(|at| drop(call(&nodes, at, "web", "db").unwrap()));
+    nodes
+}
+
+#[track_caller]
+fn assert_clients_go_to(nodes: &Nodes, at: usize) {
+    let known = nodes.bed.clients[0].ns.run(["ip", "neighbour", "show", &FLOATING.to_string()]).unwrap().stdout;
+    assert!(known.contains(&harness::netns::mac_text(nodes.nodes[at].host.mac)), "{known}");
+}
+
+#[test]
+fn where_no_side_has_a_majority_the_one_with_the_database_gets_the_address() {
+    let _turn = turn();
+    let nodes = with_database(3);
     nodes.move_address(FLOATING, 1).unwrap();
     until_answers(&nodes, FLOATING);
     [(0, 1), (0, 2), (1, 2)].into_iter().for_each(|(one, other)| separate(&nodes, one, other));
     nodes.until("only the database's host has it", |nodes| Ok(nodes.having(FLOATING)? == [2])).unwrap();
     std::thread::sleep(Duration::from_secs(8));
     assert_eq!(nodes.having(FLOATING).unwrap(), [2]);
-    let known = nodes.bed.clients[0].ns.run(["ip", "neighbour", "show", &FLOATING.to_string()]).unwrap().stdout;
-    assert!(known.contains(&harness::netns::mac_text(nodes.nodes[2].host.mac)), "{known}");
+    assert_clients_go_to(&nodes, 2);
+}
+
+#[test]
+#[ignore = "takes minutes: `cargo xtask test netns --long`"]
+fn of_two_holders_that_cannot_even_ask_each_other_the_one_with_the_database_has_the_clients() {
+    let _turn = turn();
+    for first_holder in [1, 0] {
+        let nodes = with_database(2);
+        nodes.move_address(FLOATING, first_holder).unwrap();
+        until_answers(&nodes, FLOATING);
+        // The holder's own first announcements are over then.
+        std::thread::sleep(Duration::from_secs(6));
+        let isolate = |node: &Node| format!("link set {} type bridge_slave isolated on", node.host.port);
+        nodes.bed.wire.ip(&Vec::from_iter(nodes.nodes.iter().map(isolate))).unwrap();
+        nodes.until("both have it", |nodes| Ok(nodes.having(FLOATING)? == [0, 1])).unwrap();
+        // After the last announcement of the node without the database, and beyond the time at which a holder repeats its own.
+        std::thread::sleep(Duration::from_secs(4));
+        for _ in 0..32 {
+            assert_clients_go_to(&nodes, 1);
+            std::thread::sleep(Duration::from_secs(1));
+        }
+    }
 }

@@ -45,8 +45,13 @@ const ANNOUNCE_INTERVALS: [Duration; 5] = [
     Duration::from_secs(3),
     Duration::from_secs(30),
 ];
-/// A holder in a minority sends only so many. A later one may arrive when its link has just recovered, before gossip has.
+/// A holder that is cut off sends only so many. A later one would draw the clients from a side that serves them better, or arrive when its
+/// link has just recovered, before gossip has.
 const MINORITY_ANNOUNCEMENTS: usize = 3;
+/// Nodes that cannot even ask the holder take it for dead, and announce the address. If it serves better, it repeats its own announcement
+/// for so long, and at this interval.
+const CONTEST_DURATION: Duration = Duration::from_secs(10);
+const CONTEST_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that has had no gossip for so long hears nobody. It is several probe periods, and less than the time to find a node dead.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a node ranks below other holders after it has been in a minority: the time until all have its offer.
@@ -69,6 +74,8 @@ pub(super) struct Situation<'a> {
     pub(super) is_stranded: bool,
     /// Whether a service that clients [need](super::services) has no task that serves on a living node.
     pub(super) lacks_service: bool,
+    /// Tells the same of the nodes that it takes for dead, in case they live.
+    pub(super) others_lack_service: &'a (dyn Fn() -> bool + Sync),
     /// Whether the data path has the address's frontends.
     pub(super) is_served: bool,
     /// This node's gossip generation.
@@ -80,6 +87,12 @@ pub(super) struct Situation<'a> {
 impl Situation<'_> {
     fn is_minority(&self) -> bool {
         2 * (self.others.present.len() + 1) < self.others.count + 1
+    }
+
+    /// Whether the nodes that it misses are cut off, in case they live.
+    fn serves_better(&self) -> bool {
+        let is_majority = 2 * (self.others.present.len() + 1) > self.others.count + 1;
+        !self.is_cut_off() && (is_majority || (self.others_lack_service)())
     }
 
     /// Whether an unseen holder may serve better: this node is in a minority, or in a half that lacks a service. A majority does not assume
@@ -99,6 +112,8 @@ pub(super) struct Holder {
     renew_at: Instant,
     /// The next announcement, and how many came before it.
     announce_at: (Instant, usize),
+    /// When a holder last lost a node, if it served better than that could.
+    contested_at: Option<Instant>,
     /// The nodes of the last step with their generations, this one included.
     present: BTreeSet<(NodeId, u64)>,
     /// When another node last returned to a holder, unless one has gone since.
@@ -136,6 +151,7 @@ impl Holder {
             able_since: None,
             renew_at: now,
             announce_at: (now, 0),
+            contested_at: None,
             present: BTreeSet::new(),
             returned_at: None,
             rejoined_at: None,
@@ -228,6 +244,11 @@ impl Holder {
         let holders = situation.others.candidates.iter().filter(|it| it.offer.holds);
         let rivals: BTreeSet<_> = holders.map(|it| (it.node, it.offer.is_reluctant || it.offer.lacks_port)).collect();
         let has_return = !present.is_subset(&self.present);
+        // Judged at the loss: the managers soon stop counting the tasks of the other side.
+        if present.len() < self.present.len() {
+            self.contested_at = (situation.place.is_held && situation.serves_better()).then(Instant::now);
+        }
+        self.contested_at.take_if(|at| has_return || situation.is_cut_off() || at.elapsed() > CONTEST_DURATION);
         if !situation.place.is_held || present.len() < self.present.len() {
             self.returned_at = None;
         } else if present.len() > self.present.len() && !self.present.is_empty() {
@@ -353,6 +374,9 @@ impl Holder {
         if self.hook.is_none() && situation.is_served && !situation.is_cut_off() {
             self.defence.poll(self.address, link);
         }
+        if self.contested_at.is_some() {
+            self.announce_at.0 = self.announce_at.0.min(Instant::now() + CONTEST_INTERVAL);
+        }
         let (due, count) = self.announce_at;
         // Two holders that repeat it would send the clients back and forth, and one that is cut off would refuse them.
         let yields = count >= ANNOUNCE_INTERVALS.len() || situation.is_cut_off();
@@ -361,7 +385,7 @@ impl Holder {
         // So are those of a data path that this daemon has not updated yet.
         let is_unsure = !situation.is_served
             || self.rejoined_at.is_some()
-            || situation.is_minority() && count >= MINORITY_ANNOUNCEMENTS;
+            || situation.is_cut_off() && count >= MINORITY_ANNOUNCEMENTS;
         if due > Instant::now() || is_contested || is_unsure || self.is_deaf(link, situation).await {
             return;
         }

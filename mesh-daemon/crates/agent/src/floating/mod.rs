@@ -176,6 +176,7 @@ impl Floating {
         view.follow(eligibility.nodes.values().flatten().copied().filter(|node| *node != self.own));
         let is_stranded = eligibility.services.is_stranded(|node| view.is_down(node));
         let lacks_service = eligibility.services.lacks_one(|node| view.is_down(node), || self.calls());
+        let others_lack_service = || eligibility.services.lacks_one(|node| !view.is_down(node), || self.calls());
         let (mut offers, mut statuses) = (Vec::new(), Vec::new());
         for (cidr, nodes) in &eligibility.nodes {
             let (address, mut others) = (cidr.address, view.others(cidr.address, nodes, self.own));
@@ -199,6 +200,7 @@ impl Floating {
                     lacks_port: fitness.lacks_port || misses_published,
                     is_stranded,
                     lacks_service,
+                    others_lack_service: &others_lack_service,
                     is_served: self.snapshot.serves(address),
                     generation: self.gossip.generation(),
                     silence: self.gossip.silence(),
