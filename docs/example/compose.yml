@@ -50,6 +50,8 @@ services:
     stop_grace_period: 35s
     deploy:
       <<: *rolling
+      # The health check needs 30 s to fail. A version that breaks soon after its start is rolled back while an old task still serves.
+      update_config: {order: start-first, failure_action: rollback, delay: 45s, monitor: 45s}
       labels: {mesh.allow-from: shop_proxy, mesh.rebalance-seconds: 60}
       resources: {limits: {memory: 512M}}
 
