@@ -38,7 +38,7 @@ impl Origin {
 
 /// Gives a service its new spec. If that changes nothing but the credentials, the previous spec stays, so that a repeated
 /// deployment can still be rolled back, and an update in progress goes on. A service with data also keeps it in place of one that has
-/// not worked, so that a rollback leads to a running task.
+/// not worked, so that a rollback leads to a running task. One that a rollback has left is kept only while a task still runs it.
 ///
 /// A service that is at rest and gets its own spec back has that as its previous one too, as in Swarm. Shepherd compares the two to learn
 /// whether a tag has moved.
@@ -65,7 +65,8 @@ pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, 
             .as_deref()
             .filter(would_run)
             .is_some_and(|previous| has_other_tasks(previous, &service.spec))
-        && !has_worked(view, service, now);
+        && !has_worked(view, service, now)
+        && !is_abandoned(view, service);
     let was_held = is_held(service);
     let before = std::mem::replace(&mut service.spec, spec);
     let is_changed = settings(&before) != settings(&service.spec);
@@ -135,6 +136,14 @@ fn has_worked(view: &Tables, service: &Service, now: Timestamp) -> bool {
     }
 }
 
+/// Whether a rollback has left the previous spec, and no task runs it.
+fn is_abandoned(view: &Tables, service: &Service) -> bool {
+    let state = service.update_status.as_ref().map(|status| status.state);
+    let mut tasks = view.tasks().by_key(Key::Service(service.id));
+    matches!(state, Some(UpdateState::RollbackStarted | UpdateState::RollbackPaused | UpdateState::RollbackCompleted))
+        && !tasks.any(|task| task.status.state == TaskState::Running && !is_current(view, service, task))
+}
+
 /// Whether the task has got beyond its preparation.
 pub(crate) fn has_started(task: &Task) -> bool {
     task.status.state >= TaskState::Running && task.status.state != TaskState::Rejected
@@ -177,5 +186,22 @@ fn is_updating(view: &Tables, service: &Service) -> bool {
             let mut tasks = view.tasks().by_key(Key::Service(service.id));
             tasks.any(|task| task.desired_state <= TaskState::Running && !is_current(view, service, task))
         }
+    }
+}
+
+#[test]
+fn a_database_without_a_task_keeps_its_previous_spec_unless_a_rollback_has_left_that() {
+    let spec = |image: &str| {
+        let mut spec = ServiceSpec::default();
+        let mount = mesh_model::container::Mount { source: "data".to_owned(), ..Default::default() };
+        (spec.task.container.image, spec.task.container.mounts) = (image.to_owned(), vec![mount]);
+        spec
+    };
+    for (state, expected) in [(UpdateState::Updating, "previous"), (UpdateState::RollbackStarted, "current")] {
+        let mut service = Service::new(mesh_model::id::ServiceId::from_u128(1), spec("current"));
+        service.previous_spec = Some(spec("previous").into());
+        service.update_status = Some(UpdateStatus { state, ..UpdateStatus::begun(Timestamp::UNIX_EPOCH) });
+        set_spec(&Tables::default(), &mut service, spec("next"), Origin::Service, Timestamp::UNIX_EPOCH);
+        assert_eq!(service.previous_spec.unwrap().task.container.image, expected, "{state:?}");
     }
 }
