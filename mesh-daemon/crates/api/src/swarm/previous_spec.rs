@@ -59,14 +59,16 @@ pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, 
         && spec.task.registry_auth == service.spec.task.registry_auth
         && !is_updating(view, service);
     let would_run = |previous: &&ServiceSpec| previous.mode != ServiceMode::Replicated { replicas: 0 };
-    let keeps_previous = service.spec.task.container.writes_shared_files()
+    let has_data = service.spec.task.container.writes_shared_files();
+    let is_abandoned = has_data && is_abandoned(view, service);
+    let keeps_previous = has_data
         && service
             .previous_spec
             .as_deref()
             .filter(would_run)
             .is_some_and(|previous| has_other_tasks(previous, &service.spec))
         && !has_worked(view, service, now)
-        && !is_abandoned(view, service);
+        && !is_abandoned;
     let was_held = is_held(service);
     let before = std::mem::replace(&mut service.spec, spec);
     let is_changed = settings(&before) != settings(&service.spec);
@@ -78,6 +80,9 @@ pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, 
     if (is_changed || is_confirmed) && !keeps_previous {
         service.previous_spec_version = Some(service.spec_version);
         service.previous_spec = Some(Box::new(before));
+    } else if is_abandoned {
+        // Only the update status says so, which is cleared below.
+        (service.previous_spec, service.previous_spec_version) = (None, None);
     }
     // A volume that only the backup's spec has is outdated, and no rollback may return to it.
     let has_left_data =
@@ -189,19 +194,29 @@ fn is_updating(view: &Tables, service: &Service) -> bool {
     }
 }
 
-#[test]
-fn a_database_without_a_task_keeps_its_previous_spec_unless_a_rollback_has_left_that() {
+#[tokio::test]
+async fn a_database_keeps_its_previous_spec_unless_a_rollback_has_left_that_and_no_task_runs_it() {
     let spec = |image: &str| {
         let mut spec = ServiceSpec::default();
         let mount = mesh_model::container::Mount { source: "data".to_owned(), ..Default::default() };
         (spec.task.container.image, spec.task.container.mounts) = (image.to_owned(), vec![mount]);
         spec
     };
-    for (state, expected) in [(UpdateState::Updating, "previous"), (UpdateState::RollbackStarted, "current")] {
+    for (state, runs_previous, deployed, expected) in [
+        (UpdateState::Updating, false, "next", "previous"),
+        (UpdateState::RollbackStarted, false, "next", "current"),
+        (UpdateState::RollbackStarted, true, "next", "previous"),
+        (UpdateState::RollbackPaused, false, "current next", "current"),
+    ] {
+        let now = Timestamp::UNIX_EPOCH;
+        let store = mesh_store::Store::local(mesh_model::clock::Clock::new(move || now));
         let mut service = Service::new(mesh_model::id::ServiceId::from_u128(1), spec("current"));
-        service.previous_spec = Some(spec("previous").into());
-        service.update_status = Some(UpdateStatus { state, ..UpdateStatus::begun(Timestamp::UNIX_EPOCH) });
-        set_spec(&Tables::default(), &mut service, spec("next"), Origin::Service, Timestamp::UNIX_EPOCH);
-        assert_eq!(service.previous_spec.unwrap().task.container.image, expected, "{state:?}");
+        (service.previous_spec, service.spec_version.0) = (Some(spec("previous").into()), 1);
+        service.update_status = Some(UpdateStatus { state, ..UpdateStatus::begun(now) });
+        let mut task = Task::new(mesh_model::id::TaskId::from_u128(1), Some(service.id), spec("previous").task);
+        task.status.state = if runs_previous { TaskState::Running } else { TaskState::Failed };
+        store.update(|tx| tx.create(task.clone())).await.unwrap();
+        deployed.split(' ').for_each(|image| set_spec(&store.view(), &mut service, spec(image), Origin::File, now));
+        assert_eq!(service.previous_spec.unwrap().task.container.image, expected, "{state:?} {runs_previous}");
     }
 }
