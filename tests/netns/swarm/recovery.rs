@@ -144,9 +144,52 @@ fn a_swarm_is_begun_again_from_its_backup_and_its_workers_come_by_themselves() {
     agree(&nodes, 0);
 }
 
-/// What nodes have said since the backup they say again.
+/// The host name that answers at each node but the first, which is the manager.
+fn workers_answer(nodes: &Nodes) -> Vec<String> {
+    let answer = |node: &harness::nodes::Node| ask(&nodes.bed.clients[0].ns, Transport::Tcp, node.host.ip4, PORT);
+    nodes.nodes[1..].iter().map(|node| answer(node).expect("a request fails").name).collect()
+}
+
 #[test]
-fn tasks_that_ended_since_the_backup_are_replaced() {
+fn tasks_of_a_later_deployment_serve_until_those_of_the_backup_are_healthy() {
+    let _turn = turn();
+    let nodes = swarm(3, 1);
+    let folder = nodes.bed.folder("out").unwrap();
+    let (file, mark) = (folder.join("backup").display().to_string(), folder.join("healthy"));
+    std::fs::write(&mark, "").unwrap();
+    let create = format!(
+        "service create -d --name web --replicas 2 --constraint node.role==worker --hostname old -p {PORT}:{TARGET} \
+         --update-order start-first --update-parallelism 0 --update-monitor 1s --mount type=bind,src={},dst=/out,ro \
+         --health-interval 1s --health-retries 1000 --health-cmd",
+        folder.display()
+    );
+    nodes.docker(0, &Vec::from_iter(create.split(' ').chain(["test -e /out/healthy", IMAGE]))).unwrap();
+    nodes.until_running(0, "web", 2).unwrap();
+    nodes.nodes[0].meshctl(&["swarm", "backup", &file]).unwrap();
+    nodes.docker(0, &["service", "update", "-q", "--hostname", "new", "web"]).unwrap();
+    let containers = |nodes: &Nodes| anyhow::Ok(nodes.docker(1, &["ps"])? + &nodes.docker(2, &["ps"])?);
+    nodes.until("the old tasks end", |nodes| Ok(containers(nodes)?.matches("(healthy)").count() == 2)).unwrap();
+    nodes.docker(0, &["swarm", "leave", "--force"]).unwrap();
+    std::fs::remove_file(&mark).unwrap();
+    let address = nodes.nodes[0].host.ip4.to_string();
+    let restore = || nodes.nodes[0].meshctl(&["swarm", "restore", &file, "--advertise-addr", &address]).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(restore);
+        let have_begun = |nodes: &Nodes| {
+            (0..20).for_each(|_| assert_eq!(workers_answer(nodes), ["new", "new"]));
+            Ok(containers(nodes)?.matches("health: starting").count() == 2)
+        };
+        nodes.until("the backup's tasks start", have_begun).unwrap();
+    });
+    std::fs::write(&mark, "").unwrap();
+    let is_back = |nodes: &Nodes| Ok((0..20).flat_map(|_| workers_answer(nodes)).all(|name| name == "old"));
+    nodes.until("only the backup's spec answers", is_back).unwrap();
+    nodes.until_running(0, "web", 2).unwrap();
+    agree(&nodes, 0);
+}
+
+#[test]
+fn tasks_that_have_replaced_those_of_the_backup_are_adopted() {
     let _turn = turn();
     let nodes = swarm(2, 1);
     let publish = format!("{PORT}:{TARGET}");
@@ -166,10 +209,12 @@ fn tasks_that_ended_since_the_backup_are_replaced() {
             Ok(nodes.running(0, "web")?.len() == 2 && !now.lines().any(|id| before.contains(id)))
         })
         .unwrap();
+    let newer = ids(&nodes).unwrap();
     nodes.docker(0, &["swarm", "leave", "--force"]).unwrap();
     let address = nodes.nodes[0].host.ip4.to_string();
     nodes.nodes[0].meshctl(&["swarm", "restore", &file, "--advertise-addr", &address]).unwrap();
     nodes.until("the service answers", |nodes| Ok(is_served(nodes, &[0, 1], PORT, &names(2)))).unwrap();
+    assert_eq!(ids(&nodes).unwrap(), newer);
     agree(&nodes, 0);
 }
 
@@ -180,8 +225,9 @@ fn a_task_that_a_restore_creates_again_gets_no_clients_until_it_is_healthy() {
     let folder = nodes.bed.folder("out").unwrap();
     let (file, mark) = (folder.join("backup").display().to_string(), folder.join("healthy"));
     std::fs::write(&mark, "").unwrap();
+    // With the default condition the leader would replace the task.
     let create = format!(
-        "service create -d --name web --mode global --hostname {{{{.Node.Hostname}}}} -p {PORT}:{TARGET} \
+        "service create -d --name web --mode global --restart-condition on-failure --hostname {{{{.Node.Hostname}}}} -p {PORT}:{TARGET} \
          --mount type=bind,src={},dst=/out,ro --health-interval 1s --health-retries 1000 --health-cmd",
         folder.display()
     );

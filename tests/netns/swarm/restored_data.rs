@@ -45,9 +45,19 @@ fn waits(nodes: &Nodes) -> bool {
 
 #[test]
 fn a_database_that_has_stayed_serves_throughout_a_restore() {
+    serves_throughout_a_restore(|_| {});
+}
+
+#[test]
+fn a_database_that_has_restarted_since_the_backup_serves_throughout_a_restore() {
+    serves_throughout_a_restore(|nodes| drop(docker(nodes, "service update -q --no-resolve-image --force db")));
+}
+
+fn serves_throughout_a_restore(after_backup: fn(&Nodes)) {
     let _turn = turn();
     let nodes = swarm(3, 1);
     let file = backup_with_database(&nodes);
+    after_backup(&nodes);
     nodes.until("node3 leads clients to it", |nodes| Ok(server(nodes, 2).is_some())).unwrap();
     docker(&nodes, "swarm leave --force");
     restore(&nodes, &file);

@@ -27,6 +27,7 @@ pub(super) const SELECTED: &[&str] = &[
     "updates_of_both_orders_scaling_and_draining",
     "daemons_end_crash_and_hang",
     "a_swarm_is_begun_again_from_its_backup",
+    "tasks_of_a_later_deployment_serve",
     "a_slot_stays_with_its_data",
     "two_services_that_keep_data_never_write",
     "an_address_outlasts_the_only_manager",

@@ -29,6 +29,7 @@ mod dns;
 mod floating;
 mod host;
 mod host_names;
+mod inventory;
 mod ipv6;
 mod ledger;
 mod linger;
@@ -359,6 +360,7 @@ fn session(
     let snapshot = config.snapshot.clone();
     Session {
         managers,
+        runtime: Some(Arc::clone(&config.runtime)),
         announcement,
         reporter,
         applied,

@@ -10,13 +10,14 @@ use mesh_base::report::chain;
 use mesh_cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerClient, ManagerMessage, RpcError};
 use mesh_model::assignment::{Announcement, Batch, ItemKey, NodeRecord, UnknownItem};
 use mesh_model::node::Role;
+use mesh_runtime::{Runtime, State};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::detour;
 use super::payloads::Leader;
 use super::reporter::StatusReporter;
 use super::snapshot::{AgentSnapshot, Removal};
+use super::{detour, inventory};
 
 /// Maximum number of statuses per report.
 const MAX_STATUSES: usize = 1000;
@@ -89,6 +90,8 @@ pub(super) enum SessionMessage {
 #[derive(Clone)]
 pub(super) struct Session {
     pub(super) managers: Arc<dyn Managers>,
+    /// None in a simulation.
+    pub(super) runtime: Option<Arc<dyn Runtime>>,
     pub(super) announcement: watch::Receiver<Announcement>,
     pub(super) reporter: StatusReporter,
     /// The version that the data path has applied.
@@ -253,7 +256,7 @@ impl Session {
                             let record = serde_json::from_slice(record).ok();
                             successor.set(find_successor(Arc::clone(&self.managers), manager, record));
                         }
-                        self.receive(next?, &link, &mut heartbeat).await?;
+                        self.receive(next?, &link, &up, &mut heartbeat).await?;
                         // Send the statuses that did not fit into the previous report.
                         self.report(&up, &mut reported).await;
                     }
@@ -294,6 +297,7 @@ impl Session {
         &mut self,
         received: ManagerMessage,
         link: &ManagerClient,
+        up: &mpsc::Sender<AgentMessage>,
         heartbeat: &mut tokio::time::Interval,
     ) -> Result<(), RpcError> {
         let message = match received {
@@ -337,6 +341,7 @@ impl Session {
                 self.reporter.acknowledge(number);
                 return Ok(());
             }
+            ManagerMessage::InventoryRequest => return self.send_inventory(up).await,
             ManagerMessage::NetworkKeys(body) => SessionMessage::Keys(body),
             ManagerMessage::Node(body) => SessionMessage::NodeRecord(body),
             ManagerMessage::Renew { roots, now } => SessionMessage::Renew(roots, now),
@@ -348,6 +353,15 @@ impl Session {
         };
         // A send error means that the agent is shutting down.
         let _gone = self.messages.send(message).await;
+        Ok(())
+    }
+
+    async fn send_inventory(&self, up: &mpsc::Sender<AgentMessage>) -> Result<(), RpcError> {
+        let all = if let Some(runtime) = &self.runtime { runtime.list().await } else { Ok(Vec::new()) };
+        let all = all.map_err(|error| RpcError::new(Code::Internal, chain(&error)))?;
+        let running = all.iter().filter(|it| matches!(it.state, State::Running { .. })).filter_map(|it| it.task);
+        let inventory = inventory::of(&self.snapshot.assignments(), running.collect());
+        send(up, AgentMessage::Inventory(json(&inventory))).await;
         Ok(())
     }
 

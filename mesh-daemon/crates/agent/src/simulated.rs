@@ -16,14 +16,16 @@ pub async fn run(managers: Arc<dyn Managers>, announcement: Announcement, own: m
     let (reporter, announcement, applied) =
         (StatusReporter::default(), watch::Sender::new(announcement), watch::Sender::new(0));
     let (messages, mut incoming) = mpsc::channel(SESSION_QUEUE);
+    let snapshot = AgentSnapshot::default();
     let session = Session {
         managers,
+        runtime: None,
         announcement: announcement.subscribe(),
         reporter: reporter.clone(),
         applied: applied.subscribe(),
         messages,
         leader: watch::Sender::new(None),
-        snapshot: AgentSnapshot::default(),
+        snapshot: snapshot.clone(),
         unknown_ca_failures: 0,
         duplicate_refusals: 0,
         name: String::new(),
@@ -36,6 +38,7 @@ pub async fn run(managers: Arc<dyn Managers>, announcement: Announcement, own: m
                 SessionMessage::Reset => assignments = Assignments::default(),
                 SessionMessage::Change(version, batch, _) => {
                     assignments.apply(batch);
+                    snapshot.put_assignments(&assignments);
                     for task in assignments.tasks.values().map(|assigned| &assigned.task) {
                         let state = task.desired_state.min(TaskState::Shutdown);
                         if task.status.state < state {

@@ -197,6 +197,10 @@ pub enum Action {
     },
     /// Orphans a task whose node is removed or has been down for too long.
     Orphan(TaskId),
+    /// Stores a task that its node runs, and that a recovery has lost.
+    Adopt(Box<Task>),
+    /// Records the end of a task that its node no longer has.
+    End(TaskId),
 }
 
 impl Action {
@@ -269,6 +273,8 @@ impl Action {
                 }
                 Some(_) | None => Ok(()),
             },
+            Self::Adopt(task) => tx.create(Task::clone(task)),
+            Self::End(task) => end(tx, *task, now),
             Self::Orphan(task) => move_task(tx, *task, Actor::Dispatcher, TaskState::Orphaned, now, |task| {
                 "node is down or was removed".clone_into(&mut task.status.message);
             }),
@@ -320,6 +326,8 @@ impl Action {
             | Self::NetworkRefused { .. }
             | Self::ServiceRefused { .. }
             | Self::SetMessage { .. }
+            | Self::Adopt(_)
+            | Self::End(_)
             | Self::Orphan(_) => None,
         }
     }
@@ -351,6 +359,15 @@ fn give_up(tx: &mut Tx, task: TaskId, reason: &str) -> Result<(), Error> {
         task.is_last_attempt = true;
         reason.clone_into(&mut task.status.err);
     }))
+}
+
+fn end(tx: &mut Tx, task: TaskId, now: Timestamp) -> Result<(), Error> {
+    set_desired_state(tx, task, TaskState::Shutdown)?;
+    move_task(tx, task, Actor::Agent, TaskState::Shutdown, now, |task| {
+        "ended before the recovery".clone_into(&mut task.status.message);
+        task.status.ports.clear();
+        task.status.container.iter_mut().for_each(|container| container.pid = 0);
+    })
 }
 
 /// The one case in which a desired state goes back.

@@ -10,13 +10,15 @@
 //!
 //! [`dispatcher`] sends the result to the nodes. [`autoscaler`] sets the counts of services by the load that nodes report to it.
 //!
-//! A new leader starts with a full pass, which completes its predecessor's unfinished work.
+//! A new leader starts with a full pass, which completes its predecessor's unfinished work. After a recovery it first adopts the
+//! tasks that the nodes run (`adoption`).
 //!
 //! It decides as the old one would have, because restarts, failures and homes are stored with the tasks and services
 //! (`model::history`). Only the timeouts for silent nodes, the autoscaler's samples and the allocator's search position start
 //! anew.
 
 pub mod action;
+mod adoption;
 pub mod allocator;
 pub mod autoscaler;
 mod controller;

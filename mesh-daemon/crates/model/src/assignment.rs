@@ -183,6 +183,16 @@ pub struct Report {
     pub statuses: Vec<(TaskId, TaskStatus)>,
 }
 
+/// What a node runs. The leader asks for it after a recovery.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Inventory {
+    /// The tasks that have not ended on it.
+    pub present: BTreeSet<TaskId>,
+    /// Those of them that serve for a service, as its former managers have assigned them.
+    pub tasks: Vec<Task>,
+}
+
 /// The managers' settings for one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]

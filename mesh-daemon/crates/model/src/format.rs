@@ -8,7 +8,7 @@
 //! | 4 | standalone containers that restart, change networks or bind ports to an address ([`CONTAINER_CHANGES`]); IPsec keys for each pair of nodes ([`PAIR_KEYS`]) |
 //! | 5 | floating addresses ([`FLOATING_ADDRESSES`]) |
 //! | 6 | pushed images and revisions of stacks ([`PUSHED_IMAGES`], [`REVISIONS`]) |
-//! | 7 | rules between services ([`ACCESS_RULES`]); autoscaling ([`AUTOSCALING`]); spared tasks ([`SPARED_TASKS`]) |
+//! | 7 | rules between services ([`ACCESS_RULES`]); autoscaling ([`AUTOSCALING`]); spared tasks ([`SPARED_TASKS`]); inventories ([`INVENTORIES`]) |
 //!
 //! A cluster has the highest format that all its nodes read. The leader raises it and never lowers it, and no feature
 //! is used before its format. New fields need no new format: older managers [preserve](super::unknown) them.
@@ -26,6 +26,9 @@ pub const AUTOSCALING: u32 = 7;
 
 /// From this format on, nodes keep a [spared](super::task::Task::is_spared) task running, and the store lets it be reinstated.
 pub const SPARED_TASKS: u32 = 7;
+
+/// Nodes that read this format answer a request for their [inventory](super::assignment::Inventory).
+pub const INVENTORIES: u32 = 7;
 
 /// From this format on, the store has [pushed images](super::pushed_image), and nodes fetch them.
 pub const PUSHED_IMAGES: u32 = 6;

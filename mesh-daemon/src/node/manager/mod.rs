@@ -300,11 +300,16 @@ impl Leader {
         if let Err(error) = self.store.fresh_view().await {
             return tracing::warn!(error = chain(&error), "leader failed to catch up with the Raft log");
         }
+        let adoption = self.dispatcher.adopt_tasks(term);
         self.leads.send_replace(Some(term));
         let ids = Box::new(|| TaskId::random(&mut rand::rng()));
         let (presence, members) = (watch::Sender::new(Presence::default()), self.members.clone());
+        let controllers = async {
+            adoption.await?;
+            crate::manager::lead(&self.store, term, &self.clock, ids).await
+        };
         let ended = tokio::select! {
-            ended = crate::manager::lead(&self.store, term, &self.clock, ids) => ended,
+            ended = controllers => ended,
             ended = self.dispatcher.supervise(term, presence.subscribe()) => ended,
             ended = autoscaler::lead(&self.store, term, &self.clock, self.dispatcher.loads()) => ended,
             ended = roles::lead(&self.raft, &self.store, term) => ended,

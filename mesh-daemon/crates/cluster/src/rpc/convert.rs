@@ -25,6 +25,7 @@ impl From<AgentMessage> for proto::AgentMessage {
             AgentMessage::Heartbeat => Of::Heartbeat(proto::Heartbeat {}),
             AgentMessage::Description(body) => Of::Description(proto::Description { body }),
             AgentMessage::Load(body) => Of::Load(proto::Load { body }),
+            AgentMessage::Inventory(body) => Of::Inventory(proto::Inventory { body }),
             AgentMessage::Unknown => return Self { of: None },
         };
         Self { of: Some(of) }
@@ -46,6 +47,7 @@ impl TryFrom<proto::AgentMessage> for AgentMessage {
             Of::Heartbeat(proto::Heartbeat {}) => Self::Heartbeat,
             Of::Description(proto::Description { body }) => Self::Description(body),
             Of::Load(proto::Load { body }) => Self::Load(body),
+            Of::Inventory(proto::Inventory { body }) => Self::Inventory(body),
         })
     }
 }
@@ -66,6 +68,7 @@ impl From<ManagerMessage> for proto::ManagerMessage {
             ManagerMessage::StatusesTaken(batch) => Of::StatusesTaken(proto::StatusesTaken { batch }),
             ManagerMessage::Invitation { relay, request } => Of::Invitation(proto::Invitation { relay, request }),
             ManagerMessage::Node(body) => Of::Node(proto::NodeState { body }),
+            ManagerMessage::InventoryRequest => Of::InventoryRequest(proto::InventoryRequest {}),
             ManagerMessage::Unknown => return Self { of: None },
         };
         Self { of: Some(of) }
@@ -89,6 +92,7 @@ impl TryFrom<proto::ManagerMessage> for ManagerMessage {
             Of::StatusesTaken(proto::StatusesTaken { batch }) => Self::StatusesTaken(batch),
             Of::Invitation(proto::Invitation { relay, request }) => Self::Invitation { relay, request },
             Of::Node(proto::NodeState { body }) => Self::Node(body),
+            Of::InventoryRequest(proto::InventoryRequest {}) => Self::InventoryRequest,
         })
     }
 }

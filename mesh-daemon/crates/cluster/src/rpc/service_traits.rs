@@ -132,6 +132,8 @@ pub enum AgentMessage {
     Description(Bytes),
     /// The load of autoscaled services.
     Load(Bytes),
+    /// The answer to [`ManagerMessage::InventoryRequest`].
+    Inventory(Bytes),
     /// A message kind of a newer version; ignored.
     Unknown,
 }
@@ -154,7 +156,7 @@ pub struct Hello {
 /// A session message from manager to agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ManagerMessage {
-    /// The first message.
+    /// Opens the session, before any assignment.
     Welcome {
         /// The session id, for the next `Hello`.
         session: String,
@@ -192,6 +194,8 @@ pub enum ManagerMessage {
     },
     /// The managers' record of this node.
     Node(Bytes),
+    /// Asks what the node runs, after a recovery.
+    InventoryRequest,
     /// A message kind of a newer version; ignored.
     Unknown,
 }

@@ -391,6 +391,23 @@ impl Allocator {
         Ok(changed.networks)
     }
 
+    /// Reserves the addresses that a task runs with. False, and no change, unless all are free and none is missing.
+    pub fn claim(&mut self, task: &Task) -> bool {
+        let mut given = Vec::new();
+        for NetworkAttachment { network_id, addresses, .. } in &task.networks {
+            let asked: Vec<_> = addresses.iter().map(|cidr| cidr.address).collect();
+            let allocated = self.allocate_addresses(*network_id, &asked).unwrap_or_default();
+            given.extend(allocated.into_iter().map(|cidr| (*network_id, cidr)));
+        }
+        let is_whole = given == addresses(&task.networks);
+        if is_whole {
+            self.hold(AddressOwner::Task(task.id), given)
+        } else {
+            self.free(&given)
+        }
+        is_whole
+    }
+
     /// Allocates the requested addresses, and one for each remaining address family.
     fn allocate_addresses(
         &mut self,

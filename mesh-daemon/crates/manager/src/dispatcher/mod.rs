@@ -11,6 +11,7 @@ mod chunks;
 mod claims;
 mod duplicates;
 mod feed;
+mod inventories;
 mod json;
 mod liveness;
 mod payloads;
@@ -112,6 +113,8 @@ struct Inner {
     /// Held while an announcement is judged and stored; exclusively if it claims an address.
     claims: RwLock<()>,
     loads: autoscaler::Reports,
+    /// Some while the leader adopts tasks.
+    answers: Mutex<Option<inventories::Answers>>,
 }
 
 /// Cluster state sent to all nodes besides assignments. It is built once per change and keeps its `Arc` while equal, so
@@ -201,6 +204,7 @@ impl Dispatcher {
             drains: Mutex::default(),
             claims: RwLock::default(),
             loads: autoscaler::Reports::default(),
+            answers: Mutex::default(),
         };
         Self { inner: Arc::new(inner), relays }
     }

@@ -37,6 +37,8 @@ pub(super) struct Session {
     changed: watch::Receiver<u64>,
     invitations: mpsc::Receiver<ManagerMessage>,
     outbox: VecDeque<ManagerMessage>,
+    /// The first message, until the leader has adopted the tasks of a recovered swarm.
+    welcome: Option<ManagerMessage>,
     /// Whether the node fetches secrets and configs itself.
     fetches_payloads: bool,
     /// The newest format that it reads.
@@ -77,7 +79,8 @@ impl Session {
             up,
             changed,
             invitations,
-            outbox: VecDeque::from([welcome]),
+            outbox: VecDeque::new(),
+            welcome: Some(welcome),
             fetches_payloads: hello.fetches_payloads,
             format,
             rejected: Report::default(),
@@ -91,6 +94,11 @@ impl Session {
             trust: None,
         };
         session.send_updates();
+        match session.welcome {
+            Some(_) if format >= format::INVENTORIES => session.outbox.push_back(ManagerMessage::InventoryRequest),
+            Some(_) => session.inner.record_inventory(node, None),
+            None => {}
+        }
         session
     }
 
@@ -144,6 +152,8 @@ impl Session {
         self.inner.record_heartbeat(self.node, self.number);
         match incoming {
             AgentMessage::Heartbeat => {}
+            // That version is one of the former managers.
+            AgentMessage::Applied(_) if self.welcome.is_some() => {}
             AgentMessage::Applied(version) => {
                 self.applied = self.applied.max(version);
                 self.inner.applied(self.node, self.number, version);
@@ -162,6 +172,8 @@ impl Session {
                 // A newer node may report more, and must keep its session.
                 Err(error) => tracing::debug!(node = %self.node, %error, "skipping a load report"),
             },
+            // A node whose answer cannot be read keeps its session, and has no task adopted.
+            AgentMessage::Inventory(body) => self.inner.record_inventory(self.node, read(&body, "inventory").ok()),
             AgentMessage::Unknown => tracing::debug!(node = %self.node, "skipping an unknown message from a node"),
             AgentMessage::Hello(_) => return Err(RpcError::new(Code::InvalidArgument, "duplicate Hello in a session")),
         }
@@ -170,6 +182,10 @@ impl Session {
 
     /// Queues all pending updates for the node.
     fn send_updates(&mut self) {
+        if self.welcome.is_some() && self.inner.is_adopting() {
+            return;
+        }
+        self.outbox.extend(self.welcome.take());
         self.send_assignments();
         let view = self.inner.store.view();
         let (common, node) = (self.inner.common(&view), view.nodes().get(self.node).cloned());

@@ -1,5 +1,6 @@
 //! Tests of all controllers together, with a local store and simulated agents.
 
+mod adoption;
 mod found_volumes;
 mod history;
 mod homes;

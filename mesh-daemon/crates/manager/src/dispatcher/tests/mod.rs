@@ -2,6 +2,7 @@ mod claims;
 mod cost;
 mod encryption;
 mod host_names;
+mod inventories;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

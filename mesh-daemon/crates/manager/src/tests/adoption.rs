@@ -1,0 +1,145 @@
+//! Tests of the adoption of tasks that are newer than a backup.
+
+use mesh_model::assignment::Inventory;
+use mesh_model::container::{FileTarget, SecretReference};
+use mesh_model::id::SecretId;
+use mesh_model::node::Availability;
+use mesh_model::payload::{PayloadSpec, Secret};
+use mesh_model::service::{Port, PublishMode};
+
+use super::homes::{database, pending, policy};
+use super::restore::restore;
+use super::*;
+
+/// Two replicas of `old` with a published port, on nodes 1 and 2.
+fn backup() -> Fixture {
+    let mut world = Fixture::new(2);
+    world.with_service(|spec| {
+        replicas(2)(spec);
+        image("old")(spec);
+        spec.endpoint.ports = vec![Port { published_port: 8080, target_port: 80, ..Port::default() }];
+    });
+    world
+}
+
+/// A task that has replaced this one on its node, and that the store lacks.
+fn successor(task: &Task) -> Task {
+    let mut newer = Task { id: task_id(100 + u128::from(task.slot)), ..task.clone() };
+    newer.spec.force_update += 1;
+    for cidr in newer.networks.iter_mut().flat_map(|network| &mut network.addresses) {
+        let std::net::IpAddr::V4(address) = cidr.address else { panic!("{cidr}") };
+        cidr.address = std::net::Ipv4Addr::from(u32::from(address) + 2).into();
+    }
+    newer
+}
+
+/// Each of the `answering` nodes says that it runs these tasks and no others. The controllers then begin.
+fn adopt(world: &mut Fixture, answering: &[u128], tasks: &[Task]) {
+    let view = world.store.view();
+    let inventory = |node| {
+        let own = tasks.iter().filter(move |task| task.node_id == Some(node));
+        let unknown = own.clone().filter(|task| view.tasks().get(task.id).is_none());
+        (node, Inventory { present: own.map(|task| task.id).collect(), tasks: unknown.cloned().collect() })
+    };
+    let inventories = answering.iter().map(|node| inventory(NodeId::from_u128(*node))).collect();
+    let (actions, now) = (crate::adoption::plan(&view, &inventories), world.now());
+    world.runtime.block_on(world.store.batch(None, &actions, |tx, action| action.apply(tx, now))).unwrap();
+    world.new_leader();
+}
+
+fn running(world: &Fixture) -> Vec<TaskId> {
+    world.running().iter().map(|task| task.id).collect()
+}
+
+#[test]
+fn newer_tasks_of_the_same_spec_stay_and_keep_their_addresses() {
+    for answering in [&[1, 2][..], &[2]] {
+        let mut world = backup();
+        let on_second = |task: &Arc<Task>| Task { node_id: Some(NodeId::from_u128(2)), ..successor(task) };
+        let newer: Vec<_> = world.running().iter().map(on_second).collect();
+        adopt(&mut world, answering, &newer);
+        world.pass_time(30.0);
+        assert_eq!(running(&world), [newer[0].id, newer[1].id], "{answering:?}");
+        world.change(replicas(6));
+        let addresses: BTreeSet<_> = world.running().iter().map(|task| task.networks[0].addresses[0].address).collect();
+        assert_eq!(addresses.len(), 6);
+    }
+}
+
+#[test]
+fn a_newer_task_of_another_spec_serves_until_a_lost_replica_is_back() {
+    let mut world = backup();
+    let mut newer = successor(&world.running()[1]);
+    "new".clone_into(&mut newer.spec.container.image);
+    world.last_state = Some(TaskState::Starting);
+    adopt(&mut world, &[1, 2], std::slice::from_ref(&newer));
+    world.pass_time(30.0);
+    assert_eq!(running(&world), [newer.id], "the task of the first slot has ended, and its successor starts");
+    world.last_state = None;
+    world.pass_time(30.0);
+    let images: Vec<_> = world.running().iter().map(|task| task.spec.container.image.clone()).collect();
+    assert_eq!(images, ["old", "old"]);
+}
+
+#[test]
+fn a_node_gains_nothing_that_the_scheduler_could_not_have_given_it() {
+    fn secret(task: &mut Task, number: u128) {
+        let (secret_id, file) = (SecretId::from_u128(number), FileTarget::default());
+        task.spec.container.secrets = vec![SecretReference { secret_id, secret_name: String::new(), file }];
+    }
+    type Change = fn(&mut Fixture, &mut Task);
+    let rows: [(&str, bool, Change); 11] = [
+        ("a secret that is newer than the backup", true, |_, task| secret(task, 2)),
+        ("the secret of another service", false, |_, task| secret(task, 1)),
+        ("another service", false, |_, task| task.service_id = Some(ServiceId::from_u128(2))),
+        ("no slot", false, |_, task| task.slot = 0),
+        ("a slot whose task still runs", false, |_, task| task.slot = 1),
+        ("a taken address", false, |world, task| task.networks.clone_from(&world.running()[0].networks)),
+        ("a foreign network", false, |_, task| task.networks[0].network_id = NetworkId::from_u128(2)),
+        ("a host port", false, |_, task| {
+            task.endpoint.as_mut().unwrap().spec.ports.push(Port { publish_mode: PublishMode::Host, ..Port::default() })
+        }),
+        ("a volume", false, |_, task| {
+            task.spec.container.mounts = vec![Mount { source: "v".into(), ..Mount::default() }]
+        }),
+        ("a paused node", false, |world, task| {
+            world.on_node(task.node_id.unwrap().to_u128(), |node| node.spec.availability = Availability::Pause);
+        }),
+        ("an excluded node", false, |world, task| {
+            world.change(|spec| spec.task.placement.constraints = vec![format!("node.id!={}", task.node_id.unwrap())]);
+            task.slot = 3;
+        }),
+    ];
+    for (what, is_adopted, change) in rows {
+        let mut world = backup();
+        world.write(|tx| {
+            let spec = PayloadSpec { annotations: Annotations::named("other"), ..PayloadSpec::default() };
+            tx.create(Secret::new(SecretId::from_u128(1), spec))?;
+            let spec = NetworkSpec { annotations: Annotations::named("other"), ..NetworkSpec::default() };
+            tx.create(Network::new(NetworkId::from_u128(2), spec))
+        });
+        world.settle();
+        let (kept, mut newer) = (Task::clone(&world.running()[0]), successor(&world.running()[1]));
+        change(&mut world, &mut newer);
+        adopt(&mut world, &[1, 2], &[kept.clone(), newer.clone()]);
+        assert_eq!(world.store.view().tasks().get(newer.id).is_some(), is_adopted, "{what}");
+        assert_eq!(running(&world)[0], kept.id, "{what}");
+    }
+}
+
+#[test]
+fn a_database_is_adopted_only_with_the_spec_and_on_the_node_of_the_backup() {
+    for (node, image, is_adopted) in [(3, "", true), (2, "", false), (3, "newer", false)] {
+        let mut world = database(policy("wait"));
+        restore(&mut world);
+        let old = Arc::clone(&world.running()[0]);
+        let mut newer = Task { node_id: Some(NodeId::from_u128(node)), ..successor(&old) };
+        image.clone_into(&mut newer.spec.container.image);
+        adopt(&mut world, &[1, 2, 3], std::slice::from_ref(&newer));
+        assert_eq!(running(&world), [if is_adopted { newer.id } else { old.id }], "{node} {image}");
+        assert!(world.running()[0].is_unverified, "another node may have later data");
+        world.end(world.running()[0].id, TaskState::Failed);
+        world.pass_time(10.0);
+        assert!(pending(&world).starts_with("waits after a restore"));
+    }
+}
