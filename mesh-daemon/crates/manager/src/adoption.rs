@@ -1,12 +1,14 @@
 //! Reconciles a recovered state with what the nodes run, so that tasks which are newer than a backup keep serving.
 //!
 //! An adopted task with another spec than its service's is replaced by an ordinary update. A node is trusted with no more than the
-//! scheduler could have given it: see [`is_permitted`].
+//! scheduler could have given it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use mesh_model::assignment::Inventory;
+use mesh_model::container::ContainerSpec;
 use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::node::{Availability, Node};
 use mesh_model::service::{Endpoint, Service};
@@ -15,7 +17,7 @@ use mesh_model::task::{NetworkAttachment, RestartCondition, Task, TaskSpec, Task
 use mesh_store::{Tables, is_current, node_matches, template};
 
 use super::action::Action;
-use super::controller::load;
+use super::allocator::{Allocator, addresses};
 use super::task_ids::is_mac_taken;
 
 /// A slot of a service: its number, or 0 and its node.
@@ -27,14 +29,21 @@ fn slot_key(task: &Task) -> SlotKey {
 
 /// Ends the stored tasks that their nodes no longer have, and adopts their successors. No allocator may be at work meanwhile.
 pub(super) fn plan(view: &Tables, inventories: &BTreeMap<NodeId, Inventory>) -> Vec<Action> {
-    let Some(mut allocator) = view.cluster().map(|cluster| load(cluster, view)) else { return Vec::new() };
+    let Some(cluster) = view.cluster() else { return Vec::new() };
     // None if its node has not answered.
     let is_present = |task: &Task| Some(inventories.get(&task.node_id?)?.present.contains(&task.id));
+    let unended = || view.tasks().iter().map(Arc::as_ref).filter(|task| !task.status.state.is_terminal());
+    let (present, unconfirmed): (Vec<_>, Vec<_>) = unended().partition(|task| is_present(task) == Some(true));
+    let (networks, services) = (view.networks().iter().map(Arc::as_ref), view.services().iter().map(Arc::as_ref));
+    let mut allocator = Allocator::load(cluster, networks, services, present);
+    // An address is given out again only once its task has ended.
+    let former_holders: BTreeMap<_, _> = unconfirmed
+        .into_iter()
+        .flat_map(|task| addresses(&task.networks).into_iter().map(move |it| (it, task)))
+        .collect();
     let (mut actions, mut slots) = (Vec::new(), BTreeMap::<SlotKey, Vec<&Task>>::new());
-    let live = |task: &Task| task.desired_state <= TaskState::Running && !task.status.state.is_terminal();
-    for task in view.tasks().iter().filter(|task| live(task)) {
+    for task in unended().filter(|task| task.desired_state <= TaskState::Running) {
         if is_present(task) == Some(false) && is_replaceable(view, task) {
-            allocator.free_task(task.id);
             actions.push(Action::End(task.id));
         } else {
             slots.entry(slot_key(task)).or_default().push(task);
@@ -47,20 +56,38 @@ pub(super) fn plan(view: &Tables, inventories: &BTreeMap<NodeId, Inventory>) -> 
     for (node, offered) in offers {
         let key = slot_key(&Task { node_id: Some(node), ..offered.clone() });
         let before = slots.get(&key).map_or(&[][..], Vec::as_slice);
-        let is_vacant = !filled.contains(&key) && before.iter().all(|task| is_present(task) != Some(true));
-        let task = adopted(view, node, offered, before).filter(|_| is_vacant);
-        let Some(task) = task.filter(|task| macs.insert(task.id.mac(0)) && allocator.claim(task)) else {
-            tracing::warn!(%node, task = %offered.id, "not adopting a task that is newer than the recovered state; it stops");
-            continue;
+        let verdict = adopted(view, node, offered, before).and_then(|task| {
+            let is_vacant = !filled.contains(&key) && before.iter().all(|task| is_present(task) != Some(true));
+            require(is_vacant, "another task runs in its slot")?;
+            let is_free = !is_mac_taken(view, task.id) && macs.insert(task.id.mac(0)) && allocator.claim(&task);
+            require(is_free, "a service or a running task has its address").map(|()| task)
+        });
+        let task = match verdict {
+            Ok(task) => task,
+            Err(reason) => {
+                tracing::warn!(%node, task = ?offered.name(), reason, "stopping a task that is newer than the recovered state");
+                continue;
+            }
         };
         filled.insert(key);
         actions.extend(before.iter().map(|old| match is_present(old) {
             Some(_) => Action::End(old.id),
             None => Action::SetDesiredState { task: old.id, state: TaskState::Shutdown },
         }));
+        let holders = addresses(&task.networks).into_iter().filter_map(|address| former_holders.get(&address));
+        actions.extend(
+            holders.map(|old| if old.status.state.is_on_node() { Action::End(old.id) } else { Action::Remove(old.id) }),
+        );
         actions.push(Action::Adopt(Box::new(task)));
     }
     actions
+}
+
+/// Why a task is not adopted.
+type Reason = &'static str;
+
+fn require(condition: bool, otherwise: Reason) -> Result<(), Reason> {
+    if condition { Ok(()) } else { Err(otherwise) }
 }
 
 /// Whether a new task would be as good as this running one, however that has ended.
@@ -73,17 +100,15 @@ fn is_replaceable(view: &Tables, task: &Task) -> bool {
 }
 
 /// The task to store for a node's offer. `before` has the live tasks of its slot.
-fn adopted(view: &Tables, node: NodeId, offered: &Task, before: &[&Task]) -> Option<Task> {
-    let service = view.services().get(offered.service_id?)?;
-    if is_mac_taken(view, offered.id) || !is_permitted(view, service, view.nodes().get(node)?, offered) {
-        return None;
-    }
-    let endpoint = service.endpoint.as_ref()?.of_task();
+fn adopted(view: &Tables, node: NodeId, offered: &Task, before: &[&Task]) -> Result<Task, Reason> {
+    let service = offered.service_id.and_then(|id| view.services().get(id)).ok_or("its service is newer too")?;
+    check_permitted(view, service, view.nodes().get(node).ok_or("its node is removed")?, offered)?;
+    let endpoint = service.endpoint.as_ref().ok_or("its service has no addresses")?.of_task();
     let mut status = TaskStatus { applied_by: Some(node), run: 0, notice: None, ..offered.status.clone() };
     status.ports.truncate(endpoint.ports.len());
     status.cut_texts();
     let mut spec = TaskSpec {
-        container: offered.spec.container.clone(),
+        container: without_foreign_payloads(view, service, offered.spec.container.clone()),
         resources: offered.spec.resources.clone(),
         restart: offered.spec.restart.clone(),
         log_driver: offered.spec.log_driver.clone(),
@@ -99,7 +124,7 @@ fn adopted(view: &Tables, node: NodeId, offered: &Task, before: &[&Task]) -> Opt
         slot: offered.slot,
         node_id: Some(node),
         status,
-        networks: attachments(view, service, offered)?,
+        networks: attachments(view, service, offered).ok_or("it is in another network")?,
         endpoint: Some(endpoint),
         generic_resources: offered.generic_resources.clone(),
         ..Task::new(offered.id, Some(service.id), spec)
@@ -110,27 +135,35 @@ fn adopted(view: &Tables, node: NodeId, offered: &Task, before: &[&Task]) -> Opt
     }
     // Data must not return to an older program unasked, and only the user can say which of two copies counts.
     if task.spec.container.writes_shared_files() || service.spec.task.container.writes_shared_files() {
-        let known = before.iter().find(|old| is_current && old.node_id == Some(node))?;
+        require(is_current, "it can write to a mount, and has another spec")?;
+        let known = before.iter().find(|old| old.node_id == Some(node));
+        let known = known.ok_or("it can write to a mount, and its slot was not on this node")?;
         (task.restored_at, task.is_unverified) = (known.restored_at, known.is_unverified);
         task.notice.clone_from(&known.notice);
     }
-    Some(task)
+    Ok(task)
 }
 
-/// Whether the node may run a task of the service, and gains no host port, secret or config of another by this one.
-fn is_permitted(view: &Tables, service: &Service, node: &Node, offered: &Task) -> bool {
-    let (own, has) = (&service.spec.task.container, &offered.spec.container);
+/// Checks that the node may run a task of the service, with the host ports of this one.
+fn check_permitted(view: &Tables, service: &Service, node: &Node, offered: &Task) -> Result<(), Reason> {
     let host_ports = |endpoint: &Option<Endpoint>| endpoint.as_ref().map(|it| it.of_task().spec.ports);
-    let mut secrets = has.secrets.iter().map(|it| it.secret_id).filter(|id| view.secrets().get(*id).is_some());
-    let mut configs = has.configs.iter().map(|it| it.config_id).filter(|id| view.configs().get(*id).is_some());
-    !service.spec.mode.is_job()
-        && (offered.slot == 0) == service.spec.mode.is_global()
-        && offered.status.state == TaskState::Running
-        && node.availability() == Availability::Active
-        && node_matches(node, &service.spec.task.placement.constraints)
-        && host_ports(&offered.endpoint) == host_ports(&service.endpoint)
-        && secrets.all(|id| own.secrets.iter().any(|it| it.secret_id == id))
-        && configs.all(|id| own.configs.iter().any(|it| it.config_id == id))
+    let has_slot = !service.spec.mode.is_job() && (offered.slot == 0) == service.spec.mode.is_global();
+    require(has_slot && offered.status.state == TaskState::Running, "it is no running replica")?;
+    require(node.availability() == Availability::Active, "its node is paused or drained")?;
+    require(node_matches(node, &service.spec.task.placement.constraints), "the constraints exclude its node")?;
+    require(host_ports(&offered.endpoint) == host_ports(&service.endpoint), "it has other ports in host mode")
+}
+
+/// A node may fetch the secrets and configs that its tasks name. A running task needs none that its service lacks.
+fn without_foreign_payloads(view: &Tables, service: &Service, mut container: ContainerSpec) -> ContainerSpec {
+    let own = &service.spec.task.container;
+    container.secrets.retain(|it| {
+        view.secrets().get(it.secret_id).is_none() || own.secrets.iter().any(|own| own.secret_id == it.secret_id)
+    });
+    container.configs.retain(|it| {
+        view.configs().get(it.config_id).is_none() || own.configs.iter().any(|own| own.config_id == it.config_id)
+    });
+    container
 }
 
 /// The offered addresses under the service's aliases. None if one is in a network that the service has no part in.

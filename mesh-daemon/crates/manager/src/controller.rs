@@ -319,7 +319,7 @@ fn grown(view: &Tables, service: &Service, allocated: Option<Endpoint>) -> Optio
     }
 }
 
-pub(super) fn load(cluster: &Cluster, view: &Tables) -> Allocator {
+fn load(cluster: &Cluster, view: &Tables) -> Allocator {
     Allocator::load(
         cluster,
         view.networks().iter().map(Arc::as_ref),

@@ -478,7 +478,7 @@ impl Allocated {
     }
 }
 
-fn addresses(networks: &[NetworkAttachment]) -> Vec<(NetworkId, Cidr)> {
+pub(super) fn addresses(networks: &[NetworkAttachment]) -> Vec<(NetworkId, Cidr)> {
     let of = |network: &NetworkAttachment| {
         let id = network.network_id;
         network.addresses.iter().map(move |cidr| (id, *cidr)).collect::<Vec<_>>()

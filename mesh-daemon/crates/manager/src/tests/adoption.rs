@@ -17,9 +17,13 @@ fn backup() -> Fixture {
     world.with_service(|spec| {
         replicas(2)(spec);
         image("old")(spec);
-        spec.endpoint.ports = vec![Port { published_port: 8080, target_port: 80, ..Port::default() }];
+        publish(spec);
     });
     world
+}
+
+fn publish(spec: &mut ServiceSpec) {
+    spec.endpoint.ports = vec![Port { published_port: 8080, target_port: 80, ..Port::default() }];
 }
 
 /// A task that has replaced this one on its node, and that the store lacks.
@@ -82,6 +86,33 @@ fn a_newer_task_of_another_spec_serves_until_a_lost_replica_is_back() {
 }
 
 #[test]
+fn a_newer_task_takes_its_address_from_any_task_that_no_node_has_confirmed() {
+    type Change = fn(&mut Task);
+    let rows: [(&str, &[u128], Change); 5] = [
+        ("a running one", &[1, 2], |_| {}),
+        ("one of a silent node", &[2], |_| {}),
+        ("a stopping one", &[1, 2], |task| task.desired_state = TaskState::Shutdown),
+        ("an unassigned one", &[1, 2], |task| (task.status.state, task.node_id) = (TaskState::Pending, None)),
+        ("one with data", &[1, 2], |task| {
+            task.spec.container.mounts = vec![Mount { source: "v".into(), ..Mount::default() }]
+        }),
+    ];
+    for (holder, answering, change) in rows {
+        let mut world = backup();
+        let mut old = Task::clone(&world.running()[0]);
+        let newer = Task { networks: old.networks.clone(), ..successor(&world.running()[1]) };
+        change(&mut old);
+        world.write(|tx| tx.remove::<Task>(old.id));
+        world.write(|tx| tx.create(old.clone()));
+        adopt(&mut world, answering, std::slice::from_ref(&newer));
+        world.change(replicas(6));
+        assert!(running(&world).contains(&newer.id), "{holder}");
+        let addresses: BTreeSet<_> = world.running().iter().map(|task| task.networks[0].addresses[0].address).collect();
+        assert_eq!(addresses.len(), 6, "{holder}");
+    }
+}
+
+#[test]
 fn a_node_gains_nothing_that_the_scheduler_could_not_have_given_it() {
     fn secret(task: &mut Task, number: u128) {
         let (secret_id, file) = (SecretId::from_u128(number), FileTarget::default());
@@ -90,7 +121,7 @@ fn a_node_gains_nothing_that_the_scheduler_could_not_have_given_it() {
     type Change = fn(&mut Fixture, &mut Task);
     let rows: [(&str, bool, Change); 11] = [
         ("a secret that is newer than the backup", true, |_, task| secret(task, 2)),
-        ("the secret of another service", false, |_, task| secret(task, 1)),
+        ("the secret of another service", true, |_, task| secret(task, 1)),
         ("another service", false, |_, task| task.service_id = Some(ServiceId::from_u128(2))),
         ("no slot", false, |_, task| task.slot = 0),
         ("a slot whose task still runs", false, |_, task| task.slot = 1),
@@ -124,16 +155,23 @@ fn a_node_gains_nothing_that_the_scheduler_could_not_have_given_it() {
         adopt(&mut world, &[1, 2], &[kept.clone(), newer.clone()]);
         assert_eq!(world.store.view().tasks().get(newer.id).is_some(), is_adopted, "{what}");
         assert_eq!(running(&world)[0], kept.id, "{what}");
+        let users = world.store.view().tasks().by_key(mesh_store::Key::Secret(SecretId::from_u128(1))).count();
+        assert_eq!(users, 0, "{what}");
     }
 }
 
 #[test]
 fn a_database_is_adopted_only_with_the_spec_and_on_the_node_of_the_backup() {
     for (node, image, is_adopted) in [(3, "", true), (2, "", false), (3, "newer", false)] {
-        let mut world = database(policy("wait"));
+        let mut world = database(|spec| {
+            policy("wait")(spec);
+            publish(spec);
+        });
         restore(&mut world);
         let old = Arc::clone(&world.running()[0]);
-        let mut newer = Task { node_id: Some(NodeId::from_u128(node)), ..successor(&old) };
+        let (node_id, networks) = (Some(NodeId::from_u128(node)), old.networks.clone());
+        assert!(!networks.is_empty(), "the newer task has the same address");
+        let mut newer = Task { node_id, networks, ..successor(&old) };
         image.clone_into(&mut newer.spec.container.image);
         adopt(&mut world, &[1, 2, 3], std::slice::from_ref(&newer));
         assert_eq!(running(&world), [if is_adopted { newer.id } else { old.id }], "{node} {image}");
