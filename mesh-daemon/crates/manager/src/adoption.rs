@@ -11,7 +11,7 @@ use mesh_model::assignment::Inventory;
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::node::{Availability, Node};
-use mesh_model::service::{Endpoint, Service};
+use mesh_model::service::{Endpoint, Port, Service};
 use mesh_model::state::TaskState;
 use mesh_model::task::{NetworkAttachment, RestartCondition, Task, TaskSpec, TaskStatus};
 use mesh_store::{Tables, is_current, node_matches, template};
@@ -57,8 +57,8 @@ pub(super) fn plan(view: &Tables, inventories: &BTreeMap<NodeId, Inventory>) -> 
         let key = slot_key(&Task { node_id: Some(node), ..offered.clone() });
         let before = slots.get(&key).map_or(&[][..], Vec::as_slice);
         let verdict = adopted(view, node, offered, before).and_then(|task| {
-            let is_vacant = !filled.contains(&key) && before.iter().all(|task| is_present(task) != Some(true));
-            require(is_vacant, "another task runs in its slot")?;
+            let runs = |old: &&Task| old.status.state >= TaskState::Starting && is_present(old) == Some(true);
+            require(!filled.contains(&key) && !before.iter().any(runs), "another task runs in its slot")?;
             let is_free = !is_mac_taken(view, task.id) && macs.insert(task.id.mac(0)) && allocator.claim(&task);
             require(is_free, "a service or a running task has its address").map(|()| task)
         });
@@ -71,8 +71,8 @@ pub(super) fn plan(view: &Tables, inventories: &BTreeMap<NodeId, Inventory>) -> 
         };
         filled.insert(key);
         actions.extend(before.iter().map(|old| match is_present(old) {
-            Some(_) => Action::End(old.id),
-            None => Action::SetDesiredState { task: old.id, state: TaskState::Shutdown },
+            Some(false) => Action::End(old.id),
+            Some(true) | None => Action::SetDesiredState { task: old.id, state: TaskState::Shutdown },
         }));
         let holders = addresses(&task.networks).into_iter().filter_map(|address| former_holders.get(&address));
         actions.extend(
@@ -102,11 +102,47 @@ fn is_replaceable(view: &Tables, task: &Task) -> bool {
 /// The task to store for a node's offer. `before` has the live tasks of its slot.
 fn adopted(view: &Tables, node: NodeId, offered: &Task, before: &[&Task]) -> Result<Task, Reason> {
     let service = offered.service_id.and_then(|id| view.services().get(id)).ok_or("its service is newer too")?;
-    check_permitted(view, service, view.nodes().get(node).ok_or("its node is removed")?, offered)?;
-    let endpoint = service.endpoint.as_ref().ok_or("its service has no addresses")?.of_task();
-    let mut status = TaskStatus { applied_by: Some(node), run: 0, notice: None, ..offered.status.clone() };
-    status.ports.truncate(endpoint.ports.len());
-    status.cut_texts();
+    let has_slot = !service.spec.mode.is_job() && (offered.slot == 0) == service.spec.mode.is_global();
+    require(has_slot && offered.status.state == TaskState::Running, "it is no running replica")?;
+    let mut on_node = before.iter().copied().filter(|old| old.node_id == Some(node));
+    let mut task = match on_node.clone().find_map(|old| as_restart_of(old, offered)) {
+        Some(task) => task,
+        None => {
+            as_task_of(view, service, view.nodes().get(node).ok_or("its node is removed")?, offered, on_node.next())?
+        }
+    };
+    task.status = TaskStatus { applied_by: Some(node), run: 0, notice: None, ..offered.status.clone() };
+    task.status.ports.truncate(task.endpoint.as_ref().map_or(0, |endpoint| endpoint.ports.len()));
+    task.status.cut_texts();
+    Ok(task)
+}
+
+/// The offer as a copy of a stored task on its node, if it differs in nothing that a process sees. That spec need not be the
+/// service's, as during an update that cannot work.
+fn as_restart_of(old: &Task, offered: &Task) -> Option<Task> {
+    let (known, new) = (&old.spec, &offered.spec);
+    let is_same = (&known.container, &known.resources, &known.restart, &known.log_driver)
+        == (&new.container, &new.resources, &new.restart, &new.log_driver)
+        && host_ports(old.endpoint.as_ref()) == host_ports(offered.endpoint.as_ref())
+        && old.networks.iter().map(|it| it.network_id).eq(offered.networks.iter().map(|it| it.network_id));
+    let mut task = is_same.then(|| old.clone())?;
+    (task.id, task.desired_state) = (offered.id, TaskState::Running);
+    task.networks.iter_mut().zip(&offered.networks).for_each(|(own, has)| own.addresses.clone_from(&has.addresses));
+    Some(task)
+}
+
+/// The offer as a task of its service, with which the node gains nothing. `old` is a stored task of the slot on that node.
+fn as_task_of(
+    view: &Tables,
+    service: &Service,
+    node: &Node,
+    offered: &Task,
+    old: Option<&Task>,
+) -> Result<Task, Reason> {
+    let endpoint = service.endpoint.as_ref().map(Endpoint::of_task);
+    require(node.availability() == Availability::Active, "its node is paused or drained")?;
+    require(node_matches(node, &service.spec.task.placement.constraints), "the constraints exclude its node")?;
+    require(host_ports(offered.endpoint.as_ref()) == host_ports(endpoint.as_ref()), "it has other ports in host mode")?;
     let mut spec = TaskSpec {
         container: without_foreign_payloads(view, service, offered.spec.container.clone()),
         resources: offered.spec.resources.clone(),
@@ -122,10 +158,9 @@ fn adopted(view: &Tables, node: NodeId, offered: &Task, before: &[&Task]) -> Res
         service_name: service.spec.annotations.name.clone(),
         service_labels: service.spec.annotations.labels.clone(),
         slot: offered.slot,
-        node_id: Some(node),
-        status,
+        node_id: Some(node.id),
         networks: attachments(view, service, offered).ok_or("it is in another network")?,
-        endpoint: Some(endpoint),
+        endpoint,
         generic_resources: offered.generic_resources.clone(),
         ..Task::new(offered.id, Some(service.id), spec)
     };
@@ -136,22 +171,15 @@ fn adopted(view: &Tables, node: NodeId, offered: &Task, before: &[&Task]) -> Res
     // Data must not return to an older program unasked, and only the user can say which of two copies counts.
     if task.spec.container.writes_shared_files() || service.spec.task.container.writes_shared_files() {
         require(is_current, "it can write to a mount, and has another spec")?;
-        let known = before.iter().find(|old| old.node_id == Some(node));
-        let known = known.ok_or("it can write to a mount, and its slot was not on this node")?;
-        (task.restored_at, task.is_unverified) = (known.restored_at, known.is_unverified);
-        task.notice.clone_from(&known.notice);
+        let old = old.ok_or("it can write to a mount, and its slot was not on this node")?;
+        (task.restored_at, task.is_unverified) = (old.restored_at, old.is_unverified);
+        task.notice.clone_from(&old.notice);
     }
     Ok(task)
 }
 
-/// Checks that the node may run a task of the service, with the host ports of this one.
-fn check_permitted(view: &Tables, service: &Service, node: &Node, offered: &Task) -> Result<(), Reason> {
-    let host_ports = |endpoint: &Option<Endpoint>| endpoint.as_ref().map(|it| it.of_task().spec.ports);
-    let has_slot = !service.spec.mode.is_job() && (offered.slot == 0) == service.spec.mode.is_global();
-    require(has_slot && offered.status.state == TaskState::Running, "it is no running replica")?;
-    require(node.availability() == Availability::Active, "its node is paused or drained")?;
-    require(node_matches(node, &service.spec.task.placement.constraints), "the constraints exclude its node")?;
-    require(host_ports(&offered.endpoint) == host_ports(&service.endpoint), "it has other ports in host mode")
+fn host_ports(endpoint: Option<&Endpoint>) -> Option<Vec<Port>> {
+    endpoint.map(|it| it.of_task().spec.ports)
 }
 
 /// A node may fetch the secrets and configs that its tasks name. A running task needs none that its service lacks.

@@ -135,6 +135,7 @@ fn a_node_gains_nothing_that_the_scheduler_could_not_have_given_it() {
         }),
         ("a paused node", false, |world, task| {
             world.on_node(task.node_id.unwrap().to_u128(), |node| node.spec.availability = Availability::Pause);
+            task.slot = 3;
         }),
         ("an excluded node", false, |world, task| {
             world.change(|spec| spec.task.placement.constraints = vec![format!("node.id!={}", task.node_id.unwrap())]);
@@ -179,5 +180,23 @@ fn a_database_is_adopted_only_with_the_spec_and_on_the_node_of_the_backup() {
         world.end(world.running()[0].id, TaskState::Failed);
         world.pass_time(10.0);
         assert!(pending(&world).starts_with("waits after a restore"));
+    }
+}
+
+#[test]
+fn a_database_that_has_restarted_during_an_update_that_cannot_work_is_adopted() {
+    let changes: [fn(&mut ServiceSpec); 2] = [
+        |spec| MISSING.clone_into(&mut spec.task.container.image),
+        |spec| spec.task.placement.constraints = vec!["node.hostname==typo".to_owned()],
+    ];
+    for change in changes {
+        let mut world = database(policy("wait"));
+        world.change(change);
+        world.pass_time(10.0);
+        restore(&mut world);
+        let newer = successor(&world.running()[0]);
+        adopt(&mut world, &[1, 2, 3], std::slice::from_ref(&newer));
+        world.pass_time(200.0);
+        assert_eq!(running(&world), [newer.id]);
     }
 }
