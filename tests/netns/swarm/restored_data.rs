@@ -45,19 +45,32 @@ fn waits(nodes: &Nodes) -> bool {
 
 #[test]
 fn a_database_that_has_stayed_serves_throughout_a_restore() {
-    serves_throughout_a_restore(|_| {});
+    serves_throughout_a_restore(|_, _| {});
 }
 
 #[test]
 fn a_database_that_has_restarted_since_the_backup_serves_throughout_a_restore() {
-    serves_throughout_a_restore(|nodes| drop(docker(nodes, "service update -q --no-resolve-image --force db")));
+    serves_throughout_a_restore(|nodes, _| drop(docker(nodes, "service update -q --no-resolve-image --force db")));
 }
 
-fn serves_throughout_a_restore(after_backup: fn(&Nodes)) {
+#[test]
+fn a_database_that_was_restarting_in_the_backup_serves_throughout_a_restore() {
+    serves_throughout_a_restore(|nodes, file| {
+        std::fs::remove_file(file).unwrap();
+        nodes.docker(1, &["kill", &nodes.docker(1, &["ps", "-q"]).unwrap()]).unwrap();
+        let is_ready =
+            |nodes: &Nodes| Ok(docker(nodes, "service ps --format {{.CurrentState}} db").starts_with("Ready"));
+        nodes.until("the next task is prepared", is_ready).unwrap();
+        nodes.nodes[0].meshctl(&["swarm", "backup", file]).unwrap();
+        nodes.until_running(0, "db", 1).unwrap();
+    });
+}
+
+fn serves_throughout_a_restore(after_backup: fn(&Nodes, &str)) {
     let _turn = turn();
     let nodes = swarm(3, 1);
     let file = backup_with_database(&nodes);
-    after_backup(&nodes);
+    after_backup(&nodes, &file);
     nodes.until("node3 leads clients to it", |nodes| Ok(server(nodes, 2).is_some())).unwrap();
     docker(&nodes, "swarm leave --force");
     restore(&nodes, &file);

@@ -13,7 +13,7 @@ use mesh_model::network::Network;
 use mesh_model::resources::GenericResource;
 use mesh_model::service::{Endpoint, JobStatus, Service, UpdateState, UpdateStatus};
 use mesh_model::state::{Actor, TaskState};
-use mesh_model::task::{NetworkAttachment, Task};
+use mesh_model::task::{NetworkAttachment, Task, TaskStatus};
 use mesh_store::{Error, MAX_BYTES, Tx};
 
 /// One planned change of the store.
@@ -201,6 +201,13 @@ pub enum Action {
     Adopt(Box<Task>),
     /// Records the end of a task that its node no longer has.
     End(TaskId),
+    /// Records that a task has started since the recovered state was saved.
+    Started {
+        /// The task.
+        task: TaskId,
+        /// Its status.
+        status: Box<TaskStatus>,
+    },
 }
 
 impl Action {
@@ -275,6 +282,7 @@ impl Action {
             },
             Self::Adopt(task) => tx.create(Task::clone(task)),
             Self::End(task) => end(tx, *task, now),
+            Self::Started { task, status } => start(tx, *task, status, now),
             Self::Orphan(task) => move_task(tx, *task, Actor::Dispatcher, TaskState::Orphaned, now, |task| {
                 "node is down or was removed".clone_into(&mut task.status.message);
             }),
@@ -328,6 +336,7 @@ impl Action {
             | Self::SetMessage { .. }
             | Self::Adopt(_)
             | Self::End(_)
+            | Self::Started { .. }
             | Self::Orphan(_) => None,
         }
     }
@@ -359,6 +368,11 @@ fn give_up(tx: &mut Tx, task: TaskId, reason: &str) -> Result<(), Error> {
         task.is_last_attempt = true;
         reason.clone_into(&mut task.status.err);
     }))
+}
+
+fn start(tx: &mut Tx, task: TaskId, status: &TaskStatus, now: Timestamp) -> Result<(), Error> {
+    set_desired_state(tx, task, TaskState::Running)?;
+    move_task(tx, task, Actor::Agent, TaskState::Running, now, |task| task.status.clone_from(status))
 }
 
 fn end(tx: &mut Tx, task: TaskId, now: Timestamp) -> Result<(), Error> {

@@ -56,6 +56,14 @@ pub(super) fn plan(view: &Tables, inventories: &BTreeMap<NodeId, Inventory>) -> 
     for (node, offered) in offers {
         let key = slot_key(&Task { node_id: Some(node), ..offered.clone() });
         let before = slots.get(&key).map_or(&[][..], Vec::as_slice);
+        // It was on its way in the backup. As a task that does not serve, it would lose its clients.
+        if let Some(known) = before.iter().find(|old| old.id == offered.id && old.node_id == Some(node)) {
+            filled.insert(key);
+            let ended = before.iter().filter(|old| is_present(old) == Some(false));
+            actions.extend(ended.map(|old| Action::End(old.id)));
+            actions.push(Action::Started { task: known.id, status: Box::new(status(known, offered)) });
+            continue;
+        }
         let verdict = adopted(view, node, offered, before).and_then(|task| {
             let runs = |old: &&Task| old.status.state >= TaskState::Starting && is_present(old) == Some(true);
             require(!filled.contains(&key) && !before.iter().any(runs), "another task runs in its slot")?;
@@ -111,10 +119,17 @@ fn adopted(view: &Tables, node: NodeId, offered: &Task, before: &[&Task]) -> Res
             as_task_of(view, service, view.nodes().get(node).ok_or("its node is removed")?, offered, on_node.next())?
         }
     };
-    task.status = TaskStatus { applied_by: Some(node), run: 0, notice: None, ..offered.status.clone() };
-    task.status.ports.truncate(task.endpoint.as_ref().map_or(0, |endpoint| endpoint.ports.len()));
-    task.status.cut_texts();
+    task.status = status(&task, offered);
     Ok(task)
+}
+
+/// The offered status, within the limits of a report on `task`.
+fn status(task: &Task, offered: &Task) -> TaskStatus {
+    let (state, applied_by) = (TaskState::Running, task.node_id);
+    let mut status = TaskStatus { state, applied_by, run: 0, notice: None, ..offered.status.clone() };
+    status.ports.truncate(task.endpoint.as_ref().map_or(0, |endpoint| endpoint.ports.len()));
+    status.cut_texts();
+    status
 }
 
 /// The offer as a copy of a stored task on its node, if it differs in nothing that a process sees. That spec need not be the

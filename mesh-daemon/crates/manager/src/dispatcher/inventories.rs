@@ -7,6 +7,7 @@ use std::time::Duration;
 use mesh_model::assignment::Inventory;
 use mesh_model::id::NodeId;
 use mesh_model::node::NodeState;
+use mesh_model::state::TaskState;
 use mesh_store::Error;
 use tokio::time::Instant;
 
@@ -55,11 +56,13 @@ impl Inner {
         self.answers.lock().is_some()
     }
 
-    /// Keeps a node's answer, without the tasks that the store has. One that comes too late is dropped.
+    /// Keeps a node's answer, without the tasks that the store has as started. One that comes too late is dropped.
     pub(super) fn record_inventory(&self, node: NodeId, mut inventory: Option<Inventory>) {
         let view = self.store.view();
         if let Some(inventory) = &mut inventory {
-            inventory.tasks.retain(|task| view.tasks().get(task.id).is_none());
+            inventory
+                .tasks
+                .retain(|task| view.tasks().get(task.id).is_none_or(|it| it.status.state < TaskState::Running));
         }
         if let Some(answers) = &mut *self.answers.lock() {
             answers.insert(node, inventory);

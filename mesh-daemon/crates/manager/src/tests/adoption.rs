@@ -42,7 +42,8 @@ fn adopt(world: &mut Fixture, answering: &[u128], tasks: &[Task]) {
     let view = world.store.view();
     let inventory = |node| {
         let own = tasks.iter().filter(move |task| task.node_id == Some(node));
-        let unknown = own.clone().filter(|task| view.tasks().get(task.id).is_none());
+        let unknown =
+            own.clone().filter(|task| view.tasks().get(task.id).is_none_or(|it| it.status.state < TaskState::Running));
         (node, Inventory { present: own.map(|task| task.id).collect(), tasks: unknown.cloned().collect() })
     };
     let inventories = answering.iter().map(|node| inventory(NodeId::from_u128(*node))).collect();
@@ -199,4 +200,16 @@ fn a_database_that_has_restarted_during_an_update_that_cannot_work_is_adopted() 
         world.pass_time(200.0);
         assert_eq!(running(&world), [newer.id]);
     }
+}
+
+#[test]
+fn a_task_that_was_prepared_in_the_backup_runs_before_any_node_is_told_of_it() {
+    let mut world = database(policy("wait"));
+    world.end(world.running()[0].id, TaskState::Failed);
+    restore(&mut world);
+    let mut started = Task::clone(world.tasks().last().unwrap());
+    assert_eq!((started.desired_state, started.status.state), (TaskState::Ready, TaskState::Ready));
+    (started.status.state, world.last_state) = (TaskState::Running, Some(TaskState::Ready));
+    adopt(&mut world, &[1, 2, 3], std::slice::from_ref(&started));
+    assert_eq!(running(&world), [started.id]);
 }
