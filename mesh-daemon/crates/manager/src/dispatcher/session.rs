@@ -172,8 +172,12 @@ impl Session {
                 // A newer node may report more, and must keep its session.
                 Err(error) => tracing::debug!(node = %self.node, %error, "skipping a load report"),
             },
-            // A node whose answer cannot be read keeps its session, and has no task adopted.
-            AgentMessage::Inventory(body) => self.inner.record_inventory(self.node, read(&body, "inventory").ok()),
+            AgentMessage::Inventory(body) => {
+                let inventory = read(&body, "inventory").inspect_err(
+                    |error| tracing::warn!(node = %self.node, %error, "adopting no task of a node, because its answer cannot be read"),
+                );
+                self.inner.record_inventory(self.node, inventory.ok());
+            }
             AgentMessage::Unknown => tracing::debug!(node = %self.node, "skipping an unknown message from a node"),
             AgentMessage::Hello(_) => return Err(RpcError::new(Code::InvalidArgument, "duplicate Hello in a session")),
         }
