@@ -124,6 +124,36 @@ fn a_release_needs_the_volume_that_has_replaced_that_of_the_backup() {
 }
 
 #[test]
+fn a_release_outlasts_an_automatic_rollback() {
+    outlasts_a_rollback("rollback", |_| {});
+}
+
+#[test]
+fn a_release_outlasts_a_manual_rollback() {
+    outlasts_a_rollback("pause", |nodes| {
+        let is_paused = |nodes: &Nodes| Ok(nodes.ask(0, "/services/db")?["UpdateStatus"]["State"] == "paused");
+        nodes.until("the update has failed", is_paused).unwrap();
+        docker(nodes, "service rollback -d -q db");
+    });
+}
+
+fn outlasts_a_rollback(failure_action: &str, after_release: fn(&Nodes)) {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let file = backup_with_database(&nodes);
+    docker(&nodes, "service update -d -q --no-resolve-image --hostname next db");
+    until_served_by(&nodes, "next");
+    docker(&nodes, "swarm leave --force");
+    restore(&nodes, &file);
+    until_ready(&nodes, 2);
+    nodes.until("the slot waits", |nodes| Ok(waits(nodes))).unwrap();
+    let mistyped = "service update -d -q --no-resolve-image --force --entrypoint /missing";
+    docker(&nodes, &format!("{mistyped} --update-failure-action {failure_action} db"));
+    after_release(&nodes);
+    until_served_by(&nodes, "node2");
+}
+
+#[test]
 fn a_release_waits_for_a_node_that_is_newer_than_the_backup() {
     let _turn = turn();
     let nodes = swarm(3, 1);

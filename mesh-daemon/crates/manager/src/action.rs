@@ -14,7 +14,7 @@ use mesh_model::resources::GenericResource;
 use mesh_model::service::{Endpoint, JobStatus, Service, UpdateState, UpdateStatus};
 use mesh_model::state::{Actor, TaskState};
 use mesh_model::task::{NetworkAttachment, Task, TaskStatus};
-use mesh_store::{Error, MAX_BYTES, Tx};
+use mesh_store::{Error, MAX_BYTES, Tables, Tx, keep_release};
 
 /// One planned change of the store.
 #[derive(Debug, Clone, PartialEq)]
@@ -244,9 +244,7 @@ impl Action {
             }
             Self::Move { service, last } => on_service(tx, *service, |service| service.last_move = Some(*last)),
             Self::Homes { service, homes } => on_service(tx, *service, |service| service.homes.extend(homes.clone())),
-            Self::RollBack { service, version, message } => {
-                on_spec(tx, *service, *version, |service| roll_back(service, message, now))
-            }
+            Self::RollBack { service, version, message } => roll_back(tx, *service, *version, message, now),
             Self::Job { service, status } => on_service(tx, *service, |service| service.job_status = Some(*status)),
             Self::Network(network) => allocate_network(tx, network),
             Self::ReleaseNetwork(network) => release_network(tx, *network),
@@ -503,16 +501,20 @@ fn on_spec(tx: &mut Tx, id: ServiceId, version: Version, change: impl FnOnce(&mu
 }
 
 /// The same as a manual rollback, except for the message.
-fn roll_back(service: &mut Service, message: &str, now: Timestamp) {
-    let Some(previous) = service.previous_spec.take() else { return };
-    service.spec = *previous;
-    (service.previous_spec_version, service.rollout) = (None, None);
-    service.update_status = Some(UpdateStatus {
-        state: UpdateState::RollbackStarted,
-        started_at: Some(now),
-        completed_at: None,
-        message: message.to_owned(),
-    });
+fn roll_back(tx: &mut Tx, id: ServiceId, version: Version, message: &str, now: Timestamp) -> Result<(), Error> {
+    let view = Tables::clone(tx);
+    on_spec(tx, id, version, |service| {
+        let Some(previous) = service.previous_spec.take() else { return };
+        let before = std::mem::replace(&mut service.spec, *previous);
+        keep_release(&view, &before, service);
+        (service.previous_spec_version, service.rollout) = (None, None);
+        service.update_status = Some(UpdateStatus {
+            state: UpdateState::RollbackStarted,
+            started_at: Some(now),
+            completed_at: None,
+            message: message.to_owned(),
+        });
+    })
 }
 
 fn copy_allocation(there: &mut Network, network: &Network) {

@@ -49,7 +49,7 @@ pub use local::Local;
 pub use object::{AnyObject, Key, Kind, Object};
 pub use proposer::{Pending, ProposeError, Proposer};
 pub use replica::Replica;
-pub use restored::{absent_hosts, doubt_homes};
+pub use restored::{absent_hosts, doubt_homes, keep_release};
 pub use snapshot::SnapshotError;
 pub use state::Tables;
 pub use table::Table;

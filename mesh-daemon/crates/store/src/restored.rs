@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use jiff::Timestamp;
 use mesh_model::cluster::Cluster;
-use mesh_model::service::Service;
+use mesh_model::service::{Service, ServiceMode, ServiceSpec};
 use mesh_model::task::Task;
 
 use super::{Error, Key, Store, Tables};
@@ -30,6 +30,18 @@ pub async fn doubt_homes(store: &Store, now: Timestamp) -> Result<(), Error> {
         store.batch(None, &tasks, |tx, id| tx.modify::<Task>(*id, mark)).await
     };
     marked.await.map_err(|(_, error)| error)
+}
+
+/// Confirms the homes that the spec `before` had released, if the service's present one would doubt them again.
+///
+/// A rollback lowers the count of forced updates, but does not take back the user's word on where the data is. A slot that the release
+/// has not led to a node stays in doubt.
+pub fn keep_release(view: &Tables, before: &ServiceSpec, service: &mut Service) {
+    let ServiceMode::Replicated { replicas } = before.mode else { return };
+    let undone = service.spec.task.force_update..before.task.force_update;
+    for (_, home) in service.homes.range_mut(..=replicas).filter(|(_, home)| view.nodes().get(home.node).is_some()) {
+        home.restored.take_if(|restored| undone.contains(&restored.force_update));
+    }
 }
 
 /// The addresses of the former managers and newer nodes that have not joined since the last recovery, for a message.

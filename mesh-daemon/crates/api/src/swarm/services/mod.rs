@@ -312,6 +312,7 @@ pub(crate) async fn update(
                 replace(tx, before.clone(), &spec, origin, &auth, now)?
             };
             autoscale::carry_count(&before, &mut service, now);
+            store::keep_release(tx, &before.spec, &mut service);
             service.trust_search();
             let warning = store::add_found_homes(tx, &mut service, &found, now)
                 .map_err(|error| Error::precondition(error.to_string()))?;
