@@ -82,6 +82,19 @@ fn serves_throughout_a_restore(after_backup: fn(&Nodes, &str)) {
 }
 
 #[test]
+fn a_database_that_has_stayed_needs_no_release() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let file = backup_with_database(&nodes);
+    docker(&nodes, "swarm leave --force");
+    restore(&nodes, &file);
+    until_served_by(&nodes, "node2");
+    // This wait ends before the two minutes after which any running task confirms its home.
+    docker(&nodes, "service update -d -q --no-resolve-image --hostname next db");
+    until_served_by(&nodes, "next");
+}
+
+#[test]
 fn no_client_returns_to_the_task_of_a_removed_node() {
     let _turn = turn();
     let nodes = swarm(3, 1);
@@ -183,6 +196,8 @@ fn a_release_waits_for_a_node_that_is_newer_than_the_backup() {
 
     nodes.docker(2, &["swarm", "leave"]).unwrap();
     join();
+    let doctor = |nodes: &Nodes| nodes.nodes[0].meshctl_command(&["doctor"])?.attempt();
+    nodes.until("doctor names the later copy", |nodes| Ok(doctor(nodes)?.stdout.contains("keep that copy"))).unwrap();
     nodes.docker(0, &FORCE).unwrap();
     docker(&nodes, "service update -d -q --no-resolve-image --constraint-rm node.hostname==node2 db");
     until_served_by(&nodes, "node3");

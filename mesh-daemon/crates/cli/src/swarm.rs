@@ -498,6 +498,9 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
         "WARNING: standalone containers that are newer than the backup stop; their files stay until `docker rm`",
     );
     super::columns::warn(
+        "WARNING: a database whose spec or node has changed since the backup stops: see `docker service ps` for how to release it",
+    );
+    super::columns::warn(
         "WARNING: the swarm knows where data is only as of the backup: wait until all hosts have joined and are ready, and check `meshctl volume ls`, before you deploy newer services again",
     );
     super::columns::warn(

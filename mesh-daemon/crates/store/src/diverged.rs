@@ -16,7 +16,7 @@ use mesh_model::task::Task;
 
 use super::found_volumes::slot_of;
 use super::volume_data::{names, of_slot};
-use super::{Error, FoundVolumes, Key, Tables, Tx, UncertainData, node_matches};
+use super::{Error, FoundUse, FoundVolumes, Key, Tables, Tx, UncertainData, absent_hosts, is_current, node_matches};
 
 /// How long after a restore a silent node keeps the tasks of other nodes unverified.
 const ANSWER_TIMEOUT: SignedDuration = SignedDuration::from_mins(1);
@@ -107,6 +107,36 @@ pub fn verified_tasks(view: &Tables, found: &FoundVolumes, now: Timestamp) -> Ve
             && !is_replaced(view, service, task, found)
     });
     verified.map(|(_, task)| task.id).collect()
+}
+
+/// The verified [`surviving_tasks`] that end the doubt about their homes: their node has said that they run, and no former host is absent.
+///
+/// One with an outdated spec does not, because that would begin the update which the backup has caught.
+#[must_use]
+pub fn confirming_tasks(view: &Tables, found: &FoundVolumes) -> Vec<TaskId> {
+    let confirming = surviving_tasks(view).filter(|(service, task)| {
+        let is_own = |it: &FoundUse| TaskId::split_name(&it.user).is_some_and(|(_, id)| id == task.id);
+        let home = service.homes.get(&task.slot).filter(|it| it.restored.is_some() && Some(it.node) == task.node_id);
+        let mut uses = home.and_then(|home| found.get(&home.node)).into_iter().flatten().flat_map(|copy| &copy.uses);
+        !task.is_unverified
+            && uses.any(|it| is_own(it) && it.end == Timestamp::MAX)
+            && is_current(view, service, task)
+            && absent_hosts(view).is_none()
+            && !is_replaced(view, service, task, found)
+    });
+    confirming.map(|(_, task)| task.id).collect()
+}
+
+/// Lets the slot of one of the [`confirming_tasks`] restart and be updated like any other.
+///
+/// # Errors
+/// A write fails.
+pub fn confirm_home(tx: &mut Tx, id: TaskId) -> Result<(), Error> {
+    let task = surviving_tasks(tx).find(|(_, task)| task.id == id);
+    let Some((service, slot)) = task.map(|(service, task)| (service.id, task.slot)) else { return Ok(()) };
+    tx.modify::<Service>(service, |service| {
+        service.homes.entry(slot).and_modify(|home| home.restored = None);
+    })
 }
 
 fn is_replaced(view: &Tables, service: &Service, task: &Task, found: &FoundVolumes) -> bool {

@@ -42,7 +42,7 @@ use mesh_model::clock::Clock;
 use mesh_model::meta::Version;
 
 pub use change::{Change, Proposal};
-pub use diverged::{hold_slot, replaced_tasks, surviving_tasks, verified_tasks};
+pub use diverged::{confirm_home, confirming_tasks, hold_slot, replaced_tasks, surviving_tasks, verified_tasks};
 pub use error::{Error, Rejection};
 pub use found_volumes::{FoundUse, FoundVolume, FoundVolumes, add_found_homes, stray_copies, unplaced_slots};
 pub use local::Local;

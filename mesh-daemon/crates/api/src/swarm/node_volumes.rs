@@ -101,7 +101,12 @@ pub(crate) async fn findings(api: &ApiContext) -> Vec<Finding> {
     let warnings = services().flat_map(|service| {
         stray_copies(&view, service, &found).into_iter().map(|(node, volume)| {
             let (name, node) = (&service.spec.annotations.name, node.name());
-            let fix = format!("see `meshctl volume ls`: remove that copy if it is outdated, or else move {name} there");
+            // Only a backup says that its own copy is the later one.
+            let fix = if service.homes.values().any(|home| home.restored.is_some()) {
+                format!("keep that copy, which may be later than the backup: `docker service update --force {name}` finds the last one used")
+            } else {
+                format!("see `meshctl volume ls`: remove that copy if it is outdated, or else move {name} there")
+            };
             Finding::warning(
                 "volumes",
                 format!("{name} does not use the data that volume {volume} has on node {node}"),

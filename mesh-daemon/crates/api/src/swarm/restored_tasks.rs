@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use mesh_model::task::Task;
-use mesh_store::{FoundVolumes, hold_slot, replaced_tasks, surviving_tasks, verified_tasks};
+use mesh_store::{
+    FoundVolumes, confirm_home, confirming_tasks, hold_slot, replaced_tasks, surviving_tasks, verified_tasks,
+};
 
 use super::node_volumes::find_volumes;
 use crate::ApiContext;
@@ -29,6 +31,11 @@ pub(crate) async fn watch(api: &ApiContext) {
         for task in verified_tasks(&view, &found, now) {
             if let Err(error) = api.update(|tx| Ok(tx.modify::<Task>(task, |it| it.is_unverified = false)?)).await {
                 tracing::debug!(%task, %error, "failed to mark a restored task as verified; retrying");
+            }
+        }
+        for task in confirming_tasks(&view, &found) {
+            if let Err(error) = api.update(|tx| Ok(confirm_home(tx, task)?)).await {
+                tracing::debug!(%task, %error, "failed to confirm the home of a restored task; retrying");
             }
         }
         // An unverified task may have come back after the last answer.

@@ -98,7 +98,9 @@ fn confirmed(
         let restored = home.restored?;
         let mut tasks = slots.get(&SlotId::Slot(*slot))?.live().filter(|task| task.node_id == Some(home.node));
         let (task, due) = tasks.find_map(|task| Some((task, known_to_run(view, task, restored.at)?)))?;
-        let is_released = task.restored_at.is_none() && !service.is_doubted(*slot, &task.spec);
+        // The user may have released it by taking the label away for a while.
+        let is_released =
+            task.restored_at.is_none() && (service.spec.waits() || !service.is_doubted(*slot, &task.spec));
         if due > now && !is_released {
             plan.wake_at(due);
             return None;

@@ -1,6 +1,7 @@
 //! Tests of all controllers together, with a local store and simulated agents.
 
 mod adoption;
+mod confirmed_homes;
 mod found_volumes;
 mod history;
 mod homes;

@@ -1,6 +1,5 @@
 //! Tests of slots whose homes are known from a backup.
 
-use mesh_model::service::{FailureAction, UpdateConfig};
 use mesh_store::{UncertainData, add_found_homes};
 
 use super::found_volumes::{force, found, on, try_update, unused, update};
@@ -44,52 +43,8 @@ fn after_a_restore_a_slot_returns_to_its_home_only_if_it_still_ran_there_or_the_
     }
 }
 
-#[test]
-fn a_rollback_does_not_undo_a_release() {
-    let mut world = database(|spec| {
-        policy("wait")(spec);
-        spec.update = Some(UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::default() });
-    });
-    restore(&mut world);
-    world.end(world.running()[0].id, TaskState::Failed);
-    world.pass_time(10.0);
-    assert!(pending(&world).starts_with("waits after a restore"));
-    world.change(|spec| {
-        force(spec);
-        image(MISSING)(spec);
-    });
-    world.pass_time(30.0);
-    assert_eq!((place(&world), world.running()[0].spec.force_update), ((3, String::new()), 0));
-}
-
-#[test]
-fn a_lower_count_confirms_only_a_home_that_a_forced_update_has_led_a_slot_to() {
-    for (counts, slots, is_removed, is_confirmed) in [
-        ((2, 1), 1, false, true),
-        ((2, 0), 1, false, true),
-        ((1, 0), 1, false, false),
-        ((1, 2), 1, false, false),
-        ((3, 2), 1, false, false),
-        ((2, 1), 0, false, false),
-        ((2, 1), 1, true, false),
-    ] {
-        let mut world = database(force);
-        restore(&mut world);
-        if is_removed {
-            world.write(|tx| tx.remove::<Node>(NodeId::from_u128(3)));
-        }
-        let view = world.store.view();
-        let mut service = Service::clone(view.services().get(SERVICE).unwrap());
-        let mut before = service.spec.clone();
-        replicas(slots)(&mut before);
-        (before.task.force_update, service.spec.task.force_update) = counts;
-        mesh_store::keep_release(&view, &before, &mut service);
-        assert_eq!(service.homes[&1].restored.is_none(), is_confirmed, "{counts:?} {slots} {is_removed}");
-    }
-}
-
 /// The task on node 3 has outlasted its successor.
-const DIVERGED: &[(u128, &str, i64)] = &[(3, "SELF.1.a@1", 9), (2, "SELF.1.b@2", 8)];
+pub(super) const DIVERGED: &[(u128, &str, i64)] = &[(3, "SELF.1.a@1", 9), (2, "SELF.1.b@2", 8)];
 
 /// Stops replaced tasks as the API does.
 fn hold(world: &mut Fixture, copies: &[(u128, &str, i64)]) {
@@ -118,7 +73,7 @@ fn a_restored_task_stops_if_a_node_shows_its_successor_during_the_recovery() {
         update(&mut world, &[(3, "SELF.1.a@5", 9)], |_| {});
         hold(&mut world, &[(3, "SELF.1.a@5", 9), (2, other, end)]);
         assert_eq!(world.running().is_empty(), stops, "{other} {end} {after}");
-        assert!(!stops || pending(&world).starts_with("waits after a restore: its data was last seen on node node3"));
+        assert!(!stops || pending(&world).starts_with("waits after a restore: the backup has its data on node node3"));
     }
 }
 
