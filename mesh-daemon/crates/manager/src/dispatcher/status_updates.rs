@@ -197,7 +197,8 @@ fn update_status(tx: &mut Tx, node: NodeId, id: TaskId, status: &TaskStatus) -> 
     tx.modify::<Task>(id, |task| {
         task.status = now;
         if let Some(notice) = notice {
-            let mut both = task.notice.take().into_iter().chain([notice]).collect::<Vec<_>>().join("; ");
+            // The node has seen the volume, and listings show only the beginning.
+            let mut both = [notice].into_iter().chain(task.notice.take()).collect::<Vec<_>>().join("; ");
             both.truncate(both.floor_char_boundary(MAX_NOTICE));
             task.notice = Some(both);
         }
