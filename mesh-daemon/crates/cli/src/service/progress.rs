@@ -30,7 +30,7 @@ const STEPS: [&str; 9] =
 pub(crate) fn wait(client: &Client, id: &str, quiet: bool) -> Result<()> {
     let mut screen = Screen::new(quiet);
     let mut interrupts = client.interrupts()?;
-    let mut stable_since: Option<Instant> = None;
+    let (mut stable_since, mut baseline): (Option<Instant>, _) = (None, None);
     loop {
         let service: types::Service = match client.get(&format!("/services/{id}")) {
             Err(error) if is_not_found(&error) => return Err(batch::bare(format!("service {id} was removed"))),
@@ -38,8 +38,12 @@ pub(crate) fn wait(client: &Client, id: &str, quiet: bool) -> Result<()> {
         };
         let tasks: Vec<types::Task> =
             client.get(&format!("/tasks{}", filters(&[("service", id), ("_up-to-date", "true")])))?;
+        // A task that has ended before this change says nothing about it.
+        let baseline = *baseline.get_or_insert(service.version.index);
+        let shown =
+            Vec::from_iter(tasks.iter().filter(|it| it.desired_state != "shutdown" || it.version.index > baseline));
         if let Some((done, failed, total)) = job(&service, &tasks) {
-            screen.show(&format!("job progress: {done} out of {total} complete"), &tasks, total)?;
+            screen.show(&format!("job progress: {done} out of {total} complete"), &shown, total)?;
             if total > 0 && done >= total {
                 return screen.end("job complete");
             }
@@ -57,7 +61,7 @@ pub(crate) fn wait(client: &Client, id: &str, quiet: bool) -> Result<()> {
         }
         let (running, wanted) = count(client, &service, &tasks)?;
         let verb = if update.state.starts_with("rollback") { "rolling back update: " } else { "" };
-        screen.show(&format!("overall progress: {verb}{running} out of {wanted} tasks"), &tasks, wanted)?;
+        screen.show(&format!("overall progress: {verb}{running} out of {wanted} tasks"), &shown, wanted)?;
         if running < wanted {
             stable_since = None;
         } else {
@@ -175,7 +179,7 @@ impl Screen {
         Self::Bars { all, head, slots: Vec::new() }
     }
 
-    fn show(&mut self, overall: &str, tasks: &[types::Task], wanted: u64) -> Result<()> {
+    fn show(&mut self, overall: &str, tasks: &[&types::Task], wanted: u64) -> Result<()> {
         let wanted = usize::try_from(wanted).unwrap_or(usize::MAX);
         if let Self::Lines { overall: printed, errors, .. } = self {
             if printed != overall {

@@ -121,8 +121,9 @@ pub(super) fn decide(service: &Service, tasks: &[Task], baseline: u64) -> Readin
             failures >= MAX_FAILURES || (failures > 0 && is_over && update.state != "updating")
         }
     };
-    let errors = open.iter().copied().flatten().filter(|task| !task.status.err.is_empty());
     let is_failed = update.state == "paused" || open.iter().any(has_failed);
+    let is_news = |task: &&&Task| is_failed || is_live(task) || task.version.index > baseline;
+    let errors = open.iter().copied().flatten().filter(is_news).filter(|task| !task.status.err.is_empty());
     // The successor of a failed task may say only that it waits for that one.
     let error = errors.max_by_key(|task| (is_failed && is_failure(task), task.version.index));
     let error = error.map(|task| task.status.err.clone());
@@ -170,6 +171,20 @@ fn a_job_is_ready_when_complete_and_a_service_when_all_tasks_run() {
         };
         let found = decide(&from_value(service).unwrap(), &Vec::from_iter(tasks.split_terminator(',').map(task)), 5);
         assert!(format!("{found:?}").starts_with(expected), "{mode} {update} {tasks}: {found:?}");
+    }
+}
+
+#[test]
+fn a_task_that_has_ended_before_the_deployment_is_no_reason_for_its_wait() {
+    use serde_json::{from_value, json};
+    let service = from_value(json!({"Spec": {"Mode": {"Replicated": {}}}})).unwrap();
+    let tasks = json!([
+        {"Status": {"State": "failed", "Err": "lost"}, "DesiredState": "shutdown", "Slot": 1, "Version": {"Index": 4}},
+        {"Status": {"State": "starting"}, "DesiredState": "running", "Slot": 1, "Version": {"Index": 9}},
+    ]);
+    let tasks: Vec<Task> = from_value(tasks).unwrap();
+    for (baseline, reason) in [(3, "lost"), (5, "")] {
+        assert_eq!(decide(&service, &tasks, baseline), Readiness::Pending(reason.to_owned()));
     }
 }
 
