@@ -273,6 +273,29 @@ fn a_deployment_that_is_interrupted_or_loses_its_daemon_gives_no_verdict() {
 }
 
 #[test]
+fn no_rollback_returns_to_half_of_a_first_deployment() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let laptop = Workstation::new(&nodes.bed, &nodes.bed.clients[0], &nodes.nodes[0]).unwrap();
+    let stack = format!(
+        "services:
+  db: {{image: '{IMAGE}'}}
+  migrate: {{image: '{IMAGE}', entrypoint: [sleep, '10'], deploy: {{mode: replicated-job}}}}
+  web: {{image: '{IMAGE}', depends_on: {{migrate: {{condition: service_completed_successfully}}}}}}"
+    );
+    laptop.write("stack.yml", stack).unwrap();
+    let line = "meshctl stack deploy --resolve-image=never --detach=false -c stack.yml shop";
+    let deployment = laptop.command(line).unwrap().spawn().unwrap();
+    let services = |nodes: &Nodes| docker(nodes, "service ls");
+    nodes.until("the migration has begun", |nodes| Ok(services(nodes).lines().count() == 3)).unwrap();
+    drop(deployment);
+    nodes.until("it has ended", |nodes| Ok(services(nodes).contains("1/1 completed"))).unwrap();
+    assert!(!services(&nodes).contains("shop_web"));
+    say(&laptop, line);
+    assert_has(&refused(&laptop, "meshctl stack rollback shop"), &["no earlier revision that worked"]);
+}
+
+#[test]
 fn a_deployment_notices_a_global_outage_and_resumes_a_paused_update() {
     let _turn = turn();
     let nodes = swarm(1, 1);

@@ -148,7 +148,8 @@ impl<'a> History<'a> {
         let is_good = |it: &Revision| GOOD.contains(&it.outcome.as_str());
         let Some(last) = last_deployed(revisions).filter(|it| !is_good(it)) else { return Ok(false) };
         let Some(before) = revisions.iter().rfind(|it| it.number < last.number && is_good(it)) else {
-            return Ok(false);
+            let is_missing = |it: &ServiceSpec| !readiness::is_job(it) && live.iter().all(|has| has.name != it.name);
+            return Ok(self.services(last.number)?.iter().any(is_missing));
         };
         let (before, wanted) = (self.services(before.number)?, self.services(last.number)?);
         let [mut planned, made] = [&wanted[..], live].map(|specs| difference::between(&before, specs));
