@@ -280,7 +280,7 @@ fn no_rollback_returns_to_half_of_a_first_deployment() {
     let stack = format!(
         "services:
   db: {{image: '{IMAGE}'}}
-  migrate: {{image: '{IMAGE}', entrypoint: [sleep, '10'], deploy: {{mode: replicated-job}}}}
+  migrate: {{image: '{IMAGE}', entrypoint: [sh, -c, sleep 10], deploy: {{mode: replicated-job}}}}
   web: {{image: '{IMAGE}', depends_on: {{migrate: {{condition: service_completed_successfully}}}}}}"
     );
     laptop.write("stack.yml", stack).unwrap();

@@ -87,9 +87,13 @@ fn a_database_that_has_stayed_needs_no_release() {
     let nodes = swarm(2, 1);
     let file = backup_with_database(&nodes);
     docker(&nodes, "swarm leave --force");
+    nodes.nodes[1].unplug(&nodes.bed).unwrap();
     restore(&nodes, &file);
-    until_served_by(&nodes, "node2");
-    // This wait ends before the two minutes after which any running task confirms its home.
+    let version = |nodes: &Nodes| nodes.ask(0, "/services/db").map(|service| service["Version"].clone());
+    let restored = version(&nodes).unwrap();
+    nodes.nodes[1].plug(&nodes.bed).unwrap();
+    // These waits end before the two minutes after which any running task confirms its home.
+    nodes.until("the home is confirmed", |nodes| Ok(version(nodes)? != restored)).unwrap();
     docker(&nodes, "service update -d -q --no-resolve-image --hostname next db");
     until_served_by(&nodes, "next");
 }

@@ -39,9 +39,10 @@ pub(super) fn found(world: &Fixture, copies: &[(u128, &str, i64)]) -> FoundVolum
             user.split_once(':').map_or((volume.clone(), user.clone()), |(it, by)| (it.into(), by.into()));
         let mut uses = copy.pop_if(|earlier| earlier.name == volume).map(|earlier| earlier.uses).unwrap_or_default();
         let created = user.split_once('@').map(|(_, at)| Timestamp::from_second(at.parse().unwrap()).unwrap());
-        let user = match user.split('@').next().unwrap().rsplit_once('.') {
+        let user = user.split('@').next().unwrap();
+        let user = match user.rsplit_once('.') {
             Some((slot, id)) if id.len() == 1 => format!("{slot}.{id:0>25}"),
-            _ => user,
+            _ => user.to_owned(),
         };
         uses.push(FoundUse { user: user.clone(), created, end: Timestamp::from_second(*second).unwrap() });
         let (is_empty, is_remote) = (user == "empty" || user == "created", user == "share");
