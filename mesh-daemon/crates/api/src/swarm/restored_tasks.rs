@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Asks each node once, for as long as such tasks run. Every manager does, and a restored swarm begins with one.
 pub(crate) async fn watch(api: &ApiContext) {
-    let mut found = FoundVolumes::new();
+    let (mut found, mut recovered_at) = (FoundVolumes::new(), None);
     loop {
         tokio::time::sleep(INTERVAL).await;
         let view = api.node.stores().borrow().as_ref().map(mesh_store::Store::view);
@@ -24,6 +24,11 @@ pub(crate) async fn watch(api: &ApiContext) {
             found.clear();
             continue;
         };
+        // Answers from before a recovery say nothing of what runs now.
+        let latest = view.cluster().and_then(|cluster| Some(cluster.recovery.as_ref()?.at));
+        if std::mem::replace(&mut recovered_at, latest) != latest {
+            found.clear();
+        }
         let answers = find_volumes(api, &view, "", &found).await;
         let has_news = !answers.is_empty();
         found.extend(answers);

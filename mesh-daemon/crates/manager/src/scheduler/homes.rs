@@ -54,7 +54,7 @@ pub(super) fn schedule_homes(
 
 fn wait_after_restore(service: &Service, task: &Task) -> Decision {
     let known = match service.homes.get(&task.slot) {
-        Some(home) => format!("the backup has its data on node {}", home.hostname),
+        Some(home) => format!("its data was last seen on node {}", home.hostname),
         None => "the backup names no node with its data".to_owned(),
     };
     let advice = format!("check `meshctl volume ls`, then run `docker service update --force {}`", task.service_name);

@@ -73,7 +73,7 @@ fn a_restored_task_stops_if_a_node_shows_its_successor_during_the_recovery() {
         update(&mut world, &[(3, "SELF.1.a@5", 9)], |_| {});
         hold(&mut world, &[(3, "SELF.1.a@5", 9), (2, other, end)]);
         assert_eq!(world.running().is_empty(), stops, "{other} {end} {after}");
-        assert!(!stops || pending(&world).starts_with("waits after a restore: the backup has its data on node node3"));
+        assert!(!stops || pending(&world).starts_with("waits after a restore: its data was last seen on node node3"));
     }
 }
 
