@@ -61,6 +61,23 @@ fn a_dependency_that_fits_no_node_fails_the_deployment_before_its_timeout() {
 }
 
 #[test]
+fn a_crash_on_a_new_volume_does_not_roll_a_database_back_to_the_former_one() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let docker = |line: &str| super::slots::docker(&nodes, line);
+    let options = "-l mesh.volumes=wait --update-failure-action rollback --update-monitor 5m --restart-delay 1s";
+    docker(&format!("service create -d -q --no-resolve-image --name db {options} --mount src=old,dst=/data {IMAGE}"));
+    nodes.until_running(0, "db", 1).unwrap();
+    docker("service update -d -q --no-resolve-image --mount-add src=new,dst=/data db");
+    let on_new = || docker("ps -q -f volume=new");
+    nodes.until("it runs on the new volume", |_| Ok(!on_new().is_empty())).unwrap();
+    docker(&format!("kill {}", on_new()));
+    let is_paused = |_: &Nodes| Ok(docker("service inspect db").contains("not rolled back to the older data in old"));
+    nodes.until("the update pauses", is_paused).unwrap();
+    nodes.until("it runs there again", |_| Ok(!on_new().is_empty())).unwrap();
+}
+
+#[test]
 fn a_rollback_gives_a_database_its_former_volume_only_by_number() {
     let _turn = turn();
     let nodes = swarm(1, 1);

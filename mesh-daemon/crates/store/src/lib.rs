@@ -56,7 +56,7 @@ pub use table::Table;
 pub use tx::Tx;
 pub use uncertain_data::UncertainData;
 pub use up_to_date::{is_current, node_matches, template};
-pub use volume_data::{Elsewhere, data_elsewhere, data_notice, inherited_homes};
+pub use volume_data::{Elsewhere, data_elsewhere, data_notice, former_volume, inherited_homes};
 pub use watch::{Event, Transaction, Watch, WatchEvent};
 
 /// Maximum changes per transaction.

@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
+use mesh_model::container::Mount;
 use mesh_model::home::{Claim, FormerHomes, Home, MAX_HOMES, Restored, is_disk};
 use mesh_model::id::NodeId;
 use mesh_model::node::Node;
 use mesh_model::service::{Service, ServiceMode, ServiceSpec};
-use mesh_model::task::Task;
+use mesh_model::task::{Task, TaskSpec};
 
-use super::{Tables, node_matches};
+use super::{Key, Tables, node_matches};
 
 const SLOT: &str = "{{.Task.Slot}}";
 /// The time of the last use of a home that is in use.
@@ -172,6 +173,20 @@ pub fn inherited_homes(view: &Tables, spec: &ServiceSpec, now: Timestamp) -> BTr
         ..home.idle(rank.last_use.min(now))
     };
     latest.into_iter().map(|(slot, latest)| (slot, inherit(latest))).collect()
+}
+
+/// The volume or directory that a rollback would give a service with `mesh.volumes=wait` in place of one on which a task has run since.
+/// Only the user knows which has the later data.
+#[must_use]
+pub fn former_volume<'a>(view: &Tables, service: &'a Service) -> Option<&'a str> {
+    fn locations(spec: &TaskSpec) -> BTreeSet<[&str; 3]> {
+        spec.container.shared_writable_mounts().map(Mount::location).collect()
+    }
+    let previous = service.previous_spec.as_deref().filter(|it| it.waits() || service.spec.waits())?;
+    let (had, has) = (locations(&previous.task), locations(&service.spec.task));
+    let is_new = |task: &Task| has.difference(&had).any(|it| locations(&task.spec).contains(it));
+    let is_used = view.tasks().by_key(Key::Service(service.id)).any(|task| task.has_written() && is_new(task));
+    had.difference(&has).next().filter(|_| is_used).map(|[source, ..]| *source)
 }
 
 /// What users must know of a task on this node. None if it has its slot's data.

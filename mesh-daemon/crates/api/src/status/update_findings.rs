@@ -8,7 +8,7 @@ use mesh_base::finding::{Finding, Level};
 use mesh_model::service::{STACK_LABEL, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_store::is_current;
+use mesh_store::{former_volume, is_current};
 
 use super::service_findings::{CHECK, Examined, MAX_LISTED, START_TIMEOUT, last_end, listed};
 
@@ -89,7 +89,9 @@ impl Examined<'_> {
             return Some(Finding::warning(CHECK, found, "to go on, deploy the same spec again"));
         }
         // Another rollback would lead to the spec that has failed first.
-        let fix = if status.state == UpdateState::Paused && self.has_working_previous_spec() {
+        let fix = if let Some(volume) = former_volume(self.view, self.service) {
+            format!("deploy a corrected spec: a rollback would return to {volume}, which lacks what was written since")
+        } else if status.state == UpdateState::Paused && self.has_working_previous_spec() {
             format!("deploy a corrected spec, or run `meshctl service rollback {name}`")
         } else if let Some(stack) = self.service.spec.annotations.labels.get(STACK_LABEL) {
             format!("deploy a corrected spec, or one that has worked: see `meshctl stack history {stack}`")

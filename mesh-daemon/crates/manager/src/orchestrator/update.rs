@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use mesh_model::service::{FailureAction, Service, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_store::{Tables, is_current};
+use mesh_store::{Tables, former_volume, is_current};
 
 use super::super::action::Action;
 use super::monitor::{Progress, earlier_failure};
@@ -39,7 +39,7 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
     let config = service.update_config();
     if let Some(failed) = progress.failed {
         let failed = failed.to_string();
-        if act_on_failure(service, &config, is_rollback, &failed, context.now, plan) {
+        if act_on_failure(view, service, &config, is_rollback, &failed, context.now, plan) {
             return;
         }
     }
@@ -63,6 +63,7 @@ fn set_status(service: &Service, status: UpdateStatus) -> Action {
 
 /// Applies the failure action. Returns whether the update stops.
 fn act_on_failure(
+    view: &Tables,
     service: &Service,
     config: &UpdateConfig,
     is_rollback: bool,
@@ -83,7 +84,13 @@ fn act_on_failure(
         }
         FailureAction::Rollback if service.previous_spec.is_some() => {
             let (version, message) = (service.spec_version, why("update rolled back"));
-            plan.actions.push(Action::RollBack { service: service.id, version, message });
+            plan.actions.push(match former_volume(view, service) {
+                Some(volume) => pause(
+                    UpdateState::Paused,
+                    &format!("update paused, not rolled back to the older data in {volume},"),
+                ),
+                None => Action::RollBack { service: service.id, version, message },
+            });
         }
         FailureAction::Pause | FailureAction::Rollback => {
             plan.actions.push(pause(UpdateState::Paused, "update paused"));

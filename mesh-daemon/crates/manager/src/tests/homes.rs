@@ -4,7 +4,7 @@ use mesh_model::container::{Mount, MountKind, VolumeOptions};
 use mesh_model::home::VOLUMES_LABEL;
 use mesh_model::node::Availability;
 use mesh_model::problem::{DISK_FULL, Problem};
-use mesh_model::service::REBALANCE_LABEL;
+use mesh_model::service::{FailureAction, REBALANCE_LABEL, UpdateConfig};
 
 use super::*;
 
@@ -539,5 +539,32 @@ fn a_new_service_finds_the_latest_data_of_its_volumes_or_says_where_that_stayed(
         let (found, notice) = after(&steps.split(", ").collect::<Vec<_>>());
         let expected = if stayed == 0 { String::new() } else { format!("data stayed on node node{stayed}") };
         assert_eq!((found, notice.split(':').next().unwrap()), (node, expected.as_str()), "{steps}");
+    }
+}
+
+#[test]
+fn an_update_does_not_roll_back_to_a_volume_that_a_database_has_left() {
+    for (label, is_exchanged, starts, is_rolled_back) in [
+        ("wait", true, true, false),
+        ("wait", true, false, true),
+        ("wait", false, true, true),
+        ("move", true, true, true),
+    ] {
+        let mut world = database(|spec| {
+            policy(label)(spec);
+            let monitor = Duration::from_secs(30);
+            spec.update = Some(UpdateConfig { failure_action: FailureAction::Rollback, monitor, ..Default::default() });
+        });
+        world.change(|spec| {
+            image(if starts { "next" } else { MISSING })(spec);
+            spec.task.container.mounts[0].source.extend(is_exchanged.then_some('2'));
+        });
+        world.pass_time(10.0);
+        if starts {
+            world.end(world.running()[0].id, TaskState::Failed);
+        }
+        world.pass_time(20.0);
+        let runs = &world.running()[0].spec.container.image;
+        assert_eq!(runs == "next", !is_rolled_back, "{label} {is_exchanged} {starts}");
     }
 }
