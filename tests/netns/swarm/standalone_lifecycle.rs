@@ -175,7 +175,7 @@ fn connections_to_published_ports_outlast_network_changes() {
     let mut nodes = swarm(2, 1);
     nodes.docker(MANAGER, &words("network create -d overlay --attachable front")).unwrap();
     nodes.docker(MANAGER, &words("network create -d overlay --attachable --ipv6 --subnet fd00:6::/64 six")).unwrap();
-    docker(&nodes, "run -d --name box --network front -p 8081:7000 -p 8081:7000/udp IMAGE");
+    docker(&nodes, "run -d --name box --network front -p 8081:7000 -p 8081:7000/udp IMAGE --idle-ms 600000");
     let (host, client) = (nodes.nodes[WORKER].host.clone(), nodes.bed.clients[0].ns.clone());
     let (addresses, limit) = ([IpAddr::from(host.ip4), host.ip6.into()], Duration::from_secs(20));
     let is_open = |_: &Nodes| {
