@@ -78,6 +78,20 @@ fn a_crash_on_a_new_volume_does_not_roll_a_database_back_to_the_former_one() {
 }
 
 #[test]
+fn doctor_advises_against_a_rollback_to_the_former_volume() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let docker = |line: &str| super::slots::docker(&nodes, line);
+    docker(&format!(
+        "service create -d -q --no-resolve-image --name db -l mesh.volumes=wait --mount src=old,dst=/data {IMAGE}"
+    ));
+    nodes.until_running(0, "db", 1).unwrap();
+    docker("service update -d -q --no-resolve-image --mount-add src=new,dst=/data --args=--no-such-option db");
+    let doctor = || nodes.nodes[0].meshctl_command(&["doctor"])?.attempt();
+    nodes.until("doctor warns", |_| Ok(doctor()?.stdout.contains("a rollback would return to old"))).unwrap();
+}
+
+#[test]
 fn a_rollback_gives_a_database_its_former_volume_only_by_number() {
     let _turn = turn();
     let nodes = swarm(1, 1);

@@ -26,7 +26,9 @@ fn backup_with_database(nodes: &Nodes) -> String {
 
 fn restore(nodes: &Nodes, file: &str) {
     let address = nodes.nodes[0].host.ip4.to_string();
-    nodes.nodes[0].meshctl(&["swarm", "restore", file, "--advertise-addr", &address]).unwrap();
+    let restore = nodes.nodes[0].meshctl_command(&["swarm", "restore", file, "--advertise-addr", &address]);
+    let said = restore.unwrap().attempt().unwrap();
+    assert!(said.status.success() && said.stderr.contains("has changed since the backup stops"), "{said:?}");
 }
 
 /// The node whose task answers a client of this node.
