@@ -113,10 +113,7 @@ fn a_service_stays_awake_while_a_node_cannot_learn_of_its_sleep() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);
     let place = "--constraint node.role==manager";
-    docker(
-        &nodes,
-        &format!("service create -d -q --name web {SLEEPS} {place} -p {PORT}:{TARGET} {IMAGE} --idle-ms 600000"),
-    );
+    docker(&nodes, &format!("service create -d -q --name web {place} -p {PORT}:{TARGET} {IMAGE} --idle-ms 600000"));
     nodes
         .until("it answers", |nodes| {
             ask(&nodes.bed.clients[0].ns, Transport::Tcp, nodes.nodes[1].host.ip4, PORT).map(|_| true)
@@ -124,10 +121,13 @@ fn a_service_stays_awake_while_a_node_cannot_learn_of_its_sleep() {
         .unwrap();
     let (client, entry) = (nodes.bed.clients[0].ns.clone(), nodes.nodes[1].host.ip4);
     let open = talk(&client, entry, PORT);
+    // With the labels from the start, it could fall asleep just as this connection opens.
+    docker(&nodes, &format!("service update -d -q {} web", SLEEPS.replace("--label", "--label-add")));
     nodes.nodes[1].terminate().unwrap();
     until_line(&nodes, "node ls", &["node2", "Disconnected"]);
     drop(open);
     std::thread::sleep(Duration::from_secs(8));
+    nodes.until("it is still awake", |nodes| Ok(replicas(nodes, "web") == 1)).unwrap();
     talk(&client, entry, PORT);
     nodes.nodes[1].start().unwrap();
     until_asleep(&nodes, "web");
