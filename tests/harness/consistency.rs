@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use crate::api;
 use crate::nodes::{Node, Nodes};
+use crate::timeout::Timeout;
 
 /// The interval between comparisons.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -89,7 +90,7 @@ impl Nodes {
             }
             if begun.elapsed() >= limit {
                 let (differences, logs) = (differences?.join("\n"), self.logs()?);
-                bail!("the nodes do not agree within {limit:?}:\n{differences}{logs}");
+                bail!(Timeout::new(format!("the nodes do not agree within {limit:?}:\n{differences}{logs}")));
             }
             std::thread::sleep(POLL_INTERVAL.max(2 * took));
         }

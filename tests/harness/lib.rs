@@ -28,6 +28,7 @@ pub mod prog_test_run;
 mod registry;
 pub mod servers;
 pub mod swarm;
+mod timeout;
 pub mod topology;
 mod vlan;
 pub mod vpn;

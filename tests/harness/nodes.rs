@@ -19,6 +19,7 @@ use crate::image::Image;
 use crate::meshd::files_below;
 use crate::process::{Cmd, Output, Proc};
 use crate::registry;
+use crate::timeout::Timeout;
 use crate::topology::{Host, Plan, Testbed, Wire};
 use crate::{Netns, api, program};
 
@@ -180,7 +181,13 @@ impl Nodes {
         if let Some(error) = last {
             message += &format!("\nlast error: {error:#}");
         }
-        bail!(message + &self.logs()?)
+        bail!(Timeout::new(message + &self.logs()?))
+    }
+
+    /// As [`Self::until`], for a condition whose absence breaks an invariant: a port stays open, a second writer runs, or data is
+    /// missing. A test that fails here is never repeated.
+    pub fn until_safe(&self, what: &str, so: impl FnMut(&Self) -> Result<bool>) -> Result<Duration> {
+        self.until(what, so).map_err(|error| anyhow::anyhow!("broken invariant: {error:#}"))
     }
 
     /// The logs of all daemons.

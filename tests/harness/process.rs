@@ -14,6 +14,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
 use crate::netns::{Netns, Transport};
+use crate::timeout::Timeout;
 
 /// The interval for polling external conditions.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -193,9 +194,11 @@ impl Proc {
             }
             ensure!(
                 Instant::now() < deadline,
-                "`{}` did not say {needle:?} in {limit:?}, {}",
-                self.text,
-                self.so_far(ExitStatus::default())?
+                Timeout::new(format!(
+                    "`{}` did not say {needle:?} in {limit:?}, {}",
+                    self.text,
+                    self.so_far(ExitStatus::default())?
+                ))
             );
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -214,8 +217,7 @@ impl Proc {
             }
             ensure!(
                 Instant::now() < deadline,
-                "`{}` does not listen on {transport:?} port {port} after {limit:?}",
-                self.text
+                Timeout::new(format!("`{}` does not listen on {transport:?} port {port} after {limit:?}", self.text))
             );
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -241,7 +243,8 @@ impl Proc {
             }
             if Instant::now() >= deadline {
                 let output = self.so_far(ExitStatus::default())?;
-                bail!("`{}` did not end in {limit:?}; it said:\n{}\n{}", self.text, output.stdout, output.stderr);
+                let said = format!("{}\n{}", output.stdout, output.stderr);
+                bail!(Timeout::new(format!("`{}` did not end in {limit:?}; it said:\n{said}", self.text)));
             }
             std::thread::sleep(POLL_INTERVAL);
         }

@@ -63,7 +63,7 @@ fn until_reaches(nodes: &Nodes, from: &Netns, db: &[IpAddr], is_open: bool) {
             Err(error) if format!("{error:#}").contains("temporarily") || is_open => Err(error),
             Err(error) => Ok(!format!("{error:#}").contains("timed out")),
         };
-        nodes.until(&format!("{transport:?} to {to} port {port} is open: {is_open}"), is_as_expected).unwrap();
+        nodes.until_safe(&format!("{transport:?} to {to} port {port} is open: {is_open}"), is_as_expected).unwrap();
     }
     for to in &db[2..] {
         assert_eq!(ping(from, *to, &Ping { count: 1, ..Ping::default() }).unwrap().is_whole(), is_open, "{to}");
@@ -135,7 +135,7 @@ fn check_container(nodes: &Nodes, allowed: &Netns, denied: &Netns) {
     node.docker(&[&run[..], &[IMAGE]].concat()).unwrap();
     let reaches = |from| ask(from, Transport::Tcp, node.host.ip4, 8300).is_ok();
     nodes
-        .until("only one reaches the container", |_| Ok(!reaches(denied) && reaches(allowed) && !reaches(denied)))
+        .until_safe("only one reaches the container", |_| Ok(!reaches(denied) && reaches(allowed) && !reaches(denied)))
         .unwrap();
     assert!(!until_line(nodes, "explain shop_web alone:7000", &["network net has", "does not allow shop_web"]));
     until_line(nodes, "explain far alone:7000", &["it listens on 7000/tcp"]);
@@ -148,14 +148,14 @@ fn check_former_port(nodes: &Nodes, allowed: &Netns, denied: &Netns) {
     let port = |number: u16| format!("mode=host,published={number},target={TARGET}");
     task(nodes, "old", 1, &format!("--label mesh.allow-from=shop_web -p {} ", port(8601)));
     let reaches = |from| ask(from, Transport::Tcp, nodes.nodes[1].host.ip4, 8601).is_ok();
-    nodes.until("only one reaches the port", |_| Ok(reaches(allowed) && !reaches(denied))).unwrap();
+    nodes.until_safe("only one reaches the port", |_| Ok(reaches(allowed) && !reaches(denied))).unwrap();
     // Another node has the same port for a service without a rule, and a third port for one without a network.
     task(nodes, "open", 0, &format!("-p {} ", port(8601)));
     let bare = format!("--label mesh.allow-from=shop_web --constraint node.hostname==node2 -p {}", port(8603));
     docker(nodes, &format!("service create -d -q --name bare {bare} {IMAGE}"));
     let at = |from, node: usize, port| ask(from, Transport::Tcp, nodes.nodes[node].host.ip4, port).is_ok();
     nodes
-        .until("each port has its own rule", |_| {
+        .until_safe("each port has its own rule", |_| {
             Ok(at(denied, 0, 8601) && at(allowed, 1, 8603) && !at(denied, 1, 8603))
         })
         .unwrap();
@@ -163,7 +163,9 @@ fn check_former_port(nodes: &Nodes, allowed: &Netns, denied: &Netns) {
     let status = &nodes.ask(0, &format!("/tasks/{}", docker(nodes, "service ps -q any"))).unwrap()["Status"];
     let chosen = u16::try_from(status["PortStatus"]["Ports"][0]["PublishedPort"].as_u64().unwrap()).unwrap();
     nodes
-        .until("a port that its node has chosen is guarded", |_| Ok(at(allowed, 1, chosen) && !at(denied, 1, chosen)))
+        .until_safe("a port that its node has chosen is guarded", |_| {
+            Ok(at(allowed, 1, chosen) && !at(denied, 1, chosen))
+        })
         .unwrap();
     until_line(nodes, "doctor", &["any has refused", "in the last minute"]);
     assert!(until_line(nodes, &format!("explain outside any:{chosen}"), &["leads to port 7000"]));
@@ -177,7 +179,7 @@ fn check_former_port(nodes: &Nodes, allowed: &Netns, denied: &Netns) {
     until_line(nodes, "flows --suggest --service any", &["# meshctl", "replaces its rule at once"]);
     let client = &nodes.bed.clients[0];
     assert!(meshctl(nodes, &format!("firewall ban --all-nodes {}", client.ip4)).1);
-    nodes.until("the ban holds", |_| Ok(!at(&client.ns, 1, chosen))).unwrap();
+    nodes.until_safe("the ban holds", |_| Ok(!at(&client.ns, 1, chosen))).unwrap();
     until_line(nodes, &format!("explain outside any:{chosen}"), &["dropped in the last minute", "Banned"]);
     // The successor fails, so the task stays.
     let change = format!("--publish-rm {} --publish-add {}", port(8601), port(8602));

@@ -33,7 +33,7 @@ fn with_task() -> (Nodes, Netns) {
 #[track_caller]
 fn until_reach_is(nodes: &Nodes, expected: bool, from: &Netns, to: IpAddr, port: u16) {
     let what = format!("{to} port {port} is reached: {expected}");
-    nodes.until(&what, |_| Ok(ask(from, Transport::Tcp, to, port).is_ok() == expected)).unwrap();
+    nodes.until_safe(&what, |_| Ok(ask(from, Transport::Tcp, to, port).is_ok() == expected)).unwrap();
 }
 
 #[test]

@@ -193,7 +193,7 @@ fn a_pushed_image_outlasts_a_damaged_copy_and_the_manager_that_took_it() {
 
     docker(&nodes, "node promote node2");
     docker(&nodes, "node demote node1");
-    nodes.until("the former manager has no blobs", |nodes| Ok(blobs(nodes, 0).is_empty())).unwrap();
+    nodes.until_safe("the former manager has no blobs", |nodes| Ok(blobs(nodes, 0).is_empty())).unwrap();
     let create = "service create -d --no-resolve-image --name other --constraint node.hostname==node3 shop:1";
     nodes.until("node2 leads", |nodes| Ok(nodes.leader(1)? == 1)).unwrap();
     nodes.docker(1, &create.split(' ').collect::<Vec<_>>()).unwrap();
@@ -463,7 +463,7 @@ fn a_rollback_chooses_the_last_revision_that_has_run() {
             let current = docker(nodes, "service ps --no-trunc --filter _up-to-date=true s_db");
             Ok(current.contains("waits for node"))
         };
-        nodes.until("the database waits", waits).unwrap();
+        nodes.until_safe("the database waits", waits).unwrap();
     }
     assert_has(&rollback("--dry-run"), &["back to revision 6"]);
 }

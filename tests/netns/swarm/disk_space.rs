@@ -225,7 +225,7 @@ fn the_logs_of_a_node_are_cut_to_its_limit_and_keep_their_last_lines() {
             .find_map(|line| line.strip_prefix(name)?.rsplit(' ').next()?.parse::<u64>().ok())
             .unwrap()
     };
-    nodes.until("all is written", |_| Ok(numbers(&["--tail", "1", "loud"]) == [20_000])).unwrap();
+    nodes.until_safe("all is written", |_| Ok(numbers(&["--tail", "1", "loud"]) == [20_000])).unwrap();
     let taken = || nodes.ask(0, "/containers/loud/json?size=1").unwrap()["SizeRw"].as_u64().unwrap();
     let is_cut = || taken().max(metric("mesh_container_log_bytes")) < LIMIT + 30_000;
     // 1.7 MB were written.

@@ -177,7 +177,7 @@ fn connections_outlive_their_interface() {
         for (connection, _) in &mut connections {
             let before = dropped();
             writeln!(connection, "{word}").unwrap();
-            nodes.until("the segment is dropped", |_| Ok(dropped() > before)).unwrap();
+            nodes.until_safe("the segment is dropped", |_| Ok(dropped() > before)).unwrap();
         }
         // Only connections of tasks are held.
         assert!(client.enter(|| TcpStream::connect((own[0], 8080))).unwrap().is_err());
@@ -248,14 +248,14 @@ fn a_port_in_host_mode_leads_to_the_task_of_its_node_alone() {
         })
         .unwrap();
     nodes
-        .until("the third waits", |nodes| {
+        .until_safe("the third waits", |nodes| {
             let errors = nodes.docker(0, &["service", "ps", "--no-trunc", "--format", "{{.Error}}", "web"])?;
             Ok(errors.contains("host-mode port already in use"))
         })
         .unwrap();
     nodes.docker(0, &["service", "rm", "web"]).unwrap();
     nodes
-        .until("nobody answers", |nodes| {
+        .until_safe("nobody answers", |nodes| {
             Ok(nodes.nodes.iter().all(|node| asks(&client.ns, node.host.ip4.into()).is_err()))
         })
         .unwrap();

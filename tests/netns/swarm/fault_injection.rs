@@ -48,7 +48,7 @@ fn check_replaced(nodes: &Nodes, on: usize, what: &str, meanwhile: impl FnOnce()
     let pid = nix::unistd::Pid::from_raw(*inside.first().expect("a task runs there"));
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).unwrap();
     let begun = Instant::now();
-    nodes.until("another task waits", |nodes| Ok(identities(nodes, 0, "web").0 != tasks)).unwrap();
+    nodes.until_safe("another task waits", |nodes| Ok(identities(nodes, 0, "web").0 != tasks)).unwrap();
     meanwhile();
     nodes.until_running(0, "web", 4).unwrap();
     println!("{what}: a task is replaced after {:?}", begun.elapsed());

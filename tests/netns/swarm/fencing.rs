@@ -61,8 +61,9 @@ fn readdress(nodes: &mut Nodes, moves: &[(usize, u8)]) {
 
 #[track_caller]
 fn until_fenced(nodes: &Nodes, at: usize) {
-    until_said(nodes, at, "doctor", "its swarm was recovered at");
-    nodes.until("its tasks have stopped", |nodes| Ok(nodes.docker(at, &["ps", "-q"])?.trim().is_empty())).unwrap();
+    let knows = |nodes: &Nodes| Ok(attempt(nodes, at, "doctor").contains("its swarm was recovered at"));
+    nodes.until_safe("it knows of the recovery", knows).unwrap();
+    nodes.until_safe("its tasks have stopped", |nodes| Ok(nodes.docker(at, &["ps", "-q"])?.trim().is_empty())).unwrap();
     assert!(!nodes.having(FLOATING).unwrap().contains(&at));
 }
 
@@ -93,7 +94,6 @@ fn a_manager_that_was_cut_off_yields_to_the_restored_swarm_until_it_is_activated
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_manager_with_a_new_address_finds_the_restored_swarm_at_its_old_one() {
     let _turn = turn();
     let (mut nodes, backup) = backed_up(3, 1);
@@ -108,7 +108,6 @@ fn a_manager_with_a_new_address_finds_the_restored_swarm_at_its_old_one() {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_former_majority_yields_to_a_forced_new_cluster() {
     let _turn = turn();
     let (mut nodes, _) = backed_up(3, 3);
@@ -121,7 +120,6 @@ fn a_former_majority_yields_to_a_forced_new_cluster() {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_worker_that_reaches_the_former_majority_first_follows_the_recovery() {
     let _turn = turn();
     let (mut nodes, _) = backed_up(4, 3);
@@ -143,7 +141,6 @@ fn a_worker_that_reaches_the_former_majority_first_follows_the_recovery() {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_former_manager_without_a_quorum_releases_the_address() {
     let _turn = turn();
     let (mut nodes, backup) = backed_up(3, 2);
@@ -160,7 +157,6 @@ fn a_former_manager_without_a_quorum_releases_the_address() {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_restore_beside_the_running_original_is_a_copy() {
     let _turn = turn();
     let (nodes, backup) = backed_up(2, 1);
@@ -171,7 +167,6 @@ fn a_restore_beside_the_running_original_is_a_copy() {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_rehearsal_in_isolation_may_be_connected() {
     let _turn = turn();
     let (nodes, backup) = backed_up(2, 1);
@@ -183,7 +178,6 @@ fn a_rehearsal_in_isolation_may_be_connected() {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_restore_beside_a_manager_without_a_quorum_is_no_copy() {
     let _turn = turn();
     let (mut nodes, backup) = backed_up(4, 3);
@@ -199,7 +193,6 @@ fn a_restore_beside_a_manager_without_a_quorum_is_no_copy() {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_rehearsal_at_the_address_of_a_manager_draws_no_worker() {
     let _turn = turn();
     let (nodes, backup) = backed_up(2, 1);
@@ -216,7 +209,6 @@ fn a_rehearsal_at_the_address_of_a_manager_draws_no_worker() {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_restore_on_a_removed_manager_finds_the_running_original() {
     let _turn = turn();
     let (nodes, backup) = backed_up(2, 2);
@@ -238,7 +230,6 @@ fn check_copy_is_harmless(nodes: &Nodes) {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_node_that_is_newer_than_the_backup_releases_the_address() {
     let _turn = turn();
     let (nodes, backup) = backed_up(2, 1);
@@ -255,7 +246,6 @@ fn a_node_that_is_newer_than_the_backup_releases_the_address() {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_manager_that_hears_again_asks_for_the_address_before_it_is_fenced() {
     let _turn = turn();
     let (nodes, backup) = backed_up(2, 1);
@@ -273,7 +263,6 @@ fn a_manager_that_hears_again_asks_for_the_address_before_it_is_fenced() {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_worker_fences_a_former_manager_that_has_the_address_of_the_new_one() {
     let _turn = turn();
     let (mut nodes, backup) = backed_up(3, 1);

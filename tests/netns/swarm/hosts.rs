@@ -38,7 +38,7 @@ fn until_served(nodes: &Nodes, from: &Netns, to: impl Into<IpAddr>) {
 #[track_caller]
 fn until_closed(nodes: &Nodes, to: IpAddr) {
     nodes
-        .until(&format!("{to} is closed"), |_| Ok(ask(&nodes.bed.outside, Transport::Tcp, to, PORT).is_err()))
+        .until_safe(&format!("{to} is closed"), |_| Ok(ask(&nodes.bed.outside, Transport::Tcp, to, PORT).is_err()))
         .unwrap();
 }
 

@@ -90,7 +90,7 @@ fn node_rm_stops_a_node_s_tasks_and_a_new_cluster_does_not() {
     docker(&nodes, "node rm --force node3");
     assert_log(&nodes, &removed, "start end");
     nodes
-        .until("its container is gone, with its secret", |nodes| Ok(nodes.docker(2, &["ps", "-aq"])?.is_empty()))
+        .until_safe("its container is gone, with its secret", |nodes| Ok(nodes.docker(2, &["ps", "-aq"])?.is_empty()))
         .unwrap();
     assert_eq!(nodes.docker(2, &["volume", "ls", "-q"]).unwrap(), "data");
     nodes.nodes[2].kill().unwrap();

@@ -383,7 +383,9 @@ fn a_worker_that_was_away_while_all_managers_were_replaced_finds_the_new_ones() 
     nodes.docker(0, &["node", "promote", "node2"]).unwrap();
     nodes.until("the first is demoted", |nodes| nodes.docker(1, &["node", "demote", "node1"]).map(|_| true)).unwrap();
     nodes
-        .until("its port is closed", |nodes| Ok(!nodes.nodes[0].ns().is_listening(harness::Transport::Tcp, 2377)?))
+        .until_safe("its port is closed", |nodes| {
+            Ok(!nodes.nodes[0].ns().is_listening(harness::Transport::Tcp, 2377)?)
+        })
         .unwrap();
     nodes.nodes[2].start().unwrap();
     let managers = ["info", "--format", "{{range .Swarm.RemoteManagers}}{{.Addr}}{{end}}"];

@@ -22,8 +22,9 @@ pub(super) fn check_lost_files(nodes: &Nodes) {
         "--name pg --label mesh.volumes=wait --mount src=pg,dst=/data --restart-delay 1s --restart-max-attempts 2";
     let script = "trap 'echo end >>/out/log; exit' TERM; echo >/data/file; echo start >>/out/log; sleep 999 & wait";
     create(nodes, options, &out, script);
-    let says =
-        |text: &str| nodes.until(text, |nodes| Ok(docker(nodes, "service ps --no-trunc pg").contains(text))).unwrap();
+    let says = |text: &str| {
+        nodes.until_safe(text, |nodes| Ok(docker(nodes, "service ps --no-trunc pg").contains(text))).unwrap()
+    };
     assert_log(nodes, &out, "start");
     let data = std::path::PathBuf::from(docker(nodes, "volume inspect pg -f {{.Mountpoint}}"));
     let empties = |log: &str| {
@@ -78,7 +79,7 @@ fn a_directory_that_is_wiped_under_its_task_is_lost_whatever_its_other_mounts_ke
     std::fs::remove_file(data.join("file")).unwrap();
     nodes.nodes[0].kill_tasks().unwrap();
     let waits = format!("waits for its data: directory {} is empty", data.display());
-    nodes.until(&waits, |nodes| Ok(docker(nodes, "service ps --no-trunc db").contains(&waits))).unwrap();
+    nodes.until_safe(&waits, |nodes| Ok(docker(nodes, "service ps --no-trunc db").contains(&waits))).unwrap();
     assert_log(&nodes, &out, "start end start");
     // A new task, as on a node that has joined anew.
     docker(&nodes, "service scale -d db=0");
@@ -114,7 +115,7 @@ fn a_service_waits_for_a_disk_at_or_below_its_directory_under_any_name() {
         remove("db");
         umount2(&point, MntFlags::MNT_DETACH).unwrap();
         create("renamed", &second);
-        nodes.until(&waits, |nodes| Ok(docker(nodes, "service ps --no-trunc renamed").contains(&waits))).unwrap();
+        nodes.until_safe(&waits, |nodes| Ok(docker(nodes, "service ps --no-trunc renamed").contains(&waits))).unwrap();
         plug();
         nodes.until_running(0, "renamed", 1).unwrap();
         remove("renamed");

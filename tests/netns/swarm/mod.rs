@@ -13,7 +13,7 @@ mod diagnosis;
 mod disk;
 mod disk_space;
 mod dns;
-mod docker_runtime;
+mod docker_engine;
 mod doctor;
 mod drill;
 mod drivers;

@@ -117,7 +117,7 @@ fn logs_are_whole_and_in_order(nodes: &Nodes) {
     let script = "for i in 1 2 3; do echo $i; sleep 0.5; done; head -c 40000 /dev/zero | tr '\\0' x; echo; sleep 999";
     with_script(nodes, "service create -d -q --name wide --replicas 2 --init", script);
     let logs = || docker(nodes, "service logs -t --raw wide");
-    nodes.until("all is written", |_| Ok(logs().matches('x').count() == 80_000)).unwrap();
+    nodes.until_safe("all is written", |_| Ok(logs().matches('x').count() == 80_000)).unwrap();
     let times: Vec<_> = logs().lines().map(|line| line.split(' ').map(str::to_owned).collect::<Vec<_>>()).collect();
     assert!(times.len() == 8 && times.iter().all(|words| words.len() == 2) && times.is_sorted());
 }
@@ -142,7 +142,9 @@ fn a_stack_finds_its_own_service(nodes: &Nodes) {
         let container = docker(nodes, &format!("ps -q -f name={stack}_db"));
         let script = |name| format!("nslookup -type=a {name}. | grep '^Address: 10'");
         let addresses = |name| nodes.docker(0, &["exec", &container, "sh", "-c", &script(name)]);
-        nodes.until("db is its own", |_| Ok(addresses("db".to_owned())? == addresses(format!("{stack}_db"))?)).unwrap();
+        nodes
+            .until_safe("db is its own", |_| Ok(addresses("db".to_owned())? == addresses(format!("{stack}_db"))?))
+            .unwrap();
     }
 }
 

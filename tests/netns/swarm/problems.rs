@@ -76,7 +76,7 @@ fn a_node_without_a_packet_path_is_named_and_gets_no_task_that_needs_one() {
     nodes.docker(0, &["service", "create", "-d", "--name", "web", "--mode", "global", "-p", "80:7000", IMAGE]).unwrap();
     let errors = ["service", "ps", "--no-trunc", "--format", "{{.Error}}", "web"];
     nodes
-        .until("its task waits", |nodes| Ok(nodes.docker(0, &errors)?.contains("data path not working on 1 node")))
+        .until_safe("its task waits", |nodes| Ok(nodes.docker(0, &errors)?.contains("data path not working on 1 node")))
         .unwrap();
     std::fs::remove_file(&nodes.nodes[1].pins).unwrap();
     nodes.until_running(0, "web", 2).unwrap();

@@ -73,8 +73,8 @@ fn a_crash_on_a_new_volume_does_not_roll_a_database_back_to_the_former_one() {
     nodes.until("it runs on the new volume", |_| Ok(!on_new().is_empty())).unwrap();
     docker(&format!("kill {}", on_new()));
     let is_paused = |_: &Nodes| Ok(docker("service inspect db").contains("not rolled back to the older data in old"));
-    nodes.until("the update pauses", is_paused).unwrap();
-    nodes.until("it runs there again", |_| Ok(!on_new().is_empty())).unwrap();
+    nodes.until_safe("the update pauses", is_paused).unwrap();
+    nodes.until_safe("it runs there again", |_| Ok(!on_new().is_empty())).unwrap();
 }
 
 #[test]

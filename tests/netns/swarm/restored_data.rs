@@ -38,7 +38,7 @@ fn server(nodes: &Nodes, entry: usize) -> Option<String> {
 
 #[track_caller]
 fn until_served_by(nodes: &Nodes, node: &str) {
-    nodes.until(&format!("{node} serves"), |nodes| Ok(server(nodes, 0).as_deref() == Some(node))).unwrap();
+    nodes.until_safe(&format!("{node} serves"), |nodes| Ok(server(nodes, 0).as_deref() == Some(node))).unwrap();
 }
 
 fn waits(nodes: &Nodes) -> bool {
@@ -118,7 +118,7 @@ fn no_client_returns_to_the_task_of_a_removed_node() {
         }
         Ok(waits(nodes))
     };
-    nodes.until("the slot waits", is_held).unwrap();
+    nodes.until_safe("the slot waits", is_held).unwrap();
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn a_release_needs_the_volume_that_has_replaced_that_of_the_backup() {
     docker(&nodes, "swarm leave --force");
     restore(&nodes, &file);
     until_ready(&nodes, 2);
-    nodes.until("the slot waits", |nodes| Ok(waits(nodes))).unwrap();
+    nodes.until_safe("the slot waits", |nodes| Ok(waits(nodes))).unwrap();
     let refusal = nodes.nodes[0].refused(&FORCE).unwrap();
     assert!(refusal.contains("changed to volume next on node node2"), "{refusal}");
     docker(&nodes, change);
@@ -165,7 +165,7 @@ fn outlasts_a_rollback(failure_action: &str, after_release: fn(&Nodes)) {
     docker(&nodes, "swarm leave --force");
     restore(&nodes, &file);
     until_ready(&nodes, 2);
-    nodes.until("the slot waits", |nodes| Ok(waits(nodes))).unwrap();
+    nodes.until_safe("the slot waits", |nodes| Ok(waits(nodes))).unwrap();
     let mistyped = "service update -d -q --no-resolve-image --force --entrypoint /missing";
     docker(&nodes, &format!("{mistyped} --update-failure-action {failure_action} db"));
     after_release(&nodes);
@@ -191,7 +191,7 @@ fn a_release_waits_for_a_node_that_is_newer_than_the_backup() {
     restore(&nodes, &file);
     let is_refused = |nodes: &Nodes| Ok(nodes.docker(2, &["info"])?.contains("was removed from the swarm"));
     nodes.until("the newer node has called", is_refused).unwrap();
-    nodes.until("the slot waits", |nodes| Ok(waits(nodes))).unwrap();
+    nodes.until_safe("the slot waits", |nodes| Ok(waits(nodes))).unwrap();
     let refusal = nodes.nodes[0].refused(&FORCE).unwrap();
     assert!(refusal.contains(&format!("backup: {}.", nodes.nodes[2].host.ip4)), "{refusal}");
     let said = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();

@@ -93,7 +93,7 @@ fn a_slot_stays_with_its_data_or_says_where_that_is() {
     assert_eq!(place(), format!("{worker}:"));
 
     docker(&nodes, &format!("node update --availability drain {worker}"));
-    nodes.until("it waits", |_| Ok(place().contains(&format!("waits for node {worker}")))).unwrap();
+    nodes.until_safe("it waits", |_| Ok(place().contains(&format!("waits for node {worker}")))).unwrap();
     docker(&nodes, "service update -d -q --label-rm mesh.volumes db");
     assert_log(&nodes, &out, "start end start end start end start");
     let notice = format!("data stayed on node {worker}");
@@ -132,7 +132,7 @@ pub(super) fn check_takeover(nodes: &mut Nodes) {
     nodes.until("it is paused", |nodes| Ok(docker(nodes, "service inspect third").contains("update paused"))).unwrap();
     create(nodes, "--name fourth", &link, SLOW_TO_STOP);
     nodes
-        .until("it waits", |nodes| Ok(docker(nodes, "service ps --no-trunc fourth").contains("waits for task")))
+        .until_safe("it waits", |nodes| Ok(docker(nodes, "service ps --no-trunc fourth").contains("waits for task")))
         .unwrap();
     docker(nodes, "service rm third");
     assert_log(nodes, &out, "start end start end start end start");
@@ -184,7 +184,9 @@ fn a_second_replica_that_keeps_data_waits_for_the_directory() {
     create(&nodes, "--name db --label mesh.volumes=wait", &out, SLOW_TO_STOP);
     assert_log(&nodes, &out, "start");
     docker(&nodes, "service scale -d db=2");
-    nodes.until("it waits", |nodes| Ok(docker(nodes, "service ps --no-trunc db").contains("waits for task"))).unwrap();
+    nodes
+        .until_safe("it waits", |nodes| Ok(docker(nodes, "service ps --no-trunc db").contains("waits for task")))
+        .unwrap();
     let said = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
     assert!(said.stdout.contains(&format!("db.2: waits for db.1, which writes to {} too", out.display())), "{said}");
     docker(&nodes, "service scale -d db=1");
@@ -223,7 +225,7 @@ fn a_slot_whose_data_has_moved_since_a_backup_waits_after_the_restore() {
     let address = nodes.nodes[0].host.ip4.to_string();
     nodes.nodes[0].meshctl(&["swarm", "restore", &file, "--advertise-addr", &address]).unwrap();
     let waits = |nodes: &Nodes| Ok(docker(nodes, "service ps --no-trunc db").contains("waits after a restore"));
-    nodes.until("it waits", waits).unwrap();
+    nodes.until_safe("it waits", waits).unwrap();
     // It also fails until the workers have the new gossip key.
     let said = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
     assert!(said.stdout.contains("db.1: waits after a restore"), "{said}");
@@ -255,12 +257,11 @@ fn restored_after_a_move(lose: impl FnOnce(&mut Nodes)) -> (Nodes, PathBuf) {
     docker(&nodes, "swarm leave --force");
     let address = nodes.nodes[0].host.ip4.to_string();
     nodes.nodes[0].meshctl(&["swarm", "restore", &file, "--advertise-addr", &address]).unwrap();
-    nodes.until("the later task has ended", |nodes| Ok(nodes.docker(2, &["ps", "-q"])?.is_empty())).unwrap();
+    nodes.until_safe("the later task has ended", |nodes| Ok(nodes.docker(2, &["ps", "-q"])?.is_empty())).unwrap();
     (nodes, out)
 }
 
 #[test]
-#[ignore = "waits for a node's timeout: `cargo xtask test netns --long`"]
 fn a_task_that_has_outlasted_its_successor_stops_after_a_restore_and_the_user_chooses_a_copy() {
     let _turn = turn();
     let (nodes, out) = restored_after_a_move(|nodes| nodes.nodes[1].unplug(&nodes.bed).unwrap());
@@ -274,7 +275,6 @@ fn a_task_that_has_outlasted_its_successor_stops_after_a_restore_and_the_user_ch
 }
 
 #[test]
-#[ignore = "waits for a node's timeout: `cargo xtask test netns --long`"]
 fn the_log_of_a_manager_that_has_missed_a_move_counts_as_a_backup() {
     let _turn = turn();
     let mut nodes = swarm(4, 3);
@@ -307,7 +307,6 @@ fn the_log_of_a_manager_that_has_missed_a_move_counts_as_a_backup() {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn the_late_boot_of_a_former_home_does_not_make_its_copy_the_latest() {
     let _turn = turn();
     let (mut nodes, out) = restored_after_a_move(|nodes| nodes.nodes[1].power_off(&nodes.bed).unwrap());
@@ -344,7 +343,7 @@ fn a_leave_gives_tasks_their_grace_period_and_a_slot_follows_the_task_that_a_res
     nodes.until("it is ready", is_ready).unwrap();
     create(&nodes, options, &out, &held);
     let waits = |nodes: &Nodes| Ok(docker(nodes, "service ps --no-trunc db").contains("waits for task"));
-    nodes.until("it waits beside the old task", waits).unwrap();
+    nodes.until_safe("it waits beside the old task", waits).unwrap();
     std::fs::write(out.join("go"), "").unwrap();
     assert_log(&nodes, &out, "start end start");
 }

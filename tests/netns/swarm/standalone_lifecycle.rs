@@ -169,7 +169,6 @@ fn policies_outlast_a_reboot(nodes: &mut Nodes) {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn connections_to_published_ports_outlast_network_changes() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);
@@ -213,7 +212,6 @@ fn echo(mut stream: &TcpStream, limit: Duration) -> std::io::Result<usize> {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_policy_outlasts_failed_starts_and_a_stop_outlasts_an_unlock() {
     let _turn = turn();
     let mut nodes = swarm(1, 1);
@@ -224,7 +222,9 @@ fn a_policy_outlasts_failed_starts_and_a_stop_outlasts_an_unlock() {
     run(&nodes, "swarm update --autolock");
     let key = run(&nodes, "swarm unlock-key -q");
     let identity = nodes.nodes[MANAGER].state_dir().join("node.pem");
-    nodes.until("the key is encrypted", |_| Ok(!std::fs::read_to_string(&identity)?.contains("PRIVATE KEY"))).unwrap();
+    nodes
+        .until_safe("the key is encrypted", |_| Ok(!std::fs::read_to_string(&identity)?.contains("PRIVATE KEY")))
+        .unwrap();
     nodes.nodes[MANAGER].terminate().unwrap();
     nodes.nodes[MANAGER].start().unwrap();
     run(&nodes, "stop -t 0 stopped");
@@ -250,7 +250,6 @@ fn a_policy_outlasts_failed_starts_and_a_stop_outlasts_an_unlock() {
 }
 
 #[test]
-#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
 fn a_container_that_the_swarm_has_lost_keeps_its_files() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);

@@ -111,7 +111,7 @@ fn check_past_a_lost_leader(nodes: &mut Nodes, before: &str) {
     nodes.until("the other leader ends the rotation", |nodes| Ok(!rotates(nodes, 1)?)).unwrap();
     let after = nodes.docker(1, &["swarm", "ca"]).unwrap();
     assert_ne!(after, before);
-    nodes.until("all trust it alone", |nodes| Ok(trusted(nodes, 1)?.iter().all(|root| *root == after))).unwrap();
+    nodes.until_safe("all trust it alone", |nodes| Ok(trusted(nodes, 1)?.iter().all(|root| *root == after))).unwrap();
     // Who was away is a part of the swarm again, in both roles.
     nodes
         .until("all are ready", |nodes| {
@@ -173,7 +173,7 @@ fn rotate_key(nodes: &Nodes, at: usize) -> String {
     let file = nodes.nodes[at].state_dir().join("node.pem");
     let before = std::fs::read_to_string(&file).unwrap();
     let key = nodes.docker(at, &["swarm", "unlock-key", "--rotate", "-q"]).unwrap();
-    nodes.until("the keys are locked anew", |_| Ok(std::fs::read_to_string(&file)? != before)).unwrap();
+    nodes.until_safe("the keys are locked anew", |_| Ok(std::fs::read_to_string(&file)? != before)).unwrap();
     key
 }
 
@@ -263,7 +263,7 @@ fn a_crash_before_the_client_has_the_unlock_key_locks_nobody_out() {
     let has_key = |nodes: &Nodes| Ok(nodes.docker(0, &["swarm", "unlock-key", "-q"])?.starts_with("SWMKEY-1-"));
     nodes.until("it shows the key", has_key).unwrap();
     let keys = nodes.nodes[0].state_dir().join("node.pem");
-    nodes.until("the keys are locked", |_| Ok(!std::fs::read_to_string(&keys)?.contains("PRIVATE KEY"))).unwrap();
+    nodes.until_safe("the keys are locked", |_| Ok(!std::fs::read_to_string(&keys)?.contains("PRIVATE KEY"))).unwrap();
 }
 
 #[test]
@@ -279,7 +279,7 @@ fn a_manager_that_locks_its_keys_has_no_unencrypted_backup() {
     nodes.until("there is a backup", |_| Ok(has_plain_backup())).unwrap();
     nodes.docker(0, &["swarm", "update", "--autolock=true"]).unwrap();
     let is_locked = |_: &Nodes| Ok(!std::fs::read_to_string(state.join("node.pem"))?.contains("PRIVATE KEY"));
-    nodes.until("the keys are locked", is_locked).unwrap();
+    nodes.until_safe("the keys are locked", is_locked).unwrap();
     assert!(!has_plain_backup());
 }
 
@@ -320,5 +320,5 @@ fn check_interrupted_demotion(nodes: &mut Nodes) {
     std::fs::write(&log, "secrets").unwrap();
     std::fs::create_dir_all(&backups).unwrap();
     nodes.nodes[1].start().unwrap();
-    nodes.until("the log and the backups are gone", |_| Ok(!log.exists() && !backups.exists())).unwrap();
+    nodes.until_safe("the log and the backups are gone", |_| Ok(!log.exists() && !backups.exists())).unwrap();
 }

@@ -235,7 +235,7 @@ fn a_node_that_is_cut_off_restarts_no_writer_that_the_managers_replace() {
     assert_eq!(running(&nodes, 1, "movable"), 0);
 
     nodes.nodes[1].plug(&nodes.bed).unwrap();
-    nodes.until("the surplus task has stopped", |nodes| Ok(running(nodes, 1, "plain") == 0)).unwrap();
+    nodes.until_safe("the surplus task has stopped", |nodes| Ok(running(nodes, 1, "plain") == 0)).unwrap();
     services.iter().for_each(|service| drop(nodes.until_running(0, service, 1).unwrap()));
     assert_eq!((running(&nodes, 1, "pinned"), running(&nodes, 1, "movable")), (1, 0));
 }

@@ -6,6 +6,9 @@ const SHOWN: usize = 30;
 /// How many characters of the cause a line holds.
 const BRIEF: usize = 320;
 
+/// The line that tests/harness/timeout.rs prints after the panic that a timeout has caused.
+const TIMEOUT_MARK: &str = "mesh-test: failed by a timeout";
+
 /// Reads the output of test programs line by line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Failures {
@@ -20,6 +23,9 @@ struct Failure {
     lines: Vec<String>,
     /// Lines that are not kept.
     more: usize,
+    /// The threads that have failed, and those of them that a timeout has ended.
+    panics: usize,
+    timeouts: usize,
 }
 
 impl Failures {
@@ -40,6 +46,17 @@ impl Failures {
 
     pub(super) fn add(&mut self, other: Self) {
         self.tests.extend(other.tests);
+    }
+
+    /// The tests that have failed by nothing but timeouts.
+    pub(super) fn timed_out(&self) -> Vec<String> {
+        let timed_out = self.tests.iter().filter(|failure| failure.timeouts >= failure.panics.max(1));
+        timed_out.map(|failure| failure.name.clone()).collect()
+    }
+
+    /// Takes out the failure of one test.
+    pub(super) fn take(&mut self, name: &str) -> Self {
+        Self { is_inside: false, tests: self.tests.extract_if(.., |failure| failure.name == name).collect() }
     }
 
     /// A paragraph for each test.
@@ -66,8 +83,11 @@ pub(super) fn line(what: &str, why: &str) -> String {
 
 impl Failure {
     fn read(&mut self, line: &str) {
+        let is_panic = line.starts_with("thread '") && line.contains(" panicked at ");
+        self.panics += usize::from(is_panic);
+        self.timeouts += usize::from(line == TIMEOUT_MARK);
         // What a test tells of its course stands before its panic.
-        if line.contains(" panicked at ") && !self.lines.iter().any(|line| line.contains(" panicked at ")) {
+        if is_panic && self.panics == 1 {
             self.lines.clear();
             self.more = 0;
         }
@@ -82,6 +102,18 @@ impl Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_timeout_beside_another_panic_is_no_timeout() {
+        let panic = "thread 'a' (7) panicked at b.rs:3:5:";
+        let mut output = vec!["failures:", "---- late stdout ----", panic, TIMEOUT_MARK];
+        output.extend(["---- lost stdout ----", panic, "not within 60s", "---- silent stdout ----"]);
+        output.extend(["---- both stdout ----", panic, "two writers", panic, TIMEOUT_MARK, "failures:"]);
+        let mut failures = Failures::default();
+        output.iter().for_each(|line| failures.read(line));
+        assert_eq!(failures.timed_out(), ["late"]);
+        assert!(include_str!("../../../tests/harness/timeout.rs").contains(&format!("{TIMEOUT_MARK:?}")));
+    }
 
     #[test]
     fn a_failure_is_reported_from_its_panic_on_and_not_at_length() {

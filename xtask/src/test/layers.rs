@@ -1,6 +1,6 @@
 //! The layers of tests, the cheapest first, and how cargo is asked for each.
 
-use super::scope::{SELECTED, SLOW, Scope, UNSELECTED};
+use super::scope::{SELECTED, SLOW, Scope};
 use crate::kernel::{GENERIC_KERNELS, KERNELS};
 use crate::{host, workspace};
 use clap::ValueEnum;
@@ -130,6 +130,9 @@ impl Layer {
     pub(super) fn commands(self, passed: &[String], scope: Scope) -> Vec<Command> {
         let long = scope == Scope::Long;
         let mut commands = match self {
+            Self::Datapath | Self::Cli | Self::Kernels if scope == Scope::Rest => Vec::new(),
+            Self::Unit if scope == Scope::Rest => vec![test(&[NICE], self.targets(), &SLOW), documented(passed)],
+            Self::Cluster if scope == Scope::Rest => vec![test(&[], self.targets(), &SLOW)],
             Self::Unit if scope == Scope::Selection => vec![test(&[NICE], self.targets(), passed)],
             Self::Unit => vec![test(&[NICE], self.targets(), passed), documented(passed)],
             Self::Cluster if passed.is_empty() => {
@@ -139,9 +142,11 @@ impl Layer {
             // They mostly wait: for packets, for daemons, for clusters to notice.
             Self::Netns => {
                 let mut cargo = test(&["env", "RUST_TEST_THREADS=4"], self.targets(), passed);
-                if scope == Scope::Selection {
-                    cargo.args(SELECTED).args(["--skip", UNSELECTED]);
-                }
+                match scope {
+                    Scope::Selection => cargo.args(SELECTED),
+                    Scope::Rest => cargo.args(SELECTED.iter().map(|part| format!("--skip={part}"))),
+                    Scope::Whole | Scope::Long => &mut cargo,
+                };
                 vec![cargo]
             }
             Self::Kernels => {
@@ -169,6 +174,12 @@ impl Layer {
             }
         }
         commands
+    }
+
+    /// The command that repeats one test after a timeout. Only whole-swarm tests get a second run.
+    pub(super) fn repetition(self, name: &str) -> Option<Command> {
+        let is_of_swarm = self == Self::Netns && name.starts_with("swarm::");
+        is_of_swarm.then(|| test(&[], self.targets(), &["--include-ignored", "--exact", name]))
     }
 }
 

@@ -1,7 +1,6 @@
 //! Runs the tests, layer by layer, and checks that they leave the machine as they found it.
 //!
-//! The test runner is `cargo test`. Its own summary lines are
-//! the last thing printed.
+//! The test runner is `cargo test`. The sum of its counts is the last thing printed.
 //!
 //! nextest takes minutes to compile on a fresh machine and runs no doctests. Instead:
 //!
@@ -10,6 +9,7 @@
 //! - Every wait has a deadline. xtask kills a command's process group after a timeout.
 //! - xtask reaps orphans and compares namespaces, links, BPF objects, pins, mounts, firewall tables and processes before and
 //!   after each privileged layer. A leftover fails the layer.
+//! - A whole-swarm test that fails by a timeout runs once more alone. If it passes then, the summary calls it flaky.
 //! - In CI, a layer that has tests but runs none fails.
 
 mod boot;
@@ -37,11 +37,15 @@ use std::ffi::OsStr;
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// A command of a layer that takes longer than this hangs. On a slow machine one has taken twenty minutes.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(40 * 60);
+/// A command of a layer that takes longer than this hangs. The layer netns takes half an hour.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+
+/// More timeouts than this in one run are no accident, and none of them is repeated.
+const MAX_REPETITIONS: usize = 5;
 
 /// The same with `--long`, where the layer netns takes most of an hour.
 const LONG_COMMAND_TIMEOUT: Duration = Duration::from_secs(120 * 60);
@@ -79,7 +83,7 @@ enum ExtraSuite {
     /// Upgrade a swarm from an earlier version, node by node, under load.
     Upgrade {
         /// A commit of this repository; its daemon is built first.
-        #[arg(default_value = "f8e7b47")]
+        #[arg(default_value = "412bd4a5")]
         revision: String,
     },
     /// Install, upgrade and purge the package in a Debian VM, with a power cut and a reboot.
@@ -103,6 +107,16 @@ struct Outcome {
 }
 
 impl Outcome {
+    fn new(layer: Layer) -> Self {
+        Self { layer, took: Duration::ZERO, summary: Summary::default(), failures: Vec::new() }
+    }
+
+    fn add(&mut self, other: Self) {
+        self.took += other.took;
+        self.summary.add(other.summary);
+        self.failures.extend(other.failures);
+    }
+
     const fn is_failed(&self) -> bool {
         self.summary.failed > 0 || !self.failures.is_empty()
     }
@@ -114,9 +128,9 @@ impl Outcome {
     }
 }
 
-/// Runs all layers for CI, and reports the durations of earlier steps with theirs.
+/// Runs the selection and then the rest for CI, and reports the durations of earlier steps with theirs.
 pub(crate) fn all(steps: Vec<Step>) -> Result<()> {
-    Test::default().run_after(steps)
+    Test::default().run_after(steps, &[Scope::Selection, Scope::Rest])
 }
 
 impl Test {
@@ -134,10 +148,11 @@ impl Test {
             Some(ExtraSuite::Mutants { rules }) => return mutants::run(rules),
             None => {}
         }
-        self.run_after(Vec::new())
+        let scope = self.scope();
+        self.run_after(Vec::new(), &[scope])
     }
 
-    fn run_after(mut self, mut steps: Vec<Step>) -> Result<()> {
+    fn run_after(mut self, mut steps: Vec<Step>, scopes: &[Scope]) -> Result<()> {
         let layers = if self.layers.is_empty() { Layer::ALL } else { &self.layers };
         if !Uid::effective().is_root()
             && let Some(layer) = layers.iter().find(|layer| layer.is_privileged())
@@ -159,7 +174,10 @@ impl Test {
         // Tests that do not compile fail their layer alone, which says so.
         let _ = command::run(&mut layers::build(layers));
         steps.push(Step::since(start, "build of the tests"));
-        let outcomes = self.run_layers(layers)?;
+        let mut outcomes = Vec::from_iter(layers.iter().copied().map(Outcome::new));
+        for &scope in scopes {
+            outcomes.iter_mut().zip(self.run_layers(layers, scope)?).for_each(|(sum, part)| sum.add(part));
+        }
         report(&outcomes, steps);
         let failed: Vec<_> = outcomes.iter().filter(|outcome| outcome.is_failed()).collect();
         if failed.is_empty() {
@@ -180,51 +198,76 @@ impl Test {
     }
 
     /// Runs the lanes. The output of the first is shown as it comes, that of the others after each layer.
-    fn run_layers(&self, layers: &[Layer]) -> Result<Vec<Outcome>> {
-        let mut lanes = layers::lanes(layers, self.scope()).into_iter();
+    fn run_layers(&self, layers: &[Layer], scope: Scope) -> Result<Vec<Outcome>> {
+        let mut lanes = layers::lanes(layers, scope).into_iter();
         let first = lanes.next().unwrap_or_default();
         let before = layers.iter().any(|layer| layer.is_privileged()).then(Snapshot::take).transpose()?;
         let buffered = |layer| {
             let mut shown = Vec::new();
-            let outcome = self.run_layer(layer, &mut shown);
+            let outcome = self.run_layer(layer, scope, &mut shown);
             io::stdout().write_all(&shown).context("print a layer's output")?;
             outcome
         };
-        let mut outcomes = thread::scope(|scope| {
+        let mut outcomes = thread::scope(|threads| {
             let others =
-                Vec::from_iter(lanes.map(|lane| scope.spawn(|| Vec::from_iter(lane.into_iter().map(buffered)))));
-            let mut outcomes = Vec::from_iter(first.into_iter().map(|layer| self.run_layer(layer, &mut io::stdout())));
+                Vec::from_iter(lanes.map(|lane| threads.spawn(|| Vec::from_iter(lane.into_iter().map(buffered)))));
+            let mut outcomes =
+                Vec::from_iter(first.into_iter().map(|layer| self.run_layer(layer, scope, &mut io::stdout())));
             for lane in others {
                 outcomes.extend(lane.join().map_err(|_| anyhow!("the thread of a lane panicked"))?);
             }
             outcomes.into_iter().collect::<Result<Vec<_>>>()
         })?;
         outcomes.sort_by_key(|outcome| layers.iter().position(|layer| *layer == outcome.layer));
+        outcomes.iter_mut().for_each(|outcome| self.repeat_timeouts(outcome));
         if let (Some(before), Some(last)) = (before, outcomes.last_mut()) {
             self.compare(&before, last)?;
         }
         Ok(outcomes)
     }
 
-    fn run_layer(&self, layer: Layer, out: &mut impl Write) -> Result<Outcome> {
+    /// Runs the tests that have timed out once more, one at a time. All lanes have ended by then.
+    fn repeat_timeouts(&self, outcome: &mut Outcome) {
+        let (names, start) = (outcome.summary.failures.timed_out(), Instant::now());
+        if names.len() > MAX_REPETITIONS {
+            return outcome.failures.push(format!("more than {MAX_REPETITIONS} tests timed out, so none was repeated"));
+        }
+        for name in names {
+            let Some(command) = outcome.layer.repetition(&name) else { continue };
+            println!("\n{name} timed out, and runs once more alone");
+            let second = self.run_command(command, &mut io::stdout(), &mut outcome.failures);
+            outcome.summary.add_repetition(&name, second);
+        }
+        outcome.took += start.elapsed();
+    }
+
+    /// Adds to `failures` if the command fails for another reason than a failed test.
+    fn run_command(&self, mut command: Command, out: &mut impl Write, failures: &mut Vec<String>) -> Summary {
+        command.env("MESH_BIN_DIR", &self.bin_dir).env("MESH_DYNAMIC_DAEMON", programs::built().join("meshd"));
+        if env::var_os("CI").is_some_and(|value| value == OsStr::new("true")) {
+            // A test that cannot run on this machine must fail there instead of passing by.
+            command.env("MESH_CI", "1");
+        }
+        command.envs(self.released.iter().map(|released| ("MESH_RELEASED", released)));
+        let mut summary = Summary::default();
+        let timeout = if self.long { LONG_COMMAND_TIMEOUT } else { COMMAND_TIMEOUT };
+        let ran = runner::run(command, timeout, out, &mut summary);
+        if let (Err(error), 0) = (ran, summary.failed) {
+            failures.push(format!("{error:#}"));
+        }
+        summary
+    }
+
+    fn run_layer(&self, layer: Layer, scope: Scope, out: &mut impl Write) -> Result<Outcome> {
+        let (mut outcome, commands) = (Outcome::new(layer), layer.commands(&self.passed, scope));
+        if commands.is_empty() {
+            return Ok(outcome);
+        }
         writeln!(out, "\nlayer {}", layer.name())?;
         let before = layer.changes_machine().then(Snapshot::take).transpose()?;
         let start = Instant::now();
-        let mut outcome = Outcome { layer, took: Duration::ZERO, summary: Summary::default(), failures: Vec::new() };
-        for mut command in layer.commands(&self.passed, self.scope()) {
-            command.env("MESH_BIN_DIR", &self.bin_dir).env("MESH_DYNAMIC_DAEMON", programs::built().join("meshd"));
-            if env::var_os("CI").is_some_and(|value| value == OsStr::new("true")) {
-                // A test that cannot run on this machine must fail there instead of passing by.
-                command.env("MESH_CI", "1");
-            }
-            command.envs(self.released.iter().map(|released| ("MESH_RELEASED", released)));
-            let mut summary = Summary::default();
-            let timeout = if self.long { LONG_COMMAND_TIMEOUT } else { COMMAND_TIMEOUT };
-            let ran = runner::run(command, timeout, out, &mut summary);
-            if let (Err(error), 0) = (ran, summary.failed) {
-                outcome.failures.push(format!("{error:#}"));
-            }
-            outcome.summary.add(summary);
+        for command in commands {
+            outcome.summary.add(self.run_command(command, out, &mut outcome.failures));
         }
         outcome.took = start.elapsed();
         if let Some(before) = before {
@@ -284,9 +327,9 @@ fn report(outcomes: &[Outcome], mut steps: Vec<Step>) {
         println!("{:<10} {:>8.1} {counts}{note}", layer.name(), took.as_secs_f64());
     }
     println!();
-    // The runner's words, less those of programs that hold no test.
-    let ran = |line: &&String| !line.starts_with("test result: ok. 0 passed; 0 failed; 0 ignored;");
-    for line in outcomes.iter().flat_map(|outcome| &outcome.summary.lines).filter(ran) {
-        println!("{line}");
+    for line in outcomes.iter().flat_map(|outcome| outcome.summary.flaky.brief()) {
+        println!("FLAKY {line}");
     }
+    let sum = |count: fn(&Summary) -> u64| outcomes.iter().map(|outcome| count(&outcome.summary)).sum::<u64>();
+    println!("{} passed, {} failed", sum(|summary| summary.passed), sum(|summary| summary.failed));
 }

@@ -1,5 +1,5 @@
-//! Runs one test command: shows its output as it comes, keeps the lines in which the test programs
-//! sum up and how long each test took, and ends the whole process group when its time is over.
+//! Runs one test command: shows its output as it comes, keeps the counts of the test programs
+//! and how long each test took, and ends the whole process group when its time is over.
 
 use super::failures::Failures;
 use crate::command;
@@ -16,15 +16,16 @@ use std::time::{Duration, Instant};
 
 const SHOW: &str = "print the test output";
 
-/// Test counts, summary lines, durations and failure output.
+/// Test counts, durations and failure output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Summary {
     pub(super) passed: u64,
     pub(super) failed: u64,
     pub(super) ignored: u64,
-    pub(super) lines: Vec<String>,
     pub(super) tests: Vec<Step>,
     pub(super) failures: Failures,
+    /// The first runs of the tests that have passed only when repeated.
+    pub(super) flaky: Failures,
 }
 
 impl Summary {
@@ -32,9 +33,18 @@ impl Summary {
         self.passed += other.passed;
         self.failed += other.failed;
         self.ignored += other.ignored;
-        self.lines.extend(other.lines);
         self.tests.extend(other.tests);
         self.failures.add(other.failures);
+        self.flaky.add(other.flaky);
+    }
+
+    /// Takes in the second run of a failed test.
+    pub(super) fn add_repetition(&mut self, name: &str, second: Self) {
+        if (second.passed, second.failed) == (1, 0) {
+            self.flaky.add(self.failures.take(name));
+            (self.passed, self.failed) = (self.passed + 1, self.failed.saturating_sub(1));
+        }
+        self.failures.add(second.failures);
     }
 
     /// Parses an output line if it is a summary or a test's duration.
@@ -51,7 +61,6 @@ impl Summary {
         self.passed += count(" passed");
         self.failed += count(" failed");
         self.ignored += count(" ignored");
-        self.lines.push(line.to_owned());
     }
 }
 
@@ -143,16 +152,13 @@ mod tests {
     }
 
     #[test]
-    fn the_lines_that_sum_up_are_counted_and_kept() {
+    fn the_lines_that_sum_up_are_counted() {
         let line = "test result: FAILED. 12 passed; 2 failed; 3 ignored; 0 measured; 4 filtered out; finished in 0.31s";
         let mut summary = Summary::default();
         let script = format!("echo 'test a::b ... ok <1.500s>'; echo 'test c ... ignored'; echo '{line}'");
         run(shell(&script), Duration::from_secs(20), &mut io::sink(), &mut summary).unwrap();
         let tests = vec![Step { name: "a::b".to_owned(), took: Duration::from_millis(1500) }];
-        assert_eq!(
-            summary,
-            Summary { passed: 12, failed: 2, ignored: 3, lines: vec![line.to_owned()], tests, ..Summary::default() }
-        );
+        assert_eq!(summary, Summary { passed: 12, failed: 2, ignored: 3, tests, ..Summary::default() });
     }
 
     #[test]
@@ -162,6 +168,16 @@ mod tests {
         let error = run(shell(script), Duration::from_secs(20), &mut io::sink(), &mut summary).unwrap_err();
         assert!(error.to_string().contains("101"), "{error}");
         assert_eq!(summary.failed, 1);
+    }
+
+    #[test]
+    fn a_test_is_flaky_only_if_its_second_run_passes() {
+        for (passed, failed, expected) in [(1, 0, (0, 1)), (0, 1, (1, 0)), (0, 0, (1, 0))] {
+            let mut summary = Summary { failed: 1, ..Summary::default() };
+            ["failures:", "---- a stdout ----", "failures:"].iter().for_each(|line| summary.read(line));
+            summary.add_repetition("a", Summary { passed, failed, ..Summary::default() });
+            assert_eq!((summary.failed, summary.flaky.brief().len()), expected);
+        }
     }
 
     #[test]

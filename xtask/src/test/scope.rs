@@ -1,10 +1,12 @@
 //! How much of the layers a run covers.
 
-/// From the least to the most.
+/// The tests that a run takes from each layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// Of the netns layer only [`SELECTED`], and neither [`SLOW`] nor doctests. With a cold build, CI has 25 minutes on two cores.
+    /// Of the netns layer only [`SELECTED`], and neither [`SLOW`] nor doctests.
     Selection,
+    /// What [`Self::Whole`] has beyond the selection.
+    Rest,
     /// All tests that are not ignored.
     Whole,
     /// Also those that take minutes each.
@@ -33,9 +35,6 @@ pub(super) const SELECTED: &[&str] = &[
     "an_address_outlasts_the_only_manager",
     "a_locked_manager_waits_for_its_key",
 ];
-
-/// Tests with a Docker Engine on each node, whose names have a selected part too.
-pub(super) const UNSELECTED: &str = "docker_runtime::";
 
 /// Unit and cluster tests that fill a limit, damage a file at every place or simulate minutes, which takes long without optimisation.
 pub(super) const SLOW: [&str; 7] = [

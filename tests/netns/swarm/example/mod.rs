@@ -78,7 +78,7 @@ fn only_allowed_services_reach_the_database(site: &Site) -> Result<()> {
     for service in ["shop_proxy", "shop_prometheus"] {
         let attempt = site.shell(&format!("meshctl exec {service}.1 nc -w 5 db 5432 -e true"));
         ensure!(attempt.is_err(), "{service} reaches the database");
-        site.nodes.until("the rule has denied it", |_| {
+        site.nodes.until_safe("the rule has denied it", |_| {
             let drops = site.shell("meshctl flows --drops --service shop_db")?;
             Ok(drops.lines().any(|line| line.starts_with(service) && line.contains("NotAllowed")))
         })?;

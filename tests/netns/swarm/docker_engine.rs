@@ -9,7 +9,9 @@ use harness::process::{Output, Proc};
 use harness::{Host, Plan, Testbed};
 use nix::sys::signal::Signal;
 
+use super::access::until_line;
 use super::service::check_lifecycle;
+use super::slots::{SLOW_TO_STOP, assert_log, docker};
 use super::{IMAGE, TARGET, agree, assert_served, image, is_served, swarm_on, turn};
 
 const PORT: u16 = 8080;
@@ -126,6 +128,54 @@ fn a_node_changes_its_runtime_only_without_running_tasks() {
     assert!(format!("{refusal:#}").contains("does not answer"), "{refusal:#}");
 }
 
+#[test]
+fn a_task_waits_for_a_container_of_docker_that_writes_to_its_volume() {
+    let _turn = turn();
+    let bed = Testbed::new(&super::plan(1)).unwrap();
+    let engine = Engine::start(&bed.nodes[0], &bed.folder("engine").unwrap());
+    let nodes = swarm_on(bed, 1, |_| NodeOptions { engine: Some(engine.socket.clone()), ..NodeOptions::default() });
+    let old = |line: &str| engine.docker(&line.split(' ').collect::<Vec<_>>());
+    let writer = |command: &str, volume: &str, run: &dyn Fn(&[&str]) -> String| {
+        let line = format!("{command} --mount src={volume},dst=/out --entrypoint sh {IMAGE} -c");
+        run(&line.split(' ').chain([SLOW_TO_STOP]).collect::<Vec<_>>());
+    };
+    let data = |volume: &str| PathBuf::from(old(&format!("volume inspect -f {{{{.Mountpoint}}}} {volume}")));
+    old("swarm init --listen-addr 127.0.0.1:2378 --advertise-addr 127.0.0.1:2378 --data-path-port 4790");
+    let service = "service create -d -q --no-resolve-image";
+    let cases = [
+        ("db", service, "wait", "container old-db.1.", "service scale -d old-db=0"),
+        ("plain", service, "move", "container old-plain.1.", "service rm old-plain"),
+        ("byhand", "run -d", "wait", "container old-byhand of", "stop old-byhand"),
+    ];
+    for (name, command, policy, named, _) in cases {
+        old(&format!("volume create {name}"));
+        writer(&format!("{command} --name old-{name}"), name, &|words| engine.docker(words));
+        assert_log(&nodes, &data(name), "start");
+        let command = format!("{service} --name {name} --label mesh.volumes={policy}");
+        writer(&command, name, &|words| nodes.docker(0, words).unwrap());
+        let waits = |nodes: &Nodes| {
+            assert_log(nodes, &data(name), "start");
+            Ok(docker(nodes, &format!("service ps --no-trunc {name}")).contains(named))
+        };
+        nodes.until("it names the writer", waits).unwrap();
+    }
+    until_line(&nodes, "doctor", &["db.1", "old-db.1.", "of Docker's swarm writes to db"]);
+
+    // A reader holds nothing up, nor does an agent that mounts all volumes.
+    let all = data("db").ancestors().nth(2).unwrap().display().to_string();
+    old(&format!("run -d -v db:/data:ro -v {all}:/volumes {IMAGE}"));
+    docker(&nodes, &format!("{service} --name shares --label mesh.volumes=ignore --mount src=plain,dst=/data {IMAGE}"));
+    nodes.until_running(0, "shares", 1).unwrap();
+    for (.., stop) in cases {
+        old(stop);
+    }
+    for (name, ..) in cases {
+        assert_log(&nodes, &data(name), "start end start");
+    }
+    old("swarm leave --force");
+    drop(engine);
+}
+
 /// The second has the layer of the first, which the engine is not given again.
 fn the_engine_gets_pushed_images(nodes: &Nodes) {
     let archive = nodes.bed.folder("pushed").unwrap().join("image.tar");
@@ -152,10 +202,9 @@ fn a_task_that_the_engine_restarts_is_replaced(nodes: &Nodes, engine: &Engine) {
     nodes.nodes[0].signal(Signal::SIGCONT).unwrap();
     restarted.unwrap();
     nodes
-        .until(
-            "another runs alone",
-            |_| Ok(Some(running()).is_some_and(|now| now.len() == first.len() && now != first)),
-        )
+        .until_safe("another runs alone", |_| {
+            Ok(Some(running()).is_some_and(|now| now.len() == first.len() && now != first))
+        })
         .unwrap();
 }
 
