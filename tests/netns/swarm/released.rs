@@ -9,11 +9,12 @@ use std::path::Path;
 use harness::Testbed;
 use harness::nodes::{Node, NodeOptions, Nodes};
 
+use super::access::until_line;
 use super::slots::docker;
 use super::{image, plan, turn, until_ready};
 
 /// A day after the last archive was written. The certificates of all are good then.
-const THEN: i64 = 1_798_365_600;
+const THEN: i64 = 1_799_030_000;
 
 /// Nodes outside a swarm whose daemons are stopped, and the directory with the archive's content.
 fn unpack(version: &str, count: u8) -> (Nodes, std::path::PathBuf) {
@@ -53,8 +54,17 @@ fn install(node: &mut Node, folder: &Path) {
 
 fn started(version: &str, count: u8) -> Nodes {
     let (mut nodes, folder) = unpack(version, count);
-    nodes.nodes.iter_mut().for_each(|node| install(node, &folder));
+    // The workers start first, so that no manager gives one up and moves its tasks.
+    nodes.nodes.iter_mut().rev().for_each(|node| install(node, &folder));
     until_ready(&nodes, count.into());
+    nodes
+}
+
+fn restored(version: &str) -> Nodes {
+    let (mut nodes, folder) = unpack(version, 1);
+    nodes.nodes[0].start().unwrap();
+    let backup = folder.join("backup").display().to_string();
+    nodes.nodes[0].meshctl(&["swarm", "restore", "--advertise-addr", "192.0.2.1", &backup]).unwrap();
     nodes
 }
 
@@ -100,7 +110,7 @@ fn the_nodes_of_0_2_return_whole_from_a_power_cut() {
     let url = format!("http://{}:8080/", worker.host.ip4);
     nodes.until("the shop answers", |_| client.run(["curl", "-fsm", "2", &url]).map(|_| true)).unwrap();
     let read = ["exec", "byhand", "cat", "/written", "/notes/n"];
-    nodes.until("a container has restarted", |_| Ok(worker.docker(&read)? == "layer\nnote")).unwrap();
+    nodes.until_safe("a container has restarted", |_| Ok(worker.docker(&read)? == "layer\nnote")).unwrap();
     assert_eq!(worker.docker(&["logs", "byhand"]).unwrap(), "hello\nhello");
     assert_eq!(worker.docker(&["logs", "ended"]).unwrap(), "bye");
     assert!(worker.meshctl(&["firewall", "ls"]).unwrap().contains("198.51.100.78"));
@@ -114,9 +124,45 @@ fn the_nodes_of_0_2_return_whole_from_a_power_cut() {
 #[test]
 fn a_backup_of_0_2_is_restored() {
     let _turn = turn();
-    let (mut nodes, folder) = unpack("0.2", 1);
-    nodes.nodes[0].start().unwrap();
-    let backup = folder.join("backup").display().to_string();
-    nodes.nodes[0].meshctl(&["swarm", "restore", "--advertise-addr", "192.0.2.1", &backup]).unwrap();
-    assert_objects_of_0_2(&nodes);
+    assert_objects_of_0_2(&restored("0.2"));
+}
+
+fn assert_objects_of_0_3(nodes: &Nodes) {
+    assert_names(nodes, "service", &["moved", "shop_db", "shop_web"]);
+    for kind in ["secret", "config"] {
+        assert_eq!(docker(nodes, &format!("{kind} ls -q")).lines().count(), 2, "versions of the {kind}");
+    }
+    let meshctl = |line: &str| nodes.nodes[0].meshctl(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    assert_eq!(meshctl("stack history shop").matches("succeeded").count(), 2);
+    assert!(meshctl("service inspect shop_web").contains("mesh.autoscale"));
+    let labels = &nodes.ask(0, "/services/shop_db").unwrap()["Spec"]["Labels"];
+    assert!(labels["mesh.volumes"] == "wait" && labels["mesh.allow-from"] == "shop_web", "{labels}");
+    until_line(nodes, "address ls", &["192.0.2.200"]);
+}
+
+#[test]
+fn the_nodes_of_0_3_return_to_their_data_and_roll_back() {
+    let _turn = turn();
+    let nodes = started("0.3", 3);
+    assert_objects_of_0_3(&nodes);
+    until_line(&nodes, "firewall ls --egress", &["198.51.100.9"]);
+    let answers = |text: &str| {
+        let ask = || nodes.bed.clients[0].ns.run(["curl", "-fsm", "2", "http://192.0.2.200:8080/"]);
+        nodes.until(text, |_| Ok(ask()?.stdout.trim() == text)).unwrap();
+    };
+    answers("two");
+    let rows = |at: usize, volume: &str| {
+        fs::read_to_string(nodes.nodes[at].root().join(format!("containers/volumes/{volume}/_data/rows"))).unwrap()
+    };
+    let go_on = |_: &Nodes| Ok(rows(2, "db-data") == "row\nrow\n" && rows(2, "moved") == "node3\nnode3\n");
+    nodes.until_safe("both services add to their current volumes", go_on).unwrap();
+    assert_eq!([rows(1, "moved"), rows(1, "removed")], ["node2\n", "first\n"]);
+    nodes.nodes[0].meshctl(&["stack", "rollback", "--detach", "shop", "1"]).unwrap();
+    answers("one");
+}
+
+#[test]
+fn a_backup_of_0_3_is_restored() {
+    let _turn = turn();
+    assert_objects_of_0_3(&restored("0.3"));
 }

@@ -84,6 +84,7 @@ fn check_upgrade(order: [usize; NODES]) {
     // Only a swarm of the first format keeps its ports to one interface.
     let answered = answers_on_new_ways(&nodes);
     let has_first_format = answered == [false; 2];
+    let lacks_rules = is_before_0_3(&nodes);
     // One is taken back first: its connections are lost by that, and nothing else.
     for meshd in [None, released] {
         let before = nodes.nodes[order[0]].pinned();
@@ -112,7 +113,7 @@ fn check_upgrade(order: [usize; NODES]) {
         nodes.until("a service is made", |nodes| nodes.docker(0, &create).map(|_| true)).unwrap();
         nodes.until_running(0, &name, NODES).unwrap();
         let is_last = before + 1 == NODES;
-        if order[0] == 0 && !is_last {
+        if lacks_rules && order[0] == 0 && !is_last {
             let said = nodes.nodes[0].refused(&["service", "update", "-d", "--label-add", "mesh.allow-from=a", "web"]);
             assert!(said.unwrap().contains("would not be enforced: install a newer meshd on node"));
         }
@@ -132,6 +133,13 @@ fn check_upgrade(order: [usize; NODES]) {
     nodes.nodes[0].meshctl(&["swarm", "update", "--published-at", "all"]).unwrap();
     nodes.until("they open when asked to", |nodes| Ok(answers_on_new_ways(nodes) == [true; 2])).unwrap();
     agree(&nodes, 0);
+}
+
+/// Whether the earlier version lacks access rules and the listing of all nodes' volumes.
+fn is_before_0_3(nodes: &Nodes) -> bool {
+    let version = nodes.bed.wire.run([&std::env::var("MESH_RELEASED").unwrap(), "--version"]).unwrap().stdout;
+    // 0.2 has the number 0.1.0 too.
+    version.contains(" 0.1.0")
 }
 
 /// Whether the published port answers at a node's public address, and over IPv6.
@@ -157,7 +165,7 @@ fn many_ports(name: &str) -> [&str; 11] {
 
 #[test]
 #[ignore = "needs an earlier version: cargo xtask test upgrade"]
-fn a_node_that_is_too_old_to_list_its_volumes_is_named() {
+fn an_earlier_node_lists_its_volumes_or_is_named_as_too_old() {
     let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
     assert!(released.is_some(), "cargo xtask test upgrade says which version");
     let _turn = turn();
@@ -173,8 +181,10 @@ fn a_node_that_is_too_old_to_list_its_volumes_is_named() {
         let listed = nodes.nodes[0].meshctl_command(&["volume", "ls", "-q"])?.run()?;
         Ok(listed.stdout == "new\n" && listed.stderr.contains("node2 are unknown: the node runs an older meshd"))
     };
-    nodes.until("the old node is named", names_the_old_one).unwrap();
-    nodes.nodes[1].install(None).unwrap();
+    if is_before_0_3(&nodes) {
+        nodes.until("the old node is named", names_the_old_one).unwrap();
+        nodes.nodes[1].install(None).unwrap();
+    }
     let lists_both = |nodes: &Nodes| Ok(nodes.nodes[0].meshctl(&["volume", "ls", "-q"])? == "new\nold");
     nodes.until("both nodes are listed", lists_both).unwrap();
 }
