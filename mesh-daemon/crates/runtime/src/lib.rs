@@ -98,6 +98,17 @@ pub struct Started {
     pub gate: Option<Gate>,
 }
 
+/// A container of the same Docker Engine that mesh has not created, and that has processes and a writable mount.
+#[derive(Clone, Debug)]
+pub struct ForeignWriter {
+    /// For [`Runtime::details`].
+    pub id: ContainerId,
+    /// Its name in the engine's `docker ps`.
+    pub name: String,
+    /// Whether it is a task of Docker's own swarm.
+    pub is_task: bool,
+}
+
 /// The result of an operation that a runtime does not implement.
 fn unsupported<'a, T: Send + 'a>(runtime: &(impl Runtime + ?Sized), what: &'static str) -> RuntimeFuture<'a, T> {
     let runtime = runtime.description().name;
@@ -162,6 +173,11 @@ pub trait Runtime: Send + Sync {
 
     /// Lists all containers, including those of an earlier daemon.
     fn list(&self) -> RuntimeFuture<'_, Vec<Status>>;
+
+    /// Lists the containers of others that may write to a task's files. Only an engine has such containers.
+    fn foreign_writers(&self) -> RuntimeFuture<'_, Vec<ForeignWriter>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
 
     /// Finds the container of a task.
     fn of_task(&self, task: TaskId) -> RuntimeFuture<'_, Option<ContainerId>> {

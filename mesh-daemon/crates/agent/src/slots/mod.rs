@@ -20,7 +20,7 @@ use mesh_runtime::State;
 use tokio::sync::watch;
 
 use self::occupants::{Occupants, Phase};
-pub(super) use self::spellings::places_of;
+pub(super) use self::spellings::{places_of, resolve};
 
 /// How long a task goes on waiting after the holder of its place has gone: the managers stop a task before they assign its
 /// successor.

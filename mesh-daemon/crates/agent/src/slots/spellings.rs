@@ -14,7 +14,11 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The places of a container, also behind their links. `spec` stands in if the runtime has not recorded one.
 pub(crate) async fn places_of(runtime: &dyn Runtime, container: &ContainerId, spec: ContainerSpec) -> Places {
     let assigned = spec.places();
-    let spelt = runtime.details(container, spec).await.map_or(assigned, |details| details.places);
+    resolve(runtime.details(container, spec).await.map_or(assigned, |details| details.places)).await
+}
+
+/// Adds the host's other names for these places.
+pub(crate) async fn resolve(spelt: Places) -> Places {
     if !spelt.0.iter().any(|place| place.is_absolute()) {
         return spelt;
     }

@@ -4,6 +4,7 @@
 //! container started by a previous daemon is adopted in its current state.
 
 mod data;
+mod foreign_writers;
 mod network;
 mod orphan;
 mod running;
@@ -207,12 +208,15 @@ impl TaskRunner {
         if !ran_before {
             // Release the permit while waiting for a restart delay or for the previous task to stop.
             let is_due = self.assigned()?.task.desired_state >= TaskState::Running;
-            let is_free = is_due && self.enter_slot(&assigned).now_or_never().transpose()?.is_some();
+            let is_free = is_due
+                && self.enter_slot(&assigned).now_or_never().transpose()?.is_some()
+                && self.foreign_writer(&assigned.task).await.is_none();
             let kept = permit.take().filter(|_| is_free);
             self.until_start_due().await?;
             self.enter_slot(&assigned).await?;
             if kept.is_none() {
                 self.until_data(TaskState::Ready).await?;
+                self.until_no_foreign_writer().await?;
             }
             let mut permit = if let Some(permit) = kept { permit } else { self.acquire_permit(&assigned).await? };
             self.report(TaskState::Starting, "starting");

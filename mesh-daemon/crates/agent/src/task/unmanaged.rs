@@ -162,6 +162,7 @@ impl TaskRunner {
         let container = self.describe(assigned).await?;
         self.find_places(assigned, &container).await.map_err(|why| TaskOutcome::State(TaskState::Failed, why, 0))?;
         self.enter_slot(assigned).await?;
+        self.until_no_foreign_writer().await?;
         self.acquire_permit(assigned).await?.during(self.start(assigned, Some(&container))).await?;
         // The agent saves the new process for the port holder when it next looks at the links.
         self.report(TaskState::Running, "restarting");

@@ -441,6 +441,10 @@ impl Runtime for DockerRuntime {
         })
     }
 
+    fn foreign_writers(&self) -> RuntimeFuture<'_, Vec<super::ForeignWriter>> {
+        Box::pin(places::foreign_writers(&self.docker))
+    }
+
     fn of_task(&self, task: TaskId) -> RuntimeFuture<'_, Option<ContainerId>> {
         Box::pin(async move { Ok(self.find(Some(&task.to_string())).await?.pop()) })
     }

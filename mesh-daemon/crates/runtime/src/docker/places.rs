@@ -1,9 +1,11 @@
 //! Asks the engine where a container can write files that others may see.
 
 use bollard::Docker;
+use bollard::models::ContainerSummary;
 use mesh_model::container::ContainerSpec;
 
-use crate::{ContainerId, Details, RuntimeError};
+use super::to_engine::TASK;
+use crate::{ContainerId, Details, ForeignWriter, RuntimeError, SERVICE_TASK_LABEL};
 
 /// The spec, with its places and those that only the engine knows: a volume's stored options, and the mounts of a container
 /// that an earlier daemon has created.
@@ -20,4 +22,17 @@ pub(super) async fn details(docker: &Docker, id: &ContainerId, spec: ContainerSp
         }
     }
     Ok(Details { spec, places, image_volumes, ..Details::default() })
+}
+
+/// The engine's default listing has the containers that run, are paused or restart.
+pub(super) async fn foreign_writers(docker: &Docker) -> Result<Vec<ForeignWriter>, RuntimeError> {
+    let listed = docker.list_containers(None).await.map_err(super::failed("list containers"))?;
+    let writer = |container: ContainerSummary| {
+        let (id, labels) = (container.id?, container.labels.unwrap_or_default());
+        let writes = container.mounts?.iter().any(|mount| mount.rw == Some(true));
+        let name = container.names.iter().flatten().next().unwrap_or(&id).trim_start_matches('/').to_owned();
+        let is_task = labels.contains_key(SERVICE_TASK_LABEL);
+        (writes && !labels.contains_key(TASK)).then_some(ForeignWriter { id: ContainerId(id), name, is_task })
+    };
+    Ok(listed.into_iter().filter_map(writer).collect())
 }

@@ -375,6 +375,10 @@ impl Runtime for RuntimeWithEvents {
         self.inner.probes(id)
     }
 
+    fn foreign_writers(&self) -> RuntimeFuture<'_, Vec<super::ForeignWriter>> {
+        self.inner.foreign_writers()
+    }
+
     fn details<'a>(&'a self, id: &'a ContainerId, assigned: ContainerSpec) -> RuntimeFuture<'a, Details> {
         self.inner.details(id, assigned)
     }
