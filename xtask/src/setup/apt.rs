@@ -65,7 +65,8 @@ fn download(package: &str, folder: &Path) -> Result<()> {
 
 fn apt_get() -> std::process::Command {
     let mut apt = command::program("apt-get");
-    apt.arg("--quiet=2").env("DEBIAN_FRONTEND", "noninteractive");
+    // A machine that has just booted may be installing its updates.
+    apt.args(["--quiet=2", "--option=DPkg::Lock::Timeout=600"]).env("DEBIAN_FRONTEND", "noninteractive");
     apt
 }
 
