@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use super::{CLUSTERS, ClusterPermit, turn};
+use super::{CLUSTERS, turns};
 
 /// Each kind of step that endangers a database, on its node.
 const STEPS: [&str; 6] = ["disk", "crash", "update", "drain", "cut", "leader"];
@@ -10,7 +10,7 @@ const STEPS: [&str; 6] = ["disk", "crash", "update", "drain", "cut", "leader"];
 #[test]
 fn a_minute_of_the_drill_leaves_the_swarm_and_its_database_whole() {
     // Its requests may fail for no reason but its own steps, so there is no other cluster beside.
-    let _turns: [ClusterPermit; CLUSTERS] = std::array::from_fn(|_| turn());
+    let _turns = turns::<CLUSTERS>();
     let drill = Command::new(env!("CARGO_BIN_EXE_drill")).args(["1", "0"]).args(STEPS).output().unwrap();
     let [said, error] = [drill.stdout, drill.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
     assert!(drill.status.success(), "{said}{error}");

@@ -84,10 +84,18 @@ static FREED: Condvar = Condvar::new();
 struct ClusterPermit;
 
 fn turn() -> ClusterPermit {
+    let [permit] = turns();
+    permit
+}
+
+/// Nobody overtakes a test that waits for several, which would meanwhile hold some of them idle.
+fn turns<const N: usize>() -> [ClusterPermit; N] {
+    static FIRST_IN_LINE: Mutex<()> = Mutex::new(());
+    let _first = FIRST_IN_LINE.lock().unwrap_or_else(PoisonError::into_inner);
     let taken = TAKEN.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut taken = FREED.wait_while(taken, |taken| *taken == CLUSTERS).unwrap_or_else(PoisonError::into_inner);
-    *taken += 1;
-    ClusterPermit
+    let mut taken = FREED.wait_while(taken, |taken| *taken + N > CLUSTERS).unwrap_or_else(PoisonError::into_inner);
+    *taken += N;
+    std::array::from_fn(|_| ClusterPermit)
 }
 
 impl Drop for ClusterPermit {
