@@ -133,6 +133,11 @@ impl Cmd {
     }
 }
 
+/// Lets this process, and those that it starts from now on, open 20,000 files. A shell usually allows 1,024.
+pub fn allow_many_files() -> Result<()> {
+    Cmd::new(None, ["prlimit", "--nofile=20000:", "--pid", &std::process::id().to_string()]).run().map(drop)
+}
+
 impl std::fmt::Display for Output {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(

@@ -59,6 +59,7 @@ fn until_published(nodes: &Nodes) {
 
 #[test]
 fn containers_start_again_change_networks_and_return_after_a_reboot() {
+    harness::process::allow_many_files().unwrap();
     let _turn = turn();
     let mut nodes = swarm(2, 1);
     nodes.docker(MANAGER, &words("network create -d overlay --attachable front")).unwrap();
@@ -111,6 +112,8 @@ fn ports_answer_only_at_their_address(nodes: &Nodes) {
     docker(nodes, &format!("run -d --name box --restart unless-stopped {ports} IMAGE"));
     assert_eq!(docker(nodes, "port box 7000/udp"), "127.0.0.1:8081");
     until_published(nodes);
+    // Each has a port of its own, as the clients of a resolver do.
+    (0..1500).for_each(|_| drop(ask(&host.ns, Transport::Udp, [127, 0, 0, 1], 8081).unwrap()));
     assert!(ask(&client.ns, Transport::Tcp, host.ip4, 8081).is_err());
     assert!(ask(&client.ns, Transport::Tcp, host.ip6, 8082).is_err());
     assert_refused(nodes, "run --rm -p 127.0.0.1:8081:7000 IMAGE", "is in use");

@@ -22,7 +22,8 @@ use tokio_util::sync::CancellationToken;
 use super::veth::VethSpec;
 
 /// TCP connections and UDP clients of one container. Further connections are closed, and further datagrams dropped.
-const MAX_FLOWS: usize = 1024;
+/// A resolver's clients use a new port for each query, and each counts for [`UDP_TIMEOUT`].
+const MAX_FLOWS: usize = 16_384;
 /// Datagrams queued for one client. Further ones are dropped.
 const DATAGRAM_QUEUE: usize = 32;
 const MAX_DATAGRAM: usize = 65_535;

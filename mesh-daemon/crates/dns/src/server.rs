@@ -16,7 +16,8 @@ use super::exchange::Transport;
 use super::resolver::{Reply, Resolver, View};
 
 /// Maximum forwarded queries plus TCP connections per task. Further queries get SERVFAIL; further connections wait.
-const MAX_IN_FLIGHT: usize = 64;
+/// Half of what all tasks share: a crawler or a mail server asks for hundreds of names at once.
+const MAX_IN_FLIGHT: usize = 512;
 /// Idle timeout of a TCP connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a UDP query.

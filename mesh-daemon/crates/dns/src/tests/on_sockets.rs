@@ -95,19 +95,25 @@ async fn a_world_that_is_silent_gives_an_error_in_time_and_not_without_bound() {
     let (sockets, address) = sockets();
     let stop = CancellationToken::new();
     running.spawn(serve(sockets, Arc::clone(&resolver), Arc::default(), stop.clone()));
-    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    for _ in 0..100 {
-        socket.send_to(&question("a.example.", RecordType::A).to_vec().unwrap(), address).await.unwrap();
+    // A socket for each few queries, because one would overflow with the answers.
+    let mut clients = Vec::new();
+    for _ in 0..12 {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        for _ in 0..50 {
+            socket.send_to(&question("a.example.", RecordType::A).to_vec().unwrap(), address).await.unwrap();
+            tokio::task::yield_now().await;
+        }
+        clients.push(socket);
     }
-    for _ in 0..100 {
+    for socket in clients.iter().flat_map(|socket| [socket; 50]) {
         let mut buffer = [0; 512];
         let length = tokio::time::timeout(SHORT_TIMEOUT, socket.recv(&mut buffer)).await.expect("an answer").unwrap();
         let answer = Message::from_vec(&buffer[..length]).unwrap();
         assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
     }
     let counters = resolver.counters();
-    assert!(counters.refused > 0 && counters.failed >= 64, "{counters:?}");
-    assert_eq!(counters.refused + counters.failed, 100);
+    assert!(counters.refused > 0 && counters.failed >= 512, "{counters:?}");
+    assert_eq!(counters.refused + counters.failed, 600);
     stop.cancel();
     running.shutdown().await;
 }
