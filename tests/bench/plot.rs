@@ -32,8 +32,8 @@ const CHARTS: &[Chart] = &[
     Chart {
         part: "net",
         name: "swarm",
-        title: "mesh with its defaults, Swarm being 1: more is better, except for round trips",
-        columns: &["mesh, vm", "mesh, frames"],
+        title: "mesh with its defaults on the wire vm, Swarm being 1: more is better, except for round trips",
+        columns: &["mesh / Swarm"],
     },
     Chart {
         part: "api",

@@ -14,6 +14,7 @@ pub mod consistency;
 pub mod disk;
 pub mod dockerd;
 pub mod floating;
+pub mod footprint;
 pub mod image;
 pub mod load_generator;
 mod loaded;

@@ -75,6 +75,8 @@ pub struct NodeOptions {
     pub meshd: Option<PathBuf>,
     /// The file that its daemon sees as /etc/resolv.conf. The daemon then has its own mount namespace.
     pub resolv_conf: Option<PathBuf>,
+    /// The MiB of memory that its daemon finds in /proc/meminfo, likewise.
+    pub memory: Option<u64>,
 }
 
 /// The direction in which a link fails.
@@ -279,9 +281,17 @@ impl Node {
         let script = format!("hostname {hostname} && exec \"$@\"");
         let mut argv: Vec<std::ffi::OsString> =
             ["unshare", "--uts", "sh", "-c", &script, "sh"].into_iter().map(Into::into).collect();
-        if let Some(file) = &self.runs.resolv_conf {
-            let script = "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
-            argv.extend(["unshare", "--mount", "--propagation", "slave", "sh", "-c", script].map(Into::into));
+        let meminfo = self.runs.memory.map(|mib| {
+            let file = self.folder.join("meminfo");
+            std::fs::write(&file, format!("MemTotal: {} kB\n", mib << 10)).map(|()| file)
+        });
+        for (file, seen_as) in
+            [(self.runs.resolv_conf.clone(), "/etc/resolv.conf"), (meminfo.transpose()?, "/proc/meminfo")]
+        {
+            let (Some(file), script) = (file, format!("mount --bind \"$0\" {seen_as} && exec \"$@\"")) else {
+                continue;
+            };
+            argv.extend(["unshare", "--mount", "--propagation", "slave", "sh", "-c", &script].map(Into::into));
             argv.push(file.into());
         }
         // libfaketime cannot move the clock of a package's static daemon.

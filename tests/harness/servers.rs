@@ -1,5 +1,6 @@
 //! Real servers, started in a namespace and ready when the function returns.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -62,11 +63,20 @@ pub struct Nginx {
 impl Nginx {
     /// Starts it; `GET /` answers with `body`.
     pub fn start(ns: &Netns, port: u16, body: &str) -> Result<Self> {
+        Self::with(ns, port, body, "")
+    }
+
+    /// Starts it as a proxy for another server.
+    pub fn proxy(ns: &Netns, port: u16, upstream: SocketAddr) -> Result<Self> {
+        Self::with(ns, port, "", &format!("location / {{ proxy_pass http://{upstream}; }}"))
+    }
+
+    fn with(ns: &Netns, port: u16, body: &str, locations: &str) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         std::fs::create_dir(dir.path().join("www"))?;
         std::fs::write(dir.path().join("www/index.html"), body)?;
         let config = dir.path().join("nginx.conf");
-        std::fs::write(&config, configuration(dir.path(), port))?;
+        std::fs::write(&config, configuration(dir.path(), port, locations))?;
         let mut process =
             ns.spawn(["nginx".as_ref(), "-c".as_ref(), config.as_os_str(), "-e".as_ref(), "stderr".as_ref()])?;
         process.wait_listening(ns, Transport::Tcp, port, READY_TIMEOUT)?;
@@ -86,7 +96,7 @@ impl Nginx {
     }
 }
 
-fn configuration(dir: &Path, port: u16) -> String {
+fn configuration(dir: &Path, port: u16, locations: &str) -> String {
     let dir = dir.display();
     format!(
         "daemon off;
@@ -107,6 +117,7 @@ fn configuration(dir: &Path, port: u16) -> String {
                 listen {port} backlog=4096;
                 listen [::]:{port} backlog=4096;
                 root {dir}/www;
+                {locations}
             }}
         }}"
     )

@@ -23,7 +23,25 @@ const ROUND_TRIPS: usize = 4000;
 /// One TCP flow, in Gbit/s.
 pub(super) fn bulk(route: &Route) -> Result<f64> {
     let target = route.at(IPERF);
-    Ok(iperf3(&route.from, target.ip(), target.port(), &["-t", "1"])?.bits_per_second / 1e9)
+    let sent = route.with_gro(|| iperf3(&route.from, target.ip(), target.port(), &["-t", "1"]))?;
+    Ok(sent.bits_per_second / 1e9)
+}
+
+/// Small messages per second between two sockets of one thread, so that no time goes to waking a process.
+pub(super) fn messages(route: &Route) -> Result<f64> {
+    const COUNT: u32 = 100_000;
+    let (mut near, mut far) = route.from.enter(|| {
+        let listener = TcpListener::bind((route.to, 7002))?;
+        std::io::Result::Ok((TcpStream::connect(listener.local_addr()?)?, listener.accept()?.0))
+    })??;
+    [&near, &far].iter().try_for_each(|end| end.set_nodelay(true))?;
+    let (mut message, start) = ([b'?'; MESSAGE], Instant::now());
+    for _ in 0..COUNT {
+        near.write_all(&message)?;
+        far.read_exact(&mut message)?;
+        std::mem::swap(&mut near, &mut far);
+    }
+    Ok(f64::from(COUNT) / start.elapsed().as_secs_f64())
 }
 
 /// The median time of a request on an open connection, in µs.
@@ -50,8 +68,13 @@ pub(super) fn connections(route: &Route) -> Result<f64> {
 
 /// One request per connection, eight at a time. Returns the rate of answers, and what wrk printed.
 pub(super) fn wrk(route: &Route) -> Result<(f64, String)> {
-    let url = format!("http://{}/", route.at(HTTP));
-    let said = route.from.run(["wrk", "-t", "1", "-c", "8", "-d", "1s", "-H", "Connection: close", &url])?.stdout;
+    wrk_at(&route.from, route.at(HTTP), "close")
+}
+
+/// The same with this value of the header `Connection`.
+pub(super) fn wrk_at(from: &Netns, server: SocketAddr, connection: &str) -> Result<(f64, String)> {
+    let (url, header) = (format!("http://{server}/"), format!("Connection: {connection}"));
+    let said = from.run(["wrk", "-t", "1", "-c", "8", "-d", "1s", "-H", &header, &url])?.stdout;
     ensure!(!said.contains("Non-2xx"), "an answer was no success:\n{said}");
     let rate = said.lines().find_map(|line| line.strip_prefix("Requests/sec:")).context("wrk gives no rate")?;
     Ok((rate.trim().parse()?, said))

@@ -7,8 +7,9 @@
 //!   are UDP in frames of 64 bytes, as fast as one CPU sends them. The flood has 20,000 SYNs a second from forged sources.
 //! - At a local published port mesh has an MSS of 1,410 and Swarm's mode host one of 1,460. The smaller lets a connection move to
 //!   another ingress node.
-//! - Clients run on one CPU and servers on another.
+//! - Clients run on one CPU and servers on another. The proxy is a server.
 
+mod applications;
 mod flood;
 mod kernel_parts;
 mod load;
@@ -36,14 +37,30 @@ type Load = (&'static str, fn(&Route) -> Result<f64>);
 const TCP: Load = ("TCP, Gbit/s", load::bulk);
 const ROUND_TRIP: Load = ("round trip, µs", load::round_trip);
 const CONNECTIONS: Load = ("connections/s", load::connections);
+const REDIS: Load = ("Redis, requests/s", applications::redis);
+const POSTGRES: Load = ("pgbench, transactions/s", applications::postgres);
+const PROXY: Load = ("nginx proxy, requests/s", applications::proxy);
+
+type Row = (Path, Load);
 
 /// The rows. A flood leaves state behind, so its rounds come after all others.
-const ROWS: [&[(Path, Load)]; 2] = [
+const ROWS: [&[Row]; 2] = [
     &[
         (Path::Host, TCP),
+        (Path::Loopback, TCP),
+        (Path::Loopback, ("small messages/s", load::messages)),
+        (Path::Outside, TCP),
+        (Path::Outside, ROUND_TRIP),
+        (Path::Outside, CONNECTIONS),
+        (Path::SameNode, REDIS),
+        (Path::SameNode, POSTGRES),
+        (Path::SameNode, PROXY),
         (Path::Task, TCP),
         (Path::Task, ROUND_TRIP),
         (Path::Task, CONNECTIONS),
+        (Path::Task, REDIS),
+        (Path::Task, POSTGRES),
+        (Path::Task, PROXY),
         (Path::Vip, TCP),
         (Path::Vip, ROUND_TRIP),
         (Path::Vip, CONNECTIONS),
@@ -61,23 +78,30 @@ const ROWS: [&[(Path, Load)]; 2] = [
 /// The figures of each round, by row and world.
 type Figures = BTreeMap<(String, &'static str), Vec<f64>>;
 
-/// The table, in Markdown.
+/// The tables, in Markdown.
 pub(crate) fn run(effort: Effort) -> Result<String> {
     let allowed = sched_getaffinity(THIS_THREAD).context("read the CPU affinity")?;
     let cpus: Vec<_> = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu) == Ok(true)).collect();
     let [client_cpu, .., server_cpu] = cpus[..] else { bail!("clients and servers need a CPU each") };
-    let rounds = effort.of(9, 3);
-    let mut wires = Vec::new();
-    for link in [Link::Vm, Link::Frames] {
+    let rounds = effort.of(7, 3);
+    let mut text = String::new();
+    for link in [Link::Vm, Link::Virtio, Link::Frames] {
+        let is_wanted =
+            |row: &&Row| row.0.is_measured_on(link) && crate::is_wanted(&format!("{}: {}", link.name(), title(row)));
+        let rows = ROWS.map(|rows| Vec::from_iter(rows.iter().filter(is_wanted).copied()));
+        if rows.iter().all(Vec::is_empty) {
+            continue;
+        }
         // Whether the scheduler puts client and server on one CPU would matter more than the path, so each side keeps to its own.
         let figures = start(link, server_cpu).and_then(|worlds| {
             keep_to(client_cpu)?;
-            measure(&worlds, rounds)
+            measure(&worlds, &rows, rounds)
         });
         sched_setaffinity(THIS_THREAD, &allowed).context("restore the CPU affinity")?;
-        wires.push((link, figures.with_context(|| format!("wire {}", link.name()))?));
+        text += &markdown(link, &rows.concat(), &figures.with_context(|| format!("wire {}", link.name()))?);
     }
-    Ok(markdown(&wires, rounds))
+    text += &format!("Medians of {rounds} rounds; ± is half the distance between the quartiles.\n");
+    Ok(if crate::is_wanted("memory") { format!("{text}\n{}", swarms::memory().context("memory")?) } else { text })
 }
 
 /// The worlds of a wire, by their columns. The kernel's parts stand in for Swarm's routing mesh.
@@ -86,9 +110,12 @@ fn start(link: Link, server_cpu: usize) -> Result<Vec<(&'static str, World)>> {
         ("Swarm", swarms::docker(link).context("Swarm")?),
         ("Swarm", kernel_parts::start(link).context("the kernel's parts")?),
         ("mesh", swarms::mesh(link, &[], None).context("mesh")?),
-        ("XDP", swarms::mesh(link, &["--xdp=on"], None).context("mesh with XDP")?),
         ("hosts", World::bare(link).context("the bare hosts")?),
     ];
+    // With XDP, a virtio card gets no large frames of any kind, as on the wire `vm`.
+    if link != Link::Virtio {
+        worlds.push(("XDP", swarms::mesh(link, &["--xdp=on"], None).context("mesh with XDP")?));
+    }
     if let Some(released) = std::env::var_os(RELEASED) {
         worlds.push((
             "released",
@@ -100,14 +127,14 @@ fn start(link: Link, server_cpu: usize) -> Result<Vec<(&'static str, World)>> {
     Ok(worlds)
 }
 
-fn title((path, (unit, _)): &(Path, Load)) -> String {
+fn title((path, (unit, _)): &Row) -> String {
     format!("{}: {unit}", path.name())
 }
 
-fn measure(worlds: &[(&'static str, World)], rounds: usize) -> Result<Figures> {
+fn measure(worlds: &[(&'static str, World)], rows: &[Vec<Row>], rounds: usize) -> Result<Figures> {
     let mut figures = Figures::new();
-    for (rows, round) in ROWS.iter().flat_map(|rows| (0..rounds).map(move |round| (rows, round))) {
-        for row @ (path, (_, load)) in rows.iter().filter(|row| crate::is_wanted(&title(row))) {
+    for (rows, round) in rows.iter().flat_map(|rows| (0..rounds).map(move |round| (rows, round))) {
+        for row @ (path, (_, load)) in rows {
             // No world always follows the same other.
             for (name, world) in worlds.iter().cycle().skip(round).take(worlds.len()) {
                 let Some(route) = world.route(*path) else { continue };
@@ -119,30 +146,23 @@ fn measure(worlds: &[(&'static str, World)], rounds: usize) -> Result<Figures> {
     Ok(figures)
 }
 
-/// Swarm's own figures, and the others as ratios to those of the same round.
-fn markdown(wires: &[(Link, Figures)], rounds: usize) -> String {
-    let has = |figures: &Figures, name: &str| figures.keys().any(|(_, world)| *world == name);
-    let columns = wires.iter().flat_map(|(link, figures)| {
-        let names = ["Swarm", "mesh", "XDP", "hosts", "released"].into_iter();
-        names.filter(move |name| has(figures, name)).map(move |name| (name, link.name(), figures))
-    });
-    let columns: Vec<_> = columns.collect();
-    let titles: String = columns.iter().map(|(name, wire, _)| format!(" {name}, {wire} |")).collect();
-    let mut text = format!("| row |{titles}\n|---|{}\n", "---|".repeat(columns.len()));
-    for row in ROWS.into_iter().flatten().map(title).filter(|row| crate::is_wanted(row)) {
-        let cells = columns.iter().map(|(name, _, figures)| {
-            match [*name, "Swarm"].map(|name| figures.get(&(row.clone(), name))) {
-                [Some(own), _] if *name == "Swarm" => format!(" {} |", short(median(own))),
-                [Some(own), Some(swarm)] => {
-                    let ratios: Vec<_> = own.iter().zip(swarm).map(|(own, swarm)| own / swarm).collect();
-                    format!(" {:.2} ± {:.0} % |", median(&ratios), spread(&ratios) * 100.0)
-                }
-                _ => " - |".to_owned(),
-            }
+/// Swarm's own figures, and ratios within each round.
+fn markdown(link: Link, rows: &[Row], figures: &Figures) -> String {
+    let ratios = [("mesh", "Swarm"), ("XDP", "Swarm"), ("released", "Swarm"), ("mesh", "hosts")];
+    let ratios = Vec::from_iter(ratios.into_iter().filter(|(name, _)| figures.keys().any(|(_, world)| world == name)));
+    let titles = String::from_iter(ratios.iter().map(|(above, below)| format!(" {above} / {below} |")));
+    let mut text = format!("| wire `{}` | Swarm |{titles}\n|---|---|{}\n", link.name(), "---|".repeat(ratios.len()));
+    for row in rows.iter().map(title) {
+        let of = |name| figures.get(&(row.clone(), name));
+        let cells = ratios.iter().map(|(above, below)| {
+            let (Some(above), Some(below)) = (of(above), of(below)) else { return " - |".to_owned() };
+            let ratios = Vec::from_iter(above.iter().zip(below).map(|(above, below)| above / below));
+            format!(" {:.2} ± {:.0} % |", median(&ratios), spread(&ratios) * 100.0)
         });
-        text += &format!("| {row} |{}\n", cells.collect::<String>());
+        let swarm = of("Swarm").map_or("-".to_owned(), |own| short(median(own)));
+        text += &format!("| {row} | {swarm} |{}\n", String::from_iter(cells));
     }
-    text + &format!("\nMedians of {rounds} rounds; ± is half the distance between the quartiles.\n")
+    text + "\n"
 }
 
 /// Three significant digits.

@@ -1,4 +1,4 @@
-//! What all worlds have in common: two nodes and three clients on a wire, the paths between them, and the servers.
+//! What all worlds have in common: two nodes and four other machines on a wire, the paths between them, and the servers.
 
 use std::any::Any;
 use std::net::{IpAddr, SocketAddr};
@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use harness::servers::{self, Nginx};
+use harness::topology::BRIDGE;
 use harness::{Host, Netns, Plan, Testbed, Wire};
 
-use super::flood;
 use super::load::Echo;
+use super::{applications, flood};
 
 /// Ports of the servers. The last one is UDP too.
 pub(super) const IPERF: u16 = 5201;
@@ -27,6 +28,8 @@ const MAX_ATTEMPTS: u32 = 30;
 pub(super) enum Link {
     /// They cross whole, as between virtual machines, except towards a card that runs XDP.
     Vm,
+    /// The same for plain TCP, but a node must cut tunnelled frames itself, as with most cards of virtual machines.
+    Virtio,
     /// They are cut to the MTU, and joined again by GRO.
     Frames,
 }
@@ -35,12 +38,13 @@ impl Link {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Vm => "vm",
+            Self::Virtio => "virtio",
             Self::Frames => "frames",
         }
     }
 
     pub(super) fn testbed(self) -> Result<Testbed> {
-        let bed = Testbed::new(&Plan { nodes: 2, clients: 3, public: false, wire: Wire::Bulk, ..Plan::default() })?;
+        let bed = Testbed::new(&Plan { nodes: 2, clients: 4, public: false, wire: Wire::Bulk, ..Plan::default() })?;
         for host in bed.hosts() {
             // XDP can send only into a veth whose other end polls.
             bed.wire.run(["ethtool", "-K", &host.port, "gro", "on"])?;
@@ -50,9 +54,29 @@ impl Link {
         }
         for node in &bed.nodes {
             node.ns.ip(&[format!("route add {} via {}", flood::SOURCES, bed.clients[2].ip4)])?;
+            if self == Self::Virtio {
+                let offloads = ["tx-udp_tnl-segmentation", "off", "tx-udp_tnl-csum-segmentation", "off"];
+                node.ns.run(["ethtool", "-K", node.uplink].into_iter().chain(offloads))?;
+            }
+        }
+        if self == Self::Virtio {
+            add_gro_stage(&bed.wire)?;
         }
         Ok(bed)
     }
+}
+
+/// A veth skips GRO while its peer has TSO, which the driver of a real card does not. So the wire gets a veth without TSO, whose
+/// receiving end joins the segments of a tunnel. The idle VXLAN device lets GRO look into them.
+fn add_gro_stage(wire: &Netns) -> Result<()> {
+    wire.ip(&[
+        format!("link add joined master {BRIDGE} up type veth peer name segments"),
+        "link set joined type bridge_slave learning off flood off".to_owned(),
+        "link set segments up".to_owned(),
+        "link add idle up type vxlan id 1 dstport 4789".to_owned(),
+    ])?;
+    wire.run(["ethtool", "-K", "segments", "tso", "off"])?;
+    wire.run(["ethtool", "-K", "joined", "gro", "on"]).map(drop)
 }
 
 /// Makes the wire send a host neither large frames nor unfinished checksums, as a hypervisor does for a virtio card with XDP.
@@ -68,6 +92,12 @@ pub(super) fn cut_frames(bed: &Testbed, host: &Host) -> Result<()> {
 pub(super) enum Path {
     /// A client to a process of the first node.
     Host,
+    /// A process of the first node to another, at 127.0.0.1.
+    Loopback,
+    /// A task of the first node to a server outside.
+    Outside,
+    /// A task of the second node to the backend's address.
+    SameNode,
     /// A task of the first node to the backend's address.
     Task,
     /// A task of the first node to the service's VIP.
@@ -82,10 +112,22 @@ impl Path {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Host => "the host's own",
+            Self::Loopback => "the host's loopback",
+            Self::Outside => "task to outside",
+            Self::SameNode => "task to task, one node",
             Self::Task => "task to task",
             Self::Vip => "task to VIP",
             Self::LocalPort => "published port, local task",
             Self::RemotePort => "published port, remote task",
+        }
+    }
+
+    /// Whether this wire can give it another result than the first one.
+    pub(super) fn is_measured_on(self, link: Link) -> bool {
+        match self {
+            Self::Loopback | Self::SameNode => link == Link::Vm,
+            Self::Host | Self::Outside | Self::LocalPort => link != Link::Virtio,
+            Self::Task | Self::Vip | Self::RemotePort => true,
         }
     }
 }
@@ -101,12 +143,35 @@ pub(super) struct Route {
     pub(super) servers: Netns,
     /// A machine that sends floods, and drops what comes back.
     pub(super) flooder: Netns,
+    /// On the wire `virtio`: that wire, and its port of the first node.
+    gro_stage: Option<(Netns, String)>,
 }
 
 impl Route {
     pub(super) fn new(bed: &Testbed, path: Path, from: &Netns, to: impl Into<IpAddr>, servers: &Netns) -> Self {
         let flooder = bed.clients[2].ns.clone();
-        Self { path, from: from.clone(), to: to.into(), shift: 0, servers: servers.clone(), flooder }
+        let gro_stage = bed.wire.link("joined").ok().map(|_| (bed.wire.clone(), bed.nodes[0].port.clone()));
+        Self { path, from: from.clone(), to: to.into(), shift: 0, servers: servers.clone(), flooder, gro_stage }
+    }
+
+    /// From a process of the first node, or from one of its tasks to the last machine.
+    pub(super) fn loopback_and_outside(bed: &Testbed, task: &Netns) -> [Self; 2] {
+        let (node, server) = (&bed.nodes[0].ns, &bed.clients[3]);
+        [
+            Self::new(bed, Path::Loopback, node, [127, 0, 0, 1], node),
+            Self::new(bed, Path::Outside, task, server.ip4, &server.ns),
+        ]
+    }
+
+    /// Runs a bulk transfer while the first node's tunnels pass the wire's GRO stage. Small packets would only pay for the detour.
+    pub(super) fn with_gro<T>(&self, transfer: impl FnOnce() -> Result<T>) -> Result<T> {
+        let Some((wire, port)) = &self.gro_stage else { return transfer() };
+        let tc = |line: String| wire.run(["tc"].into_iter().chain(line.split(' ')));
+        let is_vxlan = "u32 match ip protocol 17 0xff match ip dport 4789 0xffff";
+        tc(format!("qdisc add dev {port} ingress"))?;
+        tc(format!("filter add dev {port} ingress protocol ip {is_vxlan} action mirred egress redirect dev segments"))?;
+        let result = transfer();
+        tc(format!("qdisc del dev {port} ingress")).and(result)
     }
 
     /// To a process of the first node.
@@ -142,7 +207,9 @@ impl World {
     pub(super) fn bare(link: Link) -> Result<Self> {
         let bed = link.testbed()?;
         let routes = [Path::Host, Path::Task, Path::LocalPort].map(|path| Route { path, ..Route::to_host(&bed) });
-        Ok(Self::new(routes.into(), bed))
+        let [loopback, outside] = Route::loopback_and_outside(&bed, &bed.nodes[1].ns);
+        let same_node = Route::new(&bed, Path::SameNode, &loopback.from, loopback.to, &loopback.from);
+        Ok(Self::new(routes.into_iter().chain([loopback, outside, same_node]).collect(), bed))
     }
 
     pub(super) fn route(&self, path: Path) -> Option<&Route> {
@@ -157,8 +224,16 @@ impl World {
                     (servers::iperf3(ns, IPERF)?, Nginx::start(ns, HTTP, "0123456789abcdef")?, Echo::start(ns, ECHO)?);
                 self.servers.push(Box::new(all));
             }
-            // Otherwise a client runs out of ports.
-            from.sysctl("net/ipv4/tcp_max_tw_buckets", "1000")?;
+            if route.path == Path::Task {
+                self.servers.push(Box::new(applications::databases(ns)?));
+            }
+            if matches!(route.path, Path::Task | Path::SameNode) {
+                self.servers.push(Box::new(applications::start_proxy(route)?));
+            }
+            // Otherwise a client runs out of ports. Servers keep their TIME-WAIT.
+            if from.name() != ns.name() {
+                from.sysctl("net/ipv4/tcp_max_tw_buckets", "1000")?;
+            }
             let (url, mut attempts) = (format!("http://{}/", route.at(HTTP)), 0);
             while from.run(["curl", "--silent", "--max-time", "1", &url]).is_err() {
                 attempts += 1;

@@ -142,6 +142,10 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
         &[
             package("wrk", "/usr/bin/wrk", "benchmarks measure requests and their latency"),
             with_service(
+                package("redis-server", "/usr/bin/redis-server", "benchmarks run it as an application"),
+                "redis-server",
+            ),
+            with_service(
                 package("keepalived", "/usr/sbin/keepalived", "benchmarks compare failover with it"),
                 "keepalived",
             ),
