@@ -9,6 +9,9 @@ use crate::service::ServiceKey;
 /// after few idle ticks, so it must see them in each.
 pub const MAX_AGE: u32 = 3;
 
+/// Entries per set of the flow cache.
+pub const WAYS: u32 = 4;
+
 /// New flows that a CPU caches in each tick before it begins to sample.
 pub const ADMITTED_PER_TICK: u32 = 64;
 /// It then caches the flow of one missing packet in two to the power of this.

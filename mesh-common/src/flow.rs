@@ -2,7 +2,7 @@
 //!
 //! Programs of all ABI versions share the table during an upgrade, so its layout and hash never change.
 //!
-//! There are 32,768 sets of eight cache lines. Seven lines hold one flow each, and the first has their one-byte tags and eviction
+//! A set has eight cache lines. Seven lines hold one flow each, and the first has their one-byte tags and eviction
 //! ranks. Memory latency dominates with many flows, so most hits read only the flow's preferred way, most misses only the tags,
 //! and choosing a victim reads no entry.
 //!
@@ -22,7 +22,7 @@
 //! | in a flood, no search for an earlier entry of a SYN | saves about a twentieth, and a retransmitted SYN could go to another backend |
 //! | `bpf_spin_lock` per set | forbids calls while held, and makes readers wait |
 //!
-//! The cost of this design is 16 MiB of preallocated memory, and locking and replacement code that mesh must test itself.
+//! The cost of this design is at least 16 MiB of preallocated memory, and locking and replacement code that mesh must test itself.
 
 use core::hint::black_box;
 
@@ -57,7 +57,7 @@ shared! {
         pub detail: Detail,
         /// Tick of the last packet; see [`TICK_SHIFT`].
         pub last_seen: u32,
-        /// Index into `BACKENDS`.
+        /// Index into `BACKENDS`. The external entry of a masqueraded connection has its [`crate::snat::syn_stamp`] here.
         pub backend: u32,
         /// Sequence counter: odd during a write, and changed by it.
         pub sequence: u64,
@@ -105,6 +105,13 @@ const _: () = assert!((WAYS + 1).is_power_of_two());
 
 /// Which word of a [`Flow`] holds the interface and both ports.
 pub const IFINDEX_AND_PORTS: usize = 4;
+
+impl Flow {
+    /// Whether it is a client's flow to a local task, which [`Self::backend`] names.
+    pub const fn is_to_backend(&self) -> bool {
+        self.ifindex & SERVICE_ENTRY == 0 && self.state & state::EGRESS != state::EGRESS
+    }
+}
 
 /// A dump shows the number of occupied ways.
 impl crate::abi::Field for [Flow; WAYS] {
@@ -348,24 +355,7 @@ pub const fn is_closed(bits: u8) -> bool {
     bits & state::RESET != 0 || bits & done == done
 }
 
-/// Whether a SNAT port is free again: its flow is closed or has timed out (RFC 5382 REQ-5, RFC 4787 REQ-5).
-#[inline(always)]
-pub const fn is_port_reusable(proto: u8, bits: u8, last_seen: u32, now: u32) -> bool {
-    let timeout = if proto != self::proto::TCP {
-        TRANSITORY_TIMEOUT
-    } else if bits & state::SEEN_REPLY == 0 {
-        SYN_TIMEOUT
-    } else {
-        ESTABLISHED_TIMEOUT
-    };
-    is_closed(bits) || now.wrapping_sub(last_seen) > timeout
-}
-
-/// Four seconds at `HZ=1000`. Retries towards a silent peer must not use up the ports, and a SYN that is sent again gets another.
-const SYN_TIMEOUT: u32 = 16;
-/// Four minutes in ticks at `HZ=1000`, where they are shortest.
-const TRANSITORY_TIMEOUT: u32 = 940;
-/// 2 hours 4 minutes, likewise. Linux sends the first keepalive after 2 hours.
+/// Idle ticks after which an established connection ranks with datagram flows: 2 hours 4 minutes at `HZ=1000`, where ticks are shortest.
 const ESTABLISHED_TIMEOUT: u32 = 29_063;
 
 /// 1 for zero, else 0, without a branch.

@@ -79,6 +79,7 @@ pub const LIMITS: &[Limit] = limits![
     SLOTS,
     LB_STATES,
     BACKENDS,
+    PORT_WORDS,
     FLOW_SETS,
     FLOW_CACHE4,
     FLOW_CACHE6,

@@ -27,11 +27,12 @@ pub mod resolver;
 pub mod route;
 pub mod service;
 pub mod sleep;
+pub mod snat;
 pub mod stats;
 
 /// Version of the layouts in this crate. It is part of the pin path, so that an upgrade never misreads a map. `cargo xtask gen` refuses
 /// a layout change without a new version.
-pub const ABI_VERSION: u32 = 16;
+pub const ABI_VERSION: u32 = 17;
 
 #[cfg(test)]
 extern crate std;

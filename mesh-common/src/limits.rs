@@ -1,4 +1,4 @@
-//! Capacities of a node, and what happens at each limit.
+//! Capacities of a node, and what happens at each limit. Most maps start smaller, and grow up to these.
 
 /// Endpoints of all nodes in this node's networks, one per network and task. Above it the daemon refuses the desired state and names
 /// the limit.
@@ -21,7 +21,7 @@ pub const ROUTES: u32 = 2 * NEIGHBOURS;
 pub const SCOPED_ROUTES: u32 = ROUTES;
 /// Gateways of the host's routes. Routes by further ones lead nowhere, which the daemon reports.
 pub const GATEWAYS: u32 = 8_192;
-/// Counters, and drop reasons. Includes spare elements, because a pinned map cannot grow.
+/// Counters, and drop reasons, with spare elements for later ones.
 pub const COUNTED: u32 = 64;
 /// VIPs, and published ports times the addresses they are published on.
 pub const SERVICES: u32 = 131_072;
@@ -35,9 +35,11 @@ pub const SLOTS: u32 = 4_194_304;
 pub const LB_STATES: u32 = SLOTS / crate::service::MIN_SLOT_RANGE;
 /// Backends of all services.
 pub const BACKENDS: u32 = 131_072;
-/// Conntrack sets of [`crate::flow::WAYS`] flows; a power of two. A full set overflows into a sibling or evicts a flow (`FlowEvicted`).
+/// Words of the bitmap of published and SNAT ports.
+pub const PORT_WORDS: u32 = 1_024;
+/// Conntrack sets of [`crate::flow::WAYS`] flows, at least: a large host has more. A full set overflows into a sibling or evicts a flow (`FlowEvicted`).
 pub const FLOW_SETS: u32 = 32_768;
-/// Entries of the IPv4 flow cache, 32 bytes each; a power of two. At the limit further flows take the slow path (`CacheFull`).
+/// Entries of the IPv4 flow cache, 32 bytes each; a small host has fewer. At the limit further flows take the slow path (`CacheFull`).
 pub const FLOW_CACHE4: u32 = 262_144;
 /// The same for IPv6, 56 bytes each.
 pub const FLOW_CACHE6: u32 = 131_072;

@@ -2,7 +2,6 @@
 
 use crate::addr::{Addr, Mac};
 use crate::header::proto;
-use crate::maglev;
 
 shared! {
     /// What the programs must know of the node they run on: the one element of `NODE`.
@@ -17,7 +16,7 @@ shared! {
         pub version: u32,
         /// The network that published ports travel on between nodes; 0 is none.
         pub ingress_vni: u32,
-        /// Number of sets in `FLOWS` minus one. Only programs of earlier versions read it, during an upgrade or rollback.
+        /// The number of sets of `FLOWS` that are in use, minus one. The loader gives the next programs the same.
         pub flow_mask: u32,
         /// The interface for direct server return.
         pub uplink: u32,
@@ -36,8 +35,8 @@ shared! {
         pub esp: u32,
         /// Link-layer address of `uplink`. Those of other interfaces are in `ACL`.
         pub uplink_mac: Mac,
-        /// Zero.
-        pub pad: [u8; 2],
+        /// How many of the first source NAT ports netfilter may use too; fewer than [`crate::snat::common_ports`].
+        pub shared_ports: u16,
     }
 
     /// The underlay path to a node: an element of `NODES`, indexed by node number.
@@ -106,57 +105,12 @@ impl NodeConfig {
         if like.is_v4() { self.snat4 } else { self.snat6 }
     }
 
-    /// Whether the port is in the source NAT range.
-    #[inline(always)]
-    pub const fn is_snat_port(&self, port: [u8; 2]) -> bool {
-        u16::from_be_bytes(port).wrapping_sub(self.snat_port_first) < self.ports
-    }
-
-    /// The source NAT port that a hash selects among those that every task may use.
-    #[inline(always)]
-    pub const fn snat_port(&self, hash: u32) -> [u8; 2] {
-        self.nth_snat_port(maglev::slot(hash, self.common_ports()))
-    }
-
-    /// The source NAT port that a hash selects among those reserved for a task; a common one if the range is too short.
-    ///
-    /// A task has one port in each group, chosen by a hash of both (shuffle sharding). Any two tasks thus share an eighth of their
-    /// reserved ports, and no state is needed.
-    #[inline(always)]
-    pub const fn reserved_snat_port(&self, hash: u32, ifindex: u32) -> [u8; 2] {
-        if self.reserved_groups() == 0 {
-            return self.snat_port(hash);
-        }
-        let group = maglev::slot(hash, self.reserved_groups());
-        let shard = maglev::finish(maglev::mix(0x736e_6174, (group as u64) << 32 | ifindex as u64));
-        self.nth_snat_port(self.common_ports() + group * RESERVED_GROUP + maglev::slot(shard, RESERVED_GROUP))
-    }
-
-    /// The last quarter of the range is reserved.
-    #[inline(always)]
-    const fn reserved_groups(&self) -> u32 {
-        self.ports as u32 / (4 * RESERVED_GROUP)
-    }
-
-    #[inline(always)]
-    const fn common_ports(&self) -> u32 {
-        self.ports as u32 - self.reserved_groups() * RESERVED_GROUP
-    }
-
-    #[inline(always)]
-    const fn nth_snat_port(&self, index: u32) -> [u8; 2] {
-        self.snat_port_first.wrapping_add(index as u16).to_be_bytes()
-    }
-
     /// Whether a packet with this protocol and destination port could be taken for a tunnel.
     #[inline(always)]
     pub const fn is_vxlan_port(&self, proto: u8, port: [u8; 2]) -> bool {
         proto == proto::UDP && u16::from_ne_bytes(port) == u16::from_ne_bytes(self.vxlan_port)
     }
 }
-
-/// Reserved source NAT ports per group.
-const RESERVED_GROUP: u32 = 8;
 
 /// Bits of [`NodeConfig::flags`].
 pub mod node_flag {

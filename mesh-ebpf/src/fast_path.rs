@@ -116,6 +116,21 @@ fn from_container6(packet: TcPacket) -> Outcome {
     )
 }
 
+/// Whether a packet on `lo` is TCP or UDP between two sockets of the host, which no program needs to see.
+#[inline(always)]
+pub(crate) fn is_between_host_sockets(mut packet: TcPacket) -> bool {
+    let is_unclaimed = |proto, port| matches!(proto, proto::TCP | proto::UDP) && !maps::is_claimed(port);
+    let is_own = match frame::<_, Ipv4Header>(&packet, 0) {
+        Some(frame) => is_unclaimed(frame.ip.proto(), frame.ports.dst),
+        None => frame::<_, Ipv6Header>(&packet, 0).is_some_and(|frame| is_unclaimed(frame.ip.proto(), frame.ports.dst)),
+    };
+    if is_own && packet.current_mark() == 0 && !events::is_enabled() {
+        return true;
+    }
+    pull_headers(&mut packet, HEADERS_LEN);
+    false
+}
+
 /// Makes the headers linear, which are at most `len` bytes. TCP and GRO keep the payload in pages: pulling a byte of it copies the head
 /// of a cloned skb, and keeps the receiver from joining segments.
 #[inline(always)]

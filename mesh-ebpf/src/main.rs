@@ -167,6 +167,9 @@ fn outward(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn host_lend(ctx: TcContext) -> i32 {
     let packet = TcPacket::new(&ctx);
+    if fast_path::is_between_host_sockets(packet) {
+        return TC_NEXT;
+    }
     if let Some(code) = segmentation::end(packet).or_else(|| lb::sleep::replay(packet)) {
         return code.cast_signed();
     }
@@ -177,7 +180,11 @@ fn host_lend(ctx: TcContext) -> i32 {
 #[classifier]
 #[inline(always)]
 fn host(ctx: TcContext) -> i32 {
-    slow_path::run::<Host, _>(TcPacket::new(&ctx), Miss::NONE).cast_signed()
+    let packet = TcPacket::new(&ctx);
+    if fast_path::is_between_host_sockets(packet) {
+        return TC_NEXT;
+    }
+    slow_path::run::<Host, _>(packet, Miss::NONE).cast_signed()
 }
 
 /// TC egress on a task's own `lo`: translates the port of the embedded DNS server.

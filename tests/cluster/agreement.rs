@@ -10,7 +10,7 @@ use mesh_common::maglev;
 use mesh_common::service::{ServiceKey, Slot};
 use mesh_daemon::datapath::Desired;
 use mesh_daemon::datapath::desired::{
-    Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Scope, Service,
+    Endpoint, LocalNode, Member, Network, Port, Protocol, ReturnPath, Scope, Service,
 };
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
 use mesh_daemon::datapath::render::render;
@@ -62,7 +62,7 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
             ingress_vni: Some(INGRESS),
             addresses: Vec::new(),
             floating: Vec::new(),
-            masquerade_ports: PortRange::default(),
+            masquerade_ports: None,
             ban: Vec::new(),
             admit: Vec::new(),
             egress: Vec::new(),

@@ -156,7 +156,7 @@ pub(crate) struct Topology {
     /// Families of which no node has an address to the outside.
     pub(crate) without_source: Vec<Family>,
     /// Ports that flows of nodes get.
-    pub(crate) masquerade_ports: PortRange,
+    pub(crate) masquerade_ports: Option<PortRange>,
     pub(crate) ban: Vec<Subnet>,
     pub(crate) admit: Vec<Subnet>,
     pub(crate) egress: Vec<EgressRules>,
@@ -184,7 +184,7 @@ impl Topology {
             more_addresses: Vec::new(),
             more_networks: Vec::new(),
             without_source: Vec::new(),
-            masquerade_ports: PortRange::default(),
+            masquerade_ports: None,
             ban: Vec::new(),
             admit: Vec::new(),
             egress: Vec::new(),

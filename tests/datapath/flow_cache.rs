@@ -19,7 +19,7 @@ const TASKS: [Task; 6] = [web(0, 21), red(0, 11), red(1, 12), web(1, 22), web(0,
 const SNAT_PORT: u16 = 61000;
 
 fn topology(underlay: Family, tasks: &[Task]) -> Topology {
-    let masquerade_ports = PortRange { first: SNAT_PORT, last: SNAT_PORT };
+    let masquerade_ports = Some(PortRange { first: SNAT_PORT, last: SNAT_PORT });
     Topology { masquerade_ports, ..Topology::new(underlay, tasks).with_web() }
 }
 

@@ -51,7 +51,7 @@ fn a_socket_has_one_outside_port_for_all_its_peers_and_none_that_a_program_has()
     site.nodes[0].forget().unwrap();
     let _program = std::net::UdpSocket::bind(("0.0.0.0", first)).unwrap();
     let [second] = ports()[..] else { panic!("several ports beside a program") };
-    assert!(first >= 61_000 && second >= 61_000 && first != second, "{first} {second}");
+    assert!(first >= 49_152 && second >= 49_152 && first != second, "{first} {second}");
 }
 
 #[test]

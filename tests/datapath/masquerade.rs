@@ -50,7 +50,7 @@ fn a_task_leaves_with_the_nodes_address_and_gets_its_answer() {
             check(node, from_task(0), row, sent.clone(), &passes());
             let seen = node.run(Hook::Egress(link(0)), &sent.clone().build()).unwrap();
             let port = source_port(family, &seen.frame);
-            assert!((61_000..=65_535).contains(&port), "{row}: {port}, {:?}", seen.drops);
+            assert!(port >= 49_152, "{row}: {port}, {:?}", seen.drops);
             let snat = at(&own, port);
             assert_eq!(seen.frame, ask(&snat, &outside).ttl(63).macs(mac(11), ROUTER).build(), "{row}");
             assert_eq!(seen.counters, [(Reply, 1), (FlowNew, 2), (Masqueraded, 1)].into(), "{row}");
@@ -251,7 +251,7 @@ fn errors_about_a_flow_reach_the_task_it_is_of() {
 #[test]
 fn when_every_snat_port_is_in_use_the_next_flow_is_refused() {
     let mut topology = Topology::new(V4, &[red(0, 11)]);
-    topology.masquerade_ports = PortRange { first: 61_000, last: 61_000 };
+    topology.masquerade_ports = Some(PortRange { first: 61_000, last: 61_000 });
     let site = Site::new(topology, 1);
     let node = &site.nodes[0];
     let ask = |port: u16, to: &str| tcp(&*at("10.0.0.11", port), to).seq(1000).syn().macs(mac(11), ROUTER);
@@ -300,7 +300,7 @@ fn a_syn_that_is_sent_again_after_a_reset_keeps_its_snat_port() {
 #[test]
 fn the_snat_ports_of_a_removed_task_are_free() {
     let mut topology = Topology::new(V4, &[red(0, 11), red(0, 12)]);
-    topology.masquerade_ports = PortRange { first: 61_000, last: 61_000 };
+    topology.masquerade_ports = Some(PortRange { first: 61_000, last: 61_000 });
     let mut site = Site::new(topology, 1);
     let drops_of = |site: &Site, task: usize, host| {
         let sent = udp(&*at(&V4.host(host), 4000), "198.51.100.7:3128").macs(mac(host), ROUTER).build();
@@ -314,20 +314,9 @@ fn the_snat_ports_of_a_removed_task_are_free() {
 }
 
 #[test]
-fn an_unanswered_syn_holds_its_snat_port_only_briefly() {
-    use mesh_common::flow::{is_port_reusable, state::SEEN_REPLY};
-    use mesh_common::header::proto::{TCP, UDP};
-    for (proto, bits, idle, expected) in
-        [(TCP, 0, 16, false), (TCP, 0, 17, true), (TCP, SEEN_REPLY, 941, false), (UDP, 0, 17, false)]
-    {
-        assert_eq!(is_port_reusable(proto, bits, 100, 100 + idle), expected, "{proto} {bits} {idle}");
-    }
-}
-
-#[test]
 fn a_task_that_takes_all_its_snat_ports_leaves_some_to_another() {
     let mut topology = Topology::new(V4, &[red(0, 11), red(0, 12)]);
-    topology.masquerade_ports = PortRange { first: 61_000, last: 62_023 };
+    topology.masquerade_ports = Some(PortRange { first: 61_000, last: 62_023 });
     let site = Site::new(topology, 1);
     let asks: [Ask; 2] = [|src, dst| tcp(src, dst).syn(), |src, dst| udp(src, dst)];
     for ask in asks {
@@ -339,11 +328,11 @@ fn a_task_that_takes_all_its_snat_ports_leaves_some_to_another() {
             };
             (4000..4000 + flows).map(open).filter(|port| *port >= 61_000).collect::<BTreeSet<_>>()
         };
-        // 768 common ports, and one in each of 32 groups.
+        // 896 common ports, and one in each of 16 groups.
         let greedy = ports_of(0, 2000);
-        assert_eq!(greedy.len(), 768 + 32);
+        assert_eq!(greedy.len(), 896 + 16);
         let other = ports_of(1, 100);
-        assert!(other.len() >= 24 && other.is_disjoint(&greedy), "{other:?}");
+        assert!(other.len() >= 10 && other.is_disjoint(&greedy), "{other:?}");
     }
 }
 
@@ -392,6 +381,7 @@ fn segment(src: &str, dst: &str) -> Packet {
 #[test]
 fn a_service_that_publishes_the_snat_ports_gets_its_clients_and_nobodys_answers() {
     let mut topology = Topology::new(V4, &[red(0, 11), web(0, TASK)]).with_web();
+    topology.masquerade_ports = Some(PortRange { first: 61_000, last: 65_535 });
     let ports = |protocol| (61_000..=65_535).map(move |port| Port::new(protocol, port, 80));
     topology.services[0].ports = ports(Protocol::Tcp).chain(ports(Protocol::Udp)).collect();
     let site = Site::new(topology, 1);

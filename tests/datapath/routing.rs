@@ -104,7 +104,7 @@ fn a_network_hides_its_subnet_from_no_task_of_another() {
 #[test]
 fn no_flow_gets_the_port_that_azure_does_not_carry() {
     let mut site = site();
-    site.topology.masquerade_ports = PortRange { first: 65_330, last: 65_331 };
+    site.topology.masquerade_ports = Some(PortRange { first: 65_330, last: 65_331 });
     site.apply();
     for peer in 1..20 {
         let sent = send(&site, 0, udp(&*at("10.0.0.11", 4000 + u16::from(peer)), &*at(&V4.client(peer), 53)));

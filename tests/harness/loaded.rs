@@ -10,6 +10,7 @@ use mesh_common::flow::{FlowSet, NewFlowRate};
 use mesh_common::service::{MIN_SLOT_RANGE, SchedulerState};
 use mesh_common::stats::TrafficStats;
 use mesh_daemon::datapath::maps::{self, Maps};
+use mesh_daemon::datapath::sizes::Sizes;
 use mesh_daemon::datapath::tables::{Change, Tables, plan};
 use mesh_daemon::datapath::{Pins, attach, loader};
 
@@ -41,7 +42,9 @@ impl Loaded {
     }
 
     fn new(pins: &Pins) -> Result<Self> {
-        let mut ebpf = loader::load(pins).context("loading the object")?;
+        // The whole flow cache, and the smallest conntrack table on every machine.
+        let sizes = Sizes::for_memory(16 << 30, Some(1)).at_limits();
+        let mut ebpf = loader::load(pins, &sizes).context("loading the object")?;
         attach::load(&mut ebpf).context("loading the programs")?;
         mesh_daemon::datapath::reset_guard::load(&mut ebpf).context("loading the guard against resets")?;
         let maps = Maps::take(&mut ebpf).context("taking the maps")?;

@@ -201,8 +201,9 @@ impl Node {
     /// # Errors
     /// The map cannot be read.
     pub fn flows(&self) -> Result<Vec<Flow>> {
-        let flows = self.loaded.maps.flows()?.into_iter().map(|(_, flow)| flow);
-        Ok(flows.filter(|flow| flow.ifindex & SERVICE_ENTRY == 0).collect())
+        let mut flows = Vec::new();
+        self.loaded.maps.each_flow(|_, flow| flows.extend((flow.ifindex & SERVICE_ENTRY == 0).then_some(*flow)))?;
+        Ok(flows)
     }
 
     /// Flushes conntrack and the flow cache.

@@ -151,7 +151,7 @@ fn public(last: u8) -> [IpAddr; 2] {
 }
 
 /// The bridge.
-const BRIDGE: &str = "wire";
+pub const BRIDGE: &str = "wire";
 /// Longest interface name of Linux (IFNAMSIZ without the final zero).
 const IFNAME_MAX: usize = 15;
 /// Disables duplicate address detection, router advertisements and router solicitations.

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result};
 use clap::{CommandFactory as _, Parser, Subcommand};
 use jiff::Timestamp;
 use mesh_daemon::datapath::attach::AttachOptions;
+use mesh_daemon::datapath::desired::PortRange;
 use mesh_daemon::datapath::features::{self, Feature};
 use mesh_daemon::datapath::{Pins, file_driver, pins, reconcile};
 use mesh_daemon::node::{self, Remote};
@@ -127,6 +128,9 @@ struct NodeArgs {
     /// `meshctl swarm update --published-at`).
     #[arg(long, value_enum, value_name = "WHERE")]
     published_at: Option<node::PublishedAt>,
+    /// Source ports for connections of tasks to the outside, which the host's own sockets then leave alone (default: 49152-65535).
+    #[arg(long, value_name = "FIRST-LAST")]
+    masquerade_ports: Option<PortRange>,
     #[command(flatten)]
     attach: AttachOptions,
     /// Disable the use of a kernel feature; without xdp, TC handles all traffic (repeatable).
@@ -398,7 +402,12 @@ impl NodeArgs {
                     certs_dir: Some(self.registry_certs),
                 },
             },
-            datapath: node::DatapathConfig { pins, attach: self.attach, clock: seconds },
+            datapath: node::DatapathConfig {
+                pins,
+                attach: self.attach,
+                masquerade_ports: self.masquerade_ports,
+                clock: seconds,
+            },
             generic_resources: self.node_generic_resource,
             root: self.root,
             run: self.run,

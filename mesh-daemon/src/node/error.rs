@@ -28,6 +28,9 @@ pub enum NodeError {
     /// The address hook cannot run.
     #[error("--address-hook {}: not an executable file", .0.display())]
     Hook(PathBuf),
+    /// The source NAT ports cannot be used.
+    #[error(transparent)]
+    MasqueradePorts(#[from] crate::datapath::masquerade::StarvesHost),
     /// A file of the swarm directory could not be moved or removed.
     #[error("{action} in {}", folder.display())]
     SwarmFiles {
@@ -227,6 +230,7 @@ impl NodeError {
             | Self::Remote(_)
             | Self::Address(_)
             | Self::Hook(_)
+            | Self::MasqueradePorts(_)
             | Self::Gossip(_)
             | Self::KeyRing(_)
             | Self::Agent(_)

@@ -69,6 +69,7 @@ const COMMAND_QUEUE: usize = 16;
 ///
 /// If it cannot start, or a required component has stopped.
 pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeError> {
+    preflight::check_ports(&config)?;
     let paths = preflight::make_folders(&config)?;
     let _lock = preflight::lock(&config.root).await?;
     covered_root::check(&config.root)?;

@@ -68,7 +68,8 @@ pub(crate) fn intern(action: &Action, eth: &EthAddrs, origin: u32, now: u32) -> 
         4 => load(eth, 0),
         _ => u64::from(load::<u32, _>(eth, 8)) | u64::from(origin) << 32,
     };
-    let first = (0..WORDS).fold(0, |hash, at| maglev::mix(hash, word(action, at))) as u16;
+    let first = (0..WORDS).fold(0, |hash, at| maglev::mix(hash, word(action, at))) as u32;
+    let first = (first & super::mask(limits::FLOW_ACTIONS)) as u16;
     let used = u64::from(now) + 1;
     for way in 0..opaque(WAYS) {
         let number = first ^ way as u16;

@@ -10,7 +10,7 @@
 //!
 //! An entry of `FLOW_CACHE4` (8 MiB) or `FLOW_CACHE6` (7 MiB) has a flow's addresses and ports, the number of an action, and its
 //! operands. `FLOW_ACTIONS` (4 MiB) stores equal actions once. All remote backends of a service thus share one action, and a
-//! packet waits for memory once however many there are.
+//! packet waits for memory once however many there are. A small host has a half, a quarter or an eighth of each table.
 //!
 //! All CPUs share the tables, and they are new with each start of the daemon. An entry is never evicted within the tick that made
 //! it. A flow that finds no room stays on the slow path (`CacheFull`).
@@ -33,10 +33,11 @@ pub(crate) mod admission;
 
 use core::hint::black_box;
 
+use aya_ebpf::Global;
 use aya_ebpf::btf_maps::Array;
 use aya_ebpf::macros::btf_map;
 use mesh_common::addr::{Addr, Mac};
-use mesh_common::cache::{CacheVersions, Dependency, MAX_AGE};
+use mesh_common::cache::{self, CacheVersions, Dependency, MAX_AGE};
 use mesh_common::header::{Ipv4Header, Ipv6Header, Ports};
 use mesh_common::{limits, maglev};
 
@@ -47,7 +48,7 @@ use crate::kernel::maps::{self, PAGE_ALIGNED, compare_exchange};
 use crate::packet::frame::{Frame, IpHeader};
 use crate::packet::{Packet, load};
 
-const WAYS: usize = 4;
+const WAYS: usize = cache::WAYS as usize;
 /// The words of an entry.
 const HEAD: usize = 0;
 const NEXT_HOP: usize = 1;
@@ -67,6 +68,16 @@ static FLOW_CACHE4: Array<[u64; (ADDRESSES + 1) * WAYS], { limits::FLOW_CACHE4 a
 static FLOW_CACHE6: Array<[u64; (ADDRESSES + 4) * WAYS], { limits::FLOW_CACHE6 as usize / WAYS }, PAGE_ALIGNED> =
     Array::new();
 
+/// The sets of `FLOW_CACHE4`, minus one. The other tables are smaller by fixed factors.
+#[unsafe(no_mangle)]
+static CACHE_MASK: Global<u32> = Global::new(0);
+
+/// The mask for a table that has at most `limit` elements.
+#[inline(always)]
+fn mask(limit: u32) -> u32 {
+    CACHE_MASK.load() >> (limits::FLOW_CACHE4 / cache::WAYS / limit).ilog2()
+}
+
 /// A global variable, because reading one takes no lookup. The daemon writes the map of its section.
 #[unsafe(no_mangle)]
 #[unsafe(link_section = ".data.versions")]
@@ -85,7 +96,7 @@ impl Table for Ipv4Header {
 
     #[inline(always)]
     fn set(hash: u32) -> Option<Set> {
-        FLOW_CACHE4.get_ptr_mut(hash % (limits::FLOW_CACHE4 / WAYS as u32)).map(|set| Set(set.cast()))
+        FLOW_CACHE4.get_ptr_mut(hash & mask(limits::FLOW_CACHE4 / cache::WAYS)).map(|set| Set(set.cast()))
     }
 }
 
@@ -94,7 +105,7 @@ impl Table for Ipv6Header {
 
     #[inline(always)]
     fn set(hash: u32) -> Option<Set> {
-        FLOW_CACHE6.get_ptr_mut(hash % (limits::FLOW_CACHE6 / WAYS as u32)).map(|set| Set(set.cast()))
+        FLOW_CACHE6.get_ptr_mut(hash & mask(limits::FLOW_CACHE6 / cache::WAYS)).map(|set| Set(set.cast()))
     }
 }
 

@@ -2,9 +2,7 @@
 //!
 //! A flow has two entries in `FLOWS`. The internal one maps the owner's packets to the SNAT port; the external one, with interface 0,
 //! maps replies to the owner. A port is allocated once per peer. A third entry gives a UDP socket the same port for all its peers
-//! (RFC 4787 REQ-1). Each task has reserved ports, so that another cannot use up all ports to a common peer.
-
-use core::ffi::c_void;
+//! (RFC 4787 REQ-1). `mesh_common::snat` names the candidates for a port, and ranks them.
 
 use aya_ebpf::bindings::__sk_buff;
 use mesh_common::addr::Addr;
@@ -13,9 +11,11 @@ use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::flow::{self, Flow, FlowKey, state};
 use mesh_common::flow_view::{Owner, ReplyRoute};
-use mesh_common::header::{proto, tcp_flag};
+use mesh_common::header::{TcpHeader, proto, tcp_flag};
 use mesh_common::node::{LOOPBACK, UNUSABLE_PORT};
+use mesh_common::parse::Bytes as _;
 use mesh_common::route::{Route, scope};
+use mesh_common::snat::{self, Holder, Kinship, rank};
 
 use super::flow_set::FlowEntry;
 use super::sockets;
@@ -23,11 +23,19 @@ use crate::conntrack::{self, Direction};
 use crate::decision::{Decision, op};
 use crate::kernel::{bpf, maps};
 use crate::packet::headers::Headers;
+use crate::packet::{Packet as _, TcPacket};
 
-/// Common ports tried for one packet.
-const COMMON_TRIES: usize = 32;
-/// Then the task's reserved ports are tried. If none is free the packet is rejected, and the next one tries others.
-const MAX_TRIES: usize = COMMON_TRIES + 24;
+/// The search for a new flow's port.
+struct PortSearch {
+    peer: Addr,
+    /// The flow's owner.
+    ifindex: u32,
+    /// Its [`snat::syn_stamp`].
+    stamp: u32,
+    /// The [`rank`] of the best candidate so far, and that candidate.
+    rank: u32,
+    port: [u8; 2],
+}
 
 /// Finds the source address and interface of a task's egress flow.
 #[inline(never)]
@@ -59,7 +67,7 @@ pub(crate) fn egress_route(headers: &Headers, flow: &mut FlowEntry) -> Result<()
 /// and the port of an earlier flow from the same source port, or 0.
 #[inline(always)]
 pub(crate) fn allocate_port(
-    skb: *mut c_void,
+    packet: &TcPacket,
     headers: &Headers,
     flow: &mut FlowEntry,
     peer: &Addr,
@@ -69,7 +77,8 @@ pub(crate) fn allocate_port(
         return Err(DropReason::UnknownFlow);
     }
     let is_mapped = prefer_port(headers, flow, ifindex);
-    if !find_port(skb, headers, flow, peer, ifindex) {
+    if !find_port(packet, headers, flow, peer, ifindex) {
+        remove_internal(headers, peer, ifindex);
         return Err(DropReason::PortsExhausted);
     }
     if !is_mapped && headers.ip.proto == proto::UDP {
@@ -93,18 +102,16 @@ fn external_key(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> FlowKey {
 #[inline(never)]
 fn prefer_port(headers: &Headers, flow: &mut FlowEntry, ifindex: u32) -> bool {
     let Ok(config) = maps::node_config() else { return false };
+    let own = headers.transport.ports.src;
+    // A peer that still has a connection to the earlier port answers a SYN with an ACK. The task resets that connection and sends its
+    // SYN again (RFC 9293 section 3.5.1), which then succeeds from the same port.
+    if !config.is_snat_port(flow.orig_port) {
+        flow.orig_port = config.derived_snat_port(own, ifindex);
+    }
     if headers.ip.proto != proto::UDP {
-        // A peer that still has a connection to this port answers a SYN with an ACK. The task resets that connection and sends its SYN
-        // again (RFC 9293 section 3.5.1), which succeeds only from the same port.
-        if !config.is_snat_port(flow.orig_port) {
-            flow.orig_port = config.snat_port(bpf::random());
-        }
         return false;
     }
-    let key = FlowKey::mapping(headers.ip.src, headers.transport.ports.src, ifindex);
-    // Derived from the socket, so that most sockets keep their port when the mapping is evicted.
-    flow.orig_port = config.snat_port(key.hash());
-    let Some(mapping) = conntrack::lookup(&key) else { return false };
+    let Some(mapping) = conntrack::lookup(&FlowKey::mapping(headers.ip.src, own, ifindex)) else { return false };
     if !config.is_snat_port(mapping.orig_port) {
         return false;
     }
@@ -112,14 +119,23 @@ fn prefer_port(headers: &Headers, flow: &mut FlowEntry, ifindex: u32) -> bool {
     true
 }
 
-/// Sets a port that neither another flow to the peer nor a socket of the host uses; false if none is found.
+/// Sets a port that neither another flow to the peer nor a socket of the host needs, and the flow's stamp; false if none is found.
 #[inline(always)]
-fn find_port(skb: *mut c_void, headers: &Headers, flow: &mut FlowEntry, peer: &Addr, ifindex: u32) -> bool {
-    let attempt = |tried: usize| (tried as u64) << 32 | u64::from(ifindex);
-    (1..bpf::opaque(MAX_TRIES + 1)).any(|tried| try_port(skb.cast(), headers, flow, peer, attempt(tried)) != 0)
+fn find_port(packet: &TcPacket, headers: &Headers, flow: &mut FlowEntry, peer: &Addr, ifindex: u32) -> bool {
+    const OPTIONS_AT: usize = size_of::<TcpHeader>() + 4;
+    let options = packet.view(bpf::opaque(headers.ip.payload_at.wrapping_add(OPTIONS_AT))).copied().unwrap_or([0; 8]);
+    let stamp = if headers.is_tcp() { snat::syn_stamp(headers.tcp_sequence, options) } else { 0 };
+    let mut search = PortSearch { peer: *peer, ifindex, stamp, rank: rank::TAKEN, port: [0; 2] };
+    let mut tries = 1..bpf::opaque(snat::MAX_TRIES as usize + 1);
+    tries.any(|tried| try_port(packet.context().cast(), headers, flow, &mut search, tried as u32) != 0);
+    (flow.orig_port, flow.backend) = (search.port, search.stamp);
+    if search.rank != rank::TAKEN && search.rank < rank::FREE && !headers.is_tcp() {
+        maps::count(Counter::PortReclaimed);
+    }
+    search.rank != rank::TAKEN
 }
 
-/// 1 if the port of `flow` is free; else sets the next one to try. `attempt` has its number above the owner's interface.
+/// Ranks the port of `flow`, which is candidate number `tried`. Returns 1 if the search is over, and else sets the next one.
 #[inline(never)]
 #[unsafe(no_mangle)]
 #[expect(unsafe_code, reason = "a global function, which the verifier checks once and not for each attempt")]
@@ -127,40 +143,64 @@ extern "C" fn try_port(
     skb: *mut __sk_buff,
     headers: *const Headers,
     flow: *mut FlowEntry,
-    peer: *const Addr,
-    attempt: u64,
+    search: *mut PortSearch,
+    tried: u32,
 ) -> usize {
     // SAFETY: the caller's references, which the verifier takes for pointers that may be null.
-    let (Some(headers), Some(flow), Some(peer)) = (unsafe { (headers.as_ref(), flow.as_mut(), peer.as_ref()) }) else {
-        return 0;
+    let (Some(headers), Some(flow), Some(search)) = (unsafe { (headers.as_ref(), flow.as_mut(), search.as_mut()) })
+    else {
+        return 1;
     };
-    let key = external_key(headers, flow, peer);
-    let [high, low, rest] = key.words();
-    if is_port_free(high, low, rest, key.proto.into()) != 0 && !sockets::would_receive(skb.cast(), &flow.orig_dst, &key)
+    let rank = rank_port(headers, flow, search);
+    if rank > search.rank
+        && flow.orig_port != UNUSABLE_PORT.to_be_bytes()
+        && !sockets::would_receive(skb.cast(), &flow.orig_dst, &external_key(headers, flow, &search.peer))
     {
+        (search.rank, search.port) = (rank, flow.orig_port);
+    }
+    let Ok(config) = maps::node_config() else { return 1 };
+    if search.rank >= if tried < snat::PREFERRED_TRIES { rank::FREE } else { rank::USABLE } {
         return 1;
     }
-    let Ok(config) = maps::node_config() else { return 0 };
-    let (random, tried, ifindex) = (bpf::random(), (attempt >> 32) as usize, attempt as u32);
-    flow.orig_port =
-        if tried < COMMON_TRIES { config.snat_port(random) } else { config.reserved_snat_port(random, ifindex) };
+    flow.orig_port = config.next_snat_port(tried, bpf::random(), search.ifindex);
     0
 }
 
-/// 1 if the external entry with these [`FlowKey::words`] is absent, has ended or has lost its task, else 0.
 #[inline(never)]
-#[unsafe(no_mangle)]
-#[expect(unsafe_code, reason = "a global function, which the verifier checks once and not at each call")]
-extern "C" fn is_port_free(high: u64, low: u64, rest: u64, proto: u32) -> usize {
-    let key = FlowKey::from_words([high, low, rest], proto as u8);
-    if key.backend_port == UNUSABLE_PORT.to_be_bytes() {
-        return 0;
+fn rank_port(headers: &Headers, flow: &FlowEntry, search: &PortSearch) -> u32 {
+    let Some((set, way)) = conntrack::locate(&external_key(headers, flow, &search.peer)) else { return rank::TAKEN };
+    if way == 0 {
+        return rank::FREE;
     }
-    let Some((set, way)) = conntrack::locate(&key) else { return 0 };
-    let Flow { state, last_seen, detail, .. } = *set.peek(way);
-    let owner = Owner::from(detail).ifindex;
-    let has_ended = way == 0 || flow::is_port_reusable(key.proto, state, last_seen, bpf::tick());
-    usize::from(has_ended || owner != LOOPBACK && maps::link(owner).is_none())
+    let (last, headers, search) = (set.peek(way), bpf::reload(headers), bpf::reload(search));
+    let owner = Owner::from(last.detail).ifindex;
+    let kinship = if owner != search.ifindex {
+        if is_gone(owner) { Kinship::Orphan } else { Kinship::OtherTask }
+    } else if last.orig_dst == headers.ip.src && last.orig_port == headers.transport.ports.src {
+        Kinship::SameSocket
+    } else {
+        Kinship::SameTask
+    };
+    holder(last).rank(kinship, search.stamp.wrapping_sub(last.backend))
+}
+
+#[inline(always)]
+fn holder(external: &Flow) -> Holder {
+    let idle = bpf::seconds_since(external.last_seen);
+    Holder { proto: external.proto, state: external.state, idle }
+}
+
+#[inline(always)]
+fn is_gone(owner: u32) -> bool {
+    owner != LOOPBACK && maps::link(owner).is_none()
+}
+
+/// The entry of an earlier flow would let the next packet of this tick use the port that it has lost.
+#[inline(never)]
+fn remove_internal(headers: &Headers, peer: &Addr, ifindex: u32) {
+    if let Some((set, way @ 1..)) = conntrack::locate(&headers.key_towards(*peer, ifindex)) {
+        set.clear(way);
+    }
 }
 
 #[inline(never)]
@@ -181,6 +221,7 @@ fn insert_external(headers: &Headers, flow: &FlowEntry, peer: &Addr, ifindex: u3
         orig_port: headers.transport.ports.src,
         state: state::EGRESS,
         detail: Owner { ifindex }.into(),
+        backend: flow.backend,
         ..conntrack::new_flow(&key)
     };
     if conntrack::create(&key, entry) {
@@ -231,11 +272,17 @@ fn is_route_current(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
 
 #[inline(never)]
 fn refresh_external(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
-    if !is_route_current(headers, flow, peer) {
+    let is_in_range = maps::node_config().is_ok_and(|config| config.is_snat_port(flow.orig_port));
+    if !is_in_range || !is_route_current(headers, flow, peer) {
         return false;
     }
-    let other = conntrack::update(&external_key(headers, flow, peer), Direction::Original, headers.transport.tcp_flags);
-    other.is_some_and(|other| other.orig_dst == headers.ip.src && other.orig_port == headers.transport.ports.src)
+    let Some((set, way)) = conntrack::locate(&external_key(headers, flow, peer)) else { return false };
+    let is_own = |it: &FlowEntry| it.orig_dst == headers.ip.src && it.orig_port == headers.transport.ports.src;
+    // A late FIN or reset must not close the flow that has the port by now.
+    let Some(external) = set.read(way).filter(is_own) else { return false };
+    let bits = external.state | conntrack::state_bits(Direction::Original, headers.transport.tcp_flags);
+    conntrack::refresh(&set, way, &external, bits);
+    true
 }
 
 /// The key of the external entry of a packet to a SNAT port.
@@ -248,19 +295,24 @@ fn reply_key(headers: &Headers) -> FlowKey {
 /// Whether a flow holds the SNAT port of this packet. [`find_port`] does not look for a socket on such a port.
 #[inline(always)]
 pub(crate) fn expects_reply(headers: &Headers) -> bool {
-    let key = reply_key(headers);
-    let [high, low, rest] = key.words();
-    key.backend_port != UNUSABLE_PORT.to_be_bytes() && is_port_free(high, low, rest, key.proto.into()) == 0
+    let Some((set, way @ 1..)) = conntrack::locate(&reply_key(headers)) else { return false };
+    !holder(set.peek(way)).has_ended() && !is_gone(Owner::from(set.peek(way).detail).ifindex)
 }
 
 /// Looks up the external entry of a packet to a SNAT port into `flow`.
 #[inline(never)]
 pub(crate) fn lookup_reply(headers: &Headers, flow: &mut FlowEntry) -> bool {
-    let key = reply_key(headers);
+    let Some((set, way)) = conntrack::locate(&reply_key(headers)) else { return false };
+    let Some(found) = set.read(way) else { return false };
+    *flow = found;
+    let (headers, flow) = (bpf::reload(headers), bpf::reload(flow));
+    if !holder(set.peek(way)).receives(headers.transport.tcp_flags) {
+        set.clear(way);
+        return false;
+    }
     // An ICMP error does not count as a reply.
     let direction = if headers.is_icmp_error() { Direction::Original } else { Direction::Reply };
-    let Some(found) = conntrack::update(&key, direction, headers.transport.tcp_flags) else { return false };
-    *flow = found;
+    conntrack::refresh(&set, way, flow, flow.state | conntrack::state_bits(direction, headers.transport.tcp_flags));
     true
 }
 

@@ -108,7 +108,7 @@ impl Hook<TcPacket> for Egress {
             decision.reject_via = RejectVia::Nowhere;
         }
         masquerade::egress_route(headers, flow)?;
-        masquerade::allocate_port(packet.context(), headers, flow, &headers.ip.dst, packet.ifindex())?;
+        masquerade::allocate_port(packet, headers, flow, &headers.ip.dst, packet.ifindex())?;
         along_flow(packet, ctx)
     }
 }

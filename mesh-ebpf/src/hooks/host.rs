@@ -13,7 +13,7 @@ use crate::context::{Next, PacketContext, Traffic};
 use crate::decision::{RejectVia, op, output};
 use crate::kernel::maps;
 use crate::lb;
-use crate::packet::{HEADERS_LEN, Packet as _, TcPacket};
+use crate::packet::{Packet as _, TcPacket};
 use crate::slow_path::Hook;
 
 /// The program `host_lend`.
@@ -51,7 +51,7 @@ impl Hook<TcPacket> for HostSnat {
             if ctx.headers.ip.dst.is_loopback() && sockets::has_loopback_listener(packet.context(), &ctx.headers) {
                 return Ok(());
             }
-            masquerade::allocate_port(packet.context(), &ctx.headers, &mut ctx.flow, &addr, LOOPBACK)?;
+            masquerade::allocate_port(packet, &ctx.headers, &mut ctx.flow, &addr, LOOPBACK)?;
         }
         ctx.decision.translate(op::SNAT, addr, ctx.flow.orig_port);
         ctx.decision.translate_peer_addr(addr);
@@ -96,7 +96,6 @@ impl Hook<TcPacket> for Host {
 
 #[inline(always)]
 fn classify(packet: &mut TcPacket, ctx: &mut PacketContext) -> Class {
-    packet.pull(HEADERS_LEN);
     if ctx.headers.parse(packet, 0).is_err() || l4_ports::resolve(packet, &mut ctx.headers).is_err() {
         return Class::Other;
     }

@@ -3,6 +3,7 @@
 
 use core::arch::asm;
 
+use aya_ebpf::Global;
 use aya_ebpf::bindings::BPF_F_INGRESS;
 use aya_ebpf::helpers::generated::{
     bpf_get_prandom_u32, bpf_jiffies64, bpf_ktime_get_coarse_ns, bpf_ktime_get_ns, bpf_redirect, bpf_redirect_neigh,
@@ -10,6 +11,11 @@ use aya_ebpf::helpers::generated::{
 };
 use mesh_common::addr::Addr;
 use mesh_common::flow::TICK_SHIFT;
+use mesh_common::snat;
+
+/// Jiffies per second, which the loader sets.
+#[unsafe(no_mangle)]
+static HZ: Global<u32> = Global::new(0);
 
 /// Hides a value from the optimiser, which would remove or move checks that the verifier needs. Unlike `black_box`, it stays in a
 /// register.
@@ -49,6 +55,12 @@ pub(crate) fn jiffies() -> u64 {
 #[inline(always)]
 pub(crate) fn tick() -> u32 {
     (jiffies() >> TICK_SHIFT) as u32
+}
+
+/// The whole seconds that have certainly passed since a tick.
+#[inline(always)]
+pub(crate) fn seconds_since(then: u32) -> u32 {
+    snat::idle_seconds(then, tick(), HZ.load())
 }
 
 /// Seconds since boot.

@@ -1,11 +1,13 @@
 //! The maps that several modules use, each with a safe lookup.
 //!
-//! Names and capacities are the contract with `mesh-daemon/crates/datapath/src/maps.rs`; a test compares the two.
+//! Names and capacities are the contract with `mesh-daemon/crates/datapath/src/maps.rs`; a test compares the two. The loader creates
+//! most maps smaller than they are declared.
 #![expect(unsafe_code, reason = "map elements are raw pointers; the wrappers below are safe")]
 
 use core::intrinsics::AtomicOrdering::SeqCst;
 use core::intrinsics::{atomic_cxchg, atomic_xadd};
 
+use aya_ebpf::Global;
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use aya_ebpf::btf_maps::{Array, HashMap, LpmTrie, PerCpuArray};
 use aya_ebpf::macros::btf_map;
@@ -66,6 +68,8 @@ static LB_STATE: Array<SchedulerState, { limits::LB_STATES as usize }> = Array::
 #[btf_map]
 static CONNECTIONS: Array<u64, { limits::BACKENDS as usize }> = Array::new();
 #[btf_map]
+static PORTS: Array<u64, { limits::PORT_WORDS as usize }> = Array::new();
+#[btf_map]
 static LOCAL_ADDRS: HashMap<Addr, u32, { limits::LOCAL_ADDRS as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
 static ROUTES: LpmTrie<PackedAddr, Route, { limits::ROUTES as usize }> = LpmTrie::new();
@@ -89,6 +93,10 @@ static STATS_LABELS: Array<StatsLabel, { limits::STATS as usize }> = Array::new(
 static COUNTERS: PerCpuArray<u64, { limits::COUNTED as usize }> = PerCpuArray::new();
 #[btf_map]
 static DROPS: PerCpuArray<u64, { limits::COUNTED as usize }> = PerCpuArray::new();
+
+/// The sets of `FLOWS`, minus one.
+#[unsafe(no_mangle)]
+static FLOW_MASK: Global<u32> = Global::new(0);
 
 /// The node's settings; `NotConfigured` until the daemon has written them.
 #[inline(always)]
@@ -169,6 +177,13 @@ pub(crate) fn service(key: &ServiceKey) -> Option<&'static Service> {
         let key = &*(&raw const words).cast::<ServiceKey>();
         SERVICES.get(key)
     }
+}
+
+/// Whether the port is published, on any address and by either protocol, or is a SNAT port.
+#[inline(always)]
+pub(crate) fn is_claimed(port: [u8; 2]) -> bool {
+    let port = u32::from(u16::from_be_bytes(port));
+    PORTS.get(port / u64::BITS).is_none_or(|word| word >> (port % u64::BITS) & 1 != 0)
 }
 
 /// The target port of a TCP frontend whose address the node has just lost.
@@ -324,7 +339,7 @@ pub(crate) fn add_connections(number: u32, more: i64) {
 /// The conntrack set of a hash.
 #[inline(always)]
 pub(crate) fn flow_set(hash: u32) -> Option<*mut FlowSet> {
-    FLOWS.get_ptr_mut(hash % limits::FLOW_SETS)
+    FLOWS.get_ptr_mut(hash & FLOW_MASK.load())
 }
 
 /// The generation of the tables; odd while the daemon writes to them, 0 before it did.

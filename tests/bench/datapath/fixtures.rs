@@ -14,10 +14,11 @@ use mesh_common::addr::Mac;
 use mesh_common::counter::Counter;
 use mesh_common::flow::NewFlowRate;
 use mesh_daemon::datapath::desired::{
-    Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Scope, Service,
+    Endpoint, LocalNode, Member, Network, Port, Protocol, ReturnPath, Scope, Service,
 };
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
 use mesh_daemon::datapath::maps::Maps;
+use mesh_daemon::datapath::sizes::Sizes;
 use mesh_daemon::datapath::tables::{Change, Tables, plan};
 use mesh_daemon::datapath::{Desired, Pins, attach, loader, maps, render};
 
@@ -101,7 +102,7 @@ impl Fixture {
     /// Loads the programs and writes their maps, by the daemon's own code.
     pub(crate) fn new(pin_dir: PathBuf, size: Size, links: Links) -> Result<Self> {
         let pins = Pins::new(pin_dir);
-        let mut ebpf = loader::load(&pins)?;
+        let mut ebpf = loader::load(&pins, &Sizes::of_host(None).at_limits())?;
         attach::load(&mut ebpf)?;
         let mut maps = Maps::take(&mut ebpf)?;
         // Unpinned, the maps are freed on drop.
@@ -188,7 +189,7 @@ fn desired(size: Size) -> Result<Desired> {
             ingress_vni: Some(4096),
             addresses: vec![VTEP.parse()?, "2001:db8::1".parse()?],
             floating: Vec::new(),
-            masquerade_ports: PortRange::default(),
+            masquerade_ports: None,
             ban: Vec::new(),
             admit: Vec::new(),
             egress: Vec::new(),

@@ -47,7 +47,7 @@ fn check_own_processes(cluster: &Cluster) {
                 // The task sees an address of the node, and a port that the node lends.
                 let seen = ask(&node.ns, transport, loopback, PORT).unwrap();
                 assert_eq!((seen.name.as_str(), seen.peer.ip()), ("web1", own), "{transport:?} {loopback}");
-                assert!(seen.peer.port() >= 61_000, "{seen:?}");
+                assert!(seen.peer.port() >= 49_152, "{seen:?}");
             }
             assert_eq!(failed_requests(&node.ns, loopback, PORT, 100), Vec::<String>::new(), "{loopback}");
             let response = curl(&node.ns, &url(loopback, PORT), &[]).unwrap();

@@ -5,11 +5,12 @@ use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use harness::clients::{Seen, ask};
-use harness::nodes::{Node, Nodes};
-use harness::{Host, Netns, Transport, servers};
+use harness::nodes::{Node, NodeOptions, Nodes};
+use harness::{Host, Netns, Testbed, Transport, servers};
 use nix::sys::signal::Signal;
 
-use super::{IMAGE, TARGET, agree, swarm, turn};
+use super::access::until_line;
+use super::{IMAGE, TARGET, agree, plan, swarm, swarm_on, turn};
 
 /// Where the server outside listens.
 const OUTSIDE: u16 = 9001;
@@ -306,4 +307,39 @@ fn a_port_of_the_nodes_choice_is_reported_and_outlives_the_daemon() {
     nodes.nodes[0].start().unwrap();
     nodes.until("the task is told of again", |nodes| Ok(told(nodes)? == port)).unwrap();
     nodes.until("it is reached again", |nodes| Ok(reach(nodes).is_ok())).unwrap();
+}
+
+#[test]
+fn a_shortage_of_ports_has_a_metric_and_doctor_names_the_task_and_the_destination() {
+    let _turn = turn();
+    let arguments = vec!["--masquerade-ports=65000-65031".to_owned()];
+    let options = |_| NodeOptions { arguments: arguments.clone(), ..NodeOptions::default() };
+    let nodes = swarm_on(Testbed::new(&plan(1)).unwrap(), 1, options);
+    let server = &nodes.bed.clients[0];
+    let _outside = servers::whoami(&server.ns, "outside", OUTSIDE).unwrap();
+    nodes.docker(0, &["service", "create", "-d", "-q", "--name", "web", IMAGE]).unwrap();
+    let (_, task) = only_task(&nodes, "web");
+    let (mut open, to) = (Vec::new(), std::net::SocketAddr::from((server.ip4, OUTSIDE)));
+    let is_refused = |_: &Nodes| {
+        open.extend(task.enter(|| Vec::from_iter((0..40).filter_map(|_| TcpStream::connect(to).ok())))?);
+        Ok(open.len() == 32)
+    };
+    nodes.until("all ports are taken", is_refused).unwrap();
+    let found = format!("web found no free port to {to}/tcp");
+    until_line(&nodes, "doctor", &[&found, "; web.1.", "has used the most, and holds 32 of this node's 32"]);
+    let metrics = nodes.bed.wire.run([
+        "curl",
+        "-s",
+        "--unix-socket",
+        &nodes.nodes[0].socket().to_string_lossy(),
+        "http://mesh/metrics",
+    ]);
+    let is_shortage =
+        |line: &str| line.starts_with("mesh_flows_total{source=\"web\"") && line.contains("PortsExhausted");
+    assert!(metrics.unwrap().stdout.lines().any(is_shortage));
+
+    let meshd = harness::program("meshd").unwrap().display().to_string();
+    let starving = [&meshd, "node", "--config-file=/dev/null", "--validate", "--masquerade-ports=32768-65535"];
+    let said = nodes.nodes[0].ns().command(starving).attempt().unwrap();
+    assert!(!said.status.success() && said.stderr.contains("begin at 36864"), "{said}");
 }

@@ -1,11 +1,13 @@
-//! The memory of managers does not grow with the number of past deployments.
+//! A small node has small maps, and the memory of managers does not grow with the number of past deployments.
 
 use std::ops::Range;
 
 use anyhow::{Context as _, Result};
-use harness::nodes::{Node, Nodes};
+use harness::Testbed;
+use harness::footprint::Footprint;
+use harness::nodes::{Node, NodeOptions, Nodes};
 
-use super::{IMAGE, swarm, turn};
+use super::{IMAGE, plan, swarm, swarm_on, turn};
 
 /// Deployments that fill what is bounded: the cache of the Raft log, the event history, the allocator's free lists.
 const WARM_UP: usize = 100;
@@ -88,4 +90,19 @@ fn the_memory_of_managers_is_flat_over_many_deployments() {
     for (name, (first, last)) in ["leader", "follower"].into_iter().zip(first.into_iter().zip(last)) {
         assert!(last < first + MAX_GROWTH, "the {name} has grown from {first} to {last} KiB");
     }
+}
+
+#[test]
+fn the_maps_of_a_small_swarm_on_a_host_of_2_gib_take_30_mib_at_most() {
+    let _turn = turn();
+    let options = |_| NodeOptions { memory: Some(2048), ..NodeOptions::default() };
+    let nodes = swarm_on(Testbed::new(&plan(1)).unwrap(), 1, options);
+    nodes
+        .docker(0, &["service", "create", "-d", "-q", "--name", "web", "--replicas", "10", "-p", "80:7000", IMAGE])
+        .unwrap();
+    nodes.until_running(0, "web", 10).unwrap();
+    // Each further CPU has counters of its own.
+    let most = (30 + aya::util::nr_cpus().unwrap().saturating_sub(2) as u64) << 10;
+    let maps = Footprint::of(nodes.nodes[0].ns()).unwrap().maps;
+    assert!((16 << 10..=most).contains(&maps), "{maps} KiB");
 }

@@ -4,10 +4,11 @@ use std::path::PathBuf;
 
 use harness::load_generator::Load;
 use harness::nodes::{Node, NodeOptions, Nodes};
-use harness::{Capture, Netns, Testbed};
+use harness::{Capture, Netns, Testbed, servers};
 
 use super::encrypted::{are_both_met, can_encrypt};
 use super::{IMAGE, NAMED, TARGET, agree, identities, is_served, names, plan, swarm_on, turn, until_ready};
+use crate::path::clients::LongConnection;
 
 const PORT: u16 = 8080;
 const REPLICAS: u32 = 8;
@@ -104,6 +105,8 @@ fn check_upgrade(order: [usize; NODES]) {
 
     let entries: Vec<_> = nodes.nodes.iter().map(|node| node.host.ip4).collect();
     let load = Load::start(&nodes.bed.clients[0].ns, &entries, PORT, 2).unwrap();
+    let _outside = servers::whoami(&nodes.bed.clients[0].ns, "outside", PORT).unwrap();
+    let mut calls = Vec::from_iter(nodes.nodes.iter().flat_map(|node| call_outside(&nodes.bed, node)));
     for (before, at) in order.into_iter().enumerate() {
         nodes.nodes[at].install(None).unwrap();
         until_ready(&nodes, NODES);
@@ -123,6 +126,7 @@ fn check_upgrade(order: [usize; NODES]) {
         }
     }
     load.end().check(200).unwrap();
+    calls.iter_mut().for_each(|call| drop(call.ask().unwrap()));
     let (tasks_after, processes_after) = identities(&nodes, 0, "web");
     assert_eq!(tasks_after, tasks);
     assert!(processes.iter().all(|process| processes_after.contains(process)), "a container was touched");
@@ -133,6 +137,12 @@ fn check_upgrade(order: [usize; NODES]) {
     nodes.nodes[0].meshctl(&["swarm", "update", "--published-at", "all"]).unwrap();
     nodes.until("they open when asked to", |nodes| Ok(answers_on_new_ways(nodes) == [true; 2])).unwrap();
     agree(&nodes, 0);
+}
+
+/// Connections of a task of the node, and of its host from a port that later versions use for source NAT.
+fn call_outside(bed: &Testbed, node: &Node) -> [LongConnection; 2] {
+    let (task, server) = (Netns::at(&node.spaces().unwrap()[0]), bed.clients[0].ip4.into());
+    [LongConnection::open(&task, server, PORT), LongConnection::open_from(50_000, node.ns(), server, PORT)]
 }
 
 /// Whether the earlier version lacks access rules and the listing of all nodes' volumes.

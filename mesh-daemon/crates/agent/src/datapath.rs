@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use mesh_base::report::chain;
 use mesh_datapath::attach::AttachOptions;
+use mesh_datapath::desired::PortRange;
 use mesh_datapath::reconcile::{Datapath, DatapathError};
 use mesh_datapath::{Desired, Pins};
 use tokio::runtime::Handle;
@@ -29,6 +30,8 @@ pub struct DatapathConfig {
     pub pins: Pins,
     /// How programs are attached.
     pub attach: AttachOptions,
+    /// The value of `--masquerade-ports`.
+    pub masquerade_ports: Option<PortRange>,
     /// Unix time in seconds, for drain deadlines.
     pub clock: fn() -> u64,
 }
@@ -64,7 +67,7 @@ impl DatapathDriver {
                 return desired;
             }
         };
-        let DatapathConfig { pins, attach, clock } = self.config.clone();
+        let DatapathConfig { pins, attach, clock, .. } = self.config.clone();
         Datapath::start(pins, attach, clock, desired, next).await
     }
 

@@ -134,6 +134,8 @@ pub struct NodeAddresses {
     pub port: Option<u16>,
     /// Management and gossip ports, which services cannot publish.
     pub reserved_ports: Vec<(Protocol, u16)>,
+    /// The source NAT ports, if the user has chosen them.
+    pub masquerade_ports: Option<mesh_datapath::desired::PortRange>,
     /// The private key and public address for IPsec key derivation.
     pub esp: EspConfig,
 }
@@ -427,12 +429,14 @@ fn set_if_changed<T: PartialEq>(sender: &watch::Sender<T>, now: T) {
 }
 
 fn facts(node_addresses: &NodeAddresses, salt: Option<NonZeroU32>, keys: &[SharedKey]) -> NodeFacts {
-    let NodeAddresses { node, vtep, host, firewall, port, reserved_ports, esp } = node_addresses.clone();
+    let NodeAddresses { node, vtep, host, firewall, port, reserved_ports, masquerade_ports, esp } =
+        node_addresses.clone();
     let (host, firewall) = (host.borrow().clone(), Arc::clone(&firewall.borrow()));
     // The default is harmless: veths do not use the port, and the data path waits for the real one.
     let port = port.unwrap_or(DATA_PATH_PORT);
     let esp = EspConfig { secrets: secrets(keys, SharedKey::ESP_PAIRS), ..esp };
-    NodeFacts { node, vtep, host, firewall, port, reserved_ports, salt, secrets: secrets(keys, SharedKey::ESP), esp }
+    let secrets = secrets(keys, SharedKey::ESP);
+    NodeFacts { node, vtep, host, firewall, port, reserved_ports, masquerade_ports, salt, secrets, esp }
 }
 
 /// The secrets of a subsystem, oldest first.

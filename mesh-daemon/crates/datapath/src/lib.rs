@@ -11,6 +11,7 @@
 //! | first start | pins and fills maps, and attaches TC and then XDP |
 //! | every 0.5 s | rereads facts if netlink reported a change; renders, plans and applies |
 //! | missing veth or next hop | reports it once as `waiting`, and retries |
+//! | a map is full | loads the programs with a larger copy of it, replaces each atomically, and then applies the change |
 //! | exit | leaves maps and programs in place |
 //! | restart | adopts pinned maps, applies the difference, and replaces each program atomically |
 //! | other ABI version | shares `FLOWS` with the old programs, and copies the other maps by BTF field name |
@@ -22,6 +23,7 @@ pub mod doctor;
 mod driver;
 pub mod esp;
 pub mod ethtool;
+pub mod event_maps;
 pub mod facts;
 pub mod features;
 pub mod file_driver;
@@ -30,6 +32,7 @@ mod flow_cache;
 #[cfg(test)]
 mod fuzz;
 mod gro_device;
+mod growth;
 mod legacy;
 pub mod loader;
 mod loopback;
@@ -37,6 +40,7 @@ mod lro;
 pub mod maglev;
 mod map_types;
 pub mod maps;
+pub mod masquerade;
 pub mod names;
 pub mod netlink;
 mod netlink_client;
@@ -51,6 +55,7 @@ pub mod render;
 mod reserved;
 pub mod reset_guard;
 pub mod routes;
+pub mod sizes;
 pub mod sleep;
 pub mod sockets;
 pub mod status;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use aya::maps::lpm_trie::LpmTrie;
-use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuHashMap, PerCpuValues, PerfEventArray};
+use aya::maps::{Array, HashMap, IterableMap as _, Map, MapData, MapError, PerCpuArray, PerCpuHashMap, PerCpuValues};
 use aya::{Ebpf, Pod};
 use mesh_common::abi::{Record, Value};
 use mesh_common::access::{CallKey, PairKey, PortKey, PortOwner, RuleKey};
@@ -15,8 +15,7 @@ use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
 use mesh_common::esp::SenderKey;
-use mesh_common::event::{EventConfig, consumer};
-use mesh_common::flow::{Flow, FlowSet, SERVICE_ENTRY, is_closed};
+use mesh_common::flow::{Flow, FlowSet, SERVICE_ENTRY, WAYS, is_closed};
 use mesh_common::header::proto;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey};
 use mesh_common::route::{Prefix, Route};
@@ -28,7 +27,7 @@ use mesh_common::stats::{StatsLabel, TrafficStats};
 use super::map_types::{LpmKey, MapValue, SlotRanges, Table, Visit};
 use super::tables::{Change, Edit, Tables, for_each_table};
 use super::traffic_stats::LabelledStats;
-use super::{Pins, flow_cache};
+use super::{Pins, flow_cache, sys};
 
 /// Event counters.
 pub const COUNTERS: &str = "COUNTERS";
@@ -310,10 +309,7 @@ impl Maps {
     }
 
     fn dump_flows(&self, visit: Visit<'_>) -> Result<(), MapsError> {
-        for (place, flow) in self.flows()? {
-            visit(&MapValue("index", &place), &flow);
-        }
-        Ok(())
+        self.each_flow(|place, flow| visit(&MapValue("index", &place), flow))
     }
 
     /// Copies conntrack, and the scheduler state and connection counts of the services and backends in `tables`.
@@ -324,7 +320,8 @@ impl Maps {
         let paces: BTreeSet<_> = tables.slots.keys().map(|at| at / MIN_SLOT_RANGE).collect();
         copy(&from.pace, &mut self.pace, LB_STATE, paces)?;
         copy(&from.live, &mut self.live, CONNECTIONS, tables.backends.keys().copied())?;
-        copy(&from.flows, &mut self.flows, FLOWS, 0..from.flows.len())
+        let sets = self.flows.len();
+        copy(&from.flows, &mut self.flows, FLOWS, 0..sets)
     }
 
     /// Applies [`FlowSet::rerank`] to an adopted table. Finished DNS flows would otherwise outrank new flows for hours.
@@ -350,11 +347,13 @@ impl Maps {
         {
             load.entry(backend).or_default().sent = sent;
         }
-        for (_, flow) in self.flows()?.iter().filter(|(_, flow)| flow.ifindex & SERVICE_ENTRY == 0) {
-            let of_backend = load.entry(flow.backend).or_default();
-            of_backend.flows += 1;
-            of_backend.connections += u64::from(is_live(flow));
-        }
+        self.each_flow(|_, flow| {
+            if flow.ifindex & SERVICE_ENTRY == 0 {
+                let of_backend = load.entry(if flow.is_to_backend() { flow.backend } else { 0 }).or_default();
+                of_backend.flows += 1;
+                of_backend.connections += u64::from(is_live(flow));
+            }
+        })?;
         for (backend, load) in &load {
             visit(&MapValue("backend", backend), load);
         }
@@ -383,17 +382,32 @@ impl Maps {
         self.flows.len()
     }
 
-    /// The conntrack entries with their indices.
+    /// Calls `visit` with the index of each conntrack entry, and the entry. There may be millions.
     ///
     /// # Errors
     /// The map cannot be read.
-    pub fn flows(&self) -> Result<Vec<(u32, Flow)>, MapsError> {
-        let mut flows = Vec::new();
-        for (index, set) in Table::read(&self.flows).map_err(|source| MapsError::Read { name: FLOWS, source })? {
-            let places = (index * set.flows.len() as u32..).zip(set.flows);
-            flows.extend(places.filter(|(_, flow)| flow.proto != 0));
-        }
-        Ok(flows)
+    pub fn each_flow(&self, mut visit: impl FnMut(u32, &Flow)) -> Result<(), MapsError> {
+        let read = sys::each_of_array(self.flows.map(), |index, set| {
+            let Some(set) = sys::read::<FlowSet>(set).filter(|_| index < self.flows.len()) else { return };
+            let places = (index * set.flows.len() as u32..).zip(&set.flows);
+            places.filter(|(_, flow)| flow.proto != 0).for_each(|(place, flow)| visit(place, flow));
+        });
+        read.map_err(|error| MapsError::Read { name: FLOWS, source: error.into() })
+    }
+
+    /// Name, usage and capacity of conntrack.
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn flow_usage(&self) -> Result<(&'static str, usize, u32), MapsError> {
+        let mut used = 0;
+        self.each_flow(|_, _| used += 1)?;
+        Ok((FLOWS, used, self.flows.len() * WAYS as u32))
+    }
+
+    /// The task behind a host-side interface.
+    pub fn link(&self, ifindex: u32) -> Option<Link> {
+        self.links.get(&ifindex, 0).ok()
     }
 
     fn clear_stats(&mut self, number: u32) -> Result<(), MapsError> {
@@ -478,37 +492,6 @@ fn copy<V: Pod + Default + PartialEq>(
     Ok(())
 }
 
-/// The maps of one event consumer.
-pub struct EventMaps {
-    /// The settings of all consumers.
-    pub config: Array<MapData, EventConfig>,
-    /// This consumer's perf buffers.
-    pub buffers: PerfEventArray<MapData>,
-}
-
-impl EventMaps {
-    /// Opens the pinned maps for one of [`consumer`].
-    ///
-    /// # Errors
-    /// One is not there or of another type.
-    pub fn open(pins: &Pins, number: u32) -> Result<Self, MapsError> {
-        Self::build(number, |name| open(pins, name))
-    }
-
-    /// Takes them out of freshly loaded programs.
-    ///
-    /// # Errors
-    /// One is missing or of another type.
-    pub fn take(ebpf: &mut Ebpf, number: u32) -> Result<Self, MapsError> {
-        Self::build(number, |name| ebpf.take_map(aliases::in_object(name)).ok_or(MapsError::Missing(name)))
-    }
-
-    fn build(number: u32, mut take: impl FnMut(&'static str) -> Result<Map, MapsError>) -> Result<Self, MapsError> {
-        let buffers = if number == consumer::TRACE { EVENTS } else { CAPTURED };
-        Ok(Self { config: typed(take(WATCH)?, WATCH)?, buffers: typed(take(buffers)?, buffers)? })
-    }
-}
-
 /// Drains `PATH_MTUS`.
 pub(super) fn take_path_mtus(ebpf: &mut Ebpf) -> Result<BTreeMap<Addr, u32>, MapsError> {
     let map = ebpf.map_mut(PATH_MTUS).ok_or(MapsError::Missing(PATH_MTUS))?;
@@ -524,7 +507,7 @@ pub fn pinned() -> impl Iterator<Item = &'static str> {
     NAMES.iter().copied().chain(NOT_DUMPED)
 }
 
-fn open(pins: &Pins, name: &'static str) -> Result<Map, MapsError> {
+pub(super) fn open(pins: &Pins, name: &'static str) -> Result<Map, MapsError> {
     let path = pins.map(name);
     let refused = |source| MapsError::Open { path: path.clone(), source };
     Map::from_map_data(MapData::from_pin(&path).map_err(refused)?).map_err(refused)

@@ -39,6 +39,11 @@ impl Pins {
         self.version().join("maps")
     }
 
+    /// Where larger copies of maps are until their programs are verified.
+    pub(super) fn staged(&self) -> PathBuf {
+        self.version().join("staged")
+    }
+
     /// A directory that exists once every link has run this version.
     pub(super) fn in_use(&self) -> PathBuf {
         self.version().join("in-use")
@@ -111,11 +116,13 @@ impl Pins {
         others
     }
 
-    /// Makes the directories.
+    /// Makes the directories, and removes the copies that an interrupted daemon has staged.
     ///
     /// # Errors
     /// One of them cannot be made.
     pub fn create(&self) -> io::Result<()> {
+        remove_tree(&self.staged())?;
+        fs::create_dir_all(self.staged())?;
         fs::create_dir_all(self.maps())?;
         fs::create_dir_all(self.links())
     }

@@ -6,9 +6,9 @@ use std::num::NonZeroU32;
 use aya::Ebpf;
 use mesh_base::malloc;
 use mesh_base::report::chain;
-use mesh_common::flow::{Flow, SERVICE_ENTRY, state};
+use mesh_common::flow::{Flow, SERVICE_ENTRY, WAYS, state};
 use tokio::sync::watch;
-use tokio::task::{JoinError, JoinHandle};
+use tokio::task::JoinError;
 use tracing::{info, warn};
 
 use super::attach::{self, AttachError, AttachOptions, Target, TcMode};
@@ -17,6 +17,8 @@ use super::desired::balancing::Balancing;
 use super::esp::{self, Esp, EspError};
 use super::facts::{Facts, Interface, Observer};
 use super::gro_device::{self, GroDevice};
+use super::growth::{self, Grown};
+use super::legacy::{self, LegacyError};
 use super::loader::{self, LoadError};
 use super::maps::{self, Maps, MapsError};
 use super::netlink::NetlinkError;
@@ -28,12 +30,13 @@ use super::program_log::{self, ProgramLog};
 use super::render::render;
 use super::reserved::Reserved;
 use super::reset_guard::ResetGuard;
+use super::sizes::Sizes;
 use super::sleep::{self, Sleepers};
 use super::status::{self, Drains, Status};
-use super::tables::{Tables, plan};
+use super::tables::{Extents, Tables, extents, plan};
 use super::unresolved::Unresolved;
 use super::xdp::{Hooks, Named};
-use super::{clsact, legacy, loopback, lro, names};
+use super::{clsact, loopback, lro, names};
 
 /// Reconciliation failed.
 #[derive(Debug, thiserror::Error)]
@@ -64,6 +67,14 @@ pub enum DatapathError {
     /// A map.
     #[error(transparent)]
     Maps(#[from] MapsError),
+    /// A map could not be enlarged.
+    #[error("copy map {name} into a larger one")]
+    Copy {
+        /// The map.
+        name: &'static str,
+        /// The cause.
+        source: LegacyError,
+    },
     /// The programs' log.
     #[error("open the log of the programs")]
     Log(#[from] aya_log::Error),
@@ -71,7 +82,7 @@ pub enum DatapathError {
     #[error(transparent)]
     Esp(#[from] EspError),
     /// Old pins.
-    #[error("remove pins")]
+    #[error("remove or replace pins")]
     Pins(#[source] std::io::Error),
 }
 
@@ -83,6 +94,7 @@ pub struct Datapath {
     ebpf: Ebpf,
     log: ProgramLog,
     maps: Maps,
+    sizes: Sizes,
     observer: Observer,
     /// What the maps hold.
     tables: Tables,
@@ -155,15 +167,18 @@ impl Datapath {
         (mut desired, mut facts): (Desired, Facts),
         mut next: impl AsyncFnMut() -> Desired,
     ) -> Result<Self, DatapathError> {
-        legacy::share_flows(&pins);
-        let mut ebpf = loader::load(&pins)?;
+        let sizes = prepare(&pins, options.conntrack_max, &desired, &facts)?;
+        let mut ebpf = loader::load(&pins, &sizes)?;
         let (mut maps, log) = (Maps::take(&mut ebpf)?, program_log::take(&mut ebpf)?);
-        let sleepers = Sleepers::take(&mut ebpf)?;
-        legacy::migrate(&pins);
+        let sleepers = Sleepers::new(sleep::take_ring(&mut ebpf)?);
         let mut tables = maps.tables()?;
-        let (mut reserved, mut verified) = (Reserved::of(&tables), verify(ebpf, &pins));
+        let (mut reserved, mut verified) = (Reserved::of(&tables), growth::verify(ebpf, &pins));
         let ebpf = loop {
-            write(&mut maps, &mut tables, &desired, &facts, clock())?;
+            let (wanted, _) = render(&status::at(&desired, clock()), &facts, sizes.flow_sets, &tables);
+            // The first pass enlarges the maps for a state that does not fit.
+            if sizes.hold(&extents(&tables, &wanted)) {
+                write(&mut maps, &mut tables, &wanted)?;
+            }
             reserved.follow(&tables);
             tokio::select! {
                 biased;
@@ -179,6 +194,7 @@ impl Datapath {
             ebpf,
             log,
             maps,
+            sizes,
             observer,
             reserved,
             reset_guard: None,
@@ -202,8 +218,9 @@ impl Datapath {
         names::pin(&mut datapath.ebpf, &datapath.pins)?;
         loopback::open(&datapath.pins.memory());
         datapath.apply(&desired, &facts).await?;
-        let failed = |error| warn!(error = chain(&error), "failed to guard against resets on new interfaces");
-        datapath.reset_guard = ResetGuard::attach(&mut datapath.ebpf).map_err(failed).ok();
+        if datapath.reset_guard.is_none() {
+            datapath.reset_guard = guard(&mut datapath.ebpf);
+        }
         datapath.maps.rerank_flows()?;
         std::fs::create_dir_all(datapath.pins.in_use()).map_err(DatapathError::Pins)?;
         datapath.pins.remove_other_versions().map_err(DatapathError::Pins)?;
@@ -238,7 +255,7 @@ impl Datapath {
         let mut waiting = Vec::new();
         if !self.settled.as_ref().is_some_and(|(before, then)| (before, then) == (desired, facts)) {
             self.settled = None;
-            waiting = self.write(desired, facts, now)?;
+            waiting = self.write(desired, facts, now).await?;
             let is_timed = desired.endpoints.iter().any(|endpoint| endpoint.drain_until.is_some());
             self.settled = (waiting.is_empty() && !is_timed).then(|| (desired.clone(), facts.clone()));
         }
@@ -251,15 +268,33 @@ impl Datapath {
     }
 
     /// Writes the maps; returns what is still unresolved.
-    fn write(&mut self, desired: &Desired, facts: &Facts, now: u64) -> Result<Vec<Unresolved>, DatapathError> {
+    async fn write(&mut self, desired: &Desired, facts: &Facts, now: u64) -> Result<Vec<Unresolved>, DatapathError> {
+        let (wanted, waiting) = render(&status::at(desired, now), facts, self.sizes.flow_sets, &self.tables);
+        let needed = extents(&self.tables, &wanted);
+        if !self.sizes.hold(&needed) {
+            self.grow(&needed, desired, facts).await?;
+        }
         if let Some(guard) = &mut self.reset_guard
             && let Err(error) = guard.follow(&mut self.ebpf, &self.tables, &facts.lost_addresses)
         {
             warn!(error = chain(&error), "failed to guard the connections of a lost address");
         }
-        let waiting = write(&mut self.maps, &mut self.tables, desired, facts, now)?;
+        write(&mut self.maps, &mut self.tables, &wanted)?;
         self.reserved.follow(&self.tables);
         Ok(waiting)
+    }
+
+    /// Replaces all programs by ones with larger maps. That comes before the next write, of which the old ones would see only a part.
+    async fn grow(&mut self, needed: &Extents, desired: &Desired, facts: &Facts) -> Result<(), DatapathError> {
+        let sizes = self.sizes.grown_for(needed);
+        let Grown { mut ebpf, maps, log, held } = growth::grow(&self.pins, &self.sizes, &sizes).await?;
+        self.reset_guard = guard(&mut ebpf);
+        (self.ebpf, self.maps, self.log, self.sizes) = (ebpf, maps, log, sizes);
+        self.attached.clear();
+        let attached = self.attach(desired, facts).await;
+        self.sleepers.replace_ring(held);
+        malloc::trim();
+        attached
     }
 
     /// Publishes the applied version and the progress of drains.
@@ -269,7 +304,7 @@ impl Datapath {
         self.recount_in = if recount { RECOUNT_PASSES } else { self.recount_in.saturating_sub(1) };
         let mut flows = Vec::new();
         if recount || Drains::any(desired) {
-            flows = self.maps.flows()?.into_iter().map(|(_, flow)| flow).collect();
+            self.maps.each_flow(|_, flow| flows.extend(maps::is_live(flow).then_some(*flow)))?;
         }
         if recount {
             self.recount(&flows)?;
@@ -285,11 +320,11 @@ impl Datapath {
         Ok(())
     }
 
-    /// Recounts the connections from this node to each backend from the flow table.
+    /// Recounts the connections from this node to each backend, among the open ones of the flow table.
     fn recount(&mut self, flows: &[Flow]) -> Result<(), DatapathError> {
         let mut sent: BTreeMap<u32, u64> = self.tables.backends.keys().map(|number| (*number, 0)).collect();
         let is_counted = |flow: &&Flow| flow.ifindex & SERVICE_ENTRY != 0 && flow.state & state::COUNTED != 0;
-        for flow in flows.iter().filter(is_counted).filter(|flow| maps::is_live(flow)) {
+        for flow in flows.iter().filter(is_counted) {
             *sent.entry(flow.backend).or_default() += 1;
         }
         for (backend, sent) in sent {
@@ -324,8 +359,8 @@ impl Datapath {
                 self.attach_to_device(program, *device);
             }
         }
-        for (name, interface) in existing(desired.endpoints.iter().filter_map(|endpoint| endpoint.link.as_ref()), facts)
-        {
+        let links = existing(desired.endpoints.iter().filter_map(|endpoint| endpoint.link.as_ref()), facts);
+        for (name, interface) in Vec::from_iter(links.filter(|(_, it)| self.tables.links.contains_key(&it.ifindex))) {
             // Each is attached in front, so they go in reverse order.
             for program in [attach::EGRESS, attach::CONTAINER] {
                 wanted.insert((program, interface.ifindex));
@@ -478,27 +513,35 @@ impl Datapath {
     }
 }
 
-/// Loads the programs that will replace those in force, on another thread.
-fn verify(mut ebpf: Ebpf, pins: &Pins) -> JoinHandle<Result<Ebpf, AttachError>> {
-    let has_xdp = pins.attached().unwrap_or_default().iter().any(|(program, _)| program == attach::UNDERLAY);
-    let load = if has_xdp { attach::load } else { attach::load_tc };
-    tokio::task::spawn_blocking(move || load(&mut ebpf).map(|()| ebpf))
+/// Migrates the maps of another version. Returns the sizes of the maps that are pinned, or else those for a first state.
+fn prepare(pins: &Pins, conntrack_max: Option<u32>, desired: &Desired, facts: &Facts) -> Result<Sizes, LoadError> {
+    let wanted = Sizes::of_host(conntrack_max);
+    if !pins.root().exists() {
+        let (none, sets) = (Tables::default(), wanted.flow_sets);
+        return Ok(wanted.grown_for(&extents(&none, &render(desired, facts, sets, &none).0)));
+    }
+    legacy::share_flows(pins);
+    legacy::migrate(pins, &wanted)?;
+    let sizes = wanted.clone().adopted(pins);
+    if sizes.flow_sets != wanted.flow_sets {
+        let [entries, after_reboot] = [&sizes, &wanted].map(|it| it.flow_sets * WAYS as u32);
+        info!(entries, after_reboot, "conntrack keeps its size until the host reboots");
+    }
+    Ok(sizes)
 }
 
-/// Makes the maps, which hold `current`, equal `desired`; returns what is still unresolved.
-fn write(
-    maps: &mut Maps,
-    current: &mut Tables,
-    desired: &Desired,
-    facts: &Facts,
-    now: u64,
-) -> Result<Vec<Unresolved>, MapsError> {
-    let (tables, waiting) = render(&status::at(desired, now), facts, maps.flow_sets(), current);
-    let changes = plan(current, &tables);
+fn guard(ebpf: &mut Ebpf) -> Option<ResetGuard> {
+    let failed = |error| warn!(error = chain(&error), "failed to guard against resets on new interfaces");
+    ResetGuard::attach(ebpf).map_err(failed).ok()
+}
+
+/// Makes the maps, which hold `current`, hold `tables`.
+fn write(maps: &mut Maps, current: &mut Tables, tables: &Tables) -> Result<(), MapsError> {
+    let changes = plan(current, tables);
     if !changes.is_empty() {
         info!(changes = changes.len(), endpoints = tables.endpoints.len(), "updating maps");
     }
-    maps.write(changes, current).map(|()| waiting)
+    maps.write(changes, current)
 }
 
 /// Detaches everything and removes every pin of a node.

@@ -67,19 +67,20 @@ fn desired_ports(tables: &Tables) -> BTreeSet<u16> {
         first: config.snat_port_first,
         last: config.snat_port_first.saturating_add(config.ports.saturating_sub(1)),
     });
-    let shared = snat.zip(ephemeral()).and_then(|(snat, ephemeral)| snat_overlap(snat, ephemeral));
+    let shared = snat.zip(ephemeral()).and_then(|(snat, ephemeral)| snat.overlap(ephemeral));
     published.chain(shared.into_iter().flat_map(|range| range.first..=range.last)).collect()
-}
-
-/// The source NAT ports within the ephemeral range, unless they make up most of it.
-fn snat_overlap(snat: PortRange, ephemeral: PortRange) -> Option<PortRange> {
-    let both = PortRange { first: snat.first.max(ephemeral.first), last: snat.last.min(ephemeral.last) };
-    (both.first <= both.last && both.count() <= ephemeral.count() / 2).then_some(both)
 }
 
 /// The ports that the kernel chooses from.
 pub(super) fn ephemeral() -> Option<PortRange> {
     PortRange::read(&read("/proc/sys/net/ipv4/ip_local_port_range").trim().replace('\t', "-"))
+}
+
+/// Whether the kernel forwards either family.
+pub(super) fn forwards() -> bool {
+    ["ipv4/ip_forward", "ipv6/conf/all/forwarding"]
+        .iter()
+        .any(|key| read(&format!("/proc/sys/net/{key}")).trim() == "1")
 }
 
 /// A setting, or nothing: the kernel answers the first call alone, as much as fits.
@@ -106,11 +107,7 @@ fn changed(reserved: &str, less: &BTreeSet<u16>, with: &BTreeSet<u16>) -> String
             _ => ranges.push(PortRange { first: port, last: port }),
         }
     }
-    let text = |range: &PortRange| match range.last - range.first {
-        0 => range.first.to_string(),
-        _ => format!("{}-{}", range.first, range.last),
-    };
-    ranges.iter().map(text).collect::<Vec<_>>().join(",")
+    ranges.iter().map(PortRange::to_string).collect::<Vec<_>>().join(",")
 }
 
 /// The kernel takes a page at a time, and goes on where it stopped. Nothing at all would be no write.
@@ -121,18 +118,6 @@ fn write(ports: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_tuned_host_spares_the_snat_ports_and_keeps_most_of_its_own() {
-        for (ephemeral, expected) in
-            [("32768-60999", ""), ("1024-65535", "61000-65535"), ("15000-65000", "61000-65000"), ("60000-65535", "")]
-        {
-            assert_eq!(
-                snat_overlap(PortRange::default(), PortRange::read(ephemeral).unwrap()),
-                PortRange::read(expected)
-            );
-        }
-    }
 
     #[test]
     fn what_others_reserved_stays_and_what_was_published_goes() {

@@ -45,11 +45,14 @@ struct Awaited {
 }
 
 impl Sleepers {
-    /// Takes the ring buffer out of freshly loaded programs.
-    pub(super) fn take(ebpf: &mut Ebpf) -> Result<Self, MapsError> {
-        let ring = maps::typed(ebpf.take_map(HELD).ok_or(MapsError::Missing(HELD))?, HELD)?;
-        let ring = sys::register(ring).map_err(|error| MapsError::Read { name: HELD, source: error.into() })?;
-        Ok(Self { ring, awaited: BTreeMap::new(), socket: None })
+    pub(super) fn new(ring: AsyncFd<RingBuf<MapData>>) -> Self {
+        Self { ring, awaited: BTreeMap::new(), socket: None }
+    }
+
+    /// Goes on with the ring buffer of the programs that have taken over.
+    pub(super) fn replace_ring(&mut self, ring: AsyncFd<RingBuf<MapData>>) {
+        self.read();
+        self.ring = ring;
     }
 
     /// Reads packets until one is for a service that nobody has waited for. Cancel-safe.
@@ -127,6 +130,12 @@ impl Sleepers {
         complete_checksum(head, &mut frame);
         socket.send(&frame).map(drop)
     }
+}
+
+/// Takes the ring buffer out of freshly loaded programs.
+pub(super) fn take_ring(ebpf: &mut Ebpf) -> Result<AsyncFd<RingBuf<MapData>>, MapsError> {
+    let ring = maps::typed(ebpf.take_map(HELD).ok_or(MapsError::Missing(HELD))?, HELD)?;
+    sys::register(ring).map_err(|error| MapsError::Read { name: HELD, source: error.into() })
 }
 
 /// Does what the sender has left to its card: such a frame has only the sum of the pseudo-header (RFC 9293 section 3.1).

@@ -8,13 +8,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use mesh_base::atomic_file;
-use mesh_common::flow::{Flow, SERVICE_ENTRY, state};
+use mesh_common::flow::Flow;
 use serde::Serialize;
 use tracing::info;
 
 use super::desired::{Desired, Endpoint, mac};
 use super::facts::Facts;
-use super::maps;
 
 /// The applied state of this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -72,13 +71,11 @@ impl Drains {
         desired.endpoints.iter().any(|endpoint| endpoint.link.is_some() && endpoint.draining)
     }
 
-    /// The progress of each drain, from the flow table.
+    /// The progress of each drain, from the open connections of the flow table.
     pub(super) fn poll(&mut self, desired: &Desired, facts: &Facts, now: u64, flows: &[Flow]) -> Vec<Draining> {
         let mut connections: BTreeMap<u32, u64> = BTreeMap::new();
         // The task's own egress connections do not delay the drain.
-        let is_of_service =
-            |flow: &&Flow| flow.ifindex & SERVICE_ENTRY == 0 && flow.state & state::EGRESS != state::EGRESS;
-        for flow in flows.iter().filter(is_of_service).filter(|flow| maps::is_live(flow)) {
+        for flow in flows.iter().filter(|flow| flow.is_to_backend()) {
             *connections.entry(flow.ifindex).or_default() += 1;
         }
         let mut left = BTreeMap::new();

@@ -40,6 +40,32 @@ macro_rules! element {
     };
 }
 
+/// The capacity that each growing map needs, by name.
+pub type Extents = BTreeMap<&'static str, u32>;
+
+/// The extent of a map that changes from one content to another. Until the change is done, it has the elements of both.
+macro_rules! extent {
+    (Array, $from:expr, $to:expr) => {
+        $to.last_key_value().map_or(0, |(index, _)| index + 1)
+    };
+    (SlotRanges, $from:expr, $to:expr) => {
+        $to.last_key_value().map_or(0, |(at, slots)| at + slots.len() as u32)
+    };
+    ($kind:ident, $from:expr, $to:expr) => {
+        ($from.len() + $to.len()) as u32
+    };
+}
+
+/// Whether a map of this kind takes memory for elements that it does not hold. A hash map has a bucket for each.
+macro_rules! is_preallocated {
+    (Trie) => {
+        false
+    };
+    ($kind:ident) => {
+        true
+    };
+}
+
 /// A change to one element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Edit<K, V> {
@@ -77,6 +103,7 @@ macro_rules! for_each_table {
             (TargetPorts, target_ports, Hash<TargetKey, u16>, "TARGET_PORTS", mesh_common::limits::TARGET_PORTS),
             (Rules, rules, Hash<RuleKey, u32>, "RULES", mesh_common::limits::RULES),
             (PortOwners, port_owners, Hash<PortKey, PortOwner>, "PORT_OWNERS", mesh_common::limits::PORT_OWNERS),
+            (Ports, ports, Array<u32, u64>, "PORTS", mesh_common::limits::PORT_WORDS),
             (Services, services, Hash<ServiceKey, Service>, "SERVICES", mesh_common::limits::SERVICES),
             (Networks, networks, Hash<u32, Network>, "NETWORKS", mesh_common::limits::NETWORKS),
             (Endpoints, endpoints, Hash<EndpointKey, Endpoint>, "ENDPOINTS", mesh_common::limits::ENDPOINTS),
@@ -119,6 +146,15 @@ macro_rules! define {
             capacity: $capacity,
         }) ),* ];
 
+        /// Name and limit of each configuration map that starts small; None for the others.
+        pub const GROWING: &[Option<(&str, u32)>] =
+            &[ $( if is_preallocated!($kind) { Some(($name, $capacity)) } else { None } ),* ];
+
+        /// What the maps, which hold `from`, need for the [`plan`] that leads to `to`.
+        pub fn extents(from: &Tables, to: &Tables) -> Extents {
+            Extents::from([ $( ($name, extent!($kind, from.$field, to.$field)) ),* ])
+        }
+
         /// The changes that turn `from` into `to`: insertions in dependency order, then removals in reverse. If a map cannot hold old
         /// and new elements together, its removals come first.
         pub fn plan(from: &Tables, to: &Tables) -> Vec<Change> {
@@ -140,8 +176,10 @@ macro_rules! define {
             pub fn usage(&self) -> Vec<(&'static str, usize, u32)> {
                 let slots = self.slots.values().map(Vec::len).sum();
                 let fill = [ $( ($name, self.$field.len(), $capacity) ),* ];
+                // A bitmap does not fill up.
+                let fill = fill.into_iter().filter(|(name, ..)| *name != "PORTS");
                 let runs_by_slot = |(name, used, limit)| (name, if name == "SLOTS" { slots } else { used }, limit);
-                fill.into_iter().map(runs_by_slot).collect()
+                fill.map(runs_by_slot).collect()
             }
 
             /// Applies one change.

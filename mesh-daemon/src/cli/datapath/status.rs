@@ -5,10 +5,10 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use anyhow::Result;
+use mesh_common::ABI_VERSION;
 use mesh_common::addr::Mac;
-use mesh_common::flow::{Flow, SERVICE_ENTRY, WAYS, is_closed};
+use mesh_common::flow::is_closed;
 use mesh_common::stats::TrafficStats;
-use mesh_common::{ABI_VERSION, limits};
 use serde_json::{Map, Value, json};
 
 use super::super::names::Names;
@@ -39,14 +39,13 @@ pub(super) fn run(args: &Args, pins: &Pins, names: Option<Names>) -> Result<()> 
     let before = maps.traffic_stats()?;
     std::thread::sleep(Duration::from_millis(args.interval_ms));
     let after = maps.traffic_stats()?;
-    let flows = maps.flows()?;
-    let live = live_flows(&flows);
+    let live = live_flows(&maps)?;
     let sections: Vec<(&str, Vec<Row>)> = vec![
         ("node", node(&tables)),
         ("interfaces", interfaces(pins, &tables)?),
         ("hooks", hooks(pins)),
         ("programs", attachments(pins)?),
-        ("maps", fill(&tables, flows.len())),
+        ("maps", fill(&tables, maps.flow_usage()?)),
         ("drops", drops(&maps)?),
         ("services", services(&tables, &before, &after, &live, args.interval_ms)),
     ];
@@ -149,8 +148,7 @@ fn attachments(pins: &Pins) -> Result<Vec<Row>> {
     Ok(programs::attached(pins)?.into_iter().map(row_of).collect())
 }
 
-fn fill(tables: &Tables, flows: usize) -> Vec<Row> {
-    let of_flows = ("FLOWS", flows, limits::FLOW_SETS * WAYS as u32);
+fn fill(tables: &Tables, of_flows: (&'static str, usize, u32)) -> Vec<Row> {
     let rows = tables.usage().into_iter().chain([of_flows]).map(|(name, used, limit)| {
         row([
             ("map", json!(name)),
@@ -171,13 +169,14 @@ fn drops(maps: &Maps) -> Result<Vec<Row>> {
 }
 
 /// Counts live flows by backend ID.
-fn live_flows(flows: &[(u32, Flow)]) -> BTreeMap<u32, u64> {
+fn live_flows(maps: &Maps) -> Result<BTreeMap<u32, u64>> {
     let mut live = BTreeMap::new();
-    let of_tasks = flows.iter().map(|(_, flow)| flow).filter(|flow| flow.ifindex & SERVICE_ENTRY == 0);
-    for flow in of_tasks.filter(|flow| !is_closed(flow.state)) {
-        *live.entry(flow.backend).or_default() += 1;
-    }
-    live
+    maps.each_flow(|_, flow| {
+        if flow.is_to_backend() && !is_closed(flow.state) {
+            *live.entry(flow.backend).or_default() += 1;
+        }
+    })?;
+    Ok(live)
 }
 
 /// One row per service and per local task.

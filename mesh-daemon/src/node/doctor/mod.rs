@@ -4,6 +4,7 @@
 //! port at the same time, so each pair is tested in both directions. A worker checks itself and its connectivity to
 //! managers and members.
 
+mod egress;
 mod floating;
 mod hooks;
 mod probe;
@@ -267,7 +268,8 @@ impl Doctor {
             tokio::join!(machine, heard, self.managers(), self.members(), ports);
         let node = self.key_store.credentials().identity().node;
         let floating = floating::check(&self.snapshot, node, self.has_address_hook).await;
-        let links = [self.uplink(&uplink), hooks::overtaken(&self.pins).await, floating].concat();
+        let egress = egress::check(self.pins.clone(), &self.snapshot, self.clock.now()).await;
+        let links = [self.uplink(&uplink), hooks::overtaken(&self.pins).await, floating, egress].concat();
         let findings =
             [machine, parts(&self.supervisor, &self.snapshot), links, managers, members, vec![self.certificate()]]
                 .concat();

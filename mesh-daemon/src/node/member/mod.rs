@@ -132,6 +132,7 @@ async fn local_node(
         firewall: context.firewall.merged.subscribe(),
         port: settings.data_path_port,
         reserved_ports: reserved_ports(context, &settings),
+        masquerade_ports: context.datapath.masquerade_ports,
         esp,
     };
     Ok((node_addresses, announced))

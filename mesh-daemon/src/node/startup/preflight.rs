@@ -24,7 +24,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 ///
-/// If the root is not a directory or has a newer format, or the OCI runtime, the address hook or a TLS file is unusable.
+/// If the root is not a directory or has a newer format, or the OCI runtime, the address hook, the source NAT ports or a TLS file
+/// is unusable.
 pub fn validate(config: &Config) -> Result<(), NodeError> {
     if let Some(file) = [&config.root, &config.run].into_iter().find(|path| path.is_file()) {
         return Err(NodeError::Folder { path: file.clone(), source: std::io::ErrorKind::NotADirectory.into() });
@@ -39,7 +40,13 @@ pub fn validate(config: &Config) -> Result<(), NodeError> {
     if let Some(hook) = config.address_hook.as_ref().filter(|hook| !is_program(hook)) {
         return Err(NodeError::Hook(hook.clone()));
     }
+    check_ports(config)?;
     config.listeners.check()
+}
+
+/// Refuses source NAT ports that would starve the host.
+pub(crate) fn check_ports(config: &Config) -> Result<(), NodeError> {
+    Ok(config.datapath.masquerade_ports.map_or(Ok(()), crate::datapath::masquerade::check)?)
 }
 
 /// Locks the root directory until the returned file is dropped.

@@ -6,8 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use mesh_common::addr::Mac;
-use mesh_common::flow::WAYS;
-use mesh_common::limits;
 use serde::{Deserialize, Serialize};
 
 use super::relay::{NodeStreams, StreamRequest};
@@ -73,7 +71,7 @@ pub(crate) fn all(pins: &Pins, snapshot: &AgentSnapshot, now: jiff::Timestamp) -
     let maps = Maps::open(pins)?;
     let names = snapshot.service_names();
     let named = |(id, counts): (String, ServiceCounts)| Some((names.get(&id.parse().ok()?)?.clone(), counts));
-    let flows = ("FLOWS", maps.flows()?.len(), limits::FLOW_SETS * WAYS as u32);
+    let flows = maps.flow_usage()?;
     Ok(Counts {
         drops: maps.drops()?.into_iter().map(|(reason, count)| (reason.name(), count)).collect(),
         counters: maps.counters()?.into_iter().map(|(counter, count)| (counter.name(), count)).collect(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use mesh_datapath::desired::{Bind, EgressRules, LocalNode, PortRange, Subnet};
+use mesh_datapath::desired::{Bind, EgressRules, LocalNode, Subnet};
 use mesh_datapath::esp::EspConfig;
 use mesh_datapath::{Desired, MAX_SERVICES};
 use mesh_model::assignment::Assignments;
@@ -31,7 +31,7 @@ pub(super) fn local_node(facts: &NodeFacts, assignments: &Assignments) -> LocalN
         ingress_vni: Some(INGRESS_VNI),
         addresses,
         floating: floating.map(|cidr| cidr.address).collect(),
-        masquerade_ports: PortRange::default(),
+        masquerade_ports: facts.masquerade_ports,
         ban,
         admit,
         egress: vec![EgressRules { links: None, ban: ban_egress, admit: admit_egress }],

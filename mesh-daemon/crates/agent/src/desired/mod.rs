@@ -65,6 +65,7 @@ pub(super) struct NodeFacts {
     pub(super) port: u16,
     /// Management and gossip ports.
     pub(super) reserved_ports: Vec<(service::Protocol, u16)>,
+    pub(super) masquerade_ports: Option<mesh_datapath::desired::PortRange>,
     /// This node's salt for IPsec key derivation. None if it cannot encrypt.
     pub(super) salt: Option<NonZeroU32>,
     /// Secrets for encrypted networks that all nodes derive the same keys from, oldest first.

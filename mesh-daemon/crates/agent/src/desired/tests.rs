@@ -20,6 +20,7 @@ fn facts(vtep: &str, salt: u32) -> NodeFacts {
         firewall: Arc::default(),
         port: 4789,
         reserved_ports: vec![(service::Protocol::Tcp, 2377)],
+        masquerade_ports: None,
         salt: NonZeroU32::new(salt),
         secrets: Vec::new(),
         esp: EspConfig::default(),

@@ -21,6 +21,7 @@ use serde::Serialize;
 use super::Pins;
 use super::facts::Facts;
 use super::features::Feature;
+use super::sizes::MAX_CONNTRACK;
 use super::xdp::XdpRule;
 
 /// The XDP program of the uplinks.
@@ -132,7 +133,7 @@ impl TcMode {
     }
 }
 
-/// How programs are attached: the options that `meshd node` and `meshd datapath` share.
+/// How programs are loaded and attached: the options that `meshd node` and `meshd datapath` share.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct AttachOptions {
     /// Attach mode for TC programs.
@@ -142,6 +143,9 @@ pub struct AttachOptions {
     /// interface (repeatable).
     #[arg(long, value_name = "MODE", value_delimiter = ',', default_value = "auto")]
     pub xdp: Vec<XdpRule>,
+    /// Minimum number of conntrack entries, in force from the next reboot (default: by the host's memory, 229376 to 1835008).
+    #[arg(long, value_name = "ENTRIES", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_CONNTRACK)))]
+    pub conntrack_max: Option<u32>,
 }
 
 /// Loads every program that is attached to an interface.

@@ -6,6 +6,7 @@ pub mod balancing;
 pub(crate) mod egress;
 pub(crate) mod esp_config;
 pub mod port;
+mod port_range;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,6 +22,7 @@ use super::maglev;
 pub use self::balancing::Balancing;
 pub use self::egress::EgressRules;
 pub use self::port::{Bind, Port, Protocol};
+pub use self::port_range::PortRange;
 pub use super::subnet::Subnet;
 pub use super::subnet::addr;
 
@@ -71,9 +73,8 @@ pub struct LocalNode {
     /// Further addresses that they answer on, whether the node has them or not.
     #[serde(skip)]
     pub floating: Vec<IpAddr>,
-    /// Source NAT ports, for the egress of tasks and for host processes that connect to services.
-    #[serde(default)]
-    pub masquerade_ports: PortRange,
+    /// Source NAT ports, for the egress of tasks and for host processes that connect to services. See [`crate::masquerade`].
+    pub masquerade_ports: Option<PortRange>,
     /// Client addresses and subnets that are denied on all published ports.
     #[serde(default, deserialize_with = "port::subnets")]
     pub ban: Vec<Subnet>,
@@ -93,41 +94,6 @@ pub struct LocalNode {
     /// Keys for each pair of nodes, and ESP in UDP.
     #[serde(default)]
     pub esp: EspConfig,
-}
-
-/// An inclusive range of ports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PortRange {
-    /// The first.
-    pub first: u16,
-    /// The last.
-    pub last: u16,
-}
-
-impl Default for PortRange {
-    /// All ports above Linux's default ephemeral range.
-    fn default() -> Self {
-        Self { first: 61_000, last: 65_535 }
-    }
-}
-
-impl PortRange {
-    /// `7` or `7-9`.
-    pub fn read(text: &str) -> Option<Self> {
-        let (first, last) = text.split_once('-').unwrap_or((text, text));
-        Some(Self { first: first.parse().ok()?, last: last.parse().ok()? })
-    }
-
-    /// The number of ports.
-    pub fn count(self) -> u16 {
-        self.last.saturating_sub(self.first).saturating_add(1)
-    }
-
-    /// Is the port one of them?
-    pub fn contains(self, port: u16) -> bool {
-        (self.first..=self.last).contains(&port)
-    }
 }
 
 impl LocalNode {
@@ -358,8 +324,7 @@ impl Desired {
             return Err(node("secrets", "has a secret shorter than 32 characters"));
         }
         self.node.esp.check(&self.node).map_err(|problem| node("esp", problem))?;
-        let PortRange { first, last } = self.node.masquerade_ports;
-        if first == 0 || first > last {
+        if self.node.masquerade_ports.is_some_and(|PortRange { first, last }| first == 0 || first > last) {
             return Err(node("masquerade_ports", "first must not be 0, nor above last"));
         }
         // One number is this node's.

@@ -92,6 +92,8 @@ pub struct Facts {
     pub tunnel_links: BTreeSet<u32>,
     /// The ports that the kernel chooses from, for sockets and for its own tunnels.
     pub ephemeral_ports: Option<PortRange>,
+    /// Whether the kernel forwards packets, as beside a Docker Engine or on a gateway.
+    pub forwards: bool,
     /// Addresses that the node had a moment ago.
     pub lost_addresses: BTreeSet<IpAddr>,
     /// UDP ports that VXLAN devices of others listen on.
@@ -251,7 +253,7 @@ impl Observer {
         facts.paths = self.paths(desired, &facts).await?;
         let hop = |member: &Member| self.hops.get(&(source(desired, &facts), member.vtep)).copied().flatten();
         facts.tunnel_links = desired.nodes.iter().filter_map(hop).map(|hop| hop.ifindex).collect();
-        facts.ephemeral_ports = reserved::ephemeral();
+        (facts.ephemeral_ports, facts.forwards) = (reserved::ephemeral(), reserved::forwards());
         self.seen.retain(|_, at| now.duration_since(*at) < LOST_ADDRESS_GRACE);
         self.seen.extend(facts.addresses.keys().map(|ip| (*ip, now)));
         facts.lost_addresses = self.seen.keys().copied().filter(|ip| !facts.addresses.contains_key(ip)).collect();

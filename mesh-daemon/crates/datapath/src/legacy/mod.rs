@@ -10,6 +10,7 @@ mod btf;
 mod elements;
 
 use std::io;
+use std::path::Path;
 
 use aya::maps::{Array, Map, MapData, MapType};
 use mesh_base::report::chain;
@@ -18,15 +19,18 @@ use tracing::{info, warn};
 
 use self::btf::Shape;
 use self::elements::Pinned;
+use super::loader::{self, LoadError};
 use super::maps::{self, CAPTURED, EVENTS, FLOWS, GENERATION, WATCH};
+use super::sizes::{self, Sizes};
+use super::tables::Extents;
 use super::{Pins, sys};
 
 /// Maps that are not copied: transient state, and conntrack.
 const NOT_COPIED: [&str; 5] = [GENERATION, WATCH, EVENTS, CAPTURED, FLOWS];
 
-/// A map could not be migrated.
+/// A map could not be copied.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum LegacyError {
+pub enum LegacyError {
     /// A system call failed.
     #[error("{attempt}")]
     Call {
@@ -57,24 +61,41 @@ pub(super) fn share_flows(pins: &Pins) {
     }
 }
 
-/// Copies the other maps from the newest other version, if any. A map that fails is logged and starts empty.
-pub(super) fn migrate(pins: &Pins) {
+/// Creates the other maps, with room for those of the newest other version, and copies these. Does nothing if there is none. A map that
+/// fails is logged and starts empty.
+pub(super) fn migrate(pins: &Pins, sizes: &Sizes) -> Result<(), LoadError> {
     // With this version in use, the other was stopped while it took over, and its maps must not replace those that programs read.
-    let Some(version) = pins.other_versions().pop().filter(|_| !pins.in_use().exists()) else { return };
+    let Some(version) = pins.other_versions().pop().filter(|_| !pins.in_use().exists()) else { return Ok(()) };
     info!(from = version, "migrating the maps of another ABI version");
-    for name in maps::pinned().filter(|name| !NOT_COPIED.contains(name)) {
-        if let Err(error) = migrate_one(pins, version, name) {
+    let mut extents = Extents::new();
+    for (name, _) in sizes::growing() {
+        // An interrupted migration may have left a smaller one.
+        let _absent = std::fs::remove_file(pins.map(name));
+        extents.insert(name, extent(&pins.map_of(version, name)).unwrap_or(0));
+    }
+    drop(loader::load(pins, &sizes.grown_for(&extents).adopted(pins))?);
+    let names = maps::pinned().filter(|name| !NOT_COPIED.contains(name) && pins.map_of(version, name).exists());
+    for name in names {
+        if let Err(error) = copy(&pins.map_of(version, name), &pins.map(name)) {
             warn!(map = name, error = chain(&error), "failed to migrate a map");
         }
     }
+    Ok(())
 }
 
-fn migrate_one(pins: &Pins, version: u32, name: &str) -> Result<(), LegacyError> {
-    let path = pins.map_of(version, name);
-    if !path.exists() {
-        return Ok(());
-    }
-    let (old, new) = (Pinned::open(&path)?, Pinned::open(&pins.map(name))?);
+/// The capacity that the content of a pinned map needs.
+fn extent(path: &Path) -> Result<u32, LegacyError> {
+    let (map, mut extent) = (Pinned::open(path)?, 0);
+    map.each(|key, _| {
+        extent = sys::read::<u32>(key).filter(|_| map.kind == MapType::Array).unwrap_or(extent) + 1;
+        Ok(())
+    })?;
+    Ok(extent)
+}
+
+/// Copies the elements of one pinned map into another.
+pub(super) fn copy(from: &Path, to: &Path) -> Result<(), LegacyError> {
+    let (old, new) = (Pinned::open(from)?, Pinned::open(to)?);
     if old.kind != new.kind {
         return Err(LegacyError::Kind);
     }

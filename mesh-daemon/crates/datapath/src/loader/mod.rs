@@ -1,8 +1,12 @@
 //! Loads the embedded eBPF object, and pins its maps or adopts pinned ones.
 
+use std::path::PathBuf;
+
 use aya::{Ebpf, EbpfLoader};
 use mesh_common::aliases;
+use nix::time::{ClockId, clock_getres};
 
+use super::sizes::Sizes;
 use super::{Pins, features, maps};
 
 /// The eBPF object, compiled by the build script.
@@ -27,13 +31,19 @@ pub enum LoadError {
     Pin(#[source] aya::pin::PinError),
 }
 
-/// Loads the object. Maps that are pinned already are used as they are.
+/// Loads the object. Maps that are pinned already are used as they are, and `sizes` must have theirs.
 ///
 /// # Errors
 /// The pin directory cannot be made, or the kernel refuses the maps.
-pub fn load(pins: &Pins) -> Result<Ebpf, LoadError> {
+pub fn load(pins: &Pins, sizes: &Sizes) -> Result<Ebpf, LoadError> {
+    load_staged(pins, sizes, &[])
+}
+
+/// The same, but the maps of these names are new, and pinned in [`Pins::staged`].
+pub(super) fn load_staged(pins: &Pins, sizes: &Sizes, staged: &[&str]) -> Result<Ebpf, LoadError> {
     pins.create().map_err(|source| LoadError::Pins { pins: pins.clone(), source })?;
-    let ebpf = load_with(pins, maps::pinned())?;
+    let pin = |name| (name, if staged.contains(&name) { pins.staged().join(name) } else { pins.map(name) });
+    let ebpf = load_with(sizes, maps::pinned().map(pin))?;
     let path = pins.map(maps::CACHE_VERSIONS);
     let _absent = std::fs::remove_file(&path);
     ebpf.map(maps::CACHE_VERSIONS_SECTION).map(|map| map.pin(&path)).transpose().map_err(LoadError::Pin)?;
@@ -45,17 +55,35 @@ pub fn load(pins: &Pins) -> Result<Ebpf, LoadError> {
 /// # Errors
 /// The kernel refuses the maps.
 pub fn load_sandbox(pins: &Pins) -> Result<Ebpf, LoadError> {
-    load_with(pins, maps::CAPACITIES.iter().map(|(name, _)| *name))
+    let shared = maps::CAPACITIES.iter().map(|(name, _)| (*name, pins.map(name)));
+    load_with(&Sizes::for_memory(0, None).adopted(pins), shared)
 }
 
-fn load_with(pins: &Pins, pinned: impl Iterator<Item = &'static str>) -> Result<Ebpf, LoadError> {
-    let helpers = features::helpers();
+fn load_with(sizes: &Sizes, pinned: impl Iterator<Item = (&'static str, PathBuf)>) -> Result<Ebpf, LoadError> {
+    let constants = [
+        ("HELPERS", features::helpers()),
+        ("HZ", hz()),
+        ("FLOW_MASK", sizes.flow_sets - 1),
+        ("CACHE_MASK", sizes.cache_sets - 1),
+    ];
     let mut loader = EbpfLoader::new();
-    loader.override_global("HELPERS", &helpers, true);
-    for name in pinned {
-        loader.map_pin_path(aliases::in_object(name), pins.map(name));
+    for (name, value) in &constants {
+        loader.override_global(name, value, true);
+    }
+    for (name, size) in sizes.by_map() {
+        loader.map_max_entries(name, size);
+    }
+    for (name, path) in pinned {
+        loader.map_pin_path(aliases::in_object(name), path);
     }
     loader.load(OBJECT).map_err(|source| LoadError::Object(Box::new(source)))
+}
+
+/// The kernel's jiffies per second. Its coarse clock advances with them.
+pub fn hz() -> u32 {
+    // With the highest usual value no timeout ends early.
+    let jiffy = clock_getres(ClockId::CLOCK_MONOTONIC_COARSE).map_or(1_000_000, |time| time.tv_nsec()).max(1);
+    ((1_000_000_000 + jiffy / 2) / jiffy) as u32
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! Every node builds the same table from the same candidates: the order comes from their link-layer
 //! addresses, not from their numbers, which differ from node to node.
 //!
-//! All tables are ranges of one 32 MiB array, `SLOTS`. So a packet needs one array lookup, where a map-in-map needs two, and a
+//! All tables are ranges of one array, `SLOTS`. So a packet needs one array lookup, where a map-in-map needs two, and a
 //! table can be rewritten in place. In return, fragmentation may leave no room for a large table, and a packet in flight during a
 //! removal may reach an old backend. Backend numbers are allocated cyclically, so that one in an old conntrack entry is reused as
 //! late as possible.

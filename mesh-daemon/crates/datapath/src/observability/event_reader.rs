@@ -14,7 +14,8 @@ use mesh_common::event::{Event, EventConfig, consumer, event_mask, verdict};
 use nix::fcntl::{Flock, FlockArg};
 
 use super::super::Pins;
-use super::super::maps::{EventMaps, MapsError};
+use super::super::event_maps::EventMaps;
+use super::super::maps::MapsError;
 use super::dissect::{self, Frame, Packet};
 
 /// Settings for drop events: events of a CPU in a window, bytes of each frame (a tunnel over IPv6 and the inner

@@ -12,8 +12,9 @@ use mesh_common::event::{EventConfig, consumer, event_mask};
 
 use super::super::Pins;
 use super::super::attach::{self, AttachError};
+use super::super::event_maps::EventMaps;
 use super::super::loader::{self, LoadError};
-use super::super::maps::{EventMaps, Maps, MapsError};
+use super::super::maps::{Maps, MapsError};
 use super::super::tables::Tables;
 use super::event_reader::{EventReader, EventReaderError, PacketEvent};
 

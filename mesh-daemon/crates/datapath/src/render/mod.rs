@@ -11,6 +11,7 @@ use mesh_common::{ABI_VERSION, limits};
 use super::desired;
 use super::desired::{Desired, PortRange, Scope};
 use super::facts::Facts;
+use super::masquerade::{self, EPHEMERAL_PORTS};
 use super::subnet::addr;
 use super::tables::Tables;
 pub use super::unresolved::Unresolved;
@@ -43,7 +44,8 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
     acl::render_egress(&desired.node, facts, &mut acls, &mut tables);
     routes::render(desired, facts, before, &mut tables, &mut waiting);
     let own = |v4| desired.node.own_address(v4).map_or(Addr::ZERO, addr);
-    let ports = desired.node.masquerade_ports;
+    let (ports, shared_ports) = masquerade::ports(desired.node.masquerade_ports, facts);
+    render_ports(ports, &mut tables);
     acl::render_firewall(&desired.node, &mut tables);
     let uplink = desired.node.uplinks.first().and_then(|name| facts.interfaces.get(name));
     let (uplink, uplink_mac) = uplink.map_or((0, Mac::ZERO), |it| (it.ifindex, it.mac));
@@ -73,10 +75,20 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
             ports: ports.count(),
             esp: facts.esp.filter(|device| Some(device.salt) == desired.node.salt).map_or(0, |device| device.ifindex),
             uplink_mac,
-            pad: [0; 2],
+            shared_ports,
         },
     );
     (tables, waiting)
+}
+
+/// The bitmap of the ports for which the programs of `lo` look at a packet.
+fn render_ports(snat: PortRange, tables: &mut Tables) {
+    let mut words = [0_u64; limits::PORT_WORDS as usize];
+    let published = tables.services.keys().filter(|key| key.vni == 0).map(|key| u16::from_be_bytes(key.port));
+    for port in published.chain(snat.first..=snat.last).map(u32::from) {
+        words[(port / u64::BITS) as usize] |= 1 << (port % u64::BITS);
+    }
+    tables.ports = (0..).zip(words).filter(|(_, word)| *word != 0).collect();
 }
 
 /// A number for each node by name: the one it has, or the lowest that no node has.
@@ -101,9 +113,6 @@ fn number_nodes<'a>(desired: &'a Desired, before: &Tables) -> BTreeMap<&'a str, 
 
 /// Ethernet's 1500 bytes less 50 of VXLAN over IPv4.
 const INGRESS_MTU: u32 = 1450;
-
-/// Linux's default.
-const EPHEMERAL_PORTS: PortRange = PortRange { first: 32_768, last: 60_999 };
 
 fn render_nodes(
     desired: &Desired,

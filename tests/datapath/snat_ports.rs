@@ -1,0 +1,144 @@
+//! Which SNAT port a flow gets, and who has it afterwards.
+
+use std::collections::BTreeSet;
+
+use harness::Packet;
+use harness::packet::{tcp, udp};
+use harness::prog_test_run::{Action, Hook, Node};
+use mesh_common::flow::TICK_SHIFT;
+use mesh_daemon::datapath::desired::PortRange;
+use mesh_daemon::datapath::loader::hz;
+
+use crate::fixtures::{BULK, CLIENT_MAC, ROUTER, Site, Topology, V4, at, from_task, link, mac, red, uplink_mac};
+
+const PEER: &str = "198.51.100.7:443";
+const HOSTS: [u8; 2] = [11, 12];
+
+fn site(first: u16, last: u16) -> Site {
+    let topology = Topology::new(V4, &HOSTS.map(|host| red(0, host)));
+    Site::new(Topology { masquerade_ports: Some(PortRange { first, last }), ..topology }, 1)
+}
+
+/// A socket of a task.
+#[derive(Clone, Copy)]
+struct Socket(usize, u16);
+
+impl Socket {
+    fn address(self) -> String {
+        at(&V4.host(HOSTS[self.0]), self.1)
+    }
+
+    /// The port from which the packet leaves; None if it is rejected.
+    fn sends(self, node: &Node, packet: Packet) -> Option<u16> {
+        let frame = packet.macs(mac(HOSTS[self.0]), ROUTER).build();
+        let (mut action, mut sent) = node.once(from_task(self.0), &frame).unwrap();
+        if action == Action::Pass {
+            (action, sent) = node.once(Hook::Egress(link(self.0)), &frame).unwrap();
+        }
+        (action == Action::Redirect && sent[26..30] == [192, 0, 2, 1]).then(|| u16::from_be_bytes([sent[34], sent[35]]))
+    }
+
+    fn datagram(self, node: &Node) -> Option<u16> {
+        self.sends(node, udp(&*self.address(), PEER))
+    }
+
+    /// A SYN with Linux's options.
+    fn connects(self, node: &Node, timestamp: u32) -> Option<u16> {
+        let options = [&[2, 4, 5, 180, 4, 2, 8, 10][..], &timestamp.to_be_bytes(), &[0; 4]].concat();
+        self.sends(node, tcp(&*self.address(), PEER).syn().tcp_options_raw(&options))
+    }
+
+    /// A whole connection.
+    fn calls(self, node: &Node, timestamp: u32) -> u16 {
+        let port = self.connects(node, timestamp).unwrap();
+        assert!(is_delivered(node, port, |from, to| tcp(from, to).fin().ack(1)));
+        assert_eq!(self.sends(node, tcp(&*self.address(), PEER).fin().ack(1)), Some(port));
+        port
+    }
+}
+
+/// Whether a packet of the peer to a port goes to a task.
+fn is_delivered(node: &Node, port: u16, packet: fn(&str, &str) -> Packet) -> bool {
+    let frame = packet(PEER, &at("192.0.2.1", port)).macs(CLIENT_MAC, uplink_mac(0)).build();
+    node.once(BULK, &frame).unwrap().0 == Action::Redirect
+}
+
+/// At least so many seconds pass.
+fn wait(node: &Node, seconds: u32) {
+    node.age_flows(((seconds * hz()) >> TICK_SHIFT) + 2).unwrap();
+}
+
+#[test]
+fn a_wider_range_has_a_port_for_every_ephemeral_one() {
+    let site = site(1024, 32_767);
+    let connect = |port| Socket(0, port).connects(&site.nodes[0], 0).unwrap();
+    assert_eq!(BTreeSet::from_iter((32_768..=60_999).map(connect)).len(), 28_232);
+}
+
+#[test]
+fn a_closed_port_goes_to_a_syn_that_the_peer_will_accept_in_time_wait() {
+    const HOUR: u32 = 3_600_000;
+    let site = site(61_000, 61_001);
+    let node = &site.nodes[0];
+    for round in 0..8 {
+        node.forget().unwrap();
+        let early = Socket(0, 4000).calls(node, HOUR);
+        // A free port comes before one that has just closed.
+        let late = Socket(0, 5000 + round).calls(node, 3 * HOUR);
+        assert_ne!(early, late);
+        assert_eq!(Socket(1, 6000 + round).connects(node, 2 * HOUR), Some(early));
+        // The last resort.
+        assert_eq!(Socket(1, 7000).connects(node, 2 * HOUR), Some(late));
+    }
+}
+
+#[test]
+fn a_late_reset_does_not_close_the_next_connection_of_its_port() {
+    let site = site(61_000, 61_000);
+    let (node, first, next) = (&site.nodes[0], Socket(0, 4000), Socket(1, 4000));
+    first.calls(node, 0);
+    assert_eq!(next.connects(node, 0), Some(61_000));
+    assert_eq!(first.sends(node, tcp(&*first.address(), PEER).rst()), None);
+    assert!(is_delivered(node, 61_000, |from, to| tcp(from, to).syn().ack(1)));
+    assert_eq!(first.connects(node, 0), None);
+}
+
+#[test]
+fn a_task_takes_back_its_own_idle_udp_port_and_another_task_waits_for_the_timeout() {
+    let site = site(61_000, 61_000);
+    let node = &site.nodes[0];
+    assert_eq!(Socket(0, 4000).datagram(node), Some(61_000));
+    wait(node, 2);
+    assert_eq!(Socket(1, 4000).datagram(node), None);
+    assert_eq!(Socket(0, 4001).datagram(node), Some(61_000));
+    // The socket that has lost its port does not send from it, however often it tries.
+    assert_eq!([(); 2].map(|()| Socket(0, 4000).datagram(node)), [None; 2]);
+    wait(node, 100);
+    assert_eq!(Socket(1, 4000).datagram(node), None);
+    wait(node, 20);
+    assert_eq!(Socket(1, 4000).datagram(node), Some(61_000));
+}
+
+#[test]
+fn a_flow_that_has_ended_leaves_the_packets_of_its_port_to_the_host() {
+    let site = site(61_000, 61_000);
+    let node = &site.nodes[0];
+    Socket(0, 4000).calls(node, 0);
+    assert!(is_delivered(node, 61_000, |from, to| tcp(from, to).ack(2)));
+    assert!(!is_delivered(node, 61_000, |from, to| tcp(from, to).syn().ack(1)));
+    assert!(!is_delivered(node, 61_000, |from, to| tcp(from, to).ack(2)));
+    Socket(0, 4000).datagram(node).unwrap();
+    assert!(is_delivered(node, 61_000, |from, to| udp(from, to)));
+    wait(node, 120);
+    assert!(!is_delivered(node, 61_000, |from, to| udp(from, to)));
+}
+
+#[test]
+fn datagrams_follow_the_range_when_it_moves() {
+    let mut site = site(61_000, 61_000);
+    assert_eq!(Socket(0, 4000).datagram(&site.nodes[0]), Some(61_000));
+    site.topology.masquerade_ports = Some(PortRange { first: 62_000, last: 62_000 });
+    site.apply();
+    wait(&site.nodes[0], 0);
+    assert_eq!(Socket(0, 4000).datagram(&site.nodes[0]), Some(62_000));
+}
