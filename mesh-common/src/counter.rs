@@ -49,7 +49,7 @@ numbered_enum! {
         FlowUnrecorded = 40,
         /// Frames that XDP left to TC because the driver did not put their headers into the first buffer.
         NotLinear = 41,
-        /// UDP and ICMP flows that found no free SNAT port, and took that of an idle flow of the same task.
+        /// UDP and ICMP flows that found no free SNAT port, and took that of an idle flow.
         PortReclaimed = 42,
     }
 }

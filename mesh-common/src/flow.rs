@@ -57,7 +57,7 @@ shared! {
         pub detail: Detail,
         /// Tick of the last packet; see [`TICK_SHIFT`].
         pub last_seen: u32,
-        /// Index into `BACKENDS`. The external entry of a masqueraded connection has its [`crate::snat::syn_stamp`] here.
+        /// Index into `BACKENDS`. The external entry of a masqueraded flow has its stamp here: see [`crate::snat`].
         pub backend: u32,
         /// Sequence counter: odd during a write, and changed by it.
         pub sequence: u64,

@@ -19,8 +19,15 @@ const SYN_TIMEOUT: u32 = 5;
 const DATAGRAM_TIMEOUT: u32 = 120;
 /// 2 hours 4 minutes (RFC 5382 REQ-5). Linux sends the first keepalive after 2 hours.
 const ESTABLISHED_TIMEOUT: u32 = 7440;
-/// Seconds of silence after which a task that finds no free port may take one from a datagram flow of its own.
+/// Seconds of silence after which a task that finds no free port may take one from a datagram flow.
 const RECLAIM_TIMEOUT: u32 = 1;
+/// The same for another task's request that has no answer yet. Resolvers wait this long.
+const ANSWER_TIMEOUT: u32 = 5;
+/// A datagram flow whose packets span no more ticks is one exchange.
+const EXCHANGE_TICKS: u32 = 1;
+
+/// The start of the default range, which has the dynamic ports of RFC 6335.
+pub const FIRST_DYNAMIC_PORT: u16 = 49_152;
 
 /// Candidates among the preferred ports. From then on, [`rank::USABLE`] ends the search.
 pub const PREFERRED_TRIES: u32 = 16;
@@ -55,6 +62,8 @@ pub struct Holder {
     pub state: u8,
     /// See [`idle_seconds`].
     pub idle: u32,
+    /// See [`is_one_exchange`].
+    pub is_one_exchange: bool,
 }
 
 /// How a new flow is related to a [`Holder`].
@@ -113,10 +122,15 @@ impl Holder {
             (Kinship::SameSocket, _) | (Kinship::Orphan, false) => rank::FREE,
             (_, true) if advance & STAMP_SIGN == 0 => rank::USABLE + self.idle,
             (_, true) => rank::LAST_RESORT + self.idle,
-            (Kinship::SameTask, false) if self.proto != proto::TCP && self.idle >= RECLAIM_TIMEOUT => {
-                rank::USABLE + self.idle
+            (_, false) if self.proto == proto::TCP || self.idle < RECLAIM_TIMEOUT => rank::TAKEN,
+            (Kinship::SameTask, false) => rank::USABLE + self.idle,
+            // After the task's own.
+            (Kinship::OtherTask, false)
+                if self.is_one_exchange && (self.state & state::SEEN_REPLY != 0 || self.idle >= ANSWER_TIMEOUT) =>
+            {
+                rank::USABLE
             }
-            (Kinship::SameTask | Kinship::OtherTask, false) => rank::TAKEN,
+            (Kinship::OtherTask, false) => rank::TAKEN,
         }
     }
 }
@@ -130,6 +144,19 @@ pub const fn idle_seconds(last_seen: u32, now: u32, hz: u32) -> u32 {
 }
 
 const STAMP_SIGN: u32 = 1 << 23;
+const STAMP_MASK: u32 = 2 * STAMP_SIGN - 1;
+
+/// The stamp of a datagram flow that begins in this tick.
+#[inline(always)]
+pub const fn datagram_stamp(tick: u32) -> u32 {
+    tick & STAMP_MASK
+}
+
+/// Whether a datagram flow with this stamp was no more than a request and its answer. Its socket has probably been closed.
+#[inline(always)]
+pub const fn is_one_exchange(stamp: u32, last_seen: u32) -> bool {
+    last_seen.wrapping_sub(stamp) & STAMP_MASK <= EXCHANGE_TICKS
+}
 
 /// The upper 24 bits of what a peer in TIME-WAIT compares (RFC 6191 section 2): the SYN's timestamp, or else its sequence number.
 ///
@@ -141,10 +168,16 @@ pub const fn syn_stamp(sequence: u32, options: [u8; 8]) -> u32 {
 }
 
 impl NodeConfig {
-    /// Whether the port is in the source NAT range.
+    /// Whether a new flow can get the port.
+    #[inline(always)]
+    pub const fn is_in_snat_range(&self, port: [u8; 2]) -> bool {
+        u16::from_be_bytes(port).wrapping_sub(self.snat_port_first) < self.ports
+    }
+
+    /// Whether a flow can have the port. Connections keep a port of the default range when the range shrinks.
     #[inline(always)]
     pub const fn is_snat_port(&self, port: [u8; 2]) -> bool {
-        u16::from_be_bytes(port).wrapping_sub(self.snat_port_first) < self.ports
+        u16::from_be_bytes(port) >= FIRST_DYNAMIC_PORT || self.is_in_snat_range(port)
     }
 
     /// The first candidate for a source port of the task behind `ifindex`.
@@ -228,8 +261,18 @@ mod tests {
             (UDP, OPEN, 119, OtherTask, 0, TAKEN),
             (UDP, OPEN, 120, OtherTask, 0, FREE),
         ] {
-            let holder = Holder { proto, state, idle };
+            let holder = Holder { proto, state, idle, is_one_exchange: false };
             assert_eq!(holder.rank(kinship, advance), expected, "{holder:?} {kinship:?}");
+        }
+        for (proto, state, idle, expected) in [
+            (UDP, OPEN, 0, TAKEN),
+            (UDP, OPEN, 1, USABLE),
+            (UDP, 0, 4, TAKEN),
+            (UDP, 0, 5, USABLE),
+            (TCP, OPEN, 9, TAKEN),
+        ] {
+            let holder = Holder { proto, state, idle, is_one_exchange: true };
+            assert_eq!(holder.rank(OtherTask, 0), expected, "{holder:?}");
         }
     }
 
@@ -247,7 +290,7 @@ mod tests {
             (UDP, OPEN, 119, 0, true),
             (UDP, OPEN, 120, 0, false),
         ] {
-            let holder = Holder { proto, state, idle };
+            let holder = Holder { proto, state, idle, is_one_exchange: false };
             assert_eq!(holder.receives(flags), expected, "{holder:?} {flags}");
         }
     }
@@ -275,7 +318,7 @@ mod tests {
         for (config, step, count) in [(config(49_152, 0), 2, 14_116), (config(32_768, 0), 1, 28_232)] {
             let derive = |port: u16| config.derived_snat_port(port.to_be_bytes(), 7);
             let ports = BTreeSet::from_iter((32_768..=60_999).step_by(step).map(derive));
-            assert!(ports.len() == count && ports.iter().all(|port| config.is_snat_port(*port)));
+            assert!(ports.len() == count && ports.iter().all(|port| config.is_in_snat_range(*port)));
         }
     }
 

@@ -109,14 +109,59 @@ fn a_task_takes_back_its_own_idle_udp_port_and_another_task_waits_for_the_timeou
     let node = &site.nodes[0];
     assert_eq!(Socket(0, 4000).datagram(node), Some(61_000));
     wait(node, 2);
-    assert_eq!(Socket(1, 4000).datagram(node), None);
     assert_eq!(Socket(0, 4001).datagram(node), Some(61_000));
     // The socket that has lost its port does not send from it, however often it tries.
     assert_eq!([(); 2].map(|()| Socket(0, 4000).datagram(node)), [None; 2]);
+    // A socket that is used again is more than one exchange.
+    wait(node, 2);
+    assert_eq!(Socket(0, 4001).datagram(node), Some(61_000));
     wait(node, 100);
     assert_eq!(Socket(1, 4000).datagram(node), None);
     wait(node, 20);
     assert_eq!(Socket(1, 4000).datagram(node), Some(61_000));
+}
+
+#[test]
+fn another_task_takes_the_port_of_one_answered_request() {
+    let site = site(61_000, 61_000);
+    let node = &site.nodes[0];
+    Socket(0, 4000).datagram(node).unwrap();
+    assert!(is_delivered(node, 61_000, |from, to| udp(from, to)));
+    assert_eq!(Socket(1, 4000).datagram(node), None);
+    wait(node, 1);
+    assert_eq!(Socket(1, 4000).datagram(node), Some(61_000));
+}
+
+#[test]
+fn a_third_syn_gets_another_port_because_time_wait_may_ignore_the_reset() {
+    let site = site(49_152, 65_535);
+    let node = &site.nodes[0];
+    let has_moved = |socket: Socket| {
+        let refused = socket.connects(node, 0).unwrap();
+        assert!(is_delivered(node, refused, |from, to| tcp(from, to).ack(1)));
+        assert_eq!(socket.sends(node, tcp(&*socket.address(), PEER).rst()), Some(refused));
+        assert_eq!(socket.connects(node, 4), Some(refused));
+        let third = socket.connects(node, 1004).unwrap();
+        assert_eq!(socket.connects(node, 2004), Some(third));
+        third != refused
+    };
+    // The other port is random.
+    assert!(has_moved(Socket(0, 4000)) || has_moved(Socket(0, 4001)));
+}
+
+#[test]
+fn a_connection_keeps_its_port_when_the_range_shrinks() {
+    let mut site = site(50_000, 50_000);
+    let socket = Socket(0, 4000);
+    assert_eq!(socket.connects(&site.nodes[0], 0), Some(50_000));
+    site.topology.masquerade_ports = Some(PortRange { first: 61_000, last: 61_000 });
+    site.apply();
+    let node = &site.nodes[0];
+    wait(node, 0);
+    assert!(is_delivered(node, 50_000, |from, to| tcp(from, to).syn().ack(1)));
+    wait(node, 0);
+    assert_eq!(socket.sends(node, tcp(&*socket.address(), PEER).ack(1)), Some(50_000));
+    assert_eq!(Socket(0, 4001).connects(node, 0), Some(61_000));
 }
 
 #[test]

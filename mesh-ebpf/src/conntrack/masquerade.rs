@@ -25,12 +25,19 @@ use crate::kernel::{bpf, maps};
 use crate::packet::headers::Headers;
 use crate::packet::{Packet as _, TcPacket};
 
+/// [`Flow::backend`] of an internal entry whose SYN follows a reset from the same port.
+///
+/// A peer that still has a connection to a port answers a SYN with an ACK. The task resets that connection and sends its SYN again
+/// (RFC 9293 section 3.5.1), which then succeeds from the same port. But TIME-WAIT may ignore the reset (RFC 1337), so a third SYN gets
+/// another port.
+const RETRIED: u32 = 1;
+
 /// The search for a new flow's port.
 struct PortSearch {
     peer: Addr,
     /// The flow's owner.
     ifindex: u32,
-    /// Its [`snat::syn_stamp`].
+    /// Its [`snat::syn_stamp`] or [`snat::datagram_stamp`].
     stamp: u32,
     /// The [`rank`] of the best candidate so far, and that candidate.
     rank: u32,
@@ -64,7 +71,7 @@ pub(crate) fn egress_route(headers: &Headers, flow: &mut FlowEntry) -> Result<()
 }
 
 /// Allocates a port for a new flow from behind `ifindex` to `peer`, and creates its entries. `flow` has its address and interface,
-/// and the port of an earlier flow from the same source port, or 0.
+/// and the port and state of an earlier flow from the same source port, or port 0.
 #[inline(always)]
 pub(crate) fn allocate_port(
     packet: &TcPacket,
@@ -76,6 +83,7 @@ pub(crate) fn allocate_port(
     if headers.is_midstream() {
         return Err(DropReason::UnknownFlow);
     }
+    let is_retry = flow.orig_port != [0; 2] && flow.is(state::RESET) && flow.backend != RETRIED;
     let is_mapped = prefer_port(headers, flow, ifindex);
     if !find_port(packet, headers, flow, peer, ifindex) {
         remove_internal(headers, peer, ifindex);
@@ -86,6 +94,7 @@ pub(crate) fn allocate_port(
     }
     flow.state = state::PUBLISHED | state::EGRESS;
     insert_external(headers, flow, peer, ifindex);
+    flow.backend = if is_retry { RETRIED } else { 0 };
     insert_internal(headers, flow, peer, ifindex);
     maps::count(Counter::Masqueraded);
     Ok(())
@@ -103,16 +112,16 @@ fn external_key(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> FlowKey {
 fn prefer_port(headers: &Headers, flow: &mut FlowEntry, ifindex: u32) -> bool {
     let Ok(config) = maps::node_config() else { return false };
     let own = headers.transport.ports.src;
-    // A peer that still has a connection to the earlier port answers a SYN with an ACK. The task resets that connection and sends its
-    // SYN again (RFC 9293 section 3.5.1), which then succeeds from the same port.
-    if !config.is_snat_port(flow.orig_port) {
+    if !config.is_in_snat_range(flow.orig_port) {
         flow.orig_port = config.derived_snat_port(own, ifindex);
+    } else if flow.backend == RETRIED {
+        flow.orig_port = config.next_snat_port(1, bpf::random(), ifindex);
     }
     if headers.ip.proto != proto::UDP {
         return false;
     }
     let Some(mapping) = conntrack::lookup(&FlowKey::mapping(headers.ip.src, own, ifindex)) else { return false };
-    if !config.is_snat_port(mapping.orig_port) {
+    if !config.is_in_snat_range(mapping.orig_port) {
         return false;
     }
     flow.orig_port = mapping.orig_port;
@@ -124,7 +133,11 @@ fn prefer_port(headers: &Headers, flow: &mut FlowEntry, ifindex: u32) -> bool {
 fn find_port(packet: &TcPacket, headers: &Headers, flow: &mut FlowEntry, peer: &Addr, ifindex: u32) -> bool {
     const OPTIONS_AT: usize = size_of::<TcpHeader>() + 4;
     let options = packet.view(bpf::opaque(headers.ip.payload_at.wrapping_add(OPTIONS_AT))).copied().unwrap_or([0; 8]);
-    let stamp = if headers.is_tcp() { snat::syn_stamp(headers.tcp_sequence, options) } else { 0 };
+    let stamp = if headers.is_tcp() {
+        snat::syn_stamp(headers.tcp_sequence, options)
+    } else {
+        snat::datagram_stamp(bpf::tick())
+    };
     let mut search = PortSearch { peer: *peer, ifindex, stamp, rank: rank::TAKEN, port: [0; 2] };
     let mut tries = 1..bpf::opaque(snat::MAX_TRIES as usize + 1);
     tries.any(|tried| try_port(packet.context().cast(), headers, flow, &mut search, tried as u32) != 0);
@@ -187,7 +200,12 @@ fn rank_port(headers: &Headers, flow: &FlowEntry, search: &PortSearch) -> u32 {
 #[inline(always)]
 fn holder(external: &Flow) -> Holder {
     let idle = bpf::seconds_since(external.last_seen);
-    Holder { proto: external.proto, state: external.state, idle }
+    Holder {
+        proto: external.proto,
+        state: external.state,
+        idle,
+        is_one_exchange: snat::is_one_exchange(external.backend, external.last_seen),
+    }
 }
 
 #[inline(always)]
@@ -233,8 +251,8 @@ fn insert_external(headers: &Headers, flow: &FlowEntry, peer: &Addr, ifindex: u3
 fn insert_internal(headers: &Headers, flow: &FlowEntry, peer: &Addr, ifindex: u32) {
     let key = headers.key_towards(*peer, ifindex);
     let entry = || {
-        let FlowEntry { orig_dst, orig_port, state, detail, .. } = *flow;
-        Flow { orig_dst, orig_port, state, detail, ..conntrack::new_flow(&key) }
+        let FlowEntry { orig_dst, orig_port, state, detail, backend, .. } = *flow;
+        Flow { orig_dst, orig_port, state, detail, backend, ..conntrack::new_flow(&key) }
     };
     if conntrack::create(&key, entry) {
         maps::count(Counter::FlowNew);
@@ -252,7 +270,7 @@ fn needs_refresh(headers: &Headers, flow: &FlowEntry) -> bool {
 /// A SYN on a closed flow allocates its port anew: the flow would stay closed, and its port free for others.
 #[inline(always)]
 pub(crate) fn owns_port(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
-    let is_reopened = headers.is_syn() && flow::is_closed(flow.state);
+    let is_reopened = headers.is_syn() && (flow::is_closed(flow.state) || flow.backend == RETRIED);
     !is_reopened && (!needs_refresh(headers, flow) || refresh_external(headers, flow, peer))
 }
 
@@ -272,8 +290,9 @@ fn is_route_current(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
 
 #[inline(never)]
 fn refresh_external(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
-    let is_in_range = maps::node_config().is_ok_and(|config| config.is_snat_port(flow.orig_port));
-    if !is_in_range || !is_route_current(headers, flow, peer) {
+    let Ok(config) = maps::node_config() else { return false };
+    let keeps_port = config.is_in_snat_range(flow.orig_port) || headers.is_tcp() && config.is_snat_port(flow.orig_port);
+    if !keeps_port || !is_route_current(headers, flow, peer) {
         return false;
     }
     let Some((set, way)) = conntrack::locate(&external_key(headers, flow, peer)) else { return false };

@@ -77,7 +77,7 @@ fn fifty_thousand_requests_from_fresh_udp_sockets_are_answered() {
         echo.set_read_timeout(Some(TIMEOUT)).unwrap();
         let any: IpAddr = if at.is_ipv4() { [0; 4].into() } else { [0_u16; 8].into() };
         let mut number = 0_u32;
-        let ask = || {
+        let mut ask = || {
             let (socket, mut answer) = (UdpSocket::bind((any, 0))?, [0; 4]);
             number += 1;
             socket.connect(at)?;
@@ -91,7 +91,9 @@ fn fifty_thousand_requests_from_fresh_udp_sockets_are_answered() {
             std::thread::sleep(Duration::from_micros(100));
             Ok(())
         };
-        task.enter(|| paced(50_000, 5000, ask)).unwrap();
+        task.enter(|| paced(50_000, 5000, &mut ask)).unwrap();
+        // The first task has had all ports that the two share.
+        cluster.tasks[1].ns.enter(|| paced(2000, 2000, ask)).unwrap();
     }
     assert!(cluster.counter("PortReclaimed").unwrap() > 0);
     assert_no_drops(&cluster);

@@ -5,8 +5,8 @@ use mesh_common::snat;
 use super::desired::PortRange;
 use super::facts::Facts;
 
-/// The dynamic ports of RFC 6335. Stateless firewalls often admit replies only from 32768 on.
-const DEFAULT: PortRange = PortRange { first: 49_152, last: 65_535 };
+/// Stateless firewalls often admit replies only from 32768 on.
+const DEFAULT: PortRange = PortRange { first: snat::FIRST_DYNAMIC_PORT, last: 65_535 };
 /// Linux's default, which new network namespaces have too.
 pub(super) const EPHEMERAL_PORTS: PortRange = PortRange { first: 32_768, last: 60_999 };
 /// The ephemeral ports that a configured range must leave to the host, unless that is more than half of them.

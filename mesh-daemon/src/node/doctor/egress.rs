@@ -78,8 +78,11 @@ fn finding(shortage: &Shortage, maps: &Maps, tasks: &BTreeMap<TaskId, String>) -
     {
         let task = maps.link(*owner).and_then(|link| tasks.range(TaskId::with_mac(link.mac.bytes)).next());
         let name = task.map_or("a task that has ended", |(_, name)| name);
-        found += &format!("; {name} has used the most, and holds {open} of this node's {}", maps.config()?.ports);
+        found += &format!("; {name} has used the most");
+        if *open > 0 {
+            found += &format!(", and holds {open} of this node's {}", maps.config()?.ports);
+        }
     }
-    let fix = "let it reuse or close its connections, spread its tasks over more nodes, or widen `masquerade-ports` in meshd.toml";
+    let fix = "let the latter reuse or close its sockets, spread the tasks over more nodes, or widen `masquerade-ports` in meshd.toml";
     Ok(Finding::warning("egress", found, fix))
 }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey, network_flag, node_flag};
+use mesh_common::snat::FIRST_DYNAMIC_PORT;
 use mesh_common::{ABI_VERSION, limits};
 
 use super::desired;
@@ -85,7 +86,7 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
 fn render_ports(snat: PortRange, tables: &mut Tables) {
     let mut words = [0_u64; limits::PORT_WORDS as usize];
     let published = tables.services.keys().filter(|key| key.vni == 0).map(|key| u16::from_be_bytes(key.port));
-    for port in published.chain(snat.first..=snat.last).map(u32::from) {
+    for port in published.chain(snat.first..=snat.last).chain(FIRST_DYNAMIC_PORT..=u16::MAX).map(u32::from) {
         words[(port / u64::BITS) as usize] |= 1 << (port % u64::BITS);
     }
     tables.ports = (0..).zip(words).filter(|(_, word)| *word != 0).collect();
