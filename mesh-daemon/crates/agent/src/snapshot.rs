@@ -149,6 +149,11 @@ impl AgentSnapshot {
         self.read().assignments.members.values().cloned().collect()
     }
 
+    /// Waits until the data path driver of an agent that has been stopped has finished its last pass.
+    pub async fn until_datapath_is_idle(&self) {
+        drop(self.datapath.lock().await);
+    }
+
     /// The error, if reconciling the data path keeps failing.
     #[must_use]
     pub fn datapath_failure(&self) -> Option<String> {

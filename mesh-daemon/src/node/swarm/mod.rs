@@ -107,6 +107,8 @@ impl Owner for Node {
             }
             (Step::Node(NodeStep::RemoveWorkloads), _) => {
                 let context = &self.context;
+                // A pass that outlasts the agent would attach programs and create devices again.
+                context.snapshot.until_datapath_is_idle().await;
                 clean::machine(&context.paths, &context.runtime_with_events, &context.datapath.pins).await;
                 context.firewall.follow(Default::default()).await;
             }
