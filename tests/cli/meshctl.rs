@@ -20,7 +20,7 @@ fn a_map_that_is_none_is_answered_with_those_that_are() {
     assert_eq!(said, "meshctl: there is no map \"nosuch\"");
     let mut names: Vec<_> = names.split(", ").collect();
     let known = "NODES VTEPS NETWORKS ENDPOINTS NEIGHBOURS LINKS SERVICES SLOTS BACKENDS FLOWS LABELS TALLIES PACE LIVE LOCALS \
-        ESP_PEERS ESP_SENDERS TARGET_PORTS ROUTES SCOPED_ROUTES GATEWAYS GUESTS NODE COUNTERS DROPS RULES PORT_OWNERS PAIRS";
+        ESP_PEERS ESP_SENDERS TARGET_PORTS ROUTES SCOPED_ROUTES GATEWAYS GUESTS NODE COUNTERS DROPS RULES PORT_OWNERS PAIRS PORTS";
     let mut known: Vec<_> = known.split(' ').collect();
     names.sort_unstable();
     known.sort_unstable();
