@@ -57,7 +57,7 @@ shared! {
         pub detail: Detail,
         /// Tick of the last packet; see [`TICK_SHIFT`].
         pub last_seen: u32,
-        /// Index into `BACKENDS`. The external entry of a masqueraded flow has its stamp here: see [`crate::snat`].
+        /// Index into `BACKENDS`. The external entry of a masqueraded flow has its [`crate::snat::Stamp`] here.
         pub backend: u32,
         /// Sequence counter: odd during a write, and changed by it.
         pub sequence: u64,
@@ -320,10 +320,33 @@ pub const fn eviction_rank(proto: u8, bits: u8, last_seen: u32) -> u32 {
     })
 }
 
-/// The flow with the highest score is evicted first. One is added because another CPU may be a tick ahead.
+/// The rank of a flow that must be remembered for so many ticks, as its peer does. Until then it counts as a datagram flow that
+/// has just been seen, so no flood displaces it.
+#[inline(always)]
+pub const fn lingering_rank(last_seen: u32, ticks: u32) -> u32 {
+    last_seen.wrapping_add(ticks).wrapping_sub(score::CLOSED)
+}
+
+/// Ways of a set that may have a [`lingering_rank`]. The others stay for open flows.
+pub const MAX_LINGERING: u32 = 3;
+
+/// The ticks since an eviction rank: its score, unless it lingers. One is added because another CPU may be a tick ahead.
+#[inline(always)]
+pub const fn rank_age(eviction_rank: u32, now: u32) -> u32 {
+    now.wrapping_add(1).wrapping_sub(eviction_rank)
+}
+
+/// 1 for the age of a [`lingering_rank`], which is just below [`score::CLOSED`], else 0. Without a branch, like [`is_zero`].
+#[inline(always)]
+pub const fn lingers(rank_age: u32) -> u32 {
+    black_box(rank_age >> 30 & 1)
+}
+
+/// The flow with the highest score is evicted first.
 #[inline(always)]
 pub const fn eviction_score(eviction_rank: u32, now: u32) -> u32 {
-    now.wrapping_add(1).wrapping_sub(eviction_rank)
+    let age = rank_age(eviction_rank, now);
+    age.wrapping_sub(lingers(age).wrapping_mul(age.wrapping_sub(score::DATAGRAM)))
 }
 
 /// Idle ticks for which a flow reserves its client's port. Bounded, because a client may vanish without closing.

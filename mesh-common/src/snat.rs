@@ -1,5 +1,8 @@
 //! Which source NAT port a new flow gets, and how long it keeps it. See docs/design/source-nat.md.
 //!
+//! All that is known of a port towards one peer is in one record, the [`Holder`]. It stays until the peer has forgotten the flow, and
+//! alone decides who may have the port next and who gets the peer's packets. `tests/datapath/snat_histories.rs` checks that.
+//!
 //! ```text
 //! first                                                                       last
 //! | shared with netfilter, on a host that forwards | preferred      | reserved |
@@ -21,10 +24,10 @@ const DATAGRAM_TIMEOUT: u32 = 120;
 const ESTABLISHED_TIMEOUT: u32 = 7440;
 /// Seconds of silence after which a task that finds no free port may take one from a datagram flow.
 const RECLAIM_TIMEOUT: u32 = 1;
-/// The same for another task's request that has no answer yet. Resolvers wait this long.
+/// Seconds for which a request waits for its answer, as resolvers do.
 const ANSWER_TIMEOUT: u32 = 5;
-/// A datagram flow whose packets span no more ticks is one exchange.
-const EXCHANGE_TICKS: u32 = 1;
+/// Replies without a pause from which a datagram flow is a stream. Fewer may be for sockets that have had the same port in turn.
+const STREAM_REPLIES: u32 = 8;
 
 /// The start of the default range, which has the dynamic ports of RFC 6335.
 pub const FIRST_DYNAMIC_PORT: u16 = 49_152;
@@ -45,12 +48,14 @@ const MAX_GROUPS: u32 = 256;
 pub mod rank {
     /// Another flow needs it.
     pub const TAKEN: u32 = 0;
-    /// The peer may be in TIME-WAIT, and would then take the SYN for an old duplicate.
+    /// The peer may be in TIME-WAIT, and would then take the SYN for an old duplicate. Or another task may miss an answer.
     pub const LAST_RESORT: u32 = 1;
     /// It was used lately, but will work.
     pub const USABLE: u32 = 1 << 16;
     /// No other flow has used it lately.
     pub const FREE: u32 = 1 << 17;
+    /// The same socket has just reset a connection there. The new flow's stamp is a [`super::Stamp::retry`].
+    pub const RETRY: u32 = FREE + 1;
 }
 
 /// The flow that has last had a port to a peer: what its external entry says.
@@ -62,8 +67,25 @@ pub struct Holder {
     pub state: u8,
     /// See [`idle_seconds`].
     pub idle: u32,
-    /// See [`is_one_exchange`].
-    pub is_one_exchange: bool,
+    /// See [`Stamp`].
+    pub stamp: Stamp,
+}
+
+/// What an external entry records in [`crate::flow::Flow::backend`]: of a connection its SYN, and of a datagram flow the number of
+/// replies since its last pause. The highest byte is zero.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(transparent)]
+pub struct Stamp(pub u32);
+
+/// Who gets a packet of the peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recipient {
+    /// The flow's owner.
+    Owner,
+    /// A socket of the host that has bound the port since, or else the owner.
+    BoundSocket,
+    /// The host or a machine behind it, because the flow is over.
+    Host,
 }
 
 /// How a new flow is related to a [`Holder`].
@@ -73,10 +95,42 @@ pub enum Kinship {
     SameSocket,
     /// It has the same task.
     SameTask,
-    /// The holder's task is another.
+    /// The holder's task is another, of which the [`Census`] takes no port.
+    SparedTask,
+    /// The holder's task is another that has many ports.
+    LargeTask,
+    /// The holder's task is any other.
     OtherTask,
     /// The holder's task has been removed.
     Orphan,
+}
+
+/// Estimates from the random candidates of one search which tasks have the ports, so that a shortage falls on the one that causes it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Census {
+    last_owner: u32,
+    /// The searching task's among the preferred candidates.
+    own: u32,
+}
+
+impl Census {
+    /// Notes the owner of candidate number `tried`, and returns what it is to the searching `task`.
+    ///
+    /// A task that has half of the ports takes none from others. Nor does one that has yet to try its reserved ports.
+    #[inline(always)]
+    pub const fn meet(&mut self, task: u32, owner: u32, tried: u32) -> Kinship {
+        let is_repeated = core::mem::replace(&mut self.last_owner, owner) == owner;
+        if owner == task {
+            self.own = self.own.wrapping_add((tried <= PREFERRED_TRIES) as u32);
+            Kinship::SameTask
+        } else if tried <= PREFERRED_TRIES + RESERVED_TRIES || self.own >= PREFERRED_TRIES / 2 {
+            Kinship::SparedTask
+        } else if is_repeated {
+            Kinship::LargeTask
+        } else {
+            Kinship::OtherTask
+        }
+    }
 }
 
 impl Holder {
@@ -100,38 +154,122 @@ impl Holder {
         is_closed(self.state) || self.has_timed_out()
     }
 
-    /// Whether a packet of the peer is for it. If not, the host or a machine behind it has the port by now.
-    ///
-    /// An open connection gets its segments however idle it is, as long as no other flow has taken its port.
+    /// Whether it is a datagram flow whose request has been answered. Its socket has probably been closed.
     #[inline(always)]
-    pub const fn receives(&self, tcp_flags: u8) -> bool {
-        if tcp_flags & tcp_flag::SYN != 0 {
-            return !self.has_ended();
-        }
-        let is_open = self.proto == proto::TCP && self.state & state::SEEN_REPLY != 0 && !is_closed(self.state);
-        is_open || !self.has_timed_out()
+    const fn is_spent(&self) -> bool {
+        self.stamp.0 != 0 && !self.stamp.is_stream()
     }
 
-    /// The [`rank`] of its port for a new flow. `advance` is the new flow's [`syn_stamp`] less the holder's.
+    /// The stamp of a datagram flow after a packet of its task. One after a pause is a new request.
     #[inline(always)]
-    pub const fn rank(&self, kinship: Kinship, advance: u32) -> u32 {
+    pub const fn stamp_after_request(&self) -> Stamp {
+        if self.idle >= RECLAIM_TIMEOUT { Stamp::REQUEST } else { self.stamp }
+    }
+
+    /// For how many seconds after its last packet no flood may evict its entry; 0 if its rank in conntrack sees to that.
+    #[inline(always)]
+    pub const fn linger_seconds(proto: u8, bits: u8) -> u32 {
+        if is_closed(bits) {
+            TIME_WAIT
+        } else if proto != proto::TCP && bits & state::SEEN_REPLY != 0 {
+            DATAGRAM_TIMEOUT
+        } else {
+            0
+        }
+    }
+
+    /// Whether a further SYN of its socket needs another port.
+    ///
+    /// A peer that still has a connection to a port answers a SYN with an ACK. The task resets that connection and sends its SYN again
+    /// (RFC 9293 section 3.5.1), which then succeeds from the same port. But TIME-WAIT may ignore the reset (RFC 1337).
+    #[inline(always)]
+    pub const fn is_refused(&self) -> bool {
+        self.stamp.is_retry() && self.state & (state::CLIENT_FIN | state::BACKEND_FIN) == 0
+    }
+
+    /// Who gets a packet of the peer. An open connection gets its segments however idle it is, until another flow takes its port.
+    #[inline(always)]
+    pub const fn recipient(&self, tcp_flags: u8) -> Recipient {
+        let is_open = self.proto == proto::TCP && self.state & state::SEEN_REPLY != 0 && !is_closed(self.state);
+        let is_over = if tcp_flags & tcp_flag::SYN != 0 { self.has_ended() } else { !is_open && self.has_timed_out() };
+        if is_over {
+            Recipient::Host
+        } else if self.proto == proto::UDP && (self.is_spent() || self.idle >= ANSWER_TIMEOUT) {
+            Recipient::BoundSocket
+        } else {
+            Recipient::Owner
+        }
+    }
+
+    /// The [`rank`] of its port for a new flow with this stamp.
+    #[inline(always)]
+    pub const fn rank(&self, kinship: Kinship, stamp: Stamp) -> u32 {
         if self.has_timed_out() {
             return rank::FREE;
         }
         match (kinship, is_closed(self.state)) {
+            (Kinship::SameSocket, _) if self.is_refused() => rank::LAST_RESORT,
+            (Kinship::SameSocket, true) if self.state & state::RESET != 0 => rank::RETRY,
             (Kinship::SameSocket, _) | (Kinship::Orphan, false) => rank::FREE,
-            (_, true) if advance & STAMP_SIGN == 0 => rank::USABLE + self.idle,
+            (_, true) if stamp.follows(self.stamp) => rank::USABLE + self.idle,
             (_, true) => rank::LAST_RESORT + self.idle,
-            (_, false) if self.proto == proto::TCP || self.idle < RECLAIM_TIMEOUT => rank::TAKEN,
-            (Kinship::SameTask, false) => rank::USABLE + self.idle,
-            // After the task's own.
-            (Kinship::OtherTask, false)
-                if self.is_one_exchange && (self.state & state::SEEN_REPLY != 0 || self.idle >= ANSWER_TIMEOUT) =>
-            {
-                rank::USABLE
-            }
-            (Kinship::OtherTask, false) => rank::TAKEN,
+            (_, false) if self.proto == proto::TCP => rank::TAKEN,
+            (Kinship::SameTask, false) if self.idle >= RECLAIM_TIMEOUT => rank::USABLE + self.idle,
+            (_, false) if self.stamp.is_stream() => rank::TAKEN,
+            (Kinship::LargeTask, false) if self.idle >= RECLAIM_TIMEOUT => rank::USABLE,
+            (Kinship::LargeTask, false) => rank::LAST_RESORT + 1,
+            (Kinship::OtherTask, false) if self.idle >= ANSWER_TIMEOUT => rank::LAST_RESORT,
+            (_, false) => rank::TAKEN,
         }
+    }
+}
+
+impl Stamp {
+    /// Of a datagram flow that waits for a reply.
+    pub const REQUEST: Self = Self(0);
+    const RETRY: u32 = 1 << 23;
+    const TIME: u32 = Self::RETRY - 1;
+
+    /// The upper bits of what a peer in TIME-WAIT compares (RFC 6191 section 2): the SYN's timestamp, or else its sequence number.
+    ///
+    /// `options` are the eight bytes after the MSS option. Linux puts the timestamp there, behind SACK-permitted or two NOPs.
+    #[inline(always)]
+    pub const fn of_syn(sequence: u32, options: [u8; 8]) -> Self {
+        let [_, _, kind, len, timestamp @ ..] = options;
+        Self(
+            (if kind == 8 && len == 10 { u32::from_be_bytes(timestamp) } else { sequence })
+                >> Self::TIME.leading_zeros(),
+        )
+    }
+
+    /// Of a datagram flow after one more reply.
+    #[inline(always)]
+    #[must_use]
+    pub const fn answered(self) -> Self {
+        if self.is_stream() { self } else { Self(self.0 + 1) }
+    }
+
+    /// Of the same SYN, if it follows a reset from its socket.
+    #[inline(always)]
+    #[must_use]
+    pub const fn retry(self) -> Self {
+        Self(self.0 | Self::RETRY)
+    }
+
+    #[inline(always)]
+    const fn is_retry(self) -> bool {
+        self.0 & Self::RETRY != 0
+    }
+
+    #[inline(always)]
+    const fn follows(self, earlier: Self) -> bool {
+        self.0.wrapping_sub(earlier.0) & Self::TIME <= Self::TIME / 2
+    }
+
+    /// Whether a datagram flow is more than requests and their answers.
+    #[inline(always)]
+    pub const fn is_stream(self) -> bool {
+        self.0 >= STREAM_REPLIES
     }
 }
 
@@ -141,30 +279,6 @@ pub const fn idle_seconds(last_seen: u32, now: u32, hz: u32) -> u32 {
     // Another CPU may be a tick ahead.
     let ticks = now.wrapping_sub(last_seen).cast_signed() as i64 - 1;
     if ticks <= 0 || hz == 0 { 0 } else { ((ticks.cast_unsigned() << TICK_SHIFT) / hz as u64) as u32 }
-}
-
-const STAMP_SIGN: u32 = 1 << 23;
-const STAMP_MASK: u32 = 2 * STAMP_SIGN - 1;
-
-/// The stamp of a datagram flow that begins in this tick.
-#[inline(always)]
-pub const fn datagram_stamp(tick: u32) -> u32 {
-    tick & STAMP_MASK
-}
-
-/// Whether a datagram flow with this stamp was no more than a request and its answer. Its socket has probably been closed.
-#[inline(always)]
-pub const fn is_one_exchange(stamp: u32, last_seen: u32) -> bool {
-    last_seen.wrapping_sub(stamp) & STAMP_MASK <= EXCHANGE_TICKS
-}
-
-/// The upper 24 bits of what a peer in TIME-WAIT compares (RFC 6191 section 2): the SYN's timestamp, or else its sequence number.
-///
-/// `options` are the eight bytes after the MSS option. Linux puts the timestamp there, behind SACK-permitted or two NOPs.
-#[inline(always)]
-pub const fn syn_stamp(sequence: u32, options: [u8; 8]) -> u32 {
-    let [_, _, kind, len, timestamp @ ..] = options;
-    (if kind == 8 && len == 10 { u32::from_be_bytes(timestamp) } else { sequence }) >> 8
 }
 
 impl NodeConfig {
@@ -235,14 +349,19 @@ const fn groups(ports: u16) -> u32 {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::Kinship::{Orphan, OtherTask, SameSocket, SameTask};
-    use super::rank::{FREE, LAST_RESORT, TAKEN, USABLE};
+    use super::Kinship::{LargeTask, Orphan, OtherTask, SameSocket, SameTask, SparedTask};
+    use super::rank::{FREE, LAST_RESORT, RETRY, TAKEN, USABLE};
     use super::*;
     use crate::header::proto::{TCP, UDP};
 
     const OPEN: u8 = state::SEEN_REPLY;
     const CLOSED: u8 = OPEN | state::CLIENT_FIN | state::BACKEND_FIN;
-    const EARLIER: u32 = 1_u32.wrapping_neg();
+    const EARLIER: u32 = Stamp::TIME;
+
+    /// A connection, or a stream of datagrams.
+    fn holder(proto: u8, state: u8, idle: u32) -> Holder {
+        Holder { proto, state, idle, stamp: Stamp(if proto == TCP { 0 } else { STREAM_REPLIES }) }
+    }
 
     #[test]
     fn a_port_is_ranked_by_its_last_flow() {
@@ -253,26 +372,27 @@ mod tests {
             (TCP, OPEN, 7440, OtherTask, 0, FREE),
             (TCP, OPEN, 0, Orphan, 0, FREE),
             (TCP, CLOSED, 0, SameSocket, EARLIER, FREE),
+            (TCP, OPEN | state::RESET, 0, SameSocket, 0, RETRY),
             (TCP, CLOSED, 9, SameTask, 0, USABLE + 9),
             (TCP, CLOSED, 9, Orphan, EARLIER, LAST_RESORT + 9),
             (TCP, CLOSED, 60, OtherTask, EARLIER, FREE),
             (UDP, OPEN, 0, SameTask, 0, TAKEN),
             (UDP, 0, 1, SameTask, 0, USABLE + 1),
-            (UDP, OPEN, 119, OtherTask, 0, TAKEN),
+            (UDP, OPEN, 119, LargeTask, 0, TAKEN),
             (UDP, OPEN, 120, OtherTask, 0, FREE),
         ] {
-            let holder = Holder { proto, state, idle, is_one_exchange: false };
-            assert_eq!(holder.rank(kinship, advance), expected, "{holder:?} {kinship:?}");
+            let holder = holder(proto, state, idle);
+            assert_eq!(holder.rank(kinship, Stamp(advance)), expected, "{holder:?} {kinship:?}");
         }
-        for (proto, state, idle, expected) in [
-            (UDP, OPEN, 0, TAKEN),
-            (UDP, OPEN, 1, USABLE),
-            (UDP, 0, 4, TAKEN),
-            (UDP, 0, 5, USABLE),
-            (TCP, OPEN, 9, TAKEN),
+        for (idle, kinship, expected) in [
+            (0, LargeTask, LAST_RESORT + 1),
+            (1, LargeTask, USABLE),
+            (4, OtherTask, TAKEN),
+            (5, OtherTask, LAST_RESORT),
+            (119, SparedTask, TAKEN),
         ] {
-            let holder = Holder { proto, state, idle, is_one_exchange: true };
-            assert_eq!(holder.rank(OtherTask, 0), expected, "{holder:?}");
+            let holder = Holder { stamp: Stamp::REQUEST, ..holder(UDP, 0, idle) };
+            assert_eq!(holder.rank(kinship, Stamp::REQUEST), expected, "{holder:?} {kinship:?}");
         }
     }
 
@@ -280,19 +400,23 @@ mod tests {
     fn a_flow_that_has_ended_takes_no_packet_of_a_later_one() {
         let (ack, syn_ack) = (tcp_flag::ACK, tcp_flag::SYN | tcp_flag::ACK);
         for (proto, state, idle, flags, expected) in [
-            (TCP, 0, 4, syn_ack, true),
-            (TCP, OPEN, 30, syn_ack, true),
-            (TCP, OPEN, 100_000, ack, true),
-            (TCP, OPEN, 100_000, syn_ack, false),
-            (TCP, CLOSED, 0, syn_ack, false),
-            (TCP, CLOSED, 59, ack, true),
-            (TCP, CLOSED, 60, ack, false),
-            (UDP, OPEN, 119, 0, true),
-            (UDP, OPEN, 120, 0, false),
+            (TCP, 0, 4, syn_ack, Recipient::Owner),
+            (TCP, OPEN, 30, syn_ack, Recipient::Owner),
+            (TCP, OPEN, 100_000, ack, Recipient::Owner),
+            (TCP, OPEN, 100_000, syn_ack, Recipient::Host),
+            (TCP, CLOSED, 0, syn_ack, Recipient::Host),
+            (TCP, CLOSED, 59, ack, Recipient::Owner),
+            (TCP, CLOSED, 60, ack, Recipient::Host),
+            (UDP, OPEN, 4, 0, Recipient::Owner),
+            (UDP, OPEN, 119, 0, Recipient::BoundSocket),
+            (UDP, OPEN, 120, 0, Recipient::Host),
         ] {
-            let holder = Holder { proto, state, idle, is_one_exchange: false };
-            assert_eq!(holder.receives(flags), expected, "{holder:?} {flags}");
+            let holder = holder(proto, state, idle);
+            assert_eq!(holder.recipient(flags), expected, "{holder:?} {flags}");
         }
+        let again = holder(UDP, OPEN, 1).stamp_after_request();
+        let recipient = |stamp| Holder { stamp, ..holder(UDP, OPEN, 0) }.recipient(0);
+        assert_eq!([again, again.answered()].map(recipient), [Recipient::Owner, Recipient::BoundSocket]);
     }
 
     #[test]

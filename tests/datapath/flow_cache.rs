@@ -114,6 +114,11 @@ fn known_flows_are_cached_at_every_hook_while_other_tasks_come_and_go() {
                 let is_tcp = protocol == Protocol::Tcp;
                 let opening = streams[0].frame(&site.topology, |packet| if is_tcp { packet.syn() } else { packet });
                 send(&site.nodes[0], streams[0].hook, &opening);
+                if !is_tcp && index + 1 == count {
+                    // Replies to a masqueraded datagram are cached once they are a stream.
+                    let reply = streams[1].frame(&site.topology, |packet| packet);
+                    (0..8).for_each(|_| drop(send(&site.nodes[0], streams[1].hook, &reply)));
+                }
                 for stream in streams {
                     let frame = stream.frame(&site.topology, |packet| if is_tcp { packet.ack(1) } else { packet });
                     assert!(

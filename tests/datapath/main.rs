@@ -30,6 +30,7 @@ mod reject;
 mod retarget;
 mod routing;
 mod sleep;
+mod snat_histories;
 mod snat_ports;
 mod stats;
 mod tunnel;

@@ -303,7 +303,7 @@ fn the_snat_ports_of_a_removed_task_are_free() {
     topology.masquerade_ports = Some(PortRange { first: 61_000, last: 61_000 });
     let mut site = Site::new(topology, 1);
     let drops_of = |site: &Site, task: usize, host| {
-        let sent = udp(&*at(&V4.host(host), 4000), "198.51.100.7:3128").macs(mac(host), ROUTER).build();
+        let sent = tcp(&*at(&V4.host(host), 4000), "198.51.100.7:3128").syn().macs(mac(host), ROUTER).build();
         site.nodes[0].run(Hook::Egress(link(task)), &sent).unwrap().drops
     };
     assert_eq!(drops_of(&site, 1, 12), [].into());
@@ -319,7 +319,8 @@ fn a_task_that_takes_all_its_snat_ports_leaves_some_to_another() {
     topology.masquerade_ports = Some(PortRange { first: 61_000, last: 62_023 });
     let site = Site::new(topology, 1);
     let asks: [Ask; 2] = [|src, dst| tcp(src, dst).syn(), |src, dst| udp(src, dst)];
-    for ask in asks {
+    // Datagram flows also give up ports to a task that has fewer.
+    for (ask, is_shared) in asks.into_iter().zip([false, true]) {
         let ports_of = |task: usize, flows: u16| {
             let host = [11, 12][task];
             let open = |port| {
@@ -332,7 +333,7 @@ fn a_task_that_takes_all_its_snat_ports_leaves_some_to_another() {
         let greedy = ports_of(0, 2000);
         assert_eq!(greedy.len(), 896 + 16);
         let other = ports_of(1, 100);
-        assert!(other.len() >= 10 && other.is_disjoint(&greedy), "{other:?}");
+        assert!(other.len() >= 10 && other.is_disjoint(&greedy) != is_shared, "{other:?}");
     }
 }
 

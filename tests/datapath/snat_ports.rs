@@ -11,25 +11,25 @@ use mesh_daemon::datapath::loader::hz;
 
 use crate::fixtures::{BULK, CLIENT_MAC, ROUTER, Site, Topology, V4, at, from_task, link, mac, red, uplink_mac};
 
-const PEER: &str = "198.51.100.7:443";
+pub(crate) const PEER: &str = "198.51.100.7:443";
 const HOSTS: [u8; 2] = [11, 12];
 
-fn site(first: u16, last: u16) -> Site {
+pub(crate) fn site(first: u16, last: u16) -> Site {
     let topology = Topology::new(V4, &HOSTS.map(|host| red(0, host)));
     Site::new(Topology { masquerade_ports: Some(PortRange { first, last }), ..topology }, 1)
 }
 
 /// A socket of a task.
-#[derive(Clone, Copy)]
-struct Socket(usize, u16);
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Socket(pub(crate) usize, pub(crate) u16);
 
 impl Socket {
-    fn address(self) -> String {
+    pub(crate) fn address(self) -> String {
         at(&V4.host(HOSTS[self.0]), self.1)
     }
 
     /// The port from which the packet leaves; None if it is rejected.
-    fn sends(self, node: &Node, packet: Packet) -> Option<u16> {
+    pub(crate) fn sends(self, node: &Node, packet: Packet) -> Option<u16> {
         let frame = packet.macs(mac(HOSTS[self.0]), ROUTER).build();
         let (mut action, mut sent) = node.once(from_task(self.0), &frame).unwrap();
         if action == Action::Pass {
@@ -43,7 +43,7 @@ impl Socket {
     }
 
     /// A SYN with Linux's options.
-    fn connects(self, node: &Node, timestamp: u32) -> Option<u16> {
+    pub(crate) fn connects(self, node: &Node, timestamp: u32) -> Option<u16> {
         let options = [&[2, 4, 5, 180, 4, 2, 8, 10][..], &timestamp.to_be_bytes(), &[0; 4]].concat();
         self.sends(node, tcp(&*self.address(), PEER).syn().tcp_options_raw(&options))
     }
@@ -57,14 +57,20 @@ impl Socket {
     }
 }
 
-/// Whether a packet of the peer to a port goes to a task.
-fn is_delivered(node: &Node, port: u16, packet: fn(&str, &str) -> Packet) -> bool {
+/// The socket that gets a packet of the peer to a port, unless the host does.
+pub(crate) fn delivered_to(node: &Node, port: u16, packet: fn(&str, &str) -> Packet) -> Option<Socket> {
     let frame = packet(PEER, &at("192.0.2.1", port)).macs(CLIENT_MAC, uplink_mac(0)).build();
-    node.once(BULK, &frame).unwrap().0 == Action::Redirect
+    let (action, sent) = node.once(BULK, &frame).unwrap();
+    let task = HOSTS.iter().position(|host| action == Action::Redirect && sent[33] == *host)?;
+    Some(Socket(task, u16::from_be_bytes([sent[36], sent[37]])))
+}
+
+fn is_delivered(node: &Node, port: u16, packet: fn(&str, &str) -> Packet) -> bool {
+    delivered_to(node, port, packet).is_some()
 }
 
 /// At least so many seconds pass.
-fn wait(node: &Node, seconds: u32) {
+pub(crate) fn wait(node: &Node, seconds: u32) {
     node.age_flows(((seconds * hz()) >> TICK_SHIFT) + 2).unwrap();
 }
 
@@ -104,7 +110,7 @@ fn a_late_reset_does_not_close_the_next_connection_of_its_port() {
 }
 
 #[test]
-fn a_task_takes_back_its_own_idle_udp_port_and_another_task_waits_for_the_timeout() {
+fn a_task_takes_back_its_own_idle_udp_port_and_another_task_leaves_it_a_stream() {
     let site = site(61_000, 61_000);
     let node = &site.nodes[0];
     assert_eq!(Socket(0, 4000).datagram(node), Some(61_000));
@@ -112,9 +118,7 @@ fn a_task_takes_back_its_own_idle_udp_port_and_another_task_waits_for_the_timeou
     assert_eq!(Socket(0, 4001).datagram(node), Some(61_000));
     // The socket that has lost its port does not send from it, however often it tries.
     assert_eq!([(); 2].map(|()| Socket(0, 4000).datagram(node)), [None; 2]);
-    // A socket that is used again is more than one exchange.
-    wait(node, 2);
-    assert_eq!(Socket(0, 4001).datagram(node), Some(61_000));
+    assert!((0..8).all(|_| is_delivered(node, 61_000, |from, to| udp(from, to))));
     wait(node, 100);
     assert_eq!(Socket(1, 4000).datagram(node), None);
     wait(node, 20);
@@ -122,14 +126,21 @@ fn a_task_takes_back_its_own_idle_udp_port_and_another_task_waits_for_the_timeou
 }
 
 #[test]
-fn another_task_takes_the_port_of_one_answered_request() {
-    let site = site(61_000, 61_000);
+fn a_shortage_of_udp_ports_falls_on_the_task_that_causes_it() {
+    let site = site(61_000, 63_047);
     let node = &site.nodes[0];
-    Socket(0, 4000).datagram(node).unwrap();
-    assert!(is_delivered(node, 61_000, |from, to| udp(from, to)));
-    assert_eq!(Socket(1, 4000).datagram(node), None);
-    wait(node, 1);
-    assert_eq!(Socket(1, 4000).datagram(node), Some(61_000));
+    // It uses its source ports again and again, so none of its flows times out.
+    let flood = || BTreeSet::from_iter((4000..7000).filter_map(|port| Socket(0, port).datagram(node))).len();
+    assert!(flood() >= 1792, "all but the reserved ports");
+    for sockets in [4000..4100, 4100..4200] {
+        let ports = Vec::from_iter(sockets.map(|port| (Socket(1, port).datagram(node).unwrap(), Socket(1, port))));
+        flood();
+        // The shares are estimates, so a flood takes a port now and then.
+        let kept = ports.iter().filter(|(port, socket)| delivered_to(node, *port, |a, b| udp(a, b)) == Some(*socket));
+        assert!(kept.count() >= 90);
+        wait(node, 2);
+        flood();
+    }
 }
 
 #[test]

@@ -7,9 +7,7 @@ use aya::maps::{Array, HashMap, Map, MapData, PerCpuArray, PerCpuHashMap, PerCpu
 use aya::{Ebpf, Pod};
 use mesh_common::access::{DatagramKey, PairKey};
 use mesh_common::flow::{FlowSet, NewFlowRate};
-use mesh_common::header::proto;
 use mesh_common::service::{MIN_SLOT_RANGE, SchedulerState};
-use mesh_common::snat;
 use mesh_common::stats::TrafficStats;
 use mesh_daemon::datapath::maps::{self, Maps};
 use mesh_daemon::datapath::sizes::Sizes;
@@ -131,9 +129,6 @@ pub(crate) fn age_flows(pins: &Pins, ticks: u32) -> Result<()> {
         if set.tags != 0 {
             let times = set.flows.iter_mut().map(|flow| &mut flow.last_seen).chain(&mut set.eviction_rank);
             times.for_each(|time| *time = time.wrapping_sub(ticks));
-            for flow in set.flows.iter_mut().filter(|flow| flow.ifindex == 0 && flow.proto == proto::UDP) {
-                flow.backend = snat::datagram_stamp(flow.backend.wrapping_sub(ticks));
-            }
             sets.set(index, set, 0)?;
         }
     }

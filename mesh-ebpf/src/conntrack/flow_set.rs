@@ -14,7 +14,7 @@ use mesh_common::flow::{self, Flow, FlowKey, FlowSet, WAYS, score, state};
 use mesh_common::flow_view::{Detail, Owner, ReplyRoute};
 use mesh_common::limits;
 
-use crate::kernel::bpf::{jiffies, opaque};
+use crate::kernel::bpf::{jiffies, opaque, tick};
 use crate::kernel::maps::{self, compare_exchange};
 use crate::packet::headers::Headers;
 
@@ -320,10 +320,10 @@ impl FlowSetRef {
         unsafe { (&raw const (*self.set).eviction_rank).cast::<u32>().add(way).read_volatile() }
     }
 
-    /// Whether a way has a higher eviction score than this.
+    /// Whether a way has a higher eviction score than this, or lingers.
     #[inline(always)]
     pub(crate) fn has_score_above(&self, score: u32, now: u32) -> bool {
-        let margin = |way| opaque((score as usize).wrapping_sub(flow::eviction_score(self.rank(way), now) as usize));
+        let margin = |way| opaque((score as usize).wrapping_sub(flow::rank_age(self.rank(way), now) as usize));
         (1..WAYS + 1).fold(0, |signs, way| signs | margin(way)).cast_signed() < 0
     }
 
@@ -395,6 +395,16 @@ impl FlowSetRef {
         self.set_eviction_rank(way, flow::eviction_rank(self.peek(way).proto, state, last_seen));
     }
 
+    /// Gives a flow a [`flow::lingering_rank`], if the set has room for one more.
+    #[inline(never)]
+    pub(crate) fn linger(self, way: usize, ticks: u32) {
+        let (way, now) = (bounded(way), tick());
+        let lingering = (1..WAYS + 1).map(|way| flow::lingers(flow::rank_age(self.rank(way), now)));
+        if lingering.fold(0, u32::wrapping_add) < flow::MAX_LINGERING {
+            self.set_eviction_rank(way, flow::lingering_rank(now, ticks));
+        }
+    }
+
     /// Updates state and time of a flow only.
     #[inline(always)]
     pub(crate) fn set_state(&self, way: usize, state: u8, last_seen: u32) {
@@ -415,6 +425,12 @@ impl FlowSetRef {
     pub(crate) fn set_detail(&self, way: usize, detail: Detail) {
         // SAFETY: a single field of a map element.
         unsafe { (&raw mut (*self.line(way)).detail).write_volatile(detail) }
+    }
+
+    #[inline(always)]
+    pub(crate) fn set_backend(&self, way: usize, backend: u32) {
+        // SAFETY: a single field of a map element.
+        unsafe { (&raw mut (*self.line(way)).backend).write_volatile(backend) }
     }
 
     #[inline(always)]

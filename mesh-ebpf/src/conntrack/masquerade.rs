@@ -4,6 +4,8 @@
 //! maps replies to the owner. A port is allocated once per peer. A third entry gives a UDP socket the same port for all its peers
 //! (RFC 4787 REQ-1). `mesh_common::snat` names the candidates for a port, and ranks them.
 
+use core::ffi::c_void;
+
 use aya_ebpf::bindings::__sk_buff;
 use mesh_common::addr::Addr;
 use mesh_common::cache::Dependency;
@@ -15,9 +17,9 @@ use mesh_common::header::{TcpHeader, proto, tcp_flag};
 use mesh_common::node::{LOOPBACK, UNUSABLE_PORT};
 use mesh_common::parse::Bytes as _;
 use mesh_common::route::{Route, scope};
-use mesh_common::snat::{self, Holder, Kinship, rank};
+use mesh_common::snat::{self, Census, Holder, Kinship, Recipient, Stamp, rank};
 
-use super::flow_set::FlowEntry;
+use super::flow_set::{FlowEntry, FlowSetRef};
 use super::sockets;
 use crate::conntrack::{self, Direction};
 use crate::decision::{Decision, op};
@@ -25,20 +27,13 @@ use crate::kernel::{bpf, maps};
 use crate::packet::headers::Headers;
 use crate::packet::{Packet as _, TcPacket};
 
-/// [`Flow::backend`] of an internal entry whose SYN follows a reset from the same port.
-///
-/// A peer that still has a connection to a port answers a SYN with an ACK. The task resets that connection and sends its SYN again
-/// (RFC 9293 section 3.5.1), which then succeeds from the same port. But TIME-WAIT may ignore the reset (RFC 1337), so a third SYN gets
-/// another port.
-const RETRIED: u32 = 1;
-
 /// The search for a new flow's port.
 struct PortSearch {
     peer: Addr,
     /// The flow's owner.
     ifindex: u32,
-    /// Its [`snat::syn_stamp`] or [`snat::datagram_stamp`].
-    stamp: u32,
+    stamp: Stamp,
+    census: Census,
     /// The [`rank`] of the best candidate so far, and that candidate.
     rank: u32,
     port: [u8; 2],
@@ -71,7 +66,7 @@ pub(crate) fn egress_route(headers: &Headers, flow: &mut FlowEntry) -> Result<()
 }
 
 /// Allocates a port for a new flow from behind `ifindex` to `peer`, and creates its entries. `flow` has its address and interface,
-/// and the port and state of an earlier flow from the same source port, or port 0.
+/// and the port of an earlier flow from the same source port, or port 0.
 #[inline(always)]
 pub(crate) fn allocate_port(
     packet: &TcPacket,
@@ -83,7 +78,6 @@ pub(crate) fn allocate_port(
     if headers.is_midstream() {
         return Err(DropReason::UnknownFlow);
     }
-    let is_retry = flow.orig_port != [0; 2] && flow.is(state::RESET) && flow.backend != RETRIED;
     let is_mapped = prefer_port(headers, flow, ifindex);
     if !find_port(packet, headers, flow, peer, ifindex) {
         remove_internal(headers, peer, ifindex);
@@ -94,7 +88,6 @@ pub(crate) fn allocate_port(
     }
     flow.state = state::PUBLISHED | state::EGRESS;
     insert_external(headers, flow, peer, ifindex);
-    flow.backend = if is_retry { RETRIED } else { 0 };
     insert_internal(headers, flow, peer, ifindex);
     maps::count(Counter::Masqueraded);
     Ok(())
@@ -114,8 +107,6 @@ fn prefer_port(headers: &Headers, flow: &mut FlowEntry, ifindex: u32) -> bool {
     let own = headers.transport.ports.src;
     if !config.is_in_snat_range(flow.orig_port) {
         flow.orig_port = config.derived_snat_port(own, ifindex);
-    } else if flow.backend == RETRIED {
-        flow.orig_port = config.next_snat_port(1, bpf::random(), ifindex);
     }
     if headers.ip.proto != proto::UDP {
         return false;
@@ -133,15 +124,13 @@ fn prefer_port(headers: &Headers, flow: &mut FlowEntry, ifindex: u32) -> bool {
 fn find_port(packet: &TcPacket, headers: &Headers, flow: &mut FlowEntry, peer: &Addr, ifindex: u32) -> bool {
     const OPTIONS_AT: usize = size_of::<TcpHeader>() + 4;
     let options = packet.view(bpf::opaque(headers.ip.payload_at.wrapping_add(OPTIONS_AT))).copied().unwrap_or([0; 8]);
-    let stamp = if headers.is_tcp() {
-        snat::syn_stamp(headers.tcp_sequence, options)
-    } else {
-        snat::datagram_stamp(bpf::tick())
-    };
-    let mut search = PortSearch { peer: *peer, ifindex, stamp, rank: rank::TAKEN, port: [0; 2] };
+    let stamp = if headers.is_tcp() { Stamp::of_syn(headers.tcp_sequence, options) } else { Stamp::REQUEST };
+    let mut search =
+        PortSearch { peer: *peer, ifindex, stamp, census: Census::default(), rank: rank::TAKEN, port: [0; 2] };
     let mut tries = 1..bpf::opaque(snat::MAX_TRIES as usize + 1);
     tries.any(|tried| try_port(packet.context().cast(), headers, flow, &mut search, tried as u32) != 0);
-    (flow.orig_port, flow.backend) = (search.port, search.stamp);
+    let stamp = if search.rank == rank::RETRY { search.stamp.retry() } else { search.stamp };
+    (flow.orig_port, flow.backend) = (search.port, stamp.0);
     if search.rank != rank::TAKEN && search.rank < rank::FREE && !headers.is_tcp() {
         maps::count(Counter::PortReclaimed);
     }
@@ -164,7 +153,7 @@ extern "C" fn try_port(
     else {
         return 1;
     };
-    let rank = rank_port(headers, flow, search);
+    let rank = rank_port(headers, flow, search, tried);
     if rank > search.rank
         && flow.orig_port != UNUSABLE_PORT.to_be_bytes()
         && !sockets::would_receive(skb.cast(), &flow.orig_dst, &external_key(headers, flow, &search.peer))
@@ -180,32 +169,28 @@ extern "C" fn try_port(
 }
 
 #[inline(never)]
-fn rank_port(headers: &Headers, flow: &FlowEntry, search: &PortSearch) -> u32 {
+fn rank_port(headers: &Headers, flow: &FlowEntry, search: &mut PortSearch, tried: u32) -> u32 {
     let Some((set, way)) = conntrack::locate(&external_key(headers, flow, &search.peer)) else { return rank::TAKEN };
     if way == 0 {
         return rank::FREE;
     }
-    let (last, headers, search) = (set.peek(way), bpf::reload(headers), bpf::reload(search));
+    let (last, headers) = (set.peek(way), bpf::reload(headers));
     let owner = Owner::from(last.detail).ifindex;
-    let kinship = if owner != search.ifindex {
-        if is_gone(owner) { Kinship::Orphan } else { Kinship::OtherTask }
-    } else if last.orig_dst == headers.ip.src && last.orig_port == headers.transport.ports.src {
-        Kinship::SameSocket
-    } else {
-        Kinship::SameTask
+    let kinship = match search.census.meet(search.ifindex, owner, tried) {
+        Kinship::SameTask if last.orig_dst == headers.ip.src && last.orig_port == headers.transport.ports.src => {
+            Kinship::SameSocket
+        }
+        Kinship::SameTask => Kinship::SameTask,
+        _ if is_gone(owner) => Kinship::Orphan,
+        other => other,
     };
-    holder(last).rank(kinship, search.stamp.wrapping_sub(last.backend))
+    holder(last).rank(kinship, search.stamp)
 }
 
 #[inline(always)]
 fn holder(external: &Flow) -> Holder {
     let idle = bpf::seconds_since(external.last_seen);
-    Holder {
-        proto: external.proto,
-        state: external.state,
-        idle,
-        is_one_exchange: snat::is_one_exchange(external.backend, external.last_seen),
-    }
+    Holder { proto: external.proto, state: external.state, idle, stamp: Stamp(external.backend) }
 }
 
 #[inline(always)]
@@ -217,7 +202,7 @@ fn is_gone(owner: u32) -> bool {
 #[inline(never)]
 fn remove_internal(headers: &Headers, peer: &Addr, ifindex: u32) {
     if let Some((set, way @ 1..)) = conntrack::locate(&headers.key_towards(*peer, ifindex)) {
-        set.clear(way);
+        conntrack::remove(&set, way);
     }
 }
 
@@ -251,8 +236,8 @@ fn insert_external(headers: &Headers, flow: &FlowEntry, peer: &Addr, ifindex: u3
 fn insert_internal(headers: &Headers, flow: &FlowEntry, peer: &Addr, ifindex: u32) {
     let key = headers.key_towards(*peer, ifindex);
     let entry = || {
-        let FlowEntry { orig_dst, orig_port, state, detail, backend, .. } = *flow;
-        Flow { orig_dst, orig_port, state, detail, backend, ..conntrack::new_flow(&key) }
+        let FlowEntry { orig_dst, orig_port, state, detail, .. } = *flow;
+        Flow { orig_dst, orig_port, state, detail, ..conntrack::new_flow(&key) }
     };
     if conntrack::create(&key, entry) {
         maps::count(Counter::FlowNew);
@@ -266,12 +251,9 @@ fn needs_refresh(headers: &Headers, flow: &FlowEntry) -> bool {
 }
 
 /// Records the owner's packet in the external entry; false if the flow has lost its port.
-///
-/// A SYN on a closed flow allocates its port anew: the flow would stay closed, and its port free for others.
 #[inline(always)]
 pub(crate) fn owns_port(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
-    let is_reopened = headers.is_syn() && (flow::is_closed(flow.state) || flow.backend == RETRIED);
-    !is_reopened && (!needs_refresh(headers, flow) || refresh_external(headers, flow, peer))
+    !headers.is_syn() && !needs_refresh(headers, flow) || refresh_external(headers, flow, peer)
 }
 
 /// Datagrams follow a changed route. A connection cannot change its address, and ends when that is gone for good.
@@ -299,9 +281,24 @@ fn refresh_external(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
     let is_own = |it: &FlowEntry| it.orig_dst == headers.ip.src && it.orig_port == headers.transport.ports.src;
     // A late FIN or reset must not close the flow that has the port by now.
     let Some(external) = set.read(way).filter(is_own) else { return false };
-    let bits = external.state | conntrack::state_bits(Direction::Original, headers.transport.tcp_flags);
-    conntrack::refresh(&set, way, &external, bits);
-    true
+    let mut bits = external.state | conntrack::state_bits(Direction::Original, headers.transport.tcp_flags);
+    if !headers.is_tcp() {
+        set.set_backend(way, holder(set.peek(way)).stamp_after_request().0);
+    } else if headers.is_syn() && holder(set.peek(way)).is_refused() {
+        bits |= state::RESET;
+    }
+    record(set, way, &external, bits);
+    // A SYN on a closed flow allocates its port anew: the flow would stay closed, and its port free for others.
+    !(headers.is_syn() && flow::is_closed(bits))
+}
+
+/// Records a packet in an external entry.
+#[inline(always)]
+fn record(set: FlowSetRef, way: usize, external: &FlowEntry, bits: u8) {
+    conntrack::refresh(&set, way, external, bits);
+    if let seconds @ 1.. = Holder::linger_seconds(set.peek(way).proto, bits) {
+        set.linger(way, bpf::ticks(seconds));
+    }
 }
 
 /// The key of the external entry of a packet to a SNAT port.
@@ -318,20 +315,27 @@ pub(crate) fn expects_reply(headers: &Headers) -> bool {
     !holder(set.peek(way)).has_ended() && !is_gone(Owner::from(set.peek(way).detail).ifindex)
 }
 
-/// Looks up the external entry of a packet to a SNAT port into `flow`.
+/// Looks up the external entry of a packet to a SNAT port into `flow`. `packet` is the program's context.
 #[inline(never)]
-pub(crate) fn lookup_reply(headers: &Headers, flow: &mut FlowEntry) -> bool {
+pub(crate) fn lookup_reply(packet: *mut c_void, headers: &Headers, flow: &mut FlowEntry) -> bool {
     let Some((set, way)) = conntrack::locate(&reply_key(headers)) else { return false };
     let Some(found) = set.read(way) else { return false };
     *flow = found;
     let (headers, flow) = (bpf::reload(headers), bpf::reload(flow));
-    if !holder(set.peek(way)).receives(headers.transport.tcp_flags) {
-        set.clear(way);
-        return false;
+    match holder(set.peek(way)).recipient(headers.transport.tcp_flags) {
+        Recipient::Host => {
+            conntrack::remove(&set, way);
+            return false;
+        }
+        Recipient::BoundSocket if sockets::has_udp_socket(packet, headers) => return false,
+        Recipient::BoundSocket | Recipient::Owner => {}
     }
     // An ICMP error does not count as a reply.
     let direction = if headers.is_icmp_error() { Direction::Original } else { Direction::Reply };
-    conntrack::refresh(&set, way, flow, flow.state | conntrack::state_bits(direction, headers.transport.tcp_flags));
+    if !headers.is_tcp() && direction == Direction::Reply {
+        set.set_backend(way, Stamp(flow.backend).answered().0);
+    }
+    record(set, way, flow, flow.state | conntrack::state_bits(direction, headers.transport.tcp_flags));
     true
 }
 
@@ -343,6 +347,10 @@ pub(crate) fn reverse_snat(headers: &Headers, flow: &FlowEntry, decision: &mut D
         if needs_refresh(headers, flow) {
             refresh_internal(headers, flow);
         }
+    }
+    // The next datagram may be for a socket of the host.
+    if !headers.is_tcp() && !Stamp(flow.backend).is_stream() {
+        decision.set_transient();
     }
     decision.translate(op::DNAT, flow.orig_dst, flow.orig_port);
     let owner = Owner::from(flow.detail).ifindex;

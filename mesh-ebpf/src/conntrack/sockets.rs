@@ -58,15 +58,30 @@ pub(crate) fn has_connection(packet: *mut c_void, headers: &Headers) -> bool {
     }
 }
 
+/// Whether a socket of the host would receive this datagram. `packet` is the program's context.
+#[inline(never)]
+pub(crate) fn has_udp_socket(packet: *mut c_void, headers: &Headers) -> bool {
+    receives(
+        packet,
+        &SocketTuple { src: headers.ip.src, dst: headers.ip.dst, ports: headers.transport.ports },
+        proto::UDP,
+    )
+}
+
 /// Whether a host socket would receive the replies to a masqueraded flow with this external key.
 #[inline(never)]
 pub(crate) fn would_receive(packet: *mut c_void, local: &Addr, key: &FlowKey) -> bool {
     let ports = Ports { src: key.client_port, dst: key.backend_port };
-    let (mut tuple, size) = SocketTuple { src: key.client, dst: *local, ports }.tuple();
+    receives(packet, &SocketTuple { src: key.client, dst: *local, ports }, key.proto)
+}
+
+#[inline(always)]
+fn receives(packet: *mut c_void, tuple: &SocketTuple, protocol: u8) -> bool {
+    let (mut tuple, size) = tuple.tuple();
     let tuple = (&raw mut tuple).cast();
     // SAFETY: as in `has_connection`.
     unsafe {
-        let socket = match key.proto {
+        let socket = match protocol {
             proto::TCP => bpf_sk_lookup_tcp(packet, tuple, size, CURRENT_NETNS, 0),
             proto::UDP => bpf_sk_lookup_udp(packet, tuple, size, CURRENT_NETNS, 0),
             _ => return false,

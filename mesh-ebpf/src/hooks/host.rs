@@ -99,14 +99,17 @@ fn classify(packet: &mut TcPacket, ctx: &mut PacketContext) -> Class {
     if ctx.headers.parse(packet, 0).is_err() || l4_ports::resolve(packet, &mut ctx.headers).is_err() {
         return Class::Other;
     }
-    classify_l4(ctx)
+    classify_l4(*packet, ctx)
 }
 
 #[inline(never)]
-fn classify_l4(ctx: &mut PacketContext) -> Class {
+fn classify_l4(packet: TcPacket, ctx: &mut PacketContext) -> Class {
     let Ok(config) = maps::node_config() else { return Class::Other };
     let (ip, ports) = (&ctx.headers.ip, ctx.headers.transport.ports);
-    if ip.src == ip.dst && config.is_snat_port(ports.dst) && masquerade::lookup_reply(&ctx.headers, &mut ctx.flow) {
+    if ip.src == ip.dst
+        && config.is_snat_port(ports.dst)
+        && masquerade::lookup_reply(packet.context(), &ctx.headers, &mut ctx.flow)
+    {
         ctx.decision.reject_via = RejectVia::Host;
         return Class::Reply;
     }

@@ -63,6 +63,12 @@ pub(crate) fn seconds_since(then: u32) -> u32 {
     snat::idle_seconds(then, tick(), HZ.load())
 }
 
+/// The ticks after which so many seconds have certainly passed.
+#[inline(always)]
+pub(crate) fn ticks(seconds: u32) -> u32 {
+    (seconds.wrapping_mul(HZ.load()) >> TICK_SHIFT) + 3
+}
+
 /// Seconds since boot.
 #[inline(always)]
 pub(crate) fn second() -> u32 {

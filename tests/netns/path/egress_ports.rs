@@ -163,6 +163,35 @@ fn the_sockets_of_the_host_work_whether_they_are_older_than_the_range_or_newer()
     }
 }
 
+/// Resolvers such as dnsmasq and Unbound choose their source ports themselves, and ignore the reservation.
+#[test]
+fn a_socket_of_the_host_gets_its_answers_on_a_port_from_which_a_task_has_just_asked() {
+    let cluster = node(false);
+    let server = &cluster.bed.clients[0];
+    for at in addresses(server).map(|ip| SocketAddr::new(ip, PORT)) {
+        let any: IpAddr = if at.is_ipv4() { [0; 4].into() } else { [0_u16; 8].into() };
+        let bind = |ns: &Netns, at: SocketAddr| {
+            let socket = ns.enter(|| UdpSocket::bind(at)).unwrap().unwrap();
+            socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+            socket
+        };
+        let echo = bind(&server.ns, at);
+        let ask = |socket: &UdpSocket| {
+            socket.send_to(b"?", at).unwrap();
+            let (_, from) = harness::uninterrupted(|| echo.recv_from(&mut [0])).unwrap();
+            echo.send_to(b"!", from).unwrap();
+            harness::uninterrupted(|| socket.recv(&mut [0])).unwrap();
+            from.port()
+        };
+        // The task's kernel gives its next socket the same port.
+        for pause in [0, 3] {
+            std::thread::sleep(Duration::from_secs(pause));
+            let port = ask(&bind(&cluster.tasks[0].ns, (any, 40_000).into()));
+            assert_eq!(ask(&bind(&cluster.bed.nodes[0].ns, (any, port).into())), port);
+        }
+    }
+}
+
 #[test]
 fn the_host_chooses_its_ports_below_the_range() {
     let cluster = cluster(&plan(), state(), TC);
