@@ -20,6 +20,8 @@ use crate::model::id::TaskId;
 const WINDOW_SECONDS: u64 = 60;
 /// `meshctl flows --drops` has further ones.
 const MAX_FINDINGS: usize = 8;
+/// The addresses that one finding names.
+const MAX_PEERS: usize = 4;
 
 /// The refusals of one service or container at one port.
 struct Shortage {
@@ -71,7 +73,11 @@ fn finding(shortage: &Shortage, maps: &Maps, tasks: &BTreeMap<TaskId, String>) -
     let total = |by_task: &BTreeMap<u32, [u32; 2]>| [0, 1].map(|at| by_task.values().map(|it| it[at]).sum::<u32>());
     let busiest = used.iter().max_by_key(|(_, by_task)| total(by_task));
     let port = u16::from_be_bytes(*port);
-    let to = busiest.map_or(format!("port {port}"), |(peer, _)| SocketAddr::new(ip(*peer), port).to_string());
+    // The count is for all addresses with this port.
+    let most = busiest.map_or(0, |(_, by_task)| total(by_task)[1]);
+    let crowded = used.iter().filter(|(_, by_task)| 2 * total(by_task)[1] > most);
+    let peers = Vec::from_iter(crowded.take(MAX_PEERS).map(|(peer, _)| SocketAddr::new(ip(*peer), port).to_string()));
+    let to = if peers.is_empty() { format!("port {port}") } else { peers.join(" or ") };
     let mut found =
         format!("{source} found no free port to {to}/{} {count} times in the last minute", protocol(*proto));
     if let Some((owner, [open, _])) = busiest.and_then(|(_, by_task)| by_task.iter().max_by_key(|(_, counts)| *counts))
