@@ -73,7 +73,39 @@ fn a_node_whose_processes_all_end_is_dead_although_its_kernel_answers() {
         net.end(0);
         let took = net.run_until(10 * SECOND, |net| net.all_believe(0, Liveness::Down));
         assert!(took.is_some_and(|took| took < SECOND), "{nodes} nodes: {took:?}");
+        assert!(net.nodes[1].members()[&key_of(0)].has_ended);
     }
+}
+
+#[test]
+fn a_distant_node_has_its_grace_and_costs_no_more_packets() {
+    for (nodes, round_trip) in [(2, 300), (5, 30), (5, 100), (5, 300), (20, 300)] {
+        let mut net = Net::joined(nodes, 71);
+        let packets = |net: &mut Net| {
+            net.never_down(15 * SECOND, "delay");
+            let before = net.total_sent();
+            net.never_down(5 * SECOND, "delay");
+            net.total_sent() - before
+        };
+        let near = packets(&mut net);
+        net.delay = round_trip * MS / 2;
+        let far = packets(&mut net);
+        assert!(2 * far <= 3 * near, "{nodes} nodes at {round_trip} ms: {far} packets, and {near} on a LAN");
+        net.go_away(0);
+        net.never_called_dead(0, 20 * SECOND);
+        assert!(net.all_believe(0, Liveness::Away));
+        net.kill(0);
+        assert!(net.run_until(5 * SECOND, |net| net.all_believe(0, Liveness::Down)).is_some());
+        assert!(!net.nodes[1].members()[&key_of(0)].has_ended);
+    }
+}
+
+#[test]
+fn a_hundred_daemons_restart_together() {
+    let mut net = Net::joined(103, 73);
+    (3..103).for_each(|node| net.go_away(node));
+    net.never_down(60 * SECOND, "a restart");
+    assert!((3..103).all(|node| net.all_believe(node, Liveness::Away)));
 }
 
 #[test]

@@ -37,6 +37,8 @@ pub(crate) struct Net {
     pub(crate) now: Duration,
     chance: StdRng,
     pub(crate) loss: f64,
+    /// Added to each packet's way, with a tenth of jitter.
+    pub(crate) delay: Duration,
     pub(crate) passes: Rule,
 }
 
@@ -95,6 +97,7 @@ impl Net {
             now: Duration::ZERO,
             chance,
             loss: 0.0,
+            delay: Duration::ZERO,
             passes: Box::new(|_, _| true),
         };
         (0..nodes).for_each(|node| net.settle(node));
@@ -279,9 +282,10 @@ impl Net {
                     let event = Event::Exchange { from: node, with: node_at(with) };
                     self.add(self.now + MS, event);
                 }
+                Transmit::TcpProbe { timing, .. } if timing.connect_timeout < 2 * self.delay => {}
                 Transmit::TcpProbe { generation, at, .. } => {
                     let event = Event::TcpProbe { from: node, at: node_at(at), generation };
-                    self.add(self.now + MS, event);
+                    self.add(self.now + MS + 2 * self.delay, event);
                 }
             }
         }
@@ -297,7 +301,8 @@ impl Net {
             return;
         }
         let latency = Duration::from_micros(self.chance.random_range(200..800));
-        self.add(self.now + latency, Event::Packet { to, packet });
+        let delay = self.delay.mul_f64(self.chance.random_range(0.9..1.1));
+        self.add(self.now + latency + delay, Event::Packet { to, packet });
     }
 
     /// TCP: all three steps, or nothing.
@@ -328,10 +333,10 @@ impl Net {
             Run::NodeOptions | Run::Stopped | Run::Away if open => {
                 self.nodes[from].probed(key_of(at), generation, PortState::Held);
             }
-            Run::Ended if open => self.nodes[from].probed(key_of(at), generation, PortState::Empty),
+            Run::Ended if open => self.nodes[from].probed(key_of(at), generation, PortState::Closed),
             // Silence: the first probe is given up by the detector, a later one after its connection broke.
             _ if self.nodes[from].members()[&key_of(at)].liveness == Liveness::Away => {
-                self.nodes[from].probed(key_of(at), generation, PortState::Empty);
+                self.nodes[from].probed(key_of(at), generation, PortState::Silent);
             }
             _ => {}
         }

@@ -21,7 +21,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The further time for the TCP probes of those that have not.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// By this time after its start, a leader has marked the nodes down that have not registered.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// This node's view of the others.
 pub(super) struct Peers {
@@ -202,6 +202,7 @@ fn a_node_that_returns_counts_once_its_new_daemon_has_reported() {
             generation: 2,
             liveness: Liveness::Alive,
             is_indirect: false,
+            has_ended: false,
             metadata: reported.map(encode).unwrap_or_default().into(),
         };
         assert_eq!(has_reported(&member, sends_reports), expected, "{reported:?} {sends_reports}");

@@ -1,6 +1,8 @@
 //! Intervals and timeouts of the failure detector.
 //!
-//! The defaults suit a LAN. Detection takes the time until some member probes the dead node (1.6 periods on average,
+//! The defaults suit a LAN, and are stretched for members that are further away.
+//!
+//! Detection takes the time until some member probes the dead node (1.6 periods on average,
 //! 4.6 at the 99th percentile), one period for the probe to fail, and the suspicion timeout. A healthy node may be
 //! silent for one period plus the suspicion timeout. So probes are frequent, and the time saved goes to the suspicion
 //! timeout.
@@ -97,6 +99,16 @@ impl Timing {
             return Err(TimingError::TimeoutNotBelowPeriod { timeout: self.probe_timeout, period: self.probe_period });
         }
         Ok(())
+    }
+
+    /// The timeout of a direct probe of a member that is so far away.
+    pub(super) fn probe_timeout_at(&self, round_trip: Duration) -> Duration {
+        self.probe_timeout.max(round_trip * 3 / 2)
+    }
+
+    /// The period in which it is probed. An indirect probe takes two round trips.
+    pub(super) fn probe_period_at(&self, round_trip: Duration) -> Duration {
+        self.probe_period.max(self.probe_timeout_at(round_trip) + round_trip * 5 / 2)
     }
 
     /// The suspicion timeout for a cluster size. Beyond the direct fan-out, a suspect learns of the suspicion by

@@ -60,6 +60,8 @@ pub struct Member {
     pub liveness: Liveness,
     /// Whether the node answers this one's probes only through others.
     pub is_indirect: bool,
+    /// Whether it is known to have no daemon: it has left, its host refuses the gossip port, or its restart grace is over.
+    pub has_ended: bool,
     /// The metadata that the node broadcast; empty until then.
     pub metadata: Arc<[u8]>,
 }

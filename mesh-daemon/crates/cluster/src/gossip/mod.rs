@@ -7,7 +7,7 @@
 //! | part | holds |
 //! |---|---|
 //! | [`Detector`] | the state machine, without sockets, clock or randomness of its own |
-//! | `timers`, `awareness` | the timer queue; the local health score |
+//! | `timers`, `awareness`, `round_trips` | the timer queue; the local health score; the distance of each member |
 //! | `tcp_probe` | checks whether the port of an unresponsive member is still held |
 //! | [`KeyRing`], `encryption` | keys from managers; encryption, senders, replay |
 //! | `broadcasts` | the latest metadata of each node |
@@ -36,6 +36,7 @@ mod encryption;
 mod fuzz;
 mod member;
 mod message;
+mod round_trips;
 mod shared;
 mod state_sync;
 mod tcp_probe;
@@ -50,6 +51,7 @@ pub use config::{Timing, TimingError};
 pub use detector::{Counters, Detector, Exchange, MAX_RESTART_GRACE, PortState, Transmit};
 pub use encryption::{KeyRing, KeyRingError, LocalIdentity, MAX_KEYS, Rejected, RingKey};
 pub use member::{Liveness, Member, Members, NodeKey, Peer};
+pub use tcp_probe::ProbeTiming;
 pub use transport::{Endpoint, GossipError, Handle};
 
 /// The gossip port, UDP and TCP, as in Swarm.

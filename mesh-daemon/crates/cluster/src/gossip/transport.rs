@@ -34,7 +34,7 @@ const MAX_EXCHANGES: usize = 4;
 /// Maximum incoming exchanges in total; the oldest is evicted.
 const MAX_SERVED: usize = 16;
 /// Listen backlog: must hold a TCP probe from every node that probes this one.
-const BACKLOG: u32 = 1024;
+const BACKLOG: u32 = super::MAX_MEMBERS as u32;
 /// How long an exchange may take.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A failed `accept` occupies a slot for this long, which prevents a busy loop.
@@ -267,9 +267,9 @@ impl Endpoint {
                     });
                 }
                 Transmit::Exchange { .. } => {}
-                // The detector bounds their number.
-                Transmit::TcpProbe { node, generation, at } => {
-                    let probe = TcpProbe { shared: Arc::clone(&self.shared), node, generation, at };
+                // There is at most one for each member.
+                Transmit::TcpProbe { node, generation, at, timing } => {
+                    let probe = TcpProbe { shared: Arc::clone(&self.shared), node, generation, at, timing };
                     probes.spawn(probe.run());
                 }
             }

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use foca::{OwnedNotification, Timer};
+use foca::{Codec as _, Header, Message, OwnedNotification, PostcardCodec, Timer};
 use mesh_base::report::chain;
 use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 
 use super::{
-    Detector, Event, Frame, Identity, MAX_DIRECT_FANOUT, Member, MemberEntry, MemberState, Members, NodeKey,
+    Detector, Event, Frame, Identity, MAX_DIRECT_FANOUT, Member, MemberEntry, MemberState, Members, NodeKey, PortState,
     TimerQueue, Transmit, lock,
 };
 
@@ -36,6 +36,11 @@ impl Detector {
             self.handle_notification(notification);
         }
         while let Some((to, data)) = self.effects.to_send() {
+            if let Ok(Header::<Identity> { message: Message::Ping(number), .. }) =
+                PostcardCodec.decode_header(data.clone())
+            {
+                self.round_trips.probed(to.node, number, now);
+            }
             self.send(to.address, &Frame::Protocol(data.to_vec()));
         }
         while let Some((after, timer)) = self.effects.to_schedule() {
@@ -75,10 +80,16 @@ impl Detector {
 
     fn schedule(&mut self, after: Duration, timer: Timer<Identity>, now: Duration) {
         let after = match &timer {
-            Timer::ProbeRandomMember(_) | Timer::SendIndirectProbe { .. } => self.health.scale_timeout(after),
+            Timer::SendIndirectProbe { .. } => {
+                self.timing.probe_timeout_at(self.round_trips.of_last_probe()).max(self.health.scale_timeout(after))
+            }
+            Timer::ProbeRandomMember(_) => {
+                self.timing.probe_period_at(self.round_trips.of_last_probe()).max(self.health.scale_timeout(after))
+            }
             Timer::ChangeSuspectToDown { member_id, incarnation, .. } => {
                 self.probe_failed(*member_id, *incarnation, now);
-                self.health.scale_timeout(self.timing.suspicion_among(self.protocol.num_members()))
+                let suspicion = self.health.scale_timeout(self.timing.suspicion_among(self.protocol.num_members()));
+                suspicion + 2 * self.round_trips.of(member_id.node)
             }
             Timer::PeriodicAnnounce(_)
             | Timer::PeriodicAnnounceDown(_)
@@ -153,6 +164,7 @@ impl Detector {
                 generation: id.generation,
                 liveness: self.liveness(member),
                 is_indirect: self.indirect.is_indirect(id.node),
+                has_ended: self.port_state(id) == Some(PortState::Closed),
                 metadata: broadcast_state.broadcasts.metadata(id.node),
             };
             (id.node, view)

@@ -10,15 +10,10 @@ use std::time::Duration;
 
 use foca::State;
 
-use super::{Detector, Event, Identity, Liveness, MAX_DIRECT_FANOUT, NodeKey, Transmit};
+use super::{Detector, Event, Identity, Liveness, MAX_DIRECT_FANOUT, NodeKey, ProbeTiming, Transmit};
 
-/// How long a member that SWIM declared dead stays suspect while its TCP probe is pending. The remote kernel answers
-/// within a round trip.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// A member that is away for longer is down even if its port is open: a hung daemon holds its own port.
 pub const MAX_RESTART_GRACE: Duration = Duration::from_secs(120);
-/// Maximum concurrent TCP probes; further unresponsive members are declared down without one.
-const MAX_PROBES: usize = 64;
 
 /// The result of a TCP probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,8 +22,10 @@ pub enum PortState {
     Probing,
     /// A process holds the listening socket.
     Held,
-    /// The connection was refused or timed out.
-    Empty,
+    /// The connection was refused.
+    Closed,
+    /// The host does not answer.
+    Silent,
 }
 
 /// A member that does not answer.
@@ -61,18 +58,14 @@ impl Detector {
             .collect();
         self.restarts
             .retain(|node, restart| absent.get(node).is_some_and(|(id, _)| id.generation == restart.generation));
-        let mut probes = self.restarts.values().filter(|restart| !restart.over).count();
+        let members = self.protocol.iter_membership_state().len();
         for (node, (id, state)) in absent {
             let generation = id.generation;
             let restart = *self.restarts.entry(node).or_insert_with(|| {
-                let over = probes >= MAX_PROBES;
-                if !over {
-                    probes += 1;
-                    self.out.push(Transmit::TcpProbe { node, generation, at: id.address });
-                    self.timers.add(now + PROBE_TIMEOUT, Event::Unanswered(node, generation));
-                }
-                let port_state = if over { PortState::Empty } else { PortState::Probing };
-                GracefulRestart { generation, port_state, down: false, over }
+                let timing = ProbeTiming::of(self.round_trips.of(node), members);
+                self.out.push(Transmit::TcpProbe { node, generation, at: id.address, timing });
+                self.timers.add(now + timing.verdict_timeout(), Event::Unanswered(node, generation));
+                GracefulRestart { generation, port_state: PortState::Probing, down: false, over: false }
             });
             if state == State::Down && !restart.down {
                 self.restarts.insert(node, GracefulRestart { down: true, ..restart });
@@ -86,7 +79,7 @@ impl Detector {
     /// Records that a node left gracefully and needs no probe.
     pub(super) fn has_left(&mut self, id: Identity) {
         let restart =
-            GracefulRestart { generation: id.generation, port_state: PortState::Empty, down: true, over: true };
+            GracefulRestart { generation: id.generation, port_state: PortState::Closed, down: true, over: true };
         self.restarts.insert(id.node, restart);
         // Another member may have passed the news on first, while the node's port was still open.
         self.stale = true;
@@ -111,25 +104,29 @@ impl Detector {
         let asked =
             |restart: &GracefulRestart| restart.generation == generation && restart.port_state == PortState::Probing;
         if self.restarts.get(&node).is_some_and(asked) {
-            self.probed(node, generation, PortState::Empty);
+            self.probed(node, generation, PortState::Silent);
         }
     }
 
     pub(super) fn overdue(&mut self, node: NodeKey, generation: u64) {
-        self.probed(node, generation, PortState::Empty);
         if let Some(restart) = self.restarts.get_mut(&node).filter(|restart| restart.generation == generation) {
+            if restart.port_state == PortState::Held {
+                (restart.port_state, self.stale) = (PortState::Closed, true);
+            }
             restart.over = true;
         }
     }
 
+    pub(super) fn port_state(&self, id: &Identity) -> Option<PortState> {
+        self.restarts.get(&id.node).filter(|restart| restart.generation == id.generation).map(|it| it.port_state)
+    }
+
     /// Combines a member's SWIM state with the result of its TCP probe.
     pub(super) fn liveness(&self, member: &foca::Member<Identity>) -> Liveness {
-        let id = member.id();
-        let restart = self.restarts.get(&id.node).filter(|restart| restart.generation == id.generation);
-        match (member.state(), restart.map(|restart| restart.port_state)) {
+        match (member.state(), self.port_state(member.id())) {
             (State::Down, Some(PortState::Held)) => Liveness::Away,
             (State::Down, Some(PortState::Probing)) => Liveness::Suspect,
-            (State::Down, Some(PortState::Empty) | None) => Liveness::Down,
+            (State::Down, Some(PortState::Closed | PortState::Silent) | None) => Liveness::Down,
             (State::Suspect, _) => Liveness::Suspect,
             (State::Alive, _) => Liveness::Alive,
         }

@@ -27,8 +27,9 @@ use super::config::Timing;
 use super::encryption::{KeyRing, LocalIdentity, PacketCipher, Rejected};
 use super::member::{Identity, Members, Peer, UNHEARD};
 use super::message::{BroadcastKey, Frame, MemberEntry, MemberState, Sync};
+use super::round_trips::RoundTrips;
 use super::timers::{Event, TimerQueue};
-use super::{KeyRingError, Liveness, MAX_DIRECT_FANOUT, MAX_MEMBERS, Member, NodeKey, state_sync};
+use super::{KeyRingError, Liveness, MAX_DIRECT_FANOUT, MAX_MEMBERS, Member, NodeKey, ProbeTiming, state_sync};
 
 pub use graceful_restart::{MAX_RESTART_GRACE, PortState};
 pub use push_pull::Exchange;
@@ -63,6 +64,8 @@ pub enum Transmit {
         generation: u64,
         /// The node's gossip address.
         at: SocketAddr,
+        /// Its timeouts.
+        timing: ProbeTiming,
     },
 }
 
@@ -143,6 +146,7 @@ pub struct Detector {
     effects: Effects,
     timers: TimerQueue,
     health: Awareness,
+    round_trips: RoundTrips,
     cipher: PacketCipher,
     broadcast_state: Arc<Mutex<BroadcastState>>,
     rng: StdRng,
@@ -204,6 +208,7 @@ impl Detector {
             effects: Effects::new(),
             timers,
             health: Awareness::default(),
+            round_trips: RoundTrips::default(),
             cipher,
             broadcast_state,
             rng,
@@ -314,6 +319,7 @@ impl Detector {
         lock(&self.broadcast_state).broadcasts.forget(node);
         self.cipher.forget(node);
         self.indirect.forget(node);
+        self.round_trips.forget(node);
         self.apply_effects(now);
     }
 
@@ -393,7 +399,7 @@ impl Detector {
         self.counters.received += 1;
         self.received_at = now;
         match frame {
-            Frame::Protocol(data) => self.handle_swim(from, &data)?,
+            Frame::Protocol(data) => self.handle_swim(from, &data, now)?,
             Frame::Accuse(entry) => {
                 if entry.id == *self.protocol.identity() && entry.state == MemberState::Suspect {
                     self.counters.accused += 1;
@@ -420,7 +426,7 @@ impl Detector {
         Ok(())
     }
 
-    fn handle_swim(&mut self, from: NodeKey, data: &[u8]) -> Result<(), Rejected> {
+    fn handle_swim(&mut self, from: NodeKey, data: &[u8], now: Duration) -> Result<(), Rejected> {
         let header: foca::Header<Identity> =
             PostcardCodec.decode_header(Bytes::copy_from_slice(data)).map_err(|_| Rejected::NotUnderstood)?;
         if header.src.node != from {
@@ -431,6 +437,9 @@ impl Detector {
             return Err(Rejected::TooManyMembers);
         }
         self.stale |= self.indirect.follow(from, &header.message);
+        if let foca::Message::Ack(number) = header.message {
+            self.round_trips.acked(from, number, now);
+        }
         let done = self.protocol.handle_data(data, &mut self.effects);
         self.count(done);
         Ok(())
