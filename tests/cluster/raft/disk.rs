@@ -44,6 +44,13 @@ impl SimDisk {
         Self { platter: Arc::default(), rng, slow_ms: Arc::default() }
     }
 
+    /// A copy of what is on it now, as a snapshot of the machine has it.
+    pub(super) fn image(&self) -> Self {
+        let (image, seen) = (Self::new(self.rng.clone()), self.platter.lock().unwrap().seen.clone());
+        *image.platter.lock().unwrap() = DiskState { synced: seen.clone(), seen, ..DiskState::default() };
+        image
+    }
+
     /// A handle for a new life.
     pub(super) fn open(&self) -> Handle {
         let life = self.platter.lock().unwrap().life;

@@ -251,6 +251,7 @@ fn raft_who_has_lost_the_lead_writes_nothing_more_in_its_term() {
 fn raft_a_forced_new_cluster_has_all_its_writes_and_the_others_cannot_disturb_it() {
     simulate(10, |rng| async {
         let mut sim = Simulation::with_voters(rng, 3).await;
+        sim.raise_format().await;
         for number in 0..100 {
             write(&sim.up[&1].store, number).await.unwrap();
         }
@@ -278,6 +279,8 @@ fn raft_a_forced_new_cluster_has_all_its_writes_and_the_others_cannot_disturb_it
         sim.up[&1].raft.add(4, member(4)).await.unwrap();
         sim.up[&1].raft.promote(4).await.unwrap();
         write(&sim.up[&4].store, 300).await.unwrap();
+        sim.crash(3);
+        sim.converge().await;
     });
 }
 
@@ -285,6 +288,7 @@ fn raft_a_forced_new_cluster_has_all_its_writes_and_the_others_cannot_disturb_it
 fn raft_a_backup_becomes_a_cluster_elsewhere() {
     simulate(11, |rng| async {
         let sim = Simulation::with_voters(rng.clone(), 1).await;
+        sim.raise_format().await;
         write(&sim.up[&1].store, 1).await.unwrap();
         let mut bytes = Vec::new();
         backup(&sim.up[&1].store.view(), &mut bytes).unwrap();
@@ -298,7 +302,9 @@ fn raft_a_backup_becomes_a_cluster_elsewhere() {
         elsewhere.start(1).await;
         elsewhere.wait_for_leader().await;
         write(&elsewhere.up[&1].store, 2).await.unwrap();
-        assert_eq!(elsewhere.up[&1].store.view().configs().len(), 2);
+        elsewhere.start(2).await;
+        elsewhere.up[&1].raft.add(2, member(2)).await.unwrap();
+        assert_eq!(elsewhere.converge().await.configs().len(), 2);
     });
 }
 

@@ -4,6 +4,7 @@
 //! as tokio wakes tasks in the same order). `MESH_SEEDS=N` plays so many; with `--release` that is many times as fast.
 
 mod disk;
+mod divergence;
 mod faults;
 mod history;
 mod net;

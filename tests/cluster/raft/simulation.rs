@@ -9,7 +9,8 @@ use jiff::Timestamp;
 use mesh_daemon::cluster::ca::{Cipher, DataKey};
 use mesh_daemon::cluster::raft::{Raft, RaftId, RaftMember, Status, Storage, Timing, backup};
 use mesh_daemon::model::clock::Clock;
-use mesh_daemon::model::id::{ConfigId, NodeId, ServiceId};
+use mesh_daemon::model::cluster::Cluster;
+use mesh_daemon::model::id::{ClusterId, ConfigId, NodeId, ServiceId};
 use mesh_daemon::model::meta::Annotations;
 use mesh_daemon::model::payload::{Config, PayloadSpec};
 use mesh_daemon::model::service::{Service, ServiceSpec};
@@ -83,6 +84,12 @@ impl Simulation {
         let spec = ServiceSpec { annotations: Annotations::named("register"), ..ServiceSpec::default() };
         sim.up[&1].store.update(|tx| tx.create(Service::new(REGISTER, spec.clone()))).await.unwrap();
         sim
+    }
+
+    /// Has the swarm reach the newest format, as at the end of an upgrade. From then on the managers compare their histories.
+    pub(super) async fn raise_format(&self) {
+        let store = &self.up[&self.wait_for_leader().await].store;
+        store.update(raise_format).await.unwrap();
     }
 
     /// Starts a manager on its disk.
@@ -159,6 +166,7 @@ impl Simulation {
         self.wait("agreement", |sim| {
             let statuses: Vec<_> = sim.statuses().collect();
             let first = &statuses[0];
+            assert!(statuses.iter().all(|it| it.stopped.is_none()), "{statuses:#?}");
             first.leader.is_some()
                 && statuses.iter().all(|it| {
                     it.leader == first.leader
@@ -177,6 +185,10 @@ impl Simulation {
         assert!(views.iter().all(|view| contents(view) == contents(&views[0])), "managers differ");
         views[0].clone()
     }
+}
+
+fn raise_format(tx: &mut mesh_daemon::store::Tx) -> Result<(), Error> {
+    if tx.cluster().is_some() { Ok(()) } else { tx.create(Cluster::new(ClusterId::from_u128(1))) }
 }
 
 pub(super) fn config(number: u128) -> Config {
@@ -222,6 +234,10 @@ async fn client(sim: Arc<tokio::sync::Mutex<Simulation>>, history: Arc<Mutex<His
             continue;
         }
         count += 1;
+        // The upgrade ends amid the faults, so that managers learn of it by the log and by snapshots.
+        if rng.percent(10) {
+            let _later = store.update(raise_format).await;
+        }
         let operation = number * 1_000_000 + count;
         match write(&store, operation).await {
             Ok(version) => {

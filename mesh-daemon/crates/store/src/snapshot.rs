@@ -7,6 +7,7 @@ use mesh_model::meta::Version;
 use serde::{Deserialize, Serialize};
 
 use super::error::Rejection;
+use super::lineage::Lineage;
 use super::object::AnyObject;
 use super::state::Tables;
 
@@ -17,6 +18,8 @@ struct Header {
     format: u32,
     version: Version,
     objects: usize,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    lineage: Option<Lineage>,
 }
 
 /// Errors of saving or restoring a snapshot.
@@ -65,7 +68,8 @@ pub enum SnapshotError {
 }
 
 pub(super) fn save(tables: &Tables, mut writer: impl Write) -> Result<(), SnapshotError> {
-    let header = Header { format: FORMAT, version: tables.version(), objects: tables.all().count() };
+    let header =
+        Header { format: FORMAT, version: tables.version(), objects: tables.all().count(), lineage: tables.lineage() };
     line(&mut writer, &header)?;
     for object in tables.all() {
         line(&mut writer, &object)?;
@@ -85,7 +89,7 @@ pub(super) fn load(reader: impl BufRead) -> Result<Tables, SnapshotError> {
     if header.format != FORMAT {
         return Err(SnapshotError::Format { format: header.format });
     }
-    let mut tables = Tables::at_version(header.version);
+    let mut tables = Tables::at_version(header.version, header.lineage);
     let mut found = 0;
     for text in lines {
         let object: AnyObject = parse(&text.map_err(SnapshotError::Read)?, found + 2)?;

@@ -16,6 +16,7 @@ use mesh_model::task::Task;
 
 use super::change::{Change, Proposal};
 use super::error::Rejection;
+use super::lineage::Lineage;
 use super::object::{AnyObject, Kind, Object, for_each_kind};
 use super::table::Table;
 use super::watch::Event;
@@ -26,6 +27,7 @@ macro_rules! tables {
         #[derive(Clone, Default)]
         pub struct Tables {
             version: Version,
+            lineage: Option<Lineage>,
             $(pub(super) $table: Table<$object>,)*
         }
 
@@ -86,8 +88,14 @@ impl Tables {
         self.clusters.iter().next()
     }
 
-    pub(super) fn at_version(version: Version) -> Self {
-        Self { version, ..Self::default() }
+    /// The hash of its history; None while the swarm's format has none.
+    #[must_use]
+    pub fn lineage(&self) -> Option<Lineage> {
+        self.lineage
+    }
+
+    pub(super) fn at_version(version: Version, lineage: Option<Lineage>) -> Self {
+        Self { version, lineage, ..Self::default() }
     }
 
     /// Applies a transaction atomically. Depends only on the tables and the proposal.
@@ -102,6 +110,9 @@ impl Tables {
         let mut events = Vec::with_capacity(proposal.changes.len());
         for (change, before) in proposal.changes.iter().zip(before) {
             events.extend(next.apply_change(change, before, proposal)?);
+        }
+        if next.cluster().is_some_and(|cluster| cluster.format >= mesh_model::format::LINEAGE) {
+            next.lineage = Some(Lineage::after(self.lineage, next.version, proposal));
         }
         *self = next;
         Ok(events)

@@ -304,7 +304,7 @@ async fn a_snapshot_of_a_cluster_that_has_a_newer_format_is_named() {
     let mut bytes = Vec::new();
     Replica::save(&store.view(), &mut bytes).unwrap();
     let refused = Replica::default().restore(&bytes[..]).unwrap_err().to_string();
-    assert!(refused.starts_with("its swarm has format 8, and this version of meshd reads up to 7"), "{refused}");
+    assert!(refused.starts_with("its swarm has format 9, and this version of meshd reads up to 8"), "{refused}");
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 mod admission;
 pub(crate) mod backups;
+pub(crate) mod divergence;
 pub(crate) mod fencing;
 pub(crate) mod handover;
 mod health;
@@ -76,6 +77,8 @@ pub(crate) struct Manager {
 pub(crate) enum ManagerEvent {
     /// A view that a quorum has confirmed, for sealing and backups.
     Confirmed(View),
+    /// Its state, which differs from the leader's.
+    Diverged(View),
     /// The outcome of [`Manager::resign`].
     Resigned(Result<(), ResignError>),
 }
@@ -181,6 +184,8 @@ impl Manager {
     pub(crate) async fn next(&mut self) -> Result<ManagerEvent, NodeError> {
         let failed = |error: tokio::task::JoinError| NodeError::Broken(error.to_string());
         tokio::select! {
+            biased;
+            view = self.raft.diverged() => Ok(ManagerEvent::Diverged(view)),
             Some(view) = self.confirmed.recv() => Ok(ManagerEvent::Confirmed(view)),
             Some(resigned) = self.resigning.join_next() => resigned.map(ManagerEvent::Resigned).map_err(failed),
             // Components only return when Raft stops.

@@ -16,7 +16,7 @@ use crate::cluster::trust::{KeyStore, KeyStoreError, Renewal};
 use crate::model::assignment::NodeRecord;
 use crate::model::node::Role;
 use crate::node::error::{NodeError, blocking};
-use crate::node::manager::{Manager, ManagerConfig, ManagerEvent, backups, pushed_images};
+use crate::node::manager::{Manager, ManagerConfig, ManagerEvent, backups, divergence, pushed_images};
 use crate::node::membership::plan::{Autolock, ManagerState, MemberFacts, Resignation, RoleStep, Session};
 use crate::node::paths::Paths;
 use crate::report::chain;
@@ -33,6 +33,8 @@ pub(crate) struct LocalRole {
     pub(crate) renewal: Arc<Renewal>,
     /// The swarm as the manager has last confirmed it, until seal and backups follow it.
     view: Option<View>,
+    /// The state of a manager that differs from the leader's, until it is saved.
+    diverged: Option<View>,
     /// The backup that is being written. Steps that remove backups wait for it.
     backup: JoinSet<()>,
     parts: ManagerConfig,
@@ -67,6 +69,7 @@ impl LocalRole {
             resignation,
             renewal,
             view: None,
+            diverged: None,
             backup,
             parts,
             paths,
@@ -142,6 +145,7 @@ impl LocalRole {
         };
         match event {
             ManagerEvent::Confirmed(view) => self.view = Some(view),
+            ManagerEvent::Diverged(view) => self.diverged = Some(view),
             ManagerEvent::Resigned(Ok(())) => self.resignation = Resignation::Done,
             ManagerEvent::Resigned(Err(error)) => {
                 tracing::warn!(
@@ -152,6 +156,19 @@ impl LocalRole {
             }
         }
         Ok(())
+    }
+
+    /// Stops a manager that has diverged. It stays faulty until the node is demoted.
+    pub(crate) async fn retire_if_diverged(&mut self) {
+        let Some((view, manager)) = self.diverged.take().zip(self.manager.as_ref()) else { return };
+        self.stores.send_replace(None);
+        let own = self.parts.key_store.credentials().identity().node;
+        let fault = StorageFault::of(
+            &divergence::retire(manager, view, own, self.paths.backups(), self.parts.clock.now()).await,
+        );
+        tracing::error!("{}", fault.why);
+        self.stop().await;
+        self.fault = Some(fault);
     }
 
     pub(crate) async fn apply(&mut self, step: RoleStep) -> Result<(), NodeError> {

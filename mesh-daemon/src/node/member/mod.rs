@@ -276,7 +276,7 @@ impl RunningMember {
     pub(crate) async fn handle_event(&mut self, event: Event) {
         match event {
             Event::Agent(event) => self.handle_agent_event(event).await,
-            Event::Role => {}
+            Event::Role => self.role.retire_if_diverged().await,
             Event::Tick => {
                 self.keep_gossip_keys();
                 self.find_moved_managers();

@@ -339,7 +339,7 @@ macro_rules! encode_as_is {
             type As = Self;
 
             fn to_encoded(&self) -> Self {
-                *self
+                self.clone()
             }
 
             fn from_encoded(encoded: Self) -> Result<Self, InvalidRecord> {
@@ -348,4 +348,4 @@ macro_rules! encode_as_is {
         }
     )* };
 }
-encode_as_is!(u64 usize);
+encode_as_is!(u64 usize String);

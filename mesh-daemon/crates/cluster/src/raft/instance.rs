@@ -11,6 +11,7 @@ use openraft::{Config, RaftMetrics, ServerState, SnapshotPolicy};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
+use super::divergence::{DIVERGED, RETIRED};
 use super::election::ElectionTimeout;
 use super::engine::{Engine, Follower};
 use super::epoch::Epoch;
@@ -69,6 +70,9 @@ pub enum StartError {
     /// openraft failed to start.
     #[error("start Raft: {0}")]
     Engine(String),
+    /// See [`Raft::retire`].
+    #[error("{0}")]
+    Retired(String),
 }
 
 /// A handle to this manager's Raft instance. Clones share the instance.
@@ -107,10 +111,19 @@ impl Raft {
         transport: Arc<dyn Transport>,
         timing: Timing,
     ) -> Result<Self, StartError> {
+        if let Some(reason) = storage.file().metadata(RETIRED)? {
+            return Err(StartError::Retired(reason));
+        }
         let replica = Replica::default();
         let machine = StateMachine::open(storage.clone(), replica.clone())?;
         let epoch = Arc::new(Epoch::open(storage.clone())?);
-        let client = RpcClient { me: id, epoch, transport, metrics: Arc::default() };
+        let client = RpcClient {
+            me: id,
+            epoch,
+            divergence: Arc::clone(&machine.divergence),
+            transport,
+            metrics: Arc::default(),
+        };
         let config = Arc::new(configured(&timing)?);
         storage.set_starting(true);
         let engine = Engine::new(id, config, client.clone(), Log::new(storage.clone()), machine).await;
@@ -160,7 +173,8 @@ impl Raft {
     /// The current Raft status.
     #[must_use]
     pub fn status(&self) -> Status {
-        Status::of(&self.inner.engine.metrics().borrow_watched(), self.inner.storage.failure())
+        let diverged = self.inner.client.divergence.is_found().then(|| DIVERGED.to_owned());
+        Status::of(&self.inner.engine.metrics().borrow_watched(), diverged.or_else(|| self.inner.storage.failure()))
     }
 
     /// Watches [`Raft::status`].
@@ -245,7 +259,7 @@ pub struct Status {
     pub last: u64,
     /// Index of the last entry in the snapshot.
     pub snapshot: u64,
-    /// The reason if this manager is not participating: it has stopped, or its disk is full.
+    /// The reason if this manager is not participating: it has stopped or diverged, or its disk is full.
     pub stopped: Option<String>,
 }
 

@@ -9,6 +9,7 @@ use openraft::raft::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::divergence::Checkpoint;
 use super::types::{Command, Outcome, RaftId, RaftMember, SnapshotMeta, Types, Vote};
 
 /// A request with its epoch and sender.
@@ -19,6 +20,9 @@ pub(super) struct Envelope {
     /// The sender.
     pub(super) from: RaftId,
     pub(super) request: Request,
+    /// The last entry that the sender has applied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) checkpoint: Option<Checkpoint>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

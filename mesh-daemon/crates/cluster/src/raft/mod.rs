@@ -37,6 +37,7 @@
 //! - A lost response leaves a write's outcome unknown. The Raft layer reports `Interrupted` and does not retry.
 //! - A follower may lag, so a closure that fails there is rerun on a fresh view.
 
+mod divergence;
 mod election;
 mod encoding;
 mod engine;

@@ -7,6 +7,7 @@ use openraft::error::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::raft::AppendEntriesRequest;
 use openraft::{ReadPolicy, Snapshot as Complete};
 
+use super::divergence::DIVERGED;
 use super::instance::Raft;
 use super::messages::{AppendReply, last_of};
 use super::messages::{Envelope, IncomingSnapshot, Reply, Request, SnapshotChunk};
@@ -29,7 +30,7 @@ impl Raft {
     }
 
     async fn answer(&self, envelope: Envelope) -> Reply {
-        let Envelope { epoch, from, request } = envelope;
+        let Envelope { epoch, from, request, checkpoint } = envelope;
         match self.inner.client.epoch.is_shared(epoch).await {
             Ok(true) => {}
             Ok(false) => {
@@ -40,7 +41,17 @@ impl Raft {
             }
             Err(error) => return Reply::Failed(error.to_string()),
         }
-        let engine = &self.inner.engine;
+        let (engine, divergence) = (&self.inner.engine, &self.inner.client.divergence);
+        // A deposed leader that differs must not stop the others.
+        if let Request::Append(request) = &request
+            && request.vote >= engine.metrics().borrow_watched().vote
+        {
+            let entries = request.entries.iter().map(|entry| entry.log_id);
+            divergence.compare(checkpoint, entries.chain(request.prev_log_id).chain(request.leader_commit));
+        }
+        if divergence.is_found() {
+            return Reply::Failed(DIVERGED.to_owned());
+        }
         match request {
             Request::Append(request) => {
                 self.inner.election_timeout.record_contact(request.vote.leader_id().term);

@@ -1,6 +1,7 @@
 //! The Raft state machine: applies entries to the replica, and builds and installs snapshots.
 
 use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
@@ -8,6 +9,7 @@ use mesh_store::{Proposal, Rejection, Replica, SnapshotError, View};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
+use super::divergence::Divergence;
 use super::storage::{Storage, StorageError};
 use super::types::{Entry, LogId, Outcome, Snapshot, SnapshotMeta, StoredMembership, Types};
 
@@ -19,6 +21,7 @@ pub(super) struct StateMachine {
     storage: Storage,
     applied: Option<LogId>,
     membership: StoredMembership,
+    pub(super) divergence: Arc<Divergence>,
 }
 
 impl StateMachine {
@@ -33,7 +36,14 @@ impl StateMachine {
             let what = |error: SnapshotError| file.of_another_version(format!("its snapshot: {error}"));
             replica.restore(&bytes[..]).map_err(what)?;
         }
-        Ok(Self { replica, storage, applied: meta.last_log_id, membership: meta.last_membership })
+        let (applied, membership) = (meta.last_log_id, meta.last_membership);
+        let machine = Self { replica, storage, applied, membership, divergence: Arc::default() };
+        machine.record_applied();
+        Ok(machine)
+    }
+
+    fn record_applied(&self) {
+        self.applied.into_iter().for_each(|log_id| self.divergence.record(log_id, self.replica.view()));
     }
 
     /// Applies one entry.
@@ -78,6 +88,7 @@ impl RaftStateMachine<Types> for StateMachine {
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             let outcome = self.apply_entry(entry);
+            self.record_applied();
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
@@ -93,6 +104,7 @@ impl RaftStateMachine<Types> for StateMachine {
         self.replica.restore(&snapshot[..]).map_err(io::Error::other)?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
+        self.record_applied();
         save_snapshot(&self.storage, meta.clone(), snapshot).await
     }
 

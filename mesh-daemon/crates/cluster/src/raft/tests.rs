@@ -381,7 +381,9 @@ async fn a_slow_follower_takes_a_snapshot_before_it_has_applied_its_log() {
         let follower = Raft::start(2, disk, Arc::new(SlowDisk), Timing::default()).await.unwrap();
         let ask = async |(after_ms, request)| {
             tokio::time::sleep(Duration::from_millis(after_ms)).await;
-            follower.handle(&serde_json::to_vec(&Envelope { epoch: 1, from: 1, request }).unwrap()).await
+            follower
+                .handle(&serde_json::to_vec(&Envelope { epoch: 1, from: 1, request, checkpoint: None }).unwrap())
+                .await
         };
         ask((0, append(1, None, 0..10))).await;
         futures_util::future::join_all((0..).step_by(5).zip(requests).map(&ask)).await;

@@ -18,6 +18,7 @@ use openraft::raft::{
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, RaftNetworkFactory, RaftNetworkV2};
 
+use super::divergence::{DIVERGED, Divergence};
 use super::epoch::Epoch;
 use super::messages::{AppendReply, last_of};
 use super::messages::{Envelope, Reply, Request, SnapshotChunk};
@@ -67,6 +68,7 @@ pub trait Transport: Send + Sync + 'static {
 pub(super) struct RpcClient {
     pub(super) me: RaftId,
     pub(super) epoch: Arc<Epoch>,
+    pub(super) divergence: Arc<Divergence>,
     pub(super) transport: Arc<dyn Transport>,
     /// Provides current member addresses: openraft keeps its connection when a member's address changes.
     pub(super) metrics: Arc<OnceLock<WatchReceiverOf<Types, RaftMetrics<Types>>>>,
@@ -83,8 +85,12 @@ impl RpcClient {
     }
 
     fn encode(&self, member: &RaftMember, request: Request) -> Result<Bytes, TransportError> {
-        let envelope = Envelope { epoch: self.epoch.get(), from: self.me, request };
+        let envelope =
+            Envelope { epoch: self.epoch.get(), from: self.me, request, checkpoint: self.divergence.checkpoint() };
         let unreached = |why: String| TransportError::Unreached { addr: member.addr.to_string(), why };
+        if self.divergence.is_found() {
+            return Err(unreached(DIVERGED.to_owned()));
+        }
         serde_json::to_vec(&envelope).map(Bytes::from).map_err(|error| unreached(error.to_string()))
     }
 
