@@ -208,7 +208,9 @@ impl Allocator {
         self.free_network(network.id);
         let mut subnets = self.subnets.clone();
         let mut changed = network.clone();
-        changed.subnets = allocate_subnets(&mut subnets, network)?;
+        // Networks get the numbers that they have in Swarm.
+        let skipped = subnets.first_v4().filter(|_| self.ingress.is_some());
+        changed.subnets = allocate_subnets(&mut subnets, network, skipped)?;
         let vni = self.choose_vni(network)?;
         changed.vni = Some(vni);
         changed.driver_options.clone_from(&network.spec.options);
@@ -505,7 +507,11 @@ fn holds_addresses(task: &Task) -> bool {
 }
 
 /// Allocates the requested subnets, and one from the pools for each enabled family that has none.
-fn allocate_subnets(subnets: &mut Subnets, network: &Network) -> Result<Vec<Subnet>, AllocateError> {
+fn allocate_subnets(
+    subnets: &mut Subnets,
+    network: &Network,
+    skipped: Option<Cidr>,
+) -> Result<Vec<Subnet>, AllocateError> {
     let mut given = Vec::new();
     for config in &network.spec.ipam {
         if let Some(wanted) = config.subnet {
@@ -518,7 +524,8 @@ fn allocate_subnets(subnets: &mut Subnets, network: &Network) -> Result<Vec<Subn
     let has = |is_v4: bool| given.iter().any(|subnet: &Subnet| subnet.subnet.address.is_ipv4() == is_v4);
     let (v4, v6) = (network.spec.ipv4 && !has(true), network.spec.ipv6 && !has(false));
     if v4 {
-        given.push(subnet(subnets.allocate_v4().ok_or(AllocateError::PoolsExhausted)?, None)?);
+        let found = if network.spec.ingress { subnets.allocate_ingress() } else { subnets.allocate_v4(skipped) };
+        given.push(subnet(found.ok_or(AllocateError::PoolsExhausted)?, None)?);
     }
     if v6 {
         given.push(subnet(subnets.allocate_v6().ok_or(AllocateError::PoolsExhausted)?, None)?);

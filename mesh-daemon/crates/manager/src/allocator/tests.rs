@@ -182,7 +182,7 @@ fn a_service_gets_an_address_in_each_of_its_networks_and_one_for_its_ports() {
         [
             (own.id, "10.0.1.2/24".to_owned()),
             (own.id, "fdab:cdef:123::2/64".to_owned()),
-            (ingress.id, "10.0.0.2/24".to_owned())
+            (ingress.id, "10.255.192.2/18".to_owned())
         ]
     );
     web.endpoint = Some(endpoint);
@@ -321,7 +321,7 @@ fn a_new_leader_gives_nothing_twice() {
     ended.status.state = TaskState::Failed;
 
     let mut new = Allocator::load(&cluster(), [&net], [&web], [&running, &ended]);
-    assert_eq!(addresses(&mut new, &task(3, &web), &web), Ok(vec!["10.0.0.4/24".into()]));
+    assert_eq!(addresses(&mut new, &task(3, &web), &web), Ok(vec!["10.255.192.4/18".into()]));
     assert_eq!(new.allocate_network(&network(2, |_| ())).unwrap().unwrap().vni, Some(Vni(4097)));
     let other = service(2, &[], vec![port(0, 80)]);
     assert_eq!(new.allocate_service(&other, |_| false).unwrap().unwrap().ports[0].published_port, 30_001);
@@ -400,4 +400,22 @@ fn a_network_keeps_away_from_where_nodes_have_a_way_of_their_own() {
     // A route that covers the whole pool, and a pool of which nothing else is left.
     assert_eq!(given(&["10.0.0.0/8"]), first);
     assert_eq!(given(&["0.0.0.0/1", "10.0.0.0/9", "10.128.0.0/9"]), first);
+}
+
+#[test]
+fn the_ingress_network_is_large_and_out_of_the_way() {
+    for (pool, route, ingress, first) in [
+        ("10.0.0.0/8", "192.168.0.0/24", "10.255.192.0/18", "10.0.1.0/24"),
+        ("10.0.0.0/8", "10.255.0.0/16", "10.254.192.0/18", "10.0.1.0/24"),
+        ("10.0.0.0/8", "10.0.0.0/8", "198.19.192.0/18", "10.0.1.0/24"),
+        ("10.20.0.0/16", "192.168.0.0/24", "10.20.240.0/20", "10.20.1.0/24"),
+        ("10.20.0.0/23", "192.168.0.0/24", "10.20.1.0/24", "10.20.0.0/24"),
+    ] {
+        let cluster = Cluster { default_address_pools: vec![pool.parse().unwrap()], ..cluster() };
+        let mut allocator = Allocator::load(&cluster, [], [], []);
+        allocator.avoid([route.parse().unwrap()].into_iter());
+        let networks = [network(1, |spec| spec.ingress = true), network(2, |_| ())];
+        let subnets = networks.map(|network| allocated(&mut allocator, &network).subnets[0].subnet.to_string());
+        assert_eq!(subnets, [ingress, first], "{pool} beside {route}");
+    }
 }
