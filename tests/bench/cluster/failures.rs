@@ -111,12 +111,12 @@ pub(super) fn of_workers(nodes: &mut Nodes, times: usize) -> Result<Vec<Row>> {
     }
     let row = |what: &str, seen: &[Duration], goal, swarm| {
         let what = format!("worker killed -> {what}, s");
-        Row { what, seen: seconds(seen), goal: Goal::Below(goal), swarm }
+        Row { what, seen: seconds(seen), goal, swarm }
     };
     Ok(vec![
-        row("out of the tables of all nodes", &unsent, 1.0, Peer::None),
-        row("shown as down", &down, 3.0, Peer::Then("11-16")),
-        row("all its tasks run elsewhere", &elsewhere, 5.0, Peer::Then("17-22")),
+        row("out of the tables of all nodes", &unsent, Goal::Below(1.0), Peer::None),
+        row("shown as down", &down, Goal::None, Peer::Then("11-16")),
+        row("all its tasks run elsewhere", &elsewhere, Goal::Below(5.0), Peer::Then("17-22")),
     ])
 }
 

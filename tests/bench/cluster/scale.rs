@@ -10,7 +10,7 @@ use futures_util::StreamExt as _;
 use jiff::Timestamp;
 use mesh_daemon::cluster::ca::{KeyId, Peer as Caller};
 use mesh_daemon::cluster::rpc::{AgentMessage, Dispatcher as _, Hello, ManagerMessage, Relays, Stream};
-use mesh_daemon::manager::dispatcher::{Dispatcher, Presence};
+use mesh_daemon::manager::dispatcher::{Dispatcher, Gossip, Presence};
 use mesh_daemon::model::assignment::{Announcement, AssignedTask, Batch, Item, Report};
 use mesh_daemon::model::clock::Clock;
 use mesh_daemon::model::cluster::Cluster;
@@ -155,7 +155,7 @@ impl Fixture {
             running.abort();
         }
         self.presence.send_modify(|presence| {
-            presence.dead.insert(node);
+            presence.insert(node, Gossip::Ended);
         });
     }
 }

@@ -34,6 +34,7 @@ mod memory;
 mod meshctl;
 mod missing_data;
 mod multihoming;
+mod outage;
 mod parity;
 mod partial_partition;
 mod problems;

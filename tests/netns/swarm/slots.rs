@@ -243,6 +243,8 @@ fn restored_after_a_move(lose: impl FnOnce(&mut Nodes)) -> (Nodes, PathBuf) {
     let [out, folder] = ["out", "backup"].map(|name| nodes.bed.folder(name).unwrap());
     let file = folder.join("file").display().to_string();
     docker(&nodes, "node update --availability pause node3");
+    // The slot leaves its volume after twelve periods.
+    docker(&nodes, "swarm update --dispatcher-heartbeat 1s");
     let options = "--name db -l mesh.volumes=wait --mount src=data,dst=/data --constraint node.role==worker";
     let script = SLOW_TO_STOP.replace("echo start", "date >/data/file; echo $NODE");
     create(&nodes, &format!("{options} -e NODE={{{{.Node.Hostname}}}}"), &out, &script);

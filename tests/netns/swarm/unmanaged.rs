@@ -84,7 +84,7 @@ fn without_a_manager_a_silent_host_gets_no_new_clients_and_one_without_a_daemon_
     docker(
         &nodes,
         &format!(
-            "service create -d --name db --hostname db --constraint node.role==manager -p {PORT}:{TARGET} {IMAGE}"
+            "service create -d --name db --hostname db --constraint node.role==manager -p {PORT}:{TARGET} {IMAGE} --idle-ms 600000"
         ),
     );
     until_served_by(&nodes, 1, &["db"]);

@@ -15,7 +15,7 @@ use mesh_datapath::{self as datapath, Pins};
 use mesh_dns::{
     self as dns, Forwarder, Host, NetworkKey, Owner, Resolver, Service, SocketStore, Sockets, TaskServers, View, Zone,
 };
-use mesh_model::assignment::Assignments;
+use mesh_model::assignment::{Assignments, Backend};
 use mesh_model::id::{NetworkId, TaskId};
 use mesh_model::network::HOST_ID;
 use mesh_model::service::{EndpointMode, STACK_LABEL};
@@ -318,19 +318,19 @@ fn without_additions(now: Records, known: &Records) -> Records {
     now.into_iter().filter_map(still).collect()
 }
 
-/// The records of all networks. Draining, non-serving and removed tasks have none.
+/// The records of all networks. Draining, non-serving and removed tasks have none, nor have those of dead nodes if others serve.
 fn records(assignments: &Assignments, gossip_state: &GossipState) -> Records {
     let mut records = Records::new();
     let mut of_service: BTreeMap<_, Vec<IpAddr>> = BTreeMap::new();
     let mut called: BTreeMap<_, BTreeSet<&String>> = BTreeMap::new();
-    for backend in assignments.backends.values() {
-        if backend.draining
-            || backend.is_non_serving
-            || gossip_state.stopped.contains(&backend.id)
-            || gossip_state.dead.contains(&backend.node)
-        {
-            continue;
-        }
+    let serving = || {
+        let backends = assignments.backends.values().filter(|backend| !backend.draining && !backend.is_non_serving);
+        backends.filter(|backend| !gossip_state.stopped.contains(&backend.id))
+    };
+    let is_dead = |backend: &Backend| gossip_state.dead.contains(&backend.node);
+    let living: BTreeSet<_> = serving().filter(|backend| !is_dead(backend)).filter_map(|it| it.service).collect();
+    // A client outlasts a short outage, but not a name that does not exist.
+    for backend in serving().filter(|it| !is_dead(it) || it.service.is_none_or(|service| !living.contains(&service))) {
         // Tasks in the `host` network use the host's DNS.
         for attachment in backend.networks.iter().filter(|attachment| attachment.network_id != HOST_ID) {
             let addresses: Vec<_> = attachment.addresses.iter().map(|cidr| cidr.address).collect();

@@ -371,6 +371,7 @@ fn session(
         snapshot,
         name: String::new(),
         version: 0,
+        offer: None,
         unknown_ca_failures: 0,
         duplicate_refusals: 0,
     }

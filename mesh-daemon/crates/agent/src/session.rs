@@ -9,6 +9,7 @@ use futures_util::StreamExt as _;
 use mesh_base::report::chain;
 use mesh_cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerClient, ManagerMessage, RpcError};
 use mesh_model::assignment::{Announcement, Batch, ItemKey, NodeRecord, UnknownItem};
+use mesh_model::digest::Offer;
 use mesh_model::node::Role;
 use mesh_runtime::{Runtime, State};
 use tokio::sync::{mpsc, watch};
@@ -107,6 +108,8 @@ pub(super) struct Session {
     /// The session to resume.
     pub(super) name: String,
     pub(super) version: u64,
+    /// The assignments that all attempts since the last session have offered. Later changes do no harm: the leader compares.
+    pub(super) offer: Option<Offer>,
 }
 
 /// What the attempts since the last session have in common.
@@ -234,7 +237,8 @@ impl Session {
         let is_duplicate = self.duplicate_refusals >= MAX_DUPLICATE_REFUSALS;
         let description = json(&Announcement { is_duplicate, ..self.announcement.borrow_and_update().clone() });
         let (session, version) = (self.name.clone(), self.version);
-        let hello = Hello { description, session, version, fetches_payloads: true, source: None };
+        let digest = self.offer.get_or_insert_with(|| Offer::of(self.snapshot.assignments())).digest.clone();
+        let hello = Hello { description, session, version, fetches_payloads: true, digest, source: None };
         // Cannot fail: the queue is empty.
         let _queued = up.try_send(AgentMessage::Hello(hello));
         let sent = futures_util::stream::unfold(sent, |mut sent| async move { Some((sent.recv().await?, sent)) });
@@ -312,8 +316,11 @@ impl Session {
                 return Ok(());
             }
             ManagerMessage::Assignments { version, since, body } => {
-                let (batch, unread) = Batch::read(&body)
+                let (mut batch, unread) = Batch::read(&body)
                     .map_err(|error| RpcError::new(Code::Internal, format!("assignments: {error}")))?;
+                if let Some((offer, differing)) = self.offer.take().zip(batch.differing.take()) {
+                    batch.set.extend(offer.kept(&differing));
+                }
                 for UnknownItem { key, error } in &unread {
                     tracing::warn!(item = ?key, %error, "skipping an assignment from a newer manager that this version cannot decode");
                 }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 /// The time of one attempt to connect.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A host is silent after so many attempts: as long as the managers wait by default.
-const MAX_ATTEMPTS: u32 = 4;
+const MAX_ATTEMPTS: u32 = 16;
 /// The hosts that are probed, with a socket each. The clients of further ones wait.
 const MAX_HOSTS: usize = 256;
 

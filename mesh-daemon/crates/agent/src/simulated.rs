@@ -30,6 +30,7 @@ pub async fn run(managers: Arc<dyn Managers>, announcement: Announcement, own: m
         duplicate_refusals: 0,
         name: String::new(),
         version: 0,
+        offer: None,
     };
     let apply = async {
         let mut assignments = Assignments::default();

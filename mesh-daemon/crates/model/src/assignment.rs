@@ -291,6 +291,9 @@ pub struct Batch {
     pub gone: Vec<ItemKey>,
     /// Whether more chunks follow. The agent acts only after the last.
     pub more: bool,
+    /// In the first chunk of a complete set: it has only the items of these buckets of the node's [offer](super::digest::Offer).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub differing: Option<Vec<u16>>,
 }
 
 /// An item from a newer manager that this version cannot decode.
@@ -311,6 +314,7 @@ struct RawBatch<'a> {
     #[serde(borrow)]
     gone: Vec<&'a RawValue>,
     more: bool,
+    differing: Option<Vec<u16>>,
 }
 
 impl Batch {
@@ -320,8 +324,8 @@ impl Batch {
     ///
     /// If the JSON is not a batch.
     pub fn read(json: &[u8]) -> Result<(Self, Vec<UnknownItem>), serde_json::Error> {
-        let RawBatch { set, gone, more } = serde_json::from_slice(json)?;
-        let (mut batch, mut unread) = (Self { more, ..Self::default() }, Vec::new());
+        let RawBatch { set, gone, more, differing } = serde_json::from_slice(json)?;
+        let (mut batch, mut unread) = (Self { more, differing, ..Self::default() }, Vec::new());
         for item in set {
             match serde_json::from_str(item.get()) {
                 Ok(item) => batch.set.push(item),

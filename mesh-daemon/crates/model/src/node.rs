@@ -149,6 +149,15 @@ pub struct NodeStatus {
     pub addr: String,
     /// When the state changed last.
     pub since: Option<Timestamp>,
+    /// See [`Self::stage`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unreachable: bool,
+    /// See [`Self::stage`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_homes: bool,
+    /// When the node will be down, if that is held back because other nodes fell silent with it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub brake_until: Option<Timestamp>,
 }
 
 /// A node's liveness.
@@ -162,7 +171,7 @@ pub enum NodeState {
     Down,
     /// It is up.
     Ready,
-    /// Its daemon is temporarily unavailable; its tasks keep running.
+    /// It does not answer, but its tasks may well be running.
     Disconnected,
 }
 

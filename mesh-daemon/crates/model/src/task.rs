@@ -361,6 +361,9 @@ pub struct ContainerStatus {
     pub pid: u32,
     /// Exit code of the main process.
     pub exit_code: i32,
+    /// Whether it has no writable mount, not even a volume that its image declares. Older versions drop the field, which is harmless.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_stateless: bool,
 }
 
 /// An allocated network attachment.

@@ -246,6 +246,7 @@ fn ranges_of_ports_that_contradict_themselves_are_refused() {
 #[test]
 fn what_a_node_cannot_read_costs_only_itself() {
     let batch = Batch {
+        differing: None,
         set: vec![Item::Member(PeerNode {
             floating: Vec::new(),
             is_drained: false,

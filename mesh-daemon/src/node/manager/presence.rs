@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::gossip::{self, NodeKey};
-use crate::manager::dispatcher::Presence;
+use crate::manager::dispatcher::{Gossip, Presence};
 use crate::model::id::NodeId;
 use crate::model::node::Node;
 use crate::store::Store;
@@ -34,14 +34,9 @@ pub(crate) async fn watch(
         let mut now = gossip::Members::clone(&members.borrow_and_update());
         // After a power cut, the others may still be booting.
         now.retain(|_, member| member.was_heard());
-        let of = |these: &[gossip::Liveness]| -> BTreeSet<_> {
-            let them = now.iter().filter(|(_, member)| these.contains(&member.liveness));
-            them.map(|(node, _)| NodeId::from_u128(node.0)).collect()
-        };
-        use gossip::Liveness::{Alive, Away, Down, Suspect};
-        let mut away = of(&[Away]);
-        away.extend(held.iter().filter(|node: &&NodeId| !now.contains_key(&NodeKey(node.to_u128()))));
-        presence.send_replace(Presence { alive: of(&[Alive, Suspect]), dead: of(&[Down]), away });
+        let unknown = held.iter().map(|node| (*node, Gossip::Away));
+        let known = now.iter().map(|(node, member)| (NodeId::from_u128(node.0), gossip_of(member)));
+        presence.send_replace(unknown.chain(known).collect());
         let looks = began.elapsed() < RESTART_GRACE;
         tokio::select! {
             changed = members.changed() => if changed.is_err() {
@@ -50,6 +45,15 @@ pub(crate) async fn watch(
             found = restarting_nodes(&now, store), if looks => held = found,
             () = sleep(POLL_INTERVAL), if !looks && !held.is_empty() => held.clear(),
         }
+    }
+}
+
+const fn gossip_of(member: &gossip::Member) -> Gossip {
+    match member.liveness {
+        gossip::Liveness::Alive | gossip::Liveness::Suspect => Gossip::Alive,
+        gossip::Liveness::Away => Gossip::Away,
+        gossip::Liveness::Down if member.has_ended => Gossip::Ended,
+        gossip::Liveness::Down => Gossip::Silent,
     }
 }
 

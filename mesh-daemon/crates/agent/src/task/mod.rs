@@ -110,6 +110,8 @@ pub(super) struct TaskRunner {
     restarts: unmanaged::LocalRestarts,
     /// Whether the managers counted it as running while it had no process, as after a restore on a new host.
     is_recreated: bool,
+    /// See [`ContainerStatus::is_stateless`].
+    is_stateless: bool,
 }
 
 /// How a task ended.
@@ -136,6 +138,7 @@ impl TaskRunner {
             pinned_link: None,
             restarts: unmanaged::LocalRestarts::default(),
             is_recreated: false,
+            is_stateless: false,
         }
     }
 
@@ -225,9 +228,17 @@ impl TaskRunner {
             self.pid = pid;
             self.reattach_networks(&assigned, None).await?;
         }
+        self.is_stateless = self.has_no_writable_mount(&assigned.task.spec.container).await;
         // The previous daemon may have stopped between starting the container and reporting it.
         let is_new = !ran_before || assigned.task.status.state < TaskState::Running;
         self.with_ledger(&assigned.task, async |runner| runner.serve(&assigned, is_new).await).await
+    }
+
+    async fn has_no_writable_mount(&self, spec: &mesh_model::container::ContainerSpec) -> bool {
+        let Some(id) = self.container.as_ref().filter(|_| spec.mounts.iter().all(|mount| mount.read_only)) else {
+            return false;
+        };
+        self.shared.runtime.details(id, spec.clone()).await.is_ok_and(|details| details.image_volumes.is_empty())
     }
 
     /// The current assignment, or `Gone` if the task was deleted.
@@ -414,6 +425,7 @@ impl TaskRunner {
             container_id: id.to_string(),
             pid: if state < TaskState::Complete { self.pid } else { 0 },
             exit_code,
+            is_stateless: self.is_stateless,
         });
         TaskStatus {
             timestamp: self.shared.clock.now(),

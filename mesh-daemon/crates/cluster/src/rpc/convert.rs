@@ -17,8 +17,8 @@ impl From<AgentMessage> for proto::AgentMessage {
     fn from(message: AgentMessage) -> Self {
         use agent_message::Of;
         let of = match message {
-            AgentMessage::Hello(Hello { description, session, version, fetches_payloads, source: _ }) => {
-                Of::Hello(proto::Hello { description, session, version, fetches_payloads })
+            AgentMessage::Hello(Hello { description, session, version, fetches_payloads, digest, source: _ }) => {
+                Of::Hello(proto::Hello { description, session, version, fetches_payloads, digest })
             }
             AgentMessage::Statuses { batch, body } => Of::Statuses(proto::Statuses { batch, body }),
             AgentMessage::Applied(version) => Of::Applied(proto::Applied { version }),
@@ -39,8 +39,8 @@ impl TryFrom<proto::AgentMessage> for AgentMessage {
         use agent_message::Of;
         let Some(of) = message.of else { return Ok(Self::Unknown) };
         Ok(match of {
-            Of::Hello(proto::Hello { description, session, version, fetches_payloads }) => {
-                Self::Hello(Hello { description, session, version, fetches_payloads, source: None })
+            Of::Hello(proto::Hello { description, session, version, fetches_payloads, digest }) => {
+                Self::Hello(Hello { description, session, version, fetches_payloads, digest, source: None })
             }
             Of::Statuses(proto::Statuses { batch, body }) => Self::Statuses { batch, body },
             Of::Applied(proto::Applied { version }) => Self::Applied(version),

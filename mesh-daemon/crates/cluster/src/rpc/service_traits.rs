@@ -149,6 +149,8 @@ pub struct Hello {
     pub version: u64,
     /// Whether the agent fetches secrets and configs itself. Otherwise their data is sent with each task.
     pub fetches_payloads: bool,
+    /// The [digest](mesh_model::digest) of the assignments that the node has.
+    pub digest: Vec<u64>,
     /// The address that the connection comes from. It is not transmitted: the server sets it.
     pub source: Option<std::net::IpAddr>,
 }

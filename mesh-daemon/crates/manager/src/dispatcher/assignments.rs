@@ -119,7 +119,10 @@ impl AssignmentSet {
         for event in events {
             match (event, event.object()) {
                 (Event::Removed(_), AnyObject::Network(network)) => self.feed.remove(ItemKey::Network(network.id)),
-                (Event::Removed(_), AnyObject::Node(node)) => self.feed.remove(ItemKey::Member(node.id)),
+                (Event::Removed(_), AnyObject::Node(node)) => {
+                    self.feed.remove(ItemKey::Member(node.id));
+                    self.rivals(view, node);
+                }
                 (Event::Removed(_), AnyObject::Service(service)) => self.feed.remove(ItemKey::Service(service.id)),
                 (Event::Removed(_), AnyObject::Task(task)) => {
                     self.feed.remove(ItemKey::Backend(task.id));
@@ -134,8 +137,12 @@ impl AssignmentSet {
                 (_, AnyObject::Network(network)) => self.network(network),
                 (_, AnyObject::Node(node)) => {
                     self.node(view, node);
-                    let is_down = |other: &&Arc<Node>| other.status.state == NodeState::Down && other.id != node.id;
-                    view.nodes().iter().filter(is_down).for_each(|other| self.node(view, other));
+                    self.rivals(view, node);
+                    if let Event::Changed { before: AnyObject::Node(before), .. } = event
+                        && before.vteps != node.vteps
+                    {
+                        self.rivals(view, before);
+                    }
                     // The node's state decides whether its tasks serve.
                     view.tasks().by_key(Key::Node(node.id)).for_each(|task| self.task(view, task));
                 }
@@ -202,6 +209,12 @@ impl AssignmentSet {
         let is_there = node.status.state != NodeState::Down || !view.nodes().iter().any(|other| follows(other, node));
         let item = is_there.then_some(Item::Member(member));
         self.feed.put(ItemKey::Member(node.id), &[Topic::All], item);
+    }
+
+    /// Updates the other nodes that have a VTEP of this one.
+    fn rivals(&mut self, view: &Tables, node: &Node) {
+        let is_rival = |other: &&Arc<Node>| other.id != node.id && other.vteps.iter().any(|it| node.vteps.contains(it));
+        view.nodes().iter().filter(is_rival).for_each(|other| self.node(view, other));
     }
 
     fn service(&mut self, view: &Tables, service: &Service) {

@@ -34,12 +34,14 @@ struct Chunk<'a> {
     set: Vec<Cow<'a, RawValue>>,
     gone: &'a [ItemKey],
     more: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    differing: Option<&'a [u16]>,
 }
 
 /// Splits changes into messages. `json` encodes an item for the receiving node.
 pub(super) fn split<'a>(changes: &'a AssignmentChanges, json: impl Fn(&'a EncodedItem) -> Cow<'a, RawValue>) -> Chunks {
     let mut cut = Chunks::default();
-    let (mut chunk, mut bytes) = (Chunk::default(), 0);
+    let (mut chunk, mut bytes) = (Chunk { differing: changes.differing.as_deref(), ..Chunk::default() }, 0);
     for gone in changes.gone.chunks(CHUNK_BYTES / KEY_BYTES) {
         if !chunk.gone.is_empty() {
             cut.bodies.push(write(&Chunk { more: true, ..std::mem::take(&mut chunk) }));

@@ -11,10 +11,10 @@ use mesh_model::assignment::Announcement;
 use mesh_model::id::NodeId;
 use mesh_model::node::{Node, NodeState};
 use mesh_model::problem::DUPLICATE_MESSAGE;
+use mesh_model::silence::RECENT_HEARTBEAT;
 use tokio::time::Instant;
 
 use super::claims::Claim;
-use super::liveness::RECENT_HEARTBEAT;
 use super::{Inner, Sessions};
 
 /// Time without an attempt after which a duplicate counts as gone. A refused host tries again every second.

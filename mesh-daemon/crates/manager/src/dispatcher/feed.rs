@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
 
 use mesh_model::assignment::{Item, ItemKey};
+use mesh_model::digest;
 use mesh_model::id::{NetworkId, NodeId, ServiceId};
 use serde_json::value::RawValue;
 
@@ -36,6 +37,7 @@ pub(super) struct EncodedItem {
     /// For a task: the version since which only its progress has changed.
     pub(super) base: u64,
     json: OnceLock<Box<RawValue>>,
+    hash: OnceLock<u64>,
 }
 
 impl EncodedItem {
@@ -66,6 +68,23 @@ pub(super) struct AssignmentChanges {
     /// Whether this is a complete set that replaces the node's assignments.
     pub(super) complete: bool,
     pub(super) version: u64,
+    /// See [`mesh_model::assignment::Batch::differing`].
+    pub(super) differing: Option<Vec<u16>>,
+}
+
+impl AssignmentChanges {
+    /// Leaves out of a complete set what the node has by this digest.
+    pub(super) fn omit(&mut self, theirs: &[u64]) {
+        let buckets = theirs.len();
+        if !self.complete || !(1..=digest::MAX_BUCKETS).contains(&buckets) {
+            return;
+        }
+        let hashes = self.set.iter().map(|it| (it.key(), *it.hash.get_or_init(|| it.item.hash())));
+        let ours = digest::sums(buckets, hashes);
+        let differs = |bucket: usize| ours.get(bucket) != theirs.get(bucket);
+        self.set.retain(|it| differs(it.key().bucket(buckets)));
+        self.differing = Some((0..buckets as u16).filter(|bucket| differs(usize::from(*bucket))).collect());
+    }
 }
 
 /// An item or a tombstone.
@@ -150,7 +169,7 @@ impl Feed {
         entry.item = item.map(|item| {
             let base =
                 before.filter(|before| only_progressed(before, &item)).map_or(self.version, |encoded| encoded.base);
-            Arc::new(EncodedItem { item, base, json: OnceLock::new() })
+            Arc::new(EncodedItem { item, base, json: OnceLock::new(), hash: OnceLock::new() })
         });
         self.entries.insert(key, entry);
         if self.tombstones > MAX_TOMBSTONES {

@@ -11,7 +11,8 @@ use mesh_model::state::TaskState;
 use mesh_store::Error;
 use tokio::time::Instant;
 
-use super::{Dispatcher, Inner, POLL_INTERVAL};
+use super::supervision::POLL_INTERVAL;
+use super::{Dispatcher, Inner};
 use crate::adoption;
 
 /// A term that begins this soon after a recovery asks the nodes.

@@ -17,16 +17,16 @@ mod liveness;
 mod payloads;
 mod session;
 mod status_updates;
+mod supervision;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use mesh_base::report::chain;
 use mesh_cluster::ca::Peer;
 use mesh_cluster::rpc::{
     self, AgentMessage, Code, ManagerAddr, ManagerMessage, PayloadChunk, Relays, RpcError, Stream, async_trait,
@@ -37,50 +37,33 @@ use mesh_model::id::{NodeId, TaskId};
 use mesh_model::meta::Version;
 use mesh_model::node::{Node, NodeState};
 use mesh_model::payload::PayloadId;
-use mesh_store::{Error, Store, Tables, WatchEvent};
+use mesh_model::silence::{HEARTBEAT_INTERVAL, RECENT_HEARTBEAT};
+use mesh_store::{Store, Tables, WatchEvent};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{RwLock, mpsc, watch};
 use tokio::time::Instant;
 
 use self::assignments::AssignmentSet;
 use self::feed::AssignmentChanges;
-use self::liveness::{Heartbeats, RECENT_HEARTBEAT, evaluate, evaluate_isolated};
+pub use self::liveness::Gossip;
 use self::session::Session;
+pub use self::supervision::Presence;
 use super::{autoscaler, standalone};
 
 /// How long a drain waits for nodes that are silent or have not applied any version.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a drain waits for slow but live nodes, whose connections would be refused after the stop.
 const MAX_DRAIN: Duration = Duration::from_secs(10);
-/// Heartbeat interval, unless the cluster's period is shorter.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between checks of node liveness and drains.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between checks of drains. Each scans all nodes, so acknowledgements trigger none.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval between attempts to forget removed assignments.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
-/// A timer this late means that the manager was stalled and could not receive heartbeats.
-const STALL_THRESHOLD: Duration = Duration::from_millis(500);
-/// A slower quorum read suggests that this manager was partitioned.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Extra time for nodes to reconnect after this manager was partitioned.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Capacity of a session's invitation queue.
 const MAX_INVITATIONS: usize = 64;
 /// Time for a node to accept an invitation.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of statuses per report.
 pub const MAX_STATUSES: usize = 10_000;
-
-/// Node liveness according to gossip.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Presence {
-    /// Nodes whose daemon is running.
-    pub alive: BTreeSet<NodeId>,
-    /// Dead nodes.
-    pub dead: BTreeSet<NodeId>,
-    /// Nodes whose daemon is restarting.
-    pub away: BTreeSet<NodeId>,
-}
 
 /// The dispatcher's record of a session.
 struct SessionState {
@@ -131,10 +114,6 @@ struct Sessions {
     of: HashMap<NodeId, SessionState>,
     /// When this manager first saw each node.
     known: HashMap<NodeId, Instant>,
-    /// When gossip last reported each node's daemon as restarting.
-    away_at: HashMap<NodeId, Instant>,
-    /// When this leader last had no session but its own.
-    unreached_at: Option<Instant>,
     /// Rate limit: the earliest time for each node's next description write.
     describes_at: HashMap<NodeId, Instant>,
     /// When a second host last tried to be each node.
@@ -215,8 +194,10 @@ impl Dispatcher {
         let (view, mut watch) = inner.store.watch();
         inner.assignment_set().rebuild(&view);
         inner.publish();
-        let [mut poll, mut compaction] = [POLL_INTERVAL, COMPACTION_INTERVAL].map(tokio::time::interval);
+        let [mut poll, mut compaction] = [DRAIN_INTERVAL, COMPACTION_INTERVAL].map(tokio::time::interval);
+        poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
+            let is_draining = inner.assignment_set().draining().next().is_some() || !inner.drains.lock().is_empty();
             tokio::select! {
                 watch_event = watch.next() => match watch_event {
                     None => return,
@@ -229,7 +210,7 @@ impl Dispatcher {
                         inner.assignment_set().rebuild(&view);
                     }
                 },
-                _ = poll.tick() => inner.end_drains(),
+                _ = poll.tick(), if is_draining => inner.end_drains(),
                 _ = compaction.tick() => {
                     // No node reads the feed of a follower.
                     let is_read = inner.leading.borrow().is_some();
@@ -238,61 +219,6 @@ impl Dispatcher {
                 }
             }
             inner.publish();
-        }
-    }
-
-    /// Updates node states while this manager is leader. `presence` comes from gossip.
-    ///
-    /// # Errors
-    ///
-    /// If leadership is lost.
-    pub async fn supervise(&self, term: u64, presence: watch::Receiver<Presence>) -> Result<(), Error> {
-        let mut since = Instant::now();
-        loop {
-            let slept = Instant::now();
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let late = slept.elapsed().saturating_sub(POLL_INTERVAL);
-            if late > STALL_THRESHOLD {
-                self.inner.extend_deadline(late);
-                // Nodes could not register during the stall either.
-                since += late;
-            }
-            if self.inner.leading.borrow().is_none() {
-                // Sessions are being refused, so silence means nothing.
-                since = Instant::now() + RECONNECT_TIMEOUT;
-                continue;
-            }
-            let changes = self.inner.evaluate_all(since, &presence.borrow());
-            if changes.is_empty() {
-                continue;
-            }
-            // A partitioned leader gets no heartbeats. Confirm the quorum first, or the write would commit after the
-            // partition heals and reschedule healthy tasks.
-            let asked = Instant::now();
-            let is_verdict = changes.iter().any(|(_, state, _)| *state == NodeState::Down);
-            if is_verdict && (self.inner.store.fresh_view().await.is_err() || asked.elapsed() > RESPONSE_TIMEOUT) {
-                tracing::info!("other managers are slow or unreachable; suspending heartbeat timeouts");
-                since = Instant::now() + RECONNECT_TIMEOUT;
-                self.inner.release_leader();
-                continue;
-            }
-            let now = self.inner.clock.now();
-            let written = self.inner.store.batch(Some(term), &changes, |tx, (node, state, message)| {
-                if tx.nodes().get(*node).is_none() {
-                    return Ok(());
-                }
-                tracing::info!(%node, ?state, message, "node");
-                tx.modify::<Node>(*node, |node| {
-                    node.status.state = *state;
-                    (*message).clone_into(&mut node.status.message);
-                    node.status.since = Some(now);
-                })
-            });
-            match written.await {
-                Err((_, error @ Error::Rejected(mesh_store::Rejection::TermEnded { .. }))) => return Err(error),
-                Err((_, error)) => tracing::warn!(error = chain(&error), "failed to update node states"),
-                Ok(()) => {}
-            }
         }
     }
 
@@ -470,19 +396,6 @@ impl Inner {
         view.nodes().iter().find(leads).map(|node| node.id)
     }
 
-    /// Closes the session of the local agent, so that it looks for a newer leader.
-    fn release_leader(&self) {
-        if let Some(node) = self.leader_node() {
-            self.sessions().of.remove(&node);
-        }
-    }
-
-    /// Extends all heartbeat deadlines by the time that this manager was stalled.
-    fn extend_deadline(&self, late: Duration) {
-        let now = Instant::now();
-        self.sessions().of.values_mut().for_each(|live| live.last_seen = (live.last_seen + late).min(now));
-    }
-
     fn ended(&self, node: NodeId, number: u64) {
         if let Some(live) = self.sessions().of.get_mut(&node).filter(|live| live.number == number) {
             live.connected = false;
@@ -490,19 +403,8 @@ impl Inner {
     }
 
     fn applied(&self, node: NodeId, number: u64, version: u64) {
-        let everywhere = {
-            let mut sessions = self.sessions();
-            if let Some(live) = sessions.of.get_mut(&node).filter(|live| live.number == number) {
-                live.applied = live.applied.max(version);
-            }
-            // Fast path: every node acknowledges every change.
-            if self.assignment_set().draining().next().is_none() {
-                return;
-            }
-            self.applied_everywhere(&sessions)
-        };
-        if self.assignment_set().applied_everywhere(everywhere) {
-            self.publish();
+        if let Some(live) = self.sessions().of.get_mut(&node).filter(|live| live.number == number) {
+            live.applied = live.applied.max(version);
         }
     }
 
@@ -515,11 +417,8 @@ impl Inner {
         applied.min().unwrap_or(u64::MAX)
     }
 
-    /// Completes drains that timed out, or that only waited for a node that is no longer ready.
+    /// Completes the drains that all ready nodes have applied, or that have timed out.
     fn end_drains(&self) {
-        if self.assignment_set().draining().next().is_none() {
-            return self.drains.lock().clear();
-        }
         let (everywhere, slowest) = {
             let sessions = self.sessions();
             (self.applied_everywhere(&sessions), sessions.slowest())
@@ -535,45 +434,6 @@ impl Inner {
                 assignment_set.let_stop(task);
             }
         }
-    }
-
-    fn evaluate_all(&self, since: Instant, presence: &Presence) -> Vec<(NodeId, NodeState, &'static str)> {
-        let view = self.store.view();
-        let period = period(&view);
-        let mut sessions = self.sessions();
-        sessions.refresh(&view);
-        sessions.away_at.extend(presence.away.iter().map(|node| (*node, Instant::now())));
-        sessions.away_at.retain(|node, _| view.nodes().get(*node).is_some());
-        if !sessions.has_others(self.leader_node()) {
-            sessions.unreached_at = Some(Instant::now());
-        }
-        let is_unreached = sessions.unreached_at.is_some_and(|at| at.elapsed() < RECONNECT_TIMEOUT);
-        let verdict = view.nodes().iter().filter_map(|node| {
-            let live = sessions.of.get(&node.id);
-            // Ignore heartbeats from an earlier term of this manager: the silence since then means nothing.
-            let last_seen = live.map(|live| live.last_seen).filter(|last_seen| *last_seen >= since);
-            let known = sessions.known.get(&node.id).copied().unwrap_or(since).max(since);
-            let heartbeats = Heartbeats {
-                connected: live.is_some_and(|live| live.connected),
-                silence: last_seen.map(|last_seen| last_seen.elapsed()),
-                dead: presence.dead.contains(&node.id),
-                away: presence.away.contains(&node.id),
-                since_away: sessions.away_at.get(&node.id).map(Instant::elapsed),
-                known: known.elapsed(),
-                period,
-            };
-            // The leader is up, however late its own agent's heartbeats are.
-            let leads = node.manager.as_ref().is_some_and(|manager| manager.leader);
-            let verdict = if is_unreached && presence.alive.contains(&node.id) {
-                evaluate(node, heartbeats).map(evaluate_isolated).filter(|(state, _)| *state != node.status.state)
-            } else {
-                evaluate(node, heartbeats)
-            };
-            let verdict = verdict.filter(|(state, _)| *state != NodeState::Down || !leads);
-            let verdict = verdict.or_else(|| sessions.has_lost_duplicate(node).then_some((node.status.state, "")));
-            verdict.map(|(state, message)| (node.id, state, message))
-        });
-        verdict.collect()
     }
 }
 

@@ -41,6 +41,8 @@ pub(super) struct Session {
     welcome: Option<ManagerMessage>,
     /// Whether the node fetches secrets and configs itself.
     fetches_payloads: bool,
+    /// What the node had when the session began, until the first assignments are sent.
+    digest: Vec<u64>,
     /// The newest format that it reads.
     format: u32,
     /// Rejections of oversized tasks, not yet written to the store.
@@ -82,6 +84,7 @@ impl Session {
             outbox: VecDeque::new(),
             welcome: Some(welcome),
             fetches_payloads: hello.fetches_payloads,
+            digest: hello.digest.clone(),
             format,
             rejected: Report::default(),
             sent: since,
@@ -248,7 +251,8 @@ impl Session {
     }
 
     fn send_assignments(&mut self) {
-        let changes = self.inner.changes_since(self.node, self.checked);
+        let mut changes = self.inner.changes_since(self.node, self.checked);
+        changes.omit(&std::mem::take(&mut self.digest));
         let version = changes.version;
         if !changes.complete && changes.set.is_empty() && changes.gone.is_empty() {
             self.advance_version(version);

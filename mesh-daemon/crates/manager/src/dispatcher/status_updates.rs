@@ -8,14 +8,14 @@ use jiff::Timestamp;
 use mesh_cluster::rpc::{Code, REFUSED, REMOVED, RpcError};
 use mesh_model::assignment::{Announcement, Report};
 use mesh_model::id::{NodeId, TaskId};
-use mesh_model::node::{Node, NodeState};
+use mesh_model::node::Node;
+use mesh_model::silence::{RECENT_HEARTBEAT, Stage};
 use mesh_model::state::Actor;
 use mesh_model::task::{Task, TaskStatus};
 use mesh_store::{Error, Tx};
 use tokio::time::Instant;
 
 use super::claims::{self, Claim, Grant, LiveSession};
-use super::liveness::RECENT_HEARTBEAT;
 use super::{Inner, MAX_STATUSES, json};
 
 /// Size limit of a description; enough for thousands of addresses.
@@ -134,7 +134,7 @@ fn record(node: &mut Node, announcement: &Announcement, verdict: &Verdict, now: 
         // A new node gets its name, and shows as a problem at once. Another keeps its tasks until its heartbeat times out.
         if node.description.is_none() {
             node.description = Some(announcement.description.clone());
-            set_state(node, NodeState::Down, now);
+            node.status.enter(Stage::Lost, now);
         }
         return;
     };
@@ -148,23 +148,17 @@ fn record(node: &mut Node, announcement: &Announcement, verdict: &Verdict, now: 
     node.listens = announcement.listens;
     node.salt = announcement.salt;
     node.public_key.clone_from(&announcement.public_key);
-    set_state(node, NodeState::Ready, now);
+    node.status.enter(Stage::Present, now);
 }
 
 fn displace(tx: &mut Tx, node: NodeId, now: Timestamp) -> Result<(), Error> {
-    if tx.nodes().get(node).is_none_or(|node| node.status.state == NodeState::Down) {
+    if tx.nodes().get(node).is_none_or(|node| node.status.stage() == Stage::Lost) {
         return Ok(());
     }
     tx.modify::<Node>(node, |node| {
         "another node has joined at its address".clone_into(&mut node.status.message);
-        set_state(node, NodeState::Down, now);
+        node.status.enter(Stage::Lost, now);
     })
-}
-
-fn set_state(node: &mut Node, state: NodeState, now: Timestamp) {
-    if node.status.state != state {
-        (node.status.state, node.status.since) = (state, Some(now));
-    }
 }
 
 /// The node's status message: why it is refused, or the first address that is ignored.

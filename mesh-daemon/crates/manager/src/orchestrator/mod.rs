@@ -330,7 +330,7 @@ fn leave(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task,
     }
 }
 
-/// Whether the task's node is down or removed.
+/// See [`NodeFit::Lost`].
 fn is_lost(view: &Tables, task: &Task) -> bool {
     node_fit(view, task) == NodeFit::Lost
 }

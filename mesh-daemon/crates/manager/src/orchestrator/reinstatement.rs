@@ -1,4 +1,4 @@
-//! Keeps the running tasks of a node that returns from `Down`, unless successors have taken their place.
+//! Keeps the running tasks of a node that returns after they were given up, unless successors have taken their place.
 //!
 //! The node may only have been cut off, and may be the one that has the clients. So its tasks are shut down and replaced, but
 //! [spared](Task::is_spared): the node stops them only once a successor runs. One whose successor has not started is reinstated.
@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use mesh_model::format;
-use mesh_model::node::NodeState;
 use mesh_model::service::Service;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -64,7 +63,7 @@ pub(super) fn plan<'a>(
 
 fn fate(view: &Tables, service: &Service, slot: &Slot, task: &Task, now: Timestamp) -> Fate {
     let Some(node) = task.node_id.and_then(|node| view.nodes().get(node)) else { return Fate::AsDesired };
-    let is_down = node.status.state == NodeState::Down;
+    let is_down = node_fit(view, task) == NodeFit::Lost;
     if is_live(task) && !is_down {
         return Fate::AsDesired;
     }

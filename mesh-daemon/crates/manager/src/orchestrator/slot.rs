@@ -8,9 +8,10 @@ use jiff::Timestamp;
 use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::node::{Availability, NodeState};
 use mesh_model::problem::DISK_FULL;
-use mesh_model::service::Service;
+use mesh_model::service::{Service, ServiceMode};
+use mesh_model::silence::Stage;
 use mesh_model::state::TaskState;
-use mesh_model::task::Task;
+use mesh_model::task::{RestartCondition, Task};
 use mesh_store::{Key, Tables, is_current, node_matches};
 
 /// Identifies a slot, which one task fills at a time: a replica number, or a node for a global service.
@@ -129,7 +130,7 @@ pub(super) fn tasks(view: &Tables, service: ServiceId) -> impl Iterator<Item = &
 pub(super) enum NodeFit {
     /// The node is eligible, or the task is unassigned.
     Fine,
-    /// The node is down or removed, or its daemon went away before it took a task that any node can run.
+    /// The node is down or removed. Or it is disconnected, and the task need not wait for it.
     Lost,
     /// The node is drained or no longer meets the task's constraints.
     Left,
@@ -141,6 +142,7 @@ pub(super) fn node_fit(view: &Tables, task: &Task) -> NodeFit {
         None => NodeFit::Lost,
         Some(node) if node.status.state == NodeState::Down => NodeFit::Lost,
         Some(node) if node.status.state == NodeState::Disconnected && is_untaken(task) => NodeFit::Lost,
+        Some(node) if node.status.stage() == Stage::Unreachable && is_expendable(view, task) => NodeFit::Lost,
         Some(node) if node.availability() == Availability::Drain => NodeFit::Left,
         Some(node) if !node_matches(node, &task.spec.placement.constraints) => NodeFit::Left,
         Some(_) => NodeFit::Fine,
@@ -151,6 +153,16 @@ pub(super) fn node_fit(view: &Tables, task: &Task) -> NodeFit {
 fn is_untaken(task: &Task) -> bool {
     let is_replica = task.slot != 0 && task.job_iteration.is_none();
     task.status.state == TaskState::Assigned && is_replica && !task.spec.container.writes_shared_files()
+}
+
+/// Whether it is one of several stateless replicas, and nothing is lost if it is replaced needlessly.
+fn is_expendable(view: &Tables, task: &Task) -> bool {
+    let mode = task.service_id.and_then(|id| view.services().get(id)).map(|service| service.mode());
+    let restart = &task.spec.restart;
+    matches!(mode, Some(ServiceMode::Replicated { replicas: 2.. }))
+        && task.status.container.as_ref().is_some_and(|container| container.is_stateless)
+        && restart.condition != RestartCondition::None
+        && restart.max_attempts == 0
 }
 
 /// Saturating addition.

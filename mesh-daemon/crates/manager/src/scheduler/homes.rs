@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use mesh_model::home::{Home, Policy, WAITS_AFTER_RESTORE, WAITS_FOR_HOME};
-use mesh_model::node::NodeState;
+use mesh_model::node::{Availability, Node, NodeState};
 use mesh_model::service::Service;
+use mesh_model::silence::Stage;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Key, Tables};
@@ -109,11 +110,19 @@ fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, home: &Home, pol
         (Filter::Resources | Filter::HostPorts, _) if is_vacated(view, home) => {
             return Some(wait(&format!("{}; a task there has to end first", filter.explain(1))));
         }
+        (Filter::Ready, NodeState::Down) if policy == Policy::Move && is_awaited(&candidate.node) => {
+            return Some(wait("the node is down, but may return; drain or remove it to start elsewhere now"));
+        }
         (Filter::Ready, NodeState::Down) => "the node is down".to_owned(),
         (Filter::Ready, NodeState::Ready) => "the node is drained or paused".to_owned(),
         (other, _) => other.explain(1),
     };
     (policy == Policy::Wait).then(|| wait(&why))
+}
+
+/// Whether slots still wait for a node that is down.
+fn is_awaited(node: &Node) -> bool {
+    node.status.stage() == Stage::Down && node.availability() != Availability::Drain
 }
 
 /// Whether a task on the home node is stopping, such as the slot's last one, or is prepared beside one that will.

@@ -15,6 +15,7 @@ mod rebalance;
 mod reinstatement;
 mod restore;
 mod services;
+mod silence;
 mod spread;
 mod standalone;
 mod succession;

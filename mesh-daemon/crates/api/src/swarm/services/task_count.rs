@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mesh_model::id::NodeId;
-use mesh_model::node::{Node, NodeState};
+use mesh_model::node::Node;
 use mesh_model::service::{Service, ServiceMode};
+use mesh_model::silence::Stage;
 use mesh_model::state::TaskState;
 use mesh_model::task::{RestartCondition, Task};
 use mesh_store::{Key, Tables, node_matches};
@@ -16,7 +17,8 @@ pub(crate) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus {
     let (mut status, mut nodes) = (ServiceStatus::default(), BTreeSet::new());
     let iteration = service.job_status.map(|job| job.iteration);
     for task in tables.tasks().by_key(Key::Service(service.id)) {
-        let is_down = |id| tables.nodes().get(id).is_some_and(|node| node.status.state == NodeState::Down);
+        let stale = if task.is_spared() { Stage::Unreachable } else { Stage::Down };
+        let is_down = |id| tables.nodes().get(id).is_some_and(|node| node.status.stage() >= stale);
         let of_now = iteration.is_none() || task.job_iteration == iteration;
         match task.status.state {
             // The last status from a node that is down is stale.

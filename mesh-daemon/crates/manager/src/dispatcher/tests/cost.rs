@@ -1,5 +1,7 @@
 //! Session traffic scales with the change, not with the size of the cluster.
 
+use mesh_model::digest::Offer;
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use mesh_model::assignment::{AssignedTask, Report};
@@ -8,6 +10,7 @@ use mesh_model::id::ServiceId;
 use mesh_model::service::{Service, ServiceSpec};
 use mesh_model::task::{NetworkAttachmentSpec, TaskStatus};
 
+use super::super::chunks;
 use super::*;
 use crate::dispatcher::status_updates::{DESCRIPTION_INTERVAL, MAX_DESCRIPTION};
 
@@ -182,4 +185,32 @@ async fn what_one_node_makes_managers_keep_and_write_is_bounded() {
     dispatcher.inner.report(node_id(2), Report { statuses: vec![(id, status)] }).await.unwrap();
     let kept = store.view().tasks().get(id).unwrap().status.clone();
     assert_eq!((kept.state, kept.err.len(), kept.message.len(), kept.ports.len()), (TaskState::Failed, 4096, 256, 0));
+}
+
+#[test]
+fn a_new_leader_sends_only_the_buckets_that_differ() {
+    let mut world = Fixture::new();
+    (1..=200).for_each(|number| world.task(number, 1 + number % 2, TaskState::Running));
+    let offer = Offer::of(world.assignments(1));
+    world.write(|tx| tx.remove::<Task>(TaskId::from_u128(7)));
+    world.task(201, 2, TaskState::Running);
+    world.change(8, |task| task.desired_state = TaskState::Shutdown);
+    // Only the metadata changes.
+    [TaskState::Running; 2]
+        .into_iter()
+        .zip([1, 0])
+        .for_each(|(state, run)| world.change(10, |task| (task.status.state, task.status.run) = (state, run)));
+    let mut next = AssignmentSet::default();
+    next.rebuild(&world.store.view());
+    let mut changes = next.changes_since(node_id(1), 0);
+    let whole = changes.set.len();
+    changes.omit(&offer.digest);
+    let (mut batch, _) = Batch::read(&chunks::split(&changes, |item| Cow::Borrowed(item.json())).bodies[0]).unwrap();
+    let differing = batch.differing.take().unwrap();
+    assert!(differing.len() == 3 && batch.set.len() < whole / 4, "{differing:?}: {} of {whole}", batch.set.len());
+    batch.set.extend(offer.kept(&differing));
+    let mut got = Assignments::default();
+    got.apply(batch);
+    let hashes = |assignments: Assignments| Vec::from_iter(assignments.into_items().map(|item| item.hash()));
+    assert_eq!(hashes(got), hashes(world.assignments(1)));
 }

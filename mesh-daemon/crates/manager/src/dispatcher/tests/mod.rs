@@ -3,6 +3,7 @@ mod cost;
 mod encryption;
 mod host_names;
 mod inventories;
+mod liveness;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,8 +27,7 @@ use proptest::prelude::*;
 use tokio::sync::watch;
 
 use super::assignments::AssignmentSet;
-use super::liveness::{Heartbeats, evaluate};
-use super::{DRAIN_TIMEOUT, Dispatcher, MAX_DRAIN, Presence, drain_timeout, payloads};
+use super::{DRAIN_TIMEOUT, Dispatcher, Gossip, MAX_DRAIN, Presence, drain_timeout, payloads};
 
 fn node_id(number: u128) -> NodeId {
     NodeId::from_u128(number)
@@ -91,7 +91,7 @@ impl Fixture {
             *assignments = Assignments::default();
         }
         let set = changes.set.iter().map(|item| serde_json::from_str(item.json().get()).unwrap()).collect();
-        assignments.apply(Batch { set, gone: changes.gone, more: false });
+        assignments.apply(Batch { set, gone: changes.gone, ..Batch::default() });
         *since = changes.version;
     }
 
@@ -200,7 +200,7 @@ async fn a_leader_whom_nobody_reaches_gives_up_no_node_that_lives() {
     let store = Store::local(Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
     store.update(|tx| (2..4).try_for_each(|id| tx.create(Node::new(node_id(id), Role::Worker)))).await.unwrap();
     let (_leads, leading) = watch::channel(Some(1));
-    let (_present, presence) = watch::channel(Presence { alive: [node_id(2)].into(), ..Presence::default() });
+    let (_present, presence) = watch::channel(Presence::from([(node_id(2), Gossip::Alive)]));
     let dispatcher = dispatcher(&store, leading);
     tokio::time::timeout(Duration::from_mins(5), dispatcher.supervise(1, presence)).await.unwrap_err();
     let states: Vec<_> = store.view().nodes().iter().map(|node| node.status.state).collect();
@@ -220,7 +220,7 @@ async fn a_node_that_came_when_a_manager_led_before_is_given_time_to_come_again(
     tokio::time::sleep(Duration::from_mins(5)).await;
     leads.send_replace(Some(3));
     let story = async {
-        tokio::time::sleep(Duration::from_secs(14)).await;
+        tokio::time::sleep(Duration::from_secs(31)).await;
         assert_eq!(state(), NodeState::Ready, "it is on its way");
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(state(), NodeState::Down, "it has not come");
@@ -244,7 +244,7 @@ async fn a_node_is_down_once_another_has_joined_at_its_address() {
     store.update(|tx| nodes.iter().try_for_each(|node| tx.create(node.clone()))).await.unwrap();
     let (_leads, leading) = watch::channel(Some(1));
     let dispatcher = dispatcher(&store, leading);
-    let away = Presence { away: [node_id(2)].into(), ..Presence::default() };
+    let away = Presence::from([(node_id(2), Gossip::Away)]);
     let (_present, presence) = watch::channel(away);
     let state = |number| store.view().nodes().get(node_id(number)).unwrap().status.state;
     let story = async {
@@ -491,77 +491,6 @@ fn a_client_only_task_is_announced_once_all_nodes_support_that() {
     assert_eq!(non_serving(&mut world), [false]);
     world.write(|tx| tx.modify::<Node>(node_id(1), |node| node.status.state = NodeState::Down));
     assert_eq!(non_serving(&mut world), [true], "its daemon is gone, and it may not be");
-}
-
-#[test]
-fn nodes_are_judged_by_every_sign() {
-    let second = Duration::from_secs(1);
-    let heartbeats = Heartbeats {
-        connected: true,
-        silence: Some(second / 10),
-        dead: false,
-        away: false,
-        since_away: None,
-        known: 60 * second,
-        period: 5 * second,
-    };
-    let dead = Heartbeats { dead: true, ..heartbeats };
-    let gone = Heartbeats { connected: false, ..heartbeats };
-    let (never, silent) = (Heartbeats { silence: None, ..gone }, |heartbeats, seconds| Heartbeats {
-        silence: Some(seconds * second),
-        ..heartbeats
-    });
-    use NodeState::{Disconnected, Down, Ready, Unknown};
-    let rows = [
-        ("heard a moment ago", Unknown, heartbeats, Some(Ready)),
-        ("silent for long, and nobody holds it for dead", Ready, silent(heartbeats, 14), None),
-        ("silent for three periods", Ready, silent(heartbeats, 15), Some(Down)),
-        ("silent for three long periods", Ready, Heartbeats { period: 15 * second, ..silent(heartbeats, 44) }, None),
-        ("dead to its peers but talking", Ready, dead, None),
-        ("dead to its peers, while a link fails", Ready, silent(dead, 3), None),
-        ("dead to its peers and silent", Ready, silent(dead, 4), Some(Down)),
-        ("dead to its peers, and given longer", Ready, Heartbeats { period: 15 * second, ..silent(dead, 11) }, None),
-        ("the shortest period", Ready, Heartbeats { period: second, ..silent(dead, 2) }, None),
-        ("session lost", Ready, silent(gone, 14), None),
-        ("session lost for too long", Ready, silent(gone, 15), Some(Down)),
-        ("session lost, and dead", Ready, Heartbeats { dead: true, ..silent(gone, 4) }, Some(Down)),
-        ("its daemon starts anew", Ready, Heartbeats { away: true, ..silent(gone, 4) }, None),
-        (
-            "session lost, but its place is held",
-            Ready,
-            Heartbeats { away: true, ..silent(gone, 50) },
-            Some(Disconnected),
-        ),
-        (
-            "silent, but its place is held",
-            Ready,
-            Heartbeats { away: true, ..silent(heartbeats, 50) },
-            Some(Disconnected),
-        ),
-        ("new leader, its place is held", Ready, Heartbeats { away: true, ..never }, Some(Disconnected)),
-        ("back in gossip", Disconnected, Heartbeats { since_away: Some(second), ..silent(gone, 30) }, None),
-        (
-            "back in gossip only",
-            Disconnected,
-            Heartbeats { since_away: Some(15 * second), ..silent(gone, 30) },
-            Some(Down),
-        ),
-        ("new leader, who knows that it was away", Disconnected, Heartbeats { known: 59 * second, ..never }, None),
-        ("new leader, and it never came back", Disconnected, never, Some(Down)),
-        ("its place is no longer held", Disconnected, silent(gone, 60), Some(Down)),
-        ("its daemon is back", Disconnected, heartbeats, Some(Ready)),
-        ("given up, and its place is held", Down, Heartbeats { away: true, ..never }, None),
-        ("back before membership knows", Down, Heartbeats { away: true, ..heartbeats }, Some(Ready)),
-        ("new leader, not here yet", Ready, Heartbeats { known: 14 * second, ..never }, None),
-        ("new leader, dead, perhaps for a moment", Ready, Heartbeats { dead: true, known: second, ..never }, None),
-        ("new leader, never came", Ready, never, Some(Down)),
-        ("down and still away", Down, never, None),
-    ];
-    for (what, state, heartbeats, expected) in rows {
-        let mut node = Node::new(node_id(1), Role::Worker);
-        node.status.state = state;
-        assert_eq!(evaluate(&node, heartbeats).map(|(state, _)| state), expected, "{what}");
-    }
 }
 
 proptest! {

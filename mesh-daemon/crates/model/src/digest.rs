@@ -1,0 +1,97 @@
+//! Digests of assignments, by which a node tells a new leader what it has, and gets only the rest.
+//!
+//! Both sides sort the items into buckets by their keys, and add up the hashes of each bucket's items. An item that the two encode
+//! differently, as two versions may, is only sent again.
+
+use sha2::{Digest as _, Sha256};
+
+use super::assignment::{Assignments, Item, ItemKey};
+use super::meta::Meta;
+
+/// A bucket costs 8 bytes, and one that differs costs its items.
+const ITEMS_PER_BUCKET: usize = 16;
+/// A node with more items has fuller buckets. A longer digest is ignored.
+pub const MAX_BUCKETS: usize = 1 << 14;
+
+/// The first 64 bits of the SHA-256.
+#[must_use]
+pub fn hash(bytes: &[u8]) -> u64 {
+    u64::from_le_bytes(Sha256::digest(bytes).first_chunk().copied().unwrap_or_default())
+}
+
+/// The sums of so many buckets, for items with these keys and [hashes](Item::hash).
+#[must_use]
+pub fn sums(buckets: usize, items: impl Iterator<Item = (ItemKey, u64)>) -> Vec<u64> {
+    let mut sums = vec![0_u64; buckets];
+    for (key, hash) in items {
+        if let Some(sum) = sums.get_mut(key.bucket(buckets)) {
+            *sum = sum.wrapping_add(hash);
+        }
+    }
+    sums
+}
+
+impl ItemKey {
+    /// Its bucket among so many. Ids are random.
+    #[must_use]
+    pub fn bucket(self, buckets: usize) -> usize {
+        let id = match self {
+            Self::Network(id) => id.to_u128(),
+            Self::Member(id) => id.to_u128(),
+            Self::Service(id) => id.to_u128(),
+            Self::Backend(id) | Self::Task(id) => id.to_u128(),
+            Self::Encryption => 0,
+        };
+        id.checked_rem(buckets as u128).unwrap_or(0) as usize
+    }
+}
+
+impl Item {
+    /// The hash of its content. That of a task omits the metadata, which [`Item::Progress`] does not keep current.
+    #[must_use]
+    pub fn hash(&self) -> u64 {
+        let encode = |item: &Self| hash(&serde_json::to_vec(item).unwrap_or_default());
+        let Self::Task(assigned) = self else { return encode(self) };
+        let mut assigned = assigned.clone();
+        assigned.task.meta = Meta::default();
+        encode(&Self::Task(assigned))
+    }
+}
+
+impl Assignments {
+    /// All its items.
+    pub fn into_items(self) -> impl Iterator<Item = Item> {
+        let Self { networks, members, services, backends, tasks, encryption } = self;
+        (networks.into_values().map(Box::new).map(Item::Network))
+            .chain(members.into_values().map(Item::Member))
+            .chain(services.into_values().map(Box::new).map(Item::Service))
+            .chain(backends.into_values().map(Item::Backend))
+            .chain(tasks.into_values().map(Box::new).map(Item::Task))
+            .chain(encryption.map(Item::Encryption))
+    }
+}
+
+/// The items that a node has named to a leader.
+#[derive(Debug, Clone, Default)]
+pub struct Offer {
+    items: Vec<Item>,
+    /// What the node sends.
+    pub digest: Vec<u64>,
+}
+
+impl Offer {
+    /// The offer of these assignments.
+    #[must_use]
+    pub fn of(assignments: Assignments) -> Self {
+        let items = Vec::from_iter(assignments.into_items());
+        let buckets = items.len().div_ceil(ITEMS_PER_BUCKET).min(MAX_BUCKETS);
+        Self { digest: sums(buckets, items.iter().map(|item| (item.key(), item.hash()))), items }
+    }
+
+    /// The items that the leader has left out, because it has [sent](super::assignment::Batch::differing) only these buckets.
+    pub fn kept(self, differing: &[u16]) -> impl Iterator<Item = Item> {
+        let (buckets, differing) =
+            (self.digest.len(), std::collections::BTreeSet::from_iter(differing.iter().copied().map(usize::from)));
+        self.items.into_iter().filter(move |item| !differing.contains(&item.key().bucket(buckets)))
+    }
+}
