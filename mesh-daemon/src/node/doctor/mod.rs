@@ -7,6 +7,7 @@
 mod egress;
 mod floating;
 mod hooks;
+mod neighbours;
 mod probe;
 mod request;
 mod swarm;
@@ -234,10 +235,13 @@ impl Doctor {
         between.extend(esp(&reports, view.networks().iter().any(|network| network.spec.is_encrypted())));
         let is_lost = silent.is_empty() && between.iter().any(|finding| finding.level == Level::Broken);
         findings.extend(between);
-        findings.extend(subnets(view));
+        findings.extend(subnets(view).into_iter().chain(swarm::full_networks(view)));
         findings.extend(floating::without_nodes(view));
         findings.extend(left_behind(view).chain(held_for_data(view)).chain(held_by_writer(view)));
-        findings.extend(named(ports(view).chain(swarm::copy(view)).collect(), &self.hostname));
+        findings.extend(named(
+            ports(view).chain(swarm::copy(view)).chain(swarm::brake(view, self.clock.now())).collect(),
+            &self.hostname,
+        ));
         (findings, is_lost)
     }
 
@@ -274,8 +278,13 @@ impl Doctor {
             [machine, parts(&self.supervisor, &self.snapshot), links, managers, members, vec![self.certificate()]]
                 .concat();
         let warnings = [self.unserved_addresses(&uplink), unbound, self.moved(), self.draining()];
-        let findings =
-            findings.into_iter().chain(warnings.into_iter().flatten()).chain(netfilter).chain(sockets).collect();
+        let findings = findings
+            .into_iter()
+            .chain(warnings.into_iter().flatten())
+            .chain(netfilter)
+            .chain(sockets)
+            .chain(neighbours::check())
+            .collect();
         let now = self.clock.now();
         Report {
             hostname: self.hostname.clone(),
@@ -507,7 +516,9 @@ fn unreachable_node(node: &Node, why: &str) -> Finding {
             format!("down: {}", node.status.message),
             "start its daemon, or run `meshctl doctor` on it to check its connection to the leader; if it is permanently lost, run `docker node rm`, for a manager after `docker node demote`",
         ),
-        NodeState::Disconnected => Finding::broken("node", &node.status.message, "see its daemon's log"),
+        NodeState::Disconnected => {
+            Finding::broken("node", &node.status.message, "check its host, its link and its daemon's log")
+        }
         NodeState::Ready | NodeState::Unknown => Finding::broken("node", why, "see its daemon's log"),
     };
     let name = if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() };

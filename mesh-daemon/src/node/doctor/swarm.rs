@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use jiff::Timestamp;
+
 use super::{MAX_MEMBERS, Report};
 use crate::doctor::Finding;
 use crate::model::cidr::Cidr;
@@ -11,9 +13,10 @@ use crate::model::cluster::COPY_OF_LABEL;
 use crate::model::home::{WAITS_AFTER_RESTORE, WAITS_FOR_DATA, WAITS_FOR_HOME, WAITS_FOR_TASK};
 use crate::model::id::NodeId;
 use crate::model::listener;
+use crate::model::silence::Stage;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
-use crate::store::Tables;
+use crate::store::{Key, Tables};
 
 /// This node has been fenced.
 pub(super) fn replaced(view: &Tables, own: NodeId) -> Option<Finding> {
@@ -27,6 +30,44 @@ pub(super) fn replaced(view: &Tables, own: NodeId) -> Option<Finding> {
 pub(super) fn copy(view: &Tables) -> Option<Finding> {
     let original = view.cluster()?.spec.annotations.labels.get(COPY_OF_LABEL)?;
     Some(Finding::ok("swarm", format!("a copy of the swarm at {original}, without its floating addresses")))
+}
+
+/// The brake holds back the replacement of tasks.
+pub(super) fn brake(view: &Tables, now: Timestamp) -> Option<Finding> {
+    let held = view.nodes().iter().filter(|node| node.status.stage() == Stage::Absent);
+    let ends = Vec::from_iter(held.filter_map(|node| node.status.brake_until).filter(|end| *end > now));
+    let seconds = ends.iter().min()?.duration_since(now).as_secs();
+    let found = format!(
+        "the brake is on, because nodes fell silent together: the tasks of {} of {} nodes stay for another {seconds} s",
+        ends.len(),
+        view.nodes().len()
+    );
+    Some(Finding::warning(
+        "brake",
+        found,
+        "check the network; if the machines are lost, `docker node rm --force` ends the wait",
+    ))
+}
+
+/// Networks that will soon have no address for a new task.
+pub(super) fn full_networks(view: &Tables) -> impl Iterator<Item = Finding> {
+    view.networks().iter().filter_map(|network| {
+        let v4 = network.subnets.iter().filter(|it| it.subnet.address.is_ipv4());
+        let size: u64 = v4.map(|it| 1 << 32_u8.saturating_sub(it.range.unwrap_or(it.subnet).prefix)).sum();
+        let tasks = view.tasks().by_key(Key::Network(network.id)).filter(|task| !task.status.state.is_terminal());
+        let tasks = tasks.filter(|task| task.networks.iter().any(|it| it.network_id == network.id));
+        let vips = view.services().iter().flat_map(|service| &service.endpoint).flat_map(|endpoint| &endpoint.vips);
+        let vips = vips.filter(|vip| vip.network_id == network.id && vip.address.address.is_ipv4());
+        // The subnet's first and last address, and the gateway.
+        let (used, room) = ((tasks.count() + vips.count()) as u64, size.checked_sub(3)?);
+        let found = format!("network {} has {used} of its {room} addresses in use", network.spec.annotations.name);
+        let fix = if network.spec.ingress {
+            "only tasks without a network of their own take one: attach their services to an overlay network"
+        } else {
+            "move services to a network with a larger `--subnet`"
+        };
+        (5 * used >= 4 * room).then(|| Finding::warning("networks", found, fix))
+    })
 }
 
 /// Published ports that shadow host processes.
