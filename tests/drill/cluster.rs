@@ -27,7 +27,7 @@ const DISK: u32 = 1024;
 /// The least time that a disk is full: enough for a health check to use up its retries.
 const MIN_FULL_TIME: Duration = Duration::from_secs(4);
 /// How long requests may fail after a node failure.
-const NODE_FAILURE_GRACE: Duration = Duration::from_secs(8);
+pub(crate) const NODE_FAILURE_GRACE: Duration = Duration::from_secs(8);
 /// How long requests may fail after tasks are killed on a healthy node.
 pub(crate) const TASK_FAILURE_GRACE: Duration = Duration::from_secs(3);
 const DAY: i64 = 24 * 3600;
@@ -184,6 +184,9 @@ impl Cluster {
                 self.node(node)?.signal(Signal::SIGCONT)
             }
             Kind::Machine | Kind::Flap | Kind::Cut | Kind::OneWay => self.fail(step),
+            Kind::Blink | Kind::Pause | Kind::Switch => crate::weather::blink(self, step),
+            Kind::Loss => crate::weather::lose_frames(self, step),
+            Kind::OldDisk => crate::weather::revert_log(self, step),
             Kind::Tasks | Kind::OutOfMemory => self.kill_tasks(step),
             Kind::Upgrade => self.upgrade(node),
             Kind::Rotate => self.nodes.docker(other, &["swarm", "ca", "--rotate", "--quiet"]).map(drop),
@@ -308,7 +311,8 @@ impl Cluster {
             }
             _ => failing.unplug(bed)?,
         }
-        let pause = if step.kind == Kind::Flap { step.much / 4 } else { 8 + step.much };
+        // The longest outages reach the step at which slots leave their volumes.
+        let pause = if step.kind == Kind::Flap { step.much / 4 } else { 17 + step.much * step.much * 2 / 3 };
         self.write_during(other, Duration::from_secs(pause))?;
         self.until_database_waits(step)?;
         let bed = &self.nodes.bed;
@@ -397,7 +401,7 @@ impl Cluster {
     }
 
     /// Writes to a manager during an action. Acknowledged writes must survive.
-    fn write_during(&mut self, at: usize, lasts: Duration) -> Result<()> {
+    pub(crate) fn write_during(&mut self, at: usize, lasts: Duration) -> Result<()> {
         let until = std::time::Instant::now() + lasts;
         let file = self.folder.path().join("small");
         std::fs::write(&file, "written")?;

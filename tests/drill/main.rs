@@ -27,6 +27,7 @@ mod inputs;
 mod quorum;
 mod requests;
 mod steps;
+mod weather;
 
 use std::collections::VecDeque;
 use std::path::PathBuf;

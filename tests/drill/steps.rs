@@ -38,6 +38,16 @@ pub(crate) enum Kind {
     Cut,
     /// A machine's outgoing frames are dropped until it is declared down.
     OneWay,
+    /// The switch passes nothing from or to a node for up to 12 s.
+    Blink,
+    /// The same while all its processes stand still, as for a snapshot.
+    Pause,
+    /// The same for all nodes, which run on.
+    Switch,
+    /// A link loses some frames.
+    Loss,
+    /// A manager returns with an older Raft log.
+    OldDisk,
     /// A clock jumps, and back.
     Clock,
     /// A disk is full for a while.
@@ -70,7 +80,7 @@ pub(crate) enum Kind {
     Loop,
 }
 
-const KINDS: [Kind; 27] = [
+const KINDS: [Kind; 32] = [
     Kind::Tasks,
     Kind::OutOfMemory,
     Kind::Upgrade,
@@ -83,6 +93,11 @@ const KINDS: [Kind; 27] = [
     Kind::Flap,
     Kind::Cut,
     Kind::OneWay,
+    Kind::Blink,
+    Kind::Pause,
+    Kind::Switch,
+    Kind::Loss,
+    Kind::OldDisk,
     Kind::Clock,
     Kind::Disk,
     Kind::Promote,
@@ -128,6 +143,7 @@ impl Step {
     pub(crate) fn aimed(self, cluster: &Cluster) -> Result<Self> {
         Ok(match self.kind {
             Kind::Leader => Self { node: cluster.nodes.leader(cluster.at(NODES))?, ..self },
+            Kind::OldDisk if !cluster.managers.contains(&self.node) => Self { node: cluster.at(NODES), ..self },
             // A node that joins again is a new one, which the database does not wait for.
             Kind::Rejoin if self.node == cluster.data.home => Self { kind: Kind::Drain, ..self },
             _ => self,
@@ -140,6 +156,7 @@ impl Step {
             Kind::Update => true,
             Kind::Scale => service == "web",
             Kind::Leader => service == "db",
+            Kind::Blink | Kind::Pause => service == "web" && node == format!("node{}", self.node + 1),
             Kind::Machine | Kind::Tasks | Kind::OutOfMemory | Kind::Cut | Kind::OneWay | Kind::Rejoin | Kind::Drain => {
                 node == format!("node{}", self.node + 1)
             }
@@ -150,6 +167,9 @@ impl Step {
             | Kind::Restart
             | Kind::Hang
             | Kind::Flap
+            | Kind::Switch
+            | Kind::Loss
+            | Kind::OldDisk
             | Kind::Clock
             | Kind::Disk
             | Kind::Promote
