@@ -317,7 +317,12 @@ pub(crate) fn expects_reply(headers: &Headers) -> bool {
 
 /// Looks up the external entry of a packet to a SNAT port into `flow`. `packet` is the program's context.
 #[inline(never)]
-pub(crate) fn lookup_reply(packet: *mut c_void, headers: &Headers, flow: &mut FlowEntry) -> bool {
+pub(crate) fn lookup_reply(
+    packet: *mut c_void,
+    headers: &Headers,
+    flow: &mut FlowEntry,
+    decision: &mut Decision,
+) -> bool {
     let Some((set, way)) = conntrack::locate(&reply_key(headers)) else { return false };
     let Some(found) = set.read(way) else { return false };
     *flow = found;
@@ -327,7 +332,11 @@ pub(crate) fn lookup_reply(packet: *mut c_void, headers: &Headers, flow: &mut Fl
             conntrack::remove(&set, way);
             return false;
         }
-        Recipient::BoundSocket if sockets::has_udp_socket(packet, headers) => return false,
+        Recipient::BoundSocket if sockets::has_udp_socket(packet, headers) => {
+            // The next datagram may be for the owner again.
+            decision.set_transient();
+            return false;
+        }
         Recipient::BoundSocket | Recipient::Owner => {}
     }
     // An ICMP error does not count as a reply.

@@ -108,7 +108,7 @@ fn classify_l4(packet: TcPacket, ctx: &mut PacketContext) -> Class {
     let (ip, ports) = (&ctx.headers.ip, ctx.headers.transport.ports);
     if ip.src == ip.dst
         && config.is_snat_port(ports.dst)
-        && masquerade::lookup_reply(packet.context(), &ctx.headers, &mut ctx.flow)
+        && masquerade::lookup_reply(packet.context(), &ctx.headers, &mut ctx.flow, &mut ctx.decision)
     {
         ctx.decision.reject_via = RejectVia::Host;
         return Class::Reply;

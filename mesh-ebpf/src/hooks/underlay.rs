@@ -69,7 +69,7 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut Packet
         // Only the node itself, on `lo`, sends from the address that it sends to.
         if headers.ip.src != headers.ip.dst
             && maps::is_local(headers.ip.dst)
-            && masquerade::lookup_reply(packet.context(), headers, &mut ctx.flow)
+            && masquerade::lookup_reply(packet.context(), headers, &mut ctx.flow, &mut ctx.decision)
         {
             forward(&mut ctx.decision);
             return masquerade::reverse_snat(headers, &ctx.flow, &mut ctx.decision);

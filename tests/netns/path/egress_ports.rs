@@ -184,7 +184,7 @@ fn a_socket_of_the_host_gets_its_answers_on_a_port_from_which_a_task_has_just_as
             from.port()
         };
         // The task's kernel gives its next socket the same port.
-        for pause in [0, 3] {
+        for pause in [0, 3, 0] {
             std::thread::sleep(Duration::from_secs(pause));
             let port = ask(&bind(&cluster.tasks[0].ns, (any, 40_000).into()));
             assert_eq!(ask(&bind(&cluster.bed.nodes[0].ns, (any, port).into())), port);
