@@ -72,3 +72,20 @@ fn each_thing_that_is_broken_between_nodes_is_named_with_what_to_do() {
     let broken = of_level(&findings, "broken");
     assert!(broken.len() == 1 && broken[0].1 == "daemon", "{broken:#?}");
 }
+
+#[test]
+fn a_network_is_named_before_its_addresses_run_out() {
+    let _turn = turn();
+    let nodes = super::swarm(1, 1);
+    let docker = |line: &str| nodes.docker(0, &Vec::from_iter(line.split(' '))).unwrap();
+    let warnings = |replicas| {
+        docker(&format!("service scale -d web={replicas}"));
+        nodes.until_running(0, "web", replicas).unwrap();
+        let all = of_level(&doctor(&nodes, 0).0, "warning");
+        Vec::from_iter(all.into_iter().filter(|it| it.1 == "networks").map(|it| it.2))
+    };
+    docker("network create -d overlay --subnet 10.9.0.0/29 small");
+    docker(&format!("service create -d -q --name web --network small {}", super::IMAGE));
+    assert_eq!(warnings(2), [""; 0]);
+    assert_eq!(warnings(3), ["network small has 4 of its 5 addresses in use"]);
+}
