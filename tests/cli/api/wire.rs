@@ -177,7 +177,7 @@ fn addresses_are_with_their_prefix() {
     let task = manager.get("/tasks").json()[0].clone();
     for address in [&service["Endpoint"]["VirtualIPs"][0]["Addr"], &task["NetworksAttachments"][0]["Addresses"][0]] {
         let (address, prefix) = address.as_str().unwrap().split_once('/').unwrap();
-        assert!(address.parse::<std::net::IpAddr>().is_ok() && prefix == "24");
+        assert!(address.parse::<std::net::IpAddr>().is_ok() && prefix == "18");
     }
 }
 

@@ -68,10 +68,11 @@ fn name_things(text: &str, ids: &mut BTreeMap<String, usize>) -> String {
 /// The length and placeholder of the variable value that starts here.
 fn placeholder(text: &str, ids: &mut BTreeMap<String, usize>) -> Option<(usize, String)> {
     let named = |length: Option<usize>, name: &str| Some((length?, name.to_owned()));
+    let overlay = |start| after(text, start, |c| c.is_ascii_digit() || c == '.' || c == '/');
     named(after(text, "SWMTKN-1-", |c| c.is_ascii_alphanumeric() || c == '-'), "<TOKEN>")
         .or_else(|| named(after(text, "SWMKEY-1-", |c| c.is_ascii_alphanumeric() || "+/=".contains(c)), "<UNLOCKKEY>"))
         .or_else(|| named(after(text, "sha256:", |c| c.is_ascii_hexdigit()), "<DIGEST>"))
-        .or_else(|| named(after(text, "10.0.", |c| c.is_ascii_digit() || c == '.' || c == '/'), "<OVERLAYIP>"))
+        .or_else(|| named(overlay("10.0.").or_else(|| overlay("10.255.192.")), "<OVERLAYIP>"))
         .or_else(|| named(after(text, "\"Index\": ", |c| c.is_ascii_digit()), "\"Index\": 0"))
         .or_else(|| named(after(text, "vxlanid_list\": \"", |c| c.is_ascii_digit()), "vxlanid_list\": \"<VNI>"))
         .or_else(|| named(after(text, "\"PID\": ", |c| c.is_ascii_digit()), "\"PID\": 0"))
