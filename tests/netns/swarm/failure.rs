@@ -170,7 +170,6 @@ fn daemons_end_crash_and_hang_and_nobody_notices() {
         nodes.nodes[stopped].signal(Signal::SIGSTOP).unwrap();
         let other = other_than(stopped);
         until_writes(&nodes, other);
-        // Three heartbeat periods after another leads, who has not come is given up.
         std::thread::sleep(OBSERVATION_PERIOD);
         assert_ne!(state(&nodes, other, stopped), "down", "it hangs");
         nodes.nodes[stopped].signal(Signal::SIGCONT).unwrap();
@@ -225,7 +224,7 @@ fn machines_and_links_fail_and_one_copy_of_each_task_runs() {
     let (off, bed) = (&mut nodes.nodes[WORKER], &nodes.bed);
     off.power_off(bed).unwrap();
     check_gone(&nodes, "it was switched off");
-    assert_eq!(state(&nodes, 0, WORKER), "down");
+    nodes.until("it is down", |nodes| Ok(state(nodes, 0, WORKER) == "down")).unwrap();
     agree(&nodes, 0);
     // Under a machine that is gone nothing is asked for by name either, so the client is sent to the rest.
     nodes.until("each sends to all of them", |nodes| Ok(all_are_met(nodes, &[0, 1, 2], &names(4)))).unwrap();
