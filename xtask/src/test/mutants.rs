@@ -22,7 +22,7 @@ const MUTANTS: [&[Edit]; 5] = [
         ("crates/cluster/src/raft/members.rs", "matched.is_some_and(|matched| matched >= target)", "true"),
         ("crates/cluster/src/raft/members.rs", "Ok(true) if self.missing(", "Ok(true) if false && self.missing("),
     ],
-    &[("crates/manager/src/dispatcher/mod.rs", ".filter(|last_seen| *last_seen >= since)", "")],
+    &[("crates/manager/src/dispatcher/supervision.rs", ".filter(|last_seen| *last_seen >= since)", "")],
     &[(
         "crates/cluster/src/trust/authority.rs",
         "if self.is_ahead_of_records(peer)",
