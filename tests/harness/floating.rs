@@ -35,6 +35,9 @@ impl Nodes {
     /// Moves a floating address to a node, by a constraint that it then removes.
     pub fn move_address(&self, address: IpAddr, to: usize) -> Result<()> {
         let (listed, constraint) = (address.to_string(), format!("node.hostname=={}", self.nodes[to].host.name));
+        // After an outage, gossip and the node's tasks are back before its session is.
+        let node = format!("/nodes/{}", self.nodes[to].host.name);
+        self.until("the node is ready", |nodes| Ok(nodes.ask(0, &node)?["Status"]["State"] == "ready"))?;
         self.nodes[0].meshctl(&["address", "add", &listed, "--constraint", &constraint])?;
         self.until("it has moved", |nodes| Ok(nodes.having(address)? == [to]))?;
         self.nodes[0].meshctl(&["address", "add", &listed])?;
