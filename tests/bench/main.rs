@@ -1,12 +1,13 @@
 //! mesh-bench: measures the data path, the API and the cluster beside references, in one run on one machine.
 //!
-//! `mesh-bench [katran|datapath|live|net|api|cluster|deploy|scale]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
+//! `mesh-bench [katran|datapath|live|net|api|cluster|deploy|scale|fleet|outages]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "it talks to the person who started it")]
 
 mod api;
 mod cluster;
 mod datapath;
 mod deploy;
+mod fleet;
 mod live;
 mod machine;
 mod net;
@@ -56,6 +57,8 @@ const PARTS: &[Part] = &[
     ("cluster", cluster::run),
     ("deploy", deploy::run),
     ("scale", cluster::run_scale),
+    ("fleet", fleet::run),
+    ("outages", cluster::outages::run),
 ];
 
 fn main() -> ExitCode {
@@ -102,7 +105,7 @@ fn run() -> Result<()> {
         if let Some(file) = &file {
             let folder = file.parent().context("a page lies in a folder")?;
             let pictures = plot::draw(folder, name, &section)?;
-            let is_control_plane = ["api", "cluster", "deploy", "scale"].contains(&name);
+            let is_control_plane = !["katran", "datapath", "live", "net"].contains(&name);
             // The reference balancer is no peer that users have, so the page shows only its chart.
             let section = if name == "datapath" { machine::describe() } else { section };
             page::put(

@@ -69,7 +69,7 @@ fn address_stays(cluster: &mut Cluster, step: &Step) -> Result<()> {
     let (before, now) = (cluster.floating, cluster.find_holder()?);
     let is_of_holder = before.is_some_and(|(holder, _)| holder == step.node);
     let is_brief = [Kind::Flap, Kind::Blink, Kind::Pause].contains(&step.kind);
-    let may_move = [Kind::OneWay, Kind::Switch, Kind::Loss].contains(&step.kind)
+    let may_move = [Kind::OneWay, Kind::Switch, Kind::Loss, Kind::Delay].contains(&step.kind)
         || is_of_holder && (step.kind.takes_the_node_away() || is_brief);
     ensure!(may_move || before == Some(now), "holder and number of moves were {before:?}, and are {now:?}");
     cluster.floating = Some(now);

@@ -46,6 +46,8 @@ pub(crate) enum Kind {
     Switch,
     /// A link loses some frames.
     Loss,
+    /// A link is slow.
+    Delay,
     /// A manager returns with an older Raft log.
     OldDisk,
     /// A clock jumps, and back.
@@ -80,7 +82,7 @@ pub(crate) enum Kind {
     Loop,
 }
 
-const KINDS: [Kind; 32] = [
+const KINDS: [Kind; 33] = [
     Kind::Tasks,
     Kind::OutOfMemory,
     Kind::Upgrade,
@@ -97,6 +99,7 @@ const KINDS: [Kind; 32] = [
     Kind::Pause,
     Kind::Switch,
     Kind::Loss,
+    Kind::Delay,
     Kind::OldDisk,
     Kind::Clock,
     Kind::Disk,
@@ -169,6 +172,7 @@ impl Step {
             | Kind::Flap
             | Kind::Switch
             | Kind::Loss
+            | Kind::Delay
             | Kind::OldDisk
             | Kind::Clock
             | Kind::Disk

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use harness::nodes::{Direction, Node, inside};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use harness::weather::Fault;
 
 use crate::cluster::{Cluster, NODE_FAILURE_GRACE, NODES};
 use crate::steps::{Kind, Step};
@@ -18,34 +16,22 @@ pub(crate) fn blink(cluster: &mut Cluster, step: &Step) -> Result<()> {
         .requests
         .allow_failures(NODE_FAILURE_GRACE + if step.kind == Kind::Switch { lasts } else { Duration::ZERO });
     which.clone().for_each(|node| cluster.requests.allow_failures_at(node));
-    let (bed, mut paused) = (&cluster.nodes.bed, Vec::new());
-    for node in &cluster.nodes.nodes[which] {
-        [Direction::In, Direction::Out].into_iter().try_for_each(|way| node.cut(bed, way))?;
-        if step.kind == Kind::Pause {
-            paused = inside(&[node.spaces()?, vec![node.ns().path()]].concat())?;
-        }
-    }
-    // A health check may have ended since.
-    let signal = |signal: Signal| paused.iter().for_each(|pid| _ = kill(Pid::from_raw(*pid), signal));
-    signal(Signal::SIGSTOP);
-    std::thread::sleep(lasts);
-    let healed = Node::heal(bed);
-    signal(Signal::SIGCONT);
-    healed
+    let (bed, fault) = (&cluster.nodes.bed, if step.kind == Kind::Pause { Fault::Pause } else { Fault::Blink });
+    fault.during(&bed.wire, &bed.nodes[which], || {
+        std::thread::sleep(lasts);
+        Ok(())
+    })
 }
 
-/// A node loses 1 to 10 % of its frames in each direction.
-pub(crate) fn lose_frames(cluster: &mut Cluster, step: &Step) -> Result<()> {
+/// A node loses 1 to 10 % of its frames in each direction, or its round trips take 30 to 300 ms.
+pub(crate) fn degrade(cluster: &mut Cluster, step: &Step) -> Result<()> {
     const LASTS: Duration = Duration::from_secs(10);
+    let much = step.much + 1;
+    let fault =
+        if step.kind == Kind::Loss { Fault::Loss(much) } else { Fault::Delay(Duration::from_millis(30 * much)) };
     cluster.requests.allow_failures(LASTS);
-    let port = &cluster.nodes.nodes[step.node].host.port;
-    let rules =
-        ["iifname", "oifname"].map(|side| format!("{side} {port} numgen random mod 100 <= {} drop;", step.much));
-    let table =
-        format!("table bridge loss {{ chain frames {{ type filter hook forward priority 0; {} }}; }}", rules.concat());
-    cluster.nodes.bed.wire.run(["nft", &table])?;
-    cluster.write_during(cluster.at(step.node), LASTS)?;
-    cluster.nodes.bed.wire.run(["nft", "delete table bridge loss"]).map(drop)
+    let (wire, host) = (cluster.nodes.bed.wire.clone(), cluster.nodes.bed.nodes[step.node].clone());
+    fault.during(&wire, &[host], || cluster.write_during(cluster.at(step.node), LASTS))
 }
 
 /// A manager returns with the Raft log that it had some writes ago. The others have all, so it must only catch up.

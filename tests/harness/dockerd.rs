@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use nix::sys::signal::Signal;
 
 use crate::process::Proc;
@@ -20,6 +20,7 @@ pub const RESOLV_CONF: &str = "nameserver 127.0.0.1\noptions timeout:1 attempts:
 pub struct Dockerd {
     process: Option<Proc>,
     folder: tempfile::TempDir,
+    script: String,
     /// Its machine.
     pub host: Host,
 }
@@ -59,10 +60,35 @@ impl Dockerd {
             path("pid"),
             path("docker.sock")
         );
-        let command = host.ns.command(["unshare", "--uts", "--mount", "sh", "-c", &script]);
+        let mut engine = Self { process: None, folder, script, host: host.clone() };
+        engine.resume().map(|()| engine)
+    }
+
+    /// Ends it, and its containers.
+    ///
+    /// # Errors
+    /// It does not end.
+    pub fn stop(&mut self) -> Result<()> {
+        let Some(process) = self.process.take() else { return Ok(()) };
+        process.signal(Signal::SIGTERM)?;
+        process.wait(DAEMON_TIMEOUT).map(drop)
+    }
+
+    /// Starts it on the files that it has.
+    ///
+    /// # Errors
+    /// As [`Dockerd::start`].
+    pub fn resume(&mut self) -> Result<()> {
+        let command = self.host.ns.command(["unshare", "--uts", "--mount", "sh", "-c", &self.script]);
         let mut process = command.spawn().context("docker.io is installed")?;
         process.wait_line("API listen on", DAEMON_TIMEOUT)?;
-        Ok(Self { process: Some(process), folder, host: host.clone() })
+        self.process = Some(process);
+        Ok(())
+    }
+
+    /// The directory of its swarm state.
+    pub fn state_dir(&self) -> std::path::PathBuf {
+        self.folder.path().join("root/swarm")
     }
 
     /// Its process.
@@ -88,11 +114,7 @@ impl Dockerd {
 
 impl Drop for Dockerd {
     fn drop(&mut self) {
-        let ended = self.process.take().map(|process| match process.signal(Signal::SIGTERM) {
-            Ok(()) => process.wait(DAEMON_TIMEOUT).map(drop),
-            Err(error) => bail!(error),
-        });
-        if let Some(Err(error)) = ended {
+        if let Err(error) = self.stop() {
             report(&format!("dockerd did not end by itself: {error:#}"));
         }
         let path = self.folder.path().display().to_string();

@@ -31,8 +31,10 @@ pub mod servers;
 pub mod swarm;
 mod timeout;
 pub mod topology;
+mod tun;
 mod vlan;
 pub mod vpn;
+pub mod weather;
 pub mod workstation;
 mod xdp_pass;
 

@@ -36,6 +36,10 @@ enum Part {
     Deploy,
     /// Ten times a typical workload on real daemons; a leader with a thousand simulated nodes.
     Scale,
+    /// What three real managers spend on 100 and on 1,000 simulated agents.
+    Fleet,
+    /// Tasks replaced and requests failed in short outages, beside Swarm.
+    Outages,
 }
 
 impl Part {
@@ -49,6 +53,8 @@ impl Part {
             Self::Cluster => "cluster",
             Self::Deploy => "deploy",
             Self::Scale => "scale",
+            Self::Fleet => "fleet",
+            Self::Outages => "outages",
         }
     }
 }

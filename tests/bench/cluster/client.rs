@@ -31,7 +31,7 @@ pub(super) fn call(socket: &Path, method: &str, path: &str, body: Option<&Value>
 }
 
 /// One request that must be done; what it says.
-pub(super) fn ask(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
+pub(crate) fn ask(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
     let (status, said) = call(socket, method, path, body)?;
     ensure!((200..300).contains(&status), "{method} {path}: {status} {said}");
     if said.is_empty() { Ok(Value::Null) } else { Ok(serde_json::from_str(&said)?) }

@@ -7,8 +7,11 @@ mod client;
 mod failures;
 mod floating;
 mod large;
+pub(crate) mod outages;
+mod requests;
 mod row;
 mod scale;
+mod side;
 mod tasks;
 mod writes;
 
@@ -20,9 +23,10 @@ use harness::nodes::Nodes;
 use harness::{Plan, image};
 use serde_json::json;
 
-use self::client::ask;
+pub(crate) use self::client::ask;
 use self::failures::{MANAGERS, WORKER};
 use self::row::{Goal, Peer, Row, table};
+pub(crate) use self::side::until;
 use self::tasks::{IMAGE, NETWORK, Times};
 use crate::Effort;
 

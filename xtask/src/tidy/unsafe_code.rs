@@ -35,7 +35,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("tests/fuzz/heap.rs", "an allocator that counts"),
     ("tests/fuzz/libfuzzer.rs", "libFuzzer has a C interface"),
     ("tests/harness/bytecode.rs", "loads tiny programs by the raw system call"),
-    ("tests/harness/vpn.rs", "an ioctl that no library wraps"),
+    ("tests/harness/tun.rs", "an ioctl that no library wraps"),
     ("tests/whoami/shutdown.rs", "a signal handler without a library, so that whoami links statically"),
 ];
 

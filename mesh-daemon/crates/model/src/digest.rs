@@ -19,6 +19,12 @@ pub fn hash(bytes: &[u8]) -> u64 {
     u64::from_le_bytes(Sha256::digest(bytes).first_chunk().copied().unwrap_or_default())
 }
 
+/// The number of buckets for so many items.
+#[must_use]
+pub fn buckets(items: usize) -> usize {
+    items.div_ceil(ITEMS_PER_BUCKET).min(MAX_BUCKETS)
+}
+
 /// The sums of so many buckets, for items with these keys and [hashes](Item::hash).
 #[must_use]
 pub fn sums(buckets: usize, items: impl Iterator<Item = (ItemKey, u64)>) -> Vec<u64> {
@@ -84,8 +90,7 @@ impl Offer {
     #[must_use]
     pub fn of(assignments: Assignments) -> Self {
         let items = Vec::from_iter(assignments.into_items());
-        let buckets = items.len().div_ceil(ITEMS_PER_BUCKET).min(MAX_BUCKETS);
-        Self { digest: sums(buckets, items.iter().map(|item| (item.key(), item.hash()))), items }
+        Self { digest: sums(buckets(items.len()), items.iter().map(|item| (item.key(), item.hash()))), items }
     }
 
     /// The items that the leader has left out, because it has [sent](super::assignment::Batch::differing) only these buckets.
