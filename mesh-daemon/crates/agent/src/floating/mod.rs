@@ -1,24 +1,18 @@
 //! Floating addresses: follows the offers of all eligible nodes, and holds the addresses that this node wins.
 //!
 //! Two holders on a link both serve, because every eligible node serves the address. So each node decides by itself, without a quorum.
-//!
-//! A node in a minority, or in a half that lacks a service, leaves the address to a machine that still answers for it. So does one
-//! that has just returned. Asking takes 0.3 s. One that hears no other node takes and announces an address
-//! only if its gateway answers, or if it has none. So a node that can send but not receive on its gateway's link draws no
-//! clients. On another link it does, until the holder [defends](self::defence) the address.
-//!
-//! A holder that lacks a service waits up to 15 s for the other side's tasks before it announces the address after a partition.
+//! `election` ranks the nodes, `machine` decides what this one does, and `holder` does it.
 
 mod defence;
 mod election;
 mod holder;
 mod hook;
 mod host_ports;
+mod machine;
 mod rival;
 mod services;
 mod staleness;
 mod uplink;
-mod vacancy;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,16 +31,17 @@ use mesh_model::id::NodeId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::election::{Decision, decide};
+use self::election::{Candidate, Decision, decide};
 use self::holder::{Holder, Situation};
 use self::host_ports::{HostPorts, Losses};
 pub(crate) use self::host_ports::{host_ports, serves, tasks_with_ports};
+use self::machine::Fitness;
 use self::services::Calls;
 pub(crate) use self::services::Services;
 use self::staleness::Staleness;
 use self::view::View;
 use super::address_status::{AddressStatus, HolderStatus};
-use super::node_report::Broadcaster;
+use super::node_report::{Broadcaster, Offer};
 use super::snapshot::AgentSnapshot;
 use crate::desired::GossipState;
 
@@ -100,15 +95,6 @@ impl Eligibility {
     }
 }
 
-/// This node's state for all addresses, as in [`Situation`].
-#[derive(Clone, Copy)]
-struct Fitness {
-    is_willing: bool,
-    is_unmanaged: bool,
-    is_starting: bool,
-    lacks_port: bool,
-}
-
 /// The component that holds addresses.
 #[derive(Clone)]
 pub(super) struct Floating {
@@ -143,8 +129,10 @@ impl Floating {
                 let is_unmanaged = self.snapshot.is_disconnected_for(staleness::REPORT_DELAY);
                 let is_stale =
                     staleness.follow(is_unmanaged && view.has_managed_node() && !eligibility.is_irreplaceable);
-                let fitness = Fitness { is_willing: is_active && !is_stale, is_unmanaged, is_starting, lacks_port };
-                self.reconcile(eligibility, fitness, &mut view, &mut holders).await?;
+                let own = Fitness { is_reluctant: !is_active || is_stale, is_starting, lacks_port, ..Fitness::default() };
+                let offers = self.reconcile(eligibility, own, &mut view, &mut holders).await?;
+                let grace = self.config.restart_grace.as_secs().try_into().unwrap_or(u8::MAX);
+                self.broadcaster.put_offers(offers, grace, is_unmanaged);
             }
             let is_used = is_starting || eligibility.is_some_and(|it| !it.nodes.is_empty());
             tokio::time::sleep(MIN_PAUSE).await;
@@ -164,19 +152,14 @@ impl Floating {
         fitness: Fitness,
         view: &mut View,
         holders: &mut BTreeMap<IpAddr, Holder>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Vec<Offer>> {
         let own = eligibility.nodes.iter().filter(|(_, nodes)| nodes.contains(&self.own));
         let own: BTreeSet<_> = own.map(|(address, _)| address.address).collect();
         holders.retain(|address, _| own.contains(address));
         let has_hook = self.config.hook.is_some();
         let mut places = blocking(move || find_places(&own, has_hook)).await?;
-        let has_fault = self.snapshot.datapath_failure().is_some();
-        let is_reluctant = !fitness.is_willing || has_fault || !self.snapshot.cut_off_services().is_empty();
-        let misses_published = eligibility.services.publishes_one_of(&self.snapshot.unreachable_services());
         view.follow(eligibility.nodes.values().flatten().copied().filter(|node| *node != self.own));
-        let is_stranded = eligibility.services.is_stranded(|node| view.is_down(node));
-        let lacks_service = eligibility.services.lacks_one(|node| view.is_down(node), || self.calls());
-        let others_lack_service = || eligibility.services.lacks_one(|node| !view.is_down(node), || self.calls());
+        let fitness = self.fitness(fitness, eligibility, view);
         let (mut offers, mut statuses) = (Vec::new(), Vec::new());
         for (cidr, nodes) in &eligibility.nodes {
             let (address, mut others) = (cidr.address, view.others(cidr.address, nodes, self.own));
@@ -195,19 +178,14 @@ impl Floating {
                 let situation = Situation {
                     place,
                     others: &others,
-                    is_reluctant,
-                    is_starting: fitness.is_starting,
-                    lacks_port: fitness.lacks_port || misses_published,
-                    is_stranded,
-                    lacks_service,
-                    others_lack_service: &others_lack_service,
+                    fitness,
                     is_served: self.snapshot.serves(address),
                     generation: self.gossip.generation(),
                     silence: self.gossip.silence(),
                 };
                 let own = holder.step(situation, &mut status).await;
-                offers.extend(own.map(|candidate| candidate.offer));
-                others.candidates.extend(own);
+                offers.extend(own);
+                others.candidates.extend(own.map(|offer| Candidate { node: self.own, offer, is_absent: false }));
             }
             status.is_leaving = decide(address, self.own, &others.candidates) == Decision::HandOver;
             for candidate in &others.candidates {
@@ -217,10 +195,21 @@ impl Floating {
             }
             statuses.push(status);
         }
-        let grace = self.config.restart_grace.as_secs().try_into().unwrap_or(u8::MAX);
-        self.broadcaster.put_offers(offers, grace, fitness.is_unmanaged);
         self.snapshot.put_addresses(statuses);
-        Ok(())
+        Ok(offers)
+    }
+
+    /// Adds to the node's `own` state what follows from its data path and from the nodes that it reaches.
+    fn fitness(&self, own: Fitness, Eligibility { services, .. }: &Eligibility, view: &View) -> Fitness {
+        let has_fault = self.snapshot.datapath_failure().is_some() || !self.snapshot.cut_off_services().is_empty();
+        Fitness {
+            is_reluctant: own.is_reluctant || has_fault,
+            lacks_port: own.lacks_port || services.publishes_one_of(&self.snapshot.unreachable_services()),
+            is_starting: own.is_starting,
+            is_stranded: services.is_stranded(|node| view.is_down(node)),
+            lacks_service: services.lacks_one(|node| view.is_down(node), || self.calls()),
+            others_lack_service: view.misses_any() && services.lacks_one(|node| !view.is_down(node), || self.calls()),
+        }
     }
 
     /// The data path keeps them through a restart of the daemon, as the tasks keep their connections.
@@ -238,6 +227,8 @@ struct Place {
     /// The interface, or why there is none.
     link: Result<Link, String>,
     is_held: bool,
+    /// Whether another program has put it there, as a cloud's network scripts do with the addresses that the cloud leads to the host.
+    is_foreign: bool,
 }
 
 /// Finds the interface for each of these addresses, and releases all that are anywhere else.
@@ -246,7 +237,7 @@ fn find_places(addresses: &BTreeSet<IpAddr>, has_hook: bool) -> io::Result<BTree
     let place = |address: &IpAddr| {
         let link = link_of(&host, *address, has_hook);
         let is_held = link.as_ref().is_ok_and(|link| host.held.get(address) == Some(&link.interface.ifindex));
-        (*address, Place { link, is_held })
+        (*address, Place { link, is_held, is_foreign: host.is_own(*address) })
     };
     let places: BTreeMap<_, _> = addresses.iter().map(place).collect();
     for (address, ifindex) in host.held.iter().filter(|(address, _)| places.get(address).is_none_or(|it| !it.is_held)) {
@@ -257,11 +248,11 @@ fn find_places(addresses: &BTreeSet<IpAddr>, has_hook: bool) -> io::Result<BTree
 }
 
 fn link_of(host: &HostAddresses, address: IpAddr, has_hook: bool) -> Result<Link, String> {
-    if host.is_own(address) {
+    if host.is_own(address) && !has_hook {
         return Err("another program has put it on an interface".to_owned());
     }
     let ifindex = match host.subnet_of(address) {
-        Some((subnet, ifindex)) if is_host_of(subnet, address) => ifindex,
+        Some((subnet, ifindex)) if subnet.address == address || is_host_of(subnet, address) => ifindex,
         Some((subnet, _)) => return Err(format!("it is reserved in {}", subnet.network())),
         None if has_hook => LOOPBACK,
         None => return Err("it lies on none of its links".to_owned()),

@@ -40,10 +40,8 @@ impl Rival {
         *self = Self::new(self.question);
     }
 
-    /// Returns whether another machine has just stopped answering for the address.
-    pub(super) fn has_vanished(&mut self, address: IpAddr, link: &Link) -> bool {
-        let answered = self.answers;
-        self.answers = self.probe.try_join_next().and_then(Result::ok).or(answered);
+    /// Starts the next probe when it is due.
+    pub(super) fn ask(&mut self, address: IpAddr, link: &Link) {
         if self.probe.is_empty() && self.due_at <= Instant::now() {
             let (link, question) = (link.clone(), self.question);
             self.probe.spawn_blocking(move || match question {
@@ -52,10 +50,11 @@ impl Rival {
             });
             self.due_at = Instant::now() + rand::random_range(PROBE_INTERVAL);
         }
-        (answered, self.answers) == (Some(true), Some(false))
     }
 
-    pub(super) const fn answers(&self) -> Option<bool> {
+    /// Whether another machine has answered the last probe that has ended.
+    pub(super) fn answers(&mut self) -> Option<bool> {
+        self.answers = self.probe.try_join_next().and_then(Result::ok).or(self.answers);
         self.answers
     }
 }

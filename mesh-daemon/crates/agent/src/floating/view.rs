@@ -48,6 +48,10 @@ impl View {
         self.members.get(&NodeKey(node.to_u128())).is_some_and(|member| member.liveness == Liveness::Down)
     }
 
+    pub(super) fn misses_any(&self) -> bool {
+        self.members.values().any(|member| member.liveness == Liveness::Down)
+    }
+
     /// Whether another node that can hold an address has a session with the managers.
     pub(super) fn has_managed_node(&self) -> bool {
         self.reports
