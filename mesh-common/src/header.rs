@@ -302,6 +302,8 @@ pub mod ether_type {
 
 /// IP protocol numbers (IANA).
 pub mod proto {
+    /// Tunnel probes. RFC 3692 leaves this number to experiments.
+    pub const PROBE: u8 = 253;
     /// ICMP for IPv4.
     pub const ICMP: u8 = 1;
     /// TCP.

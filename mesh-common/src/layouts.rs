@@ -91,6 +91,8 @@ pub const LIMITS: &[Limit] = limits![
     PAIRS,
     CALLS,
     DATAGRAMS,
+    ECHOES,
+    DIALLED,
     HELD_BYTES,
     HELD_PER_SECOND
 ];

@@ -60,6 +60,10 @@ pub const PAIRS: u32 = 8_192;
 pub const CALLS: u32 = 2_048;
 /// UDP and ICMP flows between tasks. The least recently used one is evicted, and a rule may then deny its replies.
 pub const DATAGRAMS: u32 = 32_768;
+/// Nodes whose tunnel probes have come back within a second. An evicted echo counts as a lost one.
+pub const ECHOES: u32 = 8_192;
+/// Links of tasks that were dialled at their own address. The task of an evicted one does not wait for proxies when it stops.
+pub const DIALLED: u32 = 8_192;
 /// Size of the ring buffer of packets to sleeping services. Clients repeat those that find it full.
 pub const HELD_BYTES: u32 = 262_144;
 /// Packets per second and sleeping service that the daemon gets. Clients repeat further ones.

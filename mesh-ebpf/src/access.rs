@@ -18,9 +18,10 @@ use mesh_common::limits;
 use mesh_common::service::AclKey;
 
 use crate::context::{PacketContext, Traffic};
-use crate::decision::{Decision, op};
+use crate::decision::{Decision, op, output};
 use crate::kernel::{bpf, maps};
 use crate::packet::headers::Headers;
+use crate::report::sightings;
 
 #[btf_map]
 static RULES: HashMap<RuleKey, u32, { limits::RULES as usize }, { BPF_F_NO_PREALLOC as usize }> = HashMap::new();
@@ -104,11 +105,24 @@ extern "C" fn check_access() -> u32 {
         return if source == UNKNOWN && ctx.traffic == Traffic::FromNode { UNVERIFIED } else { DENIED };
     }
     let is_new = if is_datagram { record_datagram(ctx, u32::from(!is_allowed)) } else { ctx.headers.is_tcp() };
+    if is_new && source != destination {
+        note_dial(ctx);
+    }
     // The sender's node counts.
     if is_new && ctx.traffic != Traffic::FromNode {
         ctx.decision.outcome = if is_allowed { outcome::CONNECTED } else { outcome::AUDITED };
     }
     ALLOWED
+}
+
+/// Records a connection or UDP flow to the own address of a local task.
+#[inline(always)]
+fn note_dial(ctx: &PacketContext) {
+    let is_local = ctx.traffic == Traffic::ToTask && ctx.decision.action.output == output::TO_TASK;
+    if ctx.headers.has_ports() && (is_local || ctx.traffic == Traffic::FromNode && ctx.headers.ip.dst == ctx.task.addr)
+    {
+        sightings::dialled(&destination_mac(ctx));
+    }
 }
 
 /// Whether the packet's destination has opened its flow.

@@ -11,7 +11,7 @@ use mesh_common::endpoint::Endpoint;
 use mesh_common::event::hook;
 use mesh_common::flow::{self, state};
 use mesh_common::flow_view::ReplyRoute;
-use mesh_common::header::{EthHeader, proto};
+use mesh_common::header::{EthHeader, proto, tcp_flag};
 use mesh_common::node::{LOOPBACK, NodeConfig, network_flag};
 use mesh_common::parse::Bytes as _;
 use mesh_common::service::{ServiceKey, service_flag};
@@ -299,8 +299,15 @@ fn to_endpoint(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropRea
         decision.depends_on(Dependency::task(headers.eth.dst), Dependency::NODE);
     } else {
         // Addresses are reused, and the sender's neighbour cache keeps the MAC of the former owner for half a minute.
-        let mac = maps::neighbour(headers.vni, headers.ip.dst).ok_or(DropReason::UnknownEndpoint)?;
-        let endpoint = maps::endpoint(headers.vni, mac).ok_or(DropReason::UnknownEndpoint)?;
+        let mac = maps::neighbour(headers.vni, headers.ip.dst).unwrap_or(Mac::ROUTER);
+        let Some(endpoint) = maps::endpoint(headers.vni, mac) else {
+            // A connection to a task that is gone is reset. A first reply may be for a client that this node has yet to learn of.
+            const ACCEPTS: u8 = tcp_flag::SYN | tcp_flag::ACK;
+            if !headers.is_tcp() || headers.transport.tcp_flags & ACCEPTS == ACCEPTS {
+                decision.reject_via = RejectVia::Nowhere;
+            }
+            return Err(DropReason::UnknownEndpoint);
+        };
         (node, ifindex) = (endpoint.node, endpoint.ifindex);
         decision.set_mac(mac);
     }

@@ -1,6 +1,7 @@
 //! Decides about VXLAN frames from other nodes: to a local task, to a local backend of a service, or to an external client.
 
 use core::hint::black_box;
+use core::mem::offset_of;
 
 use mesh_common::access::AUDIT;
 use mesh_common::addr::{Addr, Mac};
@@ -10,7 +11,7 @@ use mesh_common::drop::DropReason;
 use mesh_common::endpoint::Endpoint;
 use mesh_common::flow::state;
 use mesh_common::flow_view::ReplyRoute;
-use mesh_common::header::{Ports, UdpHeader, VxlanHeader, proto, tcp_flag};
+use mesh_common::header::{EthHeader, Ports, UdpHeader, VxlanHeader, proto, tcp_flag};
 use mesh_common::node::{NodeConfig, network_flag};
 use mesh_common::parse::Transport;
 use mesh_common::service::{ServiceKey, service_flag};
@@ -25,6 +26,8 @@ use crate::lb::{self, local_delivery};
 use crate::output::{ecn, routing, vxlan};
 use crate::packet::headers::Headers;
 use crate::packet::{MARK, Packet};
+use crate::report::sightings;
+use crate::report::verdict::CONSUMED;
 
 /// Whether the packet is addressed to this node's VTEP.
 #[inline(always)]
@@ -101,7 +104,7 @@ pub(crate) fn decide<P: Packet>(
     packet.decap(black_box(outer_len))?;
     ctx.headers.ip.payload_at -= outer_len;
     if is_reply {
-        return to_client(packet, config, ctx);
+        return if ctx.headers.ip.proto == proto::PROBE { probe(packet, ctx) } else { to_client(packet, config, ctx) };
     }
     // A frame for a task that is not here is never forwarded: two nodes with different views would loop it.
     if lookup_task::<P>(ctx).is_err() {
@@ -116,6 +119,19 @@ pub(crate) fn decide<P: Packet>(
         return Ok(());
     }
     to_service(packet, config, ctx)
+}
+
+/// Sends another node's tunnel probe back, or records the echo of this node's own. Only an echo has the router's address as source.
+#[inline(never)]
+fn probe<P: Packet>(packet: &mut P, ctx: &mut PacketContext) -> Result<(), DropReason> {
+    let PacketContext { headers, decision, .. } = ctx;
+    if headers.eth.src == Mac::ROUTER {
+        sightings::echoed(&headers.ip.dst);
+        decision.send(output::TO_HOST, CONSUMED);
+        return Ok(());
+    }
+    packet.write(offset_of!(EthHeader, src), &Mac::ROUTER)?;
+    vxlan::decide(packet, headers.ip.frame_len(), decision, decision.operands.node.into(), headers.vni)
 }
 
 /// Prepares the check of a packet to a task's own address. ICMP errors and later fragments open nothing.

@@ -27,6 +27,7 @@ const ANSWERED: u64 = PROHIBITED
     | bits(&[
         DropReason::NoBackend,
         DropReason::NotAllowed,
+        DropReason::UnknownEndpoint,
         DropReason::UnknownFlow,
         DropReason::PortConflict,
         DropReason::NoRoute,

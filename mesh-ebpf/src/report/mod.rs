@@ -2,4 +2,5 @@
 
 pub(crate) mod events;
 pub(crate) mod incident;
+pub(crate) mod sightings;
 pub(crate) mod verdict;

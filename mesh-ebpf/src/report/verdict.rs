@@ -13,6 +13,8 @@ use crate::packet::{self, Packet, TcPacket, XdpPacket};
 
 /// `TCX_NEXT`, which clsact calls `TC_ACT_UNSPEC`.
 pub(crate) const TC_NEXT: i32 = -1;
+/// In place of the mark of a packet for the host: the daemon finds all that it needs in a map, and the packet ends here.
+pub(crate) const CONSUMED: u32 = u32::MAX;
 
 /// What becomes of a packet: one of [`verdict`] in the low byte, its argument above. An enum would have undefined bits, which the
 /// verifier refuses to copy.
@@ -102,6 +104,7 @@ impl Finish for TcPacket {
             }
             verdict::REDIRECTED => bpf::redirect(argument),
             verdict::ROUTED => to_next_hop(self, argument, (verdict.0 >> Verdict::GATEWAY_SHIFT) as u32),
+            verdict::TO_HOST if argument == CONSUMED => TC_ACT_SHOT.cast_unsigned(),
             verdict::TO_HOST => {
                 let is_decrypted = self.is_decrypted();
                 self.mark(argument);

@@ -18,6 +18,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("mesh-daemon/crates/base/src/malloc.rs", "tunes and trims the C library's allocator"),
     ("mesh-ebpf/recipe.rs", "sets a variable of its own environment, which edition 2024 calls unsafe"),
     ("mesh-ebpf/src/access.rs", "lookups give raw pointers into its own maps"),
+    ("mesh-ebpf/src/report/sightings.rs", "lookups give raw pointers into its own maps"),
     ("mesh-ebpf/src/lb/sleep.rs", "an element of a ring buffer is a raw pointer"),
     ("mesh-ebpf/src/kernel/maps.rs", "lookups give raw pointers into maps"),
     ("mesh-ebpf/src/packet/mod.rs", "packet memory is raw pointers; helpers of the kernel are foreign functions"),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use mesh_datapath::sockets;
+use mesh_datapath::connections::{self, Accepted};
 use mesh_model::assignment::Assignments;
 use mesh_model::autoscale::{Load, LoadReport, Metric, Policy};
 use mesh_model::id::TaskId;
@@ -79,7 +79,7 @@ async fn measure(
         load.extend(used.map(|used| (Metric::Cpu, used)).into_iter().chain([(Metric::Memory, memory(&stats))]));
     }
     if policy.needs(Metric::Connections) {
-        load.insert(Metric::Connections, connections(container.pid).await? as u64);
+        load.insert(Metric::Connections, connections(container.pid).await?.len() as u64);
     }
     let is_whole = Metric::ALL.into_iter().all(|metric| !policy.needs(metric) || load.contains_key(&metric));
     Some((is_whole.then_some(load), cpu_time))
@@ -92,9 +92,9 @@ fn memory(stats: &Stats) -> u64 {
 }
 
 /// The open connections that the network namespace of a process has accepted.
-pub(super) async fn connections(pid: u32) -> Option<usize> {
-    let count = move || netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), sockets::accepted_connections);
-    tokio::task::spawn_blocking(count).await.ok()?.ok()?.ok().map(|clients| clients.len())
+pub(super) async fn connections(pid: u32) -> Option<Vec<Accepted>> {
+    let list = move || netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), connections::accepted);
+    tokio::task::spawn_blocking(list).await.ok()?.ok()?.ok()
 }
 
 /// Tells from growing counters which services have just had traffic.

@@ -18,6 +18,7 @@
 
 pub mod attach;
 pub mod clsact;
+pub mod connections;
 pub mod desired;
 pub mod doctor;
 mod driver;
@@ -55,6 +56,7 @@ pub mod render;
 mod reserved;
 pub mod reset_guard;
 pub mod routes;
+pub mod sightings;
 pub mod sizes;
 pub mod sleep;
 pub mod sockets;

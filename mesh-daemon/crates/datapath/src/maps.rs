@@ -47,6 +47,10 @@ pub const PAIRS: &str = "PAIRS";
 pub const CALLS: &str = "CALLS";
 /// UDP and ICMP flows between tasks.
 pub const DATAGRAMS: &str = "DATAGRAMS";
+/// The nodes whose tunnel probes have come back.
+pub const ECHOES: &str = "ECHOES";
+/// When each task was last dialled at its own address.
+pub const DIALLED: &str = "DIALLED";
 /// Settings of `trace` and `capture`.
 pub const WATCH: &str = "WATCH";
 /// Perf buffers of `trace`.
@@ -70,7 +74,7 @@ pub const CACHE_VERSIONS_SECTION: &str = ".data.versions";
 /// The rate of new flows per CPU. Not pinned.
 pub const NEW_FLOW_RATE: &str = "NEW_FLOW_RATE";
 /// Pinned maps that cannot be dumped.
-const NOT_DUMPED: [&str; 6] = [GENERATION, WATCH, EVENTS, CAPTURED, CALLS, DATAGRAMS];
+const NOT_DUMPED: [&str; 8] = [GENERATION, WATCH, EVENTS, CAPTURED, CALLS, DATAGRAMS, ECHOES, DIALLED];
 
 /// A map that could not be used.
 #[derive(Debug, thiserror::Error)]

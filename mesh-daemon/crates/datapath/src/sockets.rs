@@ -59,24 +59,6 @@ pub fn listening_tcp() -> Vec<Listening> {
     [("tcp", AF_INET), ("tcp6", AF_INET6)].into_iter().flat_map(of).collect()
 }
 
-/// The client of each open TCP connection that this thread's network namespace has accepted from others.
-///
-/// # Errors
-/// The kernel has no `tcp_diag`.
-pub fn accepted_connections() -> io::Result<Vec<IpAddr>> {
-    const TCP_LISTEN: u8 = 10;
-    // A client that has closed its side may still wait for the answer.
-    let states = || StateFlags::LISTEN | StateFlags::ESTABLISHED | StateFlags::CLOSE_WAIT;
-    let sockets = dump(AF_INET, states())?.into_iter().chain(dump(AF_INET6, states())?).map(|it| it.header);
-    let (listeners, open): (Vec<_>, Vec<_>) = sockets.partition(|socket| socket.state == TCP_LISTEN);
-    let ports: BTreeSet<_> = listeners.iter().map(|socket| socket.socket_id.source_port).collect();
-    let is_own = |id: &SocketId| {
-        id.destination_address == id.source_address || id.destination_address.to_canonical().is_loopback()
-    };
-    let accepted = open.iter().map(|it| &it.socket_id).filter(|id| ports.contains(&id.source_port) && !is_own(id));
-    Ok(accepted.map(|id| id.destination_address.to_canonical()).collect())
-}
-
 /// The TCP listeners of one address family.
 fn from_sock_diag(table: &'static str, family: u8) -> io::Result<Vec<Listening>> {
     let listener = |InetResponse { header: InetResponseHeader { socket_id, inode, recv_queue, .. }, nlas }| Listening {
@@ -91,11 +73,11 @@ fn from_sock_diag(table: &'static str, family: u8) -> io::Result<Vec<Listening>>
 }
 
 /// TCP sockets, by sock_diag(7).
-fn dump(family: u8, states: StateFlags) -> io::Result<Vec<InetResponse>> {
+pub(super) fn dump(family: u8, states: StateFlags) -> io::Result<Vec<InetResponse>> {
     let request = SockDiagMessage::InetRequest(InetRequest {
         family,
         protocol: IPPROTO_TCP,
-        extensions: ExtensionFlags::empty(),
+        extensions: ExtensionFlags::INFO,
         states,
         socket_id: if family == AF_INET { SocketId::new_v4() } else { SocketId::new_v6() },
     });

@@ -51,6 +51,8 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     shapes
         .insert(maps::DATAGRAMS, Shape { key: size_of::<DatagramKey>() as u32, value: 4, capacity: limits::DATAGRAMS });
     shapes.insert(maps::CALLS, Shape { key: size_of::<CallKey>() as u32, value: 1, capacity: limits::CALLS });
+    shapes.insert(maps::ECHOES, Shape { key: 16, value: 4, capacity: limits::ECHOES });
+    shapes.insert(maps::DIALLED, Shape { key: 6, value: 4, capacity: limits::DIALLED });
     shapes.insert(maps::HELD, Shape { key: 0, value: 0, capacity: limits::HELD_BYTES });
     shapes.insert(SINK, Shape { key: 4, value: 4, capacity: 1 });
     shapes.insert(CACHE_VERSIONS_SECTION, Shape { key: 4, value: size_of::<CacheVersions>() as u32, capacity: 1 });

@@ -1,0 +1,61 @@
+//! Sends tunnel probes, and reads what the programs have seen of their echoes and of clients that dial tasks.
+//!
+//! A probe is VXLAN in the ingress network. The other node's programs send it back by the way that its tasks' packets take.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use aya::maps::{HashMap, MapData};
+use etherparse::{IpNumber, PacketBuilder};
+use mesh_common::addr::{Addr, Mac};
+use mesh_common::header::proto;
+use nix::time::{ClockId, clock_gettime};
+
+use super::Pins;
+use super::maps::{self, DIALLED, ECHOES};
+use super::subnet::addr;
+
+/// How long ago a task of another service last dialled one of these links by its own address.
+pub fn dialled_ago(pins: &Pins, links: impl Iterator<Item = Mac>) -> Option<Duration> {
+    let map: HashMap<MapData, [u8; 6], u32> = maps::open(pins, DIALLED).ok()?.try_into().ok()?;
+    let last = links.filter_map(|link| map.get(&link.bytes, 0).ok()).max()?;
+    Some(Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC).ok()?).saturating_sub(Duration::from_secs(last.into())))
+}
+
+/// One round of probes.
+pub struct Prober {
+    socket: UdpSocket,
+    own: IpAddr,
+    echoes: HashMap<MapData, Addr, u32>,
+}
+
+impl Prober {
+    /// None while the node has no programs, or not this tunnel address.
+    pub fn open(pins: &Pins, own: IpAddr) -> Option<Self> {
+        let socket = UdpSocket::bind((own, 0)).ok()?;
+        socket.set_nonblocking(true).ok()?;
+        Some(Self { socket, own, echoes: maps::open(pins, ECHOES).ok()?.try_into().ok()? })
+    }
+
+    /// Whether a probe has come back from a node since the last call.
+    pub fn take_echo(&mut self, vtep: IpAddr) -> bool {
+        self.echoes.remove(&addr(vtep)).is_ok()
+    }
+
+    /// Sends a probe to a node's VXLAN port.
+    ///
+    /// # Errors
+    /// The host's firewall refuses it, or the socket is full. Neither says anything of the tunnel.
+    pub fn send(&self, to: SocketAddr, ingress_vni: u32) -> io::Result<()> {
+        let frame = PacketBuilder::ethernet2(Mac::ZERO.bytes, Mac::ROUTER.bytes);
+        let frame = match (self.own, to.ip()) {
+            (IpAddr::V4(own), IpAddr::V4(to)) => frame.ipv4(own.octets(), to.octets(), 1),
+            (own, to) => frame.ipv6(addr(own).bytes(), addr(to).bytes(), 1),
+        };
+        // RFC 7348 section 5.
+        let mut packet = [[0x08, 0, 0, 0], (ingress_vni << 8).to_be_bytes()].concat();
+        frame.write(&mut packet, IpNumber(proto::PROBE), &[0; 26]).map_err(io::Error::other)?;
+        self.socket.send_to(&packet, to).map(drop)
+    }
+}

@@ -1,0 +1,29 @@
+//! When a tunnel probe last came back, and when a task was last dialled at its own address. The values are seconds since boot.
+#![expect(unsafe_code, reason = "map elements")]
+
+use aya_ebpf::btf_maps::LruHashMap;
+use aya_ebpf::macros::btf_map;
+use mesh_common::addr::{Addr, Mac};
+use mesh_common::limits;
+
+use crate::kernel::bpf;
+
+#[btf_map]
+static ECHOES: LruHashMap<Addr, u32, { limits::ECHOES as usize }> = LruHashMap::new();
+#[btf_map]
+static DIALLED: LruHashMap<Mac, u32, { limits::DIALLED as usize }> = LruHashMap::new();
+
+#[inline(always)]
+pub(crate) fn echoed(vtep: &Addr) {
+    let _busy = ECHOES.insert(vtep, bpf::second(), 0);
+}
+
+#[inline(always)]
+pub(crate) fn dialled(task: &Mac) {
+    let now = bpf::second();
+    // An update takes a lock, and a lookup does not.
+    // SAFETY: an aligned word of a map element.
+    if DIALLED.get_ptr(task).is_none_or(|second| unsafe { *second } != now) {
+        let _busy = DIALLED.insert(task, now, 0);
+    }
+}
