@@ -40,6 +40,7 @@ mod mtu;
 mod node_report;
 mod payloads;
 mod peers;
+mod planned_stop;
 mod ports;
 mod pushed_image;
 mod reach;
@@ -403,6 +404,7 @@ async fn shared(
         node_addresses: config.node_addresses.clone(),
         namespaces: config.namespaces.clone(),
         restarts: config.restarts.clone(),
+        pins: config.datapath.pins.clone(),
         resolvers: config.resolvers.clone(),
         links,
         veth_specs: veth_specs(config, Arc::clone(&own)),

@@ -60,6 +60,8 @@ pub(super) struct AgentStatus {
     standing: Standing,
     /// When the node lost its session with the leader, and why the last attempt failed.
     disconnected_at: Option<(Instant, String)>,
+    /// When its last session began.
+    connected_at: Option<Instant>,
     refusal: Option<String>,
     /// Task links in the data path, and whether each is a service backend. None until the first reconcile.
     linked: Option<BTreeMap<String, bool>>,
@@ -220,7 +222,15 @@ impl AgentSnapshot {
 
     pub(super) fn gain_session(&self) {
         let standing = Standing { has_session: true, ..Standing::default() };
-        self.write(|status| (status.standing, status.disconnected_at, status.refusal) = (standing, None, None));
+        self.write(|status| {
+            (status.standing, status.connected_at) = (standing, Some(Instant::now()));
+            (status.disconnected_at, status.refusal) = (None, None);
+        });
+    }
+
+    /// Whether its last session began at least so long ago.
+    pub(super) fn is_connected_for(&self, time: Duration) -> bool {
+        self.read().connected_at.is_some_and(|at| at.elapsed() >= time)
     }
 
     /// Whether no manager has answered this node for so long. One that refuses it has answered.

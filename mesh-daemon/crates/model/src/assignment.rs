@@ -133,6 +133,19 @@ pub struct Backend {
     pub guard: Option<PortGuard>,
 }
 
+impl Backend {
+    /// Whether the managers give it new clients.
+    #[must_use]
+    pub const fn serves(&self) -> bool {
+        !self.draining && !self.is_non_serving
+    }
+
+    /// Its addresses in all networks.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.networks.iter().flat_map(|attachment| &attachment.addresses).map(|cidr| cidr.address)
+    }
+}
+
 /// What every node needs to refuse its own tasks at the ports of a task. Those may outlast their service's spec, or have no service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortGuard {
@@ -416,6 +429,12 @@ impl Assignments {
         let services: BTreeSet<_> = self.tasks.values().filter_map(|assigned| assigned.task.service_id).collect();
         local.services.retain(|service, _| services.contains(service));
         local
+    }
+
+    /// The other tasks of a task's service that get new clients.
+    pub fn serving_beside(&self, task: &Task) -> impl Iterator<Item = &Backend> {
+        let service = task.service_id.filter(|id| self.services.contains_key(id));
+        self.backends.values().filter(move |it| service.is_some() && it.service == service && it.id != task.id && it.serves())
     }
 
     /// The UDP port that carries ESP, if any.

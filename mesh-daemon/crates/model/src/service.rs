@@ -20,6 +20,18 @@ use super::task::{NetworkAttachmentSpec, RestartCondition, TaskSpec};
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// Service label that enables rebalancing: the seconds between moves.
 pub const REBALANCE_LABEL: &str = "mesh.rebalance-seconds";
+/// Service label: the seconds for which a stopping task serves those who dial its own address.
+pub const DISCOVERY_LABEL: &str = "mesh.discovery-seconds";
+/// Its highest value.
+pub const MAX_DISCOVERY_SECONDS: u64 = 3600;
+
+/// The least and the longest time in which a client that dials tasks learns that one has gone. Traefik asks every 15 s, and a JVM keeps a
+/// name for 30 s.
+#[must_use]
+pub fn discovery_time(labels: &super::meta::Labels) -> [Duration; 2] {
+    let set = labels.get(DISCOVERY_LABEL).and_then(|text| text.parse().ok());
+    set.map_or([20, 35], |seconds| [MAX_DISCOVERY_SECONDS.min(seconds); 2]).map(Duration::from_secs)
+}
 
 /// Service label that selects the load balancing algorithm.
 pub const BALANCING_LABEL: &str = "mesh.balancing";

@@ -5,6 +5,7 @@
 
 mod data;
 mod foreign_writers;
+mod leaving;
 mod network;
 mod orphan;
 mod running;
@@ -44,6 +45,8 @@ use crate::task_network::TaskNetwork;
 
 /// After this a task says that it waits for the data path.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
+/// A shorter wait is not worth a write to the store.
+const NOTICE_DELAY: Duration = Duration::from_millis(500);
 /// Delay between attempts to remove a container.
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -77,6 +80,7 @@ pub(super) struct TaskContext {
     pub(super) namespaces: PathBuf,
     /// The directory for the restart state of standalone containers.
     pub(super) restarts: PathBuf,
+    pub(super) pins: mesh_datapath::Pins,
     pub(super) resolvers: SocketStore,
     /// The attached tasks; an input to the desired state.
     pub(super) links: watch::Sender<std::collections::BTreeMap<TaskId, TaskNetwork>>,
@@ -239,6 +243,11 @@ impl TaskRunner {
             return false;
         };
         self.shared.runtime.details(id, spec.clone()).await.is_ok_and(|details| details.image_volumes.is_empty())
+    }
+
+    /// False in the host's network, whose sockets are not the task's alone.
+    fn has_links(&self) -> bool {
+        self.shared.links.borrow().get(&self.id).is_some_and(|linked| !linked.names.is_empty())
     }
 
     /// The current assignment, or `Gone` if the task was deleted.

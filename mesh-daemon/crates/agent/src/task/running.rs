@@ -1,35 +1,22 @@
-//! The life of a started container: it becomes healthy and ready, serves, and is drained.
+//! The life of a started container: it becomes healthy and ready, and serves.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_base::report::chain;
-use mesh_model::assignment::{AssignedTask, Backend};
+use mesh_model::assignment::AssignedTask;
 use mesh_model::state::TaskState;
 use mesh_runtime::Health;
 use tokio::time::Instant;
 
-use super::{TaskCommand, TaskOutcome, TaskRunner, ended, network};
-use crate::floating::host_ports;
-use crate::load;
+use super::{TaskOutcome, TaskRunner, ended, network};
 use crate::readiness::Expected;
 use crate::task_network::Readiness;
 
-/// Maximum wait for the managers to report a stopping task as drained. Longer than their own wait for slow nodes.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
 /// Maximum wait for a task to appear in the data path. A broken data path is reported elsewhere.
 const LINK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for a task to become a backend in the local data path.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The time in which the election of floating addresses sees that a task is to stop.
-const ELECTION_DELAY: Duration = Duration::from_millis(300);
-/// Maximum wait for their handover: one run of a hook.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The time in which a proxy that dials tasks learns that one has gone. Traefik asks every 15 s.
-const DISCOVERY_INTERVAL: Duration = Duration::from_secs(20);
-const UNUSED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl TaskRunner {
     /// Reports the task as running once it is ready, and waits for its end. `is_new` unless the managers know that it runs.
@@ -136,9 +123,10 @@ impl TaskRunner {
                 exit = shared.runtime.wait(&container) => return exit.map(|exit| ended(&exit)).map_err(failed),
                 end = self.until_shutdown_desired() => {
                     if matches!(end, TaskOutcome::State(..)) {
-                        self.until_addresses_left().await;
-                        self.until_drained().await;
-                        self.until_unused().await;
+                        tokio::select! {
+                            () = Box::pin(self.until_unneeded()) => {}
+                            _ = shared.runtime.wait(&container) => {}
+                        }
                     }
                     return Err(self.stop(end).await);
                 }
@@ -149,49 +137,6 @@ impl TaskRunner {
                     }
                 }
             }
-        }
-    }
-
-    /// Keeps the task's ports in host mode answering while this node hands a floating address over.
-    async fn until_addresses_left(&mut self) {
-        let has_ports = self.assigned().is_ok_and(|assigned| host_ports(&assigned.task).next().is_some());
-        let snapshot = &self.shared.snapshot;
-        if has_ports && !snapshot.addresses().is_empty() {
-            tokio::time::sleep(ELECTION_DELAY).await;
-            let _late = tokio::time::timeout(HANDOVER_TIMEOUT, snapshot.until_no_handover()).await;
-        }
-    }
-
-    /// Waits until no node sends new connections to the task.
-    async fn until_drained(&mut self) {
-        let deadline = Instant::now() + DRAIN_TIMEOUT;
-        loop {
-            match &*self.commands.borrow_and_update() {
-                TaskCommand::SetDesired(assigned) if !assigned.drained => {}
-                TaskCommand::SetDesired(_) | TaskCommand::Gone => return,
-            }
-            if tokio::time::timeout_at(deadline, self.next_command()).await.is_err() {
-                return;
-            }
-        }
-    }
-
-    /// Lets a task that autoscaling removes serve those who still dial it, and then lets its connections end by themselves, for up to its
-    /// stop grace period. Nobody has asked for this stop, so a program that dies of SIGTERM must lose no request by it.
-    async fn until_unused(&mut self) {
-        let TaskCommand::SetDesired(assigned) = self.commands.borrow().clone() else { return };
-        let (task, begun, snapshot) = (&assigned.task, Instant::now(), &self.shared.snapshot);
-        let is_scaled =
-            || task.desired_state == TaskState::Remove && load::policy(task, &snapshot.read().assignments).is_some();
-        // The last task is idle, and the one that a client wakes may have to wait for it.
-        let is_peer = |other: &Backend| other.service == task.service_id && !other.draining;
-        let has_peers = is_scaled() && snapshot.read().assignments.backends.values().any(is_peer);
-        let known_for = if has_peers { DISCOVERY_INTERVAL } else { Duration::ZERO };
-        while is_scaled() && begun.elapsed() < known_for + task.spec.container.stop_grace() {
-            if begun.elapsed() >= known_for && load::connections(self.pid).await <= Some(0) {
-                return;
-            }
-            tokio::time::sleep(UNUSED_POLL_INTERVAL).await;
         }
     }
 

@@ -9,7 +9,7 @@ use mesh_model::firewall::EGRESS_LABELS;
 use mesh_model::home::VOLUMES_LABEL;
 use mesh_model::network::{ENCRYPTED_OPTION, MTU_OPTION, NetworkSpec, VNI_OPTION};
 use mesh_model::service::{
-    AFFINITY_LABEL, BALANCING_LABEL, NEW_FLOWS_LABEL, PORT_LABEL, REBALANCE_LABEL, RETURN_LABEL,
+    AFFINITY_LABEL, BALANCING_LABEL, DISCOVERY_LABEL, NEW_FLOWS_LABEL, PORT_LABEL, REBALANCE_LABEL, RETURN_LABEL,
 };
 use serde_json::Value;
 
@@ -60,7 +60,15 @@ pub(crate) fn of_network(spec: &NetworkSpec) -> Vec<String> {
 }
 
 fn is_unknown_label(name: &str) -> bool {
-    let known = [VOLUMES_LABEL, REBALANCE_LABEL, BALANCING_LABEL, AFFINITY_LABEL, NEW_FLOWS_LABEL, RETURN_LABEL];
+    let known = [
+        VOLUMES_LABEL,
+        REBALANCE_LABEL,
+        BALANCING_LABEL,
+        AFFINITY_LABEL,
+        NEW_FLOWS_LABEL,
+        RETURN_LABEL,
+        DISCOVERY_LABEL,
+    ];
     let has_prefix = [PORT_LABEL, mesh_model::autoscale::PREFIX].iter().any(|prefix| name.starts_with(prefix));
     let is_known = known.contains(&name) || EGRESS_LABELS.contains(&name) || has_prefix;
     !is_known && !mesh_base::access_rule::is_label(name) && name.to_ascii_lowercase().starts_with("mesh.")

@@ -9,7 +9,7 @@ use mesh_model::home::VOLUMES_LABEL;
 use mesh_model::id::TaskId;
 use mesh_model::node::NodeState;
 use mesh_model::places::Places;
-use mesh_model::service::Service;
+use mesh_model::service::{Service, discovery_time};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::Tables;
@@ -17,7 +17,7 @@ use mesh_store::Tables;
 use super::slot::{Slot, SlotId, is_finished, is_live, later, takes_over};
 use super::{Action, Context, Plan, is_lost};
 
-/// The time that a node gets for a stop besides the grace period: for the drain, SIGKILL and the report.
+/// The time that a node gets for a stop besides the task's own waits: for the drain, SIGKILL and the report.
 const STOP_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// When a task that waits in `Ready` may start.
@@ -40,8 +40,8 @@ impl Context<'_> {
         let before = slot.before(task).chain(cancelled).chain(self.namesakes(service, slot.slot_id));
         // A live one that has ended may be restarted.
         let before = before.filter(|before| is_live(before) || may_run(self.view, before));
-        let stopped = before.map(|before| self.given_up(before, task));
-        let writer = self.writers(service, task).next().map(|writer| self.given_up(writer, task));
+        let stopped = before.map(|before| self.given_up(service, before, task));
+        let writer = self.writers(service, task).next().map(|writer| self.given_up(service, writer, task));
         // It is the reason to tell users: the slot's old task stays because of it.
         if let Some(after @ Start::After(_)) = writer {
             return after;
@@ -70,7 +70,7 @@ impl Context<'_> {
 
     /// When `task` stops waiting for a predecessor that does not end. One that may write files is never given up, and
     /// neither is one that nobody has told to stop: it is live, or its daemon is away.
-    fn given_up(&self, before: &Task, task: &Task) -> Start {
+    fn given_up(&self, service: &Service, before: &Task, task: &Task) -> Start {
         let asked = task.meta.created_at.min(self.now);
         if task.starts_first {
             return Start::At(later(asked, STOP_TIMEOUT));
@@ -79,7 +79,10 @@ impl Context<'_> {
         match node.filter(|node| node.status.state == NodeState::Ready) {
             Some(node) if !before.spec.container.writes_shared_files() && !is_live(before) => {
                 let told = asked.max(node.status.since.unwrap_or(asked)).max(before.meta.updated_at.min(self.now));
-                Start::At(later(later(told, before.spec.container.stop_grace()), STOP_TIMEOUT))
+                // It has one grace period for its requests, and one after its signal.
+                let ([_, discovery], grace) =
+                    (discovery_time(&service.spec.annotations.labels), before.spec.container.stop_grace());
+                Start::At([discovery, grace, grace, STOP_TIMEOUT].into_iter().fold(told, later))
             }
             Some(_) | None => Start::After(before.id),
         }

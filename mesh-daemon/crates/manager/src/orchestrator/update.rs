@@ -145,7 +145,8 @@ fn begin(
     let unplaced = pending.iter().filter(|slot| is_unplaced(slot)).count();
     // With `start-first` a failed slot is pending only to stop its old task, should a restart succeed.
     let has_failed = |task: &Arc<Task>| task.starts_first && earlier_failure(service, task).is_some();
-    let busy = pending.iter().filter(|slot| !is_unplaced(slot) && !slot.live().any(has_failed));
+    let busy =
+        pending.iter().filter(|slot| !is_unplaced(slot) && !slot.live().any(has_failed) && !has_handed_over(slot));
     let room = width.saturating_sub(busy.count());
     // An old task that waits would take the room which the update makes.
     dirty.sort_by_key(|slot| !is_unplaced(slot));
@@ -176,6 +177,15 @@ fn begin(
             }
         }
     }
+}
+
+/// Whether a `start-first` slot waits only for the end of its old tasks. As in SwarmKit the next slot begins then, so that their waits
+/// overlap. Tasks with data go one by one.
+fn has_handed_over(slot: &Slot) -> bool {
+    let is_done = |task: &Arc<Task>| {
+        task.starts_first && task.status.state == TaskState::Running && !task.spec.container.writes_shared_files()
+    };
+    slot.live().count() == 1 && slot.live().all(is_done)
 }
 
 /// From when on the scheduler's verdict counts that no node fits the slot.

@@ -80,13 +80,14 @@ fn labels(labels: &Labels) -> Result<(), Error> {
             return Err(Error::invalid(format!("label {label} must be one of {}, not {word:?}", words.join(", "))));
         }
     }
-    for (label, most) in
-        [(REBALANCE_LABEL, MAX_REBALANCE), (AFFINITY_LABEL, MAX_AFFINITY), (NEW_FLOWS_LABEL, MAX_NEW_FLOWS)]
-    {
-        match labels.get(label).map(|text| text.parse::<u32>()) {
-            None => {}
-            Some(Ok(number)) if (1..=most).contains(&number) => {}
-            Some(_) => return Err(Error::invalid(format!("label {label} must be from 1 to {most}"))),
+    for (label, least, most) in [
+        (REBALANCE_LABEL, 1, MAX_REBALANCE),
+        (AFFINITY_LABEL, 1, MAX_AFFINITY),
+        (NEW_FLOWS_LABEL, 1, MAX_NEW_FLOWS),
+        (service::DISCOVERY_LABEL, 0, service::MAX_DISCOVERY_SECONDS as u32),
+    ] {
+        if labels.get(label).is_some_and(|text| !text.parse().is_ok_and(|number| (least..=most).contains(&number))) {
+            return Err(Error::invalid(format!("label {label} must be from {least} to {most}")));
         }
     }
     for (label, value) in labels.iter().filter(|(label, _)| label.starts_with("mesh.egress.")) {

@@ -1,0 +1,172 @@
+//! When a task that has left all lists gets its stop signal. Pure, and the same for an update, a scaling, a drain and a rebalancing.
+//!
+//! The task first serves those who still dial its own address, and then finishes its requests. It does neither unless new clients have
+//! somewhere else to go: they would keep coming, and its successor may be waiting for its end.
+
+use std::fmt;
+use std::time::Duration;
+
+use mesh_datapath::connections::Accepted;
+use mesh_model::meta::Labels;
+use mesh_model::service::{DISCOVERY_LABEL, discovery_time};
+
+/// A task without connections that nobody has dialled for so long is idle.
+const DIAL_MEMORY: Duration = Duration::from_mins(5);
+/// A connection on which the task has sent last is idle after so long, at the earliest.
+const QUIET_TIMEOUT: Duration = Duration::from_secs(5);
+/// What a client has sent so long ago needs no answer: proxies give up by then.
+const ANSWER_TIMEOUT: Duration = Duration::from_mins(1);
+/// A client that still takes turns with the task after so long reuses its connection, and waiting does not end that.
+const REUSE_DELAY: Duration = Duration::from_secs(2);
+/// Until then the signal waits for a moment between the requests of such clients.
+const REUSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Where the service's new clients go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cover {
+    None,
+    /// They wait until the service has woken again.
+    Held,
+    OtherTasks,
+}
+
+/// A stopping task at one moment.
+pub(super) struct Usage {
+    pub(super) cover: Cover,
+    /// The time since a task of another service last dialled its own address.
+    pub(super) dialled_ago: Option<Duration>,
+    pub(super) connections: Vec<Accepted>,
+}
+
+/// Why the signal waits, and for how long at most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wait {
+    Discovery(Duration),
+    Requests(Duration),
+}
+
+impl fmt::Display for Wait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Discovery(limit) => {
+                write!(f, "serves direct clients for up to {} s before it stops", limit.as_secs())
+            }
+            Self::Requests(limit) => write!(f, "finishes its requests for up to {} s before it stops", limit.as_secs()),
+        }
+    }
+}
+
+/// One task's stop.
+pub(super) struct PlannedStop {
+    /// See [`discovery_time`].
+    discovery: [Duration; 2],
+    /// Whether its labels say that a proxy lists it. The first visitor in a while often comes right after a deployment.
+    is_listed: bool,
+    grace: Duration,
+    /// When it began to finish its requests.
+    finishes_since: Duration,
+}
+
+impl PlannedStop {
+    pub(super) fn new(labels: &Labels, grace: Duration) -> Self {
+        let is = |key: &str, word: &str| labels.get(key).is_some_and(|value| value.eq_ignore_ascii_case(word));
+        let has_traefik = labels.keys().any(|key| key.starts_with("traefik.")) && !is("traefik.enable", "false");
+        let uses_vip = is("traefik.swarm.lbswarm", "true") || is("traefik.docker.lbswarm", "true");
+        let is_listed = labels.contains_key(DISCOVERY_LABEL) || has_traefik && !uses_vip;
+        Self { discovery: discovery_time(labels), is_listed, grace, finishes_since: Duration::ZERO }
+    }
+
+    /// `now` counts from when the task left the lists. None: the signal is due.
+    pub(super) fn wait(&mut self, usage: &Usage, now: Duration) -> Option<Wait> {
+        let [least, longest] = self.discovery;
+        let is_dialled = |ago: Duration| {
+            now < least && (ago < DIAL_MEMORY || !usage.connections.is_empty()) || now < longest && ago < QUIET_TIMEOUT
+        };
+        if usage.cover == Cover::OtherTasks
+            && (self.is_listed && now < least || usage.dialled_ago.is_some_and(is_dialled))
+        {
+            self.finishes_since = now;
+            return Some(Wait::Discovery(longest));
+        }
+        let waited = now.saturating_sub(self.finishes_since);
+        let is_busy = match usage.cover {
+            Cover::None => false,
+            // The service fell asleep because it had no connection, so each of these has just come.
+            Cover::Held => !usage.connections.is_empty(),
+            Cover::OtherTasks => usage.connections.iter().any(|connection| is_in_use(connection, waited, self.grace)),
+        };
+        (is_busy && waited < self.grace).then_some(Wait::Requests(self.grace))
+    }
+}
+
+fn is_in_use(connection: &Accepted, waited: Duration, grace: Duration) -> bool {
+    let Accepted { sent_ago, received_ago, has_backlog, is_unused, .. } = *connection;
+    let owes_answer = (has_backlog || received_ago < sent_ago) && sent_ago.min(received_ago) < ANSWER_TIMEOUT;
+    let is_later = received_ago + REUSE_DELAY <= waited;
+    let is_reused = is_later && sent_ago < QUIET_TIMEOUT;
+    // An answer may pause after its headers, or after a TLS handshake. The grace period says how long one can take.
+    let pause = if is_later || is_unused { QUIET_TIMEOUT } else { grace.clamp(QUIET_TIMEOUT, ANSWER_TIMEOUT) };
+    if is_reused { owes_answer && waited < REUSE_TIMEOUT } else { owes_answer || sent_ago < pause }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// For each second, the seconds since the last dial, or those since a connection last sent and received.
+    type Dials = fn(u64) -> Option<u64>;
+    type Connection = fn(u64) -> Option<[u64; 2]>;
+
+    fn signal_at(cover: Cover, dials: Dials, connection: Connection) -> u64 {
+        let mut stop = PlannedStop::new(&Labels::new(), Duration::from_secs(30));
+        let accepted = |times: [u64; 2]| {
+            let [sent_ago, received_ago] = times.map(Duration::from_secs);
+            Accepted { client: [10, 0, 1, 9].into(), sent_ago, received_ago, has_backlog: false, is_unused: false }
+        };
+        let usage = |at| Usage {
+            cover,
+            dialled_ago: dials(at).map(Duration::from_secs),
+            connections: Vec::from_iter(connection(at).map(accepted)),
+        };
+        (0..).find(|at| stop.wait(&usage(*at), Duration::from_secs(*at)).is_none()).unwrap()
+    }
+
+    #[test]
+    fn a_task_that_a_proxy_lists_waits_even_if_nobody_has_dialled_it() {
+        let idle = Usage { cover: Cover::OtherTasks, dialled_ago: None, connections: Vec::new() };
+        for (key, value, expected) in [
+            ("traefik.enable", "true", 20),
+            ("traefik.enable", "false", 0),
+            ("traefik.swarm.lbswarm", "true", 0),
+            (DISCOVERY_LABEL, "50", 50),
+        ] {
+            let mut stop = PlannedStop::new(&[(key.to_owned(), value.to_owned())].into(), Duration::ZERO);
+            assert_eq!((0..).find(|at| stop.wait(&idle, Duration::from_secs(*at)).is_none()), Some(expected), "{key}");
+        }
+    }
+
+    #[test]
+    fn the_signal_waits_for_direct_clients_and_for_requests_and_never_for_ever() {
+        let cases: [(&str, Dials, Connection, u64); 14] = [
+            ("idle", |_| None, |_| None, 0),
+            ("dialled long ago", |at| Some(at + 400), |_| None, 0),
+            ("an idle pool", |_| None, |at| Some([at + 30, at + 31]), 0),
+            ("an answer that pauses", |_| None, |at| (at < 15).then_some([at + 1, at + 2]), 15),
+            ("an idle pool whose client sent last", |_| None, |at| Some([at + 91, at + 90]), 0),
+            ("a slow request", |_| None, |at| (at < 17).then_some([at + 1, at]), 17),
+            ("a stream", |_| None, |at| (at < 25).then_some([0, at]), 25),
+            ("an endless upload", |_| None, |at| Some([at + 1, 0]), 30),
+            ("a busy pool", |_| None, |_| Some([0, 0]), 2),
+            ("a pool that always has a request", |_| None, |_| Some([1, 0]), 10),
+            ("a proxy", |at| Some(at.saturating_sub(14)), |_| None, 20),
+            ("a proxy's old connection", |at| Some(at + 9000), |at| Some([at + 30, at + 31]), 20),
+            ("a slower proxy", |at| Some(at.saturating_sub(28)), |_| None, 33),
+            ("a client that never learns", |_| Some(0), |at| Some([0, at]), 64),
+        ];
+        for (what, dials, connection, expected) in cases {
+            assert_eq!(signal_at(Cover::OtherTasks, dials, connection), expected, "{what}");
+            assert_eq!(signal_at(Cover::None, dials, connection), 0, "{what}, alone");
+        }
+        assert_eq!(signal_at(Cover::Held, |_| Some(0), |at| (at < 12).then_some([at, at])), 12);
+    }
+}

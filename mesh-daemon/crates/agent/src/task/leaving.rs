@@ -1,0 +1,111 @@
+//! The time between the managers' order to stop a task and its signal. [`planned_stop`](crate::planned_stop) decides.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use mesh_datapath::{Mac, sightings};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use tokio::time::Instant;
+
+use super::{NOTICE_DELAY, TaskCommand, TaskRunner};
+use crate::floating::host_ports;
+use crate::load;
+use crate::planned_stop::{Cover, PlannedStop, Usage, Wait};
+
+/// Maximum wait for the managers to report a stopping task as drained. Longer than their own wait for slow nodes.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
+/// The time in which the election of floating addresses sees that a task is to stop.
+const ELECTION_DELAY: Duration = Duration::from_millis(300);
+/// Maximum wait for their handover: one run of a hook.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// An order that comes so soon after a session has begun may have been given while the node was away.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time between two looks at the connections, each of which walks the kernel's table of all.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+impl TaskRunner {
+    /// Waits until the task may get its signal.
+    pub(super) async fn until_unneeded(&mut self) {
+        let Ok(assigned) = self.assigned() else { return };
+        let task = &assigned.task;
+        // Its successor may have begun to write, so it must not go on serving older data.
+        let may_be_outdated =
+            task.spec.container.writes_shared_files() && !self.shared.snapshot.is_connected_for(RETURN_TIMEOUT);
+        self.until_addresses_left().await;
+        self.until_drained().await;
+        if !may_be_outdated && task.job_iteration.is_none() && self.has_links() {
+            self.until_unused(task).await;
+        }
+    }
+
+    /// Keeps the task's ports in host mode answering while this node hands a floating address over.
+    async fn until_addresses_left(&mut self) {
+        let has_ports = self.assigned().is_ok_and(|assigned| host_ports(&assigned.task).next().is_some());
+        let snapshot = &self.shared.snapshot;
+        if has_ports && !snapshot.addresses().is_empty() {
+            tokio::time::sleep(ELECTION_DELAY).await;
+            let _late = tokio::time::timeout(HANDOVER_TIMEOUT, snapshot.until_no_handover()).await;
+        }
+    }
+
+    /// Waits until no node sends new connections to the task.
+    async fn until_drained(&mut self) {
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        loop {
+            match &*self.commands.borrow_and_update() {
+                TaskCommand::SetDesired(assigned) if !assigned.drained => {}
+                TaskCommand::SetDesired(_) | TaskCommand::Gone => return,
+            }
+            if tokio::time::timeout_at(deadline, self.next_command()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn until_unused(&self, task: &Task) {
+        let labels = task
+            .service_id
+            .and_then(|id| Some(self.shared.snapshot.read().assignments.services.get(&id)?.labels.clone()));
+        let mut stop = PlannedStop::new(&labels.unwrap_or_default(), task.spec.container.stop_grace());
+        let (begun, mut shown) = (Instant::now(), None);
+        let has_time =
+            || self.assigned().is_ok() && self.shared.snapshot.signal_by.borrow().is_none_or(|by| Instant::now() < by);
+        while let Some(wait) = stop.wait(&self.usage(task).await, begun.elapsed()).filter(|_| has_time()) {
+            if begun.elapsed() >= NOTICE_DELAY && shown.replace(wait) != Some(wait) {
+                self.put(TaskState::Running, "started", &wait.to_string(), 0);
+            }
+            tokio::time::sleep(POLL_INTERVAL * if let Wait::Discovery(_) = wait { 3 } else { 1 }).await;
+        }
+        if shown.is_some() {
+            self.report(TaskState::Running, "started");
+        }
+    }
+
+    async fn usage(&self, task: &Task) -> Usage {
+        let (cover, siblings) = self.siblings(task);
+        let mut connections =
+            if cover == Cover::None { Vec::new() } else { load::connections(self.pid).await.unwrap_or_default() };
+        // The members of a cluster talk for as long as they live.
+        connections.retain(|connection| !siblings.contains(&connection.client));
+        let links = (0..task.networks.len()).map(|link| Mac { bytes: task.id.mac(link) });
+        Usage { cover, dialled_ago: sightings::dialled_ago(&self.shared.pins, links), connections }
+    }
+
+    /// Also returns the addresses of the service's tasks.
+    fn siblings(&self, task: &Task) -> (Cover, BTreeSet<IpAddr>) {
+        let assignments = &self.shared.snapshot.read().assignments;
+        let cover = if assignments.serving_beside(task).next().is_some() {
+            Cover::OtherTasks
+        } else if task.desired_state == TaskState::Remove
+            && load::policy(task, assignments).is_some_and(|it| it.sleeps())
+        {
+            Cover::Held
+        } else {
+            Cover::None
+        };
+        let siblings = assignments.backends.values().filter(|backend| backend.service == task.service_id);
+        (cover, siblings.flat_map(|backend| backend.addresses()).collect())
+    }
+}
