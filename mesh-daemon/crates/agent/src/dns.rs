@@ -19,7 +19,7 @@ use mesh_model::assignment::{Assignments, Backend};
 use mesh_model::id::{NetworkId, TaskId};
 use mesh_model::network::HOST_ID;
 use mesh_model::service::{EndpointMode, STACK_LABEL};
-use mesh_model::task::Task;
+use mesh_model::task::{NetworkAttachment, Task};
 use mesh_runtime::netns;
 use rand::SeedableRng as _;
 use tokio::task::JoinSet;
@@ -107,11 +107,13 @@ impl TaskDns {
         let is_first = self.records.is_empty();
         self.follow_records(if is_applied || is_first { now } else { without_additions(now, &self.records) });
         self.socket_store.retain(|task| assignments.tasks.contains_key(&TaskId::from_u128(task)));
+        let awaited = Vec::from_iter(assignments.backends.values().filter(|backend| backend.awaits_ports));
         for (task, linked) in links {
             let Some(assigned) = assignments.tasks.get(task) else { continue };
             let networks = assigned.task.networks.iter().map(|attachment| key(attachment.network_id)).collect();
             if let Some((_, view)) = self.served.get(task) {
                 view.set(networks);
+                view.set_starting(starting_siblings(&awaited, &assigned.task));
                 // Only a standalone container changes its names and networks.
                 if assigned.task.service_id.is_none() {
                     view.set_own(own_names(assignments, &assigned.task));
@@ -318,7 +320,24 @@ fn without_additions(now: Records, known: &Records) -> Records {
     now.into_iter().filter_map(still).collect()
 }
 
-/// The records of all networks. Draining, non-serving and removed tasks have none, nor have those of dead nodes if others serve.
+fn host(backend: &Backend, attachment: &NetworkAttachment) -> Record {
+    // Aliases of a service's task belong to the service and resolve to its VIP.
+    let aliases = attachment.aliases.iter().filter(|_| backend.service.is_none());
+    let names = [&backend.name].into_iter().chain(&backend.host_names).chain(aliases).cloned().collect();
+    Record::Host(Host { names, addresses: attachment.addresses.iter().map(|cidr| cidr.address).collect() })
+}
+
+/// The names by which a task finds those of its own service that have ports to open. Members of a cluster may look each other up first.
+fn starting_siblings(awaited: &[&Backend], task: &Task) -> Vec<(String, Vec<IpAddr>)> {
+    let siblings = awaited.iter().filter(|backend| backend.service == task.service_id);
+    let first = siblings.flat_map(|backend| backend.networks.first());
+    let addresses = Vec::from_iter(first.flat_map(|attachment| &attachment.addresses).map(|cidr| cidr.address));
+    let names = [&task.service_name].into_iter().chain(task.networks.iter().take(1).flat_map(|it| &it.aliases));
+    let names = names.filter(|_| !addresses.is_empty()).flat_map(|name| [name.clone(), format!("tasks.{name}")]);
+    names.map(|name| (name, addresses.clone())).collect()
+}
+
+/// The records of all networks. Draining, unstarted and removed tasks have none, nor have those of dead nodes if others serve.
 fn records(assignments: &Assignments, gossip_state: &GossipState) -> Records {
     let mut records = Records::new();
     let mut of_service: BTreeMap<_, Vec<IpAddr>> = BTreeMap::new();
@@ -333,19 +352,17 @@ fn records(assignments: &Assignments, gossip_state: &GossipState) -> Records {
     for backend in serving().filter(|it| !is_dead(it) || it.service.is_none_or(|service| !living.contains(&service))) {
         // Tasks in the `host` network use the host's DNS.
         for attachment in backend.networks.iter().filter(|attachment| attachment.network_id != HOST_ID) {
-            let addresses: Vec<_> = attachment.addresses.iter().map(|cidr| cidr.address).collect();
             if let Some(service) = backend.service {
-                of_service.entry((service, attachment.network_id)).or_default().extend(&addresses);
+                let addresses = attachment.addresses.iter().map(|cidr| cidr.address);
+                of_service.entry((service, attachment.network_id)).or_default().extend(addresses);
                 called.entry((service, attachment.network_id)).or_default().extend(&attachment.aliases);
             }
-            let mut names = vec![backend.name.clone()];
-            names.extend(backend.host_names.iter().cloned());
-            // Aliases of a service's task belong to the service and resolve to its VIP.
-            if backend.service.is_none() {
-                names.extend(attachment.aliases.iter().cloned());
-            }
-            let owner = (key(attachment.network_id), backend.id.to_u128());
-            records.insert(owner, Record::Host(Host { names, addresses }));
+            records.insert((key(attachment.network_id), backend.id.to_u128()), host(backend, attachment));
+        }
+    }
+    for backend in assignments.backends.values().filter(|backend| backend.awaits_ports) {
+        for attachment in backend.networks.iter().filter(|attachment| attachment.network_id != HOST_ID) {
+            records.insert((key(attachment.network_id), backend.id.to_u128()), host(backend, attachment));
         }
     }
     let placed: BTreeSet<_> = of_service.keys().map(|(service, _)| *service).collect();
@@ -391,7 +408,7 @@ mod tests {
     use mesh_model::assignment::{Backend, ServiceEndpoint};
     use mesh_model::id::{NodeId, ServiceId};
     use mesh_model::service::{Endpoint, Vip};
-    use mesh_model::task::{NetworkAttachment, NetworkAttachmentSpec};
+    use mesh_model::task::NetworkAttachmentSpec;
 
     /// In a stack, services know each other by aliases.
     #[test]
@@ -407,9 +424,8 @@ mod tests {
                 aliases: aliases.clone(),
                 driver_options: BTreeMap::new(),
             };
-            let (name, draining, is_non_serving, guard) = ("shop_web.1".to_owned(), false, false, None);
-            let (networks, host_names, is_unverified) = (vec![attachment], vec!["web-1".to_owned()], false);
-            Backend { id, name, service, node, networks, draining, is_non_serving, is_unverified, host_names, guard }
+            let (name, networks, host_names) = ("shop_web.1".to_owned(), vec![attachment], vec!["web-1".to_owned()]);
+            Backend { name, networks, host_names, ..Backend::new(id, service, node) }
         };
         let vip = Vip { network_id, address: "10.0.1.2/24".parse().unwrap() };
         let reachable = ServiceEndpoint {

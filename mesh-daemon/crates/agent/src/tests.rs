@@ -306,6 +306,8 @@ fn a_drain_waits_while_the_only_other_task_of_a_service_is_starting() {
         is_unverified: false,
         host_names: Vec::new(),
         guard: None,
+        listeners: Vec::new(),
+        awaits_ports: false,
     };
     for (others_starting, waits) in [(&[][..], false), (&[true], true), (&[false], false), (&[true, false], false)] {
         let all = (1..).zip([false].iter().chain(others_starting)).map(|(number, starts)| backend(number, *starts));

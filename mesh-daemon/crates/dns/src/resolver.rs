@@ -43,6 +43,8 @@ pub struct View {
     stack: String,
     /// The task's names in lower case, each with its addresses.
     own: ArcSwap<Vec<(String, Vec<IpAddr>)>>,
+    /// See [`View::set_starting`].
+    starting: ArcSwap<Vec<(String, Vec<IpAddr>)>>,
     queries: TaskQueries,
     /// The name for which the task last got each address from the zone.
     given: Mutex<BTreeMap<IpAddr, Arc<str>>>,
@@ -73,6 +75,22 @@ impl View {
     pub fn set_own(&self, own: Vec<(String, Vec<IpAddr>)>) {
         self.own
             .store(Arc::new(own.into_iter().map(|(name, addresses)| (name.to_ascii_lowercase(), addresses)).collect()));
+    }
+
+    /// Adds these addresses where one of these names stands for tasks.
+    pub fn set_starting(&self, starting: Vec<(String, Vec<IpAddr>)>) {
+        self.starting.store(Arc::new(starting));
+    }
+
+    fn with_starting(&self, name: &str, mut found: LookupResult) -> LookupResult {
+        let starting = self.starting.load();
+        if let Some((_, more)) =
+            starting.iter().find(|(own, _)| found.kind == Kind::Task && own.eq_ignore_ascii_case(name))
+        {
+            found.addresses.retain(|address| !more.contains(address));
+            found.addresses.extend(more);
+        }
+        found
     }
 
     fn find_own(&self, name: &str) -> Option<LookupResult> {
@@ -320,7 +338,7 @@ impl Resolver {
         let localhost =
             || (name == "localhost").then(|| LookupResult { kind: Kind::Vip, addresses: LOCALHOST.to_vec() });
         match self.zone.find(&view.networks.load(), &view.stack, name, is_queried).or_else(localhost) {
-            Some(found) if !found.addresses.is_empty() => Some(found),
+            Some(found) if !found.addresses.is_empty() => Some(view.with_starting(name, found)),
             found => view.find_own(name).or(found),
         }
     }

@@ -131,9 +131,34 @@ pub struct Backend {
     /// Its ports in host mode, if it has a [rule](mesh_base::access_rule).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guard: Option<PortGuard>,
+    /// Its [listeners](super::task::ContainerStatus::listeners).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub listeners: Vec<u16>,
+    /// Whether it is non-serving only because it [has ports to open](super::task::ContainerStatus::awaits_ports). It has its names.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_ports: bool,
 }
 
 impl Backend {
+    /// One that serves, without a name or a network.
+    #[must_use]
+    pub const fn new(id: TaskId, service: Option<ServiceId>, node: NodeId) -> Self {
+        Self {
+            id,
+            name: String::new(),
+            service,
+            node,
+            networks: Vec::new(),
+            draining: false,
+            is_non_serving: false,
+            is_unverified: false,
+            host_names: Vec::new(),
+            guard: None,
+            listeners: Vec::new(),
+            awaits_ports: false,
+        }
+    }
+
     /// Whether the managers give it new clients.
     #[must_use]
     pub const fn serves(&self) -> bool {
@@ -434,7 +459,9 @@ impl Assignments {
     /// The other tasks of a task's service that get new clients.
     pub fn serving_beside(&self, task: &Task) -> impl Iterator<Item = &Backend> {
         let service = task.service_id.filter(|id| self.services.contains_key(id));
-        self.backends.values().filter(move |it| service.is_some() && it.service == service && it.id != task.id && it.serves())
+        self.backends
+            .values()
+            .filter(move |it| service.is_some() && it.service == service && it.id != task.id && it.serves())
     }
 
     /// The UDP port that carries ESP, if any.

@@ -9,7 +9,7 @@
 //! | 5 | floating addresses ([`FLOATING_ADDRESSES`]) |
 //! | 6 | pushed images and revisions of stacks ([`PUSHED_IMAGES`], [`REVISIONS`]) |
 //! | 7 | rules between services ([`ACCESS_RULES`]); autoscaling ([`AUTOSCALING`]); spared tasks ([`SPARED_TASKS`]); inventories ([`INVENTORIES`]) |
-//! | 8 | managers compare their histories ([`LINEAGE`]) |
+//! | 8 | managers compare their histories ([`LINEAGE`]); the [status of a container](super::task::ContainerStatus) has its mounts and listeners |
 //!
 //! A cluster has the highest format that all its nodes read. The leader raises it and never lowers it, and no feature
 //! is used before its format. New fields need no new format: older managers [preserve](super::unknown) them.

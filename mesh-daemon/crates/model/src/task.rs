@@ -22,6 +22,8 @@ use super::state::TaskState;
 const MAX_ERROR: usize = 4096;
 /// Length limit of the other strings in a status.
 const MAX_WORD: usize = 256;
+/// Length limit of [`ContainerStatus::listeners`].
+pub const MAX_LISTENERS: usize = 16;
 
 /// The task template of a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -340,13 +342,14 @@ pub struct TaskStatus {
 }
 
 impl TaskStatus {
-    /// Truncates all strings to their limits.
+    /// Truncates all strings and lists to their limits.
     pub fn cut_texts(&mut self) {
         let cut = |text: &mut String, bytes| text.truncate(text.floor_char_boundary(bytes));
         cut(&mut self.err, MAX_ERROR);
         cut(&mut self.message, MAX_WORD);
         self.notice.iter_mut().for_each(|notice| cut(notice, MAX_WORD));
         self.container.iter_mut().for_each(|container| cut(&mut container.container_id, MAX_WORD));
+        self.container.iter_mut().for_each(|container| container.listeners.truncate(MAX_LISTENERS));
         self.ports.iter_mut().for_each(|port| cut(&mut port.name, MAX_WORD));
     }
 }
@@ -364,6 +367,12 @@ pub struct ContainerStatus {
     /// Whether it has no writable mount, not even a volume that its image declares. Older versions drop the field, which is harmless.
     #[serde(skip_serializing_if = "is_default")]
     pub is_stateless: bool,
+    /// The lowest [`MAX_LISTENERS`] TCP ports on which it listens for others. A new task of its service is expected to open them too.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub listeners: Vec<u16>,
+    /// Whether it has started, and only has to open such ports.
+    #[serde(skip_serializing_if = "is_default")]
+    pub awaits_ports: bool,
 }
 
 /// An allocated network attachment.

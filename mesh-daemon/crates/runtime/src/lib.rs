@@ -200,6 +200,11 @@ pub trait Runtime: Send + Sync {
     /// Watches a container's health. The channel closes when the health checks end.
     fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>>;
 
+    /// Runs a starting container's health check now, and again with growing pauses, until it passes. These failures do not count.
+    fn probe_until_healthy<'a>(&'a self, _id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
+        Box::pin(std::future::pending())
+    }
+
     /// Returns a container's health log. With an engine, the API proxies the request instead.
     fn probes<'a>(&'a self, _: &'a ContainerId) -> RuntimeFuture<'a, Probes> {
         Box::pin(std::future::ready(Ok(Probes::default())))

@@ -116,18 +116,7 @@ impl GossipState {
 #[test]
 fn a_draining_node_keeps_its_clients_unless_a_living_one_can_have_them() {
     let node = NodeId::from_u128;
-    let backend = |number| Backend {
-        id: TaskId::from_u128(number),
-        name: String::new(),
-        service: Some(ServiceId::from_u128(9)),
-        node: node(number),
-        networks: Vec::new(),
-        draining: false,
-        is_non_serving: false,
-        is_unverified: false,
-        host_names: Vec::new(),
-        guard: None,
-    };
+    let backend = |number| Backend::new(TaskId::from_u128(number), Some(ServiceId::from_u128(9)), node(number));
     let assignments =
         Assignments { backends: [1, 2].map(|it| (backend(it).id, backend(it))).into(), ..Assignments::default() };
     let draining = GossipState { draining: [node(1)].into(), ..GossipState::default() };

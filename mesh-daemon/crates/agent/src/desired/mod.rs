@@ -160,18 +160,7 @@ pub(super) fn desired(
 
 /// A local task that the managers do not list as serving yet.
 fn own_backend(task: &mesh_model::task::Task, node: NodeId, serves: bool) -> Backend {
-    Backend {
-        id: task.id,
-        name: task.name(),
-        service: task.service_id.filter(|_| serves),
-        node,
-        networks: task.networks.clone(),
-        draining: false,
-        is_non_serving: false,
-        is_unverified: false,
-        host_names: Vec::new(),
-        guard: None,
-    }
+    Backend { name: task.name(), networks: task.networks.clone(), ..Backend::new(task.id, task.service_id.filter(|_| serves), node) }
 }
 
 /// Adds each service once per network. Returns the pairs added, and whether the service publishes ports.

@@ -83,6 +83,8 @@ fn backend(number: u8) -> Backend {
         is_unverified: false,
         host_names: Vec::new(),
         guard: None,
+        listeners: Vec::new(),
+        awaits_ports: false,
     }
 }
 

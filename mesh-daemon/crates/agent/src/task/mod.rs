@@ -116,6 +116,8 @@ pub(super) struct TaskRunner {
     is_recreated: bool,
     /// See [`ContainerStatus::is_stateless`].
     is_stateless: bool,
+    /// See [`ContainerStatus::listeners`].
+    listeners: Vec<u16>,
 }
 
 /// How a task ended.
@@ -143,6 +145,7 @@ impl TaskRunner {
             restarts: unmanaged::LocalRestarts::default(),
             is_recreated: false,
             is_stateless: false,
+            listeners: Vec::new(),
         }
     }
 
@@ -435,6 +438,8 @@ impl TaskRunner {
             pid: if state < TaskState::Complete { self.pid } else { 0 },
             exit_code,
             is_stateless: self.is_stateless,
+            listeners: if state == TaskState::Running { self.listeners.clone() } else { Vec::new() },
+            awaits_ports: false,
         });
         TaskStatus {
             timestamp: self.shared.clock.now(),

@@ -3,20 +3,26 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use mesh_base::report::chain;
+use mesh_datapath::sockets;
 use mesh_model::assignment::AssignedTask;
 use mesh_model::state::TaskState;
 use mesh_runtime::Health;
 use tokio::time::Instant;
 
-use super::{TaskOutcome, TaskRunner, ended, network};
-use crate::readiness::Expected;
+use super::{NOTICE_DELAY, TaskOutcome, TaskRunner, ended, network};
+use crate::readiness::{Expected, KNOWN_PORT_TIMEOUT, Listeners, Missing, poll_interval};
 use crate::task_network::Readiness;
 
 /// Maximum wait for a task to appear in the data path. A broken data path is reported elsewhere.
 const LINK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for a task to become a backend in the local data path.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time in which a program opens the ports that it keeps.
+const START_DURATION: Duration = Duration::from_mins(5);
+/// The least and the longest time between two looks at the listeners of a running task. It grows with the task's age.
+const LISTENERS_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_mins(1));
 
 impl TaskRunner {
     /// Reports the task as running once it is ready, and waits for its end. `is_new` unless the managers know that it runs.
@@ -31,6 +37,7 @@ impl TaskRunner {
         if is_new {
             self.until_linked(assigned).await?;
         }
+        self.read_listeners(Duration::ZERO).await;
         self.report(TaskState::Running, "started");
         // Without a manager, the agent learns of it when it next looks at the links. So do the peers, of a restarted task.
         self.shared.links.send_if_modified(|links| {
@@ -51,6 +58,17 @@ impl TaskRunner {
         let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
         let failed = |error: mesh_runtime::RuntimeError| TaskOutcome::State(TaskState::Failed, chain(&error), 0);
         let mut health = shared.runtime.health(&container).await.map_err(failed)?;
+        let (pid, has_links, begun) = (self.pid, self.has_links(), Instant::now());
+        // Not sooner: a database may answer its check on a local socket while it is still being set up.
+        let mut early = Box::pin(
+            async {
+                while !Listeners::of(pid, sockets::listening).await.any() {
+                    tokio::time::sleep(poll_interval(begun.elapsed())).await;
+                }
+                shared.runtime.probe_until_healthy(&container).await
+            }
+            .fuse(),
+        );
         loop {
             let now = health.borrow_and_update().clone();
             match now {
@@ -64,6 +82,7 @@ impl TaskRunner {
                     Ok(()) => continue,
                     Err(_) => shared.runtime.wait(&container).await,
                 },
+                Ok(()) = &mut early, if has_links => return Ok(()),
                 exit = shared.runtime.wait(&container) => exit,
                 end = self.until_shutdown_desired() => return Err(self.stop(end).await),
             };
@@ -71,21 +90,47 @@ impl TaskRunner {
         }
     }
 
-    /// Runs the readiness check, unless the task has a health check.
+    /// Runs the [readiness](crate::readiness) check.
     async fn until_listening(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
-        let health = shared.runtime.health(&container).await;
-        if health.is_ok_and(|health| *health.borrow() != Health::None) {
-            return Ok(());
+        let is_checked = shared.runtime.health(&container).await.is_ok_and(|health| *health.borrow() != Health::None);
+        let (begun, mut shown, mut exit) = (Instant::now(), None, shared.runtime.wait(&container));
+        loop {
+            let expected = Expected::of(&assigned.task, &shared.snapshot.read().assignments);
+            let open = Listeners::of(self.pid, expected.lister()).await;
+            match expected.missing(&open, begun.elapsed()) {
+                Some(Missing::KnownPort(port))
+                    if begun.elapsed() >= NOTICE_DELAY && shown.replace(port) != Some(port) =>
+                {
+                    let text = format!(
+                        "waits for its port {port}, which the other tasks have open, for up to {KNOWN_PORT_TIMEOUT:?}"
+                    );
+                    let mut status = self.status(TaskState::Starting, "starting", &text, 0);
+                    status.container.iter_mut().for_each(|container| container.awaits_ports = true);
+                    shared.reporter.put(self.id, status);
+                }
+                Some(Missing::KnownPort(_)) => {}
+                // A health check says more than a guess.
+                Some(Missing::Listener) if !is_checked => {}
+                Some(Missing::Listener) | None => return Ok(()),
+            }
+            tokio::select! {
+                () = tokio::time::sleep(poll_interval(begun.elapsed())) => {}
+                // It must not count as running even for a moment, or its predecessor would be stopped.
+                exit = &mut exit => return exit.map_or(Ok(()), |exit| Err(ended(&exit))),
+                end = self.until_shutdown_desired() => return Err(self.stop(end).await),
+            }
         }
-        let expected = Expected::of(&assigned.task, &shared.snapshot.read().assignments);
-        tokio::select! {
-            () = expected.until_listening(self.pid) => Ok(()),
-            // The next `wait` reports the exit.
-            _ = shared.runtime.wait(&container) => Ok(()),
-            end = self.until_shutdown_desired() => Err(self.stop(end).await),
-        }
+    }
+
+    /// Reads the listeners for the next report, and returns whether they have changed. A port that opens late serves a passing purpose,
+    /// such as a transfer or a debugger.
+    async fn read_listeners(&mut self, age: Duration) -> bool {
+        let mut open =
+            if self.has_links() { Listeners::of(self.pid, sockets::listening_tcp).await.lowest() } else { Vec::new() };
+        open.retain(|port| age < START_DURATION || self.listeners.is_empty() || self.listeners.contains(port));
+        std::mem::replace(&mut self.listeners, open) != self.listeners
     }
 
     /// Waits until the task is a backend in the local data path, because other nodes send to every running task.
@@ -118,14 +163,20 @@ impl TaskRunner {
         let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
         let failed = |error: mesh_runtime::RuntimeError| TaskOutcome::State(TaskState::Failed, chain(&error), 0);
         let mut health = shared.runtime.health(&container).await.map_err(failed)?;
+        let (begun, mut exit) = (Instant::now(), shared.runtime.wait(&container));
         loop {
             tokio::select! {
-                exit = shared.runtime.wait(&container) => return exit.map(|exit| ended(&exit)).map_err(failed),
+                () = tokio::time::sleep((begun.elapsed() / 8).clamp(LISTENERS_INTERVAL.0, LISTENERS_INTERVAL.1)) => {
+                    if self.read_listeners(begun.elapsed()).await {
+                        self.report(TaskState::Running, "started");
+                    }
+                }
+                exit = &mut exit => return exit.map(|exit| ended(&exit)).map_err(failed),
                 end = self.until_shutdown_desired() => {
                     if matches!(end, TaskOutcome::State(..)) {
                         tokio::select! {
                             () = Box::pin(self.until_unneeded()) => {}
-                            _ = shared.runtime.wait(&container) => {}
+                            _ = exit => {}
                         }
                     }
                     return Err(self.stop(end).await);

@@ -254,6 +254,8 @@ impl AssignmentSet {
         let is_non_serving = is_lost || task.status.state < TaskState::Running;
         let is_known = || view.cluster().is_some_and(|cluster| cluster.format >= format::NON_SERVING_TASKS);
         let topics = if guard.is_some() { vec![Topic::All] } else { backend_topics(view, task) };
+        let container = task.status.container.as_ref();
+        let awaits_ports = wanted && !is_lost && is_non_serving && container.is_some_and(|it| it.awaits_ports);
         let backend = node.filter(|_| !is_non_serving || is_known()).map(|node| {
             Item::Backend(Backend {
                 id: task.id,
@@ -264,8 +266,14 @@ impl AssignmentSet {
                 draining: !wanted,
                 is_non_serving,
                 is_unverified: task.is_unverified && task.is_exclusive(),
-                host_names: if is_non_serving { Vec::new() } else { host_names(task, node.description.as_ref()) },
+                host_names: if is_non_serving && !awaits_ports {
+                    Vec::new()
+                } else {
+                    host_names(task, node.description.as_ref())
+                },
                 guard,
+                listeners: container.map(|it| it.listeners.clone()).unwrap_or_default(),
+                awaits_ports,
             })
         });
         self.feed.put(ItemKey::Backend(task.id), &topics, backend);

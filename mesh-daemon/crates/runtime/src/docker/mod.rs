@@ -3,6 +3,7 @@
 //! Containers use the network `none`; the caller adds interfaces while they wait at their `gate`. Only containers with
 //! mesh's label are listed. Images belong to the engine's operator and are never garbage-collected, only removed by name.
 
+mod early_probes;
 mod exec;
 mod files;
 mod from_engine;
@@ -451,6 +452,10 @@ impl Runtime for DockerRuntime {
 
     fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>> {
         Box::pin(self.watch(id))
+    }
+
+    fn probe_until_healthy<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
+        Box::pin(self.probe_early(id))
     }
 
     fn details<'a>(&'a self, id: &'a ContainerId, assigned: ContainerSpec) -> RuntimeFuture<'a, Details> {

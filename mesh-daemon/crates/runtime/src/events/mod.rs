@@ -371,6 +371,10 @@ impl Runtime for RuntimeWithEvents {
         Box::pin(self.follow(id))
     }
 
+    fn probe_until_healthy<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
+        self.inner.probe_until_healthy(id)
+    }
+
     fn probes<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Probes> {
         self.inner.probes(id)
     }

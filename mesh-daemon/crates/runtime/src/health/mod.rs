@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh_model::container::Healthcheck;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::images::ImageHealthcheck;
@@ -97,13 +97,20 @@ impl<'a> HealthTracker<'a> {
     }
 }
 
+/// The pause after so many probes ahead of the schedule.
+pub(super) fn early_pause(probes: u32) -> Duration {
+    (Duration::from_millis(500) * (1 << probes.min(4))).min(Healthcheck::START_INTERVAL)
+}
+
 /// Probes periodically and publishes the health status, then the log. Returns when the status has no receivers. `age` is the
 /// container's uptime. A probe that the node could not run is an `Err`: it is logged, but says nothing about the container.
+/// Neither does the failure of one that `early` has asked for.
 pub(super) async fn watch<F>(
     check: Check,
     age: Duration,
     status: watch::Sender<Health>,
     log: watch::Sender<Probes>,
+    early: &Notify,
     mut probe: impl FnMut() -> F,
 ) where
     F: Future<Output = Result<Probe, Probe>>,
@@ -113,14 +120,19 @@ pub(super) async fn watch<F>(
     let mut tracker = HealthTracker { check: &check, probes: log.borrow().clone(), health: status.borrow().clone() };
     // A full disk may have kept the previous daemon from saving a success, so an overdue first probe runs at once.
     let waited = if tracker.health == Health::Starting { age } else { Duration::ZERO };
-    let (mut pause, mut is_skipping) = (tracker.pause(age).saturating_sub(waited), false);
+    let (mut due, mut is_skipping) = (begun + tracker.pause(age).saturating_sub(waited), false);
     loop {
-        tokio::select! {
-            () = tokio::time::sleep(pause) => {}
+        let is_early = tokio::select! {
+            biased;
             () = status.closed() => return,
-        }
+            () = tokio::time::sleep_until(due) => false,
+            () = early.notified(), if tracker.health == Health::Starting => true,
+        };
         let asked = since_start();
         let probed = probe().await;
+        if is_early && !probed.as_ref().is_ok_and(|probe| probe.code == 0) {
+            continue;
+        }
         let was_skipping = std::mem::replace(&mut is_skipping, probed.is_err());
         match probed {
             Ok(probe) => tracker.record(probe, asked),
@@ -134,7 +146,7 @@ pub(super) async fn watch<F>(
                 tracker.log(skipped);
             }
         }
-        pause = tracker.pause(since_start());
+        due = Instant::now() + tracker.pause(since_start());
         status.send_if_modified(|health| {
             let changed = *health != tracker.health;
             health.clone_from(&tracker.health);

@@ -97,7 +97,8 @@ async fn probes_run_at_the_interval_and_changes_are_published() {
         let code = answers.next().unwrap_or(0);
         async move { Ok(probe(code, "no")) }
     };
-    let watching = watch(check, Duration::ZERO, sender, watch::Sender::default(), probe);
+    let early = Notify::new();
+    let watching = watch(check, Duration::ZERO, sender, watch::Sender::default(), &early, probe);
     let reading = async move {
         health.changed().await.unwrap();
         assert_eq!(health.borrow_and_update().clone(), Health::Healthy);
@@ -118,7 +119,8 @@ async fn an_overdue_first_probe_runs_at_once_and_one_that_cannot_run_changes_no_
     let (log, mut probes) = watch::channel(Probes::default());
     let mut first = Some(probe(0, "well"));
     let probe = move || std::future::ready(first.take().ok_or_else(|| probe(NOT_ENDED, "no space")));
-    let watching = watch(check(&["CMD", "a"]).unwrap(), seconds(3600), sender, log, probe);
+    let early = Notify::new();
+    let watching = watch(check(&["CMD", "a"]).unwrap(), seconds(3600), sender, log, &early, probe);
     let reading = async move {
         let begun = Instant::now();
         probes.changed().await.unwrap();
@@ -129,4 +131,22 @@ async fn an_overdue_first_probe_runs_at_once_and_one_that_cannot_run_changes_no_
         drop(health);
     };
     tokio::join!(watching, reading);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_early_probe_counts_only_if_it_passes() {
+    let ((sender, health), early) = (watch::channel(Health::Starting), &Notify::new());
+    let mut answers = [1; 5].into_iter();
+    let probe = move || std::future::ready(Ok(probe(answers.next().unwrap_or(0), "")));
+    let watching = watch(check(&["CMD", "a"]).unwrap(), Duration::ZERO, sender, watch::Sender::default(), early, probe);
+    let asking = async move {
+        for _ in 0..6 {
+            assert_eq!(*health.borrow(), Health::Starting);
+            early.notify_one();
+            tokio::time::sleep(seconds(1)).await;
+        }
+        assert_eq!(*health.borrow(), Health::Healthy);
+        drop(health);
+    };
+    tokio::join!(watching, asking);
 }

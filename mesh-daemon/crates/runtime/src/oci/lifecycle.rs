@@ -381,7 +381,8 @@ impl Inner {
         let (health_file, probes_file) = (health_file(directory), probes_file(directory));
         let (sender, receiver) = watch::channel(state_dir::read_if_valid(&health_file).unwrap_or(Health::Starting));
         let (log, mut probes) = watch::channel(state_dir::read_if_valid(&probes_file).unwrap_or_default());
-        self.health_watches().insert(record.id.clone(), receiver.clone());
+        let early = Arc::default();
+        self.health_watches().insert(record.id.clone(), (receiver.clone(), Arc::clone(&early)));
         // A weak reference, so that dropping the runtime aborts its tasks.
         let (weak, directory, id) = (Arc::downgrade(self), directory.clone(), record.id.clone());
         let ends = directory.clone();
@@ -416,7 +417,7 @@ impl Inner {
         };
         self.spawn(async move {
             tokio::select! {
-                () = health::watch(check, age, sender, log, probe) => {}
+                () = health::watch(check, age, sender, log, &early, probe) => {}
                 () = keep => {}
                 _ = wait_for_shim(&ends) => {}
             }

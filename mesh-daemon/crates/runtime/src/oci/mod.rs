@@ -102,12 +102,15 @@ struct Inner {
     log_usage: watch::Sender<LogUsage>,
     tree_sizes: tree_size::TreeSizes,
     removed: ExitCache,
-    health: Mutex<HashMap<ContainerId, watch::Receiver<Health>>>,
+    health: Mutex<HashMap<ContainerId, HealthWatch>>,
     /// Shims to reap, health checks and the log limit; they end with the runtime.
     tasks: Mutex<JoinSet<()>>,
     execs: AtomicU64,
     clock: fn() -> Timestamp,
 }
+
+/// A container's health, and the way to ask for a probe ahead of the schedule.
+type HealthWatch = (watch::Receiver<Health>, Arc<tokio::sync::Notify>);
 
 impl OciRuntime {
     /// Opens the runtime and adopts existing containers.
@@ -239,7 +242,7 @@ impl Inner {
 
     fn status(&self, directory: &StateDir, record: Record) -> Result<Status, RuntimeError> {
         let state = directory.state()?;
-        let watched = self.health_watches().get(&record.id).map(|watched| watched.borrow().clone());
+        let watched = self.health_watches().get(&record.id).map(|(watched, _)| watched.borrow().clone());
         let health = match (&state, &record.check) {
             (_, None) => Health::None,
             (_, Some(_)) if watched.is_some() => watched.unwrap_or_default(),
@@ -264,7 +267,7 @@ impl Inner {
         })
     }
 
-    fn health_watches(&self) -> MutexGuard<'_, HashMap<ContainerId, watch::Receiver<Health>>> {
+    fn health_watches(&self) -> MutexGuard<'_, HashMap<ContainerId, HealthWatch>> {
         self.health.lock()
     }
 
@@ -383,9 +386,22 @@ impl Runtime for OciRuntime {
         Box::pin(async move { self.0.remove(&lifecycle::id_of(task)).await })
     }
 
+    fn probe_until_healthy<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
+        let watched = self.0.health_watches().get(id).cloned();
+        Box::pin(async move {
+            let (health, early) =
+                watched.ok_or_else(|| RuntimeError::State { id: id.clone(), why: "has no health check" })?;
+            for probes in (0..).take_while(|_| *health.borrow() != Health::Healthy) {
+                early.notify_one();
+                tokio::time::sleep(crate::health::early_pause(probes)).await;
+            }
+            Ok(())
+        })
+    }
+
     fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>> {
         Box::pin(async move {
-            if let Some(watched) = self.0.health_watches().get(id) {
+            if let Some((watched, _)) = self.0.health_watches().get(id) {
                 return Ok(watched.clone());
             }
             let (directory, record) = self.0.record(id)?;
