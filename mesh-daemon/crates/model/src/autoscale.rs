@@ -171,6 +171,12 @@ pub struct Step {
     pub at: Timestamp,
     /// Why, with its numbers.
     pub reason: String,
+    /// In a step down: the slots that go first, because their load is clearly lower than that of others.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub idle: BTreeSet<u64>,
+    /// Those that go last.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub busy: BTreeSet<u64>,
 }
 
 /// What a node tells the leader of autoscaled services. It never enters the Raft log.

@@ -2,6 +2,7 @@
 //!
 //! It writes only [`Service::last_step`]. The orchestrator follows that count.
 
+mod choice;
 mod reports;
 mod rule;
 #[cfg(test)]
@@ -47,7 +48,8 @@ pub async fn lead(store: &Store, term: u64, clock: &Clock, reports: &Reports) ->
         };
         // One by one, so that a service that cannot be written holds up no other.
         for (id, seen, (replicas, reason)) in changes {
-            let step = Step { replicas, at: clock.now(), reason };
+            let [idle, busy] = choice::idle_and_busy(&autoscaler.slot_weights(&store.view(), id), replicas);
+            let step = Step { replicas, at: clock.now(), reason, idle, busy };
             let written = store.update_fenced(Some(term), |tx| {
                 let service = tx.services().get(id).filter(|service| service.spec.autoscale().is_some());
                 if service.is_none_or(|service| service.replicas() != Some(seen)) {
@@ -69,9 +71,18 @@ struct Autoscaler {
     scalers: BTreeMap<ServiceId, Scaler>,
     /// Since when this leader has had samples of each task. The clocks of nodes may differ from its own.
     sampled_since: BTreeMap<TaskId, Duration>,
+    weights: BTreeMap<TaskId, f64>,
 }
 
 impl Autoscaler {
+    /// Of the slots in which a task runs.
+    fn slot_weights(&self, view: &Tables, service: ServiceId) -> BTreeMap<u64, f64> {
+        let tasks = view.tasks().by_key(Key::Service(service));
+        let running =
+            tasks.filter(|it| (it.desired_state, it.status.state) == (TaskState::Running, TaskState::Running));
+        running.map(|task| (task.slot, self.weights.get(&task.id).copied().unwrap_or(f64::INFINITY))).collect()
+    }
+
     fn observe(
         &mut self,
         view: &Tables,
@@ -79,6 +90,7 @@ impl Autoscaler {
         now: Duration,
     ) -> Vec<Change> {
         self.sampled_since.retain(|task, _| loads.contains_key(task));
+        self.weights.retain(|task, _| loads.contains_key(task));
         let (mut before, mut changes) = (std::mem::take(&mut self.scalers), Vec::new());
         let has_stale_maps = view.nodes().iter().any(|node| node.status.state == NodeState::Disconnected);
         for service in view.services().iter() {
@@ -93,6 +105,8 @@ impl Autoscaler {
             {
                 match (task.status.state, loads.get(&task.id)) {
                     (TaskState::Running, Some(load)) => {
+                        let weight = self.weights.entry(task.id).or_default();
+                        *weight = choice::weight(&policy, load, *weight);
                         seen.samples.push((now - *self.sampled_since.entry(task.id).or_insert(now), load.clone()));
                     }
                     (TaskState::Running, None) => seen.unsampled += 1,

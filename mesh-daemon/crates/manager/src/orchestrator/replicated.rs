@@ -30,7 +30,22 @@ pub(super) fn plan<'a>(
             let has_data = |slot: &Slot| matches!(slot.slot_id, SlotId::Slot(number) if service.home(number).is_some());
             let (running, idle) = filled.into_iter().partition(|slot| slot.runs() || has_data(slot));
             let preferences = &service.spec.task.placement.preferences;
-            filled = [running, idle].into_iter().flat_map(|slots| spread(context.view, preferences, slots)).collect();
+            let step = service
+                .last_step
+                .as_ref()
+                .filter(|step| service.spec.autoscale().is_some() && step.replicas == replicas);
+            let lightness = |slot: &&Slot| match (step, slot.slot_id) {
+                (Some(step), SlotId::Slot(number)) => (step.idle.contains(&number), !step.busy.contains(&number)),
+                (None, _) | (_, SlotId::Node(_)) => (false, true),
+            };
+            let order = |mut slots: Vec<_>| {
+                // The busy ones stay anyway, so they count first on their nodes.
+                slots.sort_by_key(lightness);
+                let mut slots = spread(context.view, preferences, slots);
+                slots.sort_by_key(lightness);
+                slots
+            };
+            filled = [running, idle].into_iter().flat_map(order).collect();
         }
         for slot in filled.split_off(wanted) {
             let tasks = slot.tasks.iter().filter(|task| task.desired_state < TaskState::Remove);

@@ -66,9 +66,10 @@ pub(super) fn carry_count(before: &Service, service: &mut Service, now: Timestam
     let replicas = count.max(u64::from(!was_autoscaled)).clamp(policy.min, policy.max);
     if replicas != count || !was_autoscaled {
         let reason = format!("its range has become {}-{}", policy.min, policy.max);
-        service.last_step = Some(Step { replicas, at: now, reason });
+        service.last_step = Some(Step { replicas, at: now, reason, ..Step::default() });
     } else if service.replicas() != Some(count) {
-        service.last_step = Some(Step { replicas, at: now, reason: "its count was kept".to_owned() });
+        service.last_step =
+            Some(Step { replicas, at: now, reason: "its count was kept".to_owned(), ..Step::default() });
     }
 }
 
