@@ -36,6 +36,7 @@ mod linger;
 mod load;
 mod local_networks;
 mod loopback_proxy;
+mod lost_tasks;
 mod mtu;
 mod node_report;
 mod payloads;
@@ -224,6 +225,7 @@ impl Agent {
         let mut components = supervise(&config, session, driver, wants.clone(), &ending);
         components.spawn(mtu::follow(host.clone(), links.subscribe(), wants));
         let (mut peers, eligibility) = start_gossip(&config, &mut components, &ending);
+        components.spawn(lost_tasks::follow(peers.endangered.subscribe(), links.subscribe()));
         let ending = ending.drop_guard();
         let (mut running, saver) =
             Running::begin(&config.state, config.node_addresses.port, config.snapshot.clone(), payloads);

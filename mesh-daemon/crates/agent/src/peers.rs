@@ -12,6 +12,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::desired::GossipState;
+use super::lost_tasks::{self, Endangered};
+use super::set_if_changed;
 use super::node_report::{Broadcaster, LocalBackends, NodeReport};
 use super::silent_hosts::SilentHosts;
 use super::task_network::{Readiness, TaskNetwork};
@@ -42,6 +44,7 @@ pub(super) struct Peers {
     /// The nodes that were dead and have not reported since. After a reboot, their last report lists none of the lost tasks.
     unconfirmed: BTreeSet<NodeId>,
     silent_hosts: SilentHosts,
+    pub(super) endangered: watch::Sender<Endangered>,
     /// The time of the last pass.
     followed_at: Instant,
 }
@@ -67,6 +70,7 @@ impl Peers {
             leader_timeout: LEADER_TIMEOUT,
             unconfirmed: BTreeSet::new(),
             silent_hosts: SilentHosts::default(),
+            endangered: watch::Sender::default(),
             followed_at: started_at,
         }
     }
@@ -108,10 +112,11 @@ impl Peers {
         });
         self.unconfirmed.extend(&state.dead);
         state.unconfirmed.clone_from(&self.unconfirmed);
-        let unmanaged = state.dead.iter().filter(|_| !has_session);
-        state.silent = self
-            .silent_hosts
-            .follow(unmanaged.filter_map(|node| Some((*node, assignments.members.get(node)?.gossip?))));
+        let hosts = BTreeSet::from_iter(assignments.backends.values().map(|it| it.node).filter(|node| state.dead.contains(node)));
+        let silent = self.silent_hosts.follow(hosts.iter().filter_map(|node| Some((*node, assignments.members.get(node)?.gossip?))));
+        state.gone = lost_tasks::gone(assignments, &silent);
+        state.silent = if has_session { BTreeSet::new() } else { silent };
+        set_if_changed(&self.endangered, lost_tasks::endangered(assignments, &state));
         state.draining.extend(self.draining.borrow_and_update().then_some(self.own));
         state
     }

@@ -1,4 +1,4 @@
-//! Tells a dead host from a dead daemon, while no manager can mark the node down.
+//! Tells a dead host from a dead daemon.
 //!
 //! Gossip declares both dead. The tasks of a stopped or locked daemon still serve, and its kernel refuses a connection to the gossip
 //! port. A host that gives no answer at all would leave the clients of its tasks waiting.

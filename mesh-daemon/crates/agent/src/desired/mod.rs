@@ -103,7 +103,7 @@ pub(super) fn desired(
     for backend in assignments.backends.values() {
         let local = backend.node == facts.node;
         let reached = local || assignments.members.contains_key(&backend.node);
-        if !reached {
+        if !reached || gossip_state.gone.contains(&backend.id) {
             continue;
         }
         if let Some(why) = unreachable.get(&backend.node) {
@@ -160,7 +160,11 @@ pub(super) fn desired(
 
 /// A local task that the managers do not list as serving yet.
 fn own_backend(task: &mesh_model::task::Task, node: NodeId, serves: bool) -> Backend {
-    Backend { name: task.name(), networks: task.networks.clone(), ..Backend::new(task.id, task.service_id.filter(|_| serves), node) }
+    Backend {
+        name: task.name(),
+        networks: task.networks.clone(),
+        ..Backend::new(task.id, task.service_id.filter(|_| serves), node)
+    }
 }
 
 /// Adds each service once per network. Returns the pairs added, and whether the service publishes ports.
