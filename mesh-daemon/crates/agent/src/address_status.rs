@@ -18,6 +18,8 @@ pub struct AddressStatus {
     pub has_unready_node: bool,
     /// Whether this node is handing it over.
     pub is_leaving: bool,
+    /// Ports in host mode that other candidates serve, and this node does not.
+    pub closed_ports: std::collections::BTreeSet<u16>,
     /// This node's interface for it, if it is eligible and has one.
     pub link: Option<Link>,
     /// Why this node cannot hold it although it is eligible.

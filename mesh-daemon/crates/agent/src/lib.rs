@@ -61,6 +61,7 @@ mod task_network;
 #[cfg(test)]
 mod tests;
 mod throttle;
+mod tunnels;
 mod veth;
 mod worker;
 
@@ -223,16 +224,15 @@ impl Agent {
         let session = session(&config, reporter.clone(), applied, messages, leader);
         let ((wanted, wants), ending) = (watch::channel(None), CancellationToken::new());
         let mut components = supervise(&config, session, driver, wants.clone(), &ending);
-        components.spawn(mtu::follow(host.clone(), links.subscribe(), wants));
-        let (mut peers, eligibility) = start_gossip(&config, &mut components, &ending);
+        components.spawn(mtu::follow(host.clone(), links.subscribe(), wants.clone()));
+        let (mut peers, eligibility) = start_gossip(&config, wants, &mut components, &ending);
         components.spawn(lost_tasks::follow(peers.endangered.subscribe(), links.subscribe()));
         let ending = ending.drop_guard();
         let (mut running, saver) =
             Running::begin(&config.state, config.node_addresses.port, config.snapshot.clone(), payloads);
         let mut adoption = Adoption::new(worker.running_before());
         worker.follow(&running.assignments.tasks, false);
-        let mut links = links.subscribe();
-        let (mut names, mut inbox) = (TaskDns::new(&config), Vec::new());
+        let (mut links, mut names, mut inbox) = (links.subscribe(), TaskDns::new(&config), Vec::new());
         loop {
             let standing = running.follow_standing(&mut worker);
             let linked = links.borrow_and_update().clone();
@@ -324,9 +324,10 @@ fn supervise(
     running
 }
 
-/// Starts the component for floating addresses, and returns its input with the view of the peers.
+/// Starts the tunnel probes and the component for floating addresses, and returns the input of that with the view of the peers.
 fn start_gossip(
     config: &AgentConfig,
+    wants: watch::Receiver<Option<mesh_datapath::Desired>>,
     components: &mut JoinSet<()>,
     ending: &CancellationToken,
 ) -> (Peers, watch::Sender<Option<Eligibility>>) {
@@ -345,7 +346,10 @@ fn start_gossip(
     components.spawn(async move {
         supervisor.supervise("the holder of floating addresses", &stop, || floating.clone().run()).await;
     });
-    (Peers::new(own, config.gossip.clone(), config.draining.clone(), broadcaster), eligibility)
+    let (found, pins) = (watch::Sender::default(), config.datapath.pins.clone());
+    let peers = Peers::new(own, config.gossip.clone(), config.draining.clone(), broadcaster, found.subscribe());
+    components.spawn(tunnels::probe(pins, config.snapshot.clone(), wants, peers.targets.subscribe(), found));
+    (peers, eligibility)
 }
 
 /// Adapts an infallible component for the supervisor.

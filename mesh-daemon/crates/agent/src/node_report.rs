@@ -15,7 +15,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 /// Stopped tasks that fit into a report. A node with more reports that it is draining.
-const MAX_STOPPED: usize = 40;
+const MAX_STOPPED: usize = 36;
+/// Services with ports in host mode that fit into it. Those with higher ports move no address.
+const MAX_HOST_PORTS: usize = 6;
 /// How long a stopped task stays in the report after this node's assignments have dropped it. When a manager returns, its
 /// own node has new assignments before the others do.
 const ENDED_MEMORY: Duration = Duration::from_mins(1);
@@ -40,6 +42,22 @@ pub(super) struct NodeReport {
     pub(super) is_unmanaged: bool,
     /// How many at the start of `stopped` are unhealthy, and have yet to exit.
     unhealthy: u8,
+    pub(super) tunnels: TunnelState,
+    /// The lowest port in host mode of each service that serves on it, if it has offers.
+    host_ports: Vec<[u8; 2]>,
+}
+
+/// What a node says of its [tunnels](super::tunnels).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum TunnelState {
+    /// Its version echoes no probe.
+    #[default]
+    Unknown,
+    /// Its programs may not be loaded.
+    Starting,
+    Sound,
+    /// Most of its own probes are lost.
+    Isolated,
 }
 
 /// A node's state of one floating address. It cannot grow, because other fields follow the offers.
@@ -50,7 +68,8 @@ pub(super) struct Offer {
     pub(super) holds: bool,
     /// It wants the address only if no other node does.
     pub(super) is_reluctant: bool,
-    /// One of its ports in host mode has lost its task, or it does not reach a published service that others do.
+    /// One of its ports in host mode has lost its task, it does not reach a published service that others do, or another node
+    /// has ports or tunnels that it lacks.
     pub(super) lacks_port: bool,
     /// It has lately seen less than half of the eligible nodes, so a holder on the other side has served the clients.
     pub(super) was_cut_off: bool,
@@ -73,6 +92,10 @@ impl NodeReport {
     fn decode(metadata: &[u8]) -> Option<Self> {
         let padded = (!metadata.is_empty()).then(|| [metadata, &[0; PADDING_BYTES]].concat())?;
         postcard::from_bytes(&padded).ok()
+    }
+
+    pub(super) fn host_ports(&self) -> BTreeSet<u16> {
+        self.host_ports.iter().copied().map(u16::from_be_bytes).collect()
     }
 
     pub(super) fn has_stopped_tasks(&self) -> bool {
@@ -131,15 +154,18 @@ impl Broadcaster {
         Self { gossip, parts: Arc::default() }
     }
 
-    pub(super) fn put_tasks(&self, backends: &LocalBackends, is_draining: bool) {
+    pub(super) fn put_tasks(&self, backends: &LocalBackends, is_draining: bool, tunnels: TunnelState) {
         self.change(|parts| {
+            parts.next.tunnels = tunnels;
             parts.put_tasks(backends, Instant::now());
             (parts.next.is_draining, parts.has_tasks) = (is_draining || backends.stopped.len() > MAX_STOPPED, true);
         });
     }
 
-    pub(super) fn put_offers(&self, offers: Vec<Offer>, grace: u8, is_unmanaged: bool) {
+    pub(super) fn put_offers(&self, offers: Vec<Offer>, host_ports: &BTreeSet<u16>, grace: u8, is_unmanaged: bool) {
         self.change(|parts| {
+            let listed = host_ports.iter().take(if offers.is_empty() { 0 } else { MAX_HOST_PORTS });
+            parts.next.host_ports = listed.map(|port| port.to_be_bytes()).collect();
             parts.next.is_unmanaged = is_unmanaged && !offers.is_empty();
             (parts.next.offers, parts.next.grace) = (offers, grace);
             parts.has_offers = true;
@@ -167,6 +193,7 @@ fn the_longest_report_fits_into_the_metadata() {
         generation: u64::MAX,
         offers: vec![offer; mesh_model::floating::MAX_ADDRESSES],
         stopped: vec![[0xff; 4]; MAX_STOPPED],
+        host_ports: vec![[0xff; 2]; MAX_HOST_PORTS],
         ..NodeReport::default()
     };
     assert!(postcard::to_allocvec(&report).unwrap().len() <= gossip::MAX_METADATA);
@@ -176,8 +203,8 @@ fn the_longest_report_fits_into_the_metadata() {
 fn a_report_of_an_older_or_newer_version_is_read() {
     let report =
         NodeReport { generation: 7, grace: 60, is_draining: true, is_unmanaged: true, ..NodeReport::default() };
-    assert_eq!(postcard::to_allocvec(&report).unwrap(), [7, 60, 0, 1, 0, 1, 0]);
-    assert_eq!(NodeReport::decode(&[7, 60, 0, 1, 0, 1, 0, 9, 9]), Some(report.clone()));
+    assert_eq!(postcard::to_allocvec(&report).unwrap(), [7, 60, 0, 1, 0, 1, 0, 0, 0]);
+    assert_eq!(NodeReport::decode(&[7, 60, 0, 1, 0, 1, 0, 0, 0, 9, 9]), Some(report.clone()));
     assert_eq!(NodeReport::decode(&[7, 60, 0, 1]), Some(NodeReport { is_unmanaged: false, ..report }));
     assert_eq!(NodeReport::decode(&[]), None);
 }

@@ -13,10 +13,11 @@ use tokio::time::{Instant, sleep_until};
 
 use super::desired::GossipState;
 use super::lost_tasks::{self, Endangered};
+use super::node_report::{Broadcaster, LocalBackends, NodeReport, TunnelState};
 use super::set_if_changed;
-use super::node_report::{Broadcaster, LocalBackends, NodeReport};
 use super::silent_hosts::SilentHosts;
 use super::task_network::{Readiness, TaskNetwork};
+use super::tunnels::{Targets, Tunnels};
 
 /// The time that peers have to answer a daemon which has started without a manager.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,6 +46,8 @@ pub(super) struct Peers {
     unconfirmed: BTreeSet<NodeId>,
     silent_hosts: SilentHosts,
     pub(super) endangered: watch::Sender<Endangered>,
+    pub(super) targets: watch::Sender<Targets>,
+    tunnels: watch::Receiver<Tunnels>,
     /// The time of the last pass.
     followed_at: Instant,
 }
@@ -55,6 +58,7 @@ impl Peers {
         gossip: gossip::Handle,
         draining: watch::Receiver<bool>,
         broadcaster: Broadcaster,
+        tunnels: watch::Receiver<Tunnels>,
     ) -> Self {
         let (members, started_at) = (gossip.members(), Instant::now());
         Self {
@@ -71,6 +75,8 @@ impl Peers {
             unconfirmed: BTreeSet::new(),
             silent_hosts: SilentHosts::default(),
             endangered: watch::Sender::default(),
+            targets: watch::Sender::default(),
+            tunnels,
             followed_at: started_at,
         }
     }
@@ -112,11 +118,17 @@ impl Peers {
         });
         self.unconfirmed.extend(&state.dead);
         state.unconfirmed.clone_from(&self.unconfirmed);
-        let hosts = BTreeSet::from_iter(assignments.backends.values().map(|it| it.node).filter(|node| state.dead.contains(node)));
-        let silent = self.silent_hosts.follow(hosts.iter().filter_map(|node| Some((*node, assignments.members.get(node)?.gossip?))));
+        let hosts = BTreeSet::from_iter(
+            assignments.backends.values().map(|it| it.node).filter(|node| state.dead.contains(node)),
+        );
+        let silent = self
+            .silent_hosts
+            .follow(hosts.iter().filter_map(|node| Some((*node, assignments.members.get(node)?.gossip?))));
         state.gone = lost_tasks::gone(assignments, &silent);
         state.silent = if has_session { BTreeSet::new() } else { silent };
         set_if_changed(&self.endangered, lost_tasks::endangered(assignments, &state));
+        set_if_changed(&self.targets, targets(&members, assignments));
+        state.indirect.extend(&self.tunnels.borrow_and_update().broken);
         state.draining.extend(self.draining.borrow_and_update().then_some(self.own));
         state
     }
@@ -150,7 +162,11 @@ impl Peers {
         let (stopped, serving): (BTreeSet<_>, _) = backends.partition(|task| is_below(task, Readiness::Linked));
         let unhealthy = stopped.iter().copied().filter(is_unhealthy).collect();
         let local = LocalBackends { serving, stopped, unhealthy };
-        self.broadcaster.put_tasks(&local, *self.draining.borrow());
+        self.broadcaster.put_tasks(
+            &local,
+            *self.draining.borrow(),
+            self.tunnels.borrow().own.max(TunnelState::Starting),
+        );
         state.stopped.extend(local.stopped.iter().filter(|task| is_below(task, Readiness::Listening)));
         state.unhealthy.extend(local.unhealthy);
     }
@@ -163,6 +179,7 @@ impl Peers {
         tokio::select! {
             Ok(()) = self.members.changed() => {}
             Ok(()) = self.draining.changed() => {}
+            Ok(()) = self.tunnels.changed() => {}
             () = sleep_until(due.unwrap_or(self.followed_at)), if due.is_some() => {}
             () = self.silent_hosts.changed() => {}
         }
@@ -173,6 +190,22 @@ impl Peers {
 fn has_reported(member: &gossip::Member, sends_reports: bool) -> bool {
     member.liveness == Liveness::Alive
         && NodeReport::of(member).map_or(!sends_reports, |report| report.generation == member.generation)
+}
+
+/// The nodes to probe. Encrypted networks use another protocol, so VXLAN may be closed on purpose if no task is in any other.
+fn targets(members: &Members, assignments: &Assignments) -> Targets {
+    let attachments = assignments.backends.values().flat_map(|backend| &backend.networks);
+    let mut networks = attachments.filter_map(|it| assignments.networks.get(&it.network_id));
+    if !networks.any(|network| network.vni.is_some() && !network.spec.is_encrypted()) {
+        return Targets::new();
+    }
+    let target = |(node, member): (&NodeKey, &gossip::Member)| {
+        let said = NodeReport::of(member)?.tunnels;
+        let state = if has_reported(member, true) { said } else { TunnelState::Starting };
+        (said != TunnelState::Unknown && member.liveness != Liveness::Down)
+            .then_some((NodeId::from_u128(node.0), state))
+    };
+    members.iter().filter_map(target).collect()
 }
 
 fn gossip_state(members: &Members, assignments: &Assignments) -> GossipState {

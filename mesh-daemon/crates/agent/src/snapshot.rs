@@ -21,6 +21,7 @@ use tokio::time::{Duration, Instant};
 use super::address_status::AddressStatus;
 use super::desired::{self, Omitted};
 use super::reach::Unreachable;
+use super::tunnels::Tunnels;
 
 /// Time without a session before a warning; longer than a leader election.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,6 +43,8 @@ pub struct AgentSnapshot {
     pub(super) unreachable: Arc<parking_lot::Mutex<Unreachable>>,
     /// The resolvers of local tasks, by the name that flows have for them.
     pub(super) views: Arc<parking_lot::Mutex<BTreeMap<String, Vec<Arc<View>>>>>,
+    /// When stopping tasks get their signal at the latest, because the host goes down.
+    pub signal_by: watch::Sender<Option<Instant>>,
     /// The next load report. Only the session waits for it.
     pub(super) load: watch::Sender<LoadReport>,
 }
@@ -74,6 +77,7 @@ pub(super) struct AgentStatus {
     addresses: Vec<AddressStatus>,
     /// Whether all tasks behind published ports are on dead nodes.
     is_stranded: bool,
+    pub(super) tunnels: Tunnels,
     /// The tasks of services that have ended and still have a runner.
     ended: BTreeSet<TaskId>,
     map_usage: Vec<MapUsage>,
@@ -280,6 +284,16 @@ impl AgentSnapshot {
         self.set(|status| &mut status.addresses, addresses);
     }
 
+    pub(super) fn put_tunnels(&self, tunnels: Tunnels) {
+        self.set(|status| &mut status.tunnels, tunnels);
+    }
+
+    /// Whether this daemon's programs are attached, and follow the desired state.
+    pub(super) fn has_datapath(&self) -> bool {
+        let status = self.read();
+        status.firewall.is_some() && status.datapath_failure.is_none()
+    }
+
     pub(super) fn put_stranded(&self, is_stranded: bool) {
         self.set(|status| &mut status.is_stranded, is_stranded);
     }
@@ -326,7 +340,10 @@ impl AgentSnapshot {
     /// Why this node should get no clients.
     #[must_use]
     pub fn unfit_for_clients(&self, own: NodeId) -> Option<&'static str> {
-        let status = self.read();
+        let (unreachable, is_cut_off) = (self.unreachable_services(), !self.cut_off_services().is_empty());
+        let (is_isolated, status) = (self.is_isolated(), self.read());
+        let mut published = status.publishing.iter().filter_map(|id| status.assignments.services.get(id));
+        let is_lame = is_isolated && (is_cut_off || published.any(|service| unreachable.contains(&service.name)));
         let reasons = [
             (status.standing.is_duplicate, "another host has this node's identity"),
             (status.standing.removal.is_some(), "this node was removed from its swarm"),
@@ -335,6 +352,7 @@ impl AgentSnapshot {
             (status.assignments.members.get(&own).is_some_and(|own| own.is_drained), "this node is drained"),
             (status.is_starting, "a task with a port in host mode is starting"),
             (status.is_stranded, "this node reaches no task behind a published port"),
+            (is_lame, "this node has lost most of its tunnels, and a service with them"),
         ];
         reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
     }

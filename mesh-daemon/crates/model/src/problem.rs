@@ -21,6 +21,10 @@ pub const CERTIFICATE: &str = "certificate";
 pub const DISK_FULL: &str = "disk_full";
 /// Its data path fails to reconcile.
 pub const DATAPATH: &str = "datapath";
+/// Its tunnel to another node carries nothing.
+pub const TUNNEL: &str = "tunnel";
+/// Most of its tunnels carry nothing.
+pub const ISOLATED: &str = "isolated";
 /// The swarm has an encrypted network, and the node cannot encrypt.
 pub const NO_ENCRYPTION: &str = "no_encryption";
 /// Its Docker Engine does not answer.

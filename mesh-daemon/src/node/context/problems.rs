@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 
 use super::NodeContext;
 use crate::doctor::{self, Level};
-use crate::model::problem::{DAEMON, DATAPATH, DISK_FULL, ENGINE, NO_ENCRYPTION, Problem};
+use crate::model::problem::{DAEMON, DATAPATH, DISK_FULL, ENGINE, ISOLATED, NO_ENCRYPTION, Problem, TUNNEL};
 
 /// Length limit of a message: a verifier log can have megabytes.
 const MAX_MESSAGE: usize = 512;
@@ -31,7 +31,13 @@ impl NodeContext {
         });
         let engine = self.runtime.failure();
         let engine = engine.map(|why| Problem::new(ENGINE, format!("the Docker Engine does not answer: {why}")));
-        let mut all: Vec<_> = broken.chain(engine).chain(datapath).chain(unable).chain(full).collect();
+        let tunnel = self.snapshot.tunnel_problem().map(|message| Problem::new(TUNNEL, message));
+        let isolated = self
+            .snapshot
+            .is_isolated()
+            .then(|| Problem::new(ISOLATED, "it has lost most of its tunnels, so new tasks avoid it"));
+        let mut all: Vec<_> =
+            broken.chain(engine).chain(datapath).chain(tunnel).chain(isolated).chain(unable).chain(full).collect();
         all.iter_mut().for_each(|Problem { message, .. }| message.truncate(message.floor_char_boundary(MAX_MESSAGE)));
         all
     }

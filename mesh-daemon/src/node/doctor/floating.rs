@@ -77,6 +77,10 @@ fn judge(
             "repair it; the holder retries, and another node is a standby again after 2 minutes",
         )
     }));
+    findings.extend(status.closed_ports.iter().filter(|_| holds).map(|port| {
+        let fix = format!("run all services with ports in host mode on one node, or set mesh.port.{port}.bind");
+        Finding::warning(CHECK, format!("port {port} is closed at {address}: only other nodes have its task"), fix)
+    }));
     findings.push(match (status.holders.as_slice(), answer) {
         ([], _) => {
             let fix = "it needs an eligible node that is up, and that hears another node or its gateway";

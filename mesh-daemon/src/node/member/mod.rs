@@ -312,12 +312,15 @@ impl RunningMember {
         }
     }
 
-    /// Announces only when the kinds of problem change: messages may change every second, and each announcement is a store write.
+    /// Announces only when the kinds of problem or the broken tunnels change: other messages may change every second, and each announcement is a store write.
     fn announce_problems(&self) {
         let problems = problems(&self.context);
         self.announcement.send_if_modified(|announced| {
             let announced = &mut announced.description.problems;
-            let is_new = !announced.iter().map(|it| &it.kind).eq(problems.iter().map(|it| &it.kind));
+            let gist = |it: &Problem| {
+                if it.kind == crate::model::problem::TUNNEL { it.message.clone() } else { it.kind.clone() }
+            };
+            let is_new = !announced.iter().map(gist).eq(problems.iter().map(gist));
             if is_new {
                 *announced = problems;
             }

@@ -20,7 +20,7 @@ pub(crate) struct GossipState {
     pub(crate) unconfirmed: BTreeSet<NodeId>,
     /// Nodes that are about to shut down.
     pub(crate) draining: BTreeSet<NodeId>,
-    /// Nodes that others reach and this one does not. Only gossip may be blocked, so their tasks remain the last resort.
+    /// Nodes that others reach and this one does not, by gossip or by its tunnel. Only the probes may be lost, so their tasks remain the last resort.
     pub(crate) indirect: BTreeSet<NodeId>,
     /// Tasks that have ended, or are being stopped or restarted.
     pub(crate) stopped: BTreeSet<TaskId>,

@@ -53,6 +53,31 @@ impl HostPorts {
     }
 }
 
+/// The services with such ports that have a task on a node, each by its lowest port.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Provided {
+    pub(super) served: BTreeSet<u16>,
+    /// With those that are still starting.
+    pub(super) assigned: BTreeSet<u16>,
+}
+
+impl Provided {
+    pub(super) fn of(assignments: &Assignments, stopped: &BTreeSet<TaskId>) -> Self {
+        // No client expects a port of the node's choice at the address.
+        let lowest = |task| host_ports(task).map(|port| port.published_port).filter(|port| *port != 0).min();
+        let wanted = || tasks_with_ports(assignments).filter(|task| is_wanted(task));
+        Self {
+            served: wanted().filter(|task| serves(task, stopped)).filter_map(lowest).collect(),
+            assigned: wanted().filter_map(lowest).collect(),
+        }
+    }
+
+    /// Whether a node that serves `theirs` has all of these and more. If neither has all, the holder stays.
+    pub(super) fn is_exceeded_by(&self, theirs: &BTreeSet<u16>) -> bool {
+        self.served.is_subset(theirs) && !theirs.is_subset(&self.assigned)
+    }
+}
+
 /// This node's tasks of services with a port in host mode that no `bind` keeps off the floating addresses.
 pub(crate) fn tasks_with_ports(assignments: &Assignments) -> impl Iterator<Item = &Task> {
     let floating: BTreeSet<_> = assignments.members.values().flat_map(|member| &member.floating).collect();

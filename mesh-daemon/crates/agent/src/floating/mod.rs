@@ -33,7 +33,7 @@ use tokio::time::Instant;
 
 use self::election::{Candidate, Decision, decide};
 use self::holder::{Holder, Situation};
-use self::host_ports::{HostPorts, Losses};
+use self::host_ports::{HostPorts, Losses, Provided};
 pub(crate) use self::host_ports::{host_ports, serves, tasks_with_ports};
 use self::machine::Fitness;
 use self::services::Calls;
@@ -41,7 +41,7 @@ pub(crate) use self::services::Services;
 use self::staleness::Staleness;
 use self::view::View;
 use super::address_status::{AddressStatus, HolderStatus};
-use super::node_report::{Broadcaster, Offer};
+use super::node_report::{Broadcaster, NodeReport, Offer, TunnelState};
 use super::snapshot::AgentSnapshot;
 use crate::desired::GossipState;
 
@@ -74,6 +74,7 @@ pub(super) struct Eligibility {
     /// See [`staleness::is_irreplaceable`]; false without floating addresses.
     is_irreplaceable: bool,
     host_ports: HostPorts,
+    provided: Provided,
     /// Empty without floating addresses.
     services: Arc<Services>,
 }
@@ -91,7 +92,14 @@ impl Eligibility {
         let host_ports = HostPorts::of(assignments, &gossip_state.stopped);
         let is_drained = assignments.members.get(&own).is_some_and(|member| member.is_drained);
         let is_irreplaceable = !nodes.is_empty() && staleness::is_irreplaceable(assignments, own);
-        Self { nodes, is_drained, is_irreplaceable, host_ports, services }
+        Self {
+            nodes,
+            is_drained,
+            is_irreplaceable,
+            host_ports,
+            provided: Provided::of(assignments, &gossip_state.stopped),
+            services,
+        }
     }
 }
 
@@ -129,10 +137,11 @@ impl Floating {
                 let is_unmanaged = self.snapshot.is_disconnected_for(staleness::REPORT_DELAY);
                 let is_stale =
                     staleness.follow(is_unmanaged && view.has_managed_node() && !eligibility.is_irreplaceable);
-                let own = Fitness { is_reluctant: !is_active || is_stale, is_starting, lacks_port, ..Fitness::default() };
+                let own =
+                    Fitness { is_reluctant: !is_active || is_stale, is_starting, lacks_port, ..Fitness::default() };
                 let offers = self.reconcile(eligibility, own, &mut view, &mut holders).await?;
                 let grace = self.config.restart_grace.as_secs().try_into().unwrap_or(u8::MAX);
-                self.broadcaster.put_offers(offers, grace, is_unmanaged);
+                self.broadcaster.put_offers(offers, &eligibility.provided.served, grace, is_unmanaged);
             }
             let is_used = is_starting || eligibility.is_some_and(|it| !it.nodes.is_empty());
             tokio::time::sleep(MIN_PAUSE).await;
@@ -160,6 +169,13 @@ impl Floating {
         let mut places = blocking(move || find_places(&own, has_hook)).await?;
         view.follow(eligibility.nodes.values().flatten().copied().filter(|node| *node != self.own));
         let fitness = self.fitness(fitness, eligibility, view);
+        let (provided, is_isolated) =
+            (&eligibility.provided, self.snapshot.read().tunnels.own == TunnelState::Isolated);
+        let is_better = |other: &NodeReport| {
+            let ports = other.host_ports();
+            provided.is_exceeded_by(&ports)
+                || is_isolated && other.tunnels == TunnelState::Sound && provided.served.is_subset(&ports)
+        };
         let (mut offers, mut statuses) = (Vec::new(), Vec::new());
         for (cidr, nodes) in &eligibility.nodes {
             let (address, mut others) = (cidr.address, view.others(cidr.address, nodes, self.own));
@@ -169,6 +185,8 @@ impl Floating {
                 standby: Vec::new(),
                 has_unready_node: others.present.len() > others.candidates.len(),
                 is_leaving: false,
+                closed_ports: &BTreeSet::from_iter(view.fit(&others).flat_map(NodeReport::host_ports))
+                    - &provided.assigned,
                 link: None,
                 obstacle: None,
                 hook_failure: None,
@@ -178,7 +196,7 @@ impl Floating {
                 let situation = Situation {
                     place,
                     others: &others,
-                    fitness,
+                    fitness: Fitness { is_surpassed: view.fit(&others).any(is_better), ..fitness },
                     is_served: self.snapshot.serves(address),
                     generation: self.gossip.generation(),
                     silence: self.gossip.silence(),
@@ -205,10 +223,10 @@ impl Floating {
         Fitness {
             is_reluctant: own.is_reluctant || has_fault,
             lacks_port: own.lacks_port || services.publishes_one_of(&self.snapshot.unreachable_services()),
-            is_starting: own.is_starting,
             is_stranded: services.is_stranded(|node| view.is_down(node)),
             lacks_service: services.lacks_one(|node| view.is_down(node), || self.calls()),
             others_lack_service: view.misses_any() && services.lacks_one(|node| !view.is_down(node), || self.calls()),
+            ..own
         }
     }
 

@@ -59,6 +59,12 @@ impl View {
             .any(|(report, absent_since)| absent_since.is_none() && !report.offers.is_empty() && !report.is_unmanaged)
     }
 
+    /// The reports of those among these candidates that would take the address, and lack nothing.
+    pub(super) fn fit<'a>(&'a self, others: &'a Others) -> impl Iterator<Item = &'a NodeReport> {
+        let fit = others.candidates.iter().filter(|it| !it.offer.is_reluctant && !it.offer.lacks_port);
+        fit.filter_map(|it| Some(&self.reports.get(&it.node)?.0))
+    }
+
     /// Reads the reports of these nodes.
     pub(super) fn follow(&mut self, eligible: impl Iterator<Item = NodeId>) {
         let read = |node| {

@@ -181,7 +181,8 @@ fn changed_attributes(attributes: &mut Labels, before: &[(&str, String)], after:
     }
 }
 
-fn of_node(node: &Node) -> [(&'static str, String); 5] {
+fn of_node(node: &Node) -> [(&'static str, String); 6] {
+    let tunnel = node.reported_problems().find(|problem| problem.kind == mesh_model::problem::TUNNEL);
     let reachability = node.manager.as_ref().map_or("", |manager| convert::reachability(manager.reachability));
     let leader = node.manager.as_ref().map(|manager| manager.leader.to_string()).unwrap_or_default();
     [
@@ -190,6 +191,7 @@ fn of_node(node: &Node) -> [(&'static str, String); 5] {
         ("availability", convert::availability_name(node.spec.availability).to_owned()),
         ("reachability", reachability.to_owned()),
         ("leader", leader),
+        ("tunnel", tunnel.map(|problem| problem.message.clone()).unwrap_or_default()),
     ]
 }
 

@@ -39,6 +39,8 @@ const CUT_OFF_MEMORY: Duration = Duration::from_secs(10);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time that an unknown holder's own standby has to succeed it.
 const SUCCESSION_TIMEOUT: Duration = Duration::from_secs(6);
+/// A holder yields to a fitter node after so long. Nodes learn of a service, and of its removal, at slightly different times.
+const SURPASS_DELAY: Duration = Duration::from_secs(1);
 /// The pauses between announcements, in milliseconds. The last one repeats, for a router that has missed all others.
 const ANNOUNCE_INTERVALS_MS: [u64; 5] = [200, 800, 1000, 3000, 30_000];
 /// A holder that is cut off sends only so many. A later one would draw the clients from a side that serves them better.
@@ -56,17 +58,26 @@ const VACANCY_INTERVAL: Duration = Duration::from_secs(27);
 enum State {
     Unable(Obstacle),
     /// It waits for the offers of the others.
-    Listening { since: Instant },
+    Listening {
+        since: Instant,
+    },
     Standby,
     /// It has won among the nodes that it sees, and asks the network for a holder that it does not.
-    Probing { not_before: Instant },
+    Probing {
+        not_before: Instant,
+    },
     Holding(Tenure),
     /// It holds without announcing: another may have the clients, and its own backends may be outdated.
-    Rejoining { offers_by: Instant, tasks_by: Instant },
+    Rejoining {
+        offers_by: Instant,
+        tasks_by: Instant,
+    },
     /// It holds until its successor leads the clients to itself.
     HandingOver,
     /// Where no side has a majority, all yield to the holder. Only its silence on the link can tell them that it lacks a service.
-    Vacating { until: Instant },
+    Vacating {
+        until: Instant,
+    },
 }
 
 /// Why a node cannot hold the address.
@@ -102,6 +113,8 @@ pub(super) struct Fitness {
     pub(super) is_reluctant: bool,
     /// See [`Offer::lacks_port`].
     pub(super) lacks_port: bool,
+    /// Whether another candidate has ports in host mode or tunnels that this one lacks.
+    pub(super) is_surpassed: bool,
     /// Whether the node has just become active, and its ports in host mode may not answer yet.
     pub(super) is_starting: bool,
     /// Whether all tasks behind published ports are on nodes that it takes for dead. They may be alive, and have the clients.
@@ -165,6 +178,8 @@ pub(super) struct Machine {
     knowledge: Knowledge,
     before: Company,
     cut_off_at: Option<Instant>,
+    /// When it was last as fit as any other.
+    matched_at: Instant,
     hook: Option<HookSchedule>,
 }
 
@@ -249,7 +264,8 @@ impl Tenure {
         let is_due = self.announce_at <= now && self.announcements < limit && seen.is_served && !seen.is_deaf();
         if is_due {
             let sent = self.announcements.min(ANNOUNCE_INTERVALS_MS.len() - 1);
-            (self.announce_at, self.announcements) = (now + Duration::from_millis(ANNOUNCE_INTERVALS_MS[sent]), sent + 1);
+            (self.announce_at, self.announcements) =
+                (now + Duration::from_millis(ANNOUNCE_INTERVALS_MS[sent]), sent + 1);
         }
         is_due
     }
@@ -258,7 +274,16 @@ impl Tenure {
 impl Machine {
     pub(super) fn new(address: IpAddr, own: NodeId, has_hook: bool, now: Instant) -> Self {
         let (state, hook) = (State::Unable(Obstacle::DataPath), has_hook.then(|| HookSchedule::new(now)));
-        Self { address, own, state, knowledge: Knowledge::None, before: Company::default(), cut_off_at: None, hook }
+        Self {
+            address,
+            own,
+            state,
+            knowledge: Knowledge::None,
+            before: Company::default(),
+            cut_off_at: None,
+            matched_at: now,
+            hook,
+        }
     }
 
     pub(super) const fn holds(&self) -> bool {
@@ -274,6 +299,7 @@ impl Machine {
         let (company, held) = (Company::of(self.own, seen), self.holds());
         self.hook.iter_mut().zip(seen.hook).for_each(|(hook, result)| hook.finish(result, now));
         self.cut_off_at = seen.is_cut_off().then_some(now).or(self.cut_off_at);
+        self.matched_at = if seen.fitness.is_surpassed { self.matched_at } else { now };
         let told = if seen.others.has_holder() { Knowledge::Current } else { self.knowledge };
         self.knowledge = if seen.obstacle().is_some() || seen.is_deaf() { told.min(Knowledge::Outdated) } else { told };
         self.state = seen.obstacle().map_or_else(|| self.next(seen, &company, now), State::Unable);
@@ -316,7 +342,8 @@ impl Machine {
             State::Listening { .. } | State::Standby | State::Probing { .. } if !self.doubts(seen, now) => taken,
             State::Listening { .. } | State::Standby => probing,
             State::Probing { .. }
-                if company.has_lost_rival(&self.before) && (self.knowledge == Knowledge::None || self.cannot_serve(seen)) =>
+                if company.has_lost_rival(&self.before)
+                    && (self.knowledge == Knowledge::None || self.cannot_serve(seen)) =>
             {
                 State::Probing { not_before: now + SUCCESSION_TIMEOUT }
             }
@@ -331,9 +358,13 @@ impl Machine {
                 ..Tenure::from(now)
             }),
             // Both would answer ARP, so some clients would stay. With a hook, the cloud leads all of them to one holder.
-            _ if self.hook.is_none() && seen.is_cut_off() && seen.rival == Some(true) && !seen.others.has_holder() => probing,
+            _ if self.hook.is_none() && seen.is_cut_off() && seen.rival == Some(true) && !seen.others.has_holder() => {
+                probing
+            }
             State::HandingOver => self.keep(Tenure::from(now), (now, now), seen, company, now),
-            State::Rejoining { offers_by, tasks_by } => self.keep(Tenure::from(now), (offers_by, tasks_by), seen, company, now),
+            State::Rejoining { offers_by, tasks_by } => {
+                self.keep(Tenure::from(now), (offers_by, tasks_by), seen, company, now)
+            }
             State::Holding(tenure) => self.keep(tenure, (now, now), seen, company, now),
         }
     }
@@ -359,7 +390,8 @@ impl Machine {
         if company.present.len() < before.present.len() {
             tasks_by = now;
             // Judged at the loss: the managers soon stop counting the tasks of the other side.
-            (offers_by, tenure.contest_until) = if seen.serves_better() { (now, now + CONTEST_DURATION) } else { (offers_by, now) };
+            (offers_by, tenure.contest_until) =
+                if seen.serves_better() { (now, now + CONTEST_DURATION) } else { (offers_by, now) };
         } else if (1..company.present.len()).contains(&before.present.len()) {
             tasks_by = now + SESSION_TIMEOUT;
             offers_by = if seen.share(before.present.len() - 1).is_gt() { offers_by } else { now + REJOIN_TIMEOUT };
@@ -382,7 +414,8 @@ impl Machine {
         // At the beginning of a partition it finds the others dead one by one, and the holder may be the first.
         let suspects_most = others.suspects > 0 && seen.share(others.present.len() - others.suspects).is_le();
         // A node with other gossip keys accepts connections, and so passes for one whose daemon restarts.
-        let is_unsure = (seen.misses_node() || others.has_unknown) && (suspects_most || self.knowledge < Knowledge::Current);
+        let is_unsure =
+            (seen.misses_node() || others.has_unknown) && (suspects_most || self.knowledge < Knowledge::Current);
         !others.has_holder() && (is_unsure || self.was_cut_off(REJOIN_TIMEOUT, now))
     }
 
@@ -400,7 +433,8 @@ impl Machine {
             key: key_of(self.address),
             holds,
             is_reluctant: seen.fitness.is_reluctant || self.hook.as_ref().is_some_and(|hook| hook.keeps_failing(now)),
-            lacks_port: seen.fitness.lacks_port,
+            lacks_port: seen.fitness.lacks_port
+                || seen.fitness.is_surpassed && (!holds || now - self.matched_at >= SURPASS_DELAY),
             was_cut_off: holds && self.was_cut_off(CUT_OFF_MEMORY, now),
             hook: self.hook.as_ref().filter(|_| holds).map_or(HookState::None, HookSchedule::state),
         }
@@ -421,10 +455,16 @@ impl Machine {
         }
         match self.state {
             State::Rejoining { tasks_by, .. } if seen.fitness.lacks_service && now < tasks_by => HookCommand::Continue,
-            State::Holding(_) | State::Rejoining { .. } if has_majority || is_pair && seen.gateway == Some(true) => hook.run(now),
+            State::Holding(_) | State::Rejoining { .. } if has_majority || is_pair && seen.gateway == Some(true) => {
+                hook.run(now)
+            }
             State::Holding(_) | State::Rejoining { .. } => hook.wait_for_majority(now),
             State::HandingOver => hook.cancel(),
-            State::Unable(_) | State::Listening { .. } | State::Standby | State::Probing { .. } | State::Vacating { .. } => hook.reset(),
+            State::Unable(_)
+            | State::Listening { .. }
+            | State::Standby
+            | State::Probing { .. }
+            | State::Vacating { .. } => hook.reset(),
         }
     }
 }

@@ -1,0 +1,187 @@
+//! Finds the nodes that gossip hears and whose tunnel carries nothing, by [probes](mesh_datapath::sightings).
+//!
+//! A round asks a few nodes in turn, so its cost does not grow with the swarm. A node that misses most of its echoes asks more, and says so
+//! by gossip, upon which all others ask it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use mesh_datapath::sightings::Prober;
+use mesh_datapath::{Desired, Pins};
+use mesh_model::id::NodeId;
+use tokio::sync::watch;
+
+use super::desired::INGRESS_VNI;
+use super::node_report::TunnelState;
+use super::set_if_changed;
+use super::snapshot::AgentSnapshot;
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The nodes that a round asks without a suspicion, and the same while this node misses most.
+const ROUND_SIZE: (usize, usize) = (8, 256);
+/// Rounds without an echo after which a tunnel is broken. One that has never worked gets twice as many: its other end may still be
+/// learning of this node.
+const MAX_MISSES: u8 = 4;
+/// The probes of a round for a node that has missed one, against packet loss.
+const REPETITIONS: usize = 3;
+
+/// The living nodes that could echo, with what they say of themselves.
+pub(super) type Targets = BTreeMap<NodeId, TunnelState>;
+
+/// What the probes have found.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Tunnels {
+    pub(super) own: TunnelState,
+    pub(super) broken: BTreeSet<NodeId>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Record {
+    misses: u8,
+    has_worked: bool,
+    /// The last round that has asked it.
+    round: u64,
+}
+
+/// Decides whom to ask, and judges. Pure.
+#[derive(Debug, Default)]
+struct Rounds {
+    records: BTreeMap<NodeId, Record>,
+    round: u64,
+    misses_most: bool,
+}
+
+impl Rounds {
+    /// Takes the results of the last round. A node that is starting keeps its verdict.
+    fn judge(&mut self, targets: &Targets, results: &[(NodeId, bool)]) -> Tunnels {
+        self.records =
+            targets.keys().map(|node| (*node, self.records.get(node).copied().unwrap_or_default())).collect();
+        let (mut trusted, mut missed) = (0, 0);
+        for (node, has_echo) in results.iter().filter(|(node, _)| targets.get(node) > Some(&TunnelState::Starting)) {
+            let record = self.records.entry(*node).or_default();
+            (trusted, missed) =
+                (trusted + usize::from(record.misses == 0), missed + usize::from(record.misses == 0 && !has_echo));
+            record.misses = if *has_echo { 0 } else { record.misses.saturating_add(1) };
+            record.has_worked |= has_echo;
+        }
+        self.misses_most = if trusted == 0 { self.misses_most } else { 2 * missed > trusted };
+        let is_broken = |record: &Record| record.misses >= if record.has_worked { MAX_MISSES } else { 2 * MAX_MISSES };
+        let broken = BTreeSet::from_iter(self.records.iter().filter(|(_, it)| is_broken(it)).map(|(node, _)| *node));
+        let suspects = self.records.values().filter(|record| record.misses > 0).count();
+        let is_isolated = !broken.is_empty() && 2 * suspects > targets.len();
+        Tunnels { own: if is_isolated { TunnelState::Isolated } else { TunnelState::Sound }, broken }
+    }
+
+    /// The nodes of the next round, with the number of probes for each.
+    fn next(&mut self, targets: &Targets) -> Vec<(NodeId, usize)> {
+        self.round += 1;
+        let ready = self.records.iter_mut().filter(|(node, _)| targets.get(node) > Some(&TunnelState::Starting));
+        let (suspects, mut others): (Vec<_>, Vec<_>) =
+            ready.partition(|(node, record)| record.misses > 0 || targets.get(node) == Some(&TunnelState::Isolated));
+        others.sort_by_key(|(_, record)| record.round);
+        others.truncate(if self.misses_most { ROUND_SIZE.1 } else { ROUND_SIZE.0 });
+        let ask = |(node, record): (&NodeId, &mut Record)| {
+            record.round = self.round;
+            (*node, if (1..MAX_MISSES).contains(&record.misses) { REPETITIONS } else { 1 })
+        };
+        suspects.into_iter().chain(others).map(ask).collect()
+    }
+}
+
+/// Probes for ever.
+pub(super) async fn probe(
+    pins: Pins,
+    snapshot: AgentSnapshot,
+    desired: watch::Receiver<Option<Desired>>,
+    targets: watch::Receiver<Targets>,
+    found: watch::Sender<Tunnels>,
+) {
+    let (mut rounds, mut asked) = (Rounds::default(), Vec::<(NodeId, SocketAddr)>::new());
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        let (before, targets) = (std::mem::take(&mut asked), targets.borrow().clone());
+        let own = desired.borrow().as_ref().map(|it| SocketAddr::new(it.node.vtep, it.node.vxlan_port));
+        let Some(own) = own.filter(|_| snapshot.has_datapath()) else { continue };
+        let Some(mut prober) = Prober::open(&pins, own.ip()) else { continue };
+        let results = Vec::from_iter(before.into_iter().map(|(node, to)| (node, prober.take_echo(to.ip()))));
+        let tunnels = rounds.judge(&targets, &results);
+        snapshot.put_tunnels(tunnels.clone());
+        set_if_changed(&found, tunnels);
+        let vtep = |node| {
+            snapshot
+                .read()
+                .assignments
+                .members
+                .get(&node)?
+                .vteps
+                .iter()
+                .copied()
+                .find(|it| it.is_ipv4() == own.is_ipv4())
+        };
+        for (node, probes) in rounds.next(&targets) {
+            let to = vtep(node).map(|vtep| SocketAddr::new(vtep, own.port()));
+            asked.extend(
+                to.filter(|to| (0..probes).all(|_| prober.send(*to, INGRESS_VNI).is_ok())).map(|to| (node, to)),
+            );
+        }
+    }
+}
+
+impl AgentSnapshot {
+    /// Whether most of this node's tunnels carry nothing. Of two hosts, neither can tell whose fault that is.
+    #[must_use]
+    pub fn is_isolated(&self) -> bool {
+        let tunnels = &self.read().tunnels;
+        tunnels.own == TunnelState::Isolated && tunnels.broken.len() > 1
+    }
+
+    /// Names the nodes whose tunnels with this one carry nothing, if there are any.
+    #[must_use]
+    pub fn tunnel_problem(&self) -> Option<String> {
+        const MAX_NAMED: usize = 5;
+        let status = self.read();
+        let names = BTreeSet::from_iter(
+            status.tunnels.broken.iter().filter_map(|it| Some(&*status.assignments.members.get(it)?.hostname)),
+        );
+        let named = Vec::from_iter(names.iter().copied().take(MAX_NAMED)).join(", ");
+        let more = if names.len() > MAX_NAMED { " and others" } else { "" };
+        (!names.is_empty()).then(|| format!("no VXLAN passes between it and {named}{more}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Plays so many rounds, and returns the verdict with the number of probes in the last.
+    fn play(rounds: &mut Rounds, targets: &Targets, count: usize, echoes: impl Fn(u128) -> bool) -> (Tunnels, usize) {
+        rounds.judge(targets, &[]);
+        let round = |_| {
+            let asked = rounds.next(targets);
+            let results = Vec::from_iter(asked.iter().map(|(node, _)| (*node, echoes(node.to_u128()))));
+            (rounds.judge(targets, &results), asked.iter().map(|(_, probes)| probes).sum())
+        };
+        Vec::from_iter((0..count).map(round)).pop().unwrap()
+    }
+
+    #[test]
+    fn a_node_without_tunnels_is_found_within_seconds_at_any_size_and_a_sound_one_costs_eight_probes() {
+        for size in [3, 30, 1000] {
+            let mut targets = Targets::from_iter((0..size).map(|it| (NodeId::from_u128(it), TunnelState::Sound)));
+            let (rounds, sound) =
+                (&mut Rounds::default(), Tunnels { own: TunnelState::Sound, broken: BTreeSet::new() });
+            assert_eq!(play(rounds, &targets, 130, |_| true), (sound.clone(), targets.len().min(8)));
+            assert_eq!(play(rounds, &targets, 3, |_| false).0, sound);
+            assert_eq!(play(rounds, &targets, 1, |_| false).0.own, TunnelState::Isolated);
+            assert_eq!(play(rounds, &targets, 4, |_| false).0.broken.len(), targets.len());
+            assert_eq!(play(rounds, &targets, 1, |_| true).0, sound);
+
+            let one = Tunnels { broken: [NodeId::from_u128(2)].into(), ..sound };
+            targets.insert(NodeId::from_u128(2), TunnelState::Isolated);
+            assert_eq!(play(rounds, &targets, 4, |node| node != 2).0, one);
+            targets.extend([1, 2].map(|node| (NodeId::from_u128(node), TunnelState::Starting)));
+            assert_eq!(play(rounds, &targets, 130, |node| node != 1).0, one, "a restart changes no verdict");
+        }
+    }
+}
