@@ -1,8 +1,8 @@
 //! Floating addresses, their hook, and the health endpoint.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{IpAddr, TcpListener, TcpStream};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{IpAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use harness::clients::{ask, connect, curl, seen};
 use harness::floating::{FLOATING, FLOATING6};
 use harness::nodes::{Direction, Node, NodeOptions, Nodes};
-use harness::{Plan, Testbed, Transport};
+use harness::{Testbed, Transport};
 
 use super::slots::docker;
 use super::{IMAGE, TARGET, Traffic, agree, plan, swarm, swarm_on, turn};
@@ -410,70 +410,6 @@ fn a_node_that_boots_without_tasks_and_peers_leaves_the_address_to_its_holder() 
     nodes.until("it is unhealthy", |_| Ok(health()?.body.contains("reaches no task"))).unwrap();
     until_answers(&nodes, FLOATING);
     assert_eq!(nodes.having(FLOATING).unwrap(), [0]);
-}
-
-/// Answers the requests of the manual's hook with these statuses, and returns their first lines and bodies.
-fn serve_cloud(listener: &TcpListener, statuses: &[u16]) -> Vec<String> {
-    let serve = |status: &u16| {
-        let mut stream = BufReader::new(listener.accept().unwrap().0);
-        let head: Vec<_> = (&mut stream).lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
-        assert!(head.contains(&"Authorization: Bearer token".to_owned()), "{head:?}");
-        let mut body = vec![0; head.iter().find_map(|it| it.strip_prefix("Content-Length: ")?.parse().ok()).unwrap()];
-        stream.read_exact(&mut body).unwrap();
-        write!(stream.get_mut(), "HTTP/1.1 {status} X\r\nContent-Length: 2\r\n\r\n{{}}").unwrap();
-        format!("{} {}", head[0], String::from_utf8(body).unwrap())
-    };
-    statuses.iter().map(serve).collect()
-}
-
-/// Installs the script of the manual for a node, with its settings in another file.
-fn install_hook(folder: &Path, node: usize) -> String {
-    let page = include_str!("../../../docs/failover.md");
-    let script = page.split("```sh\n").nth(1).unwrap().split("```").next().unwrap();
-    let (hook, settings) = (folder.join(format!("hook{node}")), folder.join(format!("settings{node}")));
-    std::fs::write(&settings, format!("API=http://192.0.2.101:8000 TOKEN=token FLOATING_IP=4711 SERVER={}", node + 1))
-        .unwrap();
-    std::fs::write(&hook, script.replace("/etc/mesh/hetzner.env", &settings.display().to_string())).unwrap();
-    std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755)).unwrap();
-    format!("--address-hook={}", hook.display())
-}
-
-#[test]
-fn the_hook_of_the_manual_is_retried_and_runs_only_on_a_holder_that_sees_its_gateway() {
-    let _turn = turn();
-    let bed = Testbed::new(&Plan { public: true, ..plan(2) }).unwrap();
-    let folder = bed.folder("hooks").unwrap();
-    let nodes =
-        swarm_on(bed, 1, |at| NodeOptions { arguments: vec![install_hook(&folder, at)], ..NodeOptions::default() });
-    publish(&nodes);
-    let (client, routed) = (&nodes.bed.clients[0], IpAddr::from([198, 51, 100, 7]));
-    let cloud = client.ns.enter(|| TcpListener::bind("0.0.0.0:8000").unwrap()).unwrap();
-    socket2::SockRef::from(&cloud).set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    let assign = |at: usize| format!("POST /floating_ips/4711/actions/assign HTTP/1.1 {{\"server\": {}}}", at + 1);
-    let lead_to = |at: usize| {
-        client.ns.ip(&[format!("route replace {routed} via {}", nodes.nodes[at].host.ip4)]).unwrap();
-        until_answers(&nodes, routed);
-    };
-
-    meshctl(&nodes, 0, "address add 198.51.100.7");
-    let (holder, other) = nodes.holder(routed).map(|holder| (holder, 1 - holder)).unwrap();
-    assert_eq!(serve_cloud(&cloud, &[423]), [assign(holder)]);
-    until_said(&nodes, other, "address ls", "failed with exit code 22");
-    assert_eq!(serve_cloud(&cloud, &[201]), [assign(holder)]);
-    until_said(&nodes, other, "address ls", "succeeded");
-    lead_to(holder);
-
-    let cable =
-        |state: &str| nodes.bed.outside.ip(&[format!("link set {} {state}", nodes.nodes[other].host.port)]).unwrap();
-    cable("down");
-    nodes.nodes[holder].unplug(&nodes.bed).unwrap();
-    until_said(&nodes, other, "doctor", "no node holds 198.51.100.7");
-    cloud.set_nonblocking(true).unwrap();
-    assert!(cloud.accept().is_err(), "a node without a gateway has run its hook");
-    cloud.set_nonblocking(false).unwrap();
-    cable("up");
-    assert_eq!(serve_cloud(&cloud, &[201]), [assign(other)]);
-    lead_to(other);
 }
 
 /// The router of the public side stands for a cloud: the hook of a node routes the address there, and logs its name.

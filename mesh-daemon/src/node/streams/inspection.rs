@@ -75,8 +75,9 @@ fn sockets_of(pid: u32) -> Option<Vec<Listening>> {
 
 fn clients(pid: u32) -> Option<BTreeSet<IpAddr>> {
     counter(pid, "CurrEstab").filter(|count| (1..=MAX_CONNECTIONS).contains(count))?;
-    let all = netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), sockets::accepted_connections).ok()?.ok()?;
-    Some(BTreeSet::from_iter(all).into_iter().take(MAX_CLIENTS).collect())
+    let all =
+        netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), crate::datapath::connections::accepted).ok()?.ok()?;
+    Some(BTreeSet::from_iter(all.iter().map(|it| it.client)).into_iter().take(MAX_CLIENTS).collect())
 }
 
 /// A counter of RFC 1213. Each protocol has a line of names, and one of values below.
