@@ -138,6 +138,32 @@ async fn assignments_are_saved_without_secrets_and_a_torn_file_is_only_lost() {
     }
 }
 
+#[test]
+fn changes_of_backends_are_appended_and_a_torn_one_is_only_lost() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("assignments.json");
+    fs::write(&path, include_str!("stored/assignments.json")).unwrap();
+    let (mut assignments, mut written, mut rewrites) = (storage::load(&path).unwrap(), None, 0);
+    for id in (1..200).map(TaskId::from_u128) {
+        let (before, old) = (assignments.clone(), fs::read(&path).unwrap());
+        let (_, backend) = assignments.backends.pop_first().unwrap();
+        assignments.backends.entry(id).or_insert(backend).id = id;
+        written = Some(storage::save(&path, assignments.clone(), written).unwrap());
+        assert_eq!(storage::load(&path).unwrap(), assignments);
+        let new = fs::read(&path).unwrap();
+        if new.starts_with(&old) {
+            fs::write(path.with_extension("torn"), &new[..new.len() - 1]).unwrap();
+            assert_eq!(storage::load(&path.with_extension("torn")).unwrap(), before);
+        } else {
+            rewrites += 1;
+        }
+    }
+    assert!((2..40).contains(&rewrites), "{rewrites}");
+    assignments.tasks.clear();
+    storage::save(&path, assignments.clone(), written).unwrap();
+    assert_eq!(serde_json::from_slice::<Assignments>(&fs::read(&path).unwrap()).unwrap(), assignments);
+}
+
 #[tokio::test(start_paused = true)]
 async fn packets_flow_as_before_until_it_is_known_whose_the_running_containers_are() {
     let ids = |numbers: &[u128]| numbers.iter().map(|number| TaskId::from_u128(*number)).collect::<BTreeSet<_>>();
