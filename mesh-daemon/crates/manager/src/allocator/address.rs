@@ -16,12 +16,15 @@ pub(super) struct Addresses {
     last: u128,
     used: BTreeSet<u128>,
     cursor: u128,
+    /// Saves each waiting task a search of all addresses.
+    is_full: bool,
 }
 
 impl Addresses {
     pub(super) fn new(subnet: &Subnet) -> Self {
         let (first, last) = usable(subnet.subnet, subnet.range.unwrap_or(subnet.subnet));
-        let mut addresses = Self { subnet: subnet.subnet, first, last, used: BTreeSet::new(), cursor: first };
+        let mut addresses =
+            Self { subnet: subnet.subnet, first, last, used: BTreeSet::new(), cursor: first, is_full: false };
         addresses.mark(subnet.gateway);
         subnet.reserved.values().for_each(|address| addresses.mark(*address));
         addresses
@@ -29,7 +32,10 @@ impl Addresses {
 
     /// Allocates the next free address, with the subnet's prefix length.
     pub(super) fn allocate(&mut self) -> Option<Cidr> {
-        let free = self.free_from(self.cursor, self.last).or_else(|| self.free_from(self.first, self.cursor))?;
+        let ranges = [(self.cursor, self.last), (self.first, self.cursor)];
+        let free = ranges.into_iter().filter(|_| !self.is_full).find_map(|(from, to)| self.free_from(from, to));
+        self.is_full = free.is_none();
+        let free = free?;
         self.used.insert(free);
         self.cursor = if free >= self.last { self.first } else { free + 1 };
         Some(Cidr { address: address(free, self.subnet.address.is_ipv4()), prefix: self.subnet.prefix })
@@ -48,7 +54,7 @@ impl Addresses {
     }
 
     pub(super) fn release(&mut self, address: IpAddr) {
-        self.used.remove(&number(address));
+        self.is_full &= !self.used.remove(&number(address));
     }
 
     pub(super) fn contains(&self, address: IpAddr) -> bool {

@@ -89,6 +89,8 @@ struct Inner {
     /// Unique id of this run of the manager.
     run: u64,
     assignment_set: Mutex<AssignmentSet>,
+    /// Held while one node's update is encoded. A thousand at once would keep Raft and the keepalives from running for seconds.
+    encoder: tokio::sync::Mutex<()>,
     common: Mutex<(Version, Arc<Common>)>,
     changed: watch::Sender<u64>,
     sessions: Mutex<Sessions>,
@@ -177,6 +179,7 @@ impl Dispatcher {
             clock,
             run,
             assignment_set: Mutex::default(),
+            encoder: tokio::sync::Mutex::default(),
             common: Mutex::default(),
             changed: watch::Sender::new(0),
             sessions: Mutex::default(),

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -13,13 +14,27 @@ use mesh_model::cluster::{Cluster, PublishedAt};
 use mesh_model::format;
 use mesh_model::id::NodeId;
 use mesh_model::node::{Node, TlsDescription};
+use mesh_model::silence::HEARTBEAT_INTERVAL;
 use mesh_model::state::TaskState;
 use mesh_model::task::TaskStatus;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
 
-use super::chunks::{self, MAX_ITEM};
+use super::chunks::{self, Chunks, MAX_ITEM};
 use super::json::{read, write};
 use super::{Common, Inner, feed, payloads, status_updates};
+
+/// The pause between two updates of a node, for each node of the swarm. In a large one, a burst of changes thus shares a message.
+const PAUSE_PER_NODE: Duration = Duration::from_micros(200);
+
+/// The encoded changes of a node's assignments up to a version.
+struct Update {
+    version: u64,
+    is_complete: bool,
+    /// None if nothing has changed for the node.
+    chunks: Option<Chunks>,
+}
 
 /// The roots last sent and the TLS information announced by then. Certificates are parsed only when one of them changes.
 struct Trust {
@@ -35,6 +50,9 @@ pub(super) struct Session {
     number: u64,
     up: Stream<AgentMessage>,
     changed: watch::Receiver<u64>,
+    /// The next update. It is a task of its own, so that a node which does not read cannot hold up the [queue](Inner::encoder).
+    update: JoinSet<Update>,
+    updated_at: Instant,
     invitations: mpsc::Receiver<ManagerMessage>,
     outbox: VecDeque<ManagerMessage>,
     /// The first message, until the leader has adopted the tasks of a recovered swarm.
@@ -80,6 +98,8 @@ impl Session {
             number,
             up,
             changed,
+            update: JoinSet::new(),
+            updated_at: Instant::now(),
             invitations,
             outbox: VecDeque::new(),
             welcome: Some(welcome),
@@ -96,7 +116,7 @@ impl Session {
             keys: None,
             trust: None,
         };
-        session.send_updates();
+        session.prepare_update();
         match session.welcome {
             Some(_) if format >= format::INVENTORIES => session.outbox.push_back(ManagerMessage::InventoryRequest),
             Some(_) => session.inner.record_inventory(node, None),
@@ -138,9 +158,13 @@ impl Session {
                     None => return Ok(None),
                     Some(incoming) => self.handle_message(incoming?).await?,
                 },
-                changed = self.changed.changed() => {
+                changed = self.changed.changed(), if self.update.is_empty() => {
                     changed.map_err(|_| RpcError::new(Code::Unavailable, "this manager is shutting down"))?;
-                    self.send_updates();
+                    self.prepare_update();
+                }
+                Some(update) = self.update.join_next() => {
+                    self.send_assignments(update.map_err(|error| RpcError::new(Code::Internal, error.to_string()))?);
+                    self.send_settings();
                 }
                 invitation = self.invitations.recv() => match invitation {
                     Some(invitation) => self.outbox.push_back(invitation),
@@ -163,7 +187,11 @@ impl Session {
             }
             AgentMessage::Statuses { batch, body } => {
                 let report: Report = read(&body, "statuses")?;
-                self.inner.report(self.node, report).await?;
+                let mut written = std::pin::pin!(self.inner.report(self.node, report));
+                // The node's heartbeats wait behind this write, and a slow leader must not take that for silence.
+                while tokio::time::timeout(HEARTBEAT_INTERVAL, &mut written).await.ok().transpose()?.is_none() {
+                    self.inner.record_heartbeat(self.node, self.number);
+                }
                 self.outbox.push_back(ManagerMessage::StatusesTaken(batch));
             }
             AgentMessage::Description(body) => {
@@ -187,13 +215,43 @@ impl Session {
         Ok(())
     }
 
-    /// Queues all pending updates for the node.
-    fn send_updates(&mut self) {
+    fn prepare_update(&mut self) {
         if self.welcome.is_some() && self.inner.is_adopting() {
             return;
         }
         self.outbox.extend(self.welcome.take());
-        self.send_assignments();
+        let Self { node, checked, fetches_payloads, format, .. } = *self;
+        let (inner, digest) = (Arc::clone(&self.inner), std::mem::take(&mut self.digest));
+        let due = self.updated_at + PAUSE_PER_NODE * inner.store.view().nodes().len() as u32;
+        self.update.spawn(async move {
+            // The timer would round the pause of a small swarm up.
+            if due > Instant::now() + Duration::from_millis(2) {
+                tokio::time::sleep_until(due).await;
+            }
+            let _turn = inner.encoder.lock().await;
+            tokio::task::yield_now().await;
+            let (mut changes, view) = (inner.changes_since(node, checked), inner.store.view());
+            changes.omit(&digest);
+            let has_news = changes.complete || !changes.set.is_empty() || !changes.gone.is_empty();
+            let split = || {
+                chunks::split(&changes, |entry| match &**entry {
+                    Item::Task(assigned) if !fetches_payloads => {
+                        Cow::Owned(feed::json(&Item::Task(Box::new(payloads::with_payloads(&view, assigned)))))
+                    }
+                    Item::Task(assigned)
+                        if format >= format::PROGRESS && !changes.complete && entry.base <= checked =>
+                    {
+                        Cow::Owned(feed::json(&assigned.progress()))
+                    }
+                    _ => Cow::Borrowed(entry.json()),
+                })
+            };
+            Update { version: changes.version, is_complete: changes.complete, chunks: has_news.then(split) }
+        });
+    }
+
+    /// Queues what has changed besides the assignments.
+    fn send_settings(&mut self) {
         let view = self.inner.store.view();
         let (common, node) = (self.inner.common(&view), view.nodes().get(self.node).cloned());
         if let Some((before, known)) = &self.seen
@@ -250,27 +308,10 @@ impl Session {
         self.trust = Some(Trust { roots, tls: description.tls.clone(), renew });
     }
 
-    fn send_assignments(&mut self) {
-        let mut changes = self.inner.changes_since(self.node, self.checked);
-        changes.omit(&std::mem::take(&mut self.digest));
-        let version = changes.version;
-        if !changes.complete && changes.set.is_empty() && changes.gone.is_empty() {
-            self.advance_version(version);
-            return;
-        }
-        let view = self.inner.store.view();
-        let cut = chunks::split(&changes, |entry| match &**entry {
-            Item::Task(assigned) if !self.fetches_payloads => {
-                Cow::Owned(feed::json(&Item::Task(Box::new(payloads::with_payloads(&view, assigned)))))
-            }
-            Item::Task(assigned)
-                if self.format >= format::PROGRESS && !changes.complete && entry.base <= self.checked =>
-            {
-                Cow::Owned(feed::json(&assigned.progress()))
-            }
-            _ => Cow::Borrowed(entry.json()),
-        });
-        let mut since = if changes.complete { 0 } else { self.sent };
+    fn send_assignments(&mut self, Update { version, is_complete, chunks }: Update) {
+        self.updated_at = Instant::now();
+        let Some(cut) = chunks else { return self.advance_version(version) };
+        let mut since = if is_complete { 0 } else { self.sent };
         for body in cut.bodies {
             self.outbox.push_back(ManagerMessage::Assignments { version, since, body });
             since = version;
