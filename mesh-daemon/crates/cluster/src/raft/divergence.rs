@@ -6,13 +6,18 @@
 //!
 //! So the leader names its last applied entry in every request, and a follower compares that with its own at the same index. The
 //! follower's side is committed, so neither lag nor a late request can raise an alarm.
+//!
+//! The one that differs may return with the highest term, win an election, and so stop the majority that has worked meanwhile. Therefore
+//! it gets no vote from those who see the difference, and if only it does, it lets them elect first.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use mesh_store::{Lineage, View};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::instance::Raft;
 use super::types::LogId;
@@ -23,6 +28,8 @@ pub(super) const RETIRED: &str = "retired";
 pub(super) const DIVERGED: &str = "this manager's state differs from the leader's";
 /// Applied entries that can be compared. A leader that is further behind is compared once it has caught up.
 const MAX_RECENT: usize = 4096;
+/// The time for that election.
+const DEFERRAL: Duration = Duration::from_secs(15);
 
 /// The store's lineage after the entry at an index.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -46,6 +53,7 @@ struct Applied {
     recent: VecDeque<Checkpoint>,
     /// A checkpoint of the leader that lies ahead, and the state from before the entries that lead there.
     awaited: Option<(Checkpoint, View)>,
+    defers_until: Option<Instant>,
 }
 
 impl Divergence {
@@ -81,6 +89,20 @@ impl Divergence {
         } else if applied.awaited.is_none() {
             applied.awaited = theirs.filter(|theirs| theirs.index > last.index).map(|theirs| (theirs, view));
         }
+    }
+
+    /// Whether a peer is known to have applied other entries.
+    pub(super) fn differs(&self, theirs: Option<Checkpoint>) -> bool {
+        theirs.is_some_and(|theirs| self.applied.lock().contradicts(theirs))
+    }
+
+    /// Keeps this manager from asking for votes for a while.
+    pub(super) fn defer(&self) {
+        self.applied.lock().defers_until = Some(Instant::now() + DEFERRAL);
+    }
+
+    pub(super) fn defers(&self) -> bool {
+        self.applied.lock().defers_until.is_some_and(|until| Instant::now() < until)
     }
 
     pub(super) fn is_found(&self) -> bool {

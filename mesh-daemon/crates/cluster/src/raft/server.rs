@@ -48,6 +48,12 @@ impl Raft {
         {
             let entries = request.entries.iter().map(|entry| entry.log_id);
             divergence.compare(checkpoint, entries.chain(request.prev_log_id).chain(request.leader_commit));
+        } else if divergence.differs(checkpoint) {
+            if matches!(request, Request::Append(_)) {
+                divergence.defer();
+            } else if matches!(request, Request::Vote(_) | Request::PreVote(_)) {
+                return Reply::Failed("the candidate's state differs from this manager's".to_owned());
+            }
         }
         if divergence.is_found() {
             return Reply::Failed(DIVERGED.to_owned());

@@ -88,7 +88,8 @@ impl RpcClient {
         let envelope =
             Envelope { epoch: self.epoch.get(), from: self.me, request, checkpoint: self.divergence.checkpoint() };
         let unreached = |why: String| TransportError::Unreached { addr: member.addr.to_string(), why };
-        if self.divergence.is_found() {
+        let is_candidacy = matches!(envelope.request, Request::Vote(_) | Request::PreVote(_));
+        if self.divergence.is_found() || is_candidacy && self.divergence.defers() {
             return Err(unreached(DIVERGED.to_owned()));
         }
         serde_json::to_vec(&envelope).map(Bytes::from).map_err(|error| unreached(error.to_string()))
