@@ -120,7 +120,15 @@ impl Context<'_> {
     fn fill(&mut self, service: &Service, slot_id: SlotId) -> Action {
         let mut task = self.task(service, slot_id, goal(service));
         if !starts_first(service) && self.is_occupied(service, slot_id, &task) {
-            task.desired_state = TaskState::Ready;
+            // Clients wait for the autoscaler's tasks, so those do not wait for a removed one that has no data.
+            let is_harmless =
+                |it: &Arc<Task>| it.desired_state == TaskState::Remove && !it.spec.container.writes_shared_files();
+            task.starts_first = service.spec.autoscale().is_some()
+                && !task.spec.container.writes_shared_files()
+                && self.slots.get(&slot_id).is_some_and(|slot| slot.tasks.iter().all(is_harmless));
+            if !task.starts_first {
+                task.desired_state = TaskState::Ready;
+            }
         }
         Action::Create(task)
     }
