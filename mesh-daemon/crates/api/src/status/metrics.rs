@@ -223,7 +223,7 @@ const METRICS: &[Metric] = &[
         "mesh_node_problem",
         &["node", "problem"],
         "1 while a node has a problem (managers only): \
-         silent, unreachable, behind, no_vote, certificate, disk_full, datapath, no_encryption, daemon, duplicate, engine, replaced",
+         silent, unreachable, behind, no_vote, certificate, disk_full, datapath, tunnel, isolated, no_encryption, daemon, duplicate, engine, replaced",
         |values| {
             let problems = values.swarm.iter().flat_map(|swarm| &swarm.problems);
             problems.map(|(node, kind)| (vec![node.as_str(), kind.as_str()], 1)).collect()

@@ -97,9 +97,10 @@ impl Candidate {
         }
     }
 
-    /// Whether any service is cut off on the node. Two services that call each other would otherwise keep changing places.
+    /// Whether any service is cut off on the node, or would be. Two services that call each other would otherwise keep changing places.
     pub(super) fn is_cut_off(&self) -> bool {
-        self.node.cut_off_services().next().is_some()
+        let is_isolated = self.node.reported_problems().any(|problem| problem.kind == mesh_model::problem::ISOLATED);
+        is_isolated || self.node.cut_off_services().next().is_some()
     }
 
     pub(super) fn tasks_of(&self, service: Option<ServiceId>) -> u64 {
