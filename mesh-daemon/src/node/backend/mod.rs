@@ -163,6 +163,11 @@ impl api::Membership for ApiBackend {
     fn drain(&self, request: Option<api::DrainRequest>) -> ApiFuture<'_, Vec<String>> {
         Box::pin(async move {
             let was_draining = self.context.draining.send_replace(request.is_some());
+            let forced = request.as_ref().filter(|it| it.is_forced);
+            self.context
+                .snapshot
+                .signal_by
+                .send_replace(forced.map(|it| tokio::time::Instant::now() + it.timeout * 3 / 4));
             let Some(api::DrainRequest { timeout, is_forced }) = request else {
                 self.context.leaving.send_replace(false);
                 return Ok(Vec::new());
