@@ -40,6 +40,8 @@ enum Part {
     Fleet,
     /// Tasks replaced and requests failed in short outages, beside Swarm.
     Outages,
+    /// Requests failed in rolling updates, beside Swarm; `MESH_TRAEFIK` names a static traefik, or micromamba installs one.
+    Updates,
 }
 
 impl Part {
@@ -55,6 +57,7 @@ impl Part {
             Self::Scale => "scale",
             Self::Fleet => "fleet",
             Self::Outages => "outages",
+            Self::Updates => "updates",
         }
     }
 }
@@ -70,6 +73,10 @@ impl Bench {
         bpffs::ensure()?;
         let mut bench = command::program(programs.join("mesh-bench"));
         bench.env("MESH_BIN_DIR", &programs);
+        let needs_traefik = self.parts.is_empty() || self.parts.iter().any(|part| matches!(part, Part::Updates));
+        if needs_traefik && std::env::var_os("MESH_TRAEFIK").is_none() {
+            bench.envs(setup::traefik()?.map(|program| ("MESH_TRAEFIK", program)));
+        }
         bench.args(self.parts.iter().map(|part| part.name()));
         if self.quick {
             bench.arg("--quick");

@@ -13,6 +13,7 @@ mod row;
 mod scale;
 mod side;
 mod tasks;
+pub(crate) mod updates;
 mod writes;
 
 use std::time::Duration;

@@ -9,6 +9,7 @@ use crate::{command, workspace};
 /// Raise it when conda-forge has a newer one. The oldest CLI that tests run is Debian's.
 pub(super) const DOCKER_VERSION: &str = "29.5.2";
 pub(super) const DOCKER_PACKAGE: &str = "docker-cli";
+const TRAEFIK_VERSION: &str = "3.7.1";
 
 pub(super) fn is_available() -> bool {
     command::find("micromamba").is_some()
@@ -22,6 +23,11 @@ pub(super) fn program(package: &str, name: &str) -> PathBuf {
 pub(super) fn is_docker_due() -> bool {
     let version = command::read(command::program(program(DOCKER_PACKAGE, "docker")).arg("--version"));
     !version.is_ok_and(|version| version.contains(DOCKER_VERSION)) && is_available()
+}
+
+/// Installs Traefik for the benchmark, if that is possible here.
+pub(crate) fn traefik() -> Result<Option<PathBuf>> {
+    is_available().then(|| install("traefik", TRAEFIK_VERSION).map(|()| program("traefik", "traefik"))).transpose()
 }
 
 pub(super) fn install(package: &str, version: &str) -> Result<()> {

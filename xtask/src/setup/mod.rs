@@ -12,6 +12,7 @@ mod services;
 
 pub(crate) use apt::{extract, unpack};
 pub(crate) use cargo_tools::program;
+pub(crate) use conda::traefik;
 pub(crate) use packages::Purpose;
 pub(crate) use python::{ANSIBLE, ZIG};
 

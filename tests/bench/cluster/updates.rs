@@ -1,0 +1,121 @@
+//! Rolling updates under load, on mesh and on a real Swarm: how many requests fail, and how long the update takes.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use harness::{Netns, image};
+
+use super::requests::Requests;
+use super::side::{Side, until};
+use crate::Effort;
+
+const IMAGE: &str = "localhost/bench-nginx:1";
+const REQUESTS: u32 = 10_000;
+const PER_SECOND: u32 = 150;
+/// Longer than a proxy keeps an outdated list.
+const AFTERMATH: Duration = Duration::from_secs(16);
+const BUSYBOX: &str = "--mount type=bind,src=/bin/busybox,dst=/bin/sh";
+/// nginx finishes its requests at SIGQUIT, and drops them at SIGTERM.
+const GRACEFUL: &str = "--stop-signal QUIT";
+const HEALTH_CHECK: &str = "--health-cmd 'nc 127.0.0.1 80 </dev/null' --health-interval 2s";
+
+#[derive(Clone, Copy)]
+enum Case {
+    Traefik,
+    Nginx,
+    Abrupt,
+    Slow,
+}
+
+const CASES: [(&str, Case); 4] = [
+    ("behind Traefik with its defaults", Case::Traefik),
+    ("behind nginx, which resolves `tasks.web` every 10 s", Case::Nginx),
+    ("a server that exits at SIGTERM", Case::Abrupt),
+    ("a server that starts in 20 s, without a health check", Case::Slow),
+];
+
+/// The table, in Markdown.
+pub(crate) fn run(effort: Effort) -> Result<String> {
+    let mut table =
+        "| | order | mesh: failed | update | Swarm: failed | update |\n|---|---|---|---|---|---|\n".to_owned();
+    let orders = &["stop-first", "start-first"][..effort.of(2, 1)];
+    let cases = CASES.iter().filter(|(name, _)| crate::is_wanted(name));
+    let rows = Vec::from_iter(cases.flat_map(|(name, case)| orders.iter().map(move |order| (*name, *case, *order))));
+    let [mesh, swarm] = Side::both((2, 1), &image::nginx(IMAGE, "up")?, |side| {
+        let client = side.client(0, IMAGE)?;
+        rows.iter()
+            .map(|(name, case, order)| measure(side, &client, *case, order).context(*name))
+            .collect::<Result<Vec<_>>>()
+    })?;
+    for (((name, _, order), mesh), swarm) in rows.into_iter().zip(mesh).zip(swarm) {
+        table += &format!("| {name} | {order} | {mesh} | {swarm} |\n");
+    }
+    Ok(table)
+}
+
+fn measure(side: &Side, client: &Netns, case: Case, order: &str) -> Result<String> {
+    let name = deploy(side, case, order)?;
+    let requests = Requests { from: client, name, port: 80, per_second: PER_SECOND };
+    until("the service answers", || requests.are_answered())?;
+    let update = || {
+        let enough = Instant::now() + Duration::from_secs((REQUESTS / PER_SECOND + 1).into());
+        std::thread::sleep(Duration::from_secs(3));
+        let begun = Instant::now();
+        side.docker(0, "service update -d --no-resolve-image --force web")?;
+        until("only new tasks run", || {
+            let running = side.tasks("web")?.into_iter().filter(|task| task["Status"]["State"] == "running");
+            Ok(running.map(|task| task["Spec"]["ForceUpdate"] == 1).eq([true, true]))
+        })?;
+        let took = begun.elapsed();
+        std::thread::sleep(AFTERMATH.max(enough - Instant::now()));
+        Ok(took)
+    };
+    let (tally, took) = requests.during(update)?;
+    side.docker(0, if name == "web" { "service rm web" } else { "service rm web proxy" })?;
+    Ok(format!("{} of {} | {:.0} s", tally.failed, tally.sent, took.as_secs_f32()))
+}
+
+/// Creates `web` with two replicas, and returns the name that clients ask.
+fn deploy(side: &Side, case: Case, order: &str) -> Result<&'static str> {
+    let web = |rest: &str| side.create("web", 2, &format!("--update-order {order} {BUSYBOX} {rest}"));
+    let proxy =
+        |rest: &str| side.create("proxy", 1, &format!("--constraint node.role==manager {rest}")).map(|()| "proxy");
+    match case {
+        Case::Traefik => {
+            let program = std::env::var("MESH_TRAEFIK").context("MESH_TRAEFIK names no static traefik")?;
+            web(&format!(
+                "{GRACEFUL} {HEALTH_CHECK} -l traefik.http.services.web.loadbalancer.server.port=80 {IMAGE}"
+            ))?;
+            let socket = format!("--mount type=bind,src={},dst=/var/run/docker.sock", side.socket(0).display());
+            proxy(&format!(
+                "{socket} --mount type=bind,src={program},dst=/traefik --entrypoint /traefik {IMAGE} --providers.swarm"
+            ))
+        }
+        Case::Nginx => {
+            web(&format!("{GRACEFUL} {HEALTH_CHECK} {IMAGE}"))?;
+            proxy(&nginx(side, "resolver 127.0.0.11 valid=10s; set $web tasks.web; proxy_pass http://$web;")?)
+        }
+        Case::Abrupt => {
+            // Each answer takes 100 ms.
+            let slowly =
+                nginx(side, "proxy_pass http://127.0.0.1:81; proxy_read_timeout 100ms; error_page 504 =200 /up;")?;
+            web(&format!("{HEALTH_CHECK} {slowly}")).map(|()| "web")
+        }
+        Case::Slow => {
+            web(&format!("{GRACEFUL} --entrypoint /bin/sh {IMAGE} -c 'sleep 20; exec /usr/sbin/nginx'")).map(|()| "web")
+        }
+    }
+}
+
+/// The options and the image of an nginx with these directives for `/`. Its port 81 never answers in time.
+fn nginx(side: &Side, directives: &str) -> Result<String> {
+    let file = side.bed().folder(&format!("nginx{}", rand::random::<u32>()))?.join("nginx.conf");
+    let config = format!(
+        "daemon off; user root root; pid /nginx.pid; error_log stderr crit; events {{ worker_connections 4096; }}
+        http {{ access_log off;
+            server {{ listen 80; location / {{ {directives} }} location /up {{ return 200 up; }} }}
+            server {{ listen 127.0.0.1:81; limit_rate 1; return 200; }} }}"
+    );
+    std::fs::write(&file, config)?;
+    Ok(format!("--mount type=bind,src={},dst=/etc/nginx/nginx.conf {IMAGE}", file.display()))
+}
