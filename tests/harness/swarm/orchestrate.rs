@@ -233,6 +233,8 @@ fn run_task(tx: &Tx, service: &Service, slot: u64, node: Option<NodeId>) -> Task
         state,
         message: message.to_owned(),
         container: node.map(|_| ContainerStatus {
+            listeners: Vec::new(),
+            awaits_ports: false,
             is_stateless: false,
             container_id: format!("{:032x}{:032x}", super::random(), super::random()),
             pid: 1,

@@ -26,7 +26,8 @@ fn skip(world: &mut Fixture, seconds: i64) {
 fn a_successor_waits_for_the_grace_period_of_its_predecessor() {
     let mut world = hanging(|spec| spec.task.container.stop_grace = Some(Duration::from_secs(300)));
     world.change(|spec| spec.task.container.stop_grace = None);
-    skip(&mut world, 359);
+    // For direct clients, for requests, and after the signal.
+    skip(&mut world, 35 + 300 + 300 + 59);
     assert_eq!(processes(&world), 1);
     skip(&mut world, 2);
     assert_eq!(processes(&world), 2, "it writes no files, and its node has had a minute to kill it");
