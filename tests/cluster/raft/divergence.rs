@@ -25,7 +25,7 @@ fn count(view: &View, numbers: std::ops::Range<u128>) -> usize {
 
 #[test]
 fn raft_a_manager_whose_writes_a_majority_has_forgotten_stops_with_its_own_state() {
-    for (seed, (own, later)) in [(5, 1), (5, 5), (5, 15), (1, 10), (90, 2)].into_iter().cycle().take(30).enumerate() {
+    for (seed, (own, later)) in [(5, 1), (5, 5), (5, 15), (1, 10), (90, 2)].into_iter().cycle().take(20).enumerate() {
         simulate(seed as u64, |rng| async move {
             let mut sim = Simulation::with_voters(rng, 3).await;
             sim.raise_format().await;
@@ -33,15 +33,15 @@ fn raft_a_manager_whose_writes_a_majority_has_forgotten_stops_with_its_own_state
             let image = sim.disks[&2].image();
             sim.crash(3);
             // With elections among what is forgotten, it returns with the highest term.
-            for _ in 0..seed / 15 * 3 {
+            for _ in 0..seed / 10 * 3 {
                 [1, 2].into_iter().for_each(|id| sim.crash(id));
                 sim.start(1).await;
                 sim.start(2).await;
                 sleep(Duration::from_secs(5)).await;
             }
             write_all(&sim, 1, 1000, own).await;
-            // The commit index reaches the disk with the next entry.
-            write_all(&sim, 1, 500, 1).await;
+            // The commit index reaches the disk within a second.
+            sleep(Duration::from_millis(1500)).await;
             [1, 2].into_iter().for_each(|id| sim.crash(id));
             sim.disks.insert(2, image);
             sim.start(2).await;

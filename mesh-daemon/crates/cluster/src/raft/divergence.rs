@@ -78,12 +78,20 @@ impl Divergence {
     }
 
     /// Compares with what a leader has applied, and with entries of its log. Must come before its entries are accepted.
-    pub(super) fn compare(&self, theirs: Option<Checkpoint>, mut entries: impl Iterator<Item = LogId>) {
+    pub(super) fn compare(
+        &self,
+        leader_term: u64,
+        theirs: Option<Checkpoint>,
+        mut entries: impl Iterator<Item = LogId>,
+    ) {
         let mut applied = self.applied.lock();
         let Some((last, view)) = applied.last.clone() else { return };
         // Terms rise along a log, and a leader has all committed entries.
         let term = |log_id: LogId| log_id.committed_leader_id().term;
-        let is_overwritten = entries.any(|it| it.index <= last.index && term(it) > term(last));
+        let is_overwritten = leader_term >= term(last)
+            && entries.any(|it| {
+                it.index <= last.index && term(it) > term(last) || it.index >= last.index && term(it) < term(last)
+            });
         if is_overwritten || theirs.is_some_and(|theirs| applied.contradicts(theirs)) {
             self.raise(view);
         } else if applied.awaited.is_none() {

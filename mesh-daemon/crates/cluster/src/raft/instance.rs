@@ -15,7 +15,7 @@ use super::divergence::{DIVERGED, RETIRED};
 use super::election::ElectionTimeout;
 use super::engine::{Engine, Follower};
 use super::epoch::Epoch;
-use super::log::Log;
+use super::log::{Log, sync_when_idle};
 use super::messages::IncomingSnapshot;
 use super::purge;
 use super::state_machine::StateMachine;
@@ -141,6 +141,7 @@ impl Raft {
             timing.election,
         ));
         background.spawn(purge::compact_when_large(engine.clone(), storage.clone(), replica.clone()));
+        background.spawn(sync_when_idle(engine.clone(), storage.clone()));
         let inner = Inner {
             id,
             engine,

@@ -3,10 +3,13 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
+use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
+use super::engine::Engine;
 use super::storage::Storage;
 use super::types::{Entry, LogId, Types, Vote};
 
@@ -16,6 +19,8 @@ pub(super) const PURGED: &str = "purged";
 
 /// Size limit of the entries in one AppendEntries request; at least one entry is sent.
 const MESSAGE_BYTES: usize = 1024 * 1024;
+/// A commit index that no entry follows for so long is synced by itself.
+const COMMIT_SYNC_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The log of this manager.
 #[derive(Clone)]
@@ -26,6 +31,19 @@ pub(super) struct Log {
 impl Log {
     pub(super) fn new(storage: Storage) -> Self {
         Self { storage }
+    }
+}
+
+/// After a crash, only the commit index tells the last write from an entry that a leader may overwrite without an [alarm](super::divergence).
+pub(super) async fn sync_when_idle(engine: Engine, storage: Storage) {
+    let applied = || engine.metrics().borrow_watched().last_applied;
+    let mut synced = applied();
+    loop {
+        let before = applied();
+        tokio::time::sleep(COMMIT_SYNC_INTERVAL).await;
+        if before == applied() && std::mem::replace(&mut synced, before) != before {
+            let _storage_reports_it = storage.run(|file| file.write(|_| Ok(()))).await;
+        }
     }
 }
 
@@ -86,7 +104,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        // No fsync: after a crash the leader sends the commit index again.
+        // The next entry syncs it, or `sync_when_idle`.
         self.storage.run(move |file| file.write_later(|tx| tx.put_metadata(COMMITTED, &committed))).await
     }
 

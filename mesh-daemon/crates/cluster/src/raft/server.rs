@@ -47,7 +47,11 @@ impl Raft {
             && request.vote >= engine.metrics().borrow_watched().vote
         {
             let entries = request.entries.iter().map(|entry| entry.log_id);
-            divergence.compare(checkpoint, entries.chain(request.prev_log_id).chain(request.leader_commit));
+            divergence.compare(
+                request.vote.leader_id().term,
+                checkpoint,
+                entries.chain(request.prev_log_id).chain(request.leader_commit),
+            );
         } else if divergence.differs(checkpoint) {
             if matches!(request, Request::Append(_)) {
                 divergence.defer();
