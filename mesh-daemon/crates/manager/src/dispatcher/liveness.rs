@@ -46,6 +46,8 @@ pub(super) struct Signs {
     pub(super) node: NodeId,
     pub(super) stage: Stage,
     pub(super) leads: bool,
+    /// Whether the user has drained it, and successors still wait for its tasks.
+    pub(super) is_draining: bool,
     /// Whether it has a session.
     pub(super) is_connected: bool,
     /// Its last message. None if it had no session with this leader.
@@ -137,6 +139,9 @@ impl Liveness {
             }
             Some(Gossip::Ended) if silence >= ladder.lost => to(Stage::Lost, DEAD),
             Some(Gossip::Ended) => (silence >= ladder.unreachable).then(|| to(Stage::Down, DEAD))?,
+            Some(Gossip::Silent) if signs.is_draining && signs.stage < Stage::Down => {
+                (self.quiet(signs, now) >= ladder.unreachable).then(|| to(Stage::Down, DEAD))?
+            }
             Some(Gossip::Silent) => self.climb(ladder, signs, now)?,
             // The previous leader saw it restarting. Gossip forgets that if all daemons have restarted since.
             _ if signs.heard_at.is_none() && signs.stage == Stage::Absent && silence < RESTART_GRACE => return None,

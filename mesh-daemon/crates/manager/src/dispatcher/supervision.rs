@@ -6,9 +6,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 use mesh_base::report::chain;
 use mesh_model::id::NodeId;
-use mesh_model::node::Node;
+use mesh_model::node::{Availability, Node};
 use mesh_model::silence::{Ladder, Stage};
-use mesh_store::Error;
+use mesh_store::{Error, Key};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -98,7 +98,10 @@ impl Inner {
         sessions.refresh(&view);
         let signs = Vec::from_iter(view.nodes().iter().map(|node| {
             let live = sessions.of.get(&node.id);
+            let mut tasks = view.tasks().by_key(Key::Node(node.id));
             Signs {
+                is_draining: node.availability() == Availability::Drain
+                    && tasks.any(|task| task.service_id.is_some() && task.status.state.is_on_node()),
                 node: node.id,
                 stage: node.status.stage(),
                 leads: node.manager.as_ref().is_some_and(|manager| manager.leader),

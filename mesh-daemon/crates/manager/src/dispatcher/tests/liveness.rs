@@ -24,6 +24,7 @@ fn play(outages: &[Vec<Outage>], first: Stage) -> Vec<Vec<(u32, Stage)>> {
         node: NodeId::from_u128(number as u128),
         stage: if number == 0 { Present } else { first },
         leads: number == 0,
+        is_draining: false,
         is_connected: true,
         heard_at: None,
         known_at: start,
@@ -79,6 +80,23 @@ fn one_node_climbs_the_ladder_by_what_is_known_of_it() {
     check("a former leader saw it restarting", 2, Absent, &[&[(0..EVER, None)]], &[(60, Lost)]);
     check("given up, and its port is held", 2, Down, &[&[(0..EVER, Some(Away))]], &[]);
     check("no node reaches the leader", 1, Present, &[&[(1..EVER, Some(Alive))]], &[(16, Absent)]);
+}
+
+#[test]
+fn a_drain_waits_neither_for_the_ladder_nor_for_the_brake() {
+    let (start, ladder) = (Instant::now(), Ladder::of(Duration::from_secs(5)));
+    let nodes = [true, false].map(|is_draining| Signs {
+        node: NodeId::from_u128(is_draining.into()),
+        stage: Present,
+        leads: false,
+        is_draining,
+        is_connected: true,
+        heard_at: Some(start),
+        known_at: start,
+        gossip: Some(Silent),
+    });
+    let verdicts = Liveness::default().judge(&ladder, &nodes, start + ladder.unreachable);
+    assert_eq!(Vec::from_iter(verdicts.iter().flatten().map(|it| it.stage)), [Down, Absent]);
 }
 
 #[test]
