@@ -102,6 +102,32 @@ fn a_server_that_dies_of_its_signal_first_answers_its_request() {
 }
 
 #[test]
+fn a_pool_that_is_never_idle_loses_its_connections_between_requests_if_nothing_handles_the_signal() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let visitor = visitor(&nodes);
+    let script = "exec nc -ll -p 7000 -e sh -c 'while read request; do sleep 2; echo; done'";
+    create(&nodes, "--init --update-order start-first --stop-grace-period 1h", script, 1);
+    let vip = resolve(&nodes, &visitor, "web", 1)[0];
+    std::thread::scope(|scope| {
+        for _ in 0..3 {
+            let mut stream = open(&visitor, vip, TARGET);
+            scope.spawn(move || {
+                let rounds = (0..30).take_while(|_| {
+                    let is_open = stream.write_all(b"\n").is_ok();
+                    assert!(!is_open || stream.read_exact(&mut [0]).is_ok(), "a request was cut");
+                    std::thread::sleep(Duration::from_secs(1));
+                    is_open
+                });
+                assert!(rounds.count() < 30);
+            });
+            std::thread::sleep(Duration::from_secs(1));
+        }
+        docker(&nodes, "service update -d --force web");
+    });
+}
+
+#[test]
 fn an_answer_that_its_server_has_closed_is_still_delivered() {
     const BYTES: u64 = 30_000;
     let _turn = turn();

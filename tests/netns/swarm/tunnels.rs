@@ -13,7 +13,7 @@ use super::{IMAGE, TARGET, agree, is_served, swarm, turn};
 #[test]
 fn nodes_avoid_a_closed_tunnel_and_name_its_ends() {
     let _turn = turn();
-    let nodes = swarm(3, 1);
+    let mut nodes = swarm(3, 1);
     publish(&nodes);
     nodes.move_address(FLOATING, 1).unwrap();
     let mut events = nodes.nodes[0].command(&["events", "--filter", "type=node"]).spawn().unwrap();
@@ -38,6 +38,12 @@ fn nodes_avoid_a_closed_tunnel_and_name_its_ends() {
         .unwrap();
     docker(&nodes, &format!("service create -d --name later --replicas 3 {IMAGE}"));
     assert!(nodes.until_running(0, "later", 3).unwrap().iter().all(|(_, node)| node != "node2"));
+    nodes.nodes[1].kill().unwrap();
+    nodes.nodes[1].start().unwrap();
+    for _ in 0..6 {
+        assert!(is_served(&nodes, &[1], PORT, &["node2".to_owned()].into()), "the new daemon uses the tunnels");
+        std::thread::sleep(std::time::Duration::from_millis(500));
+    }
     Node::heal(&nodes.bed).unwrap();
     agree(&nodes, 0);
 }
@@ -47,10 +53,12 @@ fn readers_get_an_error_once_their_task_is_replaced_and_its_host_is_silent() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);
     let visitor = visitor(&nodes);
-    docker(&nodes, &format!("service create -d --name db --network net {IMAGE} --idle-ms 600000"));
+    docker(&nodes, &format!("service create -d --name db --network net -p {PORT}:{TARGET} {IMAGE} --idle-ms 600000"));
     assert_eq!(nodes.until_running(0, "db", 1).unwrap()[0].1, "node2");
     agree(&nodes, 0);
     let streams = ["db", "tasks.db"].map(|name| open(&visitor, resolve(&nodes, &visitor, name, 1)[0], TARGET));
+    let entries = [nodes.nodes[0].host.ip4.into(), nodes.nodes[0].host.ip6.into()];
+    let streams = Vec::from_iter(streams.into_iter().chain(entries.map(|at| open(&nodes.bed.clients[0].ns, at, PORT))));
     streams.iter().for_each(|stream| drop(talk(stream).unwrap()));
     nodes.nodes[1].power_off(&nodes.bed).unwrap();
     nodes.until("it is replaced", |nodes| Ok(nodes.running(0, "db")?.iter().any(|(_, node)| node == "node1"))).unwrap();

@@ -225,8 +225,7 @@ impl Agent {
         let ((wanted, wants), ending) = (watch::channel(None), CancellationToken::new());
         let mut components = supervise(&config, session, driver, wants.clone(), &ending);
         components.spawn(mtu::follow(host.clone(), links.subscribe(), wants.clone()));
-        let (mut peers, eligibility) = start_gossip(&config, wants, &mut components, &ending);
-        components.spawn(lost_tasks::follow(peers.endangered.subscribe(), links.subscribe()));
+        let (mut peers, eligibility) = start_gossip(&config, wants, links.subscribe(), &mut components, &ending);
         let ending = ending.drop_guard();
         let (mut running, saver) =
             Running::begin(&config.state, config.node_addresses.port, config.snapshot.clone(), payloads);
@@ -328,6 +327,7 @@ fn supervise(
 fn start_gossip(
     config: &AgentConfig,
     wants: watch::Receiver<Option<mesh_datapath::Desired>>,
+    links: snapshot::TaskLinks,
     components: &mut JoinSet<()>,
     ending: &CancellationToken,
 ) -> (Peers, watch::Sender<Option<Eligibility>>) {
@@ -346,9 +346,12 @@ fn start_gossip(
     components.spawn(async move {
         supervisor.supervise("the holder of floating addresses", &stop, || floating.clone().run()).await;
     });
-    let (found, pins) = (watch::Sender::default(), config.datapath.pins.clone());
+    let file = config.state.with_file_name(tunnels::FILE);
+    let (found, pins) = (watch::Sender::new(tunnels::load(&file)), config.datapath.pins.clone());
+    config.snapshot.put_tunnels(found.borrow().clone());
     let peers = Peers::new(own, config.gossip.clone(), config.draining.clone(), broadcaster, found.subscribe());
-    components.spawn(tunnels::probe(pins, config.snapshot.clone(), wants, peers.targets.subscribe(), found));
+    components.spawn(lost_tasks::follow(pins.clone(), peers.endangered.subscribe(), links));
+    components.spawn(tunnels::probe(pins, file, config.snapshot.clone(), wants, peers.targets.subscribe(), found));
     (peers, eligibility)
 }
 

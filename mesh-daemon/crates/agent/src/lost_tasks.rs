@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use mesh_base::report::chain;
-use mesh_datapath::connections;
+use mesh_datapath::{Pins, connections};
 use mesh_model::assignment::{Assignments, Backend};
 use mesh_model::id::{NodeId, TaskId};
 use mesh_runtime::netns;
@@ -47,8 +47,9 @@ pub(super) fn endangered(assignments: &Assignments, gossip_state: &GossipState) 
     all.filter(|it| gossip_state.dead.contains(&it.node) && !gossip_state.gone.contains(&it.id)).map(entry).collect()
 }
 
-/// Asks the connections of local tasks to each endangered task whose fate changes, until the sender is dropped.
+/// Asks the connections of local tasks and of outside clients to each endangered task whose fate changes, until the sender is dropped.
 pub(super) async fn follow(
+    pins: Pins,
     mut endangered: watch::Receiver<Endangered>,
     links: watch::Receiver<BTreeMap<TaskId, TaskNetwork>>,
 ) {
@@ -65,11 +66,13 @@ pub(super) async fn follow(
         let peers = BTreeSet::from_iter(changed_at.keys().copied());
         let spaces =
             Vec::from_iter(links.borrow().values().filter(|it| !it.names.is_empty()).map(|it| it.netns.clone()));
+        let pins = pins.clone();
         // A task may have ended meanwhile.
         let solicit = move || {
             spaces
                 .iter()
                 .filter_map(|space| netns::enter(space, || connections::solicit_acks(&peers)).ok()?.err())
+                .chain(connections::solicit_clients(&pins).err().map(std::io::Error::other))
                 .collect::<Vec<_>>()
         };
         if let Ok([error, ..]) = tokio::task::spawn_blocking(solicit).await.as_deref() {

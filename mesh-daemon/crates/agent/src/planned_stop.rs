@@ -20,6 +20,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_mins(1);
 const REUSE_DELAY: Duration = Duration::from_secs(2);
 /// Until then the signal waits for a moment between the requests of such clients.
 const REUSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Such a connection is between two requests once its answer has paused for so long.
+const ANSWER_GAP: Duration = Duration::from_millis(20);
 
 /// Where the service's new clients go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,12 +59,15 @@ impl fmt::Display for Wait {
 }
 
 /// One task's stop.
+#[derive(Clone, Copy)]
 pub(super) struct PlannedStop {
     /// See [`discovery_time`].
     discovery: [Duration; 2],
     /// Whether its labels say that a proxy lists it. The first visitor in a while often comes right after a deployment.
     is_listed: bool,
     grace: Duration,
+    /// Whether no process handles the signal. Any other program knows better when a connection may end.
+    pub(super) is_abrupt: bool,
     /// When it began to finish its requests.
     finishes_since: Duration,
 }
@@ -73,7 +78,7 @@ impl PlannedStop {
         let has_traefik = labels.keys().any(|key| key.starts_with("traefik.")) && !is("traefik.enable", "false");
         let uses_vip = is("traefik.swarm.lbswarm", "true") || is("traefik.docker.lbswarm", "true");
         let is_listed = labels.contains_key(DISCOVERY_LABEL) || has_traefik && !uses_vip;
-        Self { discovery: discovery_time(labels), is_listed, grace, finishes_since: Duration::ZERO }
+        Self { discovery: discovery_time(labels), is_listed, grace, is_abrupt: false, finishes_since: Duration::ZERO }
     }
 
     /// `now` counts from when the task left the lists. None: the signal is due.
@@ -93,20 +98,38 @@ impl PlannedStop {
             Cover::None => false,
             // The service fell asleep because it had no connection, so each of these has just come.
             Cover::Held => !usage.connections.is_empty(),
-            Cover::OtherTasks => usage.connections.iter().any(|connection| is_in_use(connection, waited, self.grace)),
+            Cover::OtherTasks => usage.connections.iter().any(|connection| self.is_in_use(connection, waited)),
         };
         (is_busy && waited < self.grace).then_some(Wait::Requests(self.grace))
     }
+
+    /// Whether the agent is to end this connection [between two requests](is_between_requests). A pool never pauses as a whole.
+    pub(super) fn retires(&self, connection: &Accepted, now: Duration) -> bool {
+        self.is_abrupt && is_reused(connection, now.saturating_sub(self.finishes_since))
+    }
+
+    fn is_in_use(&self, connection: &Accepted, waited: Duration) -> bool {
+        let (owes, is_patient) = (owes_answer(connection), waited < REUSE_TIMEOUT);
+        if is_reused(connection, waited) {
+            return if self.is_abrupt { owes || is_patient } else { owes && is_patient };
+        }
+        // An answer may pause after its headers, or after a TLS handshake. The grace period says how long one can take.
+        let may_pause = !connection.is_unused && connection.received_ago + REUSE_DELAY > waited;
+        owes || connection.sent_ago
+            < if may_pause { self.grace.clamp(QUIET_TIMEOUT, ANSWER_TIMEOUT) } else { QUIET_TIMEOUT }
+    }
 }
 
-fn is_in_use(connection: &Accepted, waited: Duration, grace: Duration) -> bool {
-    let Accepted { sent_ago, received_ago, has_backlog, is_unused, .. } = *connection;
-    let owes_answer = (has_backlog || received_ago < sent_ago) && sent_ago.min(received_ago) < ANSWER_TIMEOUT;
-    let is_later = received_ago + REUSE_DELAY <= waited;
-    let is_reused = is_later && sent_ago < QUIET_TIMEOUT;
-    // An answer may pause after its headers, or after a TLS handshake. The grace period says how long one can take.
-    let pause = if is_later || is_unused { QUIET_TIMEOUT } else { grace.clamp(QUIET_TIMEOUT, ANSWER_TIMEOUT) };
-    if is_reused { owes_answer && waited < REUSE_TIMEOUT } else { owes_answer || sent_ago < pause }
+pub(super) fn is_between_requests(connection: &Accepted) -> bool {
+    !owes_answer(connection) && connection.sent_ago >= ANSWER_GAP
+}
+
+fn owes_answer(&Accepted { sent_ago, received_ago, has_backlog, .. }: &Accepted) -> bool {
+    (has_backlog || received_ago < sent_ago) && sent_ago.min(received_ago) < ANSWER_TIMEOUT
+}
+
+fn is_reused(connection: &Accepted, waited: Duration) -> bool {
+    connection.received_ago + REUSE_DELAY <= waited && connection.sent_ago < QUIET_TIMEOUT
 }
 
 #[cfg(test)]

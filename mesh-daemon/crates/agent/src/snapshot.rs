@@ -29,7 +29,7 @@ const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Usage of a BPF map: name, entries, capacity.
 pub type MapUsage = (&'static str, usize, u32);
 
-type TaskLinks = watch::Receiver<BTreeMap<TaskId, crate::task_network::TaskNetwork>>;
+pub(super) type TaskLinks = watch::Receiver<BTreeMap<TaskId, crate::task_network::TaskNetwork>>;
 
 /// A shared handle to the agent's status.
 #[derive(Clone, Default)]

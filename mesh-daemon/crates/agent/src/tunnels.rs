@@ -5,8 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mesh_base::atomic_file;
 use mesh_datapath::sightings::Prober;
 use mesh_datapath::{Desired, Pins};
 use mesh_model::id::NodeId;
@@ -14,9 +16,10 @@ use tokio::sync::watch;
 
 use super::desired::INGRESS_VNI;
 use super::node_report::TunnelState;
-use super::set_if_changed;
 use super::snapshot::AgentSnapshot;
 
+/// Has the verdict while a tunnel is broken, so that the next daemon sends no clients into it.
+pub(super) const FILE: &str = "tunnels.json";
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The nodes that a round asks without a suspicion, and the same while this node misses most.
 const ROUND_SIZE: (usize, usize) = (8, 256);
@@ -30,7 +33,7 @@ const REPETITIONS: usize = 3;
 pub(super) type Targets = BTreeMap<NodeId, TunnelState>;
 
 /// What the probes have found.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Tunnels {
     pub(super) own: TunnelState,
     pub(super) broken: BTreeSet<NodeId>,
@@ -89,15 +92,31 @@ impl Rounds {
     }
 }
 
+pub(super) fn load(file: &Path) -> Tunnels {
+    atomic_file::read_json(file).ok().flatten().unwrap_or_default()
+}
+
+fn save(file: &Path, tunnels: &Tunnels) -> std::io::Result<()> {
+    if tunnels.broken.is_empty() {
+        atomic_file::remove(file)
+    } else {
+        atomic_file::write_volatile(file, &serde_json::to_vec(tunnels)?, 0o600)
+    }
+}
+
 /// Probes for ever.
 pub(super) async fn probe(
     pins: Pins,
+    file: PathBuf,
     snapshot: AgentSnapshot,
     desired: watch::Receiver<Option<Desired>>,
     targets: watch::Receiver<Targets>,
     found: watch::Sender<Tunnels>,
 ) {
     let (mut rounds, mut asked) = (Rounds::default(), Vec::<(NodeId, SocketAddr)>::new());
+    rounds
+        .records
+        .extend(found.borrow().broken.iter().map(|node| (*node, Record { misses: u8::MAX, ..Record::default() })));
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;
         let (before, targets) = (std::mem::take(&mut asked), targets.borrow().clone());
@@ -107,7 +126,11 @@ pub(super) async fn probe(
         let results = Vec::from_iter(before.into_iter().map(|(node, to)| (node, prober.take_echo(to.ip()))));
         let tunnels = rounds.judge(&targets, &results);
         snapshot.put_tunnels(tunnels.clone());
-        set_if_changed(&found, tunnels);
+        if *found.borrow() != tunnels {
+            found.send_replace(tunnels.clone());
+            let file = file.clone();
+            let _only_a_hint = tokio::task::spawn_blocking(move || save(&file, &tunnels)).await;
+        }
         let vtep = |node| {
             snapshot
                 .read()

@@ -1,18 +1,23 @@
 //! The time between the managers' order to stop a task and its signal. [`planned_stop`](crate::planned_stop) decides.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::Duration;
 
+use mesh_datapath::connections::{self, Accepted};
 use mesh_datapath::{Mac, sightings};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
+use mesh_runtime::netns;
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::{NOTICE_DELAY, TaskCommand, TaskRunner};
 use crate::floating::host_ports;
 use crate::load;
-use crate::planned_stop::{Cover, PlannedStop, Usage, Wait};
+use crate::planned_stop::{Cover, PlannedStop, Usage, Wait, is_between_requests};
 
 /// Maximum wait for the managers to report a stopping task as drained. Longer than their own wait for slow nodes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
@@ -72,11 +77,27 @@ impl TaskRunner {
         let (begun, mut shown) = (Instant::now(), None);
         let has_time =
             || self.assigned().is_ok() && self.shared.snapshot.signal_by.borrow().is_none_or(|by| Instant::now() < by);
-        while let Some(wait) = stop.wait(&self.usage(task).await, begun.elapsed()).filter(|_| has_time()) {
-            if begun.elapsed() >= NOTICE_DELAY && shown.replace(wait) != Some(wait) {
+        let (pid, mut has_looked) = (self.pid, !task.spec.container.stop_signal.is_empty());
+        loop {
+            let (usage, now) = (self.usage(task).await, begun.elapsed());
+            let Some(wait) = stop.wait(&usage, now).filter(|_| has_time()) else { break };
+            if now >= NOTICE_DELAY && shown.replace(wait) != Some(wait) {
                 self.put(TaskState::Running, "started", &wait.to_string(), 0);
             }
-            tokio::time::sleep(POLL_INTERVAL * if let Wait::Discovery(_) = wait { 3 } else { 1 }).await;
+            if !std::mem::replace(&mut has_looked, true) {
+                stop.is_abrupt = spawn_blocking(move || handles_sigterm(pid)).await.is_ok_and(|it| it == Some(false));
+            }
+            let pools =
+                BTreeSet::from_iter(usage.connections.iter().filter(|it| stop.retires(it, now)).map(|it| it.client));
+            if pools.is_empty() {
+                tokio::time::sleep(POLL_INTERVAL * if let Wait::Discovery(_) = wait { 3 } else { 1 }).await;
+                continue;
+            }
+            let is_due =
+                move |it: &Accepted| pools.contains(&it.client) && stop.retires(it, now) && is_between_requests(it);
+            let reset = move || netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), || connections::reset(is_due));
+            let _task_has_ended = spawn_blocking(reset).await;
+            tokio::time::sleep(POLL_INTERVAL / 8).await;
         }
         if shown.is_some() {
             self.report(TaskState::Running, "started");
@@ -108,4 +129,22 @@ impl TaskRunner {
         let siblings = assignments.backends.values().filter(|backend| backend.service == task.service_id);
         (cover, siblings.flat_map(|backend| backend.addresses()).collect())
     }
+}
+
+/// Whether a thread in the network namespace of a process catches, blocks or ignores SIGTERM. An init that waits for it does none of that.
+fn handles_sigterm(pid: u32) -> Option<bool> {
+    let own = fs::read_link(format!("/proc/{pid}/ns/net")).ok()?;
+    let all = fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path());
+    let inside = all.filter(|process| fs::read_link(process.join("ns/net")).is_ok_and(|space| space == own));
+    let threads = inside.filter_map(|process| fs::read_dir(process.join("task")).ok()).flatten().flatten();
+    let has_signal = |line: &str| {
+        let mask = ["SigCgt:", "SigBlk:", "SigIgn:"].iter().find_map(|name| line.strip_prefix(name));
+        mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
+            .is_some_and(|mask| mask & 1 << (nix::libc::SIGTERM - 1) != 0)
+    };
+    Some(
+        threads
+            .filter_map(|thread| fs::read_to_string(thread.path().join("status")).ok())
+            .any(|it| it.lines().any(has_signal)),
+    )
 }
