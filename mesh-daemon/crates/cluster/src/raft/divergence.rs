@@ -29,7 +29,7 @@ pub(super) const DIVERGED: &str = "this manager's state differs from the leader'
 /// Applied entries that can be compared. A leader that is further behind is compared once it has caught up.
 const MAX_RECENT: usize = 4096;
 /// The time for that election.
-const DEFERRAL: Duration = Duration::from_secs(15);
+const DEFERRAL: Duration = Duration::from_secs(10);
 
 /// The store's lineage after the entry at an index.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -54,6 +54,8 @@ struct Applied {
     /// A checkpoint of the leader that lies ahead, and the state from before the entries that lead there.
     awaited: Option<(Checkpoint, View)>,
     defers_until: Option<Instant>,
+    /// Whether it has followed a leader since its start.
+    has_followed: bool,
 }
 
 impl Divergence {
@@ -85,6 +87,7 @@ impl Divergence {
         mut entries: impl Iterator<Item = LogId>,
     ) {
         let mut applied = self.applied.lock();
+        (applied.has_followed, applied.defers_until) = (true, None);
         let Some((last, view)) = applied.last.clone() else { return };
         // Terms rise along a log, and a leader has all committed entries.
         let term = |log_id: LogId| log_id.committed_leader_id().term;
@@ -104,9 +107,16 @@ impl Divergence {
         theirs.is_some_and(|theirs| self.applied.lock().contradicts(theirs))
     }
 
-    /// Keeps this manager from asking for votes for a while.
-    pub(super) fn defer(&self) {
-        self.applied.lock().defers_until = Some(Instant::now() + DEFERRAL);
+    /// Notes a leader of an earlier term. If that may lead another history, this manager asks for no votes for a while.
+    pub(super) fn defer_to(&self, leader_term: u64, theirs: Option<Checkpoint>) {
+        let mut applied = self.applied.lock();
+        let is_passed = applied.last.as_ref().is_some_and(|(last, _)| last.committed_leader_id().term > leader_term);
+        // A snapshot may have replaced the entries that would prove it.
+        let is_suspect =
+            |theirs: Checkpoint| is_passed && applied.recent.front().is_some_and(|own| own.index > theirs.index);
+        if theirs.is_some_and(|theirs| applied.contradicts(theirs) || !applied.has_followed && is_suspect(theirs)) {
+            applied.defers_until = Some(Instant::now() + DEFERRAL);
+        }
     }
 
     pub(super) fn defers(&self) -> bool {

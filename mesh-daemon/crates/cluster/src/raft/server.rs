@@ -52,12 +52,10 @@ impl Raft {
                 checkpoint,
                 entries.chain(request.prev_log_id).chain(request.leader_commit),
             );
-        } else if divergence.differs(checkpoint) {
-            if matches!(request, Request::Append(_)) {
-                divergence.defer();
-            } else if matches!(request, Request::Vote(_) | Request::PreVote(_)) {
-                return Reply::Failed("the candidate's state differs from this manager's".to_owned());
-            }
+        } else if let Request::Append(request) = &request {
+            divergence.defer_to(request.vote.leader_id().term, checkpoint);
+        } else if matches!(request, Request::Vote(_) | Request::PreVote(_)) && divergence.differs(checkpoint) {
+            return Reply::Failed("the candidate's state differs from this manager's".to_owned());
         }
         if divergence.is_found() {
             return Reply::Failed(DIVERGED.to_owned());
