@@ -44,6 +44,13 @@ fn nodes_avoid_a_closed_tunnel_and_name_its_ends() {
         assert!(is_served(&nodes, &[1], PORT, &["node2".to_owned()].into()), "the new daemon uses the tunnels");
         std::thread::sleep(std::time::Duration::from_millis(500));
     }
+    // It gets the address while only it serves all ports, and no longer.
+    for (node, port, holds) in [("node2", 9002, true), ("node3", 9003, false)] {
+        docker(&nodes, &format!("service create -d --constraint node.hostname=={node} -p {port}:{TARGET} {IMAGE}"));
+        nodes
+            .until("the address moves", |nodes| Ok(matches!(nodes.having(FLOATING)?[..], [at] if (at == 1) == holds)))
+            .unwrap();
+    }
     Node::heal(&nodes.bed).unwrap();
     agree(&nodes, 0);
 }

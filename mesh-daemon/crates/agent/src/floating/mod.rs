@@ -220,9 +220,11 @@ impl Floating {
     /// Adds to the node's `own` state what follows from its data path and from the nodes that it reaches.
     fn fitness(&self, own: Fitness, Eligibility { services, .. }: &Eligibility, view: &View) -> Fitness {
         let has_fault = self.snapshot.datapath_failure().is_some() || !self.snapshot.cut_off_services().is_empty();
+        let misses_port = services.publishes_one_of(&self.snapshot.unreachable_services());
         Fitness {
-            is_reluctant: own.is_reluctant || has_fault,
-            lacks_port: own.lacks_port || services.publishes_one_of(&self.snapshot.unreachable_services()),
+            // The others may miss what runs only here, but new tasks go to them.
+            is_reluctant: own.is_reluctant || has_fault || misses_port && self.snapshot.is_isolated(),
+            lacks_port: own.lacks_port || misses_port,
             is_stranded: services.is_stranded(|node| view.is_down(node)),
             lacks_service: services.lacks_one(|node| view.is_down(node), || self.calls()),
             others_lack_service: view.misses_any() && services.lacks_one(|node| !view.is_down(node), || self.calls()),
