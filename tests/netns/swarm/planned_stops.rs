@@ -116,7 +116,7 @@ fn a_pool_that_is_never_idle_loses_its_connections_between_requests_if_nothing_h
                 let rounds = (0..30).take_while(|_| {
                     let is_open = stream.write_all(b"\n").is_ok();
                     assert!(!is_open || stream.read_exact(&mut [0]).is_ok(), "a request was cut");
-                    std::thread::sleep(Duration::from_secs(1));
+                    std::thread::sleep(Duration::from_secs(2));
                     is_open
                 });
                 assert!(rounds.count() < 30);

@@ -20,8 +20,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_mins(1);
 const REUSE_DELAY: Duration = Duration::from_secs(2);
 /// Until then the signal waits for a moment between the requests of such clients.
 const REUSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Such a connection is between two requests once its answer has paused for so long.
-const ANSWER_GAP: Duration = Duration::from_millis(20);
+/// Such a connection is between two requests once its answer has paused for so long. An answer may have pauses too, so the time
+/// falls from the first value to the second, and the longest pause comes first.
+const ANSWER_GAP: (Duration, Duration) = (Duration::from_millis(1280), Duration::from_millis(20));
+const GAP_HALF_LIFE: Duration = Duration::from_millis(750);
 
 /// Where the service's new clients go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,9 +105,14 @@ impl PlannedStop {
         (is_busy && waited < self.grace).then_some(Wait::Requests(self.grace))
     }
 
-    /// Whether the agent is to end this connection [between two requests](is_between_requests). A pool never pauses as a whole.
+    /// Whether the agent is to end this connection [between two requests](Self::is_between_requests). A pool never pauses as a whole.
     pub(super) fn retires(&self, connection: &Accepted, now: Duration) -> bool {
         self.is_abrupt && is_reused(connection, now.saturating_sub(self.finishes_since))
+    }
+
+    pub(super) fn is_between_requests(&self, connection: &Accepted, now: Duration) -> bool {
+        let halvings = now.saturating_sub(self.finishes_since + REUSE_DELAY).div_duration_f64(GAP_HALF_LIFE);
+        !owes_answer(connection) && connection.sent_ago >= ANSWER_GAP.0.mul_f64((-halvings).exp2()).max(ANSWER_GAP.1)
     }
 
     fn is_in_use(&self, connection: &Accepted, waited: Duration) -> bool {
@@ -118,10 +125,6 @@ impl PlannedStop {
         owes || connection.sent_ago
             < if may_pause { self.grace.clamp(QUIET_TIMEOUT, ANSWER_TIMEOUT) } else { QUIET_TIMEOUT }
     }
-}
-
-pub(super) fn is_between_requests(connection: &Accepted) -> bool {
-    !owes_answer(connection) && connection.sent_ago >= ANSWER_GAP
 }
 
 fn owes_answer(&Accepted { sent_ago, received_ago, has_backlog, .. }: &Accepted) -> bool {

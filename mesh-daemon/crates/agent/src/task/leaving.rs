@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::{NOTICE_DELAY, TaskCommand, TaskRunner};
 use crate::floating::host_ports;
 use crate::load;
-use crate::planned_stop::{Cover, PlannedStop, Usage, Wait, is_between_requests};
+use crate::planned_stop::{Cover, PlannedStop, Usage, Wait};
 
 /// Maximum wait for the managers to report a stopping task as drained. Longer than their own wait for slow nodes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
@@ -93,8 +93,9 @@ impl TaskRunner {
                 tokio::time::sleep(POLL_INTERVAL * if let Wait::Discovery(_) = wait { 3 } else { 1 }).await;
                 continue;
             }
-            let is_due =
-                move |it: &Accepted| pools.contains(&it.client) && stop.retires(it, now) && is_between_requests(it);
+            let is_due = move |it: &Accepted| {
+                pools.contains(&it.client) && stop.retires(it, now) && stop.is_between_requests(it, now)
+            };
             let reset = move || netns::enter(Path::new(&format!("/proc/{pid}/ns/net")), || connections::reset(is_due));
             let _task_has_ended = spawn_blocking(reset).await;
             tokio::time::sleep(POLL_INTERVAL / 8).await;
