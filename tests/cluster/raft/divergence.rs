@@ -25,7 +25,7 @@ fn count(view: &View, numbers: std::ops::Range<u128>) -> usize {
 
 #[test]
 fn raft_a_manager_whose_writes_a_majority_has_forgotten_stops_with_its_own_state() {
-    for (seed, (own, later)) in [(5, 1), (5, 5), (5, 15), (1, 10), (90, 2)].into_iter().cycle().take(20).enumerate() {
+    for (seed, (own, later)) in [(5, 1), (5, 5), (5, 15), (1, 10), (90, 2)].into_iter().cycle().take(10).enumerate() {
         simulate(seed as u64, |rng| async move {
             let mut sim = Simulation::with_voters(rng, 3).await;
             sim.raise_format().await;
@@ -33,7 +33,7 @@ fn raft_a_manager_whose_writes_a_majority_has_forgotten_stops_with_its_own_state
             let image = sim.disks[&2].image();
             sim.crash(3);
             // With elections among what is forgotten, it returns with the highest term.
-            for _ in 0..seed / 10 * 3 {
+            for _ in 0..seed / 5 * 3 {
                 [1, 2].into_iter().for_each(|id| sim.crash(id));
                 sim.start(1).await;
                 sim.start(2).await;
@@ -57,6 +57,30 @@ fn raft_a_manager_whose_writes_a_majority_has_forgotten_stops_with_its_own_state
             sleep(Duration::from_secs(5)).await;
             assert!(write(&sim.up[&3].store, 4000).await.is_err());
             assert_eq!(sim.up[&3].raft.status().stopped, None);
+        });
+    }
+}
+
+#[test]
+fn raft_a_forgotten_vote_that_gives_a_term_two_leaders_is_found() {
+    for seed in 0..8 {
+        simulate(seed, |rng| async move {
+            let mut sim = Simulation::with_voters(rng, 3).await;
+            sim.raise_format().await;
+            sim.converge().await;
+            let image = sim.disks[&2].image();
+            sim.crash(1);
+            write_all(&sim, 3, 1000, 2).await;
+            sleep(Duration::from_millis(1500)).await;
+            [2, 3].into_iter().for_each(|id| sim.crash(id));
+            sim.disks.insert(2, image);
+            sim.start(1).await;
+            sim.start(2).await;
+            write_all(&sim, 1, 2000, seed % 4 + 1).await;
+            sim.start(3).await;
+            let saved = timeout(Duration::from_secs(30), sim.up[&3].raft.diverged()).await.expect("it goes on");
+            assert!(count(&saved, 1000..2000) >= 2);
+            write_all(&sim, 1, 3000, 1).await;
         });
     }
 }

@@ -11,7 +11,7 @@ use super::divergence::DIVERGED;
 use super::instance::Raft;
 use super::messages::{AppendReply, last_of};
 use super::messages::{Envelope, IncomingSnapshot, Reply, Request, SnapshotChunk};
-use super::types::{Command, Outcome, RaftId, Types};
+use super::types::{Command, Outcome, RaftId, Types, Vote};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::StreamAppendError;
 
@@ -42,9 +42,10 @@ impl Raft {
             Err(error) => return Reply::Failed(error.to_string()),
         }
         let (engine, divergence) = (&self.inner.engine, &self.inner.client.divergence);
+        let own = engine.metrics().borrow_watched().vote;
         // A deposed leader that differs must not stop the others.
         if let Request::Append(request) = &request
-            && request.vote >= engine.metrics().borrow_watched().vote
+            && request.vote >= own
         {
             let entries = request.entries.iter().map(|entry| entry.log_id);
             divergence.compare(
@@ -61,6 +62,10 @@ impl Raft {
             return Reply::Failed(DIVERGED.to_owned());
         }
         match request {
+            // A forgotten vote has given the term two leaders, and each side would ignore the other for ever. A new term ends that.
+            Request::Append(request) if own.committed && request.vote.partial_cmp(&own).is_none() => {
+                Reply::Append(AppendReply::HigherVote(Vote::new(own.leader_id().term + 1, self.id())))
+            }
             Request::Append(request) => {
                 self.inner.election_timeout.record_contact(request.vote.leader_id().term);
                 let _no_snapshot = self.inner.installing.read().await;
@@ -76,7 +81,7 @@ impl Raft {
             }
             Request::Vote(mut request) => {
                 // A term has one leader, so only that of the term before the candidate's can have handed over to it.
-                let (own, term) = (engine.metrics().borrow_watched().vote, request.vote.leader_id().term);
+                let term = request.vote.leader_id().term;
                 let former = Some(own).filter(|own| own.leader_id().term + 1 == term);
                 request.leadership_transfer_from = request.leadership_transfer_from.and(former);
                 replied(engine.vote(request).await, Reply::Vote)
