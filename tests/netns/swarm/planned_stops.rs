@@ -107,7 +107,7 @@ fn a_pool_that_is_never_idle_loses_its_connections_between_requests_if_nothing_h
     let nodes = swarm(1, 1);
     let visitor = visitor(&nodes);
     let script = "exec nc -ll -p 7000 -e sh -c 'while read request; do sleep 2; echo; done'";
-    create(&nodes, "--init --update-order start-first --stop-grace-period 1h", script, 1);
+    create(&nodes, "--init --stop-signal SIGTERM --update-order start-first --stop-grace-period 1h", script, 1);
     let vip = resolve(&nodes, &visitor, "web", 1)[0];
     std::thread::scope(|scope| {
         for _ in 0..3 {

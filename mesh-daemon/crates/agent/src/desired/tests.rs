@@ -73,18 +73,9 @@ fn attachment(number: u8) -> NetworkAttachment {
 
 fn backend(number: u8) -> Backend {
     Backend {
-        id: TaskId::from_u128(u128::from(number) << 100),
         name: format!("web.{number}"),
-        service: None,
-        node: NodeId::from_u128(number.into()),
         networks: vec![attachment(number)],
-        draining: false,
-        is_non_serving: false,
-        is_unverified: false,
-        host_names: Vec::new(),
-        guard: None,
-        listeners: Vec::new(),
-        awaits_ports: false,
+        ..Backend::new(TaskId::from_u128(u128::from(number) << 100), None, NodeId::from_u128(number.into()))
     }
 }
 

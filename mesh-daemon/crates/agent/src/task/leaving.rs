@@ -77,7 +77,9 @@ impl TaskRunner {
         let (begun, mut shown) = (Instant::now(), None);
         let has_time =
             || self.assigned().is_ok() && self.shared.snapshot.signal_by.borrow().is_none_or(|by| Instant::now() < by);
-        let (pid, mut has_looked) = (self.pid, !task.spec.container.stop_signal.is_empty());
+        // Whoever names another signal has a handler for it.
+        let signal = task.spec.container.stop_signal.to_ascii_uppercase();
+        let (pid, mut has_looked) = (self.pid, !["", "SIGTERM", "TERM", "15"].contains(&&*signal));
         loop {
             let (usage, now) = (self.usage(task).await, begun.elapsed());
             let Some(wait) = stop.wait(&usage, now).filter(|_| has_time()) else { break };
