@@ -2,11 +2,13 @@
 
 use std::path::PathBuf;
 
+use harness::floating::FLOATING;
 use harness::load_generator::Load;
 use harness::nodes::{Node, NodeOptions, Nodes};
 use harness::{Capture, Netns, Testbed, servers};
 
 use super::encrypted::{are_both_met, can_encrypt};
+use super::floating::{self, until_answers};
 use super::{IMAGE, NAMED, TARGET, agree, identities, is_served, names, plan, swarm_on, turn, until_ready};
 use crate::path::clients::LongConnection;
 
@@ -26,6 +28,31 @@ fn from_the_leader_on() {
 #[ignore = "needs an earlier version: `cargo xtask test upgrade`"]
 fn from_the_worker_on() {
     check_upgrade([3, 2, 1, 0]);
+}
+
+#[test]
+#[ignore = "needs an earlier version: `cargo xtask test upgrade`"]
+fn a_floating_address_moves_to_and_from_the_earlier_version() {
+    let released = PathBuf::from(std::env::var_os("MESH_RELEASED").expect("MESH_RELEASED must name the earlier meshd"));
+    let _turn = turn();
+    let options = |_| NodeOptions { meshd: Some(released.clone()), ..NodeOptions::default() };
+    let mut nodes = swarm_on(Testbed::new(&plan(2)).unwrap(), 1, options);
+    // Floating addresses came with 0.3, and earlier versions report 0.1.0.
+    if nodes.bed.wire.run([released.to_str().unwrap(), "--version"]).unwrap().stdout.contains(" 0.1.") {
+        return;
+    }
+    nodes.nodes[0].install(None).unwrap();
+    nodes.until("it manages again", |nodes| nodes.docker(0, &["node", "ls"]).map(|_| true)).unwrap();
+    let create = format!("service create -d --name web --mode global -p {}:{TARGET} {IMAGE}", floating::PORT);
+    nodes.docker(0, &create.split(' ').collect::<Vec<_>>()).unwrap();
+    for holder in [0, 1] {
+        nodes.until_running(0, "web", 2).unwrap();
+        nodes.move_address(FLOATING, holder).unwrap();
+        nodes.nodes[holder].unplug(&nodes.bed).unwrap();
+        until_answers(&nodes, FLOATING);
+        nodes.nodes[holder].plug(&nodes.bed).unwrap();
+        nodes.holder(FLOATING).unwrap();
+    }
 }
 
 /// Old and new daemons derive the same keys, and published ports are encrypted once both are new.
