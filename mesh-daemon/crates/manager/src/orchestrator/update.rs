@@ -180,11 +180,9 @@ fn begin(
 }
 
 /// Whether a `start-first` slot waits only for the end of its old tasks. As in SwarmKit the next slot begins then, so that their waits
-/// overlap. Tasks with data go one by one.
+/// overlap.
 fn has_handed_over(slot: &Slot) -> bool {
-    let is_done = |task: &Arc<Task>| {
-        task.starts_first && task.status.state == TaskState::Running && !task.spec.container.writes_shared_files()
-    };
+    let is_done = |task: &Arc<Task>| task.starts_first && task.status.state == TaskState::Running;
     slot.live().count() == 1 && slot.live().all(is_done)
 }
 
