@@ -69,7 +69,8 @@ fn measure(side: &mut Side, case: Case) -> Result<Vec<usize>> {
     let leader = (0..MANAGERS).find(leads).context("nobody leads")?;
     let (victim, follower) = (if let Case::Leader(..) = case { leader } else { WORKER }, leader % 2 + 1);
     deploy(side, victim, follower)?;
-    let [db, web] = ["db", "web"].map(|name| Requests { from: client, name, port: 7000, per_second: 10 });
+    let [db, web] =
+        ["db", "web"].map(|name| Requests { from: client, name, port: 7000, per_second: 10, duration: Duration::ZERO });
     until("both services answer", || Ok(db.are_answered()? && web.are_answered()?))?;
     let fail = || {
         let bed = side.bed();

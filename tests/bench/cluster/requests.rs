@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use harness::{Netns, uninterrupted};
 
-/// A request that takes longer has failed.
+/// A request that takes so much longer than its server needs has failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Each request resolves the name, and has a connection of its own.
@@ -18,6 +18,8 @@ pub(super) struct Requests<'a> {
     pub(super) name: &'a str,
     pub(super) port: u16,
     pub(super) per_second: u32,
+    /// What the server needs.
+    pub(super) duration: Duration,
 }
 
 /// What became of them.
@@ -27,9 +29,13 @@ pub(super) struct Tally {
 }
 
 impl Requests<'_> {
-    /// Whether twenty in a row are answered.
+    /// Whether all of two seconds are answered.
     pub(super) fn are_answered(&self) -> Result<bool> {
-        self.from.enter(|| (0..20).try_for_each(|_| self.ask()))?.map(|()| true)
+        let wait = || {
+            std::thread::sleep(Duration::from_secs(2));
+            Ok(())
+        };
+        Ok(self.during(wait)?.0.failed == 0)
     }
 
     /// Sends them while `work` runs.
@@ -57,10 +63,11 @@ impl Requests<'_> {
     fn ask(&self) -> Result<()> {
         let (begun, mut answer) = (Instant::now(), String::new());
         let mut stream = TcpStream::connect_timeout(&(self.resolve()?, self.port).into(), REQUEST_TIMEOUT)?;
-        stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+        stream.set_read_timeout(Some(self.duration + REQUEST_TIMEOUT))?;
         stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n")?;
         stream.read_to_string(&mut answer)?;
-        ensure!(answer.starts_with("HTTP/1.1 200") && begun.elapsed() < REQUEST_TIMEOUT, "late or wrong: {answer}");
+        let is_whole = answer.starts_with("HTTP/1.1 200") && answer.contains("\r\n\r\n");
+        ensure!(is_whole && begun.elapsed() < self.duration + REQUEST_TIMEOUT, "late or wrong: {answer}");
         Ok(())
     }
 

@@ -30,7 +30,7 @@ enum Case {
 const CASES: [(&str, Case); 4] = [
     ("behind Traefik with its defaults", Case::Traefik),
     ("behind nginx, which resolves `tasks.web` every 10 s", Case::Nginx),
-    ("a server that exits at SIGTERM", Case::Abrupt),
+    ("a server that needs 3 s, and exits at SIGTERM", Case::Abrupt),
     ("a server that starts in 20 s, without a health check", Case::Slow),
 ];
 
@@ -55,7 +55,8 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
 
 fn measure(side: &Side, client: &Netns, case: Case, order: &str) -> Result<String> {
     let name = deploy(side, case, order)?;
-    let requests = Requests { from: client, name, port: 80, per_second: PER_SECOND };
+    let duration = Duration::from_secs(if let Case::Abrupt = case { 4 } else { 0 });
+    let requests = Requests { from: client, name, port: 80, per_second: PER_SECOND, duration };
     until("the service answers", || requests.are_answered())?;
     let update = || {
         let enough = Instant::now() + Duration::from_secs((REQUESTS / PER_SECOND + 1).into());
@@ -95,26 +96,20 @@ fn deploy(side: &Side, case: Case, order: &str) -> Result<&'static str> {
             web(&format!("{GRACEFUL} {HEALTH_CHECK} {IMAGE}"))?;
             proxy(&nginx(side, "resolver 127.0.0.11 valid=10s; set $web tasks.web; proxy_pass http://$web;")?)
         }
-        Case::Abrupt => {
-            // Each answer takes 100 ms.
-            let slowly =
-                nginx(side, "proxy_pass http://127.0.0.1:81; proxy_read_timeout 100ms; error_page 504 =200 /up;")?;
-            web(&format!("{HEALTH_CHECK} {slowly}")).map(|()| "web")
-        }
+        // The answer has about 140 bytes.
+        Case::Abrupt => web(&format!("{HEALTH_CHECK} {}", nginx(side, "limit_rate 40; return 200;")?)).map(|()| "web"),
         Case::Slow => {
             web(&format!("{GRACEFUL} --entrypoint /bin/sh {IMAGE} -c 'sleep 20; exec /usr/sbin/nginx'")).map(|()| "web")
         }
     }
 }
 
-/// The options and the image of an nginx with these directives for `/`. Its port 81 never answers in time.
+/// The options and the image of an nginx with these directives for `/`.
 fn nginx(side: &Side, directives: &str) -> Result<String> {
     let file = side.bed().folder(&format!("nginx{}", rand::random::<u32>()))?.join("nginx.conf");
     let config = format!(
         "daemon off; user root root; pid /nginx.pid; error_log stderr crit; events {{ worker_connections 4096; }}
-        http {{ access_log off;
-            server {{ listen 80; location / {{ {directives} }} location /up {{ return 200 up; }} }}
-            server {{ listen 127.0.0.1:81; limit_rate 1; return 200; }} }}"
+        http {{ access_log off; server {{ listen 80; location / {{ {directives} }} }} }}"
     );
     std::fs::write(&file, config)?;
     Ok(format!("--mount type=bind,src={},dst=/etc/nginx/nginx.conf {IMAGE}", file.display()))
