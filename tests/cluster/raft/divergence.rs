@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use mesh_daemon::cluster::raft::RaftId;
 use mesh_daemon::store::View;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{sleep, timeout};
 
 use super::simulate;
@@ -81,6 +83,47 @@ fn raft_a_forgotten_vote_that_gives_a_term_two_leaders_is_found() {
             let saved = timeout(Duration::from_secs(30), sim.up[&3].raft.diverged()).await.expect("it goes on");
             assert!(count(&saved, 1000..2000) >= 2);
             write_all(&sim, 1, 3000, 1).await;
+        });
+    }
+}
+
+/// The invariant: once all managers run again, a majority works with one state, and any other manager has stopped.
+#[test]
+fn raft_after_any_history_with_an_old_disk_those_that_serve_agree() {
+    for seed in 0..16 {
+        simulate(seed, |rng| async move {
+            let (mut sim, mut chance) = (Simulation::with_voters(rng, 3).await, StdRng::seed_from_u64(seed));
+            sim.raise_format().await;
+            sim.converge().await;
+            let forgetful = chance.random_range(1..=3);
+            let (image, others) = (sim.disks[&forgetful].image(), [forgetful % 3 + 1, (forgetful + 1) % 3 + 1]);
+            let (mut image, mut first) = (Some(image), 0);
+            (1..=3).for_each(|id| sim.crash(id));
+            // It forms a majority with each of the others in turn, for some terms.
+            for partner in others {
+                for _ in 0..chance.random_range(1..4) {
+                    sim.start(forgetful).await;
+                    sim.start(partner).await;
+                    first += 1000;
+                    write_all(&sim, partner, first, chance.random_range(1..8)).await;
+                    sleep(Duration::from_millis(chance.random_range(0..2000))).await;
+                    [forgetful, partner].into_iter().for_each(|id| sim.crash(id));
+                }
+                sim.disks.extend(image.take().map(|image| (forgetful, image)));
+            }
+            sim.start(forgetful).await;
+            sim.start(others[1]).await;
+            write_all(&sim, forgetful, 20_000, 1).await;
+            sim.start(others[0]).await;
+            sleep(Duration::from_secs(10)).await;
+            timeout(Duration::from_secs(30), write_all(&sim, forgetful, 30_000, 1))
+                .await
+                .expect("the majority has stopped");
+            sleep(Duration::from_secs(2)).await;
+            let configs = |id: &RaftId| Vec::from_iter(sim.up[id].store.view().configs().iter().map(|it| it.id));
+            assert_eq!(configs(&forgetful), configs(&others[1]));
+            let has_stopped = timeout(Duration::from_secs(1), sim.up[&others[0]].raft.diverged()).await.is_ok();
+            assert!(has_stopped || configs(&forgetful) == configs(&others[0]));
         });
     }
 }
