@@ -25,12 +25,12 @@ groups:
           summary: "{{ $value }} nodes are down"
           action: Start them, or remove lost ones with `docker node rm`
       - alert: MeshTasksMissing
-        expr: max by (service) (mesh_service_tasks_running) < max by (service) (mesh_service_tasks_wanted)
+        expr: max by (service) (mesh_service_tasks_running) and on (service) mesh_service_condition{state=~"degraded|failed"}
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.service }} runs {{ $value }} tasks, fewer than desired"
-          action: "Check `docker service ps {{ $labels.service }}`"
+          summary: "{{ $labels.service }} runs {{ $value }} tasks, and is degraded or has failed"
+          action: "Run `meshctl doctor`, or `docker service ps {{ $labels.service }}`"
       - alert: MeshNodeWarns
         expr: mesh_warnings > 0
         for: 5m

@@ -29,14 +29,14 @@ const DEPLOY: &str = "meshctl stack deploy --build --detach=false -c stack.yml s
 
 /// Both outputs of a command that must succeed.
 #[track_caller]
-fn say(laptop: &Workstation, line: &str) -> String {
+pub(super) fn say(laptop: &Workstation, line: &str) -> String {
     let output = laptop.command(line).unwrap().run().unwrap();
     output.stdout + &output.stderr
 }
 
 /// Both outputs of a command that must fail.
 #[track_caller]
-fn refused(laptop: &Workstation, line: &str) -> String {
+pub(super) fn refused(laptop: &Workstation, line: &str) -> String {
     let output = laptop.command(line).unwrap().attempt().unwrap();
     assert_eq!(output.status.code(), Some(1), "{output}");
     output.stdout + &output.stderr
@@ -127,6 +127,10 @@ fn a_laptop_ships_a_change_and_takes_a_broken_one_back() {
         ],
     );
     until_version(&nodes, "v2");
+    assert_has(
+        &say(&laptop, "meshctl stack deploy --dry-run -c stack.yml shop"),
+        &["the image of revision 3 again, which was rolled back"],
+    );
     check_history(&nodes, &laptop);
 }
 
@@ -266,8 +270,7 @@ fn a_deployment_that_is_interrupted_or_loses_its_daemon_gives_no_verdict() {
     nodes.nodes[0].kill().unwrap();
     let output = deployment.wait(CONVERGE_TIMEOUT).unwrap();
     assert!(
-        output.status.code() == Some(1)
-            && output.stderr.ends_with("is unknown: nothing is rolled back; repeat the command\n"),
+        output.status.code() == Some(1) && output.stderr.contains("is unknown. The deployment goes on in the swarm"),
         "{output}"
     );
 }
@@ -288,7 +291,8 @@ fn no_rollback_returns_to_half_of_a_first_deployment() {
     let deployment = laptop.command(line).unwrap().spawn().unwrap();
     let services = |nodes: &Nodes| docker(nodes, "service ls");
     nodes.until("the migration has begun", |nodes| Ok(services(nodes).lines().count() == 3)).unwrap();
-    drop(deployment);
+    say(&laptop, "meshctl stack cancel shop");
+    assert_has(&deployment.wait(CONVERGE_TIMEOUT).unwrap().stderr, &["Not deployed: shop_web", "is cancelled"]);
     nodes.until("it has ended", |nodes| Ok(services(nodes).contains("1/1 completed"))).unwrap();
     assert!(!services(&nodes).contains("shop_web"));
     say(&laptop, line);

@@ -134,6 +134,7 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
                 "/usr/lib/python3/dist-packages/psycopg2/__init__.py",
                 "that application's database driver",
             ),
+            package("podman", "/usr/bin/podman", "tests build images with each builder"),
             package("chromium-driver", "/usr/bin/chromedriver", "tests drive the dashboard in Chromium"),
             package("e2fsprogs", "/usr/sbin/mkfs.ext4", "tests make disks for volumes, and disks to fill"),
         ],

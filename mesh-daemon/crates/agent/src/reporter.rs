@@ -102,7 +102,7 @@ impl StatusReporter {
         all.sort_unstable_by_key(|(number, ..)| *number);
         let mut bytes = 0;
         let fits = all.iter().take_while(|(.., status)| {
-            bytes += STATUS_BYTES + status.err.len() + status.ports.len() * PORT_BYTES;
+            bytes += STATUS_BYTES + 2 * status.err.len() + status.ports.len() * PORT_BYTES;
             bytes <= REPORT_BYTES
         });
         let fitting = fits.count().max(1);

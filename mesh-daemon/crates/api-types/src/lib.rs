@@ -7,7 +7,9 @@
 
 mod audit;
 mod case_insensitive;
+mod condition;
 mod container;
+mod deployment;
 mod duration;
 mod event;
 mod firewall;
@@ -31,7 +33,9 @@ mod tests;
 mod usage;
 
 pub use audit::*;
+pub use condition::*;
 pub use container::*;
+pub use deployment::*;
 pub use duration::human_duration;
 pub use event::*;
 pub use firewall::*;

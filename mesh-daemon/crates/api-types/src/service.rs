@@ -48,6 +48,7 @@ wire! {
         desired_tasks "DesiredTasks": u64,
         completed_tasks "CompletedTasks": u64,
         expected_tasks "ExpectedTasks"?: Option<u64>,
+        condition "Condition"?: Option<super::Condition>,
     }
     JobStatus {
         job_iteration "JobIteration": JobIteration,

@@ -1,4 +1,4 @@
-//! Service traffic by node. A mesh extension.
+//! Traffic, processor time and memory by node. A mesh extension.
 
 use super::wire;
 
@@ -7,6 +7,12 @@ wire! {
     NodeUsage {
         node_id "NodeID": String,
         services "Services": Vec<ServiceUsage>,
+        loads "Loads"?: std::collections::BTreeMap<String, Load>,
+    }
+    /// What a task has used, under its ID. The host itself has the empty key.
+    Load {
+        cpu_ns "CPUNanoseconds": u64,
+        memory_bytes "MemoryBytes": u64,
     }
     /// The counters of one service.
     ServiceUsage {

@@ -148,13 +148,14 @@ impl Api {
         self.shared.tasks.wait().await;
     }
 
-    /// Records swarm and container events for `docker events`, starts the containers with `--restart always`, and checks the tasks of
+    /// Records swarm and container events for `docker events`, starts the containers with `--restart always`, drives deployments, and checks the tasks of
     /// a restored backup. Must run as long as the node does.
     pub async fn follow(&self) {
         tokio::join!(
             events::follow(&self.shared),
             containers::start_with_daemon(&self.shared),
-            swarm::restored_tasks::watch(&self.shared)
+            swarm::restored_tasks::watch(&self.shared),
+            swarm::deployments::leader::run(&self.shared)
         );
     }
 }

@@ -5,7 +5,7 @@ use std::io::Write;
 use anyhow::Result;
 use serde::Serialize;
 
-use super::table::{self, Output};
+use super::table::{self, Output, escaped};
 
 /// Minimum column width.
 const MIN_WIDTH: usize = 10;
@@ -24,7 +24,7 @@ impl Listing {
     }
 
     pub(super) fn push<const N: usize>(&mut self, cells: [String; N]) {
-        self.lines.push(cells.to_vec());
+        self.lines.push(cells.iter().map(|cell| escaped(cell, &[])).collect());
     }
 
     /// Prints the table.
@@ -100,7 +100,7 @@ pub(super) fn indent(document: &impl Serialize) -> Result<String> {
 pub(super) fn lines(lines: impl IntoIterator<Item = String>) -> Result<()> {
     table::to_stdout(|out| {
         for line in lines {
-            writeln!(out, "{line}")?;
+            writeln!(out, "{}", escaped(&line, &['\n', '\t']))?;
         }
         Ok(())
     })
@@ -114,7 +114,7 @@ pub fn line(text: impl Into<String>) -> Result<()> {
 /// Prints a warning to stderr.
 #[expect(clippy::print_stderr, reason = "a warning beside the output that scripts read")]
 pub fn warn(text: &str) {
-    eprintln!("{text}");
+    eprintln!("{}", escaped(text, &['\n', '\t']));
 }
 
 #[cfg(test)]
@@ -129,6 +129,13 @@ mod tests {
         listing.write(&mut text).unwrap();
         let expected = "ID               HOSTNAME   STATUS\nx17rtwguomvp *   node1      Ready\n";
         assert_eq!(String::from_utf8(text).unwrap(), expected);
+    }
+
+    #[test]
+    fn a_cell_cannot_steer_the_terminal_or_forge_a_row() {
+        let mut listing = Listing::new(["A"]);
+        listing.push(["\x1b[2J\r\n\u{9b}é".into()]);
+        assert_eq!(listing.lines[1], [r"\u{1b}[2J\r\n\u{9b}é"]);
     }
 
     #[test]

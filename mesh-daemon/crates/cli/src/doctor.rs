@@ -46,6 +46,7 @@ pub(super) fn write_trouble(out: &mut impl Write, findings: &[Finding]) -> Resul
     let of_level = |level| findings.iter().filter(move |finding| finding.level == level);
     for Finding { node, check, level, found, fix } in of_level(Level::Broken).chain(of_level(Level::Warning)) {
         let place = if node.is_empty() { String::new() } else { format!(" on {node}") };
+        let [check, place, found, fix] = [check, &place, found, fix].map(|text| table::escaped(text, &[]));
         writeln!(out, "{:<8} {check}{place}: {found}", word(*level))?;
         if !fix.is_empty() {
             writeln!(out, "{:<8} -> {fix}", "")?;

@@ -7,7 +7,7 @@ use mesh_base::access_rule::CONTAINER_PREFIX;
 use mesh_base::finding::{Finding, Level};
 
 use super::client::{Client, escape};
-use super::table::{Output, to_stdout};
+use super::table::{Output, escaped, to_stdout};
 use super::{columns, doctor};
 
 #[derive(clap::Args)]
@@ -32,7 +32,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         Output::Table => to_stdout(|out| {
             doctor::write_trouble(out, &findings)?;
             let fine: Vec<_> = findings.iter().filter(|it| it.level == Level::Ok).map(|it| it.found.as_str()).collect();
-            Ok(if fine.is_empty() { Ok(()) } else { writeln!(out, "{:<8} {}", "ok", fine.join("; ")) }?)
+            Ok(if fine.is_empty() { Ok(()) } else { writeln!(out, "{:<8} {}", "ok", escaped(&fine.join("; "), &[])) }?)
         })?,
     }
     doctor::verdict(&findings)

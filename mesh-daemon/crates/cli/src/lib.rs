@@ -6,6 +6,7 @@ mod audit;
 mod batch;
 pub mod client;
 pub mod columns;
+mod conditions;
 mod container;
 mod container_spec;
 mod dashboard;
@@ -172,7 +173,6 @@ pub fn command<D: Diagnostics>() -> clap::Command {
 }
 
 /// Converts a program's result to its exit code, and prints an error with its causes on one line.
-#[expect(clippy::print_stderr, reason = "the only function that prints fatal errors")]
 pub fn exit(program: &str, result: Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -181,11 +181,11 @@ pub fn exit(program: &str, result: Result<()>) -> ExitCode {
         }
         // No prefix: scripts match on the docker CLI's text.
         Err(error) if batch::is_bare(&error) => {
-            eprintln!("{error:#}");
+            columns::warn(&format!("{error:#}"));
             ExitCode::FAILURE
         }
         Err(error) => {
-            eprintln!("{program}: {error:#}");
+            columns::warn(&format!("{program}: {error:#}"));
             ExitCode::FAILURE
         }
     }

@@ -254,5 +254,5 @@ fn show(node: &types::Node) -> Result<()> {
     text.push(format!(" CPUs:\t\t\t{}", description.resources.nano_cpus / 1_000_000_000));
     text.push(format!(" Memory:\t\t{}", bytes(description.resources.memory_bytes)));
     text.push(format!("Engine Version:\t\t{}", description.engine.engine_version));
-    super::columns::lines(text)
+    super::columns::lines(text.iter().map(|line| super::table::escaped(line, &['\t'])))
 }

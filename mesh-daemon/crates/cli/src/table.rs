@@ -56,9 +56,20 @@ impl<W: Write> Table<W> {
 
 fn cell(value: &Value) -> String {
     match value {
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
+        Value::String(text) => escaped(text, &[]),
+        other => escaped(&other.to_string(), &[]),
     }
+}
+
+/// Spells out the characters that would steer a terminal or reorder a line, except those in `kept`. Any user of the swarm may have
+/// written the text.
+pub(crate) fn escaped(text: &str, kept: &[char]) -> String {
+    let mut safe = String::with_capacity(text.len());
+    for letter in text.chars() {
+        let steers = letter.is_control() || matches!(letter, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if steers && !kept.contains(&letter) { safe.extend(letter.escape_default()) } else { safe.push(letter) }
+    }
+    safe
 }
 
 /// Runs `print` on stdout. A broken pipe (`| head`) is not an error.

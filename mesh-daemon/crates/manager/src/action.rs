@@ -10,6 +10,7 @@ use mesh_model::home::{Home, VOLUMES_LABEL};
 use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use mesh_model::meta::Version;
 use mesh_model::network::Network;
+use mesh_model::reason::Reason;
 use mesh_model::resources::GenericResource;
 use mesh_model::service::{Endpoint, JobStatus, Service, UpdateState, UpdateStatus};
 use mesh_model::state::{Actor, TaskState};
@@ -189,11 +190,11 @@ pub enum Action {
         notice: Option<String>,
     },
     /// Records why a task waits.
-    SetMessage {
+    SetReason {
         /// The task.
         task: TaskId,
         /// The reason.
-        reason: String,
+        reason: Option<Reason>,
     },
     /// Orphans a task whose node is removed or has been down for too long.
     Orphan(TaskId),
@@ -259,7 +260,7 @@ impl Action {
                     task.networks.clone_from(networks);
                     task.endpoint.clone_from(endpoint);
                     "pending task scheduling".clone_into(&mut task.status.message);
-                    task.status.err.clear();
+                    task.status.set_reason(None);
                 })
             }
             Self::Reattach { task, version, networks } => reattach(tx, *task, *version, networks),
@@ -269,12 +270,12 @@ impl Action {
                     task.generic_resources.clone_from(resources);
                     task.notice.clone_from(notice);
                     "scheduler assigned task to node".clone_into(&mut task.status.message);
-                    task.status.err.clear();
+                    task.status.set_reason(None);
                 })
             }
-            Self::SetMessage { task, reason } => match tx.tasks().get(*task) {
-                Some(there) if there.status.err != *reason => {
-                    tx.modify::<Task>(*task, |task| task.status.err.clone_from(reason))
+            Self::SetReason { task, reason } => match tx.tasks().get(*task) {
+                Some(there) if !has_text(there, reason.as_ref()) => {
+                    tx.modify::<Task>(*task, |task| task.status.set_reason(reason.clone()))
                 }
                 Some(_) | None => Ok(()),
             },
@@ -310,7 +311,9 @@ impl Action {
                 Some(Self::ServiceRefused { service: *service, reason })
             }
             Self::Network(network) => Some(Self::NetworkRefused { network: network.id, reason }),
-            Self::Addresses { task, .. } | Self::Assign { task, .. } => Some(Self::SetMessage { task: *task, reason }),
+            Self::Addresses { task, .. } | Self::Assign { task, .. } => {
+                Some(Self::SetReason { task: *task, reason: Some(Reason::Other(reason)) })
+            }
             Self::Reattach { task, version, networks } => {
                 networks.is_ok().then_some(Self::Reattach { task: *task, version: *version, networks: Err(reason) })
             }
@@ -331,13 +334,18 @@ impl Action {
             | Self::Job { .. }
             | Self::NetworkRefused { .. }
             | Self::ServiceRefused { .. }
-            | Self::SetMessage { .. }
+            | Self::SetReason { .. }
             | Self::Adopt(_)
             | Self::End(_)
             | Self::Started { .. }
             | Self::Orphan(_) => None,
         }
     }
+}
+
+/// Whether a reason is stored already. It goes by the text, because an older format keeps nothing else.
+pub(crate) fn has_text(task: &Task, reason: Option<&Reason>) -> bool {
+    task.status.err == reason.map(ToString::to_string).unwrap_or_default()
 }
 
 fn create(tx: &mut Tx, task: &Task) -> Result<(), Error> {

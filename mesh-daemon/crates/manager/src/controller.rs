@@ -9,13 +9,14 @@ use mesh_model::cluster::Cluster;
 use mesh_model::id::{NodeId, ServiceId, TaskId};
 use mesh_model::node::NodeState;
 use mesh_model::places::Places;
+use mesh_model::reason::Reason;
 use mesh_model::service::{Endpoint, Service};
 use mesh_model::standalone::{Bridge, Restart};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{AnyObject, Event, Key, Tables};
 
-use super::action::Action;
+use super::action::{Action, has_text};
 use super::allocator::Allocator;
 use super::orchestrator::{Orchestrator, later, left_behind};
 use super::scheduler::{Decision, decide};
@@ -97,7 +98,9 @@ impl Controllers {
             | AnyObject::Secret(_)
             | AnyObject::Config(_)
             | AnyObject::PushedImage(_)
-            | AnyObject::Revision(_) => {}
+            | AnyObject::Revision(_)
+            | AnyObject::Deployment(_)
+            | AnyObject::DeploymentPart(_) => {}
             AnyObject::Network(network) => {
                 self.dirty.networks = true;
                 self.dirty.services.extend(view.services().iter().map(|service| service.id));
@@ -260,14 +263,14 @@ impl Controllers {
             let endpoint = task.endpoint.as_ref().or_else(|| service?.endpoint.as_ref());
             let Some(endpoint) = endpoint.map(Endpoint::of_task) else {
                 let reason = service.map(|service| service.allocation_error.clone()).unwrap_or_default();
-                wait(task, reason, pass);
+                wait(task, (!reason.is_empty()).then_some(Reason::Other(reason)), pass);
                 continue;
             };
             match allocator.allocate_task(task, service.map(Arc::as_ref)) {
                 Ok(networks) => {
                     pass.actions.push(Action::Addresses { task: task.id, networks, endpoint: Some(endpoint) });
                 }
-                Err(error) => wait(task, error.to_string(), pass),
+                Err(error) => wait(task, Some(Reason::Other(error.to_string())), pass),
             }
         }
     }
@@ -293,7 +296,7 @@ impl Controllers {
                 }
                 Decision::Wait { task, reason } => {
                     if let Some(task) = view.tasks().get(task) {
-                        wait(task, reason, pass);
+                        wait(task, Some(reason), pass);
                     }
                 }
             }
@@ -349,9 +352,9 @@ fn is_desired(task: &Task) -> bool {
 }
 
 /// Records why a task is waiting, if the reason changed.
-fn wait(task: &Task, reason: String, pass: &mut Pass) {
-    if task.status.err != reason {
-        pass.actions.push(Action::SetMessage { task: task.id, reason });
+fn wait(task: &Task, reason: Option<Reason>, pass: &mut Pass) {
+    if !has_text(task, reason.as_ref()) {
+        pass.actions.push(Action::SetReason { task: task.id, reason });
     }
 }
 

@@ -9,7 +9,7 @@
 //! | 5 | floating addresses ([`FLOATING_ADDRESSES`]) |
 //! | 6 | pushed images and revisions of stacks ([`PUSHED_IMAGES`], [`REVISIONS`]) |
 //! | 7 | rules between services ([`ACCESS_RULES`]); autoscaling ([`AUTOSCALING`]); spared tasks ([`SPARED_TASKS`]); inventories ([`INVENTORIES`]) |
-//! | 8 | managers compare their histories ([`LINEAGE`]); the [status of a container](super::task::ContainerStatus) has its mounts and listeners |
+//! | 8 | managers compare their histories ([`LINEAGE`]); the [status of a container](super::task::ContainerStatus) has its mounts and listeners; typed reasons ([`REASONS`]); stored deployments ([`DEPLOYMENTS`]) |
 //!
 //! A cluster has the highest format that all its nodes read. The leader raises it and never lowers it, and no feature
 //! is used before its format. New fields need no new format: older managers [preserve](super::unknown) them.
@@ -18,6 +18,12 @@ use super::cluster::{Cluster, PublishedAt};
 pub use super::format_number::FORMAT;
 use super::format_number::first;
 use super::node::{Node, NodeState};
+
+/// From this format on, tasks are stored with their [reason](super::reason). An older manager would change only the text.
+pub const REASONS: u32 = 8;
+
+/// From this format on, the store has [deployments](super::deployment), and the leader drives them.
+pub const DEPLOYMENTS: u32 = 8;
 
 /// From this format on, the store chains a hash over its transactions. All managers thus begin with the same one.
 pub const LINEAGE: u32 = 8;

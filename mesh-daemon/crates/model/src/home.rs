@@ -21,15 +21,6 @@ pub const VOLUMES_LABEL: &str = "mesh.volumes";
 /// The values of [`VOLUMES_LABEL`].
 pub const POLICIES: &[&str] = &["move", "wait", "ignore"];
 
-/// Begins the error of a task that a [restore](Restored) holds.
-pub const WAITS_AFTER_RESTORE: &str = "waits after a restore";
-/// Begins the error of a task that its home cannot take.
-pub const WAITS_FOR_HOME: &str = "waits for node";
-/// Begins the error of a task whose node finds that a volume has lost its files.
-pub const WAITS_FOR_DATA: &str = "waits for its data";
-/// Begins the error of a task that another one is in the way of, whose id follows.
-pub const WAITS_FOR_TASK: &str = "waits for task";
-
 /// Higher slots have no home, because homes are stored in the service. Removed services keep as many in all.
 pub const MAX_HOMES: u64 = 1024;
 /// Earlier homes that a slot remembers; the oldest is forgotten.

@@ -99,6 +99,10 @@ ids! {
     PushedImageId;
     /// The id of a stack's revision.
     RevisionId;
+    /// The id of a deployment.
+    DeploymentId;
+    /// The id of a part of a deployment's request.
+    DeploymentPartId;
 }
 
 impl TaskId {

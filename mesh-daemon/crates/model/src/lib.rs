@@ -6,12 +6,12 @@
 //! never changes its meaning.
 //!
 //! - [`id`], [`meta`], [`cidr`]: ids, metadata, addresses
-//! - [`service`], [`task`], [`container`], [`resources`]: workloads; [`state`]: task states; [`ports`]: port list encoding
+//! - [`service`], [`task`], [`container`], [`resources`]: workloads; [`state`], [`reason`]: task states; [`ports`]: port list encoding
 //! - [`constraint`]: placement constraints; [`signal`]: signal names; `template`: templates in specs
 //! - [`history`]: what the orchestrator remembers; [`home`]: where slots keep their data; [`autoscale`]: counts that follow the load
 //! - [`standalone`]: containers from `docker run`
 //! - [`node`], [`network`], [`payload`] (secrets and configs), [`cluster`]
-//! - [`pushed_image`]: images that the managers keep; [`revision`]: past deployments of stacks
+//! - [`pushed_image`]: images that the managers keep; [`deployment`], [`revision`]: present and past deployments of stacks
 //! - [`assignment`]: the state sent to nodes
 //!
 //! # Semantics of Swarm that are easy to miss
@@ -58,6 +58,7 @@ pub mod cluster;
 pub mod constraint;
 pub mod container;
 mod container_options;
+pub mod deployment;
 pub mod digest;
 mod endpoint;
 pub mod expansion;
@@ -83,6 +84,7 @@ pub mod payload;
 pub mod places;
 pub mod problem;
 pub mod pushed_image;
+pub mod reason;
 pub mod resources;
 pub mod revision;
 pub mod service;

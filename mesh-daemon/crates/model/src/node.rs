@@ -145,6 +145,9 @@ pub struct NodeStatus {
     pub state: NodeState,
     /// The reason.
     pub message: String,
+    /// Whether a second host claims to be this node.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_duplicate: bool,
     /// Its advertised address.
     pub addr: String,
     /// When the state changed last.

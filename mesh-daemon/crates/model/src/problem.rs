@@ -36,9 +36,6 @@ pub const REPLACED: &str = "replaced";
 /// A second host has its identity.
 pub const DUPLICATE: &str = "duplicate";
 
-/// The start of a node's status message while a second host has its identity.
-pub const DUPLICATE_MESSAGE: &str = "two hosts have this node's identity";
-
 impl Problem {
     /// A problem of this kind.
     #[must_use]
@@ -87,19 +84,13 @@ impl Node {
         let soon = (life / 6).min(Duration::from_hours(7 * 24));
         let end = self.certificate.not_after.filter(|end| end.duration_since(now).as_secs_f64() < soon.as_secs_f64());
         let end = end.map(|end| Problem::new(CERTIFICATE, format!("its certificate expires {end:.0}")));
-        let duplicate = self.has_duplicate().then(|| Problem::new(DUPLICATE, &self.status.message));
+        let duplicate = self.status.has_duplicate.then(|| Problem::new(DUPLICATE, &self.status.message));
         let replaced = self.replaced_by.map(|manager| {
             let fix = "run `docker swarm leave --force` on it, and join there";
             Problem::new(REPLACED, format!("drained, because its swarm was recovered at {manager}: {fix}"))
         });
         // One that does not answer has followed the recovery, and must not leave.
         silent.or(replaced.filter(|_| self.status.state == NodeState::Ready)).into_iter().chain(end).chain(duplicate)
-    }
-
-    /// Whether the leader refuses a second host with this node's identity.
-    #[must_use]
-    pub fn has_duplicate(&self) -> bool {
-        self.status.message.starts_with(DUPLICATE_MESSAGE)
     }
 }
 

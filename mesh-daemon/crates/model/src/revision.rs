@@ -1,4 +1,4 @@
-//! The past deployments of a stack. A revision locks nothing, so a client that is interrupted blocks nobody.
+//! The past deployments of a stack.
 
 use std::collections::BTreeSet;
 
@@ -44,9 +44,9 @@ pub struct Revision {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
-    /// Its client is still at work, or was interrupted.
+    /// It is under way, or was cancelled or superseded.
     Unfinished,
-    /// All services were submitted, and nobody has watched them.
+    /// All services were submitted, and there is no verdict.
     Submitted,
     /// All services have converged.
     Succeeded,

@@ -90,7 +90,7 @@ impl NodeStatus {
             (self.state, self.since) = (state, Some(now));
         }
         (self.is_unreachable, self.keeps_homes) = (stage == Stage::Unreachable, stage == Stage::Down);
-        self.brake_until = None;
+        (self.brake_until, self.has_duplicate) = (None, false);
     }
 }
 

@@ -15,6 +15,7 @@ use super::history::{Monitored, SlotHistory};
 use super::id::{NetworkId, NodeId, ServiceId, TaskId};
 use super::meta::{Annotations, Meta, Version};
 use super::payload::Payload;
+use super::reason::Reason;
 use super::resources::{GenericResource, Placement, ResourceRequirements};
 use super::state::TaskState;
 
@@ -173,7 +174,7 @@ pub struct Task {
     /// For a standalone container: its further settings.
     #[serde(default, skip_serializing_if = "is_default")]
     pub options: ContainerOptions,
-    /// Whether it may start while earlier tasks of its slot run, because its service is updated start-first.
+    /// Whether it may start while earlier tasks of its slot run, as in a start-first update or a burst of autoscaling.
     #[serde(default, skip_serializing_if = "is_default")]
     pub starts_first: bool,
     /// The restarts and failures of its predecessors.
@@ -325,8 +326,11 @@ pub struct TaskStatus {
     pub state: TaskState,
     /// A short message, such as `started`.
     pub message: String,
-    /// The error; empty if there is none.
+    /// The reason as users read it; empty if there is none.
     pub err: String,
+    /// Why it waits or has ended. Read it by [`TaskStatus::reason()`], because older versions store only the text.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "Reason::if_known")]
+    pub reason: Option<Reason>,
     /// The container's status, once it exists.
     pub container: Option<ContainerStatus>,
     /// Its host-mode ports.
@@ -342,10 +346,30 @@ pub struct TaskStatus {
 }
 
 impl TaskStatus {
+    /// Why the task waits or has ended.
+    #[must_use]
+    pub fn reason(&self) -> Option<Reason> {
+        self.reason.clone().or_else(|| Reason::of_record(&self.err).reason)
+    }
+
+    /// Sets the reason and its text.
+    pub fn set_reason(&mut self, reason: Option<Reason>) {
+        self.err = reason.as_ref().map(ToString::to_string).unwrap_or_default();
+        self.reason = reason;
+    }
+
+    /// The same status with this reason.
+    #[must_use]
+    pub fn because(mut self, reason: Reason) -> Self {
+        self.set_reason(Some(reason));
+        self
+    }
+
     /// Truncates all strings and lists to their limits.
     pub fn cut_texts(&mut self) {
         let cut = |text: &mut String, bytes| text.truncate(text.floor_char_boundary(bytes));
         cut(&mut self.err, MAX_ERROR);
+        self.reason.take_if(|reason| reason.to_string().len() > MAX_ERROR);
         cut(&mut self.message, MAX_WORD);
         self.notice.iter_mut().for_each(|notice| cut(notice, MAX_WORD));
         self.container.iter_mut().for_each(|container| cut(&mut container.container_id, MAX_WORD));

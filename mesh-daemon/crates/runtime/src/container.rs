@@ -250,7 +250,7 @@ pub struct Exit {
 
 impl Exit {
     /// The error of a container that has ended with its node.
-    pub const LOST: &str = "container lost: its shim was killed, or the node was restarted";
+    pub const LOST: &str = mesh_model::reason::LOST;
 
     const UNSTARTED: &str = "it was stopped before it was started";
 

@@ -4,7 +4,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use mesh_model::cluster::Cluster;
-use mesh_model::id::{ClusterId, ConfigId, NetworkId, NodeId, PushedImageId, RevisionId, SecretId, ServiceId, TaskId};
+use mesh_model::deployment::{Deployment, DeploymentPart};
+use mesh_model::id::{
+    ClusterId, ConfigId, DeploymentId, DeploymentPartId, NetworkId, NodeId, PushedImageId, RevisionId, SecretId,
+    ServiceId, TaskId,
+};
 use mesh_model::meta::Meta;
 use mesh_model::network::Network;
 use mesh_model::node::Node;
@@ -32,6 +36,8 @@ macro_rules! for_each_kind {
             Task, Task, TaskId, "task", tasks;
             PushedImage, PushedImage, PushedImageId, "pushed image", pushed_images;
             Revision, Revision, RevisionId, "revision", revisions;
+            DeploymentPart, DeploymentPart, DeploymentPartId, "deployment part", deployment_parts;
+            Deployment, Deployment, DeploymentId, "deployment", deployments;
         }
     };
 }
@@ -239,6 +245,8 @@ objects! {
     Service, ServiceId, services, unique: true, name: |it| &it.spec.annotations.name, keys: |it| used_by_service(&it.spec);
     Task, TaskId, tasks, unique: false, name: |it| &it.annotations.name, keys: used_by_task;
     PushedImage, PushedImageId, pushed_images, unique: false, name: |it| &it.parts.digest, keys: |_| Vec::new();
+    Deployment, DeploymentId, deployments, unique: true, name: |it| &it.name, keys: |_| Vec::new();
+    DeploymentPart, DeploymentPartId, deployment_parts, unique: false, name: |_| "", keys: |_| Vec::new();
     Revision, RevisionId, revisions, unique: true, name: |it| &it.name, keys: |_| Vec::new();
 }
 

@@ -140,7 +140,13 @@ impl Tx {
         let id = T::id_bits(object.id());
         let object = Arc::new(object);
         T::table_mut(&mut self.tables).put(Arc::clone(&object))?;
-        let (object, seen) = (T::wrap(object), self.base_version(T::KIND, id));
+        let (mut object, seen) = (T::wrap(object), self.base_version(T::KIND, id));
+        if let AnyObject::Task(task) = &mut object
+            && task.status.reason.is_some()
+            && self.base.cluster().is_some_and(|cluster| cluster.format < format::REASONS)
+        {
+            Arc::make_mut(task).status.reason = None;
+        }
         self.record(self.progress(&object).unwrap_or(Change::Put { object, seen }))
     }
 

@@ -10,9 +10,9 @@ use super::{MAX_MEMBERS, Report};
 use crate::doctor::Finding;
 use crate::model::cidr::Cidr;
 use crate::model::cluster::COPY_OF_LABEL;
-use crate::model::home::{WAITS_AFTER_RESTORE, WAITS_FOR_DATA, WAITS_FOR_HOME, WAITS_FOR_TASK};
 use crate::model::id::NodeId;
 use crate::model::listener;
+use crate::model::reason::Reason;
 use crate::model::silence::Stage;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
@@ -97,8 +97,10 @@ pub(super) fn left_behind(view: &Tables) -> impl Iterator<Item = Finding> {
 pub(super) fn held_for_data(view: &Tables) -> impl Iterator<Item = Finding> {
     let live = view.tasks().iter().filter(|task| task.desired_state <= TaskState::Running);
     live.filter_map(|task| {
-        let error = &task.status.err;
-        [WAITS_AFTER_RESTORE, WAITS_FOR_HOME, WAITS_FOR_DATA].into_iter().find(|start| error.starts_with(start))?;
+        let is_of_data = |it: &Reason| {
+            matches!(it, Reason::WaitsAfterRestore(_) | Reason::WaitsForHome { .. } | Reason::WaitsForData(_))
+        };
+        let error = &task.status.reason().filter(is_of_data)?.to_string();
         let (reason, fix) = error.split_once("; ").unwrap_or((error, "let that node take the task again"));
         Some(Finding::warning("volumes", format!("{}.{}: {reason}", task.service_name, task.slot), fix))
     })
@@ -107,7 +109,7 @@ pub(super) fn held_for_data(view: &Tables) -> impl Iterator<Item = Finding> {
 /// Slots that are down because a task that nothing is about to stop writes to one of their places.
 pub(super) fn held_by_writer(view: &Tables) -> impl Iterator<Item = Finding> {
     view.tasks().iter().filter(|task| task.desired_state <= TaskState::Running).filter_map(|task| {
-        let id = task.status.err.strip_prefix(WAITS_FOR_TASK)?.split_whitespace().next()?.parse().ok()?;
+        let Some(Reason::WaitsForTask(id)) = task.status.reason() else { return None };
         let is_other = |it: &&Arc<Task>| (it.service_id, it.slot) != (task.service_id, task.slot);
         let writer = view.tasks().get(id).filter(is_other).filter(|it| it.desired_state <= TaskState::Running)?;
         let [slot, other] = [task, writer].map(|it| format!("{}.{}", it.service_name, it.slot));

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use mesh_model::container::{ContainerSpec, MountKind};
 use mesh_model::expansion::expand_spec;
-use mesh_model::home::{VOLUMES_LABEL, WAITS_FOR_DATA};
+use mesh_model::home::VOLUMES_LABEL;
+use mesh_model::reason::{Advice, Reason};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_model::template::TemplateContext;
@@ -22,25 +23,26 @@ impl TaskRunner {
     /// Waits while the task's volumes lack data that its service had, and says so in this state. A failure would use up restart
     /// attempts. Called before the runtime creates and fills the volumes, and again before the start.
     pub(super) async fn until_data(&mut self, state: TaskState) -> Result<(), TaskOutcome> {
-        let mut told = String::new();
+        let mut told = None;
         loop {
             let task = &self.assigned()?.task;
             if task.restored_at.is_some() {
                 // It may have ended long ago, and its data have moved: only the managers may place a successor.
-                return Err(TaskOutcome::State(TaskState::Failed, "was not running after a restore".to_owned(), 0));
+                return Err(TaskOutcome::error(TaskState::Failed, "was not running after a restore".to_owned()));
             }
             let force = format!("run `docker service update --force {}`", task.service_name);
             let give_up = format!("or set the label {VOLUMES_LABEL}=move to start without it");
             let Some(loss) = self.check_data(task).await else { return Ok(()) };
-            let why = match loss.how {
-                Lack::Disk(_) => format!("{loss}; mount that, {give_up}"),
-                Lack::Access(_) => format!("{loss}; repair that, {give_up}"),
-                Lack::Directory | Lack::Files => format!("{loss}; restore the data and {force}, {give_up}"),
-                Lack::Confirmation => format!("{loss}; once all are, {force}"),
+            let fix = match loss.how {
+                Lack::Disk(_) => format!("mount that, {give_up}"),
+                Lack::Access(_) => format!("repair that, {give_up}"),
+                Lack::Directory | Lack::Files => format!("restore the data and {force}, {give_up}"),
+                Lack::Confirmation => format!("once all are, {force}"),
             };
-            if told != why {
-                self.put(state.max(task.status.state), "preparing", &format!("{WAITS_FOR_DATA}: {why}"), 0);
-                told = why;
+            let why = Advice { found: loss.to_string(), fix };
+            if told.as_ref() != Some(&why) {
+                self.put(state.max(task.status.state), "preparing", Some(Reason::WaitsForData(why.clone())), 0);
+                told = Some(why);
             }
             if let Ok(end) = tokio::time::timeout(DATA_INTERVAL, self.until_shutdown_desired()).await {
                 return Err(end);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mesh_datapath::connections::{self, Accepted};
 use mesh_datapath::{Mac, sightings};
+use mesh_model::reason::Reason;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_runtime::netns;
@@ -84,7 +85,7 @@ impl TaskRunner {
             let (usage, now) = (self.usage(task).await, begun.elapsed());
             let Some(wait) = stop.wait(&usage, now).filter(|_| has_time()) else { break };
             if now >= NOTICE_DELAY && shown.replace(wait) != Some(wait) {
-                self.put(TaskState::Running, "started", &wait.to_string(), 0);
+                self.put(TaskState::Running, "started", Some(Reason::Other(wait.to_string())), 0);
             }
             if !std::mem::replace(&mut has_looked, true) {
                 stop.is_abrupt = spawn_blocking(move || handles_sigterm(pid)).await.is_ok_and(|it| it == Some(false));

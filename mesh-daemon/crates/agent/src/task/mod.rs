@@ -25,6 +25,7 @@ use mesh_model::assignment::{Announcement, AssignedTask};
 use mesh_model::clock::Clock;
 use mesh_model::id::{ServiceId, TaskId};
 use mesh_model::places::Places;
+use mesh_model::reason::Reason;
 use mesh_model::service::Port;
 use mesh_model::state::TaskState;
 use mesh_model::task::{ContainerStatus, RestartCondition, TaskStatus};
@@ -122,10 +123,16 @@ pub(super) struct TaskRunner {
 
 /// How a task ended.
 enum TaskOutcome {
-    /// The state, error and exit code to report.
-    State(TaskState, String, i32),
+    /// The state, reason and exit code to report.
+    State(TaskState, Option<Reason>, i32),
     /// The task was deleted.
     Gone,
+}
+
+impl TaskOutcome {
+    fn error(state: TaskState, error: String) -> Self {
+        Self::State(state, Some(Reason::of_runtime(error)), 0)
+    }
 }
 
 impl TaskRunner {
@@ -160,7 +167,7 @@ impl TaskRunner {
             return self.clean(None).await;
         }
         let mut next = Some(self.until_end(found.map(|(_, state)| state)).await.unwrap_or_else(|end| end));
-        while let Some(TaskOutcome::State(state, text, code)) = next {
+        while let Some(TaskOutcome::State(state, reason, code)) = next {
             let has_left = self.leave_slot().await;
             self.detach_networks().await;
             // The report lets a successor start on another node, which may see the same files.
@@ -169,11 +176,12 @@ impl TaskRunner {
             }
             // Keep the container for its logs; the namespace is no longer needed.
             self.remove_namespace();
-            self.report_end(state, &text, code);
+            self.report_end(state, reason.clone(), code);
             self.shared.snapshot.put_ended(self.id, true);
             if !has_left {
                 self.until_slot_left().await;
             }
+            let text = reason.map(|it| it.to_string()).unwrap_or_default();
             next = Box::pin(self.restart_unmanaged(state, &text)).await;
         }
         self.until_gone().await;
@@ -185,7 +193,7 @@ impl TaskRunner {
         let assigned = self.assigned()?;
         let ran_before = matches!(found, Some(State::Running { .. }));
         if assigned.task.status.state.is_terminal() {
-            let end = TaskOutcome::State(assigned.task.status.state, assigned.task.status.err.clone(), 0);
+            let end = TaskOutcome::State(assigned.task.status.state, assigned.task.status.reason(), 0);
             // The task is terminal for the managers, so its container must not keep running.
             return Err(if ran_before { self.stop(end).await } else { end });
         }
@@ -199,7 +207,7 @@ impl TaskRunner {
             // One that keeps data may have to wait for that, and would count as running meanwhile.
             if (runs_once || assigned.task.is_exclusive()) && self.is_recreated {
                 let why = "container was removed while the daemon was stopped";
-                return Err(TaskOutcome::State(TaskState::Failed, why.to_owned(), 0));
+                return Err(TaskOutcome::error(TaskState::Failed, why.to_owned()));
             }
             self.report(TaskState::Accepted, "accepted");
             self.until_data(TaskState::Preparing).await?;
@@ -266,7 +274,7 @@ impl TaskRunner {
         loop {
             let desired = self.assigned()?.task.desired_state;
             if desired > TaskState::Complete {
-                return Err(TaskOutcome::State(TaskState::Shutdown, String::new(), 0));
+                return Err(TaskOutcome::State(TaskState::Shutdown, None, 0));
             }
             if enough(desired) {
                 return Ok(());
@@ -280,7 +288,7 @@ impl TaskRunner {
         loop {
             let Ok(assigned) = self.assigned() else { return TaskOutcome::Gone };
             if assigned.task.desired_state > TaskState::Complete && !(assigned.task.is_spared() && self.pid != 0) {
-                return TaskOutcome::State(TaskState::Shutdown, String::new(), 0);
+                return TaskOutcome::State(TaskState::Shutdown, None, 0);
             }
             self.next_command().await;
         }
@@ -297,7 +305,7 @@ impl TaskRunner {
     /// Creates the namespace and gathers all that the runtime needs.
     async fn describe(&mut self, assigned: &AssignedTask) -> Result<Container, TaskOutcome> {
         let shared = Arc::clone(&self.shared);
-        let rejected = |text: String| TaskOutcome::State(TaskState::Rejected, text, 0);
+        let rejected = |text: String| TaskOutcome::error(TaskState::Rejected, text);
         let node = shared.announcement.borrow().description.clone();
         let facts = TemplateContext::new(&assigned.task, &node);
         let space = match shared.runtime.network_order() {
@@ -309,8 +317,8 @@ impl TaskRunner {
         let id = self.id;
         let report = |trouble: &str| {
             let (timestamp, state) = (shared.clock.now(), TaskState::Preparing);
-            let (message, err) = ("preparing".to_owned(), trouble.to_owned());
-            shared.reporter.put(id, TaskStatus { timestamp, state, message, err, ..TaskStatus::default() });
+            let status = TaskStatus { timestamp, state, message: "preparing".to_owned(), ..TaskStatus::default() };
+            shared.reporter.put(id, status.because(Reason::Other(trouble.to_owned())));
         };
         let fetched = shared.payloads.of(&assigned.task.spec.container, report);
         let contents = tokio::select! {
@@ -324,7 +332,7 @@ impl TaskRunner {
 
     async fn prepare(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
         let shared = Arc::clone(&self.shared);
-        let rejected = |text: String| TaskOutcome::State(TaskState::Rejected, text, 0);
+        let rejected = |text: String| TaskOutcome::error(TaskState::Rejected, text);
         let mut container = self.describe(assigned).await?;
         if assigned.task.spec.has_pushed_image {
             let (node, image) = (shared.node_addresses.node, container.spec.image.clone());
@@ -359,7 +367,7 @@ impl TaskRunner {
             Some(description) => shared.runtime.relaunch(&container, description).await,
             None => shared.runtime.start(&container).await,
         };
-        let started = started.map_err(|error| TaskOutcome::State(TaskState::Failed, chain(&error), 0))?;
+        let started = started.map_err(|error| TaskOutcome::error(TaskState::Failed, chain(&error)))?;
         self.pid = started.pid;
         if shared.runtime.network_order() == NetworkOrder::AfterStart {
             self.attach_started(assigned, started).await?;
@@ -372,7 +380,8 @@ impl TaskRunner {
     async fn until_reachable(&mut self, attached: &AssignedTask) -> Result<(), TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let names = shared.links.borrow().get(&self.id).map(|linked| linked.names.clone()).unwrap_or_default();
-        let (id, waits) = (self.id, self.status(TaskState::Starting, "starting", "waits for the node's data path", 0));
+        let reason = Reason::Other("waits for the node's data path".to_owned());
+        let (id, waits) = (self.id, self.status(TaskState::Starting, "starting", Some(reason), 0));
         let is_of_service = self.assigned()?.task.service_id.is_some();
         let found = async {
             let linked = || shared.snapshot.until_linked(&names, false);
@@ -404,7 +413,7 @@ impl TaskRunner {
         let Some(container) = self.container.clone() else { return end };
         self.until_followed().await;
         match (self.shared.runtime.shutdown(&container, None).await, end) {
-            (Ok(exit), TaskOutcome::State(state, text, _)) => TaskOutcome::State(state, text, exit.code),
+            (Ok(exit), TaskOutcome::State(state, reason, _)) => TaskOutcome::State(state, reason, exit.code),
             (Ok(_), TaskOutcome::Gone) => TaskOutcome::Gone,
             (Err(error), end) => {
                 tracing::warn!(task = %self.id, error = chain(&error), "failed to stop the container");
@@ -414,25 +423,26 @@ impl TaskRunner {
     }
 
     fn report(&self, state: TaskState, message: &str) {
-        self.put(state, message, &self.restarts.describe(), 0);
+        let remark = Some(self.restarts.describe()).filter(|it| !it.is_empty());
+        self.put(state, message, remark.map(Reason::Other), 0);
     }
 
-    fn report_end(&self, state: TaskState, text: &str, code: i32) {
+    fn report_end(&self, state: TaskState, reason: Option<Reason>, code: i32) {
         let message = match state {
             TaskState::Complete => "finished",
             TaskState::Shutdown => "shutdown",
             TaskState::Rejected => "preparing",
             _ => "started",
         };
-        self.put(state, message, text, code);
+        self.put(state, message, reason, code);
     }
 
-    fn put(&self, state: TaskState, message: &str, err: &str, exit_code: i32) {
-        tracing::debug!(task = %self.id, %state, err, "task");
-        self.shared.reporter.put(self.id, self.status(state, message, err, exit_code));
+    fn put(&self, state: TaskState, message: &str, reason: Option<Reason>, exit_code: i32) {
+        tracing::debug!(task = %self.id, %state, ?reason, "task");
+        self.shared.reporter.put(self.id, self.status(state, message, reason, exit_code));
     }
 
-    fn status(&self, state: TaskState, message: &str, err: &str, exit_code: i32) -> TaskStatus {
+    fn status(&self, state: TaskState, message: &str, reason: Option<Reason>, exit_code: i32) -> TaskStatus {
         let container = self.container.as_ref().map(|id| ContainerStatus {
             container_id: id.to_string(),
             pid: if state < TaskState::Complete { self.pid } else { 0 },
@@ -445,7 +455,8 @@ impl TaskRunner {
             timestamp: self.shared.clock.now(),
             state,
             message: message.to_owned(),
-            err: err.to_owned(),
+            err: reason.as_ref().map(ToString::to_string).unwrap_or_default(),
+            reason,
             container,
             ports: if state == TaskState::Running { self.ports.clone() } else { Vec::new() },
             applied_by: None,
@@ -491,18 +502,15 @@ impl TaskRunner {
     }
 }
 
-/// Maps a container's exit to a task state with SwarmKit's message.
+/// Maps a container's exit to a task's state and reason.
 fn ended(exit: &Exit) -> TaskOutcome {
-    match (exit.code, &exit.error) {
-        // A shell does not pass on the end of a process within a pipeline.
-        (0, None) if exit.oom_killed => {
-            TaskOutcome::State(TaskState::Complete, "task: a process was killed: out of memory".to_owned(), 0)
-        }
-        (0, None) => TaskOutcome::State(TaskState::Complete, String::new(), 0),
-        (code, Some(error)) => TaskOutcome::State(TaskState::Failed, error.clone(), code),
-        (code, None) if exit.oom_killed => {
-            TaskOutcome::State(TaskState::Failed, format!("task: non-zero exit ({code}): out of memory"), code)
-        }
-        (code, None) => TaskOutcome::State(TaskState::Failed, format!("task: non-zero exit ({code})"), code),
-    }
+    let reason = match (exit.code, &exit.error) {
+        (_, Some(error)) => Some(Reason::of_runtime(error.clone())),
+        // Also with 0: a shell does not pass on the end of a process within a pipeline.
+        (code, None) if exit.oom_killed => Some(Reason::OutOfMemory(code)),
+        (0, None) => None,
+        (code, None) => Some(Reason::Exited(code)),
+    };
+    let state = if exit.code == 0 && exit.error.is_none() { TaskState::Complete } else { TaskState::Failed };
+    TaskOutcome::State(state, reason, exit.code)
 }

@@ -136,7 +136,7 @@ impl TaskRunner {
         assigned: &AssignedTask,
         space: Option<PathBuf>,
     ) -> Result<(), TaskOutcome> {
-        let failed = |error: NetworkError| TaskOutcome::State(TaskState::Failed, chain(&error), 0);
+        let failed = |error: NetworkError| TaskOutcome::error(TaskState::Failed, chain(&error));
         if self.is_on_node(assigned).map_err(failed)? {
             return Ok(());
         }

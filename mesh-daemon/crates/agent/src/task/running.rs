@@ -7,6 +7,7 @@ use futures_util::FutureExt as _;
 use mesh_base::report::chain;
 use mesh_datapath::sockets;
 use mesh_model::assignment::AssignedTask;
+use mesh_model::reason::Reason;
 use mesh_model::state::TaskState;
 use mesh_runtime::Health;
 use tokio::time::Instant;
@@ -56,7 +57,7 @@ impl TaskRunner {
     async fn until_healthy(&mut self) -> Result<(), TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
-        let failed = |error: mesh_runtime::RuntimeError| TaskOutcome::State(TaskState::Failed, chain(&error), 0);
+        let failed = |error: mesh_runtime::RuntimeError| TaskOutcome::error(TaskState::Failed, chain(&error));
         let mut health = shared.runtime.health(&container).await.map_err(failed)?;
         let (pid, has_links, begun) = (self.pid, self.has_links(), Instant::now());
         // Not sooner: a database may answer its check on a local socket while it is still being set up.
@@ -103,10 +104,8 @@ impl TaskRunner {
                 Some(Missing::KnownPort(port))
                     if begun.elapsed() >= NOTICE_DELAY && shown.replace(port) != Some(port) =>
                 {
-                    let text = format!(
-                        "waits for its port {port}, which the other tasks have open, for up to {KNOWN_PORT_TIMEOUT:?}"
-                    );
-                    let mut status = self.status(TaskState::Starting, "starting", &text, 0);
+                    let reason = Reason::WaitsForPort { port, seconds: KNOWN_PORT_TIMEOUT.as_secs() };
+                    let mut status = self.status(TaskState::Starting, "starting", Some(reason), 0);
                     status.container.iter_mut().for_each(|container| container.awaits_ports = true);
                     shared.reporter.put(self.id, status);
                 }
@@ -161,7 +160,7 @@ impl TaskRunner {
     async fn while_running(&mut self) -> Result<TaskOutcome, TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
-        let failed = |error: mesh_runtime::RuntimeError| TaskOutcome::State(TaskState::Failed, chain(&error), 0);
+        let failed = |error: mesh_runtime::RuntimeError| TaskOutcome::error(TaskState::Failed, chain(&error));
         let mut health = shared.runtime.health(&container).await.map_err(failed)?;
         let (begun, mut exit) = (Instant::now(), shared.runtime.wait(&container));
         loop {
@@ -195,15 +194,12 @@ impl TaskRunner {
         self.shared.links.send_if_modified(|links| {
             links.get_mut(&self.id).map(|linked| linked.readiness = Readiness::Unhealthy).is_some()
         });
-        let end = self.stop(TaskOutcome::State(TaskState::Failed, String::new(), 0)).await;
-        let tail: String = output.trim_end().chars().take(256).collect();
-        let colon = if tail.is_empty() { "" } else { ": " };
+        let end = self.stop(TaskOutcome::State(TaskState::Failed, None, 0)).await;
+        let output = output.trim_end().chars().take(256).collect();
         match end {
-            TaskOutcome::State(state, _, code) => TaskOutcome::State(
-                state,
-                format!("task: non-zero exit ({code}): dockerexec: unhealthy container{colon}{tail}"),
-                code,
-            ),
+            TaskOutcome::State(state, _, code) => {
+                TaskOutcome::State(state, Some(Reason::Unhealthy { code, output }), code)
+            }
             TaskOutcome::Gone => TaskOutcome::Gone,
         }
     }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use mesh_base::report::chain;
 use mesh_model::assignment::AssignedTask;
 use mesh_model::container::ContainerSpec;
-use mesh_model::home::{VOLUMES_LABEL, WAITS_FOR_TASK};
+use mesh_model::home::VOLUMES_LABEL;
+use mesh_model::reason::Reason;
 use mesh_model::state::TaskState;
-use mesh_model::task::TaskStatus;
 use mesh_runtime::{Container, RuntimeError, State};
 
 use super::data::data_mounts;
@@ -59,7 +59,7 @@ impl TaskRunner {
             if is_on_node { Ok(()) } else { super::network::check_ports(&shared, task).await }
         };
         tokio::select! {
-            checked = checked => checked.map_err(|why| TaskOutcome::State(TaskState::Rejected, why, 0)),
+            checked = checked => checked.map_err(|why| TaskOutcome::error(TaskState::Rejected, why)),
             end = self.until_shutdown_desired() => Err(end),
         }
     }
@@ -67,11 +67,8 @@ impl TaskRunner {
     /// Waits until the slot's earlier tasks have no processes on this node.
     pub(super) async fn enter_slot(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
         let (shared, name, places) = (Arc::clone(&self.shared), assigned.task.name(), self.places.clone());
-        let (id, ready) = (self.id, self.status(TaskState::Ready, "prepared", "", 0));
-        let waits = |before| {
-            let err = format!("{WAITS_FOR_TASK} {before} to end");
-            shared.reporter.put(id, TaskStatus { err, ..ready.clone() });
-        };
+        let (id, ready) = (self.id, self.status(TaskState::Ready, "prepared", None, 0));
+        let waits = |before| shared.reporter.put(id, ready.clone().because(Reason::WaitsForTask(before)));
         let entered = async {
             if assigned.task.starts_first {
                 shared.slots.enter_first(id, &name, places, waits).await;

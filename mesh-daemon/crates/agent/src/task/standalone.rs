@@ -83,7 +83,7 @@ pub(super) async fn run(task: &mut TaskRunner, mut found: Option<State>) {
 }
 
 fn failed(text: String) -> TaskOutcome {
-    TaskOutcome::State(TaskState::Failed, text, 0)
+    TaskOutcome::error(TaskState::Failed, text)
 }
 
 impl ContainerRunner<'_> {
@@ -103,10 +103,10 @@ impl ContainerRunner<'_> {
                 end = self.task.stop(end).await;
             }
             self.proxy.close().await;
-            let TaskOutcome::State(state, text, code) = end else { return };
+            let TaskOutcome::State(state, reason, code) = end else { return };
             self.set_state(RestartState { is_pending: false, ..self.state }).await;
             let links = self.detach().await;
-            self.task.report_end(state, &text, code);
+            self.task.report_end(state, reason, code);
             self.until_unlinked(&links).await;
             if self.until_renewed().await.is_err() {
                 return;
@@ -147,10 +147,10 @@ impl ContainerRunner<'_> {
     /// failure of a user's `restart` ends the run instead.
     async fn exit_of_failure(&mut self, started: Result<(), TaskOutcome>) -> Result<Option<Exit>, TaskOutcome> {
         let error = match started {
-            Err(TaskOutcome::State(TaskState::Failed | TaskState::Rejected, error, _))
+            Err(TaskOutcome::State(TaskState::Failed | TaskState::Rejected, Some(reason), _))
                 if self.restarters.is_empty() =>
             {
-                error
+                reason.to_string()
             }
             other => return other.map(|()| None),
         };
@@ -340,7 +340,7 @@ impl ContainerRunner<'_> {
             return Err(self.stored_end());
         }
         if task.desired_state > TaskState::Complete {
-            return Err(TaskOutcome::State(TaskState::Shutdown, String::new(), 0));
+            return Err(TaskOutcome::State(TaskState::Shutdown, None, 0));
         }
         Ok(())
     }
@@ -348,7 +348,7 @@ impl ContainerRunner<'_> {
     /// The end of the run as the managers have it.
     fn stored_end(&self) -> TaskOutcome {
         let status = &self.assigned.task.status;
-        TaskOutcome::State(status.state, status.err.clone(), status.container.as_ref().map_or(0, |it| it.exit_code))
+        TaskOutcome::State(status.state, status.reason(), status.container.as_ref().map_or(0, |it| it.exit_code))
     }
 
     /// The next request; None if the assignment changes first.

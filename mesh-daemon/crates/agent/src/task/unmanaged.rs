@@ -160,7 +160,7 @@ impl TaskRunner {
         let _late = timeout(START_TIMEOUT, shared.snapshot.until_unlinked(&links)).await;
         shared.resolvers.forget(self.id.to_u128());
         let container = self.describe(assigned).await?;
-        self.find_places(assigned, &container).await.map_err(|why| TaskOutcome::State(TaskState::Failed, why, 0))?;
+        self.find_places(assigned, &container).await.map_err(|why| TaskOutcome::error(TaskState::Failed, why))?;
         self.enter_slot(assigned).await?;
         self.until_no_foreign_writer().await?;
         self.acquire_permit(assigned).await?.during(self.start(assigned, Some(&container))).await?;

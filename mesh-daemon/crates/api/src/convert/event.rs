@@ -167,7 +167,12 @@ fn named(object: &AnyObject) -> Option<(&'static str, String, String)> {
         AnyObject::Network(network) => Some(("network", network.id.to_string(), network.spec.annotations.name.clone())),
         AnyObject::Secret(secret) => Some(("secret", secret.id.to_string(), secret.spec.annotations.name.clone())),
         AnyObject::Config(config) => Some(("config", config.id.to_string(), config.spec.annotations.name.clone())),
-        AnyObject::Task(_) | AnyObject::Cluster(_) | AnyObject::PushedImage(_) | AnyObject::Revision(_) => None,
+        AnyObject::Task(_)
+        | AnyObject::Cluster(_)
+        | AnyObject::PushedImage(_)
+        | AnyObject::Revision(_)
+        | AnyObject::Deployment(_)
+        | AnyObject::DeploymentPart(_) => None,
     }
 }
 

@@ -19,8 +19,8 @@ use crate::local::remote_containers::{self, ProxyTarget};
 use crate::local::{containers, engine, images, volumes};
 use crate::status::{auth, doctor, events, explain, flows, metrics, system, usage};
 use crate::swarm::{
-    access_rules, backup, firewall, floating, membership, networks, node_volumes, nodes, pushed_images, revisions,
-    secrets_configs, services, tasks,
+    access_rules, backup, deployments, firewall, floating, membership, networks, node_volumes, nodes, pushed_images,
+    revisions, secrets_configs, services, tasks,
 };
 use crate::{Api, ApiContext, LocalNodeState, audit, logs};
 
@@ -105,6 +105,10 @@ fn deployment_routes() -> Router<Arc<ApiContext>> {
             get(revisions::list).post(revisions::create).delete(revisions::remove_all),
         )
         .route("/mesh/stacks/{name}/revisions/{number}", get(revisions::inspect).post(revisions::finish))
+        .route("/mesh/stacks/{name}/deployments", post(deployments::submit))
+        .route("/mesh/deployments", get(deployments::list))
+        .route("/mesh/deployments/{id}", get(deployments::inspect))
+        .route("/mesh/deployments/{id}/cancel", post(deployments::cancel))
         .route("/mesh/versions/secret", post(secrets_configs::secret_version))
         .route("/mesh/versions/config", post(secrets_configs::config_version))
 }
@@ -116,6 +120,7 @@ fn diagnosis_routes() -> Router<Arc<ApiContext>> {
         .route("/mesh/flows", get(flows::list))
         .route("/mesh/names", get(flows::names))
         .route("/mesh/usage", get(usage::list))
+        .route("/mesh/node/load", get(usage::own_load))
 }
 
 fn node_routes() -> Router<Arc<ApiContext>> {
@@ -205,7 +210,9 @@ pub(crate) async fn answer_manager(api: &Api, mut request: Request<Body>) -> Res
         Ok(()) if node_volumes::is_relayed(request.method(), request.uri().path()) => {
             handle_locally(api, request).await
         }
-        Ok(()) if images::is_inspection(&request) => handle_locally(api, request).await,
+        Ok(()) if images::is_inspection(&request) || request.uri().path() == usage::LOAD_PATH => {
+            handle_locally(api, request).await
+        }
         Ok(()) => Error::NoPage.into_response(),
     };
     set_common_headers(&api.shared, &mut response);

@@ -17,10 +17,11 @@ pub(crate) async fn findings(State(api): State<Arc<ApiContext>>) -> Result<Json<
         api.diagnostics.doctor(),
         crate::swarm::node_volumes::findings(&api),
         crate::swarm::pushed_images::findings(&api),
-        super::service_findings::of_all(&api)
+        super::all_services::findings(&api)
     );
     let mut findings = [findings?, of_volumes, Vec::from_iter(of_images), of_services].concat();
     if let Ok(view) = api.store().map(|store| store.view()) {
+        findings.extend(crate::swarm::deployments::findings(&view));
         name_blocked_gossip(&view, &mut findings);
         put_causes_first(&view, &mut findings);
     }

@@ -45,7 +45,7 @@ impl EarlierCalls<'_> {
             flows.sort_by_key(|flow| &flow.destination);
             for inward in flows.chunk_by(|one, other| one.destination == other.destination) {
                 let Some(Ok(to)) = inward.first().map(|it| Party::find(view, &it.destination)) else { continue };
-                let examined = Examined { view, service: &to.service, all: &to.tasks, inspections, now };
+                let examined = Examined::new(view, &to.service, &to.tasks, inspections, now);
                 findings
                     .extend(examined.refusals(inward, when).into_iter().chain(examined.calls_to_none(inward, when)));
             }

@@ -7,6 +7,7 @@ use std::slice::from_ref;
 
 use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_base::finding::Finding;
+use mesh_deployment::condition::task_count;
 use mesh_model::firewall::EGRESS_LABELS;
 use mesh_model::inspection::FIRST_EPHEMERAL_PORT;
 use mesh_model::service::{NEW_FLOWS_LABEL, Protocol, STACK_LABEL};
@@ -17,7 +18,6 @@ use super::listeners::Entrance;
 use super::party::Party;
 use super::service_findings::{CHECK, Examined, MAX_LISTED, capped, listed, nodes_of};
 use super::wrong_addresses::{ambiguity_advice, may_serve};
-use crate::swarm::services::task_count;
 use crate::types;
 
 /// So many calls without a route mean nothing: programs find their own address by one.

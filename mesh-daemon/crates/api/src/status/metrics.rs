@@ -9,6 +9,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use mesh_deployment::condition::{self, task_count};
 use mesh_store::View;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
@@ -20,7 +21,7 @@ use crate::http::error::{Error, runtime_error};
 use crate::http::stale::is_stale;
 use crate::local::containers::summary;
 use crate::swarm::problems;
-use crate::swarm::services::task_count;
+use crate::types::word;
 use crate::{ApiContext, convert};
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -92,6 +93,10 @@ struct Swarm {
     problems: BTreeSet<(String, String)>,
     /// Running and desired tasks by service name.
     services: BTreeMap<String, (u64, u64)>,
+    /// The name, state and reason of each service.
+    conditions: Vec<[String; 3]>,
+    /// The name of each stack, with the state of its last deployment.
+    deployments: Vec<[String; 2]>,
     /// The range of each autoscaled service, and whether it is asleep.
     autoscaled: BTreeMap<String, ([u64; 2], bool)>,
 }
@@ -229,6 +234,32 @@ const METRICS: &[Metric] = &[
             problems.map(|(node, kind)| (vec![node.as_str(), kind.as_str()], 1)).collect()
         },
     ),
+    gauge(
+        "mesh_service_condition",
+        &["service", "state", "reason"],
+        "Always 1; the labels are the [condition](../observability.md#conditions) of a service (managers only)",
+        |values| {
+            values
+                .swarm
+                .iter()
+                .flat_map(|swarm| &swarm.conditions)
+                .map(|it| (it.iter().map(String::as_str).collect(), 1))
+                .collect()
+        },
+    ),
+    gauge(
+        "mesh_stack_deployment",
+        &["stack", "state"],
+        "Always 1; the [state](../design/deployments.md#states) of a stack's last deployment (managers only)",
+        |values| {
+            values
+                .swarm
+                .iter()
+                .flat_map(|swarm| &swarm.deployments)
+                .map(|it| (it.iter().map(String::as_str).collect(), 1))
+                .collect()
+        },
+    ),
     gauge("mesh_service_tasks_running", &["service"], "Running tasks of a service (managers only)", |values| {
         of_swarm(values, |(running, _)| running)
     }),
@@ -348,7 +379,10 @@ fn swarm(api: &ApiContext, view: &View) -> Swarm {
         }
         *swarm.nodes.entry(convert::node_state(node.status.state)).or_default() += 1;
     }
+    swarm.deployments = crate::swarm::deployments::latest(view).map(|it| [label(&it.stack), word(it.state)]).collect();
     for service in view.services().iter() {
+        let found = if is_stale() { condition::unknown() } else { condition::of(view, service, api.node.now()) };
+        swarm.conditions.push([service.spec.annotations.name.clone(), word(found.state), word(found.reason)]);
         let tasks = task_count::tasks(view, service);
         let counts = (tasks.running_tasks, task_count::expected(view, service, &tasks));
         swarm.services.insert(service.spec.annotations.name.clone(), counts);

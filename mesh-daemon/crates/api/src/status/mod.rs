@@ -1,5 +1,6 @@
 //! What describes the node and the swarm as a whole: `docker info`, events, metrics and diagnostics.
 
+mod all_services;
 pub(crate) mod auth;
 pub(crate) mod cut_off;
 pub(crate) mod denial;
@@ -12,7 +13,7 @@ pub(crate) mod flows;
 mod listeners;
 pub mod metrics;
 mod party;
-mod service_findings;
+pub(crate) mod service_findings;
 pub(crate) mod system;
 mod update_findings;
 pub(crate) mod usage;

@@ -3,59 +3,43 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use jiff::SignedDuration;
-use mesh_base::finding::{Finding, Level};
+use mesh_base::finding::Finding;
+use mesh_deployment::condition::{Pause, is_unplaced};
+use mesh_model::reason::Filter;
 use mesh_model::service::{STACK_LABEL, UpdateState};
-use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{former_volume, is_current};
 
-use super::service_findings::{CHECK, Examined, MAX_LISTED, START_TIMEOUT, last_end, listed};
-
-/// The scheduler's verdict on a new task counts after so long: its predecessor may have to make room.
-const PLACEMENT_TIMEOUT: SignedDuration = SignedDuration::from_secs(5);
+use super::service_findings::{CHECK, Examined, MAX_LISTED, listed};
 
 impl Examined<'_> {
     /// A new task that does not start, while the one that it is to replace keeps the count full.
     pub(super) fn stall(&self) -> Option<Finding> {
-        let is_unplaced = |task: &Task| task.status.state == TaskState::Pending && !task.status.err.is_empty();
-        let is_stalled = |task: &&Arc<Task>| {
-            let mut slot =
-                self.serving().filter(|it| it.slot == task.slot && (it.slot != 0 || it.node_id == task.node_id));
-            let timeout = if is_unplaced(task) && slot.next().is_some() { PLACEMENT_TIMEOUT } else { START_TIMEOUT };
-            self.age(task) > timeout
-        };
-        let task = self.starting().filter(is_stalled).max_by_key(|task| is_unplaced(task))?;
-        let (cause, mut fix) = if task.status.err.is_empty() { self.slowness(task) } else { self.cause(task) };
+        let task = self.stalled()?;
+        let (cause, mut fix) = if task.status.reason().is_none() { self.slowness(task) } else { self.cause(task) };
         let held = [
-            ("port already in use", "that port"),
-            ("max replicas per node", "its place on the node"),
-            ("insufficient resources", "its reservation"),
+            (Filter::HostPorts, "that port"),
+            (Filter::MaxReplicas, "its place on the node"),
+            (Filter::Resources, "its reservation"),
         ];
         let reserves = self.serving().any(|old| old.spec.resources.reservations != Default::default());
-        let held = held.iter().take(if reserves { 3 } else { 2 }).find(|(error, _)| task.status.err.contains(error));
+        let held = held
+            .iter()
+            .take(if reserves { 3 } else { 2 })
+            .find(|(filter, _)| task.status.reason().is_some_and(|it| it.has_filter(*filter)));
         if let Some((_, held)) = held.filter(|_| is_unplaced(task) && task.starts_first) {
             let command = format!("meshctl service update --force --update-order stop-first {}", self.name());
             fix = format!("with start-first the old task keeps {held}: make room for both, or run `{command}`");
         }
         let what =
             if self.is_updating() { "its update hangs, and the old tasks serve" } else { "a new task does not start" };
-        let level = if self.is_updating() && is_unplaced(task) { Level::Broken } else { Level::Warning };
-        Some(Finding { level, ..Finding::warning(CHECK, format!("{}: {what}; {cause}", self.name()), fix) })
+        Some(self.finding(format!("{}: {what}; {cause}", self.name()), fix))
     }
 
-    fn is_updating(&self) -> bool {
-        let state = self.service.update_status.as_ref().map(|status| status.state);
-        matches!(state, Some(UpdateState::Updating | UpdateState::RollbackStarted))
-    }
-
-    pub(super) fn update(&self) -> Option<Finding> {
+    pub(crate) fn update(&self) -> Option<Finding> {
         let status = self.service.update_status.as_ref()?;
-        // The failures of the former spec may be what the update mends.
-        let is_paused = matches!(status.state, UpdateState::Paused | UpdateState::RollbackPaused);
-        let is_new = |task: &&Arc<Task>| !is_paused || task.spec == self.service.spec.task;
-        let new = self.all_tasks().filter(is_new);
-        let failed = new.clone().filter(|task| self.has_crashed(task)).max_by_key(|task| task.status.timestamp);
+        let pause = self.pause();
+        let failed = self.last_crash(|task| pause.is_none() || self.is_current(task));
         let cause = failed.map(|task| format!("; {}", self.cause(task).0)).unwrap_or_default();
         let name = self.name();
         let what = match status.state {
@@ -78,13 +62,13 @@ impl Examined<'_> {
             }
             UpdateState::Completed | UpdateState::RollbackCompleted => return None,
         };
-        if failed.is_none() && new.clone().any(|it| it.status.state == TaskState::Complete) {
+        if pause == Some(Pause::Exited) {
             let found =
                 format!("{name}: its {what} is paused, since a new task has exited with 0 within the monitor time");
             let command = format!("meshctl service update -d --force --update-failure-action continue {name}");
             return Some(Finding::warning(CHECK, found, format!("if it is meant to end, run `{command}`")));
         }
-        if failed.is_some() && self.slots().all(|slot| self.has_recovered(slot)) {
+        if pause == Some(Pause::Passed) {
             let found = format!("{name}: its {what} is paused by a failure that has passed{cause}");
             return Some(Finding::warning(CHECK, found, "to go on, deploy the same spec again"));
         }
@@ -98,14 +82,7 @@ impl Examined<'_> {
         } else {
             "deploy a corrected spec, or one that has worked".to_owned()
         };
-        Some(Finding::broken(CHECK, format!("{name}: its {what} is paused{cause}"), fix))
-    }
-
-    /// Whether the present spec has not failed in a slot, or has since run steadily or ended well there, as a migration does.
-    fn has_recovered(&self, mut slot: Vec<&Task>) -> bool {
-        slot.retain(|task| task.spec == self.service.spec.task);
-        last_end(&slot).is_none_or(|task| !self.has_crashed(task))
-            || slot.iter().any(|task| self.is_running(task) && self.is_steady(task))
+        Some(self.finding(format!("{name}: its {what} is paused{cause}"), fix))
     }
 
     /// After a second change, such as of its scale, the previous spec is that of the failed update.

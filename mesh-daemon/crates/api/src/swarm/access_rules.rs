@@ -63,8 +63,8 @@ pub(crate) fn check_network(view: &Tables, spec: &NetworkSpec, before: Option<&L
     check(view, &spec.annotations.labels, before)
 }
 
-/// Where the rule of a service may not do what its author expects.
-pub(crate) fn doubts(view: &Tables, service: &Service) -> Vec<String> {
+/// Where the rule of a service may not do what its author expects. The services in `coming` count as existing.
+pub(crate) fn doubts(view: &Tables, service: &Service, coming: &[String]) -> Vec<String> {
     let (spec, labels) = (&service.spec, &service.spec.annotations.labels);
     let networks = spec.networks().iter().filter_map(|it| view.networks().get(it.network_id));
     let rule = |own: &Labels| AccessRule::at_ports(own, networks.clone().map(|it| &it.spec.annotations.labels));
@@ -82,24 +82,25 @@ pub(crate) fn doubts(view: &Tables, service: &Service) -> Vec<String> {
     let doubts =
         doubts.into_iter().filter(|(applies, _)| *applies).map(|(_, doubt)| format!("label {ALLOW_LABEL} {doubt}"));
     doubts
-        .chain(unknown_sources(view, labels))
+        .chain(unknown_sources(view, labels, coming))
         .map(|doubt| format!("service {}: {doubt}", spec.annotations.name))
         .collect()
 }
 
 /// The same for a network, where a misspelt label leaves all its services open.
-pub(crate) fn network_doubts(view: &Tables, spec: &NetworkSpec) -> Vec<String> {
+pub(crate) fn network_doubts(view: &Tables, spec: &NetworkSpec, coming: &[String]) -> Vec<String> {
     let (name, labels) = (&spec.annotations.name, &spec.annotations.labels);
     let unknown = labels.keys().filter(|it| it.to_ascii_lowercase().starts_with("mesh.") && !access_rule::is_label(it));
     let unknown = unknown.take(MAX_WARNINGS).map(|label| format!("the label {label:?} has no effect"));
-    unknown.chain(unknown_sources(view, labels)).map(|doubt| format!("network {name}: {doubt}")).collect()
+    unknown.chain(unknown_sources(view, labels, coming)).map(|doubt| format!("network {name}: {doubt}")).collect()
 }
 
 /// Such a source is no error: it may be deployed later.
-fn unknown_sources(view: &Tables, labels: &Labels) -> Vec<String> {
+fn unknown_sources(view: &Tables, labels: &Labels, coming: &[String]) -> Vec<String> {
     let sources = AccessRule::in_network(labels, &Labels::new()).into_iter().flat_map(|rule| rule.sources);
     let is_known = |source: &str| match source.contains('*') {
         _ if source == "*" || source.starts_with(CONTAINER_PREFIX) => true,
+        _ if coming.iter().any(|name| access_rule::matches(source, name)) => true,
         true => view.services().iter().any(|it| access_rule::matches(source, &it.spec.annotations.name)),
         false => view.services().by_name(source).next().is_some(),
     };
@@ -132,7 +133,7 @@ pub(crate) async fn relabel_network(
             }
             labels.extend(change.add.clone());
             check_network(tx, &network.spec, Some(&before.spec.annotations.labels))?;
-            let warnings = network_doubts(tx, &network.spec);
+            let warnings = network_doubts(tx, &network.spec, &[]);
             let former = Tables::clone(tx);
             tx.update(network)?;
             Ok((warnings, former, Tables::clone(tx)))
@@ -147,5 +148,8 @@ pub(crate) async fn relabel_network(
 fn a_misspelt_label_of_a_network_is_named() {
     let labels = serde_json::json!({"mesh.alow-from": "a", ALLOW_LABEL: "*", "team": "a"});
     let spec = serde_json::from_value(serde_json::json!({"annotations": {"name": "n", "labels": labels}})).unwrap();
-    assert_eq!(network_doubts(&Tables::default(), &spec), ["network n: the label \"mesh.alow-from\" has no effect"]);
+    assert_eq!(
+        network_doubts(&Tables::default(), &spec, &[]),
+        ["network n: the label \"mesh.alow-from\" has no effect"]
+    );
 }

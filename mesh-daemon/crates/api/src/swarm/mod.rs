@@ -2,6 +2,7 @@
 
 pub(crate) mod access_rules;
 pub(crate) mod backup;
+pub(crate) mod deployments;
 pub(crate) mod firewall;
 pub(crate) mod floating;
 pub(crate) mod ignored;

@@ -187,7 +187,16 @@ async fn of_nodes(api: &ApiContext, nodes: Vec<Arc<Node>>, prefixes: &str, limit
 
 async fn of_node(api: &ApiContext, node: &Node, prefixes: &str) -> Result<Vec<types::Volume>, Error> {
     let Some(other) = other_node(api, node)? else { return own_volumes(api, prefixes).await };
-    let answer = relay(api, other, &format!("{OWN_PATH}?prefixes={prefixes}"), Request::new(Body::empty())).await?;
+    ask(api, other, &format!("{OWN_PATH}?prefixes={prefixes}")).await
+}
+
+/// Gets a document from another node.
+pub(crate) async fn ask<T: serde::de::DeserializeOwned>(
+    api: &ApiContext,
+    node: NodeId,
+    path: &str,
+) -> Result<T, Error> {
+    let answer = relay(api, node, path, Request::new(Body::empty())).await?;
     let status = answer.status();
     let bytes = body::read_up_to(answer.into_body(), MAX_RESPONSE_BYTES).await?;
     if status.is_success() { body::parse(&bytes) } else { Err(refusal(status, &bytes)) }

@@ -6,14 +6,16 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use mesh_deployment::planner::{FAILED, FOUND, SUBMITTED, SUCCEEDED, UNFINISHED};
 use mesh_model::format::REVISIONS;
 use mesh_model::id::RevisionId;
 use mesh_model::meta::Meta;
 use mesh_model::pushed_image::pinned_digest;
 use mesh_model::revision::{MAX_SPECS_BYTES, Outcome, Revision};
-use mesh_store::Tables;
 use mesh_store::retention::{revisions_of, surplus_revisions};
+use mesh_store::{Tables, Tx};
 
+use super::deployments::stored;
 use crate::http::body;
 use crate::http::error::Error;
 use crate::{ApiContext, types};
@@ -21,10 +23,10 @@ use crate::{ApiContext, types};
 type Api = State<Arc<ApiContext>>;
 
 const OUTCOMES: [(Outcome, &str); 4] = [
-    (Outcome::Unfinished, "unfinished"),
-    (Outcome::Submitted, "submitted"),
-    (Outcome::Succeeded, "succeeded"),
-    (Outcome::Failed, "failed"),
+    (Outcome::Unfinished, UNFINISHED),
+    (Outcome::Submitted, SUBMITTED),
+    (Outcome::Succeeded, SUCCEEDED),
+    (Outcome::Failed, FAILED),
 ];
 /// A longer description is cut.
 const MAX_DESCRIPTION_BYTES: usize = 256;
@@ -42,13 +44,33 @@ pub(crate) async fn inspect(
     Ok(Json(types::Revision { services: body::parse(revision.specs.as_bytes())?, ..summary(revision) }))
 }
 
-/// Appends a revision, and drops the oldest.
+/// A client that records a deployment drives it itself, and so supersedes a stored one.
 pub(crate) async fn create(
     State(api): Api,
     Path(stack): Path<String>,
     body: Body,
 ) -> Result<Json<types::Revision>, Error> {
     let sent: types::Revision = body::parse(&body::read(body).await?)?;
+    let id = RevisionId::from_u128(api.node.random());
+    let created = api.update(|tx| {
+        if sent.description != FOUND {
+            stored::supersede(tx, &stack)?;
+        }
+        append(tx, id, &stack, &sent)
+    });
+    Ok(Json(created.await?))
+}
+
+/// Appends a revision, and drops the oldest.
+pub(super) fn append(
+    tx: &mut Tx,
+    id: RevisionId,
+    stack: &str,
+    sent: &types::Revision,
+) -> Result<types::Revision, Error> {
+    let nodes = tx.nodes().iter().map(AsRef::as_ref);
+    tx.cluster().ok_or(Error::NotInSwarm)?.may_write(REVISIONS, nodes).map_err(Error::bad)?;
+    let number = revisions_of(tx, stack).last().map_or(1, |last| last.number + 1);
     let specs = serde_json::to_string(&sent.services).map_err(|error| Error::internal(error.to_string()))?;
     if specs.len() > MAX_SPECS_BYTES {
         return Err(Error::bad(format!("the specs have {} bytes, and the limit is {MAX_SPECS_BYTES}", specs.len())));
@@ -57,28 +79,21 @@ pub(crate) async fn create(
     let secrets = containers().flat_map(|it| &it.secrets).map(|secret| secret.secret_id.clone());
     let configs = containers().flat_map(|it| &it.configs).map(|config| config.config_id.clone());
     let revision = Revision {
-        id: RevisionId::from_u128(api.node.random()),
+        id,
         meta: Meta::default(),
-        name: String::new(),
-        stack: stack.clone(),
-        number: 0,
+        name: format!("{stack}@{number}"),
+        stack: stack.to_owned(),
+        number,
         description: sent.description[..sent.description.floor_char_boundary(MAX_DESCRIPTION_BYTES)].to_owned(),
-        outcome: outcome(&sent)?,
+        outcome: outcome(&sent.outcome)?,
         specs,
         images: containers().filter_map(|it| pinned_digest(&it.image)).map(str::to_owned).collect(),
         payloads: secrets.chain(configs).collect(),
     };
-    let created = api.update(|tx| {
-        let nodes = tx.nodes().iter().map(AsRef::as_ref);
-        tx.cluster().ok_or(Error::NotInSwarm)?.may_write(REVISIONS, nodes).map_err(Error::bad)?;
-        let number = revisions_of(tx, &stack).last().map_or(1, |last| last.number + 1);
-        let revision = Revision { name: format!("{stack}@{number}"), number, ..revision.clone() };
-        let created = summary(&revision);
-        tx.create(revision)?;
-        surplus_revisions(tx, &stack).into_iter().try_for_each(|id| tx.remove::<Revision>(id))?;
-        Ok(created)
-    });
-    Ok(Json(created.await?))
+    let created = summary(&revision);
+    tx.create(revision)?;
+    surplus_revisions(tx, stack).into_iter().try_for_each(|id| tx.remove::<Revision>(id))?;
+    Ok(created)
 }
 
 /// Sets the outcome.
@@ -87,17 +102,20 @@ pub(crate) async fn finish(
     Path((stack, number)): Path<(String, u64)>,
     body: Body,
 ) -> Result<StatusCode, Error> {
-    let outcome = outcome(&body::parse(&body::read(body).await?)?)?;
-    api.update(|tx| {
-        let id = find(tx, &stack, number)?.id;
-        Ok(tx.modify::<Revision>(id, |revision| revision.outcome = outcome)?)
-    })
-    .await?;
+    let sent: types::Revision = body::parse(&body::read(body).await?)?;
+    api.update(|tx| conclude(tx, &stack, number, &sent.outcome)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
+pub(super) fn conclude(tx: &mut Tx, stack: &str, number: u64, word: &str) -> Result<(), Error> {
+    let (outcome, id) = (outcome(word)?, find(tx, stack, number)?.id);
+    Ok(tx.modify::<Revision>(id, |revision| revision.outcome = outcome)?)
+}
+
+/// The stack is being removed, so its deployments go too.
 pub(crate) async fn remove_all(State(api): Api, Path(stack): Path<String>) -> Result<StatusCode, Error> {
     api.update(|tx| {
+        stored::of_stack(tx, &stack).iter().try_for_each(|it| stored::remove(tx, it))?;
         let ids: Vec<_> = revisions_of(tx, &stack).iter().map(|revision| revision.id).collect();
         Ok(ids.into_iter().try_for_each(|id| tx.remove::<Revision>(id))?)
     })
@@ -110,9 +128,9 @@ fn find<'a>(view: &'a Tables, stack: &str, number: u64) -> Result<&'a Revision, 
     found.ok_or_else(|| Error::not_found("revision", format!("{number} of stack {stack}")))
 }
 
-fn outcome(sent: &types::Revision) -> Result<Outcome, Error> {
-    let found = OUTCOMES.into_iter().find(|(_, name)| *name == sent.outcome).map(|(outcome, _)| outcome);
-    found.ok_or_else(|| Error::bad(format!("invalid outcome \"{}\"", sent.outcome)))
+fn outcome(word: &str) -> Result<Outcome, Error> {
+    let found = OUTCOMES.into_iter().find(|(_, name)| *name == word).map(|(outcome, _)| outcome);
+    found.ok_or_else(|| Error::bad(format!("invalid outcome \"{word}\"")))
 }
 
 fn summary(revision: &Revision) -> types::Revision {

@@ -7,7 +7,6 @@ mod tls;
 use std::fmt;
 use std::io::Read;
 use std::sync::Once;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -31,9 +30,6 @@ pub(super) use self::endpoint::{DEFAULT_HOST, of_docker, select};
 
 /// API version of requests, slightly above the version that `api::types` was recorded with.
 const VERSION: &str = "v1.47";
-
-/// Part of Docker's message for a swarm without a quorum.
-const NO_LEADER: &str = "does not have a leader";
 
 /// An error response, displayed as the docker CLI does.
 #[derive(Debug)]
@@ -84,8 +80,6 @@ pub struct Client {
     host: String,
     address: Address,
     runtime: tokio::runtime::Runtime,
-    /// Whether a request has ended without a result, so that its effect is unknown.
-    is_in_doubt: AtomicBool,
 }
 
 impl Client {
@@ -94,7 +88,7 @@ impl Client {
         let Endpoint { host, address } = Endpoint::new(selected)?;
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
-        Ok(Self { selected: selected.to_owned(), host, address, runtime, is_in_doubt: AtomicBool::new(false) })
+        Ok(Self { selected: selected.to_owned(), host, address, runtime })
     }
 
     /// Sends a GET and decodes the JSON response.
@@ -216,22 +210,22 @@ impl Client {
         self.send(Method::POST, path, full_body(Bytes::new()), &[]).await.map(drop)
     }
 
-    /// Whether a request has found no daemon or no leader since the last call.
-    pub(super) fn take_doubt(&self) -> bool {
-        self.is_in_doubt.swap(false, Ordering::Relaxed)
+    fn exchange(&self, method: Method, path: &str, body: Bytes, headers: &[(&str, String)]) -> Result<Bytes> {
+        let once = || {
+            self.runtime.block_on(async {
+                let response = self.send(method.clone(), path, full_body(body.clone()), headers).await?;
+                Ok(response.into_body().collect().await.context("read the response")?.to_bytes())
+            })
+        };
+        if method == Method::GET { self.repeating(once) } else { once() }
     }
 
-    fn exchange(&self, method: Method, path: &str, body: Bytes, headers: &[(&str, String)]) -> Result<Bytes> {
-        let answer: Result<Bytes> = self.runtime.block_on(async {
-            let response = self.send(method, path, full_body(body), headers).await?;
-            Ok(response.into_body().collect().await.context("read the response")?.to_bytes())
-        });
-        let is_refusal =
-            |error: &ApiError| error.status != StatusCode::SERVICE_UNAVAILABLE && !error.message.contains(NO_LEADER);
-        if answer.as_ref().is_err_and(|error| !error.downcast_ref().is_some_and(is_refusal)) {
-            self.is_in_doubt.store(true, Ordering::Relaxed);
+    /// Sends a harmless request once more if the SSH session has broken under it.
+    pub(super) fn repeating<T>(&self, request: impl Fn() -> Result<T>) -> Result<T> {
+        match (request(), &self.address) {
+            (Err(error), Address::Ssh(_)) if error.is::<hyper::Error>() => request(),
+            (answer, _) => answer,
         }
-        answer
     }
 
     async fn send(
@@ -316,6 +310,13 @@ fn warn_if_stale(response: &Response<Incoming>) {
 /// Whether an error is a 404 response.
 pub(super) fn is_not_found(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ApiError>().is_some_and(|error| error.status == StatusCode::NOT_FOUND)
+}
+
+/// Whether the daemon has answered that it will not do it. After any other error the request's effect is unknown.
+pub(super) fn is_refusal(error: &anyhow::Error) -> bool {
+    error
+        .downcast_ref::<ApiError>()
+        .is_some_and(|it| it.status.is_client_error() || it.status == StatusCode::NOT_IMPLEMENTED)
 }
 
 /// Percent-encodes a path segment or query value.

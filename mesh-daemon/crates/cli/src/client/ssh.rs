@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use http_body_util::{BodyExt as _, Empty};
-use hyper::Request;
-use hyper::body::Bytes;
+use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::upgrade::Upgraded;
+use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::process::{Child, Command};
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::Mutex;
 
 use super::tls::split_port;
 use crate::dial_stdio::WINDOW_BYTES;
@@ -26,7 +26,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Ssh {
     arguments: Vec<String>,
-    session: OnceCell<(SendRequest<Empty<Bytes>>, Mutex<Child>)>,
+    session: Mutex<Option<(SendRequest<Empty<Bytes>>, Child)>>,
 }
 
 impl Ssh {
@@ -48,22 +48,46 @@ impl Ssh {
         // A shell on the node splits the command.
         let command = format!("meshctl --host '{}' system dial-stdio", socket.replace('\'', r"'\''"));
         arguments.extend(["--".to_owned(), host.to_owned(), command]);
-        Ok(Self { arguments, session: OnceCell::new() })
+        Ok(Self { arguments, session: Mutex::default() })
     }
 
     pub(super) async fn connect(&self) -> Result<TokioIo<Upgraded>> {
-        let (sender, child) = self.session.get_or_try_init(|| self.start()).await?;
-        let response = match sender.clone().send_request(Request::connect("meshd:80").body(Empty::new())?).await {
-            Ok(response) => response,
-            Err(error) => return Err(explain(&mut *child.lock().await, &error).await),
-        };
+        let response = self.open_stream().await?;
         if !response.status().is_success() {
             bail!("on the node: {}", String::from_utf8_lossy(&response.into_body().collect().await?.to_bytes()));
         }
         Ok(TokioIo::new(hyper::upgrade::on(response).await?))
     }
 
-    async fn start(&self) -> Result<(SendRequest<Empty<Bytes>>, Mutex<Child>)> {
+    /// Logs in again if a session that has worked is broken.
+    async fn open_stream(&self) -> Result<Response<Incoming>> {
+        let request = || Request::connect("meshd:80").body(Empty::new());
+        let mut broken = None;
+        loop {
+            let mut session = self.session.lock().await;
+            if let Some((mut sender, id)) = session
+                .as_ref()
+                .map(|(sender, child)| (sender.clone(), child.id()))
+                .filter(|(_, id)| broken != Some(*id))
+            {
+                drop(session);
+                match sender.send_request(request()?).await {
+                    Ok(response) => return Ok(response),
+                    Err(_) => broken = Some(id),
+                }
+                continue;
+            }
+            let (mut sender, mut child) = self.start().await?;
+            let response = match sender.send_request(request()?).await {
+                Ok(response) => response,
+                Err(error) => return Err(explain(&mut child, &error).await),
+            };
+            *session = Some((sender, child));
+            return Ok(response);
+        }
+    }
+
+    async fn start(&self) -> Result<(SendRequest<Empty<Bytes>>, Child)> {
         let mut command = Command::new("ssh");
         command.args(&self.arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().context("run ssh")?;
@@ -79,7 +103,7 @@ impl Ssh {
             reason = "it ends with the client's runtime, and requests report its failure"
         )]
         tokio::spawn(connection);
-        Ok((sender, Mutex::new(child)))
+        Ok((sender, child))
     }
 }
 

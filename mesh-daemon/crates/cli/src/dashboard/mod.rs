@@ -4,6 +4,7 @@
 
 mod guard;
 mod picture;
+mod surveys;
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
@@ -43,7 +44,7 @@ pub(super) struct Args {
 }
 
 struct Dashboard {
-    client: Client,
+    client: Arc<Client>,
     token: String,
     picture: Mutex<(Picture, Option<(Instant, Bytes)>)>,
 }
@@ -52,7 +53,7 @@ pub(super) fn run(client: Client, args: &Args) -> Result<()> {
     // A worker or a wrong host is an error of the command, not of the page.
     client.get::<Vec<types::Node>>("/nodes")?;
     let token = hex::encode(rand::random::<[u8; 16]>());
-    let dashboard = Arc::new(Dashboard { client, token, picture: Mutex::default() });
+    let dashboard = Arc::new(Dashboard { client: client.into(), token, picture: Mutex::default() });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
     runtime.block_on(async {
         let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;

@@ -1,14 +1,18 @@
 //! All that the dashboard's page shows, as one document. It has no environments, arguments or payloads.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Result;
+use mesh_deployment::planner::Live;
 use serde_json::{Value, json};
 
 use super::super::client::{Client, escape, filters};
 use super::super::formatter::image;
-use crate::types::{Flow, Flows, Network, Node, NodeUsage, Revision, Service, ServiceStatus, Task};
+use super::surveys::Surveys;
+use crate::conditions;
+use crate::types::{Deployment, Flow, Flows, Network, Node, NodeUsage, Revision, Task};
 
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The services in trouble whose ended tasks are read, and the stacks whose revisions are.
@@ -20,11 +24,13 @@ pub(super) struct Picture {
     /// The bytes that each node had counted for each service.
     bytes: BTreeMap<(String, String), u64>,
     counted_at: Option<Instant>,
+    surveys: Surveys,
 }
 
 impl Picture {
-    pub(super) fn take(&mut self, client: &Client) -> Result<Value> {
-        let services: Vec<Service> = client.get("/services?status=true&expected=true")?;
+    pub(super) fn take(&mut self, client: &Arc<Client>) -> Result<Value> {
+        self.surveys.refresh(client);
+        let services = conditions::list(client, None)?;
         let networks: Vec<Network> = client.get("/networks")?;
         let networks = networks.iter().map(|network| (network.id.as_str(), network)).collect();
         let nodes: Vec<Node> = client.get("/nodes")?;
@@ -33,19 +39,22 @@ impl Picture {
             ["", "?seconds=60"].map(|query| client.get::<Flows>(&format!("/mesh/flows{query}")).unwrap_or_default());
         let recent: BTreeMap<_, _> = lately.flows.iter().map(|flow| (flow.key(), flow)).collect();
         let rates = self.rates(client.get("/mesh/usage").unwrap_or_default());
-        let stacks: BTreeSet<_> = services.iter().filter_map(|service| service.spec.labels.get(STACK_LABEL)).collect();
+        let stacks: BTreeSet<_> = services.iter().filter_map(|it| it.service.spec.labels.get(STACK_LABEL)).collect();
         let revisions =
             |name: &&String| client.get::<Vec<Revision>>(&format!("/mesh/stacks/{}/revisions", escape(name)));
         let stacks: BTreeMap<_, _> =
             stacks.iter().take(MAX_REQUESTS).map(|name| (name, revisions(name).unwrap_or_default())).collect();
         Ok(json!({
             "host": client.selected,
-            "services": Vec::from_iter(services.iter().map(|it| service(it, &networks, rates.get(&it.id).copied()))),
+            "services": Vec::from_iter(services.iter().map(|it| service(it, &networks, rates.get(&it.service.id).copied()))),
             "nodes": Vec::from_iter(nodes.iter().map(node)),
             "tasks": Vec::from_iter(tasks(client, &services)?.values().map(task)),
             "flows": Vec::from_iter(ever.flows.iter().map(|it| flow(it, recent.get(&it.key()).copied()))),
             "silent": lately.silent_nodes,
             "stacks": stacks,
+            "deployments": client.get::<Vec<Deployment>>("/mesh/deployments").unwrap_or_default(),
+            "findings": self.surveys.findings(),
+            "loads": self.surveys.loads(),
         }))
     }
 
@@ -68,12 +77,8 @@ impl Picture {
 }
 
 /// The tasks that run or are to, and the ended ones of services in trouble, which tell why.
-fn tasks(client: &Client, services: &[Service]) -> Result<BTreeMap<String, Task>> {
-    let is_troubled = |service: &&Service| {
-        service.service_status.as_ref().is_some_and(|it| it.running_tasks < it.desired_tasks.max(expected(it)))
-            || service.update_status.as_ref().is_some_and(|it| it.state.ends_with("paused"))
-    };
-    let troubled = services.iter().filter(is_troubled);
+fn tasks(client: &Client, services: &[Live]) -> Result<BTreeMap<String, Task>> {
+    let troubled = services.iter().filter(|it| !it.condition.state.has_converged()).map(|it| &it.service);
     let troubled = Vec::from_iter(troubled.take(MAX_REQUESTS).map(|it| ("service", it.id.as_str())));
     let mut tasks: Vec<Task> = client.get(&format!("/tasks{}", filters(&[("desired-state", "running")])))?;
     if !troubled.is_empty() {
@@ -83,12 +88,7 @@ fn tasks(client: &Client, services: &[Service]) -> Result<BTreeMap<String, Task>
     Ok(tasks.into_iter().filter(|task| !task.service_id.is_empty()).map(|task| (task.id.clone(), task)).collect())
 }
 
-/// The tasks that should run now. An older daemon does not tell.
-fn expected(status: &ServiceStatus) -> u64 {
-    status.expected_tasks.unwrap_or(status.desired_tasks)
-}
-
-fn service(service: &Service, networks: &BTreeMap<&str, &Network>, bytes: Option<u64>) -> Value {
+fn service(Live { service, condition }: &Live, networks: &BTreeMap<&str, &Network>, bytes: Option<u64>) -> Value {
     let (spec, status) = (&service.spec, service.service_status.clone().unwrap_or_default());
     let attached =
         spec.task_template.networks.iter().chain(&spec.networks).filter_map(|it| networks.get(it.target.as_str()));
@@ -101,10 +101,9 @@ fn service(service: &Service, networks: &BTreeMap<&str, &Network>, bytes: Option
         "image": spec.task_template.container_spec.as_ref().map(|container| image(&container.image)),
         "mode": crate::service::count(service).0,
         "running": status.running_tasks,
-        "desired": status.desired_tasks.max(expected(&status)),
-        "expected": expected(&status),
+        "desired": status.desired_tasks.max(condition.expected),
+        "condition": condition,
         "completed": status.completed_tasks,
-        "isPeriodic": spec.is_periodic(),
         "labels": spec.labels,
         "networks": Vec::from_iter(attached),
         "ports": Vec::from_iter(ports.map(|it| format!("{} → {}/{}", it.published_port, it.target_port, it.protocol))),
@@ -124,6 +123,7 @@ fn node(node: &Node) -> Value {
         "state": node.status.state,
         "availability": node.spec.availability,
         "address": node.status.addr,
+        "resources": node.description.resources,
     })
 }
 

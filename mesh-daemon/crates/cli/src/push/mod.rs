@@ -12,7 +12,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use self::archive::SavedImage;
 pub(super) use self::builder::{Build, Builder, Program};
 use super::client::Client;
-use super::columns::line;
+use super::columns::{line, warn};
 use super::formatter::{decimal, short};
 use super::registry::tagged;
 use crate::types::{BlobList, Distribution, ImagePush, PushedImage};
@@ -43,7 +43,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         (None, None) => bail!("specify an image or --input"),
     };
     for (name, images) in by_name(&images, name)? {
-        images.iter().try_for_each(|image| send(client, image))?;
+        images.iter().try_for_each(|image| client.repeating(|| send(client, image)))?;
         commit(client, &name, images.iter().map(|image| image.digest.clone()).collect())?;
     }
     Ok(())
@@ -57,6 +57,11 @@ fn by_name(images: &[SavedImage], given: Option<String>) -> Result<BTreeMap<Stri
     }
     let Some(given) = given else {
         ensure!(!named.is_empty(), "the archive names no image: give a name as an argument");
+        for (name, short) in named.keys().filter_map(|name| Some((name, name.strip_prefix("localhost/")?))) {
+            warn(&format!(
+                "WARNING: the archive calls the image {name}, and services must too: to push it as {short}, give that name"
+            ));
+        }
         return Ok(named);
     };
     let own = named
@@ -81,8 +86,8 @@ pub(super) fn build(
     if known.iter().any(|image| image.configs.get(wanted) == Some(&id)) {
         return Ok((id, None));
     }
-    let mut images = builder.save(&id)?.into_iter();
-    let image = images.next().context("the builder has saved no image")?;
+    // Another build may move the tag, but some versions of buildx give an id that names nothing.
+    let Layers(image) = Layers::of(builder, if builder.has(&id) { &id } else { &build.image })?;
     ensure!(
         image.architecture == wanted,
         "the builder has made an image for {}, and not for {platform}",
@@ -95,8 +100,12 @@ pub(super) fn build(
 pub(super) struct Layers(SavedImage);
 
 impl Layers {
+    pub(super) fn of(builder: &Builder, image: &str) -> Result<Self> {
+        builder.save(image)?.into_iter().next().map(Self).context("the builder has saved no image")
+    }
+
     pub(super) fn send(&self, client: &Client) -> Result<()> {
-        send(client, &self.0)
+        client.repeating(|| send(client, &self.0))
     }
 }
 

@@ -10,6 +10,7 @@ mod update_rm;
 use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 
+use self::progress::Asked;
 use super::batch::{self, Batch};
 use super::client::{self, Client, escape, filters, is_not_found};
 use super::columns::{Listing, Style, line, warn};
@@ -125,8 +126,8 @@ pub(super) struct WaitOpts {
 }
 
 impl WaitOpts {
-    fn wait(&self, client: &Client, id: &str) -> Result<()> {
-        if self.detach { Ok(()) } else { progress::wait(client, id, self.quiet) }
+    fn wait(&self, client: &Client, id: &str, asked: Asked<'_>) -> Result<()> {
+        if self.detach { Ok(()) } else { progress::wait(client, id, asked, self.quiet) }
     }
 }
 
@@ -178,7 +179,7 @@ fn create(client: &Client, create: Create) -> Result<()> {
     created.warnings.iter().for_each(|line| warn(line));
     digests.warn();
     line(&created.id)?;
-    create.how.waiting.wait(client, &created.id)
+    create.how.waiting.wait(client, &created.id, Asked::Update(None))
 }
 
 impl ApplyOpts {
@@ -330,7 +331,7 @@ fn update(client: &Client, update: Update) -> Result<()> {
     put(client, &service, "", &registry::headers(auth.as_deref()))?;
     digests.warn();
     line(&update.service)?;
-    update.how.waiting.wait(client, &service.id)
+    update.how.waiting.wait(client, &service.id, Asked::Update(service.update_status.as_ref()))
 }
 
 fn scale(client: &Client, scales: &[String], waiting: &WaitOpts) -> Result<()> {
@@ -349,10 +350,10 @@ fn scale(client: &Client, scales: &[String], waiting: &WaitOpts) -> Result<()> {
         opts::scale(&mut service.spec, replicas).map_err(|why| batch::bare(format!("{name}: {why}")))?;
         put(client, &service, "", &[])?;
         line(format!("{name} scaled to {replicas}"))?;
-        changed.push(service.id);
+        changed.push(service);
         Ok(())
     });
-    changed.iter().try_for_each(|id| waiting.wait(client, id))?;
+    changed.iter().try_for_each(|it| waiting.wait(client, &it.id, Asked::Update(it.update_status.as_ref())))?;
     scaled
 }
 
@@ -363,5 +364,5 @@ fn roll_back(client: &Client, name: &str, waiting: &WaitOpts) -> Result<()> {
     }
     put(client, &service, "&rollback=previous", &[])?;
     line(name)?;
-    waiting.wait(client, &service.id)
+    waiting.wait(client, &service.id, Asked::Rollback)
 }

@@ -6,18 +6,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use mesh_deployment::spec::{is_rolled_back, monitor};
 use tokio::signal::unix::Signal;
 
 use super::super::batch;
 use super::super::client::{Client, filters, is_not_found};
-use super::super::table::to_stdout;
+use super::super::table::{escaped, to_stdout};
 use crate::types;
 
 /// Interval between polls of the service and its tasks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Time for which tasks must stay running, unless the service sets an update monitor period.
-const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 
 /// Maximum number of progress bars or, without a terminal, of distinct errors printed.
 const MAX_BARS: usize = 20;
@@ -26,8 +24,16 @@ const MAX_BARS: usize = 20;
 const STEPS: [&str; 9] =
     ["new", "allocated", "pending", "assigned", "accepted", "preparing", "ready", "starting", "running"];
 
-/// Waits for a service; Ok when it has converged.
-pub(crate) fn wait(client: &Client, id: &str, quiet: bool) -> Result<()> {
+/// What the user has asked of a service.
+#[derive(Clone, Copy)]
+pub(crate) enum Asked<'a> {
+    /// A new spec, when this was the status of its last update.
+    Update(Option<&'a types::UpdateStatus>),
+    Rollback,
+}
+
+/// Waits for a service; Ok when it has converged on what was asked.
+pub(crate) fn wait(client: &Client, id: &str, asked: Asked<'_>, quiet: bool) -> Result<()> {
     let mut screen = Screen::new(quiet);
     let mut interrupts = client.interrupts()?;
     let (mut stable_since, mut baseline): (Option<Instant>, _) = (None, None);
@@ -56,26 +62,35 @@ pub(crate) fn wait(client: &Client, id: &str, quiet: bool) -> Result<()> {
         let update = service.update_status.clone().unwrap_or_default();
         match update.state.as_str() {
             "paused" => return Err(batch::bare(format!("service update paused: {}", update.message))),
+            "rollback_completed" if matches!(asked, Asked::Update(earlier) if earlier.is_none_or(|it| it.started_at != update.started_at)) =>
+            {
+                screen.end(&format!("rollback: {}", update.message))?;
+                return Err(batch::bare(format!(
+                    "service update rolled back: see `meshctl service ps {}`",
+                    service.spec.name
+                )));
+            }
             "rollback_paused" => return Err(batch::bare(format!("service rollback paused: {}", update.message))),
             _ => {}
         }
         let (running, wanted) = count(client, &service, &tasks)?;
-        let verb = if update.state.starts_with("rollback") { "rolling back update: " } else { "" };
+        let verb = if is_rolled_back(&service) { "rolling back update: " } else { "" };
         screen.show(&format!("overall progress: {verb}{running} out of {wanted} tasks"), &shown, wanted)?;
         if running < wanted {
             stable_since = None;
         } else {
             let since = *stable_since.get_or_insert_with(Instant::now);
             let monitor = monitor(&service);
-            let done =
-                since.elapsed() >= monitor || update.state == "completed" || update.state == "rollback_completed";
+            let done = update.state.is_empty() && since.elapsed() >= monitor
+                || update.state == "completed"
+                || update.state == "rollback_completed";
             if done {
                 if update.state == "rollback_completed" {
                     screen.print_line(&format!("rollback: {}", update.message))?;
                 }
                 return screen.end(&format!("verify: Service {} converged", service.spec.name));
             }
-            let left = (monitor - since.elapsed()).as_secs() + 1;
+            let left = monitor.saturating_sub(since.elapsed()).as_secs() + 1;
             screen.print_line(&format!("verify: Waiting {left} seconds to verify that tasks are stable..."))?;
         }
         sleep_or_interrupt(client, &mut interrupts, &mut screen, &service)?;
@@ -95,12 +110,6 @@ fn sleep_or_interrupt(
     let name = &service.spec.name;
     screen.end(&format!("Operation continuing in background. Use `meshctl service ps {name}` to check progress."))?;
     Err(batch::ProgramExit(0).into())
-}
-
-/// How long its tasks must stay running.
-pub(crate) fn monitor(service: &types::Service) -> Duration {
-    let nanos = service.spec.update_config.as_ref().map_or(0, |update| update.monitor);
-    u64::try_from(nanos).ok().filter(|nanos| *nanos > 0).map_or(DEFAULT_MONITOR, Duration::from_nanos)
 }
 
 /// Of a job: how many tasks are complete, the errors of those that have failed for good, and how many there are to be. `None` for
@@ -132,7 +141,7 @@ fn slot(task: &types::Task) -> (u64, &str) {
 }
 
 /// The slots of a periodic service whose last run has ended well, and whose next one has not begun.
-pub(crate) fn between_runs<'a>(service: &types::Service, tasks: impl Iterator<Item = &'a types::Task>) -> usize {
+fn between_runs<'a>(service: &types::Service, tasks: impl Iterator<Item = &'a types::Task>) -> usize {
     let has_begun = |task: &&types::Task| {
         ["running", "complete", "failed", "rejected"].contains(&task.status.state.as_str())
             && task.desired_state != "remove"
@@ -188,7 +197,7 @@ impl Screen {
             }
             for error in tasks.iter().map(|task| &task.status.err).filter(|error| !error.is_empty()) {
                 if errors.len() < MAX_BARS && errors.insert(error.clone()) {
-                    to_stdout(|out| Ok(writeln!(out, "{error}")?))?;
+                    to_stdout(|out| Ok(writeln!(out, "{}", escaped(error, &[]))?))?;
                 }
             }
             return Ok(());
@@ -244,7 +253,7 @@ impl Screen {
 const MAX_ERROR: usize = 75;
 
 fn cut(error: &str) -> String {
-    error.chars().take(MAX_ERROR).collect()
+    escaped(error, &[]).chars().take(MAX_ERROR).collect()
 }
 
 fn text_only() -> ProgressStyle {

@@ -7,19 +7,20 @@ use anyhow::Result;
 
 use super::super::client::Client;
 use super::super::columns::line;
-use super::super::push::{self, Build, Builder, Program};
+use super::super::push::{self, Build, Builder, Layers, Program};
 use super::super::registry::tagged;
-use super::compose::{Builds, Stack};
+use super::build_order::{self, local_name};
+use super::compose::{Builds, ComposeError, Stack};
 use super::field_reader::Fields;
 use super::namespace::Namespace;
 use super::service_reader::Reader;
-use crate::types::{self, Distribution, ImageDescriptor, ImagePlatform, PushedImage, ServiceSpec};
+use crate::types::{self, Distribution, ImageDescriptor, ImagePlatform, Labels, PushedImage, ServiceSpec};
 
 /// What stands for the digest of an image that has not been pushed.
 const NEW_DIGEST: &str = "(new image)";
 
-/// The builds of a stack by image, each with the platforms that the file asks for.
-pub(super) struct StackBuilds(BTreeMap<String, (Build, Vec<String>)>);
+/// The builds of a stack in their order, each with the platforms that the file asks for.
+pub(super) struct StackBuilds(Vec<(Build, Vec<String>)>);
 
 /// What is done with the layers of an image once it is built.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,29 +35,18 @@ pub(super) struct Built {
     build: Build,
     platforms: Vec<String>,
     configs: Vec<String>,
-    /// Whether the swarm lists an image with these layers, so that none was sent.
-    is_known: bool,
+    /// Those of them that the swarm lists, so that no layer was sent.
+    known: Vec<String>,
 }
 
 impl Built {
-    fn run(&mut self, client: &Client, known: &[PushedImage], then: Then) -> Result<()> {
-        (self.configs, self.is_known) = (Vec::new(), false);
-        for platform in &self.platforms {
-            let (config, layers) = push::build(&self.builder, &self.build, platform, known)?;
-            self.configs.push(config);
-            self.is_known |= layers.is_none();
-            layers.filter(|_| then == Then::Send).map_or(Ok(()), |layers| layers.send(client))?;
-        }
-        Ok(())
-    }
-
     /// Moves the image's tag, and pins the specs that name it.
-    pub(super) fn commit(mut self, client: &Client, specs: &mut BTreeMap<String, ServiceSpec>) -> Result<()> {
+    pub(super) fn commit(self, client: &Client, specs: &mut BTreeMap<String, ServiceSpec>) -> Result<()> {
         let name = &self.build.image.clone();
         let pushed = match push::commit(client, name, self.configs.clone()) {
             // The manager may have lost blobs of an image that it lists.
-            Err(_) if self.is_known => {
-                self.run(client, &[], Then::Send)?;
+            Err(_) if !self.known.is_empty() => {
+                self.known.iter().try_for_each(|id| Layers::of(&self.builder, id)?.send(client))?;
                 push::commit(client, name, self.configs)?
             }
             pushed => pushed?,
@@ -72,10 +62,18 @@ impl Built {
 impl StackBuilds {
     /// Reads the `build` sections, and reports what is wrong with them.
     pub(super) fn new(stack: &Stack, name: &Namespace<'_>) -> Self {
-        let mut builds = BTreeMap::new();
-        for (key, node) in Fields::of(Some(&stack.tree)).entries("services").filter(|_| stack.builds == Builds::Run) {
-            let reader = Reader { stack, name, key, service: Fields::of(Some(node)), node };
-            let Some(section) = node.get("build") else { continue };
+        let services = Fields::of(Some(&stack.tree)).entries("services").filter(|_| stack.builds == Builds::Run);
+        let readers = Vec::from_iter(services.map(|(key, node)| Reader {
+            stack,
+            name,
+            key,
+            service: Fields::of(Some(node)),
+            node,
+        }));
+        let images = Labels::from_iter(readers.iter().map(|it| (it.key.to_owned(), tagged(&it.image()))));
+        let (mut builds, mut needs) = (BTreeMap::new(), BTreeMap::new());
+        for reader in &readers {
+            let Some(section) = reader.node.get("build") else { continue };
             let (image, fields) = (tagged(&reader.image()), Fields::of(Some(section)));
             let context = fields.some_text("context").unwrap_or_else(|| stack.folder.display().to_string());
             let problem = |text: String| stack.diagnostics.push(reader.error_at(section, text));
@@ -85,14 +83,37 @@ impl StackBuilds {
                 problem(format!("the build context {context} is no directory"));
             }
             let platforms = fields.texts("platforms").into_iter().chain(reader.service.some_text("platform"));
-            let options = options(&reader, fields, &context);
-            let build =
-                (Build { image: image.clone(), context, options }, Vec::from_iter(BTreeSet::from_iter(platforms)));
-            if builds.insert(image.clone(), build.clone()).is_some_and(|other| other != build) {
+            let platforms = Vec::from_iter(BTreeSet::from_iter(platforms.map(|it| platform_name(&it))));
+            let (mut options, mut bases) = (options(reader, fields, &context), bases(fields, &context));
+            for (name, place) in fields.labels("additional_contexts") {
+                let place = match place.strip_prefix("service:").map(|key| images.get(key)) {
+                    Some(Some(image)) => format!("docker-image://{image}"),
+                    Some(None) => {
+                        problem(format!("the context {place} names no service of an active profile"));
+                        continue;
+                    }
+                    None if place.contains(':') => place,
+                    None => stack.folder.join(place).display().to_string(),
+                };
+                bases.remove(&local_name(&name));
+                bases.extend(place.strip_prefix("docker-image://").map(local_name));
+                options.push(format!("--build-context={name}={place}"));
+            }
+            let siblings = readers.iter().filter(|it| it.node.get("build").is_some()).map(|it| local_name(&it.image()));
+            let has_local_base = siblings.filter(|it| *it != local_name(&image)).any(|it| bases.contains(&it));
+            let dependencies =
+                stack.dependencies.get(reader.key).into_iter().flatten().filter_map(|it| images.get(&it.service));
+            needs.insert(local_name(&image), [bases, dependencies.map(|it| local_name(it)).collect()]);
+            let build = (Build { image: image.clone(), context, options, has_local_base }, platforms);
+            if builds.insert(local_name(&image), build.clone()).is_some_and(|other| other != build) {
                 problem(format!("another service builds {image} differently: give each its own `image`"));
             }
         }
-        Self(builds)
+        let circle = |left: Vec<String>| {
+            ComposeError::anywhere(format!("these images are built from each other: {}", left.join(", ")))
+        };
+        let order = build_order::order(needs).map_err(|left| stack.diagnostics.push(circle(left))).unwrap_or_default();
+        Self(order.iter().filter_map(|name| builds.remove(name)).collect())
     }
 
     /// Returns the images, and what a lookup of each would return once it has its name.
@@ -107,22 +128,47 @@ impl StackBuilds {
         }
         let (builder, of_nodes) = (Builder::find(client, program)?, node_platforms(client)?);
         let pushed: Vec<PushedImage> = client.get("/mesh/images")?;
-        let build_one = |(name, (build, platforms)): (&String, &(Build, Vec<String>))| {
+        let mut all = Vec::from_iter(self.0.iter().map(|(build, platforms)| {
             let platforms = if platforms.is_empty() { of_nodes.clone() } else { platforms.clone() };
-            line(format!("Building image {name} for {}", platforms.join(", ")))?;
-            let mut built = Built {
-                builder: builder.clone(),
-                build: build.clone(),
-                platforms,
-                configs: Vec::new(),
-                is_known: false,
-            };
-            built.run(client, &pushed, then)?;
-            let found = compare(&pushed, &built.configs, &built.platforms);
-            Ok((built, (name.clone(), found)))
-        };
-        self.0.iter().map(build_one).collect()
+            Built { builder: builder.clone(), build: build.clone(), platforms, configs: Vec::new(), known: Vec::new() }
+        }));
+        // A local tag names the image of one platform, so each platform's whole chain is built before the next.
+        for platform in &BTreeSet::from_iter(all.iter().flat_map(|it| it.platforms.clone())) {
+            for built in all.iter_mut().filter(|it| it.platforms.contains(platform)) {
+                if built.configs.is_empty() {
+                    line(format!("Building image {} for {}", built.build.image, built.platforms.join(", ")))?;
+                }
+                let (config, layers) = push::build(&builder, &built.build, platform, &pushed)?;
+                built.known.extend(layers.is_none().then(|| config.clone()));
+                built.configs.push(config);
+                layers.filter(|_| then == Then::Send).map_or(Ok(()), |layers| layers.send(client))?;
+            }
+        }
+        let found =
+            all.iter().map(|it| (it.build.image.clone(), compare(&pushed, &it.configs, &it.platforms))).collect();
+        Ok((all, found))
     }
+}
+
+/// The images that the Dockerfile of a local context names.
+fn bases(build: Fields<'_>, context: &str) -> BTreeSet<String> {
+    let names =
+        build.some_text("dockerfile").map_or(vec!["Dockerfile".to_owned(), "Containerfile".to_owned()], |it| vec![it]);
+    let files = names.iter().filter_map(|name| std::fs::read(Path::new(context).join(name)).ok());
+    let read = |bytes: Vec<u8>| {
+        build_order::references(
+            String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}'),
+            &build.labels("args"),
+            &build.text("target"),
+        )
+    };
+    files.flat_map(read).collect()
+}
+
+/// As `linux/amd64`, also for `linux/x86_64` and `amd64`.
+fn platform_name(platform: &str) -> String {
+    let name = Vec::from_iter(platform.to_lowercase().split('/').map(types::image_architecture)).join("/");
+    if name.contains('/') { name } else { format!("linux/{name}") }
 }
 
 /// Those of all nodes, so that one which is down or drained changes no digest.
@@ -167,10 +213,6 @@ fn options(reader: &Reader<'_>, build: Fields<'_>, context: &str) -> Vec<String>
     for (key, option) in [("args", "build-arg"), ("labels", "label")] {
         options.extend(build.labels(key).iter().map(|(name, value)| format!("--{option}={name}={value}")));
     }
-    for (name, place) in build.labels("additional_contexts") {
-        let place = if place.contains(':') { place } else { reader.stack.folder.join(place).display().to_string() };
-        options.push(format!("--build-context={name}={place}"));
-    }
     for node in build.items("secrets") {
         let used = Fields::of(Some(node));
         let id = used.some_text("target").unwrap_or_else(|| used.text("source"));
@@ -193,8 +235,8 @@ fn options(reader: &Reader<'_>, build: Fields<'_>, context: &str) -> Vec<String>
 
 #[test]
 fn a_build_section_becomes_options_of_the_builder() {
-    let text = "services:\n  Web: {build: {context: .., dockerfile: a/D, args: [A=1, TAG, UNSET], no_cache: true, secrets: [s]}}\n  \
-        short: {build: ., image: 'r.test/a', platform: linux/arm64}\nsecrets: {s: {file: key}}";
+    let text = "services:\n  Web: {build: {context: .., dockerfile: a/D, args: [A=1, TAG, UNSET], ssh: {default: null, k: /k}, extra_hosts: {h: 192.0.2.1}, no_cache: true, secrets: [s]}}\n  \
+        short: {build: ., image: 'r.test/a', platform: linux/aarch64}\nsecrets: {s: {file: key}}";
     let (sources, environment) =
         ([super::Source { name: "c.yml".to_owned(), text: text.to_owned() }], [("TAG".to_owned(), "2".to_owned())]);
     let stack =
@@ -205,10 +247,10 @@ fn a_build_section_becomes_options_of_the_builder() {
         super::objects::payloads(&stack, &Namespace::new("shop").unwrap()).is_empty(),
         "the secret of a build is not sent"
     );
-    let (web, short) = (&builds["shop_web:latest"].0, &builds["r.test/a:latest"]);
+    let (web, short) = (&builds[1].0, &builds[0]);
     assert_eq!(
         web.options.join(" "),
-        "--file=/usr/a/D --no-cache --build-arg=A=1 --build-arg=TAG=2 --secret=id=s,src=/usr/bin/key"
+        "--file=/usr/a/D --no-cache --ssh=default --ssh=k=/k --add-host=h:192.0.2.1 --build-arg=A=1 --build-arg=TAG=2 --secret=id=s,src=/usr/bin/key"
     );
     assert_eq!((&*web.context, &*short.0.context, &*short.1[0]), ("/usr", "/usr/bin", "linux/arm64"));
 }

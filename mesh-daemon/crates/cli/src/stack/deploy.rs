@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::super::batch::{self, ProgramExit};
+use super::super::batch;
 use super::super::client::{Client, filters};
 use super::super::columns::warn;
 use super::super::push::Program;
@@ -13,13 +13,12 @@ use super::compose::{Builds, ComposeError, Node, Stack};
 use super::deployment::{Deployment, DeploymentOpts};
 use super::desired::DesiredStack;
 use super::field_reader::Fields;
-use super::history::{self, DEPLOYED, History, UNFINISHED};
+use super::history::History;
 use super::images::{self, RegistryOpts};
 use super::namespace::Namespace;
-use super::network_rules::NetworkRules;
 use super::references::References;
 use super::{Files, port_conflicts, preflight, rollback, versions};
-use crate::types::{Revision, Service};
+use crate::types::{Dependency, Release, Service};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -61,51 +60,47 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let (built, lookups) =
         builds.run(client, args.builder, if options.dry_run { Then::Discard } else { Then::Send })?;
     // After the builds, which may take minutes.
-    let live = name.services(client)?;
-    let keep: BTreeSet<_> = desired.services.keys().chain(&stack.inactive).map(|key| name.of(key)).collect();
-    let (pruned, existing): (Vec<_>, Vec<_>) =
-        live.iter().cloned().partition(|it| args.prune && !keep.contains(&it.spec.name));
-    let existing = existing.into_iter().map(|service| (service.spec.name.clone(), service)).collect();
-
+    let world = name.world(client)?;
+    let kept: BTreeSet<_> = desired.services.keys().chain(&stack.inactive).map(|key| name.of(key)).collect();
+    let live = world.services.iter().map(|(name, it)| (name.clone(), Service::clone(&it.service)));
+    let (pruned, existing): (BTreeMap<_, _>, _) = live.partition(|(name, _)| args.prune && !kept.contains(name));
     let mut references = check(client, &stack, &name, &mut desired, &existing)?;
     let images = images::resolve(client, &args.registry, &mut desired, &existing, &stack, lookups)?;
-    let specs: BTreeMap<_, _> =
-        desired.services.iter().map(|(key, service)| (key.clone(), service.spec.clone())).collect();
-    if let Some(conflict) = port_conflicts::find(client, &Vec::from_iter(specs.values().cloned()), &pruned)? {
+    let mut services = BTreeMap::from_iter(desired.services.values().map(|it| (it.spec.name.clone(), it.spec.clone())));
+    if let Some(conflict) =
+        port_conflicts::find(client, &Vec::from_iter(services.values().cloned()), &pruned.into_keys().collect())?
+    {
         stack.diagnostics.push(ComposeError::anywhere(conflict));
     }
     stack.diagnostics.check().map_err(batch::bare)?;
     images.digests.warn();
 
-    let (dependencies, rules) = (&stack.dependencies, references.rules.clone());
-    let mut deployment =
-        Deployment { name: &name, live: &live, pruned, specs, dependencies, rules, auths: images.auths };
-    deployment.follow_live(&options, |replicas| replicas.is_none());
-    let (history, mut start) = (History::new(client, &name), None);
+    let history = History::new(client, &name);
     if options.dry_run {
         references.print_missing(&desired)?;
     } else {
-        built.into_iter().try_for_each(|image| image.commit(client, &mut deployment.specs))?;
-        history.keep_live(&live)?;
-        if args.rollback_on_failure {
-            start = history.starting_point(&live)?;
-        }
+        built.into_iter().try_for_each(|image| image.commit(client, &mut services))?;
+        history.keep_live(&world)?;
         references.create(client, &desired)?;
     }
-    deployment.specs.values_mut().try_for_each(|spec| references.resolve(spec))?;
+    services.values_mut().try_for_each(|spec| references.resolve(spec))?;
+    let named = |it: &Dependency| Dependency { service: name.of(&it.service), ..it.clone() };
+    let dependencies =
+        stack.dependencies.iter().map(|(key, all)| (name.of(key), all.iter().map(named).collect())).collect();
+    let (kept, rules, auths) = (args.prune.then_some(kept), references.rules, images.auths);
+    let release = Release { services, dependencies, kept, rules, auths, ..Release::default() };
+    let mut deployment = Deployment::new(client, &name, &world, release, &options);
+    history.warn_of_returns(&world, &deployment.plan.services)?;
     if options.dry_run {
-        return deployment.print_plan(client, &options, desired.networks.own.into_values().map(|it| it.spec).collect());
+        return deployment.print_plan(desired.networks.own.into_values().map(|it| it.spec).collect());
     }
-    match deployment.run(client, &options, DEPLOYED)? {
-        (revision, Err(error)) if args.rollback_on_failure && !error.is::<ProgramExit>() => {
-            warn(&format!("{error:#}"));
-            Err(take_back(client, &name, revision.as_ref(), start, references.rules, &options)?)
-        }
-        (_, result) => {
-            let current = Vec::from_iter(desired.payloads.into_iter().map(|(kind, payload)| (kind, payload.spec.name)));
-            result.and_then(|()| versions::collect(client, &name, &history, &current))
-        }
+    deployment.request.revision = history.repeated(&world, &deployment.plan.revision)?;
+    if args.rollback_on_failure {
+        rollback::add_fallback(client, &name, &world, &mut deployment.request)?;
     }
+    deployment.run()?;
+    let current = Vec::from_iter(desired.payloads.into_iter().map(|(kind, payload)| (kind, payload.spec.name)));
+    versions::collect(client, &name, &history, &current)
 }
 
 /// Looks up what the stack refers to, and reports what the swarm would refuse.
@@ -122,44 +117,6 @@ fn check(
     references.find_payloads(client, desired, diagnostics)?;
     preflight::check(client, desired, &references, existing, diagnostics)?;
     Ok(references)
-}
-
-/// Rolls back after the revision `failed`, to `start` or else to the last good one, and returns the verdict.
-fn take_back(
-    client: &Client,
-    name: &Namespace<'_>,
-    failed: Option<&Revision>,
-    start: Option<u64>,
-    rules: NetworkRules,
-    options: &DeploymentOpts,
-) -> Result<anyhow::Error> {
-    let not = |why: &str| Ok(batch::bare(format!("Stack {} is not rolled back: {why}", name.text())));
-    let Some(failed) = failed else { return not("the swarm has kept no revision") };
-    if failed.outcome != UNFINISHED && rollback::is_good(failed) {
-        return not("this deployment has changed nothing");
-    }
-    let (history, live) = (History::new(client, name), name.services(client)?);
-    let revisions = history.list()?;
-    if revisions.last().is_some_and(|last| last.number != failed.number) {
-        return not("another deployment has begun since");
-    }
-    let is_target = |it: &&Revision| it.number < failed.number && (Some(it.number) == start || rollback::is_good(it));
-    let Some(target) = revisions.iter().rfind(is_target) else {
-        return not("no earlier revision has worked");
-    };
-    let specs = if Some(target.number) == start {
-        (target.number, history.services(target.number)?)
-    } else {
-        rollback::without_pauses(&history, target, &history::specs(&live))?
-    };
-    rollback::check_volumes(name, &live, &specs)?;
-    rollback::to(client, name, specs, rules.reversed(client)?, options)?;
-    Ok(batch::bare(format!(
-        "Revision {} of stack {} has failed, and was rolled back to {}",
-        failed.number,
-        name.text(),
-        target.number
-    )))
 }
 
 /// The stack name: the argument, or else the file's `name`.

@@ -1,34 +1,27 @@
-//! The revisions of a stack: records them around a deployment, and shows them in `stack history` and `stack diff`.
+//! The revisions of a stack: judges them before a deployment, and shows them in `stack history` and `stack diff`.
 
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
 use jiff::Timestamp;
+use mesh_deployment::difference::between;
+use mesh_deployment::planner::{DEPLOYED, FAILED, FOUND, Live, SUBMITTED, SUCCEEDED, UNFINISHED, World};
+use mesh_deployment::spec::{is_job, is_rolled_back, keeps_data, volumes};
 
-use super::super::client::{Client, escape, is_not_found};
+use super::super::client::{Client, escape, is_not_found, is_refusal};
 use super::super::columns::{self, Listing, line, warn};
 use super::super::formatter::ago;
 use super::super::table::Output;
 use super::difference;
 use super::namespace::Namespace;
-use super::pruning::{keeps_data, volumes};
-use super::readiness::{self, Readiness};
-use crate::types::{Revision, Service, ServiceSpec};
+use super::passwords::Passwords;
+use crate::digests::image_of;
+use crate::types::{Revision, ServiceReason, ServiceSpec, ServiceState};
 
-pub(super) const UNFINISHED: &str = "unfinished";
-pub(super) const SUBMITTED: &str = "submitted";
-pub(super) const SUCCEEDED: &str = "succeeded";
-pub(super) const FAILED: &str = "failed";
 /// The outcomes with which a rollback may choose a revision unasked.
-pub(super) const GOOD: [&str; 2] = [SUCCEEDED, SUBMITTED];
-/// The outcomes of a revision that nobody has watched to its end.
+const GOOD: [&str; 2] = [SUCCEEDED, SUBMITTED];
+/// The outcomes of a revision without a verdict.
 const OPEN: [&str; 2] = [UNFINISHED, SUBMITTED];
-/// The description of a revision that has the services of a file.
-pub(super) const DEPLOYED: &str = "deploy";
-/// The description of a revision that has what ran before a deployment, if no other has that.
-pub(super) const FOUND: &str = "as found";
-/// What precedes the target's number in the description of a rollback.
-pub(super) const ROLLBACK: &str = "rollback to ";
 
 pub(super) struct History<'a> {
     client: &'a Client,
@@ -36,17 +29,34 @@ pub(super) struct History<'a> {
     path: String,
 }
 
-pub(super) fn specs(services: &[Service]) -> Vec<ServiceSpec> {
-    services.iter().map(|service| service.spec.clone()).collect()
-}
-
 pub(super) fn changed_names(before: &[ServiceSpec], after: &[ServiceSpec]) -> BTreeSet<String> {
-    difference::between(before, after).into_iter().map(|it| it.name).collect()
+    between(before, after).into_iter().map(|it| it.name).collect()
 }
 
 /// The revision of the last deployment or rollback.
 pub(super) fn last_deployed(revisions: &[Revision]) -> Option<&Revision> {
     revisions.iter().rfind(|revision| revision.description != FOUND)
+}
+
+pub(super) fn is_good(revision: &Revision) -> bool {
+    GOOD.contains(&revision.outcome.as_str())
+}
+
+/// The outcome that the worst condition stands for. A service that waits for its node counts as working, unless it has `changed`.
+fn judge<'a>(services: impl Iterator<Item = &'a Live>, changed: &BTreeSet<String>) -> &'static str {
+    let outcome = |Live { service, condition }: &Live| match condition.reason {
+        _ if condition.state.has_converged() => SUCCEEDED,
+        _ if condition.is_paused && condition.state == ServiceState::Failed => FAILED,
+        ServiceReason::CrashLoop | ServiceReason::GivenUp | ServiceReason::Exited | ServiceReason::LostAllNodes => {
+            FAILED
+        }
+        ServiceReason::HomeAway if !changed.contains(&service.spec.name) => SUBMITTED,
+        // Nothing shows that it works, so no rollback may choose it.
+        _ if condition.done == 0 || is_job(&service.spec) => UNFINISHED,
+        _ => SUBMITTED,
+    };
+    let all = BTreeSet::from_iter(services.map(outcome));
+    [FAILED, UNFINISHED, SUBMITTED].into_iter().find(|it| all.contains(it)).unwrap_or(SUCCEEDED)
 }
 
 impl<'a> History<'a> {
@@ -80,80 +90,88 @@ impl<'a> History<'a> {
 
     fn has(&self, revision: Option<&Revision>, specs: &[ServiceSpec]) -> Result<bool> {
         let Some(revision) = revision else { return Ok(false) };
-        Ok(difference::between(&self.services(revision.number)?, specs).is_empty())
+        Ok(between(&self.services(revision.number)?, specs).is_empty())
     }
 
-    /// The last revision, if nobody has watched it and a service has rolled back from it.
-    pub(super) fn undone(&self, live: &[Service]) -> Result<Option<u64>> {
+    /// The last revision, if it has no verdict and a service has rolled back from it.
+    pub(super) fn undone(&self, live: &World) -> Result<Option<u64>> {
         let revisions = self.list()?;
         let [.., before, last] = &revisions[..] else { return Ok(None) };
         if !OPEN.contains(&last.outcome.as_str()) {
             return Ok(None);
         }
         let (before, wanted) = (self.services(before.number)?, self.services(last.number)?);
-        let [changed, missed] = [before, wanted].map(|it| changed_names(&it, &specs(live)));
-        let is_back = |it: &Service| {
-            let has_rolled_back = it.update_status.as_ref().is_some_and(|update| update.state.starts_with("rollback"));
-            has_rolled_back && missed.contains(&it.spec.name) && !changed.contains(&it.spec.name)
+        let [changed, missed] = [before, wanted].map(|it| changed_names(&it, &live.specs()));
+        let is_back = |(name, it): (&String, &Live)| {
+            is_rolled_back(&it.service) && missed.contains(name) && !changed.contains(name)
         };
-        Ok(live.iter().any(is_back).then_some(last.number))
+        Ok(live.services.iter().any(is_back).then_some(last.number))
     }
 
-    /// Makes sure that a revision has the `live` services before they are changed. If nobody has watched them, their tasks decide
-    /// its outcome.
-    pub(super) fn keep_live(&self, live: &[Service]) -> Result<()> {
+    /// Makes sure that a revision has the `live` services before they are changed. Without a verdict, their conditions decide its outcome.
+    pub(super) fn keep_live(&self, live: &World) -> Result<()> {
         if let Some(number) = self.undone(live)? {
             self.finish(number, FAILED)?;
         }
-        let (revisions, specs) = (self.list()?, specs(live));
-        let (good, is_halfway) = (self.last_succeeded(&revisions)?, self.is_halfway(&revisions, &specs)?);
+        let (revisions, specs) = (self.list()?, live.specs());
+        let is_halfway = self.is_halfway(&revisions, &specs)?;
+        let good = self.last_succeeded(&revisions)?;
+        let changed = changed_names(&good, &specs);
         if let Some(last) = revisions.last()
             && self.has(Some(last), &specs)?
         {
-            let is_open = OPEN.contains(&last.outcome.as_str()) && !is_halfway;
-            let live = Vec::from_iter(live.iter().cloned().map(readiness::as_updated));
-            return if is_open { self.finish(last.number, self.judge(&live, &good)?) } else { Ok(()) };
+            // What has failed for a cause that has passed, such as a missing node, is worth returning to.
+            let outcome = judge(live.services.values(), &changed);
+            let is_news = last.outcome != outcome && (OPEN.contains(&last.outcome.as_str()) || outcome == SUCCEEDED);
+            return if is_news && !is_halfway { self.finish(last.number, outcome) } else { Ok(()) };
         }
-        let changed = changed_names(&good, &specs);
         // No rollback runs a job: one that has changed is nothing to return to, and one that a rollback has left is no failure.
-        let is_job =
-            |name: &String| good.iter().chain(&specs).any(|spec| spec.name == *name && readiness::is_job(spec));
-        if !live.is_empty() && !changed.iter().all(is_job) {
-            let counts = |it: &&Service| !readiness::is_job(&it.spec) || changed.contains(&it.spec.name);
-            // A service keeps the status of a rollback through later deployments that leave it alone.
-            let is_past = last_deployed(&revisions).is_some_and(|it| GOOD.contains(&it.outcome.as_str()));
-            let seen = |it: &Service| if is_past { readiness::as_updated(it.clone()) } else { it.clone() };
-            let outcome = self.judge(&Vec::from_iter(live.iter().filter(counts).map(seen)), &good)?;
-            self.create(specs, FOUND, if is_halfway && outcome != FAILED { UNFINISHED } else { outcome })?;
+        if specs.is_empty()
+            || changed.iter().all(|name| good.iter().chain(&specs).any(|it| it.name == *name && is_job(it)))
+        {
+            return Ok(());
         }
-        Ok(())
+        let counts = |it: &&Live| !is_job(&it.service.spec) || changed.contains(&it.service.spec.name);
+        // A service keeps the status of a rollback through later deployments that leave it alone.
+        let is_past = last_deployed(&revisions).is_some_and(is_good);
+        let outcome = match judge(live.services.values().filter(counts), &changed) {
+            _ if !is_past && live.services.values().any(|it| is_rolled_back(&it.service)) => FAILED,
+            outcome if is_halfway && outcome != FAILED => UNFINISHED,
+            outcome => outcome,
+        };
+        let found = Revision {
+            services: specs,
+            description: FOUND.to_owned(),
+            outcome: outcome.to_owned(),
+            ..Revision::default()
+        };
+        self.create(&found).map(drop)
     }
 
     /// The revision with the `live` services, to which a deployment returns if it fails. An earlier one would undo more than the
     /// deployment, such as the change of a password. None if they are what another deployment has left broken.
-    pub(super) fn starting_point(&self, live: &[Service]) -> Result<Option<u64>> {
+    pub(super) fn starting_point(&self, live: &World) -> Result<Option<u64>> {
         let revisions = self.list()?;
-        if !self.has(revisions.last(), &specs(live))? || self.is_halfway(&revisions, &specs(live))? {
+        if !self.has(revisions.last(), &live.specs())? || self.is_halfway(&revisions, &live.specs())? {
             return Ok(None);
         }
-        let services = live.iter().filter(|it| !readiness::is_job(&it.spec)).cloned().map(readiness::as_updated);
-        let is_sound = last_deployed(&revisions).is_none_or(|it| GOOD.contains(&it.outcome.as_str()))
-            || GOOD.contains(&self.judge(&Vec::from_iter(services), &self.last_succeeded(&revisions)?)?);
+        let services = live.services.values().filter(|it| !is_job(&it.service.spec));
+        let is_sound = last_deployed(&revisions).is_none_or(is_good)
+            || GOOD.contains(&judge(services, &changed_names(&self.last_succeeded(&revisions)?, &live.specs())));
         Ok(revisions.last().filter(|_| is_sound).map(|last| last.number))
     }
 
     /// Whether the last deployment has changed only some of its services. Their tasks may all run, and yet not find each other. Not if a
     /// database has got a new volume: the revision before would serve older data.
     fn is_halfway(&self, revisions: &[Revision], live: &[ServiceSpec]) -> Result<bool> {
-        let is_good = |it: &Revision| GOOD.contains(&it.outcome.as_str());
         let Some(last) = last_deployed(revisions).filter(|it| !is_good(it)) else { return Ok(false) };
         let Some(before) = revisions.iter().rfind(|it| it.number < last.number && is_good(it)) else {
-            let is_missing = |it: &ServiceSpec| !readiness::is_job(it) && live.iter().all(|has| has.name != it.name);
+            let is_missing = |it: &ServiceSpec| !is_job(it) && live.iter().all(|has| has.name != it.name);
             return Ok(self.services(last.number)?.iter().any(is_missing));
         };
         let (before, wanted) = (self.services(before.number)?, self.services(last.number)?);
-        let [mut planned, made] = [&wanted[..], live].map(|specs| difference::between(&before, specs));
-        planned.retain(|own| !before.iter().chain(&wanted).any(|it| it.name == own.name && readiness::is_job(it)));
+        let [mut planned, made] = [&wanted[..], live].map(|specs| between(&before, specs));
+        planned.retain(|own| !before.iter().chain(&wanted).any(|it| it.name == own.name && is_job(it)));
         let done = planned.iter().filter(|own| made.iter().any(|it| it.covers(own))).count();
         let mut data = live.iter().filter(|it| keeps_data(it)).flat_map(volumes);
         let has_same_data = data.all(|volume| before.iter().flat_map(volumes).any(|it| it == volume));
@@ -165,66 +183,53 @@ impl<'a> History<'a> {
         last.map_or(Ok(Vec::new()), |revision| self.services(revision.number))
     }
 
-    /// A service that waits for its node counts as working only with one of the `good` specs.
-    fn judge(&self, live: &[Service], good: &[ServiceSpec]) -> Result<&'static str> {
-        let changed = changed_names(good, &specs(live));
-        let tasks = readiness::current_tasks(self.client, self.name)?;
-        let own = |it: &Service| tasks.get(&it.id).map_or(&[][..], Vec::as_slice);
-        let found: Vec<_> = live.iter().map(|it| readiness::decide(it, own(it), 0)).collect();
-        // Nothing shows that it works, so no rollback may choose it.
-        let is_untried = |(it, found): (&Service, &Readiness)| {
-            let runs = !readiness::is_job(&it.spec) && own(it).iter().any(|task| task.status.state == "running");
-            let waits = matches!(found, Readiness::Pending(error) if readiness::waits_for_home(error));
-            *found != Readiness::Ready && !own(it).is_empty() && !runs && (!waits || changed.contains(&it.spec.name))
-        };
-        Ok(match found.iter().any(|it| matches!(it, Readiness::Failed(_))) {
-            true => FAILED,
-            false if found.iter().all(|it| *it == Readiness::Ready) => SUCCEEDED,
-            false if live.iter().zip(&found).any(is_untried) => UNFINISHED,
-            false => SUBMITTED,
-        })
-    }
-
-    /// Records the services that a deployment is to leave, unless it changes nothing. Returns the revision that has them.
-    pub(super) fn begin(
-        &self,
-        live: &[Service],
-        wanted: Vec<ServiceSpec>,
-        description: &str,
-    ) -> Result<Option<Revision>> {
+    /// The last revision, if a deployment changes nothing and so needs no other than that for the `wanted` one.
+    pub(super) fn repeated(&self, live: &World, wanted: &Revision) -> Result<Option<Revision>> {
         // A rollback that leaves a failed job has the services of the revision that it takes back, and must not mend its outcome.
-        let is_repeated = |last: &Revision| last.description == description || last.outcome != FAILED;
+        let is_repeated = |last: &Revision| last.description == wanted.description || last.outcome != FAILED;
         let last = self.list()?.pop().filter(|last| last.description != FOUND && is_repeated(last));
-        if difference::between(&specs(live), &wanted).is_empty() && self.has(last.as_ref(), &wanted)? {
-            return Ok(last);
-        }
-        self.create(wanted, description, UNFINISHED)
+        let is_same =
+            between(&live.specs(), &wanted.services).is_empty() && self.has(last.as_ref(), &wanted.services)?;
+        Ok(last.filter(|_| is_same))
     }
 
-    /// A swarm that refuses a revision still gets its deployment. One without a leader does not: it may have one again in a moment.
-    fn create(&self, services: Vec<ServiceSpec>, description: &str, outcome: &str) -> Result<Option<Revision>> {
-        let revision = Revision {
-            services,
-            description: description.to_owned(),
-            outcome: outcome.to_owned(),
-            ..Revision::default()
+    /// Warns of the images that a deployment brings back after a rollback, which moves no tag.
+    pub(super) fn warn_of_returns(&self, live: &World, wanted: &[ServiceSpec]) -> Result<()> {
+        let has = |specs: &[ServiceSpec], spec: &ServiceSpec| {
+            specs.iter().any(|it| it.name == spec.name && image_of(&it.task_template) == image_of(&spec.task_template))
         };
-        self.client.take_doubt();
-        let created = self.client.post(&self.path, &revision);
-        if self.client.take_doubt() {
-            return created.map(Some).context("record the revision");
+        let (now, mut is_undone) = (live.specs(), false);
+        let mut new = Vec::from_iter(wanted.iter().filter(|spec| !has(&now, spec)));
+        let revisions = if new.is_empty() { Vec::new() } else { self.list()? };
+        let is_rollback = |it: &Revision| ![DEPLOYED, FOUND].contains(&it.description.as_str());
+        let first = revisions.iter().position(|it| it.outcome == FAILED || is_rollback(it));
+        for revision in first.into_iter().flat_map(|at| &revisions[at.saturating_sub(2)..]).rev() {
+            let then = self.services(revision.number)?;
+            for spec in new.extract_if(.., |spec| has(&then, spec)) {
+                let has_undone_it = revision.outcome == FAILED
+                    && live.services.get(&spec.name).is_some_and(|it| is_rolled_back(&it.service));
+                if is_undone || has_undone_it {
+                    let (name, image, number) = (&spec.name, image_of(&spec.task_template), revision.number);
+                    warn(&format!(
+                        "WARNING: service {name} gets the image of revision {number} again, which was rolled back: {image}"
+                    ));
+                }
+            }
+            is_undone = is_rollback(revision) || is_undone && revision.description == FOUND;
         }
-        if let Some(error) = created.as_ref().err().filter(|error| !is_not_found(error)) {
-            warn(&format!("No revision of stack {} is kept: {error:#}", self.name.text()));
-        }
-        Ok(created.ok())
+        Ok(())
     }
 
-    /// Fails if a rollback has begun after this revision. Its deployment would undo that by going on.
-    pub(super) fn check_current(&self, own: &Revision) -> Result<()> {
-        let is_undone = self.list()?.iter().any(|it| it.number > own.number && it.description.starts_with(ROLLBACK));
-        ensure!(!is_undone, "another client has rolled the stack back during this deployment");
-        Ok(())
+    /// Returns its number. A swarm that refuses a revision still gets its deployment.
+    pub(super) fn create(&self, revision: &Revision) -> Result<Option<u64>> {
+        match self.client.post::<Revision>(&self.path, revision) {
+            Err(error) if is_not_found(&error) => {}
+            Err(error) if is_refusal(&error) => {
+                warn(&format!("No revision of stack {} is kept: {error:#}", self.name.text()))
+            }
+            created => return Ok(Some(created.context("record the revision")?.number)),
+        }
+        Ok(None)
     }
 
     pub(super) fn finish(&self, number: u64, outcome: &str) -> Result<()> {
@@ -247,24 +252,31 @@ impl<'a> History<'a> {
         let mut before = None;
         for Revision { number, created_at, outcome, description, .. } in revisions {
             let services = self.services(number)?;
-            let changed = before.map(|before: Vec<_>| difference::between(&before, &services)).unwrap_or_default();
+            let changed = before.map(|before: Vec<_>| between(&before, &services)).unwrap_or_default();
             let changed = Vec::from_iter(changed.iter().map(|it| it.name.as_str())).join(", ");
             listing.push([number.to_string(), ago(&created_at, now), outcome, description, changed]);
             before = Some(services);
         }
         listing.print()?;
-        if !difference::between(&before.unwrap_or_default(), &specs(&self.name.services(self.client)?)).is_empty() {
+        if !between(&before.unwrap_or_default(), &self.name.world(self.client)?.specs()).is_empty() {
             warn(&format!("The services differ from the last revision: see `meshctl stack diff {}`", self.name.text()));
         }
         Ok(())
     }
 
     /// `stack diff`: from a revision, by default the last, to another or to the services as they are.
-    pub(super) fn print_difference(&self, from: Option<u64>, to: Option<u64>, output: Output) -> Result<()> {
+    pub(super) fn print_difference(
+        &self,
+        from: Option<u64>,
+        to: Option<u64>,
+        shows_passwords: bool,
+        output: Output,
+    ) -> Result<()> {
         let from = from.or(self.existing()?.last().map(|last| last.number)).unwrap_or_default();
         let before = self.services(from)?;
-        let after = to.map_or_else(|| Ok(specs(&self.name.services(self.client)?)), |to| self.services(to))?;
-        let differences = difference::readable(self.client, difference::between(&before, &after))?;
+        let after = to.map_or_else(|| Ok(self.name.world(self.client)?.specs()), |to| self.services(to))?;
+        let passwords = (!shows_passwords).then(|| Passwords::of(before.iter().chain(&after)));
+        let differences = difference::readable(self.client, &before, &after, passwords.as_ref())?;
         match output {
             Output::Json => columns::json(&differences),
             Output::Table if differences.is_empty() => line(format!("No difference from revision {from}")),

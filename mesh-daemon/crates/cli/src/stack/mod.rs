@@ -1,5 +1,6 @@
 //! `meshctl stack`: deploys Compose files as swarm networks, secrets, configs and services.
 
+mod build_order;
 mod builds;
 mod compose;
 mod deploy;
@@ -7,26 +8,20 @@ mod deploy_section;
 mod deployment;
 mod desired;
 mod difference;
-mod failure;
 mod field_reader;
 mod history;
 mod images;
-mod interim_networks;
-mod interim_rules;
+mod local_driver;
 mod mounts;
 mod namespace;
-mod network_rules;
 mod objects;
+mod passwords;
 mod port_conflicts;
 mod preflight;
-mod pruning;
-mod readiness;
 mod references;
 mod remove;
 mod rollback;
-mod rollout;
 mod service;
-mod service_change;
 mod service_reader;
 #[cfg(test)]
 mod tests;
@@ -54,6 +49,16 @@ pub(super) enum Command {
     /// Deploy a new stack or update an existing stack.
     #[command(visible_alias = "up")]
     Deploy(deploy::Args),
+    /// Show the progress of the last deployment of a stack, and wait for its verdict.
+    Watch {
+        /// Stack name.
+        stack: String,
+    },
+    /// Stop the deployment of a stack; services keep the spec that they have by then.
+    Cancel {
+        /// Stack name.
+        stack: String,
+    },
     /// List the revisions of a stack.
     History {
         /// Stack name.
@@ -70,6 +75,9 @@ pub(super) enum Command {
         from: Option<u64>,
         /// Revision to compare it with (default: the services as they are).
         to: Option<u64>,
+        /// Print values that look like passwords too.
+        #[arg(long)]
+        show_passwords: bool,
         /// Output format.
         #[arg(short, long, value_enum, default_value_t)]
         output: Output,
@@ -130,9 +138,11 @@ pub(super) struct Files {
 pub(super) fn run(client: impl Fn() -> Result<Client>, command: Command) -> Result<()> {
     match command {
         Command::Deploy(args) => deploy::run(&client()?, &args),
+        Command::Watch { stack } => watch::last(&client()?, &stack),
+        Command::Cancel { stack } => watch::cancel(&client()?, &stack),
         Command::History { stack, output } => History::new(&client()?, &Namespace::new(&stack)?).print(output),
-        Command::Diff { stack, from, to, output } => {
-            History::new(&client()?, &Namespace::new(&stack)?).print_difference(from, to, output)
+        Command::Diff { stack, from, to, show_passwords, output } => {
+            History::new(&client()?, &Namespace::new(&stack)?).print_difference(from, to, show_passwords, output)
         }
         Command::Rollback(args) => rollback::run(&client()?, &args),
         Command::Ls { output } => ls(&client()?, output),

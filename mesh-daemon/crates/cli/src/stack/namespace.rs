@@ -1,10 +1,12 @@
 //! The stack namespace: the name prefix and the label of a stack's objects.
 
 use anyhow::Result;
+use mesh_deployment::planner::World;
 
 use super::super::batch;
-use super::super::client::{Client, filters};
-use crate::types::{Labels, Service};
+use super::super::client::Client;
+use crate::conditions;
+use crate::types::Labels;
 
 /// Label with the stack name, set on every object of the stack.
 pub(super) const NAMESPACE: &str = "com.docker.stack.namespace";
@@ -39,9 +41,10 @@ impl<'a> Namespace<'a> {
         labels
     }
 
-    /// The stack's services.
-    pub(super) fn services(&self, client: &Client) -> Result<Vec<Service>> {
-        client.get(&format!("/services{}", filters(&[("label", &self.filter())])))
+    /// The stack's services as they are, without the rest of the swarm.
+    pub(super) fn world(&self, client: &Client) -> Result<World> {
+        let services = conditions::list(client, Some(&self.filter()))?.into_iter();
+        Ok(World { services: services.map(|it| (it.service.spec.name.clone(), it)).collect(), ..World::default() })
     }
 
     /// The label filter that selects the stack's objects.

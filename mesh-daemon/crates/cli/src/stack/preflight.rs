@@ -24,7 +24,7 @@ pub(super) fn check(
 ) -> Result<()> {
     let mut errors =
         batch::in_parallel(&desired.services, Ok, |(key, service)| dry_run(client, "service", key, service))?;
-    let is_submitted = |name: &str| !references.has_network(name) || references.rules.changes(name);
+    let is_submitted = |name: &str| !references.has_network(name) || references.rules.contains_key(name);
     for (name, network) in desired.networks.own.iter().filter(|(name, _)| is_submitted(name)) {
         errors.push(dry_run(client, "network", name, network)?);
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 
 use anyhow::{Context as _, Result};
+use mesh_deployment::planner::rule_of;
 
 use super::super::batch;
 use super::super::client::{Client, escape, is_not_found};
@@ -11,7 +12,6 @@ use super::super::columns::{line, warn};
 use super::super::payload::PayloadKind;
 use super::compose::{ComposeError, Diagnostics};
 use super::desired::DesiredStack;
-use super::network_rules::NetworkRules;
 use super::objects::HOST_NETWORK;
 use crate::types::{self, ServiceSpec};
 
@@ -19,7 +19,8 @@ use crate::types::{self, ServiceSpec};
 #[derive(Default)]
 pub(super) struct References {
     networks: BTreeMap<String, String>,
-    pub(super) rules: NetworkRules,
+    /// The new rules of the networks whose rule changes.
+    pub(super) rules: BTreeMap<String, types::Labels>,
     payloads: BTreeMap<(PayloadKind, String), types::Payload>,
 }
 
@@ -35,7 +36,7 @@ impl References {
         let own: Vec<types::Network> = client.get(&format!("/networks{query}"))?;
         for network in &own {
             let Some(wanted) = desired.networks.own.get(&network.name) else { continue };
-            self.rules.compare(network, &wanted.spec);
+            self.rules.extend(new_rule(network, &wanted.spec).map(|rule| (network.name.clone(), rule)));
             for setting in changed_settings(network, &wanted.spec) {
                 let advice = "a network cannot be changed: give it another name, or remove the stack first";
                 warn(&format!("network {} keeps its former setting of `{setting}`, because {advice}", network.name));
@@ -144,7 +145,9 @@ impl References {
 
     /// Names the objects that [`Self::create`] would create, and takes their names for their IDs.
     pub(super) fn print_missing(&mut self, desired: &DesiredStack) -> Result<()> {
-        self.rules.print()?;
+        for (name, rule) in &self.rules {
+            rule.iter().try_for_each(|(label, value)| line(format!("~ network {name}: {label}={value}")))?;
+        }
         for name in desired.networks.own.keys() {
             if let Entry::Vacant(missing) = self.networks.entry(name.clone()) {
                 line(format!("+ network {name}"))?;
@@ -152,6 +155,13 @@ impl References {
             }
         }
         for (kind, payload) in &desired.payloads {
+            if self
+                .payloads
+                .get(&(*kind, payload.spec.name.clone()))
+                .is_some_and(|it| it.spec.labels != payload.spec.labels)
+            {
+                line(format!("~ {kind} {}: its labels change", payload.spec.name))?;
+            }
             if let Entry::Vacant(missing) = self.payloads.entry((*kind, payload.spec.name.clone())) {
                 line(format!("+ {kind} {}", payload.spec.name))?;
                 missing.insert(types::Payload { id: payload.spec.name.clone(), ..types::Payload::default() });
@@ -179,6 +189,22 @@ impl References {
         }
         Ok(())
     }
+}
+
+/// None if the network's rule stays. A label that the file lacks stays too, because a deployment must not open a network by chance.
+fn new_rule(has: &types::Network, wanted: &types::NetworkCreateRequest) -> Option<types::Labels> {
+    let (name, [all, new]) =
+        (&has.name, [&has.labels, &wanted.labels].map(|labels| labels.clone().unwrap_or_default()));
+    let (before, after) = (rule_of(&all), rule_of(&new));
+    for label in before.keys().filter(|label| !after.contains_key(*label)) {
+        warn(&format!("network {name} keeps its label {label}: `meshctl network update --label-rm` removes it"));
+    }
+    for label in new.keys().filter(|label| !after.contains_key(*label) && all.get(*label) != new.get(*label)) {
+        warn(&format!(
+            "network {name} does not get the file's label {label}: `meshctl network update --label-add` sets it"
+        ));
+    }
+    Some(before.clone().into_iter().chain(after).collect()).filter(|rule| *rule != before)
 }
 
 /// The settings that decide who reaches a network, and in which the file differs from it.

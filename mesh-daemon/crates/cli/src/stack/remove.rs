@@ -17,11 +17,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) fn run(client: &Client, name: &Namespace<'_>, detach: bool) -> Result<()> {
     let label = name.filter();
     let query = filters(&[("label", &label)]);
+    // First, so that no deployment creates further services.
+    History::new(client, name).remove()?;
     let services: Vec<types::Service> = client.get(&format!("/services{query}"))?;
     let secrets: Vec<types::Payload> = client.get(&format!("/secrets{query}"))?;
     let configs: Vec<types::Payload> = client.get(&format!("/configs{query}"))?;
     let networks: Vec<types::Network> = client.get(&format!("/networks{query}"))?;
-    History::new(client, name).remove()?;
     if services.is_empty() && secrets.is_empty() && configs.is_empty() && networks.is_empty() {
         warn(&format!("Nothing found in stack: {}", name.text()));
         return Ok(());

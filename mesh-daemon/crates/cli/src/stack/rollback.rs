@@ -1,27 +1,20 @@
 //! `meshctl stack rollback`: deploys the specs of an earlier revision. Jobs, networks and the files in volumes stay as they are.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::collections::BTreeSet;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use mesh_base::access_rule::{ALLOW_LABEL, AccessRule};
+use mesh_deployment::difference;
+use mesh_deployment::planner::{DEPLOYED, FAILED, FOUND, Plan, UNFINISHED, World};
+use mesh_deployment::spec::{check_volumes, is_job, keeps_data, volumes, writable};
 
 use super::super::client::Client;
-use super::super::columns::{line, warn};
 use super::super::{batch, digests};
-use super::compose::Dependencies;
 use super::deployment::{Deployment, DeploymentOpts};
-use super::history::{self, DEPLOYED, FAILED, FOUND, GOOD, History, ROLLBACK, UNFINISHED};
+use super::history::{self, History, is_good};
 use super::namespace::Namespace;
-use super::network_rules::NetworkRules;
-use super::pruning::{keeps_data, volumes, writable};
-use super::readiness::{self, Readiness, is_job};
-use super::{difference, port_conflicts};
-use crate::types::{Labels, Mount, Network, NodeVolumes, Payload, Revision, Service, ServiceSpec, Task};
-
-/// How long a rollback waits for the present attempt of a job that it removes.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+use super::port_conflicts;
+use crate::types::{DeploymentRequest, Labels, Mount, Network, NodeVolumes, Payload, Release, Revision, ServiceSpec};
 
 /// The number of a revision, and the specs to deploy for it.
 type Target = (u64, Vec<ServiceSpec>);
@@ -38,7 +31,7 @@ pub(crate) struct Args {
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let name = Namespace::new(&args.stack)?;
-    let (history, live) = (History::new(client, &name), name.services(client)?);
+    let (history, live) = (History::new(client, &name), name.world(client)?);
     history.existing()?;
     let target = match args.revision {
         Some(number) => Some((number, history.services(number)?)),
@@ -51,40 +44,23 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         )
     })?;
     if args.revision.is_none() {
-        check_volumes(&name, &live, &target)?;
+        check_volumes(name.text(), &live.specs(), target.0, &target.1).map_err(anyhow::Error::msg)?;
     }
-    to(client, &name, target, NetworkRules::default(), &args.options)
-}
-
-/// Refuses a revision that nobody has named, if it would give a database another volume. Only the user knows which has the latest data.
-pub(super) fn check_volumes(name: &Namespace<'_>, live: &[Service], (number, target): &Target) -> Result<()> {
-    let (live, stack) = (history::specs(live), name.text());
-    let Some((left, former)) = exchanged_volume(&live, target) else { return Ok(()) };
-    bail!(
-        "stack {stack} is not rolled back: revision {number} mounts volume {former} instead of {left}, and may serve older data. Deploy a \
-         corrected file, or accept that with `meshctl stack rollback {stack} {number}`"
-    )
-}
-
-/// A volume or directory that a database has, and the one that it would get for it. A renamed database is any service that returns.
-fn exchanged_volume<'a>(live: &'a [ServiceSpec], target: &'a [ServiceSpec]) -> Option<(&'a str, &'a str)> {
-    let has = |specs: &[ServiceSpec], name: &str| specs.iter().any(|it| it.name == name);
-    let sources = |spec| writable(spec).map(|it| it.source.as_str());
-    live.iter().filter(|it| keeps_data(it) && !is_job(it)).find_map(|now| {
-        let is_renamed = !has(target, &now.name);
-        let is_former = |it: &&ServiceSpec| it.name == now.name || is_renamed && !is_job(it) && !has(live, &it.name);
-        let then = BTreeSet::from_iter(target.iter().filter(is_former).flat_map(sources));
-        let now = BTreeSet::from_iter(sources(now));
-        Some((*now.difference(&then).next()?, *then.difference(&now).next()?))
-    })
-}
-
-pub(super) fn is_good(revision: &Revision) -> bool {
-    GOOD.contains(&revision.outcome.as_str())
+    let (number, mut deployment) = (target.0, Deployment::new(client, &name, &live, release(target), &args.options));
+    let problems = problems(client, &live.specs(), &deployment.plan)?.join("\n");
+    if !problems.is_empty() {
+        return Err(batch::bare(format!("{problems}\nStack {} cannot return to revision {number}", name.text())));
+    }
+    if args.options.dry_run {
+        return deployment.print_plan(Vec::new());
+    }
+    history.keep_live(&live)?;
+    deployment.request.revision = history.repeated(&live, &deployment.plan.revision)?;
+    deployment.run()
 }
 
 /// The last good revision that differs from what runs. Scaling since the last deployment is not what a user means to undo.
-fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<Target>> {
+fn previous(history: &History<'_>, live: &World) -> Result<Option<Target>> {
     let without_jobs = |mut specs: Vec<ServiceSpec>| {
         specs.retain(|spec| !is_job(spec));
         specs
@@ -95,7 +71,7 @@ fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<Target>> {
         specs
     };
     let undone = history.undone(live)?;
-    let (mut revisions, live) = (history.list()?, without_jobs(history::specs(live)));
+    let (mut revisions, live) = (history.list()?, without_jobs(live.specs()));
     // The services may have undone a failed deployment by themselves, or not have begun it, and must not go back further.
     let is_abandoned = |it: &Revision| it.outcome == FAILED || it.outcome == UNFINISHED && it.description == DEPLOYED;
     if undone.is_some() || history::last_deployed(&revisions).is_some_and(is_abandoned) {
@@ -118,7 +94,7 @@ fn previous(history: &History<'_>, live: &[Service]) -> Result<Option<Target>> {
 }
 
 /// A service that was scaled to 0 by hand, as for maintenance, keeps its `live` count. One that was renamed since gets its last deployed one.
-pub(super) fn without_pauses(history: &History<'_>, revision: &Revision, live: &[ServiceSpec]) -> Result<Target> {
+fn without_pauses(history: &History<'_>, revision: &Revision, live: &[ServiceSpec]) -> Result<Target> {
     let mut specs = history.services(revision.number)?;
     let deployed = history.list()?.into_iter().rfind(|it| it.number < revision.number && it.description != FOUND);
     let deployed = deployed.map(|it| history.services(it.number)).transpose()?.unwrap_or_default();
@@ -132,87 +108,51 @@ pub(super) fn without_pauses(history: &History<'_>, revision: &Revision, live: &
     Ok((revision.number, specs))
 }
 
-pub(super) fn to(
+fn release((number, specs): Target) -> Release {
+    let services = specs.into_iter().map(|spec| (spec.name.clone(), spec)).collect();
+    Release { services, kept: Some(BTreeSet::new()), returns_to: Some(number), ..Release::default() }
+}
+
+/// Gives a deployment the revision to which it returns after a failure: what runs now, or else the last good one.
+pub(super) fn add_fallback(
     client: &Client,
     name: &Namespace<'_>,
-    (number, target): Target,
-    rules: NetworkRules,
-    options: &DeploymentOpts,
+    live: &World,
+    request: &mut DeploymentRequest,
 ) -> Result<()> {
-    let (history, live) = (History::new(client, name), name.services(client)?);
-    let differing = history::changed_names(&history::specs(&live), &target);
-    // A job of the release that is taken back must not go on trying.
-    let tasks = readiness::current_tasks(client, name)?;
-    let is_retrying = |it: &Service| {
-        let found = readiness::decide(it, tasks.get(&it.id).map_or(&[], Vec::as_slice), 0);
-        is_job(&it.spec)
-            && differing.contains(&it.spec.name)
-            && matches!(found, Readiness::Pending(error) if !error.is_empty())
+    let history = History::new(client, name);
+    let (start, own) = (history.starting_point(live)?, request.revision.as_ref());
+    let is_target =
+        |it: &Revision| own.is_none_or(|own| it.number < own.number) && (Some(it.number) == start || is_good(it));
+    let target = history.list()?.into_iter().rfind(is_target);
+    let Some(target) = target.filter(|_| !own.is_some_and(is_good)) else {
+        let why = if own.is_some_and(is_good) {
+            "this deployment has changed nothing"
+        } else {
+            "no earlier revision has worked"
+        };
+        why.clone_into(&mut request.no_fallback);
+        return Ok(());
     };
-    let is_pruned = |it: &&Service| is_retrying(it) || target.iter().all(|spec| spec.name != it.spec.name);
-    let pruned = live.iter().filter(is_pruned).cloned().collect();
-    let (jobs, specs): (Vec<_>, Vec<_>) = target.into_iter().partition(is_job);
-    let specs = specs.into_iter().map(|spec| (spec.name.clone(), spec)).collect();
-    let mut deployment = Deployment {
-        name,
-        live: &live,
-        pruned,
-        specs,
-        dependencies: &Dependencies::new(),
-        rules,
-        auths: BTreeMap::new(),
+    let target = if Some(target.number) == start {
+        (target.number, history.services(target.number)?)
+    } else {
+        without_pauses(&history, &target, &live.specs())?
     };
-    let mut problems =
-        check(client, deployment.specs.values().filter(|spec| differing.contains(&spec.name)).collect())?;
-    problems.extend(missing_volumes(client, &live, deployment.specs.values())?);
-    problems.extend(locked_out(client, &deployment)?);
-    problems.extend(port_conflicts::find(
-        client,
-        &Vec::from_iter(deployment.specs.values().cloned()),
-        &deployment.pruned,
-    )?);
-    if !problems.is_empty() {
-        return Err(batch::bare(format!(
-            "{}\nStack {} cannot return to revision {number}",
-            problems.join("\n"),
-            name.text()
-        )));
-    }
-    line(format!("Rolling stack {} back to revision {number}", name.text()))?;
-    for job in jobs.iter().filter(|job| differing.contains(&job.name)) {
-        warn(&format!("Job {} is not run again: what it has done to volumes or databases stays", job.name));
-    }
-    deployment.follow_live(options, |_| true);
-    if options.dry_run {
-        return deployment.print_plan(client, options, Vec::new());
-    }
-    history.keep_live(&live)?;
-    let busy = busy_jobs(client, name, &deployment.pruned)?;
-    let is_left = |it: &&Service| match deployment.pruned.iter().any(|pruned| pruned.id == it.id) {
-        true => busy.contains(&it.id),
-        false => is_job(&it.spec) && differing.contains(&it.spec.name) && is_busy(tasks.get(&it.id)),
-    };
-    for job in live.iter().filter(is_left) {
-        warn(&format!("Job {0} is under way, and is left to finish: `meshctl service rm {0}` ends it", job.spec.name));
-    }
-    deployment.pruned.retain(|it| !busy.contains(&it.id));
-    deployment.run(client, options, &format!("{ROLLBACK}{number}"))?.1
+    let back = DeploymentRequest { release: release(target), ..DeploymentRequest::default() };
+    request.no_fallback = problems(client, &live.specs(), &Plan::new(name.text(), &back, live))?.join("; ");
+    request.fallback = request.no_fallback.is_empty().then_some(back.release);
+    Ok(())
 }
 
-/// The ids of the jobs among `services` whose present attempt does not end soon. A migration must not be cut off.
-fn busy_jobs(client: &Client, name: &Namespace<'_>, services: &[Service]) -> Result<BTreeSet<String>> {
-    let (begun, mut busy) =
-        (Instant::now(), BTreeSet::from_iter(services.iter().filter(|it| is_job(&it.spec)).map(|it| it.id.clone())));
-    while !busy.is_empty() && begun.elapsed() < ATTEMPT_TIMEOUT {
-        std::thread::sleep(POLL_INTERVAL);
-        let tasks = readiness::current_tasks(client, name)?;
-        busy.retain(|id| is_busy(tasks.get(id)));
-    }
-    Ok(busy)
-}
-
-fn is_busy(tasks: Option<&Vec<Task>>) -> bool {
-    tasks.into_iter().flatten().any(|task| ["starting", "running"].contains(&&*task.status.state))
+/// What keeps a stack from returning to a revision.
+fn problems(client: &Client, live: &[ServiceSpec], plan: &Plan) -> Result<Vec<String>> {
+    let differing = history::changed_names(live, &plan.services);
+    let mut problems = check(client, plan.services.iter().filter(|spec| differing.contains(&spec.name)).collect())?;
+    problems.extend(missing_volumes(client, live, plan.services.iter())?);
+    problems.extend(locked_out(client, live, plan)?);
+    problems.extend(port_conflicts::find(client, &plan.services, &plan.pruned)?);
+    Ok(problems)
 }
 
 /// Names what the specs need and the swarm no longer has.
@@ -235,27 +175,27 @@ fn check(client: &Client, specs: Vec<&ServiceSpec>) -> Result<Vec<String>> {
 }
 
 /// Names the networks whose rules allow a service only under its present name. A revision has no networks.
-fn locked_out(client: &Client, deployment: &Deployment<'_>) -> Result<Vec<String>> {
-    let Deployment { live, pruned, specs, rules, .. } = deployment;
+fn locked_out(client: &Client, live: &[ServiceSpec], plan: &Plan) -> Result<Vec<String>> {
     let check_one = |network: &Network| {
         let rule = AccessRule::in_network(&Labels::new(), network.labels.as_ref()?).filter(|it| !it.is_audit)?;
         let is_in = |spec: &&ServiceSpec| spec.task_template.networks.iter().any(|it| it.target == network.id);
-        let gone = pruned.iter().find(|it| !is_job(&it.spec) && rule.allows(&it.spec.name))?;
-        let mut returning = specs.values().filter(is_in).filter(|spec| live.iter().all(|it| it.spec.name != spec.name));
+        let gone = live.iter().find(|it| plan.pruned.contains(&it.name) && !is_job(it) && rule.allows(&it.name))?;
+        let mut returning =
+            plan.services.iter().filter(is_in).filter(|spec| live.iter().all(|it| it.name != spec.name));
         let denied = returning.clone().next().filter(|_| !returning.any(|it| rule.allows(&it.name)))?;
         Some(format!(
             "network {}: {ALLOW_LABEL} allows {} but not {}: first change that with `meshctl network update`",
-            network.name, gone.spec.name, denied.name
+            network.name, gone.name, denied.name
         ))
     };
     let networks: Vec<Network> = client.get("/networks")?;
-    Ok(networks.iter().filter(|it| !rules.changes(&it.name)).filter_map(check_one).collect())
+    Ok(networks.iter().filter_map(check_one).collect())
 }
 
 /// Names the volumes that databases would get back and that no node has. Under another name, such a database would start empty.
 fn missing_volumes<'a>(
     client: &Client,
-    live: &[Service],
+    live: &[ServiceSpec],
     specs: impl Iterator<Item = &'a ServiceSpec>,
 ) -> Result<Vec<String>> {
     let is_wanted = |mount: &&Mount| {
@@ -263,7 +203,7 @@ fn missing_volumes<'a>(
         let driver = mount.volume_options.as_ref().and_then(|it| it.driver_config.as_ref());
         mount.effective_kind() == "volume"
             && driver.is_none_or(|it| it.options.is_empty())
-            && live.iter().filter(|it| !is_job(&it.spec)).flat_map(|it| volumes(&it.spec)).all(|it| *it != mount.source)
+            && live.iter().filter(|it| !is_job(it)).flat_map(volumes).all(|it| *it != mount.source)
     };
     let databases = specs.filter(|spec| keeps_data(spec));
     let wanted = databases.flat_map(|spec| writable(spec).filter(is_wanted).map(|it| (&spec.name, &it.source)));
@@ -278,27 +218,4 @@ fn missing_volumes<'a>(
     let advice = "bring it back, or create it to start without its data";
     let describe = |(name, volume)| format!("service {name}: no node that answers has volume {volume}: {advice}");
     Ok(wanted.into_iter().map(describe).collect())
-}
-
-#[test]
-fn volumes_are_compared_for_each_database() {
-    let specs = |stack: &str| -> Vec<ServiceSpec> {
-        let spec = |(name, source): (&str, &str)| {
-            let mount =
-                serde_json::json!({"Type": if source.starts_with('/') { "bind" } else { "volume" }, "Source": source});
-            let policy = if name == "web" { "move" } else { "wait" };
-            let task = serde_json::json!({"ContainerSpec": {"Mounts": [mount]}});
-            serde_json::json!({"Name": name, "Labels": {"mesh.volumes": policy}, "TaskTemplate": task})
-        };
-        serde_json::from_value(stack.split(' ').filter_map(|it| it.split_once(':')).map(spec).collect()).unwrap()
-    };
-    for (live, target, exchanged) in [
-        ("db:new web:old", "db:old", Some(("new", "old"))),
-        ("db:/new", "db:/old", Some(("/new", "/old"))),
-        ("pg:new", "db:old", Some(("new", "old"))),
-        ("pg:own", "db:own web:old", None),
-        ("db:own web:new", "web:old", None),
-    ] {
-        assert_eq!(exchanged_volume(&specs(live), &specs(target)), exchanged, "{live}");
-    }
 }

@@ -293,7 +293,7 @@ fn only_conditions_and_jobs_hold_services_back() {
     let stack = load(&[text], &[]).unwrap();
     stack.diagnostics.check().unwrap();
     for (unready, expected) in [("db migrate", "migrate proxy web"), ("migrate", "proxy web"), ("", "")] {
-        let blocked = super::rollout::blocked(&stack.dependencies, &unready.split(' ').collect());
+        let blocked = mesh_deployment::planner::blocked(&stack.dependencies, &unready.split(' ').collect());
         assert_eq!(Vec::from_iter(blocked).join(" "), expected);
     }
 }

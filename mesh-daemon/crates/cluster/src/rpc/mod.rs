@@ -35,7 +35,7 @@ pub use service_traits::{
     AgentMessage, Blobs, CertRequest, CertStatus, Dispatcher, Health, Hello, IssuedCert, JoinProof, ManagerAddr,
     ManagerMessage, PayloadChunk, Raft, Relay, Stream, Trust,
 };
-pub use status::{Code, REFUSED, REMOVED, REMOVED_BY_USER, RpcError};
+pub use status::{Code, REFUSED, RpcError};
 pub use tls::{Credentials, TlsError};
 /// Re-exported for implementations of the service traits.
 pub use tonic::async_trait;

@@ -80,7 +80,26 @@ pub struct RpcError {
     /// The message for users.
     pub text: String,
     unsent: bool,
+    cause: Option<Cause>,
 }
+
+/// What the caller has to tell apart within a [`Code`]. It travels in the header [`CAUSE_HEADER`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    /// A recovery has left the node out.
+    Removed,
+    RemovedByUser,
+    AddressesRefused,
+    UnknownCa,
+    UnknownRequest,
+}
+
+const CAUSE_HEADER: &str = "mesh-cause";
+const CAUSES: [(Cause, &str); 3] = [
+    (Cause::Removed, "removed"),
+    (Cause::RemovedByUser, "removed-by-user"),
+    (Cause::AddressesRefused, "addresses-refused"),
+];
 
 /// Texts of a handshake that failed on an untrusted root: the peer's alerts (RFC 8446 section 6.2, as rustls names
 /// them), and the local error.
@@ -91,38 +110,78 @@ const UNKNOWN_CA: [&str; 4] = [
     "certificate signed by unknown authority",
 ];
 
-/// Suffix of the error that a manager returns to a removed node. Nodes match on it.
-pub const REMOVED: &str = "was removed from the swarm";
+/// Suffix of the error that a manager returns to a removed node. Older nodes match on it.
+const REMOVED: &str = "was removed from the swarm";
 /// Prefix of that error after `docker node rm`.
-pub const REMOVED_BY_USER: &str = "Permission denied after `docker node rm`";
-/// Precedes the reason why a node may not have its addresses. Nodes match on it.
+const REMOVED_BY_USER: &str = "Permission denied after `docker node rm`";
+/// Precedes the reason why a node may not have its addresses. Older nodes match on it.
 pub const REFUSED: &str = "the node is refused: ";
 
 impl RpcError {
     /// Whether the manager reports that this node was removed from the swarm.
     pub fn is_node_removed(&self) -> bool {
-        self.code == Code::PermissionDenied && self.text.ends_with(REMOVED)
+        matches!(self.cause(), Some(Cause::Removed | Cause::RemovedByUser))
     }
 
     /// Whether that was `docker node rm`, and not a recovery.
     pub fn is_node_removed_by_user(&self) -> bool {
-        self.is_node_removed() && self.text.starts_with(REMOVED_BY_USER)
+        self.cause() == Some(Cause::RemovedByUser)
     }
 
     /// Why the leader refuses a session: the node's addresses belong to another, or another host is this node.
     pub fn refusal(&self) -> Option<&str> {
-        if self.code == Code::AlreadyExists { Some(&self.text) } else { self.text.strip_prefix(REFUSED) }
+        (self.code == Code::AlreadyExists || self.cause() == Some(Cause::AddressesRefused))
+            .then(|| self.text.trim_start_matches(REFUSED))
     }
 
     /// Whether this node and the manager share no root. All members renew before an old root is dropped, so a node that
     /// missed a rotation is no longer a member.
     pub fn is_unknown_ca(&self) -> bool {
-        UNKNOWN_CA.iter().any(|words| self.text.contains(words))
+        self.cause() == Some(Cause::UnknownCa)
+    }
+
+    /// Whether the peer is too old to decode the request.
+    pub fn is_unknown_request(&self) -> bool {
+        self.cause() == Some(Cause::UnknownRequest)
+    }
+
+    /// Older versions and the TLS library give only a text. No other function looks into it.
+    fn cause(&self) -> Option<Cause> {
+        let is_removed = self.code == Code::PermissionDenied && self.text.ends_with(REMOVED);
+        let signs = [
+            (Cause::RemovedByUser, is_removed && self.text.starts_with(REMOVED_BY_USER)),
+            (Cause::Removed, is_removed),
+            (Cause::AddressesRefused, self.text.starts_with(REFUSED)),
+            (Cause::UnknownCa, UNKNOWN_CA.iter().any(|words| self.text.contains(words))),
+            (Cause::UnknownRequest, self.text.contains("unknown variant")),
+        ];
+        self.cause.or(signs.into_iter().find_map(|(cause, is_seen)| is_seen.then_some(cause)))
+    }
+
+    /// The answer to a node that a recovery has left out.
+    pub fn removed(node: impl fmt::Display) -> Self {
+        Self {
+            cause: Some(Cause::Removed),
+            ..Self::new(Code::PermissionDenied, format!("Permission denied: node {node} {REMOVED}"))
+        }
+    }
+
+    /// The answer to a node after `docker node rm`.
+    pub fn removed_by_user(node: impl fmt::Display) -> Self {
+        Self {
+            cause: Some(Cause::RemovedByUser),
+            ..Self::new(Code::PermissionDenied, format!("{REMOVED_BY_USER}: node {node} {REMOVED}"))
+        }
+    }
+
+    /// The answer to a node that may not have its addresses.
+    pub fn addresses_refused(why: &str) -> Self {
+        Self { cause: Some(Cause::AddressesRefused), ..Self::new(Code::FailedPrecondition, format!("{REFUSED}{why}")) }
     }
 
     /// Creates an error.
     pub fn new(code: Code, text: impl Into<String>) -> Self {
-        Self { code, text: text.into(), unsent: false }
+        Self { code, text: text.into(), unsent: false, cause: None }
     }
 
     /// Whether the call failed before a connection existed. It is then safe to retry, even if it is not idempotent.
@@ -172,13 +231,27 @@ impl From<tonic::Status> for RpcError {
             }
             cause = because.source();
         }
-        Self { code, text, unsent }
+        let sent = status.metadata().get(CAUSE_HEADER);
+        let cause = CAUSES.into_iter().find_map(|(cause, name)| (sent? == name).then_some(cause));
+        Self { code, text, unsent, cause }
     }
 }
 
 impl From<RpcError> for tonic::Status {
     fn from(rpc_error: RpcError) -> Self {
         let code = CODES.iter().find(|(code, ..)| *code == rpc_error.code).map_or(Grpc::Unknown, |(_, grpc, _)| *grpc);
-        Self::new(code, rpc_error.text)
+        let mut status = Self::new(code, rpc_error.text);
+        if let Some((_, name)) = CAUSES.into_iter().find(|(cause, _)| Some(*cause) == rpc_error.cause) {
+            status.metadata_mut().insert(CAUSE_HEADER, tonic::metadata::MetadataValue::from_static(name));
+        }
+        status
+    }
+}
+
+#[test]
+fn a_removal_is_known_by_its_cause_or_by_the_text_of_an_older_manager() {
+    let error = RpcError::removed_by_user("n");
+    for sent in [RpcError { text: "scrambled".to_owned(), ..error.clone() }, RpcError { cause: None, ..error }] {
+        assert!(RpcError::from(tonic::Status::from(sent)).is_node_removed_by_user());
     }
 }

@@ -1,6 +1,5 @@
 //! The CA server: issues certificates for joins and renewals, and authorises peers on the management port.
 
-use crate::rpc::REMOVED_BY_USER;
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -19,9 +18,7 @@ use super::rate_limit::JoinRateLimit;
 use crate::ca::{
     self, JoinToken, Keys, Peer, PeerError, RootDigest, RootError, Subject, TrustError, UnlockKey, root_digest,
 };
-use crate::rpc::{
-    Authorizer, CertRequest, CertStatus, Code, IssuedCert, JoinProof, REMOVED, RpcError, Trust, async_trait,
-};
+use crate::rpc::{Authorizer, CertRequest, CertStatus, Code, IssuedCert, JoinProof, RpcError, Trust, async_trait};
 
 /// Size of the cache of recent joins. A retry with the same CSR gets the same certificate, since a reply may be lost.
 const MAX_RECENT: usize = 256;
@@ -200,13 +197,8 @@ impl Authority {
     fn recorded(&self, peer: &Peer) -> Result<Role, RpcError> {
         match self.registry.node(peer.node) {
             RegisteredNode::Known { role, .. } => Ok(role),
-            RegisteredNode::Removed => {
-                let text = format!("Permission denied: node {} {REMOVED}", peer.node);
-                Err(RpcError::new(Code::PermissionDenied, text))
-            }
-            RegisteredNode::RemovedByUser => {
-                Err(RpcError::new(Code::PermissionDenied, format!("{REMOVED_BY_USER}: node {} {REMOVED}", peer.node)))
-            }
+            RegisteredNode::Removed => Err(RpcError::removed(peer.node)),
+            RegisteredNode::RemovedByUser => Err(RpcError::removed_by_user(peer.node)),
             RegisteredNode::Unknown => {
                 let text = format!("node {} is not known to this manager, or not yet", peer.node);
                 Err(RpcError::new(Code::Unavailable, text))

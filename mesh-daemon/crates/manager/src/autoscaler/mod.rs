@@ -110,7 +110,7 @@ impl Autoscaler {
                         seen.samples.push((now - *self.sampled_since.entry(task.id).or_insert(now), load.clone()));
                     }
                     (TaskState::Running, None) => seen.unsampled += 1,
-                    (state, _) => seen.is_pending |= state <= TaskState::Pending && !task.status.err.is_empty(),
+                    (state, _) => seen.is_pending |= state <= TaskState::Pending && task.status.reason().is_some(),
                 }
             }
             let mut scaler = before.remove(&service.id).unwrap_or_else(|| Scaler::new(replicas, now));

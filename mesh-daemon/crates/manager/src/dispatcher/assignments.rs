@@ -157,7 +157,12 @@ impl AssignmentSet {
                 (_, AnyObject::Cluster(cluster)) => self.encryption(cluster),
                 (
                     _,
-                    AnyObject::Secret(_) | AnyObject::Config(_) | AnyObject::PushedImage(_) | AnyObject::Revision(_),
+                    AnyObject::Secret(_)
+                    | AnyObject::Config(_)
+                    | AnyObject::PushedImage(_)
+                    | AnyObject::Revision(_)
+                    | AnyObject::Deployment(_)
+                    | AnyObject::DeploymentPart(_),
                 ) => {}
             }
         }

@@ -10,7 +10,6 @@ use mesh_cluster::rpc::{Code, RpcError};
 use mesh_model::assignment::Announcement;
 use mesh_model::id::NodeId;
 use mesh_model::node::{Node, NodeState};
-use mesh_model::problem::DUPLICATE_MESSAGE;
 use mesh_model::silence::RECENT_HEARTBEAT;
 use tokio::time::Instant;
 
@@ -43,14 +42,14 @@ impl Inner {
             return Ok(());
         }
         let (holder, other) = (&node.status.addr, source.map_or(announcement.addr.clone(), |ip| ip.to_string()));
-        let accepted = format!("{DUPLICATE_MESSAGE}: {holder} is accepted");
+        let accepted = format!("two hosts have this node's identity: {holder} is accepted");
         let message = format!(
             "{accepted}, and {other} is refused. Run `docker swarm leave` on the copy; if that is {holder}, then restart meshd on {other}"
         );
         // Only one of several copies is named, or each attempt would be a write.
-        if node.status.state == NodeState::Ready && !node.status.message.starts_with(&accepted) {
+        if node.status.state == NodeState::Ready && !node.status.has_duplicate {
             tracing::warn!(node = %id, "{message}");
-            let note = |node: &mut Node| node.status.message.clone_from(&message);
+            let note = |node: &mut Node| (node.status.message, node.status.has_duplicate) = (message.clone(), true);
             // The next attempt repeats a failed write.
             let _noted = self.store.update(|tx| tx.modify::<Node>(id, note)).await;
         }
@@ -75,6 +74,6 @@ impl Sessions {
 
     /// Whether the node's status still names a duplicate that has stopped trying.
     pub(super) fn has_lost_duplicate(&self, node: &Node) -> bool {
-        node.has_duplicate() && self.duplicated_at.get(&node.id).is_none_or(|at| at.elapsed() > DUPLICATE_TIMEOUT)
+        node.status.has_duplicate && self.duplicated_at.get(&node.id).is_none_or(|at| at.elapsed() > DUPLICATE_TIMEOUT)
     }
 }

@@ -14,6 +14,7 @@ use mesh_model::cluster::{Cluster, PublishedAt};
 use mesh_model::format;
 use mesh_model::id::NodeId;
 use mesh_model::node::{Node, TlsDescription};
+use mesh_model::reason::Reason;
 use mesh_model::silence::HEARTBEAT_INTERVAL;
 use mesh_model::state::TaskState;
 use mesh_model::task::TaskStatus;
@@ -334,10 +335,10 @@ impl Session {
                 timestamp: self.inner.clock.now(),
                 state: TaskState::Rejected,
                 message: "preparing".to_owned(),
-                err: format!("{text}{hint}"),
+
                 ..TaskStatus::default()
             };
-            self.rejected.statuses.push((assigned.task.id, status));
+            self.rejected.statuses.push((assigned.task.id, status.because(Reason::Other(format!("{text}{hint}")))));
         }
     }
 

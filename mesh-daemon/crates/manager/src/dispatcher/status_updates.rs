@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use mesh_cluster::rpc::{Code, REFUSED, REMOVED, RpcError};
+use mesh_cluster::rpc::{Code, REFUSED, RpcError};
 use mesh_model::assignment::{Announcement, Report};
 use mesh_model::id::{NodeId, TaskId};
 use mesh_model::node::Node;
@@ -100,7 +100,7 @@ impl Inner {
         view.nodes().get(node).cloned().ok_or_else(|| {
             // The leader knows of all joins, so this one was lost in the recovery.
             if self.leading.borrow().is_some() && view.cluster().is_some_and(|cluster| cluster.recovery.is_some()) {
-                return RpcError::new(Code::PermissionDenied, format!("Permission denied: node {node} {REMOVED}"));
+                return RpcError::removed(node);
             }
             RpcError::new(Code::Unavailable, format!("node {node} is not known to this manager, or not yet"))
         })
@@ -171,7 +171,7 @@ fn message(verdict: &Verdict) -> String {
 }
 
 fn outcome(verdict: &Verdict) -> Result<(), RpcError> {
-    if verdict.is_ok() { Ok(()) } else { Err(RpcError::new(Code::FailedPrecondition, message(verdict))) }
+    verdict.as_ref().map(drop).map_err(|why| RpcError::addresses_refused(why))
 }
 
 /// Applies a status if the task is on this node and the transition is allowed. An unchanged state keeps its timestamp,

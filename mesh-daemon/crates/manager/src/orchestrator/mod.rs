@@ -29,8 +29,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use mesh_model::home::WAITS_FOR_TASK;
 use mesh_model::id::{ServiceId, TaskId};
+use mesh_model::reason::Reason;
 use mesh_model::service::{Service, ServiceMode, UpdateOrder};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -41,7 +41,7 @@ pub(super) use self::slot::later;
 use self::slot::{NodeFit, Slot, SlotId, node_fit};
 pub(super) use self::succession::left_behind;
 use self::succession::{Inherited, Start};
-use super::action::Action;
+use super::action::{Action, has_text};
 use super::task_ids::{Ids, TaskIds};
 
 /// Decides which tasks there should be.
@@ -224,12 +224,12 @@ fn goal(service: &Service) -> TaskState {
 fn say_it_waits(view: &Tables, task: &Task, before: TaskId) -> Option<Action> {
     let is_kept = slot::has_full_disk(view, task) && view.tasks().get(before).is_some_and(|it| slot::is_live(it));
     let reason = if is_kept {
-        "waits for free space on the node's disk".to_owned()
+        Reason::Other("waits for free space on the node's disk".to_owned())
     } else {
-        format!("{WAITS_FOR_TASK} {before} to end")
+        Reason::WaitsForTask(before)
     };
-    let is_new = task.status.state == TaskState::Ready && task.status.err != reason;
-    is_new.then_some(Action::SetMessage { task: task.id, reason })
+    let is_new = task.status.state == TaskState::Ready && !has_text(task, Some(&reason));
+    is_new.then_some(Action::SetReason { task: task.id, reason: Some(reason) })
 }
 
 /// Whether a new task of the service may run beside its predecessor.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use mesh_model::history::SlotHistory;
 use mesh_model::meta::Version;
+use mesh_model::reason::Reason;
 use mesh_model::service::Service;
 use mesh_model::state::TaskState;
 use mesh_model::task::{RestartCondition, Task};
@@ -14,8 +15,6 @@ use super::slot::{guards_data, has_ended_by_itself};
 
 /// Restart times kept per slot; above any practical `max_attempts`.
 const MAX_HISTORY: usize = 1024;
-/// Begins the reason of a task at the limit of attempts. Earlier versions recorded that decision by nothing else.
-const AT_LIMIT: &str = "not restarted: the limit of";
 
 /// The history that a successor of this spec version inherits from a task. A new spec starts without one.
 pub(super) fn inherit(version: Version, task: &Task, now: Timestamp) -> SlotHistory {
@@ -56,7 +55,8 @@ pub(super) fn should_restart(service: &Service, version: Version, task: &Task, n
 
 /// Whether the slot of a task that has ended stays empty until an update comes to it.
 pub(super) fn is_given_up(service: &Service, task: &Task) -> bool {
-    let is_at_limit = task.is_last_attempt || task.status.err.contains(AT_LIMIT);
+    let is_at_limit =
+        task.is_last_attempt || task.status.reason.is_none() && Reason::of_record(&task.status.err).is_at_limit;
     !meets_condition(service, task) || is_at_limit
 }
 
@@ -78,7 +78,7 @@ pub(super) fn why_not(task: &Task) -> String {
             "not restarted: it did not fail, and the restart condition is on-failure".to_owned()
         }
         RestartCondition::OnFailure | RestartCondition::Any => {
-            format!("{AT_LIMIT} {} attempts is reached", task.spec.restart.max_attempts)
+            format!("not restarted: the limit of {} attempts is reached", task.spec.restart.max_attempts)
         }
     }
 }

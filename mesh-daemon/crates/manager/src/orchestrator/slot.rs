@@ -75,7 +75,7 @@ pub(super) fn is_good_run(service: &Service, task: &Task) -> bool {
 
 /// Whether the scheduler has found no node for the task.
 pub(super) fn has_no_node(task: &Task) -> bool {
-    task.status.state == TaskState::Pending && !task.status.err.is_empty()
+    task.status.state == TaskState::Pending && task.status.reason().is_some()
 }
 
 /// Whether the task writes files, and its spec has been prepared on a node. It usually has no other replica.

@@ -188,7 +188,7 @@ fn has_handed_over(slot: &Slot) -> bool {
 
 /// From when on the scheduler's verdict counts that no node fits the slot.
 fn unplaced_from(slot: &Slot, now: Timestamp) -> Option<Timestamp> {
-    let waits = |task: &Task| task.status.state == TaskState::Pending && !task.status.err.is_empty();
+    let waits = |task: &Task| task.status.state == TaskState::Pending && task.status.reason().is_some();
     // A slot with data waits for its node, and others may hold the only other copies.
     let is_free = |task: &Task| is_finished(task) || (waits(task) && !task.spec.container.writes_shared_files());
     let ends = slot.tasks.iter().filter(|task| task.status.state.is_terminal()).map(|task| task.meta.updated_at);

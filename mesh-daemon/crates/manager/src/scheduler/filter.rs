@@ -1,71 +1,15 @@
-//! Scheduler filters: the conditions that a node must meet, and their messages.
+//! Scheduler filters: the conditions that a node must meet.
 
 use mesh_model::constraint::{Constraint, architecture};
 use mesh_model::id::ServiceId;
 use mesh_model::network::HOST_ID;
 use mesh_model::node::NodeState;
 use mesh_model::problem::{DATAPATH, ENGINE};
+use mesh_model::reason::{Filter, Reason};
 use mesh_model::resources::Platform;
 use mesh_model::task::Task;
 
 use super::candidate::{Candidate, host_ports};
-
-/// A filter. Each needs a variant, an arm in [`Filters::rejects`] and a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Filter {
-    /// The node is ready and active.
-    Ready,
-    /// Its Docker Engine answers, if it has one.
-    Engine,
-    /// Its data path works, or the task needs none.
-    Datapath,
-    /// It can encrypt, or the task is in no encrypted network.
-    Encryption,
-    /// The node has the resources that the task reserves.
-    Resources,
-    /// The node meets the constraints.
-    Constraints,
-    /// The image runs on the node's platform.
-    Platform,
-    /// The task's host-mode ports are free.
-    HostPorts,
-    /// The service is below its limit of replicas per node.
-    MaxReplicas,
-}
-
-impl Filter {
-    const ALL: [Self; 9] = [
-        Self::Ready,
-        Self::Engine,
-        Self::Datapath,
-        Self::Encryption,
-        Self::Resources,
-        Self::Constraints,
-        Self::Platform,
-        Self::HostPorts,
-        Self::MaxReplicas,
-    ];
-
-    /// SwarmKit's message for this filter rejecting `nodes` nodes.
-    pub(super) fn explain(self, nodes: usize) -> String {
-        let on_nodes = |what: &str| match nodes {
-            1 => format!("{what} on 1 node"),
-            _ => format!("{what} on {nodes} nodes"),
-        };
-        match self {
-            Self::Ready if nodes == 1 => "1 node not available for new tasks".to_owned(),
-            Self::Ready => format!("{nodes} nodes not available for new tasks"),
-            Self::Engine => on_nodes("Docker Engine not answering"),
-            Self::Datapath => on_nodes("data path not working"),
-            Self::Encryption => on_nodes("encrypted networks not supported"),
-            Self::Resources => on_nodes("insufficient resources"),
-            Self::Constraints => on_nodes("scheduling constraints not satisfied"),
-            Self::Platform => on_nodes("unsupported platform"),
-            Self::HostPorts => on_nodes("host-mode port already in use"),
-            Self::MaxReplicas => "max replicas per node limit exceed".to_owned(),
-        }
-    }
-}
 
 /// The filters of a task, parsed once for all nodes.
 pub(super) struct Filters<'a> {
@@ -128,14 +72,10 @@ impl FilterFailures {
         }
     }
 
-    /// The message for users, most frequent reason first.
-    pub(super) fn explain(&self) -> String {
+    /// The most frequent filter comes first.
+    pub(super) fn explain(&self) -> Reason {
         let mut reasons: Vec<_> = Filter::ALL.into_iter().zip(self.0).filter(|(_, nodes)| *nodes > 0).collect();
         reasons.sort_by_key(|(_, nodes)| std::cmp::Reverse(*nodes));
-        let reasons: Vec<_> = reasons.into_iter().map(|(filter, nodes)| filter.explain(nodes)).collect();
-        match reasons.as_slice() {
-            [] => "no suitable node".to_owned(),
-            reasons => format!("no suitable node ({})", reasons.join("; ")),
-        }
+        Reason::NoNode(reasons)
     }
 }

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
-use mesh_model::home::{Home, Policy, WAITS_AFTER_RESTORE, WAITS_FOR_HOME};
+use mesh_model::home::{Home, Policy};
 use mesh_model::node::{Availability, Node, NodeState};
+use mesh_model::reason::{Advice, Filter, Obstacle, Reason};
 use mesh_model::service::Service;
 use mesh_model::silence::Stage;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Key, Tables};
 
-use super::filter::{Filter, Filters};
+use super::filter::Filters;
 use super::{Candidate, Decision, Failures, place};
 
 /// Decides on the tasks whose slots have a home, and takes them out of `waiting`. They come first, so that no other
@@ -26,8 +27,8 @@ pub(super) fn schedule_homes(
         let Some(service) = task.service_id.and_then(|id| view.services().get(id)) else { return true };
         let is_doubted = service.is_doubted(task.slot, &task.spec);
         // A forced update replaces the task that has waited, even if it also takes the label away.
-        let is_superseded =
-            task.status.err.starts_with(WAITS_AFTER_RESTORE) && !service.is_doubted(task.slot, &service.spec.task);
+        let is_superseded = matches!(task.status.reason(), Some(Reason::WaitsAfterRestore(_)))
+            && !service.is_doubted(task.slot, &service.spec.task);
         if is_doubted && (is_superseded || service.spec.home_policy() == Some(Policy::Wait)) {
             decisions.push(wait_after_restore(service, task));
             return false;
@@ -59,7 +60,7 @@ fn wait_after_restore(service: &Service, task: &Task) -> Decision {
         None => "the backup names no node with its data".to_owned(),
     };
     let advice = format!("check `meshctl volume ls`, then run `docker service update --force {}`", task.service_name);
-    Decision::Wait { task: task.id, reason: format!("{WAITS_AFTER_RESTORE}: {known}; {advice}") }
+    Decision::Wait { task: task.id, reason: Reason::WaitsAfterRestore(Advice { found: known, fix: advice }) }
 }
 
 fn with_constraints_of(service: &Service, task: &Arc<Task>) -> Arc<Task> {
@@ -88,36 +89,34 @@ fn hold_homes(view: &Tables, nodes: &mut [Candidate]) {
 fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, home: &Home, policy: Policy) -> Option<Decision> {
     // A restored node may have another name.
     let name = view.nodes().get(home.node).map_or(home.hostname.as_str(), |node| node.name());
-    let wait = |why: &str| Decision::Wait {
-        task: task.id,
-        reason: format!("{WAITS_FOR_HOME} {name}, which has its data: {why}"),
-    };
+    let wait =
+        |obstacle| Decision::Wait { task: task.id, reason: Reason::WaitsForHome { node: name.to_owned(), obstacle } };
     let Some(candidate) = nodes.iter_mut().find(|candidate| candidate.node.id == home.node) else {
         let advice = format!(
             "if it has joined again with the volume, run `docker service update --force {}`; else constrain the service to a node \
              that has its volume, if any does, and set the label mesh.volumes=move",
             task.service_name
         );
-        return (policy == Policy::Wait).then(|| wait(&format!("the node was removed; {advice}")));
+        return (policy == Policy::Wait).then(|| wait(Obstacle::Removed(advice)));
     };
     let Some(filter) = Filters::new(task).failed_filter(candidate) else {
         return Some(Decision::Assign { task: task.id, node: home.node, resources: candidate.place(task) });
     };
     // What ends by itself within moments is no reason to leave data behind.
     let why = match (filter, candidate.node.status.state) {
-        (Filter::Ready, NodeState::Disconnected | NodeState::Unknown) => return Some(wait("its daemon is away")),
-        (Filter::Engine, _) => return Some(wait("its Docker Engine is away")),
+        (Filter::Ready, NodeState::Disconnected | NodeState::Unknown) => return Some(wait(Obstacle::Away)),
+        (Filter::Engine, _) => return Some(wait(Obstacle::EngineAway)),
         (Filter::Resources | Filter::HostPorts, _) if is_vacated(view, home) => {
-            return Some(wait(&format!("{}; a task there has to end first", filter.explain(1))));
+            return Some(wait(Obstacle::Occupied(filter)));
         }
         (Filter::Ready, NodeState::Down) if policy == Policy::Move && is_awaited(&candidate.node) => {
-            return Some(wait("the node is down, but may return; drain or remove it to start elsewhere now"));
+            return Some(wait(Obstacle::Awaited));
         }
-        (Filter::Ready, NodeState::Down) => "the node is down".to_owned(),
-        (Filter::Ready, NodeState::Ready) => "the node is drained or paused".to_owned(),
-        (other, _) => other.explain(1),
+        (Filter::Ready, NodeState::Down) => Obstacle::Down,
+        (Filter::Ready, NodeState::Ready) => Obstacle::Drained,
+        (other, _) => Obstacle::Unfit(other),
     };
-    (policy == Policy::Wait).then(|| wait(&why))
+    (policy == Policy::Wait).then(|| wait(why))
 }
 
 /// Whether slots still wait for a node that is down.

@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mesh_model::id::{NodeId, TaskId};
+use mesh_model::reason::Reason;
 use mesh_model::resources::GenericResource;
 use mesh_model::task::Task;
 
@@ -46,8 +47,8 @@ pub enum Decision {
     Wait {
         /// The task.
         task: TaskId,
-        /// The message for users.
-        reason: String,
+        /// Why.
+        reason: Reason,
     },
 }
 

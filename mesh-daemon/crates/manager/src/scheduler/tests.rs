@@ -72,10 +72,10 @@ fn counts(decisions: &[Decision]) -> BTreeMap<u128, usize> {
     counts
 }
 
-fn reasons(decisions: &[Decision]) -> Vec<&str> {
-    fn reason(decision: &Decision) -> Option<&str> {
+fn reasons(decisions: &[Decision]) -> Vec<String> {
+    fn reason(decision: &Decision) -> Option<String> {
         match decision {
-            Decision::Wait { reason, .. } => Some(reason.as_str()),
+            Decision::Wait { reason, .. } => Some(reason.to_string()),
             Decision::Assign { .. } => None,
         }
     }

@@ -100,6 +100,12 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     // They tell whether a guess of the content is right.
     ("POST /mesh/versions/secret", "secret.version", Closed),
     ("POST /mesh/versions/config", "config.version", Closed),
+    ("POST /mesh/stacks/*/deployments", "stack.deploy", Audited),
+    ("GET /mesh/deployments", "deployment.list", Open),
+    // Its log quotes the errors of tasks.
+    ("GET /mesh/deployments/*", "deployment.inspect", Closed),
+    ("POST /mesh/deployments/*/cancel", "deployment.cancel", Audited),
+    ("GET /mesh/node/load", "service.usage", Closed),
     ("GET /mesh/usage", "service.usage", Open),
     ("GET /mesh/flows", "flow.list", Open),
     ("GET /mesh/names", "system.names", Open),

@@ -1,6 +1,6 @@
 //! Follows an address to its owner: a published port, a task in the host's network, a VIP or a task.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use mesh_base::finding::{Finding, Level};
@@ -18,7 +18,7 @@ use super::super::party::Party;
 use super::super::service_findings::{listed, nodes_of};
 use super::super::wrong_addresses;
 use super::bans;
-use super::way::{Way, is_at, rule, shut_in};
+use super::way::{Way, is_at, parse_address, rule, shut_in};
 
 impl Way {
     /// To a port at the address of a node or at a floating one, or else to a VIP or a task.
@@ -172,16 +172,12 @@ impl Way {
 
 /// The nodes with this name or address. A task in the host's network has the loopback address of its node.
 pub(super) fn nodes_called(view: &Tables, source: Option<&Party>, to: &str) -> Vec<Arc<Node>> {
-    let address = parse(to);
+    let address = parse_address(to);
     if address.is_some_and(|it| it.is_loopback()) {
         return nodes_of(view, source.filter(|it| it.is_in_host()).into_iter().flat_map(Party::serving).take(1));
     }
     let is_called = |node: &&Arc<Node>| address.map_or_else(|| node.name() == to, |address| is_node_at(node, address));
     view.nodes().iter().filter(is_called).cloned().collect()
-}
-
-pub(super) fn parse(to: &str) -> Option<IpAddr> {
-    to.parse().ok().or(to.eq_ignore_ascii_case("localhost").then_some(Ipv4Addr::LOCALHOST.into()))
 }
 
 /// The party in the host's network that has a port on a node, with only its tasks there.

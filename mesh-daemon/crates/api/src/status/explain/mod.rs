@@ -16,6 +16,7 @@ use axum::extract::State;
 use jiff::Timestamp;
 use mesh_base::access_rule::OUTSIDE_NAME;
 use mesh_base::finding::{Finding, Level};
+use mesh_deployment::condition::task_count;
 use mesh_model::inspection::Inspections;
 use mesh_model::node::{Node, NodeState};
 use mesh_model::service::Protocol;
@@ -31,7 +32,6 @@ use super::{flow_findings, flows, wrong_addresses};
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::swarm::problems;
-use crate::swarm::services::task_count;
 use crate::{ApiContext, types};
 
 /// The source that stands for the clients of published ports.
@@ -124,7 +124,7 @@ fn parse_port(text: &str) -> Result<(Protocol, u16), Error> {
 /// The steps of the way, and those that follow from what the nodes have told.
 fn steps(view: &Tables, way: &Way, inspections: &Inspections, flows: &types::Flows, now: Timestamp) -> Vec<Finding> {
     let Party { service, tasks, .. } = &way.destination;
-    let examined = Examined { view, service, all: tasks, inspections, now };
+    let examined = Examined::new(view, service, tasks, inspections, now);
     let idle = way.source.as_ref().filter(|source| source.running == 0);
     let idle = idle.map(|source| Finding::warning("source", format!("{} does not run", source.name()), ""));
     let tunnels = (way.source.is_none() && view.nodes().len() > 1 || nodes_of(view, way.tasks()).len() > 1)

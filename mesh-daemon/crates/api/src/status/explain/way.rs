@@ -1,6 +1,6 @@
 //! The steps that the store alone tells: the name, the network or the published port, and the rule.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use mesh_base::access_rule::ALLOW_LABEL;
@@ -21,7 +21,7 @@ use super::super::listeners::Entrance;
 use super::super::party::Party;
 use super::super::service_findings::{listed, nodes_of};
 use super::super::wrong_addresses;
-use super::{address, bans};
+use super::bans;
 
 /// Why there is no destination.
 pub(super) struct DeadEnd {
@@ -50,7 +50,7 @@ pub(super) struct Way {
 }
 
 impl Way {
-    /// `inspections` are those of the [nodes that `to` names](address::nodes_called).
+    /// `inspections` are those of the [nodes that `to` names](super::address::nodes_called).
     pub(super) fn find(
         view: &Tables,
         inspections: &Inspections,
@@ -60,7 +60,7 @@ impl Way {
     ) -> Result<Self, DeadEnd> {
         let of_task = || view.tasks().iter().find(|task| task.service_id.is_some() && task.name() == to);
         let of_task = || task_address(of_task()?, source.as_ref());
-        if let Some(address) = address::parse(to).or_else(of_task) {
+        if let Some(address) = parse_address(to).or_else(of_task) {
             return Ok(Self::to_address(view, inspections, source, address, port)?);
         }
         let mut to = to.trim_end_matches('.');
@@ -388,4 +388,8 @@ pub(super) fn rule(from: &str, destination: &Party, networks: &[Arc<Network>]) -
         fix = format!("give {} its own label {ALLOW_LABEL}, with all its clients; or, {fix}", destination.name());
     }
     Finding { level, ..Finding::warning("rule", found, fix) }
+}
+
+pub(super) fn parse_address(to: &str) -> Option<IpAddr> {
+    to.parse().ok().or(to.eq_ignore_ascii_case("localhost").then_some(Ipv4Addr::LOCALHOST.into()))
 }

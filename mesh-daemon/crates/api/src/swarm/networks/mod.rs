@@ -225,7 +225,7 @@ pub(crate) async fn create(State(api): Api, sent: Request) -> Result<Response, E
         api.update(|tx| Ok(tx.remove::<Network>(id)?)).await?;
         return Err(Error::Refused { status: StatusCode::FORBIDDEN, message });
     }
-    let unknown = super::access_rules::network_doubts(&api.store()?.view(), &spec).into_iter();
+    let unknown = super::access_rules::network_doubts(&api.store()?.view(), &spec, &[]).into_iter();
     let unknown = unknown.map(|warning| format!("WARNING: {warning}"));
     let warning = Vec::from_iter(super::ignored::of_network(&spec).into_iter().chain(unknown)).join("\n");
     let created = types::NetworkCreated { id: id.to_string(), warning, ..types::NetworkCreated::default() };

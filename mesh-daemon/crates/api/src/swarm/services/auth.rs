@@ -11,7 +11,10 @@ use crate::local::images::registry_auth;
 
 /// The credentials in a request; None if they are missing or anonymous.
 pub(super) fn from_headers(headers: &HeaderMap) -> Result<Option<Payload>, Error> {
-    let Some(json) = registry_auth(headers)? else { return Ok(None) };
+    registry_auth(headers)?.map_or(Ok(None), from_json)
+}
+
+pub(super) fn from_json(json: Vec<u8>) -> Result<Option<Payload>, Error> {
     let credentials = Credentials::of_docker(&json).map_err(|error| Error::bad(error.to_string()))?;
     Ok((credentials != Credentials::Anonymous).then_some(Payload(json)))
 }

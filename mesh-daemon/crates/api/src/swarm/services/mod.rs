@@ -7,8 +7,8 @@ mod data;
 mod defaults;
 pub(crate) mod image;
 pub(crate) mod plan;
+pub(super) mod put;
 mod rejection;
-pub(crate) mod task_count;
 mod validate;
 
 use std::sync::Arc;
@@ -18,10 +18,12 @@ use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
+use mesh_deployment::condition::{self, task_count};
 use mesh_model::cluster::Cluster;
 use mesh_model::id::ServiceId;
 use mesh_model::meta::Version;
 use mesh_model::network::Network;
+use mesh_model::payload::Payload;
 use mesh_model::service::{
     JobStatus, PORT_LABEL, PublishMode, Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus,
 };
@@ -33,6 +35,7 @@ use super::{json_cache, problems, pushed_images};
 use crate::convert::{self, name_generator};
 use crate::http::error::{Code, Error};
 use crate::http::query::Params;
+use crate::http::stale::is_stale;
 use crate::http::{body, find_object};
 use crate::status::cut_off;
 use crate::status::denial::Remedy;
@@ -46,7 +49,7 @@ const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
 pub(crate) async fn list(State(api): Api, params: Params) -> Result<json_cache::Json, Error> {
     let filters = params.filters(FILTERS)?;
     filters.check("mode", |mode| ["replicated", "global", "replicated-job", "global-job"].contains(&mode))?;
-    // `expected` is an extension, for the dashboard.
+    // `expected` is an extension, for meshctl. It also brings the condition.
     let (status, expected) = (params.flag("status"), params.flag("expected"));
     let view = api.view().await?;
     let fits = |service: &Service| {
@@ -65,7 +68,8 @@ pub(crate) async fn list(State(api): Api, params: Params) -> Result<json_cache::
     let count = |service: &Service| {
         let counts = task_count::tasks(&view, service);
         let expected_tasks = expected.then(|| task_count::expected(&view, service, &counts));
-        types::ServiceStatus { expected_tasks, ..counts }
+        let judge = || if is_stale() { condition::unknown() } else { condition::of(&view, service, api.node.now()) };
+        types::ServiceStatus { expected_tasks, condition: expected.then(judge), ..counts }
     };
     let to_json = |service: &Arc<Service>| api.json_cache.service(service, status.then(|| count(service)));
     json_cache::Json::list(view.services().iter().filter(|service| fits(service)).map(to_json))
@@ -102,27 +106,35 @@ pub(crate) async fn create(
     let id = ServiceId::from_u128(api.node.random());
     let found = search(&api, id, &spec).await;
     let now = api.node.now();
-    let warning = api
-        .update(|tx| {
-            let mut spec = resolve(tx, &spec)?;
-            spec.task.registry_auth.clone_from(&auth);
-            validate::health_test(&spec, None)?;
-            conflicts::check(tx, None, &spec)?;
-            conflicts::check_ingress(tx, &spec)?;
-            rejection::check(tx, &spec, None)?;
-            let (mut service, warning) =
-                new_service(tx, id, spec, &found, now).map_err(|error| Error::precondition(error.to_string()))?;
-            if service.spec.mode.is_job() {
-                service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });
-            }
-            conflicts::check_size(&service)?;
-            tx.create(service)?;
-            Ok(warning)
-        })
-        .await?;
+    let warning = api.update(|tx| create_in(tx, id, &spec, auth.clone(), &found, now)).await?;
     let warnings = warnings(&api, &id.to_string()).into_iter().chain(warning).collect();
     let created = types::Created { id: id.to_string(), warnings, ..types::Created::default() };
     Ok((StatusCode::CREATED, Json(created)))
+}
+
+/// Returns the warning of the search.
+fn create_in(
+    tx: &mut Tx,
+    id: ServiceId,
+    spec: &types::ServiceSpec,
+    auth: Option<Payload>,
+    found: &store::FoundVolumes,
+    now: jiff::Timestamp,
+) -> Result<Option<String>, Error> {
+    let mut spec = resolve(tx, spec)?;
+    spec.task.registry_auth = auth;
+    validate::health_test(&spec, None)?;
+    conflicts::check(tx, None, &spec)?;
+    conflicts::check_ingress(tx, &spec)?;
+    rejection::check(tx, &spec, None)?;
+    let (mut service, warning) =
+        new_service(tx, id, spec, found, now).map_err(|error| Error::precondition(error.to_string()))?;
+    if service.spec.mode.is_job() {
+        service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });
+    }
+    conflicts::check_size(&service)?;
+    tx.create(service)?;
+    Ok(warning)
 }
 
 /// A service with the homes of its data, and the warning of the search.
@@ -142,10 +154,11 @@ fn new_service(
 /// Warnings about a service that was just created or updated.
 fn warnings(api: &ApiContext, name: &str) -> Vec<String> {
     let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
-    find_object::find::<Service>(&view, name).map(|service| warnings_in(&view, &service)).unwrap_or_default()
+    find_object::find::<Service>(&view, name).map(|service| warnings_in(&view, &service, &[])).unwrap_or_default()
 }
 
-fn warnings_in(view: &Tables, service: &Arc<Service>) -> Vec<String> {
+/// `coming` has the names of services that a deployment creates later.
+fn warnings_in(view: &Tables, service: &Arc<Service>, coming: &[String]) -> Vec<String> {
     let (ports, labels) = (&service.spec.endpoint.ports, service.spec.annotations.labels.keys());
     let number = |label: &str| label.strip_prefix(PORT_LABEL)?.split('.').next()?.parse::<u16>().ok();
     // Port 0 is allocated later, and may then match the label.
@@ -172,7 +185,7 @@ fn warnings_in(view: &Tables, service: &Arc<Service>) -> Vec<String> {
         .chain(is_closed.then(|| closed.to_owned()))
         .chain(problems::shadowed([service].into_iter(), view))
         .chain(rejection::warning(service, view))
-        .chain(access_rules::doubts(view, service).into_iter().map(|doubt| format!("WARNING: {doubt}")))
+        .chain(access_rules::doubts(view, service, coming).into_iter().map(|doubt| format!("WARNING: {doubt}")))
         .chain(data::warnings(view, service))
         .chain(autoscale::warning(&service.spec))
         .chain(ignored::warnings(&convert::service(service).spec, rejection::has_embedded_runtime(view)))
@@ -286,17 +299,7 @@ pub(crate) async fn update(
     }
     let found = match find_object::find::<Service>(&view, &name).ok() {
         Some(service) => {
-            // Scaling a service whose tag is not pinned must not replace its tasks.
-            if spec
-                .task_template
-                .container_spec
-                .as_ref()
-                .is_some_and(|it| it.image != service.spec.task.container.image)
-            {
-                pushed_images::pin(&view, &mut spec);
-            }
-            let stored = convert::service(&service);
-            spec.keep_order_of(&stored.spec);
+            let stored = fit_to(&view, &service, &mut spec);
             let previous = stored.previous_spec.filter(|_| is_rollback);
             search(&api, service.id, previous.as_ref().unwrap_or(&spec)).await
         }
@@ -306,31 +309,54 @@ pub(crate) async fn update(
     let (notices, change) = api
         .update(|tx| {
             let before = to_change(tx, &name, version)?;
-            let mut service = if is_rollback {
+            let service = if is_rollback {
                 roll_back(tx, before.clone(), now)?
             } else {
                 replace(tx, before.clone(), &spec, origin, &auth, now)?
             };
-            autoscale::carry_count(&before, &mut service, now);
-            store::keep_release(tx, &before.spec, &mut service);
-            service.trust_search();
-            let warning = store::add_found_homes(tx, &mut service, &found, now)
-                .map_err(|error| Error::precondition(error.to_string()))?;
-            let notices =
-                [warning, autoscale::notice(&before, &service, sent), access_rules::lost_rule(&before, &service)];
             let is_same =
                 access_rules::has_same_rule(&before.spec.annotations.labels, &service.spec.annotations.labels);
             let former = (!is_same).then(|| Tables::clone(tx));
-            tx.update(service)?;
+            let notices = store_update(tx, &before, service, sent, &found, now)?;
             Ok((notices, former.map(|former| (former, Tables::clone(tx)))))
         })
         .await?;
-    let mut warnings: Vec<_> = warnings(&api, &name).into_iter().chain(notices.into_iter().flatten()).collect();
+    let mut warnings: Vec<_> = warnings(&api, &name).into_iter().chain(notices).collect();
     if let Some((before, after)) = change {
         warnings.extend(cut_off::warnings(&api, &before, &after, Remedy::Command).await);
     }
     let warnings = Some(warnings).filter(|lines| !lines.is_empty());
     Ok(Json(types::Updated { warnings, ..types::Updated::default() }))
+}
+
+/// Spells a new spec so that it replaces no task needlessly, and returns the service as clients see it.
+fn fit_to(view: &Tables, service: &Service, spec: &mut types::ServiceSpec) -> types::Service {
+    // Scaling a service whose tag is not pinned must not replace its tasks.
+    if spec.task_template.container_spec.as_ref().is_some_and(|it| it.image != service.spec.task.container.image) {
+        pushed_images::pin(view, spec);
+    }
+    let stored = convert::service(service);
+    spec.keep_order_of(&stored.spec);
+    stored
+}
+
+/// Returns what the client should know, which has asked for `sent` replicas.
+fn store_update(
+    tx: &mut Tx,
+    before: &Service,
+    mut service: Service,
+    sent: Option<u64>,
+    found: &store::FoundVolumes,
+    now: jiff::Timestamp,
+) -> Result<Vec<String>, Error> {
+    autoscale::carry_count(before, &mut service, now);
+    store::keep_release(tx, &before.spec, &mut service);
+    service.trust_search();
+    let warning =
+        store::add_found_homes(tx, &mut service, found, now).map_err(|error| Error::precondition(error.to_string()))?;
+    let notices = [warning, autoscale::notice(before, &service, sent), access_rules::lost_rule(before, &service)];
+    tx.update(service)?;
+    Ok(notices.into_iter().flatten().collect())
 }
 
 /// Returns the service for modification, unless its spec has changed since `version`.
@@ -417,7 +443,7 @@ pub(crate) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<
     Ok(StatusCode::OK)
 }
 
-fn take_out(tx: &mut Tx, name: &str, now: jiff::Timestamp) -> Result<(), Error> {
+pub(super) fn take_out(tx: &mut Tx, name: &str, now: jiff::Timestamp) -> Result<(), Error> {
     let service = find_object::find::<Service>(tx, name)?;
     if let Some(cluster) = tx.cluster().map(|cluster| cluster.id).filter(|_| !service.homes.is_empty()) {
         tx.modify::<Cluster>(cluster, |cluster| cluster.keep_homes(&service, now))?;

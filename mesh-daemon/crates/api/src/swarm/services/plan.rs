@@ -42,7 +42,7 @@ pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<Json<types::U
     for removed in before.services().iter().filter(|it| draft.services().get(it.id).is_none()) {
         data::check_succession(&before, removed, &new)?;
     }
-    let mut warnings = Vec::from_iter(services.clone().flat_map(|service| warnings_in(&draft, service)));
+    let mut warnings = Vec::from_iter(services.clone().flat_map(|service| warnings_in(&draft, service, &[])));
     warnings.extend(services.filter_map(|it| access_rules::lost_rule(before.services().get(it.id)?, it)));
     warnings.extend(of_search.into_iter().flatten());
     // The rule of another stack may name a service that goes.
@@ -91,6 +91,6 @@ fn put_service(
 }
 
 fn doubts(view: &Tables) -> BTreeSet<String> {
-    let of_networks = view.networks().iter().flat_map(|it| access_rules::network_doubts(view, &it.spec));
-    view.services().iter().flat_map(|it| access_rules::doubts(view, it)).chain(of_networks).collect()
+    let of_networks = view.networks().iter().flat_map(|it| access_rules::network_doubts(view, &it.spec, &[]));
+    view.services().iter().flat_map(|it| access_rules::doubts(view, it, &[])).chain(of_networks).collect()
 }

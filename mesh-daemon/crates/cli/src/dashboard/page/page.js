@@ -47,8 +47,12 @@ function ago(time) {
 
 const hasEnded = (task) => ['complete', 'shutdown', 'failed', 'rejected', 'orphaned', 'remove'].includes(task.state);
 const taskKind = (task) => (task.state === 'running' ? 'good' : ['failed', 'rejected'].includes(task.state) ? 'bad' : hasEnded(task) ? 'idle' : 'warn');
-const isRolling = (service) => ['updating', 'rollback_started'].includes(service.update?.state);
-const isPaused = (service) => service.update?.state.endsWith('paused');
+const KINDS = { healthy: 'good', idle: 'idle', complete: 'idle', progressing: 'live', degraded: 'warn', failed: 'bad', unknown: 'warn' };
+const ENDS = ['succeeded', 'failed', 'rolled_back', 'cancelled', 'superseded'];
+const words = (text) => text.replaceAll('_', ' ');
+const size = (bytes) => (bytes < 2 ** 30 ? `${Math.ceil(bytes / 2 ** 20)} MiB` : `${(bytes / 2 ** 30).toFixed(1)} GiB`);
+const sum = (loads, field) => loads.reduce((total, load) => total + load[field], 0);
+const loadText = (loads) => [loads.some((it) => it.cpu !== null) && `CPU ${Math.round(100 * sum(loads, 'cpu'))}%`, loads.length > 0 && size(sum(loads, 'memory'))].filter(Boolean).join(' · ');
 const hasRule = (service) => !service.networks.some((it) => it.name === 'host') && [service, ...service.networks].some((it) => it.labels?.[RULE] !== undefined);
 
 // A service without a rule of its own has that of each network.
@@ -61,7 +65,7 @@ function allowed(service) {
 const isPartlyOpen = (service) => allowed(service).split('; ').some((it) => it.endsWith(': all'));
 const isAudited = (service) => allowed(service).split('; ').every((it) => /(\(audit\)|: all)$/.test(it));
 
-// Links the objects, and finds for each service its state and the task that tells why.
+// Links the objects, and puts the condition of each service into words. The page judges nothing itself.
 function prepare(picture) {
   picture.nodeOf = new Map(picture.nodes.sort(byName).map((node) => [node.id, Object.assign(node, { tasks: [] })]));
   picture.serviceOf = new Map(picture.services.sort(byName).map((it) => [it.id, Object.assign(it, { tasks: [] })]));
@@ -72,16 +76,15 @@ function prepare(picture) {
     service?.tasks.push(task);
     if (service && !hasEnded(task)) node?.tasks.push(task);
   }
-  const refusing = new Map(picture.flows.filter((it) => it.refused && 10 * it.refused >= it.connections).map((it) => [it.to, it]));
+  picture.isStale = picture.services.some((it) => it.condition.State === 'unknown') || !picture.nodes.some((node) => node.role === 'leader');
   for (const service of picture.services) {
-    const isJob = service.mode.endsWith('job'), lacks = service.running < service.expected;
-    const isBetweenRuns = service.isPeriodic && service.expected < service.desired;
-    service.witness = (lacks || isPaused(service) || isRolling(service)) && service.tasks.find((task) => task.error && task.state !== 'running');
-    service.refusal = service.running > 0 && refusing.get(service.name);
-    service.kind = isPaused(service) || (lacks && !service.running && service.witness) ? 'bad'
-      : lacks || isRolling(service) || service.refusal ? 'warn' : service.running ? 'good' : 'idle';
-    service.count = isJob && !service.running ? `${service.completed} completed` : `${service.running}/${service.desired}`;
-    service.note = [service.range?.startsWith('asleep') ? 'asleep' : service.count, isBetweenRuns && 'between runs', service.range?.replace(/^\w+ /, ''), isRolling(service) && 'updating', isPaused(service) && 'paused',
+    const { State: state, Reason: reason, TaskID: witness } = service.condition;
+    service.witness = service.tasks.find((task) => task.id === witness);
+    service.kind = KINDS[state];
+    service.verdict = words(reason === 'none' ? state : `${state}: ${reason}`);
+    service.load = loadText(service.tasks.flatMap((task) => picture.loads[task.id] ?? []));
+    service.count = state === 'unknown' ? 'unknown' : service.mode.endsWith('job') && !service.running ? `${service.completed} completed` : `${service.running}/${service.desired}`;
+    service.note = [service.range?.startsWith('asleep') ? 'asleep' : service.count, reason !== 'none' && words(reason), service.range?.replace(/^\w+ /, ''),
       hasRule(service) && (isAudited(service) ? 'audit' : isPartlyOpen(service) ? 'partly open' : 'rule'), service.bytes && `${number(service.bytes)}B/s`].filter(Boolean).join(' · ');
   }
   return picture;
@@ -129,7 +132,7 @@ function showServices(picture) {
   // The lines within a stack are not drawn, so its box tells of their drops.
   const dropping = new Set(picture.flows.filter((it) => it.dropped && boxOf.get(it.from) === boxOf.get(it.to)).map((it) => boxOf.get(it.to)));
   const ofStack = ([key, all]) => ({ key, name: all[0].stack, filter: `${all[0].stack}_`, note: `${all.length} services${dropping.has(key) ? ' · drops' : ''}`,
-    kind: dropping.has(key) ? 'bad' : ['bad', 'warn', 'good'].find((kind) => all.some((it) => it.kind === kind)) ?? 'idle' });
+    kind: dropping.has(key) ? 'bad' : ['bad', 'warn', 'live', 'good'].find((kind) => all.some((it) => it.kind === kind)) ?? 'idle' });
   const ends = [...others.map(([name, note]) => ({ key: `(${name})`, name, note, kind: 'other' })), ...[...stacks].map(ofStack),
     ...picture.services.map((it) => ({ key: it.name, id: it.id, name: it.name, note: it.note, kind: kind(it) }))];
   show('map', edges.length > 0 && drawMap(ends.filter((end) => used.has(end.key)), edges));
@@ -141,35 +144,53 @@ function showServices(picture) {
     !picture.services.length && h('p', {}, 'The swarm has no services yet.'));
 }
 
-function showTrouble({ services, nodes, silent, flows }) {
-  const ofServices = services.filter((it) => ['bad', 'warn'].includes(it.kind) && isWanted(it.name)).sort((a, b) => a.kind.localeCompare(b.kind)).map((it) => {
-    const why = it.witness ? `${it.witness.name} ${hasEnded(it.witness) ? 'has ended' : 'waits'}: ${it.witness.error}`
-      : it.refusal && !isRolling(it) && !isPaused(it) ? `refuses ${it.refusal.from} at ${it.refusal.port}: see meshctl explain` : it.update?.message;
-    return h('li', { class: it.kind }, link('trouble', it, it.name), badge(it.kind, isPaused(it) ? 'paused' : it.count), h('span', {}, why || 'starting'));
+function showTrouble({ services, nodes, silent, flows, findings, deployments, isStale }) {
+  const ofServices = services.filter((it) => ['bad', 'warn', 'live'].includes(it.kind) && !isStale && isWanted(it.name)).map((it) => (
+    h('li', { class: it.kind }, link('trouble', it, it.name), badge(it.kind, it.verdict), h('span', {}, [it.count, it.witness?.name, it.condition.Error].filter(Boolean).join(' · ')))));
+  const ofDoctor = (findings ?? []).filter((it) => isWanted(`${it.node} ${it.found}`)).map((it) => {
+    const kind = it.level === 'broken' ? 'bad' : 'warn';
+    return h('li', { class: kind }, h('b', {}, it.node || 'doctor'), badge(kind, it.check), h('span', {}, it.found, it.fix && ` → ${it.fix}`));
   });
+  const ofDeployments = deployments.filter((it) => !ENDS.includes(it.State) && isWanted(it.Stack)).map((it) => (
+    h('li', { class: 'live' }, h('b', {}, it.Stack), badge('live', `deployment: ${words(it.State)}`),
+      h('span', {}, `begun ${ago(it.CreatedAt)}; `, it.Pending.length ? `still to come: ${it.Pending.slice(0, 8).join(', ')}` : `${it.Converged} of ${count(it.Services, 'service')} converged`))));
   const ofNodes = nodes.filter((node) => node.state !== 'ready' || silent[node.name]).map((node) => (
     h('li', { class: 'bad' }, h('b', {}, node.name), badge('bad', node.state), h('span', {}, silent[node.name] ? `its flows are missing: ${silent[node.name]}` : 'see meshctl doctor'))));
-  const ofSwarm = nodes.some((node) => node.role === 'leader') ? [] : [
-    h('li', { class: 'bad' }, h('b', {}, 'swarm'), badge('bad', 'no leader'), h('span', {}, 'tasks and states may be stale: see meshctl doctor'))];
+  const ofSwarm = !isStale ? [] : [
+    h('li', { class: 'bad' }, h('b', {}, 'swarm'), badge('bad', 'no leader'), h('span', {}, 'the condition of all services is unknown, and their tasks may have ended'))];
   const denied = flows.filter((it) => it.reasons.includes('NotAllowed') && [it.from, it.to].some(isWanted));
   const ofRules = services.map((it) => [it, denied.filter((flow) => flow.to === it.name)]).filter(([, own]) => own.length).map(([it, [first, ...more]]) => (
     h('li', { class: 'warn' }, link('denial', it, it.name), badge('warn', 'rule'), h('span', {}, `denies ${first.from} at ${first.port}`, more.length > 0 && `, and ${more.length} more`))));
-  const all = [...ofSwarm, ...ofNodes, ...ofServices, ...ofRules];
+  const rows = [...ofSwarm, ...ofNodes, ...ofServices, ...ofDoctor, ...ofRules];
+  const all = [...ofDeployments, ...['bad', 'warn', 'live'].flatMap((kind) => rows.filter((row) => row.className === kind))];
+  const kinds = [isStale && 'bad', ...services.map((it) => it.kind), ...(findings ?? []).map((it) => (it.level === 'broken' ? 'bad' : 'warn')), ...all.map((row) => row.className)];
+  show('verdict', badge(...[['bad', 'broken'], ['warn', 'warnings'], ['live', 'changing']].find(([kind]) => kinds.includes(kind)) ?? (findings ? ['good', 'all checks pass'] : ['idle', 'checking…'])));
   show('trouble', all.length > 0 && h('ul', {}, all.slice(0, MAX_ROWS), all.length > MAX_ROWS && h('li', {}, `and ${all.length - MAX_ROWS} more`)));
 }
 
-function showNodes({ nodes }) {
+const meter = (name, used, total, text) => h('label', {}, h('small', {}, `${name} ${text}`), h('meter', { value: (used / total).toFixed(2), high: 0.85, optimum: 0 }));
+
+function showLoad({ services }) {
+  const loaded = services.filter((it) => it.load && isWanted(it.name));
+  show('load', loaded.length > 0 && [h('h2', {}, 'Load', h('small', {}, 'of all tasks of a service; 100% is one core')),
+    h('div', {}, loaded.map((it) => link('load', it, [h('b', {}, it.name), h('small', {}, it.load)], { class: `card ${it.kind}` })))]);
+}
+
+function showNodes({ nodes, loads, findings, isStale }) {
   show('nodes', nodes.flatMap((node) => {
     const tasks = node.tasks.filter((task) => isWanted(node.name) || isWanted(task.owner.name)).sort(byName);
     if (!tasks.length && !isWanted(node.name)) return [];
     // A node is one stop for the keyboard, and the arrow keys move among its tasks.
     const chips = tasks.map((task, at) => h('button', {
-      class: `task ${node.state === 'down' ? 'bad' : taskKind(task)}${task.service === view.service ? ' selected' : ''}`, tabindex: at ? -1 : 0, title: `${task.name}: ${task.state}`,
+      class: `task ${node.state === 'down' ? 'bad' : isStale ? 'idle' : taskKind(task)}${task.service === view.service ? ' selected' : ''}`, tabindex: at ? -1 : 0, title: `${task.name}: ${task.state}`,
       'aria-label': `${task.name}: ${task.state}`, 'data-key': task.id, 'data-service': task.service, 'data-task': task.id,
     }, nodes.length <= 12 && tasks.length <= 24 && task.name));
-    return h('article', { class: node.state === 'ready' ? 'good' : 'bad' },
+    const load = loads[node.id], cores = node.resources.NanoCPUs / 1e9, isBroken = findings?.some((it) => it.node === node.name && it.level === 'broken');
+    return h('article', { class: node.state === 'ready' && !isBroken ? 'good' : 'bad' },
       h('h3', { title: node.address }, node.name, node.state !== 'ready' && badge('bad', node.state),
         node.availability !== 'active' && badge('warn', node.availability), h('small', {}, `${node.role} · ${count(node.tasks.length, 'task')}`)),
+      load && h('div', { class: 'meters' }, load.cpu !== null && meter('CPU', load.cpu, cores, `${Math.min(100, Math.round(100 * load.cpu / cores))}% of ${count(cores, 'core')}`),
+        meter('Memory', load.memory, node.resources.MemoryBytes, `${size(load.memory)} of ${size(node.resources.MemoryBytes)}`)),
       h('div', { class: 'tasks' }, chips));
   }));
 }
@@ -190,7 +211,7 @@ function showDetails({ serviceOf, flows }) {
   const own = flows.filter((it) => [it.from, it.to].includes(service.name) && (it.hasConnected || it.connections || it.dropped));
   const outcome = (it) => [it.reasons && badge('bad', it.reasons), it.refused > 0 && badge('warn', `${it.refused} refused`), it.audited > 0 && badge('warn', `${it.audited} audited`)];
   show('details', h('h2', {}, service.name, badge(service.kind, service.count)),
-    pairs([['Image', service.image], ['Mode', service.mode], ['Scaling', service.autoscale ?? undefined], ['Ports', list(service.ports)], ['Networks', list(service.networks.map((it) => it.name))],
+    pairs([['Condition', service.verdict], ['Load', service.load || undefined], ['Image', service.image], ['Mode', service.mode], ['Scaling', service.autoscale ?? undefined], ['Ports', list(service.ports)], ['Networks', list(service.networks.map((it) => it.name))],
       ['Allows', hasRule(service) ? allowed(service) : undefined], ['Rollout', service.update?.message]]),
     h('h3', {}, 'Tasks'),
     table([], service.tasks.map((task) => [
@@ -206,7 +227,7 @@ function render() {
   const running = picture.tasks.filter((task) => task.state === 'running').length;
   $('summary').textContent = [count(picture.nodes.length, 'node'), count(picture.services.length, 'service'), count(running, 'task')].join(' · ');
   $('summary').title = picture.host;
-  [showTrouble, showServices, showNodes, showStacks, showDetails].forEach((part) => part(picture));
+  [showTrouble, showServices, showNodes, showLoad, showStacks, showDetails].forEach((part) => part(picture));
 }
 
 async function showLogs() {
@@ -251,6 +272,7 @@ async function poll() {
     }
   } catch (error) {
     const text = error instanceof TypeError ? 'meshctl dashboard does not answer.' : error.message;
+    show('verdict', badge('warn', 'unknown'));
     Object.assign($('error'), { hidden: false, textContent: text + (view.picture ? ' What you see is no longer current.' : '') });
   }
   setTimeout(poll, POLL_INTERVAL);

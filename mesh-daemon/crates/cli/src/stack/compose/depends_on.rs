@@ -7,21 +7,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::diagnostics::Diagnostics;
 use super::services;
 use super::spanned::{Node, Value};
+use crate::types::{Dependencies, Dependency};
 
 const STARTED: &str = "service_started";
 const COMPLETED: &str = "service_completed_successfully";
-
-/// The dependencies of each service, by key.
-pub(in crate::stack) type Dependencies = BTreeMap<String, Vec<Dependency>>;
-
-pub(in crate::stack) struct Dependency {
-    /// Key of the service that is depended on.
-    pub(in crate::stack) service: String,
-    /// Whether that service must be healthy or complete. Otherwise it is only deployed no later than its dependent.
-    pub(in crate::stack) is_awaited: bool,
-    /// Whether its failure stops the deployment.
-    pub(in crate::stack) is_required: bool,
-}
 
 fn entries(service: &Node) -> impl Iterator<Item = (&String, &Node)> {
     service.get("depends_on").and_then(Node::map).into_iter().flatten()
@@ -79,6 +68,7 @@ pub(super) fn graph(
                     service: other.clone(),
                     is_awaited,
                     is_required,
+                    ..Dependency::default()
                 });
                 waits.extend(is_awaited.then_some((key, other, entry)));
             } else if is_awaited && is_required {

@@ -30,7 +30,7 @@ pub(super) use self::diagnostics::Diagnostics;
 pub(super) use self::error::ComposeError;
 pub(super) use self::error::Span;
 pub(super) use self::spanned::{Map, Node, Value};
-pub(super) use depends_on::Dependencies;
+use crate::types::Dependencies;
 pub(super) use interpolation::Environment;
 
 /// An unparsed Compose file.

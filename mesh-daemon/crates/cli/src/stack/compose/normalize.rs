@@ -81,6 +81,14 @@ pub(super) fn builds(file: &mut Node, context: &LoadContext<'_>) {
             });
             args.value = Value::Map(set.collect());
         }
+        if let Some(ssh) = build.get_mut("ssh")
+            && let Some(keys) = ssh.map()
+        {
+            let path =
+                |node: &Node| node.plain().filter(|it| !it.is_empty()).map(|it| format!("={it}")).unwrap_or_default();
+            ssh.value = Value::List(keys.iter().map(|(id, node)| node.with_text(id.clone() + &path(node))).collect());
+        }
+        hosts(build);
         pairs(build, "labels");
         pairs(build, "additional_contexts");
         sources(build, "secrets");

@@ -113,7 +113,7 @@ async fn a_clone_is_refused_until_it_restarts_without_its_original() {
     // A restart, and a move.
     let _restarted = swarm.register(1, run(2, 1), 1).await.unwrap();
     let _moved = swarm.register(1, run(2, 2), 2).await.unwrap();
-    assert!(!swarm.node(1).has_duplicate());
+    assert!(!swarm.node(1).status.has_duplicate);
     for (clone, source) in [(run(3, 3), 3), (run(3, 3), 2), (run(3, 2), ELSEWHERE)] {
         let refusal = swarm.refusal(1, clone, source).await;
         assert!(refusal.contains("192.0.2.2 is accepted"), "{refusal}");
@@ -133,7 +133,7 @@ async fn a_clone_is_refused_until_it_restarts_without_its_original() {
     swarm.mark_down(1).await;
     swarm.refusal(1, waiting, 3).await;
     let _successor = swarm.register(1, run(4, 3), 3).await.unwrap();
-    assert_eq!((swarm.members_at(3), swarm.node(1).has_duplicate()), (vec![1], false));
+    assert_eq!((swarm.members_at(3), swarm.node(1).status.has_duplicate), (vec![1], false));
 }
 
 #[tokio::test(start_paused = true)]

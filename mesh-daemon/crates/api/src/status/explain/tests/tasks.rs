@@ -124,7 +124,7 @@ async fn a_periodic_service_is_healthy_between_runs_that_end_well() {
         let view = swarm.store().await.view();
         let Party { service, tasks, .. } = &Party::find(&view, "backup").unwrap();
         let now = Timestamp::UNIX_EPOCH + std::time::Duration::from_secs(elapsed);
-        let found = Examined { view: &view, service, all: tasks, inspections: &swarm.inspections, now }.tasks();
+        let found = Examined::new(&view, service, tasks, &swarm.inspections, now).tasks();
         let is_expected =
             |it: &Finding| expected.is_some_and(|(level, text)| it.level == level && it.found.contains(text));
         assert!(found.as_ref().map_or(expected.is_none(), is_expected), "{expected:?}: {found:?}");
@@ -146,7 +146,7 @@ async fn the_update_of_a_periodic_service_is_not_paused_for_a_failure_that_it_ha
         let view = swarm.store().await.view();
         let Party { service, tasks, .. } = &Party::find(&view, "backup").unwrap();
         let (inspections, now) = (&swarm.inspections, Timestamp::UNIX_EPOCH);
-        let found = Examined { view: &view, service, all: tasks, inspections, now }.update().unwrap();
+        let found = Examined::new(&view, service, tasks, inspections, now).update().unwrap();
         assert!(found.level == Level::Warning && found.fix.contains("--update-failure-action continue"), "{found:?}");
     }
 }
@@ -162,7 +162,7 @@ async fn a_paused_update_whose_new_task_has_recovered_is_a_warning() {
     let Party { service, tasks, .. } = &Party::find(&view, "web").unwrap();
     for (seconds, level) in [(10, Level::Broken), (70, Level::Warning)] {
         let (inspections, now) = (&swarm.inspections, Timestamp::from_second(seconds).unwrap());
-        assert_eq!(Examined { view: &view, service, all: tasks, inspections, now }.update().unwrap().level, level);
+        assert_eq!(Examined::new(&view, service, tasks, inspections, now).update().unwrap().level, level);
     }
 }
 
@@ -182,7 +182,7 @@ async fn a_periodic_run_that_has_lost_a_process_or_was_the_last_is_named() {
         let view = swarm.store().await.view();
         let Party { service, tasks, .. } = &Party::find(&view, "backup").unwrap();
         let (inspections, now) = (&swarm.inspections, Timestamp::from_second(7200).unwrap());
-        let examined = Examined { view: &view, service, all: tasks, inspections, now };
+        let examined = Examined::new(&view, service, tasks, inspections, now);
         let found = format!("{:?}", examined.killed_run().or(examined.tasks()));
         assert!(found.contains(expected), "{found}");
     }
@@ -213,7 +213,7 @@ async fn a_task_that_is_not_restarted_is_missed_unless_it_has_done_its_work() {
         let view = swarm.store().await.view();
         let Party { service, tasks, .. } = &Party::find(&view, "app").unwrap();
         let (inspections, now) = (&swarm.inspections, Timestamp::UNIX_EPOCH);
-        let found = Examined { view: &view, service, all: tasks, inspections, now }.tasks();
+        let found = Examined::new(&view, service, tasks, inspections, now).tasks();
         assert_eq!(found.as_ref().map(|it| it.level), expected, "{mode:?} {node} {end}: {found:?}");
         assert!(end == failed || found.is_none_or(|it| it.found.contains("has exited with 0")));
     }
@@ -238,7 +238,7 @@ async fn a_rollback_is_advised_only_to_the_spec_that_still_serves() {
         let view = swarm.store().await.view();
         let Party { service, tasks, .. } = &Party::find(&view, "s_web").unwrap();
         let (inspections, now) = (&swarm.inspections, Timestamp::UNIX_EPOCH);
-        let fix = Examined { view: &view, service, all: tasks, inspections, now }.update().unwrap().fix;
+        let fix = Examined::new(&view, service, tasks, inspections, now).update().unwrap().fix;
         assert!(
             fix.contains(if is_advised { "service rollback s_web" } else { "stack history s" }),
             "{previous}: {fix}"
@@ -258,7 +258,7 @@ async fn the_paused_update_of_a_migration_that_has_succeeded_since_is_a_warning(
     let view = swarm.store().await.view();
     let Party { service, tasks, .. } = &Party::find(&view, "migrate").unwrap();
     let (inspections, now) = (&swarm.inspections, Timestamp::UNIX_EPOCH);
-    let found = Examined { view: &view, service, all: tasks, inspections, now }.update().unwrap();
+    let found = Examined::new(&view, service, tasks, inspections, now).update().unwrap();
     assert!(found.level == Level::Warning && found.found.contains("a failure that has passed"), "{found:?}");
 }
 

@@ -11,9 +11,10 @@ use mesh_model::state::TaskState;
 use mesh_model::task::{RestartCondition, Task};
 use mesh_store::{Key, Tables, node_matches};
 
-use crate::types::ServiceStatus;
+use mesh_api_types::ServiceStatus;
 
-pub(crate) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus {
+/// The counts that Docker has.
+pub fn tasks(tables: &Tables, service: &Service) -> ServiceStatus {
     let (mut status, mut nodes) = (ServiceStatus::default(), BTreeSet::new());
     let iteration = service.job_status.map(|job| job.iteration);
     for task in tables.tasks().by_key(Key::Service(service.id)) {
@@ -46,7 +47,7 @@ pub(crate) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus {
 
 /// The tasks that should run now. Unlike the desired tasks of `status`, they exclude those whose work is done or not yet due, and
 /// include those that were given up.
-pub(crate) fn expected(tables: &Tables, service: &Service, status: &ServiceStatus) -> u64 {
+pub fn expected(tables: &Tables, service: &Service, status: &ServiceStatus) -> u64 {
     match service.mode() {
         ServiceMode::ReplicatedJob { max_concurrent, total_completions } => {
             max_concurrent.min(total_completions.saturating_sub(status.completed_tasks))
@@ -82,7 +83,7 @@ fn given_up(tables: &Tables, service: &Service) -> u64 {
 }
 
 /// The tasks of a periodic service that follow one which has exited with 0.
-pub(crate) fn next_runs<'a>(tables: &'a Tables, service: &Service) -> Vec<&'a Task> {
+pub fn next_runs<'a>(tables: &'a Tables, service: &Service) -> Vec<&'a Task> {
     if !service.spec.is_periodic() {
         return Vec::new();
     }

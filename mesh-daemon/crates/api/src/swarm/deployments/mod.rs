@@ -1,0 +1,157 @@
+//! `/mesh/deployments`: clients submit, watch and cancel the deployments that the [`leader`] drives.
+
+pub(crate) mod leader;
+#[cfg(test)]
+mod simulation;
+mod step;
+pub(super) mod stored;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use mesh_base::finding::Finding;
+use mesh_deployment::planner::{Progress, World};
+use mesh_model::deployment::{Deployment, DeploymentPart};
+use mesh_model::format::DEPLOYMENTS;
+use mesh_model::id::{DeploymentId, DeploymentPartId};
+use mesh_model::meta::Meta;
+use mesh_model::payload::Payload;
+use mesh_model::service::STACK_LABEL;
+use mesh_store::Tables;
+
+use crate::ApiContext;
+use crate::http::error::{Code, Error};
+use crate::http::query::Params;
+use crate::http::{body, stale};
+use crate::types::{self, DeploymentRequest, DeploymentState};
+
+type Api = State<Arc<ApiContext>>;
+
+/// The progress of a larger stack would not fit into one transaction. meshctl drives such a deployment itself.
+const MAX_SERVICES: usize = 1000;
+const MAX_REQUEST_BYTES: usize = 32 << 20;
+const PART_BYTES: usize = 512 << 10;
+
+/// Answers 501 if the swarm cannot store this deployment.
+pub(crate) async fn submit(State(api): Api, Path(stack): Path<String>, body: Body) -> Result<StatusCode, Error> {
+    let bytes = body::read_up_to(body, MAX_REQUEST_BYTES).await?;
+    let (request, view): (DeploymentRequest, _) = (body::parse(&bytes)?, api.store()?.view());
+    let id: DeploymentId = request.id.parse().map_err(|error| Error::bad(format!("{error}")))?;
+    let unable = |message| Error::Refused { status: StatusCode::NOT_IMPLEMENTED, message };
+    view.cluster()
+        .ok_or(Error::NotInSwarm)?
+        .may_write(DEPLOYMENTS, view.nodes().iter().map(AsRef::as_ref))
+        .map_err(unable)?;
+    for release in request.fallback.iter().chain([&request.release]) {
+        if release.services.len() > MAX_SERVICES {
+            return Err(unable(format!("it has more than {MAX_SERVICES} services")));
+        }
+        if let Some((name, _)) =
+            release.services.iter().find(|(name, it)| **name != it.name || it.labels.get(STACK_LABEL) != Some(&stack))
+        {
+            return Err(Error::bad(format!(
+                "service {name} needs that name in its spec, and the label {STACK_LABEL}={stack}"
+            )));
+        }
+    }
+    let mut parts = Vec::new();
+    for data in bytes.chunks(PART_BYTES).filter(|_| view.deployments().get(id).is_none()) {
+        let id = DeploymentPartId::from_u128(api.node.random());
+        api.update(|tx| Ok(tx.create(DeploymentPart { id, meta: Meta::default(), data: Payload(data.to_vec()) })?))
+            .await?;
+        parts.push(id);
+    }
+    match api.update(|tx| stored::activate(tx, id, &stack, &parts)).await {
+        Err(Error::Rpc { code: Code::AlreadyExists, .. }) => {
+            Err(Error::unavailable("another deployment has come first: repeat the request"))
+        }
+        result => result.map(|()| StatusCode::CREATED),
+    }
+}
+
+pub(crate) async fn list(State(api): Api) -> Result<Json<Vec<types::Deployment>>, Error> {
+    Ok(Json(latest(&*api.view().await?).collect()))
+}
+
+pub(crate) async fn inspect(
+    State(api): Api,
+    Path(id): Path<DeploymentId>,
+    params: Params,
+) -> Result<Json<types::Deployment>, Error> {
+    let view = api.view().await?;
+    let deployment = view.deployments().get(id);
+    if stale::is_stale() && deployment.is_none_or(|it| it.is_open) {
+        return Err(Error::NoLeader { missing: Vec::new() });
+    }
+    let deployment = deployment.ok_or_else(|| Error::not_found("deployment", id.to_string()))?;
+    let (progress, world) =
+        (stored::progress(deployment)?, stored::world(&view, &deployment.stack, &World::default(), api.node.now()));
+    let from = params.get("from").and_then(|it| it.parse().ok()).unwrap_or(0);
+    Ok(Json(named(&view, deployment, &progress, progress.report(&world, from))))
+}
+
+pub(crate) async fn cancel(State(api): Api, Path(id): Path<DeploymentId>) -> Result<StatusCode, Error> {
+    api.update(|tx| {
+        let deployment = tx.find::<Deployment>(id)?;
+        stored::stop(tx, &deployment, DeploymentState::Cancelled, "a user has cancelled the deployment")
+    })
+    .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn named(view: &Tables, stored: &Deployment, progress: &Progress, report: types::Deployment) -> types::Deployment {
+    let state = if stored::is_paused(view, stored, progress) { DeploymentState::Paused } else { report.state };
+    types::Deployment {
+        id: stored.id.to_string(),
+        stack: stored.stack.clone(),
+        created_at: stored.meta.created_at.to_string(),
+        state,
+        ..report
+    }
+}
+
+/// The last deployment of each stack, without its log.
+pub(crate) fn latest(view: &Tables) -> impl Iterator<Item = types::Deployment> {
+    let mut all = Vec::from_iter(view.deployments().iter());
+    all.sort_by_key(|it| it.number);
+    BTreeMap::from_iter(all.into_iter().map(|it| (&it.stack, it))).into_values().filter_map(|it| {
+        let progress = stored::progress(it).ok()?;
+        Some(named(view, it, &progress, progress.summary()))
+    })
+}
+
+/// The deployments that are under way, and those that have left half a release which nobody has touched since.
+pub(crate) fn findings(view: &Tables) -> impl Iterator<Item = Finding> {
+    latest(view).filter_map(|types::Deployment { id, stack, state, pending, .. }| {
+        let (version, word) =
+            (view.deployments().get(id.parse().ok()?)?.meta.version, types::word(state).replace('_', " "));
+        let has_services = view.services().iter().any(|it| it.spec.annotations.labels.get(STACK_LABEL) == Some(&stack));
+        let is_left =
+            |name: &&String| has_services && view.services().named(name).is_none_or(|it| it.spec_version < version);
+        let (found, other) = match state {
+            DeploymentState::Paused => {
+                (format!("that of stack {stack} is paused, because the swarm was restored"), "cancel")
+            }
+            _ if !state.is_final() => {
+                return Some(Finding::ok("deployment", format!("that of stack {stack} is {word}")));
+            }
+            DeploymentState::Superseded => return None,
+            _ => (
+                format!(
+                    "that of stack {stack} has ended as {word} before {} got its spec",
+                    pending.iter().find(is_left)?
+                ),
+                "rollback",
+            ),
+        };
+        Some(Finding::warning(
+            "deployment",
+            found,
+            format!("see `meshctl stack watch {stack}`; deploy again, or run `meshctl stack {other} {stack}`"),
+        ))
+    })
+}

@@ -1,0 +1,57 @@
+//! Creates or updates a service within the transaction of a deployment's step, by the rules of the two endpoints.
+
+use jiff::Timestamp;
+use mesh_deployment::planner::Applied;
+use mesh_model::id::ServiceId;
+use mesh_model::service::Service;
+use mesh_store::{FoundVolumes, Tx};
+
+use super::auth::{self, AuthChange};
+use super::{autoscale, create_in, fit_to, replace, store_update, validate, warnings_in};
+use crate::http::error::Error;
+use crate::swarm::previous_spec::Origin;
+use crate::swarm::pushed_images;
+use crate::{convert, types};
+
+pub(crate) struct Put<'a> {
+    /// The service is created unless there is one with this id.
+    pub(crate) id: ServiceId,
+    pub(crate) spec: &'a types::ServiceSpec,
+    pub(crate) origin: Origin,
+    /// As in the header `X-Registry-Auth`.
+    pub(crate) auth: Option<&'a str>,
+    pub(crate) found: &'a FoundVolumes,
+}
+
+impl Put<'_> {
+    /// `coming` has the names of the deployment's services.
+    pub(crate) fn apply(&self, tx: &mut Tx, coming: &[String], now: Timestamp) -> Result<Applied, Error> {
+        let decode =
+            |text| types::base64::decode(text).ok_or_else(|| Error::bad("its credentials are not base64-encoded"));
+        let auth = self.auth.map_or(Ok(None), |text| auth::from_json(decode(text)?))?;
+        let mut spec = self.spec.clone().with_defaults();
+        validate::spec(&spec)?;
+        let notices = if let Some(before) = tx.services().get(self.id).cloned() {
+            fit_to(tx, &before, &mut spec);
+            let service = replace(
+                tx,
+                Service::clone(&before),
+                &spec,
+                self.origin,
+                &auth.map_or(AuthChange::Keep, AuthChange::New),
+                now,
+            )?;
+            store_update(tx, &before, service, None, self.found, now)?
+        } else {
+            pushed_images::pin(tx, &mut spec);
+            autoscale::keep_count(&mut spec, None);
+            Vec::from_iter(create_in(tx, self.id, &spec, auth, self.found, now)?)
+        };
+        let stored = tx.find::<Service>(self.id)?;
+        Ok(Applied {
+            service: Some(convert::service(&stored)),
+            revision: None,
+            warnings: [warnings_in(tx, &stored, coming), notices].concat(),
+        })
+    }
+}

@@ -1,0 +1,87 @@
+//! What takes a question to every node: the findings of `doctor`, and the load. Each is fetched in a thread of its own while a page is
+//! open, so that a silent node does not hold up the picture.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use mesh_base::finding::{Finding, Level};
+use serde_json::{Value, json};
+
+use super::super::client::Client;
+use crate::types::{Load, NodeUsage};
+
+/// The time from one answer to the next question.
+const DOCTOR_INTERVAL: Duration = Duration::from_secs(10);
+const LOAD_INTERVAL: Duration = Duration::from_secs(3);
+/// Findings from before a tab was hidden are not shown again.
+const MAX_AGE: Duration = Duration::from_mins(1);
+
+#[derive(Default)]
+pub(super) struct Surveys {
+    doctor: Survey<Vec<Finding>>,
+    load: Survey<Vec<NodeUsage>>,
+}
+
+#[derive(Default)]
+struct Survey<T> {
+    question: Option<JoinHandle<(Result<T>, Instant)>>,
+    last: Option<(Result<T>, Instant)>,
+    before: Option<(Result<T>, Instant)>,
+}
+
+impl<T: serde::de::DeserializeOwned + Send + 'static> Survey<T> {
+    fn refresh(&mut self, client: &Arc<Client>, path: &'static str, interval: Duration) {
+        if let Some(answer) = self.question.take_if(|it| it.is_finished()).and_then(|it| it.join().ok()) {
+            self.before = self.last.replace(answer);
+        }
+        self.last.take_if(|(_, at)| at.elapsed() > MAX_AGE);
+        if self.question.is_none() && self.last.as_ref().is_none_or(|(_, at)| at.elapsed() >= interval) {
+            let client = Arc::clone(client);
+            self.question = Some(std::thread::spawn(move || (client.get(path), Instant::now())));
+        }
+    }
+}
+
+impl Surveys {
+    pub(super) fn refresh(&mut self, client: &Arc<Client>) {
+        self.doctor.refresh(client, "/doctor", DOCTOR_INTERVAL);
+        self.load.refresh(client, "/mesh/usage?load=true", LOAD_INTERVAL);
+    }
+
+    /// What is broken or doubtful. None until `doctor` has answered.
+    pub(super) fn findings(&self) -> Option<Vec<Finding>> {
+        Some(match &self.doctor.last.as_ref()?.0 {
+            Ok(all) => all.iter().filter(|it| it.level != Level::Ok).cloned().collect(),
+            Err(error) => {
+                vec![Finding::warning("doctor", format!("the nodes and tunnels are not checked: {error:#}"), "")]
+            }
+        })
+    }
+
+    /// The cores and bytes in use, by the ID of the task or node.
+    pub(super) fn loads(&self) -> BTreeMap<&String, Value> {
+        let [before, last] = [&self.load.before, &self.load.last].map(|answer| {
+            let mut loads = BTreeMap::<_, (&Load, Instant)>::new();
+            if let Some((Ok(nodes), at)) = answer {
+                for node in nodes {
+                    loads.extend(
+                        node.loads
+                            .iter()
+                            .map(|(id, load)| (if id.is_empty() { &node.node_id } else { id }, (load, *at))),
+                    );
+                }
+            }
+            loads
+        });
+        let cores = |id, now: &Load, at: Instant| {
+            let (earlier, then) = before.get(id)?;
+            Some(Duration::from_nanos(now.cpu_ns.checked_sub(earlier.cpu_ns)?).div_duration_f64(at - *then))
+        };
+        last.iter()
+            .map(|(id, (load, at))| (*id, json!({"cpu": cores(id, load, *at), "memory": load.memory_bytes})))
+            .collect()
+    }
+}

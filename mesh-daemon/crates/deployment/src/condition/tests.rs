@@ -1,0 +1,64 @@
+//! Tests of the verdict.
+
+use serde_json::{from_value, json};
+
+use super::*;
+
+/// A task is "STATE DESIRED-STATE NODE", followed by `old` if it has an earlier spec.
+fn verdict(mode: &str, delay: i64, update: &str, tasks: &str) -> String {
+    let run = |index: u64| mode.ends_with("Job").then(|| json!({"Index": index}));
+    let spec = json!({"Mode": {mode: {}}, "TaskTemplate": {"RestartPolicy": {"Delay": delay * 1_000_000_000}}});
+    let service = json!({"Spec": spec, "UpdateStatus": {"State": update}, "JobStatus": run(9).map(|it| json!({"JobIteration": it}))});
+    let task = |(at, text): (i64, &str)| -> mesh_api_types::Task {
+        let (words, time) = (Vec::from_iter(text.split(' ')), Timestamp::from_second(at).unwrap());
+        from_value(json!({"ID": format!("{at} {text}"), "CreatedAt": time, "Status": {"State": words[0], "Timestamp": time},
+            "DesiredState": words[1], "Slot": u8::from(mode == "Replicated"), "NodeID": words[2], "JobIteration": run(12 - words.len() as u64)})).unwrap()
+    };
+    let tasks = Vec::from_iter((0..).zip(tasks.split_terminator(',')).map(task));
+    let current = tasks.iter().map(|it| it.id.clone()).filter(|id| !id.ends_with("old")).collect();
+    let found = of_json(&from_value(service).unwrap(), &tasks, &current, Timestamp::from_second(4).unwrap());
+    format!("{:?} {:?}", found.state, found.reason)
+}
+
+#[test]
+fn a_job_has_converged_when_complete_and_a_service_when_all_tasks_run_its_spec() {
+    for (mode, update, tasks, expected) in [
+        ("ReplicatedJob", "", "complete complete a", "Complete None"),
+        ("ReplicatedJob", "", "complete complete a old", "Progressing Starting"),
+        ("ReplicatedJob", "", "running complete a", "Progressing Starting"),
+        ("ReplicatedJob", "", "failed shutdown a,ready ready a", "Failed TaskFailed"),
+        ("ReplicatedJob", "", "failed shutdown a", "Failed GivenUp"),
+        ("GlobalJob", "", "", "Progressing Starting"),
+        ("GlobalJob", "", "complete complete a,running complete b", "Progressing Starting"),
+        ("GlobalJob", "", "complete complete a,failed complete b", "Progressing Starting"),
+        ("Global", "", "running running a,shutdown shutdown b", "Healthy None"),
+        ("Global", "", "", "Idle NoEligibleNode"),
+        ("Replicated", "", "starting running a", "Progressing Starting"),
+        ("Replicated", "", "running running a old", "Progressing Updating"),
+        ("Replicated", "", "failed shutdown a,running running a", "Healthy None"),
+        ("Replicated", "updating", "running running a", "Progressing Updating"),
+        ("Replicated", "paused", "ready ready a", "Failed UpdatePaused"),
+        ("Replicated", "", "failed shutdown a old", "Failed TaskFailed"),
+        ("Replicated", "", "failed shutdown a", "Failed GivenUp"),
+        ("Replicated", "", "complete shutdown a", "Failed GivenUp"),
+        ("Replicated", "updating", "rejected shutdown a", "Failed TaskFailed"),
+        (
+            "Replicated",
+            "",
+            "failed shutdown a,failed shutdown a,failed shutdown a,running running a",
+            "Failed CrashLoop",
+        ),
+    ] {
+        assert_eq!(verdict(mode, 5, update, tasks), expected, "{mode} {update} {tasks}");
+    }
+}
+
+#[test]
+fn a_periodic_service_is_idle_once_its_last_run_has_ended_well() {
+    for (seconds, ends, expected) in
+        [(60, "complete", true), (60, "failed complete", true), (60, "complete failed", false), (59, "complete", false)]
+    {
+        let tasks = ends.replace(' ', " shutdown a,") + " shutdown a,ready ready a";
+        assert_eq!(verdict("Replicated", seconds, "", &tasks) == "Idle BetweenRuns", expected, "{seconds} {ends}");
+    }
+}

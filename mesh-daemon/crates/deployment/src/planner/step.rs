@@ -1,0 +1,195 @@
+//! One service within a deployment: whether it is still the deployment's own, and when the deployment stops waiting for it.
+
+use std::time::Duration;
+
+use mesh_api_types::{Labels, Service, ServiceReason, ServiceState};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use super::Live;
+use crate::difference::fields;
+use crate::spec::{is_job, is_rolled_back, monitor};
+
+/// A task that fits no node may yet get the resources of one that is stopping.
+const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A node whose daemon is away has returned, or is down, after the longest restart grace period.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(130);
+/// A global service has its tasks within this time.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Step {
+    pub(super) stage: Stage,
+    /// Identifies the service and its container, as the deployment has found or left them. Empty while there is none.
+    pub(super) mark: String,
+    /// Its rule before the deployment.
+    pub(super) rule: Labels,
+    pub(super) is_changed: bool,
+    /// The last task that had crashed when it was submitted. The operator may have removed the cause since.
+    pub(super) earlier_crash: String,
+    /// When its last update or rollback before that began. That one goes on if the spec stays as it is.
+    pub(super) earlier_update: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Stage {
+    #[default]
+    Pending,
+    /// It has its spec, and others wait for it.
+    Awaited,
+    Submitted,
+    Converged,
+    /// It has failed as an optional dependency.
+    Skipped,
+}
+
+/// Since when a service has been as it is. A new driver starts anew, which only delays its verdict.
+#[derive(Default)]
+pub(super) struct Timer {
+    /// The version whose mark was last compared.
+    pub(super) version: u64,
+    unmoved: Option<((u64, ServiceReason, String), Duration)>,
+    converged_at: Option<Duration>,
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Verdict {
+    Open,
+    /// It has converged, which is enough for its dependants.
+    Ready,
+    /// It has also stayed so for its monitor period.
+    Proven,
+    Failed(String),
+}
+
+/// Scaling, forced updates and new labels leave the mark as it is.
+pub(super) fn mark(service: &Service) -> String {
+    let mut hash = Sha256::new_with_prefix(&service.id);
+    for (path, value) in fields(&service.spec).iter().filter(|(path, _)| path.starts_with("ContainerSpec.")) {
+        hash.update(format!("{path}={value}\n"));
+    }
+    hex::encode(&hash.finalize()[..8])
+}
+
+impl Step {
+    /// Notes what has happened to a service before it gets its spec.
+    pub(super) fn begin(&mut self, stage: Stage, before: Option<&Live>) {
+        self.stage = stage;
+        self.earlier_crash = before.map(|it| it.condition.last_crash.clone()).unwrap_or_default();
+        self.earlier_update = before.and_then(|it| it.service.update_status.as_ref()?.started_at.clone());
+    }
+
+    /// `timeout` counts from the last progress; zero is none.
+    pub(super) fn verdict(&self, live: &Live, timer: &mut Timer, timeout: Duration, now: Duration) -> Verdict {
+        let Live { service, condition } = live;
+        let update = service.update_status.clone().unwrap_or_default();
+        if is_rolled_back(service) && update.started_at != self.earlier_update {
+            return Verdict::Failed(format!("its update was rolled back: {}{}", update.message, self.error(live)));
+        }
+        // The tasks of a job that keeps failing are no progress.
+        let is_crash = matches!(condition.reason, ServiceReason::TaskFailed | ServiceReason::CrashLoop);
+        let seen = if is_crash {
+            (condition.done, ServiceReason::Starting, String::new())
+        } else {
+            (condition.done, condition.reason, condition.task_id.clone())
+        };
+        timer.unmoved.take_if(|(before, _)| *before != seen);
+        let waited = now.saturating_sub(timer.unmoved.get_or_insert((seen, now)).1);
+        timer.converged_at = condition.state.has_converged().then(|| timer.converged_at.unwrap_or(now));
+        if let Some(since) = timer.converged_at {
+            // With `failure_action: continue` an update completes whatever its tasks do.
+            let is_tried = condition.is_flawless && (!self.is_changed || update.state.ends_with("completed"));
+            let proof = monitor(service).saturating_add(Duration::from_millis(condition.short_life_ms));
+            return match (condition.state, condition.reason) {
+                _ if now.saturating_sub(since) >= proof => Verdict::Proven,
+                (_, ServiceReason::NoEligibleNode) => Verdict::Open,
+                (ServiceState::Complete | ServiceState::Idle, ServiceReason::None) => Verdict::Proven,
+                _ if is_tried => Verdict::Proven,
+                _ => Verdict::Ready,
+            };
+        }
+        let patience = match condition.reason {
+            _ if condition.is_paused => Duration::ZERO,
+            ServiceReason::GivenUp | ServiceReason::Exited => Duration::ZERO,
+            // A job follows its restart policy.
+            ServiceReason::CrashLoop if !is_job(&service.spec) && condition.last_crash != self.earlier_crash => {
+                Duration::ZERO
+            }
+            ServiceReason::LostAllNodes if waited >= PLACEMENT_TIMEOUT => {
+                return Verdict::Failed("it has lost all its tasks, because no node meets its constraints".to_owned());
+            }
+            ServiceReason::NoNode => UNSCHEDULABLE_TIMEOUT,
+            ServiceReason::NodeAway => RESTART_TIMEOUT,
+            _ => Duration::MAX,
+        };
+        match (waited >= patience, timeout.as_secs()) {
+            (true, _) if condition.error.is_empty() => Verdict::Failed("a task has stopped".to_owned()),
+            (true, _) => Verdict::Failed(condition.error.clone()),
+            (false, seconds) if seconds == 0 || waited <= timeout => Verdict::Open,
+            (false, seconds) if self.stage == Stage::Awaited => {
+                Verdict::Failed(format!("not ready after {seconds} seconds (--wait-timeout){}", self.error(live)))
+            }
+            (false, seconds) => {
+                Verdict::Failed(format!("no progress for {seconds} seconds (--wait-timeout): {}", self.status(live)))
+            }
+        }
+    }
+
+    /// What goes wrong since it was submitted, after a colon.
+    pub(super) fn error(&self, Live { condition, .. }: &Live) -> String {
+        let is_earlier = !self.earlier_crash.is_empty() && condition.task_id == self.earlier_crash;
+        if condition.error.is_empty() || is_earlier { String::new() } else { format!(": {}", condition.error) }
+    }
+
+    pub(super) fn status(&self, live: &Live) -> String {
+        let mode = &live.service.spec.mode;
+        let wanted = mode
+            .replicated
+            .as_ref()
+            .map(|it| it.replicas)
+            .or(mode.replicated_job.as_ref().map(|it| it.total_completions));
+        // A global update creates its tasks one by one, so they tell no total.
+        let total = wanted.map(|wanted| format!(" out of {}", wanted.unwrap_or(1))).unwrap_or_default();
+        let state = if is_job(&live.service.spec) { "complete" } else { "running" };
+        format!("{}{total} tasks {state}{}", live.condition.done, self.error(live))
+    }
+}
+
+#[test]
+fn a_service_must_stay_ready_and_may_not_wait_for_ever() {
+    use serde_json::{from_value, json};
+    // The update's state and start, the condition, and the first second with a verdict. The timeout is 200 s.
+    for (update, condition, expected) in [
+        (" ", json!({"State": "healthy"}), "5 Proven"),
+        (" ", json!({"State": "healthy", "ShortLife": 14_000}), "19 Proven"),
+        ("completed new", json!({"State": "healthy", "IsFlawless": true}), "0 Proven"),
+        ("completed new", json!({"State": "healthy"}), "5 Proven"),
+        ("rollback_completed old", json!({"State": "healthy", "IsFlawless": true}), "0 Proven"),
+        ("rollback_completed new", json!({"State": "healthy"}), "0 Failed"),
+        ("rollback_paused old", json!({"State": "failed", "IsPaused": true}), "0 Failed"),
+        (" ", json!({"State": "idle", "Reason": "no_eligible_node"}), "5 Proven"),
+        (" ", json!({"State": "degraded", "Reason": "lost_all_nodes"}), "5 Failed"),
+        (" ", json!({"State": "failed", "Reason": "no_node"}), "30 Failed"),
+        (" ", json!({"State": "failed", "Reason": "node_away"}), "130 Failed"),
+        (" ", json!({"State": "failed", "Reason": "home_away"}), "201 Failed"),
+        (" ", json!({"State": "failed", "Reason": "crash_loop", "LastCrash": "new"}), "0 Failed"),
+        (" ", json!({"State": "failed", "Reason": "crash_loop", "LastCrash": "old"}), "201 Failed"),
+    ] {
+        let (state, start) = update.split_once(' ').unwrap();
+        let service: Service = from_value(json!({"UpdateStatus": {"State": state, "StartedAt": start}})).unwrap();
+        let (live, mut timer) =
+            (Live { service: service.into(), condition: from_value(condition).unwrap() }, Timer::default());
+        let step = Step {
+            is_changed: true,
+            earlier_crash: "old".into(),
+            earlier_update: Some("old".into()),
+            ..Step::default()
+        };
+        let mut all =
+            (0..).map(|at| (at, step.verdict(&live, &mut timer, Duration::from_secs(200), Duration::from_secs(at))));
+        let (at, found) = all.find(|(_, it)| !matches!(it, Verdict::Open | Verdict::Ready)).unwrap();
+        assert!(format!("{at} {found:?}").starts_with(expected), "{update} {:?}: {at} {found:?}", live.condition);
+    }
+}
