@@ -199,7 +199,12 @@ impl<'a> History<'a> {
             specs.iter().any(|it| it.name == spec.name && image_of(&it.task_template) == image_of(&spec.task_template))
         };
         let (now, mut is_undone) = (live.specs(), false);
-        let mut new = Vec::from_iter(wanted.iter().filter(|spec| !has(&now, spec)));
+        // A service that is renamed keeps its image.
+        let is_in_use = |spec: &ServiceSpec| {
+            !live.services.contains_key(&spec.name)
+                && now.iter().any(|it| image_of(&it.task_template) == image_of(&spec.task_template))
+        };
+        let mut new = Vec::from_iter(wanted.iter().filter(|spec| !has(&now, spec) && !is_in_use(spec)));
         let revisions = if new.is_empty() { Vec::new() } else { self.list()? };
         let is_rollback = |it: &Revision| ![DEPLOYED, FOUND].contains(&it.description.as_str());
         let first = revisions.iter().position(|it| it.outcome == FAILED || is_rollback(it));

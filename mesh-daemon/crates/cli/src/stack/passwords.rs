@@ -69,12 +69,12 @@ impl Passwords {
     /// Whether the JSON value of a field may hold one.
     pub(super) fn hides(&self, path: &str, value: &str) -> bool {
         let text = text_of(value);
-        let has_option = |word: &str| SHORT_OPTIONS.iter().any(|option| word.starts_with(option));
+        let words = Vec::from_iter(text.split_whitespace().chain([""]));
         !is_plain(path, value)
             && (is_telling(path)
                 || is_telling(&text.replace("/run/secrets", ""))
                 || text.contains(':') && text.contains('@')
-                || text.split_whitespace().any(has_option)
+                || words.windows(2).any(|it| takes_password(it[0], it[1]))
                 || MARKS.into_iter().chain(self.0.iter().map(String::as_str)).any(|known| text.contains(known)))
     }
 
@@ -87,6 +87,18 @@ impl Passwords {
 fn is_telling(text: &str) -> bool {
     let text = text.to_uppercase();
     SENSITIVE.iter().any(|word| text.contains(word))
+}
+
+/// Whether a word is a short option with a password, in it or in the `next` word.
+fn takes_password(word: &str, next: &str) -> bool {
+    // As in `mkdir -p /data`, `pg_isready -p 5432` and `curl -fsSu USER:PASSWORD`.
+    let is_harmless = word == "-p" && (next.starts_with('/') || next.trim_end_matches(';').parse::<u16>().is_ok());
+    let ends_with_user = word.starts_with('-')
+        && word.contains('u')
+        && (word.contains(':') || next.contains(':') && !next.contains("://"));
+    !is_harmless && SHORT_OPTIONS.iter().any(|option| word.starts_with(option))
+        || ends_with_user && !word.starts_with("--")
+        || word.starts_with("--") && word.contains("user") && format!("{word}{next}").contains(':')
 }
 
 fn is_plain(path: &str, value: &str) -> bool {
@@ -110,6 +122,8 @@ fn a_password_is_hidden_wherever_a_spec_has_it() {
         json!({"Env": ["MYSQL=a:hunter2@tcp(db)/x", "DB_PW=hunter2"]}),
         json!({"Args": ["redis-server", "--requirepass", "hunter2"], "Hostname": "hunter2"}),
         json!({"Healthcheck": {"Test": ["CMD-SHELL", "redis-cli -a hunter2 ping"]}, "Command": ["mysql", "-phunter2"]}),
+        json!({"Command": ["curl", "-fsSu", "me:hunter2", "localhost"], "Args": ["sh", "-c", "mkdir -p /w; httpd -f -p 80"]}),
+        json!({"Command": ["curl", "--user", "me:hunter2"], "Args": ["curl -sume:hunter2"], "Hostname": "pg_isready -p 5432"}),
         json!({"Labels": {"traefik.http.middlewares.a.basicauth.users": "me:hunter2", "users": "me:$apr1$hunter2"}}),
         json!({"Mounts": [{"VolumeOptions": {"DriverConfig": {"Options": {"o": "user=me,password=hunter2"}}}}]}),
     ] {

@@ -116,6 +116,7 @@ async fn a_periodic_service_is_healthy_between_runs_that_end_well() {
         swarm.add("backup", &["open"], &json!([])).service().spec.task.restart.delay =
             std::time::Duration::from_secs(delay);
         let last = swarm.task();
+        last.spec.restart.delay = std::time::Duration::from_secs(delay);
         let mut next = Task { id: TaskId::from_u128(999), desired_state: desired, ..last.clone() };
         next.status.state = TaskState::Ready;
         (last.desired_state, last.status.state) = (TaskState::Shutdown, end);
