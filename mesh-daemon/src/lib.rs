@@ -19,3 +19,4 @@ pub use mesh_manager as manager;
 pub use mesh_model as model;
 pub use mesh_runtime as runtime;
 pub use mesh_store as store;
+pub use mesh_volume as volume;

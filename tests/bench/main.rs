@@ -1,6 +1,6 @@
 //! mesh-bench: measures the data path, the API and the cluster beside references, in one run on one machine.
 //!
-//! `mesh-bench [katran|datapath|live|net|api|cluster|deploy|scale|fleet|outages|updates]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
+//! `mesh-bench [katran|datapath|live|net|api|cluster|deploy|volumes|scale|fleet|outages|updates]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "it talks to the person who started it")]
 
 mod api;
@@ -14,6 +14,7 @@ mod net;
 mod page;
 mod plot;
 mod stats;
+mod volumes;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -56,6 +57,7 @@ const PARTS: &[Part] = &[
     ("api", api::run),
     ("cluster", cluster::run),
     ("deploy", deploy::run),
+    ("volumes", volumes::run),
     ("scale", cluster::run_scale),
     ("fleet", fleet::run),
     ("outages", cluster::outages::run),

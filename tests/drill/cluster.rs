@@ -222,6 +222,7 @@ impl Cluster {
                 self.until_replaced(node, |task| task.service == "db")
             }
             Kind::Quorum => crate::quorum::lose(self, step),
+            Kind::Move => crate::moves::play(self, step),
             Kind::Idle => {
                 std::thread::sleep(pause);
                 Ok(())

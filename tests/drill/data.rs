@@ -7,28 +7,19 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use harness::Proc;
-use harness::image::{Image, ImagePlan};
 use harness::nodes::Nodes;
+use harness::postgres::{CONNECTION, IMAGE, LIBRARIES, WITNESS, WRITER, image, psql};
 use harness::process::Cmd;
 
 /// The names of the services.
 pub(crate) const SERVICES: [&str; 2] = ["db", "notes"];
 /// The device of a volume of `notes` that has mount options, as the table of mounts shows it.
 pub(crate) const SCRATCH_DEVICE: &str = "drill-scratch";
-/// The entry point. Only these services have the file.
-const WRITER: &str = "writer.sh";
-const IMAGE: &str = "postgres:drill";
-const PROGRAMS: &str = "/usr/lib/postgresql/15/bin";
-/// The host's shared libraries are mounted: packing and unpacking their 60 MB would take a fifth of a short drill.
-const LIBRARIES: &str = "type=bind,readonly,src=/usr/lib/x86_64-linux-gnu,dst=/usr/lib/x86_64-linux-gnu";
 /// psql prints a row only after the server has committed it. After an error the next node is asked.
 const CLIENT: &str = r#"while :; do for node; do
     printf '%s\n' 'insert into orders default values returning id \watch 0.1' | $PSQL "host=$node $OPTIONS"
     sleep 0.5
 done; done"#;
-/// A connection to a server that is gone ends within seconds.
-const CONNECTION: &str = "user=postgres sslmode=disable gssencmode=disable connect_timeout=2 \
-                          tcp_user_timeout=3000 keepalives_idle=1 keepalives_interval=1";
 
 /// The two services and the database's client.
 pub(crate) struct Data {
@@ -41,7 +32,7 @@ pub(crate) struct Data {
 impl Data {
     /// Starts both services on the node `home`, without a constraint, and then the client.
     pub(crate) fn start(nodes: &Nodes, home: usize) -> Result<Self> {
-        let witness = nodes.bed.folder("witness")?;
+        let witness = nodes.bed.folder(WITNESS)?;
         let archive = witness.join("image.tar").display().to_string();
         image()?.write_tar(std::fs::File::create(&archive)?)?;
         let set_others = |availability: &str| {
@@ -114,44 +105,4 @@ impl Data {
 /// Whether a process is in a container of these services.
 pub(crate) fn is_writer(pid: i32) -> bool {
     Path::new(&format!("/proc/{pid}/root/{WRITER}")).exists()
-}
-
-fn psql() -> [String; 2] {
-    [format!("{PROGRAMS}/psql"), "-XAqt".to_owned()]
-}
-
-/// Packs the host's PostgreSQL, with a shell.
-fn image() -> Result<Image> {
-    let mut copied: Vec<(String, PathBuf)> = [
-        ("bin/sh", "/bin/busybox"),
-        ("bin/flock", "/usr/bin/flock"),
-        ("bin/setpriv", "/usr/bin/setpriv"),
-        ("lib64/ld-linux-x86-64.so.2", "/lib64/ld-linux-x86-64.so.2"),
-    ]
-    .map(|(name, source)| (name.to_owned(), source.into()))
-    .into();
-    let mut own: Vec<PathBuf> =
-        ["bin/postgres", "bin/initdb", "bin/pg_isready", "lib/plpgsql.so", "lib/dict_snowball.so"]
-            .map(|name| Path::new(PROGRAMS).with_file_name(name))
-            .into();
-    for folder in ["", "timezonesets", "tsearch_data", "extension"] {
-        let entries = std::fs::read_dir(Path::new("/usr/share/postgresql/15").join(folder));
-        let paths = entries.context("postgresql-15 is installed")?.flatten().map(|entry| entry.path());
-        own.extend(paths.filter(|path| path.is_file()));
-    }
-    copied.extend(own.into_iter().map(|path| (path.display().to_string().split_off(1), path)));
-    let mut files = vec![
-        (WRITER.to_owned(), include_bytes!("writer.sh").to_vec(), 0o755),
-        ("etc/passwd".to_owned(), b"root:x:0:0::/:/bin/sh\npostgres:x:999:999::/:/bin/sh\n".to_vec(), 0o644),
-    ];
-    for (name, source) in copied {
-        files.push((name, std::fs::read(&source).with_context(|| format!("reading {}", source.display()))?, 0o755));
-    }
-    Image::pack(&ImagePlan {
-        reference: IMAGE.to_owned(),
-        files,
-        entrypoint: vec![format!("/{WRITER}")],
-        env: vec![format!("PATH=/bin:{PROGRAMS}")],
-        exposed_ports: Vec::new(),
-    })
 }

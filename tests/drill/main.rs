@@ -5,6 +5,8 @@
 //! row lost, the data paths of all nodes as the managers say. No request may fail but for a reason that the step names.
 //! With `MESH_RELEASED`, the swarm is made by that daemon and upgraded first.
 //!
+//! `move=N` moves the database, with one fault in one phase; moves.rs has the cases.
+//!
 //! Each node stores everything on an ext4 of its own, which a step may fill. PostgreSQL runs with a volume and
 //! `mesh.volumes=wait`, and psql inserts ten rows a second. A second service has a volume without the label. After each step the
 //! drill checks:
@@ -24,6 +26,7 @@ mod cluster;
 mod data;
 mod data_checks;
 mod inputs;
+mod moves;
 mod quorum;
 mod requests;
 mod steps;

@@ -70,6 +70,8 @@ pub(crate) enum Kind {
     Leader,
     /// No leader is elected for a while, and meanwhile tasks crash and daemons restart.
     Quorum,
+    /// The database moves to another node, and something fails meanwhile.
+    Move,
     /// Nothing happens but the load.
     Idle,
     /// A service with megabytes of configs comes and goes.
@@ -82,7 +84,7 @@ pub(crate) enum Kind {
     Loop,
 }
 
-const KINDS: [Kind; 33] = [
+const KINDS: [Kind; 34] = [
     Kind::Tasks,
     Kind::OutOfMemory,
     Kind::Upgrade,
@@ -111,6 +113,7 @@ const KINDS: [Kind; 33] = [
     Kind::Update,
     Kind::Leader,
     Kind::Quorum,
+    Kind::Move,
     Kind::Idle,
     Kind::Configs,
     Kind::Ports,
@@ -127,7 +130,8 @@ impl Kind {
 
     /// Whether the node cannot take tasks for a while.
     pub(crate) fn takes_the_node_away(self) -> bool {
-        [Self::Machine, Self::OutOfMemory, Self::Cut, Self::OneWay, Self::Rejoin, Self::Drain].contains(&self)
+        [Self::Machine, Self::OutOfMemory, Self::Cut, Self::OneWay, Self::Rejoin, Self::Drain, Self::Move]
+            .contains(&self)
     }
 }
 
@@ -146,6 +150,7 @@ impl Step {
     pub(crate) fn aimed(self, cluster: &Cluster) -> Result<Self> {
         Ok(match self.kind {
             Kind::Leader => Self { node: cluster.nodes.leader(cluster.at(NODES))?, ..self },
+            Kind::Move => Self { node: crate::moves::victim(cluster, self.much)?, ..self },
             Kind::OldDisk if !cluster.managers.contains(&self.node) => Self { node: cluster.at(NODES), ..self },
             // A node that joins again is a new one, which the database does not wait for.
             Kind::Rejoin if self.node == cluster.data.home => Self { kind: Kind::Drain, ..self },
@@ -159,6 +164,7 @@ impl Step {
             Kind::Update => true,
             Kind::Scale => service == "web",
             Kind::Leader => service == "db",
+            Kind::Move => service == "db" || node == format!("node{}", self.node + 1),
             Kind::Blink | Kind::Pause => service == "web" && node == format!("node{}", self.node + 1),
             Kind::Machine | Kind::Tasks | Kind::OutOfMemory | Kind::Cut | Kind::OneWay | Kind::Rejoin | Kind::Drain => {
                 node == format!("node{}", self.node + 1)
@@ -214,6 +220,9 @@ pub(crate) fn draw(chance: &mut StdRng, cluster: &Cluster) -> Result<Step> {
         Step { kind, node: chance.random_range(0..NODES), much: chance.random_range(0..10) }
     });
     let mut step = steps.take(10_000).find(can_be).context("no step can be done")?;
+    if step.kind == Kind::Move {
+        step.much = chance.random_range(0..=crate::moves::CASES);
+    }
     // Half of the faults go where the data is.
     match chance.random_range(0..6) {
         _ if [Kind::Promote, Kind::Demote, Kind::Rejoin].contains(&step.kind) => {}

@@ -24,6 +24,7 @@ pub mod netns;
 pub mod nodes;
 pub mod packet;
 pub mod pcap;
+pub mod postgres;
 pub mod process;
 pub mod prog_test_run;
 mod registry;

@@ -34,6 +34,8 @@ enum Part {
     Cluster,
     /// A small change in a large image, from the build to three nodes, beside a registry and Swarm.
     Deploy,
+    /// The move of a database, beside two passes of rsync over SSH.
+    Volumes,
     /// Ten times a typical workload on real daemons; a leader with a thousand simulated nodes.
     Scale,
     /// What three real managers spend on 100 and on 1,000 simulated agents.
@@ -54,6 +56,7 @@ impl Part {
             Self::Api => "api",
             Self::Cluster => "cluster",
             Self::Deploy => "deploy",
+            Self::Volumes => "volumes",
             Self::Scale => "scale",
             Self::Fleet => "fleet",
             Self::Outages => "outages",

@@ -135,7 +135,8 @@ impl Fixture {
                 last += 1;
                 TaskId::from_u128(last << 88)
             });
-            let _ended = mesh_daemon::manager::lead(&leader, TERM, &clock(), ids).await;
+            let nobody = |_| async { mesh_daemon::volume::Survey::default() };
+            let _ended = mesh_daemon::manager::lead(&leader, TERM, &clock(), ids, nobody).await;
             // The term lasts as long as its leader.
             drop(leads);
         });

@@ -11,6 +11,7 @@ fn the_dashboard_shows_a_blocked_tunnel_a_crash_loop_and_a_lost_quorum() {
     let _turn = turn();
     let mut nodes = swarm(2, 2);
     docker(&nodes, &format!("service create -d --no-resolve-image --name web --mode global -p 8080:7000 {IMAGE}"));
+    docker(&nodes, &format!("service create -d --no-resolve-image --name db --mount src=pgdata,dst=/data {IMAGE}"));
     let mut command = std::process::Command::new(harness::program("meshctl").unwrap());
     command.args(["--host", &format!("unix://{}", nodes.nodes[0].socket().display()), "dashboard", "--port", "0"]);
     let ((_server, address), browser) = (Server::start(&mut command, "http://"), Browser::start());
@@ -20,6 +21,7 @@ fn the_dashboard_shows_a_blocked_tunnel_a_crash_loop_and_a_lost_quorum() {
     {
         browser.until_text(part, text);
     }
+    ["pgdata", "node", "0 B", "bound"].into_iter().for_each(|text| browser.until_text("#volumes", text));
     assert_eq!(browser.eval("document.querySelectorAll('#trouble .bad, #verdict .bad').length"), 0);
 
     let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";
@@ -42,5 +44,5 @@ fn the_dashboard_shows_a_blocked_tunnel_a_crash_loop_and_a_lost_quorum() {
     browser.until_text("#others", "unknown");
     assert_eq!(browser.eval("document.querySelectorAll('.card.good, .box.good, .task.good').length"), 0);
     let doctor = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap().stdout;
-    assert!(doctor.contains("all 3 is unknown") && !doctor.contains("without a problem"), "{doctor}");
+    assert!(doctor.contains("all 4 is unknown") && !doctor.contains("without a problem"), "{doctor}");
 }

@@ -346,3 +346,15 @@ fn a_standalone_container_reaches_the_service(nodes: &Nodes) {
     let answer = nodes.docker(1, &run).unwrap();
     assert!(answer.contains("\"peer\":\"10.0."), "{answer}");
 }
+
+#[test]
+fn a_volume_moves_from_an_engine_to_the_embedded_runtime_and_back() {
+    let _turn = turn();
+    let bed = Testbed::new(&super::plan(2)).unwrap();
+    let engine = Engine::start(&bed.nodes[1], &bed.folder("engine").unwrap());
+    let nodes = swarm_on(bed, 1, |at| NodeOptions {
+        engine: (at == 1).then(|| engine.socket.clone()),
+        ..NodeOptions::default()
+    });
+    super::volume_moves::check_there_and_back(&nodes);
+}

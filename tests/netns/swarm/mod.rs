@@ -62,6 +62,7 @@ mod tutorial;
 mod unmanaged;
 mod update;
 mod upgrade;
+mod volume_moves;
 mod vpn;
 
 use std::collections::BTreeSet;

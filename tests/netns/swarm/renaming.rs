@@ -169,7 +169,7 @@ fn a_client_that_rolls_back_task_by_task_joins_the_former_network_first() {
     assert_has(&deploy(&nodes, &[], &file), &["has converged"]);
     assert_has(&deploy(&nodes, &[], &(file + "\nnetworks: {default: {name: other}}")), &["has converged"]);
     let roll_back = |flag| nodes.nodes[0].meshctl_command(&["stack", "rollback", flag, "s"]).unwrap().run().unwrap();
-    assert_has(&roll_back("--dry-run").stderr, &["s_web loses its peers", "--detach=false avoids that"]);
+    assert_has(&roll_back("--dry-run").stdout, &["s_web first restarts in both"]);
     let said = roll_back("--detach=false").stdout;
     assert_has(said.split_once("Updating service s_db").unwrap().0, &["Waiting for service s_web"]);
     for (name, counts) in [("s_db", [1, 1]), ("s_web", [2, 1])] {

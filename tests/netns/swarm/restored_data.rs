@@ -91,11 +91,12 @@ fn a_database_that_has_stayed_needs_no_release() {
     docker(&nodes, "swarm leave --force");
     nodes.nodes[1].unplug(&nodes.bed).unwrap();
     restore(&nodes, &file);
-    let version = |nodes: &Nodes| nodes.ask(0, "/services/db").map(|service| service["Version"].clone());
-    let restored = version(&nodes).unwrap();
+    let has_state =
+        |nodes: &Nodes, state: &str| Ok(nodes.ask(0, "/mesh/volumes?recorded=1")?.to_string().contains(state));
+    nodes.until("only the backup knows the home", |nodes| has_state(nodes, "\"unverified\"")).unwrap();
     nodes.nodes[1].plug(&nodes.bed).unwrap();
     // These waits end before the two minutes after which any running task confirms its home.
-    nodes.until("the home is confirmed", |nodes| Ok(version(nodes)? != restored)).unwrap();
+    nodes.until("the home is confirmed", |nodes| has_state(nodes, "\"bound\"")).unwrap();
     docker(&nodes, "service update -d -q --no-resolve-image --hostname next db");
     until_served_by(&nodes, "next");
 }

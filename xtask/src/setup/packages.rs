@@ -95,6 +95,7 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
             package("skopeo", "/usr/bin/skopeo", "tests push images to a registry of their own"),
             package("openssh-client", "/usr/bin/ssh", "tests reach a node by ssh://"),
             with_service(package("openssh-server", "/usr/sbin/sshd", "tests start an sshd on a node"), "ssh"),
+            package("rsync", "/usr/bin/rsync", "the benchmark moves a volume with it"),
             package("tini", "/usr/bin/tini-static", "the init process of containers run with --init"),
             with_service(
                 package("docker.io", "/usr/sbin/dockerd", "tests start an engine for the docker runtime"),

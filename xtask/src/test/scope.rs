@@ -31,6 +31,7 @@ pub(super) const SELECTED: &[&str] = &[
     "a_swarm_is_begun_again_from_its_backup",
     "tasks_of_a_later_deployment_serve",
     "a_slot_stays_with_its_data",
+    "a_volume_moves_with_all_that_it_has",
     "two_services_that_keep_data_never_write",
     "an_address_outlasts_the_only_manager",
     "a_locked_manager_waits_for_its_key",

@@ -63,6 +63,7 @@ mod tests;
 mod throttle;
 mod tunnels;
 mod veth;
+pub mod volume_moves;
 mod worker;
 
 use std::convert::Infallible;

@@ -7,6 +7,7 @@ wire! {
     Drained {
         left "Left": Vec<String>,
         addresses "Addresses"?: Vec<String>,
+        volumes "Volumes"?: Vec<String>,
     }
     Node {
         id "ID": String,

@@ -137,6 +137,8 @@ wire! {
         usage_data "UsageData"?: Option<super::VolumeUsageData>,
         last_user "LastUser"?: Option<super::VolumeUser>,
         last_tasks "LastTasks"?: Vec<super::VolumeUser>,
+        state "State"?: String,
+        services "Services"?: Vec<String>,
     }
     VolumeCreateRequest {
         name "Name"?: String,

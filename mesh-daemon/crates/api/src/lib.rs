@@ -142,19 +142,23 @@ impl Api {
         .await;
     }
 
+    /// Asks the nodes for their copies of volumes. Works only on managers.
+    pub async fn survey(&self, question: &mesh_volume::Question) -> mesh_volume::Survey {
+        swarm::volume_survey::survey(&self.shared, question).await
+    }
+
     /// Waits for the remaining hijacked streams.
     async fn finish(&self) {
         self.shared.tasks.close();
         self.shared.tasks.wait().await;
     }
 
-    /// Records swarm and container events for `docker events`, starts the containers with `--restart always`, drives deployments, and checks the tasks of
-    /// a restored backup. Must run as long as the node does.
+    /// Records swarm and container events for `docker events`, starts the containers with `--restart always`, and drives deployments.
+    /// Must run as long as the node does.
     pub async fn follow(&self) {
         tokio::join!(
             events::follow(&self.shared),
             containers::start_with_daemon(&self.shared),
-            swarm::restored_tasks::watch(&self.shared),
             swarm::deployments::leader::run(&self.shared)
         );
     }

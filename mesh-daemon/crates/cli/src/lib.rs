@@ -31,6 +31,7 @@ mod key_value;
 pub mod man_pages;
 mod network;
 mod node;
+mod node_drain;
 mod payload;
 mod ports;
 mod push;
@@ -46,6 +47,7 @@ mod terminal;
 mod top;
 mod units;
 mod volume;
+mod volume_move;
 
 use std::process::ExitCode;
 

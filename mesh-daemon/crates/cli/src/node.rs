@@ -8,7 +8,7 @@ use super::batch::{self, Batch};
 use super::client::{self, Client, escape, filters};
 use super::columns::{Listing, Style, line};
 use super::formatter::{ago, bytes, capital};
-use super::{key_value, task};
+use super::{key_value, node_drain, task};
 use crate::types;
 
 #[derive(Subcommand)]
@@ -62,21 +62,11 @@ pub(super) enum Command {
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Drain the current node for a shutdown; the drain ends when its daemon restarts.
+    /// Drain the current node until its daemon restarts, or a named node for good.
     ///
-    /// Also works on a worker. Service tasks are rescheduled in their update order (`stop-first` or `start-first`).
-    /// Standalone containers keep running. To drain another node, or for longer, use `node update --availability drain`.
-    Drain {
-        /// Seconds to wait for all service tasks to stop.
-        #[arg(long, value_name = "SECONDS", default_value_t = 60)]
-        timeout: u64,
-        /// Move the tasks even if no other node takes over a floating address.
-        #[arg(long, conflicts_with = "undo")]
-        force: bool,
-        /// Cancel the drain and accept tasks again.
-        #[arg(long, conflicts_with = "timeout")]
-        undo: bool,
-    },
+    /// Service tasks are rescheduled in their update order (`stop-first` or `start-first`). Standalone containers keep running.
+    /// Without a name it also works on a worker.
+    Drain(node_drain::Args),
     /// Remove one or more nodes from the swarm.
     ///
     /// Standalone containers on a removed node cannot start again. Their files stay until the node leaves the swarm.
@@ -102,30 +92,20 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
             batch::inspect(client, &ids, |id| format!("/nodes/{}", escape(id)))
         }
         Command::Update { node, availability, role, label_add, label_rm } => {
+            let drains = availability.as_deref() == Some("drain");
             change(client, &node, |spec| {
                 spec.availability = availability.unwrap_or_else(|| spec.availability.clone());
                 spec.role = role.unwrap_or_else(|| spec.role.clone());
                 key_value::change(&mut spec.labels, &label_add, &label_rm)
             })?;
+            if drains {
+                node_drain::warn_of_volumes(client, &resolve(client, &node)?);
+            }
             line(node)
         }
         Command::Promote { nodes } => set_role(client, &nodes, "manager"),
         Command::Demote { nodes } => set_role(client, &nodes, "worker"),
-        Command::Drain { undo: true, .. } => client.delete("/mesh/drain"),
-        Command::Drain { timeout, force, .. } => {
-            let drained: types::Drained = client.post(&format!("/mesh/drain?timeout={timeout}&force={force}"), &())?;
-            anyhow::ensure!(
-                drained.left.is_empty(),
-                "drain timed out after {timeout} s; tasks still on this node: {} (`meshctl info` tells whether it reaches a manager)",
-                drained.left.join(", ")
-            );
-            anyhow::ensure!(
-                drained.addresses.is_empty(),
-                "the tasks have left, but no other node has taken over {}: see `meshctl address ls`",
-                drained.addresses.join(", ")
-            );
-            line("Node drained. It accepts no tasks until meshd restarts.")
-        }
+        Command::Drain(args) => node_drain::run(client, args),
         Command::Rm { nodes, force } => {
             let query = if force { "?force=1" } else { "" };
             Batch::new(&nodes).for_each_printing(|node| client.delete(&format!("/nodes/{}{query}", escape(node))))
@@ -134,7 +114,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
 }
 
 /// Resolves `self` to the ID of the connected node.
-fn resolve(client: &Client, node: &str) -> Result<String> {
+pub(super) fn resolve(client: &Client, node: &str) -> Result<String> {
     if node != "self" {
         return Ok(node.to_owned());
     }
@@ -201,7 +181,7 @@ fn ps(client: &Client, mut nodes: Vec<String>, style: &task::PsStyle) -> Result<
 }
 
 /// Reads a node, changes its spec, writes it back.
-fn change(client: &Client, node: &str, edit: impl FnOnce(&mut types::NodeSpec) -> Result<()>) -> Result<()> {
+pub(super) fn change(client: &Client, node: &str, edit: impl FnOnce(&mut types::NodeSpec) -> Result<()>) -> Result<()> {
     let mut node: types::Node = client.get(&format!("/nodes/{}", escape(&resolve(client, node)?)))?;
     edit(&mut node.spec)?;
     client.post_empty(&format!("/nodes/{}/update?version={}", node.id, node.version.index), &node.spec)

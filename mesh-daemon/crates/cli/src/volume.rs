@@ -7,8 +7,9 @@ use serde::Serialize;
 
 use super::batch::{self, Batch};
 use super::client::{Client, escape, filter_pairs, filters};
-use super::columns::{Listing, Style, json, warn};
+use super::columns::{Listing, Style, json, line, warn};
 use super::formatter::{ago, decimal};
+use super::volume_move;
 use crate::types;
 
 /// The latest tasks that a row names beside the last user.
@@ -31,6 +32,22 @@ pub(super) enum Command {
         node: Option<String>,
         #[command(flatten)]
         volumes: batch::InspectOpts,
+    },
+    /// Move a volume to another node, with the tasks that use it.
+    ///
+    /// The files are copied while the tasks run. Those then stop for as long as it takes to copy what has changed. The move goes on without
+    /// this command, and the old copy stays under another name.
+    Move(volume_move::Args),
+    /// Say on which node a replica has its data, whatever else is known.
+    ///
+    /// It copies nothing: the replica starts with what the node has under the names of its volumes.
+    Choose {
+        /// The service, and the replica unless that is the first.
+        #[arg(value_name = "SERVICE[.SLOT]")]
+        slot: String,
+        /// The node.
+        #[arg(long)]
+        node: String,
     },
     /// Remove one or more volumes from one node.
     Rm {
@@ -74,6 +91,18 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
             json(&found)?;
             looked
         }
+        Command::Move(args) => volume_move::run(client, &args),
+        Command::Choose { slot, node } => {
+            let (service, number) = slot.rsplit_once('.').unwrap_or((&slot, "1"));
+            let path = format!(
+                "/mesh/services/{}/choose-volumes?slot={}&node={}",
+                escape(service),
+                escape(number),
+                escape(&node)
+            );
+            client.post::<types::Updated>(&path, &())?.warnings.iter().flatten().for_each(|it| warn(it));
+            line(format!("{service}.{number} has its data on node {node}"))
+        }
         Command::Rm { node, force, volumes } => {
             let (node, query) = (escape(&node), if force { "?force=1" } else { "" });
             Batch::new(&volumes)
@@ -103,7 +132,8 @@ fn fetch(client: &Client, node: Option<&str>, wanted: &[(&str, &str)]) -> Result
 }
 
 fn list(all: &[PlacedVolume]) -> Listing {
-    let mut listing = Listing::new(["VOLUME NAME", "NODE", "DRIVER", "SIZE", "LAST USER", "LAST USED", "OTHER TASKS"]);
+    let mut listing =
+        Listing::new(["VOLUME NAME", "NODE", "DRIVER", "SIZE", "LAST USER", "LAST USED", "OTHER TASKS", "STATE"]);
     let now = Timestamp::now();
     let when = |user: &types::VolumeUser| if user.running { "in use".to_owned() } else { ago(&user.until, now) };
     for PlacedVolume { node, volume, .. } in all {
@@ -116,7 +146,17 @@ fn list(all: &[PlacedVolume]) -> Listing {
         let others = others.filter_map(|task| Some(format!("{} ({})", task.name.rsplit_once('.')?.0, when(task))));
         let (used, others) = (when(&user), Vec::from_iter(others).join(", "));
         let size = size.unwrap_or_else(|| "N/A".to_owned());
-        listing.push([volume.name.clone(), node.clone(), volume.driver.clone(), size, user.name, used, others]);
+        listing.push([
+            volume.name.clone(),
+            node.clone(),
+            volume.driver.clone(),
+            size,
+            user.name,
+            used,
+            others,
+            // Only what is out of the ordinary.
+            if volume.state == "bound" { String::new() } else { volume.state.clone() },
+        ]);
     }
     listing
 }

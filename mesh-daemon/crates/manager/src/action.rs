@@ -6,8 +6,8 @@
 use jiff::Timestamp;
 use mesh_model::cluster::Cluster;
 use mesh_model::history::{Monitored, Move, Rollout};
-use mesh_model::home::{Home, VOLUMES_LABEL};
-use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId};
+use mesh_model::home::VOLUMES_LABEL;
+use mesh_model::id::{NetworkId, NodeId, ServiceId, TaskId, VolumeMoveId};
 use mesh_model::meta::Version;
 use mesh_model::network::Network;
 use mesh_model::reason::Reason;
@@ -15,7 +15,10 @@ use mesh_model::resources::GenericResource;
 use mesh_model::service::{Endpoint, JobStatus, Service, UpdateState, UpdateStatus};
 use mesh_model::state::{Actor, TaskState};
 use mesh_model::task::{NetworkAttachment, Task, TaskStatus};
-use mesh_store::{Error, MAX_BYTES, Tables, Tx, keep_release};
+use mesh_model::volume::Stamp;
+use mesh_model::volume_move::VolumeMove;
+use mesh_store::{Error, MAX_BYTES, Tx};
+use mesh_volume::Change;
 
 /// One planned change of the store.
 #[derive(Debug, Clone, PartialEq)]
@@ -84,6 +87,8 @@ pub enum Action {
     },
     /// Clears [`Task::restored_at`] and [`Task::is_unverified`].
     Confirm(TaskId),
+    /// Clears [`Task::is_unverified`].
+    Verify(TaskId),
     /// Sets [`Task::is_left_behind`].
     LeaveBehind {
         /// The task.
@@ -112,13 +117,19 @@ pub enum Action {
         /// The move.
         last: Move,
     },
-    /// Records the homes of some slots.
-    Homes {
-        /// The service.
-        service: ServiceId,
-        /// The slots, with their new homes.
-        homes: Vec<(u64, Home)>,
+    /// Changes volumes, all or none.
+    Volumes(Vec<Change>),
+    /// Takes a step of a move of volumes, all of it or none.
+    MoveVolumes {
+        /// The move afterwards, with the version that was seen.
+        after: Box<VolumeMove>,
+        /// The changes of its volumes.
+        changes: Vec<Change>,
+        /// The tasks that it shuts down.
+        stopped: Vec<TaskId>,
     },
+    /// Deletes a move of volumes that has ended.
+    ForgetMove(VolumeMoveId),
     /// Rolls a service back to its previous spec.
     RollBack {
         /// The service.
@@ -188,6 +199,8 @@ pub enum Action {
         resources: Vec<GenericResource>,
         /// The notice that its slot's data is on another node.
         notice: Option<String>,
+        /// Its [stamp](Task::stamp).
+        stamp: Stamp,
     },
     /// Records why a task waits.
     SetReason {
@@ -244,7 +257,10 @@ impl Action {
                 on_task(tx, *task, |task| task.spec.placement.constraints.clone_from(constraints))
             }
             Self::Move { service, last } => on_service(tx, *service, |service| service.last_move = Some(*last)),
-            Self::Homes { service, homes } => on_service(tx, *service, |service| service.homes.extend(homes.clone())),
+            Self::Verify(task) => on_task(tx, *task, |task| task.is_unverified = false),
+            Self::Volumes(changes) => Change::apply_all(changes, tx).map(drop),
+            Self::MoveVolumes { after, changes, stopped } => move_volumes(tx, after, changes, stopped),
+            Self::ForgetMove(id) => ignore_not_found(tx.remove::<VolumeMove>(*id)),
             Self::RollBack { service, version, message } => roll_back(tx, *service, *version, message, now),
             Self::Job { service, status } => on_service(tx, *service, |service| service.job_status = Some(*status)),
             Self::Network(network) => allocate_network(tx, network),
@@ -264,11 +280,11 @@ impl Action {
                 })
             }
             Self::Reattach { task, version, networks } => reattach(tx, *task, *version, networks),
-            Self::Assign { task, node, resources, notice } => {
+            Self::Assign { task, node, resources, notice, stamp } => {
                 move_task(tx, *task, Actor::Scheduler, TaskState::Assigned, now, |task| {
                     task.node_id = Some(*node);
                     task.generic_resources.clone_from(resources);
-                    task.notice.clone_from(notice);
+                    (task.notice, task.stamp) = (notice.clone(), stamp.clone());
                     "scheduler assigned task to node".clone_into(&mut task.status.message);
                     task.status.set_reason(None);
                 })
@@ -307,7 +323,7 @@ impl Action {
             Self::Create(new) | Self::Replace { new, .. } => {
                 new.service_id.map(|service| Self::ServiceRefused { service, reason })
             }
-            Self::Endpoint { service, .. } | Self::RollBack { service, .. } | Self::Homes { service, .. } => {
+            Self::Endpoint { service, .. } | Self::RollBack { service, .. } => {
                 Some(Self::ServiceRefused { service: *service, reason })
             }
             Self::Network(network) => Some(Self::NetworkRefused { network: network.id, reason }),
@@ -325,6 +341,10 @@ impl Action {
             | Self::Rollout { .. }
             | Self::Monitor { .. }
             | Self::Confirm(_)
+            | Self::Verify(_)
+            | Self::Volumes(_)
+            | Self::MoveVolumes { .. }
+            | Self::ForgetMove(_)
             | Self::LeaveBehind { .. }
             | Self::Relabel { .. }
             | Self::Constrain { .. }
@@ -366,6 +386,15 @@ fn replace(tx: &mut Tx, old: TaskId, new: &Task) -> Result<(), Error> {
     }
     set_desired_state(tx, old, TaskState::Shutdown)?;
     tx.create(new.clone())
+}
+
+fn move_volumes(tx: &mut Tx, after: &VolumeMove, changes: &[Change], stopped: &[TaskId]) -> Result<(), Error> {
+    let is_seen = tx.volume_moves().get(after.id).is_some_and(|it| it.meta.version == after.meta.version);
+    if !is_seen || !Change::apply_all(changes, tx)? {
+        return Ok(());
+    }
+    tx.update(after.clone())?;
+    stopped.iter().try_for_each(|task| set_desired_state(tx, *task, TaskState::Shutdown))
 }
 
 fn give_up(tx: &mut Tx, task: TaskId, reason: &str) -> Result<(), Error> {
@@ -510,11 +539,9 @@ fn on_spec(tx: &mut Tx, id: ServiceId, version: Version, change: impl FnOnce(&mu
 
 /// The same as a manual rollback, except for the message.
 fn roll_back(tx: &mut Tx, id: ServiceId, version: Version, message: &str, now: Timestamp) -> Result<(), Error> {
-    let view = Tables::clone(tx);
     on_spec(tx, id, version, |service| {
         let Some(previous) = service.previous_spec.take() else { return };
-        let before = std::mem::replace(&mut service.spec, *previous);
-        keep_release(&view, &before, service);
+        service.spec = *previous;
         (service.previous_spec_version, service.rollout) = (None, None);
         service.update_status = Some(UpdateStatus {
             state: UpdateState::RollbackStarted,

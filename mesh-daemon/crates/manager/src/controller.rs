@@ -15,13 +15,15 @@ use mesh_model::standalone::{Bridge, Restart};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{AnyObject, Event, Key, Tables};
+use mesh_volume::Survey;
 
 use super::action::{Action, has_text};
 use super::allocator::Allocator;
 use super::orchestrator::{Orchestrator, later, left_behind};
 use super::scheduler::{Decision, decide};
-use super::standalone;
 use super::task_ids::Ids;
+use super::volumes::{Inquiry, Placement, Volumes};
+use super::{standalone, volume_moves};
 
 /// Tasks are orphaned after their node has been down for this long.
 const ORPHAN_TIMEOUT: Duration = Duration::from_hours(24);
@@ -42,10 +44,29 @@ struct Dirty {
     freed: bool,
 }
 
+impl Dirty {
+    /// Adds the services that wait for what others have left.
+    fn widened(mut self, view: &Tables) -> Self {
+        if self.freed {
+            self.services.extend(waiting_services(view));
+        }
+        if !self.places.is_empty() {
+            let is_there = |own: Places| {
+                let may_overlap = |left: &Places| left.overlap(&own) || left.has_template() || own.has_template();
+                !own.0.is_empty() && self.places.iter().any(may_overlap)
+            };
+            let heirs = view.services().iter().filter(|service| is_there(service.spec.task.container.places()));
+            self.services.extend(heirs.map(|service| service.id));
+        }
+        self
+    }
+}
+
 /// The leader's controllers. Their state only saves work: all of it follows from the store.
 pub struct Controllers {
     allocator: Option<Allocator>,
     orchestrator: Orchestrator,
+    volumes: Volumes,
     dirty: Dirty,
     wakes: std::collections::BTreeMap<ServiceId, Timestamp>,
     /// Time of the next full resync.
@@ -61,6 +82,8 @@ pub struct Pass {
     pub actions: Vec<Action>,
     /// When to run the next pass if nothing changes.
     pub wake: Option<Timestamp>,
+    /// What the nodes have to be asked, for [`Controllers::handle_survey`].
+    pub inquiry: Option<Inquiry>,
 }
 
 impl Controllers {
@@ -70,6 +93,7 @@ impl Controllers {
         Self {
             allocator: None,
             orchestrator: Orchestrator::new(ids),
+            volumes: Volumes::default(),
             dirty: Dirty::default(),
             wakes: std::collections::BTreeMap::new(),
             again: None,
@@ -101,6 +125,11 @@ impl Controllers {
             | AnyObject::Revision(_)
             | AnyObject::Deployment(_)
             | AnyObject::DeploymentPart(_) => {}
+            AnyObject::VolumeMove(_) => self.dirty.tasks = true,
+            AnyObject::Volume(volume) => {
+                self.dirty.tasks = true;
+                self.dirty.services.extend(volume.claims.iter().filter_map(|claim| claim.service_id));
+            }
             AnyObject::Network(network) => {
                 self.dirty.networks = true;
                 self.dirty.services.extend(view.services().iter().map(|service| service.id));
@@ -156,6 +185,12 @@ impl Controllers {
         }
     }
 
+    /// Takes the nodes' answers.
+    pub fn handle_survey(&mut self, inquiry: Inquiry, survey: Survey, now: Timestamp) {
+        self.volumes.answer(inquiry, survey, now);
+        self.dirty.tasks = true;
+    }
+
     /// Plans the actions for all dirty objects.
     pub fn pass(&mut self, view: &Tables, now: Timestamp) -> Pass {
         let mut pass = Pass::default();
@@ -169,18 +204,11 @@ impl Controllers {
             self.resync(view);
         }
         self.last = now;
-        let mut dirty = std::mem::take(&mut self.dirty);
-        if dirty.freed {
-            dirty.services.extend(waiting_services(view));
-        }
-        if !dirty.places.is_empty() {
-            let is_there = |own: Places| {
-                let may_overlap = |left: &Places| left.overlap(&own) || left.has_template() || own.has_template();
-                !own.0.is_empty() && dirty.places.iter().any(may_overlap)
-            };
-            let heirs = view.services().iter().filter(|service| is_there(service.spec.task.container.places()));
-            dirty.services.extend(heirs.map(|service| service.id));
-        }
+        let (dirty, mut volumes) = (std::mem::take(&mut self.dirty).widened(view), std::mem::take(&mut self.volumes));
+        let is_waiting = volumes.is_waiting();
+        let mut placement = volumes.begin(view, now);
+        placement.plan(&dirty.services, &mut pass.actions);
+        volume_moves::plan(view, &mut pass.actions);
         if dirty.networks {
             self.allocate_networks(view, &mut pass);
         }
@@ -205,14 +233,16 @@ impl Controllers {
             }
         }
         pass.actions.extend(dirty.standalone.iter().filter_map(|task| standalone::plan(view, *task)));
-        if dirty.tasks || !services.is_empty() {
+        if dirty.tasks || is_waiting || !services.is_empty() {
             let of_services = services.iter().flat_map(|service| view.tasks().by_key(Key::Service(*service)));
             let standalone = dirty.standalone.iter().filter_map(|task| view.tasks().get(*task));
             self.reallocate_tasks(standalone.clone(), &mut pass);
             self.allocate_tasks(view, of_services.chain(standalone), &mut pass);
-            self.schedule(view, now, &mut pass);
+            schedule(view, &mut placement, now, &mut pass);
         }
-        pass.wake = self.wakes.values().copied().chain(given_up).chain(self.again).min();
+        let (inquiry, polled) = placement.end();
+        (self.volumes, pass.inquiry) = (volumes, inquiry);
+        pass.wake = self.wakes.values().copied().chain(given_up).chain(polled).chain(self.again).min();
         pass
     }
 
@@ -286,23 +316,6 @@ impl Controllers {
         }
     }
 
-    fn schedule(&mut self, view: &Tables, now: Timestamp, pass: &mut Pass) {
-        let waiting = view.tasks().iter().filter(|task| task.status.state == TaskState::Pending && is_desired(task));
-        let decisions = decide(view, waiting.cloned().collect(), now);
-        for decision in decisions {
-            match decision {
-                Decision::Assign { task, node, resources } => {
-                    pass.actions.push(Action::Assign { task, node, resources, notice: notice(view, task, node) })
-                }
-                Decision::Wait { task, reason } => {
-                    if let Some(task) = view.tasks().get(task) {
-                        wait(task, Some(reason), pass);
-                    }
-                }
-            }
-        }
-    }
-
     /// Releases the allocations of actions that could not be written, and schedules a full resync.
     pub fn refused(&mut self, view: &Tables, now: Timestamp) {
         self.allocator = view.cluster().map(|cluster| load(cluster, view));
@@ -331,11 +344,19 @@ fn load(cluster: &Cluster, view: &Tables) -> Allocator {
     )
 }
 
-/// The notice for a task on this node, if its data is elsewhere.
-fn notice(view: &Tables, task: TaskId, node: NodeId) -> Option<String> {
-    let task = view.tasks().get(task)?;
-    let service = view.services().get(task.service_id?)?;
-    mesh_store::data_notice(view, service, task, view.nodes().get(node)?)
+fn schedule(view: &Tables, volumes: &mut Placement<'_>, now: Timestamp, pass: &mut Pass) {
+    let waiting = view.tasks().iter().filter(|task| task.status.state == TaskState::Pending && is_desired(task));
+    for decision in decide(view, waiting.cloned().collect(), volumes, now) {
+        let (Decision::Assign { task, .. } | Decision::Wait { task, .. }) = &decision;
+        let Some(task) = view.tasks().get(*task) else { continue };
+        match decision {
+            Decision::Assign { node, resources, .. } => {
+                let (stamp, notice) = volumes.grant(task);
+                pass.actions.push(Action::Assign { task: task.id, node, resources, notice, stamp });
+            }
+            Decision::Wait { reason, .. } => wait(task, Some(reason), pass),
+        }
+    }
 }
 
 /// Forgets the removed networks in which no task can run any more.

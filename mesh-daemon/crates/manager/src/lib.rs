@@ -6,6 +6,7 @@
 //! - [`allocator`] allocates subnets, ports and addresses (`New` to `Pending`)
 //! - [`orchestrator`] creates, restarts, updates and deletes tasks
 //! - [`scheduler`] assigns tasks to nodes (`Pending` to `Assigned`)
+//! - `volumes` records where slots have their data, and `volume_moves` decides on moves
 //! - [`standalone`] handles standalone containers
 //!
 //! [`dispatcher`] sends the result to the nodes. [`autoscaler`] sets the counts of services by the load that nodes report to it.
@@ -13,7 +14,7 @@
 //! A new leader starts with a full pass, which completes its predecessor's unfinished work. After a recovery it first adopts the
 //! tasks that the nodes run (`adoption`).
 //!
-//! It decides as the old one would have, because restarts, failures and homes are stored with the tasks and services
+//! It decides as the old one would have, because restarts and failures are stored with the tasks and services
 //! (`model::history`). Only the timeouts for silent nodes, the autoscaler's samples and the allocator's search position start
 //! anew.
 
@@ -30,6 +31,8 @@ pub mod standalone;
 mod task_ids;
 #[cfg(test)]
 mod tests;
+mod volume_moves;
+mod volumes;
 
 use std::time::Duration;
 
@@ -37,10 +40,13 @@ use jiff::Timestamp;
 use mesh_base::report::chain;
 use mesh_model::clock::Clock;
 use mesh_store::{Error, Rejection, Store, View, Watch, WatchEvent};
+use mesh_volume::{Question, Survey};
+use tokio::task::JoinSet;
 
 use self::action::Action;
 pub use self::controller::{Controllers, Pass};
 pub use self::task_ids::Ids;
+pub use self::volumes::Inquiry;
 
 /// Changes within this time are handled in one pass.
 const DEBOUNCE: Duration = Duration::from_millis(5);
@@ -49,19 +55,32 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay after a failed proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Runs the controllers until the store closes or leadership is lost. Drop the future to stop at once.
+/// Runs the controllers until the store closes or leadership is lost. Drop the future to stop at once. `ask` puts a question about
+/// volumes to the nodes.
 ///
 /// # Errors
 ///
 /// If leadership is lost.
-pub async fn lead(store: &Store, term: u64, clock: &Clock, ids: Ids) -> Result<(), Error> {
+pub async fn lead<F: Future<Output = Survey> + Send + 'static>(
+    store: &Store,
+    term: u64,
+    clock: &Clock,
+    ids: Ids,
+    ask: impl Fn(Question) -> F,
+) -> Result<(), Error> {
     // An earlier run in this term may have a write in flight.
     let (mut view, mut watch) = settled(store, term).await?;
     let mut controllers = Controllers::new(ids);
     controllers.resync(&view);
+    // They are tasks, so that a slow write does not make the nodes seem silent.
+    let mut surveys = JoinSet::new();
     loop {
         let now = clock.now();
-        let pass = controllers.pass(&view, now);
+        let mut pass = controllers.pass(&view, now);
+        if let Some(inquiry) = pass.inquiry.take() {
+            let answer = ask(inquiry.question.clone());
+            surveys.spawn(async move { (inquiry, answer.await) });
+        }
         let idle = pass.actions.is_empty();
         match write(store, term, &pass.actions, now).await {
             Ok(WriteOutcome::All) => {}
@@ -76,10 +95,15 @@ pub async fn lead(store: &Store, term: u64, clock: &Clock, ids: Ids) -> Result<(
             }
         }
         let timeout = if idle { wait_time(pass.wake, clock.now()) } else { Some(DEBOUNCE) };
-        match next(&mut watch, timeout).await {
-            None => return Ok(()),
-            Some(watch_event) => follow(store, &mut controllers, &mut view, &mut watch, watch_event),
-        }
+        let watch_event = tokio::select! {
+            watch_event = next(&mut watch, timeout) => watch_event,
+            Some(Ok((inquiry, survey))) = surveys.join_next() => {
+                controllers.handle_survey(inquiry, survey, clock.now());
+                Some(watch.try_next())
+            }
+        };
+        let Some(watch_event) = watch_event else { return Ok(()) };
+        follow(store, &mut controllers, &mut view, &mut watch, watch_event);
     }
 }
 

@@ -1,4 +1,4 @@
-//! What services and the cluster store of the nodes on which slots have run.
+//! What versions up to 0.3 store in place of [volumes](super::volume). A swarm has these records until its format rises.
 
 use std::collections::BTreeMap;
 
@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::id::NodeId;
+use super::volume::Rank;
 
 /// The node on which a slot last ran with a local volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,20 +55,7 @@ pub struct FormerHomes {
     pub directories: Vec<String>,
     /// Its rank.
     #[serde(default)]
-    pub claim: Claim,
+    pub claim: Rank,
     /// The home of each slot.
     pub homes: BTreeMap<u64, Home>,
-}
-
-/// Ranks the services that have had a volume. A backup that ran on the wrong node must not lead a database there.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Claim {
-    /// A job.
-    Job,
-    /// A service without `mesh.volumes=wait`.
-    #[default]
-    Service,
-    /// A service with it.
-    Labelled,
 }

@@ -103,6 +103,10 @@ ids! {
     DeploymentId;
     /// The id of a part of a deployment's request.
     DeploymentPartId;
+    /// The id of a volume.
+    VolumeId;
+    /// The id of a move of volumes.
+    VolumeMoveId;
 }
 
 impl TaskId {

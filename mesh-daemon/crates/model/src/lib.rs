@@ -8,7 +8,7 @@
 //! - [`id`], [`meta`], [`cidr`]: ids, metadata, addresses
 //! - [`service`], [`task`], [`container`], [`resources`]: workloads; [`state`], [`reason`]: task states; [`ports`]: port list encoding
 //! - [`constraint`]: placement constraints; [`signal`]: signal names; `template`: templates in specs
-//! - [`history`]: what the orchestrator remembers; [`home`]: where slots keep their data; [`autoscale`]: counts that follow the load
+//! - [`history`]: what the orchestrator remembers; [`home`], [`volume`], [`volume_move`]: where slots keep their data; [`autoscale`]: counts that follow the load
 //! - [`standalone`]: containers from `docker run`
 //! - [`node`], [`network`], [`payload`] (secrets and configs), [`cluster`]
 //! - [`pushed_image`]: images that the managers keep; [`deployment`], [`revision`]: present and past deployments of stacks
@@ -70,7 +70,7 @@ mod format_number;
 mod fuzz;
 pub mod history;
 pub mod home;
-mod home_record;
+pub mod home_record;
 pub mod host_names;
 pub mod id;
 pub mod inspection;
@@ -97,6 +97,8 @@ pub mod template;
 #[cfg(test)]
 mod tests;
 pub mod unknown;
+pub mod volume;
+pub mod volume_move;
 
 pub use endpoint::ports;
 

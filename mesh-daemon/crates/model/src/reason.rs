@@ -6,6 +6,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::id::TaskId;
 
+/// The error of a task that had to leave its node before its end, and has no successor.
+pub const INTERRUPTED: &str = "its node was lost or drained, so it may not have done its work";
+
 /// The text of [`Reason::Lost`].
 pub const LOST: &str = "container lost: its shim was killed, or the node was restarted";
 
@@ -21,6 +24,9 @@ pub enum Reason {
         node: String,
         /// What is in the way.
         obstacle: Obstacle,
+        /// What ends the wait; empty if it ends by itself.
+        #[serde(default)]
+        fix: String,
     },
     /// Only a backup says where its data is.
     WaitsAfterRestore(Advice),
@@ -77,8 +83,8 @@ pub enum Obstacle {
     Awaited,
     /// It is drained or paused.
     Drained,
-    /// It was removed. Has what the user can do.
-    Removed(String),
+    /// It was removed.
+    Removed,
     /// It fails this filter until a task there has ended.
     Occupied(Filter),
     /// It fails this filter.
@@ -186,10 +192,9 @@ impl Reason {
                     .into_iter()
                     .chain(Filter::ALL.map(Obstacle::Occupied))
                     .chain(Filter::ALL.map(Obstacle::Unfit));
-                let obstacle = known
-                    .find(|it| why.starts_with(&it.to_string()))
-                    .unwrap_or_else(|| Obstacle::Removed(advice(why).fix));
-                Self::WaitsForHome { node: node.to_owned(), obstacle }
+                let obstacle = known.find(|it| why.starts_with(&it.to_string())).unwrap_or(Obstacle::Removed);
+                let fix = advice(why.strip_prefix(&obstacle.to_string()).unwrap_or(why)).fix;
+                Self::WaitsForHome { node: node.to_owned(), obstacle, fix }
             }
             _ if let Some(rest) = text.strip_prefix("waits after a restore: ") => Self::WaitsAfterRestore(advice(rest)),
             _ if let Some(rest) = text.strip_prefix("waits for its data: ") => Self::WaitsForData(advice(rest)),
@@ -234,7 +239,10 @@ impl fmt::Display for Reason {
                 let texts = Vec::from_iter(filters.iter().map(|(filter, nodes)| filter.explain(*nodes)));
                 write!(f, "no suitable node ({})", texts.join("; "))
             }
-            Self::WaitsForHome { node, obstacle } => write!(f, "waits for node {node}, which has its data: {obstacle}"),
+            Self::WaitsForHome { node, obstacle, fix } => {
+                write!(f, "waits for node {node}, which has its data: {obstacle}")?;
+                if fix.is_empty() { Ok(()) } else { write!(f, "; {fix}") }
+            }
             Self::WaitsAfterRestore(Advice { found, fix }) => write!(f, "waits after a restore: {found}; {fix}"),
             Self::WaitsForData(Advice { found, fix }) => write!(f, "waits for its data: {found}; {fix}"),
             Self::WaitsForTask(task) => write!(f, "waits for task {task} to end"),
@@ -264,7 +272,7 @@ impl fmt::Display for Obstacle {
             Self::Down => f.write_str("the node is down"),
             Self::Awaited => f.write_str("the node is down, but may return; drain or remove it to start elsewhere now"),
             Self::Drained => f.write_str("the node is drained or paused"),
-            Self::Removed(fix) => write!(f, "the node was removed; {fix}"),
+            Self::Removed => f.write_str("the node was removed"),
             Self::Occupied(filter) => write!(f, "{}; a task there has to end first", filter.explain(1)),
             Self::Unfit(filter) => f.write_str(&filter.explain(1)),
         }
@@ -273,18 +281,18 @@ impl fmt::Display for Obstacle {
 
 #[test]
 fn the_texts_of_older_versions_are_read_and_written_alike() {
-    let home = |obstacle| Reason::WaitsForHome { node: "n".to_owned(), obstacle };
+    let home = |obstacle, fix: &str| Reason::WaitsForHome { node: "n".to_owned(), obstacle, fix: fix.to_owned() };
     for (text, reason) in [
         ("no suitable node", Reason::NoNode(Vec::new())),
         (
             "no suitable node (2 nodes not available for new tasks; insufficient resources on 1 node)",
             Reason::NoNode(vec![(Filter::Ready, 2), (Filter::Resources, 1)]),
         ),
-        ("waits for node n, which has its data: the node is down", home(Obstacle::Down)),
-        ("waits for node n, which has its data: the node was removed; a; b", home(Obstacle::Removed("a; b".into()))),
+        ("waits for node n, which has its data: the node is down", home(Obstacle::Down, "")),
+        ("waits for node n, which has its data: the node was removed; a; b", home(Obstacle::Removed, "a; b")),
         (
             "waits for node n, which has its data: unsupported platform on 1 node",
-            home(Obstacle::Unfit(Filter::Platform)),
+            home(Obstacle::Unfit(Filter::Platform), ""),
         ),
         ("waits for its data: a; b", Reason::WaitsForData(Advice { found: "a".into(), fix: "b".into() })),
         ("task: non-zero exit (3)", Reason::Exited(3)),

@@ -18,6 +18,7 @@ use super::payload::Payload;
 use super::reason::Reason;
 use super::resources::{GenericResource, Placement, ResourceRequirements};
 use super::state::TaskState;
+use super::volume::Stamp;
 
 /// Length limit of a status error, in bytes.
 const MAX_ERROR: usize = 4096;
@@ -189,10 +190,13 @@ pub struct Task {
     /// Whether it still runs at a place that its service's spec has left. Only its node knows that place by other names.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_left_behind: bool,
-    /// The [notice](super::home::Home::notice) that it runs without its slot's data.
+    /// The notice that it runs without its slot's data.
     #[serde(default, skip_serializing_if = "is_default")]
     pub notice: Option<String>,
-    /// The time of the restore, while only a [backup](super::home::Restored) places it with its data. It may go on running, but must not
+    /// Orders it after the earlier tasks of its slot, if it has a volume. Its node writes that into the volume's [mark](super::volume::Mark).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stamp: Stamp,
+    /// The time of the restore, while only a backup places it with its data. It may go on running, but must not
     /// start.
     #[serde(default, skip_serializing_if = "is_default")]
     pub restored_at: Option<Timestamp>,
@@ -243,6 +247,7 @@ impl Task {
             monitored: None,
             is_left_behind: false,
             notice: None,
+            stamp: Stamp::default(),
             restored_at: None,
             is_unverified: false,
             may_return: false,

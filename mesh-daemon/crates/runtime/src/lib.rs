@@ -33,6 +33,7 @@ pub mod oci;
 mod secret_files;
 mod stats;
 mod stop_signal;
+pub mod volume_marks;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -131,6 +132,11 @@ pub trait Runtime: Send + Sync {
     /// Creates a container without starting it. Pulls the image as [`Container::pull`] says. After a restart of the daemon, a
     /// container that has not started must be prepared again: only the daemon's memory had its secrets.
     fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId>;
+
+    /// Gets a container's image, unless that is local, as [`Runtime::prepare`] would.
+    fn fetch_image<'a>(&'a self, _: &'a Container) -> RuntimeFuture<'a, ()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 
     /// Fails if the start of a prepared container is known to fail. Changes nothing, so its predecessor may still run.
     fn check_start<'a>(&'a self, _: &'a ContainerId, _: &'a Container) -> RuntimeFuture<'a, ()> {
@@ -308,6 +314,18 @@ pub trait Runtime: Send + Sync {
 
     /// The data directory and the settings of a volume, also with an engine. None if it does not exist.
     fn find_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, Option<(PathBuf, VolumeSpec)>>;
+
+    /// All local volumes, also with an engine, each with the names of the containers that run with it.
+    fn volume_users(&self) -> RuntimeFuture<'_, std::collections::BTreeMap<String, Vec<String>>> {
+        Box::pin(async move {
+            let (volumes, containers) = (self.volumes().await?, self.list().await?);
+            let running = Vec::from_iter(containers.iter().filter(|it| matches!(it.state, State::Running { .. })));
+            let users = |volume: &Volume| {
+                running.iter().filter(|it| volume.containers.contains(&it.id)).map(|it| it.name.clone()).collect()
+            };
+            Ok(volumes.iter().map(|volume| (volume.name.clone(), users(volume))).collect())
+        })
+    }
 
     /// As [`Runtime::volumes`], with sizes and last users. Takes a bounded time, after which sizes are partial.
     fn volume_usage(&self) -> RuntimeFuture<'_, Vec<VolumeUsage>> {

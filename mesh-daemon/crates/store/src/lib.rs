@@ -15,15 +15,12 @@
 //! transactions, not log entries, so they continue after a recovery.
 
 mod change;
-mod diverged;
 mod error;
-mod found_volumes;
 mod lineage;
 mod local;
 mod object;
 mod proposer;
 mod replica;
-mod restored;
 pub mod retention;
 mod retry;
 mod snapshot;
@@ -32,9 +29,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod tx;
-mod uncertain_data;
 mod up_to_date;
-mod volume_data;
 mod watch;
 
 use std::sync::Arc;
@@ -43,22 +38,17 @@ use mesh_model::clock::Clock;
 use mesh_model::meta::Version;
 
 pub use change::{Change, Proposal};
-pub use diverged::{confirm_home, confirming_tasks, hold_slot, replaced_tasks, surviving_tasks, verified_tasks};
 pub use error::{Error, Rejection};
-pub use found_volumes::{FoundUse, FoundVolume, FoundVolumes, add_found_homes, stray_copies, unplaced_slots};
 pub use lineage::Lineage;
 pub use local::Local;
 pub use object::{AnyObject, Key, Kind, Object};
 pub use proposer::{Pending, ProposeError, Proposer};
 pub use replica::Replica;
-pub use restored::{absent_hosts, doubt_homes, keep_release};
 pub use snapshot::SnapshotError;
 pub use state::Tables;
 pub use table::Table;
 pub use tx::Tx;
-pub use uncertain_data::UncertainData;
 pub use up_to_date::{is_current, node_matches, template};
-pub use volume_data::{Elsewhere, data_elsewhere, data_notice, former_volume, inherited_homes};
 pub use watch::{Event, Transaction, Watch, WatchEvent};
 
 /// Maximum changes per transaction.

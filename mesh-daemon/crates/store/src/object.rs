@@ -1,13 +1,14 @@
 //! The list of object kinds, and the trait through which tables handle them.
 
 use std::fmt;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use mesh_model::cluster::Cluster;
 use mesh_model::deployment::{Deployment, DeploymentPart};
 use mesh_model::id::{
     ClusterId, ConfigId, DeploymentId, DeploymentPartId, NetworkId, NodeId, PushedImageId, RevisionId, SecretId,
-    ServiceId, TaskId,
+    ServiceId, TaskId, VolumeId, VolumeMoveId,
 };
 use mesh_model::meta::Meta;
 use mesh_model::network::Network;
@@ -17,6 +18,8 @@ use mesh_model::pushed_image::PushedImage;
 use mesh_model::revision::Revision;
 use mesh_model::service::{Service, ServiceSpec};
 use mesh_model::task::{Task, TaskSpec};
+use mesh_model::volume::Volume;
+use mesh_model::volume_move::VolumeMove;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -38,6 +41,8 @@ macro_rules! for_each_kind {
             Revision, Revision, RevisionId, "revision", revisions;
             DeploymentPart, DeploymentPart, DeploymentPartId, "deployment part", deployment_parts;
             Deployment, Deployment, DeploymentId, "deployment", deployments;
+            Volume, Volume, VolumeId, "volume", volumes;
+            VolumeMove, VolumeMove, VolumeMoveId, "move of volumes", volume_moves;
         }
     };
 }
@@ -48,7 +53,7 @@ pub(super) use for_each_kind;
 pub enum Key {
     /// A task of this service.
     Service(ServiceId),
-    /// A task on this node.
+    /// A task or volume on this node.
     Node(NodeId),
     /// A service or task in this network.
     Network(NetworkId),
@@ -56,6 +61,16 @@ pub enum Key {
     Secret(SecretId),
     /// A service or task with this config.
     Config(ConfigId),
+    /// A volume that a slot claims: the hash of its service's name, and its number.
+    Claimant(u64, u64),
+}
+
+impl Key {
+    /// The key of the volumes that a slot claims. It may also have those of another name.
+    #[must_use]
+    pub fn claimant(service: &str, slot: u64) -> Self {
+        Self::Claimant(BuildHasherDefault::<DefaultHasher>::default().hash_one(service), slot)
+    }
 }
 
 /// An object that a table can store.
@@ -247,6 +262,8 @@ objects! {
     PushedImage, PushedImageId, pushed_images, unique: false, name: |it| &it.parts.digest, keys: |_| Vec::new();
     Deployment, DeploymentId, deployments, unique: true, name: |it| &it.name, keys: |_| Vec::new();
     DeploymentPart, DeploymentPartId, deployment_parts, unique: false, name: |_| "", keys: |_| Vec::new();
+    Volume, VolumeId, volumes, unique: false, name: |it| &it.source, keys: used_by_volume;
+    VolumeMove, VolumeMoveId, volume_moves, unique: false, name: |_| "", keys: |_| Vec::new();
     Revision, RevisionId, revisions, unique: true, name: |it| &it.name, keys: |_| Vec::new();
 }
 
@@ -262,6 +279,11 @@ fn used_by_task(task: &Task) -> Vec<Key> {
     keys.extend(task.service_id.map(Key::Service));
     keys.extend(task.node_id.map(Key::Node));
     keys
+}
+
+fn used_by_volume(volume: &Volume) -> Vec<Key> {
+    let claimants = volume.claims.iter().map(|claim| Key::claimant(&claim.user.service, claim.user.slot));
+    claimants.chain([Key::Node(volume.node)]).collect()
 }
 
 fn used_by_spec(spec: &TaskSpec) -> Vec<Key> {

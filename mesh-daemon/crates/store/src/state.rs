@@ -14,6 +14,8 @@ use mesh_model::revision::Revision;
 use mesh_model::service::Service;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
+use mesh_model::volume::Volume;
+use mesh_model::volume_move::VolumeMove;
 
 use super::change::{Change, Proposal};
 use super::error::Rejection;

@@ -86,7 +86,8 @@ pub(super) fn left_behind(view: &Tables) -> impl Iterator<Item = Finding> {
         let prevention = if task.is_exclusive() { "" } else { "; only mesh.volumes=wait prevents moves" };
         let fix = format!(
             "compare the volumes with `meshctl volume ls`; keep this one with `meshctl service update --force {name}`, \
-             or take another, if there is one, with a constraint and mesh.volumes=move{prevention}"
+             or scale to 0 and take another with `meshctl volume choose {name}.{} --node NODE`{prevention}",
+            task.slot
         );
         let node = view.nodes().get(task.node_id?)?.name().to_owned();
         Some(Finding { node, ..Finding::warning("volumes", format!("{name}.{}: {notice}", task.slot), fix) })

@@ -12,10 +12,11 @@ mod resignation;
 pub(crate) mod roles;
 pub(crate) mod rotation;
 pub(crate) mod unregistered;
+mod volume_moves;
 
 use std::convert::Infallible;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -29,6 +30,7 @@ use self::health::Health;
 use self::pushed_images::BlobReplica;
 use self::resignation::ResignError;
 use super::address::remotes::Remotes;
+use super::context::NodeContext;
 use super::error::{NodeError, blocking};
 use super::membership::files::SwarmFiles;
 use super::membership::plan::{File, FileStep};
@@ -48,6 +50,7 @@ use crate::report::chain;
 use crate::runtime::images::BlobStore;
 use crate::store::{Store, View};
 use crate::supervisor::Supervisor;
+use crate::volume::Survey;
 
 /// Rotation interval of gossip and IPsec keys.
 const KEY_ROTATION_INTERVAL: Duration = Duration::from_hours(12);
@@ -91,6 +94,8 @@ pub(crate) struct ManagerConfig {
     pub(crate) remotes: Arc<Remotes>,
     pub(crate) members: watch::Receiver<Arc<gossip::Members>>,
     pub(crate) blobs: Arc<BlobStore>,
+    /// Has the API, through which the leader asks the nodes for their volumes.
+    pub(crate) context: Weak<NodeContext>,
     pub(crate) clock: Clock,
     pub(crate) supervisor: Supervisor,
 }
@@ -152,17 +157,19 @@ impl Manager {
         tasks.spawn(replica.run());
         tasks.spawn(fencing.run());
         tasks.spawn(admission::record_newer_nodes(store.clone(), callers));
+        let node_streams = NodeStreams::new(dispatcher.clone(), raft.clone(), parts.peers);
         let leader = Leader {
+            streams: node_streams.clone(),
+            context: parts.context,
             raft: raft.clone(),
             store: store.clone(),
-            dispatcher: dispatcher.clone(),
+            dispatcher,
             members: parts.members,
             clock: parts.clock,
             leads,
             supervisor: parts.supervisor,
         };
         tasks.spawn(leader.run());
-        let node_streams = NodeStreams::new(dispatcher, raft.clone(), parts.peers);
         Ok(Self { raft, store, node_streams, disk, confirmed, resigning: JoinSet::new(), stop, tasks })
     }
 
@@ -254,6 +261,8 @@ pub(crate) fn check_log_exists(path: &Path) -> Result<(), StorageError> {
 
 /// The components that run only on the leader.
 struct Leader {
+    streams: NodeStreams,
+    context: Weak<NodeContext>,
     raft: Raft,
     store: Store,
     dispatcher: Dispatcher,
@@ -309,9 +318,13 @@ impl Leader {
         self.leads.send_replace(Some(term));
         let ids = Box::new(|| TaskId::random(&mut rand::rng()));
         let (presence, members) = (watch::Sender::new(Presence::default()), self.members.clone());
+        let ask = |question| {
+            let api = self.context.upgrade().and_then(|context| context.api.get()?.upgrade());
+            async move { if let Some(api) = api { api.survey(&question).await } else { Survey::default() } }
+        };
         let controllers = async {
             adoption.await?;
-            crate::manager::lead(&self.store, term, &self.clock, ids).await
+            crate::manager::lead(&self.store, term, &self.clock, ids, ask).await
         };
         let ended = tokio::select! {
             ended = controllers => ended,
@@ -321,6 +334,7 @@ impl Leader {
             ended = rotation::lead(&self.store, term, &self.clock) => ended,
             ended = maintain(&self.store, term, &self.clock) => ended,
             () = handover::lead(&self.raft, &self.dispatcher, &self.leads, term) => Ok(()),
+            () = volume_moves::lead(&self.store, term, &self.streams) => Ok(()),
             () = presence::watch(members, &self.store, &presence) => Ok(()),
         };
         if let Err(error) = ended {

@@ -172,10 +172,12 @@ fn parse(digest: &str) -> Result<Digest, RpcError> {
     digest.parse().map_err(|error| RpcError::new(Code::InvalidArgument, chain(&error)))
 }
 
-/// Whether the blob is part of the image of a task on this node.
+/// Whether the blob is part of the image of a task on this node, or of one whose volume is moving there.
 fn is_used_by(view: &Tables, node: NodeId, blob: &str) -> bool {
     let tasks = view.tasks().by_key(Key::Node(node)).filter(|task| task.status.state.is_on_node());
-    let digests = tasks.filter_map(|task| pinned_digest(&task.spec.container.image));
+    let moves = view.volume_moves().iter().filter(|it| it.to == Some(node) && it.phase.is_undecided());
+    let coming = Vec::from_iter(moves.flat_map(|it| crate::volume::Registry::new(view).specs(it)));
+    let digests = tasks.map(|task| &task.spec).chain(&coming).filter_map(|spec| pinned_digest(&spec.container.image));
     digests.flat_map(|digest| view.pushed_images().by_name(digest)).any(|image| image.parts.blobs.contains_key(blob))
 }
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 
+use crate::agent::volume_moves;
 use crate::cluster::rpc::{Code, ManagerClient, RpcError};
 use crate::node::context::NodeContext;
 use crate::node::doctor;
@@ -43,6 +44,16 @@ pub(crate) async fn accept(context: Arc<NodeContext>, number: u64, request: Byte
         Ok(StreamRequest::Containers) => {
             let (outgoing, up) = channel();
             link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, Some(outgoing)))
+        }
+        Ok(StreamRequest::VolumeMove(request)) => {
+            let (outgoing, up) = channel();
+            let link = link.dedicated().unwrap_or(link);
+            match link.relay(number, up, OPEN_TIMEOUT).await {
+                Ok(down) => {
+                    return volume_moves::serve(Arc::clone(&context.runtime), link, request, down, outgoing).await;
+                }
+                Err(error) => Err(error),
+            }
         }
         Err(error) => {
             let text = format!("failed to decode the request: {error}");

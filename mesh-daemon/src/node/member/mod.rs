@@ -214,6 +214,7 @@ impl RunningMember {
             remotes: Arc::clone(&remotes),
             members: gossip.members(),
             blobs: Arc::clone(&context.blobs),
+            context: Arc::downgrade(&context),
             clock: context.clock.clone(),
             supervisor: context.supervisor.clone(),
         };

@@ -182,6 +182,7 @@ impl Node {
             remotes: Arc::clone(&remotes),
             members: self.gossip.subscribe(),
             blobs: crate::runtime::images::BlobStore::new(self.paths.pushed()),
+            context: std::sync::Weak::new(),
             clock: self.clock.clone(),
             supervisor: Supervisor::default(),
         };

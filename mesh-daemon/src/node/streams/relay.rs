@@ -1,7 +1,7 @@
 //! Streams from any manager to any node, relayed by the leader.
 //!
 //! Workers have no management port, only a session with the leader. So the leader invites the node to open a stream and
-//! relays it. A stream carries task logs, a report, or a connection to the container endpoints of the node's Docker
+//! relays it. A stream carries task logs, a report, the files of a volume, or a connection to the container endpoints of the node's Docker
 //! API.
 
 use std::io;
@@ -48,6 +48,8 @@ pub(crate) enum StreamRequest {
     Flows(Option<u64>),
     /// The images and listeners of its tasks.
     Inspection,
+    /// A step of a move of volumes.
+    VolumeMove(crate::agent::volume_moves::MoveRequest),
 }
 
 /// Opens streams from this manager to nodes.
@@ -85,7 +87,7 @@ impl NodeStreams {
     /// # Errors
     ///
     /// If there is no leader, or the node does not respond.
-    async fn stream(
+    pub(crate) async fn stream(
         &self,
         node: NodeId,
         wanted: &StreamRequest,

@@ -22,7 +22,8 @@ use crate::node::manager::renewed;
 use crate::node::member::bind_gossip;
 use crate::node::membership::files::Staging;
 use crate::node::membership::plan::File;
-use crate::store::{Local, Store, Tables, Tx, doubt_homes};
+use crate::store::{Local, Store, Tables, Tx};
+use crate::volume::doubt_all;
 
 /// Maximum wait for the old Raft log to be closed.
 const LOG_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -104,7 +105,7 @@ impl Node {
         };
         let store = self.to_amend(&recovered);
         store.update(edit).await?;
-        doubt_homes(&store, now).await?;
+        doubt_all(&store, now).await?;
         commit(staging, key_store, recovered, settings).await?;
         self.resume_with(lock.as_ref()).await?;
         self.until_it_leads().await;
@@ -153,7 +154,7 @@ impl Node {
         let may_lag = other_managers(&store.view(), own).len() > 1;
         store.update(|tx| keep_only_self(tx, &node, original.as_ref(), now)).await?;
         if may_lag {
-            doubt_homes(&store, now).await?;
+            doubt_all(&store, now).await?;
         }
         commit(self.files.stage()?, key_store, recovered, settings).await
     }

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_base::report::chain;
 use mesh_model::container::{ContainerSpec, MountKind};
 use mesh_model::expansion::expand_spec;
 use mesh_model::home::VOLUMES_LABEL;
@@ -11,6 +12,8 @@ use mesh_model::reason::{Advice, Reason};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_model::template::TemplateContext;
+use mesh_model::volume::{Rank, Use};
+use mesh_runtime::volume_marks;
 use tokio::sync::watch;
 
 use super::{TaskCommand, TaskContext, TaskOutcome, TaskRunner};
@@ -65,6 +68,21 @@ impl TaskRunner {
             self.notice.get_or_insert(format!("started without its data: {loss}"));
         }
         None
+    }
+
+    /// Writes the task's stamp beside each volume that it can write to. A failure leaves the copy unmarked, which is safe.
+    pub(super) async fn mark_volumes(&self, task: &Task) {
+        let of_container = || task.spec.container.shared_writable_mounts().cloned().collect();
+        let mounts = task
+            .service_id
+            .map_or_else(of_container, |_| data_mounts(&self.shared, task).map(|it| it.mounts).unwrap_or_default());
+        let rank = Rank::of(task.is_exclusive(), task.job_iteration.is_some());
+        let user = Use { service: task.service_name.clone(), slot: task.slot, rank, stamp: task.stamp.clone() };
+        for mount in mounts.iter().filter(|mount| mount.is_passed_on() && mount.location()[1].is_empty()) {
+            if let Err(error) = volume_marks::add_use(&*self.shared.runtime, &mount.source, user.clone()).await {
+                tracing::warn!(volume = mount.source, error = chain(&error), "failed to record who uses a volume");
+            }
+        }
     }
 
     /// Runs `life`, the rest of a started task's life, and records meanwhile which of its mounts have files.

@@ -362,6 +362,7 @@ impl TaskRunner {
             self.attach_networks(assigned, Some(path)).await?;
             self.until_reachable(assigned).await?;
         }
+        self.mark_volumes(&assigned.task).await;
         // Never cancelled: it would be unknown whether the container runs.
         let started = match anew {
             Some(description) => shared.runtime.relaunch(&container, description).await,

@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use mesh_model::node::Node;
 use mesh_model::service::Service;
+use mesh_model::volume::Claim;
 use mesh_runtime::{ContainerAction, Health, ImageAction, RuntimeEvent, Status};
 use mesh_store::{AnyObject, Event};
 
@@ -17,18 +18,21 @@ pub(crate) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
         Event::Changed { .. } => ("update", object.meta().updated_at),
         Event::Removed(_) => ("remove", now),
     };
-    let (kind, id, name) = named(object)?;
+    let noticed = left_behind(event);
+    let of_claim =
+        |(claim, _): &(&Claim, _)| Some(("service", claim.service_id?.to_string(), claim.user.service.clone()));
+    let (kind, id, name) = named(object).or_else(|| of_claim(noticed.as_ref()?))?;
+    let action = if noticed.is_some() { "update" } else { action };
     let mut attributes = Labels::from([("name".to_owned(), name)]);
+    attributes.extend(noticed.map(|(_, notices)| ("volumes".to_owned(), notices)));
     match event {
         Event::Changed { before: AnyObject::Node(before), after: AnyObject::Node(after) } => {
             changed_attributes(&mut attributes, &of_node(before), &of_node(after));
         }
         Event::Changed { before: AnyObject::Service(before), after: AnyObject::Service(after) } => {
-            let moved = left_behind(before, after);
-            if moved.is_none() && is_bookkeeping(before, after) {
+            if is_bookkeeping(before, after) {
                 return None;
             }
-            attributes.extend(moved.map(|notice| ("volumes".to_owned(), notice)));
             let step = after.last_step.as_ref().filter(|_| before.last_step != after.last_step);
             attributes.extend(step.map(|step| ("autoscale".to_owned(), step.reason.clone())));
             changed_attributes(&mut attributes, &of_service(before), &of_service(after));
@@ -46,12 +50,21 @@ pub(crate) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
     })
 }
 
-/// The notices of the slots that have just moved away from their data.
-fn left_behind(before: &Service, after: &Service) -> Option<String> {
-    let moved =
-        after.homes.iter().filter(|(slot, home)| before.homes.get(slot).is_none_or(|it| it.moved != home.moved));
-    let notices = moved.filter_map(|(slot, home)| Some(format!("slot {slot}: {}", home.moved.as_ref()?.1)));
-    Some(notices.collect::<Vec<_>>().join("; ")).filter(|notices| !notices.is_empty())
+/// The notices of a service's slots that have just started on a volume without their data. They count as an update of that service.
+fn left_behind(event: &Event) -> Option<(&Claim, String)> {
+    let (before, after) = match event {
+        Event::Created(AnyObject::Volume(after)) => (&[][..], after),
+        Event::Changed { before: AnyObject::Volume(before), after: AnyObject::Volume(after) } => {
+            (&before.claims[..], after)
+        }
+        Event::Created(_) | Event::Changed { .. } | Event::Removed(_) => return None,
+    };
+    let is_told = |claim: &Claim| before.iter().any(|it| it.user.is_alike(&claim.user) && it.notice == claim.notice);
+    let noticed = Vec::from_iter(after.claims.iter().filter(|claim| claim.notice.is_some() && !is_told(claim)));
+    let first = *noticed.first()?;
+    let own = noticed.iter().filter(|it| it.service_id == first.service_id);
+    let notices = own.filter_map(|it| Some(format!("slot {}: {}", it.user.slot, it.notice.as_ref()?)));
+    Some((first, Vec::from_iter(notices).join("; ")))
 }
 
 /// Whether the leader only recorded an empty endpoint, the start of a job, or what it must remember. SwarmKit writes
@@ -172,7 +185,9 @@ fn named(object: &AnyObject) -> Option<(&'static str, String, String)> {
         | AnyObject::PushedImage(_)
         | AnyObject::Revision(_)
         | AnyObject::Deployment(_)
-        | AnyObject::DeploymentPart(_) => None,
+        | AnyObject::DeploymentPart(_)
+        | AnyObject::Volume(_)
+        | AnyObject::VolumeMove(_) => None,
     }
 }
 

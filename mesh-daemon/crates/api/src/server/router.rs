@@ -20,7 +20,7 @@ use crate::local::{containers, engine, images, volumes};
 use crate::status::{auth, doctor, events, explain, flows, metrics, system, usage};
 use crate::swarm::{
     access_rules, backup, deployments, firewall, floating, membership, networks, node_volumes, nodes, pushed_images,
-    revisions, secrets_configs, services, tasks,
+    revisions, secrets_configs, services, tasks, volume_moves, volume_survey,
 };
 use crate::{Api, ApiContext, LocalNodeState, audit, logs};
 
@@ -80,6 +80,11 @@ fn swarm_routes() -> Router<Arc<ApiContext>> {
         .route("/mesh/validate/secret", post(secrets_configs::dry_run_secret))
         .route("/mesh/validate/config", post(secrets_configs::dry_run_config))
         .route("/mesh/volumes", get(node_volumes::list))
+        .route("/mesh/volumes/{name}/move", post(volume_moves::create))
+        .route("/mesh/volume-moves", get(volume_moves::list))
+        .route("/mesh/volume-moves/{id}", get(volume_moves::inspect))
+        .route("/mesh/volume-moves/{id}/cancel", post(volume_moves::cancel))
+        .route("/mesh/services/{id}/choose-volumes", post(volume_moves::choose))
         .route("/mesh/nodes/{id}/volumes/{name}", delete(node_volumes::remove))
         .route(
             "/mesh/firewall",
@@ -133,6 +138,7 @@ fn node_routes() -> Router<Arc<ApiContext>> {
         .route("/metrics", get(metrics::text))
         .route("/mesh/audit", get(audit::list))
         .route("/mesh/node/volumes", get(node_volumes::own))
+        .route("/mesh/node/copies", get(volume_survey::own))
         .route("/auth", post(auth::login))
         .route("/system/df", get(system::disk_usage))
         .route("/distribution/{*rest}", get(system::distribution))

@@ -15,7 +15,7 @@ use crate::http::error::Error;
 pub(crate) async fn findings(State(api): State<Arc<ApiContext>>) -> Result<Json<Vec<Finding>>, Error> {
     let (findings, of_volumes, of_images, of_services) = tokio::join!(
         api.diagnostics.doctor(),
-        crate::swarm::node_volumes::findings(&api),
+        crate::swarm::volume_survey::findings(&api),
         crate::swarm::pushed_images::findings(&api),
         super::all_services::findings(&api)
     );

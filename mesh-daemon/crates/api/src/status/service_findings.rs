@@ -9,7 +9,7 @@ use mesh_deployment::condition::{CRASH_LOOP, Observed, last_end};
 use mesh_model::id::NodeId;
 use mesh_model::inspection::Inspections;
 use mesh_model::node::{Availability, Node, NodeState};
-use mesh_model::reason::{Filter, Reason};
+use mesh_model::reason::{Filter, Obstacle, Reason};
 use mesh_model::service::{PERIODIC_DELAY, REBALANCE_LABEL, Service};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -86,7 +86,12 @@ impl<'a> Examined<'a> {
     pub(super) fn cause(&self, task: &Task) -> (String, String) {
         let (name, error) = (self.name(), task.status.err.trim().replace(char::is_control, " "));
         let reason = task.status.reason();
+        let is_interrupted =
+            task.is_last_attempt && task.status.state != TaskState::Complete && !self.has_crashed(task);
         let fix = match task.status.state {
+            _ if is_interrupted => {
+                format!("check what it has done; `meshctl service update --force {name}` runs it again")
+            }
             _ if lacked_memory(task) => {
                 let limit = task.spec.resources.limits.memory_bytes >> 20;
                 match limit {
@@ -107,9 +112,8 @@ impl<'a> Examined<'a> {
                 )
             }
             TaskState::Rejected => "correct the image, mount or option that the error names".to_owned(),
-            _ if matches!(reason, Some(Reason::WaitsForHome { .. })) => {
-                let home = self.service.homes.get(&task.slot).and_then(|home| self.view.nodes().get(home.node));
-                let is_there = home.is_some_and(|node| node.takes_tasks());
+            _ if let Some(Reason::WaitsForHome { obstacle, .. }) = &reason => {
+                let is_there = matches!(obstacle, Obstacle::Occupied(_) | Obstacle::Unfit(_));
                 let fix = if is_there { "make the task fit that node" } else { "bring that node back" };
                 format!("{fix}; mesh.volumes=move gives the data up")
             }
@@ -124,16 +128,17 @@ impl<'a> Examined<'a> {
             state if state < TaskState::Running => "give it what it waits for, or ask for less".to_owned(),
             _ => format!("see `meshctl service logs {name}`"),
         };
-        let error = if error.is_empty() { "its program has exited with 0" } else { &error };
+        let no_error = if is_interrupted { mesh_model::reason::INTERRUPTED } else { "its program has exited with 0" };
+        let error = if error.is_empty() { no_error } else { &error };
         // What older versions say of an unhealthy program that ends well when it is told to.
         let error = error.trim_start_matches("task: non-zero exit (0): ").trim_end_matches(':');
         (format!("{}: {error}{}", self.label(task), self.obstacles(task)), fix)
     }
 
     /// The node that has the volumes of a task which fits no node.
-    fn home(&self, task: &Task) -> Option<&str> {
-        let home = self.service.homes.get(&task.slot).filter(|_| fits_no_node(task))?;
-        Some(self.view.nodes().get(home.node).map_or(home.hostname.as_str(), |node| node.name()))
+    fn home(&self, task: &Task) -> Option<String> {
+        let slot = mesh_volume::Slot::of_task(self.view, task).filter(|_| fits_no_node(task))?;
+        Some(mesh_volume::Registry::new(self.view).home_node(&slot)?.1.to_owned())
     }
 
     /// The nodes that meet the constraints of a task without a node, but take no task.

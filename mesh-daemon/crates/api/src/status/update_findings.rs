@@ -8,7 +8,8 @@ use mesh_deployment::condition::{Pause, is_unplaced};
 use mesh_model::reason::Filter;
 use mesh_model::service::{STACK_LABEL, UpdateState};
 use mesh_model::task::Task;
-use mesh_store::{former_volume, is_current};
+use mesh_store::is_current;
+use mesh_volume::former_volume;
 
 use super::service_findings::{CHECK, Examined, MAX_LISTED, listed};
 

@@ -76,11 +76,14 @@ pub(crate) async fn drain(State(api): Api, params: Params) -> Result<axum::Json<
     }
     let request =
         DrainRequest { timeout: Duration::from_secs(seconds), is_forced: params.get("force") == Some("true") };
+    let copies = super::volume_survey::own_copies(&api, "").await.unwrap_or_default();
+    let volumes =
+        copies.into_iter().filter(|it| it.has_files && it.tasks().next().is_some()).map(|it| it.name).collect();
     let left = api.membership.drain(Some(request)).await?;
     let own = local.node_id.map(|id| id.to_string());
     let is_held = |it: &types::FloatingAddress| it.holders.iter().any(|holder| Some(&holder.node_id) == own.as_ref());
     let addresses = api.ingress.addresses().into_iter().filter(is_held).map(|it| it.address).collect();
-    Ok(axum::Json(types::Drained { left, addresses, ..types::Drained::default() }))
+    Ok(axum::Json(types::Drained { left, addresses, volumes, ..types::Drained::default() }))
 }
 
 /// Cancels a drain.

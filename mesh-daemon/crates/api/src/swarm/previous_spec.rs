@@ -69,7 +69,6 @@ pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, 
             .is_some_and(|previous| has_other_tasks(previous, &service.spec))
         && !has_worked(view, service, now)
         && !is_abandoned;
-    let was_held = is_held(service);
     let before = std::mem::replace(&mut service.spec, spec);
     let is_changed = settings(&before) != settings(&service.spec);
     if is_changed {
@@ -84,21 +83,10 @@ pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, 
         // Only the update status says so, which is cleared below.
         (service.previous_spec, service.previous_spec_version) = (None, None);
     }
-    // A volume that only the backup's spec has is outdated, and no rollback may return to it.
-    let has_left_data =
-        |previous: &ServiceSpec| previous.data_sources().any(|had| service.spec.data_sources().all(|it| it != had));
-    if was_held && !is_held(service) && service.previous_spec.as_deref().is_some_and(has_left_data) {
-        (service.previous_spec, service.previous_spec_version) = (None, None);
-    }
     // Any other update resumes a paused one, and clients would take the outcome of an earlier one for its own.
     service
         .update_status
         .take_if(|status| !matches!(status.state, UpdateState::Updating | UpdateState::RollbackStarted));
-}
-
-/// Whether a slot waits after a restore.
-fn is_held(service: &Service) -> bool {
-    service.spec.waits() && service.homes.keys().any(|slot| service.is_doubted(*slot, &service.spec.task))
 }
 
 fn differs_in_rule_only(one: &ServiceSpec, other: &ServiceSpec) -> bool {

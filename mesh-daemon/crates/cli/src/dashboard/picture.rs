@@ -53,6 +53,7 @@ impl Picture {
             "silent": lately.silent_nodes,
             "stacks": stacks,
             "deployments": client.get::<Vec<Deployment>>("/mesh/deployments").unwrap_or_default(),
+            "volumes": self.surveys.volumes(&client.get::<Vec<_>>("/mesh/volumes?recorded=1").unwrap_or_default()),
             "findings": self.surveys.findings(),
             "loads": self.surveys.loads(),
         }))

@@ -1,4 +1,4 @@
-//! What takes a question to every node: the findings of `doctor`, and the load. Each is fetched in a thread of its own while a page is
+//! What takes a question to every node: the findings of `doctor`, the load, and the sizes of volumes. Each is fetched in a thread of its own while a page is
 //! open, so that a silent node does not hold up the picture.
 
 use std::collections::BTreeMap;
@@ -11,18 +11,23 @@ use mesh_base::finding::{Finding, Level};
 use serde_json::{Value, json};
 
 use super::super::client::Client;
-use crate::types::{Load, NodeUsage};
+use crate::types::{Load, NodeUsage, NodeVolumes, Volume};
 
 /// The time from one answer to the next question.
 const DOCTOR_INTERVAL: Duration = Duration::from_secs(10);
 const LOAD_INTERVAL: Duration = Duration::from_secs(3);
+/// Each node walks its volumes for this.
+const SIZE_INTERVAL: Duration = Duration::from_secs(45);
 /// Findings from before a tab was hidden are not shown again.
 const MAX_AGE: Duration = Duration::from_mins(1);
+
+const ANONYMOUS: &str = "com.docker.volume.anonymous";
 
 #[derive(Default)]
 pub(super) struct Surveys {
     doctor: Survey<Vec<Finding>>,
     load: Survey<Vec<NodeUsage>>,
+    sizes: Survey<Vec<NodeVolumes>>,
 }
 
 #[derive(Default)]
@@ -49,6 +54,33 @@ impl Surveys {
     pub(super) fn refresh(&mut self, client: &Arc<Client>) {
         self.doctor.refresh(client, "/doctor", DOCTOR_INTERVAL);
         self.load.refresh(client, "/mesh/usage?load=true", LOAD_INTERVAL);
+        self.sizes.refresh(client, "/mesh/volumes", SIZE_INTERVAL);
+    }
+
+    /// The volumes that the swarm has recorded, and the other named ones that the nodes have. One that its node lacks is left out unless
+    /// a service has it.
+    pub(super) fn volumes(&self, recorded: &[NodeVolumes]) -> Vec<Value> {
+        let measured = self.sizes.last.iter().flat_map(|(answer, _)| answer.iter().flatten());
+        let measured =
+            BTreeMap::from_iter(measured.filter(|it| it.error.is_empty()).map(|it| (&it.node_id, &it.volumes)));
+        let mut all = Vec::new();
+        for node in recorded {
+            let found = measured.get(&node.node_id).map_or(&[][..], |it| &it[..]);
+            let is_other = |it: &&Volume| {
+                !it.labels.contains_key(ANONYMOUS) && node.recorded.iter().all(|known| known.name != it.name)
+            };
+            for volume in node.recorded.iter().chain(found.iter().filter(is_other)) {
+                let usage =
+                    found.iter().find(|it| it.name == volume.name).map(|it| it.usage_data.clone().unwrap_or_default());
+                if usage.is_some() || !volume.services.is_empty() {
+                    let (bytes, is_partial) =
+                        (usage.as_ref().map(|it| it.size).filter(|it| *it >= 0), usage.is_some_and(|it| it.partial));
+                    all.push(json!({"name": volume.name, "node": node.node, "isAway": !node.error.is_empty(), "state": volume.state,
+                        "services": volume.services, "bytes": bytes, "isPartial": is_partial}));
+                }
+            }
+        }
+        all
     }
 
     /// What is broken or doubtful. None until `doctor` has answered.

@@ -75,6 +75,7 @@ impl Observed<'_> {
             Some(task) if task.status.state == TaskState::Complete && task.status.reason().is_none() => {
                 "its program has exited with 0"
             }
+            Some(task) if task.is_last_attempt && task.status.reason().is_none() => mesh_model::reason::INTERRUPTED,
             Some(task) => task.status.err.trim_end(),
             None => "",
         };
@@ -103,7 +104,8 @@ impl Observed<'_> {
     fn fault(&self, running: u64, expected: u64) -> Option<Verdict<'_>> {
         let (spec, witness) = (&self.service.spec, self.witness());
         let outage = if running == 0 { ServiceState::Failed } else { ServiceState::Degraded };
-        if let Some(task) = self.last_attempts().find(|it| self.has_crashed(it) || self.has_used_up_attempts(it)) {
+        let has_failed = |it: &&Task| it.status.state != TaskState::Complete || self.has_used_up_attempts(it);
+        if let Some(task) = self.last_attempts().find(has_failed) {
             return Some((outage, ServiceReason::GivenUp, Some(task)));
         }
         if self.is_looping(running, expected) {

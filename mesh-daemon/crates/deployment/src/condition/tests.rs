@@ -62,3 +62,22 @@ fn a_periodic_service_is_idle_once_its_last_run_has_ended_well() {
         assert_eq!(verdict("Replicated", seconds, "", &tasks) == "Idle BetweenRuns", expected, "{seconds} {ends}");
     }
 }
+
+#[test]
+fn a_job_has_failed_once_its_last_attempt_was_stopped_with_its_node() {
+    use mesh_model::id::{ServiceId, TaskId};
+    let mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+    let service =
+        Service::new(ServiceId::from_u128(1), mesh_model::service::ServiceSpec { mode, ..Default::default() });
+    for state in [TaskState::Running, TaskState::Shutdown] {
+        let mut task = Task::new(TaskId::from_u128(1), Some(service.id), service.spec.task.clone());
+        (task.slot, task.is_last_attempt, task.desired_state, task.status.state) =
+            (1, true, TaskState::Shutdown, state);
+        let (view, all) = (&Tables::default(), &[Arc::new(task)]);
+        let found = Observed { view, service: &service, all, now: Timestamp::UNIX_EPOCH }.condition();
+        assert_eq!(
+            (found.state, found.reason, &*found.error),
+            (ServiceState::Failed, ServiceReason::GivenUp, mesh_model::reason::INTERRUPTED)
+        );
+    }
+}

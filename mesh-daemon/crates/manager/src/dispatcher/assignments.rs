@@ -162,7 +162,9 @@ impl AssignmentSet {
                     | AnyObject::PushedImage(_)
                     | AnyObject::Revision(_)
                     | AnyObject::Deployment(_)
-                    | AnyObject::DeploymentPart(_),
+                    | AnyObject::DeploymentPart(_)
+                    | AnyObject::Volume(_)
+                    | AnyObject::VolumeMove(_),
                 ) => {}
             }
         }

@@ -10,7 +10,6 @@
 mod constraints;
 mod drain;
 mod global;
-mod homes;
 mod job;
 mod monitor;
 mod reaper;
@@ -30,6 +29,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use mesh_model::id::{ServiceId, TaskId};
+use mesh_model::reason::INTERRUPTED;
 use mesh_model::reason::Reason;
 use mesh_model::service::{Service, ServiceMode, UpdateOrder};
 use mesh_model::state::TaskState;
@@ -171,7 +171,6 @@ impl Orchestrator {
             return plan;
         }
         constraints::plan(view, service, &mut slots, &mut plan);
-        homes::plan(view, service, &slots, now, &mut plan);
         succession::plan(view, service, slots.values(), &mut plan);
         surplus::plan(view, service, &mut slots, &mut plan);
         let (inherited, reservations, refilled) = Default::default();
@@ -299,11 +298,12 @@ fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Tas
         return;
     }
     if !restarts {
-        plan.actions.push(if has_other || !has_ended {
+        let stays_empty = task.slot > 0 && (service.spec.mode.is_job() || restart::is_given_up(service, task));
+        plan.actions.push(if has_other || !has_ended && !stays_empty {
             Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }
         } else {
-            let why = restart::why_not(task);
-            let reason = if task.status.err.is_empty() { why } else { format!("{}; {why}", task.status.err) };
+            let (why, error) = (restart::why_not(task), if has_ended { &task.status.err } else { INTERRUPTED });
+            let reason = if error.is_empty() { why } else { format!("{error}; {why}") };
             Action::GiveUp { task: task.id, reason }
         });
         return;

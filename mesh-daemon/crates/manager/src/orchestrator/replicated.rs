@@ -27,7 +27,11 @@ pub(super) fn plan<'a>(
         // A slot that waits for its node must not lose to a later one, which runs on an empty volume.
         if !service.spec.waits() {
             // One with data counts as running between two of its tasks too.
-            let has_data = |slot: &Slot| matches!(slot.slot_id, SlotId::Slot(number) if service.home(number).is_some());
+            let registry = mesh_volume::Registry::new(context.view);
+            let has_home = |number| {
+                mesh_volume::Slot::of_service(service, number).is_some_and(|it| registry.home_node(&it).is_some())
+            };
+            let has_data = |slot: &Slot| matches!(slot.slot_id, SlotId::Slot(number) if has_home(number));
             let (running, idle) = filled.into_iter().partition(|slot| slot.runs() || has_data(slot));
             let preferences = &service.spec.task.placement.preferences;
             let step = service

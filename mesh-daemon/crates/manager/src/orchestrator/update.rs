@@ -7,7 +7,8 @@ use jiff::Timestamp;
 use mesh_model::service::{FailureAction, Service, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_store::{Tables, former_volume, is_current};
+use mesh_store::{Tables, is_current};
+use mesh_volume::former_volume;
 
 use super::super::action::Action;
 use super::monitor::{Progress, earlier_failure};

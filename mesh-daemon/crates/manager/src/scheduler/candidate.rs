@@ -103,6 +103,14 @@ impl Candidate {
         is_isolated || self.node.cut_off_services().next().is_some()
     }
 
+    pub(crate) fn id(&self) -> mesh_model::id::NodeId {
+        self.node.id
+    }
+
+    pub(crate) fn task_count(&self) -> u64 {
+        self.tasks
+    }
+
     pub(super) fn tasks_of(&self, service: Option<ServiceId>) -> u64 {
         service.and_then(|service| self.by_service.get(&service).copied()).unwrap_or(0)
     }

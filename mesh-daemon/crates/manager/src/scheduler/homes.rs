@@ -1,66 +1,105 @@
-//! Returns tasks to the nodes that have their [data](mesh_model::home).
+//! Sends tasks to the nodes that have their [data](mesh_volume).
 
 use std::sync::Arc;
 
-use mesh_model::home::{Home, Policy};
+use mesh_model::home::Policy;
+use mesh_model::id::NodeId;
 use mesh_model::node::{Availability, Node, NodeState};
-use mesh_model::reason::{Advice, Filter, Obstacle, Reason};
+use mesh_model::reason::{Filter, Obstacle, Reason};
 use mesh_model::service::Service;
 use mesh_model::silence::Stage;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{Key, Tables};
+use mesh_volume::{Place, Registry, Slot};
 
 use super::filter::Filters;
 use super::{Candidate, Decision, Failures, place};
+use crate::volumes::Placement;
 
-/// Decides on the tasks whose slots have a home, and takes them out of `waiting`. They come first, so that no other
-/// task takes the room that their predecessors have left.
+/// Decides on the tasks with data, and takes them out of `waiting`. Those with a home come first, so that no other task takes the room
+/// that their predecessors have left. Of the others, each may follow the ones before it, so the most particular lead.
 pub(super) fn schedule_homes(
     view: &Tables,
     nodes: &mut [Candidate],
     waiting: &mut Vec<Arc<Task>>,
     failures: &Failures,
+    volumes: &mut Placement<'_>,
 ) -> Vec<Decision> {
-    let (mut decisions, mut moving) = (Vec::new(), Vec::new());
+    let mut tasks = Vec::new();
     waiting.retain(|task| {
-        let Some(service) = task.service_id.and_then(|id| view.services().get(id)) else { return true };
-        let is_doubted = service.is_doubted(task.slot, &task.spec);
-        // A forced update replaces the task that has waited, even if it also takes the label away.
-        let is_superseded = matches!(task.status.reason(), Some(Reason::WaitsAfterRestore(_)))
-            && !service.is_doubted(task.slot, &service.spec.task);
-        if is_doubted && (is_superseded || service.spec.home_policy() == Some(Policy::Wait)) {
-            decisions.push(wait_after_restore(service, task));
-            return false;
-        }
-        let Some((home, policy)) = service.home(task.slot) else { return true };
-        // A task that has kept an earlier spec may return to the data that it had. Elsewhere the user's last word holds.
-        let present = with_constraints_of(service, task);
-        match at_home(view, nodes, if is_doubted { &present } else { task }, home, policy) {
-            Some(decision) => decisions.push(decision),
-            None => moving.push((present, home)),
-        }
-        false
+        let slot = Slot::of_task(view, task).zip(task.service_id.and_then(|id| view.services().get(id)));
+        slot.map(|(slot, service)| tasks.push((Arc::clone(task), slot, service))).is_none()
     });
-    hold_homes(view, nodes);
-    for (task, home) in moving {
-        // An older copy would pass for the data, so its node is the last resort.
-        let mut elsewhere = place(nodes, &[&task], failures, &home.older);
-        if !matches!(elsewhere[..], [Decision::Assign { .. }]) {
-            elsewhere = place(nodes, &[&task], failures, &[]);
+    tasks.sort_by_key(|(task, slot, _)| {
+        let is_free = task.spec.placement.constraints.is_empty();
+        (slot.is_job(), slot.policy != Policy::Wait, is_free, task.service_id, task.slot, task.id)
+    });
+    let mut decisions = Vec::new();
+    for is_first in [true, false] {
+        tasks.retain(|(task, slot, service)| {
+            if is_first && (slot.is_job() || volumes.registry.home_node(slot).is_none()) {
+                return true;
+            }
+            // The forced update that has released the slot replaces the task of the backup's spec.
+            let held = task.status.reason().filter(|it| matches!(it, Reason::WaitsAfterRestore(_)));
+            let place = match (
+                volumes.locate(task, slot),
+                held.filter(|_| task.spec.force_update < service.spec.task.force_update),
+            ) {
+                (Some(Ok(place)), None) => place,
+                (Some(Err(doubt)), _) => {
+                    decisions.push(Decision::Wait { task: task.id, reason: doubt.reason() });
+                    return false;
+                }
+                (None, _) | (_, Some(_)) => return false,
+            };
+            // A task that has kept an earlier spec may return to the data that it had. Elsewhere the user's last word holds.
+            let present = with_constraints_of(service, task);
+            let decision =
+                match at_home(view, nodes, if volumes.registry.is_bound(slot) { task } else { &present }, slot, &place)
+                {
+                    Some(decision) => decision,
+                    None if is_first => return true,
+                    None => elsewhere(&volumes.registry, nodes, &present, slot, &place, failures),
+                };
+            if let Decision::Assign { node, .. } = decision {
+                volumes.assign(task, slot, &place, node);
+            }
+            decisions.push(decision);
+            false
+        });
+        if is_first {
+            hold_homes(&volumes.registry, nodes);
         }
-        decisions.extend(elsewhere);
     }
     decisions
 }
 
-fn wait_after_restore(service: &Service, task: &Task) -> Decision {
-    let known = match service.homes.get(&task.slot) {
-        Some(home) => format!("its data was last seen on node {}", home.hostname),
-        None => "the backup names no node with its data".to_owned(),
+/// Places a slot that has no data, or has to leave it.
+fn elsewhere(
+    registry: &Registry,
+    nodes: &mut [Candidate],
+    task: &Arc<Task>,
+    slot: &Slot,
+    data: &Place,
+    failures: &Failures,
+) -> Decision {
+    let (preferred, older) = match data.homes.first() {
+        Some((home, _)) => registry.refuges(slot, *home),
+        None => (data.preferred.clone(), Vec::new()),
     };
-    let advice = format!("check `meshctl volume ls`, then run `docker service update --force {}`", task.service_name);
-    Decision::Wait { task: task.id, reason: Reason::WaitsAfterRestore(Advice { found: known, fix: advice }) }
+    // Replicas still spread.
+    let is_other = |it: &&Candidate| !preferred.contains(&it.node.id) || it.tasks_of(task.service_id) > 0;
+    let others = (!preferred.is_empty()).then(|| Vec::from_iter(nodes.iter().filter(is_other).map(|it| it.node.id)));
+    let (avoided, mut last) = (registry.avoided(slot), None);
+    for excluded in others.into_iter().chain((!older.is_empty()).then_some(older)).chain([Vec::new()]) {
+        last = place(nodes, &[task], failures, &[excluded, avoided.clone()].concat()).pop();
+        if matches!(last, Some(Decision::Assign { .. })) {
+            break;
+        }
+    }
+    last.unwrap_or(Decision::Wait { task: task.id, reason: Reason::NoNode(Vec::new()) })
 }
 
 fn with_constraints_of(service: &Service, task: &Arc<Task>) -> Arc<Task> {
@@ -72,35 +111,34 @@ fn with_constraints_of(service: &Service, task: &Arc<Task>) -> Arc<Task> {
 }
 
 /// Keeps the room of a slot that is between a task that has ended and a pending successor.
-fn hold_homes(view: &Tables, nodes: &mut [Candidate]) {
+fn hold_homes(registry: &Registry, nodes: &mut [Candidate]) {
     let is_between = |task: &&Arc<Task>| {
         task.desired_state <= TaskState::Running
             && (task.status.state.is_terminal() || task.status.state == TaskState::New)
     };
-    for task in view.tasks().iter().filter(is_between) {
-        let home = task.service_id.and_then(|id| view.services().get(id)?.home(task.slot));
-        if let Some(candidate) = home.and_then(|(home, _)| nodes.iter_mut().find(|it| it.node.id == home.node)) {
+    for task in registry.tasks().iter().filter(is_between) {
+        let home = Slot::of_task(registry, task).and_then(|slot| Some(registry.home_node(&slot)?.0));
+        if let Some(candidate) = home.and_then(|home| nodes.iter_mut().find(|it| it.node.id == home)) {
             candidate.place(task);
         }
     }
 }
 
-/// Assigns the task to its home or lets it wait. None if it must move.
-fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, home: &Home, policy: Policy) -> Option<Decision> {
-    // A restored node may have another name.
-    let name = view.nodes().get(home.node).map_or(home.hostname.as_str(), |node| node.name());
-    let wait =
-        |obstacle| Decision::Wait { task: task.id, reason: Reason::WaitsForHome { node: name.to_owned(), obstacle } };
-    let Some(candidate) = nodes.iter_mut().find(|candidate| candidate.node.id == home.node) else {
-        let advice = format!(
-            "if it has joined again with the volume, run `docker service update --force {}`; else constrain the service to a node \
-             that has its volume, if any does, and set the label mesh.volumes=move",
-            task.service_name
-        );
-        return (policy == Policy::Wait).then(|| wait(Obstacle::Removed(advice)));
+/// Assigns the task to a node with its data, or lets it wait. None if it may go elsewhere.
+fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, slot: &Slot, data: &Place) -> Option<Decision> {
+    let (filters, (home, name)) = (Filters::new(task), data.homes.first()?);
+    let policy = if data.is_binding { Policy::Wait } else { slot.policy };
+    let wait = |obstacle| {
+        let fix = fix(slot, name, &obstacle);
+        Decision::Wait { task: task.id, reason: Reason::WaitsForHome { node: name.clone(), obstacle, fix } }
     };
-    let Some(filter) = Filters::new(task).failed_filter(candidate) else {
-        return Some(Decision::Assign { task: task.id, node: home.node, resources: candidate.place(task) });
+    let fits = |id: NodeId| nodes.iter().any(|it| it.node.id == id && filters.failed_filter(it).is_none());
+    let home = data.homes.iter().map(|(id, _)| *id).find(|id| fits(*id)).unwrap_or(*home);
+    let Some(candidate) = nodes.iter_mut().find(|candidate| candidate.node.id == home) else {
+        return (policy == Policy::Wait).then(|| wait(Obstacle::Removed));
+    };
+    let Some(filter) = filters.failed_filter(candidate) else {
+        return Some(Decision::Assign { task: task.id, node: home, resources: candidate.place(task) });
     };
     // What ends by itself within moments is no reason to leave data behind.
     let why = match (filter, candidate.node.status.state) {
@@ -119,14 +157,28 @@ fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, home: &Home, pol
     (policy == Policy::Wait).then(|| wait(why))
 }
 
+/// What ends a wait that does not end by itself.
+fn fix(slot: &Slot, node: &str, obstacle: &Obstacle) -> String {
+    let give_up = format!("give its data up with {}", slot.choice());
+    let or =
+        slot.volumes().next().map_or_else(|| give_up.clone(), |it| format!("run `meshctl volume move {it} --to NODE`"));
+    match obstacle {
+        Obstacle::Away | Obstacle::EngineAway | Obstacle::Awaited | Obstacle::Occupied(_) => String::new(),
+        Obstacle::Down => format!("bring that node back, or {give_up}"),
+        Obstacle::Removed => format!("let that host join again, or {give_up}"),
+        Obstacle::Drained => format!("run `docker node update --availability active {node}`, or {or}"),
+        Obstacle::Unfit(_) => format!("make the task fit that node, or {or}"),
+    }
+}
+
 /// Whether slots still wait for a node that is down.
 fn is_awaited(node: &Node) -> bool {
     node.status.stage() == Stage::Down && node.availability() != Availability::Drain
 }
 
 /// Whether a task on the home node is stopping, such as the slot's last one, or is prepared beside one that will.
-fn is_vacated(view: &Tables, home: &Home) -> bool {
-    let mut tasks = view.tasks().by_key(Key::Node(home.node));
+fn is_vacated(view: &Tables, home: NodeId) -> bool {
+    let mut tasks = view.tasks().by_key(Key::Node(home));
     tasks.any(|task| {
         (task.desired_state > TaskState::Complete || task.desired_state == TaskState::Ready)
             && task.status.state.is_on_node()

@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mesh_model::id::{NodeId, TaskId};
+use mesh_model::problem::DISK_FULL;
 use mesh_model::reason::Reason;
 use mesh_model::resources::GenericResource;
 use mesh_model::task::Task;
@@ -28,7 +29,7 @@ use self::spread::{Rank, Spread};
 
 pub use self::candidate::Candidate;
 pub use self::failures::Failures;
-pub use self::pass::decide;
+pub(super) use self::pass::decide;
 pub(super) use self::spread::label_value;
 
 /// The scheduling decision for a task.
@@ -74,6 +75,18 @@ pub fn schedule(nodes: &mut [Candidate], waiting: &[Arc<Task>], failures: &Failu
     decisions
 }
 
+/// The first of these tasks that does not fit a node beside the ones before it, and why.
+pub(super) fn misfit<'a>(node: &mut Candidate, tasks: &'a [Task]) -> Option<(&'a Task, String)> {
+    if let Some(first) = tasks.first().filter(|_| node.node.reported_problems().any(|it| it.kind == DISK_FULL)) {
+        return Some((first, "its disk is full".to_owned()));
+    }
+    tasks.iter().find_map(|task| {
+        let failed = Filters::new(task).failed_filter(node);
+        node.place(task);
+        Some((task, failed?.explain(1)))
+    })
+}
+
 /// Checks the preassigned node of a global task. Standalone containers bypass the filters: the user chose the node.
 fn confirm(nodes: &mut [Candidate], index: Option<usize>, task: &Task) -> Decision {
     let mut refusals = FilterFailures::default();
@@ -98,7 +111,7 @@ fn place(nodes: &mut [Candidate], group: &[&Arc<Task>], failures: &Failures, exc
     let heeds_cuts = 2 * nodes.iter().filter(|candidate| candidate.is_cut_off()).count() <= nodes.len() + 1;
     let rank = |index: usize, candidate: &Candidate| -> Rank {
         let failed = failures.too_many(candidate.node.id, first.service_id, first.spec_version);
-        let is_full = candidate.node.reported_problems().any(|problem| problem.kind == mesh_model::problem::DISK_FULL);
+        let is_full = candidate.node.reported_problems().any(|problem| problem.kind == DISK_FULL);
         let is_avoided = failed || is_full || heeds_cuts && candidate.is_cut_off();
         (is_avoided, candidate.tasks_of(first.service_id), candidate.tasks, index)
     };

@@ -11,11 +11,16 @@ use mesh_store::{Key, Tables};
 
 use super::homes::schedule_homes;
 use super::{Candidate, Decision, Failures, schedule};
+use crate::volumes::Placement;
 
 /// Decides on pending tasks. The tasks of a stop-first slot run in turn, so they share their resources and host
 /// ports, which no other task may have: those come first, and the others follow in the next pass.
-#[must_use]
-pub fn decide(view: &Tables, waiting: Vec<Arc<Task>>, now: Timestamp) -> Vec<Decision> {
+pub(crate) fn decide(
+    view: &Tables,
+    waiting: Vec<Arc<Task>>,
+    volumes: &mut Placement<'_>,
+    now: Timestamp,
+) -> Vec<Decision> {
     let follows = |task: &Task| task.desired_state == TaskState::Ready && !task.starts_first;
     let slots: BTreeSet<_> = waiting.iter().filter(|task| follows(task)).map(|task| slot(task)).collect();
     let services: BTreeSet<_> = slots.iter().filter_map(|(service, ..)| *service).collect();
@@ -25,9 +30,9 @@ pub fn decide(view: &Tables, waiting: Vec<Arc<Task>>, now: Timestamp) -> Vec<Dec
     let (predecessors, slots): (BTreeSet<_>, BTreeSet<_>) =
         tasks.filter(|task| has_room(task) && slots.contains(&slot(task))).map(|task| (task.id, slot(task))).unzip();
     let (successors, others) = waiting.into_iter().partition(|task| follows(task) && slots.contains(&slot(task)));
-    let mut decisions = without(view, &predecessors, successors, now);
+    let mut decisions = without(view, &predecessors, successors, volumes, now);
     if !decisions.iter().any(|decision| matches!(decision, Decision::Assign { .. })) {
-        decisions.extend(without(view, &BTreeSet::new(), others, now));
+        decisions.extend(without(view, &BTreeSet::new(), others, volumes, now));
     }
     decisions
 }
@@ -51,7 +56,13 @@ fn replaced(view: &Tables, service: ServiceId) -> impl Iterator<Item = &Arc<Task
 }
 
 /// Places tasks as if those in `absent` had ended.
-fn without(view: &Tables, absent: &BTreeSet<TaskId>, waiting: Vec<Arc<Task>>, now: Timestamp) -> Vec<Decision> {
+fn without(
+    view: &Tables,
+    absent: &BTreeSet<TaskId>,
+    waiting: Vec<Arc<Task>>,
+    volumes: &mut Placement<'_>,
+    now: Timestamp,
+) -> Vec<Decision> {
     if waiting.is_empty() {
         return Vec::new();
     }
@@ -71,7 +82,7 @@ fn without(view: &Tables, absent: &BTreeSet<TaskId>, waiting: Vec<Arc<Task>>, no
             task.node_id.and_then(|node| by_id.get_mut(&node)).into_iter().for_each(|node| node.recount(task, change));
         }
         if !batch.is_empty() {
-            decisions.extend(schedule_homes(view, &mut nodes, &mut batch, &failures));
+            decisions.extend(schedule_homes(view, &mut nodes, &mut batch, &failures, volumes));
             decisions.extend(schedule(&mut nodes, &batch, &failures));
         }
     }

@@ -7,8 +7,7 @@ use mesh_model::node::Availability;
 use mesh_model::payload::{PayloadSpec, Secret};
 use mesh_model::service::{Port, PublishMode};
 
-use super::homes::{database, pending, policy};
-use super::restore::restore;
+use super::homes::{database, pending, policy, restore};
 use super::*;
 
 /// Two replicas of `old` with a published port, on nodes 1 and 2.
@@ -170,6 +169,7 @@ fn a_database_is_adopted_only_with_the_spec_and_on_the_node_of_the_backup() {
             publish(spec);
         });
         restore(&mut world);
+        world.disks.mute.insert("node1".to_owned());
         let old = Arc::clone(&world.running()[0]);
         let (node_id, networks) = (Some(NodeId::from_u128(node)), old.networks.clone());
         assert!(!networks.is_empty(), "the newer task has the same address");

@@ -1,6 +1,6 @@
 //! Tests of slots with a local volume.
 
-use mesh_model::container::{Mount, MountKind, VolumeOptions};
+use mesh_model::container::{MountKind, VolumeOptions};
 use mesh_model::home::VOLUMES_LABEL;
 use mesh_model::node::Availability;
 use mesh_model::problem::{DISK_FULL, Problem};
@@ -34,8 +34,15 @@ pub(super) fn place(world: &Fixture) -> (u128, String) {
     (task.node_id.unwrap().to_u128(), task.notice.clone().unwrap_or_default())
 }
 
+/// Why a task waits, without the advice.
 pub(super) fn pending(world: &Fixture) -> String {
-    world.tasks().iter().find(|task| task.status.state == TaskState::Pending).unwrap().status.err.clone()
+    let waiting = world.tasks().into_iter().find(|task| task.status.state == TaskState::Pending).unwrap();
+    waiting.status.err.split("; ").next().unwrap().to_owned()
+}
+
+/// Marks the present state as that of a backup.
+pub(super) fn restore(world: &mut Fixture) {
+    world.runtime.block_on(mesh_volume::doubt_all(&world.store, world.now())).unwrap();
 }
 
 #[test]
@@ -295,7 +302,8 @@ fn a_notice_of_the_managers_or_the_node_lasts_until_a_forced_update_has_worked()
         world.change(force);
         world.pass_time(10.0);
         assert_eq!(place(&world), (noticed.0, String::new()));
-        assert_eq!(world.store.view().services().get(SERVICE).unwrap().homes[&1].moved, None, "an heir would get it");
+        let view = world.store.view();
+        assert!(view.volumes().iter().flat_map(|it| &it.claims).all(|it| it.notice.is_none()), "an heir would get it");
     }
 }
 
@@ -341,7 +349,7 @@ fn a_task_that_keeps_its_spec_moves_only_where_the_service_may_run_now() {
         world.pass_time(20.0);
         assert_eq!(world.update_state(), Some(UpdateState::Paused));
         if is_restored {
-            super::restore::restore(&mut world);
+            restore(&mut world);
             world.end(world.running()[0].id, TaskState::Failed);
         } else {
             set(&mut world, 3, Availability::Drain);
@@ -432,116 +440,6 @@ fn rebalancing_leaves_slots_with_their_data() {
     assert_eq!(world.on_nodes(), BTreeMap::from([(3, 4)]));
 }
 
-/// A service from a line: its name, its volumes and directories (`ro` is read-only, `NAME=PATH` has a directory or disk), and `wait`, `job`, `=N` for the replicas, `@N` for a constraint.
-fn described(line: &str) -> ServiceSpec {
-    let mut words = line.split(' ');
-    let mut spec = ServiceSpec { annotations: Annotations::named(words.next().unwrap()), ..ServiceSpec::default() };
-    for word in words {
-        match word.split_at(1) {
-            ("=", number) => replicas(number.parse().unwrap())(&mut spec),
-            ("@", number) => spec.task.placement.constraints = vec![format!("node.hostname==node{number}")],
-            _ if word == "job" => spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 },
-            _ if word == "wait" => policy(word)(&mut spec),
-            _ => {
-                let kind = if word.starts_with('/') { MountKind::Bind } else { MountKind::Volume };
-                let (source, device) = word.split_once('=').map_or((word, None), |(name, it)| (name, Some(it)));
-                let volume = device.map(|device| {
-                    let options = [("o", if device.starts_with("/dev/") { "rw" } else { "bind" }), ("device", device)]
-                        .map(|(key, value)| (key.to_owned(), value.to_owned()));
-                    VolumeOptions { driver_options: options.into_iter().collect(), ..VolumeOptions::default() }
-                });
-                let mount = Mount {
-                    kind,
-                    source: source.to_owned(),
-                    volume,
-                    read_only: word.ends_with("ro"),
-                    ..Mount::default()
-                };
-                spec.task.container.mounts.push(mount);
-            }
-        }
-    }
-    spec
-}
-
-/// Plays steps on services with volumes, and returns the node and the notice of the last one's first slot. A step is `-NAME` for
-/// a removal, or a [description](described) for a creation or an update. The first service begins on node 3.
-fn after(steps: &[&str]) -> (u128, String) {
-    let mut world = Fixture::new(3);
-    let mut id = SERVICE;
-    for (number, step) in (10..).zip(steps) {
-        let (spec, view, now) = (described(step.trim_start_matches('-')), world.store.view(), world.now());
-        let found = view.services().iter().find(|it| it.spec.annotations.name == spec.annotations.name).cloned();
-        id = found.as_ref().map_or(ServiceId::from_u128(number), |found| found.id);
-        [1, 2].into_iter().filter(|_| number == 10).for_each(|node| set(&mut world, node, Availability::Pause));
-        world.write(|tx| match &found {
-            Some(found) if step.starts_with('-') => {
-                tx.modify::<Cluster>(tx.cluster().unwrap().id, |cluster| cluster.keep_homes(found, now))?;
-                tx.remove::<Service>(id)
-            }
-            Some(_) => tx.modify::<Service>(id, |service| {
-                service.previous_spec = Some(std::mem::replace(&mut service.spec, spec.clone()).into());
-            }),
-            None => {
-                let homes = mesh_store::inherited_homes(tx, &spec, now);
-                tx.create(Service { homes, ..Service::new(id, spec.clone()) })
-            }
-        });
-        world.pass_time(10.0);
-        [1, 2].into_iter().for_each(|node| set(&mut world, node, Availability::Active));
-    }
-    let task = world.running().into_iter().find(|task| task.service_id == Some(id) && task.slot == 1).unwrap();
-    (task.node_id.unwrap().to_u128(), task.notice.clone().unwrap_or_default())
-}
-
-#[test]
-fn a_new_service_finds_the_latest_data_of_its_volumes_or_says_where_that_stayed() {
-    // Left to itself, the scheduler takes node 1. The last number is the node in the notice, or 0.
-    for (steps, node, stayed) in [
-        ("db data, -db, pg data", 3, 0),
-        ("db data, -db, pg data, pg data @2, -pg, db data", 2, 3),
-        ("db data wait, -db, tool data @2, -tool, db data wait", 3, 2),
-        ("db data wait, -db, tool data @2, -tool, pg data wait", 3, 2),
-        ("db data, -db, dump data job @2, -dump, db data", 3, 2),
-        ("db data dumps, -db, tool dumps @2, -tool, pg data dumps", 3, 2),
-        ("tool dumps, -tool, pg data dumps", 1, 3),
-        ("tool ro, -tool, pg ro", 1, 0),
-        ("db {{.Service.Name}}, -db, pg {{.Service.Name}}", 1, 0),
-        ("db {{.Service.Name}}, -db, pg db", 3, 0),
-        ("db data-1, -db, pg data-{{.Task.Slot}}", 3, 0),
-        ("db data-{{.Task.Slot}} =2, -db, pg data-2", 3, 0),
-        ("db /srv wait, -db, pg /srv/ wait", 3, 0),
-        ("db /srv wait, pg /srv wait", 3, 0),
-        ("db a=/srv wait, -db, pg b=/srv wait", 3, 0),
-        ("db a=/srv wait, pg b=/srv wait", 1, 3),
-        ("db a=/dev/sdb wait, -db, pg b=/dev/sdb wait", 3, 0),
-        ("db a=/dev/sdb wait, pg b=/dev/sdb wait", 3, 0),
-        ("db a=/dev/sdb wait, pg b=/dev/sdb wait @1", 1, 0),
-        ("db a /dev/shm wait, pg b /dev/shm wait", 1, 0),
-        ("db /srv wait, -db, pg /srv wait @1", 1, 3),
-        ("db a /ro wait, -db, pg b /ro wait", 1, 0),
-        ("db data wait, -db, pg data more wait", 3, 0),
-        ("db data /srv wait, -db, pg /srv wait", 3, 0),
-        ("a a dumps wait, b b dumps wait @2, -a, -b, c a dumps more wait", 3, 2),
-        ("db data, db data =0, pg data", 3, 0),
-        ("db data, db other, pg data", 3, 0),
-        ("db data wait, pg data wait", 3, 0),
-        ("db data, pg data", 1, 3),
-        ("db data wait, pg data", 1, 3),
-        ("db data, db data =0, pg data @1 more", 1, 3),
-        ("old data, old data =0, cur data, cur data @2, -cur, new data", 2, 3),
-        ("old data, old data =0, cur data, cur data @2, -cur, -old, new data", 2, 3),
-        ("old data, old data =0, cur data, cur data @2, old data", 3, 2),
-        ("old data, -old, cur data, cur data @2, -cur, new data more @3", 3, 2),
-        ("e3 data wait, e1 data wait @1", 1, 0),
-        ("e3 data wait @3, e1 data wait @1, -e3, -e1, e3 data wait @3", 3, 0),
-    ] {
-        let (found, notice) = after(&steps.split(", ").collect::<Vec<_>>());
-        let expected = if stayed == 0 { String::new() } else { format!("data stayed on node node{stayed}") };
-        assert_eq!((found, notice.split(':').next().unwrap()), (node, expected.as_str()), "{steps}");
-    }
-}
-
 #[test]
 fn an_update_does_not_roll_back_to_a_volume_that_a_database_has_left() {
     for (label, is_exchanged, starts, is_rolled_back) in [
@@ -566,5 +464,30 @@ fn an_update_does_not_roll_back_to_a_volume_that_a_database_has_left() {
         world.pass_time(20.0);
         let runs = &world.running()[0].spec.container.image;
         assert_eq!(runs == "next", !is_rolled_back, "{label} {is_exchanged} {starts}");
+    }
+}
+
+#[test]
+fn a_restore_marks_more_volumes_and_tasks_than_fit_one_transaction() {
+    let count = mesh_store::MAX_CHANGES + 1;
+    let mut world = database(|spec| {
+        replicas(count as u64)(spec);
+        spec.task.container.mounts[0].source = "data-{{.Task.Slot}}".to_owned();
+    });
+    restore(&mut world);
+    assert_eq!(world.store.view().volumes().iter().filter(|it| it.claims[0].state.is_in_doubt()).count(), count);
+    assert_eq!(world.tasks().iter().filter(|task| task.restored_at.is_some()).count(), count);
+}
+
+#[test]
+fn a_restored_task_that_runs_for_an_hour_becomes_an_ordinary_one() {
+    for label in ["wait", "move"] {
+        let mut world = database(policy(label));
+        let task = world.running()[0].id;
+        restore(&mut world);
+        for (seconds, is_marked) in [(3590.0, true), (20.0, false)] {
+            world.pass_time(seconds);
+            assert_eq!((world.running()[0].id, world.running()[0].restored_at.is_some()), (task, is_marked));
+        }
     }
 }

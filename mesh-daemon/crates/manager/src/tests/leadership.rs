@@ -60,7 +60,11 @@ fn lead(proposer: impl FnOnce(Replica) -> Arc<dyn Proposer>, services: &[Service
             next += 1;
             task_id(next)
         });
-        let led = tokio::time::timeout(Duration::from_secs(5), crate::lead(&store, 1, &clock, ids)).await;
+        let led = tokio::time::timeout(
+            Duration::from_secs(5),
+            crate::lead(&store, 1, &clock, ids, |_| async { mesh_volume::Survey::default() }),
+        )
+        .await;
         assert!(led.is_err(), "it leads on");
         store.view()
     })

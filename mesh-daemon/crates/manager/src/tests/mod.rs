@@ -1,8 +1,7 @@
 //! Tests of all controllers together, with a local store and simulated agents.
 
 mod adoption;
-mod confirmed_homes;
-mod found_volumes;
+mod disks;
 mod history;
 mod homes;
 mod leaders;
@@ -13,13 +12,15 @@ mod partial_updates;
 mod properties;
 mod rebalance;
 mod reinstatement;
-mod restore;
 mod services;
 mod silence;
 mod spread;
 mod standalone;
 mod succession;
 mod surplus;
+mod volume_histories;
+mod volume_steps;
+mod volume_tables;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,9 +38,10 @@ use mesh_model::node::{Node, NodeDescription, NodeState, Role};
 use mesh_model::service::{Service, ServiceMode, ServiceSpec, UpdateState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_store::{AnyObject, Error, Event, Store, Tx, View, Watch, WatchEvent};
+use mesh_store::{AnyObject, Error, Event, Local, Replica, Store, Tx, View, Watch, WatchEvent};
 use parking_lot::Mutex;
 
+use self::disks::Disks;
 use super::Controllers;
 
 const SERVICE: ServiceId = ServiceId::from_u128(1);
@@ -50,6 +52,7 @@ const MISSING: &str = "missing";
 struct Fixture {
     runtime: tokio::runtime::Runtime,
     clock: Arc<AtomicI64>,
+    replica: Replica,
     store: Store,
     watch: Watch,
     view: View,
@@ -70,6 +73,7 @@ struct Fixture {
     last_state: Option<TaskState>,
     /// By how much the clocks of nodes are behind.
     behind: Duration,
+    disks: Disks,
 }
 
 impl Fixture {
@@ -77,12 +81,14 @@ impl Fixture {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let clock = Arc::new(AtomicI64::new(1_000_000_000));
         let seen = Arc::clone(&clock);
-        let store = Store::local(Clock::new(move || at(seen.load(Ordering::Relaxed))));
+        let (replica, seen) = (Replica::default(), Clock::new(move || at(seen.load(Ordering::Relaxed))));
+        let store = Store::new(replica.clone(), Arc::new(Local::new(replica.clone())), seen);
         let (view, watch) = store.watch();
         let drawn = Arc::default();
         let mut world = Self {
             runtime,
             clock,
+            replica,
             store,
             watch,
             view,
@@ -95,6 +101,7 @@ impl Fixture {
             stops_hang: false,
             last_state: None,
             behind: Duration::ZERO,
+            disks: Disks::default(),
         };
         world.write(|tx| {
             tx.create(Cluster::new(ClusterId::from_u128(1)))?;
@@ -127,14 +134,24 @@ impl Fixture {
     }
 
     fn change_service(&mut self, id: ServiceId, change: impl Fn(&mut ServiceSpec)) {
-        self.write(|tx| {
-            tx.modify::<Service>(id, |service| {
-                service.previous_spec = Some(Box::new(service.spec.clone()));
-                service.update_status = None;
-                change(&mut service.spec);
-            })
-        });
+        self.admit(id, change).unwrap();
+    }
+
+    /// Creates or changes a service as the API does. Returns the refusal.
+    fn admit(&mut self, id: ServiceId, change: impl Fn(&mut ServiceSpec)) -> Result<(), String> {
+        let (survey, now) = (self.disks.survey(&self.store.view()), self.now());
+        let written = self.runtime.block_on(self.store.update(|tx| {
+            let before = tx.services().get(id).cloned();
+            let mut service = before.as_deref().cloned().unwrap_or_else(|| Service::new(id, ServiceSpec::default()));
+            (service.previous_spec, service.update_status) = (before.as_ref().map(|it| it.spec.clone().into()), None);
+            change(&mut service.spec);
+            if before.is_some() { tx.update(service.clone()) } else { tx.create(service.clone()) }?;
+            let mut registry = mesh_volume::Registry::new(tx);
+            registry.admit(before.as_deref(), &service, &survey, now).map_err(|it| Error::Refused(it.to_string()))?;
+            mesh_volume::Change::apply_all(&registry.take_changes(), tx)
+        }));
         self.settle();
+        written.map(drop).map_err(|error| error.to_string())
     }
 
     fn on_node(&mut self, number: u128, change: impl Fn(&mut Node)) {
@@ -167,16 +184,22 @@ impl Fixture {
 
     /// Controllers and nodes act until nothing changes any more at this time.
     fn settle(&mut self) {
+        let mut has_asked = false;
         for _ in 0..1000 {
             self.handle_events();
-            if self.is_forgetful {
+            if self.is_forgetful && !has_asked {
                 self.replace_leader();
             }
             let (now, pass) = (self.now(), self.controllers.pass(&self.view, self.now()));
             let written = self.store.batch(None, &pass.actions, |tx, action| action.apply(tx, now));
             self.runtime.block_on(written).unwrap();
+            has_asked = pass.inquiry.is_some();
+            if let Some(inquiry) = pass.inquiry {
+                self.controllers.handle_survey(inquiry, self.disks.survey(&self.view), now);
+            }
             let moved = self.agents();
-            if pass.actions.is_empty() && !moved {
+            self.disks.follow(&self.store.view());
+            if pass.actions.is_empty() && !moved && !has_asked {
                 self.handle_events();
                 return;
             }

@@ -366,6 +366,19 @@ fn a_job_runs_to_its_number_so_many_at_once_and_again_when_it_changes() {
 }
 
 #[test]
+fn a_job_that_may_not_restart_is_given_up_with_its_node() {
+    let mut world = Fixture::new(2);
+    world.last_state = Some(TaskState::Running);
+    world.with_service(|spec| {
+        spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+        spec.task.restart.condition = mesh_model::task::RestartCondition::None;
+    });
+    world.on_node(1, |node| node.status.state = NodeState::Down);
+    let [task] = &world.tasks()[..] else { panic!("{:?}", world.states()) };
+    assert!(task.is_last_attempt && task.status.err.starts_with(mesh_model::reason::INTERRUPTED), "{task:?}");
+}
+
+#[test]
 fn a_global_job_runs_once_on_each_node() {
     let mut world = Fixture::new(3);
     world.with_service(|spec| spec.mode = ServiceMode::GlobalJob);

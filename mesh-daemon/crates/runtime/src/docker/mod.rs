@@ -14,6 +14,7 @@ mod load;
 mod places;
 mod pull;
 pub mod to_engine;
+mod volumes;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -404,14 +405,23 @@ impl Runtime for DockerRuntime {
     }
 
     fn find_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, Option<(PathBuf, super::VolumeSpec)>> {
-        Box::pin(async move {
-            let volume = match self.docker.inspect_volume(name).await {
-                Err(error) if is(&error, 404) => return Ok(None),
-                found => found.map_err(failed(format!("inspect volume {name}")))?,
-            };
-            let [labels, options] = [volume.labels, volume.options].map(|all| all.into_iter().collect());
-            Ok(Some((volume.mountpoint.into(), super::VolumeSpec { labels, options })))
-        })
+        Box::pin(volumes::find(&self.docker, name))
+    }
+
+    fn volume_users(&self) -> RuntimeFuture<'_, std::collections::BTreeMap<String, Vec<String>>> {
+        Box::pin(volumes::users(&self.docker))
+    }
+
+    fn make_volume<'a>(&'a self, name: &'a str, spec: super::VolumeSpec) -> RuntimeFuture<'a, ()> {
+        Box::pin(volumes::make(&self.docker, name, spec))
+    }
+
+    fn remove_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, u64> {
+        Box::pin(volumes::remove(&self.docker, name))
+    }
+
+    fn fetch_image<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ()> {
+        Box::pin(self.ensure_image(container))
     }
 
     fn release_volumes(&self, id: &ContainerId) {

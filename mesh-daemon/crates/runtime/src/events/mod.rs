@@ -453,6 +453,14 @@ impl Runtime for RuntimeWithEvents {
         self.inner.find_volume(name)
     }
 
+    fn volume_users(&self) -> RuntimeFuture<'_, std::collections::BTreeMap<String, Vec<String>>> {
+        self.inner.volume_users()
+    }
+
+    fn fetch_image<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ()> {
+        self.inner.fetch_image(container)
+    }
+
     fn volume_usage(&self) -> RuntimeFuture<'_, Vec<super::VolumeUsage>> {
         self.inner.volume_usage()
     }

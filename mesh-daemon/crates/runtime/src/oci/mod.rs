@@ -280,7 +280,7 @@ impl Inner {
 }
 
 /// Runs work on tokio's blocking thread pool.
-async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, RuntimeError> + Send + 'static,
 ) -> Result<T, RuntimeError> {
     tokio::task::spawn_blocking(work).await.map_err(|_| RuntimeError::Thread)?
@@ -518,6 +518,14 @@ impl Runtime for OciRuntime {
 
     fn login<'a>(&'a self, registry: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Option<String>> {
         Box::pin(async move { Ok(self.0.images.login(registry, credentials).await?) })
+    }
+
+    fn fetch_image<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ()> {
+        Box::pin(async move {
+            let (images, lease) = (&self.0.images, self.0.images.lease().await);
+            let image = images.ensure(&lease, &container.spec.image, &container.credentials).await?;
+            Ok(images.unpack(&lease, &image).await.map(drop)?)
+        })
     }
 
     fn volumes(&self) -> RuntimeFuture<'_, Vec<Volume>> {

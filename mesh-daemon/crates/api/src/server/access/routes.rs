@@ -171,6 +171,12 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     // It makes every node measure its volumes.
     ("GET /mesh/volumes", "volume.list", Closed),
     ("GET /mesh/node/volumes", "volume.list", Closed),
+    ("GET /mesh/node/copies", "volume.list", Closed),
+    ("POST /mesh/volumes/*/move", "volume.move", Audited),
+    ("GET /mesh/volume-moves", "volume.list", Closed),
+    ("GET /mesh/volume-moves/*", "volume.inspect", Closed),
+    ("POST /mesh/volume-moves/*/cancel", "volume.cancel-move", Audited),
+    ("POST /mesh/services/*/choose-volumes", "volume.choose", Audited),
     ("DELETE /mesh/nodes/*/volumes/*", "volume.remove", Audited),
     // The settings of a plugin may hold credentials.
     ("GET /plugins", "plugin.list", Closed),

@@ -18,7 +18,7 @@ use crate::ApiContext;
 use crate::http::error::Error;
 use crate::status::cut_off;
 use crate::status::denial::Remedy;
-use crate::swarm::node_volumes::search;
+use crate::swarm::volume_survey::search;
 
 /// The least time between two looks at a deployment that waits. A large stack gets a tenth of the time at most.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -11,7 +11,8 @@ use mesh_deployment::planner::{Applied, Change, Planner, Progress, Purpose, Time
 use mesh_model::deployment::Deployment;
 use mesh_model::id::{RevisionId, ServiceId};
 use mesh_model::network::Network;
-use mesh_store::{FoundVolumes, Tables, Tx};
+use mesh_store::{Tables, Tx};
+use mesh_volume::Survey;
 
 use super::stored;
 use crate::http::error::{Code, Error};
@@ -41,7 +42,7 @@ pub(super) struct Step<'a> {
     progress: Progress,
     pub(super) changes: Vec<Change>,
     /// The volumes that the nodes have, by the name of the service.
-    pub(super) found: BTreeMap<String, FoundVolumes>,
+    pub(super) found: BTreeMap<String, Survey>,
 }
 
 impl Driver {
@@ -138,7 +139,7 @@ impl Step<'_> {
             }
             Change::Conclude(number, outcome) => revisions::conclude(tx, stack, *number, outcome)?,
             Change::Put(spec, purpose, auth) => {
-                let (id, none) = (self.id_of(&spec.name).unwrap_or(ServiceId::from_u128(id)), FoundVolumes::new());
+                let (id, none) = (self.id_of(&spec.name).unwrap_or(ServiceId::from_u128(id)), Survey::default());
                 let (origin, found) =
                     (Origin::of(spec, *purpose == Purpose::FinalRule), self.found.get(&spec.name).unwrap_or(&none));
                 return Put { id, spec, origin, auth: auth.as_deref(), found }.apply(tx, names, now);

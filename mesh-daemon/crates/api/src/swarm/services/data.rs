@@ -4,12 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mesh_model::container::{Mount, MountKind};
-use mesh_model::home::{Claim, Home, Policy, VOLUMES_LABEL, is_disk};
-use mesh_model::node::Node;
+use mesh_model::home::{Policy, VOLUMES_LABEL, is_disk};
+use mesh_model::id::ServiceId;
 use mesh_model::service::{Service, ServiceMode, ServiceSpec, UpdateOrder};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_store::{Key, Tables, data_elsewhere, node_matches};
+use mesh_model::volume::Rank;
+use mesh_store::{Key, Tables, Tx, node_matches};
+use mesh_volume::{Change, Registry, Survey};
 
 use crate::http::error::Error;
 use crate::swarm::previous_spec::has_started;
@@ -21,6 +23,31 @@ pub(super) fn check(spec: &ServiceSpec, current: Option<&Service>) -> Result<(),
     fault(spec)
         .filter(is_new)
         .map_or(Ok(()), |why| Err(Error::invalid(format!("{VOLUMES_LABEL}=wait allows one writer, but {why}"))))
+}
+
+/// Stores what a service that has just got its spec says about its volumes, or refuses it. Returns the warning of the survey.
+pub(super) fn admit(
+    tx: &mut Tx,
+    before: Option<&Service>,
+    id: ServiceId,
+    found: &Survey,
+    now: jiff::Timestamp,
+) -> Result<Option<String>, Error> {
+    let service = tx.find::<Service>(id)?;
+    if service.spec.home_policy().is_none() {
+        return Ok(None);
+    }
+    let mut registry = Registry::new(tx);
+    let was_held = before.is_some_and(|it| registry.is_held(it));
+    let warning =
+        registry.admit(before, &service, found, now).map_err(|doubt| Error::precondition(doubt.to_string()))?;
+    Change::apply_all(&registry.take_changes(), tx)?;
+    // A volume that only the backup's spec has is outdated, and no rollback may return to it.
+    let has_left_data = |it: &ServiceSpec| it.data_sources().any(|had| service.spec.data_sources().all(|it| it != had));
+    if was_held && !registry.is_held(&service) && service.previous_spec.as_deref().is_some_and(has_left_data) {
+        tx.modify::<Service>(id, |it| (it.previous_spec, it.previous_spec_version) = (None, None))?;
+    }
+    Ok(warning)
 }
 
 /// Refuses to replace a running database by `new` services that have its volume, unless one of them would start on its node.
@@ -35,9 +62,7 @@ pub(super) fn check_succession(view: &Tables, removed: &Service, new: &[&Service
     let mut heirs = new.iter().filter(|it| {
         it.spec.home_policy() == Some(Policy::Wait) && it.spec.task.container.shared_writable_mounts().any(is_inherited)
     });
-    let starts_there = |it: &&Service| {
-        it.homes.values().any(|home| home.node == node.id) && node_matches(node, &it.spec.task.placement.constraints)
-    };
+    let starts_there = |it: &&Service| node_matches(node, &it.spec.task.placement.constraints);
     let Some(heir) = heirs.clone().next().filter(|_| !heirs.any(starts_there)) else { return Ok(()) };
     let (old, new, node) = (&removed.spec.annotations.name, &heir.spec.annotations.name, node.name());
     Err(Error::precondition(format!(
@@ -48,7 +73,9 @@ pub(super) fn check_succession(view: &Tables, removed: &Service, new: &[&Service
 
 /// The warnings for a service that has just got its spec.
 pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item = String> {
-    let spec = &service.spec;
+    let (spec, name) = (&service.spec, &service.spec.annotations.name);
+    let registry = &Registry::new(view);
+    let has_home = registry.used_by(name).next().is_some();
     [
         two_writers(spec).map(|why| format!("WARNING: {why}")),
         misplaced_label(spec),
@@ -57,10 +84,10 @@ pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item =
         unstable_device(spec),
         shares_data(view, service),
         shares_with_container(view, service),
-        leaves_data(view, service),
-        moves_target(service),
-        leaves_former_data(view, service),
-        misses_data(view, service),
+        leaves_data(registry, service),
+        moves_target(service).filter(|_| has_home),
+        leaves_former_data(registry, service),
+        misses_data(registry, service),
     ]
     .into_iter()
     .flatten()
@@ -112,9 +139,9 @@ fn shares_with_container(view: &Tables, service: &Service) -> Option<String> {
 }
 
 /// Warns if the last update has taken a volume with data from the service, or has put another device or subpath under its name.
-fn leaves_data(view: &Tables, service: &Service) -> Option<String> {
+fn leaves_data(view: &Registry, service: &Service) -> Option<String> {
     let previous = service.previous_spec.as_ref()?;
-    let (mounts, home) = (&service.spec.task.container.mounts, service.homes.values().next());
+    let (mounts, home) = (&service.spec.task.container.mounts, view.used_by(&service.spec.annotations.name).next());
     let has = |mounts: &[Mount], left: &Mount| mounts.iter().any(|mount| mount.location() == left.location());
     let tasks = || view.tasks().by_key(Key::Service(service.id));
     // A scaling to 0 leaves no tasks to tell.
@@ -140,7 +167,7 @@ fn left_behind(service: &str, source: &str) -> String {
 
 /// Warns if the last update has left the path of a volume with data uncovered. The program then starts afresh there.
 fn moves_target(service: &Service) -> Option<String> {
-    let previous = service.previous_spec.as_ref().filter(|_| !service.homes.is_empty())?;
+    let previous = service.previous_spec.as_ref()?;
     let (mounts, name) = (&service.spec.task.container.mounts, &service.spec.annotations.name);
     let had_data = |old: &&Mount| !old.read_only && previous.data_sources().any(|source| source == old.source);
     let is_bare = |old: &&Mount| !mounts.iter().any(|mount| mount.is_at(&old.target));
@@ -154,31 +181,22 @@ fn moves_target(service: &Service) -> Option<String> {
 }
 
 /// Warns if a service returns under its name without a volume in which it has kept data.
-fn leaves_former_data(view: &Tables, service: &Service) -> Option<String> {
-    let (name, mounts) = (&service.spec.annotations.name, &service.spec.task.container.mounts);
-    let mut former = view.cluster().filter(|_| service.previous_spec.is_none())?.former_homes.iter();
-    let former = former.find(|former| former.service == *name && former.claim == Claim::Labelled && former.wrote)?;
-    let source =
-        former.volumes.iter().find(|had| !had.starts_with('/') && mounts.iter().all(|it| it.source != **had))?;
+fn leaves_former_data(registry: &Registry, service: &Service) -> Option<String> {
+    let name = &service.spec.annotations.name;
+    let slot = mesh_volume::Slot::of_service(service, 1);
+    let is_mounted = |had: &str| slot.as_ref().is_some_and(|it| it.mounts(had));
+    let mut former = registry.used_by(name).filter(|_| service.previous_spec.is_none());
+    let (source, _) =
+        former.find(|(had, rank)| *rank == Rank::Labelled && !had.starts_with('/') && !is_mounted(had))?;
     Some(left_behind(name, source))
 }
 
-/// Warns if the service has just got a volume whose data another has written on another node.
-fn misses_data(view: &Tables, service: &Service) -> Option<String> {
-    let is_own = |home: &Home| service.homes.values().any(|own| own.node == home.node);
-    let had = |volume: &str| {
-        let mut before = service.previous_spec.iter().flat_map(|spec| data_elsewhere(view, spec, 1, None, is_own));
-        before.any(|data| data.volume == volume)
-    };
-    service.spec.home_policy()?;
-    // After an update the home says nothing of a volume that is new.
-    let own = service.homes.get(&1).filter(|_| service.previous_spec.is_none());
-    let data = data_elsewhere(view, &service.spec, 1, own, is_own).find(|data| !had(&data.volume))?;
-    let (name, volume, node) = (&service.spec.annotations.name, &data.volume, &data.home.hostname);
-    let is_allowed = |other: &&Arc<Node>| node_matches(other, &service.spec.task.placement.constraints);
-    view.nodes().iter().filter(is_allowed).any(|other| other.id != data.home.node).then(|| {
-        format!("WARNING: service {} has used volume {volume} on node {node}: if the data is still there, service {name} finds it only with a constraint to that node", data.service)
-    })
+/// Warns if the constraints keep a service from the volume of another.
+fn misses_data(registry: &Registry, service: &Service) -> Option<String> {
+    let ((volume, other, node), name) = (registry.excluded(service)?, &service.spec.annotations.name);
+    Some(format!(
+        "WARNING: service {other} has used volume {volume} on node {node}, which the constraints of {name} exclude: it gets a volume of its own"
+    ))
 }
 
 /// Warns if the last update has dropped `wait`, as does a stack file that lacks a label which was added by hand.

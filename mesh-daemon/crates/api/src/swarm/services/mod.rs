@@ -19,7 +19,6 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use mesh_deployment::condition::{self, task_count};
-use mesh_model::cluster::Cluster;
 use mesh_model::id::ServiceId;
 use mesh_model::meta::Version;
 use mesh_model::network::Network;
@@ -28,9 +27,10 @@ use mesh_model::service::{
     JobStatus, PORT_LABEL, PublishMode, Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus,
 };
 use mesh_store::{self as store, Tables, Tx};
+use mesh_volume::Survey;
 
 use super::networks::is_host;
-use super::node_volumes::search;
+use super::volume_survey::search;
 use super::{json_cache, problems, pushed_images};
 use crate::convert::{self, name_generator};
 use crate::http::error::{Code, Error};
@@ -118,7 +118,7 @@ fn create_in(
     id: ServiceId,
     spec: &types::ServiceSpec,
     auth: Option<Payload>,
-    found: &store::FoundVolumes,
+    found: &Survey,
     now: jiff::Timestamp,
 ) -> Result<Option<String>, Error> {
     let mut spec = resolve(tx, spec)?;
@@ -127,28 +127,13 @@ fn create_in(
     conflicts::check(tx, None, &spec)?;
     conflicts::check_ingress(tx, &spec)?;
     rejection::check(tx, &spec, None)?;
-    let (mut service, warning) =
-        new_service(tx, id, spec, found, now).map_err(|error| Error::precondition(error.to_string()))?;
+    let mut service = Service::new(id, spec);
     if service.spec.mode.is_job() {
         service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });
     }
     conflicts::check_size(&service)?;
     tx.create(service)?;
-    Ok(warning)
-}
-
-/// A service with the homes of its data, and the warning of the search.
-fn new_service(
-    view: &Tables,
-    id: ServiceId,
-    spec: ServiceSpec,
-    found: &store::FoundVolumes,
-    now: jiff::Timestamp,
-) -> Result<(Service, Option<String>), store::UncertainData> {
-    let homes = store::inherited_homes(view, &spec, now);
-    let mut service = Service { homes, ..Service::new(id, spec) };
-    let warning = store::add_found_homes(view, &mut service, found, now)?;
-    Ok((service, warning))
+    data::admit(tx, None, id, found, now)
 }
 
 /// Warnings about a service that was just created or updated.
@@ -303,7 +288,7 @@ pub(crate) async fn update(
             let previous = stored.previous_spec.filter(|_| is_rollback);
             search(&api, service.id, previous.as_ref().unwrap_or(&spec)).await
         }
-        None => store::FoundVolumes::new(),
+        None => Survey::default(),
     };
     let now = api.node.now();
     let (notices, change) = api
@@ -346,16 +331,13 @@ fn store_update(
     before: &Service,
     mut service: Service,
     sent: Option<u64>,
-    found: &store::FoundVolumes,
+    found: &Survey,
     now: jiff::Timestamp,
 ) -> Result<Vec<String>, Error> {
     autoscale::carry_count(before, &mut service, now);
-    store::keep_release(tx, &before.spec, &mut service);
-    service.trust_search();
-    let warning =
-        store::add_found_homes(tx, &mut service, found, now).map_err(|error| Error::precondition(error.to_string()))?;
-    let notices = [warning, autoscale::notice(before, &service, sent), access_rules::lost_rule(before, &service)];
+    let (scaled, opened) = (autoscale::notice(before, &service, sent), access_rules::lost_rule(before, &service));
     tx.update(service)?;
+    let notices = [data::admit(tx, Some(before), before.id, found, now)?, scaled, opened];
     Ok(notices.into_iter().flatten().collect())
 }
 
@@ -445,8 +427,6 @@ pub(crate) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<
 
 pub(super) fn take_out(tx: &mut Tx, name: &str, now: jiff::Timestamp) -> Result<(), Error> {
     let service = find_object::find::<Service>(tx, name)?;
-    if let Some(cluster) = tx.cluster().map(|cluster| cluster.id).filter(|_| !service.homes.is_empty()) {
-        tx.modify::<Cluster>(cluster, |cluster| cluster.keep_homes(&service, now))?;
-    }
+    mesh_volume::homes::keep(tx, &service, now)?;
     Ok(tx.remove::<Service>(service.id)?)
 }

@@ -11,9 +11,10 @@ use mesh_model::id::{NetworkId, ServiceId};
 use mesh_model::network::Network;
 use mesh_model::service::Service;
 use mesh_model::task::Task;
-use mesh_store::{FoundVolumes, Key, Tables, Tx};
+use mesh_store::{Key, Tables, Tx};
+use mesh_volume::Survey;
 
-use super::{Api, data, new_service, resolve, search, take_out, warnings_in, without_payloads};
+use super::{Api, data, resolve, search, take_out, warnings_in, without_payloads};
 use crate::http::body;
 use crate::http::error::Error;
 use crate::status::cut_off;
@@ -28,7 +29,7 @@ pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<Json<types::U
     for spec in plan.services.into_iter().map(types::ServiceSpec::with_defaults) {
         let id = ServiceId::from_u128(api.node.random());
         let is_new = before.services().named(&spec.name).is_none();
-        let found = if is_new { search(&api, id, &spec).await } else { FoundVolumes::new() };
+        let found = if is_new { search(&api, id, &spec).await } else { Survey::default() };
         services.push((spec, id, found));
     }
     let mut draft = Tx::draft(Arc::clone(&before));
@@ -76,7 +77,7 @@ fn put_service(
     draft: &mut Tx,
     spec: types::ServiceSpec,
     id: ServiceId,
-    found: &FoundVolumes,
+    found: &Survey,
 ) -> Result<(ServiceId, Option<String>), Error> {
     let spec = resolve(draft, &without_payloads(spec))?;
     if let Some(id) = draft.services().named(&spec.annotations.name).map(|it| it.id) {
@@ -84,9 +85,10 @@ fn put_service(
         return Ok((id, None));
     }
     let name = spec.annotations.name.clone();
-    let (service, warning) = new_service(draft, id, spec, found, api.node.now())
-        .map_err(|error| Error::precondition(format!("service {name} cannot be created: {error}")))?;
-    draft.create(service)?;
+    let (service, now) = (Service::new(id, spec), api.node.now());
+    draft.create(service.clone())?;
+    let warning = mesh_volume::Registry::new(draft).admit(None, &service, found, now);
+    let warning = warning.map_err(|doubt| Error::precondition(format!("service {name} cannot be created: {doubt}")))?;
     Ok((id, warning))
 }
 

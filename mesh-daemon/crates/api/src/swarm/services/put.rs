@@ -4,7 +4,8 @@ use jiff::Timestamp;
 use mesh_deployment::planner::Applied;
 use mesh_model::id::ServiceId;
 use mesh_model::service::Service;
-use mesh_store::{FoundVolumes, Tx};
+use mesh_store::Tx;
+use mesh_volume::Survey;
 
 use super::auth::{self, AuthChange};
 use super::{autoscale, create_in, fit_to, replace, store_update, validate, warnings_in};
@@ -20,7 +21,7 @@ pub(crate) struct Put<'a> {
     pub(crate) origin: Origin,
     /// As in the header `X-Registry-Auth`.
     pub(crate) auth: Option<&'a str>,
-    pub(crate) found: &'a FoundVolumes,
+    pub(crate) found: &'a Survey,
 }
 
 impl Put<'_> {

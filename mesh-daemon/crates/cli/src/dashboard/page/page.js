@@ -2,7 +2,7 @@
 
 import { drawMap } from './map.js';
 
-const POLL_INTERVAL = 2000, MAX_EDGES = 300, MAX_BOXES = 40, MAX_ROWS = 100, RULE = 'mesh.allow-from';
+const POLL_INTERVAL = 2000, MAX_EDGES = 300, MAX_BOXES = 40, MAX_ROWS = 100, MAX_VOLUMES = 50, RULE = 'mesh.allow-from';
 const SELECTABLE = '[data-service], [data-filter]';
 const $ = (id) => document.getElementById(id);
 const view = { picture: null, service: null, task: null };
@@ -195,6 +195,15 @@ function showNodes({ nodes, loads, findings, isStale }) {
   }));
 }
 
+function showVolumes({ volumes, isStale }) {
+  const kinds = { bound: 'good', assigned: 'live', moving: 'live', missing: 'bad', diverged: 'bad', unverified: 'warn' };
+  const state = (it) => (isStale ? badge('idle', 'unknown') : it.isAway ? badge(it.services.length ? 'bad' : 'idle', 'node down') : badge(kinds[it.state] ?? 'idle', it.state || 'no service'));
+  const all = volumes.filter((it) => [it.name, it.node, ...it.services].some(isWanted)).sort(byName);
+  const rows = all.slice(0, MAX_VOLUMES).map((it) => [it.name, it.node, it.bytes === null ? '' : `${it.isPartial ? '> ' : ''}${size(it.bytes)}`, state(it), it.services.join(', ')]);
+  show('volumes', all.length > 0 && [h('h2', {}, 'Volumes', all.length > MAX_VOLUMES && h('small', {}, `${MAX_VOLUMES} of ${all.length}: filter for the others`)),
+    h('article', {}, table(['Name', 'Node', 'Size', 'State', 'Services'], rows))]);
+}
+
 function showStacks({ stacks }) {
   const kinds = { succeeded: 'good', failed: 'bad', unfinished: 'warn', submitted: 'idle' };
   const cards = Object.entries(stacks).filter(([name, all]) => all.length && isWanted(name)).map(([name, all]) => h('article', {}, h('h3', {}, name),
@@ -227,7 +236,7 @@ function render() {
   const running = picture.tasks.filter((task) => task.state === 'running').length;
   $('summary').textContent = [count(picture.nodes.length, 'node'), count(picture.services.length, 'service'), count(running, 'task')].join(' · ');
   $('summary').title = picture.host;
-  [showTrouble, showServices, showNodes, showLoad, showStacks, showDetails].forEach((part) => part(picture));
+  [showTrouble, showServices, showNodes, showLoad, showVolumes, showStacks, showDetails].forEach((part) => part(picture));
 }
 
 async function showLogs() {

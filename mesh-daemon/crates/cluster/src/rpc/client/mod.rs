@@ -59,6 +59,7 @@ struct PeerEntry {
 #[derive(Clone)]
 pub struct ManagerClient {
     channel: Channel,
+    dialler: Dialler,
     /// What precedes the path of each call.
     prefix: Option<&'static str>,
 }
@@ -150,6 +151,14 @@ impl ManagerClient {
         Self { prefix: Some(TO_LEADER), ..self }
     }
 
+    /// The same client with a connection of its own, so that a bulk transfer delays no heartbeat.
+    ///
+    /// # Errors
+    /// If the address is invalid.
+    pub fn dedicated(&self) -> Result<Self, RpcError> {
+        Ok(Self { prefix: self.prefix, ..Self::new(self.dialler.clone())? })
+    }
+
     /// Sends a call that is encoded already.
     pub(super) async fn send(&self, request: Request<Body>) -> Result<Response<Body>, RpcError> {
         self.service().oneshot(request).await.map_err(|error| RpcError::new(Code::Unavailable, chain(&error)))
@@ -178,6 +187,6 @@ impl ManagerClient {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW_BYTES)
             .http2_max_header_list_size(MAX_HEADERS);
-        Ok(Self { channel: endpoint.connect_with_connector_lazy(dialler.service()), prefix: None })
+        Ok(Self { channel: endpoint.connect_with_connector_lazy(dialler.clone().service()), dialler, prefix: None })
     }
 }

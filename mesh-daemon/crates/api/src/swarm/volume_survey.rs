@@ -1,0 +1,153 @@
+//! Asks the nodes which copies of volumes they have: for the leader's controller, for the refusals of a spec, and for `doctor`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use futures_util::{StreamExt as _, stream};
+use mesh_base::finding::Finding;
+use mesh_model::home::VOLUMES_LABEL;
+use mesh_model::id::{NodeId, ServiceId};
+use mesh_model::service::Service;
+use mesh_model::volume::FoundCopy;
+use mesh_runtime::volume_marks;
+use mesh_volume::{Question, Registry, Survey, absent_hosts, unplaced_slots};
+use tokio::time::{Instant, timeout_at};
+
+use super::node_volumes::{MAX_IN_FLIGHT, OWN_PATH, ask};
+use crate::http::error::Error;
+use crate::http::query::Params;
+use crate::{ApiContext, runtime_error, types};
+
+/// Where a node serves its own copies.
+pub(super) const COPIES_PATH: &str = "/mesh/node/copies";
+/// The time for all nodes. One of version 0.3 measures its volumes for up to five seconds.
+const TIMEOUT: Duration = Duration::from_secs(6);
+/// Above this the nodes are asked for all volumes, to keep the request short.
+const MAX_PREFIXES: usize = 64;
+
+/// A node that does not answer in time is missing from the answers.
+pub(crate) async fn survey(api: &ApiContext, question: &Question) -> Survey {
+    let Ok(view) = api.store().map(|store| store.view()) else { return Survey::default() };
+    let prefixes = BTreeSet::from_iter(question.prefixes.iter().map(|it| before_template(it)));
+    let prefixes = if prefixes.len() > MAX_PREFIXES { String::new() } else { Vec::from_iter(prefixes).join(",") };
+    let (mut survey, prefixes) = (Survey::begun(&view), &prefixes);
+    let is_home = |node: &NodeId| question.homes.iter().any(|(home, _)| home == node);
+    let (homes, others): (Vec<_>, Vec<_>) = survey.ready.iter().copied().partition(is_home);
+    for nodes in [homes, others] {
+        let end = Instant::now() + TIMEOUT;
+        let asked = stream::iter(nodes)
+            .map(|node| async move { Some((node, timeout_at(end, copies_of(api, node, prefixes)).await.ok()?.ok()?)) });
+        survey.copies.extend(asked.buffer_unordered(MAX_IN_FLIGHT).collect::<Vec<_>>().await.into_iter().flatten());
+        if survey.settles(question) {
+            break;
+        }
+    }
+    survey
+}
+
+async fn copies_of(api: &ApiContext, node: NodeId, prefixes: &str) -> Result<Vec<FoundCopy>, Error> {
+    if api.node.local().node_id == Some(node) {
+        return own_copies(api, prefixes).await;
+    }
+    let older = match ask(api, node, &format!("{COPIES_PATH}?prefixes={prefixes}")).await {
+        Err(Error::Refused { status: StatusCode::NOT_IMPLEMENTED, .. }) => {
+            ask::<Vec<types::Volume>>(api, node, &format!("{OWN_PATH}?prefixes={prefixes}")).await?
+        }
+        answer => return answer,
+    };
+    // Versions up to 0.3 keep no marks.
+    let unmarked = |volume: types::Volume| FoundCopy {
+        has_files: !volume.options.contains_key("device")
+            && volume.usage_data.is_none_or(|it| it.size != 0 || it.partial),
+        running: Vec::from_iter(volume.last_user.filter(|it| it.running).map(|it| it.name)),
+        name: volume.name,
+        uses: Vec::new(),
+    };
+    Ok(older.into_iter().map(unmarked).collect())
+}
+
+/// The copies of this node whose names begin with one of the comma-separated `prefixes`.
+pub(crate) async fn own(State(api): State<Arc<ApiContext>>, params: Params) -> Result<Json<Vec<FoundCopy>>, Error> {
+    own_copies(&api, params.get("prefixes").unwrap_or_default()).await.map(Json)
+}
+
+pub(super) async fn own_copies(api: &ApiContext, prefixes: &str) -> Result<Vec<FoundCopy>, Error> {
+    let is_wanted = |name: &str| prefixes.split(',').any(|prefix| name.starts_with(prefix));
+    volume_marks::copies(&*api.runtime(), is_wanted).await.map_err(|error| runtime_error(&error))
+}
+
+fn before_template(name: &str) -> String {
+    name.chars().take_while(|it| it.is_ascii_alphanumeric() || "_.-".contains(*it)).collect()
+}
+
+/// The survey that a new spec is admitted by. Only a service that has or had `mesh.volumes=wait` can be refused.
+pub(crate) async fn search(api: &ApiContext, id: ServiceId, spec: &types::ServiceSpec) -> Survey {
+    let Ok(view) = api.store().map(|store| store.view()) else { return Survey::default() };
+    let stored = view.services().get(id).filter(|service| service.spec.waits());
+    let waits = stored.is_some() || spec.labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "wait");
+    let slots = spec.mode.replicated.as_ref().map_or(1, |mode| mode.replicas.unwrap_or(1));
+    let mounts = spec.task_template.container_spec.iter().flat_map(|container| &container.mounts);
+    let named = mounts.filter(|mount| waits && mount.effective_kind() == "volume" && !mount.source.is_empty());
+    let mut prefixes = BTreeSet::from_iter(named.map(|mount| mount.source.clone()));
+    if prefixes.is_empty() || unplaced_slots(&view, id, slots).is_empty() {
+        return Survey::default();
+    }
+    // Since a backup the service may have got other volumes.
+    prefixes.extend(stored.filter(|it| Registry::new(&view).is_held(it)).map(|_| String::new()));
+    survey(api, &Question { prefixes, homes: Vec::new() }).await
+}
+
+/// Warns of copies that services with `mesh.volumes=wait` do not use, of services that are split, and of moves that cannot tidy up.
+pub(crate) async fn findings(api: &ApiContext) -> Vec<Finding> {
+    let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
+    let waiting = || view.services().iter().filter(|service| service.spec.waits());
+    let named = waiting().flat_map(|service| service.spec.data_sources()).filter(|source| !source.starts_with('/'));
+    let question = Question { prefixes: named.map(str::to_owned).collect(), homes: Vec::new() };
+    let found = if question.prefixes.is_empty() { Survey::default() } else { survey(api, &question).await };
+    let registry = Registry::new(&view);
+    let strays = waiting().flat_map(|service| strays(&registry, service, &found));
+    let splits = view.services().iter().filter_map(|service| {
+        let ((volume, other, node), name) = (registry.split(service)?, &service.spec.annotations.name);
+        let fix = format!(
+            "if they are to share it, choose one copy with `meshctl volume choose {name} --node {node}`; else give each a volume of its own"
+        );
+        Some(Finding::warning("volumes", format!("{name} has another volume {volume} than {other} on node {node}"), fix))
+    });
+    let stuck = registry.open_moves().filter(|it| !it.phase.is_undecided() && !it.error.is_empty()).map(|it| {
+        let found = format!("the move of volume {} has yet to tidy up: {}", it.volumes.join(", "), it.error);
+        Finding::warning("volumes", found, "bring its nodes back, or remove one that is lost with `docker node rm`")
+    });
+    let is_in_doubt = waiting().any(|it| registry.is_held(it))
+        || view.tasks().iter().any(|it| it.restored_at.is_some() && it.is_exclusive());
+    let absence = absent_hosts(&view).filter(|_| is_in_doubt).map(|hosts| {
+        let found = format!("{hosts} did not join after the recovery, and may have later data");
+        Finding::warning("volumes", found, "let each host that still exists leave and join")
+    });
+    strays.chain(splits).chain(stuck).chain(absence).collect()
+}
+
+fn strays(registry: &Registry, service: &Service, found: &Survey) -> Vec<Finding> {
+    let name = &service.spec.annotations.name;
+    let finding = |(node, volume)| {
+        // Only a backup says that its own copy is the later one.
+        let fix = if registry.is_held(service) {
+            format!(
+                "keep that copy, which may be later than the backup: `docker service update --force {name}` finds the last one used"
+            )
+        } else {
+            format!(
+                "see `meshctl volume ls`: remove that copy if it is outdated, or else take it with `meshctl volume choose {name} --node {node}`"
+            )
+        };
+        Finding::warning(
+            "volumes",
+            format!("{name} does not use the data that volume {volume} has on node {node}"),
+            fix,
+        )
+    };
+    registry.strays(service, found).into_iter().map(finding).collect()
+}

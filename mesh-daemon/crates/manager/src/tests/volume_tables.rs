@@ -1,0 +1,170 @@
+//! Histories of services with volumes, each with its outcome. [`super::volume_steps`] has the words.
+
+use super::volume_steps::Swarm;
+
+/// Each line has steps, and after `=>` the start of the outcome: the node with `ok` or its notice, why the slot waits, or the refusal
+/// of the last step. The first service begins on node 3. Left to itself, the scheduler takes node 1.
+#[track_caller]
+fn check(table: &str) {
+    let mut wrong = Vec::new();
+    for (steps, expected) in table.lines().filter_map(|line| line.trim().split_once(" => ")) {
+        let (mut swarm, mut steps_left) = (Swarm::new(), steps.split(", "));
+        swarm.begin(steps_left.next().unwrap());
+        let refusal = steps_left.map(|step| swarm.play(step).err()).last().flatten();
+        let outcome = refusal.map_or_else(|| swarm.outcome(), |why| format!("refused: {why}"));
+        if !outcome.starts_with(expected) {
+            wrong.push(format!("{steps} => {outcome}\n    not {expected}"));
+        }
+    }
+    assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn a_new_service_finds_the_latest_data_of_its_volumes_or_says_where_that_stayed() {
+    check(
+        "db data, -db, pg data => 3 ok
+         db data, -db, pg data, pg data @2, -pg, db data => 2 data stayed on node node3
+         db data wait, -db, tool data @2, -tool, db data wait => 3 ok
+         db data wait, -db, tool data @2, -tool, pg data wait => 3 node node2 has another copy
+         db data, -db, dump data job @2, -dump, db data => 3 ok
+         db data dumps, -db, tool dumps @2, -tool, pg data dumps => 3 node node2 has another copy
+         tool dumps, -tool, pg data dumps => 3 ok
+         tool ro, -tool, pg ro => 3 ok
+         db {{.Service.Name}}, -db, pg {{.Service.Name}} => 1 ok
+         db {{.Service.Name}}, -db, pg db => 3 ok
+         db data-1, -db, pg data-{{.Task.Slot}} => 3 ok
+         db data-{{.Task.Slot}} =2, -db, pg data-2 => 3 ok
+         db /srv wait, -db, pg /srv/ wait => 3 ok
+         db /srv wait, pg /srv wait => 3 ok
+         db a=/srv wait, -db, pg b=/srv wait => 3 ok
+         db a=/dev/sdb wait, -db, pg b=/dev/sdb wait => 3 ok
+         db a=/dev/sdb wait, pg b=/dev/sdb wait => 3 ok
+         db a=/dev/sdb wait, pg b=/dev/sdb wait @1 => 1 ok
+         db a /dev/shm wait, pg b /dev/shm wait => 1 ok
+         db /srv wait, -db, pg /srv wait @1 => 1 data stayed on node node3
+         db a /ro wait, -db, pg b /ro wait => 1 ok
+         db data wait, -db, pg data more wait => 3 ok
+         db data /srv wait, -db, pg /srv wait => 3 ok
+         a a dumps wait, b b dumps wait @2, -a, -b, c a dumps more wait => 3 node node2 has another copy
+         db data, db data =0, pg data => 3 ok
+         db data, db other, pg data => 3 ok
+         old data, old data =0, cur data, cur data @2, -cur, -old, new data => 2 node node3 has another copy
+         e3 data wait, e1 data wait @1 => 1 ok
+         e3 data wait @3, e1 data wait @1, -e3, -e1, e3 data wait @3 => 3 ok
+         db data wait, -db, pg data wait @2 => refused: volume data has data on node node3
+         db data wait, cut 3, -db, pg data wait => waits for node node3",
+    );
+}
+
+#[test]
+fn services_and_jobs_that_share_a_volume_run_together() {
+    check(
+        "db data, web data => 3 ok
+         db data wait, web data => 3 ok
+         db data wait, dump data job => 3 ok
+         db data wait, drain 3, dump data job => waits for node node3
+         db data, web data @1 => 1 ok
+         db data, web data @1, web data => 1 ok
+         db data, web data @1, web data, force db => 3 ok
+         db data, web data, drain 3, force db => 1 ok
+         db data, web data, drain 3, force web => 1 ok",
+    );
+}
+
+#[test]
+fn a_slot_finds_data_that_was_copied_to_a_node() {
+    check(
+        "fill 2 data, db data => 2 ok
+         fill 2 data, mute 3, db data => 2 ok
+         off 2, db data => 1 ok
+         fill 2 data, look 3 data, db data wait => 2 ok
+         fill 1 data, fill 2 data, db data wait => 2 node node1 has another copy
+         fill 3 data, db data wait @2 => refused: volume data has data on node node3, which the service's constraints exclude
+         fill 3 data, db data @2 => 2 data stayed on node node3
+         fill 3 data, look 2 data, db data wait @2 => refused: volume data has data on node node3
+         fill 3 data, create 2 data, db data wait @2 => 2 data stayed on node node3
+         db data wait, db data wait =0, fill 2 data, db data wait => 3 ok
+         db data wait, db data wait =0, fill 2 data, wipe 3 data, db data wait @2 => 2 its data was not on node node3
+         db data wait, db data wait =0, fill 2 data, wipe 3 data, db data wait => refused: volume data is empty or gone on node node3
+         db data wait, db data wait =0, wipe 3 data, mute 2, db data wait => refused: volume data is no longer on node node3, and node node2
+         db data wait, -db, wipe 3 data, db data wait => 3 its data was not on node node3: it started with an empty volume
+         db a=/dev/sdb wait, db a=/dev/sdb wait =0, fill 2 a, db a=/dev/sdb wait => 3 ok
+         db data wait, rejoin 3 => 3 ok
+         db data wait, off 3, wipe 3 data, rejoin 3 => waits for node node3, which has its data: the node was removed
+         db data wait, off 3, choose db 2 => 2 ok
+         db data wait, choose db 2 => refused: db.1 runs on node node3",
+    );
+}
+
+#[test]
+fn after_a_restore_a_slot_goes_where_it_ran_last_or_waits_for_the_user() {
+    check(
+        "db data wait, backup, restore, crash db => 3 ok
+         db data wait, backup, crash db, restore => waits after a restore: its data was last seen on node node3
+         db data wait, backup, crash db, restore, db data wait =0, db data wait => waits after a restore
+         db data wait, backup, crash db, restore, force db => 3 ok
+         db data wait, backup, crash db, restore, force db, rollback db => 3 ok
+         db data wait, backup, crash db, restore, force db, -db, pg data wait => 3 ok
+         db data wait, backup, crash db, restore, db data, db data wait, crash db => 3
+         db data wait, backup, mute 2, restore, crash db => waits after a restore
+         db data wait, backup, mute 2, restore, minutes 3, crash db => 3 ok
+         db data wait, backup, crash db, restore, mute 2, force db => refused: node node2 has not answered
+         db data wait, backup, crash db, restore, mute 2, db data => refused: node node2 has not answered
+         db data wait, backup, move data 2, idle, idle, idle, restore, force db => 2 ok
+         db data wait, backup, off 3, choose db 2, up 3, restore, force db => 2 ok
+         db data wait, backup, cut 3, choose db 2, restore, up 3 => waits
+         db data wait, backup, off 3, choose db 2, -db, pg data wait, up 3, restore, force db => 2 ok
+         db data wait, backup, db new wait, restore, force db => refused: the service has changed to volume new on node node3
+         db data wait, backup, db new wait, restore, db new wait force => 3 ok
+         db data wait, backup, off 3, wipe 3 data, restore, up 3, force db => refused: volume data is not on node node3
+         db data wait, backup, off 3, wipe 3 data, restore, up 3, create 3 data, force db => 3 ok
+         db data wait, backup, restore, rejoin 3, force db => 3 ok
+         db data wait, restore, db data wait => 3 ok
+         db data wait, restore, mute 2, db data wait => refused: volume data may have data from before the recovery
+         db data wait, restore, mute 2, db data wait @3 => 3 ok
+         db data wait, restore, mute 2, db data => 3 hosts that do not answer
+         db data, backup, crash db, restore => 3 placed as a restored backup says
+         db data, backup, drain 3, restore => 1 a restored backup had its data on node node3",
+    );
+}
+
+#[test]
+fn a_move_takes_its_slots_along_or_leaves_them_where_they_were() {
+    check(
+        "db data wait, move data 2, idle => waits
+         db data wait, move data 2, idle, idle => 2 ok
+         db data, web data, move data 2, idle, idle => 2 ok
+         db data wait, drain 3, move data 2, idle, idle => 2 ok
+         db data wait @3, move data 2 => refused: the constraints of service db exclude node node2
+         db data, move data 2, off 2, idle => 3 ok
+         db data, move data 2, idle, off 2 => 3 ok
+         db data wait, move data 2, idle, idle, off 3 => 2 ok
+         db data, move data 2, idle, idle, idle, drain 1, drain 2 => 3 data stayed on node node2
+         db data /srv wait, move data 2 => refused: service db has data in /srv",
+    );
+}
+
+#[test]
+fn the_homes_of_an_older_format_become_volumes_without_a_restart() {
+    for steps in ["db data wait", "db data, drain 3, up 3", "db data wait, -db", "db data wait, backup, restore"] {
+        let mut swarm = Swarm::new();
+        swarm.play("format 7").unwrap();
+        let mut steps = steps.split(", ");
+        swarm.begin(steps.next().unwrap());
+        steps.for_each(|step| swarm.play(step).unwrap());
+        let (before, starts, view) = (swarm.outcome(), swarm.world.disks.started.len(), swarm.world.store.view());
+        let has_homes = |view: &mesh_store::Tables| {
+            view.services().iter().any(|it| !it.homes.is_empty()) || !view.cluster().unwrap().former_homes.is_empty()
+        };
+        assert!(has_homes(&view) && view.volumes().len() == 0);
+        swarm.play("format 8").unwrap();
+        assert_eq!((swarm.outcome(), swarm.world.disks.started.len()), (before, starts));
+        assert!(!has_homes(&swarm.world.store.view()));
+        // Only the store knows the node now.
+        let host = swarm.world.disks.started.last().unwrap().host.clone();
+        swarm.play(&format!("off {}", &host[4..])).unwrap();
+        let _ = swarm.play("-db");
+        swarm.play("pg data wait").or_else(|why| if why.contains("recovery") { Ok(()) } else { Err(why) }).unwrap();
+        assert!(!swarm.outcome().ends_with("ok"), "{}", swarm.outcome());
+    }
+}

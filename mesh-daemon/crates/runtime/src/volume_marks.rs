@@ -1,0 +1,83 @@
+//! The [mark](Mark) beside a volume's files, and the node's report of its copies. The mark is in the volume's own directory, with both
+//! runtimes, so it goes when the volume is removed.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use mesh_base::atomic_file;
+use mesh_model::volume::{FoundCopy, Mark, Use};
+
+use crate::{Runtime, RuntimeError};
+
+/// Length of a generated volume name. No service finds such a volume again.
+const GENERATED_NAME_LEN: usize = 64;
+
+/// Tasks that share a volume start at the same time.
+static WRITING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
+fn path(data: &Path) -> PathBuf {
+    data.with_file_name("mesh-mark.json")
+}
+
+/// The mark beside a volume's data directory. One that cannot be read says nothing.
+#[must_use]
+pub fn read(data: &Path) -> Mark {
+    atomic_file::read_json(&path(data)).ok().flatten().unwrap_or_default()
+}
+
+/// Changes a mark durably.
+///
+/// # Errors
+/// It cannot be written. It is then removed, because an older one would make the copy pass for outdated.
+pub fn change(data: &Path, change: impl FnOnce(&mut Mark)) -> io::Result<()> {
+    let _alone = WRITING.lock();
+    let (before, path) = (read(data), path(data));
+    let mut mark = before.clone();
+    change(&mut mark);
+    match mark {
+        _ if mark == before => Ok(()),
+        _ if mark == Mark::default() => atomic_file::remove(&path),
+        _ => atomic_file::write(&path, &serde_json::to_vec(&mark)?, 0o600)
+            .inspect_err(|_| drop(atomic_file::remove(&path))),
+    }
+}
+
+/// Whether a data directory has anything in it. One that cannot be read may have.
+#[must_use]
+pub fn has_files(data: &Path) -> bool {
+    match fs::read_dir(data) {
+        Ok(mut entries) => entries.any(|entry| !entry.is_ok_and(|it| it.file_name() == "lost+found")),
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    }
+}
+
+/// Records that a container is about to write to a volume.
+///
+/// # Errors
+/// The volume cannot be found, or its mark cannot be written.
+pub async fn add_use(runtime: &dyn Runtime, volume: &str, user: Use) -> Result<(), RuntimeError> {
+    let Some((data, _)) = runtime.find_volume(volume).await? else { return Ok(()) };
+    crate::oci::blocking(move || change(&data, |mark| mark.add(user)).map_err(RuntimeError::file("mark", &data))).await
+}
+
+/// The node's volumes whose names are wanted.
+///
+/// # Errors
+/// The runtime cannot list them.
+pub async fn copies(runtime: &dyn Runtime, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<FoundCopy>, RuntimeError> {
+    let is_generated = |name: &str| name.len() == GENERATED_NAME_LEN && name.bytes().all(|it| it.is_ascii_hexdigit());
+    let mut found = Vec::new();
+    for (name, running) in runtime.volume_users().await? {
+        if is_wanted(&name) && !is_generated(&name) {
+            found.extend(runtime.find_volume(&name).await?.map(|(data, spec)| (name, running, data, spec)));
+        }
+    }
+    let look = move || {
+        let copies = found.into_iter().map(|(name, running, data, spec)| {
+            let has_files = !spec.options.contains_key("device") && has_files(&data);
+            FoundCopy { name, has_files, uses: read(&data).uses, running }
+        });
+        Ok(copies.collect())
+    };
+    crate::oci::blocking(look).await
+}

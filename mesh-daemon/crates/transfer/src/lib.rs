@@ -1,0 +1,131 @@
+//! Copies a directory tree in passes while it is in use. It knows nothing of volumes or nodes.
+//!
+//! The sender keeps a manifest of what the receiver has, and each pass sends what differs from that. The copy is exact after a pass during
+//! which nothing has changed. Owners, modes, times, links, holes, special files and extended attributes are kept. Both sides go by
+//! descriptors of directories and single names, so neither follows a link.
+
+mod attributes;
+mod receive;
+mod send;
+#[cfg(test)]
+mod tests;
+mod wire;
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use rustix::fs::{self, AtFlags, FileType, Mode, OFlags};
+
+pub use self::receive::receive;
+pub use self::send::{Pass, describe};
+
+/// Each level takes a descriptor and a frame of the stack.
+const MAX_DEPTH: usize = 256;
+/// A write may be under way for so long after it has set the file's times.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The magic numbers of ext4, XFS and Btrfs, which set a file's ctime when a clean page of a mapping is written to.
+const EXACT_FILE_SYSTEMS: [i128; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
+
+/// A file could not be read or written.
+#[derive(Debug, thiserror::Error)]
+#[error("{action} {}", path.display())]
+pub struct Error {
+    action: &'static str,
+    path: PathBuf,
+    source: io::Error,
+}
+
+/// The room that a tree takes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Size {
+    /// Without holes.
+    pub bytes: u64,
+    /// Its files, directories and links.
+    pub files: u64,
+}
+
+/// Measures a tree, which may change meanwhile.
+///
+/// # Errors
+/// Its top cannot be read.
+pub fn measure(root: &Path) -> io::Result<Size> {
+    fn add(directory: &OwnedFd, depth: usize, size: &mut Size) -> io::Result<()> {
+        for name in names(directory)? {
+            let Ok(stat) = fs::statat(directory, &name[..], AtFlags::SYMLINK_NOFOLLOW) else { continue };
+            let is_directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
+            // Each name of a file counts for its share.
+            let shares = if is_directory { 1 } else { i128::from(stat.st_nlink).max(1) };
+            size.bytes += u64::try_from(i128::from(stat.st_blocks) * 512 / shares).unwrap_or(0);
+            size.files += 1;
+            if is_directory && depth < MAX_DEPTH {
+                let _gone = open_directory(directory, &name).and_then(|below| add(&below, depth + 1, size));
+            }
+        }
+        Ok(())
+    }
+    let mut size = Size::default();
+    add(&open_root(root)?, 0, &mut size).map(|()| size)
+}
+
+/// Writes the dirty pages of a tree's file system, and returns the time before which a ctime is proof from now on: a file that keeps
+/// such a ctime has not changed. Without this, a write to a dirty page of a mapping would leave the ctime as it is. None if the file
+/// system gives no such proof.
+///
+/// # Errors
+/// The file system cannot be written.
+pub fn settle(root: &Path) -> io::Result<Option<SystemTime>> {
+    let (root, before) = (open_root(root)?, SystemTime::now());
+    if !EXACT_FILE_SYSTEMS.contains(&i128::from(fs::fstatfs(&root)?.f_type)) {
+        return Ok(None);
+    }
+    fs::syncfs(&root)?;
+    Ok(before.checked_sub(WRITE_TIMEOUT))
+}
+
+/// The top may be behind a link, which the administrator has made.
+fn open_root(root: &Path) -> io::Result<OwnedFd> {
+    Ok(fs::open(root, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
+}
+
+fn open_directory(parent: impl AsFd, name: &[u8]) -> io::Result<OwnedFd> {
+    Ok(fs::openat(
+        parent,
+        name,
+        OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::NOATIME | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?)
+}
+
+/// Opens nothing but a regular file. Opening a device could already have an effect.
+fn open_regular(parent: impl AsFd, name: &[u8], access: OFlags) -> io::Result<(File, fs::Stat)> {
+    let place = fs::openat(parent, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+    let stat = fs::fstat(&place)?;
+    if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    let file = fs::open(format!("/proc/self/fd/{}", place.as_raw_fd()), access | OFlags::CLOEXEC, Mode::empty())?;
+    Ok((file.into(), stat))
+}
+
+/// A path to an entry of an open directory, for calls that take no descriptor.
+fn path_in(directory: &OwnedFd, name: &[u8]) -> PathBuf {
+    Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(OsStr::from_bytes(name))
+}
+
+/// The entries of a directory, in the order of the manifest.
+fn names(directory: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
+    let all = fs::Dir::read_from(directory)?.map(|entry| Ok(entry?.file_name().to_bytes().to_vec()));
+    let mut names = all.collect::<io::Result<Vec<_>>>()?;
+    names.retain(|name| name != b"." && name != b"..");
+    names.sort_unstable();
+    Ok(names)
+}
+
+fn joined(root: &Path, names: &[Vec<u8>]) -> PathBuf {
+    names.iter().fold(root.to_owned(), |path, name| path.join(OsStr::from_bytes(name)))
+}

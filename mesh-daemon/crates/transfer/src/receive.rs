@@ -1,0 +1,139 @@
+//! One pass of the receiver: it takes the sender's steps. Whatever those say, it changes nothing outside its tree.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::num::NonZeroU64;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use rustix::fs::{self, Advice, AtFlags, FallocateFlags, FileType, Mode, OFlags};
+use rustix::io::Errno;
+
+use super::attributes::Subject;
+use super::wire::{self, BLOCK, MAX_RUN, Name, Step, invalid};
+use super::{Error, MAX_DEPTH, joined, open_directory, open_regular, open_root, path_in};
+
+struct Receiver {
+    /// The top, and the directories that it has entered.
+    directories: Vec<OwnedFd>,
+    /// With the size that it is to have, and whether it has that.
+    file: Option<(File, u64, bool)>,
+    path: Vec<Name>,
+    buffer: Vec<u8>,
+}
+
+/// Takes one pass into a tree that nothing else changes. The caller syncs the file system.
+///
+/// # Errors
+/// The tree cannot be written, or the stream fails or is invalid.
+pub fn receive(root: &Path, from: &mut dyn Read) -> Result<(), Error> {
+    let mut receiver = Receiver { directories: Vec::new(), file: None, path: Vec::new(), buffer: Vec::new() };
+    let received = open_root(root).and_then(|top| {
+        receiver.directories.push(top);
+        let mut record = Vec::new();
+        while !receiver.directories.is_empty() {
+            receiver.take(wire::read(from, &mut record)?, from)?;
+        }
+        Ok(())
+    });
+    received.map_err(|source| Error { action: "write", path: joined(root, &receiver.path), source })
+}
+
+impl Receiver {
+    fn take(&mut self, step: Step, from: &mut dyn Read) -> io::Result<()> {
+        if let Step::Enter(name)
+        | Step::Remove(name)
+        | Step::Open { name, .. }
+        | Step::Make { name, .. }
+        | Step::Link(name, _) = &step
+        {
+            self.path.truncate(self.directories.len() - 1);
+            self.path.push(checked(name)?.to_vec());
+        }
+        let (Some(top), Some(here)) = (self.directories.first(), self.directories.last()) else { return Ok(()) };
+        match step {
+            Step::Enter(_) if self.directories.len() > MAX_DEPTH => return Err(invalid("the tree is too deep")),
+            Step::Enter(name) => {
+                fs::mkdirat(here, &name[..], Mode::RWXU)
+                    .or_else(|it| if it == Errno::EXIST { Ok(()) } else { Err(it) })?;
+                self.directories.push(open_directory(here, &name)?);
+            }
+            Step::Leave(attributes) => {
+                self.path.truncate(self.directories.len() - 1);
+                attributes.apply(Subject::Open(here.as_fd()))?;
+                self.directories.pop();
+            }
+            Step::Remove(name) => match fs::unlinkat(here, &name[..], AtFlags::empty()) {
+                Err(Errno::ISDIR) => std::fs::remove_dir_all(path_in(here, &name))?,
+                removed => removed?,
+            },
+            Step::Open { name, size, is_new: true } => {
+                let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+                self.file = Some((fs::openat(here, &name[..], flags, Mode::RUSR)?.into(), size, size == 0));
+            }
+            Step::Open { name, size, is_new: false } => {
+                let (file, _) = open_regular(here, &name, OFlags::WRONLY)?;
+                file.set_len(size)?;
+                self.file = Some((file, size, true));
+            }
+            Step::Make { name, attributes, device, target } => {
+                match FileType::from_raw_mode(attributes.mode) {
+                    FileType::Symlink => fs::symlinkat(&target[..], here, &name[..])?,
+                    FileType::Unknown => return Err(invalid("a file has no known type")),
+                    kind => fs::mknodat(here, &name[..], kind, Mode::empty(), device)?,
+                }
+                attributes.apply(Subject::Entry(here, &name))?;
+            }
+            Step::Link(name, path) => {
+                let (first, parents) = path.split_last().ok_or_else(|| invalid("a link has no path"))?;
+                let parent =
+                    parents.iter().try_fold(top.try_clone()?, |parent, it| open_directory(parent, checked(it)?))?;
+                fs::linkat(parent, checked(first)?, here, &name[..], AtFlags::empty())?;
+            }
+            Step::Write { .. } | Step::Punch(_) | Step::Close(_) => self.change_file(step, from)?,
+        }
+        Ok(())
+    }
+
+    fn change_file(&mut self, step: Step, from: &mut dyn Read) -> io::Result<()> {
+        let (file, size, has_size) = self.file.as_mut().ok_or_else(|| invalid("no file is open"))?;
+        match step {
+            Step::Write { offset, len } if len <= MAX_RUN => {
+                self.buffer.resize(self.buffer.len().max(len), 0);
+                from.read_exact(&mut self.buffer[..len])?;
+                file.write_all_at(&self.buffer[..len], offset)?;
+                *has_size |= offset.checked_add(len as u64) == Some(*size);
+                if len == MAX_RUN {
+                    // This begins the writeback, which would otherwise all fall to the end of the pass.
+                    let _advice = fs::fadvise(&*file, offset, NonZeroU64::new(len as u64), Advice::DontNeed);
+                }
+            }
+            Step::Punch(block) => {
+                let (offset, flags) =
+                    (block.saturating_mul(BLOCK), FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE);
+                match fs::fallocate(&*file, flags, offset, BLOCK) {
+                    Err(Errno::OPNOTSUPP) => {
+                        let len = usize::try_from(size.saturating_sub(offset).min(BLOCK)).unwrap_or(0);
+                        file.write_all_at(&vec![0; len], offset)?;
+                    }
+                    punched => punched?,
+                }
+            }
+            Step::Close(attributes) => {
+                if !*has_size {
+                    file.set_len(*size)?;
+                }
+                attributes.apply(Subject::Open(file.as_fd()))?;
+                self.file = None;
+            }
+            _ => return Err(invalid("a write is too long")),
+        }
+        Ok(())
+    }
+}
+
+fn checked(name: &[u8]) -> io::Result<&[u8]> {
+    let is_plain = !matches!(name, b"" | b"." | b"..") && !name.contains(&b'/');
+    if is_plain { Ok(name) } else { Err(invalid("a name leads out of its directory")) }
+}

@@ -1,0 +1,328 @@
+//! One pass of the sender: it walks the tree and the last manifest side by side, and writes the differences and the next manifest.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::time::SystemTime;
+
+use rustix::fs::{self, AtFlags, FileType, OFlags, SeekFrom, Stat};
+use rustix::io::Errno;
+
+use super::attributes::{Attributes, Subject};
+use super::wire::{self, BLOCK, MAX_RUN, Name, Record, Shape, Signature, Step};
+use super::{Error, MAX_DEPTH, joined, names, open_directory, open_regular, open_root};
+
+/// The streams of one pass.
+pub struct Pass<'a> {
+    /// The manifest of what the receiver has.
+    pub before: &'a mut dyn Read,
+    /// Gets the manifest of what it has after this pass.
+    pub after: &'a mut dyn Write,
+    /// Leads to [`receive`](super::receive).
+    pub out: &'a mut dyn Write,
+    /// What [`settle`](super::settle) has returned before this pass.
+    pub settled: Option<SystemTime>,
+    /// Is told of each further number of bytes that the pass has gone through. An error ends the pass.
+    pub progress: &'a mut dyn FnMut(u64) -> io::Result<()>,
+}
+
+struct Sender<'a> {
+    pass: Pass<'a>,
+    /// The next record of the last manifest, once it is read.
+    next: Option<Record>,
+    path: Vec<Name>,
+    /// How many directories of the path the receiver has entered.
+    entered: usize,
+    /// The first path of each file with several names.
+    linked: HashMap<(i128, i128), Vec<Name>>,
+    record: Vec<u8>,
+    run: Vec<u8>,
+}
+
+/// Writes the manifest of a receiver's tree, with which a sender can begin. It compares all bytes then.
+///
+/// # Errors
+/// The tree cannot be read, or the stream fails.
+pub fn describe(root: &Path, after: &mut dyn Write) -> Result<(), Error> {
+    let mut nothing = Vec::new();
+    wire::write(&mut nothing, &Record::End).map_err(|source| Error {
+        action: "describe",
+        path: root.into(),
+        source,
+    })?;
+    Pass { before: &mut &nothing[..], after, out: &mut io::sink(), settled: None, progress: &mut |_| Ok(()) }.send(root)
+}
+
+impl Pass<'_> {
+    /// Sends what differs. A file that goes or changes meanwhile is left to the next pass.
+    ///
+    /// # Errors
+    /// The tree cannot be read, or a stream fails.
+    pub fn send(self, root: &Path) -> Result<(), Error> {
+        let (path, linked, record, run) = (Vec::new(), HashMap::new(), Vec::new(), vec![0; MAX_RUN]);
+        let mut sender = Sender { pass: self, next: None, path, entered: 0, linked, record, run };
+        let sent = open_root(root).and_then(|top| sender.directory(&top, true, true));
+        sent.map_err(|source| Error { action: "read", path: joined(root, &sender.path), source })
+    }
+}
+
+impl Sender<'_> {
+    /// `is_known` if the manifest has its entries next.
+    fn directory(&mut self, directory: &OwnedFd, is_known: bool, is_changed: bool) -> io::Result<()> {
+        if self.path.len() > MAX_DEPTH {
+            return Err(io::Error::other(format!("it is more than {MAX_DEPTH} directories deep")));
+        }
+        for name in names(directory)? {
+            let known = if is_known { self.seek(Some(&name))? } else { None };
+            self.path.push(name.clone());
+            self.entry(directory, name, known)?;
+            self.path.pop();
+        }
+        if is_known {
+            self.seek(None)?;
+            self.take()?;
+        }
+        self.note(&Record::End)?;
+        if is_changed || self.entered == self.path.len() {
+            let attributes = Attributes::of(Subject::Open(directory.as_fd()), &fs::fstat(directory)?)?;
+            self.step(self.path.len(), &Step::Leave(attributes))?;
+            self.entered = self.path.len().saturating_sub(1);
+        }
+        Ok(())
+    }
+
+    /// Removes the manifest's entries before a name, or all that are left, and returns the one with that name.
+    fn seek(&mut self, name: Option<&Name>) -> io::Result<Option<(Shape, Option<Signature>)>> {
+        while matches!(self.peek()?, Record::Entry(known, ..) if name.is_none_or(|name| known <= name)) {
+            let Record::Entry(known, shape, signature) = self.take()? else { break };
+            if Some(&known) == name {
+                return Ok(Some((shape, signature)));
+            }
+            self.remove(self.path.len(), known, &shape)?;
+        }
+        Ok(None)
+    }
+
+    fn entry(&mut self, parent: &OwnedFd, name: Name, known: Option<(Shape, Option<Signature>)>) -> io::Result<()> {
+        let depth = self.path.len() - 1;
+        let found = match self.open(parent, &name, known.as_ref()) {
+            Err(error) if has_changed(&error) => None,
+            found => Some(found?),
+        };
+        let is_same = |(shape, _): &(Shape, _)| found.as_ref().is_some_and(|it| it.shape == *shape);
+        let is_unchanged = found.as_ref().is_some_and(|it| matches!(it.content, Content::Unchanged));
+        let is_kept = known.as_ref().is_some_and(|it| is_same(it) && (it.0 != Shape::Other || is_unchanged));
+        if let Some((shape, _)) = known.as_ref().filter(|_| !is_kept) {
+            self.remove(depth, name.clone(), shape)?;
+        }
+        let Some(Found { shape, stat, content }) = found else { return Ok(()) };
+        let signature = known.and_then(|it| it.1).filter(|it| *it == signature(&stat));
+        let proof = signature.or_else(|| self.proof(&stat));
+        self.note(&Record::Entry(name.clone(), shape.clone(), proof))?;
+        match (content, shape) {
+            (Content::Directory(below), _) => self.directory(&below, is_kept, !is_kept || signature.is_none()),
+            (Content::File(file), _) => self.file(name, &file, &stat, is_kept),
+            (Content::Other(attributes, target), _) => {
+                self.step(depth, &Step::Make { name, attributes, device: stat.st_rdev, target })
+            }
+            (Content::Unchanged, Shape::Link(path)) if !is_kept => self.step(depth, &Step::Link(name, path)),
+            (Content::Unchanged, Shape::File) => {
+                while let block @ Record::Block(..) = self.take()? {
+                    self.note(&block)?;
+                }
+                self.note(&Record::End)?;
+                (self.pass.progress)(u64::try_from(i128::from(stat.st_blocks) * 512).unwrap_or(0))
+            }
+            (Content::Unchanged, Shape::Link(_) | Shape::Other | Shape::Directory) => Ok(()),
+        }
+    }
+
+    fn open(&mut self, parent: &OwnedFd, name: &[u8], known: Option<&(Shape, Option<Signature>)>) -> io::Result<Found> {
+        let mut stat = fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        let (kind, inode) = (FileType::from_raw_mode(stat.st_mode), (stat.st_dev.into(), stat.st_ino.into()));
+        let is_linked = stat.st_nlink > 1 && kind != FileType::Directory;
+        if let Some(first) = self.linked.get(&inode).filter(|_| is_linked) {
+            return Ok(Found { shape: Shape::Link(first.clone()), stat, content: Content::Unchanged });
+        }
+        let shape = match kind {
+            FileType::Directory => Shape::Directory,
+            FileType::RegularFile => Shape::File,
+            _ => Shape::Other,
+        };
+        let content = match shape {
+            Shape::Directory => Content::Directory(open_directory(parent, name)?),
+            _ if known == Some(&(shape.clone(), Some(signature(&stat)))) => Content::Unchanged,
+            Shape::File => {
+                let file;
+                (file, stat) = open_regular(parent, name, OFlags::RDONLY | OFlags::NOATIME)?;
+                Content::File(file)
+            }
+            Shape::Other | Shape::Link(_) => {
+                let target =
+                    (kind == FileType::Symlink).then(|| fs::readlinkat(parent, name, Vec::new())).transpose()?;
+                let attributes = Attributes::of(Subject::Entry(parent, name), &stat)?;
+                Content::Other(attributes, target.map(|it| it.into_bytes()).unwrap_or_default())
+            }
+        };
+        // The receiver makes a special file anew, which would part it from its other names. So those are each sent whole.
+        if let (Entry::Vacant(first), true) = (self.linked.entry(inode), is_linked && shape == Shape::File) {
+            first.insert(self.path.clone());
+        }
+        Ok(Found { shape, stat, content })
+    }
+
+    /// Sends the blocks whose hash differs.
+    fn file(&mut self, name: Name, file: &File, stat: &Stat, is_known: bool) -> io::Result<()> {
+        let (size, depth) = (u64::try_from(stat.st_size).unwrap_or(0), self.path.len() - 1);
+        self.step(depth, &Step::Open { name, size, is_new: !is_known })?;
+        let (mut run, mut offset, mut data_end) =
+            (std::mem::take(&mut self.run), 0, if size > BLOCK { 0 } else { size });
+        while offset < size {
+            if offset >= data_end {
+                let Some(data) = next_data(file, offset)? else { break };
+                (offset, data_end) = (data.0 / BLOCK * BLOCK, data.1.next_multiple_of(BLOCK).min(size));
+            }
+            let wanted = usize::try_from(data_end.saturating_sub(offset)).map_or(MAX_RUN, |len| len.min(MAX_RUN));
+            let len = read_up_to(file, &mut run[..wanted], offset)?;
+            self.blocks(offset, &run[..len], is_known)?;
+            (self.pass.progress)(len as u64)?;
+            if len < wanted || len == 0 {
+                break;
+            }
+            offset += len as u64;
+        }
+        self.run = run;
+        if is_known {
+            self.known_block(size.div_ceil(BLOCK))?;
+            while self.take()? != Record::End {}
+        }
+        self.note(&Record::End)?;
+        wire::write(self.pass.out, &Step::Close(Attributes::of(Subject::Open(file.as_fd()), stat)?))
+    }
+
+    fn blocks(&mut self, offset: u64, bytes: &[u8], is_known: bool) -> io::Result<()> {
+        let (mut changed, block) = (0..0, usize::try_from(BLOCK).unwrap_or(MAX_RUN));
+        for (number, data) in (offset / BLOCK..).zip(bytes.chunks(block)) {
+            let hash = blake3::hash(data).as_bytes().iter().take(16).fold(0, |all, byte| all << 8 | u128::from(*byte));
+            self.note(&Record::Block(number, hash))?;
+            let end = changed.end + data.len();
+            if is_known && self.known_block(number)? == Some(hash) {
+                self.write(offset, bytes, std::mem::replace(&mut changed, end..end))?;
+            }
+            changed.end = end;
+        }
+        self.write(offset, bytes, changed)
+    }
+
+    fn write(&mut self, offset: u64, bytes: &[u8], part: std::ops::Range<usize>) -> io::Result<()> {
+        if part.is_empty() {
+            return Ok(());
+        }
+        wire::write(self.pass.out, &Step::Write { offset: offset + part.start as u64, len: part.len() })?;
+        self.pass.out.write_all(&bytes[part])
+    }
+
+    /// The last hash of a block. The manifest's blocks before it have become holes.
+    fn known_block(&mut self, wanted: u64) -> io::Result<Option<u128>> {
+        while matches!(self.peek()?, Record::Block(number, _) if *number <= wanted) {
+            match self.take()? {
+                Record::Block(number, hash) if number == wanted => return Ok(Some(hash)),
+                Record::Block(number, _) => wire::write(self.pass.out, &Step::Punch(number))?,
+                Record::Entry(..) | Record::End => {}
+            }
+        }
+        Ok(None)
+    }
+
+    /// Removes an entry of the manifest, whose record has been taken.
+    fn remove(&mut self, depth: usize, name: Name, shape: &Shape) -> io::Result<()> {
+        let has_end = |shape: &Shape| usize::from(matches!(shape, Shape::Directory | Shape::File));
+        let mut open = has_end(shape);
+        while open > 0 {
+            match self.take()? {
+                Record::Entry(_, shape, _) => open += has_end(&shape),
+                Record::Block(..) => {}
+                Record::End => open -= 1,
+            }
+        }
+        self.step(depth, &Step::Remove(name))
+    }
+
+    /// Sends a step for the directory at this depth of the path. The receiver enters only directories in which something changes.
+    fn step(&mut self, depth: usize, step: &Step) -> io::Result<()> {
+        for name in self.path.iter().take(depth).skip(self.entered) {
+            wire::write(self.pass.out, &Step::Enter(name.clone()))?;
+        }
+        self.entered = depth;
+        wire::write(self.pass.out, step)
+    }
+
+    /// The signature of a file, if any later change alters that.
+    fn proof(&self, stat: &Stat) -> Option<Signature> {
+        let settled = self.pass.settled?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+        Some(signature(stat)).filter(|[.., ctime]| i128::try_from(settled.as_nanos()).is_ok_and(|at| *ctime < at))
+    }
+
+    fn note(&mut self, record: &Record) -> io::Result<()> {
+        wire::write(self.pass.after, record)
+    }
+
+    fn peek(&mut self) -> io::Result<&Record> {
+        let next = self.take()?;
+        Ok(self.next.insert(next))
+    }
+
+    fn take(&mut self) -> io::Result<Record> {
+        self.next.take().map_or_else(|| wire::read(self.pass.before, &mut self.record), Ok)
+    }
+}
+
+struct Found {
+    shape: Shape,
+    stat: Stat,
+    content: Content,
+}
+
+enum Content {
+    Directory(OwnedFd),
+    File(File),
+    /// With the target, if it is a symbolic link.
+    Other(Attributes, Vec<u8>),
+    /// Its signature is that of the manifest, or it is a further name of a file.
+    Unchanged,
+}
+
+fn signature(stat: &Stat) -> Signature {
+    let ctime = i128::from(stat.st_ctime) * 1_000_000_000 + i128::from(stat.st_ctime_nsec);
+    [stat.st_dev.into(), stat.st_ino.into(), stat.st_size.into(), ctime]
+}
+
+/// Whether an entry has gone, or become another kind, since the directory was read.
+fn has_changed(error: &io::Error) -> bool {
+    let kinds = [Errno::NOTDIR, Errno::LOOP, Errno::INVAL];
+    error.kind() == io::ErrorKind::NotFound || Errno::from_io_error(error).is_some_and(|it| kinds.contains(&it))
+}
+
+/// The start and the end of the first range from an offset on that is no hole.
+fn next_data(file: &File, offset: u64) -> io::Result<Option<(u64, u64)>> {
+    match fs::seek(file, SeekFrom::Data(offset)).and_then(|start| Ok((start, fs::seek(file, SeekFrom::Hole(start))?))) {
+        Err(Errno::NXIO) => Ok(None),
+        Ok((start, end)) => Ok(Some((start, end.max(start + 1)))),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn read_up_to(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+    let mut len = 0;
+    while len < buffer.len() {
+        match file.read_at(&mut buffer[len..], offset + len as u64)? {
+            0 => break,
+            more => len += more,
+        }
+    }
+    Ok(len)
+}

@@ -1,0 +1,136 @@
+//! Keeps the claims up to date with the tasks. Everything here follows from the store, so a new leader records the same.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mesh_model::id::{NodeId, ServiceId};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_model::volume::{Claim, ClaimState};
+use mesh_store::Key;
+
+use super::{Registry, Slot};
+
+impl Registry {
+    /// Records where the tasks of a service were sent, and where they have run.
+    pub fn record(&mut self, service: ServiceId) {
+        let mut slots = BTreeMap::<u64, Vec<Arc<Task>>>::new();
+        let is_placed = |task: &&Arc<Task>| task.status.state >= TaskState::Assigned && task.slot > 0;
+        let tasks = self.tasks().by_key(Key::Service(service)).filter(|task| !task.spec.container.mounts.is_empty());
+        tasks.filter(is_placed).for_each(|task| slots.entry(task.slot).or_default().push(Arc::clone(task)));
+        for tasks in slots.values_mut() {
+            tasks.sort_by_key(|task| std::cmp::Reverse((is_live(task), task.meta.version)));
+            let mut last = None;
+            for task in tasks.iter() {
+                let (Some(slot), Some(node)) = (Slot::of_task(self, task), task.node_id) else { continue };
+                self.record_task(&slot, task, node, tasks);
+                last = Some(slot);
+            }
+            last.into_iter().for_each(|slot| self.withdraw(&slot, tasks));
+        }
+    }
+
+    /// Notes that a task of the slot goes to this node, so that the services which share its volumes follow.
+    pub fn assign(&mut self, slot: &Slot, node: NodeId) {
+        self.claimed(slot).iter().for_each(|source| self.assign_source(slot, source, node));
+    }
+
+    fn assign_source(&mut self, slot: &Slot, source: &str, node: NodeId) {
+        let is_here = |(volume, claim): (&Arc<mesh_model::volume::Volume>, &Claim)| {
+            volume.node == node && volume.source == source && claim.state != ClaimState::Left
+        };
+        if !self.claims(&slot.user).any(is_here) {
+            let (user, state) = (slot.user.clone(), ClaimState::Assigned);
+            let claim = Claim { user, service_id: slot.service_id, state, notice: None };
+            self.change(node, source, |volume| volume.claims.push(claim));
+        }
+    }
+
+    /// The sources that a slot claims. A job claims none that a service has.
+    fn claimed(&self, slot: &Slot) -> Vec<String> {
+        slot.sources.iter().map(|it| it.name.clone()).filter(|it| !slot.is_job() || !self.has_owner(it)).collect()
+    }
+
+    fn record_task(&mut self, slot: &Slot, task: &Task, node: NodeId, tasks: &[Arc<Task>]) {
+        let has_started = task.has_written()
+            || task.status.state >= TaskState::Starting
+                && !matches!(task.status.state, TaskState::Rejected | TaskState::Shutdown);
+        let is_proof = serves(task) && task.restored_at.is_none();
+        for source in self.claimed(slot) {
+            let held = self.held(&slot.user, &source).map(|(volume, claim)| (volume.node, claim.clone()));
+            let state = match held {
+                None => {
+                    // A task on a node that is down outlives its service, and the claims that a successor has taken over.
+                    let mut claims = self.on(node, &source).into_iter().flat_map(|it| &it.claims);
+                    let has_left = claims.any(|it| it.state == ClaimState::Left && it.user.is_alike(&slot.user));
+                    (has_started && (is_live(task) || !has_left)).then_some(ClaimState::Bound)
+                }
+                Some((home, claim)) => {
+                    // A task of version 0.3 has no stamp, and a choice or a move is later than all of those.
+                    let is_new = !claim.user.stamp.includes(&task.stamp)
+                        || task.stamp.is_empty() && claim.state == ClaimState::Bound;
+                    // Only a task that has served takes the slot elsewhere, so that it returns to its data after a failed start.
+                    // Of two tasks in a start-first update, the one at the home has the data.
+                    let is_rival = |it: &Arc<Task>| serves(it) && it.node_id == Some(home) && it.id != task.id;
+                    match is_proof && is_new {
+                        true if home == node || !tasks.iter().any(is_rival) => Some(ClaimState::Bound),
+                        false if home == node && has_started && claim.state == ClaimState::Bound => Some(claim.state),
+                        true | false => None,
+                    }
+                }
+            };
+            match state {
+                Some(state) => self.hold(slot, &source, node, state, &task.stamp),
+                None if is_live(task) && task.status.state.is_on_node() => self.assign_source(slot, &source, node),
+                None => {}
+            }
+        }
+        if is_live(task) && has_started {
+            self.record_words(slot, task, node);
+        }
+    }
+
+    /// Keeps the task's notice for its successors, and the node's name for the time after its removal.
+    fn record_words(&mut self, slot: &Slot, task: &Task, node: NodeId) {
+        let service = task.service_id.and_then(|id| self.services().get(id));
+        // A forced update has acknowledged the notices of the tasks before it.
+        let is_told = service.is_some_and(|it| it.spec.task.force_update == task.spec.force_update);
+        let name = self.nodes().get(node).map(|it| it.name().to_owned()).filter(|it| !it.is_empty());
+        let Some((volume, claim)) = self.home(slot).filter(|(it, claim)| it.node == node && claim.state.is_held())
+        else {
+            return;
+        };
+        let name = name.filter(|_| task.restored_at.is_none()).unwrap_or_else(|| volume.hostname.clone());
+        let notice = task.notice.clone().filter(|_| is_told).or_else(|| claim.notice.clone());
+        if (&name, &notice) != (&volume.hostname, &claim.notice) {
+            self.change(node, &volume.source.clone(), |volume| {
+                volume.hostname = name;
+                let own = volume.claims.iter_mut().filter(|it| it.user.is_alike(&slot.user) && it.state.is_held());
+                own.for_each(|claim| claim.notice.clone_from(&notice));
+            });
+        }
+    }
+
+    /// Forgets the nodes to which tasks were sent in vain. One whose task may have run unseen counts until the slot serves elsewhere.
+    fn withdraw(&mut self, slot: &Slot, tasks: &[Arc<Task>]) {
+        let assigned = self.claims(&slot.user).filter(|(_, claim)| claim.state == ClaimState::Assigned);
+        for (node, source) in Vec::from_iter(assigned.map(|(volume, _)| (volume.node, volume.source.clone()))) {
+            let mut there = tasks.iter().filter(|task| task.node_id == Some(node)).peekable();
+            let is_open = there.clone().any(|task| is_live(task) && task.status.state.is_on_node());
+            let has_failed = there.peek().is_some()
+                && there.all(|task| matches!(task.status.state, TaskState::Rejected | TaskState::Failed));
+            if has_failed || !is_open && tasks.iter().any(|task| serves(task)) {
+                let is_withdrawn = |it: &Claim| it.state == ClaimState::Assigned && it.user.is_alike(&slot.user);
+                self.change(node, &source, |volume| volume.claims.retain(|it| !is_withdrawn(it)));
+            }
+        }
+    }
+}
+
+pub(crate) fn is_live(task: &Task) -> bool {
+    task.desired_state <= TaskState::Complete
+}
+
+fn serves(task: &Task) -> bool {
+    is_live(task) && matches!(task.status.state, TaskState::Running | TaskState::Complete)
+}

@@ -1,0 +1,273 @@
+//! The working copy of the volumes, its lookups, and how its changes reach the store.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use mesh_model::cluster::Cluster;
+use mesh_model::format;
+use mesh_model::home_record::Home;
+use mesh_model::id::{NodeId, ServiceId, VolumeId};
+use mesh_model::meta::Meta;
+use mesh_model::service::Service;
+use mesh_model::volume::{Claim, ClaimState, Rank, Stamp, Use, Volume};
+use mesh_store::{Error, Key, Tables, Tx};
+use sha2::{Digest as _, Sha256};
+
+use super::{Slot, homes};
+
+/// The swarm forgets the oldest volumes that no service has above this. Their nodes still know who has used them.
+const MAX_RELEASED: usize = 1024;
+
+/// The store as it would be after the decisions so far. It has the volumes of an older format too, which that keeps as homes.
+pub struct Registry {
+    draft: Tx,
+    stored: Arc<Tables>,
+    touched: BTreeSet<VolumeId>,
+}
+
+/// A write that a [`Registry`] needs.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Change {
+    /// Replaces the first by the second.
+    Volume(Option<Arc<Volume>>, Option<Arc<Volume>>),
+    /// Records a slot's node in an older format.
+    Home(ServiceId, u64, Home),
+    /// Removes the homes of a service, or of the removed ones, which have become volumes.
+    DropHomes(Option<ServiceId>),
+}
+
+impl Change {
+    /// Makes all changes, or none if another writer has changed one of their volumes. Returns whether it has.
+    ///
+    /// # Errors
+    /// The transaction is full.
+    pub fn apply_all(changes: &[Self], tx: &mut Tx) -> Result<bool, Error> {
+        let is_stale = |change: &Self| match change {
+            Self::Volume(Some(before), _) => {
+                tx.volumes().get(before.id).map(|it| it.meta.version) != Some(before.meta.version)
+            }
+            Self::Volume(None, after) => after.as_ref().is_some_and(|it| tx.volumes().get(it.id).is_some()),
+            Self::Home(..) | Self::DropHomes(_) => false,
+        };
+        if changes.iter().any(is_stale) {
+            Ok(false)
+        } else {
+            changes.iter().try_for_each(|it| it.apply(tx)).map(|()| true)
+        }
+    }
+
+    fn apply(&self, tx: &mut Tx) -> Result<(), Error> {
+        match self {
+            Self::Volume(None, Some(new)) => tx.create(Volume::clone(new)),
+            Self::Volume(Some(old), Some(new)) => tx.update(Volume { meta: old.meta.clone(), ..Volume::clone(new) }),
+            Self::Volume(old, None) => old.iter().try_for_each(|old| tx.remove::<Volume>(old.id)),
+            Self::Home(id, ..) | Self::DropHomes(Some(id)) if tx.services().get(*id).is_none() => Ok(()),
+            Self::Home(id, slot, home) => tx.modify::<Service>(*id, |it| drop(it.homes.insert(*slot, home.clone()))),
+            Self::DropHomes(Some(id)) => tx.modify::<Service>(*id, |it| (it.homes, it.restored) = Default::default()),
+            Self::DropHomes(None) => match tx.cluster().map(|it| it.id) {
+                Some(id) => tx.modify::<Cluster>(id, |it| it.former_homes.clear()),
+                None => Ok(()),
+            },
+        }
+    }
+}
+
+impl std::ops::Deref for Registry {
+    type Target = Tables;
+
+    fn deref(&self) -> &Tables {
+        &self.draft
+    }
+}
+
+impl Registry {
+    /// A working copy of this view.
+    #[must_use]
+    pub fn new(view: &Tables) -> Self {
+        let stored = Arc::new(view.clone());
+        let mut registry = Self { draft: Tx::draft(Arc::clone(&stored)), stored, touched: BTreeSet::new() };
+        homes::read(&mut registry, view);
+        registry.touched.clear();
+        registry
+    }
+
+    /// The writes for what has been decided since the last call.
+    pub fn take_changes(&mut self) -> Vec<Change> {
+        let touched = std::mem::take(&mut self.touched);
+        if self.has_volumes() { self.differences(touched) } else { homes::write(self, &touched) }
+    }
+
+    /// The next step from homes to volumes: first all volumes, and when the store has those, the removal of the homes.
+    #[must_use]
+    pub fn migration(&self) -> Vec<Change> {
+        let housed = self.services().iter().filter(|it| !it.homes.is_empty() || it.restored.is_some());
+        let removed = self.cluster().filter(|it| !it.former_homes.is_empty()).map(|_| None);
+        let owners = Vec::from_iter(housed.map(|it| Some(it.id)).chain(removed));
+        if owners.is_empty() || !self.has_volumes() {
+            return Vec::new();
+        }
+        let volumes = self.differences(self.volumes().iter().map(|it| it.id));
+        if volumes.is_empty() { owners.into_iter().map(Change::DropHomes).collect() } else { volumes }
+    }
+
+    /// Forgets the oldest of the volumes that no service has.
+    pub fn collect(&mut self) {
+        let all = self.volumes().iter().filter(|_| self.volumes().len() > MAX_RELEASED);
+        let released = all.filter(|volume| self.current_claims(volume).next().is_none());
+        let mut released = Vec::from_iter(released.map(|it| (std::cmp::Reverse(it.meta.version), it.id)));
+        released.sort();
+        released.into_iter().skip(MAX_RELEASED).for_each(|(_, id)| self.remove(id));
+    }
+
+    /// The stamp for a task that is assigned now. It follows those of the slot's earlier tasks.
+    #[must_use]
+    pub fn stamp(&self, slot: Option<&Slot>) -> Stamp {
+        // The time of the recovery is only its name here.
+        let epoch = |it: &Arc<Cluster>| {
+            it.id.to_u128() ^ it.recovery.as_ref().map_or(0, |recovery| recovery.at.as_nanosecond().unsigned_abs())
+        };
+        let epoch = u64::try_from(self.cluster().map_or(0, epoch) & u128::from(u64::MAX >> 11)).unwrap_or_default();
+        let mut stamp = Stamp::new(epoch, self.version().0 + 1);
+        slot.into_iter().flat_map(|slot| self.claims(&slot.user)).for_each(|(_, claim)| stamp.merge(&claim.user.stamp));
+        stamp
+    }
+
+    /// Whether further changes might not fit into one transaction.
+    pub(crate) fn is_full(&self) -> bool {
+        self.touched.len() > mesh_store::MAX_CHANGES / 2
+    }
+
+    /// Whether the store's format has volumes.
+    pub(crate) fn has_volumes(&self) -> bool {
+        self.cluster().is_none_or(|it| it.format >= format::VOLUMES)
+    }
+
+    fn differences(&self, ids: impl IntoIterator<Item = VolumeId>) -> Vec<Change> {
+        let both = ids.into_iter().map(|id| (self.stored.volumes().get(id).cloned(), self.volumes().get(id).cloned()));
+        both.filter(|(before, after)| before != after).map(|(before, after)| Change::Volume(before, after)).collect()
+    }
+
+    /// The claims of a slot, in any state and on any source.
+    pub(crate) fn claims<'a>(&'a self, user: &Use) -> impl Iterator<Item = (&'a Arc<Volume>, &'a Claim)> + use<'a> {
+        let (volumes, mut all) = (self.volumes().by_key(Key::claimant(&user.service, user.slot)), Vec::new());
+        for volume in volumes {
+            all.extend(volume.claims.iter().filter(|it| it.user.is_alike(user)).map(|claim| (volume, claim)));
+        }
+        all.into_iter()
+    }
+
+    /// The volume that is the slot's own under this name.
+    pub(crate) fn held(&self, user: &Use, source: &str) -> Option<(&Arc<Volume>, &Claim)> {
+        self.claims(user).find(|(volume, claim)| volume.source == source && claim.state.is_held())
+    }
+
+    pub(crate) fn named<'a>(&'a self, source: &'a str) -> impl Iterator<Item = &'a Arc<Volume>> {
+        self.volumes().by_name(source).filter(move |it| it.source == source)
+    }
+
+    /// The volume that a node has under this name.
+    #[must_use]
+    pub fn on(&self, node: NodeId, source: &str) -> Option<&Arc<Volume>> {
+        self.volumes().by_key(Key::Node(node)).find(|it| it.source == source)
+    }
+
+    /// The slot of a claim, if its service exists and mounts the volume.
+    pub(crate) fn claimant(&self, volume: &Volume, claim: &Claim) -> Option<Slot> {
+        let service = self.services().named(&claim.user.service).filter(|_| claim.state != ClaimState::Left)?;
+        Slot::of_service(service, claim.user.slot).filter(|slot| slot.source(&volume.source).is_some())
+    }
+
+    /// The claims that have a [claimant](Self::claimant). Without any, the volume is released.
+    pub fn current_claims<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = &'a Claim> {
+        volume.claims.iter().filter(move |claim| self.claimant(volume, claim).is_some())
+    }
+
+    /// The present name of a volume's node. After a restore, another host may have taken its place.
+    #[must_use]
+    pub fn hostname<'a>(&'a self, volume: &'a Volume) -> &'a str {
+        self.nodes().get(volume.node).map(|it| it.name()).filter(|it| !it.is_empty()).unwrap_or(&volume.hostname)
+    }
+
+    /// Changes the volume that a node has under this name, which it creates if need be. One without claims is removed.
+    pub(crate) fn change(&mut self, node: NodeId, source: &str, change: impl FnOnce(&mut Volume)) {
+        let before = self.on(node, source).cloned();
+        let mut volume = before.as_deref().cloned().unwrap_or_else(|| self.new_volume(node, source));
+        change(&mut volume);
+        if volume.claims.is_empty() {
+            return self.remove(volume.id);
+        }
+        if before.as_deref() != Some(&volume) {
+            self.touched.insert(volume.id);
+            // A draft refuses only a name that is taken, and those of volumes may repeat.
+            let _never = if before.is_some() { self.draft.update(volume) } else { self.draft.create(volume) };
+        }
+    }
+
+    /// Changes a slot's claims on all volumes.
+    pub(crate) fn change_claims(&mut self, user: &Use, change: impl Fn(&Volume, &mut Claim)) {
+        for before in Vec::from_iter(self.claims(user).map(|(volume, _)| Arc::clone(volume))) {
+            self.change(before.node, &before.source, |volume| {
+                volume.claims.iter_mut().filter(|it| it.user.is_alike(user)).for_each(|claim| change(&before, claim));
+            });
+        }
+    }
+
+    /// Makes a volume the slot's own in this state, which it may be already, and lets the slot leave the others of that name.
+    pub(crate) fn hold(&mut self, slot: &Slot, source: &str, node: NodeId, state: ClaimState, stamp: &Stamp) {
+        let is_known = |(volume, it): (&Arc<Volume>, &Claim)| {
+            (volume.node, it.state, it.service_id, it.user.rank) == (node, state, slot.service_id, slot.user.rank)
+                && it.user.stamp.includes(stamp)
+        };
+        if self
+            .claims(&slot.user)
+            .filter(|(it, claim)| it.source == source && claim.state.is_held())
+            .map(is_known)
+            .eq([true])
+        {
+            return;
+        }
+        self.change_claims(&slot.user, |volume, claim| {
+            if volume.source == source && volume.node != node && claim.state.is_held() {
+                (claim.state, claim.notice) = (ClaimState::Left, None);
+            }
+        });
+        let gone = |claim: &&Claim| self.services().named(&claim.user.service).is_none();
+        let removed = self.on(node, source).into_iter().flat_map(|it| &it.claims).filter(gone);
+        // It takes the place of removed services, unless it may only have looked at their data.
+        let is_succeeded = |it: &&Claim| it.user.service != slot.user.service && it.user.rank <= slot.user.rank;
+        let succeeded = Vec::from_iter(removed.filter(is_succeeded).cloned());
+        self.change(node, source, |volume| {
+            volume.claims.retain(|it| !succeeded.contains(it) && (it.state.is_held() || !it.user.is_alike(&slot.user)));
+            if !volume.claims.iter().any(|it| it.user.is_alike(&slot.user)) {
+                volume.claims.push(Claim { user: slot.user.clone(), service_id: None, state, notice: None });
+            }
+            for claim in volume.claims.iter_mut().filter(|it| it.user.is_alike(&slot.user)) {
+                (claim.state, claim.service_id, claim.user.rank) = (state, slot.service_id, slot.user.rank);
+                claim.user.stamp.merge(stamp);
+            }
+        });
+    }
+
+    pub(crate) fn remove(&mut self, id: VolumeId) {
+        if self.draft.remove::<Volume>(id).is_ok() {
+            self.touched.insert(id);
+        }
+    }
+
+    /// Its id follows from its first place, so that every manager gives a home of an older format the same one.
+    fn new_volume(&self, node: NodeId, source: &str) -> Volume {
+        let hash = Sha256::new().chain_update(node.to_u128().to_be_bytes()).chain_update(source).finalize();
+        let mut bits = hash.iter().take(16).fold(0, |bits, byte| bits << 8 | u128::from(*byte));
+        while [self.volumes(), self.stored.volumes()].iter().any(|all| all.get(VolumeId::from_u128(bits)).is_some()) {
+            bits = bits.wrapping_add(1);
+        }
+        let hostname = self.nodes().get(node).map(|it| it.name().to_owned()).unwrap_or_default();
+        let (id, source) = (VolumeId::from_u128(bits), source.to_owned());
+        Volume { id, meta: Meta::default(), source, node, hostname, claims: Vec::new() }
+    }
+
+    /// Whether a service that is no job mounts this source. Jobs then have no claim on it, and follow that service.
+    pub(crate) fn has_owner(&self, source: &str) -> bool {
+        self.named(source).any(|volume| self.current_claims(volume).any(|it| it.user.rank != Rank::Job))
+    }
+}

@@ -1,0 +1,182 @@
+//! A slot as the user of volumes: its name, its policy, and what it mounts.
+
+use std::fmt;
+
+use mesh_model::constraint::Constraint;
+use mesh_model::container::{Mount, MountKind};
+use mesh_model::home::{MAX_HOMES, Policy};
+use mesh_model::id::ServiceId;
+use mesh_model::node::Node;
+use mesh_model::service::{Service, ServiceMode};
+use mesh_model::task::Task;
+use mesh_model::volume::{Rank, Stamp, Use};
+use mesh_store::{Tables, node_matches};
+
+/// A slot with data on its node.
+#[derive(Debug, Clone)]
+pub struct Slot {
+    /// Its service's name, its number and its rank, without a stamp.
+    pub(crate) user: Use,
+    pub(crate) service_id: Option<ServiceId>,
+    /// What it does if its home cannot take it.
+    pub policy: Policy,
+    /// Never empty. Named volumes come first.
+    pub(crate) sources: Vec<Source>,
+    /// Those of the service as it is now.
+    pub(crate) constraints: Vec<String>,
+    /// The number of its service's slots.
+    pub(crate) replicas: u64,
+}
+
+/// Something that ties a slot to its node.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Source {
+    pub(crate) kind: Kind,
+    /// As other services would spell it.
+    pub(crate) name: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    /// A plain named volume. Only these are reported by the nodes, and can be moved.
+    Volume,
+    /// A volume with a `device`, that device, or a volume whose name only a node can expand.
+    Device,
+    /// A writable bind mount. A path says less than a name, since many services have the same one for backups or logs.
+    Directory,
+    /// A mount that holds no data of the slot and leads no other service here, such as a socket.
+    Other,
+}
+
+impl Slot {
+    /// None if the slot has no home.
+    #[must_use]
+    pub fn of_service(service: &Service, number: u64) -> Option<Self> {
+        Self::with_mounts(service, number, &service.spec.task.container.mounts)
+    }
+
+    /// The slot with the mounts of this task, which may have an earlier spec or have outlived its service.
+    #[must_use]
+    pub fn of_task(view: &Tables, task: &Task) -> Option<Self> {
+        let mounts = Some(&task.spec.container.mounts).filter(|mounts| !mounts.is_empty())?;
+        let id = task.service_id?;
+        if let Some(service) = view.services().get(id) {
+            return Self::with_mounts(service, task.slot, mounts);
+        }
+        let policy = Policy::of(&task.service_labels)?;
+        let rank = Rank::of(policy == Policy::Wait, task.job_iteration.is_some());
+        let user = Use { service: task.service_name.clone(), slot: task.slot, rank, stamp: Stamp::default() };
+        Self { user, service_id: Some(id), policy, sources: Vec::new(), constraints: Vec::new(), replicas: 0 }
+            .with(mounts)
+    }
+
+    fn with_mounts(service: &Service, slot: u64, mounts: &[Mount]) -> Option<Self> {
+        let spec = Some(&service.spec).filter(|_| !mounts.is_empty())?;
+        let policy = Policy::of(&spec.annotations.labels).filter(|_| !spec.mode.is_global())?;
+        let (rank, constraints) = (Rank::of(spec.waits(), spec.mode.is_job()), spec.task.placement.constraints.clone());
+        let user = Use { service: spec.annotations.name.clone(), slot, rank, stamp: Stamp::default() };
+        Self { user, service_id: Some(service.id), policy, sources: Vec::new(), constraints, replicas: count(service) }
+            .with(mounts)
+    }
+
+    fn with(mut self, mounts: &[Mount]) -> Option<Self> {
+        for mount in mounts.iter().filter(|mount| mount.ties(self.policy)) {
+            let name = spelled(&mount.source, &self.user);
+            let directory = mount.data_directory().filter(|_| self.policy == Policy::Wait);
+            let kind = match mount.kind {
+                _ if name.contains(".Service.") => Kind::Other,
+                MountKind::Bind if directory.is_some() => Kind::Directory,
+                MountKind::Bind => Kind::Other,
+                _ if name.contains("{{") || !mount.location()[1].is_empty() => Kind::Device,
+                _ => Kind::Volume,
+            };
+            let device = directory.filter(|_| kind == Kind::Device);
+            self.sources.extend(device.map(|it| Source { kind, name: spelled(it, &self.user) }));
+            self.sources.push(Source { kind, name });
+        }
+        self.sources.sort();
+        self.sources.dedup_by(|one, other| one.name == other.name);
+        (!self.sources.is_empty() && (1..=MAX_HOMES).contains(&self.user.slot)).then_some(self)
+    }
+
+    /// The names of the volumes that nodes can be asked for.
+    pub fn volumes(&self) -> impl Iterator<Item = &String> {
+        self.sources.iter().filter(|it| it.kind == Kind::Volume).map(|it| &it.name)
+    }
+
+    /// Whether it has this volume or directory.
+    #[must_use]
+    pub fn mounts(&self, source: &str) -> bool {
+        self.source(source).is_some()
+    }
+
+    /// Whether it is of a job.
+    #[must_use]
+    pub fn is_job(&self) -> bool {
+        self.user.rank == Rank::Job
+    }
+
+    /// Its service's id and its number.
+    #[must_use]
+    pub fn key(&self) -> Option<(ServiceId, u64)> {
+        Some((self.service_id?, self.user.slot))
+    }
+
+    /// The command that gives it a node whatever else is known.
+    #[must_use]
+    pub fn choice(&self) -> String {
+        format!("`meshctl volume choose {self} --node NODE`")
+    }
+
+    pub(crate) fn source(&self, name: &str) -> Option<&Source> {
+        self.sources.iter().find(|it| it.name == name)
+    }
+
+    pub(crate) fn waits(&self) -> bool {
+        self.policy == Policy::Wait
+    }
+
+    pub(crate) fn allows(&self, node: &Node) -> bool {
+        node_matches(node, &self.constraints)
+    }
+
+    pub(crate) fn parsed_constraints(&self) -> impl Iterator<Item = Constraint> {
+        self.constraints.iter().filter_map(|text| Constraint::parse(text).ok())
+    }
+
+    /// Whether the user has excluded a node by its name or id. Labels may have been lost, or be older than a move.
+    pub(crate) fn rules_out(&self, node: &Node) -> bool {
+        self.parsed_constraints().any(|it| it.is_about_identity() && !it.matches(node))
+    }
+
+    /// Whether a use is of another slot that its service has now.
+    pub(crate) fn is_sibling(&self, other: &Use) -> bool {
+        other.service == self.user.service && other.slot != self.user.slot && other.slot <= self.replicas
+    }
+}
+
+impl fmt::Display for Slot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.user.service, self.user.slot)
+    }
+}
+
+/// The number of a service's slots that can have a home.
+pub(crate) fn count(service: &Service) -> u64 {
+    match service.mode() {
+        ServiceMode::Replicated { replicas: count } | ServiceMode::ReplicatedJob { total_completions: count, .. } => {
+            count.min(MAX_HOMES)
+        }
+        ServiceMode::Global | ServiceMode::GlobalJob => 0,
+    }
+}
+
+/// Expands the templates that need no node. This is a replacement of text, because it runs for each task in each pass.
+pub(crate) fn spelled(source: &str, user: &Use) -> String {
+    let source = source.strip_suffix('/').filter(|rest| !rest.is_empty()).unwrap_or(source);
+    if !source.contains("{{") {
+        return source.to_owned();
+    }
+    let source = source.replace(' ', "").replace("{{.Service.Name}}", &user.service);
+    source.replace("{{.Task.Slot}}", &user.slot.to_string())
+}

@@ -1,0 +1,320 @@
+//! The leader's driver of moves of volumes: it has the nodes take their steps, and passes the files from source to target. It decides
+//! nothing about tasks or volumes, which is the controller's part.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::agent::volume_moves::{MoveRequest, MoveStep, Signal};
+use crate::cluster::rpc::Stream;
+use crate::model::id::{NodeId, VolumeMoveId};
+use crate::model::node::NodeState;
+use crate::model::volume_move::{MovePhase, MoveProgress, VolumeMove};
+use crate::node::streams::relay::{NodeStreams, StreamRequest, channel};
+use crate::report::chain;
+use crate::store::{Error, Kind, Store, WatchEvent};
+use crate::volume::Registry;
+
+/// A move fails when so many connections have broken.
+const MAX_ATTEMPTS: u32 = 5;
+/// The passes while the tasks run. They end earlier once one is short, or hardly smaller than the one before.
+const MAX_PASSES: u32 = 5;
+const SHORT_PASS: Duration = Duration::from_secs(1);
+/// The tasks are stopped meanwhile, and a daemon restarts within this time.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The tasks start again if a node says nothing for so long in the last pass.
+const SILENCE_TIMEOUT: Duration = Duration::from_mins(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const TIDY_DELAY: Duration = Duration::from_secs(3);
+
+enum Failure {
+    /// Another attempt may succeed.
+    Broken(String),
+    /// A node cannot go on.
+    Refused(String),
+}
+
+/// A stream to a node.
+struct Link {
+    node: String,
+    down: mpsc::Sender<Bytes>,
+    up: Stream<Bytes>,
+}
+
+struct Driver<'a> {
+    store: &'a Store,
+    term: u64,
+    streams: &'a NodeStreams,
+    id: VolumeMoveId,
+}
+
+/// Runs until the store closes. The caller drops it when the term ends.
+pub(super) async fn lead(store: &Store, term: u64, streams: &NodeStreams) {
+    let ((_, mut watch), mut running, mut ids) = (store.watch(), FuturesUnordered::new(), BTreeSet::new());
+    loop {
+        let view = store.view();
+        let open = view.volume_moves().iter().filter(|it| !it.phase.is_final() && it.phase != MovePhase::Queued);
+        running.extend(open.filter(|it| ids.insert(it.id)).map(|it| Driver { store, term, streams, id: it.id }.run()));
+        drop(view);
+        loop {
+            tokio::select! {
+                Some(id) = running.next() => drop(ids.remove(&id)),
+                event = watch.next() => match event {
+                    None => return,
+                    Some(WatchEvent::Resync) => break (_, watch) = store.watch(),
+                    Some(WatchEvent::Transaction(it)) if it.events.iter().any(|it| it.object().kind() == Kind::VolumeMove) => break,
+                    Some(WatchEvent::Transaction(_)) => {}
+                },
+            }
+        }
+    }
+}
+
+impl Driver<'_> {
+    async fn run(self) -> VolumeMoveId {
+        let is_ours = |it: &VolumeMove| !matches!(it.phase, MovePhase::Queued | MovePhase::Installed);
+        while let Some(it) = self.until(is_ours).await.filter(|it| !it.phase.is_final()) {
+            let stored = match it.phase {
+                MovePhase::Installing => self.install(&it).await,
+                MovePhase::Retiring | MovePhase::Undoing => self.tidy(&it).await,
+                _ => tokio::select! {
+                    stored = self.attempt() => stored,
+                    _ = self.until(|it| it.phase > MovePhase::Syncing) => Ok(()),
+                },
+            };
+            if let Err(error) = stored {
+                tracing::info!(id = %self.id, error = chain(&error), "failed to advance a move of volumes; retrying");
+                sleep(RETRY_DELAY).await;
+            }
+        }
+        self.id
+    }
+
+    /// The move once it is as wanted. None if it is gone.
+    async fn until(&self, is_wanted: impl Fn(&VolumeMove) -> bool) -> Option<Arc<VolumeMove>> {
+        let (_, mut watch) = self.store.watch();
+        loop {
+            let it = self.store.view().volume_moves().get(self.id).cloned();
+            if it.as_deref().is_none_or(&is_wanted) {
+                return it;
+            }
+            if let WatchEvent::Resync = watch.next().await? {
+                (_, watch) = self.store.watch();
+            }
+        }
+    }
+
+    /// Changes the move, unless it has got beyond a phase.
+    async fn write(&self, last: MovePhase, change: impl Fn(&mut VolumeMove)) -> Result<VolumeMove, Error> {
+        let write = self.store.update_fenced(Some(self.term), |tx| {
+            let mut it = VolumeMove::clone(&*tx.find::<VolumeMove>(self.id)?);
+            if it.phase <= last {
+                change(&mut it);
+                tx.update(it.clone())?;
+            }
+            Ok(it)
+        });
+        write.await
+    }
+
+    /// One connection between the nodes. The tasks run while it is made, whatever an earlier one has reached.
+    async fn attempt(&self) -> Result<(), Error> {
+        self.write(MovePhase::Syncing, |it| it.phase = MovePhase::Copying).await?;
+        let is_ready =
+            |id: NodeId| self.store.view().nodes().get(id).is_some_and(|it| it.status.state == NodeState::Ready);
+        self.until(|it| is_ready(it.from) && it.to.is_some_and(is_ready)).await;
+        let it = self.write(MovePhase::Copying, |it| it.attempt += 1).await?;
+        match self.copy(&it).await {
+            Ok(()) => self.write(MovePhase::Syncing, |it| it.phase = MovePhase::Installing).await.map(drop),
+            Err(Failure::Broken(why)) if it.attempt < MAX_ATTEMPTS => {
+                self.write(MovePhase::Syncing, |it| (it.phase, it.error) = (MovePhase::Copying, why.clone())).await?;
+                sleep(it.attempt * RETRY_DELAY).await;
+                Ok(())
+            }
+            Err(Failure::Broken(why) | Failure::Refused(why)) => {
+                self.write(MovePhase::Syncing, |it| it.fail(why.clone())).await.map(drop)
+            }
+        }
+    }
+
+    async fn copy(&self, it: &VolumeMove) -> Result<(), Failure> {
+        let mut source = self.open(it, Some(it.from), MoveStep::Send).await?;
+        let Signal::Offered(offers) = source.signal().await? else { return Err(source.out_of_turn()) };
+        let (inodes, total_bytes) =
+            (Vec::from_iter(offers.iter().map(|it| it.inode)), offers.iter().map(|it| it.size.bytes).sum());
+        let tasks = Registry::new(&self.store.view()).specs(it);
+        let mut target = self.open(it, it.to, MoveStep::Receive(offers, tasks)).await?;
+        loop {
+            let message = target.next().await?;
+            let is_last = Signal::decode(&message).is_some();
+            source.send(message).await?;
+            if is_last {
+                break;
+            }
+        }
+        let (mut progress, mut before) = (MoveProgress { total_bytes, ..MoveProgress::default() }, u64::MAX);
+        while progress.pass < MAX_PASSES {
+            let begun = Instant::now();
+            let sent = self.pass(&mut source, &mut target, &mut progress, false).await?;
+            if begun.elapsed() < SHORT_PASS || sent > before / 3 * 2 || sent < 1 << 20 {
+                break;
+            }
+            before = sent;
+        }
+        let copied =
+            |it: &mut VolumeMove| (it.phase, it.inodes, it.error) = (MovePhase::Copied, inodes.clone(), String::new());
+        self.write(MovePhase::Copying, copied).await.map_err(|error| Failure::Broken(chain(&error)))?;
+        tokio::select! {
+            _ = self.until(|it| it.phase == MovePhase::Syncing) => {}
+            failure = source.silence() => return Err(failure),
+            failure = target.silence() => return Err(failure),
+        }
+        self.pass(&mut source, &mut target, &mut progress, true).await.map(drop)
+    }
+
+    /// Returns the bytes that were sent, once the target has them on its disk.
+    async fn pass(
+        &self,
+        source: &mut Link,
+        target: &mut Link,
+        progress: &mut MoveProgress,
+        is_last: bool,
+    ) -> Result<u64, Failure> {
+        *progress =
+            MoveProgress { pass: progress.pass + 1, total_bytes: progress.total_bytes, ..MoveProgress::default() };
+        source.send(Signal::Pass { is_last }.encode()).await?;
+        let (begun, mut told_at, mut sent) = (Instant::now(), Instant::now(), 0);
+        let patience = if is_last { SILENCE_TIMEOUT } else { Duration::MAX };
+        let silent = |_| Failure::Refused(format!("a node has made no progress for {SILENCE_TIMEOUT:?}"));
+        loop {
+            let message = tokio::select! {
+                message = timeout(patience, source.next()) => message.map_err(silent)??,
+                failure = target.silence() => return Err(failure),
+            };
+            match Signal::decode(&message) {
+                Some(Signal::Progress(_)) if told_at.elapsed() < PROGRESS_INTERVAL => {}
+                Some(Signal::Progress(done)) => {
+                    let rate = u128::from(done) * 1000 / begun.elapsed().as_millis().max(1);
+                    (progress.done_bytes, progress.bytes_per_second) = (done, rate.try_into().unwrap_or(u64::MAX));
+                    let (progress, _) = (*progress, told_at = Instant::now());
+                    // The next one makes up for a failure.
+                    let _told = self.write(MovePhase::Syncing, |it| it.progress = progress).await;
+                }
+                signal => {
+                    sent += message.len() as u64;
+                    timeout(patience, target.send(message)).await.map_err(silent)??;
+                    if let Some(Signal::Done) = signal {
+                        return timeout(patience, target.done()).await.map_err(silent)?.map(|()| sent);
+                    }
+                }
+            }
+        }
+    }
+
+    async fn install(&self, it: &VolumeMove) -> Result<(), Error> {
+        let end = Instant::now() + INSTALL_TIMEOUT;
+        let late = Failure::Refused(format!("the target has not answered within {INSTALL_TIMEOUT:?}"));
+        let installed = tokio::time::timeout_at(end, async {
+            loop {
+                match self.call(it, it.to, MoveStep::Install).await {
+                    Err(Failure::Broken(_)) => sleep(RETRY_DELAY / 5).await,
+                    installed => return installed,
+                }
+            }
+        });
+        let installed = installed.await.unwrap_or(Err(late));
+        let change = |it: &mut VolumeMove| match &installed {
+            Ok(()) => it.phase = MovePhase::Installed,
+            Err(Failure::Broken(why) | Failure::Refused(why)) => it.fail(why.clone()),
+        };
+        self.write(MovePhase::Installing, change).await.map(drop)
+    }
+
+    /// Repeated for as long as a node is away. A node that was removed, or on which a slot has the volume again, is left as it is.
+    async fn tidy(&self, it: &VolumeMove) -> Result<(), Error> {
+        let is_moved = it.phase == MovePhase::Retiring;
+        let steps = if is_moved {
+            vec![(it.to, MoveStep::Keep), (Some(it.from), MoveStep::Retire(it.inodes.clone()))]
+        } else {
+            vec![(it.to, MoveStep::Discard)]
+        };
+        for (node, step) in steps {
+            let is_due = node.is_some_and(|node| {
+                let registry = Registry::new(&self.store.view());
+                let is_claimed = !registry.slots(&VolumeMove { from: node, ..it.clone() }).is_empty();
+                registry.nodes().get(node).is_some() && !(is_claimed && matches!(step, MoveStep::Retire(_)))
+            });
+            if is_due && let Err(Failure::Broken(why) | Failure::Refused(why)) = self.call(it, node, step).await {
+                // The error of a failed move stays its cause.
+                if is_moved && it.error != why {
+                    self.write(it.phase, |it| it.error.clone_from(&why)).await?;
+                }
+                sleep(TIDY_DELAY).await;
+                return Ok(());
+            }
+        }
+        let end = |it: &mut VolumeMove| match is_moved {
+            true => (it.phase, it.error) = (MovePhase::Done, String::new()),
+            false => it.phase = MovePhase::Failed,
+        };
+        self.write(it.phase, end).await.map(drop)
+    }
+
+    async fn call(&self, it: &VolumeMove, node: Option<NodeId>, step: MoveStep) -> Result<(), Failure> {
+        self.open(it, node, step).await?.done().await
+    }
+
+    async fn open(&self, it: &VolumeMove, node: Option<NodeId>, step: MoveStep) -> Result<Link, Failure> {
+        let node = node.and_then(|id| self.store.view().nodes().get(id).cloned());
+        let node = node.ok_or_else(|| Failure::Refused("a node was removed".to_owned()))?;
+        let request = MoveRequest { id: it.id, attempt: it.attempt, volumes: it.volumes.clone(), step };
+        let ((down, messages), name) = (channel(), node.name().to_owned());
+        match self.streams.stream(node.id, &StreamRequest::VolumeMove(request), messages).await {
+            Ok(up) => Ok(Link { node: name, down, up }),
+            Err(error) => Err(Failure::Broken(format!("node {name}: {}", error.text))),
+        }
+    }
+}
+
+impl Link {
+    /// Cancel-safe.
+    async fn next(&mut self) -> Result<Bytes, Failure> {
+        let node = &self.node;
+        match self.up.next().await {
+            Some(Ok(message)) => match Signal::decode(&message) {
+                Some(Signal::Failed(why)) => Err(Failure::Refused(format!("node {node}: {why}"))),
+                Some(_) | None => Ok(message),
+            },
+            Some(Err(error)) => Err(Failure::Broken(format!("node {node}: {}", error.text))),
+            None => Err(Failure::Broken(format!("node {node} has closed the connection"))),
+        }
+    }
+
+    async fn signal(&mut self) -> Result<Signal, Failure> {
+        Signal::decode(&self.next().await?).ok_or_else(|| self.out_of_turn())
+    }
+
+    async fn done(&mut self) -> Result<(), Failure> {
+        if let Signal::Done = self.signal().await? { Ok(()) } else { Err(self.out_of_turn()) }
+    }
+
+    /// Ends only if the node says anything.
+    async fn silence(&mut self) -> Failure {
+        self.next().await.err().unwrap_or_else(|| self.out_of_turn())
+    }
+
+    async fn send(&mut self, message: Bytes) -> Result<(), Failure> {
+        if self.down.send(message).await.is_ok() { Ok(()) } else { Err(self.silence().await) }
+    }
+
+    fn out_of_turn(&self) -> Failure {
+        Failure::Refused(format!("node {} has sent a message out of turn", self.node))
+    }
+}
