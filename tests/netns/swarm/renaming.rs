@@ -231,7 +231,8 @@ fn rules_allow_a_renamed_client_for_as_long_as_it_stays() {
     assert_has(&deploy(&nodes, &["--rollback-on-failure"], &file("front", "s_front", 1)), &["was rolled back to 1"]);
     assert_rules("s_web");
     assert_has(&deploy(&nodes, &[], &file("front", "s_front", 1)), &["Not deployed: s_front"]);
-    assert_rules("s_front,s_web");
+    // The client that would need the wider rule was never created.
+    assert_rules("s_web");
     assert_has(&deploy(&nodes, &["--rollback-on-failure"], &file("front", "s_front", 1)), &["was rolled back"]);
     assert_eq!(nodes.ask(0, "/services/s_db").unwrap()["Spec"]["Labels"]["mesh.allow-from"], "s_web");
     assert_has(&deploy(&nodes, &[], &file("front", "s_front", 0)), &["has converged"]);
@@ -257,7 +258,8 @@ fn a_service_that_awaits_its_migration_admits_a_renamed_proxy() {
     assert_has(&deploy(&nodes, &["--rollback-on-failure"], &file("edge", 1)), &["was rolled back to 1"]);
     assert_eq!(rule(), "s_proxy");
     assert_has(&deploy(&nodes, &[], &file("edge", 1)), &["Not deployed: s_web"]);
-    assert_eq!((rule(), tasks(&nodes, "s_web")), ("s_proxy,s_edge".into(), before));
+    assert_eq!((rule(), tasks(&nodes, "s_web")), ("s_edge".into(), before));
+    assert!(!nodes.docker(0, &["service", "ls"]).unwrap().contains("s_proxy"), "the rule still needs it");
     assert_has(&deploy(&nodes, &[], &file("edge", 0)), &["has converged"]);
     assert_eq!(rule(), "s_edge");
 }
@@ -277,7 +279,10 @@ fn a_rollback_during_a_migration_undoes_that_deployment_alone() {
         let said = nodes.nodes[0].meshctl_command(&["stack", "rollback", "s"]).unwrap().run();
         std::fs::write(gate.join("go"), "").unwrap();
         assert_has(&said.map(|it| it.stdout + &it.stderr).unwrap(), &["back to revision 2", "s_job is under way"]);
-        assert_has(&deployment.join().unwrap(), &["has rolled the stack back", "Not deployed: s_front"]);
+        assert_has(
+            &deployment.join().unwrap(),
+            &["another deployment of the stack has begun", "Not deployed: s_front"],
+        );
     });
     assert_eq!(tasks(&nodes, "s_web"), before);
 }

@@ -447,7 +447,8 @@ fn a_service_without_tasks_is_warned_that_it_leaves_its_volume() {
     let said = nodes.nodes[0].command(&moves).run().unwrap().stderr;
     assert!(said.contains("now mounts two at /typo: a program that looks for its data at /data"), "{said}");
     docker(&nodes, "service rm db");
-    warns(&create("three"), "two");
+    // No task has had the second.
+    warns(&create("three"), "one");
     let said = nodes.nodes[0].command(&["service", "update", "-d", "--label-rm", "mesh.volumes", "db"]).run().unwrap();
     assert!(said.stderr.contains("no longer has the label mesh.volumes=wait"), "{said}");
 }

@@ -89,7 +89,7 @@ fn meshctl_drives_the_same_planner_against_docker_swarm() {
     image_with(IMAGE, &[]).unwrap().write_tar(std::fs::File::create(&archive).unwrap()).unwrap();
     engine.load(&archive).unwrap();
     laptop.daemon = format!("unix://{}", engine.socket().display());
-    say(&laptop, &format!("meshctl swarm init --advertise-addr {}", host.ip4));
+    say(&laptop, &format!("docker swarm init --advertise-addr {}", host.ip4));
     for (version, web, expected) in
         [(1, "sleep 999", "has converged"), (2, "exit 3", "s_web failed: task: non-zero exit (3)")]
     {

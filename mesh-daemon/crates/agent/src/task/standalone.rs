@@ -198,6 +198,7 @@ impl ContainerRunner<'_> {
             if order == NetworkOrder::BeforeStart {
                 self.attach(Some(self.task.path())).await?;
             }
+            self.task.mark_volumes(&self.assigned.task).await;
             let started = shared.runtime.relaunch(&id, &container).await.map_err(|error| failed(chain(&error)))?;
             self.task.pid = started.pid;
             // A process that has exited already has no namespace to attach.

@@ -29,7 +29,7 @@ use crate::types::ErrorBody;
 pub(super) use self::endpoint::{DEFAULT_HOST, of_docker, select};
 
 /// API version of requests, slightly above the version that `api::types` was recorded with.
-const VERSION: &str = "v1.47";
+const VERSION: &str = "1.47";
 
 /// An error response, displayed as the docker CLI does.
 #[derive(Debug)]
@@ -80,6 +80,8 @@ pub struct Client {
     host: String,
     address: Address,
     runtime: tokio::runtime::Runtime,
+    /// The API version of a Docker Engine that has refused [`VERSION`].
+    older: std::sync::OnceLock<String>,
 }
 
 impl Client {
@@ -88,7 +90,7 @@ impl Client {
         let Endpoint { host, address } = Endpoint::new(selected)?;
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
-        Ok(Self { selected: selected.to_owned(), host, address, runtime })
+        Ok(Self { selected: selected.to_owned(), host, address, runtime, older: std::sync::OnceLock::new() })
     }
 
     /// Sends a GET and decodes the JSON response.
@@ -239,10 +241,11 @@ impl Client {
             || format!("cannot connect to meshd at {} (check that it is running and that you have access)", self.host);
         let mut request = Request::builder()
             .method(&method)
-            .uri(format!("/{VERSION}{path}"))
+            .uri(format!("/v{}{path}", self.older.get().map_or(VERSION, String::as_str)))
             .header("Host", "meshd")
             .header("User-Agent", concat!("meshctl/", env!("CARGO_PKG_VERSION")));
-        if body.size_hint().upper() != Some(0) {
+        let has_body = body.size_hint().upper() != Some(0);
+        if has_body {
             // Bodies of known length are JSON; streamed bodies are archives.
             let kind = if body.size_hint().exact().is_some() { "application/json" } else { "application/x-tar" };
             request = request.header("Content-Type", kind);
@@ -268,6 +271,13 @@ impl Client {
             return Ok(response);
         }
         let status = response.status();
+        let minor = |version: &str| version.strip_prefix("1.")?.parse::<u32>().ok();
+        let offered = response.headers().get("Api-Version").and_then(|it| it.to_str().ok());
+        let older = offered
+            .filter(|it| status == StatusCode::BAD_REQUEST && minor(it).is_some_and(|it| Some(it) < minor(VERSION)));
+        if older.is_some_and(|it| self.older.set(it.to_owned()).is_ok()) && !has_body {
+            return Box::pin(self.send(method, path, Content::default(), headers)).await;
+        }
         let body = response.into_body().collect().await.context("read the error response")?.to_bytes();
         let mut message = match serde_json::from_slice::<ErrorBody>(&body) {
             Ok(error) => error.message,

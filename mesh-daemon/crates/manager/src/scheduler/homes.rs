@@ -10,7 +10,7 @@ use mesh_model::service::Service;
 use mesh_model::silence::Stage;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_store::{Key, Tables};
+use mesh_store::{Key, Tables, node_matches};
 use mesh_volume::{Place, Registry, Slot};
 
 use super::filter::Filters;
@@ -140,6 +140,9 @@ fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, slot: &Slot, dat
     let Some(filter) = filters.failed_filter(candidate) else {
         return Some(Decision::Assign { task: task.id, node: home, resources: candidate.place(task) });
     };
+    if policy == Policy::Move && !node_matches(&candidate.node, &task.spec.placement.constraints) {
+        return None;
+    }
     // What ends by itself within moments is no reason to leave data behind.
     let why = match (filter, candidate.node.status.state) {
         (Filter::Ready, NodeState::Disconnected | NodeState::Unknown) => return Some(wait(Obstacle::Away)),

@@ -39,6 +39,7 @@ use tokio::task::JoinSet;
 
 use self::gate::Gates;
 use self::hosts::PendingAddresses;
+use self::pull::by_digest;
 use self::to_engine::TASK;
 use super::anonymous_volumes::ReleasedVolumes;
 use super::images::pull_policy::TagChecks;
@@ -579,24 +580,6 @@ fn of(id: &ContainerId, act: &str, error: EngineError) -> RuntimeError {
 
 fn is(error: &EngineError, code: u16) -> bool {
     matches!(error, EngineError::DockerResponseServerError { status_code, .. } if *status_code == code)
-}
-
-/// The engine knows an image by name and digest, not by name, tag and digest.
-fn by_digest(reference: &str) -> String {
-    match reference.split_once('@') {
-        Some((name, digest)) => format!("{}@{digest}", without_tag(name)),
-        None => reference.to_owned(),
-    }
-}
-
-fn has_tag(name: &str) -> bool {
-    without_tag(name) != name
-}
-
-/// A colon after the last slash starts a tag; an earlier one starts a port.
-fn without_tag(name: &str) -> &str {
-    let last = name.rfind('/').map_or(0, |slash| slash + 1);
-    name[last..].find(':').map_or(name, |colon| &name[..last + colon])
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use bollard::query_parameters::CreateImageOptions;
 use futures_util::StreamExt as _;
 use oci_spec::distribution::Reference;
 
-use super::{DockerRuntime, by_digest, failed, has_tag, is};
+use super::{DockerRuntime, failed, is};
 use crate::images::pull_policy::{PullPolicy, is_local_build};
 use crate::images::{Credentials, ImageError, Origin, familiar, repository};
 use crate::{Container, Runtime as _, RuntimeError};
@@ -84,4 +84,22 @@ pub(super) fn for_engine(credentials: &Credentials) -> Option<DockerCredentials>
             Some(DockerCredentials { identitytoken: Some(token.clone()), ..DockerCredentials::default() })
         }
     }
+}
+
+/// The engine knows an image by name and digest, not by name, tag and digest.
+pub(super) fn by_digest(reference: &str) -> String {
+    match reference.split_once('@') {
+        Some((name, digest)) => format!("{}@{digest}", without_tag(name)),
+        None => reference.to_owned(),
+    }
+}
+
+pub(super) fn has_tag(name: &str) -> bool {
+    without_tag(name) != name
+}
+
+/// A colon after the last slash starts a tag; an earlier one starts a port.
+fn without_tag(name: &str) -> &str {
+    let last = name.rfind('/').map_or(0, |slash| slash + 1);
+    name[last..].find(':').map_or(name, |colon| &name[..last + colon])
 }

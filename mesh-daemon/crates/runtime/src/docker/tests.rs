@@ -1,4 +1,5 @@
 use super::files::numbers;
+use super::pull::has_tag;
 use super::*;
 
 #[test]

@@ -35,21 +35,27 @@ pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<Json<types::U
     let mut draft = Tx::draft(Arc::clone(&before));
     plan.removed.iter().try_for_each(|id| take_out(&mut draft, id, api.node.now()))?;
     plan.networks.into_iter().try_for_each(|request| put_network(&api, &mut draft, request))?;
-    let ids = services.into_iter().map(|(spec, id, found)| put_service(&api, &mut draft, spec, id, &found));
-    let (ids, of_search): (Vec<_>, Vec<_>) = ids.collect::<Result<_, _>>()?;
+    let put = services.into_iter().map(|(spec, id, found)| Ok((put_service(&mut draft, spec, id)?, found)));
+    let put = put.collect::<Result<Vec<_>, Error>>()?;
 
-    let services = ids.iter().filter_map(|id| draft.services().get(*id));
+    let services = put.iter().filter_map(|(id, _)| draft.services().get(*id));
     let new = Vec::from_iter(services.clone().filter(|it| before.services().get(it.id).is_none()).map(AsRef::as_ref));
     for removed in before.services().iter().filter(|it| draft.services().get(it.id).is_none()) {
         data::check_succession(&before, removed, &new)?;
     }
     let mut warnings = Vec::from_iter(services.clone().flat_map(|service| warnings_in(&draft, service, &[])));
     warnings.extend(services.filter_map(|it| access_rules::lost_rule(before.services().get(it.id)?, it)));
-    warnings.extend(of_search.into_iter().flatten());
+    for (service, (_, found)) in new.iter().filter_map(|it| Some((it, put.iter().find(|(id, _)| *id == it.id)?))) {
+        let admitted = mesh_volume::Registry::new(&draft).admit(None, service, found, api.node.now());
+        let name = &service.spec.annotations.name;
+        warnings.extend(
+            admitted.map_err(|doubt| Error::precondition(format!("service {name} cannot be created: {doubt}")))?,
+        );
+    }
     // The rule of another stack may name a service that goes.
     warnings.extend(doubts(&draft).difference(&doubts(&before)).map(|doubt| format!("WARNING: {doubt}")));
     // Without tasks, a service is in the networks of its spec.
-    for task in ids.iter().flat_map(|id| before.tasks().by_key(Key::Service(*id))) {
+    for task in put.iter().flat_map(|(id, _)| before.tasks().by_key(Key::Service(*id))) {
         draft.remove::<Task>(task.id)?;
     }
     warnings.extend(cut_off::warnings(&api, &before, &draft, Remedy::File).await);
@@ -71,25 +77,14 @@ fn put_network(api: &ApiContext, draft: &mut Tx, request: types::NetworkCreateRe
     Ok(draft.update(network)?)
 }
 
-/// The spec is not validated: an image that is yet to be built has no digest. `id` and `found` are for a new service.
-fn put_service(
-    api: &ApiContext,
-    draft: &mut Tx,
-    spec: types::ServiceSpec,
-    id: ServiceId,
-    found: &Survey,
-) -> Result<(ServiceId, Option<String>), Error> {
+/// The spec is not validated: an image that is yet to be built has no digest. `id` is for a new service.
+fn put_service(draft: &mut Tx, spec: types::ServiceSpec, id: ServiceId) -> Result<ServiceId, Error> {
     let spec = resolve(draft, &without_payloads(spec))?;
-    if let Some(id) = draft.services().named(&spec.annotations.name).map(|it| it.id) {
-        draft.modify::<Service>(id, |it| it.previous_spec = Some(Box::new(std::mem::replace(&mut it.spec, spec))))?;
-        return Ok((id, None));
-    }
-    let name = spec.annotations.name.clone();
-    let (service, now) = (Service::new(id, spec), api.node.now());
-    draft.create(service.clone())?;
-    let warning = mesh_volume::Registry::new(draft).admit(None, &service, found, now);
-    let warning = warning.map_err(|doubt| Error::precondition(format!("service {name} cannot be created: {doubt}")))?;
-    Ok((id, warning))
+    let Some(id) = draft.services().named(&spec.annotations.name).map(|it| it.id) else {
+        return Ok(draft.create(Service::new(id, spec)).map(|()| id)?);
+    };
+    draft.modify::<Service>(id, |it| it.previous_spec = Some(Box::new(std::mem::replace(&mut it.spec, spec))))?;
+    Ok(id)
 }
 
 fn doubts(view: &Tables) -> BTreeSet<String> {
