@@ -225,3 +225,33 @@ fn an_earlier_node_lists_its_volumes_or_is_named_as_too_old() {
     let lists_both = |nodes: &Nodes| Ok(nodes.nodes[0].meshctl(&["volume", "ls", "-q"])? == "new\nold");
     nodes.until("both nodes are listed", lists_both).unwrap();
 }
+
+#[test]
+#[ignore = "needs an earlier version: cargo xtask test upgrade"]
+fn a_database_stays_through_an_upgrade_and_can_be_moved_after_it() {
+    use super::slots::{SLOW_TO_STOP, assert_log, create, docker};
+    let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
+    assert!(released.is_some(), "cargo xtask test upgrade says which version");
+    let _turn = turn();
+    let options = |_| NodeOptions { meshd: released.clone(), ..NodeOptions::default() };
+    let mut nodes = super::swarm_on(Testbed::new(&plan(2)).unwrap(), 1, options);
+    let (out, script) = (nodes.bed.folder("out").unwrap(), format!("echo $NODE >>/data/nodes; {SLOW_TO_STOP}"));
+    docker(&nodes, "node update --availability pause node1");
+    create(&nodes, "--name db --no-resolve-image --mount src=data,dst=/data -e NODE={{.Node.Hostname}}", &out, &script);
+    nodes.until_running(0, "db", 1).unwrap();
+    docker(&nodes, "node update --availability active node1");
+    let before = identities(&nodes, 0, "db").0;
+    let moves = |nodes: &Nodes| nodes.nodes[0].meshctl(&["volume", "move", "data", "--to", "node1"]);
+    nodes.nodes[0].install(None).unwrap();
+    until_ready(&nodes, 2);
+    assert!(format!("{:#}", moves(&nodes).unwrap_err()).contains("install a newer meshd on node"));
+    nodes.nodes[1].install(None).unwrap();
+    until_ready(&nodes, 2);
+    let is_stored = |nodes: &Nodes| Ok(nodes.ask(0, "/mesh/volumes?recorded=1")?.to_string().contains("\"bound\""));
+    nodes.until("its home is known", is_stored).unwrap();
+    assert_eq!(identities(&nodes, 0, "db").0, before);
+    nodes.until("it has moved", |nodes| moves(nodes).map(|_| true)).unwrap();
+    assert_log(&nodes, &out, "start end start");
+    let data = PathBuf::from(docker(&nodes, "volume inspect -f {{.Mountpoint}} data"));
+    assert_eq!(std::fs::read_to_string(data.join("nodes")).unwrap(), "node2\nnode1\n");
+}

@@ -33,7 +33,7 @@ pub enum AgentEvent {
     /// Roots to trust (PEM), and whether to renew the certificate at once.
     Renew(Bytes, bool),
     /// A manager requests a stream: relay id, request, and the connection to use.
-    Invitation(u64, Bytes, ManagerClient),
+    Invitation(u64, Bytes, Box<ManagerClient>),
     /// Another program flushed the IPsec keys: the node should announce a new salt.
     KeysFlushed,
 }
@@ -218,7 +218,7 @@ impl Running {
             },
             SessionMessage::Renew(roots, now) => emit(AgentEvent::Renew(roots, now)).await,
             SessionMessage::Invitation(number, request, link) => {
-                emit(AgentEvent::Invitation(number, request, link)).await
+                emit(AgentEvent::Invitation(number, request, Box::new(link))).await
             }
         }
     }

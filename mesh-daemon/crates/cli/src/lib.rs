@@ -31,7 +31,6 @@ mod key_value;
 pub mod man_pages;
 mod network;
 mod node;
-mod node_drain;
 mod payload;
 mod ports;
 mod push;

@@ -78,6 +78,7 @@ pub fn measure(root: &Path) -> io::Result<Size> {
 ///
 /// # Errors
 /// The file system cannot be written.
+#[expect(clippy::disallowed_methods, reason = "the kernel sets a ctime by this clock")]
 pub fn settle(root: &Path) -> io::Result<Option<SystemTime>> {
     let (root, before) = (open_root(root)?, SystemTime::now());
     if !EXACT_FILE_SYSTEMS.contains(&i128::from(fs::fstatfs(&root)?.f_type)) {

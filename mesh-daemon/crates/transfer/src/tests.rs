@@ -94,6 +94,7 @@ fn change(root: &Path, outside: &Path, random: &mut StdRng) {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the kernel sets a ctime by this clock")]
 fn a_tree_arrives_as_it_is_whatever_changes_between_the_passes() {
     for seed in 0..150 {
         let ([from, to, outside], mut random) =

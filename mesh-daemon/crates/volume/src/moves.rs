@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mesh_model::container::MountKind;
 use mesh_model::id::{NodeId, VolumeMoveId};
 use mesh_model::meta::Meta;
-use mesh_model::node::{Node, NodeState};
+use mesh_model::node::{Availability, Node, NodeState};
 use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec};
 use mesh_model::volume::{ClaimState, Use};
@@ -91,7 +91,7 @@ impl Registry {
     /// A sentence for the user.
     pub fn check_target(&self, it: &VolumeMove, node: &Node) -> Result<(), String> {
         let name = node.name();
-        if node.id == it.from || !node.takes_tasks() {
+        if node.id == it.from || node.availability() != Availability::Active {
             return Err(format!(
                 "node {name} {}",
                 if node.id == it.from { "has it already" } else { "is drained or paused" }

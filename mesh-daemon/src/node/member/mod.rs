@@ -383,7 +383,7 @@ impl RunningMember {
             AgentEvent::Keys(keys) => self.rotate(&keys),
             AgentEvent::Renew(roots, now) => self.trust(roots, now).await,
             AgentEvent::Invitation(number, request, link) if self.streams.len() < MAX_STREAMS => {
-                self.streams.spawn(invitation::accept(Arc::clone(&self.context), number, request, link));
+                self.streams.spawn(invitation::accept(Arc::clone(&self.context), number, request, *link));
             }
             AgentEvent::Invitation(..) => {
                 tracing::warn!("refusing a stream to a manager: limit of {MAX_STREAMS} reached")

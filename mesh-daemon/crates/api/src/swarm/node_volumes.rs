@@ -16,7 +16,6 @@ use mesh_volume::Registry;
 use tokio::time::{Instant, timeout_at};
 
 use super::problems;
-use super::volume_survey::COPIES_PATH;
 use crate::http::body;
 use crate::http::error::Error;
 use crate::http::find_object::find;
@@ -28,6 +27,8 @@ type Api = State<Arc<ApiContext>>;
 
 /// Where a node serves its own volumes.
 pub(super) const OWN_PATH: &str = "/mesh/node/volumes";
+/// Where a node serves its own copies, for a survey.
+pub(super) const COPIES_PATH: &str = "/mesh/node/copies";
 /// The time for one node, which measures for up to five seconds, and for all nodes. A node that is late gets an error.
 const NODE_TIMEOUT: Duration = Duration::from_secs(15);
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);

@@ -17,13 +17,11 @@ use mesh_runtime::volume_marks;
 use mesh_volume::{Question, Registry, Survey, absent_hosts, unplaced_slots};
 use tokio::time::{Instant, timeout_at};
 
-use super::node_volumes::{MAX_IN_FLIGHT, OWN_PATH, ask};
+use super::node_volumes::{COPIES_PATH, MAX_IN_FLIGHT, OWN_PATH, ask};
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::{ApiContext, runtime_error, types};
 
-/// Where a node serves its own copies.
-pub(super) const COPIES_PATH: &str = "/mesh/node/copies";
 /// The time for all nodes. One of version 0.3 measures its volumes for up to five seconds.
 const TIMEOUT: Duration = Duration::from_secs(6);
 /// Above this the nodes are asked for all volumes, to keep the request short.

@@ -111,6 +111,8 @@ impl Step {
             };
         }
         let patience = match condition.reason {
+            // A client reads the service and its tasks one after the other, so the cause may come with the next look.
+            _ if condition.is_paused && condition.error.is_empty() => Duration::from_secs(1),
             _ if condition.is_paused => Duration::ZERO,
             ServiceReason::GivenUp | ServiceReason::Exited => Duration::ZERO,
             // A job follows its restart policy.

@@ -145,6 +145,20 @@ fn a_move_takes_its_slots_along_or_leaves_them_where_they_were() {
 }
 
 #[test]
+fn a_move_outlasts_the_restart_of_a_daemon_in_each_phase() {
+    use mesh_model::node::NodeState::{Disconnected, Ready, Unknown};
+    for (node, state) in [(2, Disconnected), (2, Unknown), (3, Disconnected)] {
+        let mut swarm = Swarm::new();
+        swarm.begin("db data wait");
+        for step in ["move data 2", "idle", "idle", "idle"] {
+            swarm.play(step).unwrap();
+            [state, Ready].into_iter().for_each(|state| swarm.world.on_node(node, |it| it.status.state = state));
+        }
+        assert_eq!(swarm.outcome(), "2 ok", "{node} {state:?}");
+    }
+}
+
+#[test]
 fn the_homes_of_an_older_format_become_volumes_without_a_restart() {
     for steps in ["db data wait", "db data, drain 3, up 3", "db data wait, -db", "db data wait, backup, restore"] {
         let mut swarm = Swarm::new();
@@ -156,7 +170,7 @@ fn the_homes_of_an_older_format_become_volumes_without_a_restart() {
         let has_homes = |view: &mesh_store::Tables| {
             view.services().iter().any(|it| !it.homes.is_empty()) || !view.cluster().unwrap().former_homes.is_empty()
         };
-        assert!(has_homes(&view) && view.volumes().len() == 0);
+        assert!(has_homes(&view) && view.volumes().is_empty());
         swarm.play("format 8").unwrap();
         assert_eq!((swarm.outcome(), swarm.world.disks.started.len()), (before, starts));
         assert!(!has_homes(&swarm.world.store.view()));

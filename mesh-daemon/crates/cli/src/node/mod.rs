@@ -1,5 +1,7 @@
 //! `meshctl node`: manages swarm nodes.
 
+mod drain;
+
 use anyhow::Result;
 use clap::Subcommand;
 use jiff::Timestamp;
@@ -8,7 +10,7 @@ use super::batch::{self, Batch};
 use super::client::{self, Client, escape, filters};
 use super::columns::{Listing, Style, line};
 use super::formatter::{ago, bytes, capital};
-use super::{key_value, node_drain, task};
+use super::{key_value, task};
 use crate::types;
 
 #[derive(Subcommand)]
@@ -66,7 +68,7 @@ pub(super) enum Command {
     ///
     /// Service tasks are rescheduled in their update order (`stop-first` or `start-first`). Standalone containers keep running.
     /// Without a name it also works on a worker.
-    Drain(node_drain::Args),
+    Drain(drain::Args),
     /// Remove one or more nodes from the swarm.
     ///
     /// Standalone containers on a removed node cannot start again. Their files stay until the node leaves the swarm.
@@ -99,13 +101,13 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
                 key_value::change(&mut spec.labels, &label_add, &label_rm)
             })?;
             if drains {
-                node_drain::warn_of_volumes(client, &resolve(client, &node)?);
+                drain::warn_of_volumes(client, &resolve(client, &node)?);
             }
             line(node)
         }
         Command::Promote { nodes } => set_role(client, &nodes, "manager"),
         Command::Demote { nodes } => set_role(client, &nodes, "worker"),
-        Command::Drain(args) => node_drain::run(client, args),
+        Command::Drain(args) => drain::run(client, args),
         Command::Rm { nodes, force } => {
             let query = if force { "?force=1" } else { "" };
             Batch::new(&nodes).for_each_printing(|node| client.delete(&format!("/nodes/{}{query}", escape(node))))
@@ -181,7 +183,7 @@ fn ps(client: &Client, mut nodes: Vec<String>, style: &task::PsStyle) -> Result<
 }
 
 /// Reads a node, changes its spec, writes it back.
-pub(super) fn change(client: &Client, node: &str, edit: impl FnOnce(&mut types::NodeSpec) -> Result<()>) -> Result<()> {
+fn change(client: &Client, node: &str, edit: impl FnOnce(&mut types::NodeSpec) -> Result<()>) -> Result<()> {
     let mut node: types::Node = client.get(&format!("/nodes/{}", escape(&resolve(client, node)?)))?;
     edit(&mut node.spec)?;
     client.post_empty(&format!("/nodes/{}/update?version={}", node.id, node.version.index), &node.spec)

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::client::{Client, escape, filters};
-use super::columns::{line, warn};
-use super::node::{change, resolve};
-use super::volume_move::{Mover, submit};
+use super::{change, resolve};
+use crate::client::{Client, escape, filters};
+use crate::columns::{line, warn};
 use crate::types;
+use crate::volume_move::{Mover, submit};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -104,7 +104,7 @@ fn move_all(client: &Client, id: &str, node: &str) -> Result<()> {
     }
     for it in moves {
         match mover.watch(it) {
-            Err(error) if error.is::<super::batch::ProgramExit>() => return Err(error),
+            Err(error) if error.is::<crate::batch::ProgramExit>() => return Err(error),
             watched => failures.extend(watched.err()),
         }
     }
