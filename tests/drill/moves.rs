@@ -1,12 +1,12 @@
 //! A move of the database with one fault. Case N has the fault N % 4 of [`Fault`] in the phase N / 4 of [`Phase`]; case 20 has none.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use harness::disk::while_full;
-use nix::sys::signal::Signal;
+use harness::workstation::noise;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, NODE_FAILURE_GRACE, NODES};
@@ -14,6 +14,8 @@ use crate::steps::Step;
 
 /// The cases with a fault.
 pub(crate) const CASES: u64 = 20;
+const LATE_FILE: &str = "late";
+const LATE_BYTES: u64 = 40 << 20;
 const FAULT_TIME: Duration = Duration::from_secs(4);
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -88,7 +90,9 @@ pub(crate) fn play(cluster: &mut Cluster, step: &Step) -> Result<()> {
         match phase {
             Phase::Copying | Phase::Stopping => {}
             Phase::Syncing => {
-                cluster.nodes.nodes[target].signal(Signal::SIGSTOP).and(until_state(cluster, "syncing").map(drop))?
+                // So that the last pass lasts.
+                std::fs::write(data(cluster, source, "db")?.join(LATE_FILE), noise(LATE_BYTES)?)?;
+                until_state(cluster, "syncing")?;
             }
             Phase::Installing => lock = Some(locked(cluster, target, "db.incoming-")?),
             Phase::Retiring => drop(until_state(cluster, "moved")?),
@@ -106,6 +110,7 @@ pub(crate) fn play(cluster: &mut Cluster, step: &Step) -> Result<()> {
             .nodes
             .until("the old copy is removed", |nodes| nodes.docker(source, &["volume", "rm", old]).map(|_| true))?;
     }
+    let _absent = std::fs::remove_file(data(cluster, cluster.data.home, "db")?.join(LATE_FILE));
     let home = cluster.name(cluster.data.home);
     let is_home = |nodes: &harness::nodes::Nodes| Ok(nodes.running(at, "db")?.iter().any(|(_, node)| *node == home));
     cluster.nodes.until("the database runs where its volume is", is_home).map(drop)
@@ -117,7 +122,8 @@ fn inject(cluster: &mut Cluster, fault: Fault, [victim, source, target]: [usize;
         let [from, to] = [source, target].map(|at| cluster.nodes.nodes[at].root());
         let go_on = || {
             drop(lock);
-            cluster.nodes.nodes[target].signal(Signal::SIGCONT).map(|()| std::thread::sleep(FAULT_TIME))
+            std::thread::sleep(FAULT_TIME);
+            Ok(())
         };
         return while_full(&from, || while_full(&to, go_on));
     }
@@ -125,19 +131,20 @@ fn inject(cluster: &mut Cluster, fault: Fault, [victim, source, target]: [usize;
     cluster.requests.allow_failures_at(victim);
     cluster.nodes.nodes[victim].kill_all()?;
     drop(lock);
-    if victim != target {
-        cluster.nodes.nodes[target].signal(Signal::SIGCONT)?;
-    }
     std::thread::sleep(FAULT_TIME);
     cluster.nodes.nodes[victim].start()
 }
 
-/// Waits for the lock of the first volume whose name begins so.
-fn locked(cluster: &Cluster, node: usize, prefix: &str) -> Result<File> {
+/// The directory of the first volume whose name begins so.
+fn data(cluster: &Cluster, node: usize, prefix: &str) -> Result<PathBuf> {
     let names = cluster.nodes.docker(node, &["volume", "ls", "-q"])?;
     let name = names.lines().find(|it| it.starts_with(prefix)).with_context(|| format!("no {prefix} in {names}"))?;
-    let data = cluster.nodes.docker(node, &["volume", "inspect", "-f", "{{.Mountpoint}}", name])?;
-    let folder = File::open(Path::new(&data).parent().context("no folder")?)?;
+    cluster.nodes.docker(node, &["volume", "inspect", "-f", "{{.Mountpoint}}", name]).map(PathBuf::from)
+}
+
+/// Waits for the lock of that volume.
+fn locked(cluster: &Cluster, node: usize, prefix: &str) -> Result<File> {
+    let folder = File::open(data(cluster, node, prefix)?.parent().context("no folder")?)?;
     folder.lock()?;
     Ok(folder)
 }

@@ -167,3 +167,20 @@ fn a_database_leaves_a_lost_node_only_by_the_command_that_it_names() {
     create(&nodes, "pg", "--label mesh.volumes=wait --mount src=data,dst=/data");
     assert_eq!(node_of(&nodes, "pg"), "node1");
 }
+
+#[test]
+fn a_prune_on_the_target_spares_what_a_move_brings() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let first = copy_by_hand(&nodes, 1, "data");
+    create(&nodes, "db", "--label mesh.volumes=wait --mount src=data,dst=/data");
+    until_logged(&nodes, &first, "+db");
+    std::thread::scope(|scope| {
+        let moved = scope.spawn(|| meshctl(&nodes, "volume move data --to node1"));
+        while !moved.is_finished() {
+            docker(&nodes, "volume prune -af");
+        }
+        assert_said(&moved.join().unwrap(), true, "is on node node1");
+    });
+    until_logged(&nodes, &data(&nodes, 0, "data"), "+db -db +db");
+}

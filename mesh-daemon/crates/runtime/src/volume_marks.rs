@@ -15,6 +15,9 @@ const GENERATED_NAME_LEN: usize = 64;
 /// Tasks that share a volume start at the same time.
 static WRITING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
 
+/// Held while a move creates and marks a volume, and while a prune looks at one and removes it.
+pub static ARRIVING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 fn path(data: &Path) -> PathBuf {
     data.with_file_name("mesh-mark.json")
 }
@@ -49,6 +52,12 @@ pub fn has_files(data: &Path) -> bool {
         Ok(mut entries) => entries.any(|entry| !entry.is_ok_and(|it| it.file_name() == "lost+found")),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
+}
+
+/// Whether a move has brought a volume's files, and no container has started with them yet.
+pub async fn is_incoming(runtime: &dyn Runtime, volume: &str) -> bool {
+    let Ok(Some((data, _))) = runtime.find_volume(volume).await else { return false };
+    crate::oci::blocking(move || Ok(read(&data).incoming.is_some())).await.unwrap_or(true)
 }
 
 /// Records that a container is about to write to a volume.

@@ -22,7 +22,7 @@ pub struct Pass<'a> {
     pub before: &'a mut dyn Read,
     /// Gets the manifest of what it has after this pass.
     pub after: &'a mut dyn Write,
-    /// Leads to [`receive`](super::receive).
+    /// Leads to [`receive`](super::receive()).
     pub out: &'a mut dyn Write,
     /// What [`settle`](super::settle) has returned before this pass.
     pub settled: Option<SystemTime>,

@@ -71,7 +71,11 @@ impl Registry {
                 None if slot.waits() && !survey.ready.is_empty() => {
                     // The tasks of a slot that is being moved wait by themselves.
                     if self.moving(&slot).is_none() && !slot.is_job() {
-                        self.locate(&slot, survey, now)?;
+                        // Nothing can be chosen for a service that is refused its creation.
+                        self.locate(&slot, survey, now).map_err(|mut it| {
+                            it.choice.take_if(|_| before.is_none());
+                            it
+                        })?;
                     }
                     warning = warning.or_else(|| self.warning(&slot, survey));
                 }

@@ -13,13 +13,14 @@ pub struct Doubt {
     advice: Advice,
     /// Whether it only waits for the user's word after a restore.
     pub(crate) is_held: bool,
+    /// The command by which the user can decide.
+    pub(crate) choice: Option<String>,
 }
 
 impl Doubt {
     /// Adds the command that ends every doubt to the better `fix`.
     pub(crate) fn new(slot: &Slot, found: String, fix: &str) -> Self {
-        let fix = format!("{fix}, or decide with {}", slot.choice());
-        Self { advice: Advice { found, fix }, is_held: false }
+        Self { choice: Some(slot.choice()), ..Self::of_others(found, fix.to_owned()) }
     }
 
     pub(crate) fn held(slot: &Slot, node: &str) -> Self {
@@ -29,7 +30,7 @@ impl Doubt {
 
     /// One that the slot's own choice would not end.
     pub(crate) fn of_others(found: String, fix: String) -> Self {
-        Self { advice: Advice { found, fix }, is_held: false }
+        Self { advice: Advice { found, fix }, is_held: false, choice: None }
     }
 
     pub(crate) fn rivals(slot: &Slot, sites: &[Site<'_>]) -> Self {
@@ -64,13 +65,19 @@ impl Doubt {
     /// As the reason of a task.
     #[must_use]
     pub fn reason(self) -> Reason {
-        if self.is_held { Reason::WaitsAfterRestore(self.advice) } else { Reason::WaitsForData(self.advice) }
+        if self.is_held { Reason::WaitsAfterRestore(self.advice()) } else { Reason::WaitsForData(self.advice()) }
+    }
+
+    fn advice(&self) -> Advice {
+        let or = self.choice.as_ref().map(|it| format!(", or decide with {it}")).unwrap_or_default();
+        Advice { found: self.advice.found.clone(), fix: format!("{}{or}", self.advice.fix) }
     }
 }
 
 impl fmt::Display for Doubt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}; {}", self.advice.found, self.advice.fix)
+        let Advice { found, fix } = self.advice();
+        write!(f, "{found}; {fix}")
     }
 }
 

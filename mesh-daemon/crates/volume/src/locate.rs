@@ -119,7 +119,38 @@ impl Registry {
             }
             _ => self.without_home(slot, survey, now)?,
         };
+        let mut lacking = place.homes.iter().map(|(node, _)| self.lacking(slot, *node));
+        if let Some(volume) =
+            lacking.next().flatten().filter(|_| slot.waits() && !slot.is_job() && lacking.all(|it| it.is_some()))
+        {
+            return Err(self.apart(slot, volume));
+        }
         self.during_moves(slot, place)
+    }
+
+    /// A volume of another service that the slot mounts too, and would not find on this node.
+    fn lacking<'a>(&'a self, slot: &'a Slot, node: NodeId) -> Option<&'a Volume> {
+        let is_shared = |volume: &Volume| {
+            let mut others = self.current_claims(volume).filter(|it| it.user.service != slot.user.service);
+            others.any(|it| it.state.is_held() && it.user.rank != Rank::Job)
+        };
+        let is_allowed = |volume: &Volume| self.nodes().get(volume.node).is_some_and(|it| slot.allows(it));
+        let is_here = |name: &str| {
+            self.on(node, name).is_some_and(|it| is_shared(it))
+                || self.held(&slot.user, name).is_some_and(|(it, _)| it.node == node)
+        };
+        let absent = slot.volumes().filter(|name| !is_here(name));
+        absent.flat_map(|name| self.named(name)).map(AsRef::as_ref).find(|it| is_shared(it) && is_allowed(it))
+    }
+
+    fn apart(&self, slot: &Slot, volume: &Volume) -> Doubt {
+        let (source, node) = (&volume.source, self.hostname(volume));
+        let found = format!("volume {source} is on node {node}, apart from its other data");
+        Doubt::new(slot, found, &format!("run `meshctl volume move {source} --to NODE`"))
+    }
+
+    fn without(&self, volume: &Volume) -> String {
+        format!("data stayed on node {}: volume {} here started without it", self.hostname(volume), volume.source)
     }
 
     /// A job runs beside the service whose volume it mounts, unless its constraints exclude that.
@@ -205,12 +236,7 @@ impl Registry {
         let sources = slot.sources.iter().filter(|it| it.kind != Kind::Other);
         let apart = sources.filter_map(|it| self.held(&slot.user, &it.name)).find(|(volume, _)| volume.node != node);
         let Some((volume, _)) = apart else { return Ok(place) };
-        let (source, other) = (&volume.source, self.hostname(volume));
-        if slot.waits() {
-            let found = format!("volume {source} is on node {other}, apart from its other data");
-            return Err(Doubt::new(slot, found, &format!("run `meshctl volume move {source} --to NODE`")));
-        }
-        Ok(place.with(Some(format!("data stayed on node {other}: volume {source} here started without it"))))
+        if slot.waits() { Err(self.apart(slot, volume)) } else { Ok(place.with(Some(self.without(volume)))) }
     }
 
     /// A slot without a volume goes to one that a service has, or else to the latest copy.
@@ -316,7 +342,10 @@ impl Registry {
                 claim.state == ClaimState::Assigned && volume.node != node && !is_ready
             };
             let unseen = self.claims(&slot.user).find(is_unseen).map(|(volume, _)| self.hostname(volume));
-            return place.notice.clone().or(unseen.map(|it| format!("an earlier task may have written on node {it}")));
+            let lacking = self.lacking(slot, node).filter(|_| !place.homes.is_empty()).map(|it| self.without(it));
+            return lacking
+                .or_else(|| place.notice.clone())
+                .or(unseen.map(|it| format!("an earlier task may have written on node {it}")));
         };
         let has_left = self.claims(&slot.user).any(|(it, claim)| it.node == node && claim.state == ClaimState::Left);
         Some(match self.nodes().get(node) {

@@ -56,20 +56,29 @@ impl Job {
         let removed = || MoveError::Refused(format!("volume {staging} was removed"));
         let (staged, _lock) = locked.filter(is_whole).ok_or_else(removed)?;
         let (_, spec) = self.tokio.block_on(self.runtime.find_volume(&staging))?.ok_or_else(removed)?;
+        let _no_prune = volume_marks::ARRIVING.blocking_lock();
         self.check_vacant(name)?;
         // An empty one would keep its labels. It stays if a stopped container has it.
         let _kept = self.remove(name);
         let data = self.make(name, spec)?;
         let mark = volume_marks::read(&staged);
         volume_marks::change(&data, |it| *it = mark).map_err(MoveError::file("mark", &data))?;
-        exchange(&staged, &data)
+        exchange(&staged, &data)?;
+        // A container may have got the empty directory since the check.
+        let raced = || MoveError::Refused(format!("a container has begun to use its volume {name}"));
+        let is_alone = self.check_unused(name).is_ok() && !volume_marks::has_files(&staged);
+        if is_alone { Ok(()) } else { exchange(&staged, &data).and(Err(raced())) }
     }
 
+    /// The mark of the move stays until a container starts, and keeps a prune away.
     pub(super) fn keep(&self, name: &str) -> Result<(), MoveError> {
-        if let Some(data) = self.installed(name)? {
-            volume_marks::change(&data, |mark| mark.incoming = None).map_err(MoveError::file("mark", &data))?;
+        let staging = VolumeMove::staging_name(self.request.id, name);
+        // Such files are of a container that has won the race above unseen.
+        if self.find(&staging)?.is_some_and(|data| volume_marks::has_files(&data)) {
+            Ok(())
+        } else {
+            self.remove(&staging)
         }
-        self.remove(&VolumeMove::staging_name(self.request.id, name))
     }
 
     pub(super) fn discard(&self, name: &str) -> Result<(), MoveError> {

@@ -62,6 +62,9 @@ impl Job {
         let (id, attempt) = (self.request.id, self.request.attempt);
         let (staging, spec) =
             (VolumeMove::staging_name(id, name), VolumeSpec { labels: offer.labels.clone(), ..VolumeSpec::default() });
+        // An earlier attempt may take long to end, so this waits for it first.
+        drop(self.lock(&staging)?);
+        let _no_prune = volume_marks::ARRIVING.blocking_lock();
         self.tokio.block_on(self.runtime.make_volume(&staging, spec))?;
         let (root, lock) =
             self.lock(&staging)?.ok_or_else(|| MoveError::Refused(format!("volume {staging} was removed")))?;

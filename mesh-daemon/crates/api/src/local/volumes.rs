@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
-use mesh_runtime::{RuntimeError, Volume, VolumeSpec, VolumeUsage, VolumeUser};
+use mesh_runtime::{RuntimeError, Volume, VolumeSpec, VolumeUsage, VolumeUser, volume_marks};
 use serde_json::{Value, json};
 
 use crate::convert::event;
@@ -132,6 +132,10 @@ pub(crate) async fn prune(
             && (named_too || spec.labels.contains_key(VolumeSpec::ANONYMOUS))
             && filters.prunes(&spec.labels)
         {
+            let _no_move = volume_marks::ARRIVING.lock().await;
+            if volume_marks::is_incoming(&*api.runtime(), &name).await {
+                continue;
+            }
             bytes += match destroy(&api, &name).await {
                 // Another request came first.
                 Err(RuntimeError::NoVolume { .. } | RuntimeError::VolumeInUse { .. }) => continue,

@@ -110,9 +110,8 @@ pub(crate) async fn findings(api: &ApiContext) -> Vec<Finding> {
     let strays = waiting().flat_map(|service| strays(&registry, service, &found));
     let splits = view.services().iter().filter_map(|service| {
         let ((volume, other, node), name) = (registry.split(service)?, &service.spec.annotations.name);
-        let fix = format!(
-            "if they are to share it, choose one copy with `meshctl volume choose {name} --node {node}`; else give each a volume of its own"
-        );
+        let fix = "give each a volume of its own; or, to share one, compare them in `meshctl volume ls`, scale the service with the \
+                   wrong copy to 0, and give it the other with `meshctl volume choose`";
         Some(Finding::warning("volumes", format!("{name} has another volume {volume} than {other} on node {node}"), fix))
     });
     let stuck = registry.open_moves().filter(|it| !it.phase.is_undecided() && !it.error.is_empty()).map(|it| {

@@ -64,6 +64,10 @@ fn services_and_jobs_that_share_a_volume_run_together() {
          db data wait, dump data job => 3 ok
          db data wait, drain 3, dump data job => waits for node node3
          db data, web data @1 => 1 ok
+         db data, z z, dump data z job => 1 data stayed on node node3: volume data
+         db data, z z, both data z => 1 data stayed on node node3: volume data
+         db data, z z, both data z wait => refused: volume data is on node node3, apart from its other data
+         db data, z z, move z 3, idle, idle, both data z wait => 3 ok
          db data, web data @1, web data => 1 ok
          db data, web data @1, web data, force db => 3 ok
          db data, web data, drain 3, force db => 1 ok
