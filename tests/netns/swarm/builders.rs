@@ -38,18 +38,12 @@ fn check(builder: &str, program: &str) {
         assert_has(&deploy(), &["has converged"]);
         assert_has(&docker(&nodes, "ps --no-trunc"), &[&format!("--name {version}")]);
     }
-    // Docker's classic builder has no named contexts.
+    // Docker's classic builder has no named contexts, and Debian's buildah finds none behind an argument.
+    let base = if engine.is_some() { "base" } else { "x" };
     if engine.is_none() {
-        laptop
-            .write(
-                "stack.yml",
-                STACK.replace("App,", "App, args: {BASE: x}, additional_contexts: {x: 'service:base'},"),
-            )
-            .unwrap();
+        laptop.write("stack.yml", STACK.replace("App,", "App, additional_contexts: {x: 'service:base'},")).unwrap();
     }
-    laptop
-        .write("App", "ARG BASE=base\nFROM $BASE\nHEALTHCHECK --interval=1s --retries=1 CMD [\"/absent\"]\n")
-        .unwrap();
+    laptop.write("App", format!("FROM {base}\nHEALTHCHECK --interval=1s --retries=1 CMD [\"/absent\"]\n")).unwrap();
     assert_has(&deploy(), &["unhealthy container", "has failed"]);
 }
 

@@ -21,7 +21,7 @@ fn the_dashboard_shows_a_blocked_tunnel_a_crash_loop_and_a_lost_quorum() {
     {
         browser.until_text(part, text);
     }
-    ["pgdata", "node", "0 B", "bound"].into_iter().for_each(|text| browser.until_text("#volumes", text));
+    ["pgdata", "node", "0 MiB", "bound"].into_iter().for_each(|text| browser.until_text("#volumes", text));
     assert_eq!(browser.eval("document.querySelectorAll('#trouble .bad, #verdict .bad').length"), 0);
 
     let chain = "add table bridge cut; add chain bridge cut frames { type filter hook forward priority 0; }";

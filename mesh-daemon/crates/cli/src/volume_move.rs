@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mesh_api_types::{MoveState, ServiceState, VolumeMove};
+use mesh_deployment::planner::Live;
 use tokio::signal::unix::Signal;
 
 use super::batch::ProgramExit;
@@ -108,7 +109,7 @@ impl<'a> Mover<'a> {
         let crash = |id: &String| before.iter().find(|it| it.service.id == *id).map(|it| &it.condition.last_crash);
         let mut all = conditions::list(self.client, None)?;
         loop {
-            all.retain(|live| it.services.contains(&live.service.id) && !live.condition.state.has_converged());
+            all.retain(|live| it.services.contains(&live.service.id) && !runs(live));
             for live in &all {
                 let has_crashed = crash(&live.service.id) != Some(&live.condition.last_crash);
                 if has_crashed
@@ -147,10 +148,16 @@ impl<'a> Mover<'a> {
     }
 }
 
+/// Crashes from before the move keep a service from converging for a minute after its start.
+fn runs(Live { condition, .. }: &Live) -> bool {
+    let has_crashed = condition.reason == mesh_api_types::ServiceReason::CrashLoop;
+    condition.state.has_converged() || has_crashed && condition.done >= condition.expected
+}
+
 /// A task that waits for the move, or for its predecessor, is no failure. Nor is a crash from before.
-fn is_lasting(live: &mesh_deployment::planner::Live) -> bool {
-    use mesh_api_types::ServiceReason::{CrashLoop, GivenUp, HomeAway, NoNode, Stalled};
-    matches!(live.condition.reason, CrashLoop | GivenUp | HomeAway | NoNode | Stalled)
+fn is_lasting(live: &Live) -> bool {
+    use mesh_api_types::ServiceReason::{GivenUp, HomeAway, NoNode, Stalled};
+    matches!(live.condition.reason, GivenUp | HomeAway | NoNode | Stalled)
 }
 
 fn headline(name: &str, it: &VolumeMove) -> String {

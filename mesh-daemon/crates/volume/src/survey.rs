@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_model::id::NodeId;
+use mesh_model::meta::Version;
 use mesh_model::node::{Node, NodeState};
 use mesh_model::volume::FoundCopy;
 use mesh_store::Tables;
@@ -19,6 +20,8 @@ pub struct Question {
 /// The answers to a [`Question`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Survey {
+    /// The store's version when it began.
+    version: Version,
     /// The nodes that were ready.
     pub ready: BTreeSet<NodeId>,
     /// The volumes of each node that has answered.
@@ -29,7 +32,7 @@ impl Survey {
     /// One that no node has answered yet.
     #[must_use]
     pub fn begun(view: &Tables) -> Self {
-        Self { ready: ready(view).collect(), copies: BTreeMap::new() }
+        Self { version: view.version(), ready: ready(view).collect(), copies: BTreeMap::new() }
     }
 
     /// One in which all ready nodes have no volumes. It stands in where there is nothing that they could report.
@@ -38,10 +41,11 @@ impl Survey {
         Self { copies: ready(view).map(|node| (node, Vec::new())).collect(), ..Self::begun(view) }
     }
 
-    /// Whether a node has become ready since.
+    /// Whether a node has become ready since, or a move has changed what nodes have.
     #[must_use]
     pub fn is_outdated(&self, view: &Tables) -> bool {
-        ready(view).any(|node| !self.ready.contains(&node))
+        let mut ended = view.volume_moves().iter().filter(|it| !it.phase.is_undecided());
+        ready(view).any(|node| !self.ready.contains(&node)) || ended.any(|it| it.meta.version > self.version)
     }
 
     /// Whether the homes of a question have their files, so that no other node need answer.

@@ -51,6 +51,8 @@ fn judge<'a>(services: impl Iterator<Item = &'a Live>, changed: &BTreeSet<String
             FAILED
         }
         ServiceReason::HomeAway if !changed.contains(&service.spec.name) => SUBMITTED,
+        // Its task is on its way out of a drained node.
+        _ if condition.running > 0 && !changed.contains(&service.spec.name) && !is_job(&service.spec) => SUBMITTED,
         // Nothing shows that it works, so no rollback may choose it.
         _ if condition.done == 0 || is_job(&service.spec) => UNFINISHED,
         _ => SUBMITTED,

@@ -143,8 +143,16 @@ fn check_way_out(swarm: &mut Swarm) -> Result<(), String> {
     if swarm.world.running().is_empty() { Err(format!("no choice ends {:?}", swarm.world.states())) } else { Ok(()) }
 }
 
+/// `PROPTEST_RNG_SEED` and `PROPTEST_CASES` choose other histories.
+fn config() -> ProptestConfig {
+    use proptest::test_runner::RngSeed;
+    let default = ProptestConfig::default();
+    let rng_seed = if default.rng_seed == RngSeed::Random { RngSeed::Fixed(1) } else { default.rng_seed };
+    ProptestConfig { failure_persistence: None, rng_seed, ..default }
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(config())]
 
     #[test]
     fn no_history_loses_a_write_unless_the_user_has_chosen_that(

@@ -139,6 +139,7 @@ fn a_move_takes_its_slots_along_or_leaves_them_where_they_were() {
          db data wait, move data 2, idle, idle => 2 ok
          db data, web data, move data 2, idle, idle => 2 ok
          db data wait, drain 3, move data 2, idle, idle => 2 ok
+         db data wait, db data wait =0, db data wait @2, create 2 data, minutes 3, move data 2, idle, idle => 2 ok
          db data wait @3, move data 2 => refused: the constraints of service db exclude node node2
          db data, move data 2, off 2, idle => 3 ok
          db data, move data 2, idle, off 2 => 3 ok
