@@ -170,7 +170,7 @@ fn a_service_must_stay_ready_and_may_not_wait_for_ever() {
         ("completed new", json!({"State": "healthy"}), "5 Proven"),
         ("rollback_completed old", json!({"State": "healthy", "IsFlawless": true}), "0 Proven"),
         ("rollback_completed new", json!({"State": "healthy"}), "0 Failed"),
-        ("rollback_paused old", json!({"State": "failed", "IsPaused": true}), "0 Failed"),
+        ("rollback_paused old", json!({"State": "failed", "IsPaused": true}), "1 Failed"),
         (" ", json!({"State": "idle", "Reason": "no_eligible_node"}), "5 Proven"),
         (" ", json!({"State": "degraded", "Reason": "lost_all_nodes"}), "5 Failed"),
         (" ", json!({"State": "failed", "Reason": "no_node"}), "30 Failed"),

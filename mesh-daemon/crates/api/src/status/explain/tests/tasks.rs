@@ -268,6 +268,8 @@ async fn a_task_with_data_is_not_sent_to_another_node() {
     let mut swarm = Swarm::default();
     let task = swarm.add("web", &["open"], &json!([])).add("db", &["open"], &json!([])).task();
     (task.node_id, task.status.state, task.status.err) = (None, TaskState::Pending, "no suitable node".to_owned());
+    task.spec.container.mounts = from_value(json!([{"source": "data", "target": "/data"}])).unwrap();
+    swarm.service().spec.task = swarm.task().spec.clone();
     swarm.service().homes = from_value(json!({"1": {"node": NodeId::from_u128(4), "hostname": "node4"}})).unwrap();
     swarm
         .check(&[("web db 80", Level::Broken, "-> it has last run on node4, and starts without that data elsewhere")])
