@@ -25,7 +25,10 @@ groups:
           summary: "{{ $value }} nodes are down"
           action: Start them, or remove lost ones with `docker node rm`
       - alert: MeshTasksMissing
-        expr: max by (service) (mesh_service_tasks_running) and on (service) mesh_service_condition{state=~"degraded|failed"}
+        # A service without ports that has exited with 0 may be a migration that has done its work.
+        expr: >-
+          max by (service) (mesh_service_tasks_running) and on (service)
+          (mesh_service_condition{state="failed"} or mesh_service_condition{state="degraded", reason!="exited"})
         for: 5m
         labels: {severity: warning}
         annotations:

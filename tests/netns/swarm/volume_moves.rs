@@ -178,7 +178,8 @@ fn a_prune_on_the_target_spares_what_a_move_brings() {
     std::thread::scope(|scope| {
         let moved = scope.spawn(|| meshctl(&nodes, "volume move data --to node1"));
         while !moved.is_finished() {
-            docker(&nodes, "volume prune -af");
+            // At this API version it takes named volumes too.
+            docker(&nodes, "volume prune -f");
         }
         assert_said(&moved.join().unwrap(), true, "is on node node1");
     });
