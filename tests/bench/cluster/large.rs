@@ -2,8 +2,7 @@
 //! of its own: the ratio of the two says whether cost follows the change.
 //!
 //! Container starts scale slightly worse than linearly: runc reads the node's whole table of mounts several times per start, and
-//! each task adds two or three mounts. Each daemon has its own table, as on a machine. A crash loop of 1,000 tasks takes more
-//! than ten minutes and is omitted.
+//! each task adds two or three mounts. Each daemon has its own table, as on a machine.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
