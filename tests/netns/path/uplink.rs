@@ -1,8 +1,14 @@
-//! Uplinks whose driver or kernel has no XDP for what they carry, or has it only now.
+//! Uplinks whose driver or kernel has no XDP for what they carry, or has it only now, and next hops that answer late.
+
+use std::net::IpAddr;
+use std::time::Duration;
 
 use harness::clients::Ping;
 use harness::meshd::{Cluster, Meshd, State, TaskSpec};
 use harness::{Host, Plan};
+use mesh_daemon::datapath::attach::AttachOptions;
+use mesh_daemon::datapath::reconcile::Datapath;
+use mesh_daemon::datapath::{Pins, toml_file};
 
 use super::{assert_no_drops, assert_pings};
 
@@ -51,4 +57,38 @@ fn an_uplink_that_is_given_longer_frames_carries_them_at_once() {
         assert_pings(&cluster.tasks[0].ns, address, &long);
     }
     assert_no_drops(&cluster);
+}
+
+/// A node that has booted is sent requests as soon as it has a session, and cannot answer them before its maps have the next hop.
+#[test]
+fn a_pass_is_due_when_the_next_hop_to_a_node_is_resolved_and_not_for_other_neighbours() {
+    const QUIET: Duration = Duration::from_millis(300);
+    let cluster = Cluster::prepare(&Plan { nodes: 3, ..Plan::default() }, State::default(), &[]).unwrap();
+    let (bed, meshd) = (&cluster.bed, &cluster.meshd[0]);
+    let set_port = |node: usize, state| bed.wire.ip(&[format!("link set {} {state}", bed.nodes[node].port)]).unwrap();
+    set_port(1, "down");
+    set_port(2, "down");
+    let desired = toml_file::read(&meshd.file).unwrap();
+    let next_hops = || {
+        let rows = meshd.dump("NODES").unwrap();
+        let known = rows.iter().filter(|row| row["ifindex"] != 0);
+        Vec::from_iter(known.map(|row| row["vtep"].as_str().unwrap().parse::<IpAddr>().unwrap()))
+    };
+    let follow = async || {
+        let (pins, options) = (Pins::new(&meshd.pins), AttachOptions::default());
+        let mut datapath = Datapath::start(pins, options, || 0, &desired, std::future::pending).await.unwrap();
+        assert!(next_hops().is_empty());
+        let other = format!("neighbour add 192.0.2.99 lladdr 02:00:00:00:00:63 dev {}", bed.nodes[0].uplink);
+        meshd.ns.ip(&[other]).unwrap();
+        assert!(tokio::time::timeout(QUIET, datapath.until_pass_is_due()).await.is_err());
+
+        set_port(1, "up");
+        assert_pings(&bed.nodes[1].ns, bed.nodes[0].ip4.into(), &Ping::default());
+        tokio::time::timeout(Duration::from_secs(30), datapath.until_pass_is_due()).await.unwrap();
+        datapath.reconcile(&desired).await.unwrap();
+        assert_eq!(next_hops(), [IpAddr::from(bed.nodes[1].ip4)]);
+        assert!(tokio::time::timeout(QUIET, datapath.until_pass_is_due()).await.is_err());
+    };
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    meshd.ns.enter(|| runtime().block_on(follow())).unwrap();
 }

@@ -142,12 +142,12 @@ impl DatapathDriver {
                     }
                 }
             }
-            let awaited = OptionFuture::from(datapath.as_mut().map(|datapath| datapath.sleepers.until_awaited()));
+            let due = OptionFuture::from(datapath.as_mut().map(Datapath::until_pass_is_due));
             tokio::select! {
                 changed = tokio::time::timeout(RESYNC_INTERVAL, wanted.changed()) => if matches!(changed, Ok(Err(_))) {
                     return;
                 },
-                Some(()) = awaited => {}
+                Some(()) = due => {}
             }
         }
     }

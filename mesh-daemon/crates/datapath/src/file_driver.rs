@@ -62,6 +62,7 @@ pub async fn run(
             _ = terminate.recv() => break,
             _ = interrupt.recv() => break,
             _ = ticks.tick() => {}
+            () = datapath.until_pass_is_due() => {}
         }
         follow(&path, &mut version, &mut desired);
         // Logged once per distinct error, not twice a second.

@@ -184,6 +184,7 @@ impl Datapath {
                 biased;
                 verified = &mut verified => break verified.map_err(DatapathError::Verifier)??,
                 newer = next() => desired = newer,
+                () = observer.until_resolved() => {}
             }
             facts = observer.read(&desired).await?;
         };
@@ -245,6 +246,14 @@ impl Datapath {
         self.sleepers.release(desired, &in_force);
         // Checked last, so that traffic with another path survives a vanished uplink.
         check_uplinks(desired, &facts)
+    }
+
+    /// Waits until packets depend on the next pass: a client calls a sleeping service, or the next hop to a node has become known.
+    pub async fn until_pass_is_due(&mut self) {
+        tokio::select! {
+            () = self.sleepers.until_awaited() => {}
+            () = self.observer.until_resolved() => {}
+        }
     }
 
     /// Maps before attachments: a program never runs on tables that know nothing of its interface.

@@ -56,7 +56,7 @@ impl Sleepers {
     }
 
     /// Reads packets until one is for a service that nobody has waited for. Cancel-safe.
-    pub async fn until_awaited(&mut self) {
+    pub(super) async fn until_awaited(&mut self) {
         let before = self.awaited.len();
         while self.awaited.len() == before {
             // It fails only while the runtime shuts down.

@@ -1,13 +1,19 @@
 //! Netlink change notifications, which save dumps while nothing changes.
 
 use std::io;
+use std::os::fd::AsFd as _;
 
 use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 use nix::libc;
+use tokio::io::Interest;
+
+use crate::sys;
 
 /// Maximum number of notifications per read; the rest wait for the next.
 const MAX_BURST: usize = 4096;
+/// Room for the notification of a neighbour, which takes about 100 bytes.
+const MESSAGE_LEN: usize = 512;
 const ADDRESSES: [u32; 2] = [libc::RTNLGRP_IPV4_IFADDR, libc::RTNLGRP_IPV6_IFADDR];
 const ROUTES: [u32; 5] = [
     libc::RTNLGRP_IPV4_ROUTE,
@@ -39,6 +45,10 @@ impl Changes {
         Self::of(&[&ADDRESSES[..], &ROUTES].concat())
     }
 
+    pub(super) fn of_neighbours() -> io::Result<Self> {
+        Self::of(&[libc::RTNLGRP_NEIGH])
+    }
+
     fn of(groups: &[u32]) -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_ROUTE)?;
         socket.bind(&SocketAddr::new(0, groups.iter().map(|group| 1 << (group - 1)).sum()))?;
@@ -52,5 +62,17 @@ impl Changes {
             !read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
         };
         (0..MAX_BURST).take_while(is_one).count() > 0
+    }
+
+    /// Reads notifications until one is wanted. Fails if some were lost.
+    pub(super) async fn until(&self, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<()> {
+        let socket = sys::register_socket(self.0.as_fd())?;
+        loop {
+            let mut message = Vec::with_capacity(MESSAGE_LEN);
+            socket.async_io(Interest::READABLE, |_| self.0.recv(&mut message, libc::MSG_DONTWAIT)).await?;
+            if is_wanted(&message) {
+                return Ok(());
+            }
+        }
     }
 }

@@ -5,6 +5,7 @@
 pub(crate) mod addresses;
 mod changes;
 pub(super) mod esp_device;
+mod neighbours;
 mod vxlan;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,13 +16,14 @@ use futures_util::TryStreamExt as _;
 use mesh_common::addr::Mac;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage, LinkXdp};
-use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourState};
+use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourState};
 use netlink_packet_route::route::{RouteFlags, RouteMessage};
 use rtnetlink::Handle;
 use tokio::time::Instant;
 
 use self::addresses::HostAddresses;
 use self::esp_device::Device;
+use self::neighbours::Neighbours;
 use super::desired::{Desired, Member, PortRange};
 use super::netlink::{Netlink, NetlinkError, request};
 use super::routes::{self, EgressRoute, Scope};
@@ -212,6 +214,7 @@ pub struct Observer {
     netlink: Netlink,
     changes: Changes,
     route_changes: Changes,
+    neighbours: Neighbours,
     /// The kernel's answers about a large routing table.
     answers: Option<routes::Answers>,
     /// The last dump, without paths, and its expiry if no notification arrives.
@@ -243,6 +246,7 @@ impl Observer {
             netlink,
             changes,
             route_changes: Changes::of_routes().map_err(NetlinkError::Socket)?,
+            neighbours: Neighbours::open().map_err(NetlinkError::Socket)?,
             answers: None,
             listed: (Facts::default(), Instant::now()),
             hops: BTreeMap::new(),
@@ -280,6 +284,11 @@ impl Observer {
         self.seen.extend(facts.addresses.keys().map(|ip| (*ip, now)));
         facts.lost_addresses = self.seen.keys().copied().filter(|ip| !facts.addresses.contains_key(ip)).collect();
         Ok(facts)
+    }
+
+    /// Waits until the kernel has resolved a next hop that the last [`Self::read`] lacked.
+    pub async fn until_resolved(&self) {
+        self.neighbours.until_resolved().await;
     }
 
     /// Reads everything but the paths to nodes. `tasks` holds the names of the tasks' links.
@@ -325,7 +334,8 @@ impl Observer {
     }
 
     async fn paths(&mut self, desired: &Desired, facts: &Facts) -> Result<BTreeMap<IpAddr, Path>, NetlinkError> {
-        let (neighbours, mut paths, mut stale) = (self.neighbours().await?, BTreeMap::new(), BTreeSet::new());
+        let neighbours = self.neighbours.dump(&self.netlink.handle).await?;
+        let (mut paths, mut stale) = (BTreeMap::new(), BTreeSet::new());
         let from = source(desired, facts);
         let interfaces: BTreeMap<_, _> = facts.interfaces.values().map(|it| (it.ifindex, it)).collect();
         for member in &desired.nodes {
@@ -340,6 +350,7 @@ impl Observer {
             }
             let neighbour = neighbours.get(&(ifindex, address));
             paths.extend(neighbour.map(|neighbour| path(neighbour.mac)));
+            self.neighbours.awaited.extend(neighbour.is_none().then_some((ifindex, address)));
             stale.extend(neighbour.is_none_or(|neighbour| !neighbour.fresh).then_some((ifindex, address)));
         }
         for (ifindex, address) in stale {
@@ -370,32 +381,6 @@ impl Observer {
 
     async fn addresses(&self) -> Result<Vec<AddressMessage>, NetlinkError> {
         self.handle().address().get().execute().try_collect().await.map_err(request("list addresses"))
-    }
-
-    async fn neighbours(&self) -> Result<BTreeMap<(u32, IpAddr), Neighbour>, NetlinkError> {
-        let entries: Vec<_> =
-            self.handle().neighbours().get().execute().try_collect().await.map_err(request("list neighbours"))?;
-        let mut neighbours = BTreeMap::new();
-        for entry in entries {
-            let (mut addr, mut mac) = (None, None);
-            for attribute in &entry.attributes {
-                match attribute {
-                    NeighbourAttribute::Destination(NeighbourAddress::Inet(v4)) => addr = Some(IpAddr::V4(*v4)),
-                    NeighbourAttribute::Destination(NeighbourAddress::Inet6(v6)) => addr = Some(IpAddr::V6(*v6)),
-                    NeighbourAttribute::LinkLayerAddress(bytes) => mac = mac_of(bytes),
-                    _ => {}
-                }
-            }
-            let usable = !matches!(
-                entry.header.state,
-                NeighbourState::Failed | NeighbourState::Incomplete | NeighbourState::None
-            );
-            let fresh = matches!(entry.header.state, NeighbourState::Reachable | NeighbourState::Permanent);
-            if let (Some(addr), Some(mac), true) = (addr, mac, usable) {
-                neighbours.insert((entry.header.ifindex, addr), Neighbour { mac, fresh });
-            }
-        }
-        Ok(neighbours)
     }
 
     /// The first hop of the route to an address; `None` if there is no route.
@@ -430,11 +415,6 @@ impl Observer {
 /// The source address of tunnels, while the node has it.
 fn source(desired: &Desired, facts: &Facts) -> Option<IpAddr> {
     Some(desired.node.vtep).filter(|vtep| facts.addresses.contains_key(vtep))
-}
-
-struct Neighbour {
-    mac: Mac,
-    fresh: bool,
 }
 
 fn name(link: &LinkMessage) -> Option<&str> {
