@@ -1,5 +1,7 @@
 //! Reconciles the kernel with a desired state: the one place where plans become system calls.
 
+mod removal;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 
@@ -11,12 +13,13 @@ use tokio::sync::watch;
 use tokio::task::JoinError;
 use tracing::{info, warn};
 
+pub use self::removal::remove;
 use super::attach::{self, AttachError, AttachOptions, Target, TcMode};
 use super::desired::Desired;
 use super::desired::balancing::Balancing;
-use super::esp::{self, Esp, EspError};
+use super::esp::{Esp, EspError};
 use super::facts::{Facts, Interface, Observer};
-use super::gro_device::{self, GroDevice};
+use super::gro_device::GroDevice;
 use super::growth::{self, Grown};
 use super::legacy::{self, LegacyError};
 use super::loader::{self, LoadError};
@@ -551,33 +554,6 @@ fn write(maps: &mut Maps, current: &mut Tables, tables: &Tables) -> Result<(), M
         info!(changes = changes.len(), endpoints = tables.endpoints.len(), "updating maps");
     }
     maps.write(changes, current)
-}
-
-/// Detaches everything and removes every pin of a node.
-///
-/// # Errors
-/// Something could not be removed.
-pub async fn remove(pins: &Pins) -> Result<(), DatapathError> {
-    let observer = Observer::open()?;
-    let facts = observer.read_interfaces().await?;
-    for (ifindex, error) in attach::clear_xdp(pins, &facts, |_| false) {
-        warn!(
-            ifindex,
-            error = chain(&error),
-            "failed to detach the XDP program; bind the card's driver anew, or reboot"
-        );
-    }
-    clsact::remove(observer.handle(), &facts, &BTreeSet::new()).await?;
-    gro_device::remove(observer.handle(), &facts).await?;
-    esp::remove(observer.handle(), &facts).await?;
-    crate::floating::release_all();
-    loopback::close(&pins.memory());
-    lro::restore(&pins.memory(), &facts);
-    // Of another version's maps nothing is known.
-    if let Ok(tables) = Maps::open(pins).and_then(|maps| maps.tables()) {
-        Reserved::of(&tables).end();
-    }
-    pins.remove().map_err(DatapathError::Pins)
 }
 
 fn target<'a>(name: &'a str, interface: &Interface) -> Target<'a> {
