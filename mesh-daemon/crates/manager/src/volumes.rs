@@ -88,8 +88,6 @@ impl Volumes {
 impl Placement<'_> {
     /// Brings the claims of these services up to date. They come before all other actions, which may remove the tasks that they follow.
     pub(crate) fn plan(&mut self, services: &BTreeSet<ServiceId>, actions: &mut Vec<Action>) {
-        let migration = self.registry.migration();
-        actions.extend(migration.chunks(MAX_CHANGES).map(|it| Action::Volumes(it.to_vec())));
         let (mut of_tasks, watched) = (Vec::new(), std::mem::take(&mut self.volumes.watched));
         for id in services.union(&watched) {
             self.registry.record(*id);

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use super::firewall::Rules;
 use super::floating::FloatingAddress;
 use super::format_number::FORMAT;
-use super::home_record::FormerHomes;
 use super::id::{ClusterId, NodeId};
 use super::meta::{Annotations, Meta};
 use super::network::Network;
@@ -381,9 +380,6 @@ pub struct Cluster {
     /// The floating addresses, in the order of their addition.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub floating_addresses: Vec<FloatingAddress>,
-    /// The homes of removed services, the latest last.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub former_homes: Vec<FormerHomes>,
     /// Removed networks in which tasks are still stopping. Nodes keep them, and their VNIs stay reserved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retired_networks: Vec<Network>,
@@ -439,7 +435,6 @@ impl Cluster {
             format: FORMAT,
             had_first_format: false,
             floating_addresses: Vec::new(),
-            former_homes: Vec::new(),
             retired_networks: Vec::new(),
             recovery: None,
             import: None,

@@ -9,7 +9,7 @@
 //! | 5 | floating addresses ([`FLOATING_ADDRESSES`]) |
 //! | 6 | pushed images and revisions of stacks ([`PUSHED_IMAGES`], [`REVISIONS`]) |
 //! | 7 | rules between services ([`ACCESS_RULES`]); autoscaling ([`AUTOSCALING`]); spared tasks ([`SPARED_TASKS`]); inventories ([`INVENTORIES`]) |
-//! | 8 | managers compare their histories ([`LINEAGE`]); the [status of a container](super::task::ContainerStatus) has its mounts and listeners; typed reasons ([`REASONS`]); stored deployments ([`DEPLOYMENTS`]); volumes and their moves ([`VOLUMES`]); devices and other [extensions](super::extension) ([`EXTENSIONS`]); scheduled jobs ([`SCHEDULES`]); imports ([`IMPORTS`]) |
+//! | 8 | managers compare their histories ([`LINEAGE`]); the [status of a container](super::task::ContainerStatus) has its mounts and listeners; typed reasons ([`REASONS`]); stored deployments ([`DEPLOYMENTS`]); volumes and their moves; devices and other [extensions](super::extension) ([`EXTENSIONS`]); scheduled jobs ([`SCHEDULES`]); imports ([`IMPORTS`]) |
 //!
 //! A cluster has the highest format that all its nodes read. The leader raises it and never lowers it, and no feature
 //! is used before its format. New fields need no new format: older managers [preserve](super::unknown) them.
@@ -24,9 +24,6 @@ pub const REASONS: u32 = 8;
 
 /// From this format on, the store has [deployments](super::deployment), and the leader drives them.
 pub const DEPLOYMENTS: u32 = 8;
-
-/// From this format on, the store has [volumes](super::volume) in place of [homes](super::home_record), and [moves](super::volume_move).
-pub const VOLUMES: u32 = 8;
 
 /// Nodes that read this format apply [extensions](super::extension). An older one would drop a restriction.
 pub const EXTENSIONS: u32 = 8;

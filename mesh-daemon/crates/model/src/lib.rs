@@ -71,7 +71,6 @@ mod format_number;
 mod fuzz;
 pub mod history;
 pub mod home;
-pub mod home_record;
 pub mod host_names;
 pub mod id;
 pub mod import;

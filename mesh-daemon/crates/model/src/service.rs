@@ -1,6 +1,5 @@
 //! Services: task template, mode, update policy and endpoint.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -11,7 +10,6 @@ use super::autoscale::{Policy, Step};
 pub use super::endpoint::FormerTarget;
 pub use super::endpoint::{Endpoint, EndpointMode, EndpointSpec, Port, Protocol, PublishMode, Vip};
 use super::history::{Move, Rollout};
-use super::home_record::{Home, Restored};
 use super::id::ServiceId;
 use super::meta::{Annotations, Labels, Meta, Version};
 use super::schedule::ScheduleStatus;
@@ -366,12 +364,6 @@ pub struct Service {
     /// The last change of its count, if it is autoscaled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_step: Option<Step>,
-    /// Where its slots last ran with a local volume, by slot number.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub homes: BTreeMap<u64, Home>,
-    /// Set while slots without a home may have got one since a restored backup.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub restored: Option<Restored>,
     /// Set from its import until that is finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub imported: Option<super::import::Imported>,
@@ -396,8 +388,6 @@ impl Service {
             rollout: None,
             last_move: None,
             last_step: None,
-            homes: BTreeMap::new(),
-            restored: None,
             imported: None,
         }
     }

@@ -13,7 +13,7 @@ use serde_json::Value;
 pub struct Unknown(Option<Arc<Rest>>);
 
 /// The unknown part of a JSON value.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum Rest {
     /// The whole value.
     Whole(Value),
@@ -69,6 +69,23 @@ impl Unknown {
         match self.0.as_deref() {
             Some(Rest::Members(members)) => members.get(member),
             _ => None,
+        }
+    }
+
+    /// The value of a top-level field that is unknown as a whole.
+    #[must_use]
+    pub fn field(&self, name: &str) -> Option<&Value> {
+        let Rest::Members(members) = self.0.as_deref()? else { return None };
+        let Rest::Whole(value) = members.get(name)? else { return None };
+        Some(value)
+    }
+
+    /// Forgets these top-level fields.
+    pub fn remove(&mut self, names: &[&str]) {
+        let Some(Rest::Members(members)) = self.0.as_mut().map(Arc::make_mut) else { return };
+        members.retain(|name, _| !names.contains(&name.as_str()));
+        if members.is_empty() {
+            self.0 = None;
         }
     }
 }

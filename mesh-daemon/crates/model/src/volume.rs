@@ -164,6 +164,18 @@ impl Use {
     pub fn is_alike(&self, other: &Self) -> bool {
         self.slot == other.slot && self.service == other.service
     }
+
+    /// The source of a mount as other services would spell it: without a final slash, and with the templates expanded that need no node.
+    /// This is a replacement of text, because it runs for each task in each pass.
+    #[must_use]
+    pub fn spell(&self, source: &str) -> String {
+        let source = source.strip_suffix('/').filter(|rest| !rest.is_empty()).unwrap_or(source);
+        if !source.contains("{{") {
+            return source.to_owned();
+        }
+        let source = source.replace(' ', "").replace("{{.Service.Name}}", &self.service);
+        source.replace("{{.Task.Slot}}", &self.slot.to_string())
+    }
 }
 
 /// What a node keeps beside a volume's files. It is written before a task can write to them.

@@ -37,6 +37,16 @@ pub enum Error {
         /// The cause.
         source: serde_json::Error,
     },
+    /// A field that an earlier version has stored cannot be decoded.
+    #[error("convert {kind} {id} from an earlier format")]
+    Convert {
+        /// The object's kind.
+        kind: Kind,
+        /// The object's id.
+        id: String,
+        /// The cause.
+        source: serde_json::Error,
+    },
     /// The transaction's closure refused, with a message for the user.
     #[error("{0}")]
     Refused(String),

@@ -15,6 +15,7 @@
 //! transactions, not log entries, so they continue after a recovery.
 
 mod change;
+pub mod conversion;
 mod error;
 mod lineage;
 mod local;

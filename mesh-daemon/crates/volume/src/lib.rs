@@ -7,7 +7,6 @@
 mod choice;
 mod doubt;
 mod findings;
-pub mod homes;
 mod locate;
 pub mod moves;
 mod record;

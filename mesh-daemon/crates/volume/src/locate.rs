@@ -11,7 +11,7 @@ use mesh_model::volume::{Claim, ClaimState, Rank, Volume};
 use mesh_store::{Key, node_matches};
 
 use super::site::{Site, latest};
-use super::slot::{Kind, spelled};
+use super::slot::Kind;
 use super::{Doubt, Registry, Slot, Survey};
 
 /// Which nodes have to answer before a slot can be located.
@@ -402,15 +402,10 @@ fn is_verified(claim: &Claim) -> bool {
 
 /// Whether a service that has not said `ignore` mounts this volume in its first slot.
 pub(crate) fn mounts(service: &mesh_model::service::Service, volume: &str) -> bool {
-    let (spec, slot) = (&service.spec, 1);
-    let is_it = |source: &str| {
-        source == volume
-            || source.contains("{{")
-                && spelled(
-                    source,
-                    &mesh_model::volume::Use { service: spec.annotations.name.clone(), slot, ..Default::default() },
-                ) == volume
-    };
+    let spec = &service.spec;
+    let first_slot =
+        || mesh_model::volume::Use { service: spec.annotations.name.clone(), slot: 1, ..Default::default() };
+    let is_it = |source: &str| source == volume || source.contains("{{") && first_slot().spell(source) == volume;
     spec.data_sources().any(is_it) && mesh_model::home::Policy::of(&spec.annotations.labels).is_some()
 }
 

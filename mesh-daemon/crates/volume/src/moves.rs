@@ -12,7 +12,7 @@ use mesh_model::volume::{ClaimState, Use};
 use mesh_model::volume_move::{MovePhase, MoveProgress, VolumeMove};
 use mesh_store::Key;
 
-use super::slot::{Kind, spelled};
+use super::slot::Kind;
 use super::{Doubt, Place, Registry, Slot};
 
 /// The volumes of one move. One transaction gives them their new node.
@@ -125,7 +125,7 @@ impl Registry {
             let user = Use { service: task.service_name.clone(), slot: task.slot, ..Use::default() };
             let volumes = task.spec.container.mounts.iter().filter(|mount| mount.kind == MountKind::Volume);
             task.status.state.is_on_node()
-                && volumes.map(|it| spelled(&it.source, &user)).any(|name| it.volumes.contains(&name))
+                && volumes.map(|it| user.spell(&it.source)).any(|name| it.volumes.contains(&name))
         };
         self.tasks().by_key(Key::Node(it.from)).filter(mounts).cloned().collect()
     }

@@ -15,7 +15,7 @@ use mesh_store::{Error, Store, Tables, is_current};
 
 use super::doubt::MAX_NAMED;
 use super::site::{Site, latest};
-use super::{Doubt, Place, Registry, Slot, Survey, homes};
+use super::{Doubt, Place, Registry, Slot, Survey};
 
 /// For so long after a recovery, a first placement needs the answer of every host.
 const ABSENCE_PERIOD: SignedDuration = SignedDuration::from_hours(7 * 24);
@@ -45,7 +45,6 @@ pub enum Survivor {
 /// A write fails.
 pub async fn doubt_all(store: &Store, now: Timestamp) -> Result<(), Error> {
     let view = store.view();
-    homes::doubt(store, now).await?;
     let volumes = Vec::from_iter(view.volumes().iter().map(|it| it.id));
     let doubt = |volume: &mut Volume| {
         let own = volume.claims.iter_mut().filter(|it| it.state != ClaimState::Left);

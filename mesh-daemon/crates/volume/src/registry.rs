@@ -4,36 +4,31 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mesh_model::cluster::Cluster;
-use mesh_model::format;
-use mesh_model::home_record::Home;
-use mesh_model::id::{NodeId, ServiceId, VolumeId};
+use mesh_model::id::{NodeId, VolumeId};
 use mesh_model::meta::Meta;
-use mesh_model::service::Service;
 use mesh_model::volume::{Claim, ClaimState, Rank, Stamp, Use, Volume};
 use mesh_store::{Error, Key, Tables, Tx};
 use sha2::{Digest as _, Sha256};
 
-use super::{Slot, homes};
+use super::Slot;
 
 /// The swarm forgets the oldest volumes that no service has above this. Their nodes still know who has used them.
 const MAX_RELEASED: usize = 1024;
 
-/// The store as it would be after the decisions so far. It has the volumes of an older format too, which that keeps as homes.
+/// The store as it would be after the decisions so far.
 pub struct Registry {
     draft: Tx,
     stored: Arc<Tables>,
     touched: BTreeSet<VolumeId>,
 }
 
-/// A write that a [`Registry`] needs.
+/// A write that a [`Registry`] needs: it replaces one volume.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Change {
-    /// Replaces the first by the second.
-    Volume(Option<Arc<Volume>>, Option<Arc<Volume>>),
-    /// Records a slot's node in an older format.
-    Home(ServiceId, u64, Home),
-    /// Removes the homes of a service, or of the removed ones, which have become volumes.
-    DropHomes(Option<ServiceId>),
+pub struct Change {
+    /// None if the volume is new.
+    before: Option<Arc<Volume>>,
+    /// None if the volume is removed.
+    after: Option<Arc<Volume>>,
 }
 
 impl Change {
@@ -42,12 +37,9 @@ impl Change {
     /// # Errors
     /// The transaction is full.
     pub fn apply_all(changes: &[Self], tx: &mut Tx) -> Result<bool, Error> {
-        let is_stale = |change: &Self| match change {
-            Self::Volume(Some(before), _) => {
-                tx.volumes().get(before.id).map(|it| it.meta.version) != Some(before.meta.version)
-            }
-            Self::Volume(None, after) => after.as_ref().is_some_and(|it| tx.volumes().get(it.id).is_some()),
-            Self::Home(..) | Self::DropHomes(_) => false,
+        let is_stale = |change: &Self| match &change.before {
+            Some(before) => tx.volumes().get(before.id).map(|it| it.meta.version) != Some(before.meta.version),
+            None => change.after.as_ref().is_some_and(|it| tx.volumes().get(it.id).is_some()),
         };
         if changes.iter().any(is_stale) {
             Ok(false)
@@ -57,17 +49,10 @@ impl Change {
     }
 
     fn apply(&self, tx: &mut Tx) -> Result<(), Error> {
-        match self {
-            Self::Volume(None, Some(new)) => tx.create(Volume::clone(new)),
-            Self::Volume(Some(old), Some(new)) => tx.update(Volume { meta: old.meta.clone(), ..Volume::clone(new) }),
-            Self::Volume(old, None) => old.iter().try_for_each(|old| tx.remove::<Volume>(old.id)),
-            Self::Home(id, ..) | Self::DropHomes(Some(id)) if tx.services().get(*id).is_none() => Ok(()),
-            Self::Home(id, slot, home) => tx.modify::<Service>(*id, |it| drop(it.homes.insert(*slot, home.clone()))),
-            Self::DropHomes(Some(id)) => tx.modify::<Service>(*id, |it| (it.homes, it.restored) = Default::default()),
-            Self::DropHomes(None) => match tx.cluster().map(|it| it.id) {
-                Some(id) => tx.modify::<Cluster>(id, |it| it.former_homes.clear()),
-                None => Ok(()),
-            },
+        match (&self.before, &self.after) {
+            (None, Some(new)) => tx.create(Volume::clone(new)),
+            (Some(old), Some(new)) => tx.update(Volume { meta: old.meta.clone(), ..Volume::clone(new) }),
+            (old, None) => old.iter().try_for_each(|old| tx.remove::<Volume>(old.id)),
         }
     }
 }
@@ -85,29 +70,15 @@ impl Registry {
     #[must_use]
     pub fn new(view: &Tables) -> Self {
         let stored = Arc::new(view.clone());
-        let mut registry = Self { draft: Tx::draft(Arc::clone(&stored)), stored, touched: BTreeSet::new() };
-        homes::read(&mut registry, view);
-        registry.touched.clear();
-        registry
+        Self { draft: Tx::draft(Arc::clone(&stored)), stored, touched: BTreeSet::new() }
     }
 
     /// The writes for what has been decided since the last call.
     pub fn take_changes(&mut self) -> Vec<Change> {
         let touched = std::mem::take(&mut self.touched);
-        if self.has_volumes() { self.differences(touched) } else { homes::write(self, &touched) }
-    }
-
-    /// The next step from homes to volumes: first all volumes, and when the store has those, the removal of the homes.
-    #[must_use]
-    pub fn migration(&self) -> Vec<Change> {
-        let housed = self.services().iter().filter(|it| !it.homes.is_empty() || it.restored.is_some());
-        let removed = self.cluster().filter(|it| !it.former_homes.is_empty()).map(|_| None);
-        let owners = Vec::from_iter(housed.map(|it| Some(it.id)).chain(removed));
-        if owners.is_empty() || !self.has_volumes() {
-            return Vec::new();
-        }
-        let volumes = self.differences(self.volumes().iter().map(|it| it.id));
-        if volumes.is_empty() { owners.into_iter().map(Change::DropHomes).collect() } else { volumes }
+        let change =
+            |id| Change { before: self.stored.volumes().get(id).cloned(), after: self.volumes().get(id).cloned() };
+        touched.into_iter().map(change).filter(|change| change.before != change.after).collect()
     }
 
     /// Forgets the oldest of the volumes that no service has.
@@ -135,16 +106,6 @@ impl Registry {
     /// Whether further changes might not fit into one transaction.
     pub(crate) fn is_full(&self) -> bool {
         self.touched.len() > mesh_store::MAX_CHANGES / 2
-    }
-
-    /// Whether the store's format has volumes.
-    pub(crate) fn has_volumes(&self) -> bool {
-        self.cluster().is_none_or(|it| it.format >= format::VOLUMES)
-    }
-
-    fn differences(&self, ids: impl IntoIterator<Item = VolumeId>) -> Vec<Change> {
-        let both = ids.into_iter().map(|id| (self.stored.volumes().get(id).cloned(), self.volumes().get(id).cloned()));
-        both.filter(|(before, after)| before != after).map(|(before, after)| Change::Volume(before, after)).collect()
     }
 
     /// The claims of a slot, in any state and on any source.
@@ -254,7 +215,7 @@ impl Registry {
         }
     }
 
-    /// Its id follows from its first place, so that every manager gives a home of an older format the same one.
+    /// Its id follows from its first place, so that a decision needs no randomness.
     fn new_volume(&self, node: NodeId, source: &str) -> Volume {
         let hash = Sha256::new().chain_update(node.to_u128().to_be_bytes()).chain_update(source).finalize();
         let mut bits = hash.iter().take(16).fold(0, |bits, byte| bits << 8 | u128::from(*byte));

@@ -93,7 +93,7 @@ impl Slot {
     fn with(mut self, mounts: &[Mount]) -> Option<Self> {
         let policy = if self.pin.is_some() { Policy::Wait } else { self.policy };
         for mount in mounts.iter().filter(|mount| mount.ties(policy)) {
-            let name = spelled(&mount.source, &self.user);
+            let name = self.user.spell(&mount.source);
             let directory = mount.data_directory().filter(|_| self.policy == Policy::Wait);
             let kind = match mount.kind {
                 _ if name.contains(".Service.") => Kind::Other,
@@ -103,7 +103,7 @@ impl Slot {
                 _ => Kind::Volume,
             };
             let device = directory.filter(|_| kind == Kind::Device);
-            self.sources.extend(device.map(|it| Source { kind, name: spelled(it, &self.user) }));
+            self.sources.extend(device.map(|it| Source { kind, name: self.user.spell(it) }));
             self.sources.push(Source { kind, name });
         }
         self.sources.sort();
@@ -181,14 +181,4 @@ pub(crate) fn count(service: &Service) -> u64 {
         }
         ServiceMode::Global | ServiceMode::GlobalJob => 0,
     }
-}
-
-/// Expands the templates that need no node. This is a replacement of text, because it runs for each task in each pass.
-pub(crate) fn spelled(source: &str, user: &Use) -> String {
-    let source = source.strip_suffix('/').filter(|rest| !rest.is_empty()).unwrap_or(source);
-    if !source.contains("{{") {
-        return source.to_owned();
-    }
-    let source = source.replace(' ', "").replace("{{.Service.Name}}", &user.service);
-    source.replace("{{.Task.Slot}}", &user.slot.to_string())
 }

@@ -48,7 +48,7 @@ use crate::model::id::{NodeId, TaskId};
 use crate::model::payload::Payload;
 use crate::report::chain;
 use crate::runtime::images::BlobStore;
-use crate::store::{Store, View};
+use crate::store::{Store, View, conversion};
 use crate::supervisor::Supervisor;
 use crate::volume::Survey;
 
@@ -153,7 +153,7 @@ impl Manager {
         let following = dispatcher.clone();
         tasks.spawn(async move { following.run().await });
         let (confirms, confirmed) = mpsc::channel(1);
-        tasks.spawn(confirm_views(store.clone(), confirms));
+        tasks.spawn(confirm_views(store.clone(), confirms.clone()));
         tasks.spawn(replica.run());
         tasks.spawn(fencing.run());
         tasks.spawn(admission::record_newer_nodes(store.clone(), callers));
@@ -167,6 +167,7 @@ impl Manager {
             members: parts.members,
             clock: parts.clock,
             leads,
+            confirms,
             supervisor: parts.supervisor,
         };
         tasks.spawn(leader.run());
@@ -270,6 +271,8 @@ struct Leader {
     clock: Clock,
     /// The term in which the dispatcher accepts sessions.
     leads: watch::Sender<Option<u64>>,
+    /// Hands a view to the node, as [`ManagerEvent::Confirmed`].
+    confirms: mpsc::Sender<View>,
     supervisor: Supervisor,
 }
 
@@ -311,8 +314,12 @@ impl Leader {
     async fn lead(&self, term: u64) {
         // Apply all entries of earlier terms first. Otherwise decisions would use stale state, and a new manager could
         // be told that it is a worker.
-        if let Err(error) = self.store.fresh_view().await {
-            return tracing::warn!(error = chain(&error), "leader failed to catch up with the Raft log");
+        let view = match self.store.fresh_view().await {
+            Ok(view) => view,
+            Err(error) => return tracing::warn!(error = chain(&error), "leader failed to catch up with the Raft log"),
+        };
+        if let Err(error) = self.convert(view, term).await {
+            return tracing::warn!(error = chain(&error), "leader failed to convert the state of an earlier version");
         }
         let adoption = self.dispatcher.adopt_tasks(term);
         self.leads.send_replace(Some(term));
@@ -340,6 +347,17 @@ impl Leader {
         if let Err(error) = ended {
             tracing::info!(error = chain(&error), term, "leader components stopped");
         }
+    }
+
+    /// Converts what an earlier version has stored. The node gets the view first, so that the version can read the backup of this upgrade.
+    async fn convert(&self, view: View, term: u64) -> Result<(), crate::store::Error> {
+        if !conversion::is_due(&view) {
+            return Ok(());
+        }
+        tracing::info!("converting the state of an earlier version");
+        // This fails only while the manager stops.
+        let _stopping = self.confirms.send(view).await;
+        conversion::convert(&self.store, Some(term)).await
     }
 }
 

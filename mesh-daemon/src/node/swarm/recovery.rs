@@ -23,7 +23,7 @@ use crate::node::manager::renewed;
 use crate::node::member::bind_gossip;
 use crate::node::membership::files::Staging;
 use crate::node::membership::plan::File;
-use crate::store::{Local, Store, Tables, Tx};
+use crate::store::{Local, Store, Tables, Tx, conversion};
 use crate::volume::doubt_all;
 
 /// Maximum wait for the old Raft log to be closed.
@@ -65,6 +65,8 @@ impl Node {
         let key = restore.unlock_key.as_deref().map(str::parse::<UnlockKey>).transpose();
         let key = key.map_err(BackupError::from)?;
         let recovered = blocking(move || Ok(backup::read(&restore.backup, key.as_ref())?)).await?;
+        let store = self.to_amend(&recovered);
+        conversion::convert(&store, None).await?;
         let view = recovered.replica.view();
         let cluster = view.cluster().ok_or(BackupError::Foreign)?;
         let is_at = |node: &&Arc<Object>| node.manager.as_ref().is_some_and(|manager| manager.addr == advertise);
@@ -104,7 +106,6 @@ impl Node {
             keep_only_self(tx, &node, Some(&original), now)?;
             replace_credentials(tx, now)
         };
-        let store = self.to_amend(&recovered);
         store.update(edit).await?;
         doubt(&store, now).await?;
         commit(staging, key_store, recovered, settings).await?;
@@ -151,6 +152,7 @@ impl Node {
         let (node, now) =
             (only_manager(own, raft_id, settings.advertise, key_store.to_record()), self.context.clock.now());
         let store = self.to_amend(&recovered);
+        conversion::convert(&store, None).await?;
         // Two other managers have had a quorum without this one, so its log may be as outdated as a backup.
         let may_lag = other_managers(&store.view(), own).len() > 1;
         store.update(|tx| keep_only_self(tx, &node, original.as_ref(), now)).await?;

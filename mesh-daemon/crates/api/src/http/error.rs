@@ -273,9 +273,10 @@ impl From<store::Error> for Error {
             store::Error::TooManyChanges | store::Error::TooManyBytes { .. } => {
                 rpc(Code::ResourceExhausted, error.to_string())
             }
-            store::Error::Encode { .. } | store::Error::Refused(_) | store::Error::Propose(_) => {
-                rpc(Code::Unknown, error.to_string())
-            }
+            store::Error::Encode { .. }
+            | store::Error::Convert { .. }
+            | store::Error::Refused(_)
+            | store::Error::Propose(_) => rpc(Code::Unknown, error.to_string()),
         }
     }
 }

@@ -264,9 +264,7 @@ impl<'a> Work<'a> {
             docker.on_all(&HostStep::ImagesBack(self.images())).await?;
         }
         for some in left.chunks(MAX_WRITES) {
-            self.api
-                .update(|tx| some.iter().try_for_each(|it| services::take_out(tx, it, self.api.node.now())))
-                .await?;
+            self.api.update(|tx| some.iter().try_for_each(|it| services::take_out(tx, it))).await?;
         }
         if runs || !left.is_empty() {
             return Ok(Next::Stay);

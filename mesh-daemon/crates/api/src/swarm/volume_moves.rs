@@ -5,7 +5,6 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use mesh_model::format::VOLUMES;
 use mesh_model::id::{NodeId, VolumeMoveId};
 use mesh_model::node::Node;
 use mesh_model::service::Service;
@@ -34,7 +33,6 @@ pub(crate) async fn create(
     params: Params,
 ) -> Result<Json<types::VolumeMove>, Error> {
     let view = api.view().await?;
-    check_format(&view)?;
     let node = |key| params.get(key).map(|name| find::<Node>(&view, name).map(|it| it.id)).transpose();
     let (from, to, id) = (node("from")?, node("to")?, VolumeMoveId::from_u128(api.node.random()));
     let open = |view: &Tables| {
@@ -118,7 +116,6 @@ pub(crate) async fn choose(
     params: Params,
 ) -> Result<Json<types::Updated>, Error> {
     let view = api.view().await?;
-    check_format(&view)?;
     let node = find::<Node>(&view, params.get("node").ok_or_else(|| Error::bad("the parameter node is missing"))?)?;
     let number = params.get("slot").map_or(Ok(1), str::parse).map_err(|_| Error::bad("slot must be a number"))?;
     let slot_in = |view: &Tables| {
@@ -145,11 +142,6 @@ pub(crate) async fn choose(
         slot.volumes().filter(|name| copies.is_some_and(|all| !all.iter().any(|it| it.name == **name && it.has_files)));
     let warnings = empty.map(|name| format!("WARNING: node {} has no files in volume {name}", node.name()));
     Ok(Json(types::Updated { warnings: Some(warnings.collect()), ..types::Updated::default() }))
-}
-
-fn check_format(view: &Tables) -> Result<(), Error> {
-    let cluster = view.cluster().ok_or(Error::NotInSwarm)?;
-    cluster.may_write(VOLUMES, view.nodes().iter().map(AsRef::as_ref)).map_err(Error::precondition)
 }
 
 fn node_name(view: &Tables, id: NodeId) -> String {

@@ -78,7 +78,9 @@ fn refuse(error: Error) -> RpcError {
         Error::NotFound { .. } => Code::NotFound,
         Error::OutOfSequence | Error::Rejected(_) | Error::Refused(_) => Code::Aborted,
         Error::Propose(_) => Code::Unavailable,
-        Error::TooManyChanges | Error::TooManyBytes { .. } | Error::Encode { .. } => Code::Internal,
+        Error::TooManyChanges | Error::TooManyBytes { .. } | Error::Encode { .. } | Error::Convert { .. } => {
+            Code::Internal
+        }
     };
     RpcError::new(code, error.to_string())
 }

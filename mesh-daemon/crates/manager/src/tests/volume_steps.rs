@@ -9,7 +9,7 @@
 //! | `up 2`, `rejoin 2` | ends those; removes the host's node, and lets it join again |
 //! | `fill 2 data`, `look 2 data` | a standalone container copies files into a volume, or only opens it |
 //! | `create 2 data`, `wipe 2 data` | `docker volume create` and `rm` |
-//! | `backup`, `restore`, `format 7` | of the managers' state |
+//! | `backup`, `restore` | of the managers' state |
 //! | `idle`, `minutes 3` | time passes |
 
 use mesh_model::cluster::Recovery;
@@ -88,11 +88,6 @@ impl Swarm {
                 Replica::save(&self.world.store.view(), &mut self.backup).unwrap();
             }
             ["restore"] => self.restore(),
-            ["format", format] => {
-                self.world.write(|tx| {
-                    tx.modify::<Cluster>(ClusterId::from_u128(1), |it| it.format = format.parse().unwrap())
-                });
-            }
             [verb @ ("cut" | "off" | "mute" | "drain" | "up" | "rejoin"), host] => self.on_host(verb, number(host)),
             [verb @ ("fill" | "look" | "create" | "wipe"), host, volume] => {
                 self.on_volume(verb, &format!("node{host}"), volume)
@@ -112,10 +107,8 @@ impl Swarm {
                     .for_each(|id| self.world.end(id, TaskState::Failed));
             }
             _ if step.starts_with('-') => {
-                let (service, now) = (self.service(&step[1..])?, self.world.now());
-                self.world.write(|tx| {
-                    mesh_volume::homes::keep(tx, &service, now).and_then(|()| tx.remove::<Service>(service.id))
-                });
+                let service = self.service(&step[1..])?;
+                self.world.write(|tx| tx.remove::<Service>(service.id));
             }
             _ => {
                 let new = described(step);

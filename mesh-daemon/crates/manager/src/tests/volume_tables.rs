@@ -162,28 +162,3 @@ fn a_move_outlasts_the_restart_of_a_daemon_in_each_phase() {
         assert_eq!(swarm.outcome(), "2 ok", "{node} {state:?}");
     }
 }
-
-#[test]
-fn the_homes_of_an_older_format_become_volumes_without_a_restart() {
-    for steps in ["db data wait", "db data, drain 3, up 3", "db data wait, -db", "db data wait, backup, restore"] {
-        let mut swarm = Swarm::new();
-        swarm.play("format 7").unwrap();
-        let mut steps = steps.split(", ");
-        swarm.begin(steps.next().unwrap());
-        steps.for_each(|step| swarm.play(step).unwrap());
-        let (before, starts, view) = (swarm.outcome(), swarm.world.disks.started.len(), swarm.world.store.view());
-        let has_homes = |view: &mesh_store::Tables| {
-            view.services().iter().any(|it| !it.homes.is_empty()) || !view.cluster().unwrap().former_homes.is_empty()
-        };
-        assert!(has_homes(&view) && view.volumes().is_empty());
-        swarm.play("format 8").unwrap();
-        assert_eq!((swarm.outcome(), swarm.world.disks.started.len()), (before, starts));
-        assert!(!has_homes(&swarm.world.store.view()));
-        // Only the store knows the node now.
-        let host = swarm.world.disks.started.last().unwrap().host.clone();
-        swarm.play(&format!("off {}", &host[4..])).unwrap();
-        let _ = swarm.play("-db");
-        swarm.play("pg data wait").or_else(|why| if why.contains("recovery") { Ok(()) } else { Err(why) }).unwrap();
-        assert!(!swarm.outcome().ends_with("ok"), "{}", swarm.outcome());
-    }
-}

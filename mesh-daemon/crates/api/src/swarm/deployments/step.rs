@@ -145,7 +145,7 @@ impl Step<'_> {
                 return Put { id, spec, origin, auth: auth.as_deref(), found }.apply(tx, names, now);
             }
             Change::Keep(_) => {}
-            Change::Remove(name) => services::take_out(tx, name, now)?,
+            Change::Remove(name) => services::take_out(tx, name)?,
             Change::Relabel(name, rule) => {
                 let before = find::<Network>(tx, name)?;
                 let mut network = Network::clone(&before);

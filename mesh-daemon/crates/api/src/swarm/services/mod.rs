@@ -454,12 +454,11 @@ fn roll_back(tx: &Tx, mut service: Service, now: jiff::Timestamp) -> Result<Serv
 }
 
 pub(crate) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
-    api.update(|tx| take_out(tx, &name, api.node.now())).await?;
+    api.update(|tx| take_out(tx, &name)).await?;
     Ok(StatusCode::OK)
 }
 
-pub(crate) fn take_out(tx: &mut Tx, name: &str, now: jiff::Timestamp) -> Result<(), Error> {
+pub(crate) fn take_out(tx: &mut Tx, name: &str) -> Result<(), Error> {
     let service = find_object::find::<Service>(tx, name)?;
-    mesh_volume::homes::keep(tx, &service, now)?;
     Ok(tx.remove::<Service>(service.id)?)
 }

@@ -33,7 +33,7 @@ pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<Json<types::U
         services.push((spec, id, found));
     }
     let mut draft = Tx::draft(Arc::clone(&before));
-    plan.removed.iter().try_for_each(|id| take_out(&mut draft, id, api.node.now()))?;
+    plan.removed.iter().try_for_each(|id| take_out(&mut draft, id))?;
     plan.networks.into_iter().try_for_each(|request| put_network(&api, &mut draft, request))?;
     let put = services.into_iter().map(|(spec, id, found)| Ok((put_service(&mut draft, spec, id)?, found)));
     let put = put.collect::<Result<Vec<_>, Error>>()?;

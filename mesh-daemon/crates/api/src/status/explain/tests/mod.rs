@@ -9,6 +9,7 @@ use mesh_model::network::Network;
 use mesh_model::node::{Availability, NodeDescription, Role};
 use mesh_model::service::{Service, UpdateState, UpdateStatus};
 use mesh_model::state::TaskState;
+use mesh_model::volume::Volume;
 use mesh_store::Store;
 use serde_json::{Value, from_value, json};
 
@@ -21,6 +22,7 @@ use super::*;
 struct Swarm {
     services: Vec<Service>,
     tasks: Vec<Task>,
+    volumes: Vec<Volume>,
     inspections: Inspections,
     flows: types::Flows,
     elapsed: std::time::Duration,
@@ -106,6 +108,9 @@ impl Swarm {
         }
         for task in &self.tasks {
             store.update(|tx| tx.create(task.clone())).await.unwrap();
+        }
+        for volume in &self.volumes {
+            store.update(|tx| tx.create(volume.clone())).await.unwrap();
         }
         store
     }

@@ -270,7 +270,10 @@ async fn a_task_with_data_is_not_sent_to_another_node() {
     (task.node_id, task.status.state, task.status.err) = (None, TaskState::Pending, "no suitable node".to_owned());
     task.spec.container.mounts = from_value(json!([{"source": "data", "target": "/data"}])).unwrap();
     swarm.service().spec.task = swarm.task().spec.clone();
-    swarm.service().homes = from_value(json!({"1": {"node": NodeId::from_u128(4), "hostname": "node4"}})).unwrap();
+    let claim = json!({"user": {"service": "db", "slot": 1, "rank": "service", "stamp": {}}, "state": "bound"});
+    let (id, node) = (mesh_model::id::VolumeId::from_u128(1), NodeId::from_u128(4));
+    let volume = json!({"id": id, "source": "data", "node": node, "hostname": "node4", "claims": [claim]});
+    swarm.volumes.push(from_value(volume).unwrap());
     swarm
         .check(&[("web db 80", Level::Broken, "-> it has last run on node4, and starts without that data elsewhere")])
         .await;
