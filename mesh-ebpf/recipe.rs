@@ -75,6 +75,7 @@ fn share_folder(package: &str) -> anyhow::Result<()> {
         return Ok(());
     }
     fs::create_dir_all(&shared)?;
+    #[expect(clippy::disallowed_methods, reason = "only cargo writes there")]
     match fs::remove_dir_all(&own) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
         _ => {}

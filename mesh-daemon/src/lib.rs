@@ -10,7 +10,7 @@ pub mod node;
 pub use mesh_agent as agent;
 pub use mesh_api as api;
 use mesh_base::report;
-pub use mesh_base::{access_rule, atomic_file, malloc, supervisor};
+pub use mesh_base::{access_rule, atomic_file, malloc, supervisor, tree};
 pub use mesh_cluster as cluster;
 pub use mesh_datapath as datapath;
 pub use mesh_datapath::doctor;

@@ -65,7 +65,7 @@ impl Bench {
         let row = format!("(select ('(' || floor(random() * {pages}) || ',1)')::tid)");
         self.write = format!("insert into orders default values; update big set n = n + 1 where ctid = {row}");
         let (folder, content) = (self.data(1)?.join("files"), noise(FILE_BYTES)?);
-        let _absent = fs::remove_dir_all(&folder);
+        let _absent = mesh_daemon::tree::remove(&folder);
         for number in 0..files {
             let folder = folder.join((number / 1000).to_string());
             fs::create_dir_all(&folder).and_then(|()| fs::write(folder.join(number.to_string()), &content))?;

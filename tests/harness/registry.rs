@@ -163,7 +163,7 @@ fn remove_all_of(id: &str) -> Result<()> {
     let mounts: Vec<_> = folders.iter().map(|folder| mounts_below(folder)).collect::<Result<Vec<_>>>()?.concat();
     kill_inside(&mounts)?;
     for dir in paths_of(BPFFS, id)? {
-        fs::remove_dir_all(&dir).with_context(|| format!("removing {}", dir.display()))?;
+        mesh_daemon::tree::remove(&dir).with_context(|| format!("removing {}", dir.display()))?;
     }
     // The last that was mounted lies on top.
     for mount in mounts.iter().rev() {
@@ -174,7 +174,7 @@ fn remove_all_of(id: &str) -> Result<()> {
     }
     for folder in &folders {
         remove_groups(folder)?;
-        fs::remove_dir_all(folder).with_context(|| format!("removing {}", folder.display()))?;
+        mesh_daemon::tree::remove(folder).with_context(|| format!("removing {}", folder.display()))?;
     }
     for namespace in &namespaces {
         remove_namespace(namespace)?;

@@ -23,6 +23,7 @@ mod conformance;
 mod demo;
 mod dist;
 mod drill;
+mod folder;
 mod fuzz;
 mod host;
 mod kernel;

@@ -30,9 +30,7 @@ pub(super) async fn machine(paths: &Paths, with_events: &RuntimeWithEvents, pins
     if let Err(error) = with_events.leave().await {
         tracing::warn!(error = &error as &dyn std::error::Error, "failed to remove containers");
     }
-    if let Err(error) = tokio::fs::remove_dir_all(paths.restarts()).await
-        && error.kind() != std::io::ErrorKind::NotFound
-    {
+    if let Err(error) = crate::tree::remove(&paths.restarts()) {
         tracing::warn!(error = chain(&error), "failed to remove the restart state of containers");
     }
     let spaces = std::fs::read_dir(paths.namespaces()).into_iter().flatten().flatten();

@@ -12,6 +12,7 @@ mod clients;
 mod clouds;
 mod compose_keys;
 mod dashboard;
+mod deep_trees;
 mod deployment;
 mod detour;
 mod diagnosis;

@@ -81,7 +81,7 @@ fn a_node_without_a_packet_path_is_named_and_gets_no_task_that_needs_one() {
     std::fs::remove_file(&nodes.nodes[1].pins).unwrap();
     nodes.until_running(0, "web", 2).unwrap();
     // Its programs go with their pins.
-    std::fs::remove_dir_all(&nodes.nodes[1].pins).unwrap();
+    mesh_daemon::tree::remove(&nodes.nodes[1].pins).unwrap();
     agree(&nodes, 0);
     let (client, node) = (&nodes.bed.clients[0].ns, nodes.nodes[1].host.ip4);
     nodes

@@ -37,7 +37,7 @@ fn directories(below: &Path) -> impl Iterator<Item = std::path::PathBuf> {
 
 /// Gives a node its files. The records of containers name the default directories, which are not the test's to use.
 fn install(node: &mut Node, folder: &Path) {
-    fs::remove_dir_all(node.root()).unwrap();
+    mesh_daemon::tree::remove(&node.root()).unwrap();
     fs::rename(folder.join(&node.host.name), node.root()).unwrap();
     for layer in directories(&node.images_dir().join("layers")) {
         fs::copy("/bin/busybox", layer.join("bin/busybox")).unwrap();

@@ -6,13 +6,12 @@
 mod rpm;
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow};
 use clap::{Args, ValueEnum};
 
-use crate::{command, setup, workspace};
+use crate::{command, folder, setup, workspace};
 
 /// Arguments of `cargo xtask dist`.
 #[derive(Args)]
@@ -74,7 +73,7 @@ impl Dist {
         let here = Machine::here()?;
         let machines = if self.machines.is_empty() { Machine::value_variants().to_vec() } else { self.machines };
         let dist = folder();
-        remove(&dist)?;
+        folder::remove(&dist)?;
         // The manual pages come from a program that runs here.
         let others = machines.iter().copied().filter(|machine| *machine != here);
         build(std::iter::once(here).chain(others))?;
@@ -83,7 +82,7 @@ impl Dist {
         for machine in machines {
             package(machine, &dist)?;
         }
-        remove(&pages)?;
+        folder::remove(&pages)?;
         sum(&dist)
     }
 }
@@ -135,8 +134,8 @@ fn package(machine: Machine, dist: &Path) -> Result<()> {
         let to = dist.join(file.file_name().unwrap_or_default());
         fs::rename(&file, &to).with_context(|| format!("move {}", file.display()))?;
     }
-    remove(&made)?;
-    remove(&tree)
+    folder::remove(&made)?;
+    folder::remove(&tree)
 }
 
 /// Writes the checksums and lists the artefacts.
@@ -159,13 +158,4 @@ fn files(folder: &Path) -> Result<Vec<PathBuf>> {
     let mut files: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     files.sort();
     Ok(files)
-}
-
-fn remove(folder: &Path) -> Result<()> {
-    match fs::remove_dir_all(folder) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("remove {}", folder.display()))
-        }
-        _ => Ok(()),
-    }
 }

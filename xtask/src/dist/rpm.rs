@@ -60,7 +60,7 @@ mod tests {
         }
         let mut assets = String::new();
         super::list(&tree, &tree, &mut assets).unwrap();
-        fs::remove_dir_all(&tree).unwrap();
+        crate::folder::remove(&tree).unwrap();
         let lines: Vec<_> = assets.lines().map(|line| line.split_once("dest").unwrap().1).collect();
         assert!(
             lines[0].starts_with(" = \"/etc/mesh/a.toml\", mode = \"6") && lines[0].contains("noreplace"),

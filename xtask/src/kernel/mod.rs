@@ -97,10 +97,8 @@ fn unpacked(version: &str) -> Result<PathBuf> {
         let (_, package) = known.with_context(|| format!("no kernel {version}, and no {}", folder.display()))?;
         // Under its name only when it is whole.
         let part = kernels.join(format!("{version}.part"));
-        if part.exists() {
-            // Of a time that was broken off: another package may lie in it.
-            fs::remove_dir_all(&part).with_context(|| format!("remove {}", part.display()))?;
-        }
+        // An interrupted run may have left another package in it.
+        crate::folder::remove(&part)?;
         if version == NEWEST {
             fs::create_dir_all(&part).with_context(|| format!("make {}", part.display()))?;
             command::run(

@@ -93,7 +93,7 @@ mod tests {
         drop(guard);
         assert_eq!(fs::read_to_string(&policy).unwrap(), "theirs");
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
-        fs::remove_dir_all(dir).unwrap();
+        crate::folder::remove(&dir).unwrap();
     }
 
     #[test]
@@ -104,7 +104,7 @@ mod tests {
         std::mem::forget(NoStartGuard::begin_at(&policy).unwrap());
         drop(NoStartGuard::begin_at(&policy).unwrap());
         assert_eq!(fs::read_to_string(&policy).unwrap(), "theirs");
-        fs::remove_dir_all(dir).unwrap();
+        crate::folder::remove(&dir).unwrap();
     }
 
     #[test]
@@ -113,6 +113,6 @@ mod tests {
         let policy = dir.join("policy-rc.d");
         drop(NoStartGuard::begin_at(&policy).unwrap());
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
-        fs::remove_dir_all(dir).unwrap();
+        crate::folder::remove(&dir).unwrap();
     }
 }

@@ -86,14 +86,6 @@ pub fn remove(path: &Path) -> io::Result<()> {
     [&temp_path(path), path].into_iter().try_for_each(|path| unless_absent(fs::remove_file(path)))
 }
 
-/// Removes a directory with its content, if it exists.
-///
-/// # Errors
-/// It exists and cannot be removed.
-pub fn remove_folder(path: &Path) -> io::Result<()> {
-    unless_absent(fs::remove_dir_all(path))
-}
-
 fn unless_absent(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

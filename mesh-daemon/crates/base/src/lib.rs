@@ -10,3 +10,4 @@ pub mod malloc;
 pub mod report;
 pub mod size;
 pub mod supervisor;
+pub mod tree;

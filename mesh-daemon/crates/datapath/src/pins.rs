@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use mesh_base::tree;
 use mesh_common::ABI_VERSION;
 
 /// Default directory. Several nodes on one host each get their own.
@@ -121,7 +122,7 @@ impl Pins {
     /// # Errors
     /// One of them cannot be made.
     pub fn create(&self) -> io::Result<()> {
-        remove_tree(&self.staged())?;
+        tree::remove(&self.staged())?;
         fs::create_dir_all(self.staged())?;
         fs::create_dir_all(self.maps())?;
         fs::create_dir_all(self.links())
@@ -137,7 +138,7 @@ impl Pins {
             let path = entry.path();
             let is_version = entry.file_name().to_string_lossy().starts_with('v');
             if is_version && path != current {
-                remove_tree(&path)?;
+                tree::remove(&path)?;
             }
         }
         Ok(())
@@ -148,7 +149,7 @@ impl Pins {
     /// # Errors
     /// One of them cannot be removed.
     pub fn remove(&self) -> io::Result<()> {
-        remove_tree(&self.root)
+        tree::remove(&self.root)
     }
 }
 
@@ -157,12 +158,5 @@ fn entries(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
         Ok(entries) => entries.collect(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(error),
-    }
-}
-
-fn remove_tree(path: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
     }
 }

@@ -31,7 +31,7 @@ fn seed() -> Vec<u8> {
     fs::write(at("f"), "text").unwrap();
     symlink("..", at("g")).unwrap();
     pass(top.path());
-    fs::remove_dir_all(at("d")).unwrap();
+    mesh_base::tree::remove(&at("d")).unwrap();
     fs::write(at("f"), "other").unwrap();
     pass(top.path());
     out

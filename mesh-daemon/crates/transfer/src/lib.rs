@@ -21,12 +21,14 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use mesh_base::tree::{Visit, Walk};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags};
+use rustix::io::Errno;
 
 pub use self::receive::receive;
 pub use self::send::{Pass, describe};
 
-/// Each level takes a descriptor and a frame of the stack.
+/// A hard link is sent and remembered with its whole path, so this bounds the memory for one. A deeper tree is an error.
 const MAX_DEPTH: usize = 256;
 /// A write may be under way for so long after it has set the file's times.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,24 +56,22 @@ pub struct Size {
 /// Measures a tree, which may change meanwhile.
 ///
 /// # Errors
-/// Its top cannot be read.
+/// A directory cannot be read.
 pub fn measure(root: &Path) -> io::Result<Size> {
-    fn add(directory: &OwnedFd, depth: usize, size: &mut Size) -> io::Result<()> {
-        for name in names(directory)? {
-            let Ok(stat) = fs::statat(directory, &name[..], AtFlags::SYMLINK_NOFOLLOW) else { continue };
-            let is_directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
-            // Each name of a file counts for its share.
-            let shares = if is_directory { 1 } else { i128::from(stat.st_nlink).max(1) };
-            size.bytes += u64::try_from(i128::from(stat.st_blocks) * 512 / shares).unwrap_or(0);
-            size.files += 1;
-            if is_directory && depth < MAX_DEPTH {
-                let _gone = open_directory(directory, &name).and_then(|below| add(&below, depth + 1, size));
-            }
+    let (mut walk, mut size) = (Walk::open(root)?, Size::default());
+    while let Some(visit) = walk.advance()? {
+        let Visit::Entry(entry) = visit else { continue };
+        let Ok(stat) = fs::statat(walk.directory(), &entry.name, AtFlags::SYMLINK_NOFOLLOW) else { continue };
+        let is_directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
+        // Each name of a file counts for its share.
+        let shares = if is_directory { 1 } else { i128::from(stat.st_nlink).max(1) };
+        size.bytes += u64::try_from(i128::from(stat.st_blocks) * 512 / shares).unwrap_or(0);
+        size.files += 1;
+        if is_directory {
+            walk.enter(&entry.name)?;
         }
-        Ok(())
     }
-    let mut size = Size::default();
-    add(&open_root(root)?, 0, &mut size).map(|()| size)
+    Ok(size)
 }
 
 /// Writes the dirty pages of a tree's file system, and returns the time before which a ctime is proof from now on: a file that keeps
@@ -95,13 +95,9 @@ fn open_root(root: &Path) -> io::Result<OwnedFd> {
     Ok(fs::open(root, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-fn open_directory(parent: impl AsFd, name: &[u8]) -> io::Result<OwnedFd> {
-    Ok(fs::openat(
-        parent,
-        name,
-        OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::NOATIME | OFlags::CLOEXEC,
-        Mode::empty(),
-    )?)
+/// Goes into a directory that must exist.
+fn enter(walk: &mut Walk, name: &[u8]) -> io::Result<()> {
+    if walk.enter(OsStr::from_bytes(name))? { Ok(()) } else { Err(Errno::NOTDIR.into()) }
 }
 
 /// Opens nothing but a regular file. Opening a device could already have an effect.
@@ -118,15 +114,6 @@ fn open_regular(parent: impl AsFd, name: &[u8], access: OFlags) -> io::Result<(F
 /// A path to an entry of an open directory, for calls that take no descriptor.
 fn path_in(directory: &OwnedFd, name: &[u8]) -> PathBuf {
     Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(OsStr::from_bytes(name))
-}
-
-/// The entries of a directory, in the order of the manifest.
-fn names(directory: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
-    let all = fs::Dir::read_from(directory)?.map(|entry| Ok(entry?.file_name().to_bytes().to_vec()));
-    let mut names = all.collect::<io::Result<Vec<_>>>()?;
-    names.retain(|name| name != b"." && name != b"..");
-    names.sort_unstable();
-    Ok(names)
 }
 
 fn joined(root: &Path, names: &[Vec<u8>]) -> PathBuf {

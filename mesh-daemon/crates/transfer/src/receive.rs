@@ -1,22 +1,27 @@
 //! One pass of the receiver: it takes the sender's steps. Whatever those say, it changes nothing outside its tree.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read};
 use std::num::NonZeroU64;
 use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use mesh_base::tree::{self, Walk};
 use rustix::fs::{self, Advice, AtFlags, FallocateFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::attributes::Subject;
 use super::wire::{self, BLOCK, MAX_RUN, Name, Step, invalid};
-use super::{Error, MAX_DEPTH, joined, open_directory, open_regular, open_root, path_in};
+use super::{Error, MAX_DEPTH, enter, joined, open_regular, open_root};
 
 struct Receiver {
-    /// The top, and the directories that it has entered.
-    directories: Vec<OwnedFd>,
+    top: OwnedFd,
+    walk: Walk,
+    /// Whether the sender has left the top.
+    is_done: bool,
     /// With the size that it is to have, and whether it has that.
     file: Option<(File, u64, bool)>,
     path: Vec<Name>,
@@ -28,46 +33,48 @@ struct Receiver {
 /// # Errors
 /// The tree cannot be written, or the stream fails or is invalid.
 pub fn receive(root: &Path, from: &mut dyn Read) -> Result<(), Error> {
-    let mut receiver = Receiver { directories: Vec::new(), file: None, path: Vec::new(), buffer: Vec::new() };
-    let received = open_root(root).and_then(|top| {
-        receiver.directories.push(top);
-        let mut record = Vec::new();
-        while !receiver.directories.is_empty() {
-            receiver.take(wire::read(from, &mut record)?, from)?;
-        }
-        Ok(())
-    });
-    received.map_err(|source| Error { action: "write", path: joined(root, &receiver.path), source })
+    let failed = |names: &[Name], source| Error { action: "write", path: joined(root, names), source };
+    let mut receiver = Receiver::new(root).map_err(|source| failed(&[], source))?;
+    let mut record = Vec::new();
+    while !receiver.is_done {
+        let taken = wire::read(from, &mut record).and_then(|step| receiver.take(step, from));
+        taken.map_err(|source| failed(&receiver.path, source))?;
+    }
+    Ok(())
 }
 
 impl Receiver {
+    fn new(root: &Path) -> io::Result<Self> {
+        let top = open_root(root)?;
+        let walk = Walk::new(top.try_clone()?);
+        Ok(Self { top, walk, is_done: false, file: None, path: Vec::new(), buffer: Vec::new() })
+    }
+
     fn take(&mut self, step: Step, from: &mut dyn Read) -> io::Result<()> {
+        let depth = self.walk.names().count();
         if let Step::Enter(name)
         | Step::Remove(name)
         | Step::Open { name, .. }
         | Step::Make { name, .. }
         | Step::Link(name, _) = &step
         {
-            self.path.truncate(self.directories.len() - 1);
+            self.path.truncate(depth);
             self.path.push(checked(name)?.to_vec());
         }
-        let (Some(top), Some(here)) = (self.directories.first(), self.directories.last()) else { return Ok(()) };
+        let here = self.walk.directory();
         match step {
-            Step::Enter(_) if self.directories.len() > MAX_DEPTH => return Err(invalid("the tree is too deep")),
+            Step::Enter(_) if depth >= MAX_DEPTH => return Err(invalid("the tree is too deep")),
             Step::Enter(name) => {
                 fs::mkdirat(here, &name[..], Mode::RWXU)
                     .or_else(|it| if it == Errno::EXIST { Ok(()) } else { Err(it) })?;
-                self.directories.push(open_directory(here, &name)?);
+                enter(&mut self.walk, &name)?;
             }
             Step::Leave(attributes) => {
-                self.path.truncate(self.directories.len() - 1);
+                self.path.truncate(depth);
                 attributes.apply(Subject::Open(here.as_fd()))?;
-                self.directories.pop();
+                self.is_done = self.walk.leave()?.is_none();
             }
-            Step::Remove(name) => match fs::unlinkat(here, &name[..], AtFlags::empty()) {
-                Err(Errno::ISDIR) => std::fs::remove_dir_all(path_in(here, &name))?,
-                removed => removed?,
-            },
+            Step::Remove(name) => tree::remove_at(here, Path::new(OsStr::from_bytes(&name)))?,
             Step::Open { name, size, is_new: true } => {
                 let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
                 self.file = Some((fs::openat(here, &name[..], flags, Mode::RUSR)?.into(), size, size == 0));
@@ -87,9 +94,9 @@ impl Receiver {
             }
             Step::Link(name, path) => {
                 let (first, parents) = path.split_last().ok_or_else(|| invalid("a link has no path"))?;
-                let parent =
-                    parents.iter().try_fold(top.try_clone()?, |parent, it| open_directory(parent, checked(it)?))?;
-                fs::linkat(parent, checked(first)?, here, &name[..], AtFlags::empty())?;
+                let mut to_first = Walk::new(self.top.try_clone()?);
+                parents.iter().try_for_each(|parent| enter(&mut to_first, checked(parent)?))?;
+                fs::linkat(to_first.directory(), checked(first)?, here, &name[..], AtFlags::empty())?;
             }
             Step::Write { .. } | Step::Punch(_) | Step::Close(_) => self.change_file(step, from)?,
         }

@@ -5,16 +5,18 @@ use std::collections::hash_map::Entry;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::SystemTime;
 
+use mesh_base::tree::Walk;
 use rustix::fs::{self, AtFlags, FileType, OFlags, SeekFrom, Stat};
 use rustix::io::Errno;
 
 use super::attributes::{Attributes, Subject};
 use super::wire::{self, BLOCK, MAX_RUN, Name, Record, Shape, Signature, Step};
-use super::{Error, MAX_DEPTH, joined, names, open_directory, open_regular, open_root};
+use super::{Error, MAX_DEPTH, enter, joined, open_regular};
 
 /// The streams of one pass.
 pub struct Pass<'a> {
@@ -65,29 +67,43 @@ impl Pass<'_> {
     pub fn send(self, root: &Path) -> Result<(), Error> {
         let (path, linked, record, run) = (Vec::new(), HashMap::new(), Vec::new(), vec![0; MAX_RUN]);
         let mut sender = Sender { pass: self, next: None, path, entered: 0, linked, record, run };
-        let sent = open_root(root).and_then(|top| sender.directory(&top, true, true));
+        let sent = Walk::open(root).and_then(|walk| sender.tree(walk.sorted()));
         sent.map_err(|source| Error { action: "read", path: joined(root, &sender.path), source })
     }
 }
 
 impl Sender<'_> {
-    /// `is_known` if the manifest has its entries next.
-    fn directory(&mut self, directory: &OwnedFd, is_known: bool, is_changed: bool) -> io::Result<()> {
-        if self.path.len() > MAX_DEPTH {
-            return Err(io::Error::other(format!("it is more than {MAX_DEPTH} directories deep")));
-        }
-        for name in names(directory)? {
-            let known = if is_known { self.seek(Some(&name))? } else { None };
+    fn tree(&mut self, mut walk: Walk) -> io::Result<()> {
+        let mut levels = vec![Level { is_known: true, is_changed: true }];
+        while let Some(&level) = levels.last() {
+            if self.path.len() > MAX_DEPTH {
+                return Err(io::Error::other(format!("it is more than {MAX_DEPTH} directories deep")));
+            }
+            let Some(entry) = walk.next_entry()? else {
+                self.finish_directory(walk.directory(), level)?;
+                walk.leave()?;
+                levels.pop();
+                self.path.pop();
+                continue;
+            };
+            let name = entry.name.into_vec();
+            let known = if level.is_known { self.seek(Some(&name))? } else { None };
             self.path.push(name.clone());
-            self.entry(directory, name, known)?;
-            self.path.pop();
+            match self.entry(&mut walk, name, known)? {
+                Some(below) => levels.push(below),
+                None => drop(self.path.pop()),
+            }
         }
-        if is_known {
+        Ok(())
+    }
+
+    fn finish_directory(&mut self, directory: &OwnedFd, level: Level) -> io::Result<()> {
+        if level.is_known {
             self.seek(None)?;
             self.take()?;
         }
         self.note(&Record::End)?;
-        if is_changed || self.entered == self.path.len() {
+        if level.is_changed || self.entered == self.path.len() {
             let attributes = Attributes::of(Subject::Open(directory.as_fd()), &fs::fstat(directory)?)?;
             self.step(self.path.len(), &Step::Leave(attributes))?;
             self.entered = self.path.len().saturating_sub(1);
@@ -96,7 +112,7 @@ impl Sender<'_> {
     }
 
     /// Removes the manifest's entries before a name, or all that are left, and returns the one with that name.
-    fn seek(&mut self, name: Option<&Name>) -> io::Result<Option<(Shape, Option<Signature>)>> {
+    fn seek(&mut self, name: Option<&Name>) -> io::Result<Option<Known>> {
         while matches!(self.peek()?, Record::Entry(known, ..) if name.is_none_or(|name| known <= name)) {
             let Record::Entry(known, shape, signature) = self.take()? else { break };
             if Some(&known) == name {
@@ -107,9 +123,10 @@ impl Sender<'_> {
         Ok(None)
     }
 
-    fn entry(&mut self, parent: &OwnedFd, name: Name, known: Option<(Shape, Option<Signature>)>) -> io::Result<()> {
+    /// Sends an entry. If that is a directory, the walk enters it, and its level is returned.
+    fn entry(&mut self, walk: &mut Walk, name: Name, known: Option<Known>) -> io::Result<Option<Level>> {
         let depth = self.path.len() - 1;
-        let found = match self.open(parent, &name, known.as_ref()) {
+        let found = match self.open(walk, &name, known.as_ref()) {
             Err(error) if has_changed(&error) => None,
             found => Some(found?),
         };
@@ -119,12 +136,14 @@ impl Sender<'_> {
         if let Some((shape, _)) = known.as_ref().filter(|_| !is_kept) {
             self.remove(depth, name.clone(), shape)?;
         }
-        let Some(Found { shape, stat, content }) = found else { return Ok(()) };
+        let Some(Found { shape, stat, content }) = found else { return Ok(None) };
         let signature = known.and_then(|it| it.1).filter(|it| *it == signature(&stat));
         let proof = signature.or_else(|| self.proof(&stat));
         self.note(&Record::Entry(name.clone(), shape.clone(), proof))?;
         match (content, shape) {
-            (Content::Directory(below), _) => self.directory(&below, is_kept, !is_kept || signature.is_none()),
+            (Content::Directory, _) => {
+                return Ok(Some(Level { is_known: is_kept, is_changed: !is_kept || signature.is_none() }));
+            }
             (Content::File(file), _) => self.file(name, &file, &stat, is_kept),
             (Content::Other(attributes, target), _) => {
                 self.step(depth, &Step::Make { name, attributes, device: stat.st_rdev, target })
@@ -138,10 +157,12 @@ impl Sender<'_> {
                 (self.pass.progress)(u64::try_from(i128::from(stat.st_blocks) * 512).unwrap_or(0))
             }
             (Content::Unchanged, Shape::Link(_) | Shape::Other | Shape::Directory) => Ok(()),
-        }
+        }?;
+        Ok(None)
     }
 
-    fn open(&mut self, parent: &OwnedFd, name: &[u8], known: Option<&(Shape, Option<Signature>)>) -> io::Result<Found> {
+    fn open(&mut self, walk: &mut Walk, name: &[u8], known: Option<&Known>) -> io::Result<Found> {
+        let parent = walk.directory();
         let mut stat = fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
         let (kind, inode) = (FileType::from_raw_mode(stat.st_mode), (stat.st_dev.into(), stat.st_ino.into()));
         let is_linked = stat.st_nlink > 1 && kind != FileType::Directory;
@@ -154,7 +175,7 @@ impl Sender<'_> {
             _ => Shape::Other,
         };
         let content = match shape {
-            Shape::Directory => Content::Directory(open_directory(parent, name)?),
+            Shape::Directory => enter(walk, name).map(|()| Content::Directory)?,
             _ if known == Some(&(shape.clone(), Some(signature(&stat)))) => Content::Unchanged,
             Shape::File => {
                 let file;
@@ -281,6 +302,18 @@ impl Sender<'_> {
     }
 }
 
+/// What the last manifest has of an entry.
+type Known = (Shape, Option<Signature>);
+
+/// A directory that the walk has entered.
+#[derive(Clone, Copy)]
+struct Level {
+    /// Whether the last manifest has its entries next.
+    is_known: bool,
+    /// Whether its own attributes may differ from the receiver's.
+    is_changed: bool,
+}
+
 struct Found {
     shape: Shape,
     stat: Stat,
@@ -288,7 +321,8 @@ struct Found {
 }
 
 enum Content {
-    Directory(OwnedFd),
+    /// The walk has entered it.
+    Directory,
     File(File),
     /// With the target, if it is a symbolic link.
     Other(Attributes, Vec<u8>),

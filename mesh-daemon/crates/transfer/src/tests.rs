@@ -81,7 +81,7 @@ fn change(root: &Path, outside: &Path, random: &mut StdRng) {
                 Mode::RUSR,
             )?)
         }),
-        12 if one != root => fs::remove_file(&one).or_else(|_| fs::remove_dir_all(&one)),
+        12 if one != root => mesh_base::tree::remove(&one),
         13 if one != root => fs::rename(&one, new),
         14 if is_real(&one) => {
             fs::set_permissions(&one, fs::Permissions::from_mode(0o700 | random.random_range(0..0o7777)))

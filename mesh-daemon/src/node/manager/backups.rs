@@ -51,7 +51,7 @@ pub(crate) fn exist(folder: &Path, cluster: ClusterId) -> bool {
 /// Removes the backups of a swarm.
 pub(crate) fn remove(folder: &Path, cluster: ClusterId) -> Result<(), NodeError> {
     let folder = folder.join(cluster.to_string());
-    atomic_file::remove_folder(&folder).map_err(|source| NodeError::Backups { folder, source })
+    crate::tree::remove(&folder).map_err(|source| NodeError::Backups { folder, source })
 }
 
 /// Removes a swarm's unencrypted backups, before its keys are locked.

@@ -87,7 +87,7 @@ impl SwarmFiles {
             }
             FileStep::Remove(File::Log) => ("remove the Raft log", remove_log(&self.0.join(LOG_FILE))),
             FileStep::Remove(file) => ("remove the node's files", atomic_file::remove(&self.0.join(file.name()))),
-            FileStep::RemoveStaged => ("remove unused files", atomic_file::remove_folder(&self.staged())),
+            FileStep::RemoveStaged => ("remove unused files", crate::tree::remove(&self.staged())),
             FileStep::RollBackQuarantine => ("undo an interrupted restore", quarantine.roll_back()),
             FileStep::RemoveQuarantine => ("remove the files of an interrupted restore", quarantine.remove()),
         };

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::atomic_file::{self, remove_folder};
+use crate::{atomic_file, tree};
 
 /// The quarantine directories. Which of them exists records the progress.
 pub(super) struct Quarantine {
@@ -40,12 +40,12 @@ impl Quarantine {
                 .try_for_each(|(path, name)| atomic_file::put(&path, &self.folder.join(name)))?;
             fs::remove_dir(&self.moving)?;
         }
-        remove_folder(&self.replaced)
+        tree::remove(&self.replaced)
     }
 
     /// Deletes all quarantine directories.
     pub(super) fn remove(&self) -> io::Result<()> {
-        [&self.kept, &self.moving, &self.replaced].into_iter().try_for_each(|folder| remove_folder(folder))
+        [&self.kept, &self.moving, &self.replaced].into_iter().try_for_each(|folder| tree::remove(folder))
     }
 }
 

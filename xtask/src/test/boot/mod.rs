@@ -61,9 +61,7 @@ fn system(folder: &Path) -> Result<PathBuf> {
         let mirror = sources.lines().next().context("apt knows no source of Debian 12")?;
         // Under its name only when it is whole.
         let part = folder.join("system.part");
-        if part.exists() {
-            fs::remove_dir_all(&part).with_context(|| format!("remove {}", part.display()))?;
-        }
+        crate::folder::remove(&part)?;
         fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
         let mut debian = command::program("mmdebstrap");
         debian.args([

@@ -140,7 +140,12 @@ pub(crate) async fn prune(
             bytes += match destroy(&api, &name).await {
                 // Another request came first.
                 Err(RuntimeError::NoVolume { .. } | RuntimeError::VolumeInUse { .. }) => continue,
-                freed => freed.map_err(|error| runtime_error(&error))?,
+                // As in Docker, a volume that resists holds up no other.
+                Err(error) => {
+                    tracing::warn!(volume = name, error = mesh_base::report::chain(&error), "failed to prune a volume");
+                    continue;
+                }
+                Ok(freed) => freed,
             };
             removed.push(name);
         }

@@ -2,7 +2,6 @@
 //! Otherwise empty files stand in, because the engine requires the source of each bind mount to exist.
 
 use std::fs::{self, File};
-use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use mesh_base::report::chain;
@@ -58,10 +57,7 @@ impl DockerRuntime {
         self.gates.remove(task)?;
         let memory = self.files.join(task.to_string());
         secret_files::unmount(&memory)?;
-        match fs::remove_dir_all(&memory) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(RuntimeError::file("remove", &memory)(error)),
-            _ => Ok(()),
-        }
+        mesh_base::tree::remove(&memory).map_err(RuntimeError::file("remove", &memory))
     }
 }
 

@@ -8,7 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mesh_base::atomic_file;
+use mesh_base::report::chain;
+use mesh_base::{atomic_file, tree};
 use serde::{Deserialize, Serialize};
 
 use super::ImageError;
@@ -43,7 +44,7 @@ impl Layers {
         for entry in layers.entries()? {
             let path = entry.path();
             if path.is_dir() && !path.with_extension("json").exists() {
-                fs::remove_dir_all(&path).map_err(ImageError::file("remove", &path))?;
+                remove_files(&path);
             }
         }
         Ok(layers)
@@ -75,7 +76,7 @@ impl Layers {
         below: &[Layer],
         limit: u64,
     ) -> Result<(), ImageError> {
-        let new = self.root.join(format!("{UNFINISHED}{}", self.next.fetch_add(1, Ordering::Relaxed)));
+        let new = self.unused_path();
         fs::create_dir(&new).map_err(ImageError::file("create", &new))?;
         let packed = LayerBlob { blob: layer.blob.clone(), diff: layer.diff.clone(), file: content.path(&layer.blob) };
         let lower: Vec<_> = below.iter().rev().map(|layer| self.root.join(Self::name(layer))).collect();
@@ -83,9 +84,7 @@ impl Layers {
         let unpacked = self.unpacker.as_ref().map_or_else(|| request.execute(), |helper| helper.execute(&request));
         let done = unpacked.and_then(|bytes| {
             let target = self.root.join(Self::name(layer));
-            if target.exists() {
-                fs::remove_dir_all(&target).map_err(ImageError::file("remove", &target))?;
-            }
+            tree::remove(&target).map_err(ImageError::file("remove", &target))?;
             fs::rename(&new, &target).map_err(ImageError::file("rename to", &target))?;
             let directory = fs::File::open(&target).map_err(ImageError::file("open", &target))?;
             rustix::fs::syncfs(&directory).map_err(|errno| ImageError::file("write", &target)(errno.into()))?;
@@ -95,8 +94,7 @@ impl Layers {
             atomic_file::write(&target, &marker, 0o600).map_err(ImageError::file("write", &target))
         });
         if done.is_err() {
-            // Report the original error; leftovers are removed at the next start.
-            let _ = fs::remove_dir_all(&new);
+            remove_files(&new);
         }
         done
     }
@@ -126,7 +124,18 @@ impl Layers {
     fn remove(marker: &Path) -> Result<(), ImageError> {
         let directory = marker.with_extension("");
         fs::remove_file(marker).map_err(ImageError::file("remove", marker))?;
-        fs::remove_dir_all(&directory).map_err(ImageError::file("remove", &directory))
+        remove_files(&directory);
+        Ok(())
+    }
+
+    /// A path for a layer that is being unpacked. What an earlier daemon has left may have resisted its removal.
+    fn unused_path(&self) -> PathBuf {
+        loop {
+            let path = self.root.join(format!("{UNFINISHED}{}", self.next.fetch_add(1, Ordering::Relaxed)));
+            if !path.exists() {
+                return path;
+            }
+        }
     }
 
     fn marker(&self, layer: &Layer) -> PathBuf {
@@ -136,5 +145,12 @@ impl Layers {
     fn entries(&self) -> Result<Vec<fs::DirEntry>, ImageError> {
         let entries = fs::read_dir(&self.root).map_err(ImageError::file("list", &self.root))?;
         entries.collect::<Result<_, _>>().map_err(ImageError::file("list", &self.root))
+    }
+}
+
+/// Removes a directory that has no marker. A failure holds nothing up, and the next start tries again.
+fn remove_files(directory: &Path) {
+    if let Err(error) = tree::remove(directory) {
+        tracing::warn!(path = %directory.display(), error = chain(&error), "image store: failed to remove a layer");
     }
 }

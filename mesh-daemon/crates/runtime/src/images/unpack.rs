@@ -196,8 +196,7 @@ impl Layer<'_> {
             self.create_implied(parent)?;
         }
         match fs::symlink_metadata(path) {
-            Ok(there) if there.is_dir() => fs::remove_dir_all(path),
-            Ok(_) => fs::remove_file(path),
+            Ok(_) => mesh_base::tree::remove(path),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error),
         }

@@ -4,15 +4,17 @@
 //! files. It replies with one line of JSON, before it writes an archive or after it has read one. Synchronous and
 //! single-threaded.
 
-use std::fs::{self, File, Metadata};
+use std::ffi::OsStr;
+use std::fs::{self, File, FileType, Metadata};
 use std::io::{self, Read, Write};
 use std::mem::ManuallyDrop;
-use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, lchown};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Component, Path};
 
 use mesh_base::report::chain;
+use mesh_base::tree::{Visit, Walk};
 use nix::sched::{CloneFlags, setns};
 use rustix::fs::{CWD, Mode, OFlags, fstat, openat, readlinkat, stat};
 use serde::{Deserialize, Serialize};
@@ -102,7 +104,7 @@ fn read(path: &Path, descriptors: &File, out: &mut impl Write) -> io::Result<()>
     // The reply is already sent, so an error can only show as a truncated archive. Dropping the builder would append the
     // end-of-archive marker, at which clients stop reading and report success.
     let mut archive = ManuallyDrop::new(Builder::new(out));
-    pack(path, name, descriptors, &mut *archive)?;
+    pack(&path, &name, descriptors, &mut *archive)?;
     archive.get_mut().flush()
 }
 
@@ -117,51 +119,61 @@ fn describe(path: &Path, name: &[u8], found: &Metadata) -> PathStat {
     }
 }
 
-fn pack(path: PathBuf, name: Vec<u8>, descriptors: &File, into: &mut Builder<impl Write>) -> io::Result<()> {
-    let mut left = vec![(path, name)];
-    while let Some((path, name)) = left.pop() {
-        let handle = match open_handle(&path) {
-            Ok(handle) => handle,
-            // Removed since its directory was read.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(error),
-        };
-        let found = handle.metadata()?;
-        let kind = found.file_type();
-        // Sockets cannot be archived.
-        if kind.is_socket() {
-            continue;
-        }
-        let mut header = Header::new_gnu();
-        header.set_metadata(&found);
-        header.set_size(0);
-        if kind.is_symlink() {
-            put(into, header, &name, Some(readlinkat(&handle, "", Vec::new())?.as_bytes()), io::empty())?;
-        } else if kind.is_dir() {
-            put(into, header, &[&name[..], b"/"].concat(), None, io::empty())?;
-            let mut inside: Vec<_> = fs::read_dir(&path)?.collect::<Result<_, _>>()?;
-            inside.sort_by_key(|entry| std::cmp::Reverse(entry.file_name()));
-            let named = |entry: fs::DirEntry| (entry.path(), [&name[..], b"/", entry.file_name().as_bytes()].concat());
-            left.extend(inside.into_iter().map(named));
-        } else if kind.is_file() {
-            header.set_size(found.size());
-            // Pad or truncate to the size in the header, in case the file changes.
-            put(into, header, &name, None, reopen(&handle, descriptors)?.chain(io::repeat(0)).take(found.size()))?;
-        } else {
-            if kind.is_char_device() || kind.is_block_device() {
-                header.set_device_major(rustix::fs::major(found.rdev()))?;
-                header.set_device_minor(rustix::fs::minor(found.rdev()))?;
+fn pack(path: &Path, name: &[u8], descriptors: &File, into: &mut Builder<impl Write>) -> io::Result<()> {
+    let top = open_handle(CWD, path)?;
+    if pack_entry(&top, name, descriptors, into)?.is_dir() {
+        let mut walk = Walk::new(reopen(&top, descriptors)?.into()).sorted();
+        while let Some(visit) = walk.advance()? {
+            let Visit::Entry(entry) = visit else { continue };
+            let handle = match open_handle(walk.directory(), Path::new(&entry.name)) {
+                Ok(handle) => handle,
+                // Removed since its directory was read.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                Err(error) => return Err(error),
+            };
+            let below = walk.names().chain([entry.name.as_os_str()]).map(OsStr::as_bytes);
+            let name = Vec::from_iter([name].into_iter().chain(below)).join(&b'/');
+            if pack_entry(&handle, &name, descriptors, into)?.is_dir() {
+                walk.enter(&entry.name)?;
             }
-            put(into, header, &name, None, io::empty())?;
         }
     }
     into.finish()
 }
 
+/// Appends a file, or a directory without its content, and returns its type.
+fn pack_entry(handle: &File, name: &[u8], descriptors: &File, into: &mut Builder<impl Write>) -> io::Result<FileType> {
+    let found = handle.metadata()?;
+    let kind = found.file_type();
+    // Sockets cannot be archived.
+    if kind.is_socket() {
+        return Ok(kind);
+    }
+    let mut header = Header::new_gnu();
+    header.set_metadata(&found);
+    header.set_size(0);
+    if kind.is_symlink() {
+        put(into, header, name, Some(readlinkat(handle, "", Vec::new())?.as_bytes()), io::empty())?;
+    } else if kind.is_dir() {
+        put(into, header, &[name, b"/"].concat(), None, io::empty())?;
+    } else if kind.is_file() {
+        header.set_size(found.size());
+        // Pad or truncate to the size in the header, in case the file changes.
+        put(into, header, name, None, reopen(handle, descriptors)?.chain(io::repeat(0)).take(found.size()))?;
+    } else {
+        if kind.is_char_device() || kind.is_block_device() {
+            header.set_device_major(rustix::fs::major(found.rdev()))?;
+            header.set_device_minor(rustix::fs::minor(found.rdev()))?;
+        }
+        put(into, header, name, None, io::empty())?;
+    }
+    Ok(kind)
+}
+
 /// Opens a path without access to its content. The container may replace any file with a device node, whose driver acts
 /// when it is opened, and no device cgroup confines this process.
-fn open_handle(path: &Path) -> io::Result<File> {
-    Ok(openat(CWD, path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
+fn open_handle(directory: impl AsFd, path: &Path) -> io::Result<File> {
+    Ok(openat(directory, path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
 }
 
 /// Opens the file of a handle for reading, whatever has its name by now.
@@ -245,12 +257,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
         fs::write(&path, "hello").unwrap();
-        let handle = open_handle(&path).unwrap();
+        let handle = open_handle(CWD, &path).unwrap();
         fs::remove_file(&path).unwrap();
         nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
         assert_eq!(io::read_to_string(reopen(&handle, &descriptors()).unwrap()).unwrap(), "hello");
         // Opening the FIFO itself would block, and it would then have a reader.
-        let _fifo = open_handle(&path).unwrap();
+        let _fifo = open_handle(CWD, &path).unwrap();
         let writer = openat(CWD, &path, OFlags::WRONLY | OFlags::NONBLOCK, Mode::empty());
         assert_eq!(writer.unwrap_err(), rustix::io::Errno::NXIO);
     }
@@ -285,11 +297,30 @@ mod tests {
     }
 
     #[test]
+    fn an_archive_has_files_beyond_the_longest_path() {
+        let top = tempfile::tempdir().unwrap();
+        let (directory, depth) = ("d".repeat(100), 50);
+        let mut walk = Walk::open(top.path()).unwrap();
+        for _ in 0..depth {
+            fs::create_dir(walk.path_to(directory.as_ref())).unwrap();
+            assert!(walk.enter(directory.as_ref()).unwrap());
+        }
+        fs::write(walk.path_to("file".as_ref()), "hello").unwrap();
+        let mut archive = Builder::new(Vec::new());
+        pack(top.path(), b"top", &descriptors(), &mut archive).unwrap();
+
+        let mut archive = tar::Archive::new(&archive.get_ref()[..]);
+        let file = archive.entries().unwrap().nth(depth + 1).unwrap().unwrap();
+        assert_eq!(file.path_bytes(), format!("top/{}file", format!("{directory}/").repeat(depth)).as_bytes());
+        assert_eq!(io::read_to_string(file).unwrap(), "hello");
+    }
+
+    #[test]
     fn an_archive_that_is_cut_inside_an_entry_is_not_extracted_as_complete() {
         let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         fs::write(from.path().join("file"), [7; 2000]).unwrap();
         let mut archive = Builder::new(Vec::new());
-        pack(from.path().join("file"), b"file".to_vec(), &descriptors(), &mut archive).unwrap();
+        pack(&from.path().join("file"), b"file", &descriptors(), &mut archive).unwrap();
         for length in [100, 512, 1024, 2511] {
             write(to.path(), None, &archive.get_ref()[..length]).unwrap_err();
         }

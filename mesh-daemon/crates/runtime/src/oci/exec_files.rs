@@ -47,7 +47,7 @@ impl ExecFiles {
 impl Drop for ExecFiles {
     fn drop(&mut self) {
         // The next daemon tries again.
-        let _ = fs::remove_dir_all(&self.0);
+        let _ = mesh_base::tree::remove(&self.0);
     }
 }
 

@@ -61,7 +61,7 @@ fn container_output() {
         input.chunks(7).for_each(|chunk| lines.add(Stream::Stdout, chunk));
         lines.end(Stream::Stdout);
         let texts = Vec::from_iter(read(directory.path(), None).into_iter().map(|line| line.text));
-        fs::remove_dir_all(log).unwrap();
+        mesh_base::tree::remove(log.as_ref()).unwrap();
         assert!(texts.iter().all(|text| str::from_utf8(text).unwrap().chars().count() <= LINE_BYTES));
         let text = texts.concat();
         assert_eq!(str::from_utf8(&text[start.len()..]).unwrap(), String::from_utf8_lossy(input));

@@ -102,7 +102,7 @@ impl Inner {
                 rootfs::remove(&directory).and_then(|()| inner.make(&directory, &of, &container, &image, &mut mounted));
             made.inspect_err(|_| {
                 // Report the original error; leftovers are removed at the next start.
-                let _ = inner.volumes.remove(&mounted.anonymous);
+                inner.volumes.remove_anonymous(&mounted.anonymous);
                 let _ = rootfs::remove(&directory);
             })
         };
@@ -322,7 +322,7 @@ impl Inner {
                 shared.retain(|volume| volume.containers.iter().any(|user| *user != id));
                 own_volumes.retain(|name| shared.iter().all(|volume| volume.name != *name));
             }
-            inner.volumes.remove(&own_volumes)?;
+            inner.volumes.remove_anonymous(&own_volumes);
             let _unsaved = inner.save_volume_use(&directory);
             // Delete the record first, so that leftovers of a crash are cleaned up at the next start.
             let path = directory.record();

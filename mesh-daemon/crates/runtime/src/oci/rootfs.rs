@@ -230,12 +230,7 @@ pub(super) fn remove(directory: &StateDir) -> Result<(), RuntimeError> {
     // Unmount first: deleting through the mount of a network share would destroy shared data.
     secret_files::unmount(&directory.rootfs())?;
     unmount_sources(directory)?;
-    match fs::remove_dir_all(&directory.path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(RuntimeError::file("remove", &directory.path)(error))
-        }
-        _ => Ok(()),
-    }
+    mesh_base::tree::remove(&directory.path).map_err(RuntimeError::file("remove", &directory.path))
 }
 
 #[test]

@@ -2,13 +2,14 @@
 //! share whose server is away would block.
 
 use std::collections::HashSet;
-use std::os::fd::{AsFd, OwnedFd};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat, openat2, statat};
+use mesh_base::tree::{Visit, Walk};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, Stat, openat2, statat};
 use rustix::io::Errno;
 use tokio::sync::Semaphore;
 
@@ -19,8 +20,6 @@ use crate::{RuntimeError, TreeSize};
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Trees of up to this many entries are measured first. The others share the remaining time.
 const SMALL_TREE_ENTRIES: u64 = 1000;
-/// Each level holds a file descriptor. A deeper tree is partial.
-const MAX_DEPTH: usize = 64;
 /// Hard-linked files that are remembered per tree. Further ones count once per link.
 const MAX_LINKED_FILES: usize = 100_000;
 /// Requests that are measured at a time. Others wait in order of arrival.
@@ -59,81 +58,64 @@ fn measure_all(trees: &[PathBuf], deadline: Instant) -> Vec<Option<TreeSize>> {
     sizes
 }
 
-fn measure(tree: &Path, entries: u64, deadline: Instant) -> Option<TreeSize> {
-    walk(tree, entries, deadline, &mut |_| {})
+fn measure(tree: &Path, max_entries: u64, deadline: Instant) -> Option<TreeSize> {
+    let mut entries = 0;
+    let mut may_go_on = || {
+        entries += 1;
+        entries <= max_entries && Instant::now() < deadline
+    };
+    count(tree, &mut may_go_on, &mut |_| {})
 }
 
 /// The latest modification time up to `limit` among the files of a tree. After the deadline it is a lower bound.
 pub(super) fn last_write(tree: &Path, limit: Timestamp, deadline: Instant) -> Option<Timestamp> {
     let mut last = None;
-    walk(tree, u64::MAX, deadline, &mut |file| {
+    count(tree, &mut || Instant::now() < deadline, &mut |file| {
         last = last.max(Timestamp::from_second(file.st_mtime).ok().filter(|at| *at <= limit));
     });
     last
 }
 
-fn walk(tree: &Path, entries: u64, deadline: Instant, visit: &mut dyn FnMut(&Stat)) -> Option<TreeSize> {
+/// The bytes of a tree, however long it takes to count them.
+pub(super) fn bytes(tree: &Path) -> u64 {
+    count(tree, &mut || true, &mut |_| {}).unwrap_or_default().bytes
+}
+
+/// Adds up the regular files of a tree, and passes each to `visit`. `may_go_on` is asked before each entry.
+fn count(tree: &Path, may_go_on: &mut dyn FnMut() -> bool, visit: &mut dyn FnMut(&Stat)) -> Option<TreeSize> {
     let parent = rustix::fs::open(tree.parent()?, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
     let name = tree.file_name()?;
-    let top = match parent.and_then(|parent| open_directory(parent, name)) {
-        Ok(top) => top,
+    let (flags, here) = (OFlags::DIRECTORY | OFlags::CLOEXEC, ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS);
+    let mut walk = match parent.and_then(|parent| openat2(parent, name, flags, Mode::empty(), here)) {
+        Ok(top) => Walk::new(top).within_mount(),
         Err(Errno::NOENT) => return Some(TreeSize::default()),
         Err(_) => return None,
     };
-    let mut walk = Walk { size: TreeSize::default(), linked: HashSet::new(), entries, deadline, visit };
-    let ended = walk.add(top, 0);
-    Some(TreeSize { is_partial: walk.size.is_partial || ended.is_err(), ..walk.size })
-}
-
-fn open_directory(parent: impl AsFd, name: impl rustix::path::Arg) -> Result<OwnedFd, Errno> {
-    let (flags, here) = (OFlags::DIRECTORY | OFlags::CLOEXEC, ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS);
-    openat2(parent, name, flags, Mode::empty(), here)
-}
-
-struct Walk<'a> {
-    size: TreeSize,
-    /// The inodes with several links that are counted.
-    linked: HashSet<u64>,
-    /// How many more entries may be read.
-    entries: u64,
-    deadline: Instant,
-    /// Called for each regular file.
-    visit: &'a mut dyn FnMut(&Stat),
-}
-
-impl Walk<'_> {
-    /// Adds the files below a directory. An error ends the walk.
-    fn add(&mut self, directory: OwnedFd, depth: usize) -> Result<(), Errno> {
-        let mut entries = Dir::new(directory)?;
-        while let Some(entry) = entries.read().transpose()? {
-            let name = entry.file_name();
-            if name == c"." || name == c".." {
-                continue;
-            }
-            self.entries = self.entries.checked_sub(1).filter(|_| Instant::now() < self.deadline).ok_or(Errno::TIME)?;
-            if matches!(entry.file_type(), FileType::Directory | FileType::Unknown) {
-                match open_directory(entries.fd()?, name) {
-                    Ok(below) if depth < MAX_DEPTH => self.add(below, depth + 1)?,
-                    Err(Errno::NOTDIR | Errno::LOOP | Errno::XDEV | Errno::NOENT) => {}
-                    Ok(_) | Err(_) => self.size.is_partial = true,
-                }
-            }
-            // The file may have been removed since.
-            if entry.file_type() != FileType::Directory
-                && let Ok(file) = statat(entries.fd()?, name, AtFlags::SYMLINK_NOFOLLOW)
-                && FileType::from_raw_mode(file.st_mode) == FileType::RegularFile
-                && !self.linked.contains(&file.st_ino)
-            {
-                (self.visit)(&file);
-                if file.st_nlink > 1 && self.linked.len() < MAX_LINKED_FILES {
-                    self.linked.insert(file.st_ino);
-                }
-                // The holes of a sparse file take no space.
-                let bytes = file.st_size.min(file.st_blocks.saturating_mul(512));
-                self.size.bytes = self.size.bytes.saturating_add(bytes.unsigned_abs());
-            }
+    let (mut size, mut linked_inodes) = (TreeSize::default(), HashSet::new());
+    loop {
+        let entry = match walk.advance() {
+            Ok(None) => return Some(size),
+            Ok(Some(Visit::Left(_))) => continue,
+            Ok(Some(Visit::Entry(entry))) if may_go_on() => entry,
+            Ok(Some(Visit::Entry(_))) | Err(_) => return Some(TreeSize { is_partial: true, ..size }),
+        };
+        if entry.kind == FileType::Directory {
+            size.is_partial |= walk.enter(&entry.name).is_err_and(|error| error.kind() != ErrorKind::CrossesDevices);
+            continue;
         }
-        Ok(())
+        // The file may have been removed since.
+        if let Ok(file) = statat(walk.directory(), &entry.name, AtFlags::SYMLINK_NOFOLLOW)
+            && FileType::from_raw_mode(file.st_mode) == FileType::RegularFile
+            && !linked_inodes.contains(&file.st_ino)
+        {
+            visit(&file);
+            if file.st_nlink > 1 && linked_inodes.len() < MAX_LINKED_FILES {
+                linked_inodes.insert(file.st_ino);
+            }
+            // The holes of a sparse file take no space.
+            let bytes = file.st_size.min(file.st_blocks.saturating_mul(512));
+            size.bytes = size.bytes.saturating_add(bytes.unsigned_abs());
+        }
     }
 }
 
@@ -161,9 +143,11 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let trees = ["small", "many", "deep", "missing", "link"].map(|name| root.path().join(name));
         let [small, many, deep, _, link] = &trees;
-        for directory in [&small.join("below"), many, &deep.join("d/".repeat(MAX_DEPTH + 1))] {
+        let bottom = deep.join("d/".repeat(300));
+        for directory in [&small.join("below"), many, &bottom] {
             fs::create_dir_all(directory).unwrap();
         }
+        fs::write(bottom.join("file"), [1; 7]).unwrap();
         fs::write(small.join("below/file"), [1; 100]).unwrap();
         fs::hard_link(small.join("below/file"), small.join("again")).unwrap();
         fs::File::create(small.join("sparse")).unwrap().set_len(1 << 30).unwrap();
@@ -174,7 +158,7 @@ mod tests {
         let size = |bytes, is_partial| Some(TreeSize { bytes, is_partial });
         assert_eq!(
             measure_all(&trees, Instant::now() + Duration::from_hours(1)),
-            [size(100, false), size(SMALL_TREE_ENTRIES + 1, false), size(0, true), size(0, false), None]
+            [size(100, false), size(SMALL_TREE_ENTRIES + 1, false), size(7, false), size(0, false), None]
         );
         assert_eq!(measure_all(&trees[..2], Instant::now()), [size(0, true); 2]);
     }

@@ -5,6 +5,8 @@ use std::fs::{self, File};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
+use mesh_base::report::chain;
+use mesh_base::tree;
 use mesh_model::container::{Mount, MountKind, Relabel};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -12,7 +14,7 @@ use serde_json::Value;
 use super::bundle::Bind;
 use super::mounting::{self, DATA, UNTRIED, VolumeMount};
 use super::state_dir::{self, Record, StateDir};
-use super::{docker_paths, local_driver};
+use super::{docker_paths, local_driver, tree_size};
 use crate::images::{Digest, ImageConfig};
 use crate::{Container, ContainerId, RuntimeError, Volume, VolumeSpec, mount_table};
 
@@ -249,8 +251,8 @@ impl Volumes {
         if let Some(by) = found.containers.into_iter().next() {
             return Err(RuntimeError::VolumeInUse { name: found.name, by });
         }
-        let bytes = bytes(&found.path);
-        self.remove(&[found.name])?;
+        let bytes = tree_size::bytes(&found.path);
+        self.remove(&found.name)?;
         Ok(bytes)
     }
 
@@ -259,12 +261,16 @@ impl Volumes {
         self.root.join(name).join(SHARED).exists()
     }
 
-    /// Deletes volumes without checking for users, such as a container's anonymous ones.
-    pub(super) fn remove(&self, names: &[String]) -> Result<(), RuntimeError> {
-        for path in names.iter().map(|name| self.root.join(name)).filter(|path| path.exists()) {
-            fs::remove_dir_all(&path).map_err(RuntimeError::file("remove", &path))?;
+    /// Deletes a container's anonymous volumes without checking for users. One that resists is logged, and stays in the list.
+    pub(super) fn remove_anonymous(&self, names: &[String]) {
+        for error in names.iter().filter_map(|name| self.remove(name).err()) {
+            tracing::warn!(error = chain(&error), "failed to remove an anonymous volume");
         }
-        Ok(())
+    }
+
+    fn remove(&self, name: &str) -> Result<(), RuntimeError> {
+        let path = self.root.join(name);
+        tree::remove(&path).map_err(RuntimeError::file("remove", &path))
     }
 }
 
@@ -313,17 +319,6 @@ fn check_driver(driver: &str) -> Result<(), RuntimeError> {
         "" | "local" => Ok(()),
         _ => Err(RuntimeError::NeedsEngine { what: "a volume driver other than local" }),
     }
-}
-
-/// The total size of the files under a directory.
-fn bytes(directory: &Path) -> u64 {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let held = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(of) if of.is_dir() => bytes(&entry.path()),
-        Ok(of) => of.len(),
-        Err(_) => 0,
-    };
-    entries.map(held).sum()
 }
 
 fn unsupported(what: &'static str) -> RuntimeError {

@@ -52,7 +52,7 @@ impl Links {
 pub(super) fn renew_all(root: &Path, containers: &[StateDir]) -> io::Result<()> {
     let entries = fs::read_dir(docker_paths::logs(root))?.flatten();
     let removed = entries.filter(|entry| !root.join("containers").join(entry.file_name()).exists());
-    let removed = removed.map(|entry| fs::remove_dir_all(entry.path()));
+    let removed = removed.map(|entry| mesh_base::tree::remove(&entry.path()));
     // A container may be removed meanwhile. One failure holds up no other container.
     let results = removed.chain(containers.iter().map(|container| Links::of(container).renew()));
     Vec::from_iter(results.map(if_present)).into_iter().try_for_each(|one| one.map(drop))

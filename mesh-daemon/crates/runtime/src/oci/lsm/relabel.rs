@@ -1,16 +1,13 @@
 //! Sets the security label of a directory tree that running containers may change meanwhile.
 
-use std::fs::{self, File};
-use std::io;
-use std::os::fd::AsRawFd as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::{fs, io};
 
-use rustix::fs::{Mode, OFlags, XattrFlags, lgetxattr, lsetxattr};
+use mesh_base::tree::{Entry, Visit, Walk};
+use rustix::fs::{FileType, XattrFlags, lgetxattr, lsetxattr};
 use rustix::io::Errno;
 
 const ATTRIBUTE: &str = "security.selinux";
-/// Maximum nesting of directories; each level holds two descriptors. A deeper tree is an error.
-const MAX_DEPTH: u32 = 256;
 /// With a container's label on one of these, the host's own services would fail.
 const SYSTEM_DIRECTORIES: &str = "/ /bin /boot /dev /etc /etc/pki /home /lib /lib64 /media /mnt /opt /proc /root /run /sbin \
     /srv /sys /tmp /usr /usr/bin /usr/lib /usr/lib64 /usr/sbin /var /var/lib /var/log";
@@ -28,25 +25,24 @@ pub(super) fn relabel(path: &Path, label: &str) -> io::Result<()> {
     if current[..length].split(|byte| *byte == 0).next() == Some(label.as_bytes()) {
         return Ok(());
     }
-    label_tree(&path, label, MAX_DEPTH)
+    label_tree(&path, label)
 }
 
-/// Labels a directory after its content, so that an interrupted run is repeated. Entries are reached through the descriptor
-/// of their directory, so no symlink is followed.
-fn label_tree(path: &Path, label: &str, depth: u32) -> io::Result<()> {
-    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    match rustix::fs::open(path, flags, Mode::empty()).map(File::from) {
-        Ok(directory) => {
-            let depth = depth.checked_sub(1);
-            let depth = depth.ok_or_else(|| io::Error::other(format!("it is more than {MAX_DEPTH} levels deep")))?;
-            let opened = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
-            for entry in fs::read_dir(opened)? {
-                label_tree(&entry?.path(), label, depth)?;
+/// Labels a directory after its content, so that an interrupted run is repeated.
+fn label_tree(top: &Path, label: &str) -> io::Result<()> {
+    if top.is_dir() {
+        let mut walk = Walk::open(top)?;
+        while let Some(visit) = walk.advance()? {
+            match visit {
+                Visit::Entry(entry) if entry.kind == FileType::Directory && walk.enter(&entry.name)? => {}
+                Visit::Entry(Entry { name, .. }) | Visit::Left(name) => set_label(&walk.path_to(&name), label)?,
             }
         }
-        Err(Errno::NOTDIR | Errno::LOOP | Errno::NOENT) => {}
-        Err(errno) => return Err(errno.into()),
     }
+    set_label(top, label)
+}
+
+fn set_label(path: &Path, label: &str) -> io::Result<()> {
     match lsetxattr(path, ATTRIBUTE, label.as_bytes(), XattrFlags::empty()) {
         Ok(()) | Err(Errno::NOENT | Errno::NOTSUP) => Ok(()),
         Err(errno) => Err(errno.into()),
@@ -57,13 +53,14 @@ fn label_tree(path: &Path, label: &str, depth: u32) -> io::Result<()> {
 fn a_tree_is_labelled_without_following_its_links() {
     const LABEL: &str = "system_u:object_r:container_file_t:s0";
     let top = tempfile::tempdir().unwrap();
-    for name in ["volume/a", "outside"] {
+    let deep = format!("volume/{}", "d/".repeat(300));
+    for name in ["volume/a", &deep, "outside"] {
         fs::create_dir_all(top.path().join(name)).unwrap();
         fs::write(top.path().join(name).join("file"), "").unwrap();
     }
     std::os::unix::fs::symlink(top.path().join("outside"), top.path().join("volume/link")).unwrap();
     relabel(&top.path().join("volume"), LABEL).unwrap();
-    for name in ["volume", "volume/a", "volume/a/file", "volume/link", "outside", "outside/file"] {
+    for name in ["volume", "volume/a", "volume/a/file", &deep, "volume/link", "outside", "outside/file"] {
         let mut found = [0; 100];
         let _absent = lgetxattr(top.path().join(name), ATTRIBUTE, &mut found[..]);
         assert_eq!(found.starts_with(LABEL.as_bytes()), name.starts_with("volume"), "{name}");

@@ -4,66 +4,118 @@
 //! reached through the descriptor of its directory, and no symlink is followed.
 
 use std::collections::HashMap;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use mesh_base::tree::{Visit, Walk};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
 
 use super::path_of;
-use crate::oci::rootfs::open_below;
 
-/// Maximum nesting of directories; each level holds three descriptors. A deeper tree is an error.
-const MAX_DEPTH: usize = 256;
 /// XATTR_LIST_MAX and XATTR_SIZE_MAX of linux/limits.h.
 const XATTR_BYTES: usize = 64 << 10;
 
 struct TreeCopy<'a> {
     root: &'a File,
-    /// The first copy of each file with several links, relative to the root.
-    linked: HashMap<(u64, u64), PathBuf>,
+    from: Walk,
+    to: Walk,
+    /// The directories that have been copied, and the first copy of each file with several links. Whole paths would take memory
+    /// by the square of the depth.
+    places: Vec<Place>,
+    /// The place of the current directory. None for the root.
+    current: Option<usize>,
+    /// The place of each file with several links, by its device and inode.
+    linked: HashMap<(u64, u64), usize>,
+}
+
+/// An entry of the copy.
+struct Place {
+    parent: Option<usize>,
+    name: OsString,
 }
 
 /// Copies the content of the directory `from` into `to`.
 pub(super) fn copy_content(from: &Path, to: &File) -> io::Result<()> {
-    TreeCopy { root: to, linked: HashMap::new() }.directory(from, to, Path::new(""))
+    let mut copy = TreeCopy {
+        root: to,
+        from: Walk::open(from)?,
+        to: Walk::new(to.try_clone()?.into()),
+        places: Vec::new(),
+        current: None,
+        linked: HashMap::new(),
+    };
+    while let Some(visit) = copy.from.advance()? {
+        match visit {
+            Visit::Entry(entry) if entry.kind == FileType::Directory => copy.enter(&entry.name)?,
+            Visit::Entry(entry) => copy.file(&entry.name)?,
+            Visit::Left(name) => copy.leave(&name)?,
+        }
+    }
+    Ok(())
 }
 
 impl TreeCopy<'_> {
-    fn directory(&mut self, from: &Path, to: &File, below: &Path) -> io::Result<()> {
-        if below.components().count() > MAX_DEPTH {
-            return Err(io::Error::other(format!("the files are more than {MAX_DEPTH} levels deep")));
+    fn enter(&mut self, name: &OsStr) -> io::Result<()> {
+        fs::create_dir(self.to.path_to(name))?;
+        if !(self.from.enter(name)? && self.to.enter(name)?) {
+            return Err(Errno::NOENT.into());
         }
-        for entry in fs::read_dir(from)? {
-            let name = entry?.file_name();
-            self.entry(&from.join(&name), &path_of(to).join(&name), &below.join(&name))?;
-        }
+        self.current = Some(self.add_place(name));
         Ok(())
     }
 
-    fn entry(&mut self, from: &Path, to: &Path, below: &Path) -> io::Result<()> {
-        let source = open_entry(from)?;
+    /// A directory gets its attributes last, because its entries change its times.
+    fn leave(&mut self, name: &OsStr) -> io::Result<()> {
+        self.to.leave()?;
+        self.current = self.current.and_then(|place| self.places[place].parent);
+        self.finish(name, &fs::symlink_metadata(self.from.path_to(name))?)
+    }
+
+    /// Copies an entry that is no directory.
+    fn file(&mut self, name: &OsStr) -> io::Result<()> {
+        let (from, to) = (self.from.path_to(name), self.to.path_to(name));
+        let source = open_entry(&from)?;
         let found = source.metadata()?;
-        if !found.is_dir() && found.nlink() > 1 {
-            let first = self.linked.entry((found.dev(), found.ino())).or_insert_with(|| below.to_owned());
-            if let (true, Some(parent), Some(name)) = (first != below, first.parent(), first.file_name()) {
-                let parent = open_below(&path_of(self.root), parent, OFlags::PATH | OFlags::DIRECTORY)?;
-                return fs::hard_link(path_of(&parent).join(name), to);
+        if found.nlink() > 1 {
+            let inode = (found.dev(), found.ino());
+            if let Some(first) = self.linked.get(&inode) {
+                return self.link(&self.places[*first], &to);
             }
+            let place = self.add_place(name);
+            self.linked.insert(inode, place);
         }
         match FileType::from_raw_mode(found.mode()) {
-            FileType::Directory => {
-                fs::create_dir(to)?;
-                self.directory(&path_of(&source), &open_directory(to)?, below)?;
-            }
             FileType::RegularFile => drop(io::copy(&mut File::open(path_of(&source))?, &mut File::create_new(to)?)?),
             FileType::Symlink => symlink(fs::read_link(from)?, to)?,
             special => rustix::fs::mknodat(CWD, to, special, Mode::empty(), found.rdev())?,
         }
-        copy_attributes(from, to)?;
-        Ok(rustix::fs::utimensat(CWD, to, &times(&found), AtFlags::SYMLINK_NOFOLLOW)?)
+        self.finish(name, &found)
+    }
+
+    fn link(&self, first: &Place, to: &Path) -> io::Result<()> {
+        let parent_of = |place: &Place| place.parent.map(|parent| &self.places[parent]);
+        let ancestors = Vec::from_iter(std::iter::successors(parent_of(first), |place| parent_of(place)));
+        let mut walk = Walk::new(self.root.try_clone()?.into());
+        for ancestor in ancestors.into_iter().rev() {
+            if !walk.enter(&ancestor.name)? {
+                return Err(Errno::NOENT.into());
+            }
+        }
+        fs::hard_link(walk.path_to(&first.name), to)
+    }
+
+    fn finish(&self, name: &OsStr, original: &Metadata) -> io::Result<()> {
+        copy_attributes(&self.from.path_to(name), &self.to.path_to(name))?;
+        Ok(rustix::fs::utimensat(self.to.directory(), name, &times(original), AtFlags::SYMLINK_NOFOLLOW)?)
+    }
+
+    fn add_place(&mut self, name: &OsStr) -> usize {
+        self.places.push(Place { parent: self.current, name: name.to_owned() });
+        self.places.len() - 1
     }
 }
 
@@ -128,4 +180,26 @@ fn a_copy_has_the_kinds_links_modes_and_times_of_its_original() {
         assert_eq!(facts(to.path()), facts(from.path()), "{name}");
     }
     assert_eq!(fs::read_to_string(to.path().join("same")).unwrap(), "text");
+}
+
+#[test]
+fn a_copy_reaches_beyond_the_longest_path() {
+    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (directory, depth) = (OsStr::new("a-directory"), 600);
+    let mut original = Walk::open(from.path()).unwrap();
+    for _ in 0..depth {
+        fs::create_dir(original.path_to(directory)).unwrap();
+        assert!(original.enter(directory).unwrap());
+    }
+    let [file, same] = ["file", "same"].map(OsStr::new);
+    fs::write(original.path_to(file), "text").unwrap();
+    fs::hard_link(original.path_to(file), original.path_to(same)).unwrap();
+
+    copy_content(from.path(), &open_directory(to.path()).unwrap()).unwrap();
+    let mut copy = Walk::open(to.path()).unwrap();
+    while copy.enter(directory).unwrap() {}
+    assert_eq!(copy.names().count(), depth);
+    assert_eq!(fs::read_to_string(copy.path_to(same)).unwrap(), "text");
+    assert_eq!(fs::metadata(copy.path_to(file)).unwrap().nlink(), 2);
+    [from, to].iter().for_each(|top| mesh_base::tree::remove(top.path()).unwrap());
 }

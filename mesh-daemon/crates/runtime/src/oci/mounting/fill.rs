@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use mesh_base::tree;
 use rustix::fs::{CWD, RenameFlags, StatVfsMountFlags, renameat_with};
 use rustix::io::Errno;
 
@@ -49,7 +50,7 @@ pub(super) fn fill(from: Option<&Path>, to: &Path, name: &str, root: RootAttribu
     let is_filled = !is_empty(to)?;
     if finish(to)? || is_filled || from.is_some() {
         // Another node may still be writing there, and then removes it.
-        let _ = fs::remove_dir_all(to.join(STAGE));
+        let _ = tree::remove(&to.join(STAGE));
     }
     Ok(())
 }
@@ -72,7 +73,7 @@ fn stage(from: &Path, to: &Path, name: &str) -> io::Result<()> {
     let stage = open_directory(&to.join(STAGE))?;
     let own = path_of(&stage).join(name);
     let copy = || {
-        tolerate(fs::remove_dir_all(&own), &[ErrorKind::NotFound])?;
+        tree::remove(&own)?;
         fs::create_dir(&own)?;
         let copy = open_directory(&own)?;
         copy_content(from, &copy)?;
@@ -85,7 +86,7 @@ fn stage(from: &Path, to: &Path, name: &str) -> io::Result<()> {
     };
     copy().inspect_err(|_| {
         // Frees the space. The first error is the one to report.
-        let _ = fs::remove_dir_all(&own).and_then(|()| fs::remove_dir(to.join(STAGE)));
+        let _ = tree::remove(&own).and_then(|()| fs::remove_dir(to.join(STAGE)));
     })
 }
 
