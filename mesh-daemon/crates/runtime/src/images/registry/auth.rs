@@ -11,7 +11,8 @@ use tokio::time::Instant;
 
 use super::ConnectTimeout;
 use super::options::{Endpoint, address};
-use super::response::{check_status, read_body, unreachable};
+use super::redirect;
+use super::response::{check_status, read_body};
 use crate::images::{Credentials, ImageError};
 
 /// The timeout of pings and token requests, the same as Docker's.
@@ -51,7 +52,7 @@ pub(super) async fn fetch_token(
 ) -> Result<Token, ImageError> {
     let url = address(realm)?;
     let request = token_request(client, url.clone(), service, session).timeout(REQUEST_TIMEOUT);
-    let response = check_status(&url, request.send().await.map_err(unreachable(&url))?).await?;
+    let response = check_status(&url, redirect::follow(&url, request).await?).await?;
     let status = response.status();
     let body = read_body(response, "the size of the response", MAX_TOKEN_BYTES).await?;
     let fields: Value = serde_json::from_slice(&body).unwrap_or_default();

@@ -5,6 +5,7 @@ mod auth;
 mod options;
 mod proxy;
 mod pull;
+mod redirect;
 mod response;
 mod session;
 #[cfg(test)]

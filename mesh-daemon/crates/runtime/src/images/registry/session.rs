@@ -4,11 +4,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use reqwest::redirect::Policy;
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url, header};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::auth::{self, Challenge, SessionKey, Token};
+use super::redirect;
 use super::response::{check_status, unreachable};
 use super::tls::CertFiles;
 use crate::images::{Credentials, ImageError, blocking};
@@ -53,6 +55,7 @@ impl Session {
             .user_agent(concat!("meshd/", env!("CARGO_PKG_VERSION")))
             .tls_backend_preconfigured(tls)
             .proxy(super::proxy::from_environment())
+            .redirect(Policy::none())
             .connect_timeout(key.timeout.time())
             .read_timeout(IDLE_TIMEOUT)
             .build()
@@ -95,7 +98,7 @@ impl Session {
         request: &impl Fn(&Url, &Credentials) -> RequestBuilder,
     ) -> Result<Response, ImageError> {
         let first = self.authorisation().await?;
-        let response = request(url, &first).send().await.map_err(unreachable(url))?;
+        let response = redirect::follow(url, request(url, &first)).await?;
         let challenge = auth::challenge(&response).filter(|_| response.status() == StatusCode::UNAUTHORIZED);
         let (url, second) = match (challenge, repository_of(response.url())) {
             // The token was revoked, or only this repository needs a login.
@@ -103,7 +106,7 @@ impl Session {
                 *self.auth.lock().await = AuthState { challenge: Some(challenge), token: None };
                 (url, Some(self.authorisation().await?).filter(|second| *second != first))
             }
-            // A redirect has led to another registry, for which reqwest has dropped the header. It never gets the credentials.
+            // A redirect has led to another registry, which never gets the credentials.
             (Some(Challenge::Bearer { realm, service }), repository @ Some(_)) => {
                 let key = SessionKey { repository, credentials: Credentials::Anonymous, ..self.key.clone() };
                 let token = auth::fetch_token(&self.client, &realm, &service, &key).await?;
@@ -112,7 +115,7 @@ impl Session {
             _ => (url, None),
         };
         match second {
-            Some(second) => request(url, &second).send().await.map_err(unreachable(url)),
+            Some(second) => redirect::follow(url, request(url, &second)).await,
             None => Ok(response),
         }
     }
@@ -171,8 +174,10 @@ impl Ping {
 }
 
 async fn ping(client: &Client, root: &Url) -> Result<Ping, ImageError> {
-    let response = client.get(root.clone()).timeout(auth::REQUEST_TIMEOUT).send().await.map_err(unreachable(root))?;
-    Ok(Ping { root: root.clone(), status: response.status(), challenge: auth::challenge(&response) })
+    let response = redirect::follow(root, client.get(root.clone()).timeout(auth::REQUEST_TIMEOUT)).await?;
+    // Only the registry itself may name the token server that gets its credentials.
+    let challenge = auth::challenge(&response).filter(|_| response.url().origin() == root.origin());
+    Ok(Ping { root: root.clone(), status: response.status(), challenge })
 }
 
 /// Tries HTTPS first, then HTTP.

@@ -91,6 +91,60 @@ async fn mirrors_come_first_and_credentials_reach_only_the_registry() {
 }
 
 #[tokio::test]
+async fn credentials_stay_with_the_registry_however_many_redirects_follow() {
+    let mut tasks = JoinSet::new();
+    let storage = serve(&mut tasks, |path, headers| match path {
+        _ if headers.contains_key("authorization") => "leaked".into_response(),
+        "/first" => Redirect::temporary("/second").into_response(),
+        "/second" => Redirect::to("third").into_response(),
+        _ => "storage".into_response(),
+    })
+    .await;
+    let registry = serve(&mut tasks, move |path, headers| match path {
+        _ if !headers.contains_key("authorization") => challenge("Basic realm=\"registry\""),
+        "/v2/web/manifests/stored" => Redirect::temporary(&format!("http://{storage}/first")).into_response(),
+        "/v2/web/manifests/renamed" => Redirect::permanent("new").into_response(),
+        "/v2/web/manifests/loop" => Redirect::temporary("loop").into_response(),
+        _ => "registry".into_response(),
+    })
+    .await;
+    let client = RegistryClient::new(RegistryOptions::default());
+    let user = Credentials::Basic { user: "u".to_owned(), password: "p".to_owned() };
+    let resolve = async |tag: &str| client.resolve(&format!("{registry}/web:{tag}").parse().unwrap(), &user).await;
+    assert_eq!(resolve("stored").await.unwrap(), Digest::of(b"storage"));
+    assert_eq!(resolve("renamed").await.unwrap(), Digest::of(b"registry"));
+    assert!(chain(&resolve("loop").await.unwrap_err()).contains("the number of redirects"));
+}
+
+#[tokio::test]
+async fn a_redirect_takes_no_credentials_to_another_token_server() {
+    let (mut tasks, has_leaked) = (JoinSet::new(), Arc::new(Mutex::new(false)));
+    let leak = Arc::clone(&has_leaked);
+    let other = serve(&mut tasks, move |path, headers| {
+        if path != "/token" {
+            return challenge(&format!("Bearer realm=\"http://{}/token\"", headers["host"].to_str().unwrap()));
+        }
+        // An identity token comes in a form.
+        *leak.lock() |= headers.contains_key("authorization") || headers.contains_key("content-type");
+        json!({"token": "t"}).to_string().into_response()
+    })
+    .await;
+    let password = Credentials::Basic { user: "u".to_owned(), password: "p".to_owned() };
+    for (redirected, credentials) in [("/v2/", password), ("/token", Credentials::Identity("i".to_owned()))] {
+        let target = format!("http://{other}{redirected}");
+        let registry = serve(&mut tasks, move |path, headers| match path {
+            _ if path == redirected => Redirect::temporary(&target).into_response(),
+            "/v2/" => challenge(&format!("Bearer realm=\"http://{}/token\"", headers["host"].to_str().unwrap())),
+            _ => StatusCode::FORBIDDEN.into_response(),
+        })
+        .await;
+        let client = RegistryClient::new(RegistryOptions::default());
+        client.resolve(&format!("{registry}/web:1").parse().unwrap(), &credentials).await.unwrap_err();
+        assert!(!*has_leaked.lock(), "by a redirect of {redirected}");
+    }
+}
+
+#[tokio::test]
 async fn a_pull_follows_a_redirect_a_short_pause_and_nested_indexes_and_fetches_no_manifest_twice() {
     use crate::images::ARCHITECTURE;
     let mut documents = BTreeMap::new();
