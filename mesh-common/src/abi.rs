@@ -182,7 +182,7 @@ macro_rules! numbered_enum {
     (
         $(#[$doc:meta])*
         pub enum $name:ident {
-            $( $(#[doc = $text:literal])+ $variant:ident = $number:literal $(as $shown:ident)? ),* $(,)?
+            $( $(#[doc = $text:literal])+ $variant:ident = $number:literal ),* $(,)?
         }
     ) => {
         $(#[$doc])*
@@ -201,9 +201,9 @@ macro_rules! numbered_enum {
                 count
             };
 
-            /// The name in counters and JSON: that of the source, unless `as` gives an earlier one that scripts know.
+            /// The name in metrics and JSON. Alerts depend on it.
             pub const fn name(self) -> &'static str {
-                match self { $( Self::$variant => [$(stringify!($shown),)? stringify!($variant)][0] ),* }
+                match self { $( Self::$variant => stringify!($variant) ),* }
             }
 
             /// What it means, for people.

@@ -21,16 +21,16 @@ numbered_enum! {
         /// A task sent from an IP address that is not its own.
         SpoofedAddress = 7,
         /// Broadcast or multicast: an overlay network carries neither.
-        Multicast = 8 as GroupTraffic,
+        GroupTraffic = 8,
         /// Neither IPv4, IPv6 nor ARP.
         UnknownProtocol = 9,
         /// The target node has no usable route: its neighbour entry is not resolved yet.
         NoNeighbour = 10,
         /// The kernel failed to grow or shrink the frame.
-        AdjustFailed = 11 as NoRoom,
+        NoRoom = 11,
         /// A task sent to the overlay's VXLAN port outside its network, or a client of a published port has that port as
         /// its source. After NAT the task's datagram would look like a tunnel of the node.
-        NestedVxlan = 12 as Nested,
+        Nested = 12,
         /// The target of an ARP request or neighbour solicitation is not in the network.
         UnknownNeighbour = 13,
         /// The map that describes this node is empty: the daemon has not written it yet.
@@ -55,12 +55,12 @@ numbered_enum! {
         TooBig = 22,
         /// The client already has two connections from this port to the same task, opened through other service
         /// addresses. After NAT the new one would repeat a 4-tuple. The client got a reset.
-        PortConflict = 23 as PortTaken,
+        PortTaken = 23,
         /// The service's rate limit for new flows on this node is exceeded. The drop is silent, so a TCP client
         /// retries.
-        RateLimited = 24 as OverBudget,
+        OverBudget = 24,
         /// The ACL of the published port denies the source address. The drop is silent.
-        AclDenied = 25 as NotAdmitted,
+        NotAdmitted = 25,
         /// The sender is banned from all published ports (`meshctl firewall`). The drop is silent.
         Banned = 26,
         /// A router marked the tunnel as congested, and the packet in it does not use ECN (RFC 6040 section 4.2).
@@ -73,7 +73,7 @@ numbered_enum! {
         /// No source NAT port is free for this destination address and port. The packet was rejected.
         PortsExhausted = 33,
         /// A task sent to an address of its own network that no task or service has. The packet was rejected.
-        ForeignNetwork = 34 as OtherNetwork,
+        OtherNetwork = 34,
         /// VXLAN of an encrypted network or published port arrived unencrypted, or would have left unencrypted because this node
         /// has no keys.
         NotEncrypted = 35,

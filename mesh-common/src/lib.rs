@@ -7,7 +7,6 @@
 pub mod abi;
 pub mod access;
 pub mod addr;
-pub mod aliases;
 pub mod cache;
 pub mod checksum;
 pub mod counter;

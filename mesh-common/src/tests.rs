@@ -141,11 +141,3 @@ fn flows_spread_evenly_over_slots() {
     // 1000 each; five standard deviations are some 155.
     assert!(shares.iter().all(|share| (845..1155).contains(share)), "{shares:?}");
 }
-
-#[test]
-fn no_field_has_the_former_name_of_another_in_its_type() {
-    for layout in crate::layouts::LAYOUTS {
-        let names = layout.fields.iter().map(|field| crate::aliases::former_name(field.name));
-        assert_eq!(names.collect::<std::collections::BTreeSet<_>>().len(), layout.fields.len(), "{}", layout.name);
-    }
-}

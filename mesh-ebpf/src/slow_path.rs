@@ -91,7 +91,7 @@ fn decide<H: Hook<P>, P: Packet>(packet: P, ctx: &mut PacketContext) -> Result<(
         return Ok(());
     }
     match lb::track(ctx) {
-        Err(DropReason::PortConflict | DropReason::UnknownFlow) => core::hint::cold_path(),
+        Err(DropReason::PortTaken | DropReason::UnknownFlow) => core::hint::cold_path(),
         tracked => return tracked,
     }
     match lb::track_translated(ctx) {

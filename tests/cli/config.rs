@@ -50,18 +50,16 @@ fn options_with_which_no_daemon_would_start_are_not_valid() {
 }
 
 #[test]
-fn absence_is_an_alias_of_restart_grace() {
+fn the_restart_grace_is_checked_alike_as_a_key_and_as_an_option() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let errors = |text: &str, flags: &[&str]| {
         std::fs::write(&file, text).unwrap();
         let command = ["node", "--config-file", file.path().to_str().unwrap(), "--print-socket"];
         String::from_utf8(meshd(&[&command[..], flags].concat()).stderr).unwrap()
     };
-    for name in ["absence", "restart-grace"] {
-        assert_eq!(errors(&format!("{name} = 30"), &["--absence=5"]), "");
-        for error in [errors(&format!("{name} = 999"), &[]), errors("", &[&format!("--{name}=999")])] {
-            assert!(error.contains("invalid value '999' for '--restart-grace <SECONDS>'"), "{error}");
-        }
+    assert_eq!(errors("restart-grace = 30", &["--restart-grace=5"]), "");
+    for error in [errors("restart-grace = 999", &[]), errors("", &["--restart-grace=999"])] {
+        assert!(error.contains("invalid value '999' for '--restart-grace <SECONDS>'"), "{error}");
     }
-    assert!(errors("absence = 1\nrestart-grace = 2", &[]).contains("is also set under another name"));
+    assert!(errors("restart_grace = 1\nrestart-grace = 2", &[]).contains("is also set under another name"));
 }

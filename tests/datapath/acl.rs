@@ -3,7 +3,7 @@
 use harness::packet::udp;
 use harness::prog_test_run::{Action, Hook};
 use mesh_common::counter::Counter::{FlowNew, Local};
-use mesh_common::drop::DropReason::{AclDenied, Banned};
+use mesh_common::drop::DropReason::{Banned, NotAdmitted};
 use mesh_daemon::datapath::desired::{Bind, Port};
 
 use crate::check::{check, drops, left_to_the_host, redirects};
@@ -21,7 +21,7 @@ fn site(change: impl Fn(&mut Port)) -> Site {
 /// Each client connects to the port, from a port of its own that no other row has: who gets in?
 #[track_caller]
 fn check_clients(site: &Site, rows: &[(Family, u8, bool)]) {
-    let reason = if site.topology.ban.is_empty() { AclDenied } else { Banned };
+    let reason = if site.topology.ban.is_empty() { NotAdmitted } else { Banned };
     for (hook, port) in [(XDP, 40000), (BULK, 40001)] {
         for (family, client, gets_in) in rows {
             let client = at(&family.client(*client), port);
@@ -84,7 +84,7 @@ fn what_the_node_says_itself_comes_from_its_own_address() {
             let snat = node.run(Hook::HostSnat, &ask.build()).unwrap();
             let outcome = node.run(Hook::Host, &snat.frame).unwrap();
             let drops: Vec<_> = outcome.drops.into_keys().collect();
-            let expect = if gets_in { (Action::Redirect, vec![]) } else { (Action::Drop, vec![AclDenied]) };
+            let expect = if gets_in { (Action::Redirect, vec![]) } else { (Action::Drop, vec![NotAdmitted]) };
             assert_eq!((outcome.action, drops), expect, "{name}, of {allowed}");
         }
     }

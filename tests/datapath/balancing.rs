@@ -7,7 +7,7 @@ use harness::Packet;
 use harness::packet::{tcp, udp};
 use harness::prog_test_run::{Action, Node};
 use mesh_common::counter::Counter::{FlowNew, Forwarded, Local};
-use mesh_common::drop::DropReason::{RateLimited, UnknownFlow};
+use mesh_common::drop::DropReason::{OverBudget, UnknownFlow};
 use mesh_daemon::datapath::balancing::Balancing;
 
 use crate::check::{check, redirects};
@@ -343,7 +343,7 @@ fn new_flows_beyond_the_rate_limit_are_dropped_and_known_ones_are_not() {
     let node = &site.nodes[0];
     let opens = |port| node.run(XDP, &request(7, port).syn().build()).unwrap();
     // However the seconds fall, 300 runs in a row fill one: a run takes microseconds.
-    let over = (40000..50000).find(|port| opens(*port).drops.contains_key(&RateLimited));
+    let over = (40000..50000).find(|port| opens(*port).drops.contains_key(&OverBudget));
     assert!(over.is_some_and(|port| port >= 40050), "{over:?}");
     let full = (50000..50300).map(opens).filter(|outcome| outcome.action == Action::Drop).count();
     assert!(full >= 300 - 2 * 50, "{full} of 300 were dropped");

@@ -8,7 +8,7 @@ use harness::packet::{
 use harness::prog_test_run::Node;
 use mesh_common::counter::Counter::{Local, NeighbourAnswered};
 use mesh_common::drop::DropReason::{
-    Fragment, Malformed, Multicast, NestedVxlan, SpoofedAddress, SpoofedMac, Truncated, UnknownEndpoint, UnknownLink,
+    Fragment, GroupTraffic, Malformed, Nested, SpoofedAddress, SpoofedMac, Truncated, UnknownEndpoint, UnknownLink,
     UnknownNeighbour, UnknownProtocol, UnsupportedTransport,
 };
 
@@ -196,9 +196,9 @@ fn what_an_overlay_does_not_carry_is_dropped_by_name() {
     let nested = vxlan(RED, "10.0.0.11", "10.0.0.12", plain(V4)).macs(own, mac(12));
     let to_node = vxlan(RED, "10.0.0.11", "192.0.2.2", plain(V4)).macs(own, ROUTER);
     check_rows([
-        ("broadcast", plain(V4).macs(own, [0xff; 6]), drops(Multicast)),
-        ("multicast", plain(V4).macs(own, [0x01, 0, 0x5e, 0, 0, 1]), drops(Multicast)),
-        ("multicast of IPv6", plain(V6).macs(own, [0x33, 0x33, 0, 0, 0, 1]), drops(Multicast)),
+        ("broadcast", plain(V4).macs(own, [0xff; 6]), drops(GroupTraffic)),
+        ("multicast", plain(V4).macs(own, [0x01, 0, 0x5e, 0, 0, 1]), drops(GroupTraffic)),
+        ("multicast of IPv6", plain(V6).macs(own, [0x33, 0x33, 0, 0, 0, 1]), drops(GroupTraffic)),
         ("LLDP", lldp.clone().macs(own, [0x01, 0x80, 0xc2, 0, 0, 0x0e]), drops(UnknownProtocol)),
         ("LLDP to a neighbour", lldp.macs(own, mac(12)), drops(UnknownProtocol)),
         ("a length in place of a type", ethernet(46, vec![0; 46]).macs(own, mac(12)), drops(UnknownProtocol)),
@@ -206,7 +206,7 @@ fn what_an_overlay_does_not_carry_is_dropped_by_name() {
         ("a tagged frame of IPv6", plain(V6).vlan(5), drops(UnknownProtocol)),
         ("a frame with two tags", plain(V4).vlan(5).vlan(6), drops(UnknownProtocol)),
         ("its own VXLAN to a neighbour", nested.clone(), redirects(nested).counting(&[Local])),
-        ("its own VXLAN to a node", to_node, drops(NestedVxlan)),
+        ("its own VXLAN to a node", to_node, drops(Nested)),
         ("nobody's address", datagram(V4, 11, 99), drops(UnknownEndpoint)),
         ("an address of the other network", datagram(V4, 11, 14), drops(UnknownEndpoint)),
         ("a version that lies", plain(V4).set(14, &[0x65]), drops(Malformed)),

@@ -2,7 +2,7 @@
 
 use harness::packet::{icmp_port_unreachable, ip, tcp, udp, vxlan};
 use mesh_common::counter::Counter::{DecapTc, DecapXdp, FlowNew, Local, Reply, Vip};
-use mesh_common::drop::DropReason::{Fragment, Malformed, NestedVxlan, Truncated, UnknownFlow, UnsupportedTransport};
+use mesh_common::drop::DropReason::{Fragment, Malformed, Nested, Truncated, UnknownFlow, UnsupportedTransport};
 
 use crate::check::{check, drops, left_to_the_host, passes, redirects};
 use crate::fixtures::{
@@ -59,7 +59,7 @@ fn vxlan_in_vxlan_is_taken_off_once_and_from_a_task_never_sent() {
         check(&site.nodes[0], XDP, "by our port", outer, &redirects(inner).counting(&[DecapXdp]));
         for to in [family.host(VIP), family.node(1), family.client(7)] {
             let forged = vxlan(RED, &family.host(11), &to, deep.clone()).macs(mac(11), ROUTER);
-            check(&site.nodes[0], from_task(0), &format!("from a task to {to}"), forged, &drops(NestedVxlan));
+            check(&site.nodes[0], from_task(0), &format!("from a task to {to}"), forged, &drops(Nested));
         }
     }
 }

@@ -8,7 +8,7 @@ use harness::packet::{tcp, udp};
 use harness::prog_test_run::{Hook, Node};
 use mesh_common::counter::Counter;
 use mesh_common::counter::Counter::{FlowEvicted, FlowNew, Local, Reply};
-use mesh_common::drop::DropReason::{PortConflict, UnknownFlow};
+use mesh_common::drop::DropReason::{PortTaken, UnknownFlow};
 use mesh_common::flow::{Flow, FlowKey, FlowSet, NewFlowRate, WAYS, score, state};
 use mesh_common::flow_view::ReplyRoute;
 use mesh_common::header::proto;
@@ -357,7 +357,7 @@ fn connections_from_one_port_to_two_addresses_do_not_meet() {
     let answer = |packet: Packet| packet.syn().ack(2).macs(mac(TASK), ROUTER);
     let expect = redirects(answer(tcp(&*at(SECOND, 8080), &*client.end()))).counting(&[Reply]);
     check(node, from_task(0), "the second hears", answer(tcp("10.0.0.21:80", &*translated.end())), &expect);
-    let refused = reset(THIRD, |packet| packet.seq(0).ack(1)).refused(PortConflict);
+    let refused = reset(THIRD, |packet| packet.seq(0).ack(1)).refused(PortTaken);
     check(node, XDP, "a third opens", to(THIRD).seq(0).syn(), &refused);
 
     let goes_on = |what: &str| {
@@ -373,7 +373,7 @@ fn connections_from_one_port_to_two_addresses_do_not_meet() {
     goes_on("the first begins anew");
     // Its port is taken by the second flow, and its translated port by the first.
     let reset = tcp("192.0.2.1:8080", &*translated.end()).seq(0).ack(1).rst().window(0).id(0).ttl(64);
-    let refused = turns_back(reset.macs(uplink_mac(0), CLIENT_MAC)).refused(PortConflict);
+    let refused = turns_back(reset.macs(uplink_mac(0), CLIENT_MAC)).refused(PortTaken);
     check(node, XDP, "one from the translated port", translated.request().seq(0).syn(), &refused);
 }
 

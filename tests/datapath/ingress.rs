@@ -4,7 +4,7 @@ use harness::Packet;
 use harness::packet::{icmp_echo, tcp, udp};
 use harness::prog_test_run::Action;
 use mesh_common::counter::Counter::{DecapTc, DecapXdp, FlowNew, Local, Reply};
-use mesh_common::drop::DropReason::{self, AclDenied, NestedVxlan, NotPublished, UnknownService, UnknownVni};
+use mesh_common::drop::DropReason::{self, Nested, NotAdmitted, NotPublished, UnknownService, UnknownVni};
 use mesh_daemon::datapath::desired::{Port, Protocol, ReturnPath, Scope, Service};
 
 use crate::check::{check, drops, redirects};
@@ -74,7 +74,7 @@ fn the_backends_node_checks_the_acl_too() {
     let mut topology = topology(Service::default());
     topology.services[0].ports[1].allow = vec!["198.51.100.7/32".parse().unwrap()];
     let site = Site::new(topology, 1);
-    check_dropped(&site, "not allowed", TASK, udp("198.51.100.8:40000", "192.0.2.2:5353"), AclDenied);
+    check_dropped(&site, "not allowed", TASK, udp("198.51.100.8:40000", "192.0.2.2:5353"), NotAdmitted);
     let outer = forwarded(&site, TASK, udp("198.51.100.7:40000", "192.0.2.2:5353"));
     let arrives = udp("198.51.100.7:40000", "10.0.0.21:53").macs(ROUTER, mac(TASK));
     check(&site.nodes[0], XDP, "allowed", outer, &redirects(arrives).counting(&[DecapXdp, FlowNew, Local]));
@@ -135,14 +135,14 @@ fn no_reply_goes_to_a_vxlan_port() {
             let (victim, here) = (at(&family.client(7), 4789), at(&family.node(0), 5353));
             for hook in [XDP, BULK] {
                 let request = udp(&*victim, &*here).macs(CLIENT_MAC, uplink_mac(0));
-                check(node, hook, "a forged client", request, &drops(NestedVxlan));
+                check(node, hook, "a forged client", request, &drops(Nested));
             }
             let reply = udp(&*at(&family.host(TASK), 53), &*victim).macs(mac(TASK), ROUTER);
             let request = forwarded(&site, TASK, udp(&*victim, &*at(&family.node(1), 5353)));
             assert_eq!(node.once(XDP, &request.build()).unwrap().0, Action::Redirect);
-            check(node, from_task(0), "the reply to a forged tunnel", reply, &drops(NestedVxlan).counting(&[Reply]));
+            check(node, from_task(0), "the reply to a forged tunnel", reply, &drops(Nested).counting(&[Reply]));
             let reply = site.topology.tunnel((1, 0), INGRESS, udp(&*here, &*victim).macs(mac(TASK), ROUTER));
-            check(node, BULK, "a forged reply", reply, &drops(NestedVxlan));
+            check(node, BULK, "a forged reply", reply, &drops(Nested));
         }
     }
 }

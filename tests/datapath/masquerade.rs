@@ -7,7 +7,7 @@ use harness::packet::{icmp_echo, icmp_echo_reply, icmp_error, ip, tcp, udp};
 use harness::prog_test_run::Hook;
 use mesh_common::counter::Counter::{ErrorReturned, FlowNew, FromHost, Local, Masqueraded, Reply, Unmasqueraded};
 use mesh_common::drop::DropReason::{
-    self, EgressBanned, ForeignNetwork, Fragment, Internal, NoRoute, PortsExhausted, UnknownFlow,
+    self, EgressBanned, Fragment, Internal, NoRoute, OtherNetwork, PortsExhausted, UnknownFlow,
 };
 use mesh_daemon::datapath::desired::PortRange;
 use mesh_daemon::datapath::desired::{Port, Protocol};
@@ -107,8 +107,8 @@ fn refusals() -> Vec<(&'static str, usize, Family, String, DropReason)> {
         of("from an internal network", 1, Internal, "198.51.100.7", "2001:db8:c::7"),
         of("to this node, from an internal network", 1, Internal, &V4.node(0), &V6.node(0)),
         of("to where no uplink leads", 0, NoRoute, "203.0.113.9", "2001:db8:f::9"),
-        of("to nobody in the own network", 0, ForeignNetwork, "10.0.0.99", "fd00::99"),
-        of("to the gateway", 0, ForeignNetwork, &V4.host(GATEWAY), &V6.host(GATEWAY)),
+        of("to nobody in the own network", 0, OtherNetwork, "10.0.0.99", "fd00::99"),
+        of("to the gateway", 0, OtherNetwork, &V4.host(GATEWAY), &V6.host(GATEWAY)),
         of("to a banned subnet", 0, EgressBanned, "198.51.100.200", "2001:db8:b::1"),
         of("to this node, which the task is banned from", 0, EgressBanned, &V4.node(0), &V6.node(0)),
     ];

@@ -6,7 +6,7 @@ use harness::prog_test_run::{Hook, Node};
 use mesh_common::counter::Counter;
 use mesh_common::counter::Counter::{DecapTc, DecapXdp};
 use mesh_common::drop::DropReason::{
-    Malformed, Multicast, Truncated, UnknownEndpoint, UnknownService, UnknownVni, UnknownVtep, UnsupportedTransport,
+    GroupTraffic, Malformed, Truncated, UnknownEndpoint, UnknownService, UnknownVni, UnknownVtep, UnsupportedTransport,
 };
 
 use crate::check::{Expect, check, drops, left_to_the_host, passes, redirects};
@@ -214,8 +214,8 @@ fn what_no_member_would_send_is_dropped_by_name() {
             ("a stranger", stranger, drops(UnknownVtep)),
             ("nobody's address", to(mac(99)), drops(UnknownEndpoint)),
             ("a task of a third node", to(mac(13)), drops(UnknownEndpoint)),
-            ("broadcast", to([0xff; 6]), drops(Multicast)),
-            ("multicast", to([0x01, 0, 0x5e, 0, 0, 1]), drops(Multicast)),
+            ("broadcast", to([0xff; 6]), drops(GroupTraffic)),
+            ("multicast", to([0x01, 0, 0x5e, 0, 0, 1]), drops(GroupTraffic)),
             ("an inner version that lies", carrying(datagram(V4).set(14, &[0x65])), drops(Malformed)),
             ("an inner header too short", carrying(datagram(V4).set(14, &[0x44])), drops(Malformed)),
         ];

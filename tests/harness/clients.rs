@@ -214,7 +214,7 @@ const OWN_PORTS: std::ops::Range<u16> = 12_000..32_000;
 /// Binds a socket to a port that no other of this process has had for a while.
 ///
 /// A task sees the client's own address, so it could not tell two connections apart that came from one port through two nodes:
-/// the second is refused (`PortConflict`). The kernel chooses one port for both now and then.
+/// the second is refused (`PortTaken`). The kernel chooses one port for both now and then.
 fn bound(target: SocketAddr, kind: Type) -> io::Result<Socket> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let mut taken = None;

@@ -2,7 +2,7 @@
 //! and record each failure.
 //!
 //! No port of the client is used towards two nodes: a task sees the client's own address, and could not tell two such
-//! connections apart (`PortConflict`). Real clients have an address each.
+//! connections apart (`PortTaken`). Real clients have an address each.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};

@@ -71,7 +71,6 @@ impl Loaded {
                 let map = MapData::from_id(id)?;
                 let info = map.info()?;
                 let name = info.name_as_str().context("a map without a name")?;
-                let name = mesh_common::aliases::resolve(mesh_common::aliases::MAPS, name);
                 let path = pins.map(if name == maps::CACHE_VERSIONS_SECTION { maps::CACHE_VERSIONS } else { name });
                 // bpffs refuses names with a dot, such as `.rodata`.
                 if !path.exists() && !path.to_string_lossy().contains("/.") {

@@ -48,7 +48,7 @@ pub struct Node {
     /// Its pins.
     pub pins: PathBuf,
     /// The restart grace period, from the next start on; `None` uses the default.
-    pub absence: Option<Duration>,
+    pub restart_grace: Option<Duration>,
     folder: PathBuf,
     process: Option<Proc>,
     /// The logs of earlier runs.
@@ -109,7 +109,7 @@ impl Nodes {
             let mut node = Node {
                 host: host.clone(),
                 pins: pins.join(&host.name),
-                absence: None,
+                restart_grace: None,
                 folder: folder.join(&host.name),
                 process: None,
                 past: String::new(),
@@ -300,6 +300,7 @@ impl Node {
         argv.extend(["--pin-dir".into(), self.pins.clone().into(), "node".into()]);
         argv.extend(["--root".into(), self.root().into(), "--run".into(), self.run_dir().into()]);
         argv.extend((self.has_xdp && self.runs.meshd.is_none()).then(|| "--xdp=eth0=on".into()));
+        argv.extend(self.restart_grace.map(|grace| format!("--restart-grace={}", grace.as_secs()).into()));
         argv.extend(self.runs.arguments.iter().map(Into::into));
         if let Some(socket) = &self.runs.engine {
             let host = format!("unix://{}", socket.display());
@@ -312,9 +313,6 @@ impl Node {
         if self.runs.meshd.is_none() {
             // As a service manager starts it, but that nobody listens.
             command = command.env("NOTIFY_SOCKET", "/dev/null");
-        }
-        if let Some(absence) = self.absence {
-            command = command.env("MESH_ABSENCE", absence.as_secs().to_string());
         }
         if self.runs.own_clock {
             let file = self.clock_file();

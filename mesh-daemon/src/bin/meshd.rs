@@ -148,7 +148,7 @@ struct NodeArgs {
     gossip_port: Option<u16>,
     /// Seconds for which tasks stay in service after the daemon exits, so that it can restart (0 = the node is down at
     /// once).
-    #[arg(long, visible_alias = "absence", env = "MESH_ABSENCE", value_name = "SECONDS", default_value_t = 60,
+    #[arg(long, value_name = "SECONDS", default_value_t = 60,
         value_parser = clap::value_parser!(u64).range(..=node::MAX_RESTART_GRACE_SECONDS))]
     restart_grace: u64,
 }

@@ -102,8 +102,7 @@ fn parse<'a>(path: &Path, text: &str, command: &'a Command) -> Result<Vec<(&'a A
     for (key, value) in document.get_ref() {
         let at = key.span().start;
         let name = key.get_ref().replace('_', "-");
-        let is_alias = |argument: &Arg| argument.get_all_aliases().unwrap_or_default().contains(&name.as_str());
-        let argument = flags(command).find(|argument| argument.get_long() == Some(&name) || is_alias(argument));
+        let argument = flags(command).find(|argument| argument.get_long() == Some(&name));
         let argument = argument.ok_or_else(|| wrong(at, unknown(command, key.get_ref(), &name)))?;
         let is_list = matches!(argument.get_action(), ArgAction::Append);
         if !is_list && found.iter().any(|(other, _)| other.get_id() == argument.get_id()) {

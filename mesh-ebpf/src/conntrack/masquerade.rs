@@ -55,7 +55,7 @@ pub(crate) fn egress_route(headers: &Headers, flow: &mut FlowEntry) -> Result<()
         return Ok(());
     }
     if maps::scoped_route(scope::network(headers.vni), &dst).is_some() {
-        return Err(DropReason::ForeignNetwork);
+        return Err(DropReason::OtherNetwork);
     }
     let route = maps::route(&dst).ok_or(DropReason::NoRoute)?;
     if route.ifindex == 0 || route.source.addr() == Addr::ZERO {

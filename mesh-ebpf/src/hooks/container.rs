@@ -137,7 +137,7 @@ fn classify(packet: &mut TcPacket, ctx: &mut PacketContext) -> Result<Destinatio
     let resolved = l4_ports::resolve(packet, &mut ctx.headers);
     let (headers, link) = (&ctx.headers, &ctx.link);
     if headers.eth.dst.is_group() {
-        return Err(DropReason::Multicast);
+        return Err(DropReason::GroupTraffic);
     }
     let src = &headers.ip.src;
     if *src != link.addr4 && *src != link.addr6 && *src != link.mac.link_local() || headers.is_third_party_error() {
@@ -158,7 +158,7 @@ fn classify(packet: &mut TcPacket, ctx: &mut PacketContext) -> Result<Destinatio
     }
     // Masqueraded, a task's VXLAN would look like that of a node.
     if config.is_vxlan_port(headers.ip.proto, headers.transport.ports.dst) {
-        return Err(DropReason::NestedVxlan);
+        return Err(DropReason::Nested);
     }
     if !lb::lookup_service(ctx, &ServiceKey::vip(link.vni, headers.ip.dst)) {
         // The router may have answered ARP for the address before a task got it.
@@ -236,7 +236,7 @@ fn along_flow(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReas
     }
     // The ingress node refuses such clients, but the flow may have come in a forged tunnel.
     if maps::node_config()?.is_vxlan_port(headers.ip.proto, peer_port) {
-        return Err(DropReason::NestedVxlan);
+        return Err(DropReason::Nested);
     }
     to_external(packet, ctx)
 }

@@ -98,7 +98,7 @@ pub(crate) fn decide<P: Packet>(
     }
     ecn::decapsulate(packet, outer_len)?;
     if ctx.headers.eth.dst.is_group() {
-        return Err(DropReason::Multicast);
+        return Err(DropReason::GroupTraffic);
     }
     // Checked anew: the verifier of Linux 6.1 forgets the bound on the way through the stack.
     packet.decap(black_box(outer_len))?;
@@ -188,7 +188,7 @@ fn check_network<P: Packet>(packet: &P, config: &NodeConfig, ctx: &mut PacketCon
 fn lookup_task<P: Packet>(ctx: &mut PacketContext) -> Result<(), DropReason> {
     let mac = ctx.headers.eth.dst;
     if mac.is_group() {
-        return Err(DropReason::Multicast);
+        return Err(DropReason::GroupTraffic);
     }
     let endpoint = ctx.lookups.endpoint(ctx.headers.vni, mac);
     let endpoint = endpoint.filter(|endpoint| endpoint.node == Endpoint::LOCAL).ok_or(DropReason::UnknownEndpoint)?;
@@ -269,7 +269,7 @@ fn to_client<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCon
             return Err(DropReason::NotEncrypted);
         }
         if config.is_vxlan_port(ip.proto, headers.transport.ports.dst) {
-            return Err(DropReason::NestedVxlan);
+            return Err(DropReason::Nested);
         }
         decision.depends_on(Dependency::service(&key), Dependency::ROUTES);
         let encrypt = if service.flags & service_flag::ENCRYPTED == 0 { 0 } else { vxlan::ENCRYPT };

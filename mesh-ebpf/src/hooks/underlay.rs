@@ -142,7 +142,7 @@ fn check_client(ctx: &PacketContext, config: &NodeConfig) -> Result<(), DropReas
     }
     // The reply to a forged client would be a tunnel from this node, with a payload that the task or the client chooses.
     if config.is_vxlan_port(ctx.headers.ip.proto, ctx.headers.transport.ports.src) {
-        return Err(DropReason::NestedVxlan);
+        return Err(DropReason::Nested);
     }
     lb::check_acl(ctx)
 }

@@ -26,7 +26,7 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 /// Refreshes or creates the packet's flow.
 ///
 /// # Errors
-/// `UnknownFlow` for the middle of an unknown connection, `PortConflict` if the client's port has a live flow to the task through another
+/// `UnknownFlow` for the middle of an unknown connection, `PortTaken` if the client's port has a live flow to the task through another
 /// frontend. After either, [`deliver_translated`] may succeed.
 #[inline(always)]
 pub(crate) fn track(
@@ -44,7 +44,7 @@ pub(crate) fn track(
                 headers.is_syn() && flow::blocks_port_reuse(flow.state, flow.last_seen, tick())
             };
             if is_in_use {
-                return Err(DropReason::PortConflict);
+                return Err(DropReason::PortTaken);
             }
         } else if !headers.is_syn() {
             refresh(&set, way, &flow, headers, frontend);
@@ -82,7 +82,7 @@ pub(crate) fn deliver_translated(
     task: &Task,
     decision: &mut Decision,
 ) -> Result<(), DropReason> {
-    let reason = if headers.is_midstream() { DropReason::UnknownFlow } else { DropReason::PortConflict };
+    let reason = if headers.is_midstream() { DropReason::UnknownFlow } else { DropReason::PortTaken };
     let client_port = flow::translated_port(headers.transport.ports.src);
     // Backends may trust privileged ports.
     if !frontend.is_published() || u16::from_be_bytes(client_port) < FIRST_UNPRIVILEGED_PORT {
@@ -214,7 +214,7 @@ fn create(
 ) -> Result<(), DropReason> {
     let service = &frontend.service;
     if service.new_flow_limit != 0 && maps::is_rate_limited(service.slots_at, service.new_flow_limit, bpf::second()) {
-        return Err(DropReason::RateLimited);
+        return Err(DropReason::OverBudget);
     }
     maps::count_new_flow(service.stats_id);
     maps::count_new_flow(task.stats_id);

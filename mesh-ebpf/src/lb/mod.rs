@@ -49,7 +49,7 @@ pub(crate) fn lookup_published(ctx: &mut PacketContext, addr: Addr) -> bool {
 #[inline(always)]
 pub(crate) fn check_acl(ctx: &PacketContext) -> Result<(), DropReason> {
     let acl = ctx.frontend.service.acl;
-    if acl == 0 || maps::acl_allows(acl.into(), &ctx.headers.ip.src) { Ok(()) } else { Err(DropReason::AclDenied) }
+    if acl == 0 || maps::acl_allows(acl.into(), &ctx.headers.ip.src) { Ok(()) } else { Err(DropReason::NotAdmitted) }
 }
 
 /// Whether the packet belongs to a connection of a host process. Publishing a port does not cut these.

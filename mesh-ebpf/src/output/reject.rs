@@ -20,7 +20,7 @@ use crate::report::events;
 
 /// The reasons that are answered with "administratively prohibited".
 const PROHIBITED: u64 =
-    bits(&[DropReason::Internal, DropReason::ForeignNetwork, DropReason::PortsExhausted, DropReason::EgressBanned]);
+    bits(&[DropReason::Internal, DropReason::OtherNetwork, DropReason::PortsExhausted, DropReason::EgressBanned]);
 /// Those about one packet, which get an ICMP error in TCP too.
 const OF_PACKET: u64 = bits(&[DropReason::TooBig, DropReason::TtlExceeded]);
 const ANSWERED: u64 = PROHIBITED
@@ -30,7 +30,7 @@ const ANSWERED: u64 = PROHIBITED
         DropReason::NotAllowed,
         DropReason::UnknownEndpoint,
         DropReason::UnknownFlow,
-        DropReason::PortConflict,
+        DropReason::PortTaken,
         DropReason::NoRoute,
     ]);
 
@@ -61,7 +61,7 @@ pub(crate) fn reply<P: Packet>(
     packet.pull(TUNNEL_HEADERS_LEN);
     match replace(packet, headers, decision, reason) {
         // A short frame has no tailroom for an ICMP error at XDP. At TC it has.
-        Err(DropReason::AdjustFailed) if P::IS_XDP && decision.reject_via == RejectVia::Ingress => {
+        Err(DropReason::NoRoom) if P::IS_XDP && decision.reject_via == RejectVia::Ingress => {
             decision.send(output::PASS, 0);
             return Ok(());
         }
@@ -260,7 +260,7 @@ fn error_v6<P: Packet>(
 ) -> Result<(), DropReason> {
     let len = packet.len().wrapping_sub((ETH_LEN + size_of::<Ipv6Header>()) as u32) as u16;
     if quoted == NOT_EMBEDDED {
-        return Err(DropReason::AdjustFailed);
+        return Err(DropReason::NoRoom);
     }
     // RFC 4443 section 3.1.
     let code = match reason {

@@ -43,7 +43,7 @@ pub(crate) fn end(mut packet: TcPacket) -> Option<u32> {
     Some(match maps::node_config() {
         Ok(config) if !packet.is_segmented() => bpf::redirect_ingress(config.uplink),
         // GRO has merged the outer datagrams, and `lo` carries those whole. The frame would loop.
-        Ok(_) => packet.finish(Verdict::drop(DropReason::AdjustFailed)),
+        Ok(_) => packet.finish(Verdict::drop(DropReason::NoRoom)),
         Err(reason) => packet.finish(Verdict::drop(reason)),
     })
 }

@@ -109,7 +109,7 @@ impl TunnelRoute {
         if !P::IS_XDP && has_tunnel_tso() && !esp::is_encrypted(action.target) {
             match tso::send_plain(packet.context().cast(), self.node, action.target) {
                 tso::SENT => return Ok(self.ifindex),
-                tso::FAILED => return Err(DropReason::AdjustFailed),
+                tso::FAILED => return Err(DropReason::NoRoom),
                 other => signal = other as u8,
             }
         }

@@ -324,7 +324,7 @@ impl Packet for XdpPacket {
     fn resize(&mut self, len: u32) -> Result<(), DropReason> {
         // SAFETY: the helper takes the valid context and checks the length itself.
         if unsafe { bpf_xdp_adjust_tail(self.ctx, len as i32 - self.len() as i32) } != 0 {
-            return Err(DropReason::AdjustFailed);
+            return Err(DropReason::NoRoom);
         }
         Ok(())
     }
@@ -383,7 +383,7 @@ impl XdpPacket {
     fn move_head(&mut self, by: i32) -> Result<(), DropReason> {
         // SAFETY: the helper takes the valid context and checks the length itself.
         if unsafe { bpf_xdp_adjust_head(self.ctx, by) } != 0 {
-            return Err(DropReason::AdjustFailed);
+            return Err(DropReason::NoRoom);
         }
         Ok(())
     }
@@ -508,7 +508,7 @@ impl Packet for TcPacket {
         } else if inner.ether_type == ether_type::IPV4 {
             flags |= u64::from(BPF_F_ADJ_ROOM_DECAP_L3_IPV4);
         }
-        self.tc().adjust_room(room, BPF_ADJ_ROOM_MAC, flags).map_err(|_| DropReason::AdjustFailed)?;
+        self.tc().adjust_room(room, BPF_ADJ_ROOM_MAC, flags).map_err(|_| DropReason::NoRoom)?;
         self.write(0, &inner)
     }
 
@@ -525,7 +525,7 @@ impl Packet for TcPacket {
             let flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO);
             let is_whole = !self.is_segmented() && self.tc().adjust_room(room, BPF_ADJ_ROOM_MAC, flags).is_ok();
             if !is_whole {
-                return Err(DropReason::AdjustFailed);
+                return Err(DropReason::NoRoom);
             }
         }
         self.copy_eth_header(0, size_of::<H>())?;
@@ -537,7 +537,7 @@ impl Packet for TcPacket {
         // SAFETY: the helper takes the valid context and checks the length itself.
         let is_done = unsafe { bpf_skb_change_tail(self.skb, len, 0) } == 0;
         // The helper refuses to trim an skb that was encapsulated on this machine. Bytes beyond the IP length are only padding.
-        if is_done || len <= self.len() { Ok(()) } else { Err(DropReason::AdjustFailed) }
+        if is_done || len <= self.len() { Ok(()) } else { Err(DropReason::NoRoom) }
     }
 
     #[inline(always)]

@@ -42,7 +42,7 @@ impl TcPacket {
         (ports, urgent): (u32, [u8; 2]),
     ) -> Result<(), DropReason> {
         if self.at::<EthHeader>(0)?.ether_type != I::ETHER_TYPE && self.change_proto(I::ETHER_TYPE) == 0 {
-            return Err(DropReason::AdjustFailed);
+            return Err(DropReason::NoRoom);
         }
         self.write(offset_of!(EthHeader, ether_type), &I::ETHER_TYPE)?;
         let before = self.sum::<I>()?;
@@ -67,7 +67,7 @@ impl TcPacket {
     #[inline(always)]
     pub(crate) fn wrap<H: Outer>(&mut self, outer: impl FnOnce() -> H) -> Result<(), DropReason> {
         let flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET);
-        self.tc().adjust_room(size_of::<H>() as i32, BPF_ADJ_ROOM_MAC, flags).map_err(|_| DropReason::AdjustFailed)?;
+        self.tc().adjust_room(size_of::<H>() as i32, BPF_ADJ_ROOM_MAC, flags).map_err(|_| DropReason::NoRoom)?;
         self.copy_eth_header(0, size_of::<H>())?;
         self.write(0, &outer())?;
         // The new room was zero.

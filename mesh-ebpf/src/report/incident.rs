@@ -23,7 +23,7 @@ const PATH_MTUS_FULL: u32 = u32::MAX;
 /// Reports a drop on this interface, unless its reason is one that senders or settings cause.
 #[inline(always)]
 pub(crate) fn dropped(reason: u32, ifindex: u32) {
-    if reason == DropReason::AdjustFailed as u32 || reason == DropReason::NotConfigured as u32 {
+    if reason == DropReason::NoRoom as u32 || reason == DropReason::NotConfigured as u32 {
         log_incident(reason, ifindex);
     }
 }
@@ -43,7 +43,7 @@ extern "C" fn log_incident(event: u32, ifindex: u32) -> u32 {
     }
     if event == PATH_MTUS_FULL {
         warn!((), "failed to record a path MTU: the map PATH_MTUS is full");
-    } else if event == DropReason::AdjustFailed as u32 {
+    } else if event == DropReason::NoRoom as u32 {
         warn!((), "the kernel refused to resize a frame from interface {}; it was dropped (NoRoom)", ifindex);
     } else {
         warn!(

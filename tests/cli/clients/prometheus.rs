@@ -179,16 +179,13 @@ fn prometheus_reads_the_metrics_and_nothing_else_is_served_there() {
         (r#"mesh_dns_queries_total{outcome="refused"}"#, "11"),
         (r#"mesh_flows_total{source="web",destination="db",port="5432",outcome="connected"}"#, "12"),
         (r#"mesh_build_info{version!=""}"#, "1"),
-        ("mesh_version == mesh_build_info", "1"),
         ("mesh_manager_is_leader", "1"),
-        ("mesh_manager_leads", "1"),
         ("mesh_has_leader", "1"),
         (r#"mesh_managers{reachability="reachable"}"#, "1"),
         ("mesh_warnings", "0"),
         (r#"mesh_nodes{state="ready"}"#, "1"),
         (r#"mesh_service_tasks_running{service="web"}"#, "1"),
         (r#"mesh_service_tasks_desired{service="web"}"#, "1"),
-        (r#"mesh_service_tasks_wanted{service="web"}"#, "1"),
     ] {
         let escaped: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
         let path = format!("query?query={escaped}");

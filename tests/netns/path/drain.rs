@@ -136,7 +136,7 @@ fn a_drain_is_acknowledged_by_every_node_and_counts_down_to_its_last_connection(
     cluster.wait_for_version(2).unwrap();
     assert_eq!(drain(&cluster.meshd[0]), None, "it is not this node's task");
     assert_eq!(drain(&cluster.meshd[1]), Some((leaving.len() as u64, false)));
-    let busy = cluster.meshd[1].dump("LIVE").unwrap();
+    let busy = cluster.meshd[1].dump("CONNECTIONS").unwrap();
     let connections: Vec<_> = busy.iter().filter_map(|row| row["connections"].as_u64()).collect();
     assert!(connections.contains(&(leaving.len() as u64)), "{busy:?}");
     // New ones go elsewhere, and count there.

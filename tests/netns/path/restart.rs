@@ -223,9 +223,8 @@ fn connections_and_counts_outlive_another_version() {
     let (client, entries) = (cluster.bed.clients[0].ns.clone(), cluster.bed.nodes.iter().flat_map(addresses));
     let mut long: Vec<_> =
         entries.flat_map(|entry| [entry; 4]).map(|entry| LongConnection::open(&client, entry, PORT)).collect();
-    let packets = |meshd: &Meshd| -> u64 {
-        meshd.dump("TALLIES").unwrap().iter().filter_map(|row| row["packets"].as_u64()).sum()
-    };
+    let packets =
+        |meshd: &Meshd| -> u64 { meshd.dump("STATS").unwrap().iter().filter_map(|row| row["packets"].as_u64()).sum() };
     for at in 0..cluster.meshd.len() {
         let meshd = &mut cluster.meshd[at];
         let counted = packets(meshd);

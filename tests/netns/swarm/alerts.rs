@@ -124,7 +124,7 @@ fn no_alert_fires_on_a_healthy_swarm_and_each_on_a_broken_one() {
             ("MeshScheduledJobFails", "nightly: run_failed"),
             ("MeshNodeProblem", "node3: silent"),
             ("MeshCertificateEnds", "node3"),
-            ("MeshMapFull", "LOCALS"),
+            ("MeshMapFull", "LOCAL_ADDRS"),
         ],
     ));
     nodes.nodes[1].kill_all().unwrap();

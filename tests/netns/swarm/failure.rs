@@ -198,7 +198,7 @@ fn machines_and_links_fail_and_one_copy_of_each_task_runs() {
     // All processes of a machine end: its kernel still answers, and yet nobody waits.
     nodes.nodes[WORKER].kill_all().unwrap();
     check_gone(&nodes, "all its processes were killed");
-    nodes.nodes[WORKER].absence = Some(Duration::from_secs(3));
+    nodes.nodes[WORKER].restart_grace = Some(Duration::from_secs(3));
     nodes.nodes[WORKER].start().unwrap();
     until_ready(&nodes, 0, WORKER);
     spread(&nodes);

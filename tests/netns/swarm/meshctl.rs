@@ -135,5 +135,5 @@ fn check_metrics(nodes: &Nodes) {
     let target_addr = |text: &str| value(text, r#"mesh_service_packets_total{service="my_web"}"#);
     assert!(target_addr(&first) > target_addr(&second), "{first}{second}");
     assert_eq!(value(&first, r#"mesh_service_tasks_running{service="my_web"}"#), 2);
-    assert!(!second.contains("mesh_manager_leads") && !second.contains("mesh_manager_is_leader"), "{second}");
+    assert!(!second.contains("mesh_manager_is_leader"), "{second}");
 }

@@ -23,7 +23,7 @@ fn a_node_whose_tasks_die_with_its_daemon_is_not_waited_for() {
     let _turn = turn();
     let mut nodes = with_service(swarm(4, 1));
     // Longer than anything here waits.
-    nodes.nodes[3].absence = Some(Duration::from_secs(120));
+    nodes.nodes[3].restart_grace = Some(Duration::from_secs(120));
     nodes.nodes[3].install(None).unwrap();
     agree(&nodes, 0);
     nodes.nodes[3].kill().unwrap();

@@ -3,8 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use mesh_common::aliases::former_name;
-
 /// The promise of a page.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Contract {
@@ -13,8 +11,7 @@ pub(super) struct Contract {
     numbers: BTreeMap<String, String>,
     /// Rows of a limit and its value: a pinned map keeps the capacity it was made with.
     limits: BTreeMap<String, String>,
-    /// Types by name, each with its rows of offset, size and field. Types and fields stand under their former names, so
-    /// that a listed rename changes nothing.
+    /// Types by name, each with its rows of offset, size and field.
     layouts: BTreeMap<String, Vec<String>>,
 }
 
@@ -33,7 +30,7 @@ impl Contract {
                 contract.version = version.trim_end_matches('.').parse().ok();
             } else if let Some(heading) = line.strip_prefix(TYPE_HEADING) {
                 let (name, size) = heading.split_once(' ').unwrap_or((heading, ""));
-                let name = former_name(name.trim_matches('`')).to_owned();
+                let name = name.trim_matches('`').to_owned();
                 contract.layouts.insert(name.clone(), vec![size.to_owned()]);
                 layout = Some(name);
             } else if line.starts_with("## ") {
@@ -43,8 +40,7 @@ impl Contract {
                 match &layout {
                     Some(_) if third == "pad" => {}
                     Some(name) if is_number(first) => {
-                        let field = former_name(third);
-                        contract.layouts.entry(name.clone()).or_default().push(format!("{first} {second} {field}"));
+                        contract.layouts.entry(name.clone()).or_default().push(format!("{first} {second} {third}"));
                     }
                     None if is_number(first) => drop(contract.numbers.insert(first.to_owned(), second.to_owned())),
                     None if is_number(second) => drop(contract.limits.insert(first.to_owned(), second.to_owned())),
@@ -135,16 +131,6 @@ mod tests {
         let (old, new) = (layout(1, 8, &[(0, 4, "a"), (4, 4, "pad")]), layout(1, 8, &[(0, 4, "a"), (4, 4, "b")]));
         assert!(new.breaks(&old).is_empty());
         assert!(!old.breaks(&new).is_empty());
-    }
-
-    #[test]
-    fn a_listed_rename_breaks_nothing_unless_the_field_moves() {
-        let old = layout(1, 8, &[(0, 4, "seen"), (4, 4, "b")]);
-        assert!(layout(1, 8, &[(0, 4, "last_seen"), (4, 4, "b")]).breaks(&old).is_empty());
-        assert!(!layout(1, 8, &[(0, 4, "b"), (4, 4, "last_seen")]).breaks(&old).is_empty());
-        assert!(!layout(1, 8, &[(0, 4, "unlisted"), (4, 4, "b")]).breaks(&old).is_empty());
-        let named = |name: &str| Contract::read(&format!("### `{name}` (8 bytes)\n"));
-        assert!(named("TrafficStats").breaks(&named("Tally")).is_empty());
     }
 
     #[test]

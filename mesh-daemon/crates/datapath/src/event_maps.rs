@@ -2,7 +2,6 @@
 
 use aya::Ebpf;
 use aya::maps::{Array, Map, MapData, PerfEventArray};
-use mesh_common::aliases;
 use mesh_common::event::{EventConfig, consumer};
 
 use super::Pins;
@@ -30,7 +29,7 @@ impl EventMaps {
     /// # Errors
     /// One is missing or of another type.
     pub fn take(ebpf: &mut Ebpf, number: u32) -> Result<Self, MapsError> {
-        Self::build(number, |name| ebpf.take_map(aliases::in_object(name)).ok_or(MapsError::Missing(name)))
+        Self::build(number, |name| ebpf.take_map(name).ok_or(MapsError::Missing(name)))
     }
 
     fn build(number: u32, mut take: impl FnMut(&'static str) -> Result<Map, MapsError>) -> Result<Self, MapsError> {

@@ -9,7 +9,6 @@ use aya::{Ebpf, Pod};
 use mesh_common::abi::{Record, Value};
 use mesh_common::access::{CallKey, PairKey, PortKey, PortOwner, RuleKey};
 use mesh_common::addr::Addr;
-use mesh_common::aliases;
 use mesh_common::cache::{CacheVersions, Dependency};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
@@ -34,13 +33,13 @@ pub const COUNTERS: &str = "COUNTERS";
 /// The conntrack table.
 pub const FLOWS: &str = "FLOWS";
 /// Open connections per backend.
-pub const CONNECTIONS: &str = "LIVE";
+pub const CONNECTIONS: &str = "CONNECTIONS";
 /// Round-robin positions and new-flow counts.
-pub const LB_STATE: &str = "PACE";
+pub const LB_STATE: &str = "LB_STATE";
 /// Drop counters.
 pub const DROPS: &str = "DROPS";
 /// Traffic statistics per service and task.
-pub const STATS: &str = "TALLIES";
+pub const STATS: &str = "STATS";
 /// Counts by source, destination, port and outcome.
 pub const PAIRS: &str = "PAIRS";
 /// The addresses that tasks have just called.
@@ -271,7 +270,7 @@ impl Maps {
     /// # Errors
     /// One is missing or of another type.
     pub fn take(ebpf: &mut Ebpf) -> Result<Self, MapsError> {
-        let mut take = |name| ebpf.take_map(aliases::in_object(name)).ok_or(MapsError::Missing(name));
+        let mut take = |name| ebpf.take_map(name).ok_or(MapsError::Missing(name));
         let versions = typed(take(CACHE_VERSIONS_SECTION)?, CACHE_VERSIONS)?;
         Ok(Self { cache_versions: Some(versions), ..Self::build(take)? })
     }
@@ -431,7 +430,7 @@ impl Maps {
     /// # Errors
     /// A map cannot be read.
     pub fn traffic_stats(&self) -> Result<Vec<LabelledStats>, MapsError> {
-        let labels = Table::read(&self.labels).map_err(|source| MapsError::Read { name: "LABELS", source })?;
+        let labels = Table::read(&self.labels).map_err(|source| MapsError::Read { name: "STATS_LABELS", source })?;
         let rest = [(0, StatsLabel::ZERO)];
         let rows = rest.into_iter().chain(labels).map(|(number, label)| {
             let values =
@@ -521,13 +520,12 @@ pub(super) fn open(pins: &Pins, name: &'static str) -> Result<Map, MapsError> {
     Map::from_map_data(MapData::from_pin(&path).map_err(refused)?).map_err(refused)
 }
 
-/// The map of this name or alias, ignoring case.
+/// The map of this name, ignoring case.
 ///
 /// # Errors
 /// There is none; the error lists the names.
 pub fn find(name: &str) -> Result<&'static str, MapsError> {
-    let resolved = aliases::resolve(aliases::MAPS, name);
-    let found = NAMES.iter().find(|known| known.eq_ignore_ascii_case(resolved));
+    let found = NAMES.iter().find(|known| known.eq_ignore_ascii_case(name));
     found.copied().ok_or_else(|| MapsError::Unknown { name: name.to_owned() })
 }
 

@@ -4,11 +4,22 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use mesh_base::report::chain;
 use mesh_base::tree;
 use mesh_common::ABI_VERSION;
 
 /// Default directory. Several nodes on one host each get their own.
 pub const DEFAULT_DIR: &str = "/sys/fs/bpf/mesh";
+
+/// The maps that version 0.4 pins under another name, as (its name, ours).
+const RENAMED_MAPS: [(&str, &str); 6] = [
+    ("GUESTS", "ACL"),
+    ("LABELS", "STATS_LABELS"),
+    ("LIVE", "CONNECTIONS"),
+    ("LOCALS", "LOCAL_ADDRS"),
+    ("PACE", "LB_STATE"),
+    ("TALLIES", "STATS"),
+];
 
 /// The pin directory of a node.
 #[derive(Clone, Debug)]
@@ -128,6 +139,17 @@ impl Pins {
         fs::create_dir_all(self.links())
     }
 
+    /// Takes over the maps that the running programs of version 0.4 use under other names, with their counts of connections.
+    pub(super) fn rename_former_maps(&self) {
+        for (former, name) in RENAMED_MAPS {
+            if let Err(error) = fs::rename(self.map(former), self.map(name))
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                tracing::warn!(map = name, error = chain(&error), "failed to take over a map; it starts empty");
+            }
+        }
+    }
+
     /// Removes maps of other ABI versions: nothing reads them once every link runs this version.
     ///
     /// # Errors
@@ -159,4 +181,16 @@ fn entries(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(error),
     }
+}
+
+#[test]
+fn a_map_that_the_last_version_pinned_under_another_name_is_taken_over() {
+    let root = tempfile::tempdir().unwrap();
+    let pins = Pins::new(root.path());
+    pins.create().unwrap();
+    fs::write(pins.map("LIVE"), "counts").unwrap();
+    pins.rename_former_maps();
+    assert_eq!(fs::read_to_string(pins.map(super::maps::CONNECTIONS)).unwrap(), "counts");
+    assert_eq!(entries(&pins.maps()).unwrap().len(), 1);
+    assert!(RENAMED_MAPS.iter().all(|(_, name)| super::maps::NAMES.contains(name)));
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use aya::maps::{Array, Map, MapData};
 use mesh_common::flow::{FlowSet, WAYS};
 use mesh_common::node::NodeConfig;
-use mesh_common::{aliases, cache, limits};
+use mesh_common::{cache, limits};
 
 use super::Pins;
 use super::maps::{FLOWS, LOST_PORTS, PATH_MTUS};
@@ -105,7 +105,7 @@ impl Sizes {
     /// The capacity of each map that differs from its declaration, by its name in the object.
     pub(super) fn by_map(&self) -> impl Iterator<Item = (&'static str, u32)> {
         let cache = |limit: u32| limit / (limits::FLOW_CACHE4 / cache::WAYS / self.cache_sets);
-        self.tables.iter().map(|(name, size)| (aliases::in_object(name), *size)).chain([
+        self.tables.iter().map(|(name, size)| (*name, *size)).chain([
             (LOST_PORTS, self.of("SERVICES")),
             (PATH_MTUS, self.of("NODES")),
             (FLOWS, self.flow_sets),

@@ -96,10 +96,10 @@ macro_rules! for_each_table {
             (Vteps, vteps, Hash<VtepKey, u32>, "VTEPS", mesh_common::limits::NODES),
             (EspPeers, esp_peers, Hash<u32, Addr>, "ESP_PEERS", mesh_common::limits::NODES),
             (EspSenders, esp_senders, Hash<SenderKey, u32>, "ESP_SENDERS", mesh_common::limits::ESP_SENDERS),
-            (Labels, labels, Array<u32, StatsLabel>, "LABELS", mesh_common::limits::STATS),
+            (Labels, labels, Array<u32, StatsLabel>, "STATS_LABELS", mesh_common::limits::STATS),
             (Backends, backends, Array<u32, Backend>, "BACKENDS", mesh_common::limits::BACKENDS),
             (Slots, slots, SlotRanges<u32, Vec<Slot>>, "SLOTS", mesh_common::limits::SLOTS),
-            (Acl, acl, Trie<AclKey, u32>, "GUESTS", mesh_common::limits::ACL),
+            (Acl, acl, Trie<AclKey, u32>, "ACL", mesh_common::limits::ACL),
             (TargetPorts, target_ports, Hash<TargetKey, u16>, "TARGET_PORTS", mesh_common::limits::TARGET_PORTS),
             (Rules, rules, Hash<RuleKey, u32>, "RULES", mesh_common::limits::RULES),
             (PortOwners, port_owners, Hash<PortKey, PortOwner>, "PORT_OWNERS", mesh_common::limits::PORT_OWNERS),
@@ -112,7 +112,7 @@ macro_rules! for_each_table {
             (Gateways, gateways, Array<u32, Addr>, "GATEWAYS", mesh_common::limits::GATEWAYS),
             (ScopedRoutes, scoped_routes, Trie<AclKey, Route>, "SCOPED_ROUTES", mesh_common::limits::SCOPED_ROUTES),
             (Routes, routes, Trie<Prefix, Route>, "ROUTES", mesh_common::limits::ROUTES),
-            (Locals, locals, Hash<Addr, u32>, "LOCALS", mesh_common::limits::LOCAL_ADDRS),
+            (Locals, locals, Hash<Addr, u32>, "LOCAL_ADDRS", mesh_common::limits::LOCAL_ADDRS),
             (Config, config, Array<u32, NodeConfig>, "NODE", 1),
         }
     };

@@ -83,7 +83,6 @@ fn name_rows(section: &str, rows: &mut Vec<Row>, names: &Names, tables: &Tables)
             "task" => names.owner(&text).unwrap_or(&text).into(),
             "vtep" => names.annotate(&text).into(),
             "interface" => links.get(&text).map(|task| format!("{text} ({task})")).unwrap_or(text).into(),
-            "map" => mesh_common::aliases::in_object(&text).into(),
             _ => continue,
         };
     }

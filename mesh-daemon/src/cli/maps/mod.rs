@@ -10,7 +10,6 @@ use anyhow::Result;
 use clap::Subcommand;
 use mesh_common::abi::{Record, Value};
 use mesh_common::addr::Addr;
-use mesh_common::aliases;
 use serde_json::json;
 
 use self::named::Named;
@@ -64,11 +63,11 @@ pub(super) fn run(args: Args, host: &str) -> Result<()> {
 }
 
 /// Passes each row of a map to `write`, and returns their number. Collected, the rows of a full conntrack table would take a gigabyte.
-fn each_row(maps: &Maps, name: &str, output: Output, mut write: impl FnMut(Row) -> io::Result<()>) -> Result<usize> {
+fn each_row(maps: &Maps, name: &str, mut write: impl FnMut(Row) -> io::Result<()>) -> Result<usize> {
     let mut written = Ok(0);
     maps.dump(name, &mut |key, value| {
         if let Ok(rows) = written {
-            written = write(row(key, value, output)).map(|()| rows + 1);
+            written = write(row(key, value)).map(|()| rows + 1);
         }
     })?;
     Ok(written?)
@@ -78,7 +77,7 @@ fn write_json(out: &mut impl Write, maps: &Maps, names: &[&str]) -> Result<()> {
     for (index, name) in names.iter().enumerate() {
         write!(out, "{}\n  \"{name}\": [", if index == 0 { "{" } else { "," })?;
         let mut separator = "";
-        let rows = each_row(maps, name, Output::Json, |row| {
+        let rows = each_row(maps, name, |row| {
             let text = format!("{}\n{:#}", std::mem::replace(&mut separator, ","), serde_json::Value::Object(row));
             out.write_all(text.replace('\n', "\n    ").as_bytes())
         })?;
@@ -91,7 +90,7 @@ fn write_tables(out: &mut impl Write, maps: &Maps, names: &[&str]) -> Result<()>
     for (index, name) in names.iter().enumerate() {
         let mut text = Vec::new();
         let mut table = Table::new(&mut text);
-        let rows = each_row(maps, name, Output::Table, |mut row| {
+        let rows = each_row(maps, name, |mut row| {
             // Scripts count the columns of these maps.
             row.retain(|column, _| {
                 !["ENDPOINTS", "SERVICES"].contains(name) || !["identity", "rule"].contains(&column.as_str())
@@ -112,15 +111,15 @@ fn count(rows: usize) -> String {
     }
 }
 
-fn row(key: &dyn Record, value: &dyn Record, output: Output) -> Row {
+fn row(key: &dyn Record, value: &dyn Record) -> Row {
     let mut row = Row::new();
     for record in [key, value] {
-        collect(record, output, &mut row);
+        collect(record, &mut row);
     }
     row
 }
 
-fn collect(record: &dyn Record, output: Output, row: &mut Row) {
+fn collect(record: &dyn Record, row: &mut Row) {
     record.visit(&mut |name, value| {
         let cell = match value {
             _ if name.starts_with("pad") => return,
@@ -133,13 +132,9 @@ fn collect(record: &dyn Record, output: Output, row: &mut Row) {
             Value::Bytes(bytes) => json!(hex::encode(bytes)),
             Value::Text(text) => json!(text),
             Value::Name(text) => json!(text),
-            Value::Record(inner) => return collect(inner, output, row),
+            Value::Record(inner) => return collect(inner, row),
         };
-        // Scripts know a renamed field by its former name: tables keep that heading, JSON has both keys.
-        if matches!(output, Output::Json) {
-            row.insert(aliases::json_key(name).to_owned(), cell.clone());
-        }
-        row.insert(aliases::former_name(name).to_owned(), cell);
+        row.insert(name.to_owned(), cell);
     });
 }
 
@@ -160,17 +155,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_renamed_field_has_both_keys_in_json_and_one_column_in_a_table() {
-        let dump = |output| row(&ServiceKey::ZERO, &Service { stats_id: 7, ..Service::ZERO }, output);
-        let (json, table) = (dump(Output::Json), dump(Output::Table));
-        assert_eq!([&json["stats_id"], &json["tally"], &table["tally"]], [&json!(7); 3]);
-        assert!(!table.contains_key("stats_id"));
-    }
-
-    #[test]
-    fn a_map_is_found_by_its_alias() {
-        for (name, alias) in aliases::MAPS {
-            assert_eq!(maps::find(&alias.to_lowercase()).unwrap(), *name);
-        }
+    fn a_field_is_printed_once_under_its_name_in_the_source() {
+        let row = row(&ServiceKey::ZERO, &Service { stats_id: 7, ..Service::ZERO });
+        let sevens = row.iter().filter(|(_, cell)| **cell == json!(7)).map(|(key, _)| key);
+        assert_eq!(Vec::from_iter(sevens), ["stats_id"]);
     }
 }

@@ -135,7 +135,6 @@ const fn gauge(
 
 const METRICS: &[Metric] = &[
     gauge("mesh_build_info", &["version"], "Always 1; the label is the version of meshd", build_info),
-    gauge("mesh_version", &["version"], "Alias of `mesh_build_info`", build_info),
     counter("mesh_dropped_packets", &["reason"], "Packets dropped by the data path (drop-reasons.md)", |values| {
         values.packets.drops.iter().map(|(reason, count)| (vec![*reason], *count)).collect()
     }),
@@ -214,7 +213,6 @@ const METRICS: &[Metric] = &[
         |values| values.certificate_end.iter().map(|end| (vec![], *end)).collect(),
     ),
     gauge("mesh_manager_is_leader", &[], "1 if this manager is the Raft leader (managers only)", is_leader),
-    gauge("mesh_manager_leads", &[], "Alias of `mesh_manager_is_leader`", is_leader),
     gauge("mesh_has_leader", &[], "1 if the swarm has a leader and accepts writes (managers only)", |values| {
         values.swarm.iter().map(|swarm| (vec![], u64::from(swarm.has_leader))).collect()
     }),
@@ -271,7 +269,6 @@ const METRICS: &[Metric] = &[
         "Tasks of a service that should run, without those that have completed for good or until their next periodic run (managers only)",
         desired_tasks,
     ),
-    gauge("mesh_service_tasks_wanted", &["service"], "Alias of `mesh_service_tasks_desired`", desired_tasks),
     gauge(
         "mesh_service_autoscale_replicas",
         &["service", "bound"],

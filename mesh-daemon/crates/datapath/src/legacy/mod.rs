@@ -1,7 +1,7 @@
 //! Migrates the pinned maps of another ABI version.
 //!
 //! Those maps have another pin path and may have other layouts. Members are copied by their names in BTF; new members
-//! are zero. A member whose meaning changes must get a new name. A pure rename belongs in [`mesh_common::aliases`].
+//! are zero. A member whose meaning changes must get a new name.
 //!
 //! Conntrack is shared instead. The programs of both versions run together for a moment, and a copy would lack the connections that the
 //! old ones open after it.

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use aya::{Ebpf, EbpfLoader};
-use mesh_common::aliases;
 use nix::time::{ClockId, clock_getres};
 
 use super::sizes::Sizes;
@@ -74,7 +73,7 @@ fn load_with(sizes: &Sizes, pinned: impl Iterator<Item = (&'static str, PathBuf)
         loader.map_max_entries(name, size);
     }
     for (name, path) in pinned {
-        loader.map_pin_path(aliases::in_object(name), path);
+        loader.map_pin_path(name, path);
     }
     loader.load(OBJECT).map_err(|source| LoadError::Object(Box::new(source)))
 }

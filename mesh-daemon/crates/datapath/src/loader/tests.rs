@@ -61,7 +61,7 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     shapes.insert(CACHE_VERSIONS_SECTION, Shape { key: 4, value: size_of::<CacheVersions>() as u32, capacity: 1 });
     shapes.insert(GENERATION, Shape { key: 4, value: 8, capacity: 1 });
     shapes.extend([(STATS, traffic_stats), (WATCH, watch), (EVENTS, buffers), (CAPTURED, buffers)]);
-    shapes.into_iter().map(|(name, shape)| (mesh_common::aliases::in_object(name), shape)).collect()
+    shapes
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use mesh_common::aliases;
 use mesh_common::drop::DropReason;
 use mesh_common::header::proto;
 
@@ -75,8 +74,7 @@ impl Filter {
                     .ok_or_else(|| wrong(format!("{value:?} is not tcp, udp, icmp, icmp6 or a number")))
             }
             "reason" => {
-                let name = aliases::resolve(aliases::DROP_REASONS, value);
-                let reason = DropReason::ALL.iter().find(|reason| reason.name().eq_ignore_ascii_case(name));
+                let reason = DropReason::ALL.iter().find(|reason| reason.name().eq_ignore_ascii_case(value));
                 let names = || DropReason::ALL.iter().map(|reason| reason.name()).collect::<Vec<_>>().join(", ");
                 reason
                     .map(|reason| Self::Reason(*reason))

@@ -104,10 +104,6 @@ fn a_filter_that_is_none_says_what_is_expected() {
 }
 
 #[test]
-fn a_filter_accepts_the_alias_of_a_drop_reason() {
-    let parse = |name: &str| Filter::parse(&format!("reason={name}")).unwrap();
-    assert_eq!(parse("ratelimited"), Filter::Reason(DropReason::RateLimited));
-    for (name, alias) in mesh_common::aliases::DROP_REASONS {
-        assert_eq!(parse(alias), parse(name));
-    }
+fn a_filter_takes_the_printed_name_of_a_drop_reason_in_any_case() {
+    assert_eq!(Filter::parse("reason=overbudget").unwrap(), Filter::Reason(DropReason::OverBudget));
 }

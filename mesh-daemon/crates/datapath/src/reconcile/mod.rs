@@ -532,6 +532,7 @@ fn prepare(pins: &Pins, conntrack_max: Option<u32>, desired: &Desired, facts: &F
         let (none, sets) = (Tables::default(), wanted.flow_sets);
         return Ok(wanted.grown_for(&extents(&none, &render(desired, facts, sets, &none).0)));
     }
+    pins.rename_former_maps();
     legacy::share_flows(pins);
     legacy::migrate(pins, &wanted)?;
     let sizes = wanted.clone().adopted(pins);

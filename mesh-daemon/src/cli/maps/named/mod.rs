@@ -8,14 +8,13 @@ use std::io::Write;
 use anyhow::Result;
 use mesh_common::access::{AUDIT, OUTSIDE, outcome};
 use mesh_common::addr::Mac;
-use mesh_common::aliases;
 use mesh_common::drop::DropReason;
 use mesh_common::flow::SERVICE_ENTRY;
 use serde_json::Value;
 
 use super::super::datapath::interface_name;
 use super::super::names::Names;
-use super::super::table::{Output, Row, Table};
+use super::super::table::{Row, Table};
 use super::{count, each_row, format_addr};
 use crate::access_rule::{CONTAINER_PREFIX, OUTSIDE_NAME};
 use crate::datapath::desired::access::identity;
@@ -70,16 +69,10 @@ impl Named {
                 _ => self.write_rows(&mut text, maps, map)?,
             };
             if rows == 0 && wanted.len() > 1 {
-                empty.push(aliases::in_object(map));
+                empty.push(*map);
                 continue;
             }
-            writeln!(
-                out,
-                "{}{}: {}",
-                if index == empty.len() { "" } else { "\n" },
-                aliases::in_object(map),
-                count(rows)
-            )?;
+            writeln!(out, "{}{}: {}", if index == empty.len() { "" } else { "\n" }, map, count(rows))?;
             out.write_all(&text)?;
         }
         Ok(if empty.is_empty() { Ok(()) } else { writeln!(out, "\nEmpty: {}", empty.join(", ")) }?)
@@ -89,7 +82,7 @@ impl Named {
     fn write_rows(&self, out: &mut Vec<u8>, maps: &Maps, map: &str) -> Result<usize> {
         let (mut table, mut rows) = (Table::new(out), Vec::new());
         let is_counter = [maps::COUNTERS, maps::DROPS].contains(&map);
-        let count = each_row(maps, map, Output::Json, |row| {
+        let count = each_row(maps, map, |row| {
             if map == maps::FLOWS {
                 return table.push(&self.row(map, row));
             }
@@ -104,15 +97,7 @@ impl Named {
     }
 
     fn row(&self, map: &str, mut row: Row) -> Row {
-        // JSON has a renamed field under both names.
-        let former: Vec<_> = row
-            .keys()
-            .filter(|key| aliases::former_name(key) != *key)
-            .map(|key| aliases::former_name(key).to_owned())
-            .collect();
-        row.retain(|column, _| {
-            !former.contains(column) && (map != maps::FLOWS || !["index", "sequence"].contains(&column.as_str()))
-        });
+        row.retain(|column, _| map != maps::FLOWS || !["index", "sequence"].contains(&column.as_str()));
         if let Some(rule) = row.get("rule").and_then(Value::as_u64).filter(|_| map == "RULES") {
             row.shift_remove("value");
             row.insert("may_call".to_owned(), self.destinations(rule).into());

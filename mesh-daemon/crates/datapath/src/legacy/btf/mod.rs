@@ -1,7 +1,5 @@
 //! Parses BTF (the kernel's Documentation/bpf/btf.rst) and converts values between two layouts.
 
-use mesh_common::aliases::former_name;
-
 /// Maximum nesting of structs; ours have three levels.
 const MAX_DEPTH: usize = 16;
 
@@ -33,7 +31,7 @@ impl Shape {
     }
 }
 
-/// Converts a value into a zeroed buffer of another layout. Members are matched by current or former name, integers are
+/// Converts a value into a zeroed buffer of another layout. Members are matched by name, integers are
 /// truncated or extended. A member whose kind changed stays zero.
 pub(super) fn convert(from: &Shape, old: &[u8], to: &Shape, new: &mut [u8]) {
     match (from, to) {
@@ -43,8 +41,7 @@ pub(super) fn convert(from: &Shape, old: &[u8], to: &Shape, new: &mut [u8]) {
         }
         (Shape::Struct(before, _), Shape::Struct(members, _)) => {
             for member in members {
-                let named = |name: &str| before.iter().find(|before| before.name == name);
-                let same = named(&member.name).or_else(|| named(former_name(&member.name)));
+                let same = before.iter().find(|before| before.name == member.name);
                 let place = same.and_then(|same| Some((same, old.get(same.at..)?, new.get_mut(member.at..)?)));
                 if let Some((same, old, new)) = place {
                     convert(&same.shape, old, &member.shape, new);

@@ -113,11 +113,3 @@ fn what_is_no_btf_is_refused() {
     }
     assert!(Types::parse(b"no BTF at all, but text").is_none());
 }
-
-#[test]
-fn a_renamed_member_is_found_by_its_former_name() {
-    let pair = |first, second| shape(&Type::Struct(2, vec![(first, 0, Type::Number(1)), (second, 1, Type::Number(1))]));
-    let mut converted = [0; 2];
-    convert(&pair("origin", "seen"), &[1, 2], &pair("last_seen", "reply_to"), &mut converted);
-    assert_eq!(converted, [2, 1]);
-}
