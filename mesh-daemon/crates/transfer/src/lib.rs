@@ -7,6 +7,7 @@
 mod attributes;
 #[cfg(test)]
 mod fuzz;
+mod layout;
 mod receive;
 mod send;
 #[cfg(test)]
@@ -25,6 +26,7 @@ use mesh_base::tree::{Visit, Walk};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
+use self::layout::{Layout, room_for, room_for_data};
 pub use self::receive::receive;
 pub use self::send::{Pass, describe};
 
@@ -44,7 +46,7 @@ pub struct Error {
     source: io::Error,
 }
 
-/// The room that a tree takes.
+/// The room that the copy of a tree takes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Size {
     /// Without holes.
@@ -53,10 +55,10 @@ pub struct Size {
     pub files: u64,
 }
 
-/// Measures a tree, which may change meanwhile.
+/// Measures what a first pass writes of a tree, which may change meanwhile.
 ///
 /// # Errors
-/// A directory cannot be read.
+/// A directory or a sparse file cannot be read.
 pub fn measure(root: &Path) -> io::Result<Size> {
     let (mut walk, mut size) = (Walk::open(root)?, Size::default());
     while let Some(visit) = walk.advance()? {
@@ -65,13 +67,27 @@ pub fn measure(root: &Path) -> io::Result<Size> {
         let is_directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
         // Each name of a file counts for its share.
         let shares = if is_directory { 1 } else { i128::from(stat.st_nlink).max(1) };
-        size.bytes += u64::try_from(i128::from(stat.st_blocks) * 512 / shares).unwrap_or(0);
+        let room = match room_of_copy(walk.directory(), entry.name.as_bytes(), &stat) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            room => room?,
+        };
+        size.bytes += u64::try_from(i128::from(room) / shares).unwrap_or(0);
         size.files += 1;
         if is_directory {
             walk.enter(&entry.name)?;
         }
     }
     Ok(size)
+}
+
+fn room_of_copy(parent: &OwnedFd, name: &[u8], stat: &fs::Stat) -> io::Result<u64> {
+    if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
+        return Ok(u64::try_from(i128::from(stat.st_blocks) * 512).unwrap_or(0));
+    }
+    match Layout::of(stat) {
+        Layout::Allocated => Ok(room_for(0..stat.st_size.unsigned_abs())),
+        Layout::Sparse => room_for_data(&open_regular(parent, name, OFlags::RDONLY)?.0),
+    }
 }
 
 /// Writes the dirty pages of a tree's file system, and returns the time before which a ctime is proof from now on: a file that keeps

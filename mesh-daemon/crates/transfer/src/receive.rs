@@ -109,8 +109,12 @@ impl Receiver {
             Step::Write { offset, len } if len <= MAX_RUN => {
                 self.buffer.resize(self.buffer.len().max(len), 0);
                 from.read_exact(&mut self.buffer[..len])?;
+                // XFS allocates ahead of a file that grows by writes, which would fill its small holes.
+                if !*has_size && offset.checked_add(len as u64) != Some(*size) {
+                    file.set_len(*size)?;
+                }
+                *has_size = true;
                 file.write_all_at(&self.buffer[..len], offset)?;
-                *has_size |= offset.checked_add(len as u64) == Some(*size);
                 if len == MAX_RUN {
                     // This begins the writeback, which would otherwise all fall to the end of the pass.
                     let _advice = fs::fadvise(&*file, offset, NonZeroU64::new(len as u64), Advice::DontNeed);

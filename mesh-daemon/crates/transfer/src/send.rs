@@ -1,7 +1,6 @@
 //! One pass of the sender: it walks the tree and the last manifest side by side, and writes the differences and the next manifest.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -11,10 +10,11 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use mesh_base::tree::Walk;
-use rustix::fs::{self, AtFlags, FileType, OFlags, SeekFrom, Stat};
+use rustix::fs::{self, AtFlags, FileType, OFlags, Stat};
 use rustix::io::Errno;
 
 use super::attributes::{Attributes, Subject};
+use super::layout::{Layout, PAGE, next_data};
 use super::wire::{self, BLOCK, MAX_RUN, Name, Record, Shape, Signature, Step};
 use super::{Error, MAX_DEPTH, enter, joined, open_regular};
 
@@ -39,8 +39,8 @@ struct Sender<'a> {
     path: Vec<Name>,
     /// How many directories of the path the receiver has entered.
     entered: usize,
-    /// The first path of each file with several names.
-    linked: HashMap<(i128, i128), Vec<Name>>,
+    /// The first name of each file with several.
+    linked: HashMap<(i128, i128), FirstName>,
     record: Vec<u8>,
     run: Vec<u8>,
 }
@@ -130,9 +130,10 @@ impl Sender<'_> {
             Err(error) if has_changed(&error) => None,
             found => Some(found?),
         };
-        let is_same = |(shape, _): &(Shape, _)| found.as_ref().is_some_and(|it| it.shape == *shape);
-        let is_unchanged = found.as_ref().is_some_and(|it| matches!(it.content, Content::Unchanged));
-        let is_kept = known.as_ref().is_some_and(|it| is_same(it) && (it.0 != Shape::Other || is_unchanged));
+        let is_kept = match (&known, &found) {
+            (Some((shape, _)), Some(found)) => found.shape == *shape && !found.content.is_made_anew(),
+            (None, _) | (_, None) => false,
+        };
         if let Some((shape, _)) = known.as_ref().filter(|_| !is_kept) {
             self.remove(depth, name.clone(), shape)?;
         }
@@ -148,7 +149,9 @@ impl Sender<'_> {
             (Content::Other(attributes, target), _) => {
                 self.step(depth, &Step::Make { name, attributes, device: stat.st_rdev, target })
             }
-            (Content::Unchanged, Shape::Link(path)) if !is_kept => self.step(depth, &Step::Link(name, path)),
+            (Content::Unchanged | Content::NewLink, Shape::Link(path)) if !is_kept => {
+                self.step(depth, &Step::Link(name, path))
+            }
             (Content::Unchanged, Shape::File) => {
                 while let block @ Record::Block(..) = self.take()? {
                     self.note(&block)?;
@@ -156,7 +159,7 @@ impl Sender<'_> {
                 self.note(&Record::End)?;
                 (self.pass.progress)(u64::try_from(i128::from(stat.st_blocks) * 512).unwrap_or(0))
             }
-            (Content::Unchanged, Shape::Link(_) | Shape::Other | Shape::Directory) => Ok(()),
+            (Content::Unchanged | Content::NewLink, _) => Ok(()),
         }?;
         Ok(None)
     }
@@ -167,7 +170,8 @@ impl Sender<'_> {
         let (kind, inode) = (FileType::from_raw_mode(stat.st_mode), (stat.st_dev.into(), stat.st_ino.into()));
         let is_linked = stat.st_nlink > 1 && kind != FileType::Directory;
         if let Some(first) = self.linked.get(&inode).filter(|_| is_linked) {
-            return Ok(Found { shape: Shape::Link(first.clone()), stat, content: Content::Unchanged });
+            let content = if first.is_made_anew { Content::NewLink } else { Content::Unchanged };
+            return Ok(Found { shape: Shape::Link(first.path.clone()), stat, content });
         }
         let shape = match kind {
             FileType::Directory => Shape::Directory,
@@ -189,9 +193,8 @@ impl Sender<'_> {
                 Content::Other(attributes, target.map(|it| it.into_bytes()).unwrap_or_default())
             }
         };
-        // The receiver makes a special file anew, which would part it from its other names. So those are each sent whole.
-        if let (Entry::Vacant(first), true) = (self.linked.entry(inode), is_linked && shape == Shape::File) {
-            first.insert(self.path.clone());
+        if is_linked {
+            self.linked.insert(inode, FirstName { path: self.path.clone(), is_made_anew: content.is_made_anew() });
         }
         Ok(Found { shape, stat, content })
     }
@@ -200,17 +203,16 @@ impl Sender<'_> {
     fn file(&mut self, name: Name, file: &File, stat: &Stat, is_known: bool) -> io::Result<()> {
         let (size, depth) = (u64::try_from(stat.st_size).unwrap_or(0), self.path.len() - 1);
         self.step(depth, &Step::Open { name, size, is_new: !is_known })?;
-        let (mut run, mut offset, mut data_end) =
-            (std::mem::take(&mut self.run), 0, if size > BLOCK { 0 } else { size });
+        let (layout, mut run, mut offset) = (Layout::of(stat), std::mem::take(&mut self.run), 0);
+        let mut data_end = if layout == Layout::Sparse { 0 } else { size };
         while offset < size {
             if offset >= data_end {
                 let Some(data) = next_data(file, offset)? else { break };
-                (offset, data_end) = (data.0 / BLOCK * BLOCK, data.1.next_multiple_of(BLOCK).min(size));
+                (offset, data_end) = (data.start / BLOCK * BLOCK, data.end.next_multiple_of(BLOCK).min(size));
             }
             let wanted = usize::try_from(data_end.saturating_sub(offset)).map_or(MAX_RUN, |len| len.min(MAX_RUN));
             let len = read_up_to(file, &mut run[..wanted], offset)?;
-            self.blocks(offset, &run[..len], is_known)?;
-            (self.pass.progress)(len as u64)?;
+            self.blocks(offset, &run[..len], layout, is_known)?;
             if len < wanted || len == 0 {
                 break;
             }
@@ -225,18 +227,27 @@ impl Sender<'_> {
         wire::write(self.pass.out, &Step::Close(Attributes::of(Subject::Open(file.as_fd()), stat)?))
     }
 
-    fn blocks(&mut self, offset: u64, bytes: &[u8], is_known: bool) -> io::Result<()> {
+    /// Sends a run of blocks, without those that the receiver has, and without the holes inside the others.
+    fn blocks(&mut self, offset: u64, bytes: &[u8], layout: Layout, is_known: bool) -> io::Result<()> {
+        let is_hole = |page: &[u8]| layout == Layout::Sparse && page == &[0; PAGE][..page.len()];
         let (mut changed, block) = (0..0, usize::try_from(BLOCK).unwrap_or(MAX_RUN));
         for (number, data) in (offset / BLOCK..).zip(bytes.chunks(block)) {
             let hash = blake3::hash(data).as_bytes().iter().take(16).fold(0, |all, byte| all << 8 | u128::from(*byte));
             self.note(&Record::Block(number, hash))?;
-            let end = changed.end + data.len();
-            if is_known && self.known_block(number)? == Some(hash) {
-                self.write(offset, bytes, std::mem::replace(&mut changed, end..end))?;
+            let known = if is_known { self.known_block(number)? } else { None };
+            if known.is_some_and(|known| known != hash) && data.chunks(PAGE).any(is_hole) {
+                wire::write(self.pass.out, &Step::Punch(number))?;
             }
-            changed.end = end;
+            for page in data.chunks(PAGE) {
+                let end = changed.end + page.len();
+                if known == Some(hash) || is_hole(page) {
+                    self.write(offset, bytes, std::mem::replace(&mut changed, end..end))?;
+                }
+                changed.end = end;
+            }
         }
-        self.write(offset, bytes, changed)
+        self.write(offset, bytes, changed)?;
+        (self.pass.progress)(bytes.chunks(PAGE).filter(|page| !is_hole(page)).map(|page| page.len() as u64).sum())
     }
 
     fn write(&mut self, offset: u64, bytes: &[u8], part: std::ops::Range<usize>) -> io::Result<()> {
@@ -328,6 +339,20 @@ enum Content {
     Other(Attributes, Vec<u8>),
     /// Its signature is that of the manifest, or it is a further name of a file.
     Unchanged,
+    /// A further name of a special file that the receiver has made anew, which has parted it from that name.
+    NewLink,
+}
+
+impl Content {
+    /// Whether the receiver must replace what it has of this name. It changes only directories and regular files in place.
+    fn is_made_anew(&self) -> bool {
+        matches!(self, Self::Other(..) | Self::NewLink)
+    }
+}
+
+struct FirstName {
+    path: Vec<Name>,
+    is_made_anew: bool,
 }
 
 fn signature(stat: &Stat) -> Signature {
@@ -339,15 +364,6 @@ fn signature(stat: &Stat) -> Signature {
 fn has_changed(error: &io::Error) -> bool {
     let kinds = [Errno::NOTDIR, Errno::LOOP, Errno::INVAL];
     error.kind() == io::ErrorKind::NotFound || Errno::from_io_error(error).is_some_and(|it| kinds.contains(&it))
-}
-
-/// The start and the end of the first range from an offset on that is no hole.
-fn next_data(file: &File, offset: u64) -> io::Result<Option<(u64, u64)>> {
-    match fs::seek(file, SeekFrom::Data(offset)).and_then(|start| Ok((start, fs::seek(file, SeekFrom::Hole(start))?))) {
-        Err(Errno::NXIO) => Ok(None),
-        Ok((start, end)) => Ok(Some((start, end.max(start + 1)))),
-        Err(error) => Err(error.into()),
-    }
 }
 
 fn read_up_to(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {

@@ -35,15 +35,14 @@ fn paths(root: &Path) -> Vec<PathBuf> {
     [root.to_owned()].into_iter().chain(below.into_iter().flat_map(of)).collect()
 }
 
-/// All that a copy keeps, by path. A regular file is named by the first of its names.
+/// All that a copy keeps, by path. A file with several names is known by the first.
 fn picture(root: &Path) -> BTreeMap<PathBuf, String> {
     let mut first = BTreeMap::new();
     let entry = |path: PathBuf| {
         let (it, mut value) = (fs::symlink_metadata(&path).unwrap(), [0; 64]);
         let name = path.strip_prefix(root).unwrap().to_owned();
-        let content = it
-            .is_file()
-            .then(|| (blake3::hash(&fs::read(&path).unwrap()), first.entry(it.ino()).or_insert(name.clone()).clone()));
+        let hash = it.is_file().then(|| blake3::hash(&fs::read(&path).unwrap()));
+        let content = (hash, first.entry(it.ino()).or_insert(name.clone()).clone());
         let extended = rustix::fs::lgetxattr(&path, "user.a", &mut value[..]).map(|len| value[..len].to_vec());
         let attributes = (it.mode(), it.uid(), it.gid(), it.mtime(), it.mtime_nsec());
         (name, format!("{attributes:?} {content:?} {extended:?} {:?}", fs::read_link(&path).ok()))
@@ -129,6 +128,62 @@ fn a_later_pass_sends_only_what_has_changed_and_holes_stay_holes() {
     let (copy, mut byte) = (File::open(to.path().join("f")).unwrap(), [0]);
     copy.read_exact_at(&mut byte, (1 << 30) + (1 << 20)).unwrap();
     assert!(byte == *b"x" && copy.metadata().unwrap().blocks() * 512 < 4 << 20);
+}
+
+/// The bytes that a file takes once it is written back.
+fn allocated(path: &Path) -> u64 {
+    let file = File::open(path).unwrap();
+    file.sync_all().unwrap();
+    file.metadata().unwrap().blocks() * 512
+}
+
+#[test]
+fn small_holes_stay_holes_and_a_copy_takes_the_room_that_was_measured() {
+    const PAGES: u64 = 500;
+    let [from, to] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (original, copy) = (from.path().join("f"), to.path().join("f"));
+    let (file, mut manifest) = (File::create(&original).unwrap(), manifest_of(to.path()));
+    let mut assert_copy_takes = |pages: u64| {
+        assert_eq!(measure(from.path()).unwrap().bytes, pages * 4096);
+        pass(from.path(), to.path(), &mut manifest, None);
+        assert_eq!(picture(to.path()), picture(from.path()));
+        // The file system needs a few blocks to list the extents.
+        assert!(allocated(&copy) <= (pages + 8) * 4096, "{} bytes for {pages} pages", allocated(&copy));
+    };
+    file.set_len(PAGES * (16 << 10)).unwrap();
+    (0..PAGES).for_each(|number| file.write_all_at(&[7; 4096], number * (16 << 10)).unwrap());
+    assert_copy_takes(PAGES);
+
+    let flags = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
+    (0..PAGES / 2).for_each(|number| rustix::fs::fallocate(&file, flags, number * BLOCK, 4096).unwrap());
+    assert_copy_takes(PAGES / 2);
+}
+
+#[test]
+fn a_file_keeps_the_room_that_it_has_reserved() {
+    const RESERVED: u64 = 4 << 20;
+    let [from, to] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let file = File::create(from.path().join("f")).unwrap();
+    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, RESERVED).unwrap();
+    assert_eq!(measure(from.path()).unwrap().bytes, RESERVED);
+    pass(from.path(), to.path(), &mut manifest_of(to.path()), None);
+    assert!(allocated(&to.path().join("f")) >= RESERVED);
+}
+
+#[test]
+fn the_names_of_a_special_file_stay_together_when_it_changes() {
+    let [from, to] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (at, mut manifest) = (|name: &str| from.path().join(name), manifest_of(to.path()));
+    rustix::fs::mkfifoat(rustix::fs::CWD, at("pipe"), Mode::RUSR).unwrap();
+    symlink("nowhere", at("link")).unwrap();
+    for name in ["pipe", "link"] {
+        fs::hard_link(at(name), at(&format!("same-{name}"))).unwrap();
+    }
+    for mode in [0o600, 0o644] {
+        fs::set_permissions(at("pipe"), fs::Permissions::from_mode(mode)).unwrap();
+        pass(from.path(), to.path(), &mut manifest, None);
+        assert_eq!(picture(to.path()), picture(from.path()));
+    }
 }
 
 #[test]
