@@ -6,4 +6,7 @@ if [ "$1" = 0 ]; then
         /usr/bin/meshd node --clean --config-file /dev/null || true
         echo "mesh: cleanup may be incomplete; reboot to stop what is left" >&2
     fi
+    if [ -d /var/lib/mesh ]; then
+        echo "mesh: the node's state stays in /var/lib/mesh, with the volumes in containers/volumes and the backups in backups"
+    fi
 fi

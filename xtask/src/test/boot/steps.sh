@@ -103,9 +103,17 @@ reboot)
     dpkg --install /package/mesh.deb
     within 300 answered
 
-    echo '-- what is purged leaves nothing'
-    dpkg --purge mesh
-    for path in /var/lib/mesh /run/mesh /etc/mesh /sys/fs/bpf/mesh /sys/fs/cgroup/mesh; do
+    echo '-- what is purged leaves only volumes and backups'
+    volume=/var/lib/mesh/containers/volumes/kept/_data
+    mkdir --parents "$volume" /var/lib/mesh/backups/kept
+    echo row >"$volume/table"
+    dpkg --purge mesh | tee /package/said
+    grep -q /var/lib/mesh/containers/volumes /package/said
+    grep -q /var/lib/mesh/backups /package/said
+    [ "$(cat "$volume/table")" = row ]
+    [ -d /var/lib/mesh/backups/kept ]
+    [ "$(cd /var/lib/mesh && echo * containers/*)" = 'backups containers containers/volumes' ]
+    for path in /run/mesh /etc/mesh /sys/fs/bpf/mesh /sys/fs/cgroup/mesh; do
         [ ! -e "$path" ]
     done
     if getent group mesh; then false; fi
