@@ -23,6 +23,7 @@ pub(super) fn shell() -> Image {
         reference: "shell:1".to_owned(),
         files: ["bin/sh", "bin/sleep", "bin/cat", "bin/ln", "bin/tty", "bin/stty"].map(file).to_vec(),
         exposed_ports: vec!["80/tcp".to_owned()],
+        volumes: Vec::new(),
         ..ImagePlan::default()
     })
     .unwrap()

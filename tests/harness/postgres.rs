@@ -58,5 +58,6 @@ pub fn image() -> Result<Image> {
         entrypoint: vec![format!("/{WRITER}")],
         env: vec![format!("PATH=/bin:{PROGRAMS}")],
         exposed_ports: Vec::new(),
+        volumes: Vec::new(),
     })
 }

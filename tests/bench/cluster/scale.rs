@@ -235,6 +235,7 @@ async fn apply_desired_state(runtime: &FakeRuntime, assigned: &AssignedTask) -> 
     }
     let container = Container {
         task: task.id,
+        predecessor: None,
         name: task.name(),
         spec: task.spec.container.clone(),
         resources: task.spec.resources.clone(),

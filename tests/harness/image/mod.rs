@@ -34,6 +34,8 @@ pub struct ImagePlan {
     pub env: Vec<String>,
     /// E.g. `7000/tcp`.
     pub exposed_ports: Vec<String>,
+    /// The paths that it declares as `VOLUME`.
+    pub volumes: Vec<String>,
 }
 
 /// An image: one layer, one platform (linux/amd64).
@@ -59,12 +61,15 @@ impl Image {
         };
         let layer = add(gzip(&tar)?, MEDIA_LAYER);
         let ports: BTreeMap<&str, Value> = plan.exposed_ports.iter().map(|port| (port.as_str(), json!({}))).collect();
-        let config = json!({
+        let mut config = json!({
             "created": CREATED, "architecture": "amd64", "os": "linux",
             "config": { "Entrypoint": plan.entrypoint, "Env": plan.env, "ExposedPorts": ports, "WorkingDir": "/" },
             "rootfs": { "type": "layers", "diff_ids": [diff_id] },
             "history": [{ "created": CREATED, "created_by": "mesh-tests" }],
         });
+        for path in &plan.volumes {
+            config["config"]["Volumes"][path] = json!({});
+        }
         let config = add(serde_json::to_vec(&config)?, MEDIA_CONFIG);
         let manifest = json!({ "schemaVersion": 2, "mediaType": MEDIA_MANIFEST, "config": config, "layers": [layer] });
         let manifest = add(serde_json::to_vec(&manifest)?, MEDIA_MANIFEST);
@@ -174,6 +179,7 @@ pub fn whoami(reference: &str) -> Result<Image> {
         entrypoint: vec!["/whoami".to_owned()],
         env: Vec::new(),
         exposed_ports: vec!["7000/tcp".to_owned(), "7000/udp".to_owned()],
+        volumes: Vec::new(),
     })
 }
 

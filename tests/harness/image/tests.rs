@@ -12,6 +12,7 @@ fn plan() -> ImagePlan {
         entrypoint: vec!["/bin/hello".to_owned()],
         env: vec!["A=b".to_owned()],
         exposed_ports: vec!["80/tcp".to_owned()],
+        volumes: Vec::new(),
     }
 }
 

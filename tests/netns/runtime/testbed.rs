@@ -172,6 +172,7 @@ pub(super) fn shell() -> Image {
         entrypoint: vec![],
         env: vec!["FROM_IMAGE=1".to_owned()],
         exposed_ports: vec![],
+        volumes: Vec::new(),
     })
     .unwrap()
 }

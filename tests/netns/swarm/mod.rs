@@ -34,6 +34,7 @@ mod floating;
 mod floating_providers;
 mod floating_staleness;
 mod hosts;
+mod image_volumes;
 mod images;
 mod import;
 mod intent;
@@ -133,17 +134,22 @@ fn image() -> anyhow::Result<Image> {
 
 /// The same by another name, with one more file: what another image has of it is none of it.
 fn image_with(reference: &str, more: &[&str]) -> anyhow::Result<Image> {
+    Image::pack(&image_plan(reference, more)?)
+}
+
+fn image_plan(reference: &str, more: &[&str]) -> anyhow::Result<ImagePlan> {
     let busybox = std::fs::read("/bin/busybox").context("busybox-static is installed")?;
     let whoami = std::fs::read(image::static_whoami()?)?;
     let file = |name: &str, content: &[u8]| (name.to_owned(), content.to_vec(), 0o755);
     let mut files = vec![file("whoami", &whoami), file("bin/sh", &busybox), file("bin/nc", &busybox)];
     files.extend(more.iter().map(|name| file(name, b"")));
-    Image::pack(&ImagePlan {
+    Ok(ImagePlan {
         reference: reference.to_owned(),
         files,
         entrypoint: vec!["/whoami".to_owned()],
         env: vec!["PATH=/bin".to_owned()],
         exposed_ports: vec!["7000/tcp".to_owned()],
+        volumes: Vec::new(),
     })
 }
 

@@ -97,6 +97,7 @@ pub(super) fn container(
         nameservers,
         host_names,
         credentials: credentials(assigned),
+        predecessor: task.predecessor.map(|predecessor| predecessor.task),
         pull: if task.service_id.is_some() { PullPolicy::Newer } else { PullPolicy::Missing },
     })
 }

@@ -206,6 +206,20 @@ pub struct Task {
     /// Whether it was shut down only because its node was down, and may yet be reinstated. See [`Task::is_spared`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub may_return: bool,
+    /// The earlier task whose anonymous volumes it inherits, if it gets the same node. Only a lone `stop-first` replica has one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub predecessor: Option<Predecessor>,
+}
+
+/// The last task of a slot that has run with [anonymous volumes to pass on](ContainerStatus::has_inheritable_volumes).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Predecessor {
+    /// Its id.
+    pub task: TaskId,
+    /// Its node.
+    pub node: NodeId,
+    /// Whether no task has come between. Otherwise one has failed to start, or was cancelled.
+    pub is_direct: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -251,6 +265,7 @@ impl Task {
             restored_at: None,
             is_unverified: false,
             may_return: false,
+            predecessor: None,
         }
     }
 
@@ -405,6 +420,9 @@ pub struct ContainerStatus {
     /// Whether it has no writable mount, not even a volume that its image declares. Older versions drop the field, which is harmless.
     #[serde(skip_serializing_if = "is_default")]
     pub is_stateless: bool,
+    /// Whether it has been started with an anonymous volume at a path where its image has no files.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_inheritable_volumes: bool,
     /// The lowest [`MAX_LISTENERS`] TCP ports on which it listens for others. A new task of its service is expected to open them too.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub listeners: Vec<u16>,

@@ -1,5 +1,5 @@
-//! Decides whether a container's anonymous volumes are removed with it. Those of a service's task are. Those of a standalone container
-//! may hold its only data, so they stay unless the user asks (`rm -v`, `--rm`).
+//! Decides whether a container's anonymous volumes are removed with it. Those of a service's task are, unless its successor has
+//! inherited them. Those of a standalone container may hold its only data, so they stay unless the user asks (`rm -v`, `--rm`).
 
 use std::collections::BTreeSet;
 

@@ -63,6 +63,8 @@ pub struct Details {
     pub spec: ContainerSpec,
     /// The mount points that the image declares.
     pub image_volumes: Vec<String>,
+    /// Whether it has an anonymous volume that a [successor](Container::predecessor) can inherit.
+    pub has_inheritable_volumes: bool,
     /// The mounts of spec and image, each with its path on the host. Anonymous volumes have their generated names.
     pub mounts: Vec<(Mount, PathBuf)>,
     /// Where it can write files that others may see.
@@ -134,6 +136,9 @@ pub struct Container {
     pub credentials: Credentials,
     /// When the image is pulled.
     pub pull: PullPolicy,
+    /// The task whose anonymous volumes it inherits, if that has a container here. The caller starts it only after that one has
+    /// ended. Docker's engine inherits nothing.
+    pub predecessor: Option<TaskId>,
 }
 
 impl Container {
@@ -159,6 +164,7 @@ impl Container {
             host_names: super::HostNames::default(),
             credentials: Credentials::Anonymous,
             pull: PullPolicy::Missing,
+            predecessor: None,
         }
     }
 }

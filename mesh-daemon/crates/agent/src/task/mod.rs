@@ -121,6 +121,8 @@ pub(super) struct TaskRunner {
     is_recreated: bool,
     /// See [`ContainerStatus::is_stateless`].
     is_stateless: bool,
+    /// See [`ContainerStatus::has_inheritable_volumes`].
+    has_inheritable_volumes: bool,
     /// See [`ContainerStatus::listeners`].
     listeners: Vec<u16>,
 }
@@ -157,6 +159,7 @@ impl TaskRunner {
             restarts: unmanaged::LocalRestarts::default(),
             is_recreated: false,
             is_stateless: false,
+            has_inheritable_volumes: false,
             listeners: Vec::new(),
         }
     }
@@ -197,6 +200,9 @@ impl TaskRunner {
     async fn until_end(&mut self, found: Option<State>) -> Result<TaskOutcome, TaskOutcome> {
         let assigned = self.assigned()?;
         let ran_before = matches!(found, Some(State::Running { .. }));
+        if ran_before || matches!(&found, Some(State::Exited(exit)) if exit.was_started()) {
+            self.note_inheritable_volumes().await;
+        }
         if assigned.task.status.state.is_terminal() {
             let end = TaskOutcome::State(assigned.task.status.state, assigned.task.status.reason(), 0);
             // The task is terminal for the managers, so its container must not keep running.
@@ -244,6 +250,7 @@ impl TaskRunner {
             let mut permit = if let Some(permit) = kept { permit } else { self.acquire_permit(&assigned).await? };
             self.report(TaskState::Starting, "starting");
             permit.during(self.start(&assigned, None)).await?;
+            self.note_inheritable_volumes().await;
         } else if let Some(State::Running { pid, .. }) = found {
             self.pid = pid;
             self.reattach_networks(&assigned, None).await?;
@@ -259,6 +266,13 @@ impl TaskRunner {
             return false;
         };
         self.shared.runtime.details(id, spec.clone()).await.is_ok_and(|details| details.image_volumes.is_empty())
+    }
+
+    /// Only a container that has been started passes its volumes on. One that was merely prepared may have got fresh ones.
+    async fn note_inheritable_volumes(&mut self) {
+        let Some(id) = &self.container else { return };
+        let details = self.shared.runtime.details(id, mesh_model::container::ContainerSpec::default()).await;
+        self.has_inheritable_volumes = details.is_ok_and(|details| details.has_inheritable_volumes);
     }
 
     /// False in the host's network, whose sockets are not the task's alone.
@@ -460,6 +474,7 @@ impl TaskRunner {
             pid: if state < TaskState::Complete { self.pid } else { 0 },
             exit_code,
             is_stateless: self.is_stateless,
+            has_inheritable_volumes: self.has_inheritable_volumes,
             listeners: if state == TaskState::Running { self.listeners.clone() } else { Vec::new() },
             awaits_ports: false,
         });

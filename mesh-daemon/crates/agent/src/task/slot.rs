@@ -122,7 +122,7 @@ fn check_image_volumes(spec: &ContainerSpec, declared: &[String], former: &[(&st
             Some(outer) => format!("hides that part of {}", outer.source),
             None => format!("is where {} was mounted", moved?.0),
         };
-        Some(format!("the image's VOLUME {path} {how}, and would start empty in each task: add a mount at {path}"))
+        Some(format!("the image's VOLUME {path} {how}, and would start empty on another node: add a mount at {path}"))
     };
     anonymous.find_map(loses).map_or(Ok(()), Err)
 }
@@ -132,7 +132,7 @@ fn check_first_targets(spec: &ContainerSpec, declared: &[String]) -> Result<(), 
     let is_used = |path: &String| spec.mounts.iter().any(|mount| Path::new(&mount.target).starts_with(path));
     let Some(path) = declared.first().filter(|_| !declared.iter().any(is_used)) else { return Ok(()) };
     Err(format!(
-        "the image keeps its data in the VOLUME {path}, which would start empty in each task: mount the data there, or a tmpfs if \
+        "the image keeps its data in the VOLUME {path}, which would start empty on another node: mount the data there, or a tmpfs if \
          the program does not use it"
     ))
 }

@@ -10,6 +10,7 @@
 mod constraints;
 mod drain;
 mod global;
+mod inheritance;
 mod job;
 mod monitor;
 mod reaper;
@@ -100,6 +101,7 @@ impl Context<'_> {
         if let Some(before) = before.filter(|it| it.job_iteration == task.job_iteration) {
             task.history = restart::inherit(service.spec_version, before, self.now);
         }
+        task.predecessor = self.slots.get(&slot_id).and_then(|slot| inheritance::predecessor(service, slot));
         self.refilled.insert(slot_id);
         match slot_id {
             SlotId::Slot(number) => task.slot = number,

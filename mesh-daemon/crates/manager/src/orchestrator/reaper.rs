@@ -10,11 +10,11 @@ use mesh_store::Tables;
 
 use super::super::action::Action;
 use super::slot::{is_finished, is_live, tasks};
-use super::{Plan, is_lost};
+use super::{Plan, inheritance, is_lost};
 
 /// Deletes finished tasks with desired state `Remove`, and trims each slot's history to `limit`, oldest first. A
 /// negative limit keeps all. Even with limit 0, a slot keeps its last task until a successor runs, because the restart
-/// condition and delay are derived from it.
+/// condition and delay are derived from it. It also keeps the one whose anonymous volumes that successor inherits.
 pub(super) fn plan(view: &Tables, service: ServiceId, limit: i64, plan: &mut Plan) {
     let mut ended: BTreeMap<(u64, Option<NodeId>), Vec<&Arc<Task>>> = BTreeMap::new();
     let mut replaced = BTreeSet::new();
@@ -33,11 +33,13 @@ pub(super) fn plan(view: &Tables, service: ServiceId, limit: i64, plan: &mut Pla
     }
     let Ok(keep) = usize::try_from(limit) else { return };
     let is_removed = view.services().get(service).is_none();
+    let awaited = view.services().get(service).map(|service| inheritance::awaited(view, service)).unwrap_or_default();
     for (slot, tasks) in &mut ended {
         let keep = if is_removed || replaced.contains(slot) { keep } else { keep.max(1) };
         tasks.sort_by_key(|task| (task.meta.created_at, task.id));
         let surplus = tasks.len().saturating_sub(keep);
-        plan.actions.extend(tasks.iter().take(surplus).map(|task| Action::Remove(task.id)));
+        let unneeded = tasks.iter().take(surplus).filter(|task| !awaited.contains(&task.id));
+        plan.actions.extend(unneeded.map(|task| Action::Remove(task.id)));
     }
 }
 

@@ -116,6 +116,7 @@ fn target(view: &Tables, service: &Service, moving: &Task) -> Option<NodeId> {
     let mut nodes = Candidate::all(view.nodes().iter(), others);
     let mut task = moving.clone();
     task.node_id = None;
+    task.predecessor = None;
     task.service_id = Some(service.id);
     let decided = schedule(&mut nodes, &[Arc::new(task)], &Failures::default());
     let chosen = decided.into_iter().find_map(|decision| match decision {

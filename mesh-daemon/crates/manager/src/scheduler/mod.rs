@@ -10,6 +10,7 @@ mod failures;
 mod filter;
 mod homes;
 mod pass;
+mod predecessor;
 mod resources;
 mod spread;
 #[cfg(test)]
@@ -68,7 +69,10 @@ pub fn schedule(nodes: &mut [Candidate], waiting: &[Arc<Task>], failures: &Failu
                 .push(task),
         }
     }
-    for group in groups.values_mut() {
+    // No other task may take the room that a predecessor has left.
+    let mut groups = Vec::from_iter(groups.into_values());
+    groups.sort_by_key(|group| group.iter().all(|task| task.predecessor.is_none()));
+    for group in &mut groups {
         group.sort_by_key(|task| (task.slot, task.id));
         decisions.extend(place(nodes, group, failures, &[]));
     }
@@ -106,6 +110,11 @@ fn confirm(nodes: &mut [Candidate], index: Option<usize>, task: &Task) -> Decisi
 fn place(nodes: &mut [Candidate], group: &[&Arc<Task>], failures: &Failures, excluded: &[NodeId]) -> Vec<Decision> {
     let mut decisions = Vec::with_capacity(group.len());
     let Some(first) = group.first() else { return decisions };
+    if let [lone] = group
+        && let Some(decision) = predecessor::follow(nodes, lone, failures, excluded)
+    {
+        return vec![decision];
+    }
     let preferences = &first.spec.placement.preferences;
     // If most nodes are cut off, the fault lies with what they call, and the others must not get all tasks.
     let heeds_cuts = 2 * nodes.iter().filter(|candidate| candidate.is_cut_off()).count() <= nodes.len() + 1;

@@ -5,6 +5,7 @@ mod disks;
 mod history;
 mod homes;
 mod imported;
+mod inheritance;
 mod leaders;
 mod leadership;
 mod monitoring;

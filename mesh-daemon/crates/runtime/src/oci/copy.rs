@@ -16,6 +16,7 @@ use super::container_fs::Reply;
 use super::copy_request::{CopyAction, CopyRequest, VolumeSource};
 use super::mounting::{self, Holds, VolumeMount};
 use super::state_dir::{self, Phase, Record, StateDir};
+use super::volumes::name_of;
 use super::{Inner, blocking, details, rootfs};
 use crate::{ContainerId, FileStream, PathStat, RuntimeError, SERVICE_TASK_LABEL, State};
 
@@ -119,7 +120,9 @@ impl Inner {
         if list.is_empty() && !directory.has_mounts() {
             // A container of an earlier version has no list.
             let mounts = details::spec(directory).mounts.into_iter().filter(|mount| mount.kind == MountKind::Volume);
-            list = mounts.map(|mount| self.volumes.resolve(&directory.id().0, &mount)).collect::<Result<_, _>>()?;
+            list = mounts
+                .map(|mount| self.volumes.resolve(&name_of(&directory.id().0, &mount), &mount))
+                .collect::<Result<_, _>>()?;
         }
         let pid = match phase {
             Phase::Is(State::Running { pid, .. }) => Some(pid),

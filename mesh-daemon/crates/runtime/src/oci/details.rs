@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::mounting::DATA;
 use super::state_dir::{self, Running, StateDir};
 use super::volumes::Volumes;
-use super::{bundle, logs, mounting};
+use super::{bundle, inheritance, logs, mounting};
 use crate::images::{ImageConfig, ImageHealthcheck};
 use crate::{Container, Details, HostPaths, RuntimeError};
 
@@ -52,7 +52,17 @@ pub(super) fn read(directory: &StateDir, volumes: &Volumes, assigned: ContainerS
     };
     let started = state_dir::read_if_valid::<Running>(&directory.running()).map(|running| running.since);
     let security = bundle::security(state_dir::read_if_valid(&directory.configuration()).unwrap_or_default());
-    Details { places: places(directory, &spec), spec, image_volumes, mounts, started, paths, security }
+    let has_inheritable_volumes = inheritance::has_inheritable_volumes(directory);
+    Details {
+        places: places(directory, &spec),
+        spec,
+        image_volumes,
+        has_inheritable_volumes,
+        mounts,
+        started,
+        paths,
+        security,
+    }
 }
 
 /// The places of the spec, and where the node keeps its volumes.

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use super::bundle::{self, HostFeatures, SpecInputs};
 use super::cgroup::Hierarchies;
 use super::exec_files::make_private;
+use super::inheritance::{Heir, Inherited};
 use super::leftovers::KILL_TIMEOUT;
 use super::logs::Limits;
 use super::lsm::Contexts;
@@ -93,16 +94,21 @@ impl Inner {
         let lease = self.images.lease().await;
         let image = self.images.ensure(&lease, &container.spec.image, &container.credentials).await?;
         self.images.unpack(&lease, &image).await?;
+        // A removal of the predecessor would take its volumes along until the record names them.
+        let predecessor_guard = match container.predecessor {
+            Some(task) => Some(self.locker.lock(id_of(task).0).await),
+            None => None,
+        };
         let (inner, container, of) = (self.clone(), container.clone(), id.clone());
         let make = move || {
-            // Hold the lock and the lease until the work is done, even if the caller is cancelled.
-            let _needed = (guard, lease);
+            // Hold the locks and the lease until the work is done, even if the caller is cancelled.
+            let _needed = (guard, predecessor_guard, lease);
             let mut mounted = Mounted::default();
             let made =
                 rootfs::remove(&directory).and_then(|()| inner.make(&directory, &of, &container, &image, &mut mounted));
             made.inspect_err(|_| {
                 // Report the original error; leftovers are removed at the next start.
-                inner.volumes.remove_anonymous(&mounted.anonymous);
+                inner.volumes.remove_anonymous(&mounted.fresh);
                 let _ = rootfs::remove(&directory);
             })
         };
@@ -135,7 +141,8 @@ impl Inner {
         let accounts = rootfs::accounts(directory)?;
         let hostname = bundle::hostname(&id.0, container);
         let (files, mut binds) = rootfs::files(directory, container, &hostname, &accounts, &security.mount)?;
-        self.volumes.prepare(directory, &id.0, container, &image.config, mounted)?;
+        let inherited = self.inherited_volumes(directory, container, image)?;
+        self.volumes.prepare(directory, container, &image.config, &inherited, mounted)?;
         contexts.map_or(Ok(()), |contexts| contexts.relabel(&mounted.to_label))?;
         // User mounts override generated files at the same target.
         binds.retain(|bind| mounted.binds.iter().all(|other| other.target != bind.target));
@@ -185,6 +192,20 @@ impl Inner {
         state_dir::write(&directory.record(), &record)?;
         self.pending_files.insert(id, files);
         Ok(())
+    }
+
+    fn inherited_volumes(
+        &self,
+        directory: &StateDir,
+        container: &Container,
+        image: &Image,
+    ) -> Result<Inherited, RuntimeError> {
+        if let Some(record) = state_dir::read::<Record>(&directory.record())? {
+            return Inherited::kept_by(directory, &record);
+        }
+        let Some(predecessor) = container.predecessor else { return Ok(Inherited::default()) };
+        let heir = Heir { directory, image: &image.id, mounts: &container.spec.mounts };
+        Inherited::from_predecessor(&self.directory(&id_of(predecessor)), &heir, &self.volumes)
     }
 
     fn selinux_contexts(&self, directory: &StateDir, container: &Container) -> Result<Option<Contexts>, RuntimeError> {
@@ -317,7 +338,9 @@ impl Inner {
         self.pending_files.take(id);
         let (inner, id) = (Arc::clone(self), id.clone());
         blocking(move || {
-            if own_volumes.iter().any(|name| inner.volumes.may_be_shared(name)) {
+            let may_share = own_volumes.iter().any(|name| inner.volumes.may_be_shared(name));
+            let _in_turn = may_share.then(|| inner.volumes.releasing.lock());
+            if may_share {
                 let mut shared = inner.volumes.list(&inner.directories()?)?;
                 shared.retain(|volume| volume.containers.iter().any(|user| *user != id));
                 own_volumes.retain(|name| shared.iter().all(|volume| volume.name != *name));

@@ -20,6 +20,7 @@ mod exec_files;
 mod exit_cache;
 #[cfg(test)]
 mod fuzz;
+mod inheritance;
 mod init;
 mod leftovers;
 mod lifecycle;
@@ -140,7 +141,12 @@ impl OciRuntime {
         let unpacker = options.images.unpacker.clone().unwrap_or_else(|| Unpacker::new(options.shim.clone()));
         let images =
             ImageStore::open(ImageOptions { unpacker: Some(unpacker), ..options.images.clone() }, clock, used)?;
-        let volumes = Volumes { root: options.root.join("volumes"), api: options.api.clone(), making: Arc::default() };
+        let volumes = Volumes {
+            root: options.root.join("volumes"),
+            api: options.api.clone(),
+            making: Arc::default(),
+            releasing: Arc::default(),
+        };
         let runtime = Self(Arc::new(Inner {
             control,
             version,

@@ -6,12 +6,13 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use mesh_base::report::chain;
-use mesh_base::tree;
+use mesh_base::{atomic_file, tree};
 use mesh_model::container::{Mount, MountKind, Relabel};
 use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::bundle::Bind;
+use super::inheritance::{self, Inherited};
 use super::mounting::{self, DATA, UNTRIED, VolumeMount};
 use super::state_dir::{self, Record, StateDir};
 use super::{docker_paths, local_driver, tree_size};
@@ -26,9 +27,12 @@ pub(super) struct Volumes {
     pub(super) api: Option<crate::ApiSocket>,
     /// Serialises volume creation, because containers may share a volume.
     pub(super) making: Arc<Mutex<()>>,
+    /// Serialises the removals of containers that share an anonymous volume. Otherwise each would leave it to the other.
+    pub(super) releasing: Arc<Mutex<()>>,
 }
 
-/// Marks an anonymous volume that a container has mounted by name. Only then does a removal search all containers for its users.
+/// Marks an anonymous volume that a container has inherited, or mounted by name. Only then does a removal search all containers for
+/// its users.
 const SHARED: &str = "shared";
 /// Length of a generated volume name.
 const GENERATED_NAME_LEN: usize = 64;
@@ -45,6 +49,8 @@ pub(super) struct Mounted {
     pub(super) volumes: Vec<String>,
     /// Its anonymous volumes.
     pub(super) anonymous: Vec<String>,
+    /// Those of them that are not inherited.
+    pub(super) fresh: Vec<String>,
     /// The sources that need an SELinux label for containers.
     pub(super) to_label: Vec<(PathBuf, Relabel)>,
 }
@@ -54,9 +60,9 @@ impl Volumes {
     pub(super) fn prepare(
         &self,
         directory: &StateDir,
-        id: &str,
         container: &Container,
         image: &ImageConfig,
+        inherited: &Inherited,
         mounted: &mut Mounted,
     ) -> Result<(), RuntimeError> {
         let mounts = &container.spec.mounts;
@@ -68,7 +74,7 @@ impl Volumes {
                     continue;
                 }
                 MountKind::Bind => self.bind(mount)?,
-                MountKind::Volume => self.volume(directory, id, mount, mounted)?,
+                MountKind::Volume => self.volume(directory, mount, inherited, mounted)?,
                 // `bundle` adds tmpfs mounts.
                 MountKind::Tmpfs => continue,
                 MountKind::Npipe => return Err(unsupported("a Windows named pipe")),
@@ -83,7 +89,7 @@ impl Volumes {
         for path in image.volumes.iter().flatten().map(|(path, _)| path).filter(|path| !taken(path)) {
             let mount = Mount { target: path.clone(), ..Mount::default() };
             target(path)?;
-            let bind = self.volume(directory, id, &mount, mounted)?;
+            let bind = self.volume(directory, &mount, inherited, mounted)?;
             mounted.binds.push(bind);
         }
         if mounted.at_start.is_empty() { Ok(()) } else { state_dir::write(&directory.volumes(), &mounted.at_start) }
@@ -118,15 +124,19 @@ impl Volumes {
     fn volume(
         &self,
         directory: &StateDir,
-        id: &str,
         mount: &Mount,
+        inherited: &Inherited,
         mounted: &mut Mounted,
     ) -> Result<Bind, RuntimeError> {
         let options = mount.volume.clone().unwrap_or_default();
         check_driver(&options.driver)?;
-        let at_start = self.resolve(id, mount)?;
-        let (name, volume) = (name_of(id, mount), &at_start.volume);
+        let own_name = name_of(&directory.id().0, mount);
+        let name = inherited.name_for(mount).unwrap_or(&own_name).clone();
+        let at_start = self.resolve(&name, mount)?;
+        let (volume, is_inherited) = (&at_start.volume, name != own_name);
+        let is_fresh = mount.source.is_empty() && !is_inherited;
         mounted.anonymous.extend(mount.source.is_empty().then(|| name.clone()));
+        mounted.fresh.extend(is_fresh.then(|| name.clone()));
         mounted.volumes.push(name);
         let mut spec = VolumeSpec { labels: options.labels, options: options.driver_options };
         if mount.source.is_empty() {
@@ -140,18 +150,23 @@ impl Volumes {
             mounted.to_label.push((volume.join(DATA), Relabel::Shared));
             at_start.fill(directory)?;
         }
-        if mount.source.len() == GENERATED_NAME_LEN {
-            File::create(volume.join(SHARED)).map_err(RuntimeError::file("mark", volume))?;
+        if is_fresh {
+            inheritance::note_image_files(directory, &at_start)?;
+        }
+        if (is_inherited || mount.source.len() == GENERATED_NAME_LEN) && !volume.join(SHARED).exists() {
+            // Durably: without the mark, the removal of the first container would delete the volume.
+            let _alone = self.making.lock();
+            atomic_file::write(&volume.join(SHARED), b"", 0o600).map_err(RuntimeError::file("mark", volume))?;
         }
         let source = at_start.source(directory);
         mounted.at_start.push(at_start);
         Ok(Bind { source, target: mount.target.clone(), options: access(mount, "rbind", "rprivate") })
     }
 
-    /// Finds the directory and the options of a mount's volume.
-    pub(super) fn resolve(&self, id: &str, mount: &Mount) -> Result<VolumeMount, RuntimeError> {
+    /// Finds the directory and the options of a mount's volume, which has this name.
+    pub(super) fn resolve(&self, name: &str, mount: &Mount) -> Result<VolumeMount, RuntimeError> {
         let own = mount.volume.clone().unwrap_or_default();
-        let volume = self.root.join(named(&name_of(id, mount))?);
+        let volume = self.root.join(named(name)?);
         check_subpath(&own.subpath)?;
         // The mount's own options win, so that a service update can change them.
         let mut options = own.driver_options;
@@ -185,10 +200,10 @@ impl Volumes {
         // Lists the parent, because a stat of the mount point blocks while a share's server is away.
         let is_former = fs::read_dir(directory.mounts()).into_iter().flatten().flatten().any(|it| it.path() == former);
         let listed = mounting::volumes_of(directory).unwrap_or_default();
-        let path = match listed.iter().find(|volume| volume.target == mount.target) {
-            Some(volume) => volume.root(),
-            None if is_former => former,
-            None => self.root.join(&source).join(DATA),
+        let (source, path) = match listed.iter().find(|volume| volume.target == mount.target) {
+            Some(volume) => (volume.name(), volume.root()),
+            None if is_former => (source, former),
+            None => (source.clone(), self.root.join(source).join(DATA)),
         };
         (Mount { source, ..mount }, path)
     }
@@ -285,8 +300,8 @@ fn create_data(volume: &Path) -> Result<(), RuntimeError> {
     made.map_err(RuntimeError::file("create", &data))
 }
 
-/// The name of a mount's volume. That of an anonymous one derives from the container id.
-fn name_of(id: &str, mount: &Mount) -> String {
+/// The name of a mount's volume. That of an anonymous one derives from the container id, unless it is inherited.
+pub(super) fn name_of(id: &str, mount: &Mount) -> String {
     if mount.source.is_empty() {
         Digest::of(format!("{id}:{}", mount.target).as_bytes()).hex().to_owned()
     } else {

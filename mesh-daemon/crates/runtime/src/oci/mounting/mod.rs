@@ -91,6 +91,11 @@ pub(super) fn unmount_unused(volumes: &[VolumeMount]) -> Result<(), RuntimeError
 }
 
 impl VolumeMount {
+    /// The volume's name.
+    pub(super) fn name(&self) -> String {
+        self.volume.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
     fn shared(&self) -> Option<SharedMount> {
         (!self.options.is_empty()).then(|| SharedMount::of(&self.volume, &self.options))
     }
@@ -123,8 +128,7 @@ impl VolumeMount {
         match open_below(&self.root(), Path::new(&self.subpath), OFlags::PATH) {
             Ok(found) => Ok(found.into()),
             Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) if !self.subpath.is_empty() => {
-                let name = self.volume.file_name().unwrap_or_default().display();
-                let why = format!("volume \"{name}\" has no \"{}\"", self.subpath);
+                let why = format!("volume \"{}\" has no \"{}\"", self.name(), self.subpath);
                 Err(RuntimeError::spec("Mounts.VolumeOptions.Subpath", why))
             }
             Err(errno) => Err(RuntimeError::file("open", &self.root().join(&self.subpath))(errno.into())),
@@ -163,7 +167,7 @@ impl VolumeMount {
 }
 
 /// A path that names an open file, wherever that is moved. It is valid while the file is open.
-fn path_of(file: &impl AsFd) -> PathBuf {
+pub(super) fn path_of(file: &impl AsFd) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()).into()
 }
 
