@@ -126,20 +126,6 @@ impl crate::abi::Field for [u32; WAYS + 1] {
     }
 }
 
-#[cfg(feature = "user")]
-impl FlowSet {
-    /// Ranks the UDP and ICMP flows that earlier versions ranked like connections. False if there are none, or a way is being written.
-    pub fn rerank(&mut self) -> bool {
-        let before = self.eviction_rank;
-        for (flow, rank) in self.flows.iter().zip(&mut self.eviction_rank[1..]) {
-            if flow.proto != 0 && *rank == flow.last_seen {
-                *rank = eviction_rank(flow.proto, flow.state, flow.last_seen);
-            }
-        }
-        self.eviction_rank != before && self.tags.to_ne_bytes().iter().all(|tag| *tag == 0 || tag & 0x80 != 0)
-    }
-}
-
 /// Jiffies per unit of [`Flow::last_seen`], as a shift: between 0.26 s and 2.6 s, by the kernel's HZ.
 pub const TICK_SHIFT: u32 = 8;
 

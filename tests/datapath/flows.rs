@@ -9,7 +9,7 @@ use harness::prog_test_run::{Hook, Node};
 use mesh_common::counter::Counter;
 use mesh_common::counter::Counter::{FlowEvicted, FlowNew, Local, Reply};
 use mesh_common::drop::DropReason::{PortTaken, UnknownFlow};
-use mesh_common::flow::{Flow, FlowKey, FlowSet, NewFlowRate, WAYS, score, state};
+use mesh_common::flow::{Flow, FlowKey, NewFlowRate, WAYS, state};
 use mesh_common::flow_view::ReplyRoute;
 use mesh_common::header::proto;
 use mesh_common::limits;
@@ -120,17 +120,6 @@ fn colliding_clients(node: &Node, count: usize) -> Vec<Client> {
         clients_of(node, sibling, Client::key).take(WAYS).for_each(|client| client.connects(node, NEW));
     }
     clients_of(node, 0, Client::key).take(count).collect()
-}
-
-#[test]
-fn datagram_flows_of_earlier_versions_are_ranked_below_connections() {
-    let mut set = FlowSet::ZERO;
-    for (way, proto) in [(1, proto::TCP), (2, proto::UDP)] {
-        set.flows[way - 1] = Flow { proto, state: state::SEEN_REPLY, last_seen: 1 << 24, ..Flow::ZERO };
-        set.eviction_rank[way] = 1 << 24;
-    }
-    assert!(set.rerank() && !set.rerank());
-    assert_eq!(set.eviction_rank[1..4], [1 << 24, (1 << 24) - score::DATAGRAM, 0]);
 }
 
 #[test]

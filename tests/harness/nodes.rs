@@ -335,6 +335,11 @@ impl Node {
     /// Replaces its daemon by this program; None: by the one of this version.
     pub fn install(&mut self, meshd: Option<PathBuf>) -> Result<()> {
         self.terminate()?;
+        self.start_with_daemon(meshd)
+    }
+
+    /// Starts this daemon of an earlier version, or the workspace's.
+    pub fn start_with_daemon(&mut self, meshd: Option<PathBuf>) -> Result<()> {
         self.runs.meshd = meshd;
         self.start()
     }

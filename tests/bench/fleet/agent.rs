@@ -17,7 +17,6 @@ use mesh_daemon::cluster::trust;
 use mesh_daemon::model::assignment::{Announcement, AssignedTask, Item, ItemKey, Report};
 use mesh_daemon::model::clock::Clock;
 use mesh_daemon::model::digest;
-use mesh_daemon::model::format::FORMAT;
 use mesh_daemon::model::id::TaskId;
 use mesh_daemon::model::silence::HEARTBEAT_INTERVAL;
 use mesh_daemon::model::state::TaskState;
@@ -111,11 +110,11 @@ impl Agent {
     fn hello(&self) -> Result<Hello> {
         let mut own =
             Announcement { addr: self.address.to_string(), vteps: vec![self.address], ..Announcement::default() };
-        (own.description.hostname, own.description.format) = (format!("agent-{}", self.address), FORMAT);
+        own.description.hostname = format!("agent-{}", self.address);
         let digest =
             digest::sums(digest::buckets(self.hashes.len()), self.hashes.iter().map(|(key, hash)| (*key, *hash)));
         let (description, (session, version)) = (serde_json::to_vec(&own)?.into(), self.resumed.clone());
-        Ok(Hello { description, session, version, fetches_payloads: true, digest, source: None })
+        Ok(Hello { description, session, version, digest, source: None })
     }
 
     async fn session(&mut self, at: usize, manager: &str) -> Result<()> {
@@ -178,7 +177,7 @@ impl Agent {
             let mut item = serde_json::from_str(json)?;
             if let Item::Progress { id, progress, drained } = item {
                 let task = self.tasks.get(&id).context("progress of an unknown task")?.with_progress(*progress);
-                item = Item::Task(Box::new(AssignedTask { task, secrets: Vec::new(), configs: Vec::new(), drained }));
+                item = Item::Task(Box::new(AssignedTask { task, drained }));
             }
             let (key, hash) = (item.key(), item.hash());
             self.hashes.insert(key, hash);

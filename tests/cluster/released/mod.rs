@@ -2,6 +2,7 @@
 //! Their keys and tokens belong to a swarm that no longer exists.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use mesh_daemon::agent;
@@ -10,7 +11,9 @@ use mesh_daemon::cluster::ca::NodeFiles;
 use mesh_daemon::cluster::raft::{RecoveredState, Storage};
 use mesh_daemon::cluster::trust::{KeyStore, Opened};
 use mesh_daemon::model::clock::Clock;
+use mesh_daemon::model::format::OLDEST_PEER;
 use mesh_daemon::model::state::TaskState;
+use mesh_daemon::store::{Local, Store, Tables, View, conversion};
 
 /// Three services, a container by hand, two networks and ingress, a secret and a config, at two managers.
 const FORMAT_1: &[u8] = include_bytes!("0.1.tar.gz");
@@ -21,9 +24,9 @@ fn unpacked(archive: &[u8]) -> tempfile::TempDir {
     folder
 }
 
-/// A day after it was written: its certificates are good.
+/// A day after the last archive was written. The certificates of all are good then.
 fn clock() -> Clock {
-    let then = SystemTime::UNIX_EPOCH + Duration::from_secs(1_797_832_800);
+    let then = SystemTime::UNIX_EPOCH + Duration::from_secs(1_799_204_400);
     Clock::new(move || then)
 }
 
@@ -68,4 +71,63 @@ fn a_managers_folder_and_a_backup_of_format_1_open_whole() {
     let assignments = agent::load_assignments(&folder.path().join("node1/swarm/assignments.json")).unwrap();
     assert_eq!((assignments.services.len(), assignments.members.len()), (3, 2));
     assert!(!assignments.tasks.is_empty() && assignments.backends.len() >= assignments.tasks.len());
+}
+
+async fn converted(state: RecoveredState) -> View {
+    let store = Store::new(state.replica.clone(), Arc::new(Local::new(state.replica)), clock());
+    conversion::convert(&store, None).await.unwrap();
+    store.view()
+}
+
+fn claims(view: &Tables) -> Vec<String> {
+    let mut lines = Vec::new();
+    for volume in view.volumes().iter() {
+        for claim in &volume.claims {
+            lines.push(format!("{} on {}: {} {:?}", volume.source, volume.hostname, claim.user.service, claim.state));
+        }
+    }
+    lines.sort();
+    lines
+}
+
+#[tokio::test]
+async fn the_logs_of_both_managers_and_the_backup_of_each_release_are_converted_whole() {
+    let of_0_3 = [
+        "db-data on node3: shop_db Bound",
+        "moved on node2: moved Left",
+        "moved on node3: moved Bound",
+        "removed on node2: removed Bound",
+    ];
+    let of_0_4 = [
+        "carried on node3: carried Bound",
+        "db-data on node2: shop_db Bound",
+        "moved on node2: moved Left",
+        "moved on node3: moved Bound",
+        "plain on node3: plain Bound",
+        "removed on node2: removed Bound",
+    ];
+    for (version, archive, services, expected) in [
+        ("0.1", FORMAT_1, 3, &[][..]),
+        ("0.2", include_bytes!("0.2.tar.gz"), 3, &[]),
+        ("0.3", include_bytes!("0.3.tar.gz"), 3, &of_0_3),
+        ("0.4", include_bytes!("0.4.tar.gz"), 6, &of_0_4),
+    ] {
+        let folder = unpacked(archive);
+        let backup = backup::read(&std::fs::read(folder.path().join("backup")).unwrap(), None).unwrap();
+        let [first, second] = ["node1/swarm", "node2/swarm"].map(|files| open_log(&folder.path().join(files)));
+        for state in [backup, first, second] {
+            assert_eq!(conversion::is_due(&state.replica.view()), version != "0.4", "{version}");
+            let view = converted(state).await;
+            assert!(!conversion::is_due(&view) && view.lineage().is_some(), "{version}");
+            assert!(view.cluster().unwrap().format >= OLDEST_PEER, "{version}");
+            assert_eq!(
+                (view.services().len(), claims(&view)),
+                (services, Vec::from_iter(expected.iter().map(ToString::to_string))),
+                "{version}"
+            );
+            // A field that the model has dropped without a conversion would be left here.
+            assert!(view.cluster().unwrap().meta.unknown.is_empty(), "{version}");
+            assert!(view.services().iter().all(|service| service.meta.unknown.is_empty()), "{version}");
+        }
+    }
 }

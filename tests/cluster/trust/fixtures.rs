@@ -100,7 +100,7 @@ impl Dispatcher for Echo {
     /// Welcomes, then confirms each batch of statuses, for ever.
     async fn session(&self, from: Peer, up: Stream<AgentMessage>) -> Result<Stream<ManagerMessage>, RpcError> {
         self.callers.lock().unwrap().push(from);
-        let welcome = ManagerMessage::Welcome { session: "s".to_owned(), heartbeat_ms: 5000 };
+        let welcome = ManagerMessage::Welcome { session: "s".to_owned(), heartbeat_ms: 5000, format: None };
         let answers = up.filter_map(async |said| match said {
             Ok(AgentMessage::Statuses { batch, .. }) => Some(Ok(ManagerMessage::StatusesTaken(batch))),
             Ok(_) => None,

@@ -14,10 +14,10 @@ use super::slots::docker;
 use super::{image, plan, turn, until_ready};
 
 /// A day after the last archive was written. The certificates of all are good then.
-const THEN: i64 = 1_799_030_000;
+const THEN: i64 = 1_799_204_400;
 
 /// Nodes outside a swarm whose daemons are stopped, and the directory with the archive's content.
-fn unpack(version: &str, count: u8) -> (Nodes, std::path::PathBuf) {
+pub(super) fn unpack(version: &str, count: u8) -> (Nodes, std::path::PathBuf) {
     let bed = Testbed::new(&plan(count)).unwrap();
     let folder = bed.folder("released").unwrap();
     let archive = format!("{}/cluster/released/{version}.tar.gz", env!("CARGO_MANIFEST_DIR"));
@@ -36,7 +36,7 @@ fn directories(below: &Path) -> impl Iterator<Item = std::path::PathBuf> {
 }
 
 /// Gives a node its files. The records of containers name the default directories, which are not the test's to use.
-fn install(node: &mut Node, folder: &Path) {
+pub(super) fn place(node: &mut Node, folder: &Path) {
     mesh_daemon::tree::remove(&node.root()).unwrap();
     fs::rename(folder.join(&node.host.name), node.root()).unwrap();
     for layer in directories(&node.images_dir().join("layers")) {
@@ -49,13 +49,15 @@ fn install(node: &mut Node, folder: &Path) {
             fs::write(file, text.replace("/run/mesh/", &run).replace("/var/lib/mesh", &root)).unwrap();
         }
     }
-    node.start().unwrap();
 }
 
 fn started(version: &str, count: u8) -> Nodes {
     let (mut nodes, folder) = unpack(version, count);
     // The workers start first, so that no manager gives one up and moves its tasks.
-    nodes.nodes.iter_mut().rev().for_each(|node| install(node, &folder));
+    for node in nodes.nodes.iter_mut().rev() {
+        place(node, &folder);
+        node.start().unwrap();
+    }
     until_ready(&nodes, count.into());
     nodes
 }
@@ -102,6 +104,15 @@ fn the_nodes_of_0_1_run_their_services_again() {
 }
 
 #[test]
+fn a_backup_of_0_1_is_restored() {
+    let _turn = turn();
+    let nodes = restored("0.1");
+    assert_names(&nodes, "service", &["everywhere", "job", "web"]);
+    assert_names(&nodes, "network", &["dual", "front", "ingress"]);
+    assert_names(&nodes, "secret", &["password"]);
+}
+
+#[test]
 fn the_nodes_of_0_2_return_whole_from_a_power_cut() {
     let _turn = turn();
     let nodes = started("0.2", 3);
@@ -127,6 +138,12 @@ fn a_backup_of_0_2_is_restored() {
     assert_objects_of_0_2(&restored("0.2"));
 }
 
+/// What the tasks have written to a volume of one node.
+fn rows(nodes: &Nodes, at: usize, volume: &str) -> String {
+    fs::read_to_string(nodes.nodes[at].root().join(format!("containers/volumes/{volume}/_data/rows"))).unwrap()
+}
+
+/// The sample of 0.4 has these too.
 fn assert_objects_of_0_3(nodes: &Nodes) {
     assert_names(nodes, "service", &["moved", "shop_db", "shop_web"]);
     for kind in ["secret", "config"] {
@@ -151,12 +168,10 @@ fn the_nodes_of_0_3_return_to_their_data_and_roll_back() {
         nodes.until(text, |_| Ok(ask()?.stdout.trim() == text)).unwrap();
     };
     answers("two");
-    let rows = |at: usize, volume: &str| {
-        fs::read_to_string(nodes.nodes[at].root().join(format!("containers/volumes/{volume}/_data/rows"))).unwrap()
-    };
-    let go_on = |_: &Nodes| Ok(rows(2, "db-data") == "row\nrow\n" && rows(2, "moved") == "node3\nnode3\n");
+    let go_on =
+        |_: &Nodes| Ok(rows(&nodes, 2, "db-data") == "row\nrow\n" && rows(&nodes, 2, "moved") == "node3\nnode3\n");
     nodes.until_safe("both services add to their current volumes", go_on).unwrap();
-    assert_eq!([rows(1, "moved"), rows(1, "removed")], ["node2\n", "first\n"]);
+    assert_eq!([rows(&nodes, 1, "moved"), rows(&nodes, 1, "removed")], ["node2\n", "first\n"]);
     nodes.nodes[0].meshctl(&["stack", "rollback", "--detach", "shop", "1"]).unwrap();
     answers("one");
 }
@@ -165,4 +180,35 @@ fn the_nodes_of_0_3_return_to_their_data_and_roll_back() {
 fn a_backup_of_0_3_is_restored() {
     let _turn = turn();
     assert_objects_of_0_3(&restored("0.3"));
+}
+
+fn assert_objects_of_0_4(nodes: &Nodes) {
+    assert_objects_of_0_3(nodes);
+    assert_names(nodes, "service", &["carried", "plain", "shop_tick"]);
+    assert_eq!(nodes.ask(0, "/services/shop_tick").unwrap()["Spec"]["Labels"]["mesh.schedule"], "* * * * *");
+}
+
+#[test]
+fn the_nodes_of_0_4_return_to_their_data() {
+    let _turn = turn();
+    let nodes = started("0.4", 3);
+    assert_objects_of_0_4(&nodes);
+    let ask = || nodes.bed.clients[0].ns.run(["curl", "-fsm", "2", "http://192.0.2.200:8080/"]);
+    nodes.until("the shop answers", |_| Ok(ask()?.stdout.trim() == "two")).unwrap();
+    let current = [
+        (1, "db-data", "row\nrow\n"),
+        (2, "moved", "node3\nnode3\n"),
+        (2, "plain", "node3\nnode3\n"),
+        (2, "carried", "node2\nnode3\nnode3\n"),
+    ];
+    let go_on = |nodes: &Nodes| Ok(current.iter().all(|(at, volume, written)| rows(nodes, *at, volume) == *written));
+    nodes.until_safe("all services add to their current volumes", go_on).unwrap();
+    let left = ["moved", "removed", "carried.moved-2e9409ca"].map(|volume| rows(&nodes, 1, volume));
+    assert_eq!(left, ["node2\n", "first\n", "node2\n"]);
+}
+
+#[test]
+fn a_backup_of_0_4_is_restored() {
+    let _turn = turn();
+    assert_objects_of_0_4(&restored("0.4"));
 }

@@ -1,4 +1,4 @@
-//! Rolling upgrade from an earlier version, under continuous load.
+//! Rolling upgrade from the previous release, under continuous load.
 
 use std::path::PathBuf;
 
@@ -6,6 +6,7 @@ use harness::floating::FLOATING;
 use harness::load_generator::Load;
 use harness::nodes::{Node, NodeOptions, Nodes};
 use harness::{Capture, Netns, Testbed, servers};
+use mesh_daemon::model::format::UPGRADE_STEP;
 
 use super::encrypted::{are_both_met, can_encrypt};
 use super::floating::{self, until_answers};
@@ -37,10 +38,6 @@ fn a_floating_address_moves_to_and_from_the_earlier_version() {
     let _turn = turn();
     let options = |_| NodeOptions { meshd: Some(released.clone()), ..NodeOptions::default() };
     let mut nodes = swarm_on(Testbed::new(&plan(2)).unwrap(), 1, options);
-    // Floating addresses came with 0.3, and earlier versions report 0.1.0.
-    if nodes.bed.wire.run([released.to_str().unwrap(), "--version"]).unwrap().stdout.contains(" 0.1.") {
-        return;
-    }
     nodes.nodes[0].install(None).unwrap();
     nodes.until("it manages again", |nodes| nodes.docker(0, &["node", "ls"]).map(|_| true)).unwrap();
     let create = format!("service create -d --name web --mode global -p {}:{TARGET} {IMAGE}", floating::PORT);
@@ -55,7 +52,7 @@ fn a_floating_address_moves_to_and_from_the_earlier_version() {
     }
 }
 
-/// Old and new daemons derive the same keys, and published ports are encrypted once both are new.
+/// Old and new daemons derive the same keys, and published ports stay encrypted.
 #[test]
 #[ignore = "needs an earlier version and a kernel with ESP: see CONTRIBUTING.md"]
 fn an_encrypted_network_carries_traffic_between_both_versions() {
@@ -105,14 +102,6 @@ fn check_upgrade(order: [usize; NODES]) {
     let all = [0, 1, 2, 3];
     nodes.until("all are reached", |nodes| Ok(is_served(nodes, &all, PORT, &names(REPLICAS)))).unwrap();
     let (tasks, processes) = identities(&nodes, 0, "web");
-    // 0.1 plans a task twice if its write commits late. The checks below would blame the upgrade for that.
-    let listed = nodes.docker(0, &["service", "ps", "web"]).unwrap();
-    let live = listed.lines().filter(|row| !row.contains("Shutdown")).skip(1).count();
-    assert_eq!(live, REPLICAS as usize, "the earlier version has made surplus tasks:\n{listed}");
-    // Only a swarm of the first format keeps its ports to one interface.
-    let answered = answers_on_new_ways(&nodes);
-    let has_first_format = answered == [false; 2];
-    let lacks_rules = is_before_0_3(&nodes);
     // One is taken back first: its connections are lost by that, and nothing else.
     for meshd in [None, released] {
         let before = nodes.nodes[order[0]].pinned();
@@ -144,26 +133,11 @@ fn check_upgrade(order: [usize; NODES]) {
         nodes.until_running(0, &name, NODES).unwrap();
         // After each node, because the server closes a connection that is idle for the whole upgrade.
         calls.iter_mut().for_each(|call| drop(call.ask().unwrap()));
-        let is_last = before + 1 == NODES;
-        if lacks_rules && order[0] == 0 && !is_last {
-            let said = nodes.nodes[0].refused(&["service", "update", "-d", "--label-add", "mesh.allow-from=a", "web"]);
-            assert!(said.unwrap().contains("would not be enforced: install a newer meshd on node"));
-        }
-        if has_first_format && order[0] == 0 && !is_last {
-            let said = nodes.nodes[0].refused(&many_ports("early")).unwrap();
-            assert!(said.contains("install a newer meshd on node"), "{said}");
-        }
     }
     load.end().check(200).unwrap();
     let (tasks_after, processes_after) = identities(&nodes, 0, "web");
     assert_eq!(tasks_after, tasks);
     assert!(processes.iter().all(|process| processes_after.contains(process)), "a container was touched");
-    // What older nodes could not read is taken when there are none.
-    nodes.until("it has all that is new", |nodes| nodes.docker(0, &many_ports("late")).map(|_| true)).unwrap();
-    // No port has opened by itself.
-    assert_eq!(answers_on_new_ways(&nodes), answered);
-    nodes.nodes[0].meshctl(&["swarm", "update", "--published-at", "all"]).unwrap();
-    nodes.until("they open when asked to", |nodes| Ok(answers_on_new_ways(nodes) == [true; 2])).unwrap();
     agree(&nodes, 0);
 }
 
@@ -171,20 +145,6 @@ fn check_upgrade(order: [usize; NODES]) {
 fn call_outside(bed: &Testbed, node: &Node) -> [LongConnection; 2] {
     let (task, server) = (Netns::at(&node.spaces().unwrap()[0]), bed.clients[0].ip4.into());
     [LongConnection::open(&task, server, PORT), LongConnection::open_from(50_000, node.ns(), server, PORT)]
-}
-
-/// Whether the earlier version lacks access rules and the listing of all nodes' volumes.
-fn is_before_0_3(nodes: &Nodes) -> bool {
-    let version = nodes.bed.wire.run([&std::env::var("MESH_RELEASED").unwrap(), "--version"]).unwrap().stdout;
-    // 0.2 has the number 0.1.0 too.
-    version.contains(" 0.1.0")
-}
-
-/// Whether the published port answers at a node's public address, and over IPv6.
-fn answers_on_new_ways(nodes: &Nodes) -> [bool; 2] {
-    let host = &nodes.nodes[3].host;
-    let ways = [(&nodes.bed.outside, host.public()[0]), (&nodes.bed.clients[0].ns, host.ip6.into())];
-    ways.map(|(from, to)| harness::clients::ask(from, harness::Transport::Tcp, to, PORT).is_ok())
 }
 
 /// Does each task of a node find all tasks of the service?
@@ -195,15 +155,9 @@ fn finds_all(node: &Node) -> anyhow::Result<bool> {
     Ok(!found.is_empty() && found.iter().all(|found| *found == REPLICAS as usize))
 }
 
-/// A service whose ports are more than the first format has room for.
-fn many_ports(name: &str) -> [&str; 11] {
-    let ports = "30000-32100:30000-32100";
-    ["service", "create", "-d", "-q", "--replicas", "0", "--name", name, "--publish", ports, IMAGE]
-}
-
 #[test]
 #[ignore = "needs an earlier version: cargo xtask test upgrade"]
-fn an_earlier_node_lists_its_volumes_or_is_named_as_too_old() {
+fn an_earlier_node_lists_its_volumes() {
     let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
     assert!(released.is_some(), "cargo xtask test upgrade says which version");
     let _turn = turn();
@@ -215,14 +169,6 @@ fn an_earlier_node_lists_its_volumes_or_is_named_as_too_old() {
         nodes.docker(at, &["volume", "create", name]).unwrap();
     }
     // The worker may not have its session with the restarted manager yet.
-    let names_the_old_one = |nodes: &Nodes| {
-        let listed = nodes.nodes[0].meshctl_command(&["volume", "ls", "-q"])?.run()?;
-        Ok(listed.stdout == "new\n" && listed.stderr.contains("node2 are unknown: the node runs an older meshd"))
-    };
-    if is_before_0_3(&nodes) {
-        nodes.until("the old node is named", names_the_old_one).unwrap();
-        nodes.nodes[1].install(None).unwrap();
-    }
     let lists_both = |nodes: &Nodes| Ok(nodes.nodes[0].meshctl(&["volume", "ls", "-q"])? == "new\nold");
     nodes.until("both nodes are listed", lists_both).unwrap();
 }
@@ -245,7 +191,6 @@ fn a_database_stays_through_an_upgrade_and_can_be_moved_after_it() {
     let moves = |nodes: &Nodes| nodes.nodes[0].meshctl(&["volume", "move", "data", "--to", "node1"]);
     nodes.nodes[0].install(None).unwrap();
     until_ready(&nodes, 2);
-    assert!(format!("{:#}", moves(&nodes).unwrap_err()).contains("install a newer meshd on node"));
     nodes.nodes[1].install(None).unwrap();
     until_ready(&nodes, 2);
     let is_stored = |nodes: &Nodes| Ok(nodes.ask(0, "/mesh/volumes?recorded=1")?.to_string().contains("\"bound\""));
@@ -255,4 +200,29 @@ fn a_database_stays_through_an_upgrade_and_can_be_moved_after_it() {
     assert_log(&nodes, &out, "start end start");
     let data = PathBuf::from(docker(&nodes, "volume inspect -f {{.Mountpoint}} data"));
     assert_eq!(std::fs::read_to_string(data.join("nodes")).unwrap(), "node2\nnode1\n");
+}
+
+/// The managers of the 0.3 sample start with 0.4 and with this version, so the format is still 7.
+#[test]
+#[ignore = "needs an earlier version: cargo xtask test upgrade"]
+fn a_manager_refuses_a_swarm_whose_upgrade_to_0_4_is_unfinished_and_names_the_step() {
+    let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
+    assert!(released.is_some(), "cargo xtask test upgrade says which version");
+    let _turn = turn();
+    let (mut nodes, folder) = super::released::unpack("0.3", 3);
+    for (at, meshd) in [(2, released.clone()), (1, None), (0, released.clone())] {
+        super::released::place(&mut nodes.nodes[at], &folder);
+        nodes.nodes[at].start_with_daemon(meshd).unwrap();
+    }
+    let names_the_step = |nodes: &Nodes| Ok(nodes.nodes[1].refused(&["node", "ls"])?.contains(UPGRADE_STEP));
+    nodes.until("the newer manager names the step", names_the_step).unwrap();
+    nodes.nodes[1].install(released).unwrap();
+    nodes.until("0.4 raises the format", |nodes| Ok(nodes.ask(1, "/mesh/format")? == 8)).unwrap();
+    nodes.nodes[1].install(None).unwrap();
+    until_ready(&nodes, 3);
+    nodes
+        .until("the newer manager writes", |nodes| {
+            nodes.docker(1, &["node", "update", "--label-add", "a=b", "node3"]).map(|_| true)
+        })
+        .unwrap();
 }

@@ -80,10 +80,10 @@ pub(crate) struct Test {
 /// Tests outside the layers.
 #[derive(Subcommand)]
 enum ExtraSuite {
-    /// Upgrade a swarm from an earlier version, node by node, under load.
+    /// Upgrade a swarm from the previous release, node by node, under load.
     Upgrade {
         /// A commit of this repository; its daemon is built first.
-        #[arg(default_value = "412bd4a5")]
+        #[arg(default_value = "a1d7c576")]
         revision: String,
     },
     /// Install, upgrade and purge the package in a Debian VM, with a power cut and a reboot.

@@ -48,8 +48,7 @@ fn running_replicas_are_offered_up_to_the_limit_and_all_count_as_present() {
         let mut task = Task::new(TaskId::from_u128(number), service, TaskSpec::default());
         (task.desired_state, task.status.state) = (TaskState::Running, TaskState::Running);
         task.spec.container.image = "x".repeat(MAX_BYTES * 2 / 5);
-        let (secrets, configs) = (Vec::new(), Vec::new());
-        (task.id, mesh_model::assignment::AssignedTask { task, secrets, configs, drained: false })
+        (task.id, mesh_model::assignment::AssignedTask { task, drained: false })
     };
     // The first is a standalone container, and that of the second has ended.
     let assignments = Assignments { tasks: (1..=5).map(assigned).collect(), ..Assignments::default() };

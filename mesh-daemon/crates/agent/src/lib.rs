@@ -448,14 +448,13 @@ fn facts(node_addresses: &NodeAddresses, salt: Option<NonZeroU32>, keys: &[Share
     let (host, firewall) = (host.borrow().clone(), Arc::clone(&firewall.borrow()));
     // The default is harmless: veths do not use the port, and the data path waits for the real one.
     let port = port.unwrap_or(DATA_PATH_PORT);
-    let esp = EspConfig { secrets: secrets(keys, SharedKey::ESP_PAIRS), ..esp };
-    let secrets = secrets(keys, SharedKey::ESP);
-    NodeFacts { node, vtep, host, firewall, port, reserved_ports, masquerade_ports, salt, secrets, esp }
+    let esp = EspConfig { secrets: esp_secrets(keys), ..esp };
+    NodeFacts { node, vtep, host, firewall, port, reserved_ports, masquerade_ports, salt, esp }
 }
 
-/// The secrets of a subsystem, oldest first.
-fn secrets(keys: &[SharedKey], subsystem: &str) -> Vec<Secret> {
-    let mut keys: Vec<_> = keys.iter().filter(|key| key.subsystem == subsystem).collect();
+/// The secrets of encrypted networks, oldest first.
+fn esp_secrets(keys: &[SharedKey]) -> Vec<Secret> {
+    let mut keys: Vec<_> = keys.iter().filter(|key| key.subsystem == SharedKey::ESP_PAIRS).collect();
     keys.sort_by_key(|key| key.generation);
     keys.into_iter().map(|key| Secret::from(key.key.0.clone())).collect()
 }

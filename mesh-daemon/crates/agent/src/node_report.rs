@@ -83,7 +83,7 @@ fn key_of(task: TaskId) -> [u8; 4] {
 }
 
 impl NodeReport {
-    /// None if the member has sent none, as an older version does.
+    /// None if the member has sent none.
     pub(super) fn of(member: &gossip::Member) -> Option<Self> {
         Self::decode(&member.metadata)
     }

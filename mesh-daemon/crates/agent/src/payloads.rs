@@ -8,7 +8,7 @@ use mesh_cluster::rpc::{Code, ManagerClient, PayloadChunk, RpcError, async_trait
 use mesh_model::assignment::AssignedTask;
 use mesh_model::container::ContainerSpec;
 use mesh_model::id::TaskId;
-use mesh_model::payload::{Payload, PayloadId, PayloadSpec};
+use mesh_model::payload::{Payload, PayloadId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, watch};
 
@@ -36,12 +36,6 @@ struct PayloadEntry {
     content: OnceCell<Result<Arc<Content>, RpcError>>,
     /// The last transient error.
     last_error: watch::Sender<String>,
-}
-
-impl PayloadEntry {
-    fn content(&self) -> Option<&Arc<Content>> {
-        self.content.get()?.as_ref().ok()
-    }
 }
 
 /// The payloads of one task.
@@ -81,25 +75,12 @@ impl Payloads {
         self.cache.lock()
     }
 
-    /// Evicts entries that none of `tasks` uses. Older managers send payloads inline with each task; those move into the cache.
-    pub(super) fn follow(&self, tasks: &mut BTreeMap<TaskId, AssignedTask>) {
-        let mut cache = self.entries();
-        let mut used = BTreeSet::new();
-        for assigned in tasks.values_mut() {
-            let secrets = assigned.secrets.drain(..).map(|secret| (PayloadId::Secret(secret.id), secret.spec));
-            let configs = assigned.configs.drain(..).map(|config| (PayloadId::Config(config.id), config.spec));
-            for (id, PayloadSpec { data, templating, .. }) in secrets.chain(configs) {
-                let content = Content { data, is_template: templating.is_some() };
-                if cache.get(&id).is_none_or(|entry| entry.content().is_none()) {
-                    let content = OnceCell::new_with(Some(Ok(Arc::new(content))));
-                    cache.insert(id, Arc::new(PayloadEntry { content, ..PayloadEntry::default() }));
-                }
-            }
-            if !assigned.task.status.state.is_terminal() {
-                used.extend(named(&assigned.task.spec.container).map(|(id, _)| id));
-            }
-        }
-        cache.retain(|id, _| used.contains(id));
+    /// Evicts entries that none of `tasks` uses.
+    pub(super) fn follow(&self, tasks: &BTreeMap<TaskId, AssignedTask>) {
+        let live = tasks.values().filter(|assigned| !assigned.task.status.state.is_terminal());
+        let used =
+            BTreeSet::from_iter(live.flat_map(|assigned| named(&assigned.task.spec.container)).map(|(id, _)| id));
+        self.entries().retain(|id, _| used.contains(id));
     }
 
     /// Fetches all payloads of a container, passing transient errors to `report`. The error text is for users.
@@ -147,10 +128,6 @@ impl Payloads {
         let mut leader = self.leader.clone();
         let (mut content, mut rejections) = (Content::default(), 0);
         loop {
-            // An older manager may have become leader and sent it inline.
-            if let Some(inline) = self.entries().get(&id).and_then(|entry| entry.content().cloned()) {
-                return Ok(inline);
-            }
             let source = leader.borrow_and_update().clone();
             let Some(source) = source else {
                 if leader.changed().await.is_err() {
@@ -186,13 +163,7 @@ impl Payloads {
 fn is_final(code: Code) -> bool {
     matches!(
         code,
-        Code::InvalidArgument
-            | Code::NotFound
-            | Code::PermissionDenied
-            | Code::ResourceExhausted
-            | Code::OutOfRange
-            // A manager of format 1 only sends payloads inline.
-            | Code::Unimplemented
+        Code::InvalidArgument | Code::NotFound | Code::PermissionDenied | Code::ResourceExhausted | Code::OutOfRange
     )
 }
 

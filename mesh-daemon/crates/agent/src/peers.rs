@@ -112,10 +112,8 @@ impl Peers {
         // A node that reaches the leader and has heard nobody is behind a firewall for gossip.
         let is_blind = leader_knows && !members.values().any(gossip::Member::was_heard);
         let mut state = if is_blind { GossipState::default() } else { gossip_state(&members, assignments) };
-        self.unconfirmed.retain(|node| {
-            let sends_reports = assignments.members.get(node).is_some_and(|it| it.sends_reports);
-            members.get(&NodeKey(node.to_u128())).is_some_and(|it| !is_blind && !has_reported(it, sends_reports))
-        });
+        self.unconfirmed
+            .retain(|node| members.get(&NodeKey(node.to_u128())).is_some_and(|it| !is_blind && !has_reported(it)));
         self.unconfirmed.extend(&state.dead);
         state.unconfirmed.clone_from(&self.unconfirmed);
         let hosts = BTreeSet::from_iter(
@@ -186,10 +184,10 @@ impl Peers {
     }
 }
 
-/// Whether the member's daemon runs and has sent a report, if its version sends any.
-fn has_reported(member: &gossip::Member, sends_reports: bool) -> bool {
+/// Whether the member's daemon runs and has sent a report.
+fn has_reported(member: &gossip::Member) -> bool {
     member.liveness == Liveness::Alive
-        && NodeReport::of(member).map_or(!sends_reports, |report| report.generation == member.generation)
+        && NodeReport::of(member).is_some_and(|report| report.generation == member.generation)
 }
 
 /// The nodes to probe. Encrypted networks use another protocol, so VXLAN may be closed on purpose if no task is in any other.
@@ -201,7 +199,7 @@ fn targets(members: &Members, assignments: &Assignments) -> Targets {
     }
     let target = |(node, member): (&NodeKey, &gossip::Member)| {
         let said = NodeReport::of(member)?.tunnels;
-        let state = if has_reported(member, true) { said } else { TunnelState::Starting };
+        let state = if has_reported(member) { said } else { TunnelState::Starting };
         (said != TunnelState::Unknown && member.liveness != Liveness::Down)
             .then_some((NodeId::from_u128(node.0), state))
     };
@@ -227,9 +225,7 @@ fn gossip_state(members: &Members, assignments: &Assignments) -> GossipState {
 
 #[test]
 fn a_node_that_returns_counts_once_its_new_daemon_has_reported() {
-    for (reported, sends_reports, expected) in
-        [(None, true, false), (None, false, true), (Some(1), true, false), (Some(2), true, true)]
-    {
+    for (reported, expected) in [(None, false), (Some(1), false), (Some(2), true)] {
         let encode = |generation| {
             let mut report = NodeReport::default();
             report.generation = generation;
@@ -243,6 +239,6 @@ fn a_node_that_returns_counts_once_its_new_daemon_has_reported() {
             has_ended: false,
             metadata: reported.map(encode).unwrap_or_default().into(),
         };
-        assert_eq!(has_reported(&member, sends_reports), expected, "{reported:?} {sends_reports}");
+        assert_eq!(has_reported(&member), expected, "{reported:?}");
     }
 }

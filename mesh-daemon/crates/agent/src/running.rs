@@ -152,7 +152,7 @@ impl Running {
     }
 
     fn apply(&mut self, worker: &mut Worker) {
-        self.payloads.follow(&mut self.assignments.tasks);
+        self.payloads.follow(&self.assignments.tasks);
         self.snapshot.put_assignments(&self.assignments);
         worker.follow(&self.assignments.tasks, self.fresh);
         self.changed.send_replace(());

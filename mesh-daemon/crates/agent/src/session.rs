@@ -10,6 +10,7 @@ use mesh_base::report::chain;
 use mesh_cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerClient, ManagerMessage, RpcError};
 use mesh_model::assignment::{Announcement, Batch, ItemKey, NodeRecord, UnknownItem};
 use mesh_model::digest::Offer;
+use mesh_model::format::{OLDEST_PEER, UPGRADE_STEP};
 use mesh_model::node::Role;
 use mesh_runtime::{Runtime, State};
 use tokio::sync::{mpsc, watch};
@@ -211,7 +212,7 @@ impl Session {
         let description = json(&Announcement { is_duplicate, ..self.announcement.borrow_and_update().clone() });
         let (session, version) = (self.name.clone(), self.version);
         let digest = self.offer.get_or_insert_with(|| Offer::of(self.snapshot.assignments())).digest.clone();
-        let hello = Hello { description, session, version, fetches_payloads: true, digest, source: None };
+        let hello = Hello { description, session, version, digest, source: None };
         // Cannot fail: the queue is empty.
         let _queued = up.try_send(AgentMessage::Hello(hello));
         let sent = futures_util::stream::unfold(sent, |mut sent| async move { Some((sent.recv().await?, sent)) });
@@ -278,19 +279,31 @@ impl Session {
         heartbeat: &mut tokio::time::Interval,
     ) -> Result<(), RpcError> {
         let message = match received {
-            ManagerMessage::Welcome { session, heartbeat_ms } => {
+            ManagerMessage::Welcome { session, heartbeat_ms, format } => {
                 if session != self.name {
                     (self.name, self.version) = (session, 0);
                 }
                 *heartbeat = tokio::time::interval(Duration::from_millis(heartbeat_ms.max(100).into()));
-                self.leader.send_replace(Some(Arc::new(link.clone())));
-                self.snapshot.gain_session();
-                (self.unknown_ca_failures, self.duplicate_refusals) = (0, 0);
-                return Ok(());
+                return match format {
+                    Some(format) if format < OLDEST_PEER => Err(older_leader()),
+                    // Its first assignments tell whether it is of 0.4. A session that is resumed has passed that test.
+                    None if self.version == 0 => Ok(()),
+                    Some(_) | None => {
+                        self.follow(link);
+                        Ok(())
+                    }
+                };
             }
             ManagerMessage::Assignments { version, since, body } => {
                 let (mut batch, unread) = Batch::read(&body)
                     .map_err(|error| RpcError::new(Code::Internal, format!("assignments: {error}")))?;
+                if self.leader.borrow().is_none() {
+                    // No leader before 0.4 answers a digest.
+                    if batch.differing.is_none() {
+                        return Err(older_leader());
+                    }
+                    self.follow(link);
+                }
                 if let Some((offer, differing)) = self.offer.take().zip(batch.differing.take()) {
                     batch.set.extend(offer.kept(&differing));
                 }
@@ -336,6 +349,13 @@ impl Session {
         Ok(())
     }
 
+    /// Takes the manager of this session as the node's leader.
+    fn follow(&mut self, link: &ManagerClient) {
+        self.leader.send_replace(Some(Arc::new(link.clone())));
+        self.snapshot.gain_session();
+        (self.unknown_ca_failures, self.duplicate_refusals) = (0, 0);
+    }
+
     async fn send_inventory(&self, up: &mpsc::Sender<AgentMessage>) -> Result<(), RpcError> {
         let all = if let Some(runtime) = &self.runtime { runtime.list().await } else { Ok(Vec::new()) };
         let all = all.map_err(|error| RpcError::new(Code::Internal, chain(&error)))?;
@@ -373,6 +393,11 @@ async fn find_successor(managers: Arc<dyn Managers>, current: &str, record: Opti
     }
 }
 
+/// The node reports this like a refusal by the leader, because it lasts until the user has acted.
+fn older_leader() -> RpcError {
+    RpcError::refused(&format!("the leader runs a meshd older than 0.4, and this node a later one: {UPGRADE_STEP}"))
+}
+
 /// Ignores errors: the receiving side detects a closed session.
 async fn send(up: &mpsc::Sender<AgentMessage>, what: AgentMessage) {
     let _ended = up.send(what).await;
@@ -380,4 +405,86 @@ async fn send(up: &mpsc::Sender<AgentMessage>, what: AgentMessage) {
 
 fn json(value: &impl serde::Serialize) -> Bytes {
     serde_json::to_vec(value).unwrap_or_default().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_model::clock::Clock;
+    use mesh_model::format::FORMAT;
+
+    use super::*;
+
+    /// The test hands the session its messages, so nothing is dialled.
+    struct NoManagers;
+
+    impl Managers for NoManagers {
+        fn known(&self) -> Vec<String> {
+            Vec::new()
+        }
+
+        fn learn(&self, _: Vec<ManagerAddr>) {}
+
+        fn add_candidates(&self, _: Vec<ManagerAddr>) {}
+
+        fn has_advertise_addr(&self) -> bool {
+            true
+        }
+
+        fn link(&self, address: &str) -> Result<ManagerClient, RpcError> {
+            ManagerClient::insecure(&mesh_cluster::rpc::tcp(), address, &Clock::new(|| jiff::Timestamp::UNIX_EPOCH))
+        }
+
+        fn dedicated_link(&self, address: &str) -> Result<ManagerClient, RpcError> {
+            self.link(address)
+        }
+    }
+
+    fn session(messages: mpsc::Sender<SessionMessage>) -> Session {
+        Session {
+            managers: Arc::new(NoManagers),
+            runtime: None,
+            announcement: watch::channel(Announcement::default()).1,
+            reporter: StatusReporter::default(),
+            applied: watch::channel(0).1,
+            messages,
+            leader: watch::Sender::new(None),
+            snapshot: AgentSnapshot::default(),
+            unknown_ca_failures: 0,
+            duplicate_refusals: 0,
+            name: String::new(),
+            version: 0,
+            offer: None,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_node_takes_no_assignments_from_a_leader_that_is_older_than_the_previous_release() {
+        assert!(!Offer::of(mesh_model::assignment::Assignments::default()).digest.is_empty(), "a new node asks too");
+        for (what, format, differing, is_followed) in [
+            ("0.3", None, None, false),
+            ("0.4", None, Some(vec![0]), true),
+            ("a format below the oldest", Some(OLDEST_PEER - 1), Some(vec![0]), false),
+            ("this version", Some(FORMAT), None, true),
+        ] {
+            let ((messages, received), (up, _sent)) = (mpsc::channel(2), mpsc::channel(1));
+            let (mut session, link) = (session(messages), NoManagers.link("192.0.2.1:2377").unwrap());
+            let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
+            let welcome = ManagerMessage::Welcome { session: "s".to_owned(), heartbeat_ms: 1000, format };
+            let body = json(&Batch { differing, ..Batch::default() });
+            let opened = async {
+                session.receive(welcome, &link, &up, &mut heartbeat).await?;
+                session
+                    .receive(ManagerMessage::Assignments { version: 1, since: 0, body }, &link, &up, &mut heartbeat)
+                    .await
+            };
+            let ended = opened.await;
+            session.explain(ended);
+            assert_eq!((session.leader.borrow().is_some(), !received.is_empty()), (is_followed, is_followed), "{what}");
+            assert_eq!(
+                session.snapshot.refusal().is_some_and(|why| why.ends_with(UPGRADE_STEP)),
+                !is_followed,
+                "{what}"
+            );
+        }
+    }
 }

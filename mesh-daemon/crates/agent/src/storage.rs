@@ -3,7 +3,7 @@
 //! Secrets, configs and registry credentials are not saved: running tasks do not need them, and new tasks wait for a manager.
 //!
 //! Every node hears of each task of a published service. Such a change is appended to the file as a [`Batch`], without fsync: after a loss
-//! of power the backends are outdated anyway. A daemon that stops leaves no batches, which older versions would take for damage.
+//! of power the backends are outdated anyway.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -43,17 +43,15 @@ pub fn load(path: &Path) -> Result<Assignments, ReadError> {
     let mut json = serde_json::Deserializer::from_slice(&bytes);
     let Ok(mut assignments) = Assignments::deserialize(&mut json) else {
         // Tells a missing file from a damaged one.
-        return Ok(atomic_file::read_json(path)?.map(without_secrets).unwrap_or_default());
+        return Ok(atomic_file::read_json(path)?.map(without_credentials).unwrap_or_default());
     };
     json.into_iter().map_while(Result::ok).for_each(|batch| assignments.apply(batch));
-    Ok(without_secrets(assignments))
+    Ok(without_credentials(assignments))
 }
 
-/// Strips secrets, configs and credentials.
-fn without_secrets(mut assignments: Assignments) -> Assignments {
+/// Strips registry credentials.
+fn without_credentials(mut assignments: Assignments) -> Assignments {
     for assigned in assignments.tasks.values_mut() {
-        assigned.secrets.clear();
-        assigned.configs.clear();
         assigned.task.spec.registry_auth = None;
     }
     assignments
@@ -76,7 +74,7 @@ fn backend_changes(mut old: Assignments, new: &Assignments) -> Option<Batch> {
 }
 
 pub(super) fn save(path: &Path, assignments: Assignments, before: Option<Written>) -> io::Result<Written> {
-    let assignments = without_secrets(assignments);
+    let assignments = without_credentials(assignments);
     let append = |before: Written| {
         let batch = serde_json::to_vec(&backend_changes(before.assignments, &assignments)?).ok()?;
         let room = before.room.checked_sub(batch.len())?;
@@ -97,7 +95,7 @@ pub(super) async fn save_on_change(path: PathBuf, snapshot: AgentSnapshot, mut c
     let (mut last_error, mut written) = (None, None);
     loop {
         let is_last = changed.changed().await.is_err();
-        let (path, assignments, before) = (path.clone(), snapshot.assignments(), written.take().filter(|_| !is_last));
+        let (path, assignments, before) = (path.clone(), snapshot.assignments(), written.take());
         let pause = SAVE_INTERVAL.max(4 * throttle_delay(&assignments));
         // A slow disk must not block tasks.
         let saved = tokio::task::spawn_blocking(move || save(&path, assignments, before)).await;

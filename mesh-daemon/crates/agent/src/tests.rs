@@ -10,7 +10,7 @@ use mesh_cluster::rpc::{Code, MAX_MESSAGE, PayloadChunk, RpcError, async_trait};
 use mesh_model::assignment::{AssignedTask, Assignments};
 use mesh_model::container::{ConfigReference, FileTarget};
 use mesh_model::id::{ConfigId, TaskId};
-use mesh_model::payload::{Config, Payload, PayloadId, PayloadSpec};
+use mesh_model::payload::{Payload, PayloadId};
 use mesh_model::places::Places;
 use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec, TaskStatus};
@@ -31,7 +31,7 @@ fn task(number: u128) -> AssignedTask {
     let file = Some(FileTarget::default());
     spec.container.configs.push(ConfigReference { config_id: CONFIG, config_name: "settings".to_owned(), file });
     let task = Task::new(TaskId::from_u128(number), None, spec);
-    AssignedTask { task, secrets: Vec::new(), configs: Vec::new(), drained: false }
+    AssignedTask { task, drained: false }
 }
 
 /// Serves ten bytes per config in chunks of four, and counts requests.
@@ -66,18 +66,18 @@ async fn a_config_is_fetched_once_for_all_tasks_and_forgotten_with_the_last() {
     let mut tasks: BTreeMap<_, _> = (1..=20).map(|number| (TaskId::from_u128(number), task(number))).collect();
     let container = task(1).task.spec.container;
     let need = || async { payloads.of(&container, |_| {}).await.unwrap()[&PayloadId::Config(CONFIG)].data.clone() };
-    payloads.follow(&mut tasks);
+    payloads.follow(&tasks);
     let all = futures_util::future::join_all((0..20).map(|_| need())).await;
     assert!(all.iter().all(|data| data.0 == b"0123456789"));
     assert_eq!(manager.asked.load(Ordering::SeqCst), 3, "pieces of one config");
     for assigned in tasks.values_mut().skip(1) {
         assigned.task.status.state = TaskState::Failed;
     }
-    payloads.follow(&mut tasks);
+    payloads.follow(&tasks);
     need().await;
     assert_eq!(manager.asked.load(Ordering::SeqCst), 3, "one task still uses it");
     tasks.clear();
-    payloads.follow(&mut tasks);
+    payloads.follow(&tasks);
     need().await;
     assert_eq!(manager.asked.load(Ordering::SeqCst), 6);
 }
@@ -100,14 +100,6 @@ async fn an_unavailable_payload_is_named_and_unreachable_managers_are_waited_for
     assert_eq!(*reports.lock(), ["config \"settings\": rpc error: code = Unavailable desc = no"]);
     leads.send_replace(None);
     assert!(tokio::time::timeout(minute, payloads.of(&container, |_| {})).await.is_err(), "it waits");
-    // An older leader sends configs inline.
-    let mut sent = task(1);
-    let spec = PayloadSpec { data: Payload(b"told".to_vec()), ..PayloadSpec::default() };
-    sent.configs.push(Config::new(CONFIG, spec));
-    let mut tasks = BTreeMap::from([(TaskId::from_u128(1), sent)]);
-    payloads.follow(&mut tasks);
-    assert_eq!(payloads.of(&container, |_| {}).await.unwrap()[&PayloadId::Config(CONFIG)].data.0, b"told");
-    assert!(tasks.values().all(|assigned| assigned.configs.is_empty()), "kept once");
 }
 
 #[tokio::test]

@@ -112,7 +112,7 @@ pub(super) fn keep(task: &mut TaskSpec, deployed: &TaskSpec) {
 pub(super) fn find_missing(client: &Client, spec: &ServiceSpec, auth: Option<&str>) -> Result<Option<Missing>> {
     let Err(error) = client.post_empty_with("/mesh/validate/image", spec, &headers(auth)) else { return Ok(None) };
     let ApiError { status, message } = error.downcast()?;
-    // dockerd and older daemons answer 404.
+    // dockerd answers 404.
     Ok((status == StatusCode::BAD_REQUEST).then_some(Missing(message)))
 }
 

@@ -27,7 +27,7 @@ impl GroDevice {
     /// A failure is only logged: without the device, bulk TCP is slower but works.
     pub(super) async fn follow(&mut self, handle: &Handle, facts: &Facts, node: &LocalNode) {
         let port = node.vxlan_port;
-        if facts.vxlan_ports.contains(&port) || facts.gro_device_is_external {
+        if facts.vxlan_ports.contains(&port) {
             self.is_refused = false;
             let _next_pass = remove(handle, facts).await;
             return;

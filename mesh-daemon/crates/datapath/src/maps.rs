@@ -331,21 +331,6 @@ impl Maps {
         copy(&from.flows, &mut self.flows, FLOWS, 0..sets)
     }
 
-    /// Applies [`FlowSet::rerank`] to an adopted table. Finished DNS flows would otherwise outrank new flows for hours.
-    ///
-    /// # Errors
-    /// The map cannot be read or written.
-    pub fn rerank_flows(&mut self) -> Result<(), MapsError> {
-        let capacity = self.flows.len();
-        for index in 0..capacity {
-            let mut set = self.flows.get(&index, 0).map_err(|source| MapsError::Read { name: FLOWS, source })?;
-            if set.tags != 0 && set.rerank() {
-                self.flows.set(index, set, 0).map_err(|source| MapsError::Write { name: FLOWS, capacity, source })?;
-            }
-        }
-        Ok(())
-    }
-
     /// Dumps the load of each backend: its local flows, and the connections that this ingress node sent to it.
     fn dump_live(&self, visit: Visit<'_>) -> Result<(), MapsError> {
         let mut load = BTreeMap::<u32, BackendLoad>::new();

@@ -471,9 +471,7 @@ fn monitor(tx: &mut Tx, id: TaskId, seen: Monitored) -> Result<(), Error> {
 
 fn allocate_network(tx: &mut Tx, network: &Network) -> Result<(), Error> {
     match tx.networks().get(network.id) {
-        Some(there) if !there.is_numbered() => {
-            tx.modify::<Network>(network.id, |there| copy_allocation(there, network))
-        }
+        Some(there) if there.vni.is_none() => tx.modify::<Network>(network.id, |there| copy_allocation(there, network)),
         Some(_) | None => Ok(()),
     }
 }

@@ -18,7 +18,7 @@ use super::id::{NetworkId, NodeId, ServiceId, TaskId};
 use super::meta::Labels;
 use super::network::Network;
 use super::node::{NodeDescription, Role};
-use super::payload::{Config, Payload, Secret};
+use super::payload::Payload;
 use super::task::{NetworkAttachment, NetworkAttachmentSpec, Progress, Task, TaskStatus};
 
 /// A task that the node is to run.
@@ -26,12 +26,6 @@ use super::task::{NetworkAttachment, NetworkAttachmentSpec, Progress, Task, Task
 pub struct AssignedTask {
     /// The task.
     pub task: Task,
-    /// The secrets that its spec names; only for nodes that do not fetch payloads.
-    #[serde(default)]
-    pub secrets: Vec<Secret>,
-    /// The configs that its spec names; likewise.
-    #[serde(default)]
-    pub configs: Vec<Config>,
     /// For a stopping task: whether all nodes have stopped sending it new connections.
     pub drained: bool,
 }
@@ -70,7 +64,7 @@ pub struct PeerNode {
     /// Whether its availability is `drain`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_drained: bool,
-    /// Whether its version [reports](super::format::NODE_REPORTS) by gossip which of its tasks have stopped.
+    /// Always set. Without it, an agent of version 0.4 would not wait for the report that this node sends by gossip.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sends_reports: bool,
     /// The services that are [cut off](super::node::NodeDescription::cut_off) on it.
@@ -78,8 +72,7 @@ pub struct PeerNode {
     pub cut_off: Vec<String>,
 }
 
-/// The swarm's settings of tunnels. They exist from [`super::format::PAIR_KEYS`] on, when all nodes also encrypt the
-/// traffic to published ports.
+/// The swarm's settings of tunnels.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TunnelSettings {
@@ -206,7 +199,7 @@ pub struct Announcement {
     /// Its X25519 public key for IPsec key derivation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub public_key: Option<Payload>,
-    /// Differs between runs of its daemon, and so between a node and a clone of it. 0 from older nodes.
+    /// Differs between runs of its daemon, and so between a node and a clone of it.
     pub boot_id: u64,
     /// Whether another host has had the node's session for a while. This one then stays refused, and tries only to keep the warning up.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

@@ -295,7 +295,7 @@ pub struct RootRotation {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SharedKey {
-    /// [`Self::GOSSIP`], [`Self::ESP`] or [`Self::ESP_PAIRS`].
+    /// [`Self::GOSSIP`] or [`Self::ESP_PAIRS`].
     pub subsystem: String,
     /// Sequence number within the subsystem.
     pub generation: u64,
@@ -308,10 +308,8 @@ pub struct SharedKey {
 impl SharedKey {
     /// Gossip encryption. Senders use the second newest key, which a node also has if it has missed a rotation.
     pub const GOSSIP: &str = "gossip";
-    /// Encrypted networks, before [`super::format::PAIR_KEYS`]: any node can derive all their keys from it.
-    pub const ESP: &str = "esp";
-    /// Encrypted networks: it yields a key only with the private key of one of the two nodes that use it. It continues
-    /// the ring of [`Self::ESP`]. Senders use the second newest of that ring, which all nodes have.
+    /// Encrypted networks: it yields a key only with the private key of one of the two nodes that use it. Senders use the
+    /// second newest, which all nodes have.
     pub const ESP_PAIRS: &str = "esp-pairs";
 }
 

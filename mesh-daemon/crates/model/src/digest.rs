@@ -19,10 +19,10 @@ pub fn hash(bytes: &[u8]) -> u64 {
     u64::from_le_bytes(Sha256::digest(bytes).first_chunk().copied().unwrap_or_default())
 }
 
-/// The number of buckets for so many items.
+/// The number of buckets for so many items. There is always one, so that every leader that knows digests answers with its differences.
 #[must_use]
 pub fn buckets(items: usize) -> usize {
-    items.div_ceil(ITEMS_PER_BUCKET).min(MAX_BUCKETS)
+    items.div_ceil(ITEMS_PER_BUCKET).clamp(1, MAX_BUCKETS)
 }
 
 /// The sums of so many buckets, for items with these keys and [hashes](Item::hash).

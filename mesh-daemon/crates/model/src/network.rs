@@ -169,12 +169,6 @@ impl Network {
         self.spec.driver == HOST
     }
 
-    /// Whether it has a VNI in the range for its encryption setting.
-    #[must_use]
-    pub fn is_numbered(&self) -> bool {
-        self.vni.is_some_and(|vni| (vni >= Vni::FIRST_ENCRYPTED) == self.spec.is_encrypted())
-    }
-
     /// A new, unallocated network.
     #[must_use]
     pub fn new(id: NetworkId, spec: NetworkSpec) -> Self {

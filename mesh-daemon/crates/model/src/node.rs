@@ -68,6 +68,7 @@ pub struct NodeDescription {
     /// Its trusted roots and certificate issuer.
     pub tls: TlsDescription,
     /// The newest [format](crate::format) of the cluster that it reads.
+    #[serde(default = "format_number::first")]
     pub format: u32,
     /// The host is shutting down: the node is drained until its daemon restarts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -94,7 +95,7 @@ impl Default for NodeDescription {
             resources: Resources::default(),
             engine: Engine::default(),
             tls: TlsDescription::default(),
-            format: format_number::first(),
+            format: format_number::FORMAT,
             leaving: false,
             problems: Vec::new(),
             cannot_encrypt: String::new(),

@@ -12,7 +12,7 @@ pub const INTERRUPTED: &str = "its node was lost or drained, so it may not have 
 /// The text of [`Reason::Lost`].
 pub const LOST: &str = "container lost: its shim was killed, or the node was restarted";
 
-/// Why a task waits or has ended. Its text is Docker's where Docker has one, and older clients match on ours.
+/// Why a task waits or has ended. Its text is Docker's where Docker has one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reason {
@@ -172,11 +172,11 @@ impl Reason {
         }
     }
 
-    /// Reads the text that Docker and versions up to 0.3 have in place of a reason. No other function looks into a task's error.
+    /// Reads the error of a task that has no reason: one of Docker, one that was cut, or one that another version has written. No other
+    /// function looks into a task's error.
     #[must_use]
-    pub fn of_record(text: &str) -> Record {
-        let (text, verdict) =
-            text.split_once("not restarted: ").map_or((text, ""), |(text, why)| (text.trim_end_matches("; "), why));
+    pub fn of_text(text: &str) -> Option<Self> {
+        let text = text.split_once("not restarted: ").map_or(text, |(text, _)| text.trim_end_matches("; "));
         let advice = |rest: &str| {
             let (found, fix) = rest.split_once("; ").unwrap_or((rest, ""));
             Advice { found: found.to_owned(), fix: fix.to_owned() }
@@ -214,7 +214,7 @@ impl Reason {
             _ if exit.is_some() => Self::Exited(code),
             _ => Self::of_runtime(text.to_owned()),
         };
-        Record { reason: (!text.is_empty()).then_some(reason), is_at_limit: verdict.starts_with("the limit of") }
+        (!text.is_empty()).then_some(reason)
     }
 
     /// Whether the scheduler has rejected a node by this filter.
@@ -228,15 +228,6 @@ impl Reason {
     pub(crate) fn if_known<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Self>, D::Error> {
         Ok(serde_json::from_value(serde_json::Value::deserialize(from)?).ok())
     }
-}
-
-/// What the text of an older version says.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Record {
-    /// Why the task waits or has ended.
-    pub reason: Option<Reason>,
-    /// Whether it has used up its restart attempts.
-    pub is_at_limit: bool,
 }
 
 impl fmt::Display for Reason {
@@ -288,7 +279,7 @@ impl fmt::Display for Obstacle {
 }
 
 #[test]
-fn the_texts_of_older_versions_are_read_and_written_alike() {
+fn a_text_is_read_as_the_reason_that_it_was_rendered_from() {
     let home = |obstacle, fix: &str| Reason::WaitsForHome { node: "n".to_owned(), obstacle, fix: fix.to_owned() };
     for (text, reason) in [
         ("no suitable node", Reason::NoNode(Vec::new())),
@@ -312,8 +303,8 @@ fn the_texts_of_older_versions_are_read_and_written_alike() {
         (LOST, Reason::Lost),
     ] {
         assert_eq!(reason.to_string(), text);
-        let record = Reason::of_record(&format!("{text}; not restarted: the limit of 3 attempts is reached"));
-        assert_eq!(record, Record { reason: Some(reason), is_at_limit: true });
+        let read = Reason::of_text(&format!("{text}; not restarted: the limit of 3 attempts is reached"));
+        assert_eq!(read, Some(reason));
     }
 }
 

@@ -32,7 +32,7 @@ pub const NO_NETWORK: &str = "none";
 pub enum ContainerRequest {
     /// Creates a container on the requesting node, without starting it.
     Make(Box<Standalone>),
-    /// As `Make`. An older manager refuses this variant, whereas it would ignore new fields.
+    /// As `Make`, with options.
     MakeWith(Box<Standalone>, ContainerOptions),
     /// Changes a container.
     Change(TaskId, ContainerChange),

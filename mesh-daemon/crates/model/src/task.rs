@@ -357,7 +357,7 @@ pub struct TaskStatus {
     pub message: String,
     /// The reason as users read it; empty if there is none.
     pub err: String,
-    /// Why it waits or has ended. Read it by [`TaskStatus::reason()`], because older versions store only the text.
+    /// Why it waits or has ended. Read it by [`TaskStatus::reason()`], because some statuses have only the text.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "Reason::if_known")]
     pub reason: Option<Reason>,
     /// The container's status, once it exists.
@@ -378,7 +378,7 @@ impl TaskStatus {
     /// Why the task waits or has ended.
     #[must_use]
     pub fn reason(&self) -> Option<Reason> {
-        self.reason.clone().or_else(|| Reason::of_record(&self.err).reason)
+        self.reason.clone().or_else(|| Reason::of_text(&self.err))
     }
 
     /// Sets the reason and its text.
@@ -417,7 +417,7 @@ pub struct ContainerStatus {
     pub pid: u32,
     /// Exit code of the main process.
     pub exit_code: i32,
-    /// Whether it has no writable mount, not even a volume that its image declares. Older versions drop the field, which is harmless.
+    /// Whether it has no writable mount, not even a volume that its image declares.
     #[serde(skip_serializing_if = "is_default")]
     pub is_stateless: bool,
     /// Whether it has been started with an anonymous volume at a path where its image has no files.

@@ -9,7 +9,7 @@ use super::change::Proposal;
 /// The end of the chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
-    /// The chain's first transaction: that which gave the swarm [its format](mesh_model::format::LINEAGE).
+    /// The chain's first transaction: that which created the swarm, or gave it format 8.
     origin: Version,
     hash: u64,
 }

@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 
+use mesh_model::format::UPGRADE_STEP;
 use mesh_model::meta::Version;
 
 use super::change::Proposal;
@@ -53,6 +54,9 @@ pub enum ProposeError {
         /// The cause.
         reason: String,
     },
+    /// This manager refuses the others, which are too old or have not raised the swarm's format.
+    #[error("another manager runs a meshd older than 0.4, or the swarm's upgrade to 0.4 is unfinished: {UPGRADE_STEP}")]
+    OlderManager,
     /// Too many proposals are pending.
     #[error("too many pending transactions: the limit is {limit}")]
     Overloaded {

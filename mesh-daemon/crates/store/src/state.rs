@@ -19,6 +19,7 @@ use mesh_model::volume::Volume;
 use mesh_model::volume_move::VolumeMove;
 
 use super::change::{Change, Proposal};
+use super::conversion;
 use super::error::Rejection;
 use super::lineage::Lineage;
 use super::object::{AnyObject, Kind, Object, for_each_kind};
@@ -115,7 +116,7 @@ impl Tables {
         for (change, before) in proposal.changes.iter().zip(before) {
             events.extend(next.apply_change(change, before, proposal)?);
         }
-        if next.cluster().is_some_and(|cluster| cluster.format >= mesh_model::format::LINEAGE) {
+        if conversion::has_lineage(&next) {
             next.lineage = Some(Lineage::after(self.lineage, next.version, proposal));
         }
         *self = next;

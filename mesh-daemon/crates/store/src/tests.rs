@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use jiff::Timestamp;
 use mesh_model::cluster::Cluster;
-use mesh_model::format;
 use mesh_model::id::{ClusterId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use mesh_model::meta::Annotations;
 use mesh_model::node::{Node, NodeDescription, Role};
@@ -525,22 +524,19 @@ async fn a_write_whose_leader_is_lost_happens_once() {
 }
 
 #[tokio::test]
-async fn a_step_of_a_task_is_written_without_its_spec_once_all_managers_read_that() {
-    for (format, bytes) in [(format::PROGRESS, 100..500), (format::PROGRESS - 1, 100_000..110_000)] {
-        let (store, mut large) = (store(), task(1, 1, Some(1)));
-        large.spec.container.env = vec!["x".repeat(100_000)];
-        let cluster = Cluster { format, ..Cluster::new(ClusterId::from_u128(1)) };
-        store.update(|tx| tx.create(cluster.clone()).and_then(|()| tx.create(large.clone()))).await.unwrap();
-        let id = large.id;
-        let step = |state| move |tx: &mut Tx| tx.modify::<Task>(id, |task| task.status.state = state);
-        let mut tx = Tx::new(store.view());
-        step(TaskState::Running)(&mut tx).unwrap();
-        let written = serde_json::to_vec(&tx.into_changes()).unwrap().len();
-        assert!(bytes.contains(&written), "format {format}: {written} bytes");
-        store.update(step(TaskState::Running)).await.unwrap();
-        let back = store.update(step(TaskState::Ready)).await.unwrap_err();
-        assert!(matches!(back, Error::Rejected(Rejection::TaskWentBack { .. })), "{back}");
-        let now = store.view().tasks().get(id).cloned().unwrap();
-        assert!(now.status.state == TaskState::Running && now.is_progress_of(&large));
-    }
+async fn a_step_of_a_task_is_written_without_its_spec() {
+    let (store, mut large) = (store(), task(1, 1, Some(1)));
+    large.spec.container.env = vec!["x".repeat(100_000)];
+    store.update(|tx| tx.create(large.clone())).await.unwrap();
+    let id = large.id;
+    let step = |state| move |tx: &mut Tx| tx.modify::<Task>(id, |task| task.status.state = state);
+    let mut tx = Tx::new(store.view());
+    step(TaskState::Running)(&mut tx).unwrap();
+    let written = serde_json::to_vec(&tx.into_changes()).unwrap().len();
+    assert!(written < 500, "{written} bytes");
+    store.update(step(TaskState::Running)).await.unwrap();
+    let back = store.update(step(TaskState::Ready)).await.unwrap_err();
+    assert!(matches!(back, Error::Rejected(Rejection::TaskWentBack { .. })), "{back}");
+    let now = store.view().tasks().get(id).cloned().unwrap();
+    assert!(now.status.state == TaskState::Running && now.is_progress_of(&large));
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use mesh_model::format;
 use mesh_model::meta::Version;
 
 use super::change::{Change, RawId};
@@ -140,20 +139,13 @@ impl Tx {
         let id = T::id_bits(object.id());
         let object = Arc::new(object);
         T::table_mut(&mut self.tables).put(Arc::clone(&object))?;
-        let (mut object, seen) = (T::wrap(object), self.base_version(T::KIND, id));
-        if let AnyObject::Task(task) = &mut object
-            && task.status.reason.is_some()
-            && self.base.cluster().is_some_and(|cluster| cluster.format < format::REASONS)
-        {
-            Arc::make_mut(task).status.reason = None;
-        }
+        let (object, seen) = (T::wrap(object), self.base_version(T::KIND, id));
         self.record(self.progress(&object).unwrap_or(Change::Put { object, seen }))
     }
 
-    /// The compact form of a change that only advances a task, if the cluster format allows it.
+    /// The compact form of a change that only advances a task.
     fn progress(&self, object: &AnyObject) -> Option<Change> {
         let AnyObject::Task(task) = object else { return None };
-        self.base.cluster().filter(|cluster| cluster.format >= format::PROGRESS)?;
         let before = self.base.tasks().get(task.id).filter(|before| task.is_progress_of(before))?;
         let (id, progress) = (RawId(task.id.to_u128()), Box::new(task.progress()));
         Some(Change::Progress { id, seen: before.meta.version, progress })

@@ -274,10 +274,6 @@ impl api::LocalTasks for ApiBackend {
                     Code::PermissionDenied => (StatusCode::FORBIDDEN, rpc_error.to_string()),
                     Code::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, rpc_error.to_string()),
                     Code::AlreadyExists => (StatusCode::INTERNAL_SERVER_ERROR, rpc_error.text),
-                    _ if rpc_error.is_unknown_request() => (
-                        StatusCode::NOT_IMPLEMENTED,
-                        "the managers are too old for this request: upgrade them".to_owned(),
-                    ),
                     _ => return Error::internal(rpc_error.to_string()),
                 };
                 Error::Refused { status, message }

@@ -145,7 +145,7 @@ pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) ->
     let fix = "the daemon retries twice a second; until it succeeds, this node gets no new tasks that use a network";
     let failure = snapshot.datapath_failure().map(|why| Finding::broken("packet path", why, fix));
     let encryption = snapshot.cannot_encrypt().map(|why| encryption(&why, snapshot));
-    let fix = "this node gets no tasks until it has an identity and addresses of its own: see \"Address conflicts\" in hosts.md";
+    let fix = "this node gets no tasks until that is mended: see \"Address conflicts\" in hosts.md, or \"Upgrade\" in install.md";
     let refusal =
         snapshot.refusal().map(|why| Finding::broken("session", format!("refused by the leader: {why}"), fix));
     let fix = "restore the managers; \"Without a manager\" in failover.md says which tasks a node restarts by itself";

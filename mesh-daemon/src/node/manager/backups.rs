@@ -12,10 +12,9 @@ use jiff::Timestamp;
 
 use crate::atomic_file;
 use crate::cluster::backup::{self, BackupError};
-use crate::model::format::FORMAT;
 use crate::model::id::ClusterId;
 use crate::node::error::NodeError;
-use crate::store::View;
+use crate::store::{View, conversion};
 
 /// Time between backups.
 const BACKUP_INTERVAL: Duration = Duration::from_hours(1);
@@ -79,8 +78,7 @@ fn back_up_if_due(view: &View, folder: &Path, now: Timestamp, program: &str) -> 
         remove_open(folder).map_err(failed)?;
     }
     let mark = folder.join(".meshd");
-    // Version 0.1 writes no marker.
-    let is_upgraded = fs::read_to_string(&mark).map_or(cluster.format < FORMAT, |before| before != program);
+    let is_upgraded = fs::read_to_string(&mark).map_or_else(|_| conversion::is_due(view), |before| before != program);
     let days = names(folder, KINDS[0]).map_err(failed)?;
     // Ignore backups dated in the future: the clock was set back.
     let newest = days.iter().filter_map(|name| made_at(name)).filter(|made| *made <= now).max();

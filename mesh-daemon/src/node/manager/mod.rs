@@ -54,8 +54,6 @@ use crate::volume::Survey;
 
 /// Rotation interval of gossip and IPsec keys.
 const KEY_ROTATION_INTERVAL: Duration = Duration::from_hours(12);
-/// The same while IPsec secrets remain from which any node can derive all keys.
-const KEY_UPGRADE_INTERVAL: Duration = Duration::from_hours(1);
 /// Keys kept per subsystem.
 const KEYRING_SIZE: usize = 3;
 /// Interval between checks for a due key rotation or backup.
@@ -397,7 +395,7 @@ async fn maintain(store: &Store, term: u64, clock: &Clock) -> Result<(), crate::
         let now = clock.now();
         let done = store.update_fenced(Some(term), |tx| {
             let Some(cluster) = tx.cluster().cloned() else { return Ok(()) };
-            let Some(keys) = renewed(&cluster.shared_keys, cluster.format, now) else { return Ok(()) };
+            let Some(keys) = renewed(&cluster.shared_keys, now) else { return Ok(()) };
             tx.modify::<Cluster>(cluster.id, |cluster| cluster.shared_keys = keys)
         });
         match done.await {
@@ -413,18 +411,13 @@ async fn maintain(store: &Store, term: u64, clock: &Clock) -> Result<(), crate::
 }
 
 /// Adds a key for each subsystem whose newest is old or missing. None if nothing is due.
-pub(crate) fn renewed(keys: &[SharedKey], format: u32, now: Timestamp) -> Option<Vec<SharedKey>> {
+pub(crate) fn renewed(keys: &[SharedKey], now: Timestamp) -> Option<Vec<SharedKey>> {
     let mut all = Vec::new();
     let mut is_new = false;
-    let esp = if format >= crate::model::format::PAIR_KEYS { SharedKey::ESP_PAIRS } else { SharedKey::ESP };
-    for (subsystem, ring) in
-        [(SharedKey::GOSSIP, &[SharedKey::GOSSIP][..]), (esp, &[SharedKey::ESP, SharedKey::ESP_PAIRS])]
-    {
-        let mut keys: Vec<_> = keys.iter().filter(|key| ring.contains(&key.subsystem.as_str())).cloned().collect();
-        let is_upgrading = keys.iter().any(|key| key.subsystem != subsystem);
-        let interval = if is_upgrading { KEY_UPGRADE_INTERVAL } else { KEY_ROTATION_INTERVAL };
+    for subsystem in [SharedKey::GOSSIP, SharedKey::ESP_PAIRS] {
+        let mut keys: Vec<_> = keys.iter().filter(|key| key.subsystem == subsystem).cloned().collect();
         let newest = keys.iter().max_by_key(|key| key.generation);
-        let is_fresh = |key: &SharedKey| now.duration_since(key.created_at).unsigned_abs() < interval;
+        let is_fresh = |key: &SharedKey| now.duration_since(key.created_at).unsigned_abs() < KEY_ROTATION_INTERVAL;
         if !newest.is_some_and(is_fresh) {
             let (generation, secret) = (newest.map_or(1, |key| key.generation + 1), rand::random::<[u8; 32]>());
             let key = Payload(secret.to_vec());
@@ -441,25 +434,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shared_ipsec_secrets_leave_the_ring_one_by_one_once_all_nodes_know_keys_of_pairs() {
-        const OLD: &str = SharedKey::ESP;
-        const NEW: &str = SharedKey::ESP_PAIRS;
+    fn each_ring_gets_a_key_twice_a_day_and_keeps_three() {
         let mut keys = Vec::new();
-        for (hour, format, expected) in [
-            (0, 3, &[(OLD, 1)][..]),
-            (11, 3, &[(OLD, 1)]),
-            (12, 3, &[(OLD, 1), (OLD, 2)]),
-            (12, 4, &[(OLD, 1), (OLD, 2)]),
-            (13, 4, &[(OLD, 1), (OLD, 2), (NEW, 3)]),
-            (14, 4, &[(OLD, 2), (NEW, 3), (NEW, 4)]),
-            (15, 4, &[(NEW, 3), (NEW, 4), (NEW, 5)]),
-            (26, 4, &[(NEW, 3), (NEW, 4), (NEW, 5)]),
-            (27, 4, &[(NEW, 4), (NEW, 5), (NEW, 6)]),
-        ] {
-            keys = renewed(&keys, format, Timestamp::from_second(hour * 3600).unwrap()).unwrap_or(keys);
-            let ring = keys.iter().filter(|key| key.subsystem != SharedKey::GOSSIP);
-            assert_eq!(ring.map(|key| (&*key.subsystem, key.generation)).collect::<Vec<_>>(), expected, "at {hour}");
+        for (hour, expected) in [(0, &[1][..]), (11, &[1]), (12, &[1, 2]), (24, &[1, 2, 3]), (36, &[2, 3, 4])] {
+            keys = renewed(&keys, Timestamp::from_second(hour * 3600).unwrap()).unwrap_or(keys);
+            for subsystem in [SharedKey::GOSSIP, SharedKey::ESP_PAIRS] {
+                let ring = keys.iter().filter(|key| key.subsystem == subsystem);
+                assert_eq!(Vec::from_iter(ring.map(|key| key.generation)), expected, "{subsystem} at {hour}");
+            }
         }
-        assert!(renewed(&[], 4, Timestamp::UNIX_EPOCH).unwrap().iter().all(|key| key.subsystem != OLD), "a new swarm");
     }
 }

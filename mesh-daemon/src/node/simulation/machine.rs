@@ -18,7 +18,6 @@ use crate::cluster::trust::{self, Joined, KeyStore, Opened, Renewal};
 use crate::model::assignment::{Announcement, NodeRecord};
 use crate::model::clock::Clock;
 use crate::model::cluster::Cluster;
-use crate::model::format::FORMAT;
 use crate::model::id::{ClusterId, NodeId};
 use crate::node::address::remotes::Remotes;
 use crate::node::address::settings::{KnownManager, Settings};
@@ -125,8 +124,7 @@ impl Machine {
         let (files, gossip) = (SwarmFiles::new(paths.swarm()), watch::Sender::default());
         let mut node = Node { files, paths, network, clock, gossip, member: None };
         membership::reconcile(&mut node).await.unwrap();
-        let mut announcement = Announcement { listens: Some(self.address), ..Announcement::default() };
-        announcement.description.format = FORMAT;
+        let announcement = Announcement { listens: Some(self.address), ..Announcement::default() };
         let ((record_sender, records), (show, console)) = (mpsc::channel(16), watch::channel(None));
         let (role, remotes) = node.member.as_ref().unwrap();
         let (renewal, remotes) = (Arc::clone(&role.renewal), Arc::clone(remotes));

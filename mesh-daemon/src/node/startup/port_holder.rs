@@ -74,7 +74,6 @@ pub fn run(socket: &Path, assignments: &Path, restart_grace: Duration) -> Result
     });
     let next: Option<UnixStream> = receiver.recv().ok().flatten();
     if let Some(next) = &next {
-        // An older daemon does not ask for them.
         let _given = dns::send_all(next, &held);
     } else {
         crate::datapath::floating::release_all();

@@ -33,7 +33,6 @@ pub(crate) async fn ask<T: DeserializeOwned>(
         serde_json::from_slice(&json).map_err(|_| silent("its answer cannot be decoded"))
     };
     match tokio::time::timeout(NODE_TIMEOUT, asked).await {
-        Ok(Err(error)) if error.is_unknown_request() => Err(silent("its meshd is too old for this request")),
         Ok(answer) => answer,
         Err(_) => Err(silent(&format!("no answer within {NODE_TIMEOUT:?}"))),
     }

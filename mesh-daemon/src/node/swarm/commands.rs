@@ -63,7 +63,7 @@ impl Node {
         cluster.data_path_port = init.data_path_port;
         cluster.subnet_size = init.subnet_size;
         cluster.last_raft_id = FIRST_RAFT_ID;
-        cluster.shared_keys = renewed(&[], cluster.format, context.clock.now()).unwrap_or_default();
+        cluster.shared_keys = renewed(&[], context.clock.now()).unwrap_or_default();
         if !init.default_address_pools.is_empty() {
             cluster.default_address_pools.clone_from(&init.default_address_pools);
         }

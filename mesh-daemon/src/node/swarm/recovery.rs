@@ -261,16 +261,14 @@ fn keep_only_self(
 /// Replaces the join tokens and the gossip and IPsec keys: those of a backup may have been revoked since. Nodes
 /// authenticate by certificate, and receive the new keys in their session.
 fn replace_credentials(tx: &mut Tx, now: jiff::Timestamp) -> Result<(), crate::store::Error> {
-    let Some((id, format, mut root_ca)) =
-        tx.cluster().map(|cluster| (cluster.id, cluster.format, cluster.root_ca.clone()))
-    else {
+    let Some((id, mut root_ca)) = tx.cluster().map(|cluster| (cluster.id, cluster.root_ca.clone())) else {
         return Ok(());
     };
     for role in [Role::Worker, Role::Manager] {
         let rotated = ca::rotate_token(&mut root_ca, role);
         rotated.map_err(|error| crate::store::Error::Refused(crate::report::chain(&error)))?;
     }
-    let keys = renewed(&[], format, now).unwrap_or_default();
+    let keys = renewed(&[], now).unwrap_or_default();
     tx.modify::<Cluster>(id, |cluster| (cluster.root_ca, cluster.shared_keys) = (root_ca, keys))
 }
 
@@ -287,8 +285,7 @@ mod tests {
         let mut before = Cluster::new(ClusterId::from_u128(1));
         ca::rotate_token(&mut before.root_ca, Role::Worker).unwrap();
         ca::rotate_token(&mut before.root_ca, Role::Manager).unwrap();
-        before.shared_keys =
-            renewed(&renewed(&[], before.format, now).unwrap(), before.format, now + Duration::from_hours(13)).unwrap();
+        before.shared_keys = renewed(&renewed(&[], now).unwrap(), now + Duration::from_hours(13)).unwrap();
         store.update(|tx| tx.create(before.clone())).await.unwrap();
         store.update(|tx| replace_credentials(tx, now)).await.unwrap();
         let after = Arc::clone(store.view().cluster().unwrap());
@@ -297,7 +294,7 @@ mod tests {
             [&tokens.worker, &tokens.manager].map(|token| ca::role_of_token(&after.root_ca, &token.parse().unwrap()))
         };
         assert_eq!((roles(&before), roles(&after)), ([None, None], [Some(Role::Worker), Some(Role::Manager)]));
-        assert_eq!(renewed(&after.shared_keys, after.format, now), None, "every subsystem has a key");
+        assert_eq!(renewed(&after.shared_keys, now), None, "every subsystem has a key");
         assert!(after.shared_keys.iter().all(|new| before.shared_keys.iter().all(|old| old.key != new.key)));
     }
 

@@ -37,7 +37,7 @@ pub(super) fn local_node(facts: &NodeFacts, assignments: &Assignments) -> LocalN
         admit,
         egress: vec![EgressRules { links: None, ban: ban_egress, admit: admit_egress }],
         salt: facts.salt,
-        secrets: facts.secrets.clone(),
+        secrets: Vec::new(),
         esp: EspConfig { udp_port: assignments.esp_udp_port(), ..facts.esp.clone() },
     }
 }

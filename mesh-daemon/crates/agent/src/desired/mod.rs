@@ -15,7 +15,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use mesh_datapath::desired::{Bind, Endpoint, Member, Network, Port, Protocol, Scope, Service, Subnet};
-use mesh_datapath::esp::{self, EspConfig, PublicKey, Secret};
+use mesh_datapath::esp::{self, EspConfig, PublicKey};
 use mesh_datapath::{Desired, MAX_SERVICES, Mac, maglev};
 use mesh_model::assignment::{AssignedTask, Assignments, Backend, PeerNode as Reached, ServiceEndpoint};
 use mesh_model::firewall::RuleSets;
@@ -68,8 +68,6 @@ pub(super) struct NodeFacts {
     pub(super) masquerade_ports: Option<mesh_datapath::desired::PortRange>,
     /// This node's salt for IPsec key derivation. None if it cannot encrypt.
     pub(super) salt: Option<NonZeroU32>,
-    /// Secrets for encrypted networks that all nodes derive the same keys from, oldest first.
-    pub(super) secrets: Vec<Secret>,
     /// The inputs for keys of pairs. The UDP port comes with the assignments.
     pub(super) esp: EspConfig,
 }
@@ -215,7 +213,7 @@ fn services(
 /// Whether traffic to the published ports of a service in these networks is encrypted between nodes.
 fn encrypts_ports(networks: &[NetworkId], ingress: Option<&network::Network>, assignments: &Assignments) -> bool {
     let own = networks.iter().filter_map(|network| assignments.networks.get(network));
-    assignments.encryption.is_some() && own.chain(ingress).any(|network| network.spec.is_encrypted())
+    own.chain(ingress).any(|network| network.spec.is_encrypted())
 }
 
 fn is_internal(assignments: &Assignments, network: NetworkId) -> bool {
@@ -417,7 +415,7 @@ fn balanced(service: &ServiceEndpoint, network: NetworkId, has_ports: bool, task
         balancing: named(service.labels.get(BALANCING_LABEL)),
         affinity_seconds: service.labels.get(AFFINITY_LABEL).and_then(|text| text.parse().ok()),
         slots: Some(slots(service, tasks)),
-        // An older manager accepts any value.
+        // A stored label may have any value.
         new_flows_per_second: service
             .labels
             .get(NEW_FLOWS_LABEL)

@@ -22,7 +22,6 @@ fn facts(vtep: &str, salt: u32) -> NodeFacts {
         reserved_ports: vec![(service::Protocol::Tcp, 2377)],
         masquerade_ports: None,
         salt: NonZeroU32::new(salt),
-        secrets: Vec::new(),
         esp: EspConfig::default(),
     }
 }
@@ -261,7 +260,7 @@ fn a_task_serves_on_its_own_node_before_the_managers_say_so() {
         [(TaskState::Running, false, false), (TaskState::Running, true, true), (TaskState::Shutdown, true, false)]
     {
         task.desired_state = wanted;
-        let assigned = AssignedTask { task: task.clone(), secrets: Vec::new(), configs: Vec::new(), drained: false };
+        let assigned = AssignedTask { task: task.clone(), drained: false };
         assignments.tasks.insert(id, assigned);
         links.get_mut(&id).unwrap().readiness = if ready { Readiness::Listening } else { Readiness::Starting };
         let (desired, _) = desired(&assignments, &facts("192.0.2.1", 1), &links, &GossipState::default(), 1);
@@ -289,7 +288,7 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
         driver_options: BTreeMap::new(),
     };
     task.networks = assignments.networks.keys().map(attached).collect();
-    let assigned = AssignedTask { task, secrets: Vec::new(), configs: Vec::new(), drained: false };
+    let assigned = AssignedTask { task, drained: false };
     for (vtep, sizes) in [("192.0.2.1", [1450, 1396]), ("2001:db8::1", [1430, 1356])] {
         let veth_specs = veth_specs(&assigned, &assignments, &facts(vtep, 1)).unwrap();
         assert_eq!(veth_specs.iter().map(|veth_spec| veth_spec.mtu).collect::<Vec<_>>(), sizes);
@@ -311,11 +310,9 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
 }
 
 #[test]
-fn ports_are_encrypted_with_a_network_of_their_service_or_the_ingress_network_once_all_nodes_can() {
-    // Another network: whether the service is in it, whether it is the ingress network, whether the format allows it.
-    for (is_in, ingress, is_allowed, expected) in
-        [(true, false, true, true), (false, true, true, true), (false, false, true, false), (true, false, false, false)]
-    {
+fn ports_are_encrypted_with_a_network_of_their_service_or_the_ingress_network() {
+    // Another network: whether the service is in it, and whether it is the ingress network.
+    for (is_in, ingress, expected) in [(true, false, true), (false, true, true), (false, false, false)] {
         let mut assignments = assignments(&[]);
         let options = [("encrypted".to_owned(), String::new())].into();
         let mut dark = network::Network::new(
@@ -329,10 +326,9 @@ fn ports_are_encrypted_with_a_network_of_their_service_or_the_ingress_network_on
         web.networks.extend(is_in.then_some(attachment));
         assignments.networks.insert(dark.id, dark);
         assignments.services.insert(SERVICE, web);
-        assignments.encryption = is_allowed.then(TunnelSettings::default);
         let (desired, _) = desired(&assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
         let with_ports = desired.services.iter().find(|service| !service.ports.is_empty()).unwrap();
-        assert_eq!(with_ports.encrypted, expected, "{is_in} {ingress} {is_allowed}");
+        assert_eq!(with_ports.encrypted, expected, "{is_in} {ingress}");
     }
 }
 

@@ -21,7 +21,6 @@ use axum::http::StatusCode;
 use mesh_base::finding::Finding;
 use mesh_deployment::condition;
 use mesh_model::cluster::Cluster;
-use mesh_model::format::IMPORTS;
 use mesh_model::id::ImportGroupId;
 use mesh_model::import::{Goal, Import, ImportGroup, Phase};
 use mesh_model::meta::Meta;
@@ -158,8 +157,6 @@ async fn begin(api: &ApiContext, mut request: types::Import) -> Result<(), Error
         });
     }
     api.update(|tx| {
-        let nodes = tx.nodes().iter().map(AsRef::as_ref);
-        tx.cluster().ok_or(Error::NotInSwarm)?.may_write(IMPORTS, nodes).map_err(Error::precondition)?;
         let all = Vec::from_iter(tx.import_groups().iter().cloned());
         if of(tx).is_some_and(|it| !turns::is_replaceable(it.goal, &all)) {
             return Err(Error::precondition("another import is under way: repeat the command to watch it"));

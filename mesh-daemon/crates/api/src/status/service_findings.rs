@@ -131,8 +131,7 @@ impl<'a> Examined<'a> {
         };
         let no_error = if is_interrupted { mesh_model::reason::INTERRUPTED } else { "its program has exited with 0" };
         let error = if error.is_empty() { no_error } else { &error };
-        // What older versions say of an unhealthy program that ends well when it is told to.
-        let error = error.trim_start_matches("task: non-zero exit (0): ").trim_end_matches(':');
+        let error = error.trim_end_matches(':');
         (format!("{}: {error}{}", self.label(task), self.obstacles(task)), fix)
     }
 

@@ -7,7 +7,6 @@ use axum::body::Body;
 use axum::extract::{Path, State};
 use mesh_base::access_rule::{self, ALLOW_LABEL, AccessRule, CONTAINER_PREFIX, MODE_LABEL};
 use mesh_model::firewall::EGRESS_LABELS;
-use mesh_model::format::ACCESS_RULES;
 use mesh_model::meta::Labels;
 use mesh_model::network::{HOST_ID, Network, NetworkSpec};
 use mesh_model::service::{PORT_LABEL, Service};
@@ -23,15 +22,11 @@ use crate::{ApiContext, types};
 const MAX_WARNINGS: usize = 10;
 
 /// Checks the labels that replace `before`. An unchanged rule is no obstacle, so that its service can always be scaled.
-pub(crate) fn check(view: &Tables, labels: &Labels, before: Option<&Labels>) -> Result<(), Error> {
+pub(crate) fn check(labels: &Labels, before: Option<&Labels>) -> Result<(), Error> {
     if before.is_some_and(|before| has_same_rule(before, labels)) {
         return Ok(());
     }
-    access_rule::check(labels).map_err(Error::invalid)?;
-    if !labels.contains_key(ALLOW_LABEL) {
-        return Ok(());
-    }
-    super::problems::check_format(view, ACCESS_RULES, &format!("label {ALLOW_LABEL} would not be enforced"))
+    access_rule::check(labels).map_err(Error::invalid)
 }
 
 pub(crate) fn has_same_rule(one: &Labels, other: &Labels) -> bool {
@@ -54,13 +49,13 @@ pub(crate) fn lost_rule(before: &Service, after: &Service) -> Option<String> {
 }
 
 /// As [`check`], for a network.
-pub(crate) fn check_network(view: &Tables, spec: &NetworkSpec, before: Option<&Labels>) -> Result<(), Error> {
+pub(crate) fn check_network(spec: &NetworkSpec, before: Option<&Labels>) -> Result<(), Error> {
     if spec.ingress && spec.annotations.labels.contains_key(ALLOW_LABEL) {
         return Err(Error::invalid(format!(
             "label {ALLOW_LABEL} has no effect on the ingress network: give it to a service"
         )));
     }
-    check(view, &spec.annotations.labels, before)
+    check(&spec.annotations.labels, before)
 }
 
 /// Where the rule of a service may not do what its author expects. The services in `coming` count as existing.
@@ -132,7 +127,7 @@ pub(crate) async fn relabel_network(
                 return Err(Error::bad(format!("network {name} has no label {absent:?}")));
             }
             labels.extend(change.add.clone());
-            check_network(tx, &network.spec, Some(&before.spec.annotations.labels))?;
+            check_network(&network.spec, Some(&before.spec.annotations.labels))?;
             let warnings = network_doubts(tx, &network.spec, &[]);
             let former = Tables::clone(tx);
             tx.update(network)?;

@@ -12,7 +12,6 @@ use futures_util::future::join_all;
 use mesh_model::cluster::Cluster;
 use mesh_model::constraint::Constraint;
 use mesh_model::floating::{self, FloatingAddress, MAX_ADDRESSES};
-use mesh_model::format::FLOATING_ADDRESSES;
 use mesh_model::node::{Node, NodeState};
 use mesh_store::Tables;
 
@@ -56,8 +55,6 @@ pub(crate) async fn add(
         FloatingAddress { address: floating::parse(&spec.address).map_err(Error::bad)?, constraints: spec.constraints };
     let view = api.view().await?;
     let cluster = view.cluster().ok_or(Error::NotInSwarm)?;
-    let nodes = view.nodes().iter().map(AsRef::as_ref);
-    cluster.may_write(FLOATING_ADDRESSES, nodes).map_err(|why| Error::bad(format!("cannot add an address: {why}")))?;
     with_address(cluster, &wanted)?;
     let is_new = cluster.floating_addresses.iter().all(|it| it.address.address != wanted.address.address);
     let mut warnings = check(&api, &view, &wanted, is_new).await?;

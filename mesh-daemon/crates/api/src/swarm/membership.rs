@@ -37,7 +37,7 @@ pub(crate) async fn inspect(State(api): Api) -> Result<Json<types::Swarm>, Error
     Ok(Json(convert::cluster(cluster, Tokens::Shown)))
 }
 
-/// The [format](mesh_model::format) of the swarm, by which meshctl knows what all nodes can do.
+/// The [format](mesh_model::format) of the swarm, which only mesh has. meshctl tells a swarm of Docker by that.
 pub(crate) async fn format(State(api): Api) -> Result<Json<u32>, Error> {
     Ok(Json(api.view().await?.cluster().ok_or(Error::NotInSwarm)?.format))
 }
@@ -292,10 +292,6 @@ pub(crate) async fn update(State(api): Api, params: Params, body: Body) -> Resul
         }
         let mut spec = spec.clone();
         ca::apply(&mut cluster.root_ca, &mut spec.ca, now).map_err(|error| root_refused(&error))?;
-        if matches!(mesh_model::cluster::esp_udp_port(&spec.annotations.labels), Ok(Some(_))) {
-            let allowed = cluster.may_write(mesh_model::format::PAIR_KEYS, tx.nodes().iter().map(AsRef::as_ref));
-            allowed.map_err(|why| Error::bad(format!("ESP cannot be sent in UDP: {why}")))?;
-        }
         if !spec.encryption.auto_lock_managers {
             cluster.unlock_key = Payload::default();
         } else if rotate_key || cluster.unlock_key.0.is_empty() {

@@ -26,7 +26,7 @@ use crate::{ApiContext, types};
 type Api = State<Arc<ApiContext>>;
 
 /// Where a node serves its own volumes.
-pub(super) const OWN_PATH: &str = "/mesh/node/volumes";
+const OWN_PATH: &str = "/mesh/node/volumes";
 /// Where a node serves its own copies, for a survey.
 pub(super) const COPIES_PATH: &str = "/mesh/node/copies";
 /// The time for one node, which measures for up to five seconds, and for all nodes. A node that is late gets an error.
@@ -49,7 +49,7 @@ pub(crate) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<typ
     let mut all = match params.get("node") {
         Some("self") => {
             let node_id = api.node.local().node_id.map(|id| id.to_string()).unwrap_or_default();
-            let (node, volumes) = (crate::local::hostname(), own_volumes(&api, "").await?);
+            let (node, volumes) = (crate::local::hostname(), own_volumes(&api).await?);
             vec![types::NodeVolumes { node_id, node, volumes, ..types::NodeVolumes::default() }]
         }
         name => {
@@ -106,7 +106,7 @@ async fn of_node(api: &ApiContext, node: &Node, is_asked: bool) -> Result<Vec<ty
     match other_node(api, node)? {
         _ if !is_asked => Ok(Vec::new()),
         Some(other) => ask(api, other, OWN_PATH).await,
-        None => own_volumes(api, "").await,
+        None => own_volumes(api).await,
     }
 }
 
@@ -122,23 +122,18 @@ pub(crate) async fn ask<T: serde::de::DeserializeOwned>(
     if status.is_success() { body::parse(&bytes) } else { Err(refusal(status, &bytes)) }
 }
 
-/// The volumes of this node. A manager of version 0.3 names `prefixes`.
-pub(crate) async fn own(State(api): Api, params: Params) -> Result<Json<Vec<types::Volume>>, Error> {
-    own_volumes(&api, params.get("prefixes").unwrap_or_default()).await.map(Json)
+/// The volumes of this node.
+pub(crate) async fn own(State(api): Api) -> Result<Json<Vec<types::Volume>>, Error> {
+    own_volumes(&api).await.map(Json)
 }
 
-/// The volumes whose names begin with one of the comma-separated `prefixes`. The embedded runtime measures nothing if it has none.
-async fn own_volumes(api: &ApiContext, prefixes: &str) -> Result<Vec<types::Volume>, Error> {
-    let is_wanted = |name: &str| prefixes.split(',').any(|prefix| name.starts_with(prefix));
-    let mut all = match api.containers.engine() {
-        Some(_) => engine_volumes(api).await?,
-        None if volumes::all(api).await?.iter().any(|volume| is_wanted(&volume.name)) => {
-            volumes::with_usage(api).await?
-        }
-        None => Vec::new(),
-    };
-    all.retain(|volume| is_wanted(&volume.name));
-    Ok(all)
+/// The embedded runtime measures nothing if it has no volume.
+async fn own_volumes(api: &ApiContext) -> Result<Vec<types::Volume>, Error> {
+    match api.containers.engine() {
+        Some(_) => engine_volumes(api).await,
+        None if volumes::all(api).await?.is_empty() => Ok(Vec::new()),
+        None => volumes::with_usage(api).await,
+    }
 }
 
 async fn engine_volumes(api: &ApiContext) -> Result<Vec<types::Volume>, Error> {
@@ -201,9 +196,5 @@ async fn relay(api: &ApiContext, node: NodeId, path: &str, request: Request<Body
 /// The error in a node's response.
 fn refusal(status: StatusCode, body: &[u8]) -> Error {
     let message = body::parse::<types::ErrorBody>(body).map_or_else(|_| status.to_string(), |error| error.message);
-    if message == Error::NoPage.to_string() {
-        let message = "the node runs an older meshd: upgrade it, or use `docker volume` there".to_owned();
-        return Error::Refused { status: StatusCode::NOT_IMPLEMENTED, message };
-    }
     Error::Refused { status, message }
 }

@@ -1,16 +1,14 @@
 //! Node problems, as a manager reports them in warnings and metrics.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mesh_model::listener;
-use mesh_model::node::{Node, NodeState};
+use mesh_model::node::Node;
 use mesh_model::problem::Problem;
 use mesh_model::service::Service;
 use mesh_store::Tables;
 
 use crate::ApiContext;
-use crate::http::error::Error;
 use crate::http::stale::is_stale;
 
 /// Maximum number of problems that `docker info` lists.
@@ -47,14 +45,4 @@ pub(crate) fn shadowed<'a>(services: impl Iterator<Item = &'a Arc<Service>>, vie
 /// Falls back to the id: a node that has never connected has no name.
 pub(crate) fn name(node: &Node) -> String {
     if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() }
-}
-
-/// Refuses a feature while a node that is up does not read its format. `otherwise` says what would happen.
-pub(crate) fn check_format(view: &Tables, format: u32, otherwise: &str) -> Result<(), Error> {
-    let nodes = view.nodes().iter().filter(|node| node.description.is_some() && node.status.state != NodeState::Down);
-    let old: BTreeSet<_> = nodes.filter(|node| node.format() < format).map(|node| node.name()).collect();
-    if old.is_empty() {
-        return Ok(());
-    }
-    Err(Error::precondition(format!("{otherwise}: install a newer meshd on {}", Vec::from_iter(old).join(", "))))
 }

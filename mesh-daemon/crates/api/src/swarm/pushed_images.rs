@@ -12,7 +12,6 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use futures_util::StreamExt as _;
 use mesh_base::finding::Finding;
-use mesh_model::format::PUSHED_IMAGES;
 use mesh_model::id::PushedImageId;
 use mesh_model::meta::Meta;
 use mesh_model::pushed_image::{ImageParts, MAX_PUSHED_IMAGES, PushedImage, pinned_digest};
@@ -67,7 +66,8 @@ pub(crate) async fn findings(api: &ApiContext) -> Option<Finding> {
 
 pub(crate) async fn missing(State(api): Api, body: Body) -> Result<Json<types::BlobList>, Error> {
     let asked: types::BlobList = body::parse(&body::read(body).await?)?;
-    check_format(&api.store()?.view())?;
+    // Only a manager takes images.
+    api.store()?;
     let (blobs, mut digests) = (api.pushed_images.blobs(), parse_digests(&asked.digests)?);
     let lacking = tokio::task::spawn_blocking(move || {
         digests.retain(|digest| !blobs.keep(digest));
@@ -105,7 +105,6 @@ pub(crate) async fn push(State(api): Api, body: Body) -> Result<Json<types::Dist
         return Err(Error::bad(format!("an image has 1 to {MAX_CONFIGS} configurations")));
     }
     let view = api.view().await?;
-    check_format(&view)?;
     let parts = api.pushed_images.blobs().assemble(parse_digests(&push.configs)?).await.map_err(refused)?;
     check_architectures(&view, &push.name, &parts)?;
     api.pushed_images.replicate(parts.blobs.keys().cloned().collect()).await?;
@@ -188,12 +187,6 @@ fn distribution(parts: &ImageParts) -> types::Distribution {
 /// The whole name, with registry and tag. None if it is invalid or has a digest.
 fn qualified(name: &str) -> Option<String> {
     name.parse::<Reference>().ok().filter(|name| name.digest().is_none()).map(|name| name.whole())
-}
-
-fn check_format(view: &Tables) -> Result<(), Error> {
-    let allowed =
-        view.cluster().ok_or(Error::NotInSwarm)?.may_write(PUSHED_IMAGES, view.nodes().iter().map(AsRef::as_ref));
-    allowed.map_err(|why| Error::bad(format!("cannot push an image: {why}")))
 }
 
 /// Refuses an image that no node can run.

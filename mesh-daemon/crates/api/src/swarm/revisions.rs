@@ -7,7 +7,6 @@ use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use mesh_deployment::planner::{FAILED, FOUND, SUBMITTED, SUCCEEDED, UNFINISHED};
-use mesh_model::format::REVISIONS;
 use mesh_model::id::RevisionId;
 use mesh_model::meta::Meta;
 use mesh_model::pushed_image::pinned_digest;
@@ -68,8 +67,6 @@ pub(crate) fn append(
     stack: &str,
     sent: &types::Revision,
 ) -> Result<types::Revision, Error> {
-    let nodes = tx.nodes().iter().map(AsRef::as_ref);
-    tx.cluster().ok_or(Error::NotInSwarm)?.may_write(REVISIONS, nodes).map_err(Error::bad)?;
     let number = revisions_of(tx, stack).last().map_or(1, |last| last.number + 1);
     let specs = serde_json::to_string(&sent.services).map_err(|error| Error::internal(error.to_string()))?;
     if specs.len() > MAX_SPECS_BYTES {

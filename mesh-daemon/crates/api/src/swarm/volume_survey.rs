@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
 use mesh_base::finding::Finding;
 use mesh_model::home::VOLUMES_LABEL;
@@ -17,12 +16,12 @@ use mesh_runtime::volume_marks;
 use mesh_volume::{Question, Registry, Survey, absent_hosts, unplaced_slots};
 use tokio::time::{Instant, timeout_at};
 
-use super::node_volumes::{COPIES_PATH, MAX_IN_FLIGHT, OWN_PATH, ask};
+use super::node_volumes::{COPIES_PATH, MAX_IN_FLIGHT, ask};
 use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::{ApiContext, runtime_error, types};
 
-/// The time for all nodes. One of version 0.3 measures its volumes for up to five seconds.
+/// The time for all nodes.
 const TIMEOUT: Duration = Duration::from_secs(6);
 /// Above this the nodes are asked for all volumes, to keep the request short.
 const MAX_PREFIXES: usize = 64;
@@ -51,21 +50,7 @@ async fn copies_of(api: &ApiContext, node: NodeId, prefixes: &str) -> Result<Vec
     if api.node.local().node_id == Some(node) {
         return own_copies(api, prefixes).await;
     }
-    let older = match ask(api, node, &format!("{COPIES_PATH}?prefixes={prefixes}")).await {
-        Err(Error::Refused { status: StatusCode::NOT_IMPLEMENTED, .. }) => {
-            ask::<Vec<types::Volume>>(api, node, &format!("{OWN_PATH}?prefixes={prefixes}")).await?
-        }
-        answer => return answer,
-    };
-    // Versions up to 0.3 keep no marks.
-    let unmarked = |volume: types::Volume| FoundCopy {
-        has_files: !volume.options.contains_key("device")
-            && volume.usage_data.is_none_or(|it| it.size != 0 || it.partial),
-        running: Vec::from_iter(volume.last_user.filter(|it| it.running).map(|it| it.name)),
-        name: volume.name,
-        uses: Vec::new(),
-    };
-    Ok(older.into_iter().map(unmarked).collect())
+    ask(api, node, &format!("{COPIES_PATH}?prefixes={prefixes}")).await
 }
 
 /// The copies of this node whose names begin with one of the comma-separated `prefixes`.

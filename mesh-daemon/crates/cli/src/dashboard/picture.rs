@@ -34,7 +34,7 @@ impl Picture {
         let networks: Vec<Network> = client.get("/networks")?;
         let networks = networks.iter().map(|network| (network.id.as_str(), network)).collect();
         let nodes: Vec<Node> = client.get("/nodes")?;
-        // An older daemon has neither.
+        // dockerd has neither.
         let [ever, lately] =
             ["", "?seconds=60"].map(|query| client.get::<Flows>(&format!("/mesh/flows{query}")).unwrap_or_default());
         let recent: BTreeMap<_, _> = lately.flows.iter().map(|flow| (flow.key(), flow)).collect();

@@ -70,7 +70,7 @@ fn drain_self(client: &Client, timeout: u64, force: bool) -> Result<()> {
     line("Node drained. It accepts no tasks until meshd restarts.")
 }
 
-/// The node's name, and the volumes and directories that services have there. A daemon up to 0.3 tells none.
+/// The node's name, and the volumes and directories that services have there.
 fn used_volumes(client: &Client, node: &str) -> Result<(String, Vec<types::Volume>)> {
     let mut all: Vec<types::NodeVolumes> = client.get(&format!("/mesh/volumes?recorded=1&node={}", escape(node)))?;
     let own = all.pop().context("the daemon does not know the node")?;

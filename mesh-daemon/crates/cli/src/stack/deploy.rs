@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
-use mesh_deployment::planner::DEPLOYED;
 use mesh_model::permission::Permissions;
 
 use super::super::batch;
@@ -113,23 +112,17 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
 
 /// Gathers what decides the meaning of the file's keys.
 fn deployed(client: &Client, name: &Namespace<'_>, args: &Args) -> Result<keys::Deployed> {
-    let is_upgraded = match client.get::<u32>("/mesh/format") {
-        // dockerd, and mesh up to 0.3.
+    let is_mesh = match client.get::<u32>("/mesh/format") {
         Err(error) if is_not_found(&error) => false,
-        format => format? >= mesh_model::format::EXTENSIONS,
+        format => format.map(|_| true)?,
     };
-    ensure!(is_upgraded || !args.adopt_keys, "--adopt-keys needs mesh 0.4 or newer on all nodes");
+    ensure!(is_mesh || !args.adopt_keys, "--adopt-keys needs a swarm of mesh: Docker cannot apply the keys");
     let services: Vec<Service> = client.get(&format!("/services{}", filters(&[("label", &name.filter())])))?;
     let (nodes, prefix): (Vec<crate::types::Node>, _) = (client.get("/nodes")?, name.of(""));
     let key = |spec: &crate::types::ServiceSpec| spec.name.strip_prefix(&prefix).unwrap_or(&spec.name).to_owned();
-    let history = History::new(client, name);
-    let last = history.list()?.into_iter().rfind(|it| it.description == DEPLOYED);
-    let submitted = last.map(|it| history.services(it.number)).transpose()?.unwrap_or_default();
-    let unmarked = submitted.iter().filter(|it| !it.labels.contains_key(mesh_model::service::KEYS_LABEL));
     Ok(keys::Deployed {
         services: services.into_iter().map(|it| (key(&it.spec), it.spec)).collect(),
-        unmarked: unmarked.map(key).collect(),
-        is_upgraded,
+        is_mesh,
         nodes: nodes.iter().map(|node| Permissions::of(&node.description.engine.labels)).collect(),
         adopts: args.adopt_keys,
     })

@@ -124,7 +124,7 @@ impl<'a> Deployment<'a> {
         };
         let Err(error) = submitted else { return watcher.follow(&self.request.id) };
         match error.downcast_ref() {
-            // dockerd, and mesh up to 0.3.
+            // dockerd stores no deployments.
             Some(ApiError { status: StatusCode::NOT_FOUND, .. }) => {}
             Some(ApiError { status: StatusCode::NOT_IMPLEMENTED, message }) => {
                 warn(&format!("WARNING: this deployment stops if meshctl does, because {message}"))

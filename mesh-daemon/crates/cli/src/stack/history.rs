@@ -69,7 +69,7 @@ impl<'a> History<'a> {
     /// Oldest first, without their services.
     pub(super) fn list(&self) -> Result<Vec<Revision>> {
         match self.client.get(&self.path) {
-            // dockerd and older daemons keep none.
+            // dockerd keeps none.
             Err(error) if is_not_found(&error) => Ok(Vec::new()),
             answer => answer,
         }

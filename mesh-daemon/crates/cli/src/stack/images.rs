@@ -97,7 +97,7 @@ pub(super) fn resolve(
     Ok(images)
 }
 
-/// dockerd and older daemons have no pushed images.
+/// dockerd has no pushed images.
 fn pushed_names(client: &Client) -> Result<Vec<String>> {
     match client.get::<Vec<PushedImage>>("/mesh/images") {
         Err(error) if is_not_found(&error) => Ok(Vec::new()),

@@ -1,9 +1,8 @@
-//! Drives the planner from this machine, for a swarm that stores no deployments: Docker's, or one with a node of version 0.3 or older.
+//! Drives the planner from this machine, for a deployment that the swarm cannot store: the swarm is Docker's, or the stack is too large.
 
 use std::time::Instant;
 
 use anyhow::Result;
-use mesh_base::access_rule::{self, ALLOW_LABEL};
 use mesh_deployment::planner::{Applied, Change, Planner, Progress, Purpose, Timers, World, rule_of};
 
 use super::super::client::{Client, is_refusal};
@@ -37,12 +36,11 @@ pub(super) fn run(
             progress.stop(DeploymentState::Superseded, "another deployment of the stack has begun");
         }
         let mut planner = Planner { stack, request, world, progress: &mut progress };
-        let (changes, names) = (planner.changes(&mut timers, start.elapsed()), planner.names());
+        let changes = planner.changes(&mut timers, start.elapsed());
         for change in &changes {
             match apply(client, &history, world, change) {
-                Ok(mut applied) => {
+                Ok(applied) => {
                     revision = applied.revision.or(revision);
-                    applied.warnings.retain(|warning| !is_early(warning, &names));
                     planner.record(change, Ok(applied));
                 }
                 Err(error) if is_refusal(&error) => {
@@ -99,10 +97,4 @@ fn apply(client: &Client, history: &History<'_>, world: &World, change: &Change)
         }
     }
     Ok(applied)
-}
-
-/// Whether a warning of version 0.3 is about a source of a rule that the deployment creates later.
-fn is_early(warning: &str, names: &[String]) -> bool {
-    let rest = warning.split_once(&format!("{ALLOW_LABEL} names ")).and_then(|(_, rest)| rest.split_once(','));
-    rest.is_some_and(|(source, _)| names.iter().any(|name| access_rule::matches(source, name)))
 }

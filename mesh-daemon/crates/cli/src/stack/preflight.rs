@@ -60,7 +60,7 @@ pub(super) fn warnings(client: &Client, plan: &StackPlan) -> Result<Vec<String>>
 fn dry_run(client: &Client, kind: &str, name: &str, object: &Declared<impl Serialize>) -> Result<Option<ComposeError>> {
     let Err(error) = client.post_empty(&format!("/mesh/validate/{kind}"), &object.spec) else { return Ok(None) };
     let ApiError { status, message } = error.downcast::<ApiError>()?;
-    // dockerd and older daemons validate a spec only when it is submitted.
+    // dockerd validates a spec only when it is submitted.
     if status == StatusCode::NOT_FOUND {
         return Ok(None);
     }

@@ -23,7 +23,7 @@ fn load(texts: &[&str], profiles: &[String]) -> Result<Stack, String> {
 /// As a new stack.
 fn desired(texts: &[&str]) -> Result<DesiredStack, String> {
     let mut stack = load(texts, &[])?;
-    compose::keys::settle(&mut stack, &compose::keys::Deployed { is_upgraded: true, ..Default::default() });
+    compose::keys::settle(&mut stack, &compose::keys::Deployed { is_mesh: true, ..Default::default() });
     DesiredStack::new(&stack, &Namespace::new("s").unwrap())
 }
 

@@ -18,7 +18,7 @@ use crate::types::{self, Payload, PayloadSpec, PayloadVersion, Service};
 pub(super) fn choose(client: &Client, desired: &mut DesiredStack) -> Result<()> {
     let ask = |(kind, Declared { spec, .. }): &(PayloadKind, Declared<PayloadSpec>)| {
         let version = match client.post::<PayloadVersion>(&format!("/mesh/versions/{kind}"), spec) {
-            // dockerd and older daemons refuse new content under an old name.
+            // dockerd refuses new content under an old name.
             Err(error) if is_not_found(&error) => spec.name.clone(),
             answer => answer?.name,
         };

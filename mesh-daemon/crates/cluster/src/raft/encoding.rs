@@ -141,9 +141,6 @@ impl Encode for Membership<RaftId, RaftMember> {
 pub(super) struct EncodedSnapshotMeta {
     last_log_id: Option<EncodedLogId>,
     last_membership: EncodedStoredMembership,
-    /// Unused, but older versions require the field.
-    #[serde(default)]
-    snapshot_id: String,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -159,7 +156,7 @@ impl Encode for SnapshotMeta {
         let last = &self.last_membership;
         let last_membership =
             EncodedStoredMembership { log_id: last.log_id().to_encoded(), membership: last.membership().to_encoded() };
-        EncodedSnapshotMeta { last_log_id: self.last_log_id.to_encoded(), last_membership, snapshot_id: String::new() }
+        EncodedSnapshotMeta { last_log_id: self.last_log_id.to_encoded(), last_membership }
     }
 
     fn from_encoded(encoded: EncodedSnapshotMeta) -> Result<Self, InvalidRecord> {

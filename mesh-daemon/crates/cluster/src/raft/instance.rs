@@ -17,6 +17,7 @@ use super::engine::{Engine, Follower};
 use super::epoch::Epoch;
 use super::log::{Log, sync_when_idle};
 use super::messages::IncomingSnapshot;
+use super::older_managers::OlderManagers;
 use super::purge;
 use super::state_machine::StateMachine;
 use super::storage::{Failure, Storage, StorageError};
@@ -95,6 +96,7 @@ pub(super) struct Inner {
     /// Held during a disk health check.
     pub(super) syncing: Arc<tokio::sync::Mutex<()>>,
     pub(super) election_timeout: Arc<ElectionTimeout>,
+    pub(super) older_managers: OlderManagers,
     /// The election gate and log compaction; aborted on drop.
     _background: JoinSet<()>,
 }
@@ -122,6 +124,7 @@ impl Raft {
             epoch,
             divergence: Arc::clone(&machine.divergence),
             transport,
+            replica: replica.clone(),
             metrics: Arc::default(),
         };
         let config = Arc::new(configured(&timing)?);
@@ -154,6 +157,7 @@ impl Raft {
             installing: Default::default(),
             syncing: Arc::default(),
             election_timeout,
+            older_managers: OlderManagers::default(),
             _background: background,
         };
         Ok(Self { inner: Arc::new(inner) })

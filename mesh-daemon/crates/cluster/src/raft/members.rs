@@ -234,7 +234,6 @@ impl Raft {
 
     /// Describes a member that is unreachable or whose disk hangs. The latter answers pings but cannot append.
     async fn unhealthy_member(&self, id: RaftId, member: RaftMember, time_limit: Duration) -> Option<String> {
-        // Any reply counts: older versions reject `Sync` as unknown.
         let hangs = if id == self.id() {
             timeout(SYNC_TIMEOUT, self.sync()).await.is_err()
         } else if let Some(missing) = self.missing(id, member, time_limit).await {
@@ -255,7 +254,7 @@ impl Raft {
         }
     }
 
-    /// openraft would change one voter in a single step. Managers of earlier versions take two, and so all do: a leader must be able to
+    /// openraft would change one voter in a single step. Managers of version 0.4 take two, and so all do: a leader must be able to
     /// complete what any other has begun.
     async fn enter_joint_consensus(&self, change: &ChangeMembers<RaftId, RaftMember>) -> Result<(), WriteError> {
         let stored = Arc::clone(&self.inner.engine.metrics().borrow_watched().membership_config);

@@ -12,6 +12,30 @@ use serde::{Deserialize, Serialize};
 use super::divergence::Checkpoint;
 use super::types::{Command, Outcome, RaftId, RaftMember, SnapshotMeta, Types, Vote};
 
+/// What a manager sends.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub(super) enum Message<'a> {
+    Plain(&'a Envelope),
+    /// A manager of version 0.4 or older cannot decode this form, and so [does not act](super::older_managers) on it.
+    Guarded {
+        guarded: &'a Envelope,
+    },
+}
+
+impl Message<'_> {
+    /// Decodes either form. serde's untagged enums cannot, because objects are decoded from their raw text.
+    pub(super) fn decode(json: &[u8]) -> Result<Envelope, serde_json::Error> {
+        #[derive(Deserialize)]
+        #[serde(deny_unknown_fields)]
+        struct Guarded {
+            guarded: Envelope,
+        }
+        // The first attempt ends at the first key of a plain envelope.
+        serde_json::from_slice::<Guarded>(json).map(|message| message.guarded).or_else(|_| serde_json::from_slice(json))
+    }
+}
+
 /// A request with its epoch and sender.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Envelope {
@@ -23,6 +47,9 @@ pub(super) struct Envelope {
     /// The last entry that the sender has applied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) checkpoint: Option<Checkpoint>,
+    /// The newest format that the sender reads. Version 0.4 does not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) format: Option<u32>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -46,6 +46,7 @@ mod instance;
 mod log;
 mod members;
 mod messages;
+mod older_managers;
 mod propose;
 mod purge;
 mod recovery;

@@ -30,37 +30,11 @@ pub(super) enum LeaderReply {
 
 impl Proposer for Raft {
     fn propose(&self, proposal: Proposal) -> Pending<'_, Result<Version, ProposeError>> {
-        Box::pin(async move {
-            let _permit =
-                self.inner.proposal_slots.try_acquire().map_err(|_| ProposeError::Overloaded { limit: MAX_PENDING })?;
-            let command = Command(proposal);
-            let ask = || Request::Propose(command.clone());
-            match self.with_deadline(self.call_leader(ask)).await? {
-                LeaderReply::Reply(Reply::Proposed(Outcome::Applied(version))) => Ok(version),
-                LeaderReply::Reply(Reply::Proposed(Outcome::Rejected(rejection))) => Err(rejection.into()),
-                LeaderReply::Reply(other) => Err(unexpected_reply(&other)),
-                LeaderReply::Interrupted => Err(ProposeError::Interrupted),
-            }
-        })
+        Box::pin(async move { self.commit_proposal(proposal).await.map_err(|error| self.explain(error)) })
     }
 
     fn barrier(&self) -> Pending<'_, Result<(), ProposeError>> {
-        Box::pin(async move {
-            let read = async {
-                loop {
-                    match self.call_leader(|| Request::ReadIndex).await? {
-                        LeaderReply::Reply(Reply::ReadIndex(index)) => return Ok(index),
-                        LeaderReply::Reply(other) => return Err(unexpected_reply(&other)),
-                        LeaderReply::Interrupted => {} // reads are safe to retry
-                    }
-                }
-            };
-            let index = self.with_deadline(read).await?;
-            let reached =
-                self.inner.engine.wait(Some(CATCH_UP_TIMEOUT)).applied_index_at_least(Some(index), "read").await;
-            let waited_ms = u64::try_from(CATCH_UP_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
-            reached.map(drop).map_err(|_| self.stopped().unwrap_or(ProposeError::Late { waited_ms }))
-        })
+        Box::pin(async move { self.catch_up().await.map_err(|error| self.explain(error)) })
     }
 }
 
@@ -69,6 +43,39 @@ fn unexpected_reply(reply: &Reply) -> ProposeError {
 }
 
 impl Raft {
+    async fn commit_proposal(&self, proposal: Proposal) -> Result<Version, ProposeError> {
+        let _permit =
+            self.inner.proposal_slots.try_acquire().map_err(|_| ProposeError::Overloaded { limit: MAX_PENDING })?;
+        let command = Command(proposal);
+        let ask = || Request::Propose(command.clone());
+        match self.with_deadline(self.call_leader(ask)).await? {
+            LeaderReply::Reply(Reply::Proposed(Outcome::Applied(version))) => Ok(version),
+            LeaderReply::Reply(Reply::Proposed(Outcome::Rejected(rejection))) => Err(rejection.into()),
+            LeaderReply::Reply(other) => Err(unexpected_reply(&other)),
+            LeaderReply::Interrupted => Err(ProposeError::Interrupted),
+        }
+    }
+
+    async fn catch_up(&self) -> Result<(), ProposeError> {
+        let read = async {
+            loop {
+                match self.call_leader(|| Request::ReadIndex).await? {
+                    LeaderReply::Reply(Reply::ReadIndex(index)) => return Ok(index),
+                    LeaderReply::Reply(other) => return Err(unexpected_reply(&other)),
+                    LeaderReply::Interrupted => {} // reads are safe to retry
+                }
+            }
+        };
+        let index = self.with_deadline(read).await?;
+        let reached = self.inner.engine.wait(Some(CATCH_UP_TIMEOUT)).applied_index_at_least(Some(index), "read").await;
+        let waited_ms = u64::try_from(CATCH_UP_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
+        reached.map(drop).map_err(|_| self.stopped().unwrap_or(ProposeError::Late { waited_ms }))
+    }
+
+    fn explain(&self, error: ProposeError) -> ProposeError {
+        self.inner.older_managers.explain(error, &self.inner.replica.view())
+    }
+
     /// Awaits `work` until it completes, the quorum is lost, or the deadline passes.
     pub(super) async fn with_deadline<T>(
         &self,

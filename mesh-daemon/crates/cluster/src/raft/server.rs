@@ -10,7 +10,7 @@ use openraft::{ReadPolicy, Snapshot as Complete};
 use super::divergence::DIVERGED;
 use super::instance::Raft;
 use super::messages::{AppendReply, last_of};
-use super::messages::{Envelope, IncomingSnapshot, Reply, Request, SnapshotChunk};
+use super::messages::{Envelope, IncomingSnapshot, Message, Reply, Request, SnapshotChunk};
 use super::types::{Command, Outcome, RaftId, Types, Vote};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::StreamAppendError;
@@ -21,7 +21,7 @@ const MAX_SNAPSHOT_BYTES: usize = 4 * 1024 * 1024 * 1024;
 impl Raft {
     /// Handles a request. The caller must have authenticated the peer as a manager of this cluster.
     pub async fn handle(&self, envelope: &[u8]) -> Bytes {
-        let reply = match serde_json::from_slice::<Envelope>(envelope) {
+        let reply = match Message::decode(envelope) {
             Ok(envelope) => self.answer(envelope).await,
             Err(error) => Reply::Failed(format!("cannot decode the Raft request: {error}")),
         };
@@ -30,7 +30,10 @@ impl Raft {
     }
 
     async fn answer(&self, envelope: Envelope) -> Reply {
-        let Envelope { epoch, from, request, checkpoint } = envelope;
+        if let Some(refusal) = self.inner.older_managers.refuse(&envelope) {
+            return refusal;
+        }
+        let Envelope { epoch, from, request, checkpoint, format: _ } = envelope;
         match self.inner.client.epoch.is_shared(epoch).await {
             Ok(true) => {}
             Ok(false) => {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use mesh_model::format::{FORMAT, OLDEST_PEER, UPGRADE_STEP};
 use mesh_model::id::ServiceId;
 use mesh_model::meta::Annotations;
 use mesh_model::payload::Payload;
@@ -20,7 +21,8 @@ use openraft::{EntryPayload, StorageError};
 
 use super::encoding::Encode;
 use super::log::Log;
-use super::messages::{Envelope, Reply, Request, SnapshotChunk};
+use super::messages::{Envelope, Message, Reply, Request, SnapshotChunk};
+use super::older_managers::needs_guard;
 use super::state_machine::StateMachine;
 use super::types::{Command, Entry, LogId, SnapshotMeta, Types, Vote};
 use super::*;
@@ -313,7 +315,7 @@ fn stored_and_sent_log_entries_are_encoded_as_in_format_1() {
         spelled::<Entry>(&entry(payload));
     }
     spelled::<SnapshotMeta>(&format!(
-        r#"{{"last_log_id":{LOG_ID},"last_membership":{{"log_id":{LOG_ID},"membership":{MEMBERS}}},"snapshot_id":""}}"#
+        r#"{{"last_log_id":{LOG_ID},"last_membership":{{"log_id":{LOG_ID},"membership":{MEMBERS}}}}}"#
     ));
     let question = |request: &str| format!(r#"{{"epoch":1,"from":1,"request":{request}}}"#);
     let blank = entry(r#""Blank""#);
@@ -381,13 +383,62 @@ async fn a_slow_follower_takes_a_snapshot_before_it_has_applied_its_log() {
         let follower = Raft::start(2, disk, Arc::new(SlowDisk), Timing::default()).await.unwrap();
         let ask = async |(after_ms, request)| {
             tokio::time::sleep(Duration::from_millis(after_ms)).await;
-            follower
-                .handle(&serde_json::to_vec(&Envelope { epoch: 1, from: 1, request, checkpoint: None }).unwrap())
-                .await
+            let envelope = Envelope { epoch: 1, from: 1, request, checkpoint: None, format: Some(FORMAT) };
+            follower.handle(&serde_json::to_vec(&envelope).unwrap()).await
         };
         ask((0, append(1, None, 0..10))).await;
         futures_util::future::join_all((0..).step_by(5).zip(requests).map(&ask)).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!((follower.status().applied, follower.status().stopped), (applied, None));
+    }
+}
+
+/// The fields that a manager of 0.4 adds to its requests once its swarm has format 8.
+const CHECKPOINT: &str = r#","checkpoint":{"index":1,"lineage":{"origin":1,"hash":1}}"#;
+
+/// A heartbeat, with these further fields in its envelope.
+fn heartbeat(fields: &str) -> String {
+    let vote = r#"{"leader_id":{"term":2,"voted_for":1},"committed":true}"#;
+    let append = format!(r#"{{"append":{{"vote":{vote},"prev_log_id":null,"entries":[],"leader_commit":null}}}}"#);
+    format!(r#"{{"epoch":1,"from":1,"request":{append}{fields}}}"#)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_manager_follows_no_leader_that_is_older_than_the_previous_release() {
+    let named = |format: u32| heartbeat(&format!(r#","format":{format}"#));
+    for (what, request, is_followed) in [
+        ("0.3, or 0.4 before its format has risen", heartbeat(""), false),
+        ("0.4", heartbeat(CHECKPOINT), true),
+        ("a format below the oldest", named(OLDEST_PEER - 1), false),
+        ("this version", named(FORMAT), true),
+        ("this version, guarded", format!(r#"{{"guarded":{}}}"#, named(FORMAT)), true),
+    ] {
+        let backend = redb::backends::InMemoryBackend::new();
+        let disk = Storage::simulated(backend, Path::new("raft.redb"), cipher(1), Arc::new(SlowDisk)).unwrap();
+        let follower = Raft::start(2, disk, Arc::new(SlowDisk), Timing::default()).await.unwrap();
+        let reply = String::from_utf8(follower.handle(request.as_bytes()).await.into()).unwrap();
+        let read = mesh_store::Proposer::barrier(&follower).await.unwrap_err();
+        assert_eq!(follower.status().term == 2, is_followed, "{what}: {reply}");
+        assert_eq!(reply.contains(UPGRADE_STEP), !is_followed, "{what}: {reply}");
+        assert_eq!(read == mesh_store::ProposeError::OlderManager, !is_followed, "{what}: {read}");
+    }
+}
+
+#[tokio::test]
+async fn a_manager_that_may_be_older_gets_requests_that_it_cannot_decode() {
+    use mesh_model::node::{Node, NodeDescription, Role};
+    let receiver = RaftMember { node_id: mesh_model::id::NodeId::from_u128(1), addr: ([192, 0, 2, 1], 2377).into() };
+    for (fields, format, is_guarded) in
+        [("", OLDEST_PEER, true), (CHECKPOINT, OLDEST_PEER - 1, true), (CHECKPOINT, OLDEST_PEER, false)]
+    {
+        let store = mesh_store::Store::local(mesh_model::clock::Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
+        let description = Some(NodeDescription { format, ..NodeDescription::default() });
+        let node = Node { description, ..Node::new(receiver.node_id, Role::Manager) };
+        store.update(|tx| tx.create(node.clone())).await.unwrap();
+        let envelope = Message::decode(heartbeat(fields).as_bytes()).unwrap();
+        assert_eq!(needs_guard(&envelope, &receiver, &store.view()), is_guarded, "{fields} {format}");
+        // Older versions decode a plain envelope.
+        let guarded = serde_json::to_vec(&Message::Guarded { guarded: &envelope }).unwrap();
+        assert!(serde_json::from_slice::<Envelope>(&guarded).is_err() && Message::decode(&guarded).is_ok());
     }
 }

@@ -6,8 +6,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mesh_model::format::FORMAT;
 use mesh_model::payload::Payload;
-use mesh_store::Pending;
+use mesh_store::{Pending, Replica};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
@@ -21,7 +22,8 @@ use openraft::{RaftMetrics, RaftNetworkFactory, RaftNetworkV2};
 use super::divergence::{DIVERGED, Divergence};
 use super::epoch::Epoch;
 use super::messages::{AppendReply, last_of};
-use super::messages::{Envelope, Reply, Request, SnapshotChunk};
+use super::messages::{Envelope, Message, Reply, Request, SnapshotChunk};
+use super::older_managers::needs_guard;
 use super::types::{RaftId, RaftMember, Snapshot, Types, Vote};
 use openraft::raft::StreamAppendError;
 
@@ -70,6 +72,8 @@ pub(super) struct RpcClient {
     pub(super) epoch: Arc<Epoch>,
     pub(super) divergence: Arc<Divergence>,
     pub(super) transport: Arc<dyn Transport>,
+    /// Has the formats of the other managers.
+    pub(super) replica: Replica,
     /// Provides current member addresses: openraft keeps its connection when a member's address changes.
     pub(super) metrics: Arc<OnceLock<WatchReceiverOf<Types, RaftMetrics<Types>>>>,
 }
@@ -85,14 +89,16 @@ impl RpcClient {
     }
 
     fn encode(&self, member: &RaftMember, request: Request) -> Result<Bytes, TransportError> {
-        let envelope =
-            Envelope { epoch: self.epoch.get(), from: self.me, request, checkpoint: self.divergence.checkpoint() };
+        let checkpoint = self.divergence.checkpoint();
+        let envelope = Envelope { epoch: self.epoch.get(), from: self.me, request, checkpoint, format: Some(FORMAT) };
         let unreached = |why: String| TransportError::Unreached { addr: member.addr.to_string(), why };
         let is_candidacy = matches!(envelope.request, Request::Vote(_) | Request::PreVote(_));
         if self.divergence.is_found() || is_candidacy && self.divergence.defers() {
             return Err(unreached(DIVERGED.to_owned()));
         }
-        serde_json::to_vec(&envelope).map(Bytes::from).map_err(|error| unreached(error.to_string()))
+        let is_guarded = needs_guard(&envelope, member, &self.replica.view());
+        let message = if is_guarded { Message::Guarded { guarded: &envelope } } else { Message::Plain(&envelope) };
+        serde_json::to_vec(&message).map(Bytes::from).map_err(|error| unreached(error.to_string()))
     }
 
     async fn send(&self, target: RaftId, member: &RaftMember, envelope: Bytes) -> Result<Reply, TransportError> {

@@ -17,8 +17,8 @@ impl From<AgentMessage> for proto::AgentMessage {
     fn from(message: AgentMessage) -> Self {
         use agent_message::Of;
         let of = match message {
-            AgentMessage::Hello(Hello { description, session, version, fetches_payloads, digest, source: _ }) => {
-                Of::Hello(proto::Hello { description, session, version, fetches_payloads, digest })
+            AgentMessage::Hello(Hello { description, session, version, digest, source: _ }) => {
+                Of::Hello(proto::Hello { description, session, version, fetches_payloads: true, digest })
             }
             AgentMessage::Statuses { batch, body } => Of::Statuses(proto::Statuses { batch, body }),
             AgentMessage::Applied(version) => Of::Applied(proto::Applied { version }),
@@ -39,8 +39,8 @@ impl TryFrom<proto::AgentMessage> for AgentMessage {
         use agent_message::Of;
         let Some(of) = message.of else { return Ok(Self::Unknown) };
         Ok(match of {
-            Of::Hello(proto::Hello { description, session, version, fetches_payloads, digest }) => {
-                Self::Hello(Hello { description, session, version, fetches_payloads, digest, source: None })
+            Of::Hello(proto::Hello { description, session, version, fetches_payloads: _, digest }) => {
+                Self::Hello(Hello { description, session, version, digest, source: None })
             }
             Of::Statuses(proto::Statuses { batch, body }) => Self::Statuses { batch, body },
             Of::Applied(proto::Applied { version }) => Self::Applied(version),
@@ -56,7 +56,9 @@ impl From<ManagerMessage> for proto::ManagerMessage {
     fn from(message: ManagerMessage) -> Self {
         use manager_message::Of;
         let of = match message {
-            ManagerMessage::Welcome { session, heartbeat_ms } => Of::Welcome(proto::Welcome { session, heartbeat_ms }),
+            ManagerMessage::Welcome { session, heartbeat_ms, format } => {
+                Of::Welcome(proto::Welcome { session, heartbeat_ms, format })
+            }
             ManagerMessage::Assignments { version, since, body } => {
                 Of::Assignments(proto::Assignments { version, since, body })
             }
@@ -82,7 +84,9 @@ impl TryFrom<proto::ManagerMessage> for ManagerMessage {
         use manager_message::Of;
         let Some(of) = message.of else { return Ok(Self::Unknown) };
         Ok(match of {
-            Of::Welcome(proto::Welcome { session, heartbeat_ms }) => Self::Welcome { session, heartbeat_ms },
+            Of::Welcome(proto::Welcome { session, heartbeat_ms, format }) => {
+                Self::Welcome { session, heartbeat_ms, format }
+            }
             Of::Assignments(proto::Assignments { version, since, body }) => Self::Assignments { version, since, body },
             Of::Managers(proto::Managers { managers }) => {
                 Self::Managers(managers.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)

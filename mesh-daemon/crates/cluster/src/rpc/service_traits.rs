@@ -147,8 +147,6 @@ pub struct Hello {
     pub session: String,
     /// The last assignment version applied in that session.
     pub version: u64,
-    /// Whether the agent fetches secrets and configs itself. Otherwise their data is sent with each task.
-    pub fetches_payloads: bool,
     /// The [digest](mesh_model::digest) of the assignments that the node has.
     pub digest: Vec<u64>,
     /// The address that the connection comes from. It is not transmitted: the server sets it.
@@ -164,6 +162,8 @@ pub enum ManagerMessage {
         session: String,
         /// The heartbeat interval.
         heartbeat_ms: u32,
+        /// The newest cluster format that the leader reads. Version 0.4 does not say.
+        format: Option<u32>,
     },
     /// The node's assignments, complete or incremental.
     Assignments {

@@ -89,17 +89,13 @@ enum Cause {
     /// A recovery has left the node out.
     Removed,
     RemovedByUser,
-    AddressesRefused,
-    UnknownCa,
-    UnknownRequest,
+    /// The leader gives the node no session.
+    Refused,
 }
 
 const CAUSE_HEADER: &str = "mesh-cause";
-const CAUSES: [(Cause, &str); 3] = [
-    (Cause::Removed, "removed"),
-    (Cause::RemovedByUser, "removed-by-user"),
-    (Cause::AddressesRefused, "addresses-refused"),
-];
+const CAUSES: [(Cause, &str); 3] =
+    [(Cause::Removed, "removed"), (Cause::RemovedByUser, "removed-by-user"), (Cause::Refused, "addresses-refused")];
 
 /// Texts of a handshake that failed on an untrusted root: the peer's alerts (RFC 8446 section 6.2, as rustls names
 /// them), and the local error.
@@ -110,59 +106,37 @@ const UNKNOWN_CA: [&str; 4] = [
     "certificate signed by unknown authority",
 ];
 
-/// Suffix of the error that a manager returns to a removed node. Older nodes match on it.
-const REMOVED: &str = "was removed from the swarm";
-/// Prefix of that error after `docker node rm`.
-const REMOVED_BY_USER: &str = "Permission denied after `docker node rm`";
-/// Precedes the reason why a node may not have its addresses. Older nodes match on it.
+/// Precedes the reason why a node gets no session. Nodes that are too old for [`CAUSE_HEADER`] know their refusal by it.
 pub const REFUSED: &str = "the node is refused: ";
 
 impl RpcError {
     /// Whether the manager reports that this node was removed from the swarm.
     pub fn is_node_removed(&self) -> bool {
-        matches!(self.cause(), Some(Cause::Removed | Cause::RemovedByUser))
+        matches!(self.cause, Some(Cause::Removed | Cause::RemovedByUser))
     }
 
     /// Whether that was `docker node rm`, and not a recovery.
     pub fn is_node_removed_by_user(&self) -> bool {
-        self.cause() == Some(Cause::RemovedByUser)
+        self.cause == Some(Cause::RemovedByUser)
     }
 
-    /// Why the leader refuses a session: the node's addresses belong to another, or another host is this node.
+    /// Why the leader refuses a session: the node's addresses belong to another, another host is this node, or their versions do not mix.
     pub fn refusal(&self) -> Option<&str> {
-        (self.code == Code::AlreadyExists || self.cause() == Some(Cause::AddressesRefused))
+        (self.code == Code::AlreadyExists || self.cause == Some(Cause::Refused))
             .then(|| self.text.trim_start_matches(REFUSED))
     }
 
     /// Whether this node and the manager share no root. All members renew before an old root is dropped, so a node that
-    /// missed a rotation is no longer a member.
+    /// missed a rotation is no longer a member. The TLS library tells that only by a text.
     pub fn is_unknown_ca(&self) -> bool {
-        self.cause() == Some(Cause::UnknownCa)
-    }
-
-    /// Whether the peer is too old to decode the request.
-    pub fn is_unknown_request(&self) -> bool {
-        self.cause() == Some(Cause::UnknownRequest)
-    }
-
-    /// Older versions and the TLS library give only a text. No other function looks into it.
-    fn cause(&self) -> Option<Cause> {
-        let is_removed = self.code == Code::PermissionDenied && self.text.ends_with(REMOVED);
-        let signs = [
-            (Cause::RemovedByUser, is_removed && self.text.starts_with(REMOVED_BY_USER)),
-            (Cause::Removed, is_removed),
-            (Cause::AddressesRefused, self.text.starts_with(REFUSED)),
-            (Cause::UnknownCa, UNKNOWN_CA.iter().any(|words| self.text.contains(words))),
-            (Cause::UnknownRequest, self.text.contains("unknown variant")),
-        ];
-        self.cause.or(signs.into_iter().find_map(|(cause, is_seen)| is_seen.then_some(cause)))
+        UNKNOWN_CA.iter().any(|words| self.text.contains(words))
     }
 
     /// The answer to a node that a recovery has left out.
     pub fn removed(node: impl fmt::Display) -> Self {
         Self {
             cause: Some(Cause::Removed),
-            ..Self::new(Code::PermissionDenied, format!("Permission denied: node {node} {REMOVED}"))
+            ..Self::new(Code::PermissionDenied, format!("Permission denied: node {node} was removed from the swarm"))
         }
     }
 
@@ -170,13 +144,16 @@ impl RpcError {
     pub fn removed_by_user(node: impl fmt::Display) -> Self {
         Self {
             cause: Some(Cause::RemovedByUser),
-            ..Self::new(Code::PermissionDenied, format!("{REMOVED_BY_USER}: node {node} {REMOVED}"))
+            ..Self::new(
+                Code::PermissionDenied,
+                format!("Permission denied after `docker node rm`: node {node} was removed from the swarm"),
+            )
         }
     }
 
-    /// The answer to a node that may not have its addresses.
-    pub fn addresses_refused(why: &str) -> Self {
-        Self { cause: Some(Cause::AddressesRefused), ..Self::new(Code::FailedPrecondition, format!("{REFUSED}{why}")) }
+    /// The answer to a node that gets no session until the user has done something.
+    pub fn refused(why: &str) -> Self {
+        Self { cause: Some(Cause::Refused), ..Self::new(Code::FailedPrecondition, format!("{REFUSED}{why}")) }
     }
 
     /// Creates an error.
@@ -249,9 +226,9 @@ impl From<RpcError> for tonic::Status {
 }
 
 #[test]
-fn a_removal_is_known_by_its_cause_or_by_the_text_of_an_older_manager() {
+fn a_removal_is_known_by_its_cause_and_not_by_its_text() {
     let error = RpcError::removed_by_user("n");
-    for sent in [RpcError { text: "scrambled".to_owned(), ..error.clone() }, RpcError { cause: None, ..error }] {
-        assert!(RpcError::from(tonic::Status::from(sent)).is_node_removed_by_user());
-    }
+    let is_known = |sent: RpcError| RpcError::from(tonic::Status::from(sent)).is_node_removed_by_user();
+    assert!(is_known(RpcError { text: "scrambled".to_owned(), ..error.clone() }));
+    assert!(!is_known(RpcError { cause: None, ..error }));
 }

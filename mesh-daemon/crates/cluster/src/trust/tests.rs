@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use jiff::Timestamp;
 use mesh_model::clock::Clock;
 use mesh_model::cluster::{Cluster, RemovedNode};
-use mesh_model::format::FORMAT;
+use mesh_model::format::{FORMAT, OLDEST_PEER};
 use mesh_model::id::{ClusterId, NodeId};
 use mesh_model::node::{Availability, Node, Role};
 use mesh_store::Store;
@@ -101,12 +101,12 @@ async fn a_managers_store_is_its_registry() {
     assert!(store.view().nodes().get(node).is_none());
     let old = |proof| match proof {
         JoinProof::Token { token, availability, data_path, .. } => {
-            JoinProof::Token { token, availability, data_path, format: 1 }
+            JoinProof::Token { token, availability, data_path, format: OLDEST_PEER - 1 }
         }
         certificate @ JoinProof::Certificate(_) => certificate,
     };
     let refused = authority.issue(asked(csr.clone(), old(proof("192.0.2.9")))).await.unwrap_err();
-    assert!(refused.text.contains("meshd of this node reads up to 1: install a newer one"), "{refused}");
+    assert!(refused.text.ends_with("install mesh 0.4 on it first"), "{refused}");
     let issued = authority.issue(asked(csr, proof("192.0.2.9"))).await.unwrap();
     let peer = Peer::from_certificate(pem::parse(&issued.chain).unwrap().contents()).unwrap();
     let recorded = |store: &Store| store.view().nodes().get(node).unwrap().clone();

@@ -1,7 +1,7 @@
 //! Key derivation and planning of IPsec security associations (SAs). Pure.
 //!
 //! A key covers one direction between two nodes. Both derive it from their X25519 agreement, a cluster secret, their
-//! addresses and their salts. A shared secret, which older daemons need, does without the agreement.
+//! addresses and their salts. A shared secret, which only a desired state file can have, does without the agreement.
 //!
 //! The second newest secret encrypts: every node has it by the time a newer one exists, and keeps it when the next
 //! arrives. So rotation loses no packet and needs no coordination.

@@ -139,8 +139,6 @@ pub struct Facts {
     pub shapers: BTreeMap<u32, String>,
     /// Interfaces that only hold addresses: nothing comes in by them.
     pub dummies: BTreeSet<u32>,
-    /// Whether the GRO device is in external mode, as an earlier version made it; it then does not share its port.
-    pub gro_device_is_external: bool,
     /// The XFRM interface.
     pub esp: Option<Device>,
 }
@@ -317,7 +315,6 @@ impl Observer {
             dummies: of_kind(LinkInfo::Kind(InfoKind::Dummy)).map(|link| link.header.index).collect(),
             bridges: of_kind(LinkInfo::Kind(InfoKind::Bridge)).map(|link| link.header.index).collect(),
             shapers: links.iter().filter_map(shaper).collect(),
-            gro_device_is_external: links.iter().any(|link| name(link) == Some(GRO_DEVICE) && vxlan::is_external(link)),
             esp: links.iter().find_map(esp_device::device),
             ..Facts::default()
         };

@@ -29,11 +29,6 @@ pub(super) async fn ports(handle: &Handle, links: &[LinkMessage], tasks: &BTreeS
     ports
 }
 
-/// Is it in external mode, which shares its port with no ordinary device?
-pub(super) fn is_external(link: &LinkMessage) -> bool {
-    settings(link).any(|setting| *setting == InfoVxlan::CollectMetadata(true))
-}
-
 /// The namespaces with an ID here, which include each that a link was moved to.
 async fn namespaces(handle: &Handle) -> BTreeSet<i32> {
     let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetNsId(NsidMessage::default()));

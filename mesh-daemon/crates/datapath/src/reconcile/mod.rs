@@ -225,7 +225,6 @@ impl Datapath {
         if datapath.reset_guard.is_none() {
             datapath.reset_guard = guard(&mut datapath.ebpf);
         }
-        datapath.maps.rerank_flows()?;
         std::fs::create_dir_all(datapath.pins.in_use()).map_err(DatapathError::Pins)?;
         datapath.pins.remove_other_versions().map_err(DatapathError::Pins)?;
         malloc::trim();

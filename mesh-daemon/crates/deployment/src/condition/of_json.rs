@@ -1,4 +1,4 @@
-//! The condition of a service whose daemon serves none: dockerd, or mesh up to 0.3. It rebuilds from Docker's JSON what the verdict reads.
+//! The condition of a service whose daemon serves none, as dockerd does. It rebuilds from Docker's JSON what the verdict reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

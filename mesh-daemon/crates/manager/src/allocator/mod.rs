@@ -203,7 +203,7 @@ impl Allocator {
             if !self.networks.contains_key(&network.id) {
                 self.open(network);
             }
-            return self.renumber(network);
+            return Ok(None);
         }
         self.free_network(network.id);
         let mut subnets = self.subnets.clone();
@@ -219,21 +219,6 @@ impl Allocator {
         self.subnets = subnets;
         self.vnis.insert(vni);
         self.open(&changed);
-        Ok(Some(changed))
-    }
-
-    /// Replaces a VNI whose range contradicts the network's encryption setting, as older versions could allocate.
-    fn renumber(&mut self, network: &Network) -> Result<Option<Network>, AllocateError> {
-        let Some(old) = network.vni.filter(|_| !network.is_numbered()) else { return Ok(None) };
-        let vni = self.free_vni(network)?;
-        self.vnis.remove(&old);
-        self.vnis.insert(vni);
-        if let Some(given) = self.networks.get_mut(&network.id) {
-            given.vni = Some(vni);
-        }
-        let mut changed = network.clone();
-        changed.vni = Some(vni);
-        changed.driver_options.insert(VNI_OPTION.to_owned(), vni.0.to_string());
         Ok(Some(changed))
     }
 

@@ -140,18 +140,6 @@ fn the_number_of_an_encrypted_network_says_so() {
 }
 
 #[test]
-fn a_network_with_a_legacy_number_gets_another() {
-    let mut allocator = allocator();
-    let mut old = allocated(&mut allocator, &with_subnet(1, "10.8.0.0/24"));
-    old.vni = Some(Vni(9_000_000));
-    old.spec.options.insert(super::VNI_OPTION.into(), "9000000".into());
-    let mut allocator = Allocator::load(&cluster(), [&old], [], []);
-    let new = allocated(&mut allocator, &old);
-    assert_eq!((new.vni, &new.subnets), (Some(Vni(4096)), &old.subnets));
-    assert_eq!(allocator.allocate_network(&new), Ok(None));
-}
-
-#[test]
 fn pools_end() {
     let mut cluster = cluster();
     cluster.default_address_pools = vec!["10.1.0.0/30".parse().unwrap()];

@@ -12,7 +12,6 @@ use mesh_model::assignment::{
     AssignedTask, Backend, Item, ItemKey, PeerNode, PortGuard, ServiceEndpoint, TunnelSettings,
 };
 use mesh_model::cluster::{Cluster, esp_udp_port, tunnel_tso};
-use mesh_model::format;
 use mesh_model::host_names::host_names;
 use mesh_model::id::{NetworkId, NodeId, TaskId};
 use mesh_model::meta::Labels;
@@ -178,9 +177,7 @@ impl AssignmentSet {
 
     /// Keeps a removed network on the nodes while tasks stop in it.
     fn retired_networks(&mut self, view: &Tables) {
-        // A leader of an earlier version reserves no VNI.
-        let has_vni = |retired: &&Network| view.networks().iter().all(|network| network.vni != retired.vni);
-        let now: Vec<_> = view.cluster().into_iter().flat_map(|it| &it.retired_networks).filter(has_vni).collect();
+        let now: Vec<_> = view.cluster().into_iter().flat_map(|it| &it.retired_networks).collect();
         let before = std::mem::replace(&mut self.retired, now.iter().map(|network| network.id).collect());
         for gone in before.into_iter().filter(|id| !self.retired.contains(id)) {
             self.feed.remove(ItemKey::Network(gone));
@@ -192,8 +189,7 @@ impl AssignmentSet {
         let udp_port = esp_udp_port(&cluster.spec.annotations.labels).unwrap_or_default();
         let settings =
             TunnelSettings { udp_port, tunnel_tso: tunnel_tso(&cluster.spec.annotations.labels) == Ok(true) };
-        let item = (cluster.format >= format::PAIR_KEYS).then_some(Item::Encryption(settings));
-        self.feed.put(ItemKey::Encryption, &[Topic::All], item);
+        self.feed.put(ItemKey::Encryption, &[Topic::All], Some(Item::Encryption(settings)));
     }
 
     fn network(&mut self, network: &Network) {
@@ -213,7 +209,7 @@ impl AssignmentSet {
             public_key: node.public_key.clone(),
             floating: floating.filter(|it| it.admits(node)).map(|it| it.address).collect(),
             is_drained: node.spec.availability == Availability::Drain,
-            sends_reports: node.format() >= mesh_model::format::NODE_REPORTS,
+            sends_reports: true,
             cut_off: node.cut_off_services().cloned().collect(),
         };
         // A down node's data path may still forward clients, so peers keep accepting its traffic, unless its host has
@@ -264,11 +260,10 @@ impl AssignmentSet {
         // The task may still be running if only the daemon is gone.
         let is_lost = node.is_some_and(|node| node.status.state == NodeState::Down);
         let is_non_serving = is_lost || task.status.state < TaskState::Running;
-        let is_known = || view.cluster().is_some_and(|cluster| cluster.format >= format::NON_SERVING_TASKS);
         let topics = if guard.is_some() { vec![Topic::All] } else { backend_topics(view, task) };
         let container = task.status.container.as_ref();
         let awaits_ports = wanted && !is_lost && is_non_serving && container.is_some_and(|it| it.awaits_ports);
-        let backend = node.filter(|_| !is_non_serving || is_known()).map(|node| {
+        let backend = node.map(|node| {
             Item::Backend(Backend {
                 id: task.id,
                 name: task.name(),
@@ -300,9 +295,10 @@ impl AssignmentSet {
         };
         // A terminal task stays assigned until it is deleted, so that the node keeps its logs. So does a renewed one.
         let has_node = task.status.state >= TaskState::Assigned || task.status.run > 0;
-        let assigned = task.node_id.filter(|_| has_node).map(|_| {
-            Item::Task(Box::new(AssignedTask { task: task.clone(), secrets: Vec::new(), configs: Vec::new(), drained }))
-        });
+        let assigned = task
+            .node_id
+            .filter(|_| has_node)
+            .map(|_| Item::Task(Box::new(AssignedTask { task: task.clone(), drained })));
         self.feed.put(ItemKey::Task(task.id), task.node_id.map(Topic::Node).as_slice(), assigned);
     }
 

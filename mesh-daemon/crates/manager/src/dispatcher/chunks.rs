@@ -1,7 +1,6 @@
 //! Splits assignment changes into messages within the RPC size limit.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use mesh_cluster::rpc::MAX_MESSAGE;
@@ -16,17 +15,9 @@ use super::json::write;
 const CHUNK_BYTES: usize = 1 << 20;
 /// Upper bound on the size of an encoded key.
 const KEY_BYTES: usize = 64;
-/// Size limit of an item, which leaves room for the envelope.
-pub(super) const MAX_ITEM: usize = MAX_MESSAGE - 4096;
 
-/// The result of a split.
-#[derive(Default)]
-pub(super) struct Chunks {
-    /// At least one; each a [`Batch`](mesh_model::assignment::Batch) as JSON.
-    pub(super) bodies: Vec<Bytes>,
-    /// Oversized items, with their sizes.
-    pub(super) oversized: Vec<(Arc<EncodedItem>, usize)>,
-}
+// An item is made of a stored object, and at most the rule of another. So each fits into a message.
+const _: () = assert!(2 * mesh_store::MAX_BYTES < MAX_MESSAGE);
 
 /// A [`Batch`](mesh_model::assignment::Batch) of already encoded items.
 #[derive(Default, Serialize)]
@@ -38,30 +29,29 @@ struct Chunk<'a> {
     differing: Option<&'a [u16]>,
 }
 
-/// Splits changes into messages. `json` encodes an item for the receiving node.
-pub(super) fn split<'a>(changes: &'a AssignmentChanges, json: impl Fn(&'a EncodedItem) -> Cow<'a, RawValue>) -> Chunks {
-    let mut cut = Chunks::default();
+/// Splits changes into at least one message, each a [`Batch`](mesh_model::assignment::Batch) as JSON. `json` encodes an item for the receiving node.
+pub(super) fn split<'a>(
+    changes: &'a AssignmentChanges,
+    json: impl Fn(&'a EncodedItem) -> Cow<'a, RawValue>,
+) -> Vec<Bytes> {
+    let mut bodies = Vec::new();
     let (mut chunk, mut bytes) = (Chunk { differing: changes.differing.as_deref(), ..Chunk::default() }, 0);
     for gone in changes.gone.chunks(CHUNK_BYTES / KEY_BYTES) {
         if !chunk.gone.is_empty() {
-            cut.bodies.push(write(&Chunk { more: true, ..std::mem::take(&mut chunk) }));
+            bodies.push(write(&Chunk { more: true, ..std::mem::take(&mut chunk) }));
         }
         (chunk.gone, bytes) = (gone, gone.len() * KEY_BYTES);
     }
     for encoded in &changes.set {
         let json = json(encoded);
         let size = json.get().len();
-        if size > MAX_ITEM {
-            cut.oversized.push((Arc::clone(encoded), size));
-            continue;
-        }
         if bytes > 0 && bytes + size > CHUNK_BYTES {
-            cut.bodies.push(write(&Chunk { more: true, ..std::mem::take(&mut chunk) }));
+            bodies.push(write(&Chunk { more: true, ..std::mem::take(&mut chunk) }));
             bytes = 0;
         }
         bytes += size;
         chunk.set.push(json);
     }
-    cut.bodies.push(write(&chunk));
-    cut
+    bodies.push(write(&chunk));
+    bodies
 }

@@ -268,7 +268,7 @@ impl rpc::Dispatcher for Dispatcher {
             return Err(RpcError::new(Code::InvalidArgument, "the first message of a session must be Hello"));
         };
         let announcement = status_updates::description(&hello.description)?;
-        let (format, boot_id) = (announcement.description.format, announcement.boot_id);
+        let boot_id = announcement.boot_id;
         if inner.leader_node() == Some(from.node) {
             // A leader deposed during a partition must refuse its own agent, which then finds the new leader.
             inner.store.fresh_view().await.map_err(|_| inner.not_leading())?;
@@ -294,7 +294,7 @@ impl rpc::Dispatcher for Dispatcher {
             sessions.of.insert(from.node, live);
             number
         };
-        Ok(Session::new(Arc::clone(inner), from.node, number, up, invitations, &hello, format).into_stream())
+        Ok(Session::new(Arc::clone(inner), from.node, number, up, invitations, &hello).into_stream())
     }
 
     async fn payload(&self, from: Peer, id: PayloadId, offset: u64) -> Result<PayloadChunk, RpcError> {

@@ -1,12 +1,10 @@
 //! Serves secret and config data to the nodes whose tasks use it.
 //!
-//! Nodes fetch each payload once, in chunks, outside the session. Older nodes receive it inline with each task.
+//! Nodes fetch each payload once, in chunks, outside the session.
 
 use mesh_cluster::rpc::{Code, PayloadChunk, RpcError};
-use mesh_model::assignment::AssignedTask;
 use mesh_model::id::NodeId;
 use mesh_model::payload::{Payload, PayloadId};
-use mesh_model::state::TaskState;
 use mesh_store::{Key, Tables};
 
 /// Chunk size; small enough not to delay other messages on a slow link.
@@ -30,17 +28,4 @@ pub(super) fn chunk(view: &Tables, node: NodeId, id: PayloadId, offset: u64) -> 
         size: data.len() as u64,
         is_template: spec.templating.is_some(),
     })
-}
-
-/// Inlines payloads for a node that does not fetch them. A running task no longer needs them.
-pub(super) fn with_payloads(view: &Tables, assigned: &AssignedTask) -> AssignedTask {
-    let mut assigned = assigned.clone();
-    if assigned.task.status.state < TaskState::Running {
-        let container = &assigned.task.spec.container;
-        let secrets = container.secrets.iter().filter_map(|it| view.secrets().get(it.secret_id));
-        let configs = container.configs.iter().filter_map(|it| view.configs().get(it.config_id));
-        assigned.secrets = secrets.map(|secret| secret.as_ref().clone()).collect();
-        assigned.configs = configs.map(|config| config.as_ref().clone()).collect();
-    }
-    assigned
 }

@@ -11,20 +11,16 @@ use mesh_cluster::ca;
 use mesh_cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerMessage, RpcError, Stream};
 use mesh_model::assignment::{Batch, Item, NodeRecord, Report};
 use mesh_model::cluster::{Cluster, PublishedAt};
-use mesh_model::format;
+use mesh_model::format::FORMAT;
 use mesh_model::id::NodeId;
 use mesh_model::node::{Node, TlsDescription};
-use mesh_model::reason::Reason;
 use mesh_model::silence::HEARTBEAT_INTERVAL;
-use mesh_model::state::TaskState;
-use mesh_model::task::TaskStatus;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::chunks::{self, Chunks, MAX_ITEM};
 use super::json::{read, write};
-use super::{Common, Inner, feed, payloads, status_updates};
+use super::{Common, Inner, chunks, feed, status_updates};
 
 /// The pause between two updates of a node, for each node of the swarm. In a large one, a burst of changes thus shares a message.
 const PAUSE_PER_NODE: Duration = Duration::from_micros(200);
@@ -34,7 +30,7 @@ struct Update {
     version: u64,
     is_complete: bool,
     /// None if nothing has changed for the node.
-    chunks: Option<Chunks>,
+    chunks: Option<Vec<Bytes>>,
 }
 
 /// The roots last sent and the TLS information announced by then. Certificates are parsed only when one of them changes.
@@ -58,14 +54,8 @@ pub(super) struct Session {
     outbox: VecDeque<ManagerMessage>,
     /// The first message, until the leader has adopted the tasks of a recovered swarm.
     welcome: Option<ManagerMessage>,
-    /// Whether the node fetches secrets and configs itself.
-    fetches_payloads: bool,
     /// What the node had when the session began, until the first assignments are sent.
     digest: Vec<u64>,
-    /// The newest format that it reads.
-    format: u32,
-    /// Rejections of oversized tasks, not yet written to the store.
-    rejected: Report,
     /// The last version sent.
     sent: u64,
     /// The last version checked for changes.
@@ -88,11 +78,11 @@ impl Session {
         up: Stream<AgentMessage>,
         invitations: mpsc::Receiver<ManagerMessage>,
         hello: &Hello,
-        format: u32,
     ) -> Self {
         let since = if hello.session == inner.name() { hello.version } else { 0 };
         let changed = inner.changed.subscribe();
-        let welcome = ManagerMessage::Welcome { session: inner.name(), heartbeat_ms: inner.heartbeat_ms() };
+        let welcome =
+            ManagerMessage::Welcome { session: inner.name(), heartbeat_ms: inner.heartbeat_ms(), format: Some(FORMAT) };
         let mut session = Self {
             inner,
             node,
@@ -104,10 +94,7 @@ impl Session {
             invitations,
             outbox: VecDeque::new(),
             welcome: Some(welcome),
-            fetches_payloads: hello.fetches_payloads,
             digest: hello.digest.clone(),
-            format,
-            rejected: Report::default(),
             sent: since,
             checked: since,
             applied: 0,
@@ -118,10 +105,8 @@ impl Session {
             trust: None,
         };
         session.prepare_update();
-        match session.welcome {
-            Some(_) if format >= format::INVENTORIES => session.outbox.push_back(ManagerMessage::InventoryRequest),
-            Some(_) => session.inner.record_inventory(node, None),
-            None => {}
+        if session.welcome.is_some() {
+            session.outbox.push_back(ManagerMessage::InventoryRequest);
         }
         session
     }
@@ -148,9 +133,6 @@ impl Session {
 
     async fn next(&mut self) -> Result<Option<ManagerMessage>, RpcError> {
         loop {
-            if !self.rejected.statuses.is_empty() {
-                self.inner.report(self.node, std::mem::take(&mut self.rejected)).await?;
-            }
             if let Some(down) = self.outbox.pop_front() {
                 return Ok(Some(down));
             }
@@ -221,7 +203,7 @@ impl Session {
             return;
         }
         self.outbox.extend(self.welcome.take());
-        let Self { node, checked, fetches_payloads, format, .. } = *self;
+        let Self { node, checked, .. } = *self;
         let (inner, digest) = (Arc::clone(&self.inner), std::mem::take(&mut self.digest));
         let due = self.updated_at + PAUSE_PER_NODE * inner.store.view().nodes().len() as u32;
         self.update.spawn(async move {
@@ -231,17 +213,12 @@ impl Session {
             }
             let _turn = inner.encoder.lock().await;
             tokio::task::yield_now().await;
-            let (mut changes, view) = (inner.changes_since(node, checked), inner.store.view());
+            let mut changes = inner.changes_since(node, checked);
             changes.omit(&digest);
             let has_news = changes.complete || !changes.set.is_empty() || !changes.gone.is_empty();
             let split = || {
                 chunks::split(&changes, |entry| match &**entry {
-                    Item::Task(assigned) if !fetches_payloads => {
-                        Cow::Owned(feed::json(&Item::Task(Box::new(payloads::with_payloads(&view, assigned)))))
-                    }
-                    Item::Task(assigned)
-                        if format >= format::PROGRESS && !changes.complete && entry.base <= checked =>
-                    {
+                    Item::Task(assigned) if !changes.complete && entry.base <= checked => {
                         Cow::Owned(feed::json(&assigned.progress()))
                     }
                     _ => Cow::Borrowed(entry.json()),
@@ -311,35 +288,13 @@ impl Session {
 
     fn send_assignments(&mut self, Update { version, is_complete, chunks }: Update) {
         self.updated_at = Instant::now();
-        let Some(cut) = chunks else { return self.advance_version(version) };
+        let Some(bodies) = chunks else { return self.advance_version(version) };
         let mut since = if is_complete { 0 } else { self.sent };
-        for body in cut.bodies {
+        for body in bodies {
             self.outbox.push_back(ManagerMessage::Assignments { version, since, body });
             since = version;
         }
-        for (entry, bytes) in cut.oversized {
-            self.skip_oversized(&entry, bytes);
-        }
         (self.sent, self.checked) = (version, version);
-    }
-
-    /// Skips an item that exceeds the message size. A task is rejected with the reason.
-    fn skip_oversized(&mut self, item: &Item, bytes: usize) {
-        let text = format!("the assignment has {bytes} bytes; the limit is {MAX_ITEM}");
-        tracing::warn!(node = %self.node, item = ?item.key(), text, "skipping an oversized assignment");
-        let Item::Task(assigned) = item else { return };
-        if assigned.task.status.state.is_on_node() {
-            let hint =
-                if self.fetches_payloads { "" } else { ": secrets and configs count until its meshd is updated" };
-            let status = TaskStatus {
-                timestamp: self.inner.clock.now(),
-                state: TaskState::Rejected,
-                message: "preparing".to_owned(),
-
-                ..TaskStatus::default()
-            };
-            self.rejected.statuses.push((assigned.task.id, status.because(Reason::Other(format!("{text}{hint}")))));
-        }
     }
 
     /// Handles a version without changes for this node. An up-to-date node acknowledges it implicitly, so that one task

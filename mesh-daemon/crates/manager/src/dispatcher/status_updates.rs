@@ -46,7 +46,7 @@ impl super::Dispatcher {
 }
 
 impl Inner {
-    /// Stores an announcement that arrives from `source`, or the reason why its addresses are refused.
+    /// Stores an announcement that arrives from `source`, or the reason why it is refused.
     pub(super) async fn announce(
         &self,
         node: NodeId,
@@ -107,6 +107,7 @@ impl Inner {
     }
 
     fn judge(&self, claim: &Claim<'_>) -> Verdict {
+        mesh_model::format::check_peer(claim.announcement.description.format)?;
         let (view, sessions) = (self.store.view(), self.sessions());
         claim.judge(&view, |node| {
             let live = sessions.of.get(&node)?;
@@ -171,7 +172,7 @@ fn message(verdict: &Verdict) -> String {
 }
 
 fn outcome(verdict: &Verdict) -> Result<(), RpcError> {
-    verdict.as_ref().map(drop).map_err(|why| RpcError::addresses_refused(why))
+    verdict.as_ref().map(drop).map_err(|why| RpcError::refused(why))
 }
 
 /// Applies a status if the task is on this node and the transition is allowed. An unchanged state keeps its timestamp,

@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use mesh_model::format;
 use mesh_model::service::Service;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -71,8 +70,7 @@ fn fate(view: &Tables, service: &Service, slot: &Slot, task: &Task, now: Timesta
     let mut later_tasks = slot.tasks.iter().skip_while(|other| other.id != task.id);
     // The successor may have written, and this task must not serve older data, not even for a moment.
     let is_superseded = task.spec.container.writes_shared_files() && later_tasks.any(|other| is_elsewhere(other));
-    let is_known = view.cluster().is_some_and(|cluster| cluster.format >= format::SPARED_TASKS);
-    let is_fit = is_known && !service.spec.mode.is_job() && is_current(view, service, task);
+    let is_fit = !service.spec.mode.is_job() && is_current(view, service, task);
     if is_superseded || !is_fit {
         return Fate::AsDesired;
     }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use jiff::Timestamp;
 use mesh_model::history::SlotHistory;
 use mesh_model::meta::Version;
-use mesh_model::reason::Reason;
 use mesh_model::service::Service;
 use mesh_model::state::TaskState;
 use mesh_model::task::{RestartCondition, Task};
@@ -60,9 +59,7 @@ fn max_attempts(service: &Service, task: &Task) -> Option<u64> {
 
 /// Whether the slot of a task that has ended stays empty until an update comes to it.
 pub(super) fn is_given_up(service: &Service, task: &Task) -> bool {
-    let is_at_limit =
-        task.is_last_attempt || task.status.reason.is_none() && Reason::of_record(&task.status.err).is_at_limit;
-    !meets_condition(service, task) || is_at_limit
+    !meets_condition(service, task) || task.is_last_attempt
 }
 
 fn meets_condition(service: &Service, task: &Task) -> bool {

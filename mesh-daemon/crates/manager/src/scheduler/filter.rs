@@ -1,7 +1,6 @@
 //! Scheduler filters: the conditions that a node must meet.
 
 use mesh_model::constraint::{Constraint, architecture};
-use mesh_model::format::EXTENSIONS;
 use mesh_model::id::ServiceId;
 use mesh_model::network::HOST_ID;
 use mesh_model::node::NodeState;
@@ -54,9 +53,7 @@ impl<'a> Filters<'a> {
             Filter::Platform => {
                 let own = node.node.description.as_ref().map(|description| &description.platform);
                 let fits = |wanted: &Platform| own.is_some_and(|own| runs(wanted, own));
-                // A worker that was down while the format rose may return with its older version.
-                let is_too_old = node.node.format() < EXTENSIONS && !extensions.is_empty();
-                is_too_old || !placement.platforms.is_empty() && !placement.platforms.iter().any(fits)
+                !placement.platforms.is_empty() && !placement.platforms.iter().any(fits)
             }
             Filter::Privileged => lack() == Some(Setting::Privileged),
             Filter::Devices => lack() == Some(Setting::Devices),

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use mesh_cluster::rpc::{Code, RpcError};
-use mesh_model::format;
 use mesh_model::id::{NodeId, TaskId};
 use mesh_model::meta::Annotations;
 use mesh_model::network::{HOST, Network};
@@ -58,14 +57,8 @@ pub async fn execute(
 ) -> Result<TaskStatus, RpcError> {
     match container_request {
         ContainerRequest::Make(wanted) => create(store, node, *wanted, ContainerOptions::default(), now).await,
-        ContainerRequest::MakeWith(wanted, options) => {
-            check_format(store).await?;
-            create(store, node, *wanted, options, now).await
-        }
-        ContainerRequest::Change(task, change) => {
-            check_format(store).await?;
-            change::execute(store, node, task, &change, now).await
-        }
+        ContainerRequest::MakeWith(wanted, options) => create(store, node, *wanted, options, now).await,
+        ContainerRequest::Change(task, change) => change::execute(store, node, task, &change, now).await,
         ContainerRequest::Start(task) => set_desired_state(store, node, task, TaskState::Running, now).await,
         ContainerRequest::Remove(task) => set_desired_state(store, node, task, TaskState::Remove, now).await,
         ContainerRequest::Watch(task, least) => {
@@ -85,19 +78,9 @@ async fn create(
 ) -> Result<TaskStatus, RpcError> {
     let view = store.fresh_view().await.map_err(refused)?;
     let mut task = Task { options, ..task(&view, node, wanted, now)? };
-    if view.cluster().is_some_and(|cluster| cluster.format >= format::CONTAINER_CHANGES) {
-        change::record_network_names(&view, &mut task);
-    }
+    change::record_network_names(&view, &mut task);
     let made = store.update(|tx| make(tx, node, &task)).await;
     made.map_err(refused).map(|()| task.status)
-}
-
-/// Refuses options and changes while the swarm has nodes that would ignore them.
-async fn check_format(store: &Store) -> Result<(), RpcError> {
-    let view = store.fresh_view().await.map_err(refused)?;
-    let Some(cluster) = view.cluster() else { return Ok(()) };
-    let allowed = cluster.may_write(format::CONTAINER_CHANGES, view.nodes().iter().map(AsRef::as_ref));
-    allowed.map_err(|why| RpcError::new(Code::FailedPrecondition, format!("container request refused: {why}")))
 }
 
 fn refused(error: Error) -> RpcError {

@@ -43,21 +43,6 @@ fn the_limit_of_attempts_holds_under_any_leader_until_the_service_is_updated() {
 }
 
 #[test]
-fn a_limit_that_an_earlier_version_reached_holds() {
-    let mut world = Fixture::new(1);
-    world.with_service(|spec| spec.task.restart.max_attempts = 2);
-    let task = world.running()[0].id;
-    world.write(|tx| {
-        tx.modify::<Task>(task, |task| {
-            (task.desired_state, task.status.state) = (TaskState::Shutdown, TaskState::Failed);
-            task.status.err = "task: non-zero exit (1); not restarted: the limit of 2 attempts is reached".to_owned();
-        })
-    });
-    world.new_leader();
-    assert_eq!(attempts(&world), 1);
-}
-
-#[test]
 fn a_failure_after_the_monitoring_period_is_none_for_the_next_leader_either() {
     let mut world = Fixture::new(2);
     world.with_service(|spec| {

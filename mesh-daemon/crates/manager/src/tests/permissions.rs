@@ -1,6 +1,5 @@
 //! Tasks that need a node's permission.
 
-use mesh_model::format::FORMAT;
 use mesh_model::permission::Permissions;
 
 use super::*;
@@ -10,7 +9,7 @@ fn allow(world: &mut Fixture, number: u128, devices: &[&str]) {
         Permissions { devices: devices.iter().map(|it| (*it).to_owned()).collect(), is_privileged: false };
     world.on_node(number, |node| {
         let description = node.description.as_mut().unwrap();
-        (description.engine.labels, description.format) = (permissions.labels().collect(), FORMAT);
+        description.engine.labels = permissions.labels().collect();
     });
 }
 

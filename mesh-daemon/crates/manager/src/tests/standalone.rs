@@ -191,17 +191,6 @@ fn links_keep_their_numbers_and_a_refused_network_leaves_no_trace() {
 }
 
 #[test]
-fn a_swarm_with_older_nodes_takes_only_plain_containers() {
-    let mut world = with_networks();
-    let cluster = world.store.view().cluster().unwrap().id;
-    world.write(|tx| tx.modify::<mesh_model::cluster::Cluster>(cluster, |cluster| cluster.format = 3));
-    let with_options = ContainerRequest::MakeWith(Box::new(wanted("front", false)), Default::default());
-    assert_eq!(ask(&mut world, 2, with_options).unwrap_err().code, Code::FailedPrecondition);
-    ask(&mut world, 2, ContainerRequest::Make(Box::new(wanted("front", false)))).unwrap();
-    assert_eq!(change(&mut world, ContainerChange::Renew(0)).unwrap_err().code, Code::FailedPrecondition);
-}
-
-#[test]
 fn a_stopped_container_follows_a_network_that_was_created_again() {
     let mut world = with_networks();
     ask(&mut world, 2, ContainerRequest::Make(Box::new(wanted("front", false)))).unwrap();

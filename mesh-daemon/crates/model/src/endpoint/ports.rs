@@ -1,16 +1,13 @@
 //! Serialises long port lists as ranges.
 //!
 //! A service stores its ports three times (spec, endpoint spec, endpoint), and ten thousand single entries would exceed
-//! the transaction limit. A range is a port with an end number. Short lists are written port by port for older
-//! versions, which could not store longer ones anyway.
+//! the transaction limit. A range is a port with an end number. Short lists are written port by port.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Port, Protocol, PublishMode};
 
-/// The cluster [format](crate::format) that introduces ranges.
-pub const RANGES: u32 = 2;
 /// The longest list that is written port by port.
 const MAX_UNCOMPRESSED: usize = 2048;
 /// Maximum length of a list: every port of every protocol.

@@ -4,8 +4,11 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use mesh_model::clock::Clock;
-use mesh_model::id::{ClusterId, NodeId, ServiceId};
+use mesh_model::cluster::PublishedAt;
+use mesh_model::id::{ClusterId, NetworkId, NodeId, ServiceId};
+use mesh_model::network::{Network, NetworkSpec, VNI_OPTION, Vni};
 use mesh_model::service::{Service, ServiceSpec};
+use mesh_model::task::TaskSpec;
 use serde_json::{Value, json};
 
 use super::*;
@@ -120,4 +123,51 @@ async fn more_homes_than_fit_into_a_transaction_are_converted_and_newer_fields_s
     let view = converted(&[cluster(&json!({"format": 7})), service]).await;
     assert_eq!(view.volumes().len(), slots);
     assert_eq!(view.services().named("db").unwrap().meta.unknown.field("later"), Some(&json!(1)));
+}
+
+#[tokio::test]
+async fn a_swarm_of_the_first_format_keeps_its_ports_narrow_and_its_secrets_serve_pairs() {
+    let keys = json!([{"subsystem": "gossip", "generation": 1}, {"subsystem": "esp", "generation": 2}]);
+    let mut first = cluster(&json!({"shared_keys": keys}));
+    first["cluster"].as_object_mut().unwrap().remove("format");
+    let view = converted(&[first]).await;
+    let ring = view.cluster().unwrap().shared_keys.iter().map(|key| (key.subsystem.as_str(), key.generation));
+    assert_eq!(Vec::from_iter(ring), [(SharedKey::GOSSIP, 1), (SharedKey::ESP_PAIRS, 2)]);
+    assert_eq!(view.cluster().unwrap().first_published_at(), PublishedAt::DataPath);
+    let later = converted(&[cluster(&json!({"format": 4}))]).await;
+    assert_eq!(later.cluster().unwrap().first_published_at(), PublishedAt::All);
+}
+
+#[tokio::test]
+async fn a_plain_network_in_the_range_of_encrypted_ones_gets_a_free_number() {
+    let network = |number: u128, vni: u32| {
+        let mut spec = NetworkSpec::default();
+        spec.annotations.name = format!("net{number}");
+        let subnets = json!([{"subnet": "10.8.0.0/24", "gateway": "10.8.0.1"}]);
+        stored(&Network::new(NetworkId::from_u128(number), spec), &json!({"vni": vni, "subnets": subnets}))
+    };
+    let view = converted(&[network(1, 9_000_000), network(2, 4096)]).await;
+    let numbers = Vec::from_iter(view.networks().iter().map(|network| (network.vni, network.subnets.len())));
+    assert_eq!(numbers, [(Some(Vni(4097)), 1), (Some(Vni(4096)), 1)]);
+    assert_eq!(view.networks().named("net1").unwrap().driver_options[VNI_OPTION], "4097");
+}
+
+#[tokio::test]
+async fn a_task_whose_text_names_its_limit_of_attempts_becomes_the_last_attempt() {
+    let task = |number: u128, error: &str| {
+        let task = Task::new(TaskId::from_u128(number), None, TaskSpec::default());
+        stored(&task, &json!({"status": {"state": "failed", "err": error}}))
+    };
+    let at_limit = task(1, "task: non-zero exit (1); not restarted: the limit of 2 attempts is reached");
+    let view = converted(&[at_limit, task(2, "task: non-zero exit (1)")]).await;
+    assert_eq!(Vec::from_iter(view.tasks().iter().map(|task| task.is_last_attempt)), [true, false]);
+}
+
+#[tokio::test]
+async fn the_lineage_begins_with_the_conversion() {
+    let (store, id) = (open(&[cluster(&json!({"format": 7}))]), ClusterId::from_u128(1));
+    store.update(|tx| tx.modify::<Cluster>(id, |cluster| cluster.last_raft_id += 1)).await.unwrap();
+    assert_eq!(store.view().lineage(), None, "an entry of the old log replays without one");
+    convert(&store, None).await.unwrap();
+    assert!(store.view().lineage().is_some());
 }

@@ -16,7 +16,6 @@ use axum::http::StatusCode;
 use mesh_base::finding::Finding;
 use mesh_deployment::planner::{Progress, World};
 use mesh_model::deployment::{Deployment, DeploymentPart};
-use mesh_model::format::DEPLOYMENTS;
 use mesh_model::id::{DeploymentId, DeploymentPartId};
 use mesh_model::meta::Meta;
 use mesh_model::payload::Payload;
@@ -42,10 +41,6 @@ pub(crate) async fn submit(State(api): Api, Path(stack): Path<String>, body: Bod
     let (request, view): (DeploymentRequest, _) = (body::parse(&bytes)?, api.store()?.view());
     let id: DeploymentId = request.id.parse().map_err(|error| Error::bad(format!("{error}")))?;
     let unable = |message| Error::Refused { status: StatusCode::NOT_IMPLEMENTED, message };
-    view.cluster()
-        .ok_or(Error::NotInSwarm)?
-        .may_write(DEPLOYMENTS, view.nodes().iter().map(AsRef::as_ref))
-        .map_err(unable)?;
     for release in request.fallback.iter().chain([&request.release]) {
         if release.services.len() > MAX_SERVICES {
             return Err(unable(format!("it has more than {MAX_SERVICES} services")));

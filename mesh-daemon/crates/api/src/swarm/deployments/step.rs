@@ -151,7 +151,7 @@ impl Step<'_> {
                 let mut network = Network::clone(&before);
                 network.spec.annotations.labels.retain(|label, _| !is_label(label));
                 network.spec.annotations.labels.extend(rule.clone());
-                access_rules::check_network(tx, &network.spec, Some(&before.spec.annotations.labels))?;
+                access_rules::check_network(&network.spec, Some(&before.spec.annotations.labels))?;
                 applied.warnings.extend(
                     access_rules::network_doubts(tx, &network.spec, names).iter().map(|it| format!("WARNING: {it}")),
                 );

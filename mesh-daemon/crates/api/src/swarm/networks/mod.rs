@@ -191,9 +191,10 @@ pub(super) fn checked_spec(api: &ApiContext, mut request: types::NetworkCreateRe
 /// Checks a create request without storing it or allocating its subnets.
 pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, Error> {
     let spec = checked_spec(&api, body::parse(&body::read(body).await?)?)?;
-    super::access_rules::check_network(&api.store()?.view(), &spec, None)?;
+    super::access_rules::check_network(&spec, None)?;
+    let view = api.store()?.view();
     if spec.is_encrypted() {
-        check_encrypted(&spec, &api.store()?.view())?;
+        check_encrypted(&view)?;
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -208,9 +209,9 @@ pub(crate) async fn create(State(api): Api, sent: Request) -> Result<Response, E
     let spec = checked_spec(&api, request)?;
     let id = NetworkId::from_u128(api.node.random());
     api.update(|tx| {
-        super::access_rules::check_network(tx, &spec, None)?;
+        super::access_rules::check_network(&spec, None)?;
         if spec.is_encrypted() {
-            check_encrypted(&spec, tx)?;
+            check_encrypted(tx)?;
         }
         if spec.ingress && tx.networks().iter().any(|network| network.spec.ingress) {
             return Err(Error::Rpc {
@@ -257,20 +258,11 @@ fn choose_driver(request: &mut types::NetworkCreateRequest) -> Result<(), Error>
 }
 
 /// Rejects an encrypted network unless every node supports ESP, so that its traffic is never sent in plaintext.
-fn check_encrypted(spec: &NetworkSpec, tables: &Tables) -> Result<(), Error> {
-    if let Some(cluster) = tables.cluster().filter(|_| spec.ingress) {
-        let allowed = cluster.may_write(mesh_model::format::PAIR_KEYS, tables.nodes().iter().map(AsRef::as_ref));
-        allowed.map_err(|why| Error::bad(format!("the ingress network cannot be encrypted: {why}")))?;
-    }
+fn check_encrypted(tables: &Tables) -> Result<(), Error> {
     let mut unable: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for node in tables.nodes().iter().filter(|node| node.salt.is_none() && node.status.state != NodeState::Down) {
         let Some(description) = &node.description else { continue };
-        let why = match description.cannot_encrypt.as_str() {
-            // An older daemon does not say.
-            "" => "the kernel lacks CONFIG_INET_ESP, CONFIG_INET6_ESP or CONFIG_XFRM_INTERFACE, or tunnels cross a NAT",
-            why => why,
-        };
-        unable.entry(why).or_default().insert(node.name());
+        unable.entry(&description.cannot_encrypt).or_default().insert(node.name());
     }
     if unable.is_empty() {
         return Ok(());

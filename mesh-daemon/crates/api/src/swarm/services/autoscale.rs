@@ -2,18 +2,15 @@
 
 use jiff::Timestamp;
 use mesh_model::autoscale::{Metric, PREFIX, Policy, REPLICAS_LABEL, Step};
-use mesh_model::format::AUTOSCALING;
 use mesh_model::home::MAX_HOMES;
 use mesh_model::network::HOST_ID;
 use mesh_model::service::{EndpointMode, PublishMode, Service, ServiceMode, ServiceSpec};
-use mesh_store::Tables;
 
 use crate::http::error::Error;
-use crate::swarm::problems;
 use crate::types;
 
 /// Checks the spec that replaces `current`. Labels that an earlier version has ignored are no obstacle while they stay.
-pub(super) fn check(view: &Tables, spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
+pub(super) fn check(spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
     let own = |spec: &ServiceSpec| {
         Vec::from_iter(spec.annotations.labels.clone().into_iter().filter(|(key, _)| key.starts_with(PREFIX)))
     };
@@ -39,11 +36,7 @@ pub(super) fn check(view: &Tables, spec: &ServiceSpec, current: Option<&Service>
     if let Some((_, fault)) = faults.into_iter().find(|(applies, _)| *applies) {
         return Err(Error::invalid(format!("label {REPLICAS_LABEL} {fault}")));
     }
-    if is_unchanged {
-        Ok(())
-    } else {
-        problems::check_format(view, AUTOSCALING, &format!("label {REPLICAS_LABEL} would have no effect"))
-    }
+    Ok(())
 }
 
 /// Replaces the count that a client has sent for an autoscaled service by the stored one, so that it is no change.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use mesh_model::cluster::{DATA_PATH_PORT, MANAGEMENT_PORT, MEMBERSHIP_PORT};
 use mesh_model::id::ServiceId;
-use mesh_model::ports::{self, are_many};
 use mesh_model::service::{Endpoint, Port, Protocol, PublishMode, Service, ServiceSpec};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -29,10 +28,6 @@ pub(super) fn check(tables: &Tables, id: Option<ServiceId>, spec: &ServiceSpec) 
         return Err(Error::invalid(format!(
             "EndpointSpec: all services together can publish at most {MAX_PORTS} ports: this one requests {wanted}, and others have {given}"
         )));
-    }
-    if let Some(cluster) = tables.cluster().filter(|_| are_many(&spec.endpoint.ports)) {
-        let written = cluster.may_write(ports::RANGES, tables.nodes().iter().map(AsRef::as_ref));
-        written.map_err(|why| Error::invalid(format!("EndpointSpec: this many ports cannot be stored yet: {why}")))?;
     }
     let published = all_ports(spec).filter(|port| port.published_port != 0);
     let published: BTreeMap<_, _> = published.map(|port| ((port.protocol, port.published_port), port)).collect();

@@ -68,10 +68,6 @@ async fn lacks(api: &ApiContext, node: NodeId, image: &str) -> Option<bool> {
     let request = Request::get(format!("/images/{image}/json")).header(header::HOST, "docker").body(Body::empty());
     let connection = api.peers.reach(node).await.ok()?;
     let answer = proxy::send_request(&api.tasks, connection, request.ok()?).await.ok()?;
-    if answer.status() != StatusCode::NOT_FOUND {
-        return answer.status().is_success().then_some(false);
-    }
-    let error: types::ErrorBody = body::parse(&body::read(answer.into_body()).await.ok()?).ok()?;
-    // An older node shows managers no images.
-    (error.message != Error::NoPage.to_string()).then_some(true)
+    let is_absent = answer.status() == StatusCode::NOT_FOUND;
+    (is_absent || answer.status().is_success()).then_some(is_absent)
 }

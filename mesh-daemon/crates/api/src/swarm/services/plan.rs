@@ -73,7 +73,7 @@ fn put_network(api: &ApiContext, draft: &mut Tx, request: types::NetworkCreateRe
     let mut network = Network::clone(&before);
     let rule = request.labels.into_iter().flatten().filter(|(key, _)| access_rule::is_label(key));
     network.spec.annotations.labels.extend(rule);
-    access_rules::check_network(draft, &network.spec, Some(&before.spec.annotations.labels))?;
+    access_rules::check_network(&network.spec, Some(&before.spec.annotations.labels))?;
     Ok(draft.update(network)?)
 }
 

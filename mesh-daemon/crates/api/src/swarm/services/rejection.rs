@@ -18,11 +18,11 @@ const MAX_REASON_LEN: usize = 300;
 
 /// Checks the spec that replaces `current`. A fault that the service already has is no reason, so that it can still be scaled.
 pub(super) fn check(view: &Tables, spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
-    crate::swarm::access_rules::check(view, &spec.annotations.labels, current.map(|it| &it.spec.annotations.labels))?;
-    super::autoscale::check(view, spec, current)?;
+    crate::swarm::access_rules::check(&spec.annotations.labels, current.map(|it| &it.spec.annotations.labels))?;
+    super::autoscale::check(spec, current)?;
     super::data::check(spec, current)?;
-    super::extensions::check(view, spec)?;
-    super::schedule::check(view, spec, current)?;
+    super::extensions::check(spec)?;
+    super::schedule::check(spec, current)?;
     let is_new = |why: &String| current.is_none_or(|current| reason(view, &current.spec).as_ref() != Some(why));
     reason(view, spec).filter(is_new).map_or(Ok(()), |why| Err(Error::invalid(why)))
 }

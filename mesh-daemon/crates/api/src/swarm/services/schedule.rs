@@ -2,10 +2,8 @@
 
 use axum::http::HeaderMap;
 use axum::http::header::USER_AGENT;
-use mesh_model::format::SCHEDULES;
 use mesh_model::schedule::{SCHEDULE_LABEL, Schedule};
 use mesh_model::service::{Service, ServiceSpec};
-use mesh_store::Tables;
 
 use crate::http::error::Error;
 use crate::types;
@@ -14,7 +12,7 @@ use crate::types;
 const CRONJOB_LABEL: &str = "swarm.cronjob.schedule";
 
 /// Labels without effect that an older version has stored may stay.
-pub(super) fn check(view: &Tables, spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
+pub(super) fn check(spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
     let own = |spec: &ServiceSpec| {
         Vec::from_iter(spec.annotations.labels.clone().into_iter().filter(|(key, _)| key.starts_with(SCHEDULE_LABEL)))
     };
@@ -39,11 +37,7 @@ pub(super) fn check(view: &Tables, spec: &ServiceSpec, current: Option<&Service>
     if spec.is_paused_job() && current.is_none_or(|it| it.schedule_status.is_none()) {
         return Err(Error::invalid(format!("label {SCHEDULE_LABEL} needs a replica: with 0 the job would never run")));
     }
-    let written = view.cluster().map(|it| it.may_write(SCHEDULES, view.nodes().iter().map(AsRef::as_ref)));
-    written
-        .transpose()
-        .map(drop)
-        .map_err(|why| Error::invalid(format!("label {SCHEDULE_LABEL} cannot be used yet: {why}")))
+    Ok(())
 }
 
 /// Names the label that replaces swarm-cronjob.

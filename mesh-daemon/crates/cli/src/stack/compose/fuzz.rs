@@ -105,7 +105,7 @@ fn convert(files: &[&str], folder: &Path) -> Result<(BTreeMap<String, ServiceSpe
         return Err("the printed file differs".to_owned());
     }
     let nodes = vec![mesh_model::permission::Permissions { is_privileged: true, devices: Vec::new() }];
-    super::keys::settle(&mut stack, &super::keys::Deployed { is_upgraded: true, nodes, ..Default::default() });
+    super::keys::settle(&mut stack, &super::keys::Deployed { is_mesh: true, nodes, ..Default::default() });
     let desired = DesiredStack::new(&stack, &Namespace::new("s").unwrap())?;
     let services = desired.services.into_iter().map(|(key, service)| (key, service.spec)).collect();
     Ok((services, printed))

@@ -120,9 +120,8 @@ impl ManagerClient {
         up: impl futures_util::Stream<Item = AgentMessage> + Send + 'static,
         deadline: Duration,
     ) -> Result<Stream<ManagerMessage>, RpcError> {
-        // A manager of format 1 embeds secrets and configs in each task, so messages can be large.
         let mut client =
-            proto::dispatcher_client::DispatcherClient::new(self.service()).max_decoding_message_size(MAX_RAFT_MESSAGE);
+            proto::dispatcher_client::DispatcherClient::new(self.service()).max_decoding_message_size(MAX_MESSAGE);
         let down = within(deadline, client.session(up.map(proto::AgentMessage::from))).await?;
         Ok(convert::decode_stream(down))
     }

@@ -79,6 +79,19 @@ impl Swarm {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_is_older_than_the_previous_release_is_refused_with_the_step_to_take() {
+    const STEP: &str = "install mesh 0.4 on it first";
+    let (swarm, mut announcement) = (Swarm::new().await, at(1));
+    announcement.description.format = mesh_model::format::OLDEST_PEER - 1;
+    let refusal = swarm.refusal(1, announcement.clone(), 1).await;
+    assert!(refusal.ends_with(STEP) && swarm.node(1).status.message.ends_with(STEP), "{refusal}");
+    assert_eq!(swarm.node(1).status.state, NodeState::Down);
+    announcement.description.format += 1;
+    let _session = swarm.register(1, announcement, 1).await.unwrap();
+    assert_eq!((swarm.node(1).status.state, swarm.node(1).status.message), (NodeState::Ready, String::new()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_address_of_a_live_node_is_refused_by_name() {
     let mapped = "::ffff:192.0.2.1".parse().unwrap();
     for (claim, source) in [

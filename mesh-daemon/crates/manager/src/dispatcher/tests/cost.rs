@@ -5,7 +5,6 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use mesh_model::assignment::{AssignedTask, Report};
-use mesh_model::format;
 use mesh_model::id::ServiceId;
 use mesh_model::service::{Service, ServiceSpec};
 use mesh_model::task::{NetworkAttachmentSpec, TaskStatus};
@@ -126,42 +125,35 @@ async fn leader() -> (Store, Dispatcher, watch::Sender<Option<u64>>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_task_change_is_sent_without_its_spec_to_nodes_that_read_that() {
-    for (format, bytes) in [(format::PROGRESS, 100..500), (format::PROGRESS - 1, 100_000..110_000)] {
-        let ((store, dispatcher, _leads), id) = (leader().await, TaskId::from_u128(1));
-        let mut announcement = Announcement::default();
-        announcement.description.format = format;
-        let description = serde_json::to_vec(&announcement).unwrap().into();
-        let hello = AgentMessage::Hello(Hello { description, fetches_payloads: true, ..Hello::default() });
-        let up = futures_util::stream::iter([Ok(hello)]).chain(futures_util::stream::pending()).boxed();
-        let story = async {
-            let (mut down, mut assignments) =
-                (rpc::Dispatcher::session(&dispatcher, worker(2), up).await.unwrap(), Assignments::default());
-            let mut listen = async || {
-                let mut bytes = 0;
-                while let Ok(incoming) = tokio::time::timeout(Duration::from_secs(1), down.next()).await {
-                    if let ManagerMessage::Assignments { body, .. } = incoming.unwrap().unwrap() {
-                        assignments.apply(Batch::read(&body).unwrap().0);
-                        bytes += body.len();
-                    }
+async fn a_task_change_is_sent_without_its_spec() {
+    let ((store, dispatcher, _leads), id) = (leader().await, TaskId::from_u128(1));
+    let story = async {
+        let (mut down, mut assignments) =
+            (rpc::Dispatcher::session(&dispatcher, worker(2), connect()).await.unwrap(), Assignments::default());
+        let mut listen = async || {
+            let mut bytes = 0;
+            while let Ok(incoming) = tokio::time::timeout(Duration::from_secs(1), down.next()).await {
+                if let ManagerMessage::Assignments { body, .. } = incoming.unwrap().unwrap() {
+                    assignments.apply(Batch::read(&body).unwrap().0);
+                    bytes += body.len();
                 }
-                bytes
-            };
-            listen().await;
-            store.update(|tx| tx.modify::<Task>(id, |task| task.desired_state = TaskState::Shutdown)).await.unwrap();
-            let sent = listen().await;
-            assert!(bytes.contains(&sent), "format {format}: {sent} bytes");
-            let AssignedTask { task, drained, .. } = &assignments.tasks[&id];
-            assert_eq!(
-                (task.desired_state, *drained, task.spec.container.env[0].len()),
-                (TaskState::Shutdown, true, 100_000)
-            );
+            }
+            bytes
         };
-        tokio::select! {
-            biased;
-            () = dispatcher.run() => panic!("the store is gone"),
-            () = story => {}
-        }
+        listen().await;
+        store.update(|tx| tx.modify::<Task>(id, |task| task.desired_state = TaskState::Shutdown)).await.unwrap();
+        let sent = listen().await;
+        assert!((100..500).contains(&sent), "{sent} bytes");
+        let AssignedTask { task, drained, .. } = &assignments.tasks[&id];
+        assert_eq!(
+            (task.desired_state, *drained, task.spec.container.env[0].len()),
+            (TaskState::Shutdown, true, 100_000)
+        );
+    };
+    tokio::select! {
+        biased;
+        () = dispatcher.run() => panic!("the store is gone"),
+        () = story => {}
     }
 }
 
@@ -205,7 +197,7 @@ fn a_new_leader_sends_only_the_buckets_that_differ() {
     let mut changes = next.changes_since(node_id(1), 0);
     let whole = changes.set.len();
     changes.omit(&offer.digest);
-    let (mut batch, _) = Batch::read(&chunks::split(&changes, |item| Cow::Borrowed(item.json())).bodies[0]).unwrap();
+    let (mut batch, _) = Batch::read(&chunks::split(&changes, |item| Cow::Borrowed(item.json()))[0]).unwrap();
     let differing = batch.differing.take().unwrap();
     assert!(differing.len() == 3 && batch.set.len() < whole / 4, "{differing:?}: {} of {whole}", batch.set.len());
     batch.set.extend(offer.kept(&differing));

@@ -4,11 +4,9 @@ use mesh_model::id::ClusterId;
 use super::Fixture;
 
 #[test]
-fn the_settings_of_encryption_reach_nodes_with_their_format() {
+fn the_settings_of_encryption_reach_nodes() {
     let (mut world, id) = (Fixture::new(), ClusterId::from_u128(1));
-    world.write(|tx| tx.create(Cluster { format: 3, ..Cluster::new(id) }));
-    assert_eq!(world.assignments(1).encryption, None);
-    world.write(|tx| tx.modify::<Cluster>(id, |cluster| cluster.raise(4)));
+    world.write(|tx| tx.create(Cluster::new(id)));
     assert!(world.assignments(1).encryption.is_some());
     for (text, port) in [("4500", Some(4500)), ("0", None)] {
         let label = |cluster: &mut Cluster| {

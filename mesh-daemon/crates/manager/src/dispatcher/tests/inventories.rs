@@ -1,28 +1,25 @@
 //! Tests of the sessions of a recovered swarm.
 
 use mesh_model::cluster::{Cluster, Recovery};
-use mesh_model::format::INVENTORIES;
 use tokio::time::Instant;
 
 use super::super::inventories::ANSWER_TIMEOUT;
 use super::*;
 
 /// A node that sends its inventory unasked, as the stream cannot wait for the request.
-fn connect_as(format: u32, answer: Option<&'static str>) -> rpc::Stream<AgentMessage> {
-    let description = NodeDescription { format, ..NodeDescription::default() };
-    let hello = connect_with(&Announcement { description, ..Announcement::default() }).take(1);
+fn connect_and_send(answer: Option<&'static str>) -> rpc::Stream<AgentMessage> {
+    let hello = connect().take(1);
     let answer = futures_util::stream::iter(answer.map(|json| Ok(AgentMessage::Inventory(json.into()))));
     hello.chain(answer).chain(futures_util::stream::pending()).boxed()
 }
 
 #[tokio::test(start_paused = true)]
 async fn assignments_wait_for_the_inventories_of_all_nodes_but_not_for_ever() {
-    for (what, age, format, answer, is_asked, waits) in [
-        ("an answer", 0, INVENTORIES, Some("{}"), true, false),
-        ("an answer that cannot be read", 0, INVENTORIES, Some("["), true, false),
-        ("no answer", 0, INVENTORIES, None, true, true),
-        ("an earlier version", 0, INVENTORIES - 1, None, false, false),
-        ("a recovery long ago", 3600, INVENTORIES, None, false, false),
+    for (what, age, answer, is_asked, waits) in [
+        ("an answer", 0, Some("{}"), true, false),
+        ("an answer that cannot be read", 0, Some("["), true, false),
+        ("no answer", 0, None, true, true),
+        ("a recovery long ago", 3600, None, false, false),
     ] {
         let store = Store::local(Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
         let at = jiff::Timestamp::UNIX_EPOCH - Duration::from_secs(age);
@@ -33,7 +30,7 @@ async fn assignments_wait_for_the_inventories_of_all_nodes_but_not_for_ever() {
         let (_leads, leading) = watch::channel(Some(1));
         let (dispatcher, began) = (dispatcher(&store, leading), Instant::now());
         let adoption = dispatcher.adopt_tasks(1);
-        let mut down = rpc::Dispatcher::session(&dispatcher, worker(2), connect_as(format, answer)).await.unwrap();
+        let mut down = rpc::Dispatcher::session(&dispatcher, worker(2), connect_and_send(answer)).await.unwrap();
         let welcomed = async {
             if is_asked {
                 assert_eq!(down.next().await.unwrap().unwrap(), ManagerMessage::InventoryRequest, "{what}");

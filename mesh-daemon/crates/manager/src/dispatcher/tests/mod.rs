@@ -119,9 +119,9 @@ fn a_task_is_its_nodes_and_is_reached_by_all_while_it_runs() {
     let task = TaskId::from_u128(1);
     assert!(world.assignments(1).tasks.contains_key(&task));
     assert!(world.assignments(2).tasks.is_empty());
-    assert!(world.assignments(2).backends.is_empty(), "it does not run yet");
+    assert!(!world.assignments(2).backends[&task].serves(), "it does not run yet");
     world.change(1, |task| task.status.state = TaskState::Running);
-    assert!(!world.assignments(2).backends[&task].draining);
+    assert!(world.assignments(2).backends[&task].serves());
     world.change(1, |task| task.status.state = TaskState::Failed);
     assert!(world.assignments(2).backends.is_empty());
     assert!(world.assignments(1).tasks.contains_key(&task), "its node keeps its output");
@@ -317,11 +317,8 @@ async fn reader(configs: u128) -> Store {
 }
 
 /// The assignments that a node receives within a second, and their size.
-async fn received(dispatcher: &Dispatcher, fetches_payloads: bool) -> (Assignments, usize) {
-    let description = serde_json::to_vec(&Announcement::default()).unwrap().into();
-    let hello = AgentMessage::Hello(Hello { description, fetches_payloads, ..Hello::default() });
-    let up = futures_util::stream::iter([Ok(hello)]).chain(futures_util::stream::pending()).boxed();
-    let mut session = rpc::Dispatcher::session(dispatcher, worker(1), up).await.unwrap();
+async fn received(dispatcher: &Dispatcher) -> (Assignments, usize) {
+    let mut session = rpc::Dispatcher::session(dispatcher, worker(1), connect()).await.unwrap();
     let (mut assignments, mut bytes) = (Assignments::default(), 0);
     while let Ok(Some(incoming)) = tokio::time::timeout(Duration::from_secs(1), session.next()).await {
         if let ManagerMessage::Assignments { body, .. } = incoming.unwrap() {
@@ -334,34 +331,13 @@ async fn received(dispatcher: &Dispatcher, fetches_payloads: bool) -> (Assignmen
 }
 
 #[tokio::test(start_paused = true)]
-async fn config_data_is_sent_with_a_task_only_to_nodes_that_do_not_fetch_it() {
+async fn config_data_is_not_sent_with_a_task() {
     let (_leads, leading) = watch::channel(Some(1));
     let dispatcher = dispatcher(&reader(2).await, leading);
     dispatcher.inner.assignment_set().rebuild(&dispatcher.inner.store.view());
-    let (assignments, bytes) = received(&dispatcher, true).await;
+    let (assignments, bytes) = received(&dispatcher).await;
     assert_eq!(assignments.tasks.len(), 2);
     assert!(bytes < 10_000, "{bytes} bytes for two tasks");
-    let (assignments, _) = received(&dispatcher, false).await;
-    assert_eq!(assignments.tasks[&TaskId::from_u128(1)].configs.len(), 2);
-    // Once it runs it has them.
-    let running = |task: &mut Task| task.status.state = TaskState::Running;
-    dispatcher.inner.store.update(|tx| tx.modify(TaskId::from_u128(1), running)).await.unwrap();
-    dispatcher.inner.assignment_set().rebuild(&dispatcher.inner.store.view());
-    let (assignments, bytes) = received(&dispatcher, false).await;
-    assert!(assignments.tasks.len() == 2 && bytes < 10_000, "{bytes} bytes for two tasks");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_task_that_fits_no_message_is_rejected_with_the_reason_and_others_are_sent() {
-    let (_leads, leading) = watch::channel(Some(1));
-    let dispatcher = dispatcher(&reader(5).await, leading);
-    dispatcher.inner.assignment_set().rebuild(&dispatcher.inner.store.view());
-    let (assignments, _) = received(&dispatcher, false).await;
-    assert_eq!(assignments.tasks.keys().copied().collect::<Vec<_>>(), [TaskId::from_u128(2)]);
-    let view = dispatcher.inner.store.view();
-    let status = &view.tasks().get(TaskId::from_u128(1)).unwrap().status;
-    assert_eq!(status.state, TaskState::Rejected);
-    assert!(status.err.contains("secrets and configs count"), "{}", status.err);
 }
 
 #[tokio::test]
@@ -467,22 +443,11 @@ fn tasks_of_a_node_that_is_down_are_reached_by_nobody_and_what_it_sends_is_taken
     assert_eq!((world.assignments(2).backends.len(), world.assignments(2).members.len()), (1, 2));
 }
 
-/// A starting task opens connections, and replies must reach it. Older nodes would balance to it.
+/// A starting task opens connections, and replies must reach it.
 #[test]
-fn a_client_only_task_is_announced_once_all_nodes_support_that() {
+fn a_task_that_does_not_serve_is_announced_as_such() {
     let mut world = Fixture::new();
-    let cluster = |format| {
-        let mut cluster = mesh_model::cluster::Cluster::new(mesh_model::id::ClusterId::from_u128(1));
-        cluster.format = format;
-        cluster
-    };
-    world.write(|tx| tx.create(cluster(1)));
     world.task(1, 1, TaskState::Assigned);
-    assert!(world.assignments(2).backends.is_empty());
-    world.write(|tx| {
-        let id = tx.cluster().map(|cluster| cluster.id).unwrap();
-        tx.modify::<mesh_model::cluster::Cluster>(id, |cluster| cluster.format = 2)
-    });
     world.change(1, |task| task.status.state = TaskState::Preparing);
     let non_serving =
         |world: &mut Fixture| world.assignments(2).backends.values().map(|it| it.is_non_serving).collect::<Vec<_>>();

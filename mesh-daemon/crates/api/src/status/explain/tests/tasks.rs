@@ -10,7 +10,7 @@ async fn a_waiting_task_and_a_rolled_back_update_have_their_causes() {
     task.spec.placement.constraints = vec![format!("node.id=={}", NodeId::from_u128(4))];
     let mut failed = Task { id: TaskId::from_u128(99), ..swarm.add("back", &["open"], &none).task().clone() };
     (failed.status.state, failed.spec.force_update) = (TaskState::Failed, 1);
-    "task: non-zero exit (0): dockerexec: unhealthy container".clone_into(&mut failed.status.err);
+    "dockerexec: unhealthy container".clone_into(&mut failed.status.err);
     swarm.tasks.push(failed);
     swarm.service().update_status =
         Some(UpdateStatus { state: UpdateState::RollbackCompleted, ..UpdateStatus::default() });

@@ -75,7 +75,7 @@ impl Judge<'_> {
             "bridge" | "default" => {}
             "none" if has_networks => self.refuse(NAME, &node, "it excludes `networks`"),
             "host" if has_networks => self.drop(NAME, &node, "it excludes `networks`"),
-            "none" if self.is_too_early(NAME, &node) => {}
+            "none" if self.is_beyond_docker(NAME, &node) => {}
             "none" | "host" => {
                 if !self.extend(service, NAME, &node, &mode) {
                     return;
@@ -115,7 +115,7 @@ impl Judge<'_> {
                     Ok(option) if privileges.add_option(&option) => {
                         let confines = !option.ends_with("unconfined") && !option.ends_with("disable");
                         if privileges == Privileges::default() && service.get(NAME).is_none()
-                            || confines && self.is_too_early(&name, entry)
+                            || confines && self.is_beyond_docker(&name, entry)
                             || !self.honours(&name, entry)
                         {
                             continue;

@@ -1,4 +1,4 @@
-//! Decides what becomes of the keys that `docker stack` or mesh 0.3 have dropped, and rewrites the tree so that later stages see only
+//! Decides what becomes of the keys that `docker stack` drops, and rewrites the tree so that later stages see only
 //! those that are applied.
 //!
 //! A file that is deployed again keeps its meaning, whatever has been upgraded and whatever a node has come to allow. So each service
@@ -30,18 +30,15 @@ pub(in crate::stack) use self::mounts::warn_of_lost_options;
 const ALL: &str = "all";
 const EXCEPT: &str = " except ";
 const DOCKER: &str = "docker";
-const NEEDS_UPGRADE: &str = "it needs mesh 0.4 or newer on all nodes";
+const NEEDS_MESH: &str = "it needs a swarm of mesh";
 
 /// What is known of the swarm and the deployed stack.
 #[derive(Default)]
 pub(in crate::stack) struct Deployed {
     /// The services of the stack, by their key in the file.
     pub(in crate::stack) services: BTreeMap<String, ServiceSpec>,
-    /// The services that meshctl has last deployed without [`KEYS_LABEL`], as 0.3 does. Any other that lacks the label is Docker's, whose
-    /// deployments remove it.
-    pub(in crate::stack) unmarked: BTreeSet<String>,
-    /// Whether all nodes apply [extensions](mesh_model::extension).
-    pub(in crate::stack) is_upgraded: bool,
+    /// Whether the swarm is one of mesh. Docker applies no [extensions](mesh_model::extension).
+    pub(in crate::stack) is_mesh: bool,
     /// What each node allows.
     pub(in crate::stack) nodes: Vec<Permissions>,
     /// Whether the user has passed `--adopt-keys`.
@@ -91,12 +88,12 @@ pub(in crate::stack) fn settle(stack: &mut Stack, deployed: &Deployed) {
     }
     confinement::declare_host_network(tree);
     if !adoptable.is_empty() {
-        let head = match deployed.is_upgraded {
+        let head = match deployed.is_mesh {
             true => {
                 "These keys have no effect, as when the stack was deployed. `--adopt-keys` applies them from now on:"
             }
             false => {
-                "These keys have no effect until all nodes run mesh 0.4 or newer, and `--adopt-keys` applies them:"
+                "These keys have no effect under Docker. Once the stack runs on mesh, `--adopt-keys` applies them:"
             }
         };
         diagnostics.warn(format!("{head}\n    {}", adoptable.join("\n    ")));
@@ -107,7 +104,7 @@ impl Deployed {
     /// A service that does not exist yet has no meaning to keep.
     fn has_adopted(&self, key: &str) -> bool {
         let is_marked = |spec: &ServiceSpec| spec.labels.get(KEYS_LABEL).is_some_and(|it| it.starts_with(ALL));
-        self.services.get(key).map_or(self.is_upgraded, |live| is_marked(live) || self.is_upgraded && self.adopts)
+        self.services.get(key).map_or(self.is_mesh, |live| is_marked(live) || self.is_mesh && self.adopts)
     }
 }
 
@@ -120,11 +117,9 @@ impl Judge<'_> {
         self.live()?.labels.get(KEYS_LABEL).map(String::as_str)
     }
 
-    /// Whether the service has the meaning that `docker stack` has given it, which drops more than mesh 0.3.
+    /// Whether the service has the meaning that `docker stack` has given it. Its deployments remove [`KEYS_LABEL`].
     fn is_dockers(&self) -> bool {
-        !self.is_adopted
-            && self.live().is_some()
-            && self.mark_of_live().map_or(!self.deployed.unmarked.contains(self.key), |it| it == DOCKER)
+        !self.is_adopted && self.live().is_some() && self.mark_of_live().is_none_or(|mark| mark == DOCKER)
     }
 
     fn mark(&self, service: &mut Node) {
@@ -168,13 +163,13 @@ impl Judge<'_> {
         self.is_adopted
     }
 
-    /// Refuses a restriction of a new service while older nodes would not apply it. Returns whether it has.
-    fn is_too_early(&self, name: &str, node: &Node) -> bool {
-        let is_early = !self.is_adopted && self.live().is_none();
-        if is_early {
-            self.fail(name, node, NEEDS_UPGRADE);
+    /// Refuses a restriction of a new service that Docker would not apply. Returns whether it has.
+    fn is_beyond_docker(&self, name: &str, node: &Node) -> bool {
+        let is_refused = !self.is_adopted && self.live().is_none();
+        if is_refused {
+            self.fail(name, node, NEEDS_MESH);
         }
-        is_early
+        is_refused
     }
 
     /// Keeps a service without a key that `docker stack` has dropped.
@@ -210,11 +205,11 @@ impl Judge<'_> {
         is_honoured
     }
 
-    /// Applies a key as a container label that every earlier version has refused, so that no stack runs without it.
+    /// Applies a key as a container label without adoption. `docker stack` refuses it, so no stack runs without it.
     fn extend_at_once(&self, service: &mut Node, name: &str, node: &Node, value: &str) {
         match ContainerSpec::default().extend_by(name, value) {
             Err(why) => self.fail(name, node, &why),
-            Ok(()) if !self.deployed.is_upgraded => self.fail(name, node, NEEDS_UPGRADE),
+            Ok(()) if !self.deployed.is_mesh => self.fail(name, node, NEEDS_MESH),
             Ok(()) => service.set(&["labels", &label(name)], node.with_text(value)),
         }
     }

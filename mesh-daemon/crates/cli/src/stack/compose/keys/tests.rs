@@ -27,11 +27,11 @@ fn deploy_with(keys: &str, more: &str, deployed: &Deployed) -> Result<(ServiceSp
 fn swarm(is_privileged: bool, live: Option<&ServiceSpec>) -> Deployed {
     let services = live.map(|spec| ("a".to_owned(), spec.clone())).into_iter().collect();
     let nodes = vec![Permissions::default(), Permissions { is_privileged, devices: Vec::new() }];
-    Deployed { services, unmarked: ["a".to_owned()].into(), is_upgraded: true, nodes, adopts: false }
+    Deployed { services, is_mesh: true, nodes, adopts: false }
 }
 
-/// The spec that 0.3 has made of these keys.
-fn of_0_3(keys: &str) -> ServiceSpec {
+/// The spec of a deployed service that has not adopted these keys.
+fn unadopted(keys: &str) -> ServiceSpec {
     deploy(keys, &swarm(true, Some(&ServiceSpec::default()))).unwrap().0
 }
 
@@ -64,7 +64,7 @@ fn a_new_stack_has_each_key_and_a_deployed_one_only_once_it_adopts_it() {
     ] {
         let (new, warnings) = deploy(keys, &swarm(true, None)).unwrap();
         assert_eq!((json!(new).pointer(&pointer).unwrap_or(&Value::Null), &*warnings), (&value, ""), "{keys}");
-        let old = of_0_3(without);
+        let old = unadopted(without);
         let (again, warnings) = deploy(keys, &swarm(true, Some(&old))).unwrap();
         assert!(
             again == old && warnings.contains("`--adopt-keys` applies them from now on:\n    c.yml:2:"),
@@ -72,13 +72,13 @@ fn a_new_stack_has_each_key_and_a_deployed_one_only_once_it_adopts_it() {
         );
         assert_eq!(deploy(keys, &Deployed { adopts: true, ..swarm(true, Some(&old)) }).unwrap().0, new);
         assert_eq!(deploy(keys, &swarm(true, Some(&new))).unwrap(), (new, String::new()));
-        // Before all nodes are upgraded.
+        // In Docker's swarm.
         match deploy(keys, &Deployed::default()) {
             Ok((early, _)) => {
                 assert!(early == old && !keys.contains("security_opt") && !keys.contains("none"), "{keys}")
             }
             Err(error) => {
-                assert!(error.contains(NEEDS_UPGRADE) && (keys.contains("security_opt") || keys.contains("none")))
+                assert!(error.contains(NEEDS_MESH) && (keys.contains("security_opt") || keys.contains("none")))
             }
         }
     }
@@ -114,7 +114,8 @@ fn only_the_loss_of_a_confinement_refuses_a_new_stack_and_nothing_a_deployed_one
             true,
         ),
     ] {
-        let (old, new) = (deploy(keys, &swarm(true, Some(&of_0_3("")))).unwrap().1, deploy(keys, &swarm(true, None)));
+        let (old, new) =
+            (deploy(keys, &swarm(true, Some(&unadopted("")))).unwrap().1, deploy(keys, &swarm(true, None)));
         assert_eq!(new.is_err(), is_refused, "{keys}: {new:?}");
         for said in [old, new.map_or_else(|error| error, |(_, warnings)| warnings)] {
             assert!(
@@ -134,7 +135,7 @@ fn no_service_gains_a_right_because_a_node_has_come_to_allow_it() {
     ] {
         let (without, warnings) = deploy(keys, &swarm(false, None)).unwrap();
         assert!(
-            without.task_template == of_0_3("").task_template && warnings.contains(&format!("set {setting} in")),
+            without.task_template == unadopted("").task_template && warnings.contains(&format!("set {setting} in")),
             "{warnings}"
         );
         let (again, warnings) = deploy(keys, &swarm(true, Some(&without))).unwrap();
@@ -147,7 +148,7 @@ fn no_service_gains_a_right_because_a_node_has_come_to_allow_it() {
 #[test]
 fn a_port_answers_at_no_more_addresses_than_its_file_names() {
     let read = |ports: &str| {
-        let (spec, _) = deploy(&format!("ports: [{ports}]"), &swarm(false, Some(&of_0_3("ports: ['80:80']"))))?;
+        let (spec, _) = deploy(&format!("ports: [{ports}]"), &swarm(false, Some(&unadopted("ports: ['80:80']"))))?;
         let labels = spec.labels.iter().chain(&spec.task_template.container_spec.as_ref().unwrap().labels);
         let labels =
             labels.filter(|(name, _)| name.starts_with("mesh.")).map(|(name, value)| format!(" {name}={value}"));
@@ -169,9 +170,8 @@ fn a_port_answers_at_no_more_addresses_than_its_file_names() {
 
 #[test]
 fn what_docker_has_dropped_stays_dropped_until_it_is_adopted() {
-    let (keys, of_docker) = ("ports: ['127.0.0.1:80:80'], shm_size: 1g, tmpfs: /run", of_0_3("ports: ['80:80']"));
-    let (first, warnings) =
-        deploy(keys, &Deployed { unmarked: BTreeSet::new(), ..swarm(false, Some(&of_docker)) }).unwrap();
+    let (keys, of_docker) = ("ports: ['127.0.0.1:80:80'], shm_size: 1g, tmpfs: /run", unadopted("ports: ['80:80']"));
+    let (first, warnings) = deploy(keys, &swarm(false, Some(&of_docker))).unwrap();
     assert_eq!((&first.task_template, &first.endpoint_spec), (&of_docker.task_template, &of_docker.endpoint_spec));
     assert_eq!(warnings.lines().count(), 4, "{warnings}");
     assert_eq!(deploy(keys, &swarm(false, Some(&first))).unwrap().0, first);
@@ -182,7 +182,7 @@ fn what_docker_has_dropped_stays_dropped_until_it_is_adopted() {
 #[test]
 fn keys_that_were_refused_need_no_adoption() {
     let keys = "cpu_quota: 25000, cpu_period: 50000, mem_limit: 64m, memswap_limit: 96m, volumes_from: ['b:ro'], use_api_socket: true, cpu_shares: 512";
-    let spec = json!(of_0_3(keys).task_template);
+    let spec = json!(unadopted(keys).task_template);
     assert_eq!(
         spec["Resources"],
         json!({"Limits": {"NanoCPUs": 500_000_000, "MemoryBytes": 64 << 20}, "SwapBytes": 32 << 20})
@@ -193,7 +193,7 @@ fn keys_that_were_refused_need_no_adoption() {
         json!(["s_v", true, "/var/run/docker.sock"])
     );
     assert_eq!(labels["mesh.container.cpu_shares"], "512");
-    assert!(deploy(keys, &Deployed::default()).unwrap_err().contains("needs mesh 0.4"));
+    assert!(deploy(keys, &Deployed::default()).unwrap_err().contains(NEEDS_MESH));
 }
 
 #[test]
@@ -216,6 +216,6 @@ fn the_options_by_which_a_bridge_confines_refuse_only_a_new_stack() {
     ] {
         let networks = format!("networks: {{n: {{driver_opts: {{com.docker.network.bridge.{option}}}}}}}");
         assert_eq!(deploy_with("networks: [n]", &networks, &swarm(true, None)).is_err(), confines, "{option}");
-        assert!(deploy_with("networks: [n]", &networks, &swarm(true, Some(&of_0_3("")))).is_ok(), "{option}");
+        assert!(deploy_with("networks: [n]", &networks, &swarm(true, Some(&unadopted("")))).is_ok(), "{option}");
     }
 }
