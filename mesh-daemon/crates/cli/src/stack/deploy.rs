@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
+use mesh_deployment::planner::DEPLOYED;
 use mesh_model::permission::Permissions;
 
 use super::super::batch;
@@ -120,8 +121,13 @@ fn deployed(client: &Client, name: &Namespace<'_>, args: &Args) -> Result<keys::
     let services: Vec<Service> = client.get(&format!("/services{}", filters(&[("label", &name.filter())])))?;
     let (nodes, prefix): (Vec<crate::types::Node>, _) = (client.get("/nodes")?, name.of(""));
     let key = |spec: &crate::types::ServiceSpec| spec.name.strip_prefix(&prefix).unwrap_or(&spec.name).to_owned();
+    let history = History::new(client, name);
+    let last = history.list()?.into_iter().rfind(|it| it.description == DEPLOYED);
+    let submitted = last.map(|it| history.services(it.number)).transpose()?.unwrap_or_default();
+    let unmarked = submitted.iter().filter(|it| !it.labels.contains_key(mesh_model::service::KEYS_LABEL));
     Ok(keys::Deployed {
         services: services.into_iter().map(|it| (key(&it.spec), it.spec)).collect(),
+        unmarked: unmarked.map(key).collect(),
         is_mesh,
         nodes: nodes.iter().map(|node| Permissions::of(&node.description.engine.labels)).collect(),
         adopts: args.adopt_keys,

@@ -29,7 +29,7 @@ pub(super) enum Shape {
     Either(&'static [Shape]),
     /// A key without effect on a swarm: any value, and a warning.
     Ignored,
-    /// A key that earlier versions have dropped, whatever its value. [`super::keys`] decides what becomes of it.
+    /// A key that `docker stack` drops, whatever its value. [`super::keys`] decides what becomes of it.
     Judged,
     /// A key that is unsafe to ignore, with advice.
     Refused(&'static str),

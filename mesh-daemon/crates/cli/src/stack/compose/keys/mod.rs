@@ -37,6 +37,9 @@ const NEEDS_MESH: &str = "it needs a swarm of mesh";
 pub(in crate::stack) struct Deployed {
     /// The services of the stack, by their key in the file.
     pub(in crate::stack) services: BTreeMap<String, ServiceSpec>,
+    /// The services that meshctl has last deployed without [`KEYS_LABEL`], because it had no key to withhold from them. Any other that lacks
+    /// the label is Docker's, whose deployments remove it.
+    pub(in crate::stack) unmarked: BTreeSet<String>,
     /// Whether the swarm is one of mesh. Docker applies no [extensions](mesh_model::extension).
     pub(in crate::stack) is_mesh: bool,
     /// What each node allows.
@@ -117,9 +120,11 @@ impl Judge<'_> {
         self.live()?.labels.get(KEYS_LABEL).map(String::as_str)
     }
 
-    /// Whether the service has the meaning that `docker stack` has given it. Its deployments remove [`KEYS_LABEL`].
+    /// Whether the service has the meaning that `docker stack` has given it, which also drops `tmpfs`, `shm_size` and the addresses of ports.
     fn is_dockers(&self) -> bool {
-        !self.is_adopted && self.live().is_some() && self.mark_of_live().is_none_or(|mark| mark == DOCKER)
+        !self.is_adopted
+            && self.live().is_some()
+            && self.mark_of_live().map_or(!self.deployed.unmarked.contains(self.key), |it| it == DOCKER)
     }
 
     fn mark(&self, service: &mut Node) {

@@ -27,7 +27,7 @@ fn deploy_with(keys: &str, more: &str, deployed: &Deployed) -> Result<(ServiceSp
 fn swarm(is_privileged: bool, live: Option<&ServiceSpec>) -> Deployed {
     let services = live.map(|spec| ("a".to_owned(), spec.clone())).into_iter().collect();
     let nodes = vec![Permissions::default(), Permissions { is_privileged, devices: Vec::new() }];
-    Deployed { services, is_mesh: true, nodes, adopts: false }
+    Deployed { services, unmarked: ["a".to_owned()].into(), is_mesh: true, nodes, adopts: false }
 }
 
 /// The spec of a deployed service that has not adopted these keys.
@@ -171,7 +171,8 @@ fn a_port_answers_at_no_more_addresses_than_its_file_names() {
 #[test]
 fn what_docker_has_dropped_stays_dropped_until_it_is_adopted() {
     let (keys, of_docker) = ("ports: ['127.0.0.1:80:80'], shm_size: 1g, tmpfs: /run", unadopted("ports: ['80:80']"));
-    let (first, warnings) = deploy(keys, &swarm(false, Some(&of_docker))).unwrap();
+    let (first, warnings) =
+        deploy(keys, &Deployed { unmarked: BTreeSet::new(), ..swarm(false, Some(&of_docker)) }).unwrap();
     assert_eq!((&first.task_template, &first.endpoint_spec), (&of_docker.task_template, &of_docker.endpoint_spec));
     assert_eq!(warnings.lines().count(), 4, "{warnings}");
     assert_eq!(deploy(keys, &swarm(false, Some(&first))).unwrap().0, first);
