@@ -226,3 +226,30 @@ fn a_manager_refuses_a_swarm_whose_upgrade_to_0_4_is_unfinished_and_names_the_st
         })
         .unwrap();
 }
+
+/// The worker goes first, so that a leader of 0.4 gets its first report of the volume.
+#[test]
+#[ignore = "needs an earlier version: cargo xtask test upgrade"]
+fn a_replica_of_the_earlier_version_passes_its_anonymous_volume_on() {
+    use super::slots::{assert_log, create, docker};
+    let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
+    assert!(released.is_some(), "cargo xtask test upgrade says which version");
+    let _turn = turn();
+    let options = |_| NodeOptions { meshd: released.clone(), ..NodeOptions::default() };
+    let mut nodes = swarm_on(Testbed::new(&plan(2)).unwrap(), 1, options);
+    let out = nodes.bed.folder("out").unwrap();
+    let start_on_worker = |nodes: &Nodes, name: &str, script: &str| {
+        let options = format!("--name {name} --no-resolve-image --constraint node.role==worker --mount dst=/data");
+        create(nodes, &options, &out, script);
+        nodes.until_running(0, name, 1).unwrap();
+    };
+    start_on_worker(&nodes, "db", "echo row >>/data/rows; wc -l </data/rows >>/out/log; exec /whoami");
+    for at in [1, 0] {
+        nodes.nodes[at].install(None).unwrap();
+        until_ready(&nodes, 2);
+        // The worker reports in order, so the leader has its status of `db` once it has that of a later task.
+        start_on_worker(&nodes, &format!("later{at}"), "exec /whoami");
+    }
+    docker(&nodes, "service update -d -q --no-resolve-image --force db");
+    assert_log(&nodes, &out, "1 2");
+}

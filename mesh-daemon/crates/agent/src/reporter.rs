@@ -58,17 +58,13 @@ impl StatusReporter {
         self.inner.queued.notify_one();
     }
 
-    /// Queues the latest status again if the managers have an earlier state, as after a restore from a backup.
+    /// Queues the latest status again if the managers [lack](is_ahead) a part of it.
     pub(super) fn compare(&self, task: TaskId, held: &TaskStatus) {
         let mut waiting = self.pending();
         if waiting.statuses.contains_key(&task) {
             return;
         }
-        let Some(latest) =
-            waiting.latest.get(&task).filter(|latest| latest.run == held.run && latest.state > held.state).cloned()
-        else {
-            return;
-        };
+        let Some(latest) = waiting.latest.get(&task).filter(|latest| is_ahead(latest, held)).cloned() else { return };
         waiting.put(task, latest);
         drop(waiting);
         self.inner.queued.notify_one();
@@ -116,4 +112,11 @@ impl StatusReporter {
     pub(super) fn acknowledge(&self, number: u64) {
         self.pending().statuses.retain(|_, (of, _)| *of > number);
     }
+}
+
+/// The managers have an earlier state after a restore from a backup. One of version 0.4 does not store that a task has volumes to pass on,
+/// without which an update would start its successor on empty ones.
+fn is_ahead(latest: &TaskStatus, held: &TaskStatus) -> bool {
+    let has_volumes = |status: &TaskStatus| status.container.as_ref().is_some_and(|it| it.has_inheritable_volumes);
+    latest.run == held.run && (latest.state, has_volumes(latest)) > (held.state, has_volumes(held))
 }

@@ -175,6 +175,26 @@ async fn packets_flow_as_before_until_it_is_known_whose_the_running_containers_a
 }
 
 #[test]
+fn a_status_is_reported_again_if_the_managers_lack_a_part_of_it() {
+    let status = |state, has_inheritable_volumes| {
+        let container = mesh_model::task::ContainerStatus { has_inheritable_volumes, ..Default::default() };
+        TaskStatus { state, container: Some(container), ..TaskStatus::default() }
+    };
+    for (held, is_reported) in [
+        (status(TaskState::Starting, true), true),
+        (status(TaskState::Running, false), true),
+        (status(TaskState::Running, true), false),
+        (status(TaskState::Shutdown, false), false),
+    ] {
+        let (reporter, task) = (StatusReporter::default(), TaskId::from_u128(1));
+        reporter.put(task, status(TaskState::Running, true));
+        reporter.acknowledge(reporter.report(1).unwrap().0);
+        reporter.compare(task, &held);
+        assert_eq!(reporter.report(1).is_some(), is_reported, "{held:?}");
+    }
+}
+
+#[test]
 fn reports_fit_into_messages() {
     let reporter = StatusReporter::default();
     let err = "\u{1}".repeat(1 << 20);

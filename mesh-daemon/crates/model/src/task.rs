@@ -420,7 +420,8 @@ pub struct ContainerStatus {
     /// Whether it has no writable mount, not even a volume that its image declares.
     #[serde(skip_serializing_if = "is_default")]
     pub is_stateless: bool,
-    /// Whether it has been started with an anonymous volume at a path where its image has no files.
+    /// Whether it has been started with an anonymous volume at a path where its image has no files. A manager of version 0.4 drops the field,
+    /// so the node reports it again until it is stored.
     #[serde(skip_serializing_if = "is_default")]
     pub has_inheritable_volumes: bool,
     /// The lowest [`MAX_LISTENERS`] TCP ports on which it listens for others. A new task of its service is expected to open them too.
