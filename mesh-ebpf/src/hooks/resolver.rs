@@ -25,7 +25,7 @@ pub(crate) fn translate_port(packet: &mut TcPacket) -> Result<(), DropReason> {
     }
     let (resolver, ports): (_, Ports) = (Addr::v4(ADDRESS), packet.read_or_truncated(ip.payload_at)?);
     let (end, port) = if ip.dst == resolver && ports.dst == DNS_PORT.to_be_bytes() {
-        // A daemon of an earlier version listens on port 53 itself.
+        // Without a listener there, the query stays as it is, so that the client can match the kernel's refusal to it.
         let ports = Ports { dst: LISTEN_PORT.to_be_bytes(), ..ports };
         if !is_bound(packet.context(), resolver, ports, ip.proto) {
             return Ok(());

@@ -129,7 +129,6 @@ fn a_connection_outlasts_a_restart_a_lost_context_and_a_change_of_the_setting() 
     });
     assert_eq!(drops(&cluster.meshd[0])[0].0, "UnknownContext");
 
-    // A node without the setting is as one of an earlier version.
     for (node, tunnel_tso) in [(0, false), (0, true), (1, false), (0, false)] {
         let file = State { tunnel_tso, ..cluster.state.clone() }.file(&cluster.bed.nodes, node);
         std::thread::scope(|scope| {

@@ -451,14 +451,11 @@ impl Maps {
     }
 }
 
-/// Invalidates all cached actions of the running programs. Those of earlier versions have no cache.
+/// Invalidates all cached actions of the running programs.
 ///
 /// # Errors
 /// The map cannot be opened or written.
 pub fn invalidate_cache(pins: &Pins) -> Result<(), MapsError> {
-    if !pins.map(CACHE_VERSIONS).exists() {
-        return Ok(());
-    }
     flow_cache::raise(&mut typed(open(pins, CACHE_VERSIONS)?, CACHE_VERSIONS)?, [Dependency::NODE])
         .map_err(versions_error)
 }

@@ -4,9 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use aya::maps::{Array, Map, MapData};
+use aya::maps::MapData;
 use mesh_common::flow::{FlowSet, WAYS};
-use mesh_common::node::NodeConfig;
 use mesh_common::{cache, limits};
 
 use super::Pins;
@@ -20,7 +19,7 @@ const MIN_START: u32 = 1024;
 /// When one map is full, all get room for this many times what they hold, so that growth is rare.
 const HEADROOM: u32 = 4;
 
-/// Conntrack takes this fraction of the memory, but at least [`limits::FLOW_SETS`]: the programs of earlier versions need so many.
+/// Conntrack takes this fraction of the memory, but at least [`limits::FLOW_SETS`].
 const FLOWS_DIVISOR: u64 = 512;
 /// 1,835,008 entries in 128 MiB. A drain reads the whole table.
 const MAX_DEFAULT_FLOW_SETS: u32 = 1 << 18;
@@ -90,10 +89,7 @@ impl Sizes {
     pub(super) fn adopted(mut self, pins: &Pins) -> Self {
         let capacity = |name| Some(MapData::from_pin(pins.map(name)).ok()?.info().ok()?.max_entries());
         self.tables.iter_mut().for_each(|(name, size)| *size = capacity(name).unwrap_or(*size));
-        if let Some(sets) = capacity(FLOWS) {
-            // An earlier version that was handed a large table uses only the first sets.
-            self.flow_sets = flow_sets_in_use(pins).unwrap_or(sets).min(sets);
-        }
+        self.flow_sets = capacity(FLOWS).unwrap_or(self.flow_sets);
         self
     }
 
@@ -123,11 +119,6 @@ impl Sizes {
 /// Name and limit of each map that grows.
 pub(super) fn growing() -> impl Iterator<Item = (&'static str, u32)> {
     GROWING.iter().flatten().copied()
-}
-
-fn flow_sets_in_use(pins: &Pins) -> Option<u32> {
-    let node = Array::<_, NodeConfig>::try_from(Map::Array(MapData::from_pin(pins.map("NODE")).ok()?)).ok()?;
-    Some(node.get(&0, 0).ok()?.flow_mask + 1).filter(|sets| *sets >= limits::FLOW_SETS)
 }
 
 #[cfg(test)]

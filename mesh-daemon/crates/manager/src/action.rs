@@ -381,7 +381,7 @@ fn set_reason(tx: &mut Tx, task: TaskId, reason: Option<&Reason>) -> Result<(), 
     }
 }
 
-/// Whether a reason is stored already. It goes by the text, because an older format keeps nothing else.
+/// Whether a reason is stored already. It goes by the text, because some statuses have nothing else.
 pub(crate) fn has_text(task: &Task, reason: Option<&Reason>) -> bool {
     task.status.err == reason.map(ToString::to_string).unwrap_or_default()
 }

@@ -30,9 +30,9 @@ pub const NO_NETWORK: &str = "none";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ContainerRequest {
-    /// Creates a container on the requesting node, without starting it.
+    /// `MakeWith` the default options, as a node of version 0.4 sends it.
     Make(Box<Standalone>),
-    /// As `Make`, with options.
+    /// Creates a container on the requesting node, without starting it.
     MakeWith(Box<Standalone>, ContainerOptions),
     /// Changes a container.
     Change(TaskId, ContainerChange),

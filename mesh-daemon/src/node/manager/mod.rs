@@ -139,12 +139,8 @@ impl Manager {
             health: Arc::new(Health::new(raft.clone(), store.clone())),
             blobs: Arc::new(replica.clone()),
         };
-        let server = Arc::new(Server::new(
-            parts.key_store.credentials(),
-            admission,
-            services,
-            leader_route(&raft, &parts.peers),
-        ));
+        let route = leader_route(&raft, &parts.peers);
+        let server = Arc::new(Server::new(parts.key_store.credentials(), admission, services, route));
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         tasks.spawn(server.serve(listener, stop.clone()));

@@ -116,7 +116,7 @@ pub(crate) async fn ask<T: serde::de::DeserializeOwned>(
     node: NodeId,
     path: &str,
 ) -> Result<T, Error> {
-    let answer = relay(api, node, path, Request::new(Body::empty())).await?;
+    let answer = remote_containers::forward(api, node, path, Request::new(Body::empty())).await?;
     let status = answer.status();
     let bytes = body::read_up_to(answer.into_body(), MAX_RESPONSE_BYTES).await?;
     if status.is_success() { body::parse(&bytes) } else { Err(refusal(status, &bytes)) }
@@ -167,7 +167,7 @@ pub(crate) async fn remove(
     // The name as the client has escaped it.
     let path = format!("/volumes/{}", request.uri().path().rsplit('/').next().unwrap_or_default());
     match (other, api.containers.engine()) {
-        (Some(other), _) => relay(&api, other, &path, request).await,
+        (Some(other), _) => remote_containers::forward(&api, other, &path, request).await,
         (None, Some(socket)) => {
             crate::http::uri::set_path(&mut request, &path)?;
             engine::forward(&api, &socket, request).await
@@ -183,14 +183,6 @@ fn other_node(api: &ApiContext, node: &Node) -> Result<Option<NodeId>, Error> {
         NodeState::Down => Err(Error::unavailable("the node is down")),
         NodeState::Unknown | NodeState::Ready | NodeState::Disconnected => Ok(Some(node.id)),
     }
-}
-
-async fn relay(api: &ApiContext, node: NodeId, path: &str, request: Request<Body>) -> Result<Response<Body>, Error> {
-    let answer = remote_containers::forward(api, node, path, request).await?;
-    if answer.status() != StatusCode::NOT_FOUND {
-        return Ok(answer);
-    }
-    Err(refusal(StatusCode::NOT_FOUND, &body::read(answer.into_body()).await?))
 }
 
 /// The error in a node's response.

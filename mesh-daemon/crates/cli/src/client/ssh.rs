@@ -111,7 +111,6 @@ impl Ssh {
 async fn explain(child: &mut Child, error: &hyper::Error) -> anyhow::Error {
     match tokio::time::timeout(EXIT_TIMEOUT, child.wait()).await.ok().and_then(Result::ok).map(|status| status.code()) {
         Some(Some(127)) => anyhow!("the node has no meshctl in its PATH"),
-        Some(Some(2)) => anyhow!("the node's meshctl is too old for ssh://"),
         Some(Some(255) | None) => anyhow!("ssh has failed or lost its connection"),
         Some(Some(_)) | None => {
             anyhow!("the ssh session has failed ({error}); the node's login scripts must print nothing")

@@ -106,7 +106,7 @@ const UNKNOWN_CA: [&str; 4] = [
     "certificate signed by unknown authority",
 ];
 
-/// Precedes the reason why a node gets no session. Nodes that are too old for [`CAUSE_HEADER`] know their refusal by it.
+/// Precedes the reason why a node gets no session. A node that is refused for its age recognises the refusal by this text.
 pub const REFUSED: &str = "the node is refused: ";
 
 impl RpcError {

@@ -45,7 +45,7 @@ impl Choice {
     }
 }
 
-/// The choices in force, by interface index. An earlier version of the daemon records none.
+/// The choices in force, by interface index.
 pub fn choices(pins: &Pins) -> BTreeMap<u32, Choice> {
     let read = |entry: fs::DirEntry| {
         let choice = serde_json::from_str(fs::read_link(entry.path()).ok()?.to_str()?).ok()?;

@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::extract::State as AxumState;
 use axum::http::StatusCode;
 use mesh_model::id::TaskId;
-use mesh_model::standalone::{ContainerOptions, ContainerRequest, RunCommand};
+use mesh_model::standalone::{ContainerRequest, RunCommand};
 use mesh_model::state::TaskState;
 use mesh_model::task::TaskStatus;
 use mesh_runtime::oci::spec_check;
@@ -41,10 +41,7 @@ pub(crate) async fn create(
     let options = convert::container_options(&request.host_config)?;
     let wanted = Box::new(convert::standalone(id, name, request)?);
     spec_check::check_process(&wanted.container).map_err(|error| Error::bad(error.to_string()))?;
-    let is_plain = options == ContainerOptions::default() && wanted.ports.iter().all(|port| port.host_ip.is_none());
-    let container_request =
-        if is_plain { ContainerRequest::Make(wanted) } else { ContainerRequest::MakeWith(wanted, options) };
-    api.agent.standalone(container_request).await.map_err(|error| match error {
+    api.agent.standalone(ContainerRequest::MakeWith(wanted, options)).await.map_err(|error| match error {
         // The client would mistake a 404 for a missing image.
         Error::Refused { status: StatusCode::NOT_FOUND, message } => Error::bad(message),
         other => other,
