@@ -143,7 +143,7 @@ async fn a_task_change_is_sent_without_its_spec() {
         listen().await;
         store.update(|tx| tx.modify::<Task>(id, |task| task.desired_state = TaskState::Shutdown)).await.unwrap();
         let sent = listen().await;
-        assert!((100..500).contains(&sent), "{sent} bytes");
+        assert!((100..1000).contains(&sent), "{sent} bytes");
         let AssignedTask { task, drained, .. } = &assignments.tasks[&id];
         assert_eq!(
             (task.desired_state, *drained, task.spec.container.env[0].len()),

@@ -426,21 +426,22 @@ fn a_task_that_was_never_announced_need_not_be_drained() {
 }
 
 #[test]
-fn tasks_of_a_node_that_is_down_are_reached_by_nobody_and_what_it_sends_is_taken() {
+fn tasks_of_a_node_that_is_down_serve_nobody_and_what_it_sends_is_taken() {
     let mut world = Fixture::new();
+    let serving = |world: &mut Fixture| world.assignments(2).backends.values().filter(|it| it.serves()).count();
     world.task(1, 1, TaskState::Running);
-    assert_eq!(world.assignments(2).backends.len(), 1);
+    assert_eq!(serving(&mut world), 1);
     let vtep = vec![std::net::IpAddr::from([192, 0, 2, 1])];
     world.write(|tx| {
         tx.modify::<Node>(node_id(1), |node| (node.status.state, node.vteps) = (NodeState::Down, vtep.clone()))
     });
-    assert_eq!((world.assignments(2).backends.len(), world.assignments(2).members.len()), (0, 2));
+    assert_eq!((serving(&mut world), world.assignments(2).members.len()), (0, 2));
     // Its host rejoins as another node.
     world.write(|tx| tx.modify::<Node>(node_id(2), |node| node.vteps = vtep.clone()));
     assert_eq!(world.assignments(2).members.into_keys().collect::<Vec<_>>(), [node_id(2)]);
     world.write(|tx| tx.modify::<Node>(node_id(2), |node| node.vteps = Vec::new()));
     world.write(|tx| tx.modify::<Node>(node_id(1), |node| node.status.state = NodeState::Ready));
-    assert_eq!((world.assignments(2).backends.len(), world.assignments(2).members.len()), (1, 2));
+    assert_eq!((serving(&mut world), world.assignments(2).members.len()), (1, 2));
 }
 
 /// A starting task opens connections, and replies must reach it.
