@@ -214,17 +214,15 @@ fn a_manager_refuses_a_swarm_whose_upgrade_to_0_4_is_unfinished_and_names_the_st
         super::released::place(&mut nodes.nodes[at], &folder);
         nodes.nodes[at].start_with_daemon(meshd).unwrap();
     }
-    let names_the_step = |nodes: &Nodes| Ok(nodes.nodes[1].refused(&["node", "ls"])?.contains(UPGRADE_STEP));
+    // It still answers reads from its own copy, like any manager without a quorum.
+    let write = ["node", "update", "--label-add", "a=b", "node3"];
+    let names_the_step = |nodes: &Nodes| Ok(nodes.nodes[1].refused(&write)?.contains(UPGRADE_STEP));
     nodes.until("the newer manager names the step", names_the_step).unwrap();
     nodes.nodes[1].install(released).unwrap();
     nodes.until("0.4 raises the format", |nodes| Ok(nodes.ask(1, "/mesh/format")? == 8)).unwrap();
     nodes.nodes[1].install(None).unwrap();
     until_ready(&nodes, 3);
-    nodes
-        .until("the newer manager writes", |nodes| {
-            nodes.docker(1, &["node", "update", "--label-add", "a=b", "node3"]).map(|_| true)
-        })
-        .unwrap();
+    nodes.until("the newer manager writes", |nodes| nodes.docker(1, &write).map(|_| true)).unwrap();
 }
 
 /// The worker goes first, so that a leader of 0.4 gets its first report of the volume.
