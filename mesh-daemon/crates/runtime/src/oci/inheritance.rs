@@ -18,7 +18,6 @@ use rustix::fs::FileType;
 use super::mounting::{self, Holds, VolumeMount, path_of};
 use super::rootfs::open_inside;
 use super::state_dir::{self, Record, StateDir};
-use super::volumes::Volumes;
 use crate::RuntimeError;
 use crate::images::Digest;
 
@@ -36,11 +35,7 @@ impl Inherited {
     }
 
     /// What a new container inherits. Its root is mounted, and the caller keeps the predecessor from being removed.
-    pub(super) fn from_predecessor(
-        predecessor: &StateDir,
-        heir: &Heir<'_>,
-        volumes: &Volumes,
-    ) -> Result<Self, RuntimeError> {
+    pub(super) fn from_predecessor(predecessor: &StateDir, heir: Heir<'_>) -> Result<Self, RuntimeError> {
         let Some(record) = state_dir::read_if_valid::<Record>(&predecessor.record()) else {
             return Ok(Self::default());
         };
@@ -50,7 +45,7 @@ impl Inherited {
                 offered.push(volume);
             }
         }
-        if !offered.is_empty() && record.image_id != *heir.image && heir.has_named_files(volumes)? {
+        if !offered.is_empty() && record.image_id != *heir.image && heir.has_named_files()? {
             offered.clear();
         }
         Ok(offered.into_iter().collect())
@@ -73,15 +68,14 @@ pub(super) struct Heir<'a> {
     pub(super) directory: &'a StateDir,
     /// The id of its image.
     pub(super) image: &'a Digest,
-    /// The mounts of its spec.
-    pub(super) mounts: &'a [Mount],
+    /// The named volumes that it may write to.
+    pub(super) named: Vec<VolumeMount>,
 }
 
 impl Heir<'_> {
-    /// Whether a named volume that it writes to has files, before its image fills any.
-    fn has_named_files(&self, volumes: &Volumes) -> Result<bool, RuntimeError> {
-        for mount in self.mounts.iter().filter(|mount| mount.is_passed_on() && !mount.read_only) {
-            let named = volumes.resolve(&mount.source, mount)?;
+    /// Whether one of its named volumes has files, before its image fills any.
+    fn has_named_files(self) -> Result<bool, RuntimeError> {
+        for named in self.named {
             if named.volume.exists() && volume_has_files(named)? {
                 return Ok(true);
             }

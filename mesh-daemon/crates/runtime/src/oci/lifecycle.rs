@@ -204,8 +204,10 @@ impl Inner {
             return Inherited::kept_by(directory, &record);
         }
         let Some(predecessor) = container.predecessor else { return Ok(Inherited::default()) };
-        let heir = Heir { directory, image: &image.id, mounts: &container.spec.mounts };
-        Inherited::from_predecessor(&self.directory(&id_of(predecessor)), &heir, &self.volumes)
+        let named = container.spec.mounts.iter().filter(|mount| mount.is_passed_on() && !mount.read_only);
+        let named = named.map(|mount| self.volumes.resolve(&mount.source, mount)).collect::<Result<_, _>>()?;
+        let heir = Heir { directory, image: &image.id, named };
+        Inherited::from_predecessor(&self.directory(&id_of(predecessor)), heir)
     }
 
     fn selinux_contexts(&self, directory: &StateDir, container: &Container) -> Result<Option<Contexts>, RuntimeError> {
