@@ -120,12 +120,14 @@ fn check_device_as_group_file(node: &Node) {
     assert!(body.contains("the image has no group"), "{body}");
 }
 
-/// A path longer than `PATH_MAX` makes the archive fail after its first entries.
+/// An archive has paths longer than `PATH_MAX`. A file that cannot be read makes it fail after its first entries.
 fn check_truncated_archive(node: &Node) {
     let half = vec!["d".repeat(250); 10].join("/");
     let script = format!("mkdir -p /deep/{half} /more/{half} && mv /more /deep/{half}");
     node.docker(&["exec", "box", "sh", "-c", &script]).unwrap();
-    assert_refused(node, "cp box:/deep -", "EOF");
+    assert!(docker(node, "cp box:/deep -").contains(&format!("deep/{half}/more/{half}/")));
+    // A loopback interface has no `duplex`, so reading that file fails.
+    assert_refused(node, "cp box:/sys/devices/virtual/net/lo -", "EOF");
 }
 
 fn check_refusals(node: &Node, dir: &str) {
