@@ -107,7 +107,12 @@ reboot)
     volume=/var/lib/mesh/containers/volumes/kept/_data
     mkdir --parents "$volume" /var/lib/mesh/backups/kept
     echo row >"$volume/table"
+    bound=/var/lib/mesh/containers/mounts/kept
+    mkdir --parents "$bound"
+    mount --bind "$volume" "$bound"
     dpkg --purge mesh | tee /package/said
+    umount "$bound"
+    rmdir "$bound" "${bound%/*}"
     grep -q /var/lib/mesh/containers/volumes /package/said
     grep -q /var/lib/mesh/backups /package/said
     [ "$(cat "$volume/table")" = row ]
