@@ -1,6 +1,6 @@
 //! The services that keep data, and the evidence of what happens to it.
 //!
-//! `db` is Debian's PostgreSQL, which waits for the node that has its volume. `notes` may leave its volume behind.
+//! `db` is Debian's PostgreSQL, which has no label and so waits for the node that has its volume. `notes` may leave its volume behind.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -55,9 +55,10 @@ impl Data {
             let words: Vec<_> = line.split(' ').chain(["--health-cmd", check, IMAGE, name]).collect();
             nodes.docker(0, &words)
         };
-        create("db", "pg_isready -h 127.0.0.1 -U postgres", "--label mesh.volumes=wait -p 5432:5432")?;
-        let scratch =
-            format!("--mount src=scratch,dst=/scratch,volume-opt=type=tmpfs,volume-opt=device={SCRATCH_DEVICE}");
+        create("db", "pg_isready -h 127.0.0.1 -U postgres", "-p 5432:5432")?;
+        let scratch = format!(
+            "--label mesh.volumes=move --mount src=scratch,dst=/scratch,volume-opt=type=tmpfs,volume-opt=device={SCRATCH_DEVICE}"
+        );
         create("notes", "test -s /run/secrets/password", &scratch)?;
         for service in SERVICES {
             let log = || std::fs::read_to_string(witness.join("db.log")).unwrap_or_default();

@@ -8,7 +8,7 @@
 //! `move=N` moves the database, with one fault in one phase; moves.rs has the cases.
 //!
 //! Each node stores everything on an ext4 of its own, which a step may fill. PostgreSQL runs with a volume and
-//! `mesh.volumes=wait`, and psql inserts ten rows a second. A second service has a volume without the label. After each step the
+//! no label, and psql inserts ten rows a second. A second service has a volume and `mesh.volumes=move`. After each step the
 //! drill checks:
 //!
 //! | Check | Evidence |

@@ -118,6 +118,11 @@ impl Dispatcher for Echo {
         self.callers.lock().unwrap().push(from);
         Ok(PayloadChunk::default())
     }
+
+    async fn protections(&self, from: Peer, _: Vec<String>) -> Result<Bytes, RpcError> {
+        self.callers.lock().unwrap().push(from);
+        Ok(Bytes::new())
+    }
 }
 
 #[async_trait]

@@ -333,6 +333,10 @@ impl api::LocalTasks for FakeCluster {
         view.networks().get(network).map(|network| network.spec.annotations.name.clone())
     }
 
+    fn protections<'a>(&'a self, _: &'a [String]) -> ApiFuture<'a, mesh_daemon::model::volume::Protections> {
+        async { Err(api::Error::internal("not supported by the fake cluster")) }.boxed()
+    }
+
     fn standalone(&self, _wish: ContainerRequest) -> ApiFuture<'_, TaskStatus> {
         async { Err(api::Error::internal("not supported by the fake cluster")) }.boxed()
     }

@@ -357,4 +357,5 @@ fn a_volume_moves_from_an_engine_to_the_embedded_runtime_and_back() {
         ..NodeOptions::default()
     });
     super::volume_moves::check_there_and_back(&nodes);
+    super::default_volumes::check_protection(&nodes);
 }

@@ -161,7 +161,7 @@ fn a_swarm_is_imported_given_back_and_imported_for_good_without_losing_a_row() {
     swarm.until("Docker's update has ended", || swarm.import("--dry-run")?.run().map(|_| true)).unwrap();
     let writer = swarm.write();
     import(&swarm, "--yes");
-    assert_refused(&swarm, "--finish", &["as under Docker: ", "shop_db", "mesh.volumes=wait", "add --yes"]);
+    assert_refused(&swarm, "--finish", &["add --yes"]);
     import(&swarm, "--finish --yes");
     for at in 0..3 {
         assert_eq!(swarm.docker(at, "info -f {{.Swarm.LocalNodeState}}").unwrap(), "inactive");

@@ -18,8 +18,7 @@ fn a_slot_does_not_start_unnoticed_on_a_volume_that_has_lost_its_files() {
 /// Also run with a Docker Engine.
 pub(super) fn check_lost_files(nodes: &Nodes) {
     let (out, node) = (nodes.bed.folder("lost").unwrap(), &nodes.nodes[0].host.name);
-    let options =
-        "--name pg --label mesh.volumes=wait --mount src=pg,dst=/data --restart-delay 1s --restart-max-attempts 2";
+    let options = "--name pg --mount src=pg,dst=/data --restart-delay 1s --restart-max-attempts 2";
     let script = "trap 'echo end >>/out/log; exit' TERM; echo >/data/file; echo start >>/out/log; sleep 999 & wait";
     create(nodes, options, &out, script);
     let says = |text: &str| {
@@ -49,15 +48,14 @@ pub(super) fn check_lost_files(nodes: &Nodes) {
     nodes.until_running(0, "pg", 1).unwrap();
 
     empties("start end start end");
-    let is_removed = |nodes: &Nodes| {
-        docker(nodes, "container prune -f");
-        nodes.docker(0, &["volume", "rm", "pg"]).map(|_| true)
-    };
-    nodes.until("the volume is removed", is_removed).unwrap();
-    says("waits for its data: volume pg is gone");
+    says("waits for its data: volume pg is empty");
+    docker(nodes, "container prune -f");
+    assert!(nodes.nodes[0].refused(&["volume", "rm", "pg"]).unwrap().contains("in use by service pg"));
+    let choice = format!("meshctl volume choose pg.1 --node {node}");
+    says(&choice);
     assert_log(nodes, &out, "start end start end");
-    docker(nodes, "service update -d -q --no-resolve-image --label-add mesh.volumes=move pg");
-    says("started without its data: volume pg is gone");
+    nodes.nodes[0].meshctl(&Vec::from_iter(choice.split(' ').skip(1))).unwrap();
+    says("started without its data: volume pg is empty");
     assert_log(nodes, &out, "start end start end start");
     docker(nodes, "service rm pg");
 }

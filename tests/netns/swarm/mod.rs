@@ -13,6 +13,7 @@ mod clouds;
 mod compose_keys;
 mod dashboard;
 mod deep_trees;
+mod default_volumes;
 mod deployment;
 mod detour;
 mod diagnosis;

@@ -94,7 +94,7 @@ fn a_slot_stays_with_its_data_or_says_where_that_is() {
 
     docker(&nodes, &format!("node update --availability drain {worker}"));
     nodes.until_safe("it waits", |_| Ok(place().contains(&format!("waits for node {worker}")))).unwrap();
-    docker(&nodes, "service update -d -q --label-rm mesh.volumes db");
+    docker(&nodes, "service update -d -q --label-add mesh.volumes=move db");
     assert_log(&nodes, &out, "start end start end start end start");
     let notice = format!("data stayed on node {worker}");
     assert!(place().starts_with(&format!("{manager}:\"{notice}")), "{}", place());
@@ -436,8 +436,10 @@ fn a_service_without_tasks_is_warned_that_it_leaves_its_volume() {
         let said = nodes.nodes[0].command(&line.split(' ').collect::<Vec<_>>()).run().unwrap().stderr;
         assert!(said.contains(&format!("no longer mounts {volume},")), "{line}: {said}");
     };
-    let create =
-        |volume| format!("service create -d --name db -l mesh.volumes=wait --mount src={volume},dst=/data {IMAGE}");
+    let create = |volume| format!("service create -d --name db --mount src={volume},dst=/data {IMAGE}");
+    docker(&nodes, "volume create one");
+    let data = PathBuf::from(docker(&nodes, "volume inspect -f {{.Mountpoint}} one"));
+    std::fs::write(data.join("file"), "").unwrap();
     docker(&nodes, &create("one"));
     nodes.until_running(0, "db", 1).unwrap();
     docker(&nodes, "service scale -d db=0");
@@ -449,8 +451,6 @@ fn a_service_without_tasks_is_warned_that_it_leaves_its_volume() {
     docker(&nodes, "service rm db");
     // No task has had the second.
     warns(&create("three"), "one");
-    let said = nodes.nodes[0].command(&["service", "update", "-d", "--label-rm", "mesh.volumes", "db"]).run().unwrap();
-    assert!(said.stderr.contains("no longer has the label mesh.volumes=wait"), "{said}");
 }
 
 #[test]

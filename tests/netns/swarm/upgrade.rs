@@ -251,3 +251,45 @@ fn a_replica_of_the_earlier_version_passes_its_anonymous_volume_on() {
     docker(&nodes, "service update -d -q --no-resolve-image --force db");
     assert_log(&nodes, &out, "1 2");
 }
+
+#[test]
+#[ignore = "needs an earlier version: cargo xtask test upgrade"]
+fn a_service_of_the_earlier_version_without_a_label_stays_with_its_data() {
+    use super::slots::docker;
+    use super::volume_moves::{create, data, node_of, until_logged};
+    let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
+    assert!(released.is_some(), "cargo xtask test upgrade says which version");
+    let _turn = turn();
+    let options = |_| NodeOptions { meshd: released.clone(), ..NodeOptions::default() };
+    let mut nodes = swarm_on(Testbed::new(&plan(2)).unwrap(), 1, options);
+    let directory = nodes.bed.folder("rows").unwrap();
+    docker(&nodes, "node update --availability pause node1");
+    create(&nodes, "db", "--mount src=rows,dst=/data");
+    create(&nodes, "bound", &format!("--mount type=bind,src={},dst=/data", directory.display()));
+    docker(
+        &nodes,
+        &format!("service create -d -q --no-resolve-image --name empty --mount src=unused,dst=/data {IMAGE}"),
+    );
+    ["db", "bound", "empty"].into_iter().for_each(|service| assert_eq!(node_of(&nodes, service), "node2"));
+    docker(&nodes, "node update --availability active node1");
+    for at in [1, 0] {
+        nodes.nodes[at].install(None).unwrap();
+        until_ready(&nodes, 2);
+    }
+
+    docker(&nodes, "node update --availability drain node2");
+    nodes
+        .until("the replica without files moves", |nodes| {
+            Ok(nodes.running(0, "empty")?.iter().any(|(_, at)| at == "node1"))
+        })
+        .unwrap();
+    for service in ["db", "bound"] {
+        let waits = |nodes: &Nodes| {
+            Ok(docker(nodes, &format!("service ps --no-trunc {service}")).contains("waits for node node2"))
+        };
+        nodes.until_safe(&format!("{service} waits"), waits).unwrap();
+    }
+    docker(&nodes, "node update --availability active node2");
+    until_logged(&nodes, &data(&nodes, 1, "rows"), "+db -db +db");
+    until_logged(&nodes, &directory, "+bound -bound +bound");
+}

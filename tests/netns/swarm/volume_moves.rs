@@ -15,34 +15,34 @@ use super::{IMAGE, formed, plan, swarm, swarm_on, turn};
 const WRITER: &str = "trap 'sleep 1; echo -$0 >>/data/log; exit' TERM; echo +$0 >>/data/log; sleep 999 & wait";
 
 #[track_caller]
-fn create(nodes: &Nodes, name: &str, options: &str) {
+pub(super) fn create(nodes: &Nodes, name: &str, options: &str) {
     let line = format!("service create -d -q --no-resolve-image --name {name} --entrypoint sh {options}");
     nodes.docker(0, &Vec::from_iter(line.split(' ').chain([IMAGE, "-c", WRITER, name]))).unwrap();
 }
 
 #[track_caller]
-fn meshctl(nodes: &Nodes, line: &str) -> Output {
+pub(super) fn meshctl(nodes: &Nodes, line: &str) -> Output {
     nodes.nodes[0].meshctl_command(&Vec::from_iter(line.split(' '))).unwrap().attempt().unwrap()
 }
 
 #[track_caller]
-fn assert_said(said: &Output, is_success: bool, text: &str) {
+pub(super) fn assert_said(said: &Output, is_success: bool, text: &str) {
     assert!(said.status.success() == is_success && said.to_string().contains(text), "{text}: {said}");
 }
 
 #[track_caller]
-fn node_of(nodes: &Nodes, service: &str) -> String {
+pub(super) fn node_of(nodes: &Nodes, service: &str) -> String {
     nodes.until_running(0, service, 1).unwrap().remove(0).1
 }
 
 #[track_caller]
-fn data(nodes: &Nodes, at: usize, volume: &str) -> PathBuf {
+pub(super) fn data(nodes: &Nodes, at: usize, volume: &str) -> PathBuf {
     nodes.docker(at, &["volume", "inspect", "-f", "{{.Mountpoint}}", volume]).unwrap().into()
 }
 
 /// Creates a volume on a node and gives it a file, as `scp` would.
 #[track_caller]
-fn copy_by_hand(nodes: &Nodes, at: usize, volume: &str) -> PathBuf {
+pub(super) fn copy_by_hand(nodes: &Nodes, at: usize, volume: &str) -> PathBuf {
     nodes.docker(at, &["volume", "create", "--label", "team=shop", volume]).unwrap();
     let data = data(nodes, at, volume);
     fs::write(data.join("copied"), "by hand").unwrap();
@@ -50,7 +50,7 @@ fn copy_by_hand(nodes: &Nodes, at: usize, volume: &str) -> PathBuf {
 }
 
 #[track_caller]
-fn until_logged(nodes: &Nodes, data: &Path, expected: &str) {
+pub(super) fn until_logged(nodes: &Nodes, data: &Path, expected: &str) {
     let log = || fs::read_to_string(data.join("log")).unwrap_or_default().replace('\n', " ");
     nodes.until(expected, |_| Ok(log().trim_end() == expected)).unwrap_or_else(|error| panic!("{}: {error:#}", log()));
 }
@@ -67,7 +67,7 @@ pub(super) fn check_there_and_back(nodes: &Nodes) {
     fs::write(outside.join("secret"), "stays").unwrap();
     let script = "truncate -s 1G sparse; ln copied linked; ln -s $0 out; chown 999:998 copied; chmod 2640 copied";
     nodes.bed.wire.command(["sh", "-ec", script, &outside.display().to_string()]).dir(&first).run().unwrap();
-    create(nodes, "db", "--label mesh.volumes=wait --mount src=data,dst=/data");
+    create(nodes, "db", "--mount src=data,dst=/data");
     until_logged(nodes, &first, "+db");
     for (from, to, log) in [(1, 0, "+db -db +db"), (0, 1, "+db -db +db -db +db")] {
         assert_said(
@@ -91,8 +91,19 @@ pub(super) fn check_there_and_back(nodes: &Nodes) {
         let old = names.lines().find(|it| it.starts_with("data.moved-")).unwrap();
         assert!(self::data(nodes, from, old).join("copied").exists(), "{names}");
         assert_eq!(nodes.docker(to, &["volume", "inspect", "-f", "{{.Labels.team}}", "data"]).unwrap(), "shop");
+        check_old_node_refuses(nodes, from, to);
     }
     assert!(!docker(nodes, "service ps --no-trunc db").contains("data"), "a move leaves no notice");
+}
+
+/// A script that saves the volume on its former node must not save an empty directory.
+fn check_old_node_refuses(nodes: &Nodes, from: usize, to: usize) {
+    for prune in [["container", "prune", "-f"], ["volume", "prune", "-f"]] {
+        nodes.docker(from, &prune).unwrap();
+    }
+    let backup = ["run", "--rm", "--network=none", "-v", "data:/data:ro", "--entrypoint=sh", IMAGE, "-c", "true"];
+    let refusal = nodes.nodes[from].refused(&backup).unwrap();
+    assert!(refusal.contains(&format!("volume data has moved to node node{}", to + 1)), "{refusal}");
 }
 
 #[test]
@@ -100,7 +111,7 @@ fn what_a_move_leaves_empty_is_no_permission_to_start_without_the_data() {
     let _turn = turn();
     let nodes = swarm(2, 1);
     let first = copy_by_hand(&nodes, 1, "data");
-    create(&nodes, "db", "--label mesh.volumes=wait --mount src=data,dst=/data");
+    create(&nodes, "db", "--mount src=data,dst=/data");
     until_logged(&nodes, &first, "+db");
     assert_said(&meshctl(&nodes, "volume move data --to node1"), true, "Its old copy stays until");
     for at in [1, 0] {
@@ -109,7 +120,7 @@ fn what_a_move_leaves_empty_is_no_permission_to_start_without_the_data() {
     let nodes = formed(nodes, 1);
     assert_eq!(fs::read_dir(data(&nodes, 1, "data")).unwrap().count(), 0);
 
-    let options = "--label mesh.volumes=wait --mount src=data,dst=/data --constraint node.hostname==node2";
+    let options = "--mount src=data,dst=/data --constraint node.hostname==node2";
     let line = format!("service create -d --no-resolve-image --name db {options} {IMAGE}");
     assert_said(&meshctl(&nodes, &line), false, "has data on node node1");
     nodes.docker(1, &["volume", "create", "data"]).unwrap();
@@ -173,7 +184,7 @@ fn a_database_leaves_a_lost_node_only_by_the_command_that_it_names() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);
     let first = copy_by_hand(&nodes, 1, "data");
-    create(&nodes, "db", "--label mesh.volumes=wait --mount src=data,dst=/data");
+    create(&nodes, "db", "--mount src=data,dst=/data");
     until_logged(&nodes, &first, "+db");
     assert_said(&meshctl(&nodes, "volume choose db --node node1"), false, "db.1 runs on node node2");
     nodes.nodes[1].kill_all().unwrap();
@@ -186,7 +197,7 @@ fn a_database_leaves_a_lost_node_only_by_the_command_that_it_names() {
         .until("the old copy is outdated", |nodes| Ok(meshctl(nodes, "volume ls").stdout.contains("outdated")))
         .unwrap();
     docker(&nodes, "service rm db");
-    create(&nodes, "pg", "--label mesh.volumes=wait --mount src=data,dst=/data");
+    create(&nodes, "pg", "--mount src=data,dst=/data");
     assert_eq!(node_of(&nodes, "pg"), "node1");
 }
 
@@ -195,7 +206,7 @@ fn a_prune_on_the_target_spares_what_a_move_brings() {
     let _turn = turn();
     let nodes = swarm(2, 1);
     let first = copy_by_hand(&nodes, 1, "data");
-    create(&nodes, "db", "--label mesh.volumes=wait --mount src=data,dst=/data");
+    create(&nodes, "db", "--mount src=data,dst=/data");
     until_logged(&nodes, &first, "+db");
     std::thread::scope(|scope| {
         let moved = scope.spawn(|| meshctl(&nodes, "volume move data --to node1"));
@@ -206,4 +217,62 @@ fn a_prune_on_the_target_spares_what_a_move_brings() {
         assert_said(&moved.join().unwrap(), true, "is on node node1");
     });
     until_logged(&nodes, &data(&nodes, 0, "data"), "+db -db +db");
+}
+
+#[test]
+fn two_hosts_that_are_retired_at_once_keep_no_data() {
+    let _turn = turn();
+    let nodes = swarm(3, 1);
+    // The manager is the busiest node, so each of the others is the first choice for the other's volumes.
+    docker(
+        &nodes,
+        &format!("service create -d -q --name ballast --replicas 4 --constraint node.role==manager {IMAGE}"),
+    );
+    let services = [("a", 1), ("b", 1), ("c", 2), ("d", 2)];
+    for (name, at) in services {
+        let first = copy_by_hand(&nodes, at, name);
+        create(&nodes, name, &format!("--mount src={name},dst=/data"));
+        until_logged(&nodes, &first, &format!("+{name}"));
+    }
+    std::thread::scope(|scope| {
+        let drains = ["node2", "node3"].map(|node| {
+            let nodes = &nodes;
+            (node, scope.spawn(move || meshctl(nodes, &format!("node drain --move-volumes {node}"))))
+        });
+        for (node, drain) in drains {
+            assert_said(&drain.join().unwrap(), true, &format!("Node {node} is drained"));
+        }
+    });
+    for (name, _) in services {
+        assert_eq!(node_of(&nodes, name), "node1");
+        assert!(data(&nodes, 0, name).join("copied").exists(), "{name}");
+    }
+}
+
+#[test]
+fn a_host_is_not_retired_while_a_service_has_data_on_it() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let directory = nodes.bed.folder("rows").unwrap();
+    docker(&nodes, "node update --availability pause node1");
+    create(&nodes, "db", &format!("--mount type=bind,src={},dst=/data", directory.display()));
+    create(&nodes, "agent", "--mode global --mount src=positions,dst=/data");
+    let script = "trap 'echo keys >/data/dump; exit' TERM; sleep 999 & wait";
+    let line = "service create -d -q --no-resolve-image --name redis --entrypoint sh --mount src=keys,dst=/data";
+    nodes.docker(0, &Vec::from_iter(line.split(' ').chain([IMAGE, "-c", script]))).unwrap();
+    ["db", "agent", "redis"].into_iter().for_each(|service| assert_eq!(node_of(&nodes, service), "node2"));
+    docker(&nodes, "node update --availability active node1");
+    let is_known = |nodes: &Nodes| Ok(nodes.ask(0, "/mesh/volumes?recorded=1")?.to_string().contains("[\"db\"]"));
+    nodes.until("the managers know of the files", is_known).unwrap();
+
+    let refused = meshctl(&nodes, "node drain --move-volumes node2");
+    assert_said(&refused, false, "it is a directory of the host");
+    assert_said(&refused, false, "service agent uses it, and is global");
+    assert_eq!(docker(&nodes, "node inspect -f {{.Spec.Availability}} node2"), "active");
+
+    // The first file of the last service comes with the drain itself.
+    docker(&nodes, "service rm db agent");
+    assert_said(&meshctl(&nodes, "node drain --move-volumes node2"), true, "Node node2 is drained");
+    assert_eq!(node_of(&nodes, "redis"), "node1");
+    assert_eq!(fs::read_to_string(data(&nodes, 0, "keys").join("dump")).unwrap(), "keys\n");
 }

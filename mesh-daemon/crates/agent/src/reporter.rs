@@ -7,6 +7,7 @@ use mesh_model::assignment::Report;
 use mesh_model::id::TaskId;
 use mesh_model::state::TaskState;
 use mesh_model::task::{ContainerStatus, TaskStatus};
+use mesh_model::volume::Contents;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -114,9 +115,11 @@ impl StatusReporter {
     }
 }
 
-/// The managers have an earlier state after a restore from a backup. One of version 0.4 does not store that a task has volumes to pass on,
-/// without which an update would start its successor on empty ones.
+/// The managers have an earlier status after a restore from a backup. One of version 0.4 does not store what a task says of its mounts.
 fn is_ahead(latest: &TaskStatus, held: &TaskStatus) -> bool {
-    let has_volumes = |status: &TaskStatus| status.container.as_ref().is_some_and(|it| it.has_inheritable_volumes);
-    latest.run == held.run && (latest.state, has_volumes(latest)) > (held.state, has_volumes(held))
+    fn mounts(status: &TaskStatus) -> Option<(bool, &BTreeMap<String, Contents>)> {
+        status.container.as_ref().map(|container| (container.has_inheritable_volumes, &container.contents))
+    }
+    let has_news = latest.state == held.state && mounts(latest).is_some_and(|own| Some(own) != mounts(held));
+    latest.run == held.run && (latest.state > held.state || has_news)
 }

@@ -22,6 +22,7 @@ use mesh_model::node::Availability;
 use mesh_model::payload::Payload;
 use mesh_model::standalone::{ContainerRequest, Restarts, RunCommand, RunReply};
 use mesh_model::task::{Task, TaskStatus};
+use mesh_model::volume::Protections;
 use mesh_runtime::images::{BlobStore, Credentials};
 use mesh_runtime::{Runtime, RuntimeEvent};
 use mesh_store::Store;
@@ -130,6 +131,9 @@ pub trait Containers: Send + Sync + 'static {
 pub trait LocalTasks: Send + Sync + 'static {
     /// Sends the managers a request about a local standalone container, and returns its task status.
     fn standalone(&self, container_request: ContainerRequest) -> ApiFuture<'_, TaskStatus>;
+
+    /// Asks the managers which of these volumes of this node it must keep.
+    fn protections<'a>(&'a self, volumes: &'a [String]) -> ApiFuture<'a, Protections>;
 
     /// Sends this node's agent a command about a standalone container. None if no agent drives the container.
     fn command(&self, _: TaskId, _: RunCommand) -> BoxFuture<'_, Option<RunReply>> {

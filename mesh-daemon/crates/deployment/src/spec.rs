@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mesh_api_types::{Mount, PortConfig, Service, ServiceSpec};
+use mesh_model::home::Policy;
 use mesh_model::schedule::SCHEDULE_LABEL;
 
 /// Time for which tasks must stay running, unless the service sets an update monitor period.
@@ -50,9 +51,14 @@ pub fn writable(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
     mounts(spec).filter(|it| !it.read_only)
 }
 
-/// Whether the service has asked to stay with its data.
+/// Whether the service has `mesh.volumes=wait`, and so allows no second writer.
+pub(crate) fn is_exclusive(spec: &ServiceSpec) -> bool {
+    Policy::of(&spec.labels) == Some(Policy::Wait)
+}
+
+/// Whether the service waits for its data rather than start without it.
 pub fn keeps_data(spec: &ServiceSpec) -> bool {
-    spec.labels.get("mesh.volumes").is_some_and(|policy| policy == "wait")
+    Policy::of(&spec.labels).is_some_and(Policy::keeps_data)
 }
 
 /// The named volumes that a service can write to.
@@ -79,8 +85,10 @@ fn exchanged_volume<'a>(live: &'a [ServiceSpec], target: &'a [ServiceSpec]) -> O
     live.iter().filter(|it| keeps_data(it) && !is_job(it)).find_map(|now| {
         let is_renamed = !has(target, &now.name);
         let is_former = |it: &&ServiceSpec| it.name == now.name || is_renamed && !is_job(it) && !has(live, &it.name);
-        let then = BTreeSet::from_iter(target.iter().filter(is_former).flat_map(sources));
-        let now = BTreeSet::from_iter(sources(now));
+        // A release often has a directory of its own, so only the label makes one a database's.
+        let is_data = |source: &&str| is_exclusive(now) || !source.starts_with('/');
+        let then = BTreeSet::from_iter(target.iter().filter(is_former).flat_map(sources).filter(is_data));
+        let now = BTreeSet::from_iter(sources(now).filter(is_data));
         Some((*now.difference(&then).next()?, *then.difference(&now).next()?))
     })
 }
@@ -91,9 +99,13 @@ fn volumes_are_compared_for_each_database() {
         let spec = |(name, source): (&str, &str)| {
             let mount =
                 serde_json::json!({"Type": if source.starts_with('/') { "bind" } else { "volume" }, "Source": source});
-            let policy = if name == "web" { "move" } else { "wait" };
+            let labels = match name {
+                "web" => serde_json::json!({"mesh.volumes": "move"}),
+                "plain" => serde_json::json!({}),
+                _ => serde_json::json!({"mesh.volumes": "wait"}),
+            };
             let task = serde_json::json!({"ContainerSpec": {"Mounts": [mount]}});
-            serde_json::json!({"Name": name, "Labels": {"mesh.volumes": policy}, "TaskTemplate": task})
+            serde_json::json!({"Name": name, "Labels": labels, "TaskTemplate": task})
         };
         serde_json::from_value(stack.split(' ').filter_map(|it| it.split_once(':')).map(spec).collect()).unwrap()
     };
@@ -101,6 +113,8 @@ fn volumes_are_compared_for_each_database() {
         ("db:new web:old", "db:old", Some(("new", "old"))),
         ("db:/new", "db:/old", Some(("/new", "/old"))),
         ("pg:new", "db:old", Some(("new", "old"))),
+        ("plain:new", "plain:old", Some(("new", "old"))),
+        ("plain:/new", "plain:/old", None),
         ("pg:own", "db:own web:old", None),
         ("db:own web:new", "web:old", None),
     ] {

@@ -18,10 +18,9 @@ use mesh_model::schedule::ScheduleStatus;
 use mesh_model::service::{Endpoint, JobStatus, Service, UpdateState, UpdateStatus};
 use mesh_model::state::{Actor, TaskState};
 use mesh_model::task::{NetworkAttachment, Task, TaskStatus};
-use mesh_model::volume::Stamp;
 use mesh_model::volume_move::VolumeMove;
 use mesh_store::{Error, MAX_BYTES, Tx};
-use mesh_volume::Change;
+use mesh_volume::{Change, Grant};
 
 /// One planned change of the store.
 #[derive(Debug, Clone, PartialEq)]
@@ -209,10 +208,15 @@ pub enum Action {
         node: NodeId,
         /// The generic resources that it claims.
         resources: Vec<GenericResource>,
-        /// The notice that its slot's data is on another node.
-        notice: Option<String>,
-        /// Its [stamp](Task::stamp).
-        stamp: Stamp,
+        /// What it gets for its volumes.
+        grant: Grant,
+    },
+    /// Ends a pending task.
+    Reject {
+        /// The task.
+        task: TaskId,
+        /// Why.
+        reason: Reason,
     },
     /// Records why a task waits.
     SetReason {
@@ -261,10 +265,7 @@ impl Action {
             Self::Monitor { task, seen } => monitor(tx, *task, *seen),
             Self::Confirm(task) => on_task(tx, *task, |task| (task.restored_at, task.is_unverified) = (None, false)),
             Self::LeaveBehind { task, is_left } => on_task(tx, *task, |task| task.is_left_behind = *is_left),
-            Self::Relabel { task, policy } => on_task(tx, *task, |task| {
-                task.service_labels.remove(VOLUMES_LABEL);
-                task.service_labels.extend(policy.clone().map(|policy| (VOLUMES_LABEL.to_owned(), policy)));
-            }),
+            Self::Relabel { task, policy } => on_task(tx, *task, |task| relabel(task, policy.as_ref())),
             Self::Constrain { task, constraints } => {
                 on_task(tx, *task, |task| task.spec.placement.constraints.clone_from(constraints))
             }
@@ -295,15 +296,18 @@ impl Action {
                 })
             }
             Self::Reattach { task, version, networks } => reattach(tx, *task, *version, networks),
-            Self::Assign { task, node, resources, notice, stamp } => {
+            Self::Assign { task, node, resources, grant } => {
                 move_task(tx, *task, Actor::Scheduler, TaskState::Assigned, now, |task| {
                     task.node_id = Some(*node);
                     task.generic_resources.clone_from(resources);
-                    (task.notice, task.stamp) = (notice.clone(), stamp.clone());
+                    Grant { stamp: task.stamp, clearance: task.clearance, notice: task.notice } = grant.clone();
                     "scheduler assigned task to node".clone_into(&mut task.status.message);
                     task.status.set_reason(None);
                 })
             }
+            Self::Reject { task, reason } => move_task(tx, *task, Actor::Scheduler, TaskState::Rejected, now, |task| {
+                task.status.set_reason(Some(reason.clone()));
+            }),
             Self::SetReason { task, reason } => set_reason(tx, *task, reason.as_ref()),
             Self::Adopt(task) => tx.create(Task::clone(task)),
             Self::End(task) => end(tx, *task, now),
@@ -365,6 +369,7 @@ impl Action {
             | Self::Schedule { .. }
             | Self::NetworkRefused { .. }
             | Self::ServiceRefused { .. }
+            | Self::Reject { .. }
             | Self::SetReason { .. }
             | Self::Adopt(_)
             | Self::End(_)
@@ -458,6 +463,11 @@ fn reinstate(tx: &mut Tx, task: TaskId, successors: &[(TaskId, Version)]) -> Res
 }
 
 /// A task is marked in the transaction that counts it, so it counts once.
+fn relabel(task: &mut Task, policy: Option<&String>) {
+    task.service_labels.remove(VOLUMES_LABEL);
+    task.service_labels.extend(policy.map(|policy| (VOLUMES_LABEL.to_owned(), policy.clone())));
+}
+
 fn monitor(tx: &mut Tx, id: TaskId, seen: Monitored) -> Result<(), Error> {
     let Some(task) = tx.tasks().get(id).filter(|task| task.monitored != Some(seen)).cloned() else { return Ok(()) };
     tx.modify::<Task>(id, |task| task.monitored = Some(seen))?;

@@ -188,7 +188,7 @@ fn as_task_of(
         require(is_current, "it can write to a mount, and has another spec")?;
         let old = old.ok_or("it can write to a mount, and its slot was not on this node")?;
         (task.restored_at, task.is_unverified) = (old.restored_at, old.is_unverified);
-        (task.notice, task.stamp) = (old.notice.clone(), old.stamp.clone());
+        (task.notice, task.stamp, task.clearance) = (old.notice.clone(), old.stamp.clone(), old.clearance.clone());
     }
     Ok(task)
 }

@@ -348,13 +348,13 @@ fn load(cluster: &Cluster, view: &Tables) -> Allocator {
 fn schedule(view: &Tables, volumes: &mut Placement<'_>, now: Timestamp, pass: &mut Pass) {
     let waiting = view.tasks().iter().filter(|task| task.status.state == TaskState::Pending && is_desired(task));
     for decision in decide(view, waiting.cloned().collect(), volumes, now) {
-        let (Decision::Assign { task, .. } | Decision::Wait { task, .. }) = &decision;
+        let (Decision::Assign { task, .. } | Decision::Wait { task, .. } | Decision::Reject { task, .. }) = &decision;
         let Some(task) = view.tasks().get(*task) else { continue };
         match decision {
             Decision::Assign { node, resources, .. } => {
-                let (stamp, notice) = volumes.grant(task);
-                pass.actions.push(Action::Assign { task: task.id, node, resources, notice, stamp });
+                pass.actions.push(Action::Assign { task: task.id, node, resources, grant: volumes.grant(task) });
             }
+            Decision::Reject { reason, .. } => pass.actions.push(Action::Reject { task: task.id, reason }),
             Decision::Wait { reason, .. } => wait(task, Some(reason), pass),
         }
     }

@@ -5,13 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use mesh_model::home::Policy;
-use mesh_model::id::{ServiceId, TaskId};
+use mesh_model::id::{NodeId, ServiceId, TaskId};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_model::volume::Stamp;
 use mesh_store::{Key, Tables};
-use mesh_volume::{Doubt, Need, Place, Question, Registry, Slot, Survey, Survivor};
+use mesh_volume::{Doubt, Grant, Need, Place, Question, Registry, Slot, Survey, Survivor};
 
 use super::action::Action;
 use super::orchestrator::later;
@@ -56,8 +54,10 @@ pub(crate) struct Placement<'a> {
     volumes: &'a mut Volumes,
     now: Timestamp,
     wanted: Vec<(TaskId, Slot, Need)>,
-    /// The notices of the tasks that the scheduler has assigned.
-    notices: BTreeMap<TaskId, String>,
+    /// For the tasks with a home that the scheduler has assigned.
+    grants: BTreeMap<TaskId, Grant>,
+    /// When the first task stops waiting for the rest of its stack.
+    stack_due: Option<Timestamp>,
 }
 
 impl Volumes {
@@ -66,7 +66,8 @@ impl Volumes {
         self.answers.retain(|id, _| {
             view.tasks().get(*id).is_some_and(|it| it.desired_state <= TaskState::Complete && needs(it))
         });
-        Placement { registry: Registry::new(view), volumes: self, now, wanted: Vec::new(), notices: BTreeMap::new() }
+        let (wanted, grants, stack_due) = Default::default();
+        Placement { registry: Registry::new(view), volumes: self, now, wanted, grants, stack_due }
     }
 
     pub(crate) fn answer(&mut self, inquiry: Inquiry, survey: Survey, at: Timestamp) {
@@ -91,6 +92,10 @@ impl Placement<'_> {
         let (mut of_tasks, watched) = (Vec::new(), std::mem::take(&mut self.volumes.watched));
         for id in services.union(&watched) {
             self.registry.record(*id);
+            let misplaced =
+                self.registry.tasks().by_key(Key::Service(*id)).filter(|task| self.registry.is_misplaced(task));
+            of_tasks
+                .extend(misplaced.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }));
             let tasks = self.registry.tasks().by_key(Key::Service(*id));
             let survivors = tasks.filter(|it| it.restored_at.is_some() && it.desired_state <= TaskState::Complete);
             for task in Vec::from_iter(survivors.filter(|it| it.status.state.is_on_node()).cloned()) {
@@ -107,7 +112,7 @@ impl Placement<'_> {
 
     fn judge(&mut self, task: &Task) -> Option<Action> {
         let Some(slot) = Slot::of_task(&self.registry, task) else { return Some(Action::Confirm(task.id)) };
-        let is_asked = slot.policy == Policy::Wait && slot.volumes().next().is_some();
+        let is_asked = slot.policy.keeps_data() && slot.volumes().next().is_some();
         let is_whole = |it: &Answer| self.registry.nodes().iter().all(|node| it.survey.copies.contains_key(&node.id));
         let survey = match self.volumes.answers.get(&task.id) {
             _ if !is_asked => Arc::default(),
@@ -122,13 +127,17 @@ impl Placement<'_> {
         }
     }
 
-    /// Where a task has its data. None until the nodes have answered.
-    pub(crate) fn locate(&mut self, task: &Task, slot: &Slot) -> Option<Result<Place, Doubt>> {
-        let survey = match self.registry.need(slot) {
-            Need::Nothing => Arc::default(),
-            need => self.survey(task, slot, need)?,
-        };
-        Some(self.registry.locate(slot, &survey, self.now))
+    /// Where a task may start. None until the nodes have answered, and the rest of a new stack has come.
+    pub(crate) fn place(&mut self, task: &Task, slot: &Slot) -> Option<Result<Place, Doubt>> {
+        let need = mesh_volume::need(&self.registry, slot);
+        let survey = if need == Need::Nothing { Arc::default() } else { self.survey(task, slot, need)? };
+        let place = mesh_volume::place(&self.registry, slot, &survey, self.now);
+        let is_new = need != Need::Nothing && place.as_ref().is_ok_and(|place| place.homes.is_empty());
+        if is_new && let Some(due) = self.registry.stack_complete_at(slot, self.now) {
+            self.stack_due = Some(self.stack_due.map_or(due, |other| other.min(due)));
+            return None;
+        }
+        Some(place)
     }
 
     fn survey(&mut self, task: &Task, slot: &Slot, need: Need) -> Option<Arc<Survey>> {
@@ -141,22 +150,20 @@ impl Placement<'_> {
     }
 
     /// Notes the scheduler's decision.
-    pub(crate) fn assign(&mut self, task: &Task, slot: &Slot, place: &Place, node: mesh_model::id::NodeId) {
-        self.notices.extend(self.registry.notice(slot, place, node).map(|notice| (task.id, notice)));
+    pub(crate) fn assign(&mut self, task: &Task, slot: &Slot, place: &Place, node: NodeId) {
+        self.grants.insert(task.id, self.registry.grant(slot, place, node));
         self.registry.assign(slot, node);
     }
 
-    /// The stamp and the notice of a task that is assigned in this pass.
-    pub(crate) fn grant(&mut self, task: &Task) -> (Stamp, Option<String>) {
-        let has_volume = task.spec.container.mounts.iter().any(|mount| mount.is_passed_on());
-        let slot = Slot::of_task(&self.registry, task);
-        let stamp = (has_volume || slot.is_some()).then(|| self.registry.stamp(slot.as_ref()));
-        (stamp.unwrap_or_default(), self.notices.remove(&task.id))
+    /// The grant of a task that is assigned in this pass.
+    pub(crate) fn grant(&mut self, task: &Task) -> Grant {
+        self.grants.remove(&task.id).unwrap_or_else(|| self.registry.plain_grant(task))
     }
 
     /// What the nodes have to be asked, and when the next pass is due.
     pub(crate) fn end(self) -> (Option<Inquiry>, Option<Timestamp>) {
-        let wake = self.volumes.is_waiting().then(|| later(self.now, POLL_INTERVAL));
+        let poll = self.volumes.is_waiting().then(|| later(self.now, POLL_INTERVAL));
+        let wake = poll.into_iter().chain(self.stack_due).min();
         if self.wanted.is_empty() || self.volumes.questions >= MAX_QUESTIONS {
             return (None, wake);
         }

@@ -6,6 +6,7 @@ use super::container::{Mount, MountKind, VolumeOptions};
 use super::meta::Labels;
 use super::service::ServiceSpec;
 use super::task::Task;
+use super::volume::Contents;
 
 /// Service label that selects the [`Policy`].
 pub const VOLUMES_LABEL: &str = "mesh.volumes";
@@ -18,9 +19,11 @@ pub const MAX_HOMES: u64 = 1024;
 /// What a slot does if its home cannot take its task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
+    /// Without a label: its task stays pending if the slot has [files](Contents::Files) there, and moves otherwise.
+    Keep,
     /// It moves, as in Swarm, and says that its data stayed behind.
     Move,
-    /// Its task stays pending.
+    /// Its task stays pending, whatever its mounts hold.
     Wait,
 }
 
@@ -30,8 +33,18 @@ impl Policy {
     pub fn of(labels: &Labels) -> Option<Self> {
         match labels.get(VOLUMES_LABEL).map(String::as_str) {
             Some("ignore") => None,
+            Some("move") => Some(Self::Move),
             Some("wait") => Some(Self::Wait),
-            Some(_) | None => Some(Self::Move),
+            Some(_) | None => Some(Self::Keep),
+        }
+    }
+
+    /// Whether a slot waits for its data rather than start without it.
+    #[must_use]
+    pub const fn keeps_data(self) -> bool {
+        match self {
+            Self::Keep | Self::Wait => true,
+            Self::Move => false,
         }
     }
 }
@@ -50,10 +63,10 @@ impl ServiceSpec {
         Policy::of(&self.annotations.labels) == Some(Policy::Wait)
     }
 
-    /// Whether it can write to a named volume. A tool that only reads may run anywhere.
+    /// Whether its slots have homes, and [keep their data](Policy::keeps_data).
     #[must_use]
-    pub fn writes_to_volume(&self) -> bool {
-        self.task.container.mounts.iter().any(|mount| mount.is_passed_on() && !mount.read_only)
+    pub fn keeps_data(&self) -> bool {
+        self.home_policy().is_some_and(Policy::keeps_data)
     }
 
     /// The [directories](Mount::data_directory) of a service with `wait`.
@@ -64,7 +77,8 @@ impl ServiceSpec {
     /// The sources of the mounts that [tie](Mount::ties) a slot to its node.
     pub fn data_sources(&self) -> impl Iterator<Item = &str> {
         let policy = Policy::of(&self.annotations.labels).unwrap_or(Policy::Move);
-        self.task.container.mounts.iter().filter(move |mount| mount.ties(policy)).map(|mount| mount.source.as_str())
+        let tying = self.task.container.mounts.iter().filter(move |mount| mount.ties(policy, self.mode.is_job()));
+        tying.map(|mount| mount.source.as_str())
     }
 }
 
@@ -84,6 +98,26 @@ impl Task {
         is_global
             || self.spec.placement.constraints.iter().any(names_node)
             || (self.is_exclusive() && self.data_mounts().next().is_some())
+            || self.kept_mounts().any(|mount| self.contents_at(&mount.target) == Some(Contents::Files))
+    }
+
+    /// Whether its slot waits for the data that it may write.
+    #[must_use]
+    pub fn keeps_data(&self) -> bool {
+        self.is_exclusive() || self.kept_mounts().next().is_some()
+    }
+
+    /// The writable mounts whose files a replica waits for.
+    pub fn kept_mounts(&self) -> impl Iterator<Item = &Mount> {
+        let policy = Policy::of(&self.service_labels).filter(|policy| policy.keeps_data());
+        let is_job = self.job_iteration.is_some();
+        self.data_mounts().filter(move |mount| policy.is_some_and(|policy| mount.ties(policy, is_job)))
+    }
+
+    /// What its node has last found in the writable mount at this target. None before it has a container.
+    #[must_use]
+    pub fn contents_at(&self, target: &str) -> Option<Contents> {
+        Some(self.status.container.as_ref()?.contents.get(target).copied().unwrap_or(Contents::Files))
     }
 
     /// The mounts in which it may keep data: writable named volumes and bind mounts.
@@ -119,11 +153,17 @@ fn is_local_volume(mount: &Mount) -> bool {
 }
 
 impl Mount {
-    /// Whether it ties a slot to its node. With `wait` the user has said that all mounts do: a bind mount may hold data, and a node that
-    /// is cut off may still write to a shared disk.
+    /// Whether it can tie a slot to its node. With `wait` the user has said that all mounts do, because a node that is cut off may still
+    /// write to a shared disk. A job's directory holds its output, which its next run does not need.
     #[must_use]
-    pub fn ties(&self, policy: Policy) -> bool {
-        is_local_volume(self) || policy == Policy::Wait && (self.is_passed_on() || self.kind == MountKind::Bind)
+    pub fn ties(&self, policy: Policy, is_job: bool) -> bool {
+        let outlasts_task = self.is_passed_on() || self.kind == MountKind::Bind;
+        is_local_volume(self)
+            || match policy {
+                Policy::Move => false,
+                Policy::Keep => outlasts_task && !is_job && self.data_directory().is_some(),
+                Policy::Wait => outlasts_task,
+            }
     }
 
     /// The directory or [disk](is_disk) of the host to which it can write, as a bind mount or by the options of its volume.

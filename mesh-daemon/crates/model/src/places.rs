@@ -83,6 +83,12 @@ impl ContainerSpec {
         places
     }
 
+    /// The names of its named volumes.
+    #[must_use]
+    pub fn volume_names(&self) -> Vec<String> {
+        self.mounts.iter().filter(|mount| mount.is_passed_on()).map(|mount| mount.source.clone()).collect()
+    }
+
     /// The writable named volumes and bind mounts.
     pub fn shared_writable_mounts(&self) -> impl Iterator<Item = &Mount> {
         let is_shared =

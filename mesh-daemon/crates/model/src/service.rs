@@ -14,6 +14,7 @@ use super::id::ServiceId;
 use super::meta::{Annotations, Labels, Meta, Version};
 use super::schedule::ScheduleStatus;
 use super::task::{NetworkAttachmentSpec, RestartCondition, TaskSpec};
+use super::volume::VolumeGroup;
 
 /// The label with the name of the stack that an object belongs to.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
@@ -367,6 +368,12 @@ pub struct Service {
     /// Set from its import until that is finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub imported: Option<super::import::Imported>,
+    /// The record of `service update --force`, by which the user vouches for the service's data: the store's version at the last one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirmed: Option<Version>,
+    /// The volumes that its release needs together with its own, also for services that are still to come. None if no deployment has said.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume_group: Option<VolumeGroup>,
 }
 
 impl Service {
@@ -389,6 +396,8 @@ impl Service {
             last_move: None,
             last_step: None,
             imported: None,
+            confirmed: None,
+            volume_group: None,
         }
     }
 

@@ -128,7 +128,7 @@ impl Actor {
         match self {
             Self::Orchestrator => false, // it creates tasks in `New`, then only sets the desired state
             Self::Allocator => (from, to) == (New, Pending),
-            Self::Scheduler => (from, to) == (Pending, Assigned),
+            Self::Scheduler => from == Pending && matches!(to, Assigned | Rejected),
             Self::Agent => from.is_on_node() && from < to && to <= Rejected,
             Self::Dispatcher => from.is_on_node() && to == Orphaned,
         }

@@ -18,7 +18,7 @@ use super::payload::Payload;
 use super::reason::Reason;
 use super::resources::{GenericResource, Placement, ResourceRequirements};
 use super::state::TaskState;
-use super::volume::Stamp;
+use super::volume::{Clearance, Contents, Stamp};
 
 /// Length limit of a status error, in bytes.
 const MAX_ERROR: usize = 4096;
@@ -26,6 +26,8 @@ const MAX_ERROR: usize = 4096;
 const MAX_WORD: usize = 256;
 /// Length limit of [`ContainerStatus::listeners`].
 pub const MAX_LISTENERS: usize = 16;
+/// Length limit of [`ContainerStatus::contents`]. Further mounts count as having files.
+const MAX_CONTENTS: usize = 64;
 
 /// The task template of a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -196,6 +198,9 @@ pub struct Task {
     /// Orders it after the earlier tasks of its slot, if it has a volume. Its node writes that into the volume's [mark](super::volume::Mark).
     #[serde(default, skip_serializing_if = "is_default")]
     pub stamp: Stamp,
+    /// What its node has to know to check its data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub clearance: Clearance,
     /// The time of the restore, while only a backup places it with its data. It may go on running, but must not
     /// start.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -262,6 +267,7 @@ impl Task {
             is_left_behind: false,
             notice: None,
             stamp: Stamp::default(),
+            clearance: Clearance::default(),
             restored_at: None,
             is_unverified: false,
             may_return: false,
@@ -403,7 +409,16 @@ impl TaskStatus {
         self.notice.iter_mut().for_each(|notice| cut(notice, MAX_WORD));
         self.container.iter_mut().for_each(|container| cut(&mut container.container_id, MAX_WORD));
         self.container.iter_mut().for_each(|container| container.listeners.truncate(MAX_LISTENERS));
+        self.container.iter_mut().for_each(|container| cut_contents(&mut container.contents));
         self.ports.iter_mut().for_each(|port| cut(&mut port.name, MAX_WORD));
+    }
+}
+
+/// Keeps those of a task's [contents](ContainerStatus::contents) that a status can have.
+pub fn cut_contents(contents: &mut BTreeMap<String, Contents>) {
+    contents.retain(|target, contents| *contents != Contents::Files && target.len() <= MAX_WORD);
+    while contents.len() > MAX_CONTENTS {
+        contents.pop_last();
     }
 }
 
@@ -424,6 +439,9 @@ pub struct ContainerStatus {
     /// so the node reports it again until it is stored.
     #[serde(skip_serializing_if = "is_default")]
     pub has_inheritable_volumes: bool,
+    /// What its [data mounts](Task::data_mounts) hold, by their targets. Those that are missing have files.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub contents: BTreeMap<String, Contents>,
     /// The lowest [`MAX_LISTENERS`] TCP ports on which it listens for others. A new task of its service is expected to open them too.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub listeners: Vec<u16>,

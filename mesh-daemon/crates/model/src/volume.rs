@@ -1,16 +1,18 @@
 //! Volumes as objects of the cluster, and what nodes record of their copies. docs/design/volumes.md has the states and invariants.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::id::{NodeId, ServiceId, TaskId, VolumeId, VolumeMoveId};
-use super::meta::Meta;
+use super::meta::{Meta, Version};
 
 /// A stamp takes in no further epochs. It then includes fewer others, which can only add doubt.
 const MAX_EPOCHS: usize = 64;
 /// A mark forgets its oldest uses above this.
 const MAX_USES: usize = 32;
+/// A group takes in no further services once it has so many volumes and constraints.
+const MAX_GROUP: usize = 256;
 
 /// The files that one node has under one name. It keeps its id when it is [moved](super::volume_move), and outlives its services.
 /// A slot that starts elsewhere without the files gets another volume.
@@ -43,6 +45,88 @@ pub struct Claim {
     /// That the slot runs without some of its data. It stays until the user forces an update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notice: Option<String>,
+    /// What the slot's last task here has found in it. None if no task has said, which counts as files where the slot can write.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contents: Option<Contents>,
+    /// The record of `meshctl volume choose`: the slot is to have this copy, whatever is in it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_chosen: bool,
+}
+
+impl Claim {
+    /// A claim of which no task has reported yet.
+    #[must_use]
+    pub const fn new(user: Use, service_id: Option<ServiceId>, state: ClaimState) -> Self {
+        Self { user, service_id, state, notice: None, contents: None, is_chosen: false }
+    }
+}
+
+/// What a mount holds for the task that has it. The later kinds tie a replica more to its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Contents {
+    /// Nothing that would outlast a reboot.
+    Empty,
+    /// It is on a network file system.
+    Shared,
+    /// Whatever it has, the task has changed nothing: it only reads, or its directory has nothing newer than its container.
+    Untouched,
+    /// Files that only this node has.
+    Files,
+}
+
+/// What the managers tell a node about a task's data when they assign it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Clearance {
+    /// The service's last [confirmation](super::service::Service::confirmed).
+    pub confirmed: Option<Version>,
+    /// Whether files that the node once had are not to be waited for: the user has chosen this copy, or no slot has data there.
+    pub may_start_empty: bool,
+    /// The targets at which the slot has its data on a network file system. A node without that one must reject the task.
+    pub shares: BTreeSet<String>,
+}
+
+/// Volumes that services need together, with the constraints of those services.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeGroup {
+    /// Their names.
+    pub volumes: BTreeSet<String>,
+    /// What a node must meet to run all the services.
+    pub constraints: BTreeSet<String>,
+}
+
+impl VolumeGroup {
+    /// Adds the groups that share a volume with it, directly or through others.
+    #[must_use]
+    pub fn connected<'a>(mut self, others: impl IntoIterator<Item = &'a Self>) -> Self {
+        let mut apart = Vec::from_iter(others);
+        while self.volumes.len() + self.constraints.len() < MAX_GROUP
+            && let Some(at) = apart.iter().position(|other| !other.volumes.is_disjoint(&self.volumes))
+        {
+            let other = apart.swap_remove(at);
+            self.volumes.extend(other.volumes.iter().cloned());
+            self.constraints.extend(other.constraints.iter().cloned());
+        }
+        self
+    }
+}
+
+/// The volumes that a node asks about at a time.
+pub const MAX_PROTECTIONS: usize = 256;
+
+/// The volumes that a node must keep, by their names.
+pub type Protections = BTreeMap<String, Protection>;
+
+/// Why a node must keep a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Protection {
+    /// It is, or may be, the latest copy of the service with this name. Nothing removes it.
+    Latest(String),
+    /// It is outdated or has diverged. The user can remove it by its name, and a prune leaves it.
+    Superseded,
 }
 
 /// What is known of a slot's data in a volume.
@@ -187,9 +271,12 @@ pub struct Mark {
     /// Set from the arrival of a move's files until a container starts with them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub incoming: Option<Incoming>,
-    /// Whether a move has taken the files away, and only ended containers have kept the volume from being removed.
+    /// The name of the node to which a move has taken the files. The empty volume stays, so that no container takes it for the data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub moved_to: Option<String>,
+    /// The record of `docker volume create`: a service may start empty here. The first task of one uses it up.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_vacated: bool,
+    pub is_created: bool,
 }
 
 /// Identifies the files that a move has brought.
@@ -206,7 +293,8 @@ pub struct Incoming {
 impl Mark {
     /// Records a start. One without a stamp cannot be ordered, so it makes all uses unknown.
     pub fn add(&mut self, mut new: Use) {
-        (self.incoming, self.is_vacated) = (None, false);
+        (self.incoming, self.moved_to) = (None, None);
+        self.is_created &= new.service.is_empty();
         if new.stamp.is_empty() {
             return self.uses.retain(|_| new.service.is_empty());
         }
@@ -228,6 +316,8 @@ pub struct FoundCopy {
     pub name: String,
     /// Whether it has files that only this node has. A volume with a `device` has none.
     pub has_files: bool,
+    /// See [`Mark::is_created`].
+    pub is_created: bool,
     /// The uses in its mark.
     pub uses: Vec<Use>,
     /// The names of the containers that run with it.

@@ -2,11 +2,39 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// The table of this process.
 pub const OWN: &str = "/proc/self/mountinfo";
+
+/// The types of file systems whose files several hosts have at once.
+const NETWORK_KINDS: &[&str] = &[
+    "afs",
+    "beegfs",
+    "ceph",
+    "cifs",
+    "fuse.ceph",
+    "fuse.ceph-fuse",
+    "fuse.gcsfuse",
+    "fuse.glusterfs",
+    "fuse.juicefs",
+    "fuse.lizardfs",
+    "fuse.mfs",
+    "fuse.moosefs",
+    "fuse.rclone",
+    "fuse.s3fs",
+    "fuse.seaweedfs",
+    "fuse.sshfs",
+    "gfs2",
+    "glusterfs",
+    "gpfs",
+    "lustre",
+    "nfs",
+    "nfs4",
+    "ocfs2",
+    "smb3",
+];
 
 /// A line of the table.
 #[derive(Debug, PartialEq, Eq)]
@@ -36,6 +64,20 @@ pub struct MountEntry {
 /// Reads a file in the format of `/proc/PID/mountinfo`.
 pub fn read(path: &str) -> io::Result<Vec<MountEntry>> {
     Ok(parse(&fs::read(path)?))
+}
+
+/// Whether this is the type of a network file system.
+#[must_use]
+pub fn is_network_kind(kind: &str) -> bool {
+    NETWORK_KINDS.contains(&kind)
+}
+
+/// Whether a path without symbolic links is on a network file system. A host that boots from one has it for itself.
+#[must_use]
+pub fn is_on_network(table: &[MountEntry], path: &Path) -> bool {
+    let above = table.iter().filter(|mount| path.starts_with(&mount.point));
+    let innermost = above.max_by_key(|mount| mount.point.components().count());
+    innermost.is_some_and(|mount| mount.point.parent().is_some() && is_network_kind(&mount.kind))
 }
 
 pub(crate) fn parse(table: &[u8]) -> Vec<MountEntry> {
@@ -95,4 +137,16 @@ fn paths_are_unescaped_and_a_replaced_root_is_told() {
     let private = entry(b"36 35 98:0 / /a rw - tmpfs  rw").unwrap();
     assert!(private.is_private && !private.is_read_only && !private.is_deleted);
     assert_eq!(entry(b""), None);
+}
+
+#[test]
+fn the_innermost_mount_says_whether_a_path_is_on_the_network() {
+    let line = |(point, kind)| format!("1 1 0:1 / {point} rw - {kind} source rw\n");
+    let mounts = [("/", "nfs"), ("/mnt/share", "autofs"), ("/mnt/share", "nfs4"), ("/mnt/share/disk", "ext4")];
+    let table = parse(String::from_iter(mounts.map(line)).as_bytes());
+    for (path, expected) in
+        [("/srv", false), ("/mnt/share/a", true), ("/mnt/shared", false), ("/mnt/share/disk/a", false)]
+    {
+        assert_eq!(is_on_network(&table, Path::new(path)), expected, "{path}");
+    }
 }

@@ -54,16 +54,46 @@ pub fn has_files(data: &Path) -> bool {
     }
 }
 
+/// Whether this is the name of an anonymous volume.
+#[must_use]
+pub fn is_generated(name: &str) -> bool {
+    name.len() == GENERATED_NAME_LEN && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 /// The file that keeps a prune from a volume while an import can be undone.
 #[must_use]
 pub fn hold(data: &Path) -> PathBuf {
     data.with_file_name("mesh-import")
 }
 
-/// Whether a prune leaves a volume alone: an import holds it, or a move has brought files with which no container has started yet.
+/// Whether a prune leaves a volume alone: an import holds it, a move has brought files with which no container has started yet, or it says
+/// where a move has taken its files.
 pub async fn is_spared(runtime: &dyn Runtime, volume: &str) -> bool {
     let Ok(Some((data, _))) = runtime.find_volume(volume).await else { return false };
-    crate::oci::blocking(move || Ok(read(&data).incoming.is_some() || hold(&data).exists())).await.unwrap_or(true)
+    let look = move || {
+        let mark = read(&data);
+        Ok(mark.incoming.is_some() || mark.moved_to.is_some() || hold(&data).exists())
+    };
+    crate::oci::blocking(look).await.unwrap_or(true)
+}
+
+/// Checks that a standalone container would not take an emptied volume for the data.
+///
+/// # Errors
+/// A sentence for the user: a move has taken the files of one of these volumes away.
+pub async fn check_not_moved(runtime: &dyn Runtime, volumes: &[String]) -> Result<(), String> {
+    for volume in volumes {
+        let Ok(Some((data, _))) = runtime.find_volume(volume).await else { continue };
+        let moved_to = crate::oci::blocking(move || Ok(read(&data).moved_to.filter(|_| !has_files(&data)))).await;
+        if let Ok(Some(node)) = moved_to {
+            let node = if node.is_empty() { "another node".to_owned() } else { format!("node {node}") };
+            return Err(format!(
+                "volume {volume} has moved to {node}: run the container there, or run `docker volume create {volume}` to use an \
+                 empty volume here"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Records that a container is about to write to a volume.
@@ -71,33 +101,32 @@ pub async fn is_spared(runtime: &dyn Runtime, volume: &str) -> bool {
 /// # Errors
 /// The volume cannot be found, or its mark cannot be written.
 pub async fn add_use(runtime: &dyn Runtime, volume: &str, user: Use) -> Result<(), RuntimeError> {
-    change_named(runtime, volume, |mark| mark.add(user)).await
+    change_named(runtime, volume, |mark, _| mark.add(user)).await
 }
 
-/// Records that a user has created a volume, which may exist already.
+/// Records that a user has created a volume, which may exist already. One with files says nothing about starting empty.
 ///
 /// # Errors
 /// The volume cannot be found, or its mark cannot be written.
 pub async fn note_creation(runtime: &dyn Runtime, volume: &str) -> Result<(), RuntimeError> {
-    change_named(runtime, volume, |mark| mark.is_vacated = false).await
+    change_named(runtime, volume, |mark, data| (mark.moved_to, mark.is_created) = (None, !has_files(data))).await
 }
 
 async fn change_named(
     runtime: &dyn Runtime,
     volume: &str,
-    edit: impl FnOnce(&mut Mark) + Send + 'static,
+    edit: impl FnOnce(&mut Mark, &Path) + Send + 'static,
 ) -> Result<(), RuntimeError> {
     let Some((data, _)) = runtime.find_volume(volume).await? else { return Ok(()) };
-    crate::oci::blocking(move || change(&data, edit).map_err(RuntimeError::file("mark", &data))).await
+    crate::oci::blocking(move || change(&data, |mark| edit(mark, &data)).map_err(RuntimeError::file("mark", &data)))
+        .await
 }
 
-/// The node's volumes whose names are wanted. What a move has left empty counts as removed: it would pass for the user's word that a
-/// service is to start empty here.
+/// The node's volumes whose names are wanted. What a move has left empty counts as removed.
 ///
 /// # Errors
 /// The runtime cannot list them.
 pub async fn copies(runtime: &dyn Runtime, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<FoundCopy>, RuntimeError> {
-    let is_generated = |name: &str| name.len() == GENERATED_NAME_LEN && name.bytes().all(|it| it.is_ascii_hexdigit());
     let mut found = Vec::new();
     for (name, running) in runtime.volume_users().await? {
         if is_wanted(&name) && !is_generated(&name) {
@@ -107,8 +136,8 @@ pub async fn copies(runtime: &dyn Runtime, is_wanted: impl Fn(&str) -> bool) -> 
     let look = move || {
         let copies = found.into_iter().filter_map(|(name, running, data, spec)| {
             let has_files = !spec.options.contains_key("device") && has_files(&data);
-            let Mark { uses, is_vacated, .. } = read(&data);
-            (has_files || !is_vacated).then_some(FoundCopy { name, has_files, uses, running })
+            let Mark { uses, moved_to, is_created, .. } = read(&data);
+            (has_files || moved_to.is_none()).then_some(FoundCopy { name, has_files, is_created, uses, running })
         });
         Ok(copies.collect())
     };

@@ -1,25 +1,31 @@
 //! Decides on which node a slot has its data, from the stored volumes and a [`Survey`] of the nodes. It does no I/O, and orders nothing by
 //! a clock. docs/design/volumes.md has the states and invariants, and the manager's simulation checks them.
 //!
-//! All decisions are methods of [`Registry`], a working copy of the store. The leader's controller runs them and commits what they have
-//! changed. The API runs them to refuse a spec early, and stores only the user's choices.
+//! [`place`] is the one rule of placement. It reads a [`Registry`], a working copy of the store, whose methods record what tasks have done
+//! and what users have chosen. The leader's controller commits those changes. The API runs the same rule to refuse a spec early.
 
+mod admission;
 mod choice;
+mod copy;
 mod doubt;
 mod findings;
-mod locate;
+mod grant;
+mod group;
+mod latest;
 pub mod moves;
+mod place;
+mod protection;
 mod record;
 mod recovery;
 mod registry;
-mod site;
 mod slot;
 mod survey;
 
-pub use self::choice::unplaced_slots;
+pub use self::admission::unplaced_slots;
 pub use self::doubt::Doubt;
 pub use self::findings::{VolumeState, former_volume};
-pub use self::locate::{Need, Place};
+pub use self::grant::Grant;
+pub use self::place::{Need, Place, need, place};
 pub use self::recovery::{Survivor, absent_hosts, doubt_all};
 pub use self::registry::{Change, Registry};
 pub use self::slot::Slot;

@@ -8,17 +8,18 @@ use mesh_model::meta::Meta;
 use mesh_model::node::{Availability, Node, NodeState};
 use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec};
-use mesh_model::volume::{ClaimState, Use};
+use mesh_model::volume::{Claim, ClaimState, Use};
 use mesh_model::volume_move::{MovePhase, MoveProgress, VolumeMove};
 use mesh_store::Key;
 
+use super::doubt::Cause;
 use super::slot::Kind;
 use super::{Doubt, Place, Registry, Slot};
 
 /// The volumes of one move. One transaction gives them their new node.
 pub const MAX_VOLUMES: usize = 32;
-/// Only the label ties a slot to a directory.
-const STAYS: &str = "if that need not move, set mesh.volumes=move until the volume has";
+/// The label `move` ties a slot to no directory.
+const STAYS: &str = "if that need not move, give its service the label mesh.volumes=move";
 
 impl Registry {
     /// A move of a volume, and of all others that its slots have.
@@ -32,6 +33,9 @@ impl Registry {
         from: NodeId,
         to: Option<NodeId>,
     ) -> Result<VolumeMove, String> {
+        if volume.starts_with('/') {
+            return Err(format!("it is a directory of the host, and no named volume: {STAYS}"));
+        }
         let (volumes, phase, progress) = (vec![volume.to_owned()], MovePhase::Queued, MoveProgress::default());
         let (meta, inodes, error) = (Meta::default(), Vec::new(), String::new());
         let mut new = VolumeMove { id, meta, volumes, from, to, phase, attempt: 0, inodes, progress, error };
@@ -103,7 +107,11 @@ impl Registry {
             ));
         }
         for volume in it.volumes.iter().filter_map(|source| self.on(node.id, source)) {
-            if let Some(claim) = self.current_claims(volume).next() {
+            let has_data = |claim: &&Claim| {
+                let slot = self.claimant(volume, claim);
+                slot.is_some_and(|slot| slot.source(&volume.source).is_some_and(|source| slot.has_data(source, claim)))
+            };
+            if let Some(claim) = volume.claims.iter().find(has_data) {
                 let (source, Use { service, slot, .. }) = (&volume.source, &claim.user);
                 return Err(format!("node {name} has a volume {source} of its own, which {service}.{slot} uses"));
             }
@@ -151,24 +159,27 @@ impl Registry {
         specs
     }
 
-    /// A volume that one of its slots has too. A slot with data that cannot be moved forbids it.
+    /// A volume that one of its slots has too, or a job that mounts one of its volumes. A slot with data that cannot be moved forbids it.
     fn further_volume(&self, it: &VolumeMove) -> Result<Option<String>, String> {
-        let running =
-            self.users(it).into_iter().filter_map(|task| Slot::of_task(self, &task)).filter(|it| !it.is_job());
-        for slot in self.slots(it).into_iter().chain(running) {
+        let running = self.users(it).into_iter().filter_map(|task| Slot::of_task(self, &task));
+        let jobs = self.services().iter().filter(|service| service.spec.mode.is_job());
+        let jobs = jobs.filter_map(|job| Slot::of_service(job, 1));
+        let jobs = jobs.filter(|job| job.volumes().any(|name| it.volumes.contains(name)));
+        for slot in self.slots(it).into_iter().chain(running).chain(jobs) {
             for source in &slot.sources {
                 let is_here = self.on(it.from, &source.name).is_some();
+                let held = self.held(&slot.user, &source.name).map(|(_, claim)| claim);
                 match source.kind {
                     Kind::Volume if is_here && !it.volumes.contains(&source.name) => {
                         return Ok(Some(source.name.clone()));
                     }
-                    Kind::Device | Kind::Directory => {
+                    Kind::Device | Kind::Directory if held.is_some_and(|claim| slot.has_data(source, claim)) => {
                         let (service, name) = (&slot.user.service, &source.name);
                         return Err(format!(
                             "service {service} has data in {name}, which is no plain named volume: {STAYS}"
                         ));
                     }
-                    Kind::Volume | Kind::Other => {}
+                    Kind::Volume | Kind::Device | Kind::Directory | Kind::Other => {}
                 }
             }
         }
@@ -221,12 +232,13 @@ impl Registry {
     pub(crate) fn during_moves(&self, slot: &Slot, mut place: Place) -> Result<Place, Doubt> {
         for it in self.moves_of(slot).into_iter().filter(|it| it.phase.is_undecided()) {
             let is_home = place.homes.iter().any(|(node, _)| *node == it.from);
-            let volume = it.volumes.first().map_or("", String::as_str);
             if is_home && it.phase.holds_tasks() {
-                let fix = format!("it starts when that is done, or after `meshctl volume move {volume} --cancel`");
-                return Err(Doubt::of_others(format!("volume {volume} is being moved"), fix));
+                return Err(Doubt::new(
+                    slot,
+                    Cause::Moving { volume: it.volumes.first().cloned().unwrap_or_default() },
+                ));
             }
-            place.is_binding |= is_home;
+            place.waits |= is_home;
         }
         Ok(place)
     }

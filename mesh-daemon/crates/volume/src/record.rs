@@ -1,14 +1,15 @@
 //! Keeps the claims up to date with the tasks. Everything here follows from the store, so a new leader records the same.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_model::volume::{Claim, ClaimState};
+use mesh_model::volume::{Claim, ClaimState, Contents};
 use mesh_store::Key;
 
+use super::doubt::Notice;
 use super::{Registry, Slot};
 
 impl Registry {
@@ -20,10 +21,11 @@ impl Registry {
         tasks.filter(is_placed).for_each(|task| slots.entry(task.slot).or_default().push(Arc::clone(task)));
         for tasks in slots.values_mut() {
             tasks.sort_by_key(|task| std::cmp::Reverse((is_live(task), task.meta.version)));
-            let mut last = None;
+            let (mut last, mut reported) = (None, BTreeSet::new());
             for task in tasks.iter() {
                 let (Some(slot), Some(node)) = (Slot::of_task(self, task), task.node_id) else { continue };
                 self.record_task(&slot, task, node, tasks);
+                self.record_contents(&slot, task, node, &mut reported);
                 last = Some(slot);
             }
             last.into_iter().for_each(|slot| self.withdraw(&slot, tasks));
@@ -40,21 +42,51 @@ impl Registry {
             volume.node == node && volume.source == source && claim.state != ClaimState::Left
         };
         if !self.claims(&slot.user).any(is_here) {
-            let (user, state) = (slot.user.clone(), ClaimState::Assigned);
-            let claim = Claim { user, service_id: slot.service_id, state, notice: None };
+            let contents = slot.source(source).filter(|own| !own.is_writable()).map(|_| Contents::Untouched);
+            let claim = Claim { contents, ..Claim::new(slot.user.clone(), slot.service_id, ClaimState::Assigned) };
             self.change(node, source, |volume| volume.claims.push(claim));
         }
     }
 
-    /// The sources that a slot claims. A job claims none that a service has.
+    /// The sources that a slot claims. A job claims none that it only reads, or that a service writes to.
     fn claimed(&self, slot: &Slot) -> Vec<String> {
-        slot.sources.iter().map(|it| it.name.clone()).filter(|it| !slot.is_job() || !self.has_owner(it)).collect()
+        let own = slot
+            .sources
+            .iter()
+            .filter(|source| !slot.is_job() || source.is_writable() && !self.has_owner(&source.name));
+        own.map(|source| source.name.clone()).collect()
+    }
+
+    /// Gives each claim what the slot's last task on its node has found. `reported` has the claims of which a later task has told.
+    fn record_contents(&mut self, slot: &Slot, task: &Task, node: NodeId, reported: &mut BTreeSet<(NodeId, String)>) {
+        for source in &slot.sources {
+            let is_of_task = |claim: &Claim| {
+                let is_last = claim.user.stamp == task.stamp && (has_started(task) || !task.stamp.is_empty());
+                let is_own = claim.user.is_alike(&slot.user) && claim.state != ClaimState::Assigned;
+                is_own && (is_last || serves(task))
+            };
+            let claim =
+                self.on(node, &source.name).and_then(|volume| volume.claims.iter().find(|claim| is_of_task(claim)));
+            let Some((known, found)) = claim.map(|claim| claim.contents).zip(source.reported_by(task)) else {
+                continue;
+            };
+            let has_files = known == Some(Contents::Files);
+            let is_kept = known == Some(found) || has_files && found == Contents::Untouched;
+            if reported.insert((node, source.name.clone())) && !is_kept {
+                self.change(node, &source.name, |volume| {
+                    for claim in volume.claims.iter_mut().filter(|claim| is_of_task(claim)) {
+                        if claim.state == ClaimState::Left && known.is_some() && found == Contents::Files {
+                            claim.notice = Some(Notice::LateFiles.to_string());
+                        }
+                        claim.contents = Some(found);
+                    }
+                });
+            }
+        }
     }
 
     fn record_task(&mut self, slot: &Slot, task: &Task, node: NodeId, tasks: &[Arc<Task>]) {
-        let has_started = task.has_written()
-            || task.status.state >= TaskState::Starting
-                && !matches!(task.status.state, TaskState::Rejected | TaskState::Shutdown);
+        let has_started = has_started(task);
         let is_proof = serves(task) && task.restored_at.is_none();
         for source in self.claimed(slot) {
             let held = self.held(&slot.user, &source).map(|(volume, claim)| (volume.node, claim.clone()));
@@ -93,8 +125,8 @@ impl Registry {
     /// Keeps the task's notice for its successors, and the node's name for the time after its removal.
     fn record_words(&mut self, slot: &Slot, task: &Task, node: NodeId) {
         let service = task.service_id.and_then(|id| self.services().get(id));
-        // A forced update has acknowledged the notices of the tasks before it.
-        let is_told = service.is_some_and(|it| it.spec.task.force_update == task.spec.force_update);
+        // A confirmation has acknowledged the notices of the tasks before it.
+        let is_told = service.is_some_and(|service| service.confirmed == task.clearance.confirmed);
         let name = self.nodes().get(node).map(|it| it.name().to_owned()).filter(|it| !it.is_empty());
         let Some((volume, claim)) = self.home(slot).filter(|(it, claim)| it.node == node && claim.state.is_held())
         else {
@@ -133,4 +165,9 @@ pub(crate) fn is_live(task: &Task) -> bool {
 
 fn serves(task: &Task) -> bool {
     is_live(task) && matches!(task.status.state, TaskState::Running | TaskState::Complete)
+}
+
+fn has_started(task: &Task) -> bool {
+    let is_cancelled = matches!(task.status.state, TaskState::Rejected | TaskState::Shutdown);
+    task.has_written() || task.status.state >= TaskState::Starting && !is_cancelled
 }

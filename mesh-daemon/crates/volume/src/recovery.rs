@@ -6,16 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
+use mesh_model::id::NodeId;
 use mesh_model::node::{Node, NodeState};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_model::volume::{ClaimState, Volume};
+use mesh_model::volume::{Claim, ClaimState, Contents, FoundCopy, Volume};
 use mesh_model::volume_move::{MovePhase, VolumeMove};
 use mesh_store::{Error, Store, Tables, is_current};
 
-use super::doubt::MAX_NAMED;
-use super::site::{Site, latest};
-use super::{Doubt, Place, Registry, Slot, Survey};
+use super::copy::VolumeCopy;
+use super::doubt::{Cause, MAX_NAMED};
+use super::slot::{Kind, Source};
+use super::{Registry, Slot, Survey};
 
 /// For so long after a recovery, a first placement needs the answer of every host.
 const ABSENCE_PERIOD: SignedDuration = SignedDuration::from_hours(7 * 24);
@@ -90,49 +92,72 @@ pub(crate) fn name_or_id(node: &Node) -> String {
 }
 
 impl Registry {
-    /// A volume of the slot that only a backup knows. An update that exchanges it does not end the doubt.
+    /// A volume with data of the slot that only a backup knows. An update that exchanges it does not end the doubt.
     pub(crate) fn doubted(&self, slot: &Slot) -> Option<&Arc<Volume>> {
-        let doubted = self.claims(&slot.user).filter(|(_, claim)| claim.state.is_in_doubt());
-        let mut own =
-            doubted.filter(|(it, claim)| slot.source(&it.source).is_some() || claim.service_id == slot.service_id);
+        let has_data = |(volume, claim): &(&Arc<Volume>, &Claim)| match slot.source(&volume.source) {
+            Some(source) => slot.has_data(source, claim),
+            None => {
+                let had_files = matches!(claim.contents, None | Some(Contents::Files));
+                claim.service_id == slot.service_id && (slot.waits() || had_files)
+            }
+        };
         let is_verified = self.home(slot).is_some_and(|(_, claim)| claim.state.is_held() && !claim.state.is_in_doubt());
-        own.next().filter(|_| !is_verified).map(|(volume, _)| volume)
+        let mut doubted = self.claims(&slot.user).filter(|(_, claim)| claim.state.is_in_doubt() && !is_verified);
+        doubted.find(has_data).map(|(volume, _)| volume)
     }
 
-    /// The copies beside the slot's home that it may have used since the backup. Version 0.3 has left no marks, so those count too.
-    pub(crate) fn rivals<'a>(&'a self, slot: &'a Slot, survey: &'a Survey, home: &Volume) -> Vec<Site<'a>> {
-        let is_unknown = |it: &Site<'_>| it.is_unmarked() && it.sharers().next().is_none() && !it.is_siblings();
-        let mut sites = self.sites(slot, survey);
-        sites.retain(|it| it.node.id != home.node && (it.has_news() || is_unknown(it)));
-        sites
+    /// The copies beside the slot's home to which it may have written since the backup. Version 0.3 has left no marks, so those count too.
+    pub(crate) fn rivals<'a>(
+        &'a self,
+        slot: &'a Slot,
+        source: &'a Source,
+        survey: &'a Survey,
+        home: NodeId,
+    ) -> Vec<VolumeCopy<'a>> {
+        let is_unknown = |copy: &VolumeCopy<'_>| copy.is_unmarked() && copy.sharers.is_empty() && !copy.is_siblings();
+        let mut copies = self.copies(slot, source, survey);
+        copies.retain(|copy| source.is_writable() && copy.node != home && (copy.has_news() || is_unknown(copy)));
+        copies
     }
 
-    /// Its home, if that has data, and its [rivals](Self::rivals).
-    pub(crate) fn candidates<'a>(&'a self, slot: &'a Slot, survey: &'a Survey, home: &Volume) -> Vec<Site<'a>> {
-        let own = self.sites(slot, survey).into_iter().filter(|it| it.node.id == home.node && it.has_data());
-        own.chain(self.rivals(slot, survey, home)).collect()
+    /// The copy at the home, if that has files, and its [rivals](Self::rivals).
+    pub(crate) fn candidates<'a>(
+        &'a self,
+        slot: &'a Slot,
+        source: &'a Source,
+        survey: &'a Survey,
+        home: NodeId,
+    ) -> Vec<VolumeCopy<'a>> {
+        let mut copies = self.copies(slot, source, survey);
+        copies.retain(|copy| copy.node == home && copy.host().is_some() && copy.has_files());
+        copies.extend(self.rivals(slot, source, survey, home));
+        copies
     }
 
-    /// A slot without `wait` goes to the latest copy that is known, and says that a backup has placed it.
-    pub(crate) fn after_recovery(&self, slot: &Slot, survey: &Survey, volume: &Volume) -> Place {
-        let (mut sites, home) = (latest(&self.candidates(slot, survey, volume)), self.hostname(volume));
-        sites.retain(|it| slot.allows(it.node));
-        sites.sort_by_key(|it| (it.own_use().is_none(), it.node.id != volume.node));
-        match sites.first().filter(|it| it.node.id != volume.node) {
-            Some(_) => Place::at(&sites[..1])
-                .with(Some(format!("a restored backup had its data on node {home}: check the volume here"))),
-            None => Place { homes: vec![(volume.node, home.to_owned())], ..Place::default() }
-                .with(Some("placed as a restored backup says: another node may have later data".to_owned())),
-        }
+    /// The node as which the host of a removed home has joined again. A mark says whether it has the copy that the slot has left off with.
+    pub(crate) fn rejoined<'a>(&'a self, slot: &'a Slot, survey: &'a Survey, removed: NodeId) -> Option<&'a Node> {
+        slot.sources.iter().filter(|source| source.kind == Kind::Volume).find_map(|source| {
+            let (volume, claim) = self.held(&slot.user, &source.name).filter(|(volume, _)| volume.node == removed)?;
+            let stamp = &claim.user.stamp;
+            let is_same = |copy: &VolumeCopy<'_>| match copy.own_use() {
+                Some(own) => !stamp.is_empty() && own.stamp.includes(stamp),
+                None => stamp.is_empty() && copy.hostname() == volume.hostname && !copy.is_siblings(),
+            };
+            let mut copies = self.copies(slot, source, survey);
+            copies.retain(|copy| copy.found().is_some_and(|found| found.has_files) && !copy.is_left() && is_same(copy));
+            if let [only] = &copies[..] { only.host() } else { None }
+        })
     }
 
     /// A recovery may have forgotten a service, so every host must answer that the user has not excluded. Otherwise no host need, because
     /// a large swarm always has a node that is down.
-    pub(crate) fn unheard(&self, slot: &Slot, survey: &Survey, sites: &[Site<'_>], now: Timestamp) -> Option<Doubt> {
+    pub(crate) fn unheard(&self, slot: &Slot, source: &Source, survey: &Survey, now: Timestamp) -> Option<Cause> {
         let recovery = self.cluster()?.recovery.as_ref()?;
-        let is_restored = sites.iter().flat_map(Site::claims).any(|it| it.state.is_in_doubt());
-        let volume =
-            slot.volumes().next().filter(|_| is_restored || now.duration_since(recovery.at) < ABSENCE_PERIOD)?;
+        let is_restored =
+            self.named(&source.name).flat_map(|volume| &volume.claims).any(|claim| claim.state.is_in_doubt());
+        if !is_restored && now.duration_since(recovery.at) >= ABSENCE_PERIOD {
+            return None;
+        }
         let silent = survey.silent(self).filter(|node| !slot.rules_out(node));
         let silent = silent.map(|node| (name_or_id(node), format!("node.id!={}", node.id)));
         let is_excluded =
@@ -141,13 +166,7 @@ impl Registry {
         let all = silent.chain(absent.map(|address| (address.clone(), format!("node.ip!={address}"))));
         let (hosts, constraints): (Vec<_>, Vec<_>) = all.take(MAX_NAMED).unzip();
         let (hosts, constraints) = (hosts.join(", "), constraints.join(", "));
-        let found =
-            format!("volume {volume} may have data from before the recovery on hosts that do not answer: {hosts}");
-        let fix = format!(
-            "start them, and let those that `docker node ls` lacks leave and join. If they are lost or never had the volume, add the \
-             constraints {constraints}"
-        );
-        (!hosts.is_empty()).then(|| Doubt::new(slot, found, &fix))
+        (!hosts.is_empty()).then(|| Cause::Unheard { volume: source.name.clone(), hosts, constraints })
     }
 
     /// Judges a running task that has [`Task::restored_at`]. It ends the doubt about its volumes by running on, because a restart there
@@ -161,13 +180,18 @@ impl Registry {
         };
         let (id, ready_at) = (node.id, restored_at.max(node.status.since.unwrap_or(restored_at)));
         let has_passed = |since: Timestamp, time: Duration| since.checked_add(time).is_ok_and(|due| due <= now);
-        let home = self.home(slot).filter(|(volume, claim)| volume.node == id && claim.state != ClaimState::Chosen);
-        let rivals = home.map(|(volume, _)| self.rivals(slot, survey, volume)).unwrap_or_default();
-        let own = self.sites(slot, survey).into_iter().find(|it| it.node.id == id);
-        let runs = own.iter().flat_map(Site::reported).flat_map(|it| it.tasks()).any(|it| it == task.id);
-        let rivals = Vec::from_iter(rivals.iter().filter(|it| !own.as_ref().is_some_and(|own| own.follows(it))));
-        let stamp = own.as_ref().and_then(Site::own_use).map_or(&task.stamp, |it| &it.stamp).clone();
-        let (has_rival, has_successor) = (!rivals.is_empty(), rivals.iter().any(|it| it.has_news()));
+        let is_at_home =
+            self.home(slot).is_some_and(|(volume, claim)| volume.node == id && claim.state != ClaimState::Chosen);
+        let (mut runs, mut has_rival, mut has_successor, mut stamp) = (false, false, false, task.stamp.clone());
+        for source in slot.sources.iter().filter(|source| source.kind == Kind::Volume) {
+            let own = self.copies(slot, source, survey).into_iter().find(|copy| copy.node == id);
+            let mut rivals = self.rivals(slot, source, survey, id);
+            rivals.retain(|rival| is_at_home && !own.as_ref().is_some_and(|own| own.follows(rival)));
+            has_rival |= !rivals.is_empty();
+            has_successor |= rivals.iter().any(VolumeCopy::has_news);
+            runs |= own.iter().filter_map(VolumeCopy::found).flat_map(FoundCopy::tasks).any(|other| other == task.id);
+            own.iter().filter_map(VolumeCopy::own_use).for_each(|user| stamp.merge(&user.stamp));
+        }
         if has_successor && !runs {
             return Survivor::Watched;
         }

@@ -1,16 +1,21 @@
 //! The working copy of the volumes, its lookups, and how its changes reach the store.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use mesh_model::cluster::Cluster;
 use mesh_model::id::{NodeId, VolumeId};
 use mesh_model::meta::Meta;
-use mesh_model::volume::{Claim, ClaimState, Rank, Stamp, Use, Volume};
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
+use mesh_model::volume::{Claim, ClaimState, Contents, Rank, Stamp, Use, Volume};
 use mesh_store::{Error, Key, Tables, Tx};
 use sha2::{Digest as _, Sha256};
 
 use super::Slot;
+use super::group::Links;
+use super::record::is_live;
+use super::slot::Kind;
 
 /// The swarm forgets the oldest volumes that no service has above this. Their nodes still know who has used them.
 const MAX_RELEASED: usize = 1024;
@@ -20,6 +25,8 @@ pub struct Registry {
     draft: Tx,
     stored: Arc<Tables>,
     touched: BTreeSet<VolumeId>,
+    /// Computed on first use. No decision changes a service.
+    pub(crate) links: OnceLock<Links>,
 }
 
 /// A write that a [`Registry`] needs: it replaces one volume.
@@ -70,7 +77,7 @@ impl Registry {
     #[must_use]
     pub fn new(view: &Tables) -> Self {
         let stored = Arc::new(view.clone());
-        Self { draft: Tx::draft(Arc::clone(&stored)), stored, touched: BTreeSet::new() }
+        Self { draft: Tx::draft(Arc::clone(&stored)), stored, touched: BTreeSet::new(), links: OnceLock::new() }
     }
 
     /// The writes for what has been decided since the last call.
@@ -120,6 +127,52 @@ impl Registry {
     /// The volume that is the slot's own under this name.
     pub(crate) fn held(&self, user: &Use, source: &str) -> Option<(&Arc<Volume>, &Claim)> {
         self.claims(user).find(|(volume, claim)| volume.source == source && claim.state.is_held())
+    }
+
+    /// The volume that decides on a slot's node: the one that it has used last, or else one to which a task is on its way.
+    pub(crate) fn home(&self, slot: &Slot) -> Option<(&Arc<Volume>, &Claim)> {
+        let order = |(volume, claim): &(&Arc<Volume>, &Claim)| {
+            let source = slot.source(&volume.source).filter(|_| claim.state != ClaimState::Left)?;
+            Some((claim.state.is_held(), source.kind != Kind::Other, slot.has_data(source, claim)))
+        };
+        let best = self.claims(&slot.user).filter_map(|own| order(&own)).max()?;
+        let alike = self.claims(&slot.user).filter(|own| order(own) == Some(best));
+        alike.reduce(|last, next| if next.1.user.stamp.follows(&last.1.user.stamp) { next } else { last })
+    }
+
+    /// The node on which a slot has run last.
+    #[must_use]
+    pub fn home_node(&self, slot: &Slot) -> Option<(NodeId, &str)> {
+        let (volume, _) = self.home(slot).filter(|(_, claim)| claim.state.is_held())?;
+        Some((volume.node, self.hostname(volume)))
+    }
+
+    /// Whether a slot has run on its home, and nothing has happened to that since.
+    #[must_use]
+    pub fn is_bound(&self, slot: &Slot) -> bool {
+        self.home(slot).is_some_and(|(_, claim)| claim.state == ClaimState::Bound)
+    }
+
+    /// Whether a slot has data on some node.
+    #[must_use]
+    pub fn has_data(&self, slot: &Slot) -> bool {
+        let held = |source| self.held(&slot.user, source).map(|(_, claim)| claim);
+        slot.sources.iter().any(|source| held(&source.name).is_some_and(|claim| slot.has_data(source, claim)))
+    }
+
+    /// The tasks of a slot that were sent to this node.
+    pub(crate) fn tasks_at<'a>(&'a self, slot: &'a Slot, node: NodeId) -> impl Iterator<Item = &'a Arc<Task>> {
+        let is_own = |task: &&Arc<Task>| task.service_id == slot.service_id && task.slot == slot.user.slot;
+        self.tasks().by_key(Key::Node(node)).filter(is_own).filter(|task| task.status.state >= TaskState::Assigned)
+    }
+
+    /// Whether another replica of the slot's service runs on a node that is in the swarm.
+    pub(crate) fn has_serving_sibling(&self, slot: &Slot) -> bool {
+        let mut tasks = slot.service_id.into_iter().flat_map(|id| self.tasks().by_key(Key::Service(id)));
+        tasks.any(|task| {
+            let runs = is_live(task) && task.status.state == TaskState::Running;
+            runs && task.slot != slot.user.slot && task.node_id.is_some_and(|node| self.nodes().get(node).is_some())
+        })
     }
 
     pub(crate) fn named<'a>(&'a self, source: &'a str) -> impl Iterator<Item = &'a Arc<Volume>> {
@@ -187,11 +240,8 @@ impl Registry {
         {
             return;
         }
-        self.change_claims(&slot.user, |volume, claim| {
-            if volume.source == source && volume.node != node && claim.state.is_held() {
-                (claim.state, claim.notice) = (ClaimState::Left, None);
-            }
-        });
+        let left = self.held(&slot.user, source).map(|(volume, _)| volume.node).filter(|former| *former != node);
+        left.into_iter().for_each(|former| self.leave(slot, source, former));
         let gone = |claim: &&Claim| self.services().named(&claim.user.service).is_none();
         let removed = self.on(node, source).into_iter().flat_map(|it| &it.claims).filter(gone);
         // It takes the place of removed services, unless it may only have looked at their data.
@@ -200,11 +250,27 @@ impl Registry {
         self.change(node, source, |volume| {
             volume.claims.retain(|it| !succeeded.contains(it) && (it.state.is_held() || !it.user.is_alike(&slot.user)));
             if !volume.claims.iter().any(|it| it.user.is_alike(&slot.user)) {
-                volume.claims.push(Claim { user: slot.user.clone(), service_id: None, state, notice: None });
+                let has_files = |claim: &Claim| claim.state.is_held() && claim.contents == Some(Contents::Files);
+                let contents = succeeded.iter().any(has_files).then_some(Contents::Files);
+                volume.claims.push(Claim { contents, ..Claim::new(slot.user.clone(), None, state) });
             }
             for claim in volume.claims.iter_mut().filter(|it| it.user.is_alike(&slot.user)) {
                 (claim.state, claim.service_id, claim.user.rank) = (state, slot.service_id, slot.user.rank);
                 claim.user.stamp.merge(stamp);
+            }
+        });
+    }
+
+    /// Ends a slot's claim on a copy. The jobs that have prepared it go with its last service.
+    fn leave(&mut self, slot: &Slot, source: &str, node: NodeId) {
+        self.change(node, source, |volume| {
+            let is_of_job = |claim: &Claim| claim.user.rank == Rank::Job;
+            let stays = |claim: &Claim| claim.state.is_held() && !is_of_job(claim) && !claim.user.is_alike(&slot.user);
+            let takes_jobs = !slot.is_job() && !volume.claims.iter().any(stays);
+            for claim in volume.claims.iter_mut().filter(|claim| claim.state.is_held()) {
+                if claim.user.is_alike(&slot.user) || takes_jobs && is_of_job(claim) {
+                    (claim.state, claim.notice, claim.is_chosen) = (ClaimState::Left, None, false);
+                }
             }
         });
     }
@@ -227,8 +293,10 @@ impl Registry {
         Volume { id, meta: Meta::default(), source, node, hostname, claims: Vec::new() }
     }
 
-    /// Whether a service that is no job mounts this source. Jobs then have no claim on it, and follow that service.
+    /// Whether a service that is no job can write to this source. Jobs then have no claim on it, and follow that service.
     pub(crate) fn has_owner(&self, source: &str) -> bool {
-        self.named(source).any(|volume| self.current_claims(volume).any(|it| it.user.rank != Rank::Job))
+        let is_owner = |slot: Slot| !slot.is_job() && slot.source(source).is_some_and(|own| own.is_writable());
+        self.named(source)
+            .any(|volume| volume.claims.iter().filter_map(|claim| self.claimant(volume, claim)).any(is_owner))
     }
 }

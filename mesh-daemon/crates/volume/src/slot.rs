@@ -9,7 +9,7 @@ use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::node::Node;
 use mesh_model::service::{Service, ServiceMode};
 use mesh_model::task::Task;
-use mesh_model::volume::{Rank, Stamp, Use};
+use mesh_model::volume::{Claim, Contents, Rank, Stamp, Use};
 use mesh_store::{Tables, node_matches};
 
 /// A slot with data on its node.
@@ -36,6 +36,36 @@ pub(crate) struct Source {
     pub(crate) kind: Kind,
     /// As other services would spell it.
     pub(crate) name: String,
+    /// Where the slot can write to it. Empty if it only reads.
+    pub(crate) targets: Vec<String>,
+}
+
+impl Source {
+    pub(crate) const fn is_writable(&self) -> bool {
+        !self.targets.is_empty()
+    }
+
+    /// Whether its name means something else in each service.
+    pub(crate) fn is_private(&self) -> bool {
+        self.name.contains(".Service.")
+    }
+
+    /// Whether the slot has written files to the copy of this claim, or may have. A backup may be older than a volume's first files.
+    pub(crate) fn has_files(&self, claim: &Claim) -> bool {
+        match claim.contents {
+            Some(Contents::Files) => true,
+            None => self.is_writable(),
+            Some(Contents::Empty) => claim.state.is_in_doubt() && self.is_writable() && self.kind == Kind::Volume,
+            Some(Contents::Shared | Contents::Untouched) => false,
+        }
+    }
+
+    /// What a task has found in it.
+    pub(crate) fn reported_by(&self, task: &Task) -> Option<Contents> {
+        task.status.container.as_ref()?;
+        let found = self.targets.iter().filter_map(|target| task.contents_at(target)).max();
+        Some(found.unwrap_or(Contents::Untouched))
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -92,23 +122,52 @@ impl Slot {
 
     fn with(mut self, mounts: &[Mount]) -> Option<Self> {
         let policy = if self.pin.is_some() { Policy::Wait } else { self.policy };
-        for mount in mounts.iter().filter(|mount| mount.ties(policy)) {
+        let is_job = self.is_job();
+        for mount in mounts.iter().filter(|mount| mount.ties(policy, is_job)) {
             let name = self.user.spell(&mount.source);
-            let directory = mount.data_directory().filter(|_| self.policy == Policy::Wait);
+            let directory = mount.data_directory().filter(|_| self.policy.keeps_data());
             let kind = match mount.kind {
-                _ if name.contains(".Service.") => Kind::Other,
                 MountKind::Bind if directory.is_some() => Kind::Directory,
                 MountKind::Bind => Kind::Other,
                 _ if name.contains("{{") || !mount.location()[1].is_empty() => Kind::Device,
                 _ => Kind::Volume,
             };
-            let device = directory.filter(|_| kind == Kind::Device);
-            self.sources.extend(device.map(|it| Source { kind, name: self.user.spell(it) }));
-            self.sources.push(Source { kind, name });
+            // Another service with `wait` may reach the device under another name.
+            if let Some(device) = directory.filter(|_| kind == Kind::Device && self.waits()) {
+                self.add(kind, self.user.spell(device), mount);
+            }
+            self.add(kind, name, mount);
         }
         self.sources.sort();
-        self.sources.dedup_by(|one, other| one.name == other.name);
         (!self.sources.is_empty() && (1..=MAX_HOMES).contains(&self.user.slot)).then_some(self)
+    }
+
+    fn add(&mut self, kind: Kind, name: String, mount: &Mount) {
+        let target = (!mount.read_only).then(|| mount.target.clone());
+        match self.sources.iter_mut().find(|known| known.name == name) {
+            Some(known) => {
+                known.kind = kind.min(known.kind);
+                known.targets.extend(target);
+            }
+            None => self.sources.push(Source { kind, name, targets: Vec::from_iter(target) }),
+        }
+    }
+
+    /// Whether all its sources are bind mounts.
+    #[must_use]
+    pub fn has_only_directories(&self) -> bool {
+        self.sources.iter().all(|source| source.kind >= Kind::Directory)
+    }
+
+    /// Whether it can write to any of its sources.
+    #[must_use]
+    pub fn writes(&self) -> bool {
+        self.sources.iter().any(Source::is_writable)
+    }
+
+    /// Whether the copy of one of its claims has data that it waits for. With `wait` the user has said so of every mount.
+    pub(crate) fn has_data(&self, source: &Source, claim: &Claim) -> bool {
+        self.waits() || source.has_files(claim)
     }
 
     /// The names of the volumes that nodes can be asked for.
@@ -181,4 +240,9 @@ pub(crate) fn count(service: &Service) -> u64 {
         }
         ServiceMode::Global | ServiceMode::GlobalJob => 0,
     }
+}
+
+/// The slots that a service has now.
+pub(crate) fn slots(service: &Service) -> impl Iterator<Item = Slot> {
+    (1..=count(service)).map_while(|number| Slot::of_service(service, number))
 }

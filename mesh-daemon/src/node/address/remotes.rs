@@ -14,11 +14,14 @@ use crate::agent::Managers;
 use crate::cluster::rpc::{Code, ManagerAddr, ManagerClient, Peers, RpcError};
 use crate::model::standalone::ContainerRequest;
 use crate::model::task::TaskStatus;
+use crate::model::volume::Protections;
 
 /// Limit on candidate addresses. The leader's list is not limited.
 const MAX_MANAGERS: usize = 64;
 /// Long enough for a manager to watch a container before it responds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for one manager to say which volumes are needed.
+const PROTECTIONS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The known managers, saved with the node's settings.
 pub(crate) struct Remotes {
@@ -87,6 +90,25 @@ impl Remotes {
                 Ok(status) => return serde_json::from_slice(&status).map_err(text),
                 Err(other) if other.code == Code::Unavailable => rpc_error = other,
                 Err(other) => return Err(other),
+            }
+        }
+        Err(rpc_error)
+    }
+
+    /// Asks the managers in turn which of these volumes this node must keep.
+    ///
+    /// # Errors
+    ///
+    /// None of them can tell.
+    pub(crate) async fn protections(&self, volumes: &[String]) -> Result<Protections, RpcError> {
+        let mut rpc_error = RpcError::new(Code::Unavailable, "this node knows no manager");
+        for manager in self.known() {
+            match self.link(&manager)?.protections(volumes.to_vec(), PROTECTIONS_TIMEOUT).await {
+                Ok(all) => {
+                    return serde_json::from_slice(&all)
+                        .map_err(|error| RpcError::new(Code::Internal, error.to_string()));
+                }
+                Err(other) => rpc_error = other,
             }
         }
         Err(rpc_error)

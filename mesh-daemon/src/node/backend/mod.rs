@@ -39,6 +39,7 @@ use crate::model::local_network::LocalNetworks;
 use crate::model::node::{Node, NodeState};
 use crate::model::standalone::{ContainerRequest, Restarts, RunCommand, RunReply};
 use crate::model::task::{Task, TaskStatus};
+use crate::model::volume::Protections;
 use crate::report::chain;
 use crate::runtime::images::{Credentials, Described};
 use crate::runtime::{Runtime, RuntimeEvent, RuntimeWithEvents, State};
@@ -278,6 +279,18 @@ impl api::LocalTasks for ApiBackend {
                 };
                 Error::Refused { status, message }
             })
+        })
+    }
+
+    fn protections<'a>(&'a self, volumes: &'a [String]) -> ApiFuture<'a, Protections> {
+        Box::pin(async move {
+            let remotes = self
+                .context
+                .remotes
+                .borrow()
+                .clone()
+                .ok_or_else(|| Error::unavailable("this node knows no manager"))?;
+            remotes.protections(volumes).await.map_err(|rpc_error| Error::unavailable(rpc_error.to_string()))
         })
     }
 

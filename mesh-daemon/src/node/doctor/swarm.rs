@@ -83,10 +83,9 @@ pub(super) fn left_behind(view: &Tables) -> impl Iterator<Item = Finding> {
     let slots: BTreeMap<_, _> = live.map(|task| ((task.service_id, task.slot, task.node_id), task)).collect();
     slots.into_values().filter_map(|task| {
         let (notice, name) = (task.notice.as_ref()?, &task.service_name);
-        let prevention = if task.is_exclusive() { "" } else { "; only mesh.volumes=wait prevents moves" };
         let fix = format!(
             "compare the volumes with `meshctl volume ls`; keep this one with `meshctl service update --force {name}`, \
-             or scale to 0 and take another with `meshctl volume choose {name}.{} --node NODE`{prevention}",
+             or scale to 0 and take another with `meshctl volume choose {name}.{} --node NODE`",
             task.slot
         );
         let node = view.nodes().get(task.node_id?)?.name().to_owned();

@@ -120,4 +120,8 @@ impl rpc::Dispatcher for Admission {
     async fn payload(&self, from: Peer, id: PayloadId, offset: u64) -> Result<PayloadChunk, RpcError> {
         self.dispatcher.payload(from, id, offset).await
     }
+
+    async fn protections(&self, from: Peer, volumes: Vec<String>) -> Result<Bytes, RpcError> {
+        self.dispatcher.protections(from, volumes).await
+    }
 }

@@ -274,7 +274,8 @@ impl Driver<'_> {
     async fn open(&self, it: &VolumeMove, node: Option<NodeId>, step: MoveStep) -> Result<Link, Failure> {
         let node = node.and_then(|id| self.store.view().nodes().get(id).cloned());
         let node = node.ok_or_else(|| Failure::Refused("a node was removed".to_owned()))?;
-        let request = MoveRequest { id: it.id, attempt: it.attempt, volumes: it.volumes.clone(), step };
+        let target = it.to.and_then(|id| Some(self.store.view().nodes().get(id)?.name().to_owned()));
+        let request = MoveRequest { id: it.id, attempt: it.attempt, volumes: it.volumes.clone(), step, target };
         let ((down, messages), name) = (channel(), node.name().to_owned());
         match self.streams.stream(node.id, &StreamRequest::VolumeMove(request), messages).await {
             Ok(up) => Ok(Link { node: name, down, up }),

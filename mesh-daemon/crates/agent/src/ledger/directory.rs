@@ -6,7 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use jiff::Timestamp;
+use mesh_base::tree::{Visit, Walk};
+use mesh_model::container::MountKind;
+use mesh_model::volume::Contents;
+use nix::sys::statfs::{self, FsType, statfs};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinHandle;
 
@@ -16,14 +20,29 @@ const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
 /// PostgreSQL 18 has its files two directories below its volume.
 const MAX_DEPTH: u32 = 4;
 
+/// A directory with more entries is taken to have changed.
+const MAX_COMPARED: usize = 1024;
+
+/// The file systems that are made anew at each boot.
+const VOLATILE: [FsType; 8] = [
+    statfs::TMPFS_MAGIC,
+    statfs::PROC_SUPER_MAGIC,
+    statfs::SYSFS_MAGIC,
+    statfs::CGROUP_SUPER_MAGIC,
+    statfs::CGROUP2_SUPER_MAGIC,
+    statfs::DEBUGFS_MAGIC,
+    statfs::TRACEFS_MAGIC,
+    statfs::BPF_FS_MAGIC,
+];
+
 /// A device and an inode number. A reboot may change the first.
 pub(super) type Inode = (u64, u64);
 
-/// The state of a directory.
+/// The state of a directory, or of a single file that is mounted.
 #[derive(Debug)]
 pub(super) enum Directory {
     Missing,
-    /// A file or socket.
+    /// A socket or device.
     Other,
     /// With the reason.
     Unreadable(String),
@@ -80,6 +99,13 @@ impl Inspector {
         found.unwrap_or_else(|error| Directory::Unreadable(error.to_string()))
     }
 
+    /// Whether anything at this path may have changed after that time. A walk that fails or hangs says yes.
+    pub(super) async fn has_changed(&self, path: &Path, since: Timestamp) -> bool {
+        let path = path.to_owned();
+        let walk = tokio::task::spawn_blocking(move || has_changed(&path, since));
+        !matches!(tokio::time::timeout(LOOK_TIMEOUT, walk).await, Ok(Ok(Ok(false))))
+    }
+
     /// The first of these file systems that is not mounted.
     pub(super) async fn missing_disk(&self, mount_points: &[PathBuf]) -> Option<Lack> {
         for point in mount_points {
@@ -111,11 +137,20 @@ impl Directory {
 
     fn read(path: &Path) -> io::Result<Self> {
         let path = path.canonicalize()?;
-        let has_files = has_files(&path, MAX_DEPTH)?;
         let own = fs::metadata(&path)?;
+        let has_files = (own.is_file() || has_files(&path, MAX_DEPTH)?) && !is_volatile(&path)?;
         let above = path.ancestors().take_while(|above| fs::metadata(above).is_ok_and(|it| it.dev() == own.dev()));
         let mount_point = above.last().unwrap_or(&path).to_owned();
         Ok(Self::Present { path, inode: (own.dev(), own.ino()), mount_point, has_files })
+    }
+
+    /// What it holds for a task that has not been seen to write to it. Many bind mounts only bring files of the host along.
+    pub(super) fn contents(&self, kind: MountKind) -> Contents {
+        match self {
+            Self::Present { has_files: true, .. } if kind == MountKind::Bind => Contents::Untouched,
+            Self::Present { has_files: true, .. } | Self::Unreadable(_) => Contents::Files,
+            Self::Present { has_files: false, .. } | Self::Missing | Self::Other => Contents::Empty,
+        }
     }
 
     /// What is wrong with a directory that had files on the file system at `former`. The directory below a missing disk may have
@@ -133,7 +168,7 @@ impl Directory {
     }
 }
 
-/// Whether a directory has anything that may be [data](is_data) and outlasts a reboot. If all that it has is one directory, that decides.
+/// Whether a directory has anything that may be [data](is_data). If all that it has is one directory, that decides.
 fn has_files(path: &Path, depth: u32) -> io::Result<bool> {
     let files = fs::read_dir(path)?.filter(|file| file.as_ref().map_or(true, is_data));
     match &files.take(2).collect::<io::Result<Vec<_>>>()?[..] {
@@ -143,8 +178,35 @@ fn has_files(path: &Path, depth: u32) -> io::Result<bool> {
             has_files(&only.path(), depth - 1)
                 .or_else(|error| if only.path().exists() { Err(error) } else { Ok(false) })
         }
-        _ => Ok(statfs(path)?.filesystem_type() != TMPFS_MAGIC),
+        _ => Ok(!is_volatile(path)?),
     }
+}
+
+fn is_volatile(path: &Path) -> io::Result<bool> {
+    Ok(VOLATILE.contains(&statfs(path)?.filesystem_type()))
+}
+
+/// Whether a file at or below this path has a later ctime, which no program can set. Creating or deleting one changes its directory's.
+fn has_changed(path: &Path, since: Timestamp) -> io::Result<bool> {
+    let is_later =
+        |file: &fs::Metadata| (file.ctime(), file.ctime_nsec()) > (since.as_second(), since.subsec_nanosecond().into());
+    let top = fs::metadata(path)?;
+    if is_later(&top) || !top.is_dir() {
+        return Ok(is_later(&top));
+    }
+    let (mut walk, mut compared) = (Walk::open(path)?, 0);
+    while let Some(visit) = walk.advance()? {
+        let Visit::Entry(entry) = visit else { continue };
+        let file = fs::symlink_metadata(walk.path_to(&entry.name))?;
+        compared += 1;
+        if is_later(&file) || compared > MAX_COMPARED {
+            return Ok(true);
+        }
+        if file.is_dir() {
+            walk.enter(&entry.name)?;
+        }
+    }
+    Ok(false)
 }
 
 /// False for what a program removes as it stops, and for the directory that a new ext4 file system has.

@@ -2,7 +2,9 @@
 //!
 //! The managers know where a slot has run. Only the node can see whether the data is still there: a volume may have been
 //! removed or emptied, or its disk may not be mounted. The ledger is kept outside the volumes, because a database refuses to
-//! initialise a directory that has any file. What a task deletes itself is no loss.
+//! initialise a directory that has any file. What goes while a task runs is no loss, unless its service has `mesh.volumes=wait`.
+//!
+//! The managers learn from the same looks which mounts [hold files](Contents).
 
 mod directory;
 #[cfg(test)]
@@ -19,15 +21,18 @@ use mesh_base::report::chain;
 use mesh_model::container::{Mount, MountKind};
 use mesh_model::home::bound_directory;
 use mesh_model::id::ServiceId;
-use mesh_runtime::Runtime;
+use mesh_model::meta::Version;
+use mesh_model::task::cut_contents;
+use mesh_model::volume::Contents;
 use mesh_runtime::images::Digest;
+use mesh_runtime::{Runtime, mount_table};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use self::directory::{Directory, Inspector};
 
 pub(super) use self::directory::Lack;
-pub(super) use self::watch::{Ending, Watch};
+pub(super) use self::watch::{Ending, Run, Watch};
 
 /// Above this the oldest entries that no task uses are forgotten.
 const MAX_ENTRIES: usize = 16_384;
@@ -49,8 +54,8 @@ pub(super) struct DataMounts {
     /// Entries outlast their service, for a new one with this name.
     pub(super) service_name: String,
     pub(super) mounts: Vec<Mount>,
-    /// The task's count of forced updates.
-    pub(super) force_update: u64,
+    /// The user's last [confirmation](mesh_model::volume::Clearance::confirmed).
+    pub(super) confirmed: Option<Version>,
     /// Whether its service has `mesh.volumes=wait`.
     pub(super) is_exclusive: bool,
 }
@@ -67,7 +72,7 @@ struct Entry {
     /// Where the task had them.
     #[serde(default)]
     target: String,
-    /// The count of forced updates when they were last found missing. A higher one says that a restore is complete.
+    /// The confirmation, or 0, with which they were last found missing. Another says that a restore is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     lost_at: Option<u64>,
 }
@@ -104,20 +109,54 @@ impl Ledger {
     pub(super) async fn losses(&self, of: &DataMounts) -> Vec<Loss> {
         let mut losses = Vec::new();
         for (mount, file) in self.files(of).await {
-            let is_used = self.users().contains_key(&file);
+            let is_used = self.users().contains_key(&file) || !of.is_exclusive && self.is_emptied_by_task(mount).await;
             let Some(entry) = Entry::read(&file, of).await else { continue };
             // A running task may have emptied it. It keeps a disk that the host has unmounted, which its successor would lack.
             let lack = self.lack(mount, &entry).await.filter(|it| !is_used || !matches!(it, Lack::Files));
             let (service, is_own) = (entry.service, entry.service == of.service);
-            let is_unconfirmed = is_own && entry.lost_at >= Some(of.force_update);
+            let confirmed = of.confirmed.map(|version| version.0);
+            let is_unconfirmed =
+                is_own && entry.lost_at.is_some() && (confirmed.is_none() || confirmed == entry.lost_at);
             if is_own && !is_unconfirmed && matches!(lack, Some(Lack::Directory | Lack::Files)) {
-                self.save(&file, Some(Entry { lost_at: Some(of.force_update), ..entry })).await;
+                self.save(&file, Some(Entry { lost_at: Some(confirmed.unwrap_or_default()), ..entry })).await;
             }
             let kind = if mount.kind == MountKind::Bind { "directory" } else { "volume" };
             let lack = lack.or(is_unconfirmed.then_some(Lack::Confirmation));
             losses.extend(lack.map(|how| Loss { service, what: format!("{kind} {}", mount.source), how }));
         }
         losses
+    }
+
+    /// What the mounts hold, as a task's status has it.
+    pub(super) async fn contents(&self, of: &DataMounts) -> BTreeMap<String, Contents> {
+        let mut all = BTreeMap::new();
+        for mount in &of.mounts {
+            let has_entry = Entry::read(&self.own_file(of, mount), of).await.is_some();
+            let contents = match self.locate(mount).await {
+                Location::Path { path, is_named: false } if self.is_on_network(&path).await => Contents::Shared,
+                Location::Hidden(contents) => contents,
+                _ if has_entry => Contents::Files,
+                Location::Path { path, .. } => self.inspector.look(&path).await.contents(mount.kind),
+                Location::Missing => Contents::Empty,
+                Location::Unknown(_) => Contents::Files,
+            };
+            all.insert(mount.target.clone(), contents);
+        }
+        cut_contents(&mut all);
+        all
+    }
+
+    async fn is_on_network(&self, path: &Path) -> bool {
+        let Directory::Present { path, .. } = self.inspector.look(path).await else { return false };
+        let table = tokio::task::spawn_blocking(|| mount_table::read(mount_table::OWN)).await;
+        table.is_ok_and(|table| table.is_ok_and(|table| mount_table::is_on_network(&table, &path)))
+    }
+
+    /// Whether the files of a mount have gone while the task of any service ran with them, or may be going now.
+    async fn is_emptied_by_task(&self, mount: &Mount) -> bool {
+        let file = self.emptied_file(mount);
+        let is_used = self.users().contains_key(&file);
+        is_used || read(&file).await.is_ok_and(|entry| entry.is_some())
     }
 
     /// The source of each mount that has had files, and where the service's last task had them.
@@ -140,9 +179,9 @@ impl Ledger {
     async fn lack(&self, mount: &Mount, entry: &Entry) -> Option<Lack> {
         let former = &entry.mount_point;
         let lack = match self.locate(mount).await {
-            Location::Path(path) => self.inspector.look(&path).await.lack(former),
+            Location::Path { path, .. } => self.inspector.look(&path).await.lack(former),
             Location::Missing => Some(Lack::Directory),
-            Location::Hidden => return None,
+            Location::Hidden(_) => return None,
             Location::Unknown(error) => Some(Lack::Access(error)),
         };
         match lack {
@@ -157,7 +196,7 @@ impl Ledger {
 
     async fn locate(&self, mount: &Mount) -> Location {
         if mount.kind == MountKind::Bind {
-            return Location::Path(mount.source.clone().into());
+            return Location::Path { path: mount.source.clone().into(), is_named: false };
         }
         let options = mount.volume.clone().unwrap_or_default();
         let (path, driver_options) = if options.driver_options.is_empty() {
@@ -169,26 +208,42 @@ impl Ledger {
         } else {
             (PathBuf::new(), options.driver_options)
         };
-        let root =
-            if driver_options.is_empty() { Some(path) } else { bound_directory(&driver_options).map(PathBuf::from) };
-        root.map_or(Location::Hidden, |root| Location::Path(root.join(options.subpath)))
+        let kind = driver_options.get("type").map_or("", String::as_str);
+        match bound_directory(&driver_options) {
+            Some(bound) => Location::Path { path: Path::new(bound).join(options.subpath), is_named: false },
+            None if driver_options.is_empty() => Location::Path { path: path.join(options.subpath), is_named: true },
+            None if kind == "tmpfs" => Location::Hidden(Contents::Empty),
+            None if mount_table::is_network_kind(kind) => Location::Hidden(Contents::Shared),
+            None => Location::Hidden(Contents::Files),
+        }
     }
 
     /// The files of the mounts' entries. Each has one by its service's name. Services with `wait` share a second by the place, because
     /// one that takes over from another may have any name, and spell the path in another way.
     async fn files<'a>(&self, of: &'a DataMounts) -> Vec<(&'a Mount, PathBuf)> {
-        let file = |name: String| self.folder.join(Digest::of(name.as_bytes()).hex());
         let mut files = Vec::new();
         for mount in &of.mounts {
-            let [source, device, subpath] = mount.location();
-            let location = format!("{}\0{device}\0{subpath}", source.trim_end_matches('/'));
-            files.push((mount, file(format!("{}\0{location}", of.service_name))));
+            files.push((mount, self.own_file(of, mount)));
             if of.is_exclusive {
-                let place = self.directory(mount).await.map_or(location, |path| path.display().to_string());
-                files.push((mount, file(format!("\0{place}"))));
+                let place =
+                    self.directory(mount).await.map_or_else(|| location(mount), |path| path.display().to_string());
+                files.push((mount, self.file(&format!("\0{place}"))));
             }
         }
         files
+    }
+
+    fn own_file(&self, of: &DataMounts, mount: &Mount) -> PathBuf {
+        self.file(&format!("{}\0{}", of.service_name, location(mount)))
+    }
+
+    /// The entry that says to all services that a mount's files have gone while a task ran with them. It goes when there are files again.
+    fn emptied_file(&self, mount: &Mount) -> PathBuf {
+        self.file(&format!("\0\0{}", location(mount)))
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.folder.join(Digest::of(name.as_bytes()).hex())
     }
 
     /// The directory of the host that a mount names, without symbolic links if it exists.
@@ -197,7 +252,7 @@ impl Ledger {
         if mount.kind != MountKind::Bind && device.is_empty() {
             return None;
         }
-        let Location::Path(path) = self.locate(mount).await else { return None };
+        let Location::Path { path, .. } = self.locate(mount).await else { return None };
         let found = self.inspector.look(&path).await;
         Some(if let Directory::Present { path, .. } = found { path } else { path.components().collect() })
     }
@@ -227,11 +282,15 @@ impl Ledger {
 
 /// Where a mount's files are on the host.
 enum Location {
-    Path(PathBuf),
+    Path {
+        path: PathBuf,
+        /// Whether it is the runtime's own directory for a volume, which no other node has even if it is on a share.
+        is_named: bool,
+    },
     /// The volume does not exist.
     Missing,
-    /// They are visible only while a container has them mounted.
-    Hidden,
+    /// They are visible only while a container has them mounted. The type of their file system says what they are.
+    Hidden(Contents),
     /// The runtime has answered with this error.
     Unknown(String),
 }
@@ -252,6 +311,11 @@ impl Entry {
             Some(Self::unseen(of.service, String::new()))
         })
     }
+}
+
+fn location(mount: &Mount) -> String {
+    let [source, device, subpath] = mount.location();
+    format!("{}\0{device}\0{subpath}", source.trim_end_matches('/'))
 }
 
 async fn read(file: &Path) -> Result<Option<Entry>, atomic_file::ReadError> {

@@ -1,12 +1,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use mesh_runtime::fake::{FakeRuntime, Script};
 
 use super::watch::{EMPTY_DELAY, INIT_TIMEOUT};
 use super::*;
 
-/// A ledger, and a task with the directories `data` and `spool`, which have a file each.
+/// A container that is older than all files.
+const RUN: Run = Run { created: Timestamp::MIN, ended: None };
+
+/// A ledger, and a task of a service with `wait`. It has the directories `data` and `spool`, which have a file each.
 struct Fixture {
     folder: tempfile::TempDir,
     ledger: Ledger,
@@ -17,22 +21,39 @@ impl Fixture {
     fn new() -> Self {
         // /tmp may be a tmpfs.
         let folder = tempfile::tempdir_in("/var/tmp").unwrap();
-        let runtime = FakeRuntime::new(jiff::Timestamp::UNIX_EPOCH, Box::new(|_| Script::default()));
+        let runtime = FakeRuntime::new(Timestamp::UNIX_EPOCH, Box::new(|_| Script::default()));
         let ledger = Ledger::new(folder.path().join("ledger"), Arc::new(runtime));
         let mounts = ["data", "spool"].map(|name| {
             let path = folder.path().join(name);
             fs::create_dir_all(path.join("lost+found")).unwrap();
             fs::write(path.join("file"), "").unwrap();
-            Mount { kind: MountKind::Bind, source: path.display().to_string(), ..Mount::default() }
+            Mount {
+                kind: MountKind::Bind,
+                source: path.display().to_string(),
+                target: name.to_owned(),
+                ..Mount::default()
+            }
         });
         let mounts = DataMounts {
             service: ServiceId::from_u128(1),
             service_name: "db".to_owned(),
             mounts: mounts.into(),
-            force_update: 0,
-            is_exclusive: false,
+            confirmed: None,
+            is_exclusive: true,
         };
         Self { folder, ledger, mounts }
+    }
+
+    fn without_label() -> Self {
+        let mut fixture = Self::new();
+        fixture.mounts.is_exclusive = false;
+        fixture
+    }
+
+    /// The same mounts for another service without a label.
+    fn other_service(&self) -> DataMounts {
+        let (service, service_name, mounts) = (ServiceId::from_u128(2), "other".to_owned(), self.mounts.mounts.clone());
+        DataMounts { service, service_name, mounts, confirmed: None, is_exclusive: false }
     }
 
     /// `-NAME` empties a directory, `!NAME` removes it, and `=NAME` puts an empty one in its place.
@@ -51,11 +72,13 @@ impl Fixture {
     }
 
     async fn watch(&self) -> Watch<'_> {
-        Watch::new(&self.ledger, &self.mounts).await
+        Watch::new(&self.ledger, &self.mounts, RUN).await
     }
 
     async fn losses(&self) -> String {
-        let all: Vec<_> = self.ledger.losses(&self.mounts).await.iter().map(Loss::to_string).collect();
+        let mut all: Vec<_> = self.ledger.losses(&self.mounts).await.iter().map(Loss::to_string).collect();
+        // A mount has a second entry by its place.
+        all.dedup();
         all.join(", ").replace(&format!("directory {}/", self.folder.path().display()), "")
     }
 }
@@ -80,7 +103,7 @@ async fn files_are_lost_unless_their_task_has_deleted_them() {
         fixture.change(while_running);
         assert_eq!(fixture.losses().await, "", "a successor is prepared beside the task");
         match end {
-            Some(end) => watch.finish(end).await,
+            Some(end) => drop(watch.finish(end).await),
             None => drop(watch),
         }
         fixture.change(afterwards);
@@ -100,7 +123,7 @@ async fn a_task_that_runs_on_with_its_other_files_does_not_need_the_deleted_ones
         let fixture = Fixture::new();
         let mut watch = fixture.watch().await;
         fixture.change(steps);
-        tokio::time::timeout(runs_for, watch.follow()).await.unwrap_err();
+        tokio::time::timeout(runs_for, watch.follow(drop)).await.unwrap_err();
         drop(watch);
         assert_eq!(fixture.losses().await, expected);
     }
@@ -146,16 +169,16 @@ async fn restored_files_count_after_a_forced_update_only() {
     drop(fixture.watch().await);
     fixture.change("-data");
     assert_eq!(fixture.losses().await, "data is empty");
-    fixture.mounts.force_update += 1;
+    fixture.mounts.confirmed = Some(Version(7));
     assert_eq!(fixture.losses().await, "data is empty");
     fs::write(fixture.folder.path().join("data/first"), "").unwrap();
     fixture.ledger = Ledger::new(fixture.ledger.folder.clone(), Arc::clone(&fixture.ledger.runtime));
     assert_eq!(fixture.losses().await, "files are back in data");
-    fixture.mounts.force_update += 1;
+    fixture.mounts.confirmed = Some(Version(9));
     assert_eq!(fixture.losses().await, "");
     drop(fixture.watch().await);
-    fixture.mounts.force_update = 0;
-    assert_eq!(fixture.losses().await, "", "a rollback");
+    fixture.mounts.confirmed = None;
+    assert_eq!(fixture.losses().await, "", "a restored backup");
 }
 
 #[tokio::test]
@@ -172,7 +195,7 @@ async fn an_empty_directory_alone_is_not_data() {
 
 #[tokio::test]
 async fn a_disk_that_only_its_task_sees_has_a_known_target() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::without_label();
     let options = serde_json::json!({"driver_options": {"type": "ext4", "device": "/dev/vdb"}});
     let volume = Some(serde_json::from_value(options).unwrap());
     let (source, target) = ("disk".to_owned(), "/data".to_owned());
@@ -227,17 +250,69 @@ async fn another_service_changes_no_entry() {
     let fixture = Fixture::new();
     drop(fixture.watch().await);
     fixture.change("-data");
-    let mounts = fixture.mounts.mounts.clone();
-    let backup = DataMounts {
-        service: ServiceId::from_u128(2),
-        service_name: "backup".to_owned(),
-        mounts,
-        force_update: 0,
-        is_exclusive: false,
-    };
-    Watch::new(&fixture.ledger, &backup).await.finish(Ending::CleansUp).await;
-    let _running = Watch::new(&fixture.ledger, &backup).await;
+    let backup = fixture.other_service();
+    Watch::new(&fixture.ledger, &backup, RUN).await.finish(Ending::CleansUp).await;
+    let _running = Watch::new(&fixture.ledger, &backup, RUN).await;
     assert_eq!(fixture.losses().await, "data is empty");
+}
+
+#[tokio::test]
+async fn without_a_label_files_that_go_before_the_end_of_a_task_have_not_vanished() {
+    for (while_running, afterwards, expected) in
+        [("-data -spool", "", ""), ("-spool", "-data", "data is empty"), ("=data", "", "data is empty")]
+    {
+        let fixture = Fixture::without_label();
+        let watch = fixture.watch().await;
+        fixture.change(while_running);
+        watch.finish(Ending::Sudden).await;
+        fixture.change(afterwards);
+        assert_eq!(fixture.losses().await, expected, "{while_running} {afterwards}");
+    }
+}
+
+#[tokio::test]
+async fn the_time_of_an_unwatched_end_says_whether_the_files_had_gone() {
+    for (ended, expected) in [(Timestamp::MAX, ""), (Timestamp::MIN, "data is empty")] {
+        let fixture = Fixture::without_label();
+        drop(fixture.watch().await);
+        fixture.change("-data");
+        let run = Run { ended: Some(ended), ..RUN };
+        Watch::new(&fixture.ledger, &fixture.mounts, run).await.finish(Ending::Sudden).await;
+        assert_eq!(fixture.losses().await, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_spool_that_another_service_has_emptied_is_no_loss() {
+    let fixture = Fixture::without_label();
+    drop(fixture.watch().await);
+    let worker = fixture.other_service();
+    let watch = Watch::new(&fixture.ledger, &worker, RUN).await;
+    fixture.change("-spool");
+    assert_eq!(fixture.losses().await, "");
+    watch.finish(Ending::Sudden).await;
+    assert_eq!(fixture.losses().await, "");
+    fs::write(fixture.folder.path().join("spool/file"), "").unwrap();
+    drop(fixture.watch().await);
+    fixture.change("-spool");
+    assert_eq!(fixture.losses().await, "spool is empty");
+}
+
+#[tokio::test]
+async fn a_directory_has_files_once_something_in_it_is_newer_than_the_container() {
+    let fixture = Fixture::without_label();
+    fixture.change("-spool");
+    let [data, spool] = ["data", "spool"].map(str::to_owned);
+    let unwritten = BTreeMap::from([(data, Contents::Untouched), (spool.clone(), Contents::Empty)]);
+    assert_eq!(fixture.ledger.contents(&fixture.mounts).await, unwritten);
+    let watch = Watch::new(&fixture.ledger, &fixture.mounts, Run { created: Timestamp::now(), ended: None }).await;
+    assert_eq!(watch.contents(), unwritten);
+    // The kernel stamps files by a clock that ticks every few milliseconds.
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    fs::write(fixture.folder.path().join("data/file"), "row").unwrap();
+    let written = BTreeMap::from([(spool, Contents::Empty)]);
+    assert_eq!(watch.finish(Ending::Sudden).await, written);
+    assert_eq!(fixture.ledger.contents(&fixture.mounts).await, written, "for the next task");
 }
 
 #[test]

@@ -1,10 +1,14 @@
 //! Keeps the entries of a running task up to date, and decides whether a mount that has become empty is a loss.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mesh_model::container::Mount;
+use jiff::Timestamp;
+use mesh_model::container::{Mount, MountKind};
+use mesh_model::task::cut_contents;
+use mesh_model::volume::Contents;
 use mesh_runtime::mount_table;
 use tokio::time::Instant;
 
@@ -12,8 +16,12 @@ use super::directory::{Directory, Inode, Lack};
 use super::{DataMounts, Entry, Ledger, Location};
 
 /// The pause between two looks at the directories of a running task doubles from the first of these to the second.
-const MIN_INTERVAL: Duration = Duration::from_millis(250);
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_INTERVAL: Duration = Duration::from_mins(1);
+/// The longest pause while a mount is empty. If the node fails within this time of its first files, the replica moves without them.
+const EMPTY_INTERVAL: Duration = Duration::from_secs(1);
+/// The same for a directory whose files the task has not changed, where a look is a walk.
+const UNTOUCHED_INTERVAL: Duration = Duration::from_secs(5);
 /// A task that runs for this long on an emptied directory does not need the files. PostgreSQL notices within a minute.
 pub(super) const EMPTY_DELAY: Duration = Duration::from_mins(2);
 /// Files that are new and go with their task within this time were those of a failed initialisation.
@@ -25,20 +33,34 @@ const MAX_BELOW: usize = 32;
 pub(crate) struct Watch<'a> {
     ledger: &'a Ledger,
     of: &'a DataMounts,
-    watched: Vec<Watched>,
+    run: Run,
+    watched: Vec<Watched<'a>>,
+    /// See [`Ledger::contents`]. Those of the watched mounts are from the start.
+    contents: BTreeMap<String, Contents>,
     /// When it began, if there was no entry then.
     new_since: Option<Instant>,
 }
 
-struct Watched {
+/// The times of a container, by its host's clock.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Run {
+    pub(crate) created: Timestamp,
+    /// Until when it is known to have run, if it has ended unwatched.
+    pub(crate) ended: Option<Timestamp>,
+}
+
+struct Watched<'a> {
+    mount: &'a Mount,
     file: PathBuf,
     path: PathBuf,
     /// What was mounted below it at the start.
     below: Vec<PathBuf>,
-    target: String,
     /// The directory that the task has mounted. The host may put another at its path.
     inode: Option<Inode>,
     empty_since: Option<Instant>,
+    contents: Contents,
+    /// The file by which the task counts as a user for other services, once it has had files.
+    shared_file: Option<PathBuf>,
 }
 
 /// How a task has ended, which tells who has emptied a mount.
@@ -54,49 +76,71 @@ pub(crate) enum Ending {
 
 impl<'a> Watch<'a> {
     /// Begins to follow the mounts of a task that has started.
-    pub(crate) async fn new(ledger: &'a Ledger, of: &'a DataMounts) -> Self {
-        let mut watch = Self { ledger, of, watched: Vec::new(), new_since: Some(Instant::now()) };
+    pub(crate) async fn new(ledger: &'a Ledger, of: &'a DataMounts, run: Run) -> Self {
+        let contents = ledger.contents(of).await;
+        let mut watch = Self { ledger, of, run, watched: Vec::new(), contents, new_since: Some(Instant::now()) };
         for (mount, file) in ledger.files(of).await {
             let path = match ledger.locate(mount).await {
-                Location::Path(path) if watch.watched.iter().all(|it| it.file != file) => path,
+                Location::Path { path, .. } if watch.watched.iter().all(|it| it.file != file) => path,
                 Location::Unknown(error) => {
                     tracing::warn!(volume = mount.source, error, "failed to find a volume: its files are not recorded");
                     continue;
                 }
-                Location::Hidden => {
+                Location::Hidden(_) => {
                     ledger.save(&file, Some(Entry::unseen(of.service, mount.target.clone()))).await;
                     continue;
                 }
-                Location::Path(_) | Location::Missing => continue,
+                Location::Path { .. } | Location::Missing => continue,
             };
             if Entry::read(&file, of).await.is_some() {
                 watch.new_since = None;
             }
             *ledger.users().entry(file.clone()).or_default() += 1;
-            let (below, target) = (mounts_below(ledger, mount).await, mount.target.clone());
-            watch.watched.push(Watched { file, path, below, target, inode: None, empty_since: None });
+            let below = mounts_below(ledger, mount).await;
+            let contents = watch.contents.get(&mount.target).copied().unwrap_or(Contents::Files);
+            let (inode, empty_since, shared_file) = Default::default();
+            watch.watched.push(Watched { mount, file, path, below, inode, empty_since, contents, shared_file });
         }
         watch.sample().await;
         watch
     }
 
-    /// Keeps the entries up to date, so that they hold after a power loss.
-    pub(crate) async fn follow(&mut self) -> Infallible {
+    /// What the mounts held at the last look, as a task's status has it.
+    pub(crate) fn contents(&self) -> BTreeMap<String, Contents> {
+        let mut all = self.contents.clone();
+        for watched in &self.watched {
+            if self.contents.get(&watched.mount.target) != Some(&Contents::Shared) {
+                all.insert(watched.mount.target.clone(), watched.contents);
+            }
+        }
+        cut_contents(&mut all);
+        all
+    }
+
+    /// Keeps the entries up to date, so that they hold after a power loss, and passes the contents to `tell` after each look.
+    pub(crate) async fn follow(&mut self, tell: impl Fn(BTreeMap<String, Contents>)) -> Infallible {
         let mut interval = MIN_INTERVAL;
-        while !self.watched.is_empty() {
+        loop {
+            tell(self.contents());
+            let longest = |watched: &Watched<'_>| match watched.contents {
+                Contents::Empty if watched.inode.is_some() => EMPTY_INTERVAL,
+                Contents::Untouched => UNTOUCHED_INTERVAL,
+                Contents::Empty | Contents::Shared | Contents::Files => MAX_INTERVAL,
+            };
+            let Some(longest) = self.watched.iter().map(longest).min() else { return std::future::pending().await };
+            interval = interval.min(longest);
             tokio::time::sleep(interval).await;
-            interval = MAX_INTERVAL.min(2 * interval);
+            interval *= 2;
             self.sample().await;
             // Redis and MySQL go on writing to deleted files.
             if self.has_files() {
                 self.forget_emptied(EMPTY_DELAY).await;
             }
         }
-        std::future::pending().await
     }
 
-    /// Records what the task has left.
-    pub(crate) async fn finish(mut self, ending: Ending) {
+    /// Records what the task has left, and returns that.
+    pub(crate) async fn finish(mut self, ending: Ending) -> BTreeMap<String, Contents> {
         self.sample().await;
         let is_own_work = match ending {
             Ending::CleansUp => true,
@@ -106,6 +150,7 @@ impl<'a> Watch<'a> {
         if is_own_work || self.new_since.is_some_and(|since| since.elapsed() < INIT_TIMEOUT) {
             self.forget_emptied(Duration::ZERO).await;
         }
+        self.contents()
     }
 
     fn has_files(&self) -> bool {
@@ -114,41 +159,79 @@ impl<'a> Watch<'a> {
 
     async fn sample(&mut self) {
         for watched in &mut self.watched {
-            let found = self.ledger.inspector.look(&watched.path).await;
-            let since = watched.empty_since.take();
-            // An adopted task may run on a disk that the host has unmounted.
-            let known = Entry::read(&watched.file, self.of).await.filter(|it| it.service == self.of.service);
-            if let Some(known) = known
-                && (matches!(found.lack(&known.mount_point), Some(Lack::Disk(_)))
-                    || self.ledger.inspector.missing_disk(&known.below).await.is_some())
-            {
-                continue;
-            }
-            let Directory::Present { inode, mount_point, has_files, .. } = found else { continue };
-            if *watched.inode.get_or_insert(inode) != inode {
-                continue;
-            }
-            if has_files {
-                let (below, target) = (disks_with_files(self.ledger, &watched.below).await, watched.target.clone());
-                let entry = Entry { service: self.of.service, mount_point, below, target, lost_at: None };
-                self.ledger.save(&watched.file, Some(entry)).await;
-            } else {
-                watched.empty_since = since.or_else(|| Some(Instant::now()));
-            }
+            watched.sample(self.ledger, self.of, self.run).await;
         }
     }
 
-    async fn forget_emptied(&self, delay: Duration) {
-        for watched in self.watched.iter().filter(|it| it.empty_since.is_some_and(|since| since.elapsed() >= delay)) {
-            self.ledger.save(&watched.file, None).await;
+    async fn forget_emptied(&mut self, delay: Duration) {
+        let is_due = |watched: &&mut Watched<'_>| watched.empty_since.is_some_and(|since| since.elapsed() >= delay);
+        for watched in self.watched.iter_mut().filter(is_due) {
+            watched.forget(self.ledger).await;
         }
+    }
+}
+
+impl Watched<'_> {
+    async fn sample(&mut self, ledger: &Ledger, of: &DataMounts, run: Run) {
+        let found = ledger.inspector.look(&self.path).await;
+        let since = self.empty_since.take();
+        let entry = Entry::read(&self.file, of).await;
+        // An adopted task may run on a disk that the host has unmounted.
+        if let Some(known) = entry.as_ref().filter(|entry| entry.service == of.service)
+            && (matches!(found.lack(&known.mount_point), Some(Lack::Disk(_)))
+                || ledger.inspector.missing_disk(&known.below).await.is_some())
+        {
+            return;
+        }
+        let Directory::Present { inode, mount_point, has_files, .. } = found else { return };
+        if *self.inode.get_or_insert(inode) != inode {
+            return;
+        }
+        if !has_files {
+            return self.found_empty(ledger, of, run, since).await;
+        }
+        let is_data = of.is_exclusive || self.mount.kind != MountKind::Bind || self.contents == Contents::Files;
+        if !is_data && entry.is_none() && !ledger.inspector.has_changed(&self.path, run.created).await {
+            self.contents = self.contents.max(Contents::Untouched);
+            return;
+        }
+        let (below, target) = (disks_with_files(ledger, &self.below).await, self.mount.target.clone());
+        ledger.save(&self.file, Some(Entry { service: of.service, mount_point, below, target, lost_at: None })).await;
+        self.contents = Contents::Files;
+        let emptied = ledger.emptied_file(self.mount);
+        ledger.save(&emptied, None).await;
+        if self.shared_file.replace(emptied.clone()).is_none() {
+            *ledger.users().entry(emptied).or_default() += 1;
+        }
+    }
+
+    /// `since` is from when on the looks before have found it empty.
+    async fn found_empty(&mut self, ledger: &Ledger, of: &DataMounts, run: Run, since: Option<Instant>) {
+        if let Some(end) = run.ended
+            && ledger.inspector.has_changed(&self.path, end).await
+        {
+            return;
+        }
+        self.empty_since = since.or_else(|| Some(Instant::now()));
+        if of.is_exclusive {
+            return;
+        }
+        self.forget(ledger).await;
+        if let Some(emptied) = self.shared_file.as_ref().filter(|_| since.is_none()) {
+            ledger.save(emptied, Some(Entry::unseen(of.service, String::new()))).await;
+        }
+    }
+
+    async fn forget(&mut self, ledger: &Ledger) {
+        ledger.save(&self.file, None).await;
+        self.contents = Contents::Empty;
     }
 }
 
 impl Drop for Watch<'_> {
     fn drop(&mut self) {
         let mut users = self.ledger.users();
-        for Watched { file, .. } in &self.watched {
+        for file in self.watched.iter().flat_map(|watched| watched.shared_file.iter().chain([&watched.file])) {
             if let Some(count) = users.remove(file).filter(|count| *count > 1) {
                 users.insert(file.clone(), count - 1);
             }

@@ -1,23 +1,25 @@
-//! Keeps a task from starting without its slot's data unnoticed.
+//! Keeps a task from starting without its slot's data, and tells the managers which of its mounts hold files.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use mesh_base::report::chain;
-use mesh_model::container::{ContainerSpec, MountKind};
+use mesh_model::container::ContainerSpec;
 use mesh_model::expansion::expand_spec;
 use mesh_model::home::VOLUMES_LABEL;
 use mesh_model::reason::{Advice, Reason};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_model::template::TemplateContext;
-use mesh_model::volume::{Rank, Use};
-use mesh_runtime::volume_marks;
+use mesh_model::volume::{Contents, Rank, Use};
+use mesh_runtime::{Exit, volume_marks};
 use tokio::sync::watch;
 
 use super::{TaskCommand, TaskContext, TaskOutcome, TaskRunner};
-use crate::ledger::{DataMounts, Ending, Lack, Loss, Watch};
+use crate::ledger::{DataMounts, Ending, Lack, Loss, Run, Watch};
 
 /// The pause between two looks for missing data.
 const DATA_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,8 +36,16 @@ impl TaskRunner {
                 return Err(TaskOutcome::error(TaskState::Failed, "was not running after a restore".to_owned()));
             }
             let force = format!("run `docker service update --force {}`", task.service_name);
-            let give_up = format!("or set the label {VOLUMES_LABEL}=move to start without it");
-            let Some(loss) = self.check_data(task).await else { return Ok(()) };
+            let Some(loss) = self.check_data(task).await else { return self.check_shares(task) };
+            let give_up = if task.slot == 0 {
+                format!("or set the label {VOLUMES_LABEL}=move to start without it")
+            } else {
+                let node = self.shared.announcement.borrow().description.hostname.clone();
+                format!(
+                    "or start without it by `meshctl volume choose {}.{} --node {node}`",
+                    task.service_name, task.slot
+                )
+            };
             let fix = match loss.how {
                 Lack::Disk(_) => format!("mount that, {give_up}"),
                 Lack::Access(_) => format!("repair that, {give_up}"),
@@ -53,21 +63,51 @@ impl TaskRunner {
         }
     }
 
-    /// The loss that the task must wait for. Without `mesh.volumes=wait` a loss only gives a notice. So does one since a removal of the
-    /// service, which is how users start afresh, unless a disk is missing or cannot be read.
+    /// The loss that the task must wait for. One that it [does not wait for](waits_for_loss) gives a notice. So does one since a removal of
+    /// the service, which is how users start afresh, unless a disk is missing or cannot be read.
     pub(super) async fn check_data(&mut self, task: &Task) -> Option<Loss> {
         let mounts = data_mounts(&self.shared, task)?;
         let mut losses = self.shared.ledger.losses(&mounts).await;
         let is_own = |loss: &Loss| loss.service == mounts.service;
         let must_wait = |loss: &Loss| is_own(loss) || matches!(loss.how, Lack::Disk(_) | Lack::Access(_));
-        if let Some(at) = losses.iter().position(|loss| task.is_exclusive() && must_wait(loss)) {
+        if let Some(at) = losses.iter().position(|loss| waits_for_loss(task) && must_wait(loss)) {
             return Some(losses.swap_remove(at));
         }
         losses.retain(|loss| !matches!(loss.how, Lack::Access(_) | Lack::Confirmation));
         if let Some(loss) = losses.iter().find(|loss| task.is_exclusive() || is_own(loss)) {
             self.notice.get_or_insert(format!("started without its data: {loss}"));
         }
+        self.contents.send_replace(self.shared.ledger.contents(&mounts).await);
         None
+    }
+
+    /// Rejects a task whose slot has its data on a network file system that this node lacks. Another node may have it.
+    fn check_shares(&self, task: &Task) -> Result<(), TaskOutcome> {
+        let contents = self.contents.borrow();
+        let is_local =
+            |target: &String| task.clearance.shares.contains(target) && contents.get(target) != Some(&Contents::Shared);
+        let Some(mount) = task.data_mounts().find(|mount| is_local(&mount.target)) else { return Ok(()) };
+        let choice = format!("meshctl volume choose {}.{} --node NODE", task.service_name, task.slot);
+        let why = format!(
+            "its data is on a network file system, and {} is not on this node: mount that here, or start without it by `{choice}`",
+            mount.source
+        );
+        Err(TaskOutcome::error(TaskState::Rejected, why))
+    }
+
+    /// Records what a container has left that ended while no daemon watched it. After a power cut the time of its end is unknown.
+    pub(super) async fn record_unwatched(&self, task: &Task, exit: &Exit) {
+        let Some(mounts) = data_mounts(&self.shared, task).filter(|mounts| !mounts.mounts.is_empty()) else { return };
+        let created = self.created_at().await;
+        let run = Run { created, ended: Some(if exit.error.is_some() { created } else { exit.at }) };
+        let watch = Watch::new(&self.shared.ledger, &mounts, run).await;
+        self.contents.send_replace(watch.finish(Ending::Sudden).await);
+    }
+
+    /// If the runtime does not say, all files count as the container's.
+    async fn created_at(&self) -> Timestamp {
+        let Some(container) = &self.container else { return Timestamp::MIN };
+        self.shared.runtime.inspect(container).await.map_or(Timestamp::MIN, |status| status.created)
     }
 
     /// Writes the task's stamp beside each volume that it can write to. A failure leaves the copy unmarked, which is safe.
@@ -98,15 +138,18 @@ impl TaskRunner {
         if let Some(mounts) = data_mounts(&shared, &task).filter(|_| self.notice.is_some()) {
             shared.ledger.accept(&mounts).await;
         }
+        let (run, contents) = (Run { created: self.created_at().await, ended: None }, self.contents.clone());
+        let tell = |now: BTreeMap<String, Contents>| {
+            contents.send_if_modified(|told| std::mem::replace(told, now) != *told);
+        };
         let mut life = pin!(life(self));
         loop {
-            let Some(mut mounts) = data_mounts(&shared, &task) else { return life.await };
-            // Most bind mounts hold no data. An entry from a time with `wait` is still checked.
-            mounts.mounts.retain(|mount| task.is_exclusive() || mount.kind != MountKind::Bind);
-            let mut watch = Watch::new(&shared.ledger, &mounts).await;
+            let Some(mounts) = data_mounts(&shared, &task) else { return life.await };
+            let mut watch = Watch::new(&shared.ledger, &mounts, run).await;
+            tell(watch.contents());
             let outcome = tokio::select! {
                 outcome = &mut life => outcome,
-                never = watch.follow() => match never {},
+                never = watch.follow(tell) => match never {},
                 Some(relabelled) = until_relabelled(&mut commands, &task) => {
                     task = relabelled;
                     // Entries from an earlier time with the label say nothing of what it runs with.
@@ -117,7 +160,7 @@ impl TaskRunner {
                 }
             };
             let ending = ending(&commands.borrow(), &task, &outcome);
-            watch.finish(ending).await;
+            tell(watch.finish(ending).await);
             return outcome;
         }
     }
@@ -130,8 +173,14 @@ pub(super) fn data_mounts(shared: &TaskContext, task: &Task) -> Option<DataMount
     if !spec.mounts.is_empty() {
         expand_spec(&mut spec, &TemplateContext::new(task, &shared.announcement.borrow().description)).ok()?;
     }
-    let (service_name, force_update) = (task.service_name.clone(), task.spec.force_update);
-    Some(DataMounts { service, service_name, mounts: spec.mounts, force_update, is_exclusive: task.is_exclusive() })
+    let (service_name, confirmed) = (task.service_name.clone(), task.clearance.confirmed);
+    Some(DataMounts { service, service_name, mounts: spec.mounts, confirmed, is_exclusive: task.is_exclusive() })
+}
+
+/// Whether a task waits for files that its node has lost. Others often take away what a job has written, so one waits only by its label.
+fn waits_for_loss(task: &Task) -> bool {
+    let keeps_data = task.is_exclusive() || task.keeps_data() && task.job_iteration.is_none();
+    keeps_data && !task.clearance.may_start_empty
 }
 
 /// The task once it has another `mesh.volumes`, which decides on its data mounts.
@@ -153,7 +202,7 @@ fn ending(command: &TaskCommand, task: &Task, outcome: &Result<TaskOutcome, Task
     };
     // Above 128 is a signal: many programs do not handle SIGTERM.
     let has_failed = matches!(outcome, Ok(_) | Err(TaskOutcome::State(_, _, 1..=128)));
-    if task.job_iteration.is_some() || (is_stopped && !task.is_exclusive()) {
+    if task.job_iteration.is_some() {
         Ending::CleansUp
     } else if is_stopped && !has_failed {
         Ending::Orderly

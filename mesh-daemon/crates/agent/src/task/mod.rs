@@ -13,6 +13,7 @@ mod slot;
 mod standalone;
 mod unmanaged;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +32,7 @@ use mesh_model::service::Port;
 use mesh_model::state::TaskState;
 use mesh_model::task::{ContainerStatus, RestartCondition, TaskStatus};
 use mesh_model::template::TemplateContext;
+use mesh_model::volume::Contents;
 use mesh_runtime::{Container, ContainerId, Exit, NODE_NETNS, NetworkOrder, PullPolicy, Runtime, State};
 use tokio::sync::watch;
 
@@ -86,7 +88,7 @@ pub(super) struct TaskContext {
     pub(super) pins: mesh_datapath::Pins,
     pub(super) resolvers: SocketStore,
     /// The attached tasks; an input to the desired state.
-    pub(super) links: watch::Sender<std::collections::BTreeMap<TaskId, TaskNetwork>>,
+    pub(super) links: watch::Sender<BTreeMap<TaskId, TaskNetwork>>,
     /// Computes a task's veths from the current assignments.
     pub(super) veth_specs: VethSpecs,
     /// Address allocator of the bridge network.
@@ -123,6 +125,8 @@ pub(super) struct TaskRunner {
     is_stateless: bool,
     /// See [`ContainerStatus::has_inheritable_volumes`].
     has_inheritable_volumes: bool,
+    /// See [`ContainerStatus::contents`]. The ledger's watch changes it while the task runs.
+    contents: watch::Sender<BTreeMap<String, Contents>>,
     /// See [`ContainerStatus::listeners`].
     listeners: Vec<u16>,
 }
@@ -160,6 +164,7 @@ impl TaskRunner {
             is_recreated: false,
             is_stateless: false,
             has_inheritable_volumes: false,
+            contents: watch::Sender::default(),
             listeners: Vec::new(),
         }
     }
@@ -203,12 +208,18 @@ impl TaskRunner {
         if ran_before || matches!(&found, Some(State::Exited(exit)) if exit.was_started()) {
             self.note_inheritable_volumes().await;
         }
+        // It holds until the next look.
+        let stored = assigned.task.status.container.as_ref();
+        self.contents.send_replace(stored.map(|container| container.contents.clone()).unwrap_or_default());
         if assigned.task.status.state.is_terminal() {
             let end = TaskOutcome::State(assigned.task.status.state, assigned.task.status.reason(), 0);
             // The task is terminal for the managers, so its container must not keep running.
             return Err(if ran_before { self.stop(end).await } else { end });
         }
         if let Some(State::Exited(exit)) = found {
+            if exit.was_started() {
+                self.record_unwatched(&assigned.task, &exit).await;
+            }
             return Ok(ended(&exit));
         }
         self.is_recreated = !ran_before && assigned.task.status.state == TaskState::Running;
@@ -216,7 +227,7 @@ impl TaskRunner {
         if found.is_none() {
             let runs_once = assigned.task.spec.restart.condition == RestartCondition::None;
             // One that keeps data may have to wait for that, and would count as running meanwhile.
-            if (runs_once || assigned.task.is_exclusive()) && self.is_recreated {
+            if (runs_once || assigned.task.keeps_data()) && self.is_recreated {
                 let why = "container was removed while the daemon was stopped";
                 return Err(TaskOutcome::error(TaskState::Failed, why.to_owned()));
             }
@@ -475,6 +486,7 @@ impl TaskRunner {
             exit_code,
             is_stateless: self.is_stateless,
             has_inheritable_volumes: self.has_inheritable_volumes,
+            contents: self.contents.borrow().clone(),
             listeners: if state == TaskState::Running { self.listeners.clone() } else { Vec::new() },
             awaits_ports: false,
         });

@@ -1,5 +1,6 @@
 //! The life of a started container: it becomes healthy and ready, and serves.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,9 @@ use mesh_datapath::sockets;
 use mesh_model::assignment::AssignedTask;
 use mesh_model::reason::Reason;
 use mesh_model::state::TaskState;
+use mesh_model::volume::Contents;
 use mesh_runtime::Health;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{NOTICE_DELAY, TaskOutcome, TaskRunner, ended, network};
@@ -39,6 +42,7 @@ impl TaskRunner {
             self.until_linked(assigned).await?;
         }
         self.read_listeners(Duration::ZERO).await;
+        let contents = self.contents.subscribe();
         self.report(TaskState::Running, "started");
         // Without a manager, the agent learns of it when it next looks at the links. So do the peers, of a restarted task.
         self.shared.links.send_if_modified(|links| {
@@ -48,7 +52,7 @@ impl TaskRunner {
         });
         let (shared, prefetch) = (Arc::clone(&self.shared), Box::pin(self.prefetch_payloads(assigned)));
         tokio::select! {
-            end = self.while_running() => end,
+            end = self.while_running(contents) => end,
             never = network::follow_ports(&shared, assigned) => match never {},
             never = prefetch => match never {},
         }
@@ -157,7 +161,10 @@ impl TaskRunner {
         }
     }
 
-    async fn while_running(&mut self) -> Result<TaskOutcome, TaskOutcome> {
+    async fn while_running(
+        &mut self,
+        mut contents: watch::Receiver<BTreeMap<String, Contents>>,
+    ) -> Result<TaskOutcome, TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
         let failed = |error: mesh_runtime::RuntimeError| TaskOutcome::error(TaskState::Failed, chain(&error));
@@ -170,6 +177,7 @@ impl TaskRunner {
                         self.report(TaskState::Running, "started");
                     }
                 }
+                Ok(()) = contents.changed() => self.report(TaskState::Running, "started"),
                 exit = &mut exit => return exit.map(|exit| ended(&exit)).map_err(failed),
                 end = self.until_shutdown_desired() => {
                     if matches!(end, TaskOutcome::State(..)) {

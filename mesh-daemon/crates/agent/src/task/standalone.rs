@@ -12,7 +12,7 @@ use mesh_base::report::chain;
 use mesh_model::assignment::AssignedTask;
 use mesh_model::standalone::{Restart, Restarts, RunCommand, RunPhase, RunReply};
 use mesh_model::state::TaskState;
-use mesh_runtime::{ContainerId, Exit, NetworkOrder, State};
+use mesh_runtime::{ContainerId, Exit, NetworkOrder, State, volume_marks};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -190,6 +190,8 @@ impl ContainerRunner<'_> {
         shared.resolvers.forget(self.task.id.to_u128());
         let mut permit = self.task.acquire_permit(&self.assigned).await?;
         let start = async {
+            let volumes = self.assigned.task.spec.container.volume_names();
+            volume_marks::check_not_moved(&*shared.runtime, &volumes).await.map_err(failed)?;
             let container = self.task.describe(&self.assigned).await?;
             let order = shared.runtime.network_order();
             if order == NetworkOrder::BeforeStart {

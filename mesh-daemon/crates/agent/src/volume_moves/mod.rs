@@ -39,6 +39,9 @@ pub struct MoveRequest {
     pub volumes: Vec<String>,
     /// What the node is to do with them.
     pub step: MoveStep,
+    /// The name of its target. A leader of version 0.4 does not say.
+    #[serde(default)]
+    pub target: Option<String>,
 }
 
 /// The steps in their order.

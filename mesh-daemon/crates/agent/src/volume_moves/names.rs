@@ -87,7 +87,9 @@ impl Job {
         if let Some(data) = self.installed(name)? {
             self.check_unused(name)?;
             exchange(&staged, &data)?;
-            self.vacate(name, &data)?;
+            volume_marks::change(&data, |mark| *mark = Mark::default()).map_err(MoveError::file("mark", &data))?;
+            // It stays if a stopped container has it.
+            let _kept = self.remove(name);
         }
         self.remove(&staging)
     }
@@ -99,15 +101,11 @@ impl Job {
             let retired = self.make(&VolumeMove::retired_name(self.request.id, name), VolumeSpec::default())?;
             exchange(&data, &retired)?;
         }
-        if volume_marks::has_files(&data) { Ok(()) } else { self.vacate(name, &data) }
-    }
-
-    /// Removes a volume whose files have gone to another. It stays empty if a stopped container has it.
-    fn vacate(&self, name: &str, data: &Path) -> Result<(), MoveError> {
-        let vacated = Mark { is_vacated: true, ..Mark::default() };
-        volume_marks::change(data, |mark| *mark = vacated).map_err(MoveError::file("mark", data))?;
-        let _kept = self.remove(name);
-        Ok(())
+        if volume_marks::has_files(&data) {
+            return Ok(());
+        }
+        let moved = Mark { moved_to: Some(self.request.target.clone().unwrap_or_default()), ..Mark::default() };
+        volume_marks::change(&data, |mark| *mark = moved).map_err(MoveError::file("mark", &data))
     }
 
     fn make(&self, name: &str, spec: VolumeSpec) -> Result<PathBuf, MoveError> {

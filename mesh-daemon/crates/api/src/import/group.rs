@@ -218,7 +218,7 @@ impl<'a> Work<'a> {
             return Ok(());
         }
         let (id, spec, found) = (ServiceId::from_u128(self.api.node.random()), &service.spec, &Survey::default());
-        let put = Put { id, spec, origin: Origin::of(spec, false), auth: service.auth.as_deref(), found };
+        let put = Put { id, spec, origin: Origin::of(spec, false), auth: service.auth.as_deref(), found, groups: &[] };
         let refused =
             |error| Error::Refused { status: StatusCode::CONFLICT, message: format!("service {}: {error}", spec.name) };
         put.apply(tx, &[], self.api.node.now()).map_err(refused)?;

@@ -5,6 +5,7 @@ pub(crate) mod engine;
 pub(crate) mod images;
 pub(crate) mod networks;
 pub(crate) mod remote_containers;
+pub(crate) mod volume_guard;
 pub(crate) mod volumes;
 
 /// This node's host name.

@@ -1,5 +1,7 @@
-//! `/volumes`: this node's volumes, served here unless a Docker Engine has them. Tasks create them on first use.
+//! `/volumes`: this node's volumes, served here unless a Docker Engine has them. A prune is always served here. Tasks create volumes on
+//! first use.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
@@ -8,6 +10,7 @@ use axum::{Extension, Json};
 use mesh_runtime::{RuntimeError, Volume, VolumeSpec, VolumeUsage, VolumeUser, volume_marks};
 use serde_json::{Value, json};
 
+use super::{engine, volume_guard};
 use crate::convert::event;
 use crate::http::body;
 use crate::http::error::Error;
@@ -105,6 +108,7 @@ pub(crate) async fn create(
 }
 
 pub(crate) async fn remove(State(api): Api, Path(name): Path<String>, params: Params) -> Result<StatusCode, Error> {
+    volume_guard::check_removal(&api, &name).await?;
     match destroy(&api, &name).await {
         Ok(_) => Ok(StatusCode::NO_CONTENT),
         Err(RuntimeError::NoVolume { .. }) if params.flag("force") => Ok(StatusCode::NO_CONTENT),
@@ -115,7 +119,10 @@ pub(crate) async fn remove(State(api): Api, Path(name): Path<String>, params: Pa
 /// Removes a volume and returns the bytes freed.
 async fn destroy(api: &ApiContext, name: &str) -> Result<u64, RuntimeError> {
     let bytes = api.runtime().remove_volume(name).await?;
-    api.events.add(event::volume(name, "destroy", api.node.now()));
+    // An engine has its own events.
+    if api.containers.engine().is_none() {
+        api.events.add(event::volume(name, "destroy", api.node.now()));
+    }
     Ok(bytes)
 }
 
@@ -128,27 +135,45 @@ pub(crate) async fn prune(
     let (mut removed, mut bytes) = (Vec::new(), 0);
     let filters = params.filters(&["all", "label", "label!"])?;
     let named_too = filters.truth("all")?.unwrap_or(version < PRUNE_SPARES_NAMED);
-    for Volume { name, containers, spec, .. } in all(&api).await? {
-        if containers.is_empty()
-            && (named_too || spec.labels.contains_key(VolumeSpec::ANONYMOUS))
-            && filters.prunes(&spec.labels)
-        {
-            let _no_move = volume_marks::ARRIVING.lock().await;
-            if volume_marks::is_spared(&*api.runtime(), &name).await {
-                continue;
+    let is_wanted = |volume: &types::Volume| {
+        (named_too || volume.labels.contains_key(VolumeSpec::ANONYMOUS)) && filters.prunes(&volume.labels)
+    };
+    let sizes = BTreeMap::from_iter(unused(&api).await?.into_iter().filter(is_wanted).map(|volume| {
+        let size = volume.usage_data.and_then(|usage| u64::try_from(usage.size).ok());
+        (volume.name, size)
+    }));
+    for name in volume_guard::prunable(&api, sizes.keys().cloned().collect()).await {
+        let _no_move = volume_marks::ARRIVING.lock().await;
+        if volume_marks::is_spared(&*api.runtime(), &name).await {
+            continue;
+        }
+        match destroy(&api, &name).await {
+            Ok(freed) => {
+                bytes += sizes.get(&name).copied().flatten().unwrap_or(freed);
+                removed.push(name);
             }
-            bytes += match destroy(&api, &name).await {
-                // Another request came first.
-                Err(RuntimeError::NoVolume { .. } | RuntimeError::VolumeInUse { .. }) => continue,
-                // As in Docker, a volume that resists holds up no other.
-                Err(error) => {
-                    tracing::warn!(volume = name, error = mesh_base::report::chain(&error), "failed to prune a volume");
-                    continue;
-                }
-                Ok(freed) => freed,
-            };
-            removed.push(name);
+            // Another request came first.
+            Err(RuntimeError::NoVolume { .. } | RuntimeError::VolumeInUse { .. }) => {}
+            // As in Docker, a volume that resists holds up no other.
+            Err(error) => {
+                tracing::warn!(volume = name, error = mesh_base::report::chain(&error), "failed to prune a volume");
+            }
         }
     }
     Ok(Json(json!({"VolumesDeleted": removed, "SpaceReclaimed": bytes})))
+}
+
+/// The volumes that no container has. Those of an engine come with their sizes, because it does not tell what a removal has freed. It
+/// prunes none that has options.
+async fn unused(api: &ApiContext) -> Result<Vec<types::Volume>, Error> {
+    if api.containers.engine().is_none() {
+        return Ok(all(api).await?.iter().filter(|volume| volume.containers.is_empty()).map(to_api).collect());
+    }
+    let usage = engine::read::<types::DiskUsage>(api, "/system/df?type=volume").await;
+    let mut volumes = usage.ok_or_else(|| Error::internal("failed to query the container engine"))?.volumes;
+    volumes.retain(|volume| {
+        let is_unused = volume.usage_data.as_ref().is_some_and(|usage| usage.ref_count == 0);
+        is_unused && volume.driver == "local" && volume.options.is_empty()
+    });
+    Ok(volumes)
 }

@@ -112,11 +112,14 @@ impl<'a> Examined<'a> {
                     "an exit with 0 counts as an attempt: run `meshctl service update --restart-max-attempts 0 {name}`"
                 )
             }
+            TaskState::Rejected if task.node_id.is_none() => {
+                "bring its volumes to one node, as the error says".to_owned()
+            }
             TaskState::Rejected => "correct the image, mount or option that the error names".to_owned(),
             _ if let Some(Reason::WaitsForHome { obstacle, .. }) = &reason => {
                 let is_there = matches!(obstacle, Obstacle::Occupied(_) | Obstacle::Unfit(_));
                 let fix = if is_there { "make the task fit that node" } else { "bring that node back" };
-                format!("{fix}; mesh.volumes=move gives the data up")
+                format!("{fix}; `meshctl volume choose` gives the data up")
             }
             TaskState::Pending if let Some(home) = self.home(task) => {
                 format!(
@@ -138,7 +141,8 @@ impl<'a> Examined<'a> {
     /// The node that has the volumes of a task which fits no node.
     fn home(&self, task: &Task) -> Option<String> {
         let slot = mesh_volume::Slot::of_task(self.view, task).filter(|_| fits_no_node(task))?;
-        Some(mesh_volume::Registry::new(self.view).home_node(&slot)?.1.to_owned())
+        let registry = mesh_volume::Registry::new(self.view);
+        Some(registry.home_node(&slot).filter(|_| registry.has_data(&slot))?.1.to_owned())
     }
 
     /// The nodes that meet the constraints of a task without a node, but take no task.

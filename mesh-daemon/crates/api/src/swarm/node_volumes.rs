@@ -1,5 +1,6 @@
 //! `/mesh/volumes`: the volumes of all nodes, for `meshctl volume`. A manager asks each node through the leader.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use futures_util::{StreamExt as _, stream};
 use mesh_model::id::NodeId;
 use mesh_model::node::{Node, NodeState};
 use mesh_store::{Key, Tables};
-use mesh_volume::Registry;
+use mesh_volume::{Registry, VolumeState};
 use tokio::time::{Instant, timeout_at};
 
 use super::problems;
@@ -20,7 +21,7 @@ use crate::http::body;
 use crate::http::error::Error;
 use crate::http::find_object::find;
 use crate::http::query::Params;
-use crate::local::{engine, remote_containers, volumes};
+use crate::local::{engine, remote_containers, volume_guard, volumes};
 use crate::{ApiContext, types};
 
 type Api = State<Arc<ApiContext>>;
@@ -74,7 +75,18 @@ fn recorded(registry: &Registry, node: &Node) -> types::NodeVolumes {
         services: registry.services_of(it).into_iter().map(str::to_owned).collect(),
         ..types::Volume::default()
     };
-    let recorded = registry.volumes().by_key(Key::Node(node.id)).map(volume).collect();
+    let mut recorded = Vec::from_iter(registry.volumes().by_key(Key::Node(node.id)).map(volume));
+    for (source, service) in registry.global_data(node.id) {
+        match recorded.iter_mut().find(|known| known.name == source) {
+            Some(known) => known.services.push(service.to_owned()),
+            None => recorded.push(types::Volume {
+                name: source.to_owned(),
+                state: VolumeState::Bound.as_str().to_owned(),
+                services: vec![service.to_owned()],
+                ..types::Volume::default()
+            }),
+        }
+    }
     types::NodeVolumes {
         node_id: node.id.to_string(),
         node: problems::name(node),
@@ -84,7 +96,13 @@ fn recorded(registry: &Registry, node: &Node) -> types::NodeVolumes {
 }
 
 async fn of_nodes(api: &ApiContext, view: &Tables, nodes: Vec<Arc<Node>>, is_asked: bool) -> Vec<types::NodeVolumes> {
-    let (end, registry) = (Instant::now() + LIST_TIMEOUT, &Registry::new(view));
+    let mut registry = Registry::new(view);
+    // A drain must see what a task has left at its end, although the leader has yet to record that.
+    if let [node] = &nodes[..] {
+        let services = BTreeSet::from_iter(view.tasks().by_key(Key::Node(node.id)).filter_map(|task| task.service_id));
+        services.into_iter().for_each(|service| registry.record(service));
+    }
+    let (end, registry) = (Instant::now() + LIST_TIMEOUT, &registry);
     let asked = stream::iter(nodes).map(|node| async move {
         let mut all = recorded(registry, &node);
         match timeout_at(end.min(Instant::now() + NODE_TIMEOUT), of_node(api, &node, is_asked)).await {
@@ -163,12 +181,21 @@ pub(crate) async fn remove(
     params: Params,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Error> {
-    let other = if node == "self" { None } else { other_node(&api, &*find::<Node>(&*api.view().await?, &node)?)? };
+    let other = if node == "self" {
+        None
+    } else {
+        let view = api.view().await?;
+        let node = find::<Node>(&view, &node)?;
+        // A node of version 0.4 does not ask.
+        volume_guard::check(&name, &Registry::new(&view).protections(node.id, std::slice::from_ref(&name)))?;
+        other_node(&api, &node)?
+    };
     // The name as the client has escaped it.
     let path = format!("/volumes/{}", request.uri().path().rsplit('/').next().unwrap_or_default());
     match (other, api.containers.engine()) {
         (Some(other), _) => remote_containers::forward(&api, other, &path, request).await,
         (None, Some(socket)) => {
+            volume_guard::check_removal(&api, &name).await?;
             crate::http::uri::set_path(&mut request, &path)?;
             engine::forward(&api, &socket, request).await
         }

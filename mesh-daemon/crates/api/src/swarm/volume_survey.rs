@@ -8,11 +8,12 @@ use axum::Json;
 use axum::extract::State;
 use futures_util::{StreamExt as _, stream};
 use mesh_base::finding::Finding;
-use mesh_model::home::VOLUMES_LABEL;
+use mesh_model::home::Policy;
 use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::service::Service;
 use mesh_model::volume::FoundCopy;
 use mesh_runtime::volume_marks;
+use mesh_store::Tables;
 use mesh_volume::{Question, Registry, Survey, absent_hosts, unplaced_slots};
 use tokio::time::{Instant, timeout_at};
 
@@ -67,27 +68,46 @@ fn before_template(name: &str) -> String {
     name.chars().take_while(|it| it.is_ascii_alphanumeric() || "_.-".contains(*it)).collect()
 }
 
-/// The survey that a new spec is admitted by. Only a service that has or had `mesh.volumes=wait` can be refused.
-pub(crate) async fn search(api: &ApiContext, id: ServiceId, spec: &types::ServiceSpec) -> Survey {
-    let Ok(view) = api.store().map(|store| store.view()) else { return Survey::default() };
-    let stored = view.services().get(id).filter(|service| service.spec.waits());
-    let waits = stored.is_some() || spec.labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "wait");
-    let slots = spec.mode.replicated.as_ref().map_or(1, |mode| mode.replicas.unwrap_or(1));
+/// The sources of a spec's named volumes.
+pub(crate) fn named_volumes(spec: &types::ServiceSpec) -> impl Iterator<Item = &String> {
     let mounts = spec.task_template.container_spec.iter().flat_map(|container| &container.mounts);
-    let named = mounts.filter(|mount| waits && mount.effective_kind() == "volume" && !mount.source.is_empty());
-    let mut prefixes = BTreeSet::from_iter(named.map(|mount| mount.source.clone()));
-    if prefixes.is_empty() || unplaced_slots(&view, id, slots).is_empty() {
-        return Survey::default();
-    }
-    // Since a backup the service may have got other volumes.
-    prefixes.extend(stored.filter(|it| Registry::new(&view).is_held(it)).map(|_| String::new()));
-    survey(api, &Question { prefixes, homes: Vec::new() }).await
+    mounts.filter(|mount| mount.effective_kind() == "volume" && !mount.source.is_empty()).map(|mount| &mount.source)
 }
 
-/// Warns of copies that services with `mesh.volumes=wait` do not use, of services that are split, and of moves that cannot tidy up.
+/// The survey that a new spec is admitted by.
+pub(crate) async fn search(api: &ApiContext, id: ServiceId, spec: &types::ServiceSpec) -> Survey {
+    search_all(api, &[(id, spec)]).await
+}
+
+/// One survey for several specs. It has no answers if they need none.
+pub(crate) async fn search_all(api: &ApiContext, specs: &[(ServiceId, &types::ServiceSpec)]) -> Survey {
+    let Ok(view) = api.store().map(|store| store.view()) else { return Survey::default() };
+    let prefixes = BTreeSet::from_iter(specs.iter().flat_map(|(id, spec)| sought(&view, *id, spec)));
+    if prefixes.is_empty() { Survey::default() } else { survey(api, &Question { prefixes, homes: Vec::new() }).await }
+}
+
+/// The beginnings of the names that the nodes are asked for. A service that may start without its data cannot be refused, and one whose
+/// slots all run has its volumes, unless it gets another.
+fn sought(view: &Tables, id: ServiceId, spec: &types::ServiceSpec) -> Vec<String> {
+    let stored = view.services().get(id).filter(|service| service.spec.keeps_data());
+    let is_global = spec.mode.global.is_some() || spec.mode.global_job.is_some();
+    let keeps_data = !is_global && (stored.is_some() || Policy::of(&spec.labels).is_some_and(Policy::keeps_data));
+    let mut prefixes = Vec::from_iter(named_volumes(spec).filter(|_| keeps_data).cloned());
+    let is_known =
+        |name: &String| stored.is_some_and(|service| service.spec.data_sources().any(|source| source == name));
+    let slots = spec.mode.replicated.as_ref().map_or(1, |mode| mode.replicas.unwrap_or(1));
+    if prefixes.is_empty() || unplaced_slots(view, id, slots).is_empty() && prefixes.iter().all(is_known) {
+        return Vec::new();
+    }
+    // Since a backup the service may have got other volumes.
+    prefixes.extend(stored.filter(|service| Registry::new(view).is_held(service)).map(|_| String::new()));
+    prefixes
+}
+
+/// Warns of copies that services do not use, of services that are split, and of moves that cannot tidy up.
 pub(crate) async fn findings(api: &ApiContext) -> Vec<Finding> {
     let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
-    let waiting = || view.services().iter().filter(|service| service.spec.waits());
+    let waiting = || view.services().iter().filter(|service| service.spec.keeps_data());
     let named = waiting().flat_map(|service| service.spec.data_sources()).filter(|source| !source.starts_with('/'));
     let question = Question { prefixes: named.map(str::to_owned).collect(), homes: Vec::new() };
     let found = if question.prefixes.is_empty() { Survey::default() } else { survey(api, &question).await };
@@ -104,12 +124,21 @@ pub(crate) async fn findings(api: &ApiContext) -> Vec<Finding> {
         Finding::warning("volumes", found, "bring its nodes back, or remove one that is lost with `docker node rm`")
     });
     let is_in_doubt = waiting().any(|it| registry.is_held(it))
-        || view.tasks().iter().any(|it| it.restored_at.is_some() && it.is_exclusive());
+        || view.tasks().iter().any(|it| it.restored_at.is_some() && it.keeps_data());
     let absence = absent_hosts(&view).filter(|_| is_in_doubt).map(|hosts| {
         let found = format!("{hosts} did not join after the recovery, and may have later data");
         Finding::warning("volumes", found, "let each host that still exists leave and join")
     });
-    strays.chain(splits).chain(stuck).chain(absence).collect()
+    let late = registry.late_files().map(|(volume, claim)| {
+        let (name, number, node) = (&claim.user.service, claim.user.slot, registry.hostname(volume));
+        let found = format!("{name}.{number} has left {} on node {node}: {}", volume.source, claim.notice.as_deref().unwrap_or_default());
+        let fix = format!(
+            "keep the present copy with `meshctl service update --force {name}`, or scale to 0 and return with `meshctl volume choose \
+             {name}.{number} --node {node}`"
+        );
+        Finding::warning("volumes", found, fix)
+    });
+    strays.chain(late).chain(splits).chain(stuck).chain(absence).collect()
 }
 
 fn strays(registry: &Registry, service: &Service, found: &Survey) -> Vec<Finding> {

@@ -17,16 +17,12 @@ use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 
 use anyhow::{Context as _, Result, ensure};
-use mesh_deployment::spec::is_job;
-use mesh_model::home::VOLUMES_LABEL;
 
 use self::docker::{Engine, Swarm};
 use self::plan::Plan;
 use super::client::{Client, is_not_found};
-use super::columns::{line, lines, warn};
-use crate::types::{
-    HostAnswer, HostQuestion, Import, ImportGoal, ImportPhase, Payload, Service, ServiceSpec, SystemInfo,
-};
+use super::columns::{line, lines};
+use crate::types::{HostAnswer, HostQuestion, Import, ImportGoal, ImportPhase, Payload, ServiceSpec, SystemInfo};
 
 const PATH: &str = "/mesh/import";
 
@@ -164,26 +160,9 @@ fn finish(mesh: &Client, docker: &Engine<'_>, stored: &Import, args: &Args) -> R
             Vec::from_iter(lost.iter().map(|(kind, name)| format!("{kind} {name}"))).join(", "),
             Vec::from_iter(lost.iter().map(|(_, name)| name.as_str())).join(",")
         );
-        warn_of_free_data(mesh, stored)?;
         confirm(args, "Docker's swarm will be dissolved, and there will be no way back. Finish the import?")?;
     }
     watch::submit(mesh, &Import { goal: ImportGoal::Finish, ..Import::default() })
-}
-
-/// Names the services that only the import keeps on the nodes of their data.
-fn warn_of_free_data(mesh: &Client, stored: &Import) -> Result<()> {
-    let imported = stored.groups.iter().flat_map(|it| &it.services).filter(|it| !it.imported.homes.is_empty());
-    let pinned = BTreeSet::from_iter(imported.map(|it| &it.spec.name));
-    let specs = mesh.get::<Vec<Service>>("/services")?.into_iter().map(|it| it.spec);
-    let free = specs.filter(|it| pinned.contains(&it.name) && !it.labels.contains_key(VOLUMES_LABEL) && !is_job(it));
-    let names = Vec::from_iter(free.map(|it| it.name)).join(", ");
-    if !names.is_empty() {
-        warn(&format!(
-            "After the finish, these services start without their data if their node is drained or lost, as under Docker: {names}\n\
-             Give each database the label {VOLUMES_LABEL}=wait, in its stack file too."
-        ));
-    }
-    Ok(())
 }
 
 fn confirm(args: &Args, question: &str) -> Result<()> {

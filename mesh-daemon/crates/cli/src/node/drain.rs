@@ -11,12 +11,14 @@ use crate::types;
 use crate::volume_move::{Mover, submit};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The rounds of moves after which a node that keeps getting data is given up.
+const MAX_ROUNDS: usize = 5;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Node name, ID or `self`. Needs a manager, and sets the node's availability to `drain`, which outlasts a restart.
     node: Option<String>,
-    /// First move the volumes of its services to other nodes. Drains nothing unless all have moved.
+    /// First move the volumes of its services to other nodes. Succeeds only if no service has data left on the node.
     #[arg(long, requires = "node", conflicts_with = "undo")]
     move_volumes: bool,
     /// Seconds to wait for all service tasks to stop.
@@ -31,26 +33,81 @@ pub(crate) struct Args {
 }
 
 pub(super) fn run(client: &Client, Args { node, move_volumes, timeout, force, undo }: Args) -> Result<()> {
-    let set = |node: &str, availability: &str| {
-        change(client, node, |spec| {
-            availability.clone_into(&mut spec.availability);
-            Ok(())
-        })
-    };
     match node {
         None if undo => client.delete("/mesh/drain"),
         None => drain_self(client, timeout, force),
-        Some(node) if undo => set(&node, "active"),
-        Some(node) => {
-            let id = client.get::<types::Node>(&format!("/nodes/{}", escape(&resolve(client, &node)?)))?.id;
+        Some(node) if undo => set_availability(client, &node, "active"),
+        Some(name) => {
+            let node = client.get::<types::Node>(&format!("/nodes/{}", escape(&resolve(client, &name)?)))?;
             if move_volumes {
-                move_all(client, &id, &node)?;
+                retire(client, &node, &name, timeout)?;
+            } else {
+                set_availability(client, &node.id, "drain")?;
+                warn_of_volumes(client, &node.id);
+                until_left(client, &node.id, timeout)?;
             }
-            set(&id, "drain")?;
-            warn_of_volumes(client, &id);
-            until_left(client, &id, timeout)?;
-            line(format!("Node {node} is drained."))
+            line(format!("Node {name} is drained."))
         }
+    }
+}
+
+fn set_availability(client: &Client, node: &str, availability: &str) -> Result<()> {
+    change(client, node, |spec| {
+        availability.clone_into(&mut spec.availability);
+        Ok(())
+    })
+}
+
+/// Pauses the node first, so that it gets neither new tasks nor the volumes of another drain. A task may write its first files as it stops,
+/// so the node is looked at again after the drain.
+fn retire(client: &Client, node: &types::Node, name: &str, timeout: u64) -> Result<()> {
+    let (id, was_active) = (&node.id, node.spec.availability == "active");
+    if was_active {
+        set_availability(client, id, "pause")?;
+    }
+    if let Err(error) = empty(client, id, timeout) {
+        if was_active {
+            set_availability(client, id, "active")?;
+        }
+        let advice = "mend that and repeat the command, or drain it without --move-volumes to leave that data";
+        return Err(error.context(format!("node {name} is not drained: {advice}")));
+    }
+    set_availability(client, id, "drain")?;
+    until_left(client, id, timeout)?;
+    empty(client, id, timeout).with_context(|| format!("node {name} is drained, but a service has data there"))
+}
+
+/// Moves volumes away until no service has data on the node. A move whose target is retired meanwhile is tried again.
+fn empty(client: &Client, id: &str, timeout: u64) -> Result<()> {
+    let (mut mover, name) = (Mover::new(client)?, used_volumes(client, id)?.0);
+    for _ in 0..MAX_ROUNDS {
+        until_nothing_arrives(client, &name, timeout)?;
+        let (_, volumes) = used_volumes(client, id)?;
+        if volumes.is_empty() {
+            return Ok(());
+        }
+        let failures = move_all(client, &mut mover, id, &volumes)?;
+        if !failures.is_empty() {
+            failures.iter().for_each(|error| warn(&format!("{error:#}")));
+            bail!("not all its data has moved");
+        }
+    }
+    bail!("it still has data after {MAX_ROUNDS} rounds of moves")
+}
+
+/// The leader ends the moves to a node that takes no tasks, unless they are decided already.
+fn until_nothing_arrives(client: &Client, node: &str, timeout: u64) -> Result<()> {
+    let begun = Instant::now();
+    loop {
+        let mut moves: Vec<types::VolumeMove> = client.get("/mesh/volume-moves")?;
+        moves.retain(|open| open.to == node && !open.is_tidy);
+        let Some(open) = moves.first() else { return Ok(()) };
+        ensure!(
+            begun.elapsed().as_secs() < timeout,
+            "the move of volume {} to it has yet to end",
+            open.volumes.join(", ")
+        );
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -86,35 +143,37 @@ pub(super) fn warn_of_volumes(client: &Client, node: &str) {
 fn stays_behind(volumes: &[String], node: &str) {
     if !volumes.is_empty() {
         warn(&format!(
-            "WARNING: this data stays on the node: {}. Services with mesh.volumes=wait wait for it, and others start without it. On a \
+            "WARNING: this data stays on the node: {}. Its services wait for it, unless their label mesh.volumes says otherwise. On a \
              manager, `meshctl node drain --move-volumes {node}` takes the data of a node along",
             volumes.join(", ")
         ));
     }
 }
 
-/// All moves are submitted first, so that they go on without this command.
-fn move_all(client: &Client, id: &str, node: &str) -> Result<()> {
-    let (mut mover, mut moves, mut failures) = (Mover::new(client)?, Vec::<types::VolumeMove>::new(), Vec::new());
-    // A directory either forbids the move of its service's volumes, or is all that the service has.
-    for volume in used_volumes(client, id)?.1 {
-        if !moves.iter().any(|it| it.volumes.contains(&volume.name)) {
-            submit(client, &volume.name, Some(id), None).map_or_else(|error| failures.push(error), |it| moves.push(it));
+/// Returns the failures that another round would not mend. All moves are submitted first, so that they go on without this command.
+fn move_all(client: &Client, mover: &mut Mover<'_>, id: &str, volumes: &[types::Volume]) -> Result<Vec<anyhow::Error>> {
+    let (mut moves, mut failures) = (Vec::<types::VolumeMove>::new(), Vec::new());
+    for volume in volumes {
+        if !moves.iter().any(|open| open.volumes.contains(&volume.name)) {
+            submit(client, &volume.name, Some(id), None)
+                .map_or_else(|error| failures.push(error), |new| moves.push(new));
         }
     }
-    for it in moves {
-        match mover.watch(it) {
+    for open in moves {
+        let path = format!("/mesh/volume-moves/{}", open.id);
+        match mover.watch(open) {
             Err(error) if error.is::<crate::batch::ProgramExit>() => return Err(error),
-            watched => failures.extend(watched.err()),
+            Err(error) if !has_lost_target(client, &client.get(&path)?) => failures.push(error),
+            Err(_) | Ok(()) => {}
         }
     }
-    failures.iter().for_each(|error| warn(&format!("{error:#}")));
-    if !failures.is_empty() {
-        bail!(
-            "node {node} is not drained: mend that and repeat the command, or drain it without --move-volumes to leave that data"
-        );
-    }
-    Ok(())
+    Ok(failures)
+}
+
+/// Whether the target of a move has been paused or drained since it was chosen, as by a second retirement.
+fn has_lost_target(client: &Client, ended: &types::VolumeMove) -> bool {
+    let target = || client.get::<types::Node>(&format!("/nodes/{}", escape(&ended.to)));
+    !ended.to.is_empty() && target().is_ok_and(|node| node.spec.availability != "active")
 }
 
 fn until_left(client: &Client, id: &str, timeout: u64) -> Result<()> {

@@ -99,6 +99,9 @@ pub trait Dispatcher: Send + Sync {
 
     /// Returns the chunk at `offset` of a secret or config, if a task of the node uses it.
     async fn payload(&self, from: Peer, id: PayloadId, offset: u64) -> Result<PayloadChunk, RpcError>;
+
+    /// Returns the [protections](mesh_model::volume::Protection) of those of the node's volumes that have one.
+    async fn protections(&self, from: Peer, volumes: Vec<String>) -> Result<Bytes, RpcError>;
 }
 
 /// A chunk of a secret's or config's data.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_api_types::{Dependencies, Release, ServiceSpec};
 
 use super::World;
-use crate::spec::{is_job, keeps_data, mounts, published, writable};
+use crate::spec::{is_exclusive, is_job, mounts, published, writable};
 
 /// The services that wait for one of `unready`, and those that depend on them.
 pub fn blocked<'a>(dependencies: &'a Dependencies, unready: &BTreeSet<&str>) -> BTreeSet<&'a str> {
@@ -77,7 +77,7 @@ fn likeness(old: &ServiceSpec, new: &ServiceSpec) -> (bool, bool) {
 }
 
 pub(super) fn may_linger(spec: &ServiceSpec) -> bool {
-    !is_job(spec) && !keeps_data(spec)
+    !is_job(spec) && !is_exclusive(spec)
 }
 
 /// A port has one service, and a job may convert the files of the old one.

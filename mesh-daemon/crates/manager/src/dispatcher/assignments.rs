@@ -272,7 +272,7 @@ impl AssignmentSet {
                 networks: task.networks.clone(),
                 draining: !wanted,
                 is_non_serving,
-                is_unverified: task.is_unverified && task.is_exclusive(),
+                is_unverified: task.is_unverified && task.keeps_data(),
                 host_names: if is_non_serving && !awaits_ports {
                     Vec::new()
                 } else {

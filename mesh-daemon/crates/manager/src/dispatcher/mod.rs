@@ -301,6 +301,15 @@ impl rpc::Dispatcher for Dispatcher {
         payloads::chunk(&self.inner.store.view(), from.node, id, offset)
     }
 
+    async fn protections(&self, from: Peer, volumes: Vec<String>) -> Result<bytes::Bytes, RpcError> {
+        if volumes.len() > mesh_model::volume::MAX_PROTECTIONS {
+            return Err(RpcError::new(Code::ResourceExhausted, "too many volumes in one question"));
+        }
+        let view =
+            self.inner.store.fresh_view().await.map_err(|error| RpcError::new(Code::Unavailable, error.to_string()))?;
+        Ok(json::write(&mesh_volume::Registry::new(&view).protections(from.node, &volumes)))
+    }
+
     async fn standalone(&self, from: Peer, container_request: bytes::Bytes) -> Result<bytes::Bytes, RpcError> {
         let container_request = json::read(&container_request, "standalone container")?;
         let inner = &self.inner;

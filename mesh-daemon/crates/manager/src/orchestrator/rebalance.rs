@@ -40,7 +40,7 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
     let cut_off = slots.iter().find(|slot| !writes_files && slot.live().any(|task| is_cut_off(view, task))).copied();
     let asked = cut_off.map(|_| CUT_OFF_INTERVAL).or_else(|| wait(&service.spec.annotations.labels));
     let (Some(wait), ServiceMode::Replicated { .. }) = (asked, service.spec.mode) else { return };
-    if service.spec.home_policy().is_some() || !is_quiet(view, service, slots) {
+    if !is_quiet(view, service, slots) || is_tied(view, service, slots) {
         return;
     }
     let failures = count_failures(service, slots);
@@ -67,6 +67,13 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
         Some(old) => Action::Replace { old, new },
         None => Action::Create(new),
     });
+}
+
+/// Whether its slots would return to their nodes: they have a named volume, or have written to a directory.
+fn is_tied(view: &Tables, service: &Service, slots: &[&Slot]) -> bool {
+    let Some(first) = mesh_volume::Slot::of_service(service, 1) else { return false };
+    let registry = mesh_volume::Registry::new(view);
+    !first.has_only_directories() || slots.iter().any(|slot| super::replicated::has_data(&registry, service, slot))
 }
 
 /// Whether the service is stable: each slot has one running, current task on an eligible node.
@@ -121,7 +128,7 @@ fn target(view: &Tables, service: &Service, moving: &Task) -> Option<NodeId> {
     let decided = schedule(&mut nodes, &[Arc::new(task)], &Failures::default());
     let chosen = decided.into_iter().find_map(|decision| match decision {
         Decision::Assign { node, .. } => Some(node),
-        Decision::Wait { .. } => None,
+        Decision::Wait { .. } | Decision::Reject { .. } => None,
     });
     chosen.filter(|node| view.nodes().get(*node).is_some_and(|node| node.cut_off_services().next().is_none()))
 }

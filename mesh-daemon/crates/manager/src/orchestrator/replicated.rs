@@ -24,14 +24,12 @@ pub(super) fn plan<'a>(
     let mut filled: Vec<_> = slots.values().filter(|slot| context.is_filled(service, slot)).collect();
     let wanted = usize::try_from(replicas).unwrap_or(usize::MAX);
     if filled.len() > wanted {
+        let registry = mesh_volume::Registry::new(context.view);
+        let has_data = |slot: &Slot| has_data(&registry, service, slot);
         // A slot that waits for its node must not lose to a later one, which runs on an empty volume.
-        if !service.spec.waits() {
+        let keeps_first = service.spec.waits() || service.spec.keeps_data() && filled.iter().any(|slot| has_data(slot));
+        if !keeps_first {
             // One with data counts as running between two of its tasks too.
-            let registry = mesh_volume::Registry::new(context.view);
-            let has_home = |number| {
-                mesh_volume::Slot::of_service(service, number).is_some_and(|it| registry.home_node(&it).is_some())
-            };
-            let has_data = |slot: &Slot| matches!(slot.slot_id, SlotId::Slot(number) if has_home(number));
             let (running, idle) = filled.into_iter().partition(|slot| slot.runs() || has_data(slot));
             let preferences = &service.spec.task.placement.preferences;
             let step = service
@@ -66,6 +64,12 @@ pub(super) fn plan<'a>(
         plan.actions.push(context.fill(service, slot_id));
     }
     filled
+}
+
+/// Whether a slot has data on some node.
+pub(super) fn has_data(registry: &mesh_volume::Registry, service: &Service, slot: &Slot) -> bool {
+    let SlotId::Slot(number) = slot.slot_id else { return false };
+    mesh_volume::Slot::of_service(service, number).is_some_and(|slot| registry.has_data(&slot))
 }
 
 /// Orders slots so that any number from the front is spread as the scheduler would: over the values of each preference, then over nodes.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use mesh_model::container::ContainerSpec;
-use mesh_model::home::VOLUMES_LABEL;
+use mesh_model::home::{Policy, VOLUMES_LABEL};
 use mesh_model::id::TaskId;
 use mesh_model::node::NodeState;
 use mesh_model::places::Places;
@@ -156,15 +156,15 @@ pub(super) struct Inherited {
     left: Vec<(Arc<Task>, Places)>,
 }
 
-/// Tells the nodes which of their live tasks are at a place that the service has left, and which are
-/// [exclusive](Task::is_exclusive): a change of labels replaces no task.
+/// Tells the nodes which of their live tasks are at a place that the service has left, and which [`Policy`] they have:
+/// a change of labels replaces no task.
 pub(super) fn plan<'a>(view: &Tables, service: &Service, slots: impl Iterator<Item = &'a Slot>, plan: &mut Plan) {
     for task in slots.flat_map(Slot::live) {
         let is_left = task.spec_version != service.spec_version && !left_behind(view, task).0.is_empty();
         if is_left != task.is_left_behind {
             plan.actions.push(Action::LeaveBehind { task: task.id, is_left });
         }
-        if task.is_exclusive() != service.spec.waits() {
+        if Policy::of(&task.service_labels) != Policy::of(&service.spec.annotations.labels) {
             let policy = service.spec.annotations.labels.get(VOLUMES_LABEL).cloned();
             plan.actions.push(Action::Relabel { task: task.id, policy });
         }

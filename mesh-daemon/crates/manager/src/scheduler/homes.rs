@@ -33,7 +33,7 @@ pub(super) fn schedule_homes(
     });
     tasks.sort_by_key(|(task, slot, _)| {
         let is_free = task.spec.placement.constraints.is_empty();
-        (slot.is_job(), slot.policy != Policy::Wait, is_free, task.service_id, task.slot, task.id)
+        (slot.is_job(), slot.policy != Policy::Wait, is_free, !slot.writes(), task.service_id, task.slot, task.id)
     });
     let mut decisions = Vec::new();
     for is_first in [true, false] {
@@ -44,10 +44,15 @@ pub(super) fn schedule_homes(
             // The forced update that has released the slot replaces the task of the backup's spec.
             let held = task.status.reason().filter(|it| matches!(it, Reason::WaitsAfterRestore(_)));
             let place = match (
-                volumes.locate(task, slot),
+                volumes.place(task, slot),
                 held.filter(|_| task.spec.force_update < service.spec.task.force_update),
             ) {
                 (Some(Ok(place)), None) => place,
+                // A run that waited for a move which nobody has asked for would hold up all later ones unnoticed.
+                (Some(Err(doubt)), _) if slot.is_job() && doubt.is_apart() => {
+                    decisions.push(Decision::Reject { task: task.id, reason: Reason::Other(doubt.to_string()) });
+                    return false;
+                }
                 (Some(Err(doubt)), _) => {
                     decisions.push(Decision::Wait { task: task.id, reason: doubt.reason() });
                     return false;
@@ -56,9 +61,10 @@ pub(super) fn schedule_homes(
             };
             // A task that has kept an earlier spec may return to the data that it had. Elsewhere the user's last word holds.
             let present = with_constraints_of(service, task);
+            let home = volumes.registry.home_node(slot).map(|(node, _)| node);
+            let is_at_home = volumes.registry.is_bound(slot) && place.homes.iter().any(|(node, _)| Some(*node) == home);
             let decision =
-                match at_home(view, nodes, if volumes.registry.is_bound(slot) { task } else { &present }, slot, &place)
-                {
+                match at_home(&volumes.registry, nodes, if is_at_home { task } else { &present }, slot, &place) {
                     Some(decision) => decision,
                     None if is_first => return true,
                     None => elsewhere(&volumes.registry, nodes, &present, slot, &place, failures),
@@ -117,7 +123,9 @@ fn hold_homes(registry: &Registry, nodes: &mut [Candidate]) {
             && (task.status.state.is_terminal() || task.status.state == TaskState::New)
     };
     for task in registry.tasks().iter().filter(is_between) {
-        let home = Slot::of_task(registry, task).and_then(|slot| Some(registry.home_node(&slot)?.0));
+        let slot =
+            Slot::of_task(registry, task).filter(|slot| slot.volumes().next().is_some() || registry.has_data(slot));
+        let home = slot.and_then(|slot| Some(registry.home_node(&slot)?.0));
         if let Some(candidate) = home.and_then(|home| nodes.iter_mut().find(|it| it.node.id == home)) {
             candidate.place(task);
         }
@@ -125,22 +133,25 @@ fn hold_homes(registry: &Registry, nodes: &mut [Candidate]) {
 }
 
 /// Assigns the task to a node with its data, or lets it wait. None if it may go elsewhere.
-fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, slot: &Slot, data: &Place) -> Option<Decision> {
+fn at_home(registry: &Registry, nodes: &mut [Candidate], task: &Task, slot: &Slot, data: &Place) -> Option<Decision> {
     let (filters, (home, name)) = (Filters::new(task), data.homes.first()?);
-    let policy = if data.is_binding { Policy::Wait } else { slot.policy };
     let wait = |obstacle| {
         let fix = fix(slot, name, &obstacle);
         Decision::Wait { task: task.id, reason: Reason::WaitsForHome { node: name.clone(), obstacle, fix } }
     };
-    let fits = |id: NodeId| nodes.iter().any(|it| it.node.id == id && filters.failed_filter(it).is_none());
-    let home = data.homes.iter().map(|(id, _)| *id).find(|id| fits(*id)).unwrap_or(*home);
+    // Among equal copies a slot keeps its own, and replicas spread.
+    let last = registry.home_node(slot).map(|(node, _)| node).filter(|_| data.notice.is_none());
+    let homes = data.homes.iter().filter_map(|(id, _)| nodes.iter().find(|candidate| candidate.node.id == *id));
+    let fitting = homes.filter(|candidate| filters.failed_filter(candidate).is_none());
+    let best = fitting.min_by_key(|candidate| (Some(candidate.node.id) != last, candidate.tasks_of(task.service_id)));
+    let home = best.map_or(*home, |candidate| candidate.node.id);
     let Some(candidate) = nodes.iter_mut().find(|candidate| candidate.node.id == home) else {
-        return (policy == Policy::Wait).then(|| wait(Obstacle::Removed));
+        return data.waits.then(|| wait(Obstacle::Removed));
     };
     let Some(filter) = filters.failed_filter(candidate) else {
         return Some(Decision::Assign { task: task.id, node: home, resources: candidate.place(task) });
     };
-    if policy == Policy::Move && !node_matches(&candidate.node, &task.spec.placement.constraints) {
+    if !data.waits && !node_matches(&candidate.node, &task.spec.placement.constraints) {
         return None;
     }
     // What ends by itself within moments is no reason to leave data behind.
@@ -149,17 +160,17 @@ fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, slot: &Slot, dat
         (Filter::Engine, _) => return Some(wait(Obstacle::EngineAway)),
         // Nor is a setting that another node happens to have.
         (Filter::Privileged | Filter::Devices, _) => return Some(wait(Obstacle::Unfit(filter))),
-        (Filter::Resources | Filter::HostPorts, _) if is_vacated(view, home) => {
+        (Filter::Resources | Filter::HostPorts, _) if is_making_room(registry, home) => {
             return Some(wait(Obstacle::Occupied(filter)));
         }
-        (Filter::Ready, NodeState::Down) if policy == Policy::Move && is_awaited(&candidate.node) => {
+        (Filter::Ready, NodeState::Down) if !data.waits && data.has_files && is_awaited(&candidate.node) => {
             return Some(wait(Obstacle::Awaited));
         }
         (Filter::Ready, NodeState::Down) => Obstacle::Down,
         (Filter::Ready, NodeState::Ready) => Obstacle::Drained,
         (other, _) => Obstacle::Unfit(other),
     };
-    (policy == Policy::Wait).then(|| wait(why))
+    data.waits.then(|| wait(why))
 }
 
 /// What ends a wait that does not end by itself.
@@ -186,7 +197,7 @@ fn is_awaited(node: &Node) -> bool {
 }
 
 /// Whether a task on the home node is stopping, such as the slot's last one, or is prepared beside one that will.
-fn is_vacated(view: &Tables, home: NodeId) -> bool {
+fn is_making_room(view: &Tables, home: NodeId) -> bool {
     let mut tasks = view.tasks().by_key(Key::Node(home));
     tasks.any(|task| {
         (task.desired_state > TaskState::Complete || task.desired_state == TaskState::Ready)

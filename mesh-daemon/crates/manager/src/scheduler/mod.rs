@@ -52,6 +52,13 @@ pub enum Decision {
         /// Why.
         reason: Reason,
     },
+    /// The task is a job's, and no node can ever take it.
+    Reject {
+        /// The task.
+        task: TaskId,
+        /// Why.
+        reason: Reason,
+    },
 }
 
 /// Schedules all pending tasks, updating `nodes` with each placement.

@@ -75,7 +75,7 @@ fn counts(decisions: &[Decision]) -> BTreeMap<u128, usize> {
 fn reasons(decisions: &[Decision]) -> Vec<String> {
     fn reason(decision: &Decision) -> Option<String> {
         match decision {
-            Decision::Wait { reason, .. } => Some(reason.to_string()),
+            Decision::Wait { reason, .. } | Decision::Reject { reason, .. } => Some(reason.to_string()),
             Decision::Assign { .. } => None,
         }
     }
@@ -155,7 +155,7 @@ fn named_things_are_given_by_name() {
         .iter()
         .filter_map(|decision| match decision {
             Decision::Assign { resources, .. } => Some(resources.clone()),
-            Decision::Wait { .. } => None,
+            Decision::Wait { .. } | Decision::Reject { .. } => None,
         })
         .collect();
     assert_eq!(got, [vec![gpu("left")], vec![gpu("right")]]);

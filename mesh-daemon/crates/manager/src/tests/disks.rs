@@ -1,10 +1,18 @@
 //! The volumes and containers of the simulated hosts. They outlive what the store says of them, and each copy knows its writes.
 
-use mesh_model::volume::{FoundCopy, Mark, Rank, Use};
+use mesh_model::task::cut_contents;
+use mesh_model::volume::{Contents, FoundCopy, Mark, Rank, Use};
 use mesh_store::Tables;
-use mesh_volume::{Slot, Survey};
+use mesh_volume::Survey;
 
 use super::*;
+
+/// The image of a program that writes only when a step says so. All others write as they start.
+pub(super) const LAZY: &str = "lazy";
+/// The image of one that writes as it stops.
+pub(super) const SAVES: &str = "saves";
+/// The directory that is on a network file system.
+const SHARE: &str = "/nfs";
 
 /// What one host has under one name.
 #[derive(Debug, Clone, Default)]
@@ -18,9 +26,15 @@ pub(super) struct Files {
 pub(super) struct Container {
     pub(super) task: Arc<Task>,
     pub(super) host: String,
-    pub(super) volumes: Vec<String>,
-    /// What its first volume had before its start.
-    pub(super) found: BTreeSet<u64>,
+    /// What each of its volumes and directories had before its start.
+    pub(super) found: BTreeMap<String, BTreeSet<u64>>,
+}
+
+impl Container {
+    /// The names of the sources that it can write to.
+    pub(super) fn writable(&self) -> impl Iterator<Item = String> {
+        self.task.spec.container.shared_writable_mounts().map(|mount| name(&self.task, mount))
+    }
 }
 
 #[derive(Default)]
@@ -32,6 +46,8 @@ pub(super) struct Disks {
     pub(super) started: Vec<Container>,
     /// The hosts that are ready, but answer no question.
     pub(super) mute: BTreeSet<String>,
+    /// Whether the nodes say what the mounts hold. Those of version 0.4 do not.
+    pub(super) has_reports: bool,
     writes: u64,
 }
 
@@ -44,22 +60,45 @@ impl Disks {
         };
         self.containers.retain(|_, it| ready(&it.task).is_none() || is_wanted(&it.task));
         for task in view.tasks().iter().filter(|it| it.status.state == TaskState::Running) {
-            let (Some(slot), Some(node)) = (Slot::of_task(view, task), ready(task)) else { continue };
-            if self.has_started(task) {
-                continue;
+            if let Some(node) =
+                ready(task).filter(|_| !task.spec.container.mounts.is_empty() && !self.has_started(task))
+            {
+                self.start(task, host(node));
             }
-            let (host, volumes) = (host(node), Vec::from_iter(slot.volumes().cloned()));
-            let found = volumes.first().map(|name| self.files(&host, name).writes.clone()).unwrap_or_default();
-            let rank = Rank::of(task.is_exclusive(), task.job_iteration.is_some());
-            for name in &volumes {
-                let (service, stamp) = (task.service_name.clone(), task.stamp.clone());
-                self.files(&host, name).mark.add(Use { service, slot: task.slot, rank, stamp });
-                self.write(&host, name);
-            }
-            let container = Container { task: Arc::clone(task), host, volumes, found };
-            self.containers.insert(task.id, container.clone());
-            self.started.push(container);
         }
+    }
+
+    fn start(&mut self, task: &Arc<Task>, host: String) {
+        let names = task.spec.container.mounts.iter().map(|mount| name(task, mount));
+        let found = names.map(|name| (name.clone(), self.files(&host, &name).writes.clone())).collect();
+        let container = Container { task: Arc::clone(task), host, found };
+        let rank = Rank::of(task.is_exclusive(), task.job_iteration.is_some());
+        for name in container.writable() {
+            let (service, stamp) = (task.service_name.clone(), task.stamp.clone());
+            self.files(&container.host, &name).mark.add(Use { service, slot: task.slot, rank, stamp });
+        }
+        if ![LAZY, SAVES].contains(&task.spec.container.image.as_str()) {
+            self.write_all(&container);
+        }
+        self.containers.insert(task.id, container.clone());
+        self.started.push(container);
+    }
+
+    pub(super) fn stop(&mut self, task: &Task) {
+        let container = self.containers.remove(&task.id).filter(|_| task.spec.container.image == SAVES);
+        container.iter().for_each(|container| self.write_all(container));
+    }
+
+    /// What a node reports of a task's mounts. None if it says nothing.
+    pub(super) fn report(&self, task: &Task, host: &str) -> Option<BTreeMap<String, Contents>> {
+        let contents = |mount: &Mount| match self.copies.get(&(host.to_owned(), name(task, mount))) {
+            _ if mount.source == SHARE => Contents::Shared,
+            Some(files) if !files.writes.is_empty() => Contents::Files,
+            Some(_) | None => Contents::Empty,
+        };
+        let mut all = task.data_mounts().map(|mount| (mount.target.clone(), contents(mount))).collect();
+        cut_contents(&mut all);
+        (self.has_reports && task.status.state >= TaskState::Ready).then_some(all)
     }
 
     /// A task that a backup has as pending is assigned a second time.
@@ -71,12 +110,14 @@ impl Disks {
         self.copies.entry((host.to_owned(), name.to_owned())).or_default()
     }
 
-    /// Returns the number of the write.
-    pub(super) fn write(&mut self, host: &str, name: &str) -> u64 {
+    pub(super) fn write(&mut self, host: &str, name: &str) {
         self.writes += 1;
         let write = self.writes;
         self.files(host, name).writes.insert(write);
-        write
+    }
+
+    pub(super) fn write_all(&mut self, container: &Container) {
+        container.writable().for_each(|name| self.write(&container.host, &name));
     }
 
     pub(super) fn survey(&self, view: &Tables) -> Survey {
@@ -84,14 +125,22 @@ impl Disks {
         let hosts = survey.ready.iter().filter_map(|id| Some((*id, host(view.nodes().get(*id)?))));
         for (id, host) in hosts.filter(|(_, host)| !self.mute.contains(host)) {
             let report = |((_, name), files): (&(String, String), &Files)| {
-                let users = self.containers.values().filter(|it| it.host == host && it.volumes.contains(name));
+                let users = self.containers.values().filter(|it| it.host == host && it.found.contains_key(name));
                 let (uses, running) = (files.mark.uses.clone(), users.map(|it| it.task.name()).collect());
-                FoundCopy { name: name.clone(), has_files: !files.writes.is_empty(), uses, running }
+                let (has_files, is_created) = (!files.writes.is_empty(), files.mark.is_created);
+                FoundCopy { name: name.clone(), has_files, is_created, uses, running }
             };
-            survey.copies.insert(id, self.copies.iter().filter(|(key, _)| key.0 == host).map(report).collect());
+            let volumes = self.copies.iter().filter(|((at, name), _)| *at == host && !name.starts_with('/'));
+            survey.copies.insert(id, volumes.map(report).collect());
         }
         survey
     }
+}
+
+fn name(task: &Task, mount: &Mount) -> String {
+    let user = Use { service: task.service_name.clone(), slot: task.slot, ..Use::default() };
+    let device = Some(mount.location()[1]).filter(|device| !device.is_empty());
+    user.spell(device.unwrap_or(&mount.source))
 }
 
 pub(super) fn host(node: &Node) -> String {

@@ -24,6 +24,16 @@ pub(super) fn database(change: impl Fn(&mut ServiceSpec)) -> Fixture {
     world
 }
 
+fn volume_for_each_slot(spec: &mut ServiceSpec) {
+    spec.task.container.mounts[0].source.push_str("-{{.Task.Slot}}");
+}
+
+/// A volume that its slot may leave.
+pub(super) fn cache(spec: &mut ServiceSpec) {
+    volume(spec);
+    policy("move")(spec);
+}
+
 pub(super) fn set(world: &mut Fixture, number: u128, availability: Availability) {
     world.on_node(number, |node| node.spec.availability = availability);
 }
@@ -252,7 +262,7 @@ fn the_label_also_keeps_a_slot_with_its_bind_mount() {
 
 #[test]
 fn a_slot_that_must_move_says_so_and_avoids_older_copies() {
-    let mut world = database(|_| ());
+    let mut world = database(policy("move"));
     set(&mut world, 3, Availability::Drain);
     let moved = (1, "data stayed on node node3: the volume here started without it".to_owned());
     assert_eq!(place(&world), moved);
@@ -275,9 +285,9 @@ fn a_slot_that_must_move_says_so_and_avoids_older_copies() {
 }
 
 #[test]
-fn a_notice_of_the_managers_or_the_node_lasts_until_a_forced_update_has_worked() {
+fn a_notice_of_the_managers_or_the_node_lasts_until_a_forced_update() {
     for is_of_node in [false, true] {
-        let mut world = database(|_| ());
+        let mut world = database(policy("move"));
         if is_of_node {
             let task = world.running()[0].id;
             world.write(|tx| tx.modify::<Task>(task, |task| task.notice = Some("emptied".to_owned())));
@@ -289,11 +299,8 @@ fn a_notice_of_the_managers_or_the_node_lasts_until_a_forced_update_has_worked()
         let noticed = place(&world);
         assert_ne!(noticed.1, "");
         let force = |spec: &mut ServiceSpec| spec.task.force_update += 1;
-        let fails =
-            |spec: &mut ServiceSpec| (spec.task.force_update, spec.task.container.image) = (1, MISSING.to_owned());
-        let returns =
-            |spec: &mut ServiceSpec| (spec.task.force_update, spec.task.container.image) = (0, "new".to_owned());
-        let changes: [&dyn Fn(&mut ServiceSpec); 5] = [&image("next"), &fails, &returns, &replicas(0), &replicas(1)];
+        let changes: [&dyn Fn(&mut ServiceSpec); 5] =
+            [&image("next"), &image(MISSING), &image("new"), &replicas(0), &replicas(1)];
         for (step, change) in changes.into_iter().enumerate() {
             world.change(change);
             world.pass_time(10.0);
@@ -375,7 +382,7 @@ fn the_label_reaches_a_running_task() {
 
 #[test]
 fn scaling_down_keeps_a_slot_that_waits_for_its_node() {
-    let mut world = database(policy("wait"));
+    let mut world = database(volume_for_each_slot);
     set(&mut world, 3, Availability::Drain);
     world.change(replicas(2));
     world.change(replicas(1));
@@ -385,7 +392,7 @@ fn scaling_down_keeps_a_slot_that_waits_for_its_node() {
 
 #[test]
 fn scaling_down_keeps_a_slot_with_data_while_it_restarts() {
-    let mut world = database(|_| ());
+    let mut world = database(volume_for_each_slot);
     let first = world.running()[0].id;
     world.change(replicas(2));
     world.end(first, TaskState::Failed);

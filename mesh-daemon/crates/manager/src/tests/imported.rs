@@ -19,11 +19,11 @@ fn imported(imported: &Imported, change: impl Fn(&mut ServiceSpec)) -> Fixture {
 }
 
 #[test]
-fn a_slot_with_a_volume_or_a_directory_waits_for_its_former_node_until_the_finish() {
+fn even_with_move_a_slot_waits_for_its_former_node_until_the_finish() {
     for kind in [MountKind::Volume, MountKind::Bind] {
         let homes = [(1, NodeId::from_u128(3))].into();
         let mut world = imported(&Imported { homes, has_completed: false }, |spec| {
-            volume(spec);
+            super::homes::cache(spec);
             spec.task.container.mounts[0].kind = kind;
         });
         assert_eq!(place(&world), (3, String::new()));

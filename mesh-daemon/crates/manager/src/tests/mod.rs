@@ -23,6 +23,7 @@ mod standalone;
 mod succession;
 mod surplus;
 mod volume_histories;
+mod volume_stacks;
 mod volume_steps;
 mod volume_tables;
 
@@ -143,12 +144,25 @@ impl Fixture {
 
     /// Creates or changes a service as the API does. Returns the refusal.
     fn admit(&mut self, id: ServiceId, change: impl Fn(&mut ServiceSpec)) -> Result<(), String> {
+        self.put(id, change, false)
+    }
+
+    fn roll_back(&mut self, service: &Service) -> Result<(), String> {
+        self.put(service.id, |spec| service.previous_spec.iter().for_each(|before| spec.clone_from(before)), true)
+    }
+
+    fn put(&mut self, id: ServiceId, change: impl Fn(&mut ServiceSpec), is_rollback: bool) -> Result<(), String> {
         let (survey, now) = (self.disks.survey(&self.store.view()), self.now());
         let written = self.runtime.block_on(self.store.update(|tx| {
             let before = tx.services().get(id).cloned();
             let mut service = before.as_deref().cloned().unwrap_or_else(|| Service::new(id, ServiceSpec::default()));
             (service.previous_spec, service.update_status) = (before.as_ref().map(|it| it.spec.clone().into()), None);
             change(&mut service.spec);
+            let is_forced =
+                before.as_ref().is_some_and(|before| before.spec.task.force_update < service.spec.task.force_update);
+            if is_forced && !is_rollback {
+                service.confirmed = Some(tx.version());
+            }
             service.follow_schedule(before.as_deref(), now);
             if before.is_some() { tx.update(service.clone()) } else { tx.create(service.clone()) }?;
             let mut registry = mesh_volume::Registry::new(tx);
@@ -203,7 +217,6 @@ impl Fixture {
                 self.controllers.handle_survey(inquiry, self.disks.survey(&self.view), now);
             }
             let moved = self.agents();
-            self.disks.follow(&self.store.view());
             if pass.actions.is_empty() && !moved && !has_asked {
                 self.handle_events();
                 return;
@@ -246,7 +259,28 @@ impl Fixture {
         for (id, state) in &moves {
             self.write(|tx| tx.modify::<Task>(*id, |task| (task.status.state, task.status.timestamp) = (*state, now)));
         }
-        !moves.is_empty()
+        self.report_contents(&moves) || !moves.is_empty()
+    }
+
+    /// The ready nodes start and stop their containers, and say what the mounts of their tasks hold. Returns whether that is news.
+    fn report_contents(&mut self, moves: &[(TaskId, TaskState)]) -> bool {
+        let (view, mut has_news) = (self.store.view(), false);
+        let stopped = view.tasks().iter().filter(|task| moves.contains(&(task.id, TaskState::Shutdown)));
+        stopped.for_each(|task| self.disks.stop(task));
+        self.disks.follow(&view);
+        let has_moved = |task: &Task| moves.iter().any(|(id, _)| *id == task.id);
+        for task in view.tasks().iter().filter(|task| task.status.state == TaskState::Running || has_moved(task)) {
+            let node =
+                task.node_id.and_then(|id| view.nodes().get(id)).filter(|node| node.status.state == NodeState::Ready);
+            let contents = node.and_then(|node| self.disks.report(task, &disks::host(node)));
+            let container =
+                contents.map(|contents| mesh_model::task::ContainerStatus { contents, ..Default::default() });
+            if container.is_some() && container != task.status.container {
+                self.write(|tx| tx.modify::<Task>(task.id, |task| task.status.container.clone_from(&container)));
+                has_news = true;
+            }
+        }
+        has_news
     }
 
     fn pass_time(&mut self, seconds: f64) {

@@ -80,7 +80,7 @@ fn a_writer_with_a_successor_elsewhere_an_outdated_task_and_a_removed_one_are_no
     let cases: [&dyn Fn(&mut Fixture); 3] =
         [&moves, &|world| world.change(image("new")), &|world| world.change(replicas(0))];
     for happen in cases {
-        let (mut world, task) = on_the_second(volume);
+        let (mut world, task) = on_the_second(super::homes::cache);
         set_state(&mut world, NodeState::Down);
         assert!(get(&world, task).is_spared());
         world.last_state = Some(TaskState::Preparing);

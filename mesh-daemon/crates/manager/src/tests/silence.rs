@@ -4,6 +4,7 @@ use mesh_model::node::Availability;
 use mesh_model::silence::Stage;
 use mesh_model::task::{ContainerStatus, RestartCondition};
 
+use super::homes::cache;
 use super::*;
 
 fn enter(world: &mut Fixture, stage: Stage) {
@@ -47,12 +48,13 @@ fn a_task_moves_at_the_stage_that_its_loss_deserves() {
     check("a limit of restarts", true, &|spec| spec.task.restart.max_attempts = 3, Some(Stage::Down));
     check("no restarts", true, &|spec| spec.task.restart.condition = RestartCondition::None, None);
     check("a job", true, &|spec| spec.mode = job, Some(Stage::Down));
-    check("a volume", false, &volume, Some(Stage::Lost));
+    check("a volume with `move`", false, &cache, Some(Stage::Lost));
+    check("a volume", false, &volume, None);
 }
 
 #[test]
-fn a_database_keeps_running_if_its_node_returns_before_it_is_lost() {
-    let mut world = on_the_second(false, volume);
+fn a_slot_with_move_keeps_running_if_its_node_returns_before_it_is_lost() {
+    let mut world = on_the_second(false, cache);
     let before = world.running()[0].id;
     enter(&mut world, Stage::Down);
     assert!(world.tasks().iter().any(|task| task.status.err.contains("may return")), "{:?}", world.states());
@@ -63,8 +65,8 @@ fn a_database_keeps_running_if_its_node_returns_before_it_is_lost() {
 }
 
 #[test]
-fn a_drain_does_not_wait_for_the_node_of_a_volume() {
-    let mut world = on_the_second(false, volume);
+fn with_move_a_drain_does_not_wait_for_the_node_of_a_volume() {
+    let mut world = on_the_second(false, cache);
     enter(&mut world, Stage::Down);
     world.on_node(2, |node| node.spec.availability = Availability::Drain);
     assert_eq!(world.on_nodes(), [(1, 1)].into());

@@ -4,6 +4,7 @@ use mesh_model::node::Availability;
 use mesh_model::service::{FailureAction, Port, UpdateConfig, UpdateOrder};
 use mesh_model::task::RestartCondition;
 
+use super::homes::{cache, policy};
 use super::*;
 
 /// A cluster whose one task will not stop.
@@ -54,7 +55,11 @@ fn a_task_that_writes_files_is_awaited_however_its_slot_is_refilled() {
     ];
     for (name, way) in ways {
         let mut world = hanging(|spec| {
-            volume(spec);
+            if name == "node too small" {
+                cache(spec)
+            } else {
+                volume(spec)
+            }
             spec.task.resources.reservations.memory_bytes = 1 << 30;
         });
         let old = world.running()[0].id;
@@ -217,7 +222,7 @@ fn a_service_that_shares_a_volume_restarts_and_grows_during_the_paused_update_of
     });
     change_other(&mut world, |spec| spec.task.force_update += 1);
     assert_eq!(started(&world, |task| task.id != own).len(), 2);
-    change_other(&mut world, replicas(2));
+    change_other(&mut world, |spec| (policy("move")(spec), replicas(2)(spec)).1);
     change_other(&mut world, image("new"));
     assert_eq!((world.running().len(), started(&world, is_new).len()), (3, 0));
 }
@@ -270,7 +275,7 @@ fn volumes_are_compared_after_their_templates() {
 fn the_task_of_another_service_is_awaited_until_its_node_is_down() {
     let mut world = hanging(volume);
     let node = world.running()[0].node_id.unwrap().to_u128();
-    with_other(&mut world, replicas(0));
+    with_other(&mut world, |spec| (policy("move")(spec), replicas(0)(spec)).1);
     world.write(|tx| tx.remove::<Service>(SERVICE));
     world.on_node(node, |node| node.status.state = NodeState::Disconnected);
     change_other(&mut world, replicas(1));

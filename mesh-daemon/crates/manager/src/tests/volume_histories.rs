@@ -48,11 +48,13 @@ impl Clients {
     /// Invariants 1 and 2.
     fn check_starts(&mut self, world: &Fixture) -> Result<(), String> {
         for Container { task, host, found, .. } in &world.disks.started[self.starts..] {
-            let is_excused = if task.is_exclusive() {
-                self.chosen.contains(host)
-            } else {
-                task.notice.is_some() || self.chosen.contains(host)
+            let found = &found["data"];
+            // Who chooses a host without files has chosen an empty start.
+            let is_empty = |host: &String| {
+                world.disks.copies.get(&(host.clone(), "data".to_owned())).is_none_or(|it| it.writes.is_empty())
             };
+            let is_chosen = self.chosen.contains(host) || found.is_empty() && self.chosen.iter().any(is_empty);
+            let is_excused = is_chosen || !task.keeps_data() && task.notice.is_some();
             if !self.acknowledged.is_subset(found) && !is_excused {
                 return Err(format!("{} has started on {host} without some writes", task.service_name));
             }
@@ -78,7 +80,7 @@ impl Clients {
 }
 
 /// Invariant 4. Constraints that no node meets are not about data.
-fn check_waits(world: &Fixture) -> Result<(), String> {
+pub(super) fn check_waits(world: &Fixture) -> Result<(), String> {
     let is_waiting = |it: &Arc<Task>| it.status.state == TaskState::Pending && it.desired_state <= TaskState::Running;
     let mut errors = world.tasks().into_iter().filter(is_waiting).map(|it| it.status.err.clone());
     let is_told =
@@ -144,7 +146,7 @@ fn check_way_out(swarm: &mut Swarm) -> Result<(), String> {
 }
 
 /// `PROPTEST_RNG_SEED` and `PROPTEST_CASES` choose other histories.
-fn config() -> ProptestConfig {
+pub(super) fn config() -> ProptestConfig {
     use proptest::test_runner::RngSeed;
     let default = ProptestConfig::default();
     let rng_seed = if default.rng_seed == RngSeed::Random { RngSeed::Fixed(1) } else { default.rng_seed };
@@ -157,15 +159,16 @@ proptest! {
     #[test]
     fn no_history_loses_a_write_unless_the_user_has_chosen_that(
         history in proptest::collection::vec((proptest::sample::select(STEPS), 1_u8..4), 1..16),
+        label in proptest::sample::select(&["", " wait"][..]),
     ) {
-        let hosts = play(&history, " wait", false).map_err(TestCaseError::fail)?;
-        prop_assert_eq!(hosts, play(&history, " wait", true).map_err(TestCaseError::fail)?, "invariant 3: {:?}", history);
+        let hosts = play(&history, label, false).map_err(TestCaseError::fail)?;
+        prop_assert_eq!(hosts, play(&history, label, true).map_err(TestCaseError::fail)?, "invariant 3: {:?}", history);
     }
 
     #[test]
-    fn without_the_label_no_history_loses_a_write_without_a_notice(
+    fn with_move_no_history_loses_a_write_without_a_notice(
         history in proptest::collection::vec((proptest::sample::select(STEPS), 1_u8..4), 1..16),
     ) {
-        play(&history, "", false).map_err(TestCaseError::fail)?;
+        play(&history, " move", false).map_err(TestCaseError::fail)?;
     }
 }

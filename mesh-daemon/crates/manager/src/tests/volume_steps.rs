@@ -4,23 +4,26 @@
 //! |---|---|
 //! | a [description](described), `-db` | creates or updates a service, removes it |
 //! | `force db`, `rollback db`, `crash db` | a forced update, a rollback, the end of its tasks |
+//! | `write db` | its tasks write to their mounts |
 //! | `choose db 2`, `move data 2` | the commands of `meshctl volume`; a move advances by one phase in each step |
 //! | `cut 2`, `off 2`, `mute 2`, `drain 2` | a partition, a power cut, a node that answers no question, a drain |
-//! | `up 2`, `rejoin 2` | ends those; removes the host's node, and lets it join again |
+//! | `up 2`, `lose 2`, `rejoin 2` | ends those; removes the host's node; does so, and lets it join again |
 //! | `fill 2 data`, `look 2 data` | a standalone container copies files into a volume, or only opens it |
 //! | `create 2 data`, `wipe 2 data` | `docker volume create` and `rm` |
+//! | `rm 2 data` | says whether the node must keep the volume, as a refusal |
 //! | `backup`, `restore` | of the managers' state |
 //! | `idle`, `minutes 3` | time passes |
 
 use mesh_model::cluster::Recovery;
 use mesh_model::container::{MountKind, VolumeOptions};
+use mesh_model::home::POLICIES;
 use mesh_model::id::VolumeMoveId;
 use mesh_model::node::Availability;
 use mesh_model::volume::Use;
 use mesh_model::volume_move::{MovePhase, VolumeMove};
 use mesh_volume::{Change, Registry, Slot};
 
-use super::disks::host;
+use super::disks::{LAZY, SAVES, host};
 use super::homes::{policy, set};
 use super::*;
 
@@ -42,6 +45,7 @@ impl Swarm {
         let hosts = (1..=3).map(|number| (number, (NodeId::from_u128(number), true))).collect();
         let mut swarm =
             Self { world: Fixture::new(3), hosts, backup: Vec::new(), steps: 10, skew: 0, name: String::new() };
+        swarm.world.disks.has_reports = true;
         Replica::save(&swarm.world.store.view(), &mut swarm.backup).unwrap();
         swarm
     }
@@ -66,16 +70,31 @@ impl Swarm {
         [1, 2].into_iter().for_each(|node| set(&mut self.world, node, Availability::Active));
     }
 
-    /// The first slot of the service that was named last: its host's number and its notice, or why it waits.
+    /// The slots of the service that was named last: the number of each one's host and its notice, or why it waits.
     pub(super) fn outcome(&self) -> String {
-        let is_own = |task: &Arc<Task>| task.service_name == self.name && task.slot == 1;
+        let replicas = self.world.store.view().services().named(&self.name).and_then(|service| service.replicas());
+        Vec::from_iter((1..=replicas.unwrap_or(1).max(1)).map(|slot| self.outcome_of(slot))).join(" | ")
+    }
+
+    fn outcome_of(&self, slot: u64) -> String {
+        let is_own = |task: &Arc<Task>| task.service_name == self.name && task.slot == slot;
         let mut started = self.world.disks.started.iter().rev().filter(|it| is_own(&it.task));
         let live = self.world.tasks().into_iter().filter(is_own).find(|it| it.desired_state <= TaskState::Complete);
+        let last = self.world.tasks().into_iter().rfind(is_own).filter(|task| task.status.state == TaskState::Rejected);
+        if let Some(rejected) = last.filter(|_| live.as_ref().is_none_or(|task| task.node_id.is_none())) {
+            return format!("rejected: {}", rejected.status.err);
+        }
         match live.map(|task| (started.find(|it| it.task.id == task.id), task)) {
             Some((Some(it), task)) => format!("{} {}", &it.host[4..], task.notice.as_deref().unwrap_or("ok")),
             Some((None, task)) => task.status.err.clone(),
             None => "no task".to_owned(),
         }
+    }
+
+    /// Whether a host reaches the managers.
+    pub(super) fn is_reached(&self, host: &str) -> bool {
+        let (id, is_reached) = self.hosts[&host[4..].parse().unwrap()];
+        is_reached && self.world.store.view().nodes().get(id).is_some()
     }
 
     fn act(&mut self, step: &str) -> Result<(), String> {
@@ -88,17 +107,30 @@ impl Swarm {
                 Replica::save(&self.world.store.view(), &mut self.backup).unwrap();
             }
             ["restore"] => self.restore(),
-            [verb @ ("cut" | "off" | "mute" | "drain" | "up" | "rejoin"), host] => self.on_host(verb, number(host)),
+            [verb @ ("cut" | "off" | "mute" | "drain" | "up" | "lose" | "rejoin"), host] => {
+                self.on_host(verb, number(host))
+            }
             [verb @ ("fill" | "look" | "create" | "wipe"), host, volume] => {
                 self.on_volume(verb, &format!("node{host}"), volume)
             }
             ["move", volume, to] => return self.begin_move(volume, self.hosts[&number(to)].0),
             ["choose", name, node] => return self.choose(name, self.hosts[&number(node)].0),
-            ["force", name] => return self.update(name, |spec, _| spec.task.force_update += 1),
-            ["rollback", name] => {
-                return self.update(name, |spec, before| before.into_iter().for_each(|it| spec.clone_from(it)));
+            ["rm", host, volume] => {
+                let registry = Registry::new(&self.world.store.view());
+                let all = registry.protections(self.hosts[&number(host)].0, &[volume.to_owned()]);
+                return Err(all.get(volume).map_or_else(|| "free".to_owned(), |protection| format!("{protection:?}")));
+            }
+            ["force", name] => {
+                let service = self.service(name)?;
+                return self.world.admit(service.id, |spec| spec.task.force_update += 1);
+            }
+            ["rollback", name] => return self.service(name).and_then(|service| self.world.roll_back(&service)),
+            ["write", name] => {
+                let own = self.world.disks.containers.values().filter(|container| container.task.service_name == name);
+                Vec::from_iter(own.cloned()).iter().for_each(|container| self.world.disks.write_all(container));
             }
             ["crash", name] => {
+                name.clone_into(&mut self.name);
                 let is_seen =
                     |id: &TaskId| self.world.running().iter().any(|it| it.id == *id && it.service_name == name);
                 let reached = self.world.disks.containers.values().filter(|it| self.hosts[&number(&it.host[4..])].1);
@@ -128,11 +160,6 @@ impl Swarm {
         self.world.store.view().services().named(name).cloned().ok_or_else(|| "no such service".to_owned())
     }
 
-    fn update(&mut self, name: &str, change: impl Fn(&mut ServiceSpec, Option<&ServiceSpec>)) -> Result<(), String> {
-        let service = self.service(name)?;
-        self.world.admit(service.id, |spec| change(spec, service.previous_spec.as_deref()))
-    }
-
     fn choose(&mut self, name: &str, node: NodeId) -> Result<(), String> {
         let (service, view) = (self.service(name)?, self.world.store.view());
         let (mut registry, slot) = (Registry::new(&view), Slot::of_service(&service, 1).ok_or("no slot")?);
@@ -152,15 +179,18 @@ impl Swarm {
     fn on_host(&mut self, verb: &str, number: u128) {
         let (name, (id, is_reached)) = (format!("node{number}"), self.hosts[&number]);
         let view = self.world.store.view();
-        if matches!(verb, "off" | "rejoin") {
+        if matches!(verb, "off" | "lose" | "rejoin") {
             self.world.disks.containers.retain(|_, it| it.host != name);
         }
         match verb {
             "mute" => drop(self.world.disks.mute.insert(name)),
-            "rejoin" => {
+            "lose" | "rejoin" => {
                 let new = Node { id: NodeId::from_u128(self.steps), ..node(number) };
-                let old = view.nodes().iter().find(|it| host(it) == name).unwrap().id;
-                self.world.write(|tx| tx.remove::<Node>(old).and_then(|()| tx.create(new.clone())));
+                let old = view.nodes().iter().find(|it| host(it) == name).map(|node| node.id);
+                self.world.write(|tx| {
+                    old.into_iter().try_for_each(|old| tx.remove::<Node>(old))?;
+                    if verb == "rejoin" { tx.create(new.clone()) } else { Ok(()) }
+                });
                 self.hosts.insert(number, (new.id, true));
             }
             _ => {
@@ -202,7 +232,8 @@ impl Swarm {
             files.mark.add(Use { stamp, ..Use::default() });
         }
         match verb {
-            "fill" => drop(disks.write(host, volume)),
+            "create" => files.mark.is_created = files.writes.is_empty(),
+            "fill" => disks.write(host, volume),
             "wipe" => drop(disks.copies.remove(&(host.to_owned(), volume.to_owned()))),
             _ => {}
         }
@@ -240,24 +271,26 @@ impl Swarm {
         let reached =
             |id: NodeId| view.nodes().get(id).filter(|it| it.status.state == NodeState::Ready).map(|it| host(it));
         for before in view.volume_moves().iter().filter(|it| !it.phase.is_final()) {
-            let key = |node: Option<NodeId>| node.and_then(reached).map(|host| (host, before.volumes[0].clone()));
             let (mut after, copies) = (VolumeMove::clone(before), &mut self.world.disks.copies);
-            let is_taken = |key| copies.get(key).is_some_and(|it| !it.writes.is_empty());
-            match (before.phase, &key(Some(before.from)), &key(before.to)) {
+            let keys = |host: &String| Vec::from_iter(before.volumes.iter().map(|name| (host.clone(), name.clone())));
+            let is_taken = |host| keys(host).iter().any(|key| copies.get(key).is_some_and(|it| !it.writes.is_empty()));
+            match (before.phase, &reached(before.from), &before.to.and_then(reached)) {
                 (MovePhase::Copying | MovePhase::Syncing, _, Some(to)) if is_taken(to) => {
                     after.fail("clash".to_owned())
                 }
                 (MovePhase::Copying, Some(_), Some(_)) => (after.phase, after.attempt) = (MovePhase::Copied, 1),
                 (MovePhase::Syncing, Some(from), Some(to)) => {
-                    copies.insert(to.clone(), copies.get(from).cloned().unwrap_or_default());
+                    for (from, to) in keys(from).iter().zip(keys(to)) {
+                        copies.insert(to, copies.get(from).cloned().unwrap_or_default());
+                    }
                     (after.phase, after.inodes) = (MovePhase::Installed, vec![1]);
                 }
                 (MovePhase::Retiring, Some(from), _) => {
-                    copies.remove(from);
+                    copies.retain(|key, _| !keys(from).contains(key));
                     after.phase = MovePhase::Done;
                 }
                 (MovePhase::Undoing, _, Some(to)) => {
-                    copies.retain(|key, _| key != to || before.inodes.is_empty());
+                    copies.retain(|key, _| !keys(to).contains(key) || before.inodes.is_empty());
                     after.phase = MovePhase::Failed;
                 }
                 _ => continue,
@@ -267,8 +300,8 @@ impl Swarm {
     }
 }
 
-/// A service from a line: its name, its volumes and directories (`ro` is read-only, `NAME=PATH` has a directory or disk), and `wait`, `ignore`, `job`, `force`,
-/// `=N` for the replicas, `@N` for a constraint.
+/// A service from a line: its name, its volumes and directories (`NAME:ro` is read-only, `NAME=PATH` has a directory or disk), its
+/// [image](super::disks::LAZY), and `wait`, `move`, `ignore`, `job`, `global`, `force`, `=N` for the replicas, `@N` for a constraint.
 fn described(line: &str) -> ServiceSpec {
     let mut words = line.split(' ');
     let mut spec = ServiceSpec { annotations: Annotations::named(words.next().unwrap()), ..ServiceSpec::default() };
@@ -277,11 +310,14 @@ fn described(line: &str) -> ServiceSpec {
             ("=", number) => replicas(number.parse().unwrap())(&mut spec),
             ("@", number) => spec.task.placement.constraints = vec![format!("node.hostname==node{number}")],
             _ if word == "job" => spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 },
-            _ if word == "wait" || word == "ignore" => policy(word)(&mut spec),
+            _ if word == "global" => spec.mode = ServiceMode::Global,
+            _ if POLICIES.contains(&word) => policy(word)(&mut spec),
+            _ if [LAZY, SAVES].contains(&word) => image(word)(&mut spec),
             _ if word == "force" => {}
             _ => {
                 let kind = if word.starts_with('/') { MountKind::Bind } else { MountKind::Volume };
-                let (source, device) = word.split_once('=').map_or((word, None), |(name, it)| (name, Some(it)));
+                let name = word.strip_suffix(":ro").unwrap_or(word);
+                let (source, device) = name.split_once('=').map_or((name, None), |(name, it)| (name, Some(it)));
                 let volume = device.map(|device| {
                     let options = [("o", if device.starts_with("/dev/") { "rw" } else { "bind" }), ("device", device)]
                         .map(|(key, value)| (key.to_owned(), value.to_owned()));
@@ -291,7 +327,8 @@ fn described(line: &str) -> ServiceSpec {
                     kind,
                     source: source.to_owned(),
                     volume,
-                    read_only: word.ends_with("ro"),
+                    read_only: word.ends_with(":ro"),
+                    target: format!("/mnt/{source}"),
                     ..Mount::default()
                 };
                 spec.task.container.mounts.push(mount);

@@ -146,14 +146,16 @@ fn claim(user: Use, home: &Home, force_update: u64) -> Claim {
     let is_doubted = home.restored.as_ref().is_some_and(|restored| force_update <= restored.force_update);
     let state = if is_doubted { ClaimState::Unverified } else { ClaimState::Bound };
     let notice = home.moved.clone().filter(|(moved_at, _)| force_update <= *moved_at).map(|(_, notice)| notice);
-    Claim { user, service_id: None, state, notice }
+    Claim { notice, ..Claim::new(user, None, state) }
 }
 
 /// The volumes and directories that a slot has at its home.
 fn sources(spec: &ServiceSpec, user: &Use) -> BTreeSet<String> {
     let mut sources = BTreeSet::new();
     let Some(policy) = spec.home_policy() else { return sources };
-    for mount in spec.task.container.mounts.iter().filter(|mount| mount.ties(policy)) {
+    // Without `wait`, only volumes had homes.
+    let policy = if policy == Policy::Wait { policy } else { Policy::Move };
+    for mount in spec.task.container.mounts.iter().filter(|mount| mount.ties(policy, spec.mode.is_job())) {
         let name = user.spell(&mount.source);
         // Other services may reach the device of a volume under another name.
         if policy == Policy::Wait && mount.kind != MountKind::Bind && !name.contains(".Service.") {

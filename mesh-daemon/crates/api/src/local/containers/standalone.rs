@@ -15,7 +15,7 @@ use super::Api;
 use crate::http::body;
 use crate::http::error::Error;
 use crate::http::query::Params;
-use crate::local::images;
+use crate::local::{images, volume_guard};
 use crate::{ApiContext, LocalNodeState, convert, runtime_error, types};
 
 /// `POST /containers/create`.
@@ -41,6 +41,7 @@ pub(crate) async fn create(
     let options = convert::container_options(&request.host_config)?;
     let wanted = Box::new(convert::standalone(id, name, request)?);
     spec_check::check_process(&wanted.container).map_err(|error| Error::bad(error.to_string()))?;
+    volume_guard::check_not_moved(&api, &wanted.container.volume_names()).await?;
     api.agent.standalone(ContainerRequest::MakeWith(wanted, options)).await.map_err(|error| match error {
         // The client would mistake a 404 for a missing image.
         Error::Refused { status: StatusCode::NOT_FOUND, message } => Error::bad(message),

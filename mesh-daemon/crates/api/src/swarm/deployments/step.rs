@@ -18,7 +18,7 @@ use super::stored;
 use crate::http::error::{Code, Error};
 use crate::http::find_object::find;
 use crate::swarm::previous_spec::Origin;
-use crate::swarm::services::put::Put;
+use crate::swarm::services::put::{Put, volumes_of};
 use crate::swarm::{access_rules, revisions, services};
 use crate::types::DeploymentRequest;
 
@@ -142,7 +142,8 @@ impl Step<'_> {
                 let (id, none) = (self.id_of(&spec.name).unwrap_or(ServiceId::from_u128(id)), Survey::default());
                 let (origin, found) =
                     (Origin::of(spec, *purpose == Purpose::FinalRule), self.found.get(&spec.name).unwrap_or(&none));
-                return Put { id, spec, origin, auth: auth.as_deref(), found }.apply(tx, names, now);
+                let groups = &Vec::from_iter(self.request.release.services.values().filter_map(volumes_of));
+                return Put { id, spec, origin, auth: auth.as_deref(), found, groups }.apply(tx, names, now);
             }
             Change::Keep(_) => {}
             Change::Remove(name) => services::take_out(tx, name)?,

@@ -4,12 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mesh_model::container::{Mount, MountKind};
-use mesh_model::home::{Policy, VOLUMES_LABEL, is_disk};
+use mesh_model::home::{VOLUMES_LABEL, is_disk};
 use mesh_model::id::ServiceId;
 use mesh_model::service::{Service, ServiceMode, ServiceSpec, UpdateOrder};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_model::volume::Rank;
 use mesh_store::{Key, Tables, Tx, node_matches};
 use mesh_volume::{Change, Registry, Survey};
 
@@ -52,16 +51,17 @@ pub(super) fn admit(
 
 /// Refuses to replace a running database by `new` services that have its volume, unless one of them would start on its node.
 pub(super) fn check_succession(view: &Tables, removed: &Service, new: &[&Service]) -> Result<(), Error> {
-    let runs = |task: &&Arc<Task>| task.slot == 1 && task.status.state == TaskState::Running && removed.spec.waits();
+    let runs =
+        |task: &&Arc<Task>| task.slot == 1 && task.status.state == TaskState::Running && removed.spec.keeps_data();
     let mut tasks = view.tasks().by_key(Key::Service(removed.id)).filter(|it| it.desired_state == TaskState::Running);
     let Some(node) = tasks.find(runs).and_then(|task| view.nodes().get(task.node_id?)) else { return Ok(()) };
     let is_inherited = |mount: &Mount| {
         let mut had = removed.spec.task.container.shared_writable_mounts();
         mount.is_passed_on() && !mount.source.contains(".Service.") && had.any(|it| it.source == mount.source)
     };
-    let mut heirs = new.iter().filter(|it| {
-        it.spec.home_policy() == Some(Policy::Wait) && it.spec.task.container.shared_writable_mounts().any(is_inherited)
-    });
+    let mut heirs = new
+        .iter()
+        .filter(|it| it.spec.keeps_data() && it.spec.task.container.shared_writable_mounts().any(is_inherited));
     let starts_there = |it: &&Service| node_matches(node, &it.spec.task.placement.constraints);
     let Some(heir) = heirs.clone().next().filter(|_| !heirs.any(starts_there)) else { return Ok(()) };
     let (old, new, node) = (&removed.spec.annotations.name, &heir.spec.annotations.name, node.name());
@@ -79,7 +79,6 @@ pub(super) fn warnings(view: &Tables, service: &Service) -> impl Iterator<Item =
     [
         two_writers(spec).map(|why| format!("WARNING: {why}")),
         misplaced_label(spec),
-        loses_label(service),
         waits_in_vain(spec),
         unstable_device(spec),
         shares_data(view, service),
@@ -156,7 +155,8 @@ fn leaves_data(view: &Registry, service: &Service) -> Option<String> {
                 "WARNING: service {name} now mounts another device or subpath as volume {source}: its data is not copied there"
             ));
         }
-        (home.is_some() && previous.data_sources().any(|other| other == source)).then(|| left_behind(name, source))
+        let had_data = if source.contains("{{") { home.is_some() } else { view.used_by(name).any(|had| had == source.trim_end_matches('/')) };
+        (had_data && previous.data_sources().any(|other| other == source)).then(|| left_behind(name, source))
     })
 }
 
@@ -186,8 +186,7 @@ fn leaves_former_data(registry: &Registry, service: &Service) -> Option<String> 
     let slot = mesh_volume::Slot::of_service(service, 1);
     let is_mounted = |had: &str| slot.as_ref().is_some_and(|it| it.mounts(had));
     let mut former = registry.used_by(name).filter(|_| service.previous_spec.is_none());
-    let (source, _) =
-        former.find(|(had, rank)| *rank == Rank::Labelled && !had.starts_with('/') && !is_mounted(had))?;
+    let source = former.find(|had| !had.starts_with('/') && !is_mounted(had))?;
     Some(left_behind(name, source))
 }
 
@@ -197,14 +196,6 @@ fn misses_data(registry: &Registry, service: &Service) -> Option<String> {
     Some(format!(
         "WARNING: service {other} has used volume {volume} on node {node}, which the constraints of {name} exclude: it gets a volume of its own"
     ))
-}
-
-/// Warns if the last update has dropped `wait`, as does a stack file that lacks a label which was added by hand.
-fn loses_label(service: &Service) -> Option<String> {
-    let (name, labels) = (&service.spec.annotations.name, &service.spec.annotations.labels);
-    (service.previous_spec.as_ref()?.waits() && !labels.contains_key(VOLUMES_LABEL)).then(|| {
-        format!("WARNING: service {name} no longer has the label {VOLUMES_LABEL}=wait, and may move without its data")
-    })
 }
 
 /// Warns if the label is one of the containers and not of the service.

@@ -318,11 +318,17 @@ pub(crate) async fn update(
     let (notices, change) = api
         .update(|tx| {
             let before = to_change(tx, &name, version)?;
-            let service = if is_rollback {
+            let mut service = if is_rollback {
                 roll_back(tx, before.clone(), now)?
             } else {
                 replace(tx, before.clone(), &spec, origin, &auth, now)?
             };
+            // This is how `service update --force` arrives.
+            if !is_rollback
+                && spec.task_template.force_update > convert::service(&before).spec.task_template.force_update
+            {
+                service.confirmed = Some(tx.version());
+            }
             let is_same =
                 access_rules::has_same_rule(&before.spec.annotations.labels, &service.spec.annotations.labels);
             let former = (!is_same).then(|| Tables::clone(tx));

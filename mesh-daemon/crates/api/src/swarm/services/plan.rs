@@ -12,50 +12,53 @@ use mesh_model::network::Network;
 use mesh_model::service::Service;
 use mesh_model::task::Task;
 use mesh_store::{Key, Tables, Tx};
-use mesh_volume::Survey;
 
-use super::{Api, data, resolve, search, take_out, warnings_in, without_payloads};
+use super::{Api, data, resolve, take_out, warnings_in, without_payloads};
 use crate::http::body;
 use crate::http::error::Error;
 use crate::status::cut_off;
 use crate::status::denial::Remedy;
+use crate::swarm::volume_survey::search_all;
 use crate::swarm::{access_rules, networks};
 use crate::{ApiContext, types};
 
 pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<Json<types::Updated>, Error> {
     let plan: types::StackPlan = body::parse(&body::read(body).await?)?;
     let before = api.view().await?;
-    let mut services = Vec::new();
-    for spec in plan.services.into_iter().map(types::ServiceSpec::with_defaults) {
-        let id = ServiceId::from_u128(api.node.random());
-        let is_new = before.services().named(&spec.name).is_none();
-        let found = if is_new { search(&api, id, &spec).await } else { Survey::default() };
-        services.push((spec, id, found));
-    }
+    let id_of = |spec: &types::ServiceSpec| {
+        before
+            .services()
+            .named(&spec.name)
+            .map_or_else(|| ServiceId::from_u128(api.node.random()), |service| service.id)
+    };
+    let specs = Vec::from_iter(plan.services.into_iter().map(types::ServiceSpec::with_defaults));
+    let specs = Vec::from_iter(specs.iter().map(|spec| (id_of(spec), spec)));
+    let found = search_all(&api, &specs).await;
     let mut draft = Tx::draft(Arc::clone(&before));
     plan.removed.iter().try_for_each(|id| take_out(&mut draft, id))?;
     plan.networks.into_iter().try_for_each(|request| put_network(&api, &mut draft, request))?;
-    let put = services.into_iter().map(|(spec, id, found)| Ok((put_service(&mut draft, spec, id)?, found)));
+    let put = specs.into_iter().map(|(id, spec)| put_service(&mut draft, spec.clone(), id));
     let put = put.collect::<Result<Vec<_>, Error>>()?;
 
-    let services = put.iter().filter_map(|(id, _)| draft.services().get(*id));
+    let services = put.iter().filter_map(|id| draft.services().get(*id));
     let new = Vec::from_iter(services.clone().filter(|it| before.services().get(it.id).is_none()).map(AsRef::as_ref));
     for removed in before.services().iter().filter(|it| draft.services().get(it.id).is_none()) {
         data::check_succession(&before, removed, &new)?;
     }
     let mut warnings = Vec::from_iter(services.clone().flat_map(|service| warnings_in(&draft, service, &[])));
-    warnings.extend(services.filter_map(|it| access_rules::lost_rule(before.services().get(it.id)?, it)));
-    for (service, (_, found)) in new.iter().filter_map(|it| Some((it, put.iter().find(|(id, _)| *id == it.id)?))) {
-        let admitted = mesh_volume::Registry::new(&draft).admit(None, service, found, api.node.now());
-        let name = &service.spec.annotations.name;
+    warnings.extend(services.clone().filter_map(|it| access_rules::lost_rule(before.services().get(it.id)?, it)));
+    for service in services.filter(|service| service.spec.home_policy().is_some()) {
+        let former = before.services().get(service.id).map(AsRef::as_ref);
+        let admitted = mesh_volume::Registry::new(&draft).admit(former, service, &found, api.node.now());
+        let (name, change) = (&service.spec.annotations.name, if former.is_some() { "updated" } else { "created" });
         warnings.extend(
-            admitted.map_err(|doubt| Error::precondition(format!("service {name} cannot be created: {doubt}")))?,
+            admitted.map_err(|doubt| Error::precondition(format!("service {name} cannot be {change}: {doubt}")))?,
         );
     }
     // The rule of another stack may name a service that goes.
     warnings.extend(doubts(&draft).difference(&doubts(&before)).map(|doubt| format!("WARNING: {doubt}")));
     // Without tasks, a service is in the networks of its spec.
-    for task in put.iter().flat_map(|(id, _)| before.tasks().by_key(Key::Service(*id))) {
+    for task in put.iter().flat_map(|id| before.tasks().by_key(Key::Service(*id))) {
         draft.remove::<Task>(task.id)?;
     }
     warnings.extend(cut_off::warnings(&api, &before, &draft, Remedy::File).await);

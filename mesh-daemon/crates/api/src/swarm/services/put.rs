@@ -1,9 +1,13 @@
 //! Creates or updates a service within the transaction of a deployment's step, by the rules of the two endpoints.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use mesh_deployment::planner::Applied;
+use mesh_model::home::Policy;
 use mesh_model::id::ServiceId;
 use mesh_model::service::Service;
+use mesh_model::volume::{Use, VolumeGroup};
 use mesh_store::Tx;
 use mesh_volume::Survey;
 
@@ -12,6 +16,7 @@ use super::{autoscale, create_in, fit_to, replace, store_update, validate, warni
 use crate::http::error::Error;
 use crate::swarm::previous_spec::Origin;
 use crate::swarm::pushed_images;
+use crate::swarm::volume_survey::named_volumes;
 use crate::{convert, types};
 
 pub(crate) struct Put<'a> {
@@ -22,6 +27,8 @@ pub(crate) struct Put<'a> {
     /// As in the header `X-Registry-Auth`.
     pub(crate) auth: Option<&'a str>,
     pub(crate) found: &'a Survey,
+    /// What each service of its release [needs together](volumes_of).
+    pub(crate) groups: &'a [VolumeGroup],
 }
 
 impl Put<'_> {
@@ -48,6 +55,10 @@ impl Put<'_> {
             autoscale::keep_count(&mut spec, None);
             Vec::from_iter(create_in(tx, self.id, &spec, auth, self.found, now)?)
         };
+        let group = volumes_of(self.spec).map(|own| own.connected(self.groups));
+        if tx.services().get(self.id).is_some_and(|service| service.volume_group != group) {
+            tx.modify::<Service>(self.id, |service| service.volume_group = group)?;
+        }
         let stored = tx.find::<Service>(self.id)?;
         Ok(Applied {
             service: Some(convert::service(&stored)),
@@ -55,4 +66,14 @@ impl Put<'_> {
             warnings: [warnings_in(tx, &stored, coming), notices].concat(),
         })
     }
+}
+
+/// The named volumes of a service's first slot, and its constraints. None if it has none, or no home.
+pub(crate) fn volumes_of(spec: &types::ServiceSpec) -> Option<VolumeGroup> {
+    let is_global = spec.mode.global.is_some() || spec.mode.global_job.is_some();
+    Policy::of(&spec.labels).filter(|_| !is_global)?;
+    let first = Use { service: spec.name.clone(), slot: 1, ..Use::default() };
+    let volumes = BTreeSet::from_iter(named_volumes(spec).map(|source| first.spell(source)));
+    let constraints = spec.task_template.placement.iter().flat_map(|placement| &placement.constraints);
+    (!volumes.is_empty()).then(|| VolumeGroup { volumes, constraints: constraints.cloned().collect() })
 }

@@ -144,6 +144,15 @@ impl ManagerClient {
         Ok(within(deadline, client.payload(proto::PayloadRequest::new(id, offset))).await?.into())
     }
 
+    /// Asks which of these volumes this node must keep.
+    ///
+    /// # Errors
+    /// If the manager returns an error or the call times out.
+    pub async fn protections(&self, names: Vec<String>, deadline: Duration) -> Result<Bytes, RpcError> {
+        let mut client = proto::dispatcher_client::DispatcherClient::new(self.service());
+        Ok(within(deadline, client.protections(proto::VolumeNames { names })).await?.body)
+    }
+
     /// Opens the stream for an invitation: sends `up` and returns the manager's stream.
     ///
     /// # Errors

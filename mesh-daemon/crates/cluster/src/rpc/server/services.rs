@@ -168,6 +168,15 @@ impl proto::dispatcher_server::Dispatcher for DispatcherService {
         let (id, offset) = (request.get_ref().payload()?, request.get_ref().offset);
         answer(async { Ok(self.0.payload(peer, id, offset).await?.into()) }).await
     }
+
+    async fn protections(
+        &self,
+        request: Request<proto::VolumeNames>,
+    ) -> Result<Response<proto::VolumeProtections>, Status> {
+        let peer = authorize_node(caller(&request)?)?;
+        let volumes = request.into_inner().names;
+        answer(async { Ok(proto::VolumeProtections { body: self.0.protections(peer, volumes).await? }) }).await
+    }
 }
 
 struct RelayService(Arc<dyn service_traits::Relay>);
