@@ -303,7 +303,12 @@ async fn a_snapshot_of_a_cluster_that_has_a_newer_format_is_named() {
     let mut bytes = Vec::new();
     Replica::save(&store.view(), &mut bytes).unwrap();
     let refused = Replica::default().restore(&bytes[..]).unwrap_err().to_string();
-    assert!(refused.starts_with("its swarm has format 9, and this version of meshd reads up to 8"), "{refused}");
+    let expected = format!(
+        "its swarm has format {}, and this version of meshd reads up to {}",
+        cluster.format,
+        cluster.format - 1
+    );
+    assert!(refused.starts_with(&expected), "{refused}");
 }
 
 #[tokio::test]

@@ -43,6 +43,18 @@ pub(crate) struct Sharer<'a> {
     pub(crate) stays: bool,
 }
 
+/// Orders the copies of unrelated users, by these fields in turn.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Precedence {
+    /// A backup that ran on the wrong node must not lead a database there.
+    is_of_service: bool,
+    /// Data that the store knows comes before files that only a node has reported.
+    pub(crate) known_writer: Option<Rank>,
+    has_writer: bool,
+    has_files: bool,
+    has_sharer: bool,
+}
+
 impl Registry {
     /// The copies of a source, even empty ones and those of removed nodes. What a move has left or has yet to take back is no copy.
     pub(crate) fn copies<'a>(&'a self, slot: &'a Slot, source: &'a Source, survey: &'a Survey) -> Vec<VolumeCopy<'a>> {
@@ -159,15 +171,19 @@ impl<'a> VolumeCopy<'a> {
         self.uses().find(|user| user.is_alike(&self.slot.user))
     }
 
-    /// Orders the copies of unrelated users. A backup that ran on the wrong node must not lead a database there, and data that the store
-    /// knows comes before files that only a node has reported.
-    pub(crate) fn precedence(&self) -> (bool, Option<Rank>, bool) {
+    pub(crate) fn precedence(&self) -> Precedence {
         let claims = || self.claims().filter(|claim| claim.state != ClaimState::Left);
         let writers = claims().filter(|claim| claim.contents != Some(Contents::Untouched) || has_written(claim));
         let rank = self.uses().chain(writers.map(|claim| &claim.user)).map(|user| user.rank).max();
         let is_of_service = rank.map_or(self.has_files(), |rank| rank > Rank::Job);
         let known = claims().filter(|claim| claim.state.is_held() && !claim.state.is_in_doubt() && has_written(claim));
-        (is_of_service, known.map(|claim| claim.user.rank).max(), self.leaders().next().is_some())
+        Precedence {
+            is_of_service,
+            known_writer: known.map(|claim| claim.user.rank).max(),
+            has_writer: self.leaders().any(|sharer| sharer.has_data || sharer.writes),
+            has_files: self.has_files(),
+            has_sharer: self.leaders().next().is_some(),
+        }
     }
 
     /// The last use by the slot, or by a service that the swarm does not have, which may be this one under another name.

@@ -74,9 +74,13 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whether the slot is a job, and a service has the source on a node that the job may use.
+    /// Whether the slot is a job, and a service has the source on a node that the job may use. One that only reads does not take a job
+    /// from its files.
     pub(crate) fn follows_service(&self) -> bool {
-        let is_of_service = |copy: &VolumeCopy<'_>| copy.leaders().any(|sharer| sharer.claim.user.rank > Rank::Job);
+        let has_data = self.own().is_some_and(|(_, claim)| self.slot.has_data(self.source, claim));
+        let leads =
+            |sharer: &Sharer<'_>| sharer.claim.user.rank > Rank::Job && (sharer.writes || sharer.has_data || !has_data);
+        let is_of_service = |copy: &VolumeCopy<'_>| copy.leaders().any(leads);
         self.slot.is_job()
             && self.copies.iter().any(|copy| self.is_led(copy) && is_of_service(copy) && copy.is_allowed())
     }
@@ -170,17 +174,18 @@ impl<'a> Search<'a> {
         if !is_volume && !claim.is_chosen {
             return Latest::default();
         }
-        let tie = if claim.state.is_held() { Tie::Home } else { Tie::Preference };
         let only_readers = home.claims().all(|claim| claim.contents == Some(Contents::Untouched));
         let has_files = is_volume && (home.has_files() || home.report == Report::Unknown && only_readers);
+        let tie = if claim.state.is_held() { Tie::Home } else { Tie::Preference };
         Latest { has_files, notice: claim.notice.clone(), ..Latest::at([home], tie) }
     }
 
     /// The slot has no data of its own. It goes to the copy that another service uses, or else to the latest.
     fn of_others(&self, now: Timestamp) -> Latest {
         let held = self.own().filter(|_| !self.follows_service());
-        let mut counted = Vec::from_iter(self.copies.iter().filter(|copy| self.counts(copy, held.is_some())));
-        if counted.is_empty() && held.is_none_or(|(home, _)| !home.has_files()) {
+        let home = held.map(|(home, _)| home).filter(|home| home.host().is_some());
+        let mut counted = Vec::from_iter(self.copies.iter().filter(|copy| self.counts(copy, home.is_some())));
+        if counted.is_empty() && home.is_none_or(|home| !home.has_files()) {
             counted.extend(self.copies.iter().filter(|copy| self.is_filled_for_readers(copy)));
         }
         let (allowed, excluded): (Vec<_>, Vec<_>) = counted.into_iter().cloned().partition(VolumeCopy::is_allowed);
@@ -297,7 +302,9 @@ impl<'a> Search<'a> {
 
     /// No other service uses these copies. Files that no service has written may be on several nodes on purpose, so they tie no reader.
     fn unshared(&self, best: &[VolumeCopy<'a>], allowed: &[VolumeCopy<'a>], excluded: &[VolumeCopy<'a>]) -> Latest {
-        let is_of_service = |copy: &VolumeCopy<'_>| copy.precedence().1.is_some() || copy.is_siblings();
+        let is_of_service = |copy: &VolumeCopy<'_>| {
+            copy.precedence().known_writer.is_some() || copy.is_siblings() || copy.uses().any(|user| user.slot > 0)
+        };
         let tie = match self.source.kind {
             Kind::Directory if !self.slot.has_only_directories() => Tie::Preference,
             _ if self.source.is_writable() || self.slot.waits() || best.iter().any(is_of_service) => Tie::Data,

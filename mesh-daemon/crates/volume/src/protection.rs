@@ -4,7 +4,7 @@ use mesh_model::home::Policy;
 use mesh_model::id::NodeId;
 use mesh_model::node::Node;
 use mesh_model::service::Service;
-use mesh_model::volume::{ClaimState, Protection, Protections, Use};
+use mesh_model::volume::{Claim, ClaimState, Contents, Protection, Protections, Use};
 use mesh_store::node_matches;
 
 use super::Registry;
@@ -25,11 +25,15 @@ impl Registry {
         }
         let is_superseded = |state| matches!(state, ClaimState::Left | ClaimState::Diverged);
         let has_diverged = record.is_some_and(|volume| self.current_claims(volume).next().is_some());
-        let is_outdated = record.is_some_and(|volume| volume.claims.iter().all(|claim| is_superseded(claim.state)));
+        // The claim of a reader says nothing of which copy is the latest.
+        let can_write = |claim: &Claim| claim.contents != Some(Contents::Untouched);
+        let is_outdated = record.is_some_and(|volume| {
+            volume.claims.iter().all(|claim| is_superseded(claim.state)) && volume.claims.iter().any(can_write)
+        });
         // The store knows no place of a global service, of one that has yet to run, or for sure of one that was restored.
         let has_known_home = self.named(name).any(|volume| {
-            let is_verified = |state: ClaimState| state.is_held() && !state.is_in_doubt();
-            self.nodes().get(volume.node).is_some() && self.current_claims(volume).any(|claim| is_verified(claim.state))
+            let is_of_writer = |claim: &Claim| claim.state.is_held() && !claim.state.is_in_doubt() && can_write(claim);
+            self.nodes().get(volume.node).is_some() && self.current_claims(volume).any(is_of_writer)
         });
         let node = self.nodes().get(node)?;
         let may_need = |service: &Service| {

@@ -92,10 +92,11 @@ impl Registry {
             let held = self.held(&slot.user, &source).map(|(volume, claim)| (volume.node, claim.clone()));
             let state = match held {
                 None => {
-                    // A task on a node that is down outlives its service, and the claims that a successor has taken over.
-                    let mut claims = self.on(node, &source).into_iter().flat_map(|it| &it.claims);
-                    let has_left = claims.any(|it| it.state == ClaimState::Left && it.user.is_alike(&slot.user));
-                    (has_started && (is_live(task) || !has_left)).then_some(ClaimState::Bound)
+                    // A completed run outlives the slot's claims, and so does a task on a node that is down.
+                    let mut claims = self.claims(&slot.user);
+                    let has_left = claims.any(|(volume, it)| volume.source == source && it.state == ClaimState::Left);
+                    let runs = is_live(task) && !task.status.state.is_terminal();
+                    (has_started && (runs || !has_left)).then_some(ClaimState::Bound)
                 }
                 Some((home, claim)) => {
                     // A task of version 0.3 has no stamp, and a choice or a move is later than all of those.

@@ -241,7 +241,7 @@ impl Registry {
             return;
         }
         let left = self.held(&slot.user, source).map(|(volume, _)| volume.node).filter(|former| *former != node);
-        left.into_iter().for_each(|former| self.leave(slot, source, former));
+        left.into_iter().for_each(|former| self.leave(slot, source, former, node));
         let gone = |claim: &&Claim| self.services().named(&claim.user.service).is_none();
         let removed = self.on(node, source).into_iter().flat_map(|it| &it.claims).filter(gone);
         // It takes the place of removed services, unless it may only have looked at their data.
@@ -261,18 +261,26 @@ impl Registry {
         });
     }
 
-    /// Ends a slot's claim on a copy. The jobs that have prepared it go with its last service.
-    fn leave(&mut self, slot: &Slot, source: &str, node: NodeId) {
+    /// Ends a slot's claim on a copy. The jobs that have prepared it go with its last service, and keep their files if the `next` node is
+    /// the same host, which has joined anew.
+    fn leave(&mut self, slot: &Slot, source: &str, node: NodeId, next: NodeId) {
+        let Some(before) = self.on(node, source).cloned() else { return };
+        let is_of_job = |claim: &Claim| claim.state.is_held() && claim.user.rank == Rank::Job && !slot.is_job();
+        let is_own = |claim: &Claim| claim.state.is_held() && claim.user.is_alike(&slot.user);
+        let is_rejoined = self.nodes().get(node).is_none()
+            && self.nodes().get(next).is_some_and(|next| next.name() == before.hostname);
+        let is_last = before.claims.iter().all(|claim| !claim.state.is_held() || is_of_job(claim) || is_own(claim));
         self.change(node, source, |volume| {
-            let is_of_job = |claim: &Claim| claim.user.rank == Rank::Job;
-            let stays = |claim: &Claim| claim.state.is_held() && !is_of_job(claim) && !claim.user.is_alike(&slot.user);
-            let takes_jobs = !slot.is_job() && !volume.claims.iter().any(stays);
-            for claim in volume.claims.iter_mut().filter(|claim| claim.state.is_held()) {
-                if claim.user.is_alike(&slot.user) || takes_jobs && is_of_job(claim) {
-                    (claim.state, claim.notice, claim.is_chosen) = (ClaimState::Left, None, false);
-                }
+            for claim in volume.claims.iter_mut().filter(|it| is_own(it) || is_of_job(it) && (is_last || is_rejoined)) {
+                (claim.state, claim.notice, claim.is_chosen) = (ClaimState::Left, None, false);
             }
         });
+        for job in before.claims.iter().filter(|claim| is_rejoined && is_of_job(claim)) {
+            self.change(next, source, |volume| {
+                volume.claims.retain(|claim| !claim.user.is_alike(&job.user));
+                volume.claims.push(job.clone());
+            });
+        }
     }
 
     pub(crate) fn remove(&mut self, id: VolumeId) {

@@ -50,12 +50,12 @@ impl Source {
         self.name.contains(".Service.")
     }
 
-    /// Whether the slot has written files to the copy of this claim, or may have. A backup may be older than a volume's first files.
+    /// Whether the slot has written files to the copy of this claim, or may have. A backup may be older than the first files.
     pub(crate) fn has_files(&self, claim: &Claim) -> bool {
         match claim.contents {
             Some(Contents::Files) => true,
             None => self.is_writable(),
-            Some(Contents::Empty) => claim.state.is_in_doubt() && self.is_writable() && self.kind == Kind::Volume,
+            Some(Contents::Empty) => claim.state.is_in_doubt() && self.is_writable(),
             Some(Contents::Shared | Contents::Untouched) => false,
         }
     }

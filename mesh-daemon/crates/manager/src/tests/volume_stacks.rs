@@ -53,6 +53,8 @@ struct Clients {
     acknowledged: BTreeMap<String, BTreeMap<(String, u64), BTreeSet<u64>>>,
     /// The services whose node the user has named. Whatever they find there is right.
     chosen: BTreeSet<(String, String)>,
+    /// Whether the managers may have forgotten a writer, or the user has placed one of the readers alone.
+    are_readers_unled: bool,
     /// The starts that have been checked.
     starts: usize,
 }
@@ -68,7 +70,11 @@ impl Clients {
                     Some(own) => own.is_subset(found),
                     None => writers.is_empty() || writers.values().any(|writes| writes.is_subset(found)),
                 };
-                if !is_whole && !self.chosen.contains(&(slot.0.clone(), host.clone())) {
+                // A replica that only reads has no data of its own. It follows the writers that the managers know.
+                let is_unled = self.are_readers_unled && !container.writable().any(|own| own == *name);
+                let is_chosen = |service: &String| self.chosen.contains(&(service.clone(), host.clone()));
+                let is_chosen = is_chosen(&slot.0) || writers.keys().any(|(service, _)| is_chosen(service));
+                if !is_whole && !is_unled && !is_chosen {
                     return Err(format!("{}.{} has started on {host} without some writes to {name}", slot.0, slot.1));
                 }
                 if container.writable().any(|own| own == *name) {
@@ -114,7 +120,12 @@ impl Clients {
             is_arriving || matches!(protection, Some(Protection::Latest(_))) || protection.is_some() && is_restored
         };
         for (name, writers) in self.acknowledged.iter().filter(|(name, _)| !name.starts_with('/')) {
-            let is_chosen = |service: &String| self.chosen.iter().any(|(chosen, _)| chosen == service);
+            // A job's files go with the service that reads them.
+            let is_chosen = |service: &String| {
+                self.chosen
+                    .iter()
+                    .any(|(chosen, _)| chosen == service || (&**chosen, &**service) == ("proxy", "collect"))
+            };
             let existing = writers.iter().filter(|((service, _), _)| registry.services().named(service).is_some());
             for ((service, _), writes) in existing.filter(|((service, _), _)| !is_chosen(service)) {
                 let mut copies = swarm.world.disks.copies.iter().filter(|((_, own), _)| own == name);
@@ -129,6 +140,7 @@ impl Clients {
 
 fn play(first: &[&str], history: &[(&str, &str, u8)]) -> Result<(), String> {
     let (mut swarm, mut clients, mut played) = (Swarm::new(), Clients::default(), Vec::new());
+    let mut were_readers_apart = false;
     let repairs = [1, 2, 3].into_iter().flat_map(|host| [("up N", "", host), ("idle", "", 0), ("idle", "", 0)]);
     let first = first.iter().map(|spec| ("SPEC", *spec, 0));
     for (step, spec, host) in first.chain(history.iter().copied()).chain(repairs) {
@@ -146,6 +158,11 @@ fn play(first: &[&str], history: &[(&str, &str, u8)]) -> Result<(), String> {
         if swarm.play(&step).is_ok() && step.starts_with("choose") {
             clients.chosen.insert((service.to_owned(), format!("node{host}")));
         }
+        let readers = swarm.world.disks.containers.values().filter(|it| it.task.service_name == "proxy");
+        were_readers_apart |= BTreeSet::from_iter(readers.map(|it| &it.host)).len() > 1;
+        let moves_one_reader = step.starts_with("move") && were_readers_apart;
+        let forgets = ["restore", "rejoin", "-collect"].iter().any(|start| step.starts_with(start));
+        clients.are_readers_unled |= forgets || moves_one_reader || step.starts_with("choose proxy");
         played.push(step);
         let checked = clients.check_starts(&swarm).and_then(|()| check_waits(&swarm.world));
         clients.acknowledge(&swarm);

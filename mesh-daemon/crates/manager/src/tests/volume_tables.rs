@@ -41,6 +41,7 @@ fn without_a_label_a_replica_waits_for_the_files_that_it_has_written() {
          db part-{{.Task.Slot}}, db part-{{.Task.Slot}} =2, off 1 => 3 ok | waits for node node1
          db data =2, drain 3 => waits for node node3
          db data, backup, crash db, restore => waits after a restore
+         db /srv lazy, backup, write db, crash db, restore => waits after a restore
          db data, backup, crash db, restore, db data wait => waits after a restore
          db data lazy, backup, write db, crash db, restore => waits after a restore
          db data, backup, move data 2, idle, idle, idle, restore, force db => 2 ok
@@ -57,7 +58,6 @@ fn without_a_label_a_replica_moves_if_it_has_no_files_to_lose() {
          db /srv lazy, drain 3 => 1 ok
          db /nfs, off 3 => 1 ok
          db /srv:ro, drain 3 => 1 ok
-         db /srv lazy, backup, crash db, restore => 1 ok
          db part-{{.Task.Slot}}, db part-{{.Task.Slot}} =2, lose 3 => 2 data stayed on node node3: the volume here started without it | 1 ok
          db part-{{.Task.Slot}}, db part-{{.Task.Slot}} =2, off 1, lose 3 => waits for node node3
          web data lazy, worker data lazy, drain 3, force web => 1 ok
