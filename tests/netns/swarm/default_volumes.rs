@@ -75,12 +75,10 @@ fn files_that_are_gone_when_their_task_ends_have_not_vanished() {
     let _turn = turn();
     let nodes = swarm(2, 1);
     start_on_worker(&nodes, "spool", "src=spool,dst=/data", "echo >/data/letter; exec /whoami");
-    let (spool, first) = (data(&nodes, 1, "spool"), nodes.running(0, "spool").unwrap());
-    fs::remove_file(spool.join("letter")).unwrap();
+    let letter = data(&nodes, 1, "spool").join("letter");
+    fs::remove_file(&letter).unwrap();
     nodes.nodes[1].kill_tasks().unwrap();
-    nodes
-        .until("it runs again", |nodes| Ok(nodes.running(0, "spool")?.iter().any(|task| !first.contains(task))))
-        .unwrap();
+    nodes.until("it runs again", |_| Ok(letter.exists())).unwrap();
     assert!(!docker(&nodes, "service ps --no-trunc spool").contains("its data"));
 }
 
@@ -199,7 +197,7 @@ fn nothing_deletes_the_latest_copy_of_a_service() {
     nodes.docker(1, &["volume", "create", "spare"]).unwrap();
     nodes.nodes[0].kill().unwrap();
     assert!(nodes.nodes[1].refused(&["volume", "rm", "spare"]).unwrap().contains("no manager can tell"));
-    nodes.nodes[1].meshctl(&["volume", "prune", "--all", "-f"]).unwrap();
+    nodes.nodes[1].docker(&["volume", "prune", "--all", "-f"]).unwrap();
     assert_eq!(nodes.docker(1, &["volume", "ls", "-q"]).unwrap(), "spare");
 }
 
@@ -220,13 +218,13 @@ pub(super) fn check_protection(nodes: &Nodes) {
     // Up to this version a plain prune takes named volumes too.
     let pruned = worker.command(&["volume", "prune", "-f"]).env("DOCKER_API_VERSION", "1.41").run().unwrap();
     assert!(pruned.stdout.contains("unused"), "{pruned}");
-    worker.meshctl(&["volume", "prune", "--all", "-f"]).unwrap();
+    worker.docker(&["volume", "prune", "--all", "-f"]).unwrap();
     worker.docker(&["system", "prune", "--volumes", "-f"]).unwrap();
     assert!(first.join("copied").exists());
 
     // The copy that the service has left goes only by its name.
     assert_said(&meshctl(nodes, "volume choose keeper --node node1"), true, "");
-    worker.meshctl(&["volume", "prune", "--all", "-f"]).unwrap();
+    worker.docker(&["volume", "prune", "--all", "-f"]).unwrap();
     assert!(first.join("copied").exists());
     worker.docker(&["volume", "rm", "kept"]).unwrap();
     docker(nodes, "service rm keeper");

@@ -36,7 +36,8 @@ fn a_disk_moves_with_its_task_and_a_waiting_task_mounts_nothing() {
     docker(&nodes, "node update --availability drain node2");
     let mount =
         format!("src=disk,dst=/data,volume-driver=local,volume-opt=type=ext4,volume-opt=device={}", disk.device);
-    let create = format!("service create -d -q --name db --secret key --restart-delay 10s --mount {mount}");
+    let create =
+        format!("service create -d -q --name db -l mesh.volumes=move --secret key --restart-delay 10s --mount {mount}");
     let command = ["--entrypoint", "/bin/sh", IMAGE, "-c", PROGRAM];
     nodes.docker(0, &create.split(' ').chain(command).collect::<Vec<_>>()).unwrap();
     until_run(&nodes, 0, 1);

@@ -79,7 +79,7 @@ fn a_slot_stays_with_its_data_or_says_where_that_is() {
     // Whichever node the scheduler would prefer among equals, the worker is the busier one.
     docker(&nodes, &format!("service create -d -q --name other --constraint node.role==worker {IMAGE}"));
     docker(&nodes, &format!("node update --availability pause {manager}"));
-    create(&nodes, options, &out, SLOW_TO_STOP);
+    create(&nodes, options, &out, &format!("echo >/data/file; {SLOW_TO_STOP}"));
     nodes.until_running(0, "db", 1).unwrap();
     docker(&nodes, &format!("node update --availability active {manager}"));
 
@@ -181,16 +181,17 @@ fn a_second_replica_that_keeps_data_waits_for_the_directory() {
     let _turn = turn();
     let nodes = swarm(1, 1);
     let out = nodes.bed.folder("out").unwrap();
-    create(&nodes, "--name db --label mesh.volumes=wait", &out, SLOW_TO_STOP);
-    assert_log(&nodes, &out, "start");
-    docker(&nodes, "service scale -d db=2");
+    create(&nodes, "--name db --replicas 2 --label mesh.volumes=wait", &out, SLOW_TO_STOP);
     nodes
         .until_safe("it waits", |nodes| Ok(docker(nodes, "service ps --no-trunc db").contains("waits for task")))
         .unwrap();
     let said = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
-    assert!(said.stdout.contains(&format!("db.2: waits for db.1, which writes to {} too", out.display())), "{said}");
-    docker(&nodes, "service scale -d db=1");
-    docker(&nodes, "service update -d -q --force db");
+    let names_both = |(one, other)| {
+        said.stdout.contains(&format!("db.{one}: waits for db.{other}, which writes to {} too", out.display()))
+    };
+    assert!([(2, 1), (1, 2)].into_iter().any(names_both), "{said}");
+    assert_log(&nodes, &out, "start");
+    docker(&nodes, "service update -d -q --replicas 1 --force db");
     assert_log(&nodes, &out, "start end start");
 }
 
@@ -202,9 +203,11 @@ fn a_slot_whose_data_has_moved_since_a_backup_waits_after_the_restore() {
     let [first, second] = [1, 2].map(|at| format!("node.hostname=={}", nodes.nodes[at].host.name));
     create(&nodes, &format!("--name db --label mesh.volumes=wait --constraint {first}"), &out, SLOW_TO_STOP);
     nodes.until_running(0, "db", 1).unwrap();
-    // Without the label, and in its restart delay: the backup has its next task as prepared.
+    // With `move`, and in its restart delay: the backup has its next task as prepared.
     let other = nodes.bed.folder("other").unwrap();
-    let delayed = format!("--name delayed --mount src=delayed,dst=/data --restart-delay 8s --constraint {first}");
+    let delayed = format!(
+        "--name delayed -l mesh.volumes=move --mount src=delayed,dst=/data --restart-delay 8s --constraint {first}"
+    );
     create(&nodes, &delayed, &other, "test -e /data/file && exec sleep 999; echo >/data/file");
     let states = |nodes: &Nodes| docker(nodes, "service ps --no-trunc delayed --format {{.CurrentState}}:{{.Error}}");
     // A slow machine may miss the delay, and then backs up a running task.
@@ -386,7 +389,8 @@ fn a_service_that_keeps_data_finds_the_volume_that_a_container_has_filled_last()
 
     // The data is moved by hand while the service has no task.
     docker(&nodes, "service scale -d db=0");
-    nodes.until("the volume is free", |nodes| nodes.docker(2, &["volume", "rm", "data"]).map(|_| true)).unwrap();
+    nodes.until("its task has ended", |nodes| Ok(nodes.docker(2, &["ps", "-q"])?.is_empty())).unwrap();
+    std::fs::remove_file(super::volume_moves::data(&nodes, 2, "data").join("file")).unwrap();
     nodes
         .docker(0, &["run", "--rm", "-v", "data:/data", "--entrypoint", "sh", IMAGE, "-c", "echo moved >/data/file"])
         .unwrap();
