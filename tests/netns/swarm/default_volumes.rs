@@ -197,8 +197,14 @@ fn nothing_deletes_the_latest_copy_of_a_service() {
     nodes.docker(1, &["volume", "create", "spare"]).unwrap();
     nodes.nodes[0].kill().unwrap();
     assert!(nodes.nodes[1].refused(&["volume", "rm", "spare"]).unwrap().contains("no manager can tell"));
-    nodes.nodes[1].docker(&["volume", "prune", "--all", "-f"]).unwrap();
+    prune_all(&nodes);
     assert_eq!(nodes.docker(1, &["volume", "ls", "-q"]).unwrap(), "spare");
+}
+
+/// As `volume prune --all` on the worker, which older CLIs lack.
+fn prune_all(nodes: &Nodes) {
+    let mut prune = nodes.nodes[1].command(&["volume", "prune", "-f", "--filter", "all=true"]);
+    prune.env("DOCKER_API_VERSION", "1.44").run().unwrap();
 }
 
 /// Also run with a Docker Engine on the second node.
@@ -218,13 +224,13 @@ pub(super) fn check_protection(nodes: &Nodes) {
     // Up to this version a plain prune takes named volumes too.
     let pruned = worker.command(&["volume", "prune", "-f"]).env("DOCKER_API_VERSION", "1.41").run().unwrap();
     assert!(pruned.stdout.contains("unused"), "{pruned}");
-    worker.docker(&["volume", "prune", "--all", "-f"]).unwrap();
+    prune_all(nodes);
     worker.docker(&["system", "prune", "--volumes", "-f"]).unwrap();
     assert!(first.join("copied").exists());
 
     // The copy that the service has left goes only by its name.
     assert_said(&meshctl(nodes, "volume choose keeper --node node1"), true, "");
-    worker.docker(&["volume", "prune", "--all", "-f"]).unwrap();
+    prune_all(nodes);
     assert!(first.join("copied").exists());
     worker.docker(&["volume", "rm", "kept"]).unwrap();
     docker(nodes, "service rm keeper");

@@ -157,6 +157,7 @@ fn the_volumes_of_all_nodes_are_listed_with_size_and_last_user() {
     run(&nodes.nodes[0], &["--name", "late", "--rm", "-v", "data:/data"], "true");
     nodes.docker(0, &["create", "--name", "never", "-v", "data:/data", IMAGE]).unwrap();
     nodes.docker(0, &["volume", "create", "unused"]).unwrap();
+    nodes.docker(1, &["volume", "create", "data"]).unwrap();
     let line = format!("{}; {}; seq 1000; sleep 1000", write(2_000_000, "/data/a"), write(500_000, "/written"));
     service(&nodes, "db", &["--constraint", "node.role==worker", "--mount", "src=data,dst=/data"], &line);
     nodes.until("db has written", |nodes| Ok(nodes.docker(0, &["logs", "db.1"])?.ends_with("1000"))).unwrap();

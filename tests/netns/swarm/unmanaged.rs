@@ -217,7 +217,7 @@ fn a_node_that_is_cut_off_restarts_no_writer_that_the_managers_replace() {
     let script = "echo $HOSTNAME >>/out/log; exec /whoami";
     let options = "--restart-delay 1s --hostname {{.Node.Hostname}}";
     docker(&nodes, "node update --availability pause node1");
-    create(&nodes, &format!("--name movable {options}"), &movable, script);
+    create(&nodes, &format!("--name movable {options} -l mesh.volumes=move"), &movable, script);
     create(&nodes, &format!("--name pinned {options} --constraint node.hostname==node2"), &pinned, script);
     docker(&nodes, &format!("service create -d --name plain {options} {IMAGE}"));
     let services = ["movable", "pinned", "plain"];
