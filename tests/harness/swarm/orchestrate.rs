@@ -237,6 +237,7 @@ fn run_task(tx: &Tx, service: &Service, slot: u64, node: Option<NodeId>) -> Task
             awaits_ports: false,
             is_stateless: false,
             has_inheritable_volumes: false,
+            anonymous_data: Vec::new(),
             contents: std::collections::BTreeMap::new(),
             container_id: format!("{:032x}{:032x}", super::random(), super::random()),
             pid: 1,

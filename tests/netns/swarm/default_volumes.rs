@@ -83,6 +83,26 @@ fn files_that_are_gone_when_their_task_ends_have_not_vanished() {
 }
 
 #[test]
+fn a_backup_does_not_save_a_volume_that_has_lost_its_files() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    start_on_worker(&nodes, "web", "src=uploads,dst=/data", "echo >/data/file; exec /whoami");
+    let scale = |count: u8| docker(&nodes, &format!("service scale -d web={count}"));
+    let until_stopped =
+        || nodes.until("it has no task", |nodes| Ok(docker(nodes, "service ps -q web").is_empty())).unwrap();
+    scale(0);
+    until_stopped();
+    fs::remove_file(data(&nodes, 1, "uploads").join("file")).unwrap();
+    scale(1);
+    until_says(&nodes, "web", "waits for its data");
+    nodes.until("it is recorded", |nodes| Ok(nodes.nodes[0].meshctl(&["volume", "ls"])?.contains("missing"))).unwrap();
+    scale(0);
+    until_stopped();
+    create(&nodes, "backup", "--mode replicated-job --mount src=uploads,dst=/data,ro");
+    until_says(&nodes, "backup", "service web misses the files of volume uploads");
+}
+
+#[test]
 fn a_member_leaves_a_removed_node_while_another_serves() {
     let _turn = turn();
     let mut nodes = swarm(2, 1);
@@ -179,10 +199,10 @@ fn a_job_whose_data_is_apart_fails_and_names_the_move() {
         create(&nodes, name, &format!("--mount src={volume},dst=/data"));
         node_of(&nodes, name);
     }
-    let remedy = "run `meshctl volume move uploads --to node1`";
+    let remedy = "run `meshctl volume move uploads --to node1 --from node2`";
     assert_said(&create_job("once", ""), false, remedy);
     assert_said(&meshctl(&nodes, "service update -d --no-resolve-image --force nightly"), false, remedy);
-    assert_said(&meshctl(&nodes, "volume move uploads --to node1"), true, "is on node node1");
+    assert_said(&meshctl(&nodes, "volume move uploads --to node1 --from node2"), true, "is on node node1");
     assert_said(&create_job("once", ""), true, "");
     until_says(&nodes, "once", "Complete");
 }
@@ -203,7 +223,7 @@ fn nothing_deletes_the_latest_copy_of_a_service() {
 
 /// As `volume prune --all` on the worker, which older CLIs lack.
 fn prune_all(nodes: &Nodes) {
-    let mut prune = nodes.nodes[1].command(&["volume", "prune", "-f", "--filter", "all=true"]);
+    let prune = nodes.nodes[1].command(&["volume", "prune", "-f", "--filter", "all=true"]);
     prune.env("DOCKER_API_VERSION", "1.44").run().unwrap();
 }
 

@@ -106,13 +106,20 @@ fn a_lone_replica_keeps_the_volume_of_its_image_on_its_node_until_it_is_removed(
     *plain = until_started(&nodes, WORKER, "plain", plain);
     assert_eq!(contents(&nodes, WORKER, plain), "4 1 /code/version-2");
 
+    // A scaling to 0 stops the replica, and keeps its files.
+    docker(&nodes, "service scale -d plain=0");
+    nodes.until("plain has stopped", |nodes| Ok(container(nodes, WORKER, "plain").is_empty())).unwrap();
+    docker(&nodes, "service scale -d plain=1");
+    *plain = until_started(&nodes, WORKER, "plain", plain);
+    assert_eq!(contents(&nodes, WORKER, plain), "5 1 /code/version-2");
+
     // The tasks have no other node during this reboot.
     docker(&nodes, &format!("node update --availability pause {manager}"));
     let (machine, bed) = (&mut nodes.nodes[WORKER], &nodes.bed);
     machine.power_off(bed).unwrap();
     machine.plug(bed).unwrap();
     machine.start().unwrap();
-    replicas.assert_successors(&nodes, [5, 4, 2], "2");
+    replicas.assert_successors(&nodes, [6, 4, 2], "2");
 
     docker(&nodes, &format!("node update --availability active {manager}"));
     docker(&nodes, "service rm postgres wordpress");
@@ -125,4 +132,35 @@ fn a_lone_replica_keeps_the_volume_of_its_image_on_its_node_until_it_is_removed(
     let are_named =
         |nodes: &Nodes| Ok(volumes(nodes, 0)?.is_empty() && volumes(nodes, WORKER)? == "content\nmisplaced");
     nodes.until("only the named volumes are left", are_named).unwrap();
+}
+
+#[test]
+fn files_in_the_volume_of_an_image_are_never_left_behind_in_silence() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    load(&nodes, "1");
+    docker(&nodes, "node update --availability pause node1");
+    create(&nodes, "--name bare");
+    create(&nodes, "--name beside --mount src=rows,dst=/elsewhere");
+    let recorded = |nodes: &Nodes| nodes.ask(0, "/mesh/volumes?recorded=1").map(|all| all.to_string());
+    let is_known = |nodes: &Nodes| {
+        Ok(recorded(nodes)?.matches("\"beside\"").count() == 2 && recorded(nodes)?.contains("\"bare\""))
+    };
+    nodes.until("the managers know of the files", is_known).unwrap();
+    docker(&nodes, "node update --availability active node1");
+
+    let retired =
+        nodes.nodes[0].meshctl_command(&["node", "drain", "--move-volumes", "node2"]).unwrap().attempt().unwrap();
+    assert!(!retired.status.success() && retired.stderr.contains("in an anonymous volume at /data"), "{retired}");
+    docker(&nodes, "node update --availability drain node2");
+    for (service, text) in
+        [("bare", "started without the files in /data on node node2"), ("beside", "waits for node node2")]
+    {
+        nodes
+            .until_safe(text, |nodes| Ok(docker(nodes, &format!("service ps --no-trunc {service}")).contains(text)))
+            .unwrap();
+    }
+    docker(&nodes, "node update --availability active node2");
+    let container = until_started(&nodes, WORKER, "beside", "");
+    assert_eq!(contents(&nodes, WORKER, &container), "2 1 /code/version-1");
 }

@@ -117,8 +117,11 @@ impl StatusReporter {
 
 /// The managers have an earlier status after a restore from a backup. One of version 0.4 does not store what a task says of its mounts.
 fn is_ahead(latest: &TaskStatus, held: &TaskStatus) -> bool {
-    fn mounts(status: &TaskStatus) -> Option<(bool, &BTreeMap<String, Contents>)> {
-        status.container.as_ref().map(|container| (container.has_inheritable_volumes, &container.contents))
+    fn mounts(status: &TaskStatus) -> Option<(bool, &[String], &BTreeMap<String, Contents>)> {
+        status
+            .container
+            .as_ref()
+            .map(|container| (container.has_inheritable_volumes, &container.anonymous_data[..], &container.contents))
     }
     let has_news = latest.state == held.state && mounts(latest).is_some_and(|own| Some(own) != mounts(held));
     latest.run == held.run && (latest.state > held.state || has_news)

@@ -156,8 +156,8 @@ impl Placement<'_> {
     }
 
     /// The grant of a task that is assigned in this pass.
-    pub(crate) fn grant(&mut self, task: &Task) -> Grant {
-        self.grants.remove(&task.id).unwrap_or_else(|| self.registry.plain_grant(task))
+    pub(crate) fn grant(&mut self, task: &Task, node: NodeId) -> Grant {
+        self.grants.remove(&task.id).unwrap_or_else(|| self.registry.plain_grant(task, node))
     }
 
     /// What the nodes have to be asked, and when the next pass is due.

@@ -231,7 +231,17 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
+/// A task that has run for so long works: it has left a crash loop, and an exit with 0 is the end of its work.
+pub const STEADY: jiff::SignedDuration = jiff::SignedDuration::from_mins(1);
+
 impl Task {
+    /// Whether its last state came before it could have run [steadily](STEADY). It may first have waited for its restart delay.
+    #[must_use]
+    pub fn was_brief(&self) -> bool {
+        let delay = self.spec.restart.delay.try_into().unwrap_or(jiff::SignedDuration::MAX);
+        self.status.timestamp.duration_since(self.meta.created_at) < STEADY.saturating_add(delay)
+    }
+
     /// Whether it keeps running and serving although it is shut down: the managers have yet to choose between it and its successor.
     #[must_use]
     pub fn is_spared(&self) -> bool {
@@ -439,6 +449,9 @@ pub struct ContainerStatus {
     /// so the node reports it again until it is stored.
     #[serde(skip_serializing_if = "is_default")]
     pub has_inheritable_volumes: bool,
+    /// The targets of those anonymous volumes that have files.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub anonymous_data: Vec<String>,
     /// What its [data mounts](Task::data_mounts) hold, by their targets. Those that are missing have files.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub contents: BTreeMap<String, Contents>,

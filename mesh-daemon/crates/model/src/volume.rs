@@ -51,13 +51,16 @@ pub struct Claim {
     /// The record of `meshctl volume choose`: the slot is to have this copy, whatever is in it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_chosen: bool,
+    /// Whether the slot's last task has waited on this node for its files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_missing: bool,
 }
 
 impl Claim {
     /// A claim of which no task has reported yet.
     #[must_use]
     pub const fn new(user: Use, service_id: Option<ServiceId>, state: ClaimState) -> Self {
-        Self { user, service_id, state, notice: None, contents: None, is_chosen: false }
+        Self { user, service_id, state, notice: None, contents: None, is_chosen: false, is_missing: false }
     }
 }
 

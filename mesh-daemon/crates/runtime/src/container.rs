@@ -65,6 +65,8 @@ pub struct Details {
     pub image_volumes: Vec<String>,
     /// Whether it has an anonymous volume that a [successor](Container::predecessor) can inherit.
     pub has_inheritable_volumes: bool,
+    /// The targets of those of them that have files.
+    pub anonymous_data: Vec<String>,
     /// The mounts of spec and image, each with its path on the host. Anonymous volumes have their generated names.
     pub mounts: Vec<(Mount, PathBuf)>,
     /// Where it can write files that others may see.

@@ -175,7 +175,7 @@ impl Registry {
         });
         slot.sources.iter().for_each(|source| self.hold(slot, &source.name, node, ClaimState::Chosen, &stamp));
         self.change_claims(&slot.user, |volume, claim| {
-            claim.is_chosen = false;
+            (claim.is_chosen, claim.is_missing) = (false, false);
             claim.notice = notice.clone().filter(|_| volume.node == node && volume.source == slot.sources[0].name);
         });
     }

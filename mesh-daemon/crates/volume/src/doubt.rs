@@ -78,6 +78,7 @@ pub(crate) enum Notice {
     Unheard,
     Missing { volume: String },
     LateFiles,
+    Anonymous { target: String, node: String },
 }
 
 impl Doubt {
@@ -227,15 +228,19 @@ impl Cause {
                 "compare them in `meshctl volume ls`, and choose one with a new constraint `node.hostname==NODE`"
                     .to_owned()
             }
-            Self::Excluded { volume, .. } => {
-                format!("allow that node, or bring the data along with `meshctl volume move {volume} --to NODE`")
+            Self::Excluded { volume, node } => {
+                format!(
+                    "allow that node, or bring the data along with `meshctl volume move {volume} --to NODE --from {node}`"
+                )
             }
             Self::Replaced { .. } => {
                 "bring the data back, or constrain the service to the node whose volume it is to use".to_owned()
             }
             Self::Gone { .. } => "try again when that is ready".to_owned(),
             Self::GoneAfterMove { .. } | Self::NotRestored { .. } => "copy its files there".to_owned(),
-            Self::Apart { volume, to, can_move: true, .. } => format!("run `meshctl volume move {volume} --to {to}`"),
+            Self::Apart { volume, node, to, can_move: true } => {
+                format!("run `meshctl volume move {volume} --to {to} --from {node}`")
+            }
             Self::Apart { to, can_move: false, .. } => format!("copy its files to node {to}"),
             Self::Moving { volume } => {
                 format!("it starts when that is done, or after `meshctl volume move {volume} --cancel`")
@@ -287,6 +292,12 @@ impl fmt::Display for Notice {
             }
             Self::Unheard => f.write_str("hosts that do not answer may have data from before the recovery"),
             Self::Missing { volume } => write!(f, "started without its data: volume {volume} has lost its files"),
+            Self::Anonymous { target, node } => {
+                write!(
+                    f,
+                    "started without the files in {target} on node {node}: mount a named volume there to keep such files"
+                )
+            }
             Self::LateFiles => f.write_str("its first files came when its successor had already begun elsewhere"),
         }
     }

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use mesh_model::container::Mount;
 use mesh_model::home::Policy;
 use mesh_model::id::NodeId;
-use mesh_model::reason::Reason;
 use mesh_model::service::Service;
 use mesh_model::task::{Task, TaskSpec};
 use mesh_model::volume::{Claim, ClaimState, Contents, Rank, Volume};
@@ -72,10 +71,9 @@ impl Registry {
         }
     }
 
-    /// Whether a task of the claim's slot waits on the volume's node for its files.
+    /// Whether the claim's slot waits on the volume's node for its files.
     pub(crate) fn misses_files(&self, volume: &Volume, claim: &Claim) -> bool {
-        let is_refused = |task: &Task| is_live(task) && matches!(task.status.reason(), Some(Reason::WaitsForData(_)));
-        self.claimant(volume, claim).is_some_and(|slot| self.tasks_at(&slot, volume.node).any(|task| is_refused(task)))
+        claim.is_missing && self.claimant(volume, claim).is_some()
     }
 
     /// The names of the services that have data in a volume, or read what it has.
@@ -92,9 +90,10 @@ impl Registry {
         volume.claims.iter().filter(has_data).map(|claim| claim.user.service.as_str()).collect()
     }
 
-    /// The volumes and directories in which global services have files on a node, each with its service. No claim records those.
+    /// The files on a node that no claim records, each with its service: the volumes and directories of global services, and the targets
+    /// of anonymous volumes.
     #[must_use]
-    pub fn global_data(&self, node: NodeId) -> BTreeSet<(&str, &str)> {
+    pub fn unclaimed_data(&self, node: NodeId) -> BTreeSet<(&str, &str)> {
         let is_kept = |task: &Task| {
             let service = task.service_id.and_then(|id| self.services().get(id));
             let policy = service.and_then(|service| Policy::of(&service.spec.annotations.labels));
@@ -105,7 +104,11 @@ impl Registry {
             let mounts = task.kept_mounts().filter(|mount| task.contents_at(&mount.target) == Some(Contents::Files));
             mounts.map(|mount| (mount.source.as_str(), task.service_name.as_str()))
         });
-        with_files.collect()
+        let running = self.tasks().by_key(Key::Node(node)).filter(|task| is_live(task));
+        let anonymous = running.flat_map(|task| {
+            self.anonymous_data(task).iter().map(|target| (target.as_str(), task.service_name.as_str()))
+        });
+        with_files.chain(anonymous).collect()
     }
 
     /// The copies with data of a service's volumes that the store does not know, each as its node's name and its own.

@@ -25,11 +25,12 @@ pub struct Grant {
 impl Registry {
     /// The grant of a task that has no home, such as a global one.
     #[must_use]
-    pub fn plain_grant(&self, task: &Task) -> Grant {
+    pub fn plain_grant(&self, task: &Task, node: NodeId) -> Grant {
         let has_volume = task.spec.container.mounts.iter().any(|mount| mount.is_passed_on());
         let service = task.service_id.and_then(|id| self.services().get(id));
         let clearance = Clearance { confirmed: service.and_then(|service| service.confirmed), ..Clearance::default() };
-        Grant { stamp: if has_volume { self.stamp(None) } else { Stamp::default() }, clearance, notice: None }
+        let notice = self.left_anonymous(task, node).map(|notice| notice.to_string());
+        Grant { stamp: if has_volume { self.stamp(None) } else { Stamp::default() }, clearance, notice }
     }
 
     /// The grant of a slot's task that goes to this node.

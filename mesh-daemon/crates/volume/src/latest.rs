@@ -223,6 +223,9 @@ impl<'a> Search<'a> {
         if self.source.kind == Kind::Other || self.source.is_private() {
             return false;
         }
+        if self.is_input_of_job() {
+            return self.is_led(copy);
+        }
         if copy.is_siblings() {
             return self.joins_siblings(copy);
         }
@@ -238,10 +241,23 @@ impl<'a> Search<'a> {
     }
 
     /// Whether another service leads the slot to a copy. Many services have the same directory for backups or logs, so one leads only a
-    /// slot with `wait` that has nothing else.
+    /// job that reads it, and a slot with `wait` that has nothing else.
     fn is_led(&self, copy: &VolumeCopy<'_>) -> bool {
+        if self.is_input_of_job() {
+            return copy.leaders().any(|sharer| sharer.has_data);
+        }
         let can_lead = self.source.kind != Kind::Directory || self.slot.waits() && self.slot.has_only_directories();
         can_lead && !self.source.is_private() && copy.leaders().next().is_some()
+    }
+
+    fn is_input_of_job(&self) -> bool {
+        self.source.kind == Kind::Directory && self.slot.is_job() && self.slot.policy == Policy::Keep
+    }
+
+    /// Whether the slot is a job that a user runs, and that can bring lost files back.
+    fn may_restore(&self) -> bool {
+        let service = self.slot.service_id.and_then(|id| self.registry.services().get(id));
+        self.slot.is_job() && self.source.is_writable() && service.is_some_and(|it| it.schedule_status.is_none())
     }
 
     /// Replicas spread, each to a copy of its own. They stay together if they read what another service writes, or use what a job has
@@ -290,7 +306,8 @@ impl<'a> Search<'a> {
                 return Some(Cause::SharerHeld { service });
             }
             let is_missing = copy.record.is_some_and(|volume| self.registry.misses_files(volume, sharer.claim));
-            is_missing.then(|| Cause::SharerMissing { service, volume: self.source.name.clone() })
+            (is_missing && !self.may_restore())
+                .then(|| Cause::SharerMissing { service, volume: self.source.name.clone() })
         };
         let doubt = |copy: &VolumeCopy<'_>| copy.leaders().find_map(|sharer| doubt_of(copy, sharer));
         let sound = Vec::from_iter(best.iter().filter(|copy| doubt(copy).is_none()));

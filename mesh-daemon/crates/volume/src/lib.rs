@@ -5,6 +5,7 @@
 //! and what users have chosen. The leader's controller commits those changes. The API runs the same rule to refuse a spec early.
 
 mod admission;
+mod anonymous;
 mod choice;
 mod copy;
 mod doubt;

@@ -34,7 +34,9 @@ impl Registry {
         to: Option<NodeId>,
     ) -> Result<VolumeMove, String> {
         if volume.starts_with('/') {
-            return Err(format!("it is a directory of the host, and no named volume: {STAYS}"));
+            return Err(format!(
+                "it is a directory of the host or an anonymous volume, and only named volumes move: {STAYS}"
+            ));
         }
         let (volumes, phase, progress) = (vec![volume.to_owned()], MovePhase::Queued, MoveProgress::default());
         let (meta, inodes, error) = (Meta::default(), Vec::new(), String::new());
@@ -161,6 +163,14 @@ impl Registry {
 
     /// A volume that one of its slots has too, or a job that mounts one of its volumes. A slot with data that cannot be moved forbids it.
     fn further_volume(&self, it: &VolumeMove) -> Result<Option<String>, String> {
+        for task in self.users(it) {
+            if let Some(target) = self.anonymous_data(&task).first() {
+                let service = &task.service_name;
+                return Err(format!(
+                    "service {service} has its data in an anonymous volume at {target}, which cannot move: {STAYS}"
+                ));
+            }
+        }
         let running = self.users(it).into_iter().filter_map(|task| Slot::of_task(self, &task));
         let jobs = self.services().iter().filter(|service| service.spec.mode.is_job());
         let jobs = jobs.filter_map(|job| Slot::of_service(job, 1));

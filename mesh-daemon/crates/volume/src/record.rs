@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mesh_model::id::{NodeId, ServiceId};
+use mesh_model::reason::Reason;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
-use mesh_model::volume::{Claim, ClaimState, Contents};
+use mesh_model::volume::{Claim, ClaimState, Contents, Volume};
 use mesh_store::Key;
 
 use super::doubt::Notice;
+use super::slot::Kind;
 use super::{Registry, Slot};
 
 impl Registry {
@@ -28,7 +30,10 @@ impl Registry {
                 self.record_contents(&slot, task, node, &mut reported);
                 last = Some(slot);
             }
-            last.into_iter().for_each(|slot| self.withdraw(&slot, tasks));
+            if let Some(slot) = last {
+                self.withdraw(&slot, tasks);
+                self.record_loss(&slot, tasks);
+            }
         }
     }
 
@@ -38,7 +43,7 @@ impl Registry {
     }
 
     fn assign_source(&mut self, slot: &Slot, source: &str, node: NodeId) {
-        let is_here = |(volume, claim): (&Arc<mesh_model::volume::Volume>, &Claim)| {
+        let is_here = |(volume, claim): (&Arc<Volume>, &Claim)| {
             volume.node == node && volume.source == source && claim.state != ClaimState::Left
         };
         if !self.claims(&slot.user).any(is_here) {
@@ -70,6 +75,10 @@ impl Registry {
             let Some((known, found)) = claim.map(|claim| claim.contents).zip(source.reported_by(task)) else {
                 continue;
             };
+            // A volume that is mounted beside the image's own path is meant to keep the data.
+            let is_beside =
+                found == Contents::Empty && source.kind == Kind::Volume && !self.anonymous_data(task).is_empty();
+            let found = if is_beside { Contents::Files } else { found };
             let has_files = known == Some(Contents::Files);
             let is_kept = known == Some(found) || has_files && found == Contents::Untouched;
             if reported.insert((node, source.name.clone())) && !is_kept {
@@ -141,6 +150,17 @@ impl Registry {
                 let own = volume.claims.iter_mut().filter(|it| it.user.is_alike(&slot.user) && it.state.is_held());
                 own.for_each(|claim| claim.notice.clone_from(&notice));
             });
+        }
+    }
+
+    /// Marks the slot's claims on a node from when a task waits there for its files until one has started.
+    fn record_loss(&mut self, slot: &Slot, tasks: &[Arc<Task>]) {
+        let mut live = tasks.iter().filter(|task| is_live(task));
+        let waiting = live.clone().find(|task| matches!(task.status.reason(), Some(Reason::WaitsForData(_))));
+        let Some(task) = waiting.or_else(|| live.find(|task| has_started(task))) else { return };
+        let is_missing = |volume: &Volume| waiting.is_some() && Some(volume.node) == task.node_id;
+        if self.claims(&slot.user).any(|(volume, claim)| claim.is_missing != is_missing(volume)) {
+            self.change_claims(&slot.user, |volume, claim| claim.is_missing = is_missing(volume));
         }
     }
 

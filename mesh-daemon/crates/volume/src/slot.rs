@@ -138,6 +138,12 @@ impl Slot {
             }
             self.add(kind, name, mount);
         }
+        // A job saves what a service has written to a directory. Beside a named volume, a writable one is for its output.
+        let has_volume = !self.sources.is_empty();
+        let is_input = |mount: &&Mount| mount.kind == MountKind::Bind && (mount.read_only || !has_volume);
+        for mount in mounts.iter().filter(|_| is_job && policy == Policy::Keep).filter(is_input) {
+            self.add(Kind::Directory, self.user.spell(&mount.source), &Mount { read_only: true, ..mount.clone() });
+        }
         self.sources.sort();
         (!self.sources.is_empty() && (1..=MAX_HOMES).contains(&self.user.slot)).then_some(self)
     }

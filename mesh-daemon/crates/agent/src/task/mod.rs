@@ -125,6 +125,8 @@ pub(super) struct TaskRunner {
     is_stateless: bool,
     /// See [`ContainerStatus::has_inheritable_volumes`].
     has_inheritable_volumes: bool,
+    /// See [`ContainerStatus::anonymous_data`].
+    anonymous_data: Vec<String>,
     /// See [`ContainerStatus::contents`]. The ledger's watch changes it while the task runs.
     contents: watch::Sender<BTreeMap<String, Contents>>,
     /// See [`ContainerStatus::listeners`].
@@ -164,6 +166,7 @@ impl TaskRunner {
             is_recreated: false,
             is_stateless: false,
             has_inheritable_volumes: false,
+            anonymous_data: Vec::new(),
             contents: watch::Sender::default(),
             listeners: Vec::new(),
         }
@@ -283,7 +286,10 @@ impl TaskRunner {
     async fn note_inheritable_volumes(&mut self) {
         let Some(id) = &self.container else { return };
         let details = self.shared.runtime.details(id, mesh_model::container::ContainerSpec::default()).await;
-        self.has_inheritable_volumes = details.is_ok_and(|details| details.has_inheritable_volumes);
+        if let Ok(details) = details {
+            (self.has_inheritable_volumes, self.anonymous_data) =
+                (details.has_inheritable_volumes, details.anonymous_data);
+        }
     }
 
     /// False in the host's network, whose sockets are not the task's alone.
@@ -486,6 +492,7 @@ impl TaskRunner {
             exit_code,
             is_stateless: self.is_stateless,
             has_inheritable_volumes: self.has_inheritable_volumes,
+            anonymous_data: self.anonymous_data.clone(),
             contents: self.contents.borrow().clone(),
             listeners: if state == TaskState::Running { self.listeners.clone() } else { Vec::new() },
             awaits_ports: false,

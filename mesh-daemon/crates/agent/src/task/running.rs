@@ -31,7 +31,8 @@ const LISTENERS_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Du
 impl TaskRunner {
     /// Reports the task as running once it is ready, and waits for its end. `is_new` unless the managers know that it runs.
     pub(super) async fn serve(&mut self, assigned: &AssignedTask, is_new: bool) -> Result<TaskOutcome, TaskOutcome> {
-        self.until_healthy().await?;
+        // A job often inherits the check of a server, so only one that has passed can stop it.
+        let is_check_binding = self.until_healthy(assigned.task.job_iteration.is_some()).await?;
         if is_new {
             self.until_listening(assigned).await?;
         }
@@ -52,13 +53,14 @@ impl TaskRunner {
         });
         let (shared, prefetch) = (Arc::clone(&self.shared), Box::pin(self.prefetch_payloads(assigned)));
         tokio::select! {
-            end = self.while_running(contents) => end,
+            end = self.while_running(contents, is_check_binding) => end,
             never = network::follow_ports(&shared, assigned) => match never {},
             never = prefetch => match never {},
         }
     }
 
-    async fn until_healthy(&mut self) -> Result<(), TaskOutcome> {
+    /// Returns false for a job whose check has failed.
+    async fn until_healthy(&mut self, is_job: bool) -> Result<bool, TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
         let failed = |error: mesh_runtime::RuntimeError| TaskOutcome::error(TaskState::Failed, chain(&error));
@@ -77,7 +79,8 @@ impl TaskRunner {
         loop {
             let now = health.borrow_and_update().clone();
             match now {
-                Health::None | Health::Healthy => return Ok(()),
+                Health::None | Health::Healthy => return Ok(true),
+                Health::Unhealthy { .. } if is_job => return Ok(false),
                 Health::Unhealthy { output } => return Err(self.stop_unhealthy(&output).await),
                 Health::Starting => {}
             }
@@ -87,7 +90,7 @@ impl TaskRunner {
                     Ok(()) => continue,
                     Err(_) => shared.runtime.wait(&container).await,
                 },
-                Ok(()) = &mut early, if has_links => return Ok(()),
+                Ok(()) = &mut early, if has_links => return Ok(true),
                 exit = shared.runtime.wait(&container) => exit,
                 end = self.until_shutdown_desired() => return Err(self.stop(end).await),
             };
@@ -136,6 +139,15 @@ impl TaskRunner {
         std::mem::replace(&mut self.listeners, open) != self.listeners
     }
 
+    /// Looks into the anonymous volumes for the next report, and returns whether others have files now.
+    async fn read_anonymous_data(&mut self) -> bool {
+        let before = self.anonymous_data.clone();
+        if self.has_inheritable_volumes {
+            self.note_inheritable_volumes().await;
+        }
+        before != self.anonymous_data
+    }
+
     /// Waits until the task is a backend in the local data path, because other nodes send to every running task.
     async fn until_linked(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
         let shared = Arc::clone(&self.shared);
@@ -164,6 +176,7 @@ impl TaskRunner {
     async fn while_running(
         &mut self,
         mut contents: watch::Receiver<BTreeMap<String, Contents>>,
+        mut is_check_binding: bool,
     ) -> Result<TaskOutcome, TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
@@ -173,7 +186,7 @@ impl TaskRunner {
         loop {
             tokio::select! {
                 () = tokio::time::sleep((begun.elapsed() / 8).clamp(LISTENERS_INTERVAL.0, LISTENERS_INTERVAL.1)) => {
-                    if self.read_listeners(begun.elapsed()).await {
+                    if self.read_listeners(begun.elapsed()).await | self.read_anonymous_data().await {
                         self.report(TaskState::Running, "started");
                     }
                 }
@@ -190,8 +203,10 @@ impl TaskRunner {
                 }
                 Ok(()) = health.changed() => {
                     let now = health.borrow().clone();
-                    if let Health::Unhealthy { output } = now {
-                        return Err(self.stop_unhealthy(&output).await);
+                    match now {
+                        Health::Unhealthy { output } if is_check_binding => return Err(self.stop_unhealthy(&output).await),
+                        Health::Healthy => is_check_binding = true,
+                        Health::Unhealthy { .. } | Health::None | Health::Starting => {}
                     }
                 }
             }

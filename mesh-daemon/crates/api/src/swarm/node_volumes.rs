@@ -76,7 +76,7 @@ fn recorded(registry: &Registry, node: &Node) -> types::NodeVolumes {
         ..types::Volume::default()
     };
     let mut recorded = Vec::from_iter(registry.volumes().by_key(Key::Node(node.id)).map(volume));
-    for (source, service) in registry.global_data(node.id) {
+    for (source, service) in registry.unclaimed_data(node.id) {
         match recorded.iter_mut().find(|known| known.name == source) {
             Some(known) => known.services.push(service.to_owned()),
             None => recorded.push(types::Volume {

@@ -12,7 +12,7 @@ use mesh_model::state::TaskState;
 use mesh_model::task::{Predecessor, Task};
 use mesh_store::Tables;
 
-use super::slot::{Slot, is_live, slots};
+use super::slot::{Slot, SlotId, has_ended_by_itself, is_live, slots};
 use super::starts_first;
 
 /// The predecessor of a slot's next task.
@@ -39,12 +39,23 @@ pub(super) fn awaited(view: &Tables, service: &Service) -> BTreeSet<TaskId> {
     awaited
 }
 
-/// With `start-first`, two tasks would write to the volumes at once.
-fn inherits(service: &Service) -> bool {
-    matches!(service.mode(), ServiceMode::Replicated { replicas: 1 }) && !starts_first(service)
+/// Whether a slot is only stopped by a scaling to 0, so that its next task gets its files. One that has ended for good is removed, since
+/// that is how users start it anew.
+pub(super) fn is_kept_at_zero(service: &Service, slot: &Slot) -> bool {
+    let has_files = |task: &Arc<Task>| task.status.container.as_ref().is_some_and(|it| !it.anonymous_data.is_empty());
+    service.replicas() == Some(0)
+        && inherits(service)
+        && slot.slot_id == SlotId::Slot(1)
+        && !slot.newest().is_some_and(|task| has_ended_by_itself(task))
+        && slot.tasks.iter().rfind(|task| has_volumes_to_pass_on(task)).is_some_and(has_files)
 }
 
-/// The volumes of a replica that is scaled away go with it.
+/// With `start-first`, two tasks would write to the volumes at once.
+fn inherits(service: &Service) -> bool {
+    matches!(service.mode(), ServiceMode::Replicated { replicas: 0 | 1 }) && !starts_first(service)
+}
+
+/// The volumes of a task that is being removed go with it.
 fn has_volumes_to_pass_on(task: &Arc<Task>) -> bool {
     let container = task.status.container.as_ref();
     task.desired_state < TaskState::Remove && container.is_some_and(|container| container.has_inheritable_volumes)

@@ -11,7 +11,7 @@ use mesh_store::Tables;
 use super::super::action::Action;
 use super::super::scheduler::label_value;
 use super::slot::{Slot, SlotId, is_finished};
-use super::{Context, Plan};
+use super::{Context, Plan, inheritance};
 
 /// Adds or removes slots to match `replicas`. Returns the remaining slots.
 pub(super) fn plan<'a>(
@@ -50,8 +50,10 @@ pub(super) fn plan<'a>(
             filled = [running, idle].into_iter().flat_map(order).collect();
         }
         for slot in filled.split_off(wanted) {
-            let tasks = slot.tasks.iter().filter(|task| task.desired_state < TaskState::Remove);
-            plan.actions.extend(tasks.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));
+            let state =
+                if inheritance::is_kept_at_zero(service, slot) { TaskState::Shutdown } else { TaskState::Remove };
+            let tasks = slot.tasks.iter().filter(|task| task.desired_state < state);
+            plan.actions.extend(tasks.map(|task| Action::SetDesiredState { task: task.id, state }));
         }
     }
     let taken: BTreeSet<_> = filled.iter().map(|slot| slot.slot_id).collect();

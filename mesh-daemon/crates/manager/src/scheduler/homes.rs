@@ -176,11 +176,17 @@ fn at_home(registry: &Registry, nodes: &mut [Candidate], task: &Task, slot: &Slo
 /// What ends a wait that does not end by itself.
 fn fix(slot: &Slot, node: &str, obstacle: &Obstacle) -> String {
     let give_up = format!("give its data up with {}", slot.choice());
-    let or =
-        slot.volumes().next().map_or_else(|| give_up.clone(), |it| format!("run `meshctl volume move {it} --to NODE`"));
+    let or = slot
+        .volumes()
+        .next()
+        .map_or_else(|| give_up.clone(), |it| format!("run `meshctl volume move {it} --to NODE --from {node}`"));
     match obstacle {
         Obstacle::Away | Obstacle::EngineAway | Obstacle::Awaited | Obstacle::Occupied(_) => String::new(),
         Obstacle::Down => format!("bring that node back, or {give_up}"),
+        // No node reports its directories, so none is recognised as the same host.
+        Obstacle::Removed if slot.has_only_directories() => {
+            format!("name the node that has the files, or that is to start without them, with {}", slot.choice())
+        }
         Obstacle::Removed => format!("let that host join again, or {give_up}"),
         Obstacle::Drained => {
             format!(

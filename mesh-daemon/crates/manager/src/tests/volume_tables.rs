@@ -86,7 +86,7 @@ fn scaling_does_not_split_the_files_of_a_lone_replica() {
 fn volumes_that_are_needed_together_stay_together_or_the_move_is_named() {
     check(
         "db rows, dump rows:ro uploads:ro job, app uploads => 3 ok
-         db rows, app uploads, dump rows:ro uploads:ro job => refused: volume uploads is on node node1, apart from its other data on node node3; run `meshctl volume move uploads --to node3`
+         db rows, app uploads, dump rows:ro uploads:ro job => refused: volume uploads is on node node1, apart from its other data on node node3; run `meshctl volume move uploads --to node3 --from node1`
          db rows, app uploads, move uploads 3, idle, idle, dump rows:ro uploads:ro job => 3 ok
          db rows, dump rows:ro uploads:ro job, app uploads, move rows 2, idle, idle, force dump => 2 ok
          db rows, dump rows:ro uploads:ro job, app uploads @1, force dump => refused: volume uploads is on node node1
@@ -166,6 +166,11 @@ fn services_and_jobs_that_share_a_volume_run_together() {
          fill 3 html, web html:ro =2 => 3 ok | 3 ok
          collect html job, -collect, web html:ro =2 => 3 ok | 3 ok
          db data wait, dump data job => 3 ok
+         db /srv, dump /srv:ro job => 3 ok
+         db /srv, dump /srv /backups job => 3 ok
+         db /srv, drain 3, dump /srv:ro job => waits for node node3
+         db /srv, -db, dump /srv:ro job => 1 ok
+         db /logs, z z, dump z /logs job => 1 ok
          db data wait, drain 3, dump data job => waits for node node3
          db data, web data @1 => 1 ok
          db data, z z, dump data z job move => 3 data stayed on node node1: volume z

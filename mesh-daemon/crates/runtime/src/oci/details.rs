@@ -52,12 +52,13 @@ pub(super) fn read(directory: &StateDir, volumes: &Volumes, assigned: ContainerS
     };
     let started = state_dir::read_if_valid::<Running>(&directory.running()).map(|running| running.since);
     let security = bundle::security(state_dir::read_if_valid(&directory.configuration()).unwrap_or_default());
-    let has_inheritable_volumes = inheritance::has_inheritable_volumes(directory);
+    let (has_inheritable_volumes, anonymous_data) = inheritance::inheritable_volumes(directory);
     Details {
         places: places(directory, &spec),
         spec,
         image_volumes,
         has_inheritable_volumes,
+        anonymous_data,
         mounts,
         started,
         paths,

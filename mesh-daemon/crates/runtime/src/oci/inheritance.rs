@@ -84,10 +84,13 @@ impl Heir<'_> {
     }
 }
 
-/// Whether a container has a volume that its successor can inherit.
-pub(super) fn has_inheritable_volumes(directory: &StateDir) -> bool {
-    let Some(record) = state_dir::read_if_valid::<Record>(&directory.record()) else { return false };
-    anonymous_volumes(directory, &record).unwrap_or_default().iter().any(is_inheritable)
+/// Whether a container has a volume that its successor can inherit, and the targets of those that have files.
+pub(super) fn inheritable_volumes(directory: &StateDir) -> (bool, Vec<String>) {
+    let record = state_dir::read_if_valid::<Record>(&directory.record());
+    let mut volumes = record.and_then(|record| anonymous_volumes(directory, &record).ok()).unwrap_or_default();
+    volumes.retain(is_inheritable);
+    let filled = volumes.iter().filter(|volume| has_files(&volume.root()).unwrap_or(true));
+    (!volumes.is_empty(), filled.map(|volume| volume.target.clone()).collect())
 }
 
 /// Keeps a new anonymous volume from being passed on if the image has files at its path.
