@@ -98,7 +98,7 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
     run(format!("docker build -t {name} ."))?;
     for _ in 0..=effort.of(5, 1) {
         laptop.write("code", noise(CHANGE_BYTES)?)?;
-        let deploy = format!("meshctl -H {} stack deploy --build -c stack.yml shop", laptop.daemon);
+        let deploy = format!("meshctl -H {} stack deploy -d --build -c stack.yml shop", laptop.daemon);
         ours.take(&laptop, &manager.socket(), || run(deploy)).context("mesh")?;
         laptop.write("code", noise(CHANGE_BYTES)?)?;
         let deploy = format!("docker --host unix://{} stack deploy -c stack.yml shop", swarm[0].socket().display());

@@ -41,7 +41,7 @@ fn a_job_that_others_wait_for_runs_first_and_once() {
     let file = folder.join("stack.yml");
     std::fs::write(&file, STACK).unwrap();
     let deploy = |version: &str, code: i32, log: &str| {
-        let arguments = ["stack", "deploy", "--resolve-image=never", "-c", file.to_str().unwrap()];
+        let arguments = ["stack", "deploy", "-d", "--resolve-image=never", "-c", file.to_str().unwrap()];
         let output = node.meshctl_command(&arguments).unwrap().env("V", version).attempt().unwrap();
         assert_eq!(output.status.code(), Some(code), "{output}");
         let read = || std::fs::read_to_string(folder.join("state/log")).unwrap().trim().replace('\n', " ");
@@ -70,7 +70,9 @@ fn a_dry_run_warns_of_what_the_deployment_would_lose() {
     nodes.form(1).unwrap();
     let file = nodes.bed.folder("stack").unwrap().join("stack.yml");
     let deploy = |flag: &str, volume: &str, deploy: &str| {
-        let db = format!("image: 'shell:1', entrypoint: [sleep, '999'], volumes: ['{volume}:/data'], deploy: {deploy}");
+        let db = format!(
+            "image: 'shell:1', entrypoint: [sh, -c, 'echo >/data/file; sleep 999'], volumes: ['{volume}:/data'], deploy: {deploy}"
+        );
         std::fs::write(&file, format!("services: {{db: {{{db}}}}}\nvolumes: {{{volume}: {{}}}}")).unwrap();
         let arguments = ["stack", "deploy", "--resolve-image=never", flag, "-c", file.to_str().unwrap(), "s"];
         nodes.nodes[0].meshctl_command(&arguments).unwrap().attempt().unwrap()
@@ -80,7 +82,7 @@ fn a_dry_run_warns_of_what_the_deployment_would_lose() {
     let lost = "loses its label mesh.allow-from= and mesh.egress.ban=192.0.2.9 and mesh.port.80.bind=eth0";
     assert!(deploy("--detach=false", "old", labels).status.success());
     let plan = deploy("--dry-run", "new", "{labels: {mesh.volume: wait}, update_config: {order: start-first}}");
-    for part in ["no longer mounts s_old", "corrupts a database", "no longer has the label", lost] {
+    for part in ["no longer mounts s_old", "corrupts a database", lost] {
         assert!(plan.status.success() && plan.stderr.contains(part), "{part}: {plan}");
     }
     for (bans, is_lost) in [("192.0.2.8", true), ("192.0.2.8, 192.0.2.9", false)] {

@@ -128,7 +128,7 @@ fn a_file_of_ten_thousand_services_with_one_mistake_says_which_line() {
         let _ = writeln!(text, "  s{number}:\n    {image}: web");
     }
     std::fs::write(swarm.folder.path().join("large.yml"), text).unwrap();
-    let outcome = swarm.run("meshctl", "stack deploy -c large.yml large");
+    let outcome = swarm.run("meshctl", "stack deploy -d -c large.yml large");
     let said = "large.yml:18003:5: services.s9000 Additional property imagee is not allowed: did you mean \"image\"?\n";
     assert_eq!((outcome.code, outcome.err.as_str()), (1, said));
     assert_eq!(swarm.objects(), before);
@@ -152,21 +152,20 @@ fn a_port_in_host_mode_on_internal_networks_is_said_not_to_answer() {
 }
 
 #[test]
-fn a_stack_says_that_its_network_does_not_become_internal_or_encrypted() {
+fn a_stack_whose_network_would_not_become_internal_or_encrypted_is_refused() {
     let swarm = Swarm::new();
     let deploy = |settings: &str| {
         let file = format!("networks: {{back: {{{settings}}}}}\nservices: {{a: {{image: web, networks: [back]}}}}\n");
         std::fs::write(swarm.folder.path().join("stack.yml"), file).unwrap();
         let deployed = swarm.run("meshctl", "stack deploy --detach --resolve-image never -c stack.yml shop");
-        assert_eq!(deployed.code, 0, "{}", deployed.err);
-        let named =
-            |setting: &&str| deployed.err.contains(&format!("shop_back keeps its former setting of `{setting}`"));
-        ["internal", "attachable", "encrypted"].into_iter().filter(named).collect::<Vec<_>>()
+        let named = |setting: &&str| deployed.err.contains(&format!("exists with another setting of `{setting}`"));
+        (deployed.code, ["internal", "attachable", "encrypted"].into_iter().filter(named).collect::<Vec<_>>())
     };
     for _ in 0..2 {
-        assert_eq!(deploy("attachable: true"), [""; 0]);
+        assert_eq!(deploy("attachable: true"), (0, vec![]));
     }
-    assert_eq!(deploy("attachable: true, internal: true, driver_opts: {encrypted: ''}"), ["internal", "encrypted"]);
+    let confined = "attachable: true, internal: true, driver_opts: {encrypted: ''}";
+    assert_eq!(deploy(confined), (1, vec!["internal", "encrypted"]));
 }
 
 #[test]
@@ -179,7 +178,7 @@ fn a_stack_that_needs_the_removed_ingress_network_changes_nothing() {
     let file = "networks: {back: {external: true}}\nservices:\n  a: {image: web, networks: [back]}\n  \
         b: {image: web, networks: [back], ports: ['80:80']}\n";
     std::fs::write(swarm.folder.path().join("stack.yml"), file).unwrap();
-    let (before, deployed) = (swarm.objects(), swarm.run("meshctl", "stack deploy -c stack.yml shop"));
+    let (before, deployed) = (swarm.objects(), swarm.run("meshctl", "stack deploy -d -c stack.yml shop"));
     assert!(deployed.err.contains("no ingress network is present"), "{}", deployed.err);
     assert_eq!(swarm.objects(), before);
 }

@@ -6,6 +6,7 @@
 //! fails, and so does a reason without a difference. The page docs/reference/docker-api.md is made of the outcome.
 
 mod compose;
+mod compose_generator;
 mod fields;
 mod invalid_requests;
 #[cfg(test)]
@@ -96,7 +97,9 @@ fn the_docker_cli_sees_what_it_saw_before_the_real_swarm() {
         if known_differences::WARNED.contains(&name.as_str()) {
             let (warning, rest) = ours.err.split_once('\n').unwrap_or_default();
             assert!(warning.starts_with("WARNING: ") && warning.contains("start-first"), "{name}: {}", ours.err);
-            ours.err = rest.to_owned();
+            // The simulated nodes answer no search for a volume.
+            let is_of_swarm = |line: &&str| !line.starts_with("WARNING: node node2 has not answered");
+            ours.err = rest.split_inclusive('\n').filter(is_of_swarm).collect();
         }
         let reason = known_differences::reason(name);
         match (comparable(name, recorded) == comparable(name, ours), reason) {

@@ -6,6 +6,9 @@ use super::session::{IMAGES, three_nodes};
 use super::{Outcome, docker, require_docker, run};
 use harness::cli_output::normalise;
 use harness::swarm::Served;
+use mesh_daemon::model::id::VolumeId;
+use mesh_daemon::model::meta::Meta;
+use mesh_daemon::model::volume::Volume;
 
 const FILES: [(&str, &str); 3] = [
     ("seed.yml", include_str!("scenarios/seed.yml")),
@@ -31,6 +34,16 @@ pub(super) fn swarm(folder: &Path) -> Served {
     for line in ["network create -d overlay outside", "secret create given-secret -"] {
         must(&docker(&served, folder, &words(line), Some("pw")), line);
     }
+    let store = served.cluster.store().unwrap();
+    let external = Volume {
+        id: VolumeId::from_u128(1),
+        meta: Meta::default(),
+        source: "made-before".to_owned(),
+        node: store.view().nodes().named("node2").unwrap().id,
+        hostname: "node2".to_owned(),
+        claims: Vec::new(),
+    };
+    served.block_on(store.update(|tx| tx.create(external.clone()))).unwrap().unwrap();
     served
 }
 
@@ -114,7 +127,7 @@ fn services_of_a_stack_swap_their_ports() {
     let say = |line: &str, stdin: &str| must(&run(&meshctl, &served, folder.path(), &words(line), Some(stdin)), line);
     for (a, b) in [(9001, 9002), (9002, 9001), (9001, 9003)] {
         let file = format!("services: {{a: {{image: web, ports: ['{a}:80']}}, b: {{image: web, ports: ['{b}:80']}}}}");
-        say("stack deploy --resolve-image=never -c - s", &file);
+        say("stack deploy -d --resolve-image=never -c - s", &file);
         for (service, port) in [("s_a", a), ("s_b", b)] {
             let shown: serde_json::Value =
                 serde_json::from_str(&say(&format!("service inspect {service}"), "")).unwrap();
@@ -123,7 +136,7 @@ fn services_of_a_stack_swap_their_ports() {
     }
     let file = "services: {a: {image: web}, j: {image: web, deploy: {placement: {constraints: [node.labels.no==where]}}}, \
         b: {image: web, ports: ['9001:80'], depends_on: {j: {condition: service_completed_successfully}}}}";
-    let deploy = words("stack deploy --resolve-image=never --wait-timeout 1 -c - s");
+    let deploy = words("stack deploy -d --resolve-image=never --wait-timeout 1 -c - s");
     let failed = run(&meshctl, &served, folder.path(), &deploy, Some(file));
     assert!(failed.code != 0 && failed.err.contains("has not taken them: 9001/tcp"), "{}", failed.err);
 }
@@ -135,11 +148,11 @@ fn a_service_that_left_the_file_goes_with_prune_only() {
     let served = swarm(folder.path());
     let meshctl = harness::program("meshctl").unwrap();
     let say = |line: &str, stdin: &str| must(&run(&meshctl, &served, folder.path(), &words(line), Some(stdin)), line);
-    say("stack deploy -c - s", "services:\n  a: {image: web}\n  b: {image: web}\n");
+    say("stack deploy -d -c - s", "services:\n  a: {image: web}\n  b: {image: web}\n");
     let one = "services:\n  a: {image: web}\n";
-    assert_eq!(say("stack deploy -c - s", one).lines().count(), 1);
+    assert_eq!(say("stack deploy -d -c - s", one).lines().count(), 1);
     assert_eq!(say("stack services -q s", "").lines().count(), 2);
-    assert!(say("stack deploy --prune -c - s", one).starts_with("Removing service s_b\nUnchanged service s_a"));
+    assert!(say("stack deploy -d --prune -c - s", one).starts_with("Removing service s_b\nUnchanged service s_a"));
     assert_eq!(say("stack services -q s", "").lines().count(), 1);
     assert_eq!(say("stack rm s", ""), "Removing service s_a\nRemoving network s_default\n");
     assert_eq!(say("stack ls -o json", "").trim(), "[]");
@@ -183,7 +196,7 @@ fn all_that_the_daemon_would_refuse_is_reported_before_any_change() {
     let folder = tempfile::tempdir().unwrap();
     let served = swarm(folder.path());
     let meshctl = harness::program("meshctl").unwrap();
-    let deploy = words("stack deploy --prune --resolve-image=never -c - s");
+    let deploy = words("stack deploy -d --prune --resolve-image=never -c - s");
     let say = |file: &str| run(&meshctl, &served, folder.path(), &deploy, Some(file));
     must(&say("services: {a: {image: web}, old: {image: web}}\nsecrets: {key: {content: one}}"), "deploy");
     let lines = [
@@ -224,7 +237,7 @@ fn changed_secrets_roll_out_and_go_with_the_last_revision_that_has_them() {
     let deploy = |options: &str, content: u32| {
         let file =
             format!("services: {{a: {{image: web, secrets: [key]}}}}\nsecrets: {{key: {{content: v{content}}}}}");
-        let outcome = say(&format!("stack deploy --resolve-image=never {options}-c - s"), Some(&file));
+        let outcome = say(&format!("stack deploy -d --resolve-image=never {options}-c - s"), Some(&file));
         must(&outcome, "deploy");
         outcome
     };
@@ -253,43 +266,4 @@ fn an_added_secret_replaces_the_one_at_its_target() {
     let service: serde_json::Value = serde_json::from_str(&say("service inspect a", None)).unwrap();
     let secrets = service[0]["Spec"]["TaskTemplate"]["ContainerSpec"]["Secrets"].as_array().unwrap();
     assert!(secrets.len() == 1 && secrets[0]["SecretName"] == "next", "{secrets:?}");
-}
-
-#[test]
-fn an_ordered_stack_keeps_its_digests_while_the_registry_is_down() {
-    require_docker();
-    let folder = tempfile::tempdir().unwrap();
-    let served = swarm(folder.path());
-    let meshctl = harness::program("meshctl").unwrap();
-    let file = "services:\n  a: {image: 'app:1'}\n  b: {image: 'app:1', depends_on: {a: {condition: service_completed_successfully, required: false}}}";
-    let deploy = words("stack deploy --wait-timeout 1 -c - s");
-    let deploy = || must(&run(&meshctl, &served, folder.path(), &deploy, Some(file)), "deploy");
-    let digest = format!("sha256:{:064}", 1);
-    *served.cluster.images.lock().unwrap() =
-        ["app:1", "docker.io/library/app:1"].map(|name| (name.to_owned(), digest.clone())).into();
-    deploy();
-    served.cluster.images.lock().unwrap().clear();
-    deploy();
-    let images = words("service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Image}} s_a s_b");
-    assert_eq!(must(&docker(&served, folder.path(), &images, None), "inspect"), format!("app:1@{digest}\n").repeat(2));
-}
-
-#[test]
-fn a_port_that_docker_has_opened_stays_open_whoever_deploys_in_turn() {
-    require_docker();
-    let folder = tempfile::tempdir().unwrap();
-    let (served, meshctl) = (swarm(folder.path()), harness::program("meshctl").unwrap());
-    let file = "{version: '3.8', services: {a: {image: web, tmpfs: [/scratch], ports: ['127.0.0.1:8301:80']}}}";
-    let deploy = words("stack deploy --detach=true --resolve-image=never -c - s");
-    let look = words("service inspect -f {{.Spec.EndpointSpec.Ports}}{{.Spec.TaskTemplate.ContainerSpec.Mounts}} s_a");
-    for is_removed in [false, true, false] {
-        must(&docker(&served, folder.path(), &deploy, Some(file)), file);
-        let before = must(&docker(&served, folder.path(), &look, None), file);
-        let said = run(&meshctl, &served, folder.path(), &deploy, Some(file));
-        assert!(said.code == 0 && said.err.contains("the address of a port"), "{}", said.err);
-        assert_eq!(must(&docker(&served, folder.path(), &look, None), file), before);
-        if is_removed {
-            must(&docker(&served, folder.path(), &words("service rm s_a"), None), file);
-        }
-    }
 }

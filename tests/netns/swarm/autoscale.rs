@@ -142,7 +142,7 @@ fn the_count_follows_the_load_and_outlasts_deployments() {
         let web = format!(
             "{{image: '{IMAGE}', command: [--idle-ms, '600000'], ports: ['{PORT}:{TARGET}'], stop_grace_period: 3s, deploy: {{replicas: 1, labels: {labels}}}}}"
         );
-        let arguments = ["stack", "deploy", "--resolve-image=never", "-c", "-", "s"];
+        let arguments = ["stack", "deploy", "-d", "--resolve-image=never", "-c", "-", "s"];
         let command = if line == "meshctl" {
             nodes.nodes[0].meshctl_command(&arguments).unwrap()
         } else {

@@ -140,7 +140,7 @@ fn a_missing_tag_is_refused_and_a_repeated_deployment_keeps_the_previous_spec() 
         let text = format!("services: {{db: {{image: '{db}:{tag}', deploy: {{labels: {{release: {label}}}}}}}}}");
         std::fs::write(&file, text).unwrap();
     };
-    let deploy = format!("stack deploy --with-registry-auth -c {} s", file.display());
+    let deploy = format!("stack deploy -d --with-registry-auth -c {} s", file.display());
     for release in ["first", "second"] {
         write("1", release);
         meshctl(&nodes, &deploy, true, "ing service s_db");
@@ -177,7 +177,8 @@ fn a_missing_tag_is_refused_and_a_repeated_deployment_keeps_the_previous_spec() 
 
     drop(registry);
     write("1", "second");
-    meshctl(&nodes, &deploy, true, "keeps its deployed digest");
+    meshctl(&nodes, &deploy, false, "has failed");
+    meshctl(&nodes, &format!("{deploy} --resolve-image=changed"), true, "Unchanged service s_db");
     assert_eq!((identities(&nodes, 0, "s_db").0, inspect(&nodes, "s_db", IMAGE_FIELD)), (before.0.0, before.1));
 }
 

@@ -146,17 +146,26 @@ fn a_deployed_stack_gains_keys_and_rights_only_by_adopting_them() {
         assert_eq!(tasks(&nodes, "s_a"), before);
     };
     let has = |at| [NO_NEW_PRIVILEGES, READS_FUSE].map(|script| holds(&nodes, at, "a", script));
-    is_unchanged(&["--adopt-keys", "stack.yml:3:", "service a: security_opt no-new-privileges:true"]);
-    assert_eq!(has(0), [false, false]);
+    let before = tasks(&nodes, "s_a");
+    let adopt = "security_opt no-new-privileges:true cannot be applied: the service has been running without it: pass --adopt-keys";
+    assert_has(&refused(&laptop, DEPLOY), &["stack.yml:3:", adopt]);
+    assert_has(&refused(&laptop, &format!("{DEPLOY} --adopt-keys")), &["set allow-devices in meshd.toml"]);
+    assert_eq!((has(0), tasks(&nodes, "s_a")), ([false, false], before));
+    laptop
+        .write(
+            "stack.yml",
+            format!("services:\n{}", service("a", "container_name: old, deploy: {update_config: {monitor: 1s}}")),
+        )
+        .unwrap();
+    is_unchanged(&["--adopt-keys", "service a: container_name"]);
+    laptop.write("stack.yml", &file).unwrap();
 
-    assert_has(&say(&laptop, &format!("{DEPLOY} --adopt-keys")), &["set allow-devices in meshd.toml"]);
-    assert_eq!(has(0), [true, false]);
     let token = docker(&nodes, "swarm join-token -q worker");
     nodes
         .docker(1, &["swarm", "join", "--token", &token, "--advertise-addr", &second.to_string(), &first.to_string()])
         .unwrap();
     until_ready(&nodes, 2);
-    is_unchanged(&["--adopt-keys", "service a: devices"]);
+    assert_has(&refused(&laptop, DEPLOY), &["devices cannot be applied: the service has been running without it"]);
 
     say(&laptop, &format!("{DEPLOY} --adopt-keys"));
     assert_eq!(has(1), [true, true]);

@@ -34,7 +34,8 @@ fn the_dashboard_shows_a_blocked_tunnel_a_crash_loop_and_a_lost_quorum() {
     browser.until_text("#trouble", "failed: crash loop");
     browser.until_text("#trouble", "in a crash loop");
     let file = format!("services: {{slow: {{image: '{IMAGE}', healthcheck: {{test: 'false', start_period: 1h}}}}}}");
-    let deploy = nodes.nodes[0].meshctl_command(&["stack", "deploy", "--resolve-image=never", "-c", "-", "s"]).unwrap();
+    let deploy =
+        nodes.nodes[0].meshctl_command(&["stack", "deploy", "-d", "--resolve-image=never", "-c", "-", "s"]).unwrap();
     deploy.input(file.as_bytes()).run().unwrap();
     browser.until_text("#trouble", "deployment: verifying");
 

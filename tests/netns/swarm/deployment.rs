@@ -215,12 +215,12 @@ fn a_revision_has_the_digest_of_a_pushed_image_without_a_lookup_in_a_registry() 
         let file = std::fs::File::create(laptop.project.join("shop.tar")).unwrap();
         image_with("shop:latest", &[version]).unwrap().write_tar(file).unwrap();
         say(&laptop, "meshctl image push --input shop.tar");
-        say(&laptop, "meshctl stack deploy --resolve-image=never -c stack.yml shop");
+        say(&laptop, "meshctl stack deploy -d --resolve-image=never -c stack.yml shop");
         assert_has(&say(&laptop, "meshctl stack diff shop"), &["No difference"]);
         image()
     });
     assert_ne!(first, second);
-    assert_has(&say(&laptop, "meshctl stack rollback shop"), &["back to revision 1"]);
+    assert_has(&say(&laptop, "meshctl stack rollback -d shop"), &["back to revision 1"]);
     assert_eq!(image(), first);
 }
 
@@ -333,7 +333,7 @@ fn a_rollback_ends_the_retries_of_the_job_that_it_takes_back() {
         nodes.nodes[0].meshctl_command(&line).unwrap().input(file.as_bytes()).run().unwrap();
     }
     nodes.until("the job fails", |nodes| Ok(docker(nodes, "service ps s_job").contains("non-zero exit (2)"))).unwrap();
-    assert_has(&nodes.nodes[0].meshctl(&["stack", "rollback", "s", "1"]).unwrap(), &["Removing service s_job"]);
+    assert_has(&nodes.nodes[0].meshctl(&["stack", "rollback", "-d", "s", "1"]).unwrap(), &["Removing service s_job"]);
 }
 
 #[test]
@@ -355,12 +355,12 @@ fn a_rollback_leaves_a_job_that_is_under_way() {
     let nodes = swarm(1, 1);
     for job in [String::new(), format!("job: {{image: '{IMAGE}', deploy: {{mode: replicated-job}}}}")] {
         let file = format!("services: {{web: {{image: '{IMAGE}', labels: {{a: {}}}}}, {job}}}", job.len());
-        let line = ["stack", "deploy", "--resolve-image=never", "-c", "-", "s"];
+        let line = ["stack", "deploy", "-d", "--resolve-image=never", "-c", "-", "s"];
         nodes.nodes[0].meshctl_command(&line).unwrap().input(file.as_bytes()).run().unwrap();
     }
     let runs = |nodes: &Nodes| Ok(docker(nodes, "service ps s_job").contains("Running"));
     nodes.until("the job runs", runs).unwrap();
-    let output = nodes.nodes[0].meshctl_command(&["stack", "rollback", "s", "1"]).unwrap().run().unwrap();
+    let output = nodes.nodes[0].meshctl_command(&["stack", "rollback", "-d", "s", "1"]).unwrap().run().unwrap();
     assert_has(&output.stderr, &["Job s_job is under way"]);
     assert!(runs(&nodes).unwrap());
 }

@@ -33,7 +33,7 @@ networks: {back: {enable_ipv6: true}}
 fn doctor_and_explain_name_the_cause() {
     let _turn = turn();
     let nodes = swarm(2, 1);
-    let deploy = nodes.nodes[0].meshctl_command(&["stack", "deploy", "--resolve-image", "never", "-c", "-", "s"]);
+    let deploy = nodes.nodes[0].meshctl_command(&["stack", "deploy", "-d", "--resolve-image", "never", "-c", "-", "s"]);
     deploy.unwrap().input(STACK.as_bytes()).run().unwrap();
     for parts in [
         &["s_tag: 0/1", "shop:22"][..],

@@ -32,7 +32,7 @@ fn meshctl_shows_containers_output_programs_and_rates() {
     let said = nodes.nodes[0].meshctl(&["stack", "deploy", "--detach=false", "-c", &file, "my"]).unwrap();
     assert!(said.contains("Creating service my_web") && said.ends_with("verify: Service my_web converged"), "{said}");
     nodes.until("both are reached", |nodes| Ok(is_served(nodes, &[0, 1], PORT, &names(2)))).unwrap();
-    let again = nodes.nodes[0].meshctl(&["stack", "deploy", "-c", &file, "my"]).unwrap();
+    let again = nodes.nodes[0].meshctl(&["stack", "deploy", "-d", "-c", &file, "my"]).unwrap();
     assert!(again.starts_with("Unchanged service my_web"), "{again}");
 
     let first = json(&nodes, 0, &["ps", "-o", "json"]);

@@ -70,6 +70,7 @@ mod tutorial;
 mod unmanaged;
 mod update;
 mod upgrade;
+mod verdicts;
 mod volume_moves;
 mod vpn;
 

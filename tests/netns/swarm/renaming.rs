@@ -103,10 +103,10 @@ fn a_rollback_gives_a_database_its_former_volume_only_by_number() {
     assert_has(&deploy(&nodes, &[], &database("db", "old", "node1")), &["has converged (revision 1)"]);
     let broken = database("db", "new", "node1").replace("[sh,", "[absent,");
     assert_has(&deploy(&nodes, &["--rollback-on-failure"], &broken), &[refusal]);
-    let plain = nodes.nodes[0].meshctl_command(&["stack", "rollback", "s"]).unwrap().attempt().unwrap();
+    let plain = nodes.nodes[0].meshctl_command(&["stack", "rollback", "-d", "s"]).unwrap().attempt().unwrap();
     assert_has(&plain.stderr, &[refusal]);
     assert_eq!(source(), "new");
-    nodes.nodes[0].meshctl(&["stack", "rollback", "s", "1"]).unwrap();
+    nodes.nodes[0].meshctl(&["stack", "rollback", "-d", "s", "1"]).unwrap();
     assert_eq!(source(), "old");
 }
 
@@ -117,7 +117,7 @@ fn a_rollback_repeats_no_pause_from_before_a_renaming() {
     assert_has(&deploy(&nodes, &[], &database("db", "own", "node1")), &["has converged"]);
     nodes.docker(0, &["service", "scale", "-d", "s_db=0"]).unwrap();
     assert_has(&deploy(&nodes, &[], &database("pg", "own", "node1")), &["has converged"]);
-    nodes.nodes[0].meshctl(&["stack", "rollback", "s"]).unwrap();
+    nodes.nodes[0].meshctl(&["stack", "rollback", "-d", "s"]).unwrap();
     assert_eq!(nodes.ask(0, "/services/s_db").unwrap()["Spec"]["Mode"]["Replicated"]["Replicas"], 1);
 }
 
@@ -238,7 +238,7 @@ fn rules_allow_a_renamed_client_for_as_long_as_it_stays() {
     assert_has(&deploy(&nodes, &[], &file("front", "s_front", 0)), &["has converged"]);
     assert_rules("s_front");
     assert_eq!(nodes.ask(0, "/services/s_db").unwrap()["PreviousSpec"]["Labels"]["mesh.allow-from"], "s_front");
-    let refused = nodes.nodes[0].meshctl_command(&["stack", "rollback", "s"]).unwrap().attempt().unwrap();
+    let refused = nodes.nodes[0].meshctl_command(&["stack", "rollback", "-d", "s"]).unwrap().attempt().unwrap();
     assert_has(&refused.stderr, &["network s_default: mesh.allow-from allows s_front but not s_web"]);
     assert_eq!(tasks(&nodes, "s_db"), before);
     assert_has(&deploy(&nodes, &[], &file("app", "s_front", 0)), &["names s_front, which is pruned"]);
@@ -276,7 +276,7 @@ fn a_rollback_during_a_migration_undoes_that_deployment_alone() {
     std::thread::scope(|scope| {
         let deployment = scope.spawn(|| deploy(&nodes, &[], &file));
         nodes.until("the migration runs", |_| Ok(gate.join("begun").exists())).unwrap();
-        let said = nodes.nodes[0].meshctl_command(&["stack", "rollback", "s"]).unwrap().run();
+        let said = nodes.nodes[0].meshctl_command(&["stack", "rollback", "-d", "s"]).unwrap().run();
         std::fs::write(gate.join("go"), "").unwrap();
         assert_has(&said.map(|it| it.stdout + &it.stderr).unwrap(), &["back to revision 2", "s_job is under way"]);
         assert_has(

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mesh_datapath::connections::Accepted;
 use mesh_model::meta::Labels;
-use mesh_model::service::{DISCOVERY_LABEL, discovery_time};
+use mesh_model::service::{DISCOVERY_LABEL, discovery_time, is_behind_traefik};
 
 /// A task without connections that nobody has dialled for so long is idle.
 const DIAL_MEMORY: Duration = Duration::from_mins(5);
@@ -77,9 +77,8 @@ pub(super) struct PlannedStop {
 impl PlannedStop {
     pub(super) fn new(labels: &Labels, grace: Duration) -> Self {
         let is = |key: &str, word: &str| labels.get(key).is_some_and(|value| value.eq_ignore_ascii_case(word));
-        let has_traefik = labels.keys().any(|key| key.starts_with("traefik.")) && !is("traefik.enable", "false");
         let uses_vip = is("traefik.swarm.lbswarm", "true") || is("traefik.docker.lbswarm", "true");
-        let is_listed = labels.contains_key(DISCOVERY_LABEL) || has_traefik && !uses_vip;
+        let is_listed = labels.contains_key(DISCOVERY_LABEL) || is_behind_traefik(labels) && !uses_vip;
         Self { discovery: discovery_time(labels), is_listed, grace, is_abrupt: false, finishes_since: Duration::ZERO }
     }
 

@@ -12,12 +12,14 @@ pub type Dependencies = BTreeMap<String, Vec<Dependency>>;
 wire! {
     /// The client chooses `ID`, so that it can repeat its request. `Revision` is the last one, if that has these services already. After a
     /// failure the stack returns to `Fallback`; `NoFallback` says why there is none although the user has asked for one.
+    /// `Untried` names the services whose spec differs from the last revision that has worked.
     DeploymentRequest {
         id "ID": String,
         release "Release": Release,
         revision "Revision"?: Option<Revision>,
         fallback "Fallback"?: Option<Release>,
         no_fallback "NoFallback"?: String,
+        untried "Untried"?: BTreeSet<String>,
         timeout_seconds "TimeoutSeconds": u64,
         is_watched "IsWatched": bool,
         keeps_replicas "KeepsReplicas": bool,
@@ -41,6 +43,7 @@ wire! {
     }
     /// `Pending` names the services that have yet to get their spec. `Log` begins at the entry that the parameter `from` names, and had
     /// `SubmittedAt` entries when the last service got its spec. `Waits` has a line for each service that is not ready. A list omits both.
+    /// `Left` names the services that keep the release of a failed deployment.
     Deployment {
         id "ID": String,
         stack "Stack": String,
@@ -50,6 +53,7 @@ wire! {
         services "Services": usize,
         converged "Converged": usize,
         pending "Pending": Vec<String>,
+        left "Left"?: Vec<String>,
         submitted_at "SubmittedAt"?: Option<usize>,
         log "Log"?: Vec<DeploymentLine>,
         waits "Waits"?: Vec<DeploymentLine>,

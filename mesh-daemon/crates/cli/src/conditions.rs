@@ -13,7 +13,17 @@ use crate::types::{Service, Task};
 /// The services that have this label, or all.
 pub(crate) fn list(client: &Client, label: Option<&str>) -> Result<Vec<Live>> {
     let wanted = Vec::from_iter(label.map(|label| ("label", label)));
-    let path = format!("/services?status=true&expected=true{}", filters(&wanted).replacen('?', "&", 1));
+    matching(client, &wanted, wanted.clone())
+}
+
+/// The service with this ID, unless it was removed.
+pub(crate) fn of(client: &Client, id: &str) -> Result<Option<Live>> {
+    Ok(matching(client, &[("id", id)], vec![("service", id)])?.pop())
+}
+
+/// `wanted` filters the services, and `of_tasks` their tasks.
+fn matching(client: &Client, wanted: &[(&str, &str)], of_tasks: Vec<(&str, &str)>) -> Result<Vec<Live>> {
+    let path = format!("/services?status=true&expected=true{}", filters(wanted).replacen('?', "&", 1));
     let served = |service: Service| {
         Some(Live { condition: service.service_status.as_ref()?.condition.clone()?, service: service.into() })
     };
@@ -21,11 +31,11 @@ pub(crate) fn list(client: &Client, label: Option<&str>) -> Result<Vec<Live>> {
         return Ok(all);
     }
     let mut tasks = BTreeMap::<_, Vec<_>>::new();
-    for task in client.get::<Vec<Task>>(&format!("/tasks{}", filters(&wanted)))? {
+    for task in client.get::<Vec<Task>>(&format!("/tasks{}", filters(&of_tasks)))? {
         tasks.entry(task.service_id.clone()).or_default().push(task);
     }
     let current: Vec<Task> =
-        client.get(&format!("/tasks{}", filters(&[wanted, vec![("_up-to-date", "true")]].concat())))?;
+        client.get(&format!("/tasks{}", filters(&[of_tasks, vec![("_up-to-date", "true")]].concat())))?;
     let current = current.into_iter().map(|task| task.id).collect();
     let judge = |service: Service| {
         let own = tasks.get(&service.id).map_or(&[][..], Vec::as_slice);

@@ -19,14 +19,14 @@ pub(super) struct Digests {
     warnings: Vec<String>,
 }
 
-/// Why no node could get an image.
+/// Why the nodes may not get the image that a tag stands for.
 pub(super) struct Missing(pub(super) String);
 
 impl Digests {
     /// Pins the image to its current digest, so that all nodes run the same image, and sets the supported platforms.
     ///
-    /// If the lookup fails, the tag stays for the nodes to resolve. Where they may be unable to, the `deployed` digest of the
-    /// same tag is kept instead: a node that has pulled it does not know it by its tag.
+    /// If the lookup fails, the tag stays for the nodes to resolve, unless that could run other code than the registry has. `deployed` is
+    /// the service's present task template.
     pub(super) fn pin(
         &mut self,
         client: &Client,
@@ -52,17 +52,19 @@ impl Digests {
             Err(error) => (error.status, error.message.clone()),
         };
         let is_answer = matches!(status, StatusCode::NOT_FOUND | StatusCode::FORBIDDEN);
-        let missing = if is_answer { find_missing(client, spec, auth)? } else { None };
-        let pinned = deployed.filter(|task| image_of(task).starts_with(&format!("{image}@")));
-        if let Some(deployed) = pinned.filter(|_| !is_answer || missing.is_some()) {
-            keep(&mut spec.task_template, deployed);
-            self.note(format!("image {image} keeps its deployed digest, even if the tag has moved: {reason}"));
-            return Ok(None);
+        // Nodes may have been given an image without a registry by hand, and its name then leads to Docker Hub.
+        let is_of_registry = names_registry(&image) || deployed.is_some_and(|task| image_of(task).contains('@'));
+        let missing = match is_answer {
+            true => find_missing(client, spec, auth)?,
+            false => is_of_registry.then(|| Missing(format!("the registry of image {image} has failed: {reason}"))),
+        };
+        if missing.is_some() {
+            return Ok(missing);
         }
         self.note(format!(
             "{reason}\nimage {image} could not be accessed on a registry to record\nits digest. Each node will access {image} independently,\npossibly leading to different nodes running different\nversions of the image.\n"
         ));
-        Ok(missing)
+        Ok(None)
     }
 
     /// Prints the warnings about failed lookups.
@@ -93,6 +95,11 @@ impl Digests {
             }
         })
     }
+}
+
+/// Whether a reference begins with a host, by Docker's rule.
+fn names_registry(image: &str) -> bool {
+    image.split_once('/').is_some_and(|(first, _)| first.contains(['.', ':']) || first == "localhost")
 }
 
 /// The image of a task template.

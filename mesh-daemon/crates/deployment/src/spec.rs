@@ -15,6 +15,12 @@ pub fn is_job(spec: &ServiceSpec) -> bool {
     (spec.mode.replicated_job.is_some() || spec.mode.global_job.is_some()) && !spec.labels.contains_key(SCHEDULE_LABEL)
 }
 
+/// Its replicas, or the completions of a job. None if it is global.
+pub fn count(spec: &ServiceSpec) -> Option<u64> {
+    let of_job = spec.mode.replicated_job.as_ref().map(|job| job.total_completions);
+    Some(spec.mode.replicated.as_ref().map(|mode| mode.replicas).or(of_job)?.unwrap_or(1))
+}
+
 /// How long its tasks must stay running.
 pub fn monitor(service: &Service) -> Duration {
     let nanos = service.spec.update_config.as_ref().map_or(0, |update| update.monitor);

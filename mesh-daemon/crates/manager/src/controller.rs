@@ -352,7 +352,7 @@ fn schedule(view: &Tables, volumes: &mut Placement<'_>, now: Timestamp, pass: &m
         let Some(task) = view.tasks().get(*task) else { continue };
         match decision {
             Decision::Assign { node, resources, .. } => {
-                pass.actions.push(Action::Assign { task: task.id, node, resources, grant: volumes.grant(task) });
+                pass.actions.push(Action::Assign { task: task.id, node, resources, grant: volumes.grant(task, node) });
             }
             Decision::Reject { reason, .. } => pass.actions.push(Action::Reject { task: task.id, reason }),
             Decision::Wait { reason, .. } => wait(task, Some(reason), pass),

@@ -175,13 +175,15 @@ impl Service {
     /// The iteration of a job's present tasks. Without a schedule, each spec is one.
     #[must_use]
     pub fn iteration(&self) -> Version {
-        self.job_status.filter(|_| self.schedule_status.is_some()).map_or(self.spec_version, |it| it.iteration)
+        let scheduled = self.job_status.filter(|_| self.schedule_status.is_some()).map(|it| it.iteration);
+        scheduled.or(self.kept_run.map(|run| run.iteration)).unwrap_or(self.spec_version)
     }
 
-    /// Whether it is a scheduled job that waits for its next run.
+    /// Whether it is a job that waits for its next run, by its schedule or by a user.
     #[must_use]
     pub fn is_between_runs(&self) -> bool {
-        self.schedule_status.as_ref().is_some_and(|status| status.running_since.is_none())
+        let is_over = self.kept_run.is_some_and(|run| run.is_over);
+        self.schedule_status.as_ref().map_or(is_over, |status| status.running_since.is_none())
     }
 
     /// Begins a run of a scheduled job, in place of one that is under way.

@@ -35,6 +35,16 @@ pub fn discovery_time(labels: &super::meta::Labels) -> [Duration; 2] {
     set.map_or([20, 35], |seconds| [MAX_DISCOVERY_SECONDS.min(seconds); 2]).map(Duration::from_secs)
 }
 
+/// Whether a service's labels ask Traefik to send it clients.
+#[must_use]
+pub fn is_behind_traefik(labels: &Labels) -> bool {
+    let is_disabled = labels.get("traefik.enable").is_some_and(|value| value.eq_ignore_ascii_case("false"));
+    labels.keys().any(|key| key.starts_with("traefik.")) && !is_disabled
+}
+
+/// The start of the labels that mesh reads.
+pub const OWN_LABELS: &str = "mesh.";
+
 /// Service label that selects the load balancing algorithm.
 pub const BALANCING_LABEL: &str = "mesh.balancing";
 
@@ -110,6 +120,17 @@ impl ServiceSpec {
             && restart.delay >= PERIODIC_DELAY
             && self.endpoint.ports.is_empty()
             && !self.mode.is_job()
+    }
+
+    /// Whether it has a port, or a label by which a reverse proxy sends it clients.
+    #[must_use]
+    pub fn is_for_clients(&self) -> bool {
+        let labels = &self.annotations.labels;
+        let is_of_caddy = |key: &String| key.split(['.', '_']).next() == Some("caddy");
+        !self.endpoint.ports.is_empty()
+            || !self.task.container.extensions.loopback_ports.is_empty()
+            || is_behind_traefik(labels)
+            || labels.keys().any(is_of_caddy)
     }
 
     /// Its policy, if it is autoscaled.
@@ -374,6 +395,21 @@ pub struct Service {
     /// The volumes that its release needs together with its own, also for services that are still to come. None if no deployment has said.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_group: Option<VolumeGroup>,
+    /// Whether a new spec has ever replaced a task that was running steadily.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_served: bool,
+    /// Set while it is a job whose last change was only of mesh's labels.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kept_run: Option<KeptRun>,
+}
+
+/// The run that a job keeps through a change of its labels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptRun {
+    /// See [`JobStatus::iteration`].
+    pub iteration: Version,
+    /// Whether the job gets no tasks, because it has lost its schedule between two runs.
+    pub is_over: bool,
 }
 
 impl Service {
@@ -398,6 +434,8 @@ impl Service {
             imported: None,
             confirmed: None,
             volume_group: None,
+            has_served: false,
+            kept_run: None,
         }
     }
 
@@ -415,6 +453,13 @@ impl Service {
     #[must_use]
     pub fn replicas(&self) -> Option<u64> {
         if let ServiceMode::Replicated { replicas } = self.mode() { Some(replicas) } else { None }
+    }
+
+    /// Whether an exit with 0 is the end of its work: its policy does not restart it then, and it is evidently no server.
+    #[must_use]
+    pub fn is_one_shot(&self) -> bool {
+        let is_server = self.spec.is_for_clients() || self.has_served;
+        self.spec.task.restart.condition != RestartCondition::Any && !is_server && !self.spec.mode.is_job()
     }
 
     /// Whether it has no tasks until a client wakes it.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_deployment::condition;
-use mesh_deployment::planner::{Live, SUCCEEDED, Timers};
+use mesh_deployment::planner::{Live, SUCCEEDED, Trial};
 use mesh_deployment::spec::is_job;
 use mesh_model::id::{RevisionId, ServiceId};
 use mesh_model::import::Phase;
@@ -54,12 +54,12 @@ pub(super) struct Work<'a> {
     begun: Instant,
     /// When Docker's services got their specs, and their ids.
     updated: Option<(Instant, Vec<String>)>,
-    timers: Timers,
+    trials: BTreeMap<ServiceId, Trial>,
 }
 
 impl<'a> Work<'a> {
     pub(super) fn new(api: &'a ApiContext, plan: types::ImportGroup) -> Self {
-        Self { api, plan, begun: Instant::now(), updated: None, timers: Timers::default() }
+        Self { api, plan, begun: Instant::now(), updated: None, trials: BTreeMap::new() }
     }
 
     /// An error means that the attempt has to be repeated.
@@ -193,12 +193,9 @@ impl<'a> Work<'a> {
         let mut is_proven = missing.is_empty();
         for service in self.plan.services.iter().filter_map(|it| view.services().named(&it.spec.name)) {
             let condition = condition::of(view, service, self.api.node.now());
-            let has_completed = service.imported.as_ref().is_some_and(|it| it.has_completed);
-            if has_completed && condition.reason == types::ServiceReason::Exited {
-                continue;
-            }
             let live = Live { service: Arc::new(convert::service(service)), condition };
-            match self.timers.verdict(&live, START_TIMEOUT, self.begun.elapsed()) {
+            let trial = self.trials.entry(service.id).or_insert_with(|| Trial::new(None, &live));
+            match trial.verdict(&live, START_TIMEOUT, self.begun.elapsed()) {
                 Some(Ok(())) => {}
                 Some(Err(why)) => {
                     return Ok(Next::Fail(
@@ -218,7 +215,7 @@ impl<'a> Work<'a> {
             return Ok(());
         }
         let (id, spec, found) = (ServiceId::from_u128(self.api.node.random()), &service.spec, &Survey::default());
-        let put = Put { id, spec, origin: Origin::of(spec, false), auth: service.auth.as_deref(), found, groups: &[] };
+        let put = Put { id, spec, origin: Origin::of(spec, None), auth: service.auth.as_deref(), found, groups: &[] };
         let refused =
             |error| Error::Refused { status: StatusCode::CONFLICT, message: format!("service {}: {error}", spec.name) };
         put.apply(tx, &[], self.api.node.now()).map_err(refused)?;

@@ -32,7 +32,6 @@ use crate::http::error::Error;
 use crate::http::query::Params;
 use crate::swarm::deployments::stored::recovered_at;
 use crate::swarm::pushed_images;
-use crate::types::{ServiceReason, ServiceState};
 use crate::{ApiContext, types};
 
 type Api = State<Arc<ApiContext>>;
@@ -108,10 +107,7 @@ fn check_finish(view: &Tables, goal: Goal, now: jiff::Timestamp) -> Result<(), E
         return Err(Error::precondition("not all services have moved to mesh: run `meshctl import swarm` first"));
     }
     let imported = view.services().iter().filter(|it| it.imported.is_some());
-    let is_well = |it: types::Condition| {
-        it.state.has_converged() || (it.state, it.reason) == (ServiceState::Degraded, ServiceReason::Exited)
-    };
-    let mut unwell = imported.filter(|it| !is_well(condition::of(view, it, now)));
+    let mut unwell = imported.filter(|it| !condition::of(view, it, now).state.has_converged());
     unwell.next().map_or(Ok(()), |it| {
         let name = &it.spec.annotations.name;
         Err(Error::precondition(format!("service {name} has not converged: see `meshctl service ps {name}`")))

@@ -179,6 +179,7 @@ impl<'a> Examined<'a> {
         let (name, witness) = (self.name(), self.all_tasks().find(|it| it.id.to_string() == *task_id).map(Arc::as_ref));
         let (crashes, has_run) = (self.crashes(), witness.is_none_or(|task| task.status.state != TaskState::Rejected));
         match reason {
+            ServiceReason::NoAddress if self.condition.state == ServiceState::Progressing => None,
             ServiceReason::CrashLoop if has_run => {
                 Some(self.count(witness, &format!(", in a crash loop ({crashes} ends in 10 minutes)")))
             }

@@ -63,12 +63,6 @@ impl Examined<'_> {
             }
             UpdateState::Completed | UpdateState::RollbackCompleted => return None,
         };
-        if pause == Some(Pause::Exited) {
-            let found =
-                format!("{name}: its {what} is paused, since a new task has exited with 0 within the monitor time");
-            let command = format!("meshctl service update -d --force --update-failure-action continue {name}");
-            return Some(Finding::warning(CHECK, found, format!("if it is meant to end, run `{command}`")));
-        }
         if pause == Some(Pause::Passed) {
             let found = format!("{name}: its {what} is paused by a failure that has passed{cause}");
             return Some(Finding::warning(CHECK, found, "to go on, deploy the same spec again"));

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use mesh_base::access_rule::{ALLOW_LABEL, MODE_LABEL};
-use mesh_model::service::{KEYS_LABEL, Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus};
+use mesh_deployment::planner::Purpose;
+use mesh_model::service::{
+    KEYS_LABEL, OWN_LABELS, Service, ServiceMode, ServiceSpec, UpdateOrder, UpdateState, UpdateStatus,
+};
 use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec};
 use mesh_store::{Key, Tables, is_current};
@@ -21,13 +24,17 @@ pub(crate) enum Origin {
     File,
     /// `meshctl stack deploy` completes its last update with the final access rule.
     Amendment,
+    /// `meshctl stack rollback` has taken it from a revision.
+    Revision,
 }
 
 impl Origin {
     /// The API returns a runtime with each spec, and no file has one.
-    pub(crate) fn of(sent: &types::ServiceSpec, amends: bool) -> Self {
-        if amends {
+    pub(crate) fn of(sent: &types::ServiceSpec, purpose: Option<Purpose>) -> Self {
+        if purpose == Some(Purpose::FinalRule) {
             Self::Amendment
+        } else if purpose == Some(Purpose::Rollback) {
+            Self::Revision
         } else if sent.task_template.runtime.is_empty() {
             Self::File
         } else {
@@ -69,12 +76,16 @@ pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, 
             .is_some_and(|previous| has_other_tasks(previous, &service.spec))
         && !has_worked(view, service, now)
         && !is_abandoned;
+    service.has_served |= has_other_tasks(&service.spec, &spec) && serves(view, service, now);
     let before = std::mem::replace(&mut service.spec, spec);
     let is_changed = settings(&before) != settings(&service.spec);
     if is_changed {
         // Swarm replaces the tasks for new ports, so clients wait for an update to complete. Here none may be outdated.
         let has_new_ports = before.endpoint != service.spec.endpoint && !service.spec.mode.is_job();
         service.update_status = has_new_ports.then(|| UpdateStatus::begun(now));
+        if origin == Origin::Revision && has_other_tasks(&before, &service.spec) && can_roll_back(&service.spec) {
+            service.update_status = Some(requested_rollback(now));
+        }
     }
     if (is_changed || is_confirmed) && !keeps_previous {
         service.previous_spec_version = Some(service.spec_version);
@@ -87,6 +98,42 @@ pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, 
     service
         .update_status
         .take_if(|status| !matches!(status.state, UpdateState::Updating | UpdateState::RollbackStarted));
+}
+
+/// The status with which the orchestrator follows a service's `rollback_config`.
+pub(crate) fn requested_rollback(now: Timestamp) -> UpdateStatus {
+    let message = "manually requested rollback".to_owned();
+    UpdateStatus { state: UpdateState::RollbackStarted, message, ..UpdateStatus::begun(now) }
+}
+
+/// The default policy of a rollback is `stop-first`, which would cost a service with `start-first` its clients.
+fn can_roll_back(spec: &ServiceSpec) -> bool {
+    !spec.mode.is_job() && (spec.rollback.is_some() || spec.update().order == UpdateOrder::StopFirst)
+}
+
+/// Whether a task has run for the monitor period.
+fn serves(view: &Tables, service: &Service, now: Timestamp) -> bool {
+    let mut tasks = view.tasks().by_key(Key::Service(service.id));
+    let monitor = service.spec.update().monitor;
+    !service.spec.mode.is_job()
+        && tasks.any(|task| task.status.state == TaskState::Running && age(task, now) >= monitor)
+}
+
+/// The time since a task has entered its state.
+fn age(task: &Task, now: Timestamp) -> Duration {
+    Duration::try_from(now.duration_since(task.status.timestamp)).unwrap_or_default()
+}
+
+/// Whether the specs differ in labels that mesh reads, and in nothing else.
+pub(crate) fn differs_in_own_labels_only(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+    let without = |spec: &ServiceSpec| {
+        let mut spec = ServiceSpec { docker: None, ..spec.clone() };
+        spec.annotations.labels.retain(|key, _| !key.starts_with(OWN_LABELS));
+        // The client's own count is in its spelling of the task.
+        spec.task.force_update = 0;
+        spec
+    };
+    one.annotations.labels != other.annotations.labels && without(one) == without(other)
 }
 
 fn differs_in_rule_only(one: &ServiceSpec, other: &ServiceSpec) -> bool {
@@ -119,8 +166,7 @@ fn has_worked(view: &Tables, service: &Service, now: Timestamp) -> bool {
     match service.update_status.as_ref().map(|status| status.state) {
         // The cause may have passed. But a task that keeps crashing runs now and then too.
         Some(UpdateState::Paused | UpdateState::RollbackPaused) => {
-            let age = |task: &Task| Duration::try_from(now.duration_since(task.status.timestamp)).unwrap_or_default();
-            current.iter().any(|task| runs(task) && age(task) > service.spec.update().monitor)
+            current.iter().any(|task| runs(task) && age(task, now) > service.spec.update().monitor)
                 && !others.iter().any(|task| runs(task))
         }
         Some(UpdateState::Updating | UpdateState::RollbackStarted) | None => current.iter().any(|task| runs(task)),

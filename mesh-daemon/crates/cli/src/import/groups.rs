@@ -89,12 +89,13 @@ impl Swarm {
         places.map(|(id, _)| id).collect()
     }
 
-    /// Whether it is a job, or has run once and is not restarted.
+    /// Whether it is a job, or a one-shot service that has done its work.
     pub(super) fn has_completed(&self, service: &Service) -> bool {
         let has_ended = |it: &Task| it.desired_state == "shutdown" || it.desired_state == "remove";
         let slots = self.slots(service);
         is_job(&service.spec)
-            || !slots.is_empty()
+            || mesh_deployment::condition::is_one_shot(service)
+                && !slots.is_empty()
                 && slots.iter().all(|it| it.status.state == "complete")
                 && self.tasks_of(service).all(has_ended)
     }

@@ -191,10 +191,7 @@ impl Plan {
         {
             self.refuse(format!("job {name} is running"), "wait until it has ended");
         } else if swarm.has_completed(service) {
-            let advice =
-                "; make it a job before you change it, because meshctl fails a deployment in which a service stops";
-            let advice = if is_job(&service.spec) { "" } else { advice };
-            self.notes.insert(format!("{name} has run, and counts as complete{advice}"));
+            self.notes.insert(format!("{name} has run, and counts as complete"));
         } else if service.spec.is_periodic() {
             self.notes.insert(format!("service {name} runs at once, and then after its restart delay"));
         } else if running < wanted {

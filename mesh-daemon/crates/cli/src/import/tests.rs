@@ -91,6 +91,10 @@ fn each_obstacle_is_named_and_only_its_own_name_accepts_it() {
     fn container(swarm: &mut Swarm, fields: Value) {
         host(swarm).containers.push(from_value(fields).unwrap());
     }
+    fn complete(swarm: &mut Swarm) {
+        (swarm.tasks[0].status.state, swarm.tasks[0].desired_state) = ("complete".into(), "shutdown".into());
+        swarm.services[0].spec.task_template.restart_policy = from_value(json!({"Condition": "none"})).unwrap();
+    }
     type Change = fn(&mut Swarm);
     let anonymous: Change = |it| {
         container(
@@ -105,7 +109,7 @@ fn each_obstacle_is_named_and_only_its_own_name_accepts_it() {
         container(swarm, json!({"Labels": {super::docker::SERVICE_LABEL: "db"}, "Ports": ports}));
         host(swarm).answer.restricted.insert("32768/tcp".into(), "-j DROP".into());
     }
-    let cases: [(Change, &str, &str); 25] = [
+    let cases: [(Change, &str, &str); 26] = [
         (|it| it.nodes[0].spec.availability = "pause".into(), "", "node a is paused"),
         (|it| container(it, json!({"Mounts": [{"Source": "/d/volumes/data/_data/sub"}]})), "", "uses volume data"),
         (|it| host(it).security_options.push("name=no-new-privileges".into()), "", "no-new-privileges"),
@@ -118,7 +122,8 @@ fn each_obstacle_is_named_and_only_its_own_name_accepts_it() {
         (|_| (), "", ""),
         (|it| it.nodes[0].status.state = "down".into(), "", "node a is down"),
         (|it| it.tasks[0].status.state = "failed".into(), "", "runs 0 of 1"),
-        (|it| (it.tasks[0].status.state, it.tasks[0].desired_state) = ("complete".into(), "shutdown".into()), "", ""),
+        (complete, "", "runs 0 of 1"),
+        (|it| (complete(it), it.services[0].endpoint.ports.clear()).0, "", ""),
         (|it| it.services[0].update_status = from_value(json!({"State": "updating"})).unwrap(), "", "being updated"),
         (|it| it.services[0].spec.mode = from_value(json!({"GlobalJob": {}})).unwrap(), "", "job db is running"),
         (|it| it.own_services = swarm("own :80").services, "", "port 80/tcp of service db is taken"),

@@ -9,6 +9,7 @@ mod update_rm;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
+use mesh_deployment::planner::Live;
 
 use self::progress::Asked;
 use super::batch::{self, Batch};
@@ -16,7 +17,7 @@ use super::client::{self, Client, escape, filters, is_not_found};
 use super::columns::{Listing, Style, line, warn};
 use super::digests::{Digests, Missing};
 use super::formatter::{ago, image, short};
-use super::{registry, shlex, task};
+use super::{conditions, registry, shlex, task};
 use crate::types;
 
 /// The label with which the managers own the count of a service.
@@ -126,6 +127,11 @@ pub(super) struct WaitOpts {
 }
 
 impl WaitOpts {
+    /// The service before a change, if there will be a verdict on that.
+    fn before(&self, client: &Client, id: &str) -> Result<Option<Live>> {
+        if self.detach { Ok(None) } else { conditions::of(client, id) }
+    }
+
     fn wait(&self, client: &Client, id: &str, asked: Asked<'_>) -> Result<()> {
         if self.detach { Ok(()) } else { progress::wait(client, id, asked, self.quiet) }
     }
@@ -345,11 +351,12 @@ fn update(client: &Client, update: Update) -> Result<()> {
         digests = update.how.resolve(client, spec, Some(&deployed), auth.as_deref())?;
     }
     let auth = update.how.auth(&service.spec)?;
+    let before = update.how.waiting.before(client, &service.id)?;
     put(client, &service, "", &registry::headers(auth.as_deref()))?;
     digests.warn();
     line(&update.service)?;
     let is_run = update.force && service.spec.labels.contains_key(mesh_model::schedule::SCHEDULE_LABEL);
-    let asked = if is_run { Asked::Run } else { Asked::Update(service.update_status.as_ref()) };
+    let asked = if is_run { Asked::Run } else { Asked::Update(before.as_ref()) };
     update.how.waiting.wait(client, &service.id, asked)
 }
 
@@ -367,12 +374,13 @@ fn scale(client: &Client, scales: &[String], waiting: &WaitOpts) -> Result<()> {
             )));
         }
         opts::scale(&mut service.spec, replicas).map_err(|why| batch::bare(format!("{name}: {why}")))?;
+        let before = waiting.before(client, &service.id)?;
         put(client, &service, "", &[])?;
         line(format!("{name} scaled to {replicas}"))?;
-        changed.push(service);
+        changed.push((service.id, before));
         Ok(())
     });
-    changed.iter().try_for_each(|it| waiting.wait(client, &it.id, Asked::Update(it.update_status.as_ref())))?;
+    changed.iter().try_for_each(|(id, before)| waiting.wait(client, id, Asked::Update(before.as_ref())))?;
     scaled
 }
 
@@ -381,7 +389,8 @@ fn roll_back(client: &Client, name: &str, waiting: &WaitOpts) -> Result<()> {
     if mesh_deployment::spec::is_job(&service.spec) {
         bail!("a job cannot be rolled back");
     }
+    let before = waiting.before(client, &service.id)?;
     put(client, &service, "&rollback=previous", &[])?;
     line(name)?;
-    waiting.wait(client, &service.id, Asked::Rollback)
+    waiting.wait(client, &service.id, Asked::Rollback(before.as_ref()))
 }

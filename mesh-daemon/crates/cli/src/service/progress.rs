@@ -1,18 +1,19 @@
 //! Waits for a service to converge and displays the progress.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
-use mesh_deployment::spec::{is_rolled_back, monitor};
+use mesh_deployment::planner::{Live, Trial};
+use mesh_deployment::spec::{count, is_rolled_back};
 use tokio::signal::unix::Signal;
 
-use super::super::batch;
-use super::super::client::{Client, filters, is_not_found};
+use super::super::client::{Client, filters};
 use super::super::table::{escaped, to_stdout};
-use crate::types;
+use super::super::{batch, conditions};
+use crate::types::{self, ServiceReason};
 
 /// Interval between polls of the service and its tasks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -27,77 +28,110 @@ const STEPS: [&str; 9] =
 /// What the user has asked of a service.
 #[derive(Clone, Copy)]
 pub(crate) enum Asked<'a> {
-    /// A new spec, when this was the status of its last update.
-    Update(Option<&'a types::UpdateStatus>),
-    Rollback,
+    /// A new spec. The service was like this before, unless it is new.
+    Update(Option<&'a Live>),
+    Rollback(Option<&'a Live>),
     /// A run of a scheduled job, ahead of its time.
     Run,
 }
 
-/// Waits for a service; Ok when it has converged on what was asked.
+/// Waits for the verdict that a deployment would give; Ok when the service has converged on what was asked.
 pub(crate) fn wait(client: &Client, id: &str, asked: Asked<'_>, quiet: bool) -> Result<()> {
-    let mut screen = Screen::new(quiet);
-    let mut interrupts = client.interrupts()?;
-    let (mut stable_since, mut baseline): (Option<Instant>, _) = (None, None);
+    let (mut screen, mut interrupts, begun) = (Screen::new(quiet), client.interrupts()?, Instant::now());
+    let look = || conditions::of(client, id)?.ok_or_else(|| batch::bare(format!("service {id} was removed")));
+    let mut live = look()?;
+    // A task that has ended before this change says nothing about it.
+    let (mut trial, baseline) = (trial(asked, &live), live.service.version.index);
     loop {
-        let service: types::Service = match client.get(&format!("/services/{id}")) {
-            Err(error) if is_not_found(&error) => return Err(batch::bare(format!("service {id} was removed"))),
-            other => other?,
-        };
+        let Live { service, condition } = &live;
         let tasks: Vec<types::Task> =
             client.get(&format!("/tasks{}", filters(&[("service", id), ("_up-to-date", "true")])))?;
-        // A task that has ended before this change says nothing about it.
-        let baseline = *baseline.get_or_insert(service.version.index);
-        let shown =
-            Vec::from_iter(tasks.iter().filter(|it| it.desired_state != "shutdown" || it.version.index > baseline));
-        if let Some(progress) = job(&service, &tasks) {
-            if let Some(state) = super::schedule_state(&service).filter(|_| !matches!(asked, Asked::Run)) {
-                return screen.end(&format!("job scheduled: {state}"));
-            }
-            let (done, _, total) = progress;
-            screen.show(&format!("job progress: {done} out of {total} complete"), &shown, total)?;
-            if has_completed(&service, &progress)? {
-                return screen.end("job complete");
-            }
-            sleep_or_interrupt(client, &mut interrupts, &mut screen, &service)?;
-            continue;
+        let shown = tasks.iter().filter(|it| it.desired_state != "shutdown" || it.version.index > baseline);
+        let verdict = match asked {
+            Asked::Run => verdict_of_run(&live),
+            Asked::Update(_) | Asked::Rollback(_) => trial.verdict(&live, Duration::ZERO, begun.elapsed()),
+        };
+        let schedule = super::schedule_state(service).filter(|_| !matches!(asked, Asked::Run));
+        if schedule.is_none() {
+            screen.show(&overall(&live), &Vec::from_iter(shown), total(&live))?;
         }
-        let update = service.update_status.clone().unwrap_or_default();
-        match update.state.as_str() {
-            "paused" => return Err(batch::bare(format!("service update paused: {}", update.message))),
-            "rollback_completed" if matches!(asked, Asked::Update(earlier) if earlier.is_none_or(|it| it.started_at != update.started_at)) =>
-            {
-                screen.end(&format!("rollback: {}", update.message))?;
-                return Err(batch::bare(format!(
-                    "service update rolled back: see `meshctl service ps {}`",
-                    service.spec.name
-                )));
-            }
-            "rollback_paused" => return Err(batch::bare(format!("service rollback paused: {}", update.message))),
-            _ => {}
-        }
-        let (running, wanted) = count(client, &service, &tasks)?;
-        let verb = if is_rolled_back(&service) { "rolling back update: " } else { "" };
-        screen.show(&format!("overall progress: {verb}{running} out of {wanted} tasks"), &shown, wanted)?;
-        if running < wanted {
-            stable_since = None;
-        } else {
-            let since = *stable_since.get_or_insert_with(Instant::now);
-            let monitor = monitor(&service);
-            let done = update.state.is_empty() && since.elapsed() >= monitor
-                || update.state == "completed"
-                || update.state == "rollback_completed";
-            if done {
-                if update.state == "rollback_completed" {
+        match (verdict, schedule) {
+            (Some(Err(why)), _) => return Err(failure(&mut screen, &live, &why)?),
+            (Some(Ok(())), Some(state)) => return screen.end(&format!("job scheduled: {state}")),
+            (Some(Ok(())), None) if is_of_job(service) => return screen.end("job complete"),
+            // Who scales to 0 is about to touch the service's files.
+            (Some(Ok(())), None) if condition.expected > 0 || condition.running == 0 => {
+                if let Some(update) = service.update_status.as_ref().filter(|_| is_rolled_back(service)) {
                     screen.print_line(&format!("rollback: {}", update.message))?;
                 }
                 return screen.end(&format!("verify: Service {} converged", service.spec.name));
             }
-            let left = monitor.saturating_sub(since.elapsed()).as_secs() + 1;
-            screen.print_line(&format!("verify: Waiting {left} seconds to verify that tasks are stable..."))?;
+            (None, None) if condition.state.has_converged() => {
+                screen.print_line("verify: Waiting to verify that tasks are stable...")?
+            }
+            (Some(Ok(())) | None, _) => {}
         }
-        sleep_or_interrupt(client, &mut interrupts, &mut screen, &service)?;
+        sleep_or_interrupt(client, &mut interrupts, &mut screen, service)?;
+        live = look()?;
     }
+}
+
+fn trial(asked: Asked<'_>, stored: &Live) -> Trial {
+    match asked {
+        Asked::Update(before) => Trial::new(before, stored),
+        Asked::Run => Trial::new(None, stored),
+        Asked::Rollback(before) => {
+            let mut trial = Trial::new(before, stored);
+            trial.accept_rollback(stored);
+            trial
+        }
+    }
+}
+
+/// The failure of an earlier run lasts until this one has ended.
+fn verdict_of_run(Live { service, condition }: &Live) -> Option<Result<(), String>> {
+    let schedule = service.schedule.as_ref().filter(|schedule| schedule.running_since.is_empty())?;
+    Some(match condition.reason {
+        ServiceReason::RunFailed if condition.error.is_empty() => {
+            Err(format!("its run has {}", schedule.last_result.replace('_', " ")))
+        }
+        ServiceReason::RunFailed | ServiceReason::NoAddress => Err(condition.error.clone()),
+        _ => Ok(()),
+    })
+}
+
+fn is_of_job(service: &types::Service) -> bool {
+    service.spec.mode.replicated_job.is_some() || service.spec.mode.global_job.is_some()
+}
+
+/// The number of tasks that are to serve, or to complete.
+fn total(Live { service, condition }: &Live) -> u64 {
+    let still_to_do = if is_of_job(service) { condition.done } else { 0 };
+    count(&service.spec).unwrap_or((condition.expected + still_to_do).max(condition.done))
+}
+
+fn overall(live: &Live) -> String {
+    let (done, total) = (live.condition.done, total(live));
+    if is_of_job(&live.service) {
+        return format!("job progress: {done} out of {total} complete");
+    }
+    let verb = if is_rolled_back(&live.service) { "rolling back update: " } else { "" };
+    format!("overall progress: {verb}{done} out of {total} tasks")
+}
+
+/// Words a failed verdict as the docker CLI does, where that has one.
+fn failure(screen: &mut Screen, Live { service, .. }: &Live, why: &str) -> Result<anyhow::Error> {
+    let (name, update) = (&service.spec.name, service.update_status.clone().unwrap_or_default());
+    Ok(batch::bare(match update.state.as_str() {
+        _ if is_of_job(service) => format!("job failed: {why}"),
+        "paused" => format!("service update paused: {}", update.message),
+        "rollback_paused" => format!("service rollback paused: {}", update.message),
+        "rollback_started" | "rollback_completed" => {
+            screen.end(&format!("rollback: {}", update.message))?;
+            format!("service update rolled back: see `meshctl service ps {name}`")
+        }
+        _ => format!("service {name} failed: {why}"),
+    }))
 }
 
 /// Sleeps until the next poll. On ctrl-C, prints that the operation continues and makes meshctl exit.
@@ -113,77 +147,6 @@ fn sleep_or_interrupt(
     let name = &service.spec.name;
     screen.end(&format!("Operation continuing in background. Use `meshctl service ps {name}` to check progress."))?;
     Err(batch::ProgramExit(0).into())
-}
-
-/// Of a job: how many tasks are complete, the errors of those that have failed for good, and how many there are to be. `None` for
-/// other services.
-fn job<'a>(service: &types::Service, tasks: &'a [types::Task]) -> Option<(u64, Vec<&'a str>, u64)> {
-    let (mode, iteration) = (&service.spec.mode, service.job_status.as_ref().map(|status| &status.job_iteration));
-    let mut slots = BTreeMap::<_, Vec<_>>::new();
-    for task in tasks.iter().filter(|task| task.job_iteration.as_ref() == iteration && task.desired_state != "remove") {
-        slots.entry((task.slot, mode.global_job.as_ref().map(|_| &task.node_id))).or_default().push(task);
-    }
-    let done = slots.values().filter(|slot| slot.iter().any(|task| task.status.state == "complete")).count() as u64;
-    // A task that is restarted gets its successor in the same transaction.
-    let has_failed = |task: &&types::Task| matches!(task.status.state.as_str(), "failed" | "rejected");
-    let given_up = slots.values().filter(|slot| slot.iter().all(|task| task.desired_state == "shutdown"));
-    let last =
-        given_up.filter_map(|slot| slot.iter().copied().filter(has_failed).max_by_key(|task| task.version.index));
-    let failed = last.map(|task| task.status.err.as_str()).collect();
-    match (&mode.replicated_job, &mode.global_job) {
-        (Some(job), _) => Some((done, failed, job.total_completions.unwrap_or(1))),
-        // A global job creates all its tasks at once.
-        (None, Some(_)) => Some((done, failed, slots.len() as u64)),
-        (None, None) => None,
-    }
-}
-
-/// Fails if the job has failed.
-fn has_completed(service: &types::Service, (done, failed, total): &(u64, Vec<&str>, u64)) -> Result<bool> {
-    let error = match (&service.schedule, failed.first()) {
-        (Some(schedule), _) if !schedule.running_since.is_empty() => return Ok(false),
-        (Some(schedule), _) if schedule.last_success == schedule.last_end => return Ok(true),
-        (None, _) if *total > 0 && done >= total => return Ok(true),
-        (_, Some(error)) if done + failed.len() as u64 >= *total => {
-            format!("{} out of {total} tasks: {error}", failed.len())
-        }
-        (Some(schedule), _) => format!("its run has {}", schedule.last_result.replace('_', " ")),
-        (None, _) => return Ok(false),
-    };
-    Err(batch::bare(format!("job failed: {error}")))
-}
-
-/// The replica of a task, or its node in a global service.
-fn slot(task: &types::Task) -> (u64, &str) {
-    (task.slot, if task.slot == 0 { &task.node_id } else { "" })
-}
-
-/// The slots of a periodic service whose last run has ended well, and whose next one has not begun.
-fn between_runs<'a>(service: &types::Service, tasks: impl Iterator<Item = &'a types::Task>) -> usize {
-    let has_begun = |task: &&types::Task| {
-        ["running", "complete", "failed", "rejected"].contains(&task.status.state.as_str())
-            && task.desired_state != "remove"
-    };
-    let mut begun = Vec::from_iter(tasks.filter(|_| service.spec.is_periodic()).filter(has_begun));
-    begun.sort_by_key(|task| (task.status.state == "running", task.version.index));
-    let last = BTreeMap::from_iter(begun.into_iter().map(|task| (slot(task), &task.status.state)));
-    last.into_values().filter(|state| *state == "complete").count()
-}
-
-/// Running and desired task counts.
-fn count(client: &Client, service: &types::Service, tasks: &[types::Task]) -> Result<(u64, u64)> {
-    let running = tasks.iter().filter(|task| task.status.state == "running" && task.desired_state == "running");
-    let running = (running.count() + between_runs(service, tasks.iter())) as u64;
-    let wanted = match &service.spec.mode.replicated {
-        Some(replicated) => replicated.replicas.unwrap_or(1),
-        None => {
-            let nodes: Vec<types::Node> = client.get("/nodes")?;
-            let live = |node: &&types::Node| node.status.state != "down";
-            let live: Vec<_> = nodes.iter().filter(live).map(|node| &node.id).collect();
-            BTreeSet::from_iter(tasks.iter().map(|task| &task.node_id).filter(|node| live.contains(node))).len() as u64
-        }
-    };
-    Ok((running, wanted))
 }
 
 /// Progress output: bars on a terminal, plain lines otherwise, nothing with `--quiet`.

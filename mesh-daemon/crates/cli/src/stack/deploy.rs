@@ -19,7 +19,7 @@ use super::history::History;
 use super::images::{self, RegistryOpts};
 use super::namespace::Namespace;
 use super::references::References;
-use super::{Files, port_conflicts, preflight, rollback, versions};
+use super::{Files, port_conflicts, preflight, rollback, versions, volumes};
 use crate::types::{Dependency, Release, Service};
 
 #[derive(clap::Args)]
@@ -42,7 +42,7 @@ pub(crate) struct Args {
     /// Apply, from now on, the keys of the file that the deployed stack goes without.
     #[arg(long)]
     adopt_keys: bool,
-    /// Wait for the services to converge, and undo the deployment if one does not.
+    /// Undo the deployment if a service does not converge.
     #[arg(long)]
     rollback_on_failure: bool,
     #[command(flatten)]
@@ -50,14 +50,11 @@ pub(crate) struct Args {
 }
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
-    let mut options = args.options.clone();
-    if args.rollback_on_failure {
-        ensure!(
-            options.detach != Some(true),
-            "--rollback-on-failure waits for the services, and cannot be used with --detach"
-        );
-        options.detach = Some(false);
-    }
+    let options = &args.options;
+    ensure!(
+        !(args.rollback_on_failure && options.detach),
+        "--rollback-on-failure waits for the services, and cannot be used with --detach"
+    );
     let mut stack = super::read(&args.files, if args.build { Builds::Run } else { Builds::Ignore })?;
     let name = stack_name(args, &stack)?;
     let name = Namespace::new(&name)?;
@@ -97,12 +94,13 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         stack.dependencies.iter().map(|(key, all)| (name.of(key), all.iter().map(named).collect())).collect();
     let (kept, rules, auths) = (args.prune.then_some(kept), references.rules, images.auths);
     let release = Release { services, dependencies, kept, rules, auths, ..Release::default() };
-    let mut deployment = Deployment::new(client, &name, &world, release, &options);
+    let mut deployment = Deployment::new(client, &name, &world, release, options);
     history.warn_of_returns(&world, &deployment.plan.services)?;
     if options.dry_run {
         return deployment.print_plan(desired.networks.own.into_values().map(|it| it.spec).collect());
     }
     deployment.request.revision = history.repeated(&world, &deployment.plan.revision)?;
+    deployment.request.untried = history.untried(&deployment.plan.services)?;
     if args.rollback_on_failure {
         rollback::add_fallback(client, &name, &world, &mut deployment.request)?;
     }
@@ -147,6 +145,7 @@ fn check(
     references.find_networks(client, desired, &filters(&[("label", &name.filter())]), diagnostics)?;
     references.find_payloads(client, desired, diagnostics)?;
     preflight::check(client, desired, &references, existing, diagnostics)?;
+    volumes::check(client, stack, name, desired, existing)?;
     Ok(references)
 }
 

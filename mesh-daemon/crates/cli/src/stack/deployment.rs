@@ -1,11 +1,8 @@
 //! What `stack deploy` and `stack rollback` share: they make a request, and print its plan or submit it.
 
-use std::io::IsTerminal as _;
-
 use anyhow::{Context as _, Result};
 use hyper::StatusCode;
 use mesh_deployment::planner::{Plan, World};
-use mesh_deployment::spec::is_job;
 
 use super::super::client::{ApiError, Client, escape};
 use super::super::columns::{line, warn};
@@ -15,7 +12,7 @@ use super::watch::{Audience, Watcher, interrupted};
 use super::{difference, local_driver, preflight};
 use crate::types::{DeploymentRequest, LineKind, NetworkCreateRequest, Release, ServiceSpec, StackPlan};
 
-#[derive(Clone, clap::Args)]
+#[derive(clap::Args)]
 pub(super) struct DeploymentOpts {
     /// Show what would change, field by field, and change nothing.
     #[arg(long)]
@@ -29,9 +26,9 @@ pub(super) struct DeploymentOpts {
     /// Maximum duration in seconds to wait for a dependency, or for the progress of a service (0 = unlimited).
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     wait_timeout: u64,
-    /// Exit immediately instead of waiting for the stack services to converge (default: unless the output is a terminal).
-    #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub(super) detach: Option<bool>,
+    /// Exit immediately instead of waiting for the stack services to converge.
+    #[arg(short, long, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
+    pub(super) detach: bool,
     /// Suppress progress output.
     #[arg(short, long)]
     quiet: bool,
@@ -60,7 +57,7 @@ impl<'a> Deployment<'a> {
             id: format!("{:025x}", rand::random::<u128>() >> 32),
             release,
             timeout_seconds: options.wait_timeout,
-            is_watched: !options.detach.unwrap_or_else(|| !std::io::stdout().is_terminal()),
+            is_watched: !options.detach,
             keeps_replicas: options.keep_replicas,
             ..DeploymentRequest::default()
         };
@@ -86,11 +83,8 @@ impl<'a> Deployment<'a> {
         for warning in preflight::warnings(self.client, &plan)? {
             warn(&passwords.map(|it| it.hide_in(&warning)).unwrap_or(warning));
         }
-        let awaited = || self.request.release.dependencies.values().flatten().filter(|it| it.is_awaited);
-        for job in services.iter().filter(|spec| is_job(spec) && awaited().all(|it| it.service != spec.name)) {
-            if differences.iter().all(|it| it.name != job.name) {
-                line(format!("Job {} would run again", job.name))?;
-            }
+        for job in self.plan.repeated.iter().filter(|job| differences.iter().all(|it| it.name != **job)) {
+            line(format!("Job {job} would run again"))?;
         }
         line(format!("Dry run: {} of the services of stack {} would change", differences.len(), self.name.text()))
     }

@@ -31,6 +31,7 @@ impl DesiredStack {
             payloads: objects::payloads(stack, name),
         };
         desired.check_names(&stack.diagnostics);
+        stack.diagnostics.recover(stack.budget.check(&stack.tree.at));
         stack.diagnostics.check().map(|()| desired)
     }
 

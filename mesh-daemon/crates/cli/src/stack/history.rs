@@ -45,6 +45,7 @@ pub(super) fn is_good(revision: &Revision) -> bool {
 /// The outcome that the worst condition stands for. A service that waits for its node counts as working, unless it has `changed`.
 fn judge<'a>(services: impl Iterator<Item = &'a Live>, changed: &BTreeSet<String>) -> &'static str {
     let outcome = |Live { service, condition }: &Live| match condition.reason {
+        ServiceReason::NoAddress => UNFINISHED,
         _ if condition.state.has_converged() || service.schedule.is_some() => SUCCEEDED,
         _ if condition.is_paused && condition.state == ServiceState::Failed => FAILED,
         ServiceReason::CrashLoop | ServiceReason::GivenUp | ServiceReason::Exited | ServiceReason::LostAllNodes => {
@@ -178,6 +179,12 @@ impl<'a> History<'a> {
         let mut data = live.iter().filter(|it| keeps_data(it)).flat_map(volumes);
         let has_same_data = data.all(|volume| before.iter().flat_map(volumes).any(|it| it == volume));
         Ok((1..planned.len()).contains(&done) && has_same_data)
+    }
+
+    /// The names of the specs that differ from the last revision which has worked. None do if there is no such revision.
+    pub(super) fn untried(&self, specs: &[ServiceSpec]) -> Result<BTreeSet<String>> {
+        let good = self.last_succeeded(&self.list()?)?;
+        Ok(if good.is_empty() { BTreeSet::new() } else { changed_names(&good, specs) })
     }
 
     fn last_succeeded(&self, revisions: &[Revision]) -> Result<Vec<ServiceSpec>> {

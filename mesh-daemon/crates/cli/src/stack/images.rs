@@ -74,6 +74,7 @@ pub(super) fn resolve(
         let before = existing.get(&spec.name).map(|before| &before.spec);
         let same = before.filter(|before| before.labels.get(IMAGE) == spec.labels.get(IMAGE));
         let deployed = same.map(|before| &before.task_template);
+        let present = before.map(|before| &before.task_template);
         let looks_up = match policy(key) {
             _ if images.digests.built.contains_key(&*image) => true,
             Resolve::Always => true,
@@ -81,12 +82,10 @@ pub(super) fn resolve(
             // The managers would pin it anyway, and the revision has to record that digest. They ask no registry.
             Resolve::Never => pushed.iter().any(|name| is_called(image, name)),
         };
-        if looks_up && let Some(Missing(why)) = images.digests.pin(client, spec, deployed, auth.as_deref())? {
+        if looks_up && let Some(Missing(why)) = images.digests.pin(client, spec, present, auth.as_deref())? {
             stack.diagnostics.error(at, format!("service {key}: {why} (--resolve-image never skips this check)"));
         }
-        // A failed lookup must neither rerun a job nor let its dependents move to a newer image without it.
-        let is_held = stack.is_ordered() && !digests::image_of(&spec.task_template).contains('@');
-        if let Some(deployed) = deployed.filter(|_| !looks_up || is_held) {
+        if let Some(deployed) = deployed.filter(|_| !looks_up) {
             digests::keep(&mut spec.task_template, deployed);
         }
         if let Some(platforms) = platforms {

@@ -78,10 +78,11 @@ fn apply(client: &Client, history: &History<'_>, world: &World, change: &Change)
         Change::Put(spec, purpose, auth) => {
             let path = match world.services.get(&spec.name).map(|it| &it.service) {
                 Some(it) => format!(
-                    "/services/{}/update?version={}&mesh-amend={}",
+                    "/services/{}/update?version={}&mesh-amend={}&mesh-rollback={}",
                     it.id,
                     it.version.index,
-                    *purpose == Purpose::FinalRule
+                    *purpose == Purpose::FinalRule,
+                    *purpose == Purpose::Rollback
                 ),
                 None => "/services/create".to_owned(),
             };

@@ -25,7 +25,10 @@ mod service;
 mod service_reader;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod value_tests;
 mod versions;
+mod volumes;
 mod watch;
 
 use std::collections::BTreeMap;

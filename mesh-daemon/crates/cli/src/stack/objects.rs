@@ -173,5 +173,6 @@ fn data(stack: &Stack, path: &str, node: &Node) -> Result<Vec<u8>, ComposeError>
             .map(|value| value.clone().into())
             .ok_or_else(|| "variable is not set".to_owned()),
     };
-    read.map_err(|why| ComposeError::at(&source.at, format!("{path}.{key}: {text}: {why}")))
+    let data: Vec<u8> = read.map_err(|why| ComposeError::at(&source.at, format!("{path}.{key}: {text}: {why}")))?;
+    stack.budget.spend(&source.at, || data.len()).map(|()| data)
 }

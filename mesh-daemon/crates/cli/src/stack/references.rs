@@ -39,7 +39,11 @@ impl References {
             self.rules.extend(new_rule(network, &wanted.spec).map(|rule| (network.name.clone(), rule)));
             for setting in changed_settings(network, &wanted.spec) {
                 let advice = "a network cannot be changed: give it another name, or remove the stack first";
-                warn(&format!("network {} keeps its former setting of `{setting}`, because {advice}", network.name));
+                let text = format!("network {} exists with another setting of `{setting}`, and {advice}", network.name);
+                diagnostics.error(&wanted.at, text);
+            }
+            if network.attachable != wanted.spec.attachable {
+                warn(&format!("network {} keeps its former setting of `attachable`", network.name));
             }
         }
         self.networks.extend(own.into_iter().map(|network| (network.name, network.id)));
@@ -207,13 +211,12 @@ fn new_rule(has: &types::Network, wanted: &types::NetworkCreateRequest) -> Optio
     Some(before.clone().into_iter().chain(after).collect()).filter(|rule| *rule != before)
 }
 
-/// The settings that decide who reaches a network, and in which the file differs from it.
+/// The settings that confine a network's traffic, and in which the file differs from it.
 fn changed_settings(has: &types::Network, wanted: &types::NetworkCreateRequest) -> impl Iterator<Item = &'static str> {
     let is_encrypted =
         |options: Option<&BTreeMap<String, String>>| options.is_some_and(|it| it.contains_key("encrypted"));
     let settings = [
         ("internal", has.internal != wanted.internal),
-        ("attachable", has.attachable != wanted.attachable),
         ("encrypted", is_encrypted(has.options.as_ref()) != is_encrypted(wanted.options.as_ref())),
     ];
     settings.into_iter().filter_map(|(name, differs)| differs.then_some(name))

@@ -169,7 +169,7 @@ impl Reader<'_> {
         let attachment = |(key, node): (&str, Option<&Node>)| {
             let declared = match node {
                 Some(node) if key != DEFAULT_NETWORK => self.object("networks", key, node)?,
-                _ => Fields::of(Some(&self.stack.tree)).below("networks").below(key),
+                _ => self.object("networks", key, self.node).unwrap_or(Fields(None)),
             };
             let used = Fields::of(node);
             if let Some(address) = used.node("ipv4_address").or_else(|| used.node("ipv6_address")) {
@@ -221,7 +221,9 @@ impl Reader<'_> {
         for (index, node) in self.service.items(section).iter().enumerate() {
             let used = Fields::of(Some(node));
             let source = used.text("source");
-            self.recover(self.object(section, &source, node.get("source").unwrap_or(node)).map(drop));
+            if self.recover(self.object(section, &source, node.get("source").unwrap_or(node)).map(Some)).is_none() {
+                continue;
+            }
             let or = |name: &str, default: &str| used.some_text(name).unwrap_or_else(|| default.to_owned());
             let mode = self.recover(used.count("mode", &format!("{}.{section}.{index}", self.path()), 0o7777));
             let file = FileTarget {

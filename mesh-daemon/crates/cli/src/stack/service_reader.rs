@@ -43,7 +43,11 @@ impl<'a> Reader<'a> {
     /// Looks up a top-level object, and fails if it is undefined.
     pub(super) fn object(&self, section: &str, key: &str, from: &Node) -> Result<Fields<'a>, ComposeError> {
         match Fields::of(Some(&self.stack.tree)).below(section).node(key) {
-            Some(node) => Ok(Fields::of(Some(node))),
+            Some(node) => {
+                // Each use copies the declaration, except for the content of a secret or config.
+                let bytes = || node.bytes() - node.get("content").map_or(0, Node::bytes);
+                self.stack.budget.spend(&from.at, bytes).map(|()| Fields::of(Some(node)))
+            }
             None => Err(self.error_at(from, format!("undefined {} \"{key}\"", section.trim_end_matches('s')))),
         }
     }

@@ -23,7 +23,8 @@ fn load(texts: &[&str], profiles: &[String]) -> Result<Stack, String> {
 /// As a new stack.
 fn desired(texts: &[&str]) -> Result<DesiredStack, String> {
     let mut stack = load(texts, &[])?;
-    compose::keys::settle(&mut stack, &compose::keys::Deployed { is_mesh: true, ..Default::default() });
+    let nodes = vec![mesh_model::permission::Permissions { is_privileged: true, devices: Vec::new() }];
+    compose::keys::settle(&mut stack, &compose::keys::Deployed { is_mesh: true, nodes, ..Default::default() });
     DesiredStack::new(&stack, &Namespace::new("s").unwrap())
 }
 
@@ -225,10 +226,8 @@ fn numbers_stand_for_text() {
     command: [chmod, 0755, *b, true]
     environment: {A: 9223372036854775808, B: 18446744073709551617, C: 1.10}";
     let expected = json!({"/User": "01000", "/Args": ["chmod", "0755", "1.10", "true"],
-        "/Env": ["A=9223372036854775808", "B=18446744073709551617", "C=1.1"]});
+        "/Env": ["A=9223372036854775808", "B=18446744073709551617", "C=1.10"]});
     assert_members(&services(&[text]).unwrap()[0].task_template.container_spec, &expected);
-    let warning = "0.yml:9:68: services.a.environment.C: 1.10 is read as 1.1: quote it to keep it";
-    assert_eq!(load(&[text], &[]).unwrap().diagnostics.take_warnings(), [warning]);
 }
 
 #[test]
@@ -302,18 +301,9 @@ fn only_conditions_and_jobs_hold_services_back() {
 }
 
 #[test]
-fn what_compose_reads_differently_gets_a_warning() {
+fn entries_without_an_effect_get_a_warning() {
     let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join(".env"), "A=\"x y\"\nB='z'\nC=1 # c\nD=${A}!\nE=a#5$\n").unwrap();
-    std::fs::write(folder.path().join("mac.env"), "# c\rA=1\r").unwrap();
-    std::fs::write(folder.path().join("padded.env"), "A=1\r\nB=2 \r\n").unwrap();
     for (keys, expected) in [
-        ("env_file: .env", "stay in the values of A, B, C, D: remove"),
-        ("label_file: .env", "stay in the values of A, B, C, D: remove"),
-        ("env_file: [{path: .env, format: raw}]", ""),
-        ("user: '${A:-a}$$B${CC:-c}'", ".env is not read: export A, or"),
-        ("env_file: mac.env", "a carriage return alone ends no line"),
-        ("env_file: padded.env", "white space stays at the end of the values of B"),
         ("depends_on: [zz]", "undefined service \"zz\""),
         ("extra_hosts: [foo]", "\"foo\" has no effect"),
         ("extra_hosts: ['foo:bar', 'a:::1', 'b=host-gateway']", "\"foo:bar\" has no effect"),
@@ -367,7 +357,6 @@ fn circles_and_growth_of_extends_and_include_are_refused() {
     write("b.yml", "include: [./a.yml]\nservices: {b: {extends: {file: a.yml, service: a}}}".to_owned());
     (0..30).for_each(|n| write(&format!("{n}.yml"), format!("include: [{0}.yml, {0}.yml]", n + 1)));
     write("30.yml", "services: {}".to_owned());
-    let copies = String::from_iter((0..600).map(|n| format!("  s{n}: {{extends: a}}\n")));
     for (text, expected) in [
         ("include: [a.yml]", "include is circular"),
         (
@@ -378,10 +367,6 @@ fn circles_and_growth_of_extends_and_include_are_refused() {
         ("services: {x: {extends: {file: 30.yml, service: y}}}", "cannot extend service \"y\": it is not defined in /"),
         ("include: [gone.yml]", "gone.yml: no such file"),
         ("include: [0.yml]", "more than 1000 files"),
-        (
-            &format!("services:\n  a: {{command: [{}]}}\n{copies}", "a,".repeat(1000)),
-            "more than 500000 keys and values",
-        ),
         ("services: {a: {volumes_from: [b]}, b: {volumes_from: [a]}}", "it is circular"),
     ] {
         let stack =

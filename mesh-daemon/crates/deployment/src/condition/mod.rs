@@ -20,7 +20,7 @@ use mesh_store::{Key, Tables, node_matches};
 
 pub use self::observed::{Observed, is_unplaced, last_end};
 use self::observed::{PLACEMENT_TIMEOUT, START_TIMEOUT};
-pub use self::of_json::of_json;
+pub use self::of_json::{is_one_shot, of_json};
 
 /// So many recent ends in one slot are a crash loop.
 pub const CRASH_LOOP: usize = 3;
@@ -28,8 +28,6 @@ pub const CRASH_LOOP: usize = 3;
 /// What has become of the failure that has paused an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pause {
-    /// It was an exit with 0.
-    Exited,
     /// The new tasks have worked since.
     Passed,
     /// It lasts.
@@ -84,6 +82,10 @@ impl Observed<'_> {
         let current = || self.all_tasks().filter(|task| self.is_current(task));
         let waiting = task_count::next_runs(self.view, self.service).into_iter().filter(|it| !self.is_running(it));
         let serving = self.serving().map(Arc::as_ref).chain(waiting).filter(|task| self.is_current(task)).count();
+        let is_flawless = |task: &Arc<Task>| {
+            let has_failed = task.history.failures.iter().any(|(_, at)| self.is_recent(*at));
+            matches!(task.status.state, TaskState::Running | TaskState::Shutdown) && !has_failed
+        };
         let id = |task: Option<&Task>| task.map(|it| it.id.to_string()).unwrap_or_default();
         Condition {
             state,
@@ -96,7 +98,7 @@ impl Observed<'_> {
             task_id: id(witness),
             last_crash: id(last_crash),
             short_life_ms: self.short_life().as_millis().try_into().unwrap_or(0),
-            is_flawless: current().all(|it| matches!(it.status.state, TaskState::Running | TaskState::Shutdown)),
+            is_flawless: current().all(is_flawless),
             is_busy: current().any(|it| matches!(it.status.state, TaskState::Starting | TaskState::Running)),
             ..Condition::default()
         }
@@ -123,10 +125,11 @@ impl Observed<'_> {
                 None => is_abandoned.then_some((outage, ServiceReason::Stalled, None)),
             };
         }
-        if let Some(task) = self.last_attempts().next().filter(|_| !spec.mode.is_job()) {
-            // One without ports may be a migration that has done its work.
-            let state = if spec.endpoint.ports.is_empty() { ServiceState::Degraded } else { outage };
-            return Some((state, ServiceReason::Exited, Some(task)));
+        // The other replicas of a one-shot service may be about to end too.
+        let is_done =
+            |task: &Task| self.service.is_one_shot() && (expected == 0 || self.is_recent(task.status.timestamp));
+        if let Some(task) = self.last_attempts().find(|task| !spec.mode.is_job() && !is_done(task)) {
+            return Some((outage, ServiceReason::Exited, Some(task)));
         }
         let newest = self.all_tasks().max_by_key(|task| task.meta.created_at);
         if self.has_no_node(|_| true)
@@ -148,7 +151,10 @@ impl Observed<'_> {
         let is_outdated =
             |task: &Arc<Task>| task.desired_state <= TaskState::Running && !self.is_current(task) && !is_spared(task);
         let starting = (ServiceState::Progressing, ServiceReason::Starting);
+        let has_exited = self.last_attempts().next().is_some();
         match self.service.mode() {
+            _ if self.service.is_between_runs() => (ServiceState::Idle, ServiceReason::None),
+            ServiceMode::ReplicatedJob { total_completions: 0, .. } => (ServiceState::Idle, ServiceReason::None),
             ServiceMode::ReplicatedJob { total_completions, .. } if counts.completed_tasks < total_completions => {
                 starting
             }
@@ -163,7 +169,9 @@ impl Observed<'_> {
                     (ServiceState::Progressing, ServiceReason::Updating)
                 }
                 _ if (self.serving().count() as u64) < expected => starting,
+                1.. if has_exited => starting,
                 1.. => (ServiceState::Healthy, ServiceReason::None),
+                0 if has_exited => (ServiceState::Complete, ServiceReason::None),
                 0 if !task_count::next_runs(self.view, self.service).is_empty() => {
                     (ServiceState::Idle, ServiceReason::BetweenRuns)
                 }
@@ -238,12 +246,15 @@ impl Observed<'_> {
             .update_status
             .as_ref()
             .filter(|it| matches!(it.state, UpdateState::Paused | UpdateState::RollbackPaused))?;
+        let may_end = self.service.spec.is_periodic() || self.service.is_one_shot();
         // The failures of the former spec may be what the update mends.
         Some(match self.last_crash(|task| self.is_current(task)) {
-            None if self.all_tasks().any(|it| self.is_current(it) && it.status.state == TaskState::Complete) => {
-                Pause::Exited
-            }
             Some(_) if self.slots().all(|slot| self.has_recovered(slot)) => Pause::Passed,
+            None if may_end
+                && self.all_tasks().any(|it| self.is_current(it) && it.status.state == TaskState::Complete) =>
+            {
+                Pause::Passed
+            }
             Some(_) | None => Pause::Failing,
         })
     }

@@ -8,15 +8,13 @@ use mesh_model::node::{Node, NodeState};
 use mesh_model::reason::Reason;
 use mesh_model::service::{Service, UpdateState};
 use mesh_model::state::TaskState;
-use mesh_model::task::{RestartCondition, Task};
+use mesh_model::task::{RestartCondition, STEADY, Task};
 use mesh_store::{Tables, is_current};
 
 use super::task_count;
 
 /// The end of a task counts for so long.
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
-/// A task that has run for so long works: it has left a crash loop, and an exit with 0 is the end of its work.
-const STEADY: SignedDuration = SignedDuration::from_mins(1);
 /// A task without an error may take so long to start.
 pub(super) const START_TIMEOUT: SignedDuration = SignedDuration::from_mins(1);
 /// The scheduler's verdict on a new task counts after so long: its predecessor may have to make room.
@@ -85,9 +83,7 @@ impl Observed<'_> {
     /// Whether it has ended without being told to.
     pub fn has_crashed(&self, task: &Task) -> bool {
         let may_end = self.service.spec.mode.is_job() || task.is_last_attempt || self.service.spec.is_periodic();
-        let lifetime = task.status.timestamp.duration_since(task.meta.created_at);
-        let is_brief = lifetime < STEADY.saturating_add(self.restart_delay());
-        let is_early = task.status.state == TaskState::Complete && is_brief && !may_end;
+        let is_early = task.status.state == TaskState::Complete && task.was_brief() && !may_end;
         is_early || matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
     }
 
@@ -198,7 +194,14 @@ impl Observed<'_> {
         });
         let recent = ended.filter(|task| self.now.duration_since(task.status.timestamp) < 2 * STEADY);
         let lives = recent.map(|task| task.status.timestamp.duration_since(task.meta.created_at));
-        lives.filter(|life| *life < STEADY).max().unwrap_or_default()
+        // The task history may have none of them.
+        let inherited = self.serving().filter_map(|task| match task.history.failures[..] {
+            [.., (_, before), (_, last)] if self.now.duration_since(last) < 2 * STEADY => {
+                Some(last.duration_since(before))
+            }
+            _ => None,
+        });
+        lives.chain(inherited).filter(|life| *life < STEADY).max().unwrap_or_default()
     }
 }
 

@@ -15,7 +15,8 @@ use mesh_store::{Tx, View};
 
 /// `current` has the IDs of those `tasks` that are up to date.
 pub fn of_json(sent: &types::Service, tasks: &[types::Task], current: &BTreeSet<String>, now: Timestamp) -> Condition {
-    let (service, mut draft, mut nodes) = (service(sent), Tx::draft(View::default()), BTreeMap::new());
+    let (mut service, mut draft, mut nodes) = (service(sent), Tx::draft(View::default()), BTreeMap::new());
+    service.has_served = tasks.iter().any(|it| it.status.state == "shutdown" && !current.contains(&it.id));
     let constraints = |spec: &types::TaskSpec| spec.placement.clone().unwrap_or_default().constraints;
     for (number, it) in (1..).zip(tasks) {
         let mut task =
@@ -56,6 +57,11 @@ pub fn of_json(sent: &types::Service, tasks: &[types::Task], current: &BTreeSet<
     super::of(&draft, &service, now)
 }
 
+/// As [`Service::is_one_shot`], for a service of Docker's swarm.
+pub fn is_one_shot(sent: &types::Service) -> bool {
+    service(sent).is_one_shot()
+}
+
 fn service(sent: &types::Service) -> Service {
     let (mode, mut spec) = (&sent.spec.mode, ServiceSpec::default());
     spec.mode = match (&mode.replicated_job, &mode.global_job, &mode.global) {
@@ -74,6 +80,7 @@ fn service(sent: &types::Service) -> Service {
         restart.condition = variant(&policy.condition);
         restart.delay = policy.delay.map_or(restart.delay, |nanos| Duration::from_nanos(nanos.unsigned_abs()));
     }
+    spec.annotations.labels.clone_from(&sent.spec.labels);
     spec.endpoint.ports.extend(sent.endpoint.ports.first().map(|_| Port::default()));
     let mut service = Service::new(ServiceId::from_u128(1), spec);
     service.meta.updated_at = sent.updated_at.parse().unwrap_or_default();

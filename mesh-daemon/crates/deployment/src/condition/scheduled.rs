@@ -15,6 +15,12 @@ impl Observed<'_> {
     /// None for other services. A failure lasts until a run succeeds.
     pub(super) fn of_schedule(&self, running: u64, expected: u64) -> Option<Verdict<'_>> {
         let (schedule, status) = self.service.schedule()?;
+        if !self.service.allocation_error.is_empty() {
+            return Some((ServiceState::Failed, ServiceReason::NoAddress, None));
+        }
+        if self.service.endpoint.is_none() {
+            return Some((ServiceState::Progressing, ServiceReason::NoAddress, None));
+        }
         if status.last_end.is_some_and(|(result, _)| result != RunResult::Succeeded) {
             let waiting = self.starting().find(|task| is_unplaced(task)).map(Arc::as_ref);
             let has_timed_out = status.last_end.is_some_and(|(result, _)| result == RunResult::TimedOut);

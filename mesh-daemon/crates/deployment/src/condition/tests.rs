@@ -81,3 +81,28 @@ fn a_job_has_failed_once_its_last_attempt_was_stopped_with_its_node() {
         );
     }
 }
+
+#[test]
+fn a_service_whose_slots_have_all_exited_with_0_is_complete_unless_it_is_a_server() {
+    let done = "complete shutdown 1";
+    for (labels, ports, tasks, expected) in [
+        (json!({}), json!([]), [done, "complete shutdown 2"], "Complete None"),
+        (json!({}), json!([]), [done, "running running 2"], "Progressing Starting"),
+        (json!({}), json!([]), [done, "failed shutdown 2"], "Failed GivenUp"),
+        (json!({}), json!([{"TargetPort": 80}]), [done, "complete shutdown 2"], "Failed Exited"),
+        (json!({"traefik.enable": "true"}), json!([]), [done, "complete shutdown 2"], "Failed Exited"),
+        (json!({"traefik.enable": "false"}), json!([]), [done, "complete shutdown 2"], "Complete None"),
+        (json!({"caddy_0": "a.test"}), json!([]), [done, "running running 2"], "Degraded Exited"),
+    ] {
+        let task = json!({"RestartPolicy": {"Condition": "none"}});
+        let spec = json!({"Labels": labels, "Mode": {"Replicated": {"Replicas": 2}}, "TaskTemplate": task});
+        let service = from_value(json!({"Spec": spec, "Endpoint": {"Ports": ports}})).unwrap();
+        let tasks: [mesh_api_types::Task; 2] = tasks.map(|text| {
+            let words = Vec::from_iter(text.split(' '));
+            let slot: u64 = words[2].parse().unwrap();
+            from_value(json!({"ID": text, "Status": {"State": words[0]}, "DesiredState": words[1], "Slot": slot, "NodeID": "a"})).unwrap()
+        });
+        let found = of_json(&service, &tasks, &tasks.iter().map(|it| it.id.clone()).collect(), Timestamp::UNIX_EPOCH);
+        assert_eq!(format!("{:?} {:?}", found.state, found.reason), expected, "{labels} {tasks:?}");
+    }
+}

@@ -8,8 +8,9 @@ use mesh_base::access_rule::ALLOW_LABEL;
 
 use super::progress::{Phase, Undone};
 use super::rules::{narrow, rule_of, widen, with_rule};
+use super::step::Stage;
 use super::{Change, FAILED, Planner, Purpose, SUBMITTED, SUCCEEDED, Timers, Turn, UNFINISHED, submitted};
-use crate::spec::{check_volumes, is_job, port_name, published};
+use crate::spec::{check_volumes, is_job, is_rolled_back, port_name, published};
 
 /// The time in which a client reads the logs of a failed task, which go with its service.
 const LOGS_DELAY: Duration = Duration::from_secs(1);
@@ -71,6 +72,13 @@ impl Planner<'_> {
         }
         let (stack, number) =
             (self.stack, self.progress.pass.revision.map(|it| format!(" (revision {it})")).unwrap_or_default());
+        let is_wanted = self.request.fallback.is_some() || !self.request.no_fallback.is_empty();
+        if end == DeploymentState::Failed
+            && self.progress.undone.is_none()
+            && !(is_wanted && self.check_fallback().is_ok())
+        {
+            self.name_left();
+        }
         match outcome {
             Some(SUCCEEDED) => self.progress.say(LineKind::Success, format!("Stack {stack} has converged{number}")),
             Some(_) => self.progress.say(LineKind::Verdict, format!("Stack {stack} has failed{number}")),
@@ -79,7 +87,6 @@ impl Planner<'_> {
                 format!("The deployment of stack {stack} is {}{number}", mesh_api_types::word(end)),
             ),
         }
-        let is_wanted = self.request.fallback.is_some() || !self.request.no_fallback.is_empty();
         match (end, &self.progress.undone) {
             (DeploymentState::Succeeded, Some(Undone { revision, .. })) => {
                 let target = self.release().returns_to.unwrap_or_default();
@@ -97,6 +104,22 @@ impl Planner<'_> {
                 }
             },
             _ => None,
+        }
+    }
+
+    /// Names the services that have the untried spec, and have not undone that by themselves.
+    fn name_left(&mut self) {
+        let is_left = |name: &&String| {
+            let is_submitted = self.progress.pass.steps.get(*name).is_some_and(|step| step.stage != Stage::Pending);
+            let live = self.world.services.get(*name).map(|it| &it.service);
+            is_submitted && live.is_some_and(|service| !is_job(&service.spec) && !is_rolled_back(service))
+        };
+        self.progress.left = self.request.untried.iter().filter(is_left).cloned().collect();
+        if !self.progress.left.is_empty() {
+            let (names, stack) = (self.progress.left.join(", "), self.stack);
+            self.progress.warn(format!(
+                "These services keep the new release: {names}. `meshctl stack rollback {stack}` takes it back"
+            ));
         }
     }
 

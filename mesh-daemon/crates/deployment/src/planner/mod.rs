@@ -25,8 +25,9 @@ pub use self::preparing::Plan;
 use self::progress::Phase;
 pub use self::progress::Progress;
 pub use self::rules::rule_of;
+pub use self::step::Trial;
 use self::step::{Stage, Timer, mark};
-use crate::spec::{is_job, is_rolled_back};
+use crate::spec::{count, is_job, is_rolled_back};
 
 /// The outcome of a revision whose deployment is under way, or was stopped.
 pub const UNFINISHED: &str = "unfinished";
@@ -97,6 +98,8 @@ pub enum Change {
 pub enum Purpose {
     /// It gets the spec of the release.
     Release,
+    /// The same in a rollback, which follows its `rollback_config`.
+    Rollback,
     /// It has that spec, and only gets credentials.
     Credentials,
     /// It joins a new network beforehand.
@@ -141,16 +144,6 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// Judges a new service that no planner drives, as a deployment would. None until it has stayed converged, or has failed.
-    pub fn verdict(&mut self, live: &Live, timeout: Duration, now: Duration) -> Option<Result<(), String>> {
-        let timer = self.services.entry(live.service.spec.name.clone()).or_default();
-        match (step::Step { is_changed: true, ..step::Step::default() }).verdict(live, timer, timeout, now) {
-            step::Verdict::Open | step::Verdict::Ready => None,
-            step::Verdict::Proven => Some(Ok(())),
-            step::Verdict::Failed(why) => Some(Err(why)),
-        }
-    }
-
     fn held(&mut self, now: Duration) -> Duration {
         now.saturating_sub(*self.held_since.get_or_insert(now))
     }
@@ -220,10 +213,10 @@ impl<'a> Planner<'a> {
         match change {
             Change::Record(_) => (pass.revision, pass.outcome) = (applied.revision, UNFINISHED.to_owned()),
             Change::Conclude(_, outcome) => (*outcome).clone_into(&mut pass.outcome),
-            Change::Put(spec, purpose @ (Purpose::Release | Purpose::Credentials), _) => {
-                self.submit(&spec.name, *purpose)
+            Change::Put(spec, purpose @ (Purpose::Release | Purpose::Rollback | Purpose::Credentials), _) => {
+                self.submit(&spec.name, *purpose, applied.service.as_ref())
             }
-            Change::Keep(name) => self.submit(name, Purpose::Credentials),
+            Change::Keep(name) => self.submit(name, Purpose::Credentials, None),
             Change::Put(spec, Purpose::Join, _) => {
                 if let Some((_, step)) = pass.joins.get_mut(&spec.name) {
                     step.begin(Stage::Awaited, self.world.services.get(&spec.name));
@@ -286,11 +279,17 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn submit(&mut self, name: &str, purpose: Purpose) {
+    /// `stored` is the service after the write, if there was one.
+    fn submit(&mut self, name: &str, purpose: Purpose, stored: Option<&Service>) {
         let stage = if self.is_awaited(name) { Stage::Awaited } else { Stage::Submitted };
+        // Others wait for what the file asks for, whichever count the service keeps.
+        let own = self.release().services.get(name).filter(|_| stage == Stage::Awaited);
+        let spec = own.or(stored.map(|service| &service.spec)).or(self.world.spec(name));
         if let Some(step) = self.progress.pass.steps.get_mut(name) {
             step.begin(stage, self.world.services.get(name));
-            step.is_changed = purpose == Purpose::Release;
+            step.is_changed = purpose != Purpose::Credentials;
+            step.count = spec.and_then(count).unwrap_or_default();
+            stored.into_iter().for_each(|service| step.accept_rollback(service));
         }
     }
 
@@ -301,7 +300,9 @@ impl<'a> Planner<'a> {
         };
         Some(match change {
             Change::Record(_) | Change::Conclude(..) => return None,
-            Change::Put(spec, Purpose::Release | Purpose::Join, _) => of_service("Updating", &spec.name),
+            Change::Put(spec, Purpose::Release | Purpose::Rollback | Purpose::Join, _) => {
+                of_service("Updating", &spec.name)
+            }
             Change::Put(spec, Purpose::Credentials, _) => of_service("Unchanged", &spec.name),
             Change::Keep(name) => of_service("Unchanged", name),
             Change::Put(spec, Purpose::Rule | Purpose::FinalRule, _) => {

@@ -29,6 +29,26 @@ pub(super) fn waiting(release: &Release) -> BTreeSet<&str> {
     blocked(&release.dependencies, &release.services.keys().map(String::as_str).collect())
 }
 
+/// The awaited jobs that run again because a service that waits for them changes, or one that they depend on. Their result also depends
+/// on their mounts and on the services that they work on. A job that runs counts as changed for the jobs beside it.
+pub(super) fn due_jobs<'a>(release: &'a Release, changed: impl Iterator<Item = &'a ServiceSpec>) -> BTreeSet<&'a str> {
+    let edges =
+        || release.dependencies.iter().flat_map(|(name, all)| all.iter().map(move |other| (name.as_str(), other)));
+    let awaited = edges().filter(|(_, other)| other.is_awaited).map(|(_, other)| other.service.as_str());
+    let jobs = BTreeSet::from_iter(awaited.filter(|name| release.services.get(*name).is_some_and(is_job)));
+    let mut affected = BTreeMap::<&str, Vec<&str>>::new();
+    for (name, other) in edges() {
+        affected.entry(name).or_default().extend(other.is_awaited.then_some(other.service.as_str()));
+        affected.entry(&other.service).or_default().push(name);
+    }
+    let (mut due, mut open) = (BTreeSet::new(), Vec::from_iter(changed.map(|spec| spec.name.as_str())));
+    while let Some(name) = open.pop() {
+        let next = affected.get(name).into_iter().flatten().filter(|job| jobs.contains(**job) && due.insert(**job));
+        open.extend(next);
+    }
+    due
+}
+
 /// Whether a pruned service has to go before the `next` ones are submitted. A renamed one serves on while its successor is among the
 /// `later` ones, as during a migration.
 pub(super) fn makes_way(old: &ServiceSpec, next: &[&ServiceSpec], later: &[&ServiceSpec], world: &World) -> bool {

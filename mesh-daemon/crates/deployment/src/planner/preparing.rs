@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use mesh_api_types::{DeploymentLine, DeploymentRequest, Labels, LineKind, Revision, ServiceReason, ServiceSpec};
 use mesh_base::access_rule::{ALLOW_LABEL, AccessRule};
+use mesh_model::service::OWN_LABELS;
 
 use super::progress::{Phase, Progress};
 use super::rules::{rule_of, widen, with_rule};
 use super::step::{Stage, Step, Verdict, mark};
 use super::{Change, DEPLOYED, Live, Planner, Purpose, Timers, Turn, UNFINISHED, World, order, submitted};
 use crate::difference::fields;
-use crate::spec::{is_job, port_name, published, volumes};
+use crate::spec::{count, is_job, port_name, published, volumes};
 
 /// What a deployment would do if it began now.
 pub struct Plan {
@@ -19,6 +20,8 @@ pub struct Plan {
     pub services: Vec<ServiceSpec>,
     /// The names of the services that it would remove.
     pub pruned: BTreeSet<String>,
+    /// The names of the jobs that it would run even if their specs stay.
+    pub repeated: Vec<String>,
     /// The revision that it would record, which has all services of the stack afterwards.
     pub revision: Revision,
     /// What it would say before its first change.
@@ -33,7 +36,10 @@ impl Plan {
         planner.begin();
         let (services, revision) =
             (submitted(&request.release).map(|spec| planner.fitted(spec)).collect(), planner.revision());
-        Self { services, revision, pruned: progress.pass.pruned, remarks: progress.log }
+        let is_due = |name| planner.progress.pass.steps.get(name).is_some_and(|step: &Step| step.is_due);
+        let jobs = submitted(&request.release).filter(|spec| is_job(spec)).map(|spec| &spec.name);
+        let repeated = jobs.filter(|name| !planner.is_awaited(name) || is_due(*name)).cloned().collect();
+        Self { services, repeated, revision, pruned: progress.pass.pruned, remarks: progress.log }
     }
 }
 
@@ -51,10 +57,11 @@ impl Planner<'_> {
             None => release.kept.as_ref().is_some_and(|kept| !kept.contains(*name)),
         };
         let pruned = BTreeSet::from_iter(world.services.iter().filter(is_pruned).map(|(name, _)| name.clone()));
+        let due = order::due_jobs(release, submitted(release).filter(|spec| self.changes_service(spec)));
         let step = |spec: &ServiceSpec| {
             let found = world.services.get(&spec.name).map(|it| (mark(&it.service), rule_of(&it.service.spec.labels)));
             let (mark, rule) = found.unwrap_or_default();
-            (spec.name.clone(), Step { mark, rule, ..Step::default() })
+            (spec.name.clone(), Step { mark, rule, is_due: due.contains(spec.name.as_str()), ..Step::default() })
         };
         let ports =
             |spec: &ServiceSpec| Vec::from_iter(published(spec).map(|port| (port_name(port), spec.name.clone())));
@@ -95,6 +102,15 @@ impl Planner<'_> {
         self.enter(Phase::Recording)
     }
 
+    /// Whether a spec changes more of its service than mesh's labels.
+    fn changes_service(&self, spec: &ServiceSpec) -> bool {
+        let settings = |mut spec: ServiceSpec| {
+            spec.labels.retain(|key, _| !key.starts_with(OWN_LABELS));
+            fields(&spec)
+        };
+        self.world.spec(&spec.name).is_none_or(|live| settings(live.clone()) != settings(self.fitted(spec)))
+    }
+
     /// Whether it is a job that differs from the revision to which the stack returns.
     fn is_job_left(&self, spec: &ServiceSpec) -> bool {
         self.release().returns_to.is_some()
@@ -112,9 +128,9 @@ impl Planner<'_> {
                     live.filter(|it| it.condition.is_busy && !pruned.contains(name)).map(|_| left_running(name)),
                 );
             }
-            let count = |spec: &ServiceSpec| spec.mode.replicated.as_ref().map(|it| it.replicas.unwrap_or(1));
-            let is_unasked =
-                release.returns_to.is_some() || spec.mode.replicated.as_ref().is_some_and(|it| it.replicas.is_none());
+            let is_unset = spec.mode.replicated.as_ref().is_some_and(|it| it.replicas.is_none())
+                || spec.mode.replicated_job.as_ref().is_some_and(|it| it.total_completions.is_none());
+            let is_unasked = is_unset || release.returns_to.is_some() && !is_job(spec);
             if let Some((now, wanted)) = live.and_then(|it| count(&it.service.spec)).zip(count(&self.fitted(spec)))
                 && now != wanted
                 && is_unasked

@@ -23,6 +23,8 @@ pub struct Progress {
     /// Whether it was told to stop, after which it begins no rollback.
     pub(super) is_stopped: bool,
     pub(super) submitted_at: Option<usize>,
+    /// The services that keep the release after its failure.
+    pub(super) left: Vec<String>,
     pub(super) log: Vec<DeploymentLine>,
     log_bytes: usize,
 }
@@ -157,6 +159,7 @@ impl Progress {
             services: self.pass.steps.len(),
             converged: self.pass.steps.values().filter(|it| it.stage == Stage::Converged).count(),
             pending: self.pending(),
+            left: self.left.clone(),
             submitted_at: self.submitted_at,
             ..Deployment::default()
         }

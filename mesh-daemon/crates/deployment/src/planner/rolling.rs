@@ -135,6 +135,9 @@ impl<'a> Planner<'a> {
         {
             mode.replicas = now.replicas;
         }
+        if self.request.keeps_replicas && spec.mode.replicated_job.is_some() && live.mode.replicated_job.is_some() {
+            spec.mode.clone_from(&live.mode);
+        }
         spec
     }
 
@@ -146,20 +149,26 @@ impl<'a> Planner<'a> {
         }
         let auth = self.release().auths.get(name).cloned();
         let is_same = |it: &&Live| it.service.spec.clone().with_defaults() == spec.clone().with_defaults();
-        let purpose = match self.world.services.get(name).filter(is_same).map(|it| &it.condition) {
-            None => Purpose::Release,
+        let live = self.world.services.get(name);
+        let is_due = pass.steps.get(name).is_some_and(|step| step.is_due);
+        // A run that is under way is not cut off for the changes of others.
+        let runs_again =
+            |it: &Live| it.condition.reason == ServiceReason::GivenUp || is_due && it.condition.state.has_converged();
+        let release = if self.release().returns_to.is_some() { Purpose::Rollback } else { Purpose::Release };
+        let purpose = match live.filter(is_same).map(|it| &it.condition) {
+            _ if is_job(&spec) && self.is_awaited(name) && live.is_some_and(runs_again) => {
+                spec.task_template.force_update = spec.task_template.force_update.wrapping_add(1);
+                release
+            }
+            None => release,
             // The same spec resumes a paused update, whose cause may be gone.
-            Some(condition) if condition.is_paused => Purpose::Release,
+            Some(condition) if condition.is_paused => release,
             Some(_) if !is_job(&spec) && auth.is_some() => Purpose::Credentials,
             Some(_) if !is_job(&spec) => return Change::Keep(name.clone()),
-            // A job runs with every deployment, as under Docker. One that others wait for runs again only if it has failed.
-            Some(_) if !self.is_awaited(name) => Purpose::Release,
-            Some(condition) if condition.reason == ServiceReason::GivenUp => {
-                spec.task_template.force_update = spec.task_template.force_update.wrapping_add(1);
-                Purpose::Release
-            }
+            // A job that nobody waits for runs with every deployment, as under Docker.
+            Some(_) if !self.is_awaited(name) => release,
             // It is retrying, and may need the new credentials.
-            Some(condition) if auth.is_some() && !condition.error.is_empty() => Purpose::Release,
+            Some(condition) if auth.is_some() && !condition.error.is_empty() => release,
             Some(_) => return Change::Keep(name.clone()),
         };
         Change::Put(spec.into(), purpose, auth)

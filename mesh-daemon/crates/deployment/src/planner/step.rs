@@ -8,9 +8,9 @@ use sha2::{Digest as _, Sha256};
 
 use super::Live;
 use crate::difference::fields;
-use crate::spec::{is_job, is_rolled_back, monitor};
+use crate::spec::{count, is_job, is_rolled_back, monitor};
 
-/// A task that fits no node may yet get the resources of one that is stopping.
+/// A task that fits no node may yet get the resources of one that is stopping, and a service its addresses.
 const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node whose daemon is away has returned, or is down, after the longest restart grace period.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(130);
@@ -28,8 +28,10 @@ pub(super) struct Step {
     pub(super) is_changed: bool,
     /// The last task that had crashed when it was submitted. The operator may have removed the cause since.
     pub(super) earlier_crash: String,
-    /// The task that had exited with 0 by then, and had left its slot empty.
-    pub(super) earlier_exit: String,
+    /// The replicas or completions that were asked for.
+    pub(super) count: u64,
+    /// Whether it is an awaited job that has to run again for the changes of others.
+    pub(super) is_due: bool,
     /// When its last update or rollback before that began. That one goes on if the spec stays as it is.
     pub(super) earlier_update: Option<String>,
 }
@@ -52,7 +54,10 @@ pub(super) enum Stage {
 pub(super) struct Timer {
     /// The version whose mark was last compared.
     pub(super) version: u64,
-    unmoved: Option<((u64, ServiceReason, String), Duration)>,
+    /// The highest count of tasks that were done, and when it was reached.
+    progress: Option<(u64, Duration)>,
+    /// What holds it up, and since when.
+    obstacle: Option<((ServiceReason, String), Duration)>,
     converged_at: Option<Duration>,
 }
 
@@ -80,37 +85,45 @@ impl Step {
     pub(super) fn begin(&mut self, stage: Stage, before: Option<&Live>) {
         self.stage = stage;
         self.earlier_crash = before.map(|it| it.condition.last_crash.clone()).unwrap_or_default();
-        let exited = before.filter(|it| it.condition.reason == ServiceReason::Exited);
-        self.earlier_exit = exited.map(|it| it.condition.task_id.clone()).unwrap_or_default();
         self.earlier_update = before.and_then(|it| it.service.update_status.as_ref()?.started_at.clone());
+    }
+
+    /// A rollback that the write itself has begun is no failure.
+    pub(super) fn accept_rollback(&mut self, stored: &Service) {
+        if is_rolled_back(stored) {
+            self.earlier_update = stored.update_status.as_ref().and_then(|update| update.started_at.clone());
+        }
+    }
+
+    /// Why no wait can lead to what was asked for.
+    fn contradiction(&self, live: &Live) -> Option<String> {
+        let service = &live.service;
+        let update = service.update_status.as_ref();
+        if let Some(update) = update.filter(|it| is_rolled_back(service) && it.started_at != self.earlier_update) {
+            return Some(format!("its update was rolled back: {}{}", update.message, self.error(live)));
+        }
+        let least = if is_job(&service.spec) { self.count } else { self.count.min(1) };
+        let now = count(&service.spec)
+            .filter(|now| *now < least && service.autoscale.is_none() && service.schedule.is_none())?;
+        Some(format!("it is scaled to {now}: `meshctl service scale {}={}` undoes that", service.spec.name, self.count))
     }
 
     /// `timeout` counts from the last progress; zero is none.
     pub(super) fn verdict(&self, live: &Live, timer: &mut Timer, timeout: Duration, now: Duration) -> Verdict {
         let Live { service, condition } = live;
-        // Its runs say nothing of its new spec.
-        if service.schedule.is_some() {
+        if let Some(why) = self.contradiction(live) {
+            return Verdict::Failed(why);
+        }
+        // The runs of a scheduled job say nothing of its new spec.
+        if service.schedule.is_some() && condition.reason != ServiceReason::NoAddress {
             return Verdict::Proven;
         }
         let update = service.update_status.clone().unwrap_or_default();
-        if is_rolled_back(service) && update.started_at != self.earlier_update {
-            return Verdict::Failed(format!("its update was rolled back: {}{}", update.message, self.error(live)));
-        }
-        // A one-shot service that had done its work before, and that the deployment has not started again.
-        if (condition.state, condition.reason, condition.running) == (ServiceState::Degraded, ServiceReason::Exited, 0)
-            && condition.task_id == self.earlier_exit
-        {
-            return Verdict::Proven;
-        }
-        // The tasks of a job that keeps failing are no progress.
-        let is_crash = matches!(condition.reason, ServiceReason::TaskFailed | ServiceReason::CrashLoop);
-        let seen = if is_crash {
-            (condition.done, ServiceReason::Starting, String::new())
-        } else {
-            (condition.done, condition.reason, condition.task_id.clone())
-        };
-        timer.unmoved.take_if(|(before, _)| *before != seen);
-        let waited = now.saturating_sub(timer.unmoved.get_or_insert((seen, now)).1);
+        timer.progress.take_if(|(most, _)| condition.done > *most);
+        let stalled = now.saturating_sub(timer.progress.get_or_insert((condition.done, now)).1);
+        let obstacle = (condition.reason, condition.task_id.clone());
+        timer.obstacle.take_if(|(before, _)| *before != obstacle);
+        let waited = now.saturating_sub(timer.obstacle.get_or_insert((obstacle, now)).1);
         timer.converged_at = condition.state.has_converged().then(|| timer.converged_at.unwrap_or(now));
         if let Some(since) = timer.converged_at {
             // With `failure_action: continue` an update completes whatever its tasks do.
@@ -130,20 +143,21 @@ impl Step {
             _ if condition.is_paused => Duration::ZERO,
             ServiceReason::GivenUp | ServiceReason::Exited => Duration::ZERO,
             // A job follows its restart policy.
-            ServiceReason::CrashLoop if !is_job(&service.spec) && condition.last_crash != self.earlier_crash => {
+            ServiceReason::CrashLoop if !is_job(&service.spec) && !self.is_earlier(&condition.last_crash) => {
                 Duration::ZERO
             }
             ServiceReason::LostAllNodes if waited >= PLACEMENT_TIMEOUT => {
                 return Verdict::Failed("it has lost all its tasks, because no node meets its constraints".to_owned());
             }
             ServiceReason::NoNode => UNSCHEDULABLE_TIMEOUT,
+            ServiceReason::NoAddress if condition.state != ServiceState::Progressing => UNSCHEDULABLE_TIMEOUT,
             ServiceReason::NodeAway => RESTART_TIMEOUT,
             _ => Duration::MAX,
         };
         match (waited >= patience, timeout.as_secs()) {
             (true, _) if condition.error.is_empty() => Verdict::Failed("a task has stopped".to_owned()),
             (true, _) => Verdict::Failed(condition.error.clone()),
-            (false, seconds) if seconds == 0 || waited <= timeout => Verdict::Open,
+            (false, seconds) if seconds == 0 || stalled <= timeout => Verdict::Open,
             (false, seconds) if self.stage == Stage::Awaited => {
                 Verdict::Failed(format!("not ready after {seconds} seconds (--wait-timeout){}", self.error(live)))
             }
@@ -153,23 +167,52 @@ impl Step {
         }
     }
 
+    /// Whether this task had crashed before it was submitted.
+    fn is_earlier(&self, task: &str) -> bool {
+        !task.is_empty() && task == self.earlier_crash
+    }
+
     /// What goes wrong since it was submitted, after a colon.
     pub(super) fn error(&self, Live { condition, .. }: &Live) -> String {
-        let is_earlier = !self.earlier_crash.is_empty() && condition.task_id == self.earlier_crash;
-        if condition.error.is_empty() || is_earlier { String::new() } else { format!(": {}", condition.error) }
+        let is_silent = condition.error.is_empty() || self.is_earlier(&condition.task_id);
+        if is_silent { String::new() } else { format!(": {}", condition.error) }
     }
 
     pub(super) fn status(&self, live: &Live) -> String {
-        let mode = &live.service.spec.mode;
-        let wanted = mode
-            .replicated
-            .as_ref()
-            .map(|it| it.replicas)
-            .or(mode.replicated_job.as_ref().map(|it| it.total_completions));
         // A global update creates its tasks one by one, so they tell no total.
-        let total = wanted.map(|wanted| format!(" out of {}", wanted.unwrap_or(1))).unwrap_or_default();
+        let total = count(&live.service.spec).map(|wanted| format!(" out of {wanted}")).unwrap_or_default();
         let state = if is_job(&live.service.spec) { "complete" } else { "running" };
         format!("{}{total} tasks {state}{}", live.condition.done, self.error(live))
+    }
+}
+
+/// Judges a service that no planner drives, as a deployment would.
+pub struct Trial {
+    step: Step,
+    timer: Timer,
+}
+
+impl Trial {
+    /// For a service that has just got its spec. `before` is None if it is new.
+    pub fn new(before: Option<&Live>, stored: &Live) -> Self {
+        let mut step =
+            Step { is_changed: true, count: count(&stored.service.spec).unwrap_or_default(), ..Step::default() };
+        step.begin(Stage::Submitted, before);
+        Self { step, timer: Timer::default() }
+    }
+
+    /// The user has asked for the rollback that this service is in.
+    pub fn accept_rollback(&mut self, stored: &Live) {
+        self.step.accept_rollback(&stored.service);
+    }
+
+    /// None until the service has stayed converged, or has failed. A `timeout` of zero is none.
+    pub fn verdict(&mut self, live: &Live, timeout: Duration, now: Duration) -> Option<Result<(), String>> {
+        match self.step.verdict(live, &mut self.timer, timeout, now) {
+            Verdict::Open | Verdict::Ready => None,
+            Verdict::Proven => Some(Ok(())),
+            Verdict::Failed(why) => Some(Err(why)),
+        }
     }
 }
 
@@ -187,10 +230,10 @@ fn a_service_must_stay_ready_and_may_not_wait_for_ever() {
         ("rollback_paused old", json!({"State": "failed", "IsPaused": true}), "1 Failed"),
         (" ", json!({"State": "idle", "Reason": "no_eligible_node"}), "5 Proven"),
         (" ", json!({"State": "degraded", "Reason": "lost_all_nodes"}), "5 Failed"),
-        (" ", json!({"State": "degraded", "Reason": "exited", "TaskID": "old"}), "0 Proven"),
-        (" ", json!({"State": "degraded", "Reason": "exited", "TaskID": "new"}), "0 Failed"),
-        (" ", json!({"State": "degraded", "Reason": "exited", "TaskID": "old", "Running": 1}), "0 Failed"),
-        (" ", json!({"State": "failed", "Reason": "exited", "TaskID": "old"}), "0 Failed"),
+        (" ", json!({"State": "complete"}), "0 Proven"),
+        (" ", json!({"State": "failed", "Reason": "exited"}), "0 Failed"),
+        (" ", json!({"State": "failed", "Reason": "no_address"}), "30 Failed"),
+        (" ", json!({"State": "failed", "Reason": "crash_loop"}), "0 Failed"),
         (" ", json!({"State": "failed", "Reason": "no_node"}), "30 Failed"),
         (" ", json!({"State": "failed", "Reason": "node_away"}), "130 Failed"),
         (" ", json!({"State": "failed", "Reason": "home_away"}), "201 Failed"),
@@ -204,7 +247,6 @@ fn a_service_must_stay_ready_and_may_not_wait_for_ever() {
         let step = Step {
             is_changed: true,
             earlier_crash: "old".into(),
-            earlier_exit: "old".into(),
             earlier_update: Some("old".into()),
             ..Step::default()
         };
@@ -213,4 +255,18 @@ fn a_service_must_stay_ready_and_may_not_wait_for_ever() {
         let (at, found) = all.find(|(_, it)| !matches!(it, Verdict::Open | Verdict::Ready)).unwrap();
         assert!(format!("{at} {found:?}").starts_with(expected), "{update} {:?}: {at} {found:?}", live.condition);
     }
+}
+
+#[test]
+fn only_a_new_highest_count_restarts_the_timeout() {
+    let service = std::sync::Arc::new(Service::default());
+    let (step, mut timer) = (Step::default(), Timer::default());
+    let has_failed = |at: &u64| {
+        let (done, reason) =
+            if at.is_multiple_of(2) { (0, ServiceReason::TaskFailed) } else { (1, ServiceReason::Starting) };
+        let condition = mesh_api_types::Condition { done, reason, task_id: at.to_string(), ..Default::default() };
+        let live = Live { service: service.clone(), condition };
+        step.verdict(&live, &mut timer, Duration::from_secs(15), Duration::from_secs(*at)) != Verdict::Open
+    };
+    assert_eq!((0..100).find(has_failed), Some(17));
 }

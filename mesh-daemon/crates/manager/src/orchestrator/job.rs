@@ -1,6 +1,7 @@
 //! Replicated and global jobs, whose tasks run to completion.
 //!
-//! A new iteration removes the unfinished tasks of the previous one. Each spec change starts one, unless the job has a `schedule`.
+//! A new iteration stops the unfinished tasks of the previous one. A spec change starts one, unless the job has a `schedule` or only
+//! mesh's labels have changed.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use super::super::action::Action;
 use super::slot::{Slot, SlotId, is_live};
 use super::{Context, Plan};
 
-/// Records the current iteration and removes the tasks of earlier ones. Those that have ended become history, with their logs.
+/// Records the current iteration and stops the tasks of earlier ones. Those that have reached a node become history, with their logs.
 pub(super) fn begin(context: &Context<'_>, service: &Service, slots: &BTreeMap<SlotId, Slot>, plan: &mut Plan) {
     let iteration = service.iteration();
     if service.job_status.map(|status| status.iteration) != Some(iteration) {
@@ -23,7 +24,7 @@ pub(super) fn begin(context: &Context<'_>, service: &Service, slots: &BTreeMap<S
     }
     let old = slots.values().flat_map(|slot| &slot.tasks).filter(|task| !is_of_run(service, task));
     for task in old {
-        let state = if task.status.state.is_terminal() { TaskState::Shutdown } else { TaskState::Remove };
+        let state = if task.status.state >= TaskState::Assigned { TaskState::Shutdown } else { TaskState::Remove };
         plan.actions.extend((task.desired_state < state).then_some(Action::SetDesiredState { task: task.id, state }));
     }
 }

@@ -217,6 +217,7 @@ fn fill_slots<'a>(context: &mut Context<'a>, service: &Service, plan: &mut Plan)
     match service.mode() {
         ServiceMode::Replicated { replicas } => replicated::plan(context, service, slots, replicas, plan),
         ServiceMode::Global => global::plan(context, service, slots, plan),
+        ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob if service.is_between_runs() => Vec::new(),
         ServiceMode::ReplicatedJob { max_concurrent, total_completions } => {
             job::begin(context, service, slots, plan);
             job::replicated(context, service, slots, (max_concurrent, total_completions), plan);

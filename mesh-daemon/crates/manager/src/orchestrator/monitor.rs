@@ -78,7 +78,7 @@ pub(super) fn earlier_failure(service: &Service, task: &Task) -> Option<Timestam
     task.history.first_failure.filter(|at| *at >= begun && task.spec_version == service.spec_version)
 }
 
-/// Whether the task has ended by itself since the update began. A successful exit is a failure too, unless the service is periodic.
+/// Whether the task has ended by itself since the update began. A successful exit is a failure too, unless its program is meant to end.
 /// Earlier failures do not count, so that submitting the same spec resumes a paused update.
 fn has_failed(service: &Service, task: &Task, begun: Option<Timestamp>) -> bool {
     let is_since = Some(task.meta.created_at) >= begun || (is_live(task) && Some(task.meta.updated_at) > begun);

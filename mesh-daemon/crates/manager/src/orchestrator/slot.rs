@@ -70,7 +70,7 @@ pub(super) fn has_ended_by_itself(task: &Task) -> bool {
 
 /// Whether the task is a run of a periodic service that has ended well.
 pub(super) fn is_good_run(service: &Service, task: &Task) -> bool {
-    task.status.state == TaskState::Complete && service.spec.is_periodic()
+    task.status.state == TaskState::Complete && (service.spec.is_periodic() || service.is_one_shot())
 }
 
 /// Whether the scheduler has found no node for the task.

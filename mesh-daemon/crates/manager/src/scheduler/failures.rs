@@ -7,6 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::meta::Version;
+use mesh_model::service::PERIODIC_DELAY;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 
@@ -37,10 +38,13 @@ impl Failures {
         failures
     }
 
-    /// The failures that the successor of a task inherits.
+    /// The failures that the successor of a task inherits. An early exit with 0 is one.
     #[must_use]
     pub fn after(task: &Task, now: Timestamp) -> Vec<(NodeId, Timestamp)> {
-        let own = task.node_id.filter(|_| matches!(task.status.state, TaskState::Failed | TaskState::Rejected));
+        let is_early =
+            task.status.state == TaskState::Complete && task.was_brief() && task.spec.restart.delay < PERIODIC_DELAY;
+        let own =
+            task.node_id.filter(|_| is_early || matches!(task.status.state, TaskState::Failed | TaskState::Rejected));
         let mut all: Vec<_> = recent(task, now).chain(own.map(|node| (node, now))).collect();
         all.drain(..all.len().saturating_sub(MAX_PER_SLOT));
         all

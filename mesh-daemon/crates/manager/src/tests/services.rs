@@ -366,6 +366,20 @@ fn a_job_runs_to_its_number_so_many_at_once_and_again_when_it_changes() {
 }
 
 #[test]
+fn a_run_that_another_replaces_stays_as_history() {
+    let mut world = Fixture::new(2);
+    world.last_state = Some(TaskState::Running);
+    world.with_service(|spec| spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 });
+    let first = world.tasks()[0].id;
+    world.change(|spec| spec.task.force_update += 1);
+    assert!(
+        world.tasks().iter().any(|task| (task.id, task.desired_state) == (first, TaskState::Shutdown)),
+        "{:?}",
+        world.states()
+    );
+}
+
+#[test]
 fn a_job_that_may_not_restart_is_given_up_with_its_node() {
     let mut world = Fixture::new(2);
     world.last_state = Some(TaskState::Running);

@@ -121,12 +121,14 @@ pub(crate) fn latest(view: &Tables) -> impl Iterator<Item = types::Deployment> {
 
 /// The deployments that are under way, and those that have left half a release which nobody has touched since.
 pub(crate) fn findings(view: &Tables) -> impl Iterator<Item = Finding> {
-    latest(view).filter_map(|types::Deployment { id, stack, state, pending, .. }| {
+    latest(view).filter_map(|types::Deployment { id, stack, state, pending, left, .. }| {
         let (version, word) =
             (view.deployments().get(id.parse().ok()?)?.meta.version, types::word(state).replace('_', " "));
         let has_services = view.services().iter().any(|it| it.spec.annotations.labels.get(STACK_LABEL) == Some(&stack));
         let is_left =
             |name: &&String| has_services && view.services().named(name).is_none_or(|it| it.spec_version < version);
+        let is_untouched = |name: &String| view.services().named(name).is_some_and(|it| it.spec_version <= version);
+        let left = Vec::from_iter(left.into_iter().filter(is_untouched));
         let (found, other) = match state {
             DeploymentState::Paused => {
                 (format!("that of stack {stack} is paused, because the swarm was restored"), "cancel")
@@ -135,6 +137,10 @@ pub(crate) fn findings(view: &Tables) -> impl Iterator<Item = Finding> {
                 return Some(Finding::ok("deployment", format!("that of stack {stack} is {word}")));
             }
             DeploymentState::Superseded => return None,
+            _ if !left.is_empty() => {
+                let failed = format!("that of stack {stack} has ended as {word}, and these services keep its release");
+                (format!("{failed}: {}", left.join(", ")), "rollback")
+            }
             _ => (
                 format!(
                     "that of stack {stack} has ended as {word} before {} got its spec",

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use mesh_base::access_rule::is_label;
-use mesh_deployment::planner::{Applied, Change, Planner, Progress, Purpose, Timers, World};
+use mesh_deployment::planner::{Applied, Change, Planner, Progress, Timers, World};
 use mesh_model::deployment::Deployment;
 use mesh_model::id::{RevisionId, ServiceId};
 use mesh_model::network::Network;
@@ -140,8 +140,7 @@ impl Step<'_> {
             Change::Conclude(number, outcome) => revisions::conclude(tx, stack, *number, outcome)?,
             Change::Put(spec, purpose, auth) => {
                 let (id, none) = (self.id_of(&spec.name).unwrap_or(ServiceId::from_u128(id)), Survey::default());
-                let (origin, found) =
-                    (Origin::of(spec, *purpose == Purpose::FinalRule), self.found.get(&spec.name).unwrap_or(&none));
+                let (origin, found) = (Origin::of(spec, Some(*purpose)), self.found.get(&spec.name).unwrap_or(&none));
                 let groups = &Vec::from_iter(self.request.release.services.values().filter_map(volumes_of));
                 return Put { id, spec, origin, auth: auth.as_deref(), found, groups }.apply(tx, names, now);
             }

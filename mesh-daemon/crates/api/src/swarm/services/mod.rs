@@ -21,13 +21,12 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use mesh_deployment::condition::{self, task_count};
+use mesh_deployment::planner::Purpose;
 use mesh_model::id::ServiceId;
 use mesh_model::meta::Version;
 use mesh_model::network::Network;
 use mesh_model::payload::Payload;
-use mesh_model::service::{
-    JobStatus, PORT_LABEL, PublishMode, Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus,
-};
+use mesh_model::service::{JobStatus, KeptRun, PORT_LABEL, PublishMode, Service, ServiceMode, ServiceSpec};
 use mesh_store::{self as store, Tables, Tx};
 use mesh_volume::Survey;
 
@@ -45,6 +44,9 @@ use crate::swarm::{access_rules, ignored, previous_spec};
 use crate::{ApiContext, types};
 
 type Api = State<Arc<ApiContext>>;
+
+/// The first cluster format with [`KeptRun`].
+const KEPT_RUNS_FORMAT: u32 = 9;
 
 const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
 
@@ -301,7 +303,9 @@ pub(crate) async fn update(
         Some(other) => return Err(Error::bad(format!("unrecognized rollback option {other}"))),
     };
     let sent = spec.mode.replicated.as_ref().and_then(|mode| mode.replicas).filter(|_| !is_rollback);
-    let origin = previous_spec::Origin::of(&spec, params.get("mesh-amend") == Some("true"));
+    let purposes = [("mesh-amend", Purpose::FinalRule), ("mesh-rollback", Purpose::Rollback)];
+    let purpose = purposes.into_iter().find(|(name, _)| params.flag(name)).map(|(_, purpose)| purpose);
+    let origin = previous_spec::Origin::of(&spec, purpose);
     let (mut spec, view) = (spec.with_defaults(), api.store()?.view());
     if !is_rollback {
         validate::spec(&spec)?;
@@ -390,7 +394,7 @@ fn replace(
     auth: &auth::AuthChange,
     now: jiff::Timestamp,
 ) -> Result<Service, Error> {
-    let mut spec = spec.clone();
+    let (sent_force, mut spec) = (spec.task_template.force_update, spec.clone());
     autoscale::keep_count(&mut spec, Some(&service));
     let mut spec = resolve(tx, &spec)?;
     spec.task.registry_auth = auth.of(&service);
@@ -406,7 +410,14 @@ fn replace(
     conflicts::check_ingress(tx, &spec)?;
     rejection::check(tx, &spec, Some(&service))?;
     let before = service.clone();
-    restart_job(&mut service, now);
+    // The stored count is also raised by each repetition of a job without a schedule.
+    let forced = |it: &Service| convert::service(it).spec.task_template.force_update;
+    if service.spec.mode.is_job() && sent_force == forced(&before) && can_keep_run(tx, &service.spec, &spec) {
+        spec.task.force_update = service.spec.task.force_update;
+        keep_run(&mut service);
+    } else {
+        restart_job(&mut service, now);
+    }
     if service.spec.mode.is_job() && service.schedule_status.is_none() && is_repeated(&service.spec, &spec) {
         // Only a new spec is a new iteration. This one is not worth a rollback.
         service.spec.task.force_update = service.spec.task.force_update.wrapping_add(1);
@@ -414,9 +425,7 @@ fn replace(
         previous_spec::set_spec(tx, &mut service, spec, origin, now);
     }
     service.follow_schedule(Some(&before), now);
-    // The stored count is also raised by each repetition of a job without a schedule.
-    let forced = |it: &Service| convert::service(it).spec.task_template.force_update;
-    if service.schedule_status.is_some() && forced(&service) > forced(&before) {
+    if service.schedule_status.is_some() && sent_force > forced(&before) {
         service.begin_run(now);
     }
     conflicts::check_size(&service)?;
@@ -430,8 +439,21 @@ fn is_repeated(stored: &ServiceSpec, sent: &ServiceSpec) -> bool {
     sent == *stored
 }
 
-/// Every update of a job without a schedule runs it again, also one that changes nothing.
+/// Whether a job's new spec is no reason to run it. A manager that does not know [`KeptRun`] would never end one.
+fn can_keep_run(view: &Tables, stored: &ServiceSpec, sent: &ServiceSpec) -> bool {
+    view.cluster().is_some_and(|cluster| cluster.format >= KEPT_RUNS_FORMAT)
+        && previous_spec::differs_in_own_labels_only(stored, sent)
+}
+
+fn keep_run(service: &mut Service) {
+    let (iteration, is_over) = (service.iteration(), service.is_between_runs());
+    service.kept_run = Some(KeptRun { iteration, is_over });
+    service.job_status.iter_mut().for_each(|status| status.iteration = iteration);
+}
+
+/// Every other update of a job without a schedule runs it again, also one that changes nothing.
 fn restart_job(service: &mut Service, now: jiff::Timestamp) {
+    service.kept_run = None;
     if let Some(job) = &mut service.job_status {
         *job = JobStatus { iteration: service.meta.version, last_execution: Some(now) };
     }
@@ -450,12 +472,7 @@ fn roll_back(tx: &Tx, mut service: Service, now: jiff::Timestamp) -> Result<Serv
     service.follow_schedule(Some(&stored), now);
     service.previous_spec_version = Some(service.spec_version);
     service.previous_spec = Some(Box::new(before));
-    service.update_status = Some(UpdateStatus {
-        state: UpdateState::RollbackStarted,
-        started_at: Some(now),
-        completed_at: None,
-        message: "manually requested rollback".to_owned(),
-    });
+    service.update_status = Some(previous_spec::requested_rollback(now));
     Ok(service)
 }
 

@@ -3,7 +3,10 @@
 use std::cell::Cell;
 use std::path::Path;
 
+use super::ambiguity::Doubts;
+use super::budget::Budget;
 use super::diagnostics::Diagnostics;
+use super::error::Span;
 use super::interpolation::Environment;
 
 /// The project directory, the user's environment, and where errors go.
@@ -11,12 +14,21 @@ use super::interpolation::Environment;
 pub(super) struct LoadContext<'a> {
     pub(super) folder: &'a Path,
     pub(super) environment: &'a Environment,
+    /// The variables that only the stack's `.env` sets.
+    pub(super) unread: &'a Environment,
     pub(super) diagnostics: &'a Diagnostics,
+    pub(super) doubts: &'a Doubts,
+    pub(super) budget: &'a Budget,
     /// The number of ports so far.
     pub(super) ports: &'a Cell<usize>,
 }
 
 impl LoadContext<'_> {
+    /// Spends from the budget, and reports if that has run out.
+    pub(super) fn pays(&self, at: &Span, bytes: usize) -> bool {
+        self.budget.spend(at, || bytes).map_err(|error| self.diagnostics.push(error)).is_ok()
+    }
+
     pub(super) fn path(&self, text: &str) -> String {
         let home = self.environment.get("HOME");
         let text = match (text.strip_prefix('~'), home) {

@@ -6,8 +6,10 @@ use std::collections::BTreeSet;
 use super::error::{ComposeError, Span};
 use super::spanned::{Node, Value};
 
-/// Maximum number of errors in a report; the others are counted.
+/// Maximum number of errors in a report; a last line tells of the others.
 const MAX_REPORTED: usize = 100;
+/// Further errors and warnings are dropped.
+const MAX_KEPT: usize = 2000;
 
 /// The errors and warnings so far. Every stage continues after an error, with a zero value in place of the wrong one.
 #[derive(Default)]
@@ -20,7 +22,7 @@ pub(in crate::stack) struct Diagnostics {
 
 impl Diagnostics {
     pub(in crate::stack) fn push(&self, error: ComposeError) {
-        if !error.at.as_ref().is_some_and(|at| self.is_rejected(at)) {
+        if self.errors.borrow().len() < MAX_KEPT && !error.at.as_ref().is_some_and(|at| self.is_rejected(at)) {
             self.errors.borrow_mut().insert(error);
         }
     }
@@ -46,7 +48,12 @@ impl Diagnostics {
     }
 
     pub(super) fn warn(&self, text: String) {
-        self.warnings.borrow_mut().push(text);
+        let mut warnings = self.warnings.borrow_mut();
+        match warnings.len() {
+            ..MAX_KEPT => warnings.push(text),
+            MAX_KEPT => warnings.push("further warnings are left out".to_owned()),
+            _ => {}
+        }
     }
 
     pub(in crate::stack) fn take_warnings(&self) -> Vec<String> {
@@ -58,7 +65,7 @@ impl Diagnostics {
         let errors = self.errors.borrow();
         let mut lines: Vec<_> = errors.iter().take(MAX_REPORTED).map(ToString::to_string).collect();
         if errors.len() > MAX_REPORTED {
-            lines.push(format!("and {} more errors", errors.len() - MAX_REPORTED));
+            lines.push("and more errors".to_owned());
         }
         if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }
     }

@@ -1,15 +1,38 @@
-//! Reads the variables of an included project as Compose does: unlike `docker stack`, it removes quotes and comments, and expands variables.
+//! Reads a file of variables as Compose does: unlike `docker stack`, it removes quotes and comments, and expands variables.
 
 use std::collections::BTreeSet;
 
+use super::super::super::input;
+use super::budget::NODE_BYTES;
 use super::interpolation::{Environment, substitute};
 
 /// A longer value is not expanded: each line could double it.
 const MAX_VALUE_BYTES: usize = 4096;
+/// Nor is any value once the file has expanded to this.
+const MAX_EXPANDED_BYTES: usize = 16 << 20;
+
+/// The variables that only this file sets. None if there is no such file, or it cannot be read.
+pub(super) fn unread(path: &str, environment: &Environment) -> Environment {
+    let mut found = Environment::new();
+    if std::path::Path::new(path).is_file() {
+        add(
+            &input::read_file(path).and_then(|bytes| input::decode(&bytes)).unwrap_or_default(),
+            environment,
+            &mut found,
+        );
+    }
+    found.retain(|name, _| !environment.contains_key(name));
+    found
+}
+
+/// About how much memory variables take.
+pub(super) fn bytes(variables: &Environment) -> usize {
+    variables.iter().map(|(name, value)| NODE_BYTES + name.len() + value.len()).sum()
+}
 
 /// Adds the variables of a file to those `found` so far. In a value, those of the `outer` project come first.
 pub(super) fn add(text: &str, outer: &Environment, found: &mut Environment) {
-    let mut known = Environment::from_iter(found.clone().into_iter().chain(outer.clone()));
+    let mut added = 0;
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let mut rest = text.trim_start();
     while !rest.is_empty() {
@@ -21,9 +44,11 @@ pub(super) fn add(text: &str, outer: &Environment, found: &mut Environment) {
         let (name, start) =
             (line[..at].trim_start_matches("export ").trim(), rest[at + 1..].trim_start_matches([' ', '\t']));
         let (value, is_literal, after) = value(start);
-        let expanded = (!is_literal).then(|| substitute(&value, &known, &mut BTreeSet::new()).ok()).flatten();
+        let known = |name: &str| outer.get(name).or(found.get(name)).map(String::as_str);
+        let expands = !is_literal && added < MAX_EXPANDED_BYTES;
+        let expanded = expands.then(|| substitute(&value, &known, &mut BTreeSet::new()).ok()).flatten();
+        added += expanded.as_ref().map_or(0, String::len);
         let value = expanded.filter(|it| it.len() <= MAX_VALUE_BYTES).unwrap_or(value);
-        known.extend((!outer.contains_key(name)).then(|| (name.to_owned(), value.clone())));
         found.insert(name.to_owned(), value);
         rest = after.trim_start();
     }

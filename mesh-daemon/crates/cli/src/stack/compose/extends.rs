@@ -78,7 +78,8 @@ impl Resolver<'_> {
     /// The normalised service as its file has it, and the paths below it that discard what it inherits. The rest of another file is
     /// not checked.
     fn find(&mut self, from: &Node, name @ (file, key): &Name) -> Result<(Node, Vec<Vec<String>>), ComposeError> {
-        let of = |tree: &Node| tree.get("services")?.get(key).cloned();
+        let budget = self.context.budget;
+        let copy = |service: &Node| budget.spend(&from.at, || service.bytes()).map(|()| service.clone());
         let own = |all: &Resets| {
             all.iter()
                 .filter_map(|path| path.strip_prefix(&["services".to_owned(), key.clone()]).map(<[_]>::to_vec))
@@ -89,21 +90,23 @@ impl Resolver<'_> {
             ComposeError::at(&from.at, format!("cannot extend service \"{key}\": it is not defined{place}"))
         };
         let Some(path) = file else {
-            let service = self.trees.into_iter().find_map(of).ok_or_else(undefined)?;
-            return self.loader.admit(from, &service).map(|()| (service, own(self.resets)));
+            let service =
+                self.trees.into_iter().find_map(|tree| tree.below(&["services", key])).ok_or_else(undefined)?;
+            return Ok((copy(service)?, own(self.resets)));
         };
         if !self.loader.extended.contains_key(path) {
             let document =
-                parse(&[self.loader.read(from, &path.display().to_string())?])?.pop().ok_or_else(undefined)?;
+                parse(&[self.loader.read(from, &path.display().to_string())?], budget)?.pop().ok_or_else(undefined)?;
             self.loader.extended.insert(path.clone(), Rc::new(document));
         }
         let document = self.loader.extended.get(path).map(Rc::clone).ok_or_else(undefined)?;
-        let (service, mut alone) = (of(&document.root).ok_or_else(undefined)?, from.with_value(Value::Map(Map::new())));
-        self.loader.admit(from, &service)?;
+        let service = copy(document.root.below(&["services", key]).ok_or_else(undefined)?)?;
+        let mut alone = from.with_value(Value::Map(Map::new()));
         alone.set(&["services", key], service);
         let context = LoadContext { folder: folder_of(name, self.context.folder), ..*self.context };
         self.loader.prepare(&mut alone, &context);
-        Ok((of(&alone).ok_or_else(undefined)?, own(&document.resets)))
+        let service = alone.get_mut("services").and_then(|services| services.take(key));
+        Ok((service.ok_or_else(undefined)?, own(&document.resets)))
     }
 }
 

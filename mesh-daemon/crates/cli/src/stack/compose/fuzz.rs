@@ -72,7 +72,9 @@ fn compose_file() {
     // The largest number of ports that a file may expand to takes most of it.
     Target::new(SEEDS).mutations(300).max_heap_bytes(512 << 20).run_text(move |text| {
         let files = Vec::from_iter(text.split(NEXT_FILE));
-        if files.iter().any(|text| spanned::parse("", text).is_ok_and(|document| names_a_file(&document.root))) {
+        if files.iter().any(|text| {
+            spanned::parse("", text, &Default::default()).is_ok_and(|document| names_a_file(&document.root))
+        }) {
             return;
         }
         match convert(&files, folder.path()) {
@@ -125,10 +127,19 @@ fn dotenv() {
 #[test]
 fn interpolation() {
     let seeds = ["a $TAG ${TOK}b $$c", "${NONE:-${EMPTY:-${TAG}}/a}", "${TAG:+-v$HOME}${EMPTY+c}", "${NONE:?why}"];
-    let (root, environment) = (spanned::parse("a.yml", "text").unwrap().root, environment());
+    let (root, environment) = (spanned::parse("a.yml", "text", &Default::default()).unwrap().root, environment());
     let put = move |text: &str| {
         let (mut node, diagnostics) = (root.with_text(text), Diagnostics::default());
-        interpolation::put(&mut node, "key", &environment, &mut BTreeSet::new(), &diagnostics);
+        let context = super::context::LoadContext {
+            folder: Path::new("/"),
+            environment: &environment,
+            unread: &Environment::new(),
+            diagnostics: &diagnostics,
+            doubts: &Default::default(),
+            budget: &Default::default(),
+            ports: &0.into(),
+        };
+        interpolation::put(&mut node, "key", &context, &mut BTreeSet::new());
         assert_eq!(node.text().is_some(), diagnostics.check().is_ok());
         node.text().map(str::to_owned)
     };

@@ -4,8 +4,39 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::spanned::{Map, Node, Value};
 
-/// Merges `later` into `base`, and a service that both have by `service`.
-pub(super) fn merge_into(base: &mut Node, later: Node, service: fn(&mut Node, Node)) {
+/// Whose rules a merge follows: those of `docker stack` for several `-c`, or those of Compose for `include`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Dialect {
+    Stack,
+    Compose,
+}
+
+/// What makes two items of a list the same.
+type MergeKey = fn(&Node) -> Option<String>;
+
+/// The settings of networks and volumes that say where data is or who reaches it.
+const WEIGHTY: [&str; 4] = ["name", "external", "internal", "driver_opts"];
+
+/// Those that `base` has for an object which `later` declares without them: the section, the key, the later object and the setting.
+pub(super) fn omitted_settings<'a>(
+    base: &Node,
+    later: &'a Node,
+) -> Vec<(&'static str, &'a String, &'a Node, &'static str)> {
+    let mut all = Vec::new();
+    for section in ["networks", "volumes"] {
+        let objects = later.get(section).and_then(Node::map).into_iter().flatten();
+        for (key, object) in objects.filter(|(_, object)| object.get("external").is_none()) {
+            let is_set =
+                |setting: &str| base.below(&[section, key, setting]).is_some_and(|it| it.value != Value::Bool(false));
+            let omitted = WEIGHTY.into_iter().find(|setting| is_set(setting) && object.get(setting).is_none());
+            all.extend(omitted.map(|setting| (section, key, object, setting)));
+        }
+    }
+    all
+}
+
+/// Merges `later` into `base`.
+pub(super) fn merge_into(base: &mut Node, later: Node, dialect: Dialect) {
     let Value::Map(later) = later.value else { return };
     let Some(base) = base.map_mut() else { return };
     for (section, node) in later {
@@ -18,17 +49,49 @@ pub(super) fn merge_into(base: &mut Node, later: Node, service: fn(&mut Node, No
                 let Some(before) = before.map_mut() else { continue };
                 for (name, later) in services {
                     match before.get_mut(&name) {
+                        Some(before) if dialect == Dialect::Compose => extend(before, later),
                         Some(before) => service(before, later),
                         None => drop(before.insert(name, later)),
                     }
                 }
             }
-            // Networks, volumes, secrets and configs are replaced whole.
             (_, Value::Map(objects)) => match before.map_mut() {
+                Some(before) if dialect == Dialect::Compose => merge_objects(before, objects),
+                // `docker stack` replaces networks, volumes, secrets and configs whole.
                 Some(before) => before.extend(objects),
                 None => before.value = Value::Map(objects),
             },
             (_, value) => before.value = value,
+        }
+    }
+}
+
+/// Merges networks, volumes, secrets or configs key by key.
+fn merge_objects(base: &mut Map, later: Map) {
+    for (key, mut object) in later {
+        let Some(before) = base.get_mut(&key) else {
+            base.insert(key, object);
+            continue;
+        };
+        // The name that `external` alone has given it is only a default.
+        if object
+            .get("name")
+            .zip(object.get("external"))
+            .is_some_and(|(name, external)| name.at == external.at && name.text() == Some(&key))
+            && before.get("name").is_some()
+        {
+            object.take("name");
+        }
+        let pools = object.get_mut("ipam").and_then(|ipam| ipam.take("config"));
+        merge_deep(before, object);
+        for pool in pools.iter().flat_map(Node::items) {
+            let known = before.get_mut("ipam").and_then(|ipam| ipam.get_mut("config")).map(|list| &mut list.value);
+            let is_same =
+                |other: &&mut Node| other.get("subnet").and_then(Node::text) == pool.get("subnet").and_then(Node::text);
+            match known.and_then(|list| if let Value::List(all) = list { all.iter_mut().find(is_same) } else { None }) {
+                Some(known) => merge_deep(known, pool.clone()),
+                None => before.push(&["ipam", "config"], pool.clone()),
+            }
         }
     }
 }
@@ -59,9 +122,13 @@ pub(super) fn extend(base: &mut Node, mut later: Node) {
     if later.get("healthcheck").and_then(|check| check.get("disable")).is_some_and(|it| it.value == Value::Bool(true)) {
         base.take("healthcheck");
     }
-    if let (Some(inherited), Some(own)) = (base.get_mut("devices"), later.get("devices")) {
-        merge_by_key(inherited, own, device_target);
-        later.take("devices");
+    let keys: [(&str, MergeKey); 3] =
+        [("devices", device_target), ("secrets", secret_target), ("configs", config_target)];
+    for (name, key) in keys {
+        if let (Some(inherited), Some(own)) = (base.get_mut(name), later.get(name)) {
+            merge_by_key(inherited, own, key);
+            later.take(name);
+        }
     }
     base.at = later.at.clone();
     // In Compose's order, so that a stack which was piped through Compose has the same spec.
@@ -92,6 +159,19 @@ fn dedup(list: &mut Node) {
 
 fn mount_target(item: &Node) -> Option<String> {
     item.get("target").and_then(Node::plain)
+}
+
+fn secret_target(item: &Node) -> Option<String> {
+    file_target(item, "/run/secrets")
+}
+
+fn config_target(item: &Node) -> Option<String> {
+    file_target(item, "/")
+}
+
+/// The path of a secret or config in the container.
+fn file_target(item: &Node, folder: &str) -> Option<String> {
+    Some(std::path::Path::new(folder).join(item.get("target").or(item.get("source"))?.text()?).display().to_string())
 }
 
 fn device_target(item: &Node) -> Option<String> {

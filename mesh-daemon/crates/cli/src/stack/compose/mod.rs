@@ -7,6 +7,8 @@
 //! crates reject files that Docker accepts, and a JSON schema validator gives neither lines nor Docker's messages. The cost is a
 //! hand-maintained `schema`: a field of a later Compose version is an error until it is listed there.
 
+mod ambiguity;
+mod budget;
 mod context;
 mod depends_on;
 mod diagnostics;
@@ -32,6 +34,7 @@ mod variables;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use self::budget::Budget;
 pub(super) use self::diagnostics::Diagnostics;
 pub(super) use self::error::ComposeError;
 pub(super) use self::error::Span;
@@ -59,19 +62,15 @@ pub(super) struct Stack {
     pub(super) dependencies: Dependencies,
     /// Keys of the services that inactive profiles leave out.
     pub(super) inactive: BTreeSet<String>,
+    /// Keys of the volumes that have their name from an included file, and are declared again without it.
+    pub(super) merged_volumes: BTreeSet<String>,
     pub(super) environment: Environment,
+    pub(super) budget: Budget,
     /// The project directory.
     pub(super) folder: PathBuf,
     pub(super) builds: Builds,
     /// The tree is incomplete while this holds errors.
     pub(super) diagnostics: Diagnostics,
-}
-
-impl Stack {
-    /// Whether some service waits for another, which no file of `docker stack` can ask for.
-    pub(super) fn is_ordered(&self) -> bool {
-        self.dependencies.values().flatten().any(|dependency| dependency.is_awaited)
-    }
 }
 
 /// Loads and merges files. Relative paths are resolved against `folder`. Fails only if a file is no YAML mapping; other
@@ -84,23 +83,32 @@ pub(super) fn load(
     builds: Builds,
 ) -> Result<Stack, ComposeError> {
     let folder = absolute(folder)?;
-    let (diagnostics, ports) = (Diagnostics::default(), 0.into());
-    let context =
-        context::LoadContext { folder: &folder, environment: &environment, diagnostics: &diagnostics, ports: &ports };
+    let (diagnostics, doubts, budget) = (Diagnostics::default(), ambiguity::Doubts::default(), Budget::default());
+    let dotenv = folder.join(".env").display().to_string();
+    let context = context::LoadContext {
+        folder: &folder,
+        environment: &environment,
+        unread: &dotenv::unread(&dotenv, &environment),
+        diagnostics: &diagnostics,
+        doubts: &doubts,
+        budget: &budget,
+        ports: &0.into(),
+    };
     let mut loader = project::Loader::new(builds);
-    let mut tree = loader.project(sources, &context, merge::service)?;
-    lint::unread_dotenv(sources, &context);
+    let mut tree = loader.project(sources, &context, merge::Dialect::Stack)?;
     for name in loader.missing {
         diagnostics.warn(format!("The \"{name}\" variable is not set. Defaulting to a blank string."));
     }
-    shorthands::expand(&mut tree, &diagnostics);
+    shorthands::expand(&mut tree, &context);
     // Jobs come first: the mode of a deployed service cannot change with the active profiles.
     let jobs = depends_on::make_jobs(&mut tree);
     let inactive = profiles::select(&mut tree, profiles, &diagnostics);
     let dependencies = depends_on::graph(&tree, &jobs, &inactive, &diagnostics);
     lint::ineffective_keys(&tree, &diagnostics);
+    doubts.report(&tree, builds, &dotenv, &diagnostics);
     depends_on::shorten(&mut tree);
-    Ok(Stack { tree, dependencies, inactive, environment, folder, builds, diagnostics })
+    let merged_volumes = loader.merged_volumes;
+    Ok(Stack { tree, dependencies, inactive, merged_volumes, environment, budget, folder, builds, diagnostics })
 }
 
 fn absolute(folder: &Path) -> Result<PathBuf, ComposeError> {

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::super::super::input;
+use super::budget::Budget;
 use super::context::LoadContext;
 use super::error::ComposeError;
+use super::merge::Dialect;
 use super::spanned::{self, Document, Node, Value};
 use super::validator::Validator;
 use super::{Builds, Source, dotenv, extends, interpolation, merge, normalize, schema, variables};
@@ -25,38 +27,45 @@ pub(super) struct Loader {
     /// The files that `extends` has named, as they were parsed.
     pub(super) extended: BTreeMap<PathBuf, std::rc::Rc<Document>>,
     files: usize,
-    /// The keys and values that `include` and `extends` have brought.
-    nodes: usize,
+    /// See [`Stack::merged_volumes`](super::Stack::merged_volumes).
+    pub(super) merged_volumes: BTreeSet<String>,
 }
 
 impl Loader {
     pub(super) const fn new(builds: Builds) -> Self {
-        Self { builds, missing: BTreeSet::new(), including: Vec::new(), extended: BTreeMap::new(), files: 0, nodes: 0 }
+        Self {
+            builds,
+            missing: BTreeSet::new(),
+            including: Vec::new(),
+            extended: BTreeMap::new(),
+            files: 0,
+            merged_volumes: BTreeSet::new(),
+        }
     }
 
-    /// Loads files, and merges their services by `merge`.
+    /// Loads files, and merges them by the rules of `dialect`.
     pub(super) fn project(
         &mut self,
         sources: &[Source],
         context: &LoadContext<'_>,
-        merge: fn(&mut Node, Node),
+        dialect: Dialect,
     ) -> Result<Node, ComposeError> {
         let mut merged: Option<Node> = None;
-        for Document { root: mut file, resets } in parse(sources)? {
+        for Document { root: mut file, resets } in parse(sources, context.budget)? {
             self.prepare(&mut file, context);
             let mut included = file.with_value(Value::Map(BTreeMap::new()));
             for entry in file.take("include").iter().flat_map(Node::items) {
                 let project = self.include(entry, context).map_err(|error| context.diagnostics.push(error));
-                project.into_iter().for_each(|project| merge::merge_into(&mut included, project, merge::extend));
+                project.into_iter().for_each(|project| self.merge(&mut included, project, Dialect::Compose, context));
             }
             extends::resolve(self, (&mut file, &resets), &included, context);
             variables::read(&mut file, context);
             resets.iter().for_each(|path| merge::reset(&mut included, path));
-            merge::merge_into(&mut included, file, merge::extend);
+            self.merge(&mut included, file, Dialect::Compose, context);
             match &mut merged {
                 Some(merged) => {
                     resets.iter().for_each(|path| merge::reset(merged, path));
-                    merge::merge_into(merged, included, merge);
+                    self.merge(merged, included, dialect, context);
                 }
                 None => merged = Some(included),
             }
@@ -64,10 +73,30 @@ impl Loader {
         merged.ok_or_else(|| ComposeError::anywhere("specify a Compose file (with --compose-file)"))
     }
 
+    fn merge(&mut self, base: &mut Node, later: Node, dialect: Dialect, context: &LoadContext<'_>) {
+        for (section, key, object, setting) in merge::omitted_settings(base, &later) {
+            match dialect {
+                Dialect::Compose if (section, setting) == ("volumes", "name") => {
+                    _ = self.merged_volumes.insert(key.clone())
+                }
+                Dialect::Compose => {}
+                Dialect::Stack => {
+                    let found = format!(
+                        "{section}.{key} lacks the `{setting}` of an earlier file, which only Compose would keep"
+                    );
+                    context
+                        .diagnostics
+                        .error(&object.at, format!("{found}: repeat it, or drop it with the tag !override"));
+                }
+            }
+        }
+        merge::merge_into(base, later, dialect);
+    }
+
     /// Interpolates, validates and normalises one file.
     pub(super) fn prepare(&mut self, file: &mut Node, context: &LoadContext<'_>) {
         let diagnostics = context.diagnostics;
-        interpolation::put(file, "", context.environment, &mut self.missing, diagnostics);
+        interpolation::put(file, "", context, &mut self.missing);
         let enabled = if self.builds == Builds::Run { schema::BUILD_KEYS } else { &[] };
         Validator { diagnostics, enabled }.check(file, &schema::FILE, "");
         diagnostics.recover(remove_version(file));
@@ -88,18 +117,6 @@ impl Loader {
             name: path.to_owned(),
             text: text.map_err(|why| ComposeError::at(&from.at, format!("{path}: {why}")))?,
         })
-    }
-
-    /// Counts what another file or service brings.
-    pub(super) fn admit(&mut self, from: &Node, brought: &Node) -> Result<(), ComposeError> {
-        self.nodes += if self.nodes > spanned::MAX_NODES { 0 } else { brought.size() };
-        if self.nodes <= spanned::MAX_NODES {
-            return Ok(());
-        }
-        Err(ComposeError::at(
-            &from.at,
-            format!("include and extends bring more than {} keys and values", spanned::MAX_NODES),
-        ))
     }
 
     /// Loads one entry of `include`. It has its own directory and, as in Compose, its own `.env`.
@@ -125,26 +142,27 @@ impl Loader {
         let mut environment = BTreeMap::new();
         for path in entry.get("env_file").map_or(Vec::from_iter(default), paths) {
             dotenv::add(&self.read(entry, &path)?.text, context.environment, &mut environment);
+            context.budget.spend(&entry.at, || dotenv::bytes(&environment))?;
         }
         environment.extend(context.environment.clone());
         self.including.push(identity);
         let project = self.project(
             &sources,
             &LoadContext { folder: &folder, environment: &environment, ..*context },
-            merge::extend,
+            Dialect::Compose,
         );
         self.including.pop();
         let mut project = project?;
         project.take("name");
-        self.admit(entry, &project).map(|()| project)
+        Ok(project)
     }
 }
 
 /// Parses the files. Values that a later file discards are dropped unchecked; those in short syntax go in the merge.
-pub(super) fn parse(sources: &[Source]) -> Result<Vec<Document>, ComposeError> {
+pub(super) fn parse(sources: &[Source], budget: &Budget) -> Result<Vec<Document>, ComposeError> {
     let mut documents: Vec<Document> = Vec::new();
     for source in sources {
-        let document = spanned::parse(&source.name, &source.text)?;
+        let document = spanned::parse(&source.name, &source.text, budget)?;
         if document.root.map().is_none() {
             return Err(ComposeError::at(&document.root.at, "top-level object must be a mapping"));
         }

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use super::diagnostics::Diagnostics;
+use super::budget::Budget;
+use super::context::LoadContext;
 use super::error::ComposeError;
 use super::project::MAX_DEPTH;
 use super::services;
@@ -15,10 +16,10 @@ const DEFAULT_PERIOD_US: u32 = 100_000;
 const MAX_VISITS: usize = 8 * MAX_DEPTH;
 
 /// Expands them in the merged files.
-pub(super) fn expand(tree: &mut Node, diagnostics: &Diagnostics) {
+pub(super) fn expand(tree: &mut Node, &LoadContext { diagnostics, budget, .. }: &LoadContext<'_>) {
     let borrowers = services(tree).filter(|(_, service)| service.get("volumes_from").is_some());
     let borrowed = Vec::from_iter(
-        borrowers.map(|(key, service)| (key.clone(), diagnostics.recover(borrowed(tree, service, &mut 0)))),
+        borrowers.map(|(key, service)| (key.clone(), diagnostics.recover(borrowed(tree, service, &mut 0, budget)))),
     );
     let Some(services) = tree.get_mut("services").and_then(Node::map_mut) else { return };
     for (key, mounts) in borrowed {
@@ -46,7 +47,7 @@ fn add_mount(service: &mut Node, mount: Node) {
 }
 
 /// The mounts that a service gets by `volumes_from`.
-fn borrowed(tree: &Node, service: &Node, visits: &mut usize) -> Result<Vec<Node>, ComposeError> {
+fn borrowed(tree: &Node, service: &Node, visits: &mut usize, budget: &Budget) -> Result<Vec<Node>, ComposeError> {
     let mut all = Vec::new();
     for entry in service.get("volumes_from").into_iter().flat_map(Node::items) {
         let text = entry.text().unwrap_or_default();
@@ -60,14 +61,15 @@ fn borrowed(tree: &Node, service: &Node, visits: &mut usize) -> Result<Vec<Node>
         };
         *visits += 1;
         if *visits > MAX_VISITS {
-            return refuse("it is circular");
+            return refuse(&format!("it is circular, or leads to more than {MAX_VISITS} services"));
         }
+        budget.spend(&entry.at, || lender.get("volumes").map_or(0, Node::bytes))?;
         let own = lender
             .get("volumes")
             .into_iter()
             .flat_map(Node::items)
             .filter(|it| it.get("type").and_then(Node::text) != Some("tmpfs"));
-        let mut mounts = [borrowed(tree, lender, visits)?, own.cloned().collect()].concat();
+        let mut mounts = [borrowed(tree, lender, visits, budget)?, own.cloned().collect()].concat();
         if mounts.is_empty() || mounts.iter().any(|mount| mount.get("source").is_none()) {
             return refuse("tasks share only named volumes and binds: give that service's volumes names");
         }

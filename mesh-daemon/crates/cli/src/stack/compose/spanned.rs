@@ -9,17 +9,19 @@ use serde::ser::{Serialize, Serializer};
 use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::{Error, Location, Spanned, Tagged};
 
+use super::budget::{Budget, NODE_BYTES};
 use super::error::{ComposeError, Span};
 
 /// Maximum number of keys and values in a file: ten thousand services with fifty each.
-pub(super) const MAX_NODES: usize = 500_000;
+const MAX_NODES: usize = 500_000;
 
 /// A value with its position. A mapping entry has the position of its key.
 #[derive(Clone, Debug, PartialEq)]
 pub(in crate::stack) struct Node {
     pub(in crate::stack) at: Span,
     pub(in crate::stack) value: Value,
-    /// What the value lacks of the typed text: a number like `1.10` or `0755`, or the options of a short mount that `docker stack` drops.
+    /// The other form of the value. Of a number like `1.10` or `0755`, that is the typed text, and once it has become that text, the
+    /// number. Of a short mount, it is the options that `docker stack` drops.
     pub(super) literal: Option<Box<str>>,
 }
 
@@ -85,9 +87,25 @@ impl Node {
         &self.get(name).unwrap_or(self).at
     }
 
-    /// The number of its keys and values.
-    pub(super) fn size(&self) -> usize {
-        1 + self.items().iter().chain(self.map().into_iter().flat_map(Map::values)).map(Self::size).sum::<usize>()
+    /// The value at a path of keys.
+    pub(super) fn below(&self, path: &[&str]) -> Option<&Node> {
+        path.iter().try_fold(self, |node, key| node.get(key))
+    }
+
+    /// This node and all below it.
+    pub(super) fn all(&self) -> impl Iterator<Item = &Node> {
+        let mut open = vec![self];
+        std::iter::from_fn(move || {
+            let node = open.pop()?;
+            open.extend(node.items().iter().chain(node.map().into_iter().flat_map(Map::values)).rev());
+            Some(node)
+        })
+    }
+
+    /// About how much memory a copy takes.
+    pub(in crate::stack) fn bytes(&self) -> usize {
+        let keys = |node: &Node| node.map().into_iter().flat_map(Map::keys).map(String::len).sum::<usize>();
+        self.all().map(|node| NODE_BYTES + node.text().map_or(0, str::len) + keys(node)).sum()
     }
 
     /// Removes a key of a mapping.
@@ -135,8 +153,8 @@ pub(super) struct Document {
 }
 
 /// Parses YAML. `name` is the file name for error messages.
-pub(super) fn parse(name: &str, text: &str) -> Result<Document, ComposeError> {
-    let mut builder = TreeBuilder { file: name.into(), text, path: Vec::new(), resets: Vec::new() };
+pub(super) fn parse(name: &str, text: &str, budget: &Budget) -> Result<Document, ComposeError> {
+    let mut builder = TreeBuilder { file: name.into(), text, path: Vec::new(), resets: Vec::new(), budget };
     // As in the docker CLI, 0440 is octal and `yes` is a string. Many services may share one anchor: what aliases
     // expand to counts against the limits.
     let options = serde_saphyr::options! {
@@ -146,7 +164,11 @@ pub(super) fn parse(name: &str, text: &str) -> Result<Document, ComposeError> {
         with_snippet: false,
     };
     match serde_saphyr::from_str_with_options::<RawNode>(text, options) {
-        Ok(raw) => Ok(Document { root: builder.node(raw.referenced, raw), resets: builder.resets }),
+        Ok(raw) => {
+            let root = builder.node(raw.referenced, raw);
+            budget.spend(&root.at, || root.bytes())?;
+            Ok(Document { root, resets: builder.resets })
+        }
         Err(error) => {
             let text = match error.without_snippet() {
                 Error::Budget { breach: BudgetBreach::Nodes { .. }, .. } => {
@@ -186,6 +208,7 @@ struct TreeBuilder<'a> {
     /// The keys that lead to the current node.
     path: Vec<String>,
     resets: Vec<Vec<String>>,
+    budget: &'a Budget,
 }
 
 impl TreeBuilder<'_> {
@@ -218,7 +241,9 @@ impl TreeBuilder<'_> {
     fn entry(&mut self, key: Spanned<String>, item: RawNode) -> Option<(String, Node)> {
         self.path.push(key.value);
         let tag = item.value.1.clone().unwrap_or_default();
-        if tag == "!reset" || tag == "!override" {
+        let bytes = || self.path.iter().map(|key| NODE_BYTES + key.len()).sum();
+        // The file's own payment reports a refusal.
+        if (tag == "!reset" || tag == "!override") && self.budget.spend(&self.span(key.referenced), bytes).is_ok() {
             self.resets.push(self.path.clone());
         }
         let node = self.node(key.referenced, item);
@@ -292,6 +317,9 @@ impl<'de> Visitor<'de> for RawVisitor {
             if entries.len() >= MAX_NAMES {
                 return Err(A::Error::custom(format!("more than {MAX_NAMES} keys in one mapping")));
             }
+            if entry.0.value.len() > MAX_KEY_BYTES {
+                return Err(A::Error::custom(format!("a key is longer than {MAX_KEY_BYTES} bytes")));
+            }
             entries.push(entry);
         }
         Ok(Raw::Map(entries))
@@ -300,6 +328,8 @@ impl<'de> Visitor<'de> for RawVisitor {
 
 /// Maximum number of keys in one mapping; a large stack has ten thousand services.
 const MAX_NAMES: usize = 100_000;
+/// YAML's own limit for a key without `?`. The path of each value below it repeats the key.
+const MAX_KEY_BYTES: usize = 1024;
 
 impl Serialize for Node {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {

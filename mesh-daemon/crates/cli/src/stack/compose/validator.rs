@@ -29,10 +29,9 @@ impl Validator<'_> {
         if let Some(value) = cast(node, shape) {
             node.value = value;
         }
-        // Both `docker stack` and `docker compose` pass such a number on by its value.
-        if let (Plain, Some(typed)) = (shape, &node.literal) {
-            let read = node.plain().unwrap_or_default();
-            self.diagnostics.warn(format!("{}: {path}: {typed} is read as {read}: quote it to keep it", node.at));
+        // Both `docker stack` and Compose pass such a number on by its value, which changes a version or a password.
+        if let (Plain, Value::Integer(_) | Value::Number(_), Some(typed)) = (shape, &node.value, node.literal.clone()) {
+            (node.literal, node.value) = (node.plain().map(Into::into), Value::Text(typed.into()));
         }
         match (&mut node.value, shape) {
             (Value::List(items), List(shape)) => {

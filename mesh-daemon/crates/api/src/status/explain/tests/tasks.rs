@@ -148,7 +148,7 @@ async fn the_update_of_a_periodic_service_is_not_paused_for_a_failure_that_it_ha
         let Party { service, tasks, .. } = &Party::find(&view, "backup").unwrap();
         let (inspections, now) = (&swarm.inspections, Timestamp::UNIX_EPOCH);
         let found = Examined::new(&view, service, tasks, inspections, now).update().unwrap();
-        assert!(found.level == Level::Warning && found.fix.contains("--update-failure-action continue"), "{found:?}");
+        assert!(found.level == Level::Warning && found.fix.contains("deploy the same spec again"), "{found:?}");
     }
 }
 
@@ -199,7 +199,7 @@ async fn a_task_that_is_not_restarted_is_missed_unless_it_has_done_its_work() {
         (one, 2, failed, Some(Level::Broken)),
         (Global, 4, failed, Some(Level::Warning)),
         (GlobalJob, 2, complete, None),
-        (one, 2, complete, Some(Level::Warning)),
+        (one, 2, complete, None),
     ] {
         let mut swarm = Swarm::default();
         let spec = &mut swarm.add("app", &["open"], &json!([])).service().spec;
@@ -216,7 +216,6 @@ async fn a_task_that_is_not_restarted_is_missed_unless_it_has_done_its_work() {
         let (inspections, now) = (&swarm.inspections, Timestamp::UNIX_EPOCH);
         let found = Examined::new(&view, service, tasks, inspections, now).tasks();
         assert_eq!(found.as_ref().map(|it| it.level), expected, "{mode:?} {node} {end}: {found:?}");
-        assert!(end == failed || found.is_none_or(|it| it.found.contains("has exited with 0")));
     }
 }
 

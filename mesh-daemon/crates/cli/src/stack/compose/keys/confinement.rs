@@ -30,7 +30,7 @@ impl Judge<'_> {
         for (name, defaults, why) in LIMITS {
             match take(service, name).filter(|node| !node.text().is_some_and(|text| defaults.contains(&text))) {
                 Some(node) if node.text() == Some("nvidia") => self.drop(name, &node, why),
-                Some(node) => self.refuse(name, &node, why),
+                Some(node) => self.fail(name, &node, why),
                 None => {}
             }
         }
@@ -58,7 +58,7 @@ impl Judge<'_> {
             let Some(node) = take(service, key) else { continue };
             match (name, node.plain().unwrap_or_default().as_str()) {
                 ("ipc", "private" | "shareable") | ("pid" | "uts", "private") => {}
-                ("ipc", "none") => self.refuse("ipc: none", &node, "every task has a /dev/shm"),
+                ("ipc", "none") => self.fail("ipc: none", &node, "every task has a /dev/shm"),
                 (_, mode) if mode.contains(':') => self.drop(key, &node, "a task cannot join another's namespace"),
                 (_, mode) => _ = self.extend(service, name, &node, mode),
             }
@@ -73,9 +73,9 @@ impl Judge<'_> {
         let mode = node.plain().unwrap_or_default();
         match mode.as_str() {
             "bridge" | "default" => {}
-            "none" if has_networks => self.refuse(NAME, &node, "it excludes `networks`"),
+            "none" if has_networks => self.fail(NAME, &node, "it excludes `networks`"),
             "host" if has_networks => self.drop(NAME, &node, "it excludes `networks`"),
-            "none" if self.is_beyond_docker(NAME, &node) => {}
+            "none" if !self.insists(NAME, &node) => {}
             "none" | "host" => {
                 if !self.extend(service, NAME, &node, &mode) {
                     return;
@@ -89,12 +89,12 @@ impl Judge<'_> {
                     _ => service.set(&[NAME], node),
                 }
             }
-            _ if mode.contains(':') || node.text().is_none() => self.refuse(
+            _ if mode.contains(':') || node.text().is_none() => self.fail(
                 NAME,
                 &node,
                 "a task cannot join another's network namespace, and would reach the outside on its own",
             ),
-            _ => self.refuse(NAME, &node, "name a network under `networks`"),
+            _ => self.fail(NAME, &node, "name a network under `networks`"),
         }
     }
 
@@ -111,11 +111,15 @@ impl Judge<'_> {
                 .map(|(key, value)| format!("{key}:{}", value.plain().unwrap_or_default()));
             for typed in entry.plain().into_iter().chain(mapped) {
                 let (name, mut privileges) = (format!("{NAME} {typed}"), Privileges::default());
+                if !self.context.pays(&entry.at, 0) {
+                    return;
+                }
                 match self.with_profile(typed.trim().replacen(": ", ":", 1)) {
+                    Ok(option) if !self.context.pays(&entry.at, option.len()) => {}
                     Ok(option) if privileges.add_option(&option) => {
                         let confines = !option.ends_with("unconfined") && !option.ends_with("disable");
                         if privileges == Privileges::default() && service.get(NAME).is_none()
-                            || confines && self.is_beyond_docker(&name, entry)
+                            || confines && !self.insists(&name, entry)
                             || !self.honours(&name, entry)
                         {
                             continue;
@@ -125,12 +129,10 @@ impl Judge<'_> {
                     Ok(option) if option.ends_with("unconfined") || option.starts_with("writable-cgroups") => {
                         self.drop(&name, entry, "only `privileged` lifts that");
                     }
-                    Ok(_) => self.refuse(
-                        &name,
-                        entry,
-                        "mesh knows no-new-privileges, seccomp, label and apparmor=unconfined",
-                    ),
-                    Err(why) => self.refuse(&name, entry, &why),
+                    Ok(_) => {
+                        self.fail(&name, entry, "mesh knows no-new-privileges, seccomp, label and apparmor=unconfined")
+                    }
+                    Err(why) => self.fail(&name, entry, &why),
                 }
             }
         }

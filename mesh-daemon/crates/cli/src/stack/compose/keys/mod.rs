@@ -2,11 +2,13 @@
 //! those that are applied.
 //!
 //! A file that is deployed again keeps its meaning, whatever has been upgraded and whatever a node has come to allow. So each service
-//! records in [`KEYS_LABEL`] what it goes without, and only `--adopt-keys` ends that.
+//! records in [`KEYS_LABEL`] what it goes without, and only `--adopt-keys` ends that. No service goes without a key that confines it: the
+//! deployment is refused until the user adopts or removes that.
 
 mod confinement;
 mod mounts;
 mod names;
+mod numbers;
 mod ports;
 mod settings;
 #[cfg(test)]
@@ -64,8 +66,9 @@ struct Judge<'a> {
 
 /// Applies, refuses or drops each such key.
 pub(in crate::stack) fn settle(stack: &mut Stack, deployed: &Deployed) {
-    let Stack { tree, folder, environment, diagnostics, builds, .. } = stack;
-    let context = LoadContext { folder, environment, diagnostics, ports: &0.into() };
+    let Stack { tree, folder, environment, diagnostics, builds, budget, .. } = stack;
+    let (unread, doubts) = (&Default::default(), &Default::default());
+    let context = LoadContext { folder, environment, unread, diagnostics, doubts, budget, ports: &0.into() };
     let (before, mut aliases, mut adoptable) = (tree.clone(), Vec::new(), Vec::new());
     for (key, service) in tree.get_mut("services").and_then(Node::map_mut).into_iter().flatten() {
         let mut judge = Judge {
@@ -77,6 +80,7 @@ pub(in crate::stack) fn settle(stack: &mut Stack, deployed: &Deployed) {
             withheld: BTreeSet::new(),
             adoptable: Vec::new(),
         };
+        judge.numbers(service, &before);
         judge.confinement(service);
         judge.settings(service);
         judge.mounts(service);
@@ -86,9 +90,7 @@ pub(in crate::stack) fn settle(stack: &mut Stack, deployed: &Deployed) {
         adoptable.append(&mut judge.adoptable);
     }
     names::add_aliases(tree, aliases, diagnostics);
-    if deployed.adopts || deployed.services.is_empty() {
-        confinement::refuse_bridge_options(tree, diagnostics);
-    }
+    confinement::refuse_bridge_options(tree, diagnostics);
     confinement::declare_host_network(tree);
     if !adoptable.is_empty() {
         let head = match deployed.is_mesh {
@@ -148,14 +150,6 @@ impl Judge<'_> {
         self.context.diagnostics.error(&node.at, format!("service {}: {name} cannot be applied: {why}", self.key));
     }
 
-    /// Refuses a restriction that cannot be applied, unless the service has been running without it.
-    fn refuse(&self, name: &str, node: &Node, why: &str) {
-        if self.is_adopted || self.live().is_none() {
-            return self.fail(name, node, why);
-        }
-        self.drop(name, node, &format!("{why} (a new service would be refused)"));
-    }
-
     fn postpone(&mut self, name: &str, node: &Node) {
         self.adoptable.push(format!("{}: service {}: {name}", node.at, self.key));
     }
@@ -168,13 +162,17 @@ impl Judge<'_> {
         self.is_adopted
     }
 
-    /// Refuses a restriction of a new service that Docker would not apply. Returns whether it has.
-    fn is_beyond_docker(&self, name: &str, node: &Node) -> bool {
-        let is_refused = !self.is_adopted && self.live().is_none();
-        if is_refused {
-            self.fail(name, node, NEEDS_MESH);
+    /// Refuses a key that the service must not go without, unless it is applied. Returns whether it is.
+    fn insists(&self, name: &str, node: &Node) -> bool {
+        if !self.is_adopted {
+            self.fail_unadopted(name, node);
         }
-        is_refused
+        self.is_adopted
+    }
+
+    fn fail_unadopted(&self, name: &str, node: &Node) {
+        let adopt = "the service has been running without it: pass --adopt-keys to apply it, or remove it";
+        self.fail(name, node, if self.deployed.is_mesh { adopt } else { NEEDS_MESH });
     }
 
     /// Keeps a service without a key that `docker stack` has dropped.
@@ -183,25 +181,38 @@ impl Judge<'_> {
         self.postpone(name, node);
     }
 
-    /// Applies a key as a container label, and returns whether it has. One that needs a node's permission may be dropped.
+    /// Applies a key as a container label, and returns whether it has. A service that has been running without a key which needs a node's
+    /// permission goes on so, except for its devices.
     fn extend(&mut self, service: &mut Node, name: &'static str, node: &Node, value: &str) -> bool {
-        let mut wanted = ContainerSpec::default();
+        let (mut wanted, is_needed) = (ContainerSpec::default(), name == "devices");
         if let Err(why) = wanted.extend_by(name, value) {
-            self.drop(name, node, &why);
+            if is_needed {
+                self.fail(name, node, &why)
+            } else {
+                self.drop(name, node, &why)
+            }
             return false;
         }
         if let Some(setting) = Permissions::default().lack(&wanted.extensions) {
             let excepted = self.mark_of_live().and_then(|it| it.split_once(EXCEPT)).map_or("", |(_, keys)| keys);
             let was_withheld = !self.deployed.adopts && excepted.split(',').any(|key| key == name);
             let is_allowed = self.deployed.nodes.iter().any(|it| it.lack(&wanted.extensions).is_none());
+            let unallowed = format!("no node allows it: set {setting} in meshd.toml, or remove the key");
+            match (is_allowed, is_needed) {
+                (true, true) if was_withheld => self.fail_unadopted(name, node),
+                (true, false) if was_withheld => self.postpone(name, node),
+                (true, _) => {}
+                (false, _) if is_needed && !self.deployed.is_mesh => self.fail(name, node, NEEDS_MESH),
+                (false, _) if is_needed || self.is_adopted && !was_withheld => self.fail(name, node, &unallowed),
+                (false, _) => self.drop(name, node, &unallowed),
+            }
             if !is_allowed || was_withheld {
                 self.withheld.extend(self.is_adopted.then_some(name));
-                match is_allowed {
-                    true => self.postpone(name, node),
-                    false => self.drop(name, node, &format!("no node allows it: set {setting} in meshd.toml")),
-                }
                 return false;
             }
+        }
+        if is_needed && !self.insists(name, node) {
+            return false;
         }
         let is_honoured = self.honours(name, node);
         if is_honoured {

@@ -46,7 +46,7 @@ impl Judge<'_> {
         for option in mount.literal.iter().flat_map(|all| all.split(',')).chain(long.as_deref()) {
             match option {
                 "z" | "Z" => relabel = Some((mount.clone(), format!("{}:{option}", mount.get("target")?.text()?))),
-                _ => self.refuse(
+                _ => self.fail(
                     &format!("the mount option \"{option}\""),
                     mount,
                     "it is unknown; `ro` makes a mount read-only",

@@ -1,4 +1,4 @@
-//! The addresses of published ports. A port never answers at more addresses than its file names, unless `docker stack` has opened it.
+//! The addresses of published ports. A port never answers at more addresses than its file names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -20,12 +20,9 @@ impl Judge<'_> {
             let field = |name: &str| port.get(name).and_then(Node::plain).unwrap_or_default();
             let (number, protocol) =
                 (field("published").parse().unwrap_or(0), port.get("protocol").and_then(Node::text).unwrap_or("tcp"));
-            let (protocol, mut address) = (protocol.to_lowercase(), field("host_ip").parse::<IpAddr>().ok());
-            if address.is_some() && self.is_open_by_docker(number) {
-                self.withhold("the address of a port", port);
-                address = None;
-            }
+            let (protocol, address) = (protocol.to_lowercase(), field("host_ip").parse::<IpAddr>().ok());
             match address {
+                Some(_) if self.is_open_by_docker(number) => self.fail_unadopted("the address of a port", port),
                 Some(_) if number == 0 => self.fail("the address of a port", port, "the port needs a number"),
                 Some(address) if address.is_loopback() => {
                     loopback.push((

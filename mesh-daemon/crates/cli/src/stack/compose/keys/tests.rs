@@ -65,27 +65,30 @@ fn a_new_stack_has_each_key_and_a_deployed_one_only_once_it_adopts_it() {
         let (new, warnings) = deploy(keys, &swarm(true, None)).unwrap();
         assert_eq!((json!(new).pointer(&pointer).unwrap_or(&Value::Null), &*warnings), (&value, ""), "{keys}");
         let old = unadopted(without);
-        let (again, warnings) = deploy(keys, &swarm(true, Some(&old))).unwrap();
-        assert!(
-            again == old && warnings.contains("`--adopt-keys` applies them from now on:\n    c.yml:2:"),
-            "{keys}: {warnings}"
-        );
+        let is_needed = ["security_opt", "none", "devices"].iter().any(|word| keys.contains(word));
+        match deploy(keys, &swarm(true, Some(&old))) {
+            Ok((again, warnings)) => {
+                let is_listed = warnings.contains("`--adopt-keys` applies them from now on:\n    c.yml:2:");
+                assert!(again == old && is_listed && !is_needed, "{keys}: {warnings}");
+            }
+            Err(error) => assert!(is_needed && error.contains("pass --adopt-keys to apply it"), "{keys}: {error}"),
+        }
         assert_eq!(deploy(keys, &Deployed { adopts: true, ..swarm(true, Some(&old)) }).unwrap().0, new);
         assert_eq!(deploy(keys, &swarm(true, Some(&new))).unwrap(), (new, String::new()));
         // In Docker's swarm.
         match deploy(keys, &Deployed::default()) {
             Ok((early, _)) => {
-                assert!(early == old && !keys.contains("security_opt") && !keys.contains("none"), "{keys}")
+                assert!(early == old && !is_needed, "{keys}")
             }
             Err(error) => {
-                assert!(error.contains(NEEDS_MESH) && (keys.contains("security_opt") || keys.contains("none")))
+                assert!(error.contains(NEEDS_MESH) && is_needed)
             }
         }
     }
 }
 
 #[test]
-fn only_the_loss_of_a_confinement_refuses_a_new_stack_and_nothing_a_deployed_one() {
+fn only_the_loss_of_a_confinement_or_of_a_device_refuses_a_stack() {
     for (keys, is_refused, is_silent) in [
         ("volumes: ['/a:/a:readonly']", true, false),
         ("network_mode: 'service:b'", true, false),
@@ -99,7 +102,7 @@ fn only_the_loss_of_a_confinement_refuses_a_new_stack_and_nothing_a_deployed_one
         ("runtime: nvidia", false, false),
         ("pid: 'service:b'", false, false),
         ("mac_address: '02:00:00:00:00:01'", false, false),
-        ("devices: [nvidia.com/gpu=all]", false, false),
+        ("devices: [nvidia.com/gpu=all]", true, false),
         ("privileged: maybe", false, false),
         ("container_name: b", false, false),
         ("links: ['gone:x']", false, false),
@@ -114,10 +117,9 @@ fn only_the_loss_of_a_confinement_refuses_a_new_stack_and_nothing_a_deployed_one
             true,
         ),
     ] {
-        let (old, new) =
-            (deploy(keys, &swarm(true, Some(&unadopted("")))).unwrap().1, deploy(keys, &swarm(true, None)));
-        assert_eq!(new.is_err(), is_refused, "{keys}: {new:?}");
-        for said in [old, new.map_or_else(|error| error, |(_, warnings)| warnings)] {
+        for outcome in [Some(&unadopted("")), None].map(|live| deploy(keys, &swarm(true, live))) {
+            assert_eq!(outcome.is_err(), is_refused, "{keys}: {outcome:?}");
+            let said = outcome.map_or_else(|error| error, |(_, warnings)| warnings);
             assert!(
                 if is_silent { said.is_empty() } else { said.starts_with("c.yml:2:") && said.contains("service a: ") },
                 "{keys}: {said}"
@@ -127,21 +129,34 @@ fn only_the_loss_of_a_confinement_refuses_a_new_stack_and_nothing_a_deployed_one
 }
 
 #[test]
-fn no_service_gains_a_right_because_a_node_has_come_to_allow_it() {
-    for (keys, setting) in [
-        ("devices: [/dev/a]", "allow-devices"),
-        ("network_mode: host", "allow-privileged"),
-        ("pid: host", "allow-privileged"),
+fn a_key_that_no_node_allows_is_refused_unless_the_service_has_been_running_without_it() {
+    for (keys, name, setting) in [
+        ("devices: [/dev/a]", "devices", "allow-devices"),
+        ("network_mode: host", "network_mode", "allow-privileged"),
+        ("pid: host", "pid", "allow-privileged"),
     ] {
-        let (without, warnings) = deploy(keys, &swarm(false, None)).unwrap();
-        assert!(
-            without.task_template == unadopted("").task_template && warnings.contains(&format!("set {setting} in")),
-            "{warnings}"
-        );
-        let (again, warnings) = deploy(keys, &swarm(true, Some(&without))).unwrap();
-        assert!(again == without && warnings.contains("--adopt-keys"), "{warnings}");
+        assert!(deploy(keys, &swarm(false, None)).unwrap_err().contains(&format!("set {setting} in")), "{keys}");
+        let mut without = unadopted("");
+        without.labels.insert(KEYS_LABEL.to_owned(), format!("{ALL}{EXCEPT}{name}"));
+        // No service gains a right because a node has come to allow it.
+        for is_allowed in [false, true] {
+            let again = deploy(keys, &swarm(is_allowed, Some(&without))).ok().map(|(spec, _)| spec);
+            assert_eq!(again.as_ref(), (name != "devices").then_some(&without), "{keys}");
+        }
         let (adopted, _) = deploy(keys, &Deployed { adopts: true, ..swarm(true, Some(&without)) }).unwrap();
         assert_eq!(adopted, deploy(keys, &swarm(true, None)).unwrap().0);
+    }
+}
+
+#[test]
+fn a_number_does_not_change_the_value_that_runs() {
+    for keys in ["environment: {V: N}", "labels: {V: N}", "deploy: {labels: {V: N}}"] {
+        let with = |number: &str| keys.replace('N', number);
+        let [by_value, as_typed] = ["1.1", "1.10"].map(|number| deploy(&with(number), &swarm(true, None)).unwrap().0);
+        let refusal = deploy(&with("1.10"), &swarm(true, Some(&by_value))).unwrap_err();
+        assert!(refusal.ends_with(r#"write "1.1" to keep that, or "1.10" to change it"#), "{refusal}");
+        assert_eq!(deploy(&with("'1.10'"), &swarm(true, Some(&by_value))).unwrap().0, as_typed);
+        assert_eq!(deploy(&with("1.10"), &swarm(true, Some(&as_typed))).unwrap().0, as_typed);
     }
 }
 
@@ -170,11 +185,14 @@ fn a_port_answers_at_no_more_addresses_than_its_file_names() {
 
 #[test]
 fn what_docker_has_dropped_stays_dropped_until_it_is_adopted() {
-    let (keys, of_docker) = ("ports: ['127.0.0.1:80:80'], shm_size: 1g, tmpfs: /run", unadopted("ports: ['80:80']"));
+    let (keys, of_docker) = ("ports: ['80:80'], shm_size: 1g, tmpfs: /run", unadopted("ports: ['80:80']"));
+    let imported = Deployed { unmarked: BTreeSet::new(), ..swarm(false, Some(&of_docker)) };
+    assert!(deploy("ports: ['127.0.0.1:80:80']", &imported).unwrap_err().contains("pass --adopt-keys"));
+    assert!(deploy("ports: ['127.0.0.1:80:80']", &Deployed { adopts: true, ..imported }).is_ok());
     let (first, warnings) =
         deploy(keys, &Deployed { unmarked: BTreeSet::new(), ..swarm(false, Some(&of_docker)) }).unwrap();
     assert_eq!((&first.task_template, &first.endpoint_spec), (&of_docker.task_template, &of_docker.endpoint_spec));
-    assert_eq!(warnings.lines().count(), 4, "{warnings}");
+    assert_eq!(warnings.lines().count(), 3, "{warnings}");
     assert_eq!(deploy(keys, &swarm(false, Some(&first))).unwrap().0, first);
     let adopted = deploy(keys, &Deployed { adopts: true, ..swarm(false, Some(&first)) }).unwrap();
     assert_eq!(adopted, deploy(keys, &swarm(false, None)).unwrap());
@@ -207,7 +225,7 @@ fn a_service_that_is_added_to_a_deployed_stack_has_its_keys() {
 }
 
 #[test]
-fn the_options_by_which_a_bridge_confines_refuse_only_a_new_stack() {
+fn the_options_by_which_a_bridge_confines_are_refused() {
     for (option, confines) in [
         ("enable_icc: 'false'", true),
         ("enable_icc: 'true'", false),
@@ -217,6 +235,10 @@ fn the_options_by_which_a_bridge_confines_refuse_only_a_new_stack() {
     ] {
         let networks = format!("networks: {{n: {{driver_opts: {{com.docker.network.bridge.{option}}}}}}}");
         assert_eq!(deploy_with("networks: [n]", &networks, &swarm(true, None)).is_err(), confines, "{option}");
-        assert!(deploy_with("networks: [n]", &networks, &swarm(true, Some(&unadopted("")))).is_ok(), "{option}");
+        assert_eq!(
+            deploy_with("networks: [n]", &networks, &swarm(true, Some(&unadopted("")))).is_err(),
+            confines,
+            "{option}"
+        );
     }
 }
