@@ -110,7 +110,10 @@ fn a_job_runs_with_every_update_and_its_failure_ends_the_wait(nodes: &Nodes) {
     let line =
         format!("service create --name bad --mode replicated-job --restart-condition none --entrypoint nc {IMAGE}");
     let output = nodes.nodes[0].meshctl_command(&line.split(' ').collect::<Vec<_>>()).unwrap().attempt().unwrap();
-    assert!(output.status.code() == Some(1) && output.stderr.contains("job failed: 1 out of 1"), "{output}");
+    assert!(
+        output.status.code() == Some(1) && output.stderr.contains("job failed: task: non-zero exit (1)"),
+        "{output}"
+    );
 }
 
 fn logs_are_whole_and_in_order(nodes: &Nodes) {

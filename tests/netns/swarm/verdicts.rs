@@ -72,6 +72,41 @@ fn an_exit_with_0_completes_a_one_shot_service_and_fails_a_server() {
 }
 
 #[test]
+fn the_next_release_of_a_one_shot_service_is_watched_too() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let file = |text: &str| format!("services: {{seed: {{{}, restart: 'no'}}}}", script(text));
+    deploy(&nodes, "", &file("true"), true, &[]);
+    deploy(&nodes, "", &file("sleep 2; exit 1"), false, &["non-zero exit (1)"]);
+}
+
+#[test]
+fn a_service_that_others_need_fails_without_a_task() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    let (client, nowhere) = (
+        "web: {IMAGE, depends_on: {db: {condition: service_healthy}}}",
+        "placement: {constraints: [node.labels.x==y]}",
+    );
+    let exits = format!("db: {{{}, restart: on-failure}}, {client}", script("true"));
+    let job = format!("job: {{IMAGE, deploy: {{mode: replicated-job, labels: [mesh.schedule=@daily], {nowhere}}}}}");
+    for (services, why) in [
+        (exits, "another service needs it healthy"),
+        (format!("db: {{IMAGE, deploy: {{mode: global, {nowhere}}}}}, {client}"), "no node meets its constraints"),
+        (
+            format!("edge: {{IMAGE, ports: ['80:80'], deploy: {{mode: global, {nowhere}}}}}"),
+            "no node meets its constraints",
+        ),
+        (job, "no node meets its constraints"),
+    ] {
+        deploy(&nodes, "", &format!("services: {{{services}}}"), false, &[why]);
+        docker(&nodes, &format!("service rm {}", docker(&nodes, "service ls -q").replace('\n', " ")));
+    }
+    let agent = format!("services: {{agent: {{IMAGE, deploy: {{mode: global, {nowhere}}}}}}}");
+    deploy(&nodes, "", &agent, true, &["has no tasks"]);
+}
+
+#[test]
 fn a_crash_loop_is_seen_without_a_task_history() {
     let _turn = turn();
     let nodes = swarm(1, 1);
@@ -160,6 +195,11 @@ fn what_would_not_be_in_force_is_refused_before_anything_changes() {
     fs::write(&included, "volumes: {data: {name: db-data}}").unwrap();
     for (more, refusal) in [
         ("volumes: {data: }\nnetworks: {default: {internal: true}}", "another setting of `internal`"),
+        ("volumes: {data: }\nnetworks: {default: {attachable: true}}", "another setting of `attachable`"),
+        (
+            "volumes: {data: }\nnetworks: {default: {ipam: {config: [subnet: 10.88.0.0/24]}}}",
+            "another setting of `subnet`",
+        ),
         ("volumes: {data: {external: true, name: given}}", "\"given\" is declared as external, but no node has it"),
         (
             &format!("volumes: {{data: }}\ninclude: [{}]", included.display()),

@@ -35,11 +35,12 @@ wire! {
         returns_to "ReturnsTo"?: Option<u64>,
     }
     /// An awaited service must be healthy or complete first, and another is only deployed no later. The failure of a required one stops
-    /// the deployment.
+    /// the deployment. `MustRun`: it has to be healthy, so an exit with 0 will not do.
     Dependency {
         service "Service": String,
         is_awaited "IsAwaited": bool,
         is_required "IsRequired": bool,
+        must_run "MustRun"?: bool,
     }
     /// `Pending` names the services that have yet to get their spec. `Log` begins at the entry that the parameter `from` names, and had
     /// `SubmittedAt` entries when the last service got its spec. `Waits` has a line for each service that is not ready. A list omits both.

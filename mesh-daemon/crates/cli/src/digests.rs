@@ -38,7 +38,8 @@ impl Digests {
         container.image = tagged(&container.image);
         let image = container.image.clone();
         if image.contains('@') || image.is_empty() {
-            return Ok(None);
+            let is_new = !image.is_empty() && deployed.is_none_or(|task| image_of(task) != image);
+            return if is_new { find_missing(client, spec, auth) } else { Ok(None) };
         }
         let (status, reason) = match self.look_up(client, &image, auth)? {
             Ok(found) => {
@@ -97,9 +98,9 @@ impl Digests {
     }
 }
 
-/// Whether a reference begins with a host, by Docker's rule.
+/// Whether a reference begins with a host. Podman puts `localhost` before the names of images that no registry has.
 fn names_registry(image: &str) -> bool {
-    image.split_once('/').is_some_and(|(first, _)| first.contains(['.', ':']) || first == "localhost")
+    image.split_once('/').is_some_and(|(first, _)| first.contains(['.', ':']))
 }
 
 /// The image of a task template.

@@ -112,7 +112,8 @@ impl<'a> History<'a> {
     }
 
     /// Makes sure that a revision has the `live` services before they are changed. Without a verdict, their conditions decide its outcome.
-    pub(super) fn keep_live(&self, live: &World) -> Result<()> {
+    /// Returns false if the swarm keeps no such revision.
+    pub(super) fn keep_live(&self, live: &World) -> Result<bool> {
         if let Some(number) = self.undone(live)? {
             self.finish(number, FAILED)?;
         }
@@ -126,13 +127,16 @@ impl<'a> History<'a> {
             // What has failed for a cause that has passed, such as a missing node, is worth returning to.
             let outcome = judge(live.services.values(), &changed);
             let is_news = last.outcome != outcome && (OPEN.contains(&last.outcome.as_str()) || outcome == SUCCEEDED);
-            return if is_news && !is_halfway { self.finish(last.number, outcome) } else { Ok(()) };
+            if is_news && !is_halfway {
+                self.finish(last.number, outcome)?;
+            }
+            return Ok(true);
         }
         // No rollback runs a job: one that has changed is nothing to return to, and one that a rollback has left is no failure.
         if specs.is_empty()
             || changed.iter().all(|name| good.iter().chain(&specs).any(|it| it.name == *name && is_job(it)))
         {
-            return Ok(());
+            return Ok(true);
         }
         let counts = |it: &&Live| !is_job(&it.service.spec) || changed.contains(&it.service.spec.name);
         // A service keeps the status of a rollback through later deployments that leave it alone.
@@ -148,7 +152,7 @@ impl<'a> History<'a> {
             outcome: outcome.to_owned(),
             ..Revision::default()
         };
-        self.create(&found).map(drop)
+        Ok(self.create(&found)?.is_some())
     }
 
     /// The revision with the `live` services, to which a deployment returns if it fails. An earlier one would undo more than the

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 
 use anyhow::{Context as _, Result};
+use mesh_base::cidr::Cidr;
 use mesh_deployment::planner::rule_of;
 
 use super::super::batch;
@@ -42,7 +43,7 @@ impl References {
                 let text = format!("network {} exists with another setting of `{setting}`, and {advice}", network.name);
                 diagnostics.error(&wanted.at, text);
             }
-            if network.attachable != wanted.spec.attachable {
+            if network.attachable && !wanted.spec.attachable {
                 warn(&format!("network {} keeps its former setting of `attachable`", network.name));
             }
         }
@@ -211,11 +212,16 @@ fn new_rule(has: &types::Network, wanted: &types::NetworkCreateRequest) -> Optio
     Some(before.clone().into_iter().chain(after).collect()).filter(|rule| *rule != before)
 }
 
-/// The settings that confine a network's traffic, and in which the file differs from it.
+/// The settings of the file that a network lacks, and those that confine its traffic and that the file lacks.
 fn changed_settings(has: &types::Network, wanted: &types::NetworkCreateRequest) -> impl Iterator<Item = &'static str> {
     let is_encrypted =
         |options: Option<&BTreeMap<String, String>>| options.is_some_and(|it| it.contains_key("encrypted"));
+    let subnets = |ipam: &types::Ipam| {
+        Vec::from_iter(ipam.config.iter().flatten().filter_map(|it| it.subnet.parse().ok().map(Cidr::network)))
+    };
     let settings = [
+        ("subnet", wanted.ipam.iter().flat_map(subnets).any(|subnet| !subnets(&has.ipam).contains(&subnet))),
+        ("attachable", wanted.attachable && !has.attachable),
         ("internal", has.internal != wanted.internal),
         ("encrypted", is_encrypted(has.options.as_ref()) != is_encrypted(wanted.options.as_ref())),
     ];

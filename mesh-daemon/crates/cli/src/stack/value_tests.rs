@@ -59,12 +59,12 @@ fn an_env_file_that_compose_reads_in_another_way_is_refused() {
 }
 
 #[test]
-fn an_unset_variable_is_empty_except_in_a_bind_source_and_in_a_password() {
-    let (bind, password) =
-        ("is part of the source of a bind mount: set it, or write ${NONE:-}", "looks like a password");
+fn an_unset_variable_is_empty_except_in_the_source_of_a_mount_and_in_a_password() {
+    let (bind, password) = ("is part of the source of a mount: set it, or write ${NONE:-}", "looks like a password");
     for (keys, refusal) in [
         ("volumes: ['${NONE}/db:/db']", bind),
         ("volumes: [{type: bind, source: '/srv/${NONE}', target: /db}]", bind),
+        ("volumes: [{type: volume, source: '${NONE}', target: /db}]", bind),
         ("volumes: ['/db:/db/${NONE}', '${NONE:-}/a:/a']", ""),
         ("environment: {DB_PASSWORD: $NONE}", password),
         ("environment: ['URL=pg://me:${NONE}@db']", password),
@@ -73,6 +73,14 @@ fn an_unset_variable_is_empty_except_in_a_bind_source_and_in_a_password() {
     ] {
         check(keys, &[], refusal);
     }
+    check("volumes: ['db:/db']", &[("compose.db.yml", "volumes: {db: {name: 'shop${NONE}-db'}}")], bind);
+}
+
+#[test]
+fn a_profile_that_only_dotenv_activates_is_refused() {
+    let dotenv = [(".env", "COMPOSE_PROFILES=other,prod\n")];
+    check("profiles: [prod]", &dotenv, "variable COMPOSE_PROFILES is set only in /");
+    check("profiles: [debug]", &dotenv, "");
 }
 
 #[test]

@@ -57,7 +57,7 @@ pub fn of_json(sent: &types::Service, tasks: &[types::Task], current: &BTreeSet<
     super::of(&draft, &service, now)
 }
 
-/// As [`Service::is_one_shot`], for a service of Docker's swarm.
+/// As [`Service::is_one_shot`], by its JSON.
 pub fn is_one_shot(sent: &types::Service) -> bool {
     service(sent).is_one_shot()
 }

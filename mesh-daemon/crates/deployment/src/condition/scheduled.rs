@@ -5,6 +5,7 @@ use std::sync::Arc;
 use jiff::SignedDuration;
 use mesh_api_types::{ServiceReason, ServiceState};
 use mesh_model::schedule::RunResult;
+use mesh_store::node_matches;
 
 use super::{Observed, Verdict, is_unplaced};
 
@@ -21,7 +22,13 @@ impl Observed<'_> {
         if self.service.endpoint.is_none() {
             return Some((ServiceState::Progressing, ServiceReason::NoAddress, None));
         }
-        if status.last_end.is_some_and(|(result, _)| result != RunResult::Succeeded) {
+        let constraints = &self.service.spec.task.placement.constraints;
+        let has_no_node = !constraints.is_empty() && !self.view.nodes().iter().any(|it| node_matches(it, constraints));
+        let has_failed = status.last_end.is_some_and(|(result, _)| result != RunResult::Succeeded);
+        if has_no_node && !has_failed && status.running_since.is_none() {
+            return Some((ServiceState::Idle, ServiceReason::NoEligibleNode, None));
+        }
+        if has_failed {
             let waiting = self.starting().find(|task| is_unplaced(task)).map(Arc::as_ref);
             let has_timed_out = status.last_end.is_some_and(|(result, _)| result == RunResult::TimedOut);
             let witness = waiting.or_else(|| self.last_crash(|task| self.is_current(task) && !has_timed_out));

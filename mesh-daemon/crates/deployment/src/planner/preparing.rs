@@ -58,10 +58,13 @@ impl Planner<'_> {
         };
         let pruned = BTreeSet::from_iter(world.services.iter().filter(is_pruned).map(|(name, _)| name.clone()));
         let due = order::due_jobs(release, submitted(release).filter(|spec| self.changes_service(spec)));
+        let healthy = release.dependencies.values().flatten().filter(|it| it.must_run && it.is_required);
+        let servers = BTreeSet::from_iter(healthy.map(|it| &it.service));
         let step = |spec: &ServiceSpec| {
             let found = world.services.get(&spec.name).map(|it| (mark(&it.service), rule_of(&it.service.spec.labels)));
             let (mark, rule) = found.unwrap_or_default();
-            (spec.name.clone(), Step { mark, rule, is_due: due.contains(spec.name.as_str()), ..Step::default() })
+            let (is_due, must_run) = (due.contains(spec.name.as_str()), servers.contains(&spec.name) && !is_job(spec));
+            (spec.name.clone(), Step { mark, rule, is_due, must_run, ..Step::default() })
         };
         let ports =
             |spec: &ServiceSpec| Vec::from_iter(published(spec).map(|port| (port_name(port), spec.name.clone())));

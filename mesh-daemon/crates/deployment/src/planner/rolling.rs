@@ -11,6 +11,7 @@ use super::progress::Phase;
 use super::rules::{rule_of, widen, with_rule};
 use super::step::{Stage, Verdict};
 use super::{Change, Live, Planner, Purpose, Timers, Turn, order, submitted};
+use crate::condition::is_one_shot;
 use crate::spec::{is_job, protocol, published};
 
 /// How long a rollback waits for the present attempt of a job that it removes. A migration must not be cut off.
@@ -184,6 +185,14 @@ impl<'a> Planner<'a> {
             if self.set_stage(name, Stage::Converged) == Some(Stage::Submitted) {
                 if live.condition.reason == ServiceReason::NoEligibleNode {
                     self.progress.warn(format!("Service {name} has no tasks: no node meets its constraints"));
+                }
+                let policy = live.service.spec.task_template.restart_policy.as_ref();
+                if live.condition.is_busy
+                    && policy.is_some_and(|it| it.condition == "none")
+                    && is_one_shot(&live.service)
+                {
+                    let advice = "to await its exit code, give it `mode: replicated-job`";
+                    self.progress.warn(format!("Service {name} still runs, and counts as a server: {advice}"));
                 }
                 self.progress.say(LineKind::Progress, format!("verify: Service {name} converged"));
             }

@@ -32,6 +32,8 @@ pub(super) struct Step {
     pub(super) count: u64,
     /// Whether it is an awaited job that has to run again for the changes of others.
     pub(super) is_due: bool,
+    /// Whether another service needs it healthy.
+    pub(super) must_run: bool,
     /// When its last update or rollback before that began. That one goes on if the spec stays as it is.
     pub(super) earlier_update: Option<String>,
 }
@@ -102,6 +104,9 @@ impl Step {
         if let Some(update) = update.filter(|it| is_rolled_back(service) && it.started_at != self.earlier_update) {
             return Some(format!("its update was rolled back: {}{}", update.message, self.error(live)));
         }
+        if self.must_run && live.condition.state == ServiceState::Complete {
+            return Some("its program has exited with 0, and another service needs it healthy".to_owned());
+        }
         let least = if is_job(&service.spec) { self.count } else { self.count.min(1) };
         let now = count(&service.spec)
             .filter(|now| *now < least && service.autoscale.is_none() && service.schedule.is_none())?;
@@ -115,7 +120,8 @@ impl Step {
             return Verdict::Failed(why);
         }
         // The runs of a scheduled job say nothing of its new spec.
-        if service.schedule.is_some() && condition.reason != ServiceReason::NoAddress {
+        let has_no_node = condition.reason == ServiceReason::NoEligibleNode;
+        if service.schedule.is_some() && condition.reason != ServiceReason::NoAddress && !has_no_node {
             return Verdict::Proven;
         }
         let update = service.update_status.clone().unwrap_or_default();
@@ -124,6 +130,11 @@ impl Step {
         let obstacle = (condition.reason, condition.task_id.clone());
         timer.obstacle.take_if(|(before, _)| *before != obstacle);
         let waited = now.saturating_sub(timer.obstacle.get_or_insert((obstacle, now)).1);
+        // An agent for a kind of node that the swarm lacks is as its author wants it.
+        if has_no_node && (self.must_run || service.schedule.is_some() || !service.endpoint.ports.is_empty()) {
+            let why = "it gets no task, because no node meets its constraints";
+            return if waited >= PLACEMENT_TIMEOUT { Verdict::Failed(why.to_owned()) } else { Verdict::Open };
+        }
         timer.converged_at = condition.state.has_converged().then(|| timer.converged_at.unwrap_or(now));
         if let Some(since) = timer.converged_at {
             // With `failure_action: continue` an update completes whatever its tasks do.

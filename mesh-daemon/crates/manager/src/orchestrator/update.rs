@@ -214,7 +214,9 @@ fn is_in_progress(view: &Tables, service: &Service, slot: &Slot) -> bool {
     }
     let (new, old): (Vec<_>, Vec<_>) = slot.tasks.iter().partition(|task| is_current(view, service, task));
     let old_there = old.iter().any(|task| !is_finished(task) && !super::is_lost(view, task));
-    let is_next_run = |task: &Task| slot.before(task).last().is_some_and(|last| is_good_run(service, last));
+    let is_next_run = |task: &Task| {
+        service.spec.is_periodic() && slot.before(task).last().is_some_and(|last| is_good_run(service, last))
+    };
     let starts = |task: &Task| is_live(task) && task.status.state != TaskState::Running && !is_next_run(task);
     let new_starts = new.iter().any(|task| starts(task) && earlier_failure(service, task).is_none());
     old_there || new_starts

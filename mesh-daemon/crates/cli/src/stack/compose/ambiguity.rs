@@ -76,7 +76,7 @@ impl Doubts {
             let advice = format!("set it, or write ${{{name}:-}} if it may be empty");
             diagnostics.error(&node.at, format!("variable {name} is not set, and is part of {what}: {advice}"));
         };
-        self.bind_sources(tree).for_each(|node| refuse_unset(node, "the source of a bind mount"));
+        self.sources(tree).for_each(|node| refuse_unset(node, "the source of a mount"));
         self.passwords(tree).for_each(|node| refuse_unset(node, "what looks like a password"));
         let variables = self.variables.borrow();
         for (name, node) in services(tree).filter_map(|(_, service)| service.get("environment")?.map()).flatten() {
@@ -87,13 +87,15 @@ impl Doubts {
         }
     }
 
-    /// The sources of bind mounts, except those in short syntax whose unset variable is in a later part.
-    fn bind_sources<'a>(&'a self, tree: &'a Node) -> impl Iterator<Item = &'a Node> {
+    /// What says where the data of a mount is, except in short syntax with the unset variable in a later part.
+    fn sources<'a>(&'a self, tree: &'a Node) -> impl Iterator<Item = &'a Node> {
         let mounts = services(tree).filter_map(|(_, service)| service.get("volumes")).flat_map(Node::items);
-        let binds = mounts.filter(|mount| mount.get("type").and_then(Node::text) == Some("bind"));
+        let volumes = tree.get("volumes").and_then(Node::map).into_iter().flatten();
+        let names =
+            volumes.filter_map(|(_, volume)| volume.get("name").or_else(|| volume.below(&["external", "name"])));
         let is_in_source = |source: &&Node| self.unset.borrow().get(&source.at).is_some_and(|it| it.is_in_first_part);
         let devices = options_of_volumes(tree).filter(|(key, _)| *key == "device").map(|(_, node)| node);
-        binds.filter_map(|mount| mount.get("source")).filter(is_in_source).chain(devices)
+        mounts.filter_map(|mount| mount.get("source")).filter(is_in_source).chain(devices).chain(names)
     }
 
     /// The values with an unset variable that a plan would hide, and the contents of secrets.

@@ -12,6 +12,7 @@ use super::spanned::{Node, Value};
 use crate::types::{Dependencies, Dependency};
 
 const STARTED: &str = "service_started";
+const HEALTHY: &str = "service_healthy";
 const COMPLETED: &str = "service_completed_successfully";
 
 fn entries(service: &Node) -> impl Iterator<Item = (&String, &Node)> {
@@ -77,6 +78,7 @@ pub(super) fn graph(
                     service: other.clone(),
                     is_awaited,
                     is_required,
+                    must_run: condition(entry) == HEALTHY,
                     ..Dependency::default()
                 });
                 waits.extend(is_awaited.then_some((key, other, entry)));

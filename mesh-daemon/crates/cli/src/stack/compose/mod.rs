@@ -102,6 +102,9 @@ pub(super) fn load(
     shorthands::expand(&mut tree, &context);
     // Jobs come first: the mode of a deployed service cannot change with the active profiles.
     let jobs = depends_on::make_jobs(&mut tree);
+    if let Some(unread) = context.unread.get(profiles::VARIABLE).filter(|_| profiles.is_empty()) {
+        profiles::refuse_unread(&tree, unread, &dotenv, &diagnostics);
+    }
     let inactive = profiles::select(&mut tree, profiles, &diagnostics);
     let dependencies = depends_on::graph(&tree, &jobs, &inactive, &diagnostics);
     lint::ineffective_keys(&tree, &diagnostics);

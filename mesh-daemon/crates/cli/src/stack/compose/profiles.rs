@@ -5,6 +5,20 @@ use std::collections::BTreeSet;
 use super::diagnostics::Diagnostics;
 use super::spanned::{Map, Node};
 
+/// The variable that lists the active profiles.
+pub(super) const VARIABLE: &str = "COMPOSE_PROFILES";
+
+/// Reports a service that Compose would deploy, because it reads the list of `unread` profiles from `dotenv`.
+pub(super) fn refuse_unread(tree: &Node, unread: &str, dotenv: &str, diagnostics: &Diagnostics) {
+    let mut profiles = super::services(tree).filter_map(|(_, service)| service.get("profiles")).flat_map(Node::items);
+    let is_active = |profile: &&Node| unread.split(',').any(|it| it == "*" || profile.text() == Some(it.trim()));
+    if let Some(profile) = profiles.find(is_active) {
+        let ways = format!("to use that value, export it or give --profile; to go without, export {VARIABLE}=");
+        let found = format!("variable {VARIABLE} is set only in {dotenv}, which Compose reads and meshctl does not");
+        diagnostics.error(&profile.at, format!("{found}: {ways}"));
+    }
+}
+
 /// Removes inactive services, and the secrets and configs that only they use. Returns the keys of those services.
 pub(super) fn select(tree: &mut Node, active: &[String], diagnostics: &Diagnostics) -> BTreeSet<String> {
     let Some(services) = tree.get_mut("services").and_then(Node::map_mut) else { return BTreeSet::new() };
