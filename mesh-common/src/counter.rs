@@ -55,5 +55,7 @@ numbered_enum! {
         TsoSent = 43,
         /// Such frames of other nodes whose headers were restored.
         TsoReceived = 44,
+        /// First packets of flows to published ports that the host's firewall has judged.
+        FirewallAsked = 45,
     }
 }

@@ -74,7 +74,7 @@ numbered_enum! {
         PortsExhausted = 33,
         /// A task sent to an address of its own network that no task or service has. The packet was rejected.
         OtherNetwork = 34,
-        /// VXLAN of an encrypted network or published port arrived unencrypted, or would have left unencrypted because this node
+        /// VXLAN of an encrypted network, published port or pair of nodes arrived unencrypted, or would have left unencrypted because this node
         /// has no keys.
         NotEncrypted = 35,
         /// A rule of `meshctl firewall --egress` bans the destination. The packet was rejected.
@@ -93,5 +93,10 @@ numbered_enum! {
         Asleep = 41,
         /// Another node sent plain TCP (tunnel TSO) of a flow that this node has forgotten. TCP repeats the data in VXLAN.
         UnknownContext = 42,
+        /// The host's firewall would not let the client reach a program of the host on this published port. Whether the
+        /// client gets an answer is up to the firewall.
+        HostFirewall = 43,
+        /// VXLAN arrived on an interface that does not lead to the node which it names as its sender.
+        WrongInterface = 44,
     }
 }

@@ -336,6 +336,9 @@ impl VxlanHeader {
     /// RFC 7348 section 5: the I bit must be set.
     pub const FLAG_VNI: u8 = 0x08;
 
+    /// The first word of every header that mesh or Linux writes. ESP in UDP has its SPI there.
+    pub const FIRST_WORD: [u8; 4] = [Self::FLAG_VNI, 0, 0, 0];
+
     /// A header of this network; the VNI is 24 bits wide.
     #[inline(always)]
     pub const fn new(vni: u32) -> Self {

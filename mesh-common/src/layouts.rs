@@ -3,7 +3,7 @@
 //! The types of [`crate::header`] are not listed: RFCs define them.
 
 use crate::abi::Layout;
-use crate::{access, addr, endpoint, esp, event, flow, limits, node, route, service, sleep, stats, tso};
+use crate::{access, addr, endpoint, esp, event, flow, gate, limits, node, route, service, sleep, stats, tso};
 
 /// Every shared type.
 pub const LAYOUTS: &[Layout] = &[
@@ -36,6 +36,9 @@ pub const LAYOUTS: &[Layout] = &[
     access::PairKey::LAYOUT,
     access::CallKey::LAYOUT,
     access::DatagramKey::LAYOUT,
+    gate::VerdictKey::LAYOUT,
+    gate::FirewallVerdict::LAYOUT,
+    gate::Probe::LAYOUT,
     sleep::HeldPacket::LAYOUT,
     tso::Template::LAYOUT,
     tso::Context::LAYOUT,
@@ -94,6 +97,7 @@ pub const LIMITS: &[Limit] = limits![
     PAIRS,
     CALLS,
     DATAGRAMS,
+    VERDICTS,
     ECHOES,
     DIALLED,
     TSO_SENDERS,

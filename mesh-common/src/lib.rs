@@ -16,6 +16,7 @@ pub mod esp;
 pub mod event;
 pub mod flow;
 pub mod flow_view;
+pub mod gate;
 pub mod header;
 pub mod layouts;
 pub mod limits;
@@ -32,7 +33,7 @@ pub mod tso;
 
 /// Version of the layouts in this crate. It is part of the pin path, so that an upgrade never misreads a map. `cargo xtask gen` refuses
 /// a layout change without a new version.
-pub const ABI_VERSION: u32 = 17;
+pub const ABI_VERSION: u32 = 18;
 
 #[cfg(test)]
 extern crate std;

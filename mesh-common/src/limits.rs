@@ -9,8 +9,8 @@ pub const NEIGHBOURS: u32 = 2 * ENDPOINTS;
 pub const NODES: u32 = 16_384;
 /// Networks present on this node.
 pub const NETWORKS: u32 = 16_384;
-/// Pairs of an encrypted network and a node with a task in it, and two more entries for each node. Never reached.
-pub const ESP_SENDERS: u32 = ENDPOINTS + 2 * NODES;
+/// Pairs of an encrypted network and a node with a task in it, and three more entries for each node. Never reached.
+pub const ESP_SENDERS: u32 = ENDPOINTS + 3 * NODES;
 /// Interfaces of local tasks.
 pub const LINKS: u32 = 8_192;
 /// Local addresses on all interfaces. Further ones are treated as remote.
@@ -60,6 +60,8 @@ pub const PAIRS: u32 = 8_192;
 pub const CALLS: u32 = 2_048;
 /// UDP and ICMP flows between tasks. The least recently used one is evicted, and a rule may then deny its replies.
 pub const DATAGRAMS: u32 = 32_768;
+/// Verdicts of the host's firewall, on flows and on clients. The least recently used one is evicted, and its flow is judged again.
+pub const VERDICTS: u32 = 16_384;
 /// Nodes whose tunnel probes have come back within a second. An evicted echo counts as a lost one.
 pub const ECHOES: u32 = 8_192;
 /// Links of tasks that were dialled at their own address. The task of an evicted one does not wait for proxies when it stops.

@@ -37,6 +37,10 @@ shared! {
         pub uplink_mac: Mac,
         /// How many of the first source NAT ports netfilter may use too; fewer than [`crate::snat::common_ports`].
         pub shared_ports: u16,
+        /// The interface on which the packets of tasks reach this host; 0 for `lo`.
+        pub task_device: u32,
+        /// Zero.
+        pub pad: u32,
     }
 
     /// The underlay path to a node: an element of `NODES`, indexed by node number.
@@ -57,6 +61,10 @@ shared! {
         pub source_port_first: u16,
         /// Number of those ports.
         pub source_ports: u16,
+        /// Bits of [`peer_flag`].
+        pub flags: u32,
+        /// Zero.
+        pub pad: u32,
     }
 
     /// Key of `VTEPS`, whose value is a node number: identifies the sender of VXLAN, and the ingress node of a packet.
@@ -82,6 +90,24 @@ pub mod network_flag {
     pub const LOCAL: u32 = 2;
     /// Its tasks cannot reach each other.
     pub const ISOLATED: u32 = 4;
+}
+
+/// Bits of [`Node::flags`].
+pub mod peer_flag {
+    /// All frames to it are encrypted.
+    pub const SENDS_ESP: u32 = 1;
+    /// Its clear frames are dropped.
+    pub const REQUIRES_ESP: u32 = 2;
+}
+
+/// Bits of a value of `ECHOES`.
+pub mod echo {
+    /// An echo has come back.
+    pub const RETURNED: u32 = 1;
+    /// An encrypted one has.
+    pub const ENCRYPTED: u32 = 2;
+    /// The other node encrypts all its frames to this one.
+    pub const PEER_ENCRYPTS: u32 = 4;
 }
 
 /// The loopback interface: the same number in every network namespace (`LOOPBACK_IFINDEX`).
@@ -128,6 +154,8 @@ pub mod node_flag {
     pub const TSO_RECEIVES: u16 = 32;
     /// This node does so too, because the card of `uplink` segments TCP only outside a tunnel.
     pub const TSO_SENDS: u16 = 64;
+    /// All traffic with some node is encrypted, or is about to be. The VXLAN port carries ESP too.
+    pub const ESP_PAIRS: u16 = 128;
     /// ESP travels in UDP (RFC 3948).
     pub const ESP_IN_UDP: u16 = 0x100;
 }

@@ -138,6 +138,8 @@ pub mod service_flag {
     pub const FORMER_TARGET: u16 = 32;
     /// The service sleeps and has no task for new flows, whose first packets go to the daemon: see [`crate::sleep`].
     pub const HOLDS: u16 = 64;
+    /// The host's firewall is not asked about this port.
+    pub const UNGATED: u16 = 128;
     /// A published port whose packets cross between nodes only in ESP.
     pub const ENCRYPTED: u16 = 0x100;
     /// The algorithms for which the ingress node stores its selection.
@@ -182,6 +184,9 @@ impl AclKey {
 
     /// The node's link-layer addresses beside that of its uplink, each as its [`Mac::link_local`](crate::addr::Mac::link_local).
     pub const OWN_MACS: u32 = 1 << 18;
+
+    /// Or'ed with an interface index: the VTEPs to which that interface leads, although their tunnels leave by another.
+    pub const TUNNELS: u32 = 1 << 30;
 
     /// The key of a prefix in an ACL.
     pub const fn new(list: u32, prefix: Prefix) -> Self {

@@ -176,6 +176,10 @@ extern "C" fn count_pair(counted: u32) -> u32 {
         record_call(ctx);
     }
     ctx.call.pair.outcome = counted as u8;
+    // The firewall's rules name the published port, and not its target.
+    if counted == u32::from(outcome::DROPPED) + DropReason::HostFirewall as u32 {
+        ctx.call.pair.port = ctx.headers.transport.ports.dst;
+    }
     if increment(&ctx.call.pair) {
         return 0;
     }

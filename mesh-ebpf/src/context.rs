@@ -1,6 +1,6 @@
 //! Per-CPU scratch space of the slow path, whose values exceed the 512 bytes of stack. Data only.
 //!
-//! Only `hooks`, `access` and `lb` see the whole context. Everything below them takes the parts that it needs.
+//! Only `hooks`, `access`, `gate` and `lb` see the whole context. Everything below them takes the parts that it needs.
 //!
 //! | part | written by | read by |
 //! |---|---|---|
@@ -11,7 +11,8 @@
 //! | `flow` | `hooks`, `masquerade` | the same |
 //! | `traffic` | `hooks` | `access` |
 //! | `call`, `rule`, `datagram` | `access` | the same |
-//! | `decision` | `hooks`, `lb`, `local_delivery`, `masquerade` | `apply`, `reject`, `cache` |
+//! | `verdict_key`, `verdict` | `gate` | the same |
+//! | `decision` | `hooks`, `gate`, `lb`, `local_delivery`, `masquerade` | `apply`, `reject`, `cache` |
 
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::btf_map;
@@ -22,6 +23,7 @@ use mesh_common::drop::DropReason;
 use mesh_common::endpoint::Link;
 use mesh_common::flow::state;
 use mesh_common::flow_view::ReplyRoute;
+use mesh_common::gate::{FirewallVerdict, VerdictKey};
 use mesh_common::service::{Service, service_flag};
 
 use crate::cache::Miss;
@@ -52,6 +54,8 @@ pub(crate) struct PacketContext {
     /// The rule of the pair's destination.
     pub(crate) rule: u64,
     pub(crate) datagram: DatagramKey,
+    pub(crate) verdict_key: VerdictKey,
+    pub(crate) verdict: FirewallVerdict,
     /// The result of the last global function.
     result: Result<(), DropReason>,
     /// Where the decision is cached.
@@ -103,6 +107,8 @@ impl PacketContext {
 /// The step that a packet needs next.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Next {
+    /// Let the host's firewall judge it, before it is balanced.
+    Gate,
     /// Select a backend of `frontend`.
     Balance,
     /// Track its flow to the local `task`.

@@ -16,7 +16,7 @@ use crate::cache::action_table::origin;
 use crate::cache::{self, Miss, Table, flow_hash};
 use crate::decision::{Action, Operands, op, output};
 use crate::kernel::maps;
-use crate::output::vxlan::TunnelRoute;
+use crate::output::vxlan::{self, TunnelRoute};
 use crate::output::{apply, ecn, hop, routing};
 use crate::packet::frame::{End, Frame, IpHeader, frame, outer_len};
 use crate::packet::{ChecksumDiff, HEADERS_LEN, Packet, TUNNEL_HEADERS_LEN, TcPacket};
@@ -206,7 +206,7 @@ fn classify<P: Packet, I: Table>(packet: &P, at: usize, frame: &Frame<I>, origin
 #[inline(always)]
 fn native<P: Finish, I: Table>(mut packet: P, frame: &Frame<I>, source: u32, remote: End) -> Outcome {
     let ifindex = packet.ifindex();
-    if ifindex > origin::NUMBER {
+    if ifindex > origin::NUMBER || source != origin::TASK && packet.is_at_gate() {
         return Outcome::BYPASS;
     }
     let Some(origin) = classify(&packet, 0, frame, source | ifindex & origin::NUMBER, remote) else {
@@ -270,6 +270,9 @@ fn decap<P: Finish, O: IpHeader, I: Table>(mut packet: P, inner: &Frame<I>, vni:
     // The outer source completes the key.
     let Some(node) = maps::node(operands.node.into()) else { return Outcome::BYPASS };
     if packet.view_plain::<Frame<O>>(0).is_none_or(|outer| outer.ip.addr(End::Source) != node.vtep) {
+        return Outcome::BYPASS;
+    }
+    if !vxlan::is_accepted(&packet, node) {
         return Outcome::BYPASS;
     }
     if action.output == output::PASS {

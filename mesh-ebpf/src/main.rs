@@ -3,8 +3,8 @@
 //! A packet of a known flow takes the `fast_path`: one lookup in the `cache`, then `output`. All others take the `slow_path`:
 //!
 //! ```text
-//! packet --> hooks --> access --> lb --> conntrack --> output --> report
-//! parse     classify   check    select   track       rewrite    verdict
+//! packet --> hooks --> access, gate --> lb --> conntrack --> output --> report
+//! parse     classify   check          select   track       rewrite    verdict
 //! ```
 //!
 //! Imports point along that way, and to `packet` and `kernel`.
@@ -83,6 +83,7 @@ mod conntrack;
 mod context;
 mod decision;
 mod fast_path;
+mod gate;
 mod hooks;
 mod kernel;
 mod lb;
@@ -91,7 +92,8 @@ mod packet;
 mod report;
 mod slow_path;
 
-use aya_ebpf::bindings::sk_action::SK_PASS;
+use aya_ebpf::bindings::TC_ACT_SHOT;
+use aya_ebpf::bindings::sk_action::{SK_DROP, SK_PASS};
 use aya_ebpf::macros::{classifier, sk_lookup, socket_filter, xdp};
 use aya_ebpf::programs::{SkBuffContext, SkLookupContext, TcContext, XdpContext};
 use mesh_common::drop::DropReason;
@@ -122,7 +124,9 @@ fn underlay(ctx: XdpContext) -> u32 {
 #[inline(always)]
 fn underlay_bulk(ctx: TcContext) -> i32 {
     let mut packet = TcPacket::new(&ctx);
-    esp::prepare(packet);
+    if let Some(code) = esp::prepare(packet) {
+        return code.cast_signed();
+    }
     if vxlan::has_tunnel_tso() {
         fast_path::pull_headers(&mut packet, TUNNEL_HEADERS_LEN);
         match tso::receive_plain(packet.context().cast()) {
@@ -177,13 +181,18 @@ fn host_lend(ctx: TcContext) -> i32 {
     if fast_path::is_between_host_sockets(packet) {
         return TC_NEXT;
     }
-    if let Some(code) = segmentation::end(packet).or_else(|| lb::sleep::replay(packet)) {
+    let detour = segmentation::end(packet).or_else(|| lb::sleep::replay(packet));
+    if let Some(code) = detour.or_else(|| esp::leave_loopback(packet)) {
         return code.cast_signed();
+    }
+    // The refusal by a task is marked.
+    if packet.current_mark() == 0 && gate::stack::is_refusal(packet) {
+        return TC_ACT_SHOT;
     }
     slow_path::run::<HostSnat, _>(packet, Miss::NONE).cast_signed()
 }
 
-/// Runs after `host_lend`: balances local clients of a published port and translates their replies.
+/// Runs after `host_lend`, and on the device of tasks: balances local clients of a published port and translates their replies.
 #[classifier]
 #[inline(always)]
 fn host(ctx: TcContext) -> i32 {
@@ -192,6 +201,21 @@ fn host(ctx: TcContext) -> i32 {
         return TC_NEXT;
     }
     slow_path::run::<Host, _>(packet, Miss::NONE).cast_signed()
+}
+
+/// TC egress on uplinks: drops the kernel's refusal of a probe that has passed the firewall.
+#[classifier]
+#[inline(always)]
+fn host_egress(ctx: TcContext) -> i32 {
+    let packet = TcPacket::new(&ctx);
+    if packet.is_of_host() && gate::stack::is_refusal(packet) { TC_ACT_SHOT } else { TC_NEXT }
+}
+
+/// The host's lookup of a socket: ends a probe that has passed the firewall.
+#[sk_lookup]
+#[inline(always)]
+fn probe_lookup(ctx: SkLookupContext) -> u32 {
+    if gate::stack::note_probe(&ctx) { SK_DROP } else { SK_PASS }
 }
 
 /// TC egress on a task's own `lo`: translates the port of the embedded DNS server.

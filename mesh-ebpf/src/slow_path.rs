@@ -9,6 +9,7 @@ use crate::cache::{Miss, admission, flow_hash};
 use crate::conntrack::l4_ports;
 use crate::context::{Next, PacketContext};
 use crate::decision::{flag, op};
+use crate::gate;
 use crate::kernel::maps;
 use crate::lb;
 use crate::output::{apply, hop, reject, routing};
@@ -22,6 +23,8 @@ pub(crate) trait Hook<P: Packet> {
     const ID: u8;
     /// Whether it hands packets to `lb`.
     const BALANCES: bool = true;
+    /// Whether it hands packets to `gate`.
+    const IS_GATED: bool = false;
 
     /// Parses the packet, decapsulates it, and fills `ctx.decision` or names the next step.
     fn decide(packet: &mut P, ctx: &mut PacketContext) -> Result<(), DropReason>;
@@ -81,6 +84,9 @@ fn decide<H: Hook<P>, P: Packet>(packet: P, ctx: &mut PacketContext) -> Result<(
         return Ok(());
     }
     access::check(ctx)?;
+    if H::IS_GATED && ctx.next == Next::Gate {
+        gate::check(&packet, ctx)?;
+    }
     if ctx.next == Next::Balance {
         step::<P, _>(
             #[inline(always)]

@@ -10,7 +10,7 @@ use mesh_common::maglev;
 use mesh_common::service::{ServiceKey, Slot};
 use mesh_daemon::datapath::Desired;
 use mesh_daemon::datapath::desired::{
-    Endpoint, LocalNode, Member, Network, Port, Protocol, ReturnPath, Scope, Service,
+    Endpoint, LocalNode, Member, Network, PairEncryption, Port, Protocol, ReturnPath, Scope, Service,
 };
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
 use mesh_daemon::datapath::render::render;
@@ -74,6 +74,7 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
         nodes: (0..nodes)
             .filter(|node| *node != me)
             .map(|node| Member {
+                encryption: PairEncryption::Off,
                 name: name(node),
                 vtep: vtep(node),
                 addresses: Vec::new(),

@@ -13,7 +13,8 @@ use mesh_daemon::access_rule::AccessRule;
 use mesh_daemon::datapath::Desired;
 use mesh_daemon::datapath::desired::access::{Access, Publisher, Sleeper, Workload};
 use mesh_daemon::datapath::desired::{
-    EgressRules, Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Scope, Service, Subnet,
+    EgressRules, Endpoint, LocalNode, Member, Network, PairEncryption, Port, PortRange, Protocol, ReturnPath, Scope,
+    Service, Subnet,
 };
 use mesh_daemon::datapath::esp::{Device, EspConfig};
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
@@ -253,6 +254,7 @@ impl Topology {
             },
             nodes: others(me)
                 .map(|node| Member {
+                    encryption: PairEncryption::Off,
                     name: name(node),
                     vtep: vtep(node),
                     addresses: published_on(node),

@@ -398,3 +398,18 @@ fn a_service_that_publishes_the_snat_ports_gets_its_clients_and_nobodys_answers(
         }
     }
 }
+
+#[test]
+fn the_bans_of_a_new_swarm_keep_tasks_from_the_metadata_addresses_unless_they_are_admitted() {
+    let bans = Vec::from_iter(mesh_daemon::model::firewall::metadata_bans().keys().map(ToString::to_string));
+    let mut topology = Topology::new(V4, &[red(0, 11), red(0, 12)]);
+    topology.egress = vec![rules(None, &bans.join(" "), ""), rules(Some(1), "", "169.254.169.254 fd00:ec2::254")];
+    let site = Site::new(topology, 1);
+    for (family, to) in [(V4, "169.254.169.254"), (V6, "fd00:ec2::254")] {
+        let [banned, admitted] = [11, 12].map(|host| (at(&family.host(host), 4000), mac(host)));
+        let syn = |(src, from): &(String, _)| tcp(&**src, &*at(to, 80)).seq(1000).syn().macs(*from, ROUTER);
+        let reset = tcp(&*at(to, 80), &*banned.0).rst().window(0).seq(0).ack(1001).id(0).ttl(64).macs(ROUTER, banned.1);
+        check(&site.nodes[0], from_task(0), to, syn(&banned), &redirects(reset).refused(EgressBanned));
+        check(&site.nodes[0], from_task(1), to, syn(&admitted), &passes());
+    }
+}

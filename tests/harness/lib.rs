@@ -34,6 +34,7 @@ pub mod swarm;
 mod timeout;
 pub mod topology;
 mod tun;
+pub mod ufw;
 mod vlan;
 pub mod vpn;
 pub mod weather;

@@ -48,6 +48,7 @@ impl Loaded {
         let mut ebpf = loader::load(pins, &sizes).context("loading the object")?;
         attach::load(&mut ebpf).context("loading the programs")?;
         mesh_daemon::datapath::reset_guard::load(&mut ebpf).context("loading the guard against resets")?;
+        mesh_daemon::datapath::gate::load(&mut ebpf).context("loading the lookup of probes")?;
         let maps = Maps::take(&mut ebpf).context("taking the maps")?;
         // New maps are empty.
         let loaded = Self { ebpf, maps, tables: Tables::default(), used: (0, 0) };

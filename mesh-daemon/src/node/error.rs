@@ -25,6 +25,12 @@ pub enum NodeError {
         #[source]
         source: std::io::Error,
     },
+    /// The running data path serves these ports, which the host's firewall would close.
+    #[error(
+        "from this version on the host's firewall applies to published ports, and it would close {0}: allow those that are meant to be \
+         public, as with `ufw allow 80/tcp`; then run `systemctl restart meshd`, which accepts that the others close"
+    )]
+    ClosedPorts(String),
     /// The address hook cannot run.
     #[error("--address-hook {}: not an executable file", .0.display())]
     Hook(PathBuf),
@@ -225,6 +231,7 @@ impl NodeError {
             | Self::Fault(_)
             | Self::RootInUse(_)
             | Self::CoveredRoot { .. }
+            | Self::ClosedPorts(_)
             | Self::Format(_)
             | Self::Serve(_)
             | Self::Remote(_)

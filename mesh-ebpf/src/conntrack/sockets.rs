@@ -11,6 +11,7 @@ use mesh_common::addr::Addr;
 use mesh_common::flow::FlowKey;
 use mesh_common::header::{Ports, proto};
 
+use crate::kernel::verdicts;
 use crate::packet::headers::Headers;
 
 /// `BPF_F_CURRENT_NETNS`.
@@ -44,6 +45,8 @@ impl SocketTuple {
 /// Whether the packet belongs to a TCP connection of the host. `packet` is the program's context.
 #[inline(never)]
 pub(crate) fn has_connection(packet: *mut c_void, headers: &Headers) -> bool {
+    // Or a segment with the ports of a denied probe would pass for it.
+    verdicts::forget_probe();
     let (mut tuple, size) =
         SocketTuple { src: headers.ip.src, dst: headers.ip.dst, ports: headers.transport.ports }.tuple();
     // SAFETY: the context is valid, the tuple has `size` bytes, and the socket is released.
@@ -125,15 +128,15 @@ pub(crate) fn is_bound(packet: *mut c_void, own: Addr, ports: Ports, protocol: u
     }
 }
 
-/// Addresses and ports of the TCP segment for which the kernel looks for a listener; the other fields are zero.
+/// Addresses and ports of the packet for which the kernel looks for a socket, if it has this protocol; the other fields are zero.
 #[inline(always)]
-pub(crate) fn tcp_headers(ctx: &SkLookupContext) -> Option<&'static Headers> {
+pub(crate) fn lookup_headers(ctx: &SkLookupContext, protocol: u8) -> Option<&'static Headers> {
     // SAFETY: the context is valid, and the element is this CPU's own. Volatile as in `is_bound`.
     unsafe {
         macro_rules! read {
             ($($field:tt)*) => { (&raw const (*ctx.lookup).$($field)*).read_volatile() };
         }
-        if read!(protocol) != u32::from(proto::TCP) {
+        if read!(protocol) != u32::from(protocol) {
             return None;
         }
         // All are read before the choice, or the compiler would choose between their addresses.
@@ -142,7 +145,7 @@ pub(crate) fn tcp_headers(ctx: &SkLookupContext) -> Option<&'static Headers> {
         let local = [read!(local_ip6[0]), read!(local_ip6[1]), read!(local_ip6[2]), read!(local_ip6[3])];
         let is_v4 = read!(family) == FAMILY_V4;
         let headers = &mut *LOOKUP_SCRATCH.get_ptr_mut(0)?;
-        headers.ip.proto = proto::TCP;
+        headers.ip.proto = protocol;
         (headers.ip.src, headers.ip.dst) = if is_v4 {
             (Addr::v4(v4[0].to_ne_bytes()), Addr::v4(v4[1].to_ne_bytes()))
         } else {

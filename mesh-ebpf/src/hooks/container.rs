@@ -25,6 +25,7 @@ use crate::kernel::maps;
 use crate::lb::{self, local_delivery};
 use crate::output::{routing, vxlan};
 use crate::packet::{HEADERS_LEN, MARK, Packet as _, TcPacket};
+use crate::report::verdict::FROM_TASK;
 use crate::slow_path::Hook;
 
 /// The program `container`.
@@ -248,8 +249,7 @@ fn to_external(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropRea
     // `has_port` may have named the first.
     decision.depends_on(decision.dependencies[0], Dependency::NODE);
     if flow.is(state::LOCAL_INGRESS) && flow.reply_route().interface() == LOOPBACK {
-        // Egress to this node may be for a published port, so it is not marked as final.
-        decision.send(output::TO_HOST, if flow.is(state::EGRESS) { 0 } else { MARK });
+        decision.send(output::TO_HOST, if flow.is(state::EGRESS) { FROM_TASK } else { MARK });
         return Ok(());
     }
     // On the task's node, where an error can return to it.

@@ -1,4 +1,5 @@
-//! Decides about packets on `lo`: those of host processes to published ports, and their replies. All others pass unchanged.
+//! Decides about packets on `lo` and on the device of tasks: those to published ports, and replies to them or to tasks. All others pass
+//! unchanged.
 
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
@@ -11,6 +12,7 @@ use mesh_common::parse::ETH_LEN;
 use crate::conntrack::{self, Direction, l4_ports, masquerade, sockets};
 use crate::context::{Next, PacketContext, Traffic};
 use crate::decision::{RejectVia, op, output};
+use crate::gate;
 use crate::kernel::maps;
 use crate::lb;
 use crate::packet::{Packet as _, TcPacket};
@@ -61,6 +63,7 @@ impl Hook<TcPacket> for HostSnat {
 
 impl Hook<TcPacket> for Host {
     const ID: u8 = hook::HOST;
+    const IS_GATED: bool = true;
 
     #[inline(always)]
     fn decide(packet: &mut TcPacket, ctx: &mut PacketContext) -> Result<(), DropReason> {
@@ -74,7 +77,7 @@ impl Hook<TcPacket> for Host {
                 ctx.traffic = Traffic::FromClient;
                 lb::check_acl(ctx)?;
                 ctx.decision.count_arrival(Counter::FromHost);
-                ctx.next = Next::Balance;
+                ctx.next = if packet.ifindex() == LOOPBACK { Next::Balance } else { gate::first_step(packet, ctx) };
                 Ok(())
             }
             _ => Ok(()),

@@ -17,9 +17,10 @@
 //! | task | task | redirected to its veth, or encapsulated to its node |
 //! | task | VIP | balanced, on the network's own VNI |
 //! | task | client of its service | reverse NAT, then to the client or the ingress node |
-//! | task | outside, or its own node | masqueraded, by the kernel's routes |
+//! | task | outside | masqueraded, by the kernel's routes |
+//! | task | its own node | masqueraded, by the device of tasks |
 //! | uplink | SNAT port with a flow | reverse NAT to the task |
-//! | uplink | published port | firewall and ACL, then balanced, on the ingress VNI |
+//! | uplink | published port | bans, ACL and the host's firewall, then balanced, on the ingress VNI |
 //! | uplink | the VXLAN port, by TCP from a node | tunnel TSO: restored to VXLAN |
 //! | VXLAN | a local task's MAC and address | decapsulated and delivered |
 //! | VXLAN | a local task's MAC, another address | service traffic: conntrack, DNAT, delivery |

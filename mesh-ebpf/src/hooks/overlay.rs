@@ -12,7 +12,7 @@ use mesh_common::endpoint::Endpoint;
 use mesh_common::flow::state;
 use mesh_common::flow_view::ReplyRoute;
 use mesh_common::header::{EthHeader, Ports, UdpHeader, VxlanHeader, proto, tcp_flag};
-use mesh_common::node::{NodeConfig, network_flag};
+use mesh_common::node::{Node, NodeConfig, echo, network_flag, node_flag, peer_flag};
 use mesh_common::parse::Transport;
 use mesh_common::service::{ServiceKey, service_flag};
 use mesh_common::{esp, parse};
@@ -37,6 +37,13 @@ pub(crate) fn is_vxlan<P: Packet>(packet: &P, config: &NodeConfig, headers: &Hea
         && !ip.fragment
         && ip.dst == config.vtep
         && packet.view::<UdpHeader>(ip.payload_at).is_some_and(|udp| udp.dst == config.vxlan_port)
+        && !(P::IS_XDP && config.flags & node_flag::ESP_PAIRS != 0 && is_esp(packet, headers))
+}
+
+/// Whether a datagram to the VXLAN port has ESP, which TC hands to the kernel.
+#[inline(never)]
+fn is_esp<P: Packet>(packet: &P, outer: &Headers) -> bool {
+    packet.view(opaque(outer.ip.payload_at + size_of::<UdpHeader>())) != Some(&VxlanHeader::FIRST_WORD)
 }
 
 #[inline(always)]
@@ -76,6 +83,10 @@ pub(crate) fn decide<P: Packet>(
     ctx.headers.vni = vni(packet, &ctx.headers)?;
     check_network(packet, config, ctx)?;
     ctx.decision.operands.node = ctx.lookups.vtep(ctx.headers.ip.src).ok_or(DropReason::UnknownVtep)? as u16;
+    let sender = maps::node(ctx.decision.operands.node.into()).ok_or(DropReason::UnknownVtep)?;
+    if !vxlan::is_accepted(packet, sender) {
+        return refuse::<P>(sender, &ctx.headers);
+    }
     let (vni, outer_len) = (ctx.headers.vni, outer_len(&ctx.headers));
     let is_ingress = vni == config.ingress_vni;
     match ctx.headers.parse(packet, outer_len) {
@@ -121,17 +132,34 @@ pub(crate) fn decide<P: Packet>(
     to_service(packet, config, ctx)
 }
 
-/// Sends another node's tunnel probe back, or records the echo of this node's own. Only an echo has the router's address as source.
+/// Drops a frame that `sender` cannot have sent, or passes it on: the interface that leads there may be above this one, as a bridge is.
+#[inline(always)]
+fn refuse<P: Packet>(sender: &Node, outer: &Headers) -> Result<(), DropReason> {
+    if sender.flags & peer_flag::REQUIRES_ESP != 0 {
+        return Err(DropReason::NotEncrypted);
+    }
+    let is_above = sender.source_mac != Mac::ZERO && outer.eth.dst == sender.source_mac;
+    if P::IS_XDP || is_above { Ok(()) } else { Err(DropReason::WrongInterface) }
+}
+
+/// Sends another node's tunnel probe back, or records the echo of this node's own. Only an echo has the router's address as source, and
+/// its first byte has the [`peer_flag`]s of its sender. That of an encrypted probe is encrypted.
 #[inline(never)]
 fn probe<P: Packet>(packet: &mut P, ctx: &mut PacketContext) -> Result<(), DropReason> {
     let PacketContext { headers, decision, .. } = ctx;
+    let (node, flags_at) = (u32::from(decision.operands.node), opaque(headers.ip.payload_at));
     if headers.eth.src == Mac::ROUTER {
-        sightings::echoed(&headers.ip.dst);
+        let [flags] = packet.read_or_truncated::<[u8; 1]>(flags_at)?;
+        let peer = if u32::from(flags) & peer_flag::SENDS_ESP == 0 { 0 } else { echo::PEER_ENCRYPTS };
+        let encrypted = if packet.is_decrypted() { echo::ENCRYPTED | peer } else { 0 };
+        sightings::echoed(&headers.ip.dst, echo::RETURNED | encrypted);
         decision.send(output::TO_HOST, CONSUMED);
         return Ok(());
     }
     packet.write(offset_of!(EthHeader, src), &Mac::ROUTER)?;
-    vxlan::decide(packet, headers.ip.frame_len(), decision, decision.operands.node.into(), headers.vni)
+    packet.write(flags_at, &[maps::node(node).map_or(0, |node| node.flags as u8)])?;
+    let encrypt = if packet.is_decrypted() { vxlan::ENCRYPT } else { 0 };
+    vxlan::decide(packet, headers.ip.frame_len(), decision, node | encrypt, headers.vni)
 }
 
 /// Prepares the check of a packet to a task's own address. ICMP errors and later fragments open nothing.

@@ -21,7 +21,7 @@ static SINK: SockMap<1> = SockMap::new();
 /// The program `socket_lookup`.
 #[inline(always)]
 pub(crate) fn decide(ctx: &SkLookupContext) {
-    if sockets::tcp_headers(ctx).is_some_and(is_of_task) {
+    if sockets::lookup_headers(ctx, proto::TCP).is_some_and(is_of_task) {
         // Without the socket the lookup goes on as if mesh were not there.
         let _absent = SINK.redirect_sk_lookup(ctx, 0, 0);
     }

@@ -12,8 +12,9 @@ use mesh_common::service::{AclKey, service_flag};
 
 use super::{overlay, pmtu};
 use crate::conntrack::{l4_ports, masquerade};
-use crate::context::{Next, PacketContext, Traffic};
+use crate::context::{PacketContext, Traffic};
 use crate::decision::{Decision, RejectVia, op};
+use crate::gate;
 use crate::kernel::maps;
 use crate::lb;
 use crate::packet::{HEADERS_LEN, Packet};
@@ -24,6 +25,7 @@ pub(crate) struct Underlay;
 
 impl<P: Packet> Hook<P> for Underlay {
     const ID: u8 = if P::IS_XDP { hook::UNDERLAY } else { hook::UNDERLAY_BULK };
+    const IS_GATED: bool = true;
 
     #[inline(always)]
     fn decide(packet: &mut P, ctx: &mut PacketContext) -> Result<(), DropReason> {
@@ -88,7 +90,9 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut Packet
         return Ok(());
     }
     // Only TC can send to the XFRM interface, and hold a packet.
-    if P::IS_XDP && ctx.frontend.has(service_flag::ENCRYPTED | service_flag::HOLDS) {
+    if P::IS_XDP
+        && (ctx.frontend.has(service_flag::ENCRYPTED | service_flag::HOLDS) || config.flags & node_flag::ESP_PAIRS != 0)
+    {
         pass::<P>(ctx, ctx.frontend.dependency);
         return Ok(());
     }
@@ -99,7 +103,7 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut Packet
     if let Err(reason) = check_client(ctx, config) {
         return if lb::is_host_connection(packet, ctx) { Ok(()) } else { Err(reason) };
     }
-    ctx.next = Next::Balance;
+    ctx.next = gate::first_step(packet, ctx);
     Ok(())
 }
 

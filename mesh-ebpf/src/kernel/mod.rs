@@ -3,3 +3,4 @@
 pub(crate) mod bpf;
 pub(crate) mod lookup_cache;
 pub(crate) mod maps;
+pub(crate) mod verdicts;

@@ -1,7 +1,6 @@
 //! Hands the first packets for a sleeping service to the daemon, and takes them back once it has woken the service.
 #![expect(unsafe_code, reason = "an element of a ring buffer, and a helper that fills it")]
 
-use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::btf_maps::{Array, RingBuf};
 use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
 use aya_ebpf::macros::btf_map;
@@ -73,7 +72,5 @@ pub(crate) fn replay(mut packet: TcPacket) -> Option<u32> {
         return None;
     }
     packet.set_mark(0);
-    // SAFETY: a field of the valid context.
-    let ifindex = unsafe { core::mem::take(&mut (*packet.context().cast::<__sk_buff>()).priority) };
-    Some(bpf::redirect_ingress(ifindex))
+    Some(packet.return_to_origin())
 }

@@ -1,13 +1,13 @@
 //! GSO frames: checks the size of their segments, and has a kernel without `DECAP_L4` split UDP that arrives merged in a tunnel.
 //!
 //! Such a kernel keeps the tunnel's GSO type after decapsulation, and the receiving socket fails to split the datagrams. `lo` has no
-//! tunnel offload, so the frame is sent there whole, and each segment returns to the uplink's ingress.
+//! tunnel offload, so the frame is sent there whole, and each segment returns to the ingress of its interface.
 
 use mesh_common::drop::DropReason;
 use mesh_common::header::{EthHeader, Ipv4Header, Ipv6Header, UdpHeader, ether_type};
 use mesh_common::node::{LOOPBACK, helper};
 
-use crate::kernel::{bpf, maps};
+use crate::kernel::bpf;
 use crate::packet::{self, Packet, TcPacket};
 use crate::report::verdict::{Finish as _, Verdict};
 
@@ -30,20 +30,21 @@ pub(crate) fn begin(mut packet: TcPacket, is_tunnelled_udp: impl FnOnce(TcPacket
         return None;
     }
     packet.set_mark(MARK);
+    packet.note_origin();
     Some(bpf::redirect(LOOPBACK))
 }
 
-/// Returns a segment on `lo` to the uplink, and the program's code. None for any other packet.
+/// Returns a segment on `lo` to its interface, and the program's code. None for any other packet.
 #[inline(always)]
 pub(crate) fn end(mut packet: TcPacket) -> Option<u32> {
     if packet.current_mark() != MARK {
         return None;
     }
     packet.set_mark(0);
-    Some(match maps::node_config() {
-        Ok(config) if !packet.is_segmented() => bpf::redirect_ingress(config.uplink),
-        // GRO has merged the outer datagrams, and `lo` carries those whole. The frame would loop.
-        Ok(_) => packet.finish(Verdict::drop(DropReason::NoRoom)),
-        Err(reason) => packet.finish(Verdict::drop(reason)),
+    // GRO has merged the outer datagrams, and `lo` carries those whole. The frame would loop.
+    Some(if packet.is_segmented() {
+        packet.finish(Verdict::drop(DropReason::NoRoom))
+    } else {
+        packet.return_to_origin()
     })
 }

@@ -3,8 +3,9 @@
 use mesh_common::drop::DropReason;
 use mesh_common::esp;
 use mesh_common::header::{EthHeader, OuterV4, OuterV6, UdpHeader, VxlanHeader, ether_type, proto};
-use mesh_common::node::{Node, node_flag};
+use mesh_common::node::{Node, node_flag, peer_flag};
 use mesh_common::parse::ETH_LEN;
+use mesh_common::service::AclKey;
 
 use super::ip::Head;
 use super::{ecn, segmentation, tso};
@@ -49,8 +50,29 @@ fn inner_mtu(node: &Node, vni: u32) -> u32 {
     let is_v4 = node.vtep.is_v4();
     let outer = if is_v4 { size_of::<OuterV4>() } else { size_of::<OuterV6>() };
     let mtu =
-        if esp::is_encrypted(vni) { esp::max_inner_len(node.mtu.saturating_sub(udp_len()), is_v4) } else { node.mtu };
+        if is_encrypted(node, vni) { esp::max_inner_len(node.mtu.saturating_sub(udp_len()), is_v4) } else { node.mtu };
     mtu.saturating_sub(outer as u32)
+}
+
+/// Whether the network or the pair of nodes is. Without a branch, for the verifier.
+#[inline(always)]
+fn is_encrypted(node: &Node, vni: u32) -> bool {
+    vni & esp::FIRST_VNI | node.flags & peer_flag::SENDS_ESP != 0
+}
+
+/// Whether a tunnelled frame may have come from this node: it has the key, or the interface leads to it and it may send clear frames.
+#[inline(always)]
+pub(crate) fn is_accepted<P: Packet>(packet: &P, node: &Node) -> bool {
+    node.flags & peer_flag::REQUIRES_ESP == 0 && (packet.ifindex() == node.ifindex || is_other_way(packet, node))
+        || packet.is_decrypted()
+}
+
+#[inline(never)]
+fn is_other_way<P: Packet>(packet: &P, node: &Node) -> bool {
+    let Ok(config) = maps::node_config() else { return false };
+    let ifindex =
+        if P::IS_XDP && config.flags & node_flag::SOLE_UPLINK != 0 { config.uplink } else { packet.ifindex() };
+    ifindex == node.ifindex || maps::acl_allows(AclKey::TUNNELS | ifindex, &node.vtep)
 }
 
 /// The length of the UDP header around ESP, if there is one. Without a branch, for the verifier.
@@ -75,7 +97,7 @@ impl TunnelRoute {
     #[inline(always)]
     pub(crate) fn of(action: &Action, node: u16) -> Result<Self, DropReason> {
         let node = maps::node(node.into()).filter(|node| node.ifindex != 0).ok_or(DropReason::NoNeighbour)?;
-        if !esp::is_encrypted(action.target) {
+        if !is_encrypted(node, action.target) {
             return Ok(Self { ifindex: node.ifindex, node });
         }
         // The XFRM interface drops what it has no key for.
@@ -106,7 +128,7 @@ impl TunnelRoute {
         hash: u32,
     ) -> Result<u32, DropReason> {
         let mut signal = 0;
-        if !P::IS_XDP && has_tunnel_tso() && !esp::is_encrypted(action.target) {
+        if !P::IS_XDP && has_tunnel_tso() && !is_encrypted(self.node, action.target) {
             match tso::send_plain(packet.context().cast(), self.node, action.target) {
                 tso::SENT => return Ok(self.ifindex),
                 tso::FAILED => return Err(DropReason::NoRoom),

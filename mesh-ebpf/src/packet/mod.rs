@@ -3,6 +3,7 @@
 //! Every access checks the end of the packet: the verifier requires it, and helpers may move the data between two accesses.
 #![expect(unsafe_code, reason = "packet memory is a pair of raw addresses in the context")]
 
+mod detour;
 pub(crate) mod frame;
 pub(crate) mod headers;
 mod rewrap;
@@ -169,6 +170,12 @@ pub(crate) trait Packet: Bytes + Copy {
 
     /// Whether the kernel decrypted the frame with one of the cluster's IPsec keys.
     fn is_decrypted(&self) -> bool;
+
+    /// Whether the frame is a probe of the gate, or has waited behind one.
+    #[inline(always)]
+    fn is_at_gate(&self) -> bool {
+        !Self::IS_XDP && TcPacket::of(self.context().cast()).role() != mesh_common::gate::role::NONE
+    }
 
     /// The program's context, for helper calls.
     fn context(&self) -> *mut c_void;

@@ -1,4 +1,5 @@
-//! When a tunnel probe last came back, and when a task was last dialled at its own address. The values are seconds since boot.
+//! How tunnel probes have come back, as bits of [`mesh_common::node::echo`], and in which second since boot a task was last dialled at its
+//! own address.
 #![expect(unsafe_code, reason = "map elements")]
 
 use aya_ebpf::btf_maps::LruHashMap;
@@ -14,8 +15,10 @@ static ECHOES: LruHashMap<Addr, u32, { limits::ECHOES as usize }> = LruHashMap::
 static DIALLED: LruHashMap<Mac, u32, { limits::DIALLED as usize }> = LruHashMap::new();
 
 #[inline(always)]
-pub(crate) fn echoed(vtep: &Addr) {
-    let _busy = ECHOES.insert(vtep, bpf::second(), 0);
+pub(crate) fn echoed(vtep: &Addr, bits: u32) {
+    // SAFETY: an aligned word of a map element.
+    let earlier = ECHOES.get_ptr(vtep).map_or(0, |bits| unsafe { *bits });
+    let _busy = ECHOES.insert(vtep, earlier | bits, 0);
 }
 
 #[inline(always)]

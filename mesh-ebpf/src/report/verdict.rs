@@ -1,7 +1,7 @@
 //! Turns a verdict or a drop reason into the return code of a program.
 
 use aya_ebpf::bindings::{TC_ACT_SHOT, xdp_action};
-use mesh_common::addr::Addr;
+use mesh_common::addr::{Addr, Mac};
 use mesh_common::drop::DropReason;
 use mesh_common::event::verdict;
 use mesh_common::header::{EthAddrs, Ipv4Header};
@@ -15,6 +15,10 @@ use crate::packet::{self, Packet, TcPacket, XdpPacket};
 pub(crate) const TC_NEXT: i32 = -1;
 /// In place of the mark of a packet for the host: the daemon finds all that it needs in a map, and the packet ends here.
 pub(crate) const CONSUMED: u32 = u32::MAX;
+/// Likewise: its interface receives the packet once more.
+pub(crate) const AGAIN: u32 = u32::MAX - 1;
+/// Likewise: a task has sent it. It gets no mark, since it may be for a published port.
+pub(crate) const FROM_TASK: u32 = u32::MAX - 2;
 
 /// What becomes of a packet: one of [`verdict`] in the low byte, its argument above. An enum would have undefined bits, which the
 /// verifier refuses to copy.
@@ -105,6 +109,8 @@ impl Finish for TcPacket {
             verdict::REDIRECTED => bpf::redirect(argument),
             verdict::ROUTED => to_next_hop(self, argument, (verdict.0 >> Verdict::GATEWAY_SHIFT) as u32),
             verdict::TO_HOST if argument == CONSUMED => TC_ACT_SHOT.cast_unsigned(),
+            verdict::TO_HOST if argument == AGAIN => bpf::redirect_ingress(self.ifindex()),
+            verdict::TO_HOST if argument == FROM_TASK => to_task_device(self),
             verdict::TO_HOST => {
                 let is_decrypted = self.is_decrypted();
                 self.mark(argument);
@@ -120,6 +126,19 @@ impl Finish for TcPacket {
             }
         }
     }
+}
+
+/// The host's firewall trusts `lo`, so the packet of a task arrives on another device, which has the router's MAC address.
+#[inline(never)]
+fn to_task_device(mut packet: TcPacket) -> u32 {
+    let device = maps::node_config().map_or(0, |config| config.task_device);
+    packet.mark(0);
+    if device == 0 {
+        let _has_header = packet.write(0, &EthAddrs::ZERO);
+        return bpf::redirect(LOOPBACK);
+    }
+    let _has_header = packet.write(0, &Mac::ROUTER);
+    bpf::redirect_ingress(device)
 }
 
 #[inline(never)]

@@ -14,7 +14,7 @@ use mesh_common::addr::Mac;
 use mesh_common::counter::Counter;
 use mesh_common::flow::NewFlowRate;
 use mesh_daemon::datapath::desired::{
-    Endpoint, LocalNode, Member, Network, Port, Protocol, ReturnPath, Scope, Service,
+    Endpoint, LocalNode, Member, Network, PairEncryption, Port, Protocol, ReturnPath, Scope, Service,
 };
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
 use mesh_daemon::datapath::maps::Maps;
@@ -171,6 +171,7 @@ fn desired(size: Size) -> Result<Desired> {
     }
     let nodes = (0..OTHER_NODES)
         .map(|number| Member {
+            encryption: PairEncryption::Off,
             name: node(number),
             vtep: vtep(number),
             addresses: Vec::new(),

@@ -1,7 +1,7 @@
 //! The loads of ordinary clients.
 
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use harness::Netns;
 use harness::clients::iperf3;
+use socket2::{Domain, Socket, Type};
 
 use super::world::{ECHO, HTTP, IPERF, Route};
 use crate::stats::median;
@@ -64,6 +65,25 @@ pub(super) fn connections(route: &Route) -> Result<f64> {
     let (rate, said) = wrk(route)?;
     ensure!(!said.contains("Socket errors"), "a connection failed:\n{said}");
     Ok(rate)
+}
+
+/// As [`connections`], from one address after the other.
+pub(super) fn connections_of_many(route: &Route) -> Result<f64> {
+    const COUNT: u32 = 5_000;
+    let clients = (110..250).map(|last| Ipv4Addr::new(192, 0, 2, last));
+    route.from.ip(&Vec::from_iter(clients.clone().map(|client| format!("addr replace {client}/32 dev eth0"))))?;
+    let ask = |client: Ipv4Addr| -> std::io::Result<()> {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        socket.bind(&SocketAddr::from((client, 0)).into())?;
+        socket.connect_timeout(&route.at(HTTP).into(), RESPONSE_TIMEOUT)?;
+        socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        let mut stream = TcpStream::from(socket);
+        stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+        stream.read_to_end(&mut Vec::new()).map(drop)
+    };
+    let start = Instant::now();
+    route.from.enter(|| clients.cycle().take(COUNT as usize).try_for_each(ask))??;
+    Ok(f64::from(COUNT) / start.elapsed().as_secs_f64())
 }
 
 /// One request per connection, eight at a time. Returns the rate of answers, and what wrk printed.

@@ -5,6 +5,7 @@
 //!
 //! - The loads are iperf3, a request and response of 64 bytes, and wrk against nginx with a connection per request. Small packets
 //!   are UDP in frames of 64 bytes, as fast as one CPU sends them. The flood has 20,000 SYNs a second from forged sources.
+//! - Many clients take turns from 140 addresses, one connection at a time. None is busy enough to spare the firewall a verdict.
 //! - At a local published port mesh has an MSS of 1,410 and Swarm's mode host one of 1,460. The smaller lets a connection move to
 //!   another ingress node.
 //! - Clients run on one CPU and servers on another. The proxy is a server.
@@ -70,6 +71,7 @@ const ROWS: [&[Row]; 2] = [
         (Path::RemotePort, TCP),
         (Path::RemotePort, ROUND_TRIP),
         (Path::RemotePort, CONNECTIONS),
+        (Path::RemotePort, ("connections/s of many clients", load::connections_of_many)),
         (Path::RemotePort, ("small packets/s", flood::small_packets)),
     ],
     &[(Path::RemotePort, ("connections/s in a SYN flood", flood::connections))],
@@ -118,6 +120,9 @@ fn start(link: Link, server_cpu: usize) -> Result<Vec<(&'static str, World)>> {
     } else {
         worlds.push(("XDP", swarms::mesh(link, &["--xdp=on"], &[], None).context("mesh with XDP")?));
     }
+    if link == Link::Vm {
+        worlds.push(("ufw", swarms::mesh_under_ufw(link).context("mesh under ufw")?));
+    }
     if let Some(released) = std::env::var_os(RELEASED) {
         worlds.push((
             "released",
@@ -151,7 +156,7 @@ fn measure(worlds: &[(&'static str, World)], rows: &[Vec<Row>], rounds: usize) -
 /// Swarm's own figures, and ratios within each round.
 fn markdown(link: Link, rows: &[Row], figures: &Figures) -> String {
     let ratios = [("mesh", "Swarm"), ("XDP", "Swarm"), ("released", "Swarm"), ("mesh", "hosts")];
-    let ratios = [&ratios[..], &[("TSO", "Swarm"), ("TSO", "hosts"), ("TSO", "mesh")]].concat();
+    let ratios = [&ratios[..], &[("TSO", "Swarm"), ("TSO", "hosts"), ("TSO", "mesh"), ("ufw", "mesh")]].concat();
     let ratios = Vec::from_iter(ratios.into_iter().filter(|(name, _)| figures.keys().any(|(_, world)| world == name)));
     let titles = String::from_iter(ratios.iter().map(|(above, below)| format!(" {above} / {below} |")));
     let mut text = format!("| wire `{}` | Swarm |{titles}\n|---|---|{}\n", link.name(), "---|".repeat(ratios.len()));

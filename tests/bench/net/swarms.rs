@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use harness::dockerd::Dockerd;
 use harness::footprint::Footprint;
 use harness::nodes::{NodeOptions, Nodes};
+use harness::ufw::Ufw;
 use harness::{Netns, Testbed, image};
 
 use super::world::{ECHO, Link, PORTS, PUBLISHED, Path, Route, World, cut_frames};
@@ -78,8 +79,23 @@ pub(super) fn docker(link: Link) -> Result<World> {
 pub(super) fn mesh(link: Link, arguments: &[&str], settings: &[&str], meshd: Option<PathBuf>) -> Result<World> {
     let arguments = arguments.iter().map(|argument| (*argument).to_owned()).collect();
     let nodes = nodes(link, &NodeOptions { arguments, meshd, ..NodeOptions::default() })?;
+    Ok(World::new(mesh_routes(&nodes, settings)?, nodes))
+}
+
+/// The published ports of mesh, on hosts whose ufw allows them.
+pub(super) fn mesh_under_ufw(link: Link) -> Result<World> {
+    let nodes = nodes(link, &NodeOptions::default())?;
+    let mut routes = mesh_routes(&nodes, &[])?;
+    routes.retain(|route| matches!(route.path, Path::LocalPort | Path::RemotePort));
+    let published = PORTS.map(|port| (port + PUBLISHED).to_string());
+    let allowed = Vec::from_iter(["2377/tcp", "7946"].into_iter().chain(published.iter().map(String::as_str)));
+    nodes.bed.nodes.iter().try_for_each(|host| Ufw::enable(&nodes.bed, host, &allowed).map(drop))?;
+    Ok(World::new(routes, nodes))
+}
+
+fn mesh_routes(nodes: &Nodes, settings: &[&str]) -> Result<Vec<Route>> {
     let bed = &nodes.bed;
-    let tasks = deploy(bed, &|at, line| ask_node(&nodes, at, line), "", "ingress")?;
+    let tasks = deploy(bed, &|at, line| ask_node(nodes, at, line), "", "ingress")?;
     for setting in settings {
         nodes.nodes[0].meshctl(&["swarm", "update", setting])?;
     }
@@ -92,7 +108,7 @@ pub(super) fn mesh(link: Link, arguments: &[&str], settings: &[&str], meshd: Opt
     let mut routes = tasks.routes(bed);
     routes.push(Route::new(bed, Path::Vip, &tasks.callers[1], overlay_address(&vips)?, &tasks.backend));
     routes.push(Route::published(bed, Path::RemotePort, &tasks.backend));
-    Ok(World::new(routes, nodes))
+    Ok(routes)
 }
 
 fn engines(link: Link) -> Result<(Vec<Dockerd>, Testbed)> {

@@ -1,14 +1,15 @@
 //! Former managers that return after a recovery.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
-use harness::Transport;
 use harness::clients::ask;
 use harness::floating::FLOATING;
-use harness::nodes::{Direction, Node, Nodes};
+use harness::nodes::{Direction, Node, NodeOptions, Nodes};
+use harness::{Netns, Testbed, Transport};
 
 use super::floating::{PORT, attempt, meshctl, publish, until_answers, until_said};
-use super::{IMAGE, swarm, turn};
+use super::{IMAGE, plan, swarm, swarm_on, turn};
 
 /// A swarm whose first node has the address and a database, and its backup.
 fn backed_up(count: u8, managers: usize) -> (Nodes, String) {
@@ -175,6 +176,48 @@ fn a_rehearsal_in_isolation_may_be_connected() {
     restore(&nodes, 1, &format!("--rehearsal {backup}"));
     Node::heal(&nodes.bed).unwrap();
     check_copy_is_harmless(&nodes);
+}
+
+#[test]
+fn a_rehearsal_cannot_touch_production_until_it_is_ended() {
+    let _turn = turn();
+    let nodes =
+        swarm_on(Testbed::new(&plan(1)).unwrap(), 1, |_| NodeOptions { own_clock: true, ..NodeOptions::default() });
+    let (production, folder) = (&nodes.bed.clients[0], nodes.bed.folder("backup").unwrap());
+    let _database = harness::servers::whoami(&production.ns, "production", 5432).unwrap();
+    let (backup, runs) = (folder.join("file").display().to_string(), folder.join("runs"));
+    let create = |line: &str| meshctl(&nodes, 0, &format!("service create -d --no-resolve-image --name {line}"));
+    create(&format!("app -l mesh.egress.admit={} {IMAGE}", production.ip4));
+    create(&format!("agent --network host --restart-delay 1s {IMAGE}"));
+    let share = format!("volume-opt=type=nfs,volume-opt=device=:/data,volume-opt=o=addr={}", production.ip4);
+    create(&format!("shared --replicas 0 --mount src=share,dst=/data,{share} {IMAGE}"));
+    let job = format!("job --mode replicated-job --mount type=bind,src={},dst=/out --entrypoint sh", folder.display());
+    let line = format!("service create -d --no-resolve-image --name {job}");
+    let words = line.split(' ').chain(["-l", "mesh.schedule=* * * * *", IMAGE, "-c", "echo >>/out/runs"]);
+    nodes.nodes[0].meshctl(&Vec::from_iter(words)).unwrap();
+    meshctl(&nodes, 0, &format!("swarm backup {backup}"));
+    meshctl(&nodes, 0, "swarm leave --force");
+    nodes.until("no task is left", |nodes| Ok(nodes.nodes[0].spaces()?.is_empty())).unwrap();
+
+    restore(&nodes, 0, &format!("--rehearsal {backup}"));
+    meshctl(&nodes, 0, "service scale -d shared=1");
+    until_said(&nodes, 0, "service ps --no-trunc agent", "starts no task in the host's network");
+    until_said(&nodes, 0, "service ps --no-trunc shared", "starts no task with a network file system");
+    meshctl(&nodes, 0, "service rm shared");
+    let reaches = |nodes: &Nodes| -> anyhow::Result<bool> {
+        let asks = |space: &PathBuf| ask(&Netns::at(space), Transport::Tcp, production.ip4, 5432).is_ok();
+        Ok(nodes.nodes[0].spaces()?.iter().any(asks))
+    };
+    nodes.until_running(0, "app", 1).unwrap();
+    let count = || std::fs::read(&runs).map_or(0, |lines| lines.len());
+    let before = count();
+    nodes.nodes[0].set_clock(60).unwrap();
+    std::thread::sleep(Duration::from_secs(5));
+    assert!(!reaches(&nodes).unwrap() && count() == before);
+    meshctl(&nodes, 0, "swarm update --rehearsal=false");
+    nodes.nodes[0].set_clock(120).unwrap();
+    nodes.until("it is for real", |nodes| Ok(reaches(nodes)? && count() > before)).unwrap();
+    nodes.until_running(0, "agent", 1).unwrap();
 }
 
 #[test]

@@ -95,14 +95,13 @@ fn programs_of_nodes_keep_their_ports_or_are_named_and_tasks_have_tunnels_of_the
     let nodes = formed(nodes, 1);
     publish(&nodes);
     until_served(&nodes, &second, Ipv6Addr::LOCALHOST);
-    let create =
-        format!("service create -d --replicas 0 --name git -p 22:2222 -l mesh.port.2222.allow=192.0.2.7 {IMAGE}");
-    let said = nodes.nodes[0].command(&words(&create)).run().unwrap().stderr;
-    assert!(said.contains("label mesh.port.2222.allow has no effect"), "{said}");
+    let create = format!("service create -d --replicas 0 --name git -p 22:2222 {IMAGE}");
+    let said = nodes.nodes[0].refused(&words(&create)).unwrap();
     assert!(
-        said.contains("port 22/tcp of service git shadows whoami (process ") && said.contains("on node node2"),
+        said.contains("port '22/tcp' is already in use by whoami (process ") && said.contains("node node2"),
         "{said}"
     );
+    nodes.docker(0, &words(&create.replace(" -p ", " -l mesh.port.22.bind=eth1 -p "))).unwrap();
 
     let spaces = [0, 1].map(|at| nodes.nodes[at].spaces().unwrap().remove(0));
     let tasks = spaces.each_ref().map(|space| Netns::at(space));

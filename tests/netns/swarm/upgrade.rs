@@ -5,12 +5,17 @@ use std::path::PathBuf;
 use harness::floating::FLOATING;
 use harness::load_generator::Load;
 use harness::nodes::{Node, NodeOptions, Nodes};
+use harness::ufw::Ufw;
 use harness::{Capture, Netns, Testbed, servers};
 use mesh_daemon::model::format::UPGRADE_STEP;
 
+use super::doctor::{doctor, of_level};
 use super::encrypted::{are_both_met, can_encrypt};
 use super::floating::{self, until_answers};
-use super::{IMAGE, NAMED, TARGET, agree, identities, is_served, names, plan, swarm_on, turn, until_ready};
+use super::public_pairs::{capture, clear_text, create_service, init, join, until_both_met};
+use super::{
+    IMAGE, NAMED, TARGET, agree, identities, image, is_served, names, patiently, plan, swarm_on, turn, until_ready,
+};
 use crate::path::clients::LongConnection;
 
 const PORT: u16 = 8080;
@@ -50,6 +55,65 @@ fn a_floating_address_moves_to_and_from_the_earlier_version() {
         nodes.nodes[holder].plug(&nodes.bed).unwrap();
         nodes.holder(FLOATING).unwrap();
     }
+}
+
+/// The package restarts a daemon only if this check passes.
+#[test]
+#[ignore = "needs an earlier version: `cargo xtask test upgrade`"]
+fn the_check_before_a_restart_lists_the_ports_that_the_firewall_would_close() {
+    let released = PathBuf::from(std::env::var_os("MESH_RELEASED").expect("MESH_RELEASED must name the earlier meshd"));
+    let _turn = turn();
+    let options = |_| NodeOptions { meshd: Some(released.clone()), ..NodeOptions::default() };
+    let mut nodes = swarm_on(Testbed::new(&plan(1)).unwrap(), 1, options);
+    let ufw = Ufw::enable(&nodes.bed, &nodes.nodes[0].host, &["8081/tcp"]).unwrap();
+    let create = format!("service create -d --name web --hostname 1 -p {PORT}:{TARGET} -p 8081:{TARGET} {IMAGE}");
+    nodes.docker(0, &Vec::from_iter(create.split(' '))).unwrap();
+    nodes.until("it is served past the firewall", |nodes| Ok(is_served(nodes, &[0], PORT, &names(1)))).unwrap();
+    let validate = |node: &Node| {
+        let (pins, root) = (node.pins.display(), node.root());
+        let line = format!("--pin-dir {pins} node --validate --root {}", root.display());
+        let meshd = harness::program("meshd").unwrap().display().to_string();
+        node.ns()
+            .command([&*meshd].into_iter().chain(line.split(' ')))
+            .env("MESH_CONFIG_FILE", "/dev/null")
+            .attempt()
+            .unwrap()
+    };
+    let said = validate(&nodes.nodes[0]);
+    assert!(!said.status.success() && said.stderr.contains("8080/tcp") && !said.stderr.contains("8081"), "{said}");
+    ufw.run(&format!("allow {PORT}/tcp")).unwrap();
+    let said = validate(&nodes.nodes[0]);
+    assert!(said.status.success(), "{said}");
+    nodes.nodes[0].install(None).unwrap();
+    nodes.until("it is still served", |nodes| Ok(is_served(nodes, &[0], PORT, &names(1)))).unwrap();
+}
+
+/// On a kernel without ESP it keeps its clear traffic.
+#[test]
+#[ignore = "needs an earlier version: `cargo xtask test upgrade`"]
+fn a_public_pair_switches_to_esp_without_losing_a_connection() {
+    let released = PathBuf::from(std::env::var_os("MESH_RELEASED").expect("MESH_RELEASED must name the earlier meshd"));
+    let _turn = turn();
+    let options = |_| NodeOptions { meshd: Some(released.clone()), ..NodeOptions::default() };
+    let mut nodes = Nodes::start_on(Testbed::new(&plan(2)).unwrap(), &image().unwrap(), options).unwrap();
+    init(&nodes);
+    join(&nodes, nodes.nodes[1].host.public()[0]).unwrap();
+    create_service(&nodes);
+    let (task, vip) = until_both_met(&nodes);
+    let mut open = Vec::from_iter((0..8).map(|_| LongConnection::open(&task, vip, TARGET)));
+    let is_broken = |nodes: &Nodes| {
+        of_level(&doctor(nodes, 0).0, "broken").iter().any(|(.., found)| found.contains("still in clear text"))
+    };
+    nodes.nodes[0].install(None).unwrap();
+    patiently(&nodes, "doctor calls the clear text broken", |nodes| Ok(is_broken(nodes)));
+    nodes.nodes[1].install(None).unwrap();
+    if can_encrypt(nodes.nodes[0].ns()) {
+        patiently(&nodes, "both encrypt", |nodes| Ok(!is_broken(nodes)));
+    }
+    let mut wire = capture(&nodes);
+    until_both_met(&nodes);
+    open.iter_mut().for_each(|connection| drop(connection.ask().unwrap()));
+    assert_eq!(clear_text(&mut wire).is_empty(), !is_broken(&nodes));
 }
 
 /// Old and new daemons derive the same keys, and published ports stay encrypted.

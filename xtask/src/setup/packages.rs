@@ -89,6 +89,7 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
                 "tests shift the wall clock of single daemons",
             ),
             package("nftables", "/usr/sbin/nft", "tests cut links one way; the baseline that benchmarks compare with"),
+            package("ufw", "/usr/sbin/ufw", "tests and benchmarks run it in their own namespaces"),
             package("iperf3", "/usr/bin/iperf3", "tests and benchmarks generate bulk traffic"),
             package("crun", "/usr/bin/crun", "a second OCI runtime for tests"),
             package("busybox-static", "/bin/busybox", "tests build shell images without a registry"),

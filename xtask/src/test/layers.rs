@@ -45,6 +45,9 @@ const SMOKE_TESTS: SmokeTests = (
     ],
 );
 
+/// The one test with ESP that runs without `--long`.
+const ESP_SMOKE_TEST: SmokeTests = ("netns", &["a_public_node_joins_only_if"]);
+
 /// Tests that take minutes under emulation: daemons that attach the programs, and tests that need ESP or pure cgroup v2, which the
 /// host's kernel may lack.
 const LONG: SmokeTests = (
@@ -58,6 +61,8 @@ const LONG: SmokeTests = (
         "the_embedded_runtime_behaves",
         "nodes_that_a_vpn_joins",
         "esp_in_udp_carries",
+        PAIRS,
+        "swarm::host_firewall",
         "bulk_data_travels_plain",
     ],
 );
@@ -70,6 +75,9 @@ const CARDS: [&str; 4] = ["virtio-net-pci", "virtio-net-pci,ctrl_guest_offloads=
 
 /// The tests of encrypted networks.
 const ENCRYPTED: &str = "path::encrypted";
+
+/// The long test of nodes that encrypt all their traffic.
+const PAIRS: &str = "with_esp_a_pair_works";
 
 /// The tests of devices that this machine's kernel may lack.
 const MODULES: &str = "path::hosts::modules";
@@ -154,7 +162,7 @@ impl Layer {
             Self::Kernels => {
                 // What the user names is looked for in each target once.
                 let all = long || !passed.is_empty();
-                let telling = [&[SMOKE_TESTS][..], if all { &[LONG] } else { &[] }].concat();
+                let telling = [&[SMOKE_TESTS, ESP_SMOKE_TEST][..], if all { &[LONG] } else { &[] }].concat();
                 // The oldest asks most of the programs, and this machine's own is a newer one.
                 let kernels = if all { KERNELS } else { &KERNELS[..1] };
                 let mut commands: Vec<_> =
@@ -172,7 +180,7 @@ impl Layer {
         if long && self != Self::Unit {
             for command in &mut commands {
                 command.args(["--include-ignored", "--skip", ENCRYPTED, "--skip", MODULES, "--skip", UPGRADE]);
-                command.args(["--skip", APPARMOR, "--skip", DRIVERS]);
+                command.args(["--skip", APPARMOR, "--skip", DRIVERS, "--skip", PAIRS]);
             }
         }
         commands

@@ -429,6 +429,7 @@ mod tests {
         };
         let vip = Vip { network_id, address: "10.0.1.2/24".parse().unwrap() };
         let reachable = ServiceEndpoint {
+            is_imported: false,
             id: service,
             name: "shop_web".to_owned(),
             labels: BTreeMap::new(),

@@ -26,6 +26,7 @@ mod datapath;
 mod desired;
 mod detour;
 mod dns;
+mod encryption;
 mod floating;
 mod host;
 mod host_names;
@@ -216,8 +217,7 @@ impl Agent {
         let (reporter, mut announcement) = (StatusReporter::default(), config.announcement.clone());
         let NodeAddresses { mut host, mut firewall, .. } = config.node_addresses.clone();
         let (leader, leads) = watch::channel(None);
-        let payloads = Arc::new(Payloads::new(leads));
-        let links = watch::Sender::new(std::collections::BTreeMap::new());
+        let (payloads, links) = (Arc::new(Payloads::new(leads)), watch::Sender::default());
         let shared = Arc::new(shared(&config, reporter.clone(), Arc::clone(&payloads), links.clone()).await?);
         let mut worker = Worker::new(shared, config.supervisor.clone()).await?;
         let (driver, applied, mut keys_flushed) = DatapathDriver::new(config.datapath.clone(), config.snapshot.clone());
@@ -227,7 +227,8 @@ impl Agent {
         let ((wanted, wants), ending) = (watch::channel(None), CancellationToken::new());
         let mut components = supervise(&config, session, driver, wants.clone(), &ending);
         components.spawn(mtu::follow(host.clone(), links.subscribe(), wants.clone()));
-        let (mut peers, eligibility) = start_gossip(&config, wants, links.subscribe(), &mut components, &ending);
+        let (mut peers, eligibility, mut steps) =
+            start_gossip(&config, wants, links.subscribe(), &mut components, &ending);
         let ending = ending.drop_guard();
         let (mut running, saver) =
             Running::begin(&config.state, config.node_addresses.port, config.snapshot.clone(), payloads);
@@ -244,17 +245,16 @@ impl Agent {
             if is_adopted {
                 peers.report(&running.assignments, &linked, &mut gossip_state);
             }
-
             names.follow(&running.assignments, &gossip_state, &linked, applied_version.has(running.version));
             let assignments = running.in_force(standing);
-            let is_known = running.fresh || !running.assignments.members.is_empty();
             let eligible = Eligibility::of(&assignments, &gossip_state, config.node_addresses.node);
-            set_if_changed(&eligibility, is_known.then_some(eligible));
+            set_if_changed(&eligibility, running.knows_members().then_some(eligible));
             if let (true, Some(port)) = (is_adopted && peers.is_settled(), running.port) {
-                let salt = announcement.borrow_and_update().salt;
-                let facts = NodeFacts { port, ..facts(&config.node_addresses, salt, &running.keys) };
+                let (salt, own) = (announcement.borrow_and_update().salt, &config.node_addresses);
+                let stages = encryption::stages(&assignments, own.node, &steps.borrow_and_update());
+                let facts = NodeFacts { port, ..facts(own, salt, &running.keys, stages) };
                 let (now, omitted) = desired(&assignments, &facts, &linked, &gossip_state, running.version);
-                config.snapshot.put_omitted(omitted);
+                config.snapshot.put_desired(omitted, facts.stages);
                 config.snapshot.put_reach(&gossip_state, &assignments);
                 set_if_changed(&wanted, Some(now));
             }
@@ -271,6 +271,7 @@ impl Agent {
                 Ok(()) = announcement.changed() => {}
                 Ok(()) = host.changed() => {}
                 Ok(()) = firewall.changed() => {}
+                Ok(()) = steps.changed() => {}
                 () = applied_version.changed() => {}
                 // A send error means that the node is shutting down.
                 Ok(()) = keys_flushed.changed() => drop(events.send(AgentEvent::KeysFlushed).await),
@@ -325,14 +326,15 @@ fn supervise(
     running
 }
 
-/// Starts the tunnel probes and the component for floating addresses, and returns the input of that with the view of the peers.
+/// Starts the tunnel probes and the component for floating addresses, and returns the view of the peers, the input of that
+/// component, and the steps towards encryption that the probes have led to.
 fn start_gossip(
     config: &AgentConfig,
     wants: watch::Receiver<Option<mesh_datapath::Desired>>,
     links: snapshot::TaskLinks,
     components: &mut JoinSet<()>,
     ending: &CancellationToken,
-) -> (Peers, watch::Sender<Option<Eligibility>>) {
+) -> (Peers, watch::Sender<Option<Eligibility>>, watch::Receiver<encryption::Stages>) {
     let (own, broadcaster) = (config.node_addresses.node, Broadcaster::new(config.gossip.clone()));
     let eligibility = watch::Sender::new(None);
     let floating = Floating {
@@ -353,8 +355,12 @@ fn start_gossip(
     config.snapshot.put_tunnels(found.borrow().clone());
     let peers = Peers::new(own, config.gossip.clone(), config.draining.clone(), broadcaster, found.subscribe());
     components.spawn(lost_tasks::follow(pins.clone(), peers.endangered.subscribe(), links));
-    components.spawn(tunnels::probe(pins, file, config.snapshot.clone(), wants, peers.targets.subscribe(), found));
-    (peers, eligibility)
+    let steps_file = config.state.with_file_name(encryption::FILE);
+    let (steps, taken) = watch::channel(encryption::load(&steps_file));
+    let (snapshot, targets) = (config.snapshot.clone(), peers.targets.subscribe());
+    components
+        .spawn(tunnels::Probes { own, pins, file, steps_file, snapshot, desired: wants, targets, found, steps }.run());
+    (peers, eligibility, taken)
 }
 
 /// Adapts an infallible component for the supervisor.
@@ -442,14 +448,19 @@ fn set_if_changed<T: PartialEq>(sender: &watch::Sender<T>, now: T) {
     sender.send_if_modified(|value| std::mem::replace(value, now) != *value);
 }
 
-fn facts(node_addresses: &NodeAddresses, salt: Option<NonZeroU32>, keys: &[SharedKey]) -> NodeFacts {
+fn facts(
+    node_addresses: &NodeAddresses,
+    salt: Option<NonZeroU32>,
+    keys: &[SharedKey],
+    stages: encryption::Stages,
+) -> NodeFacts {
     let NodeAddresses { node, vtep, host, firewall, port, reserved_ports, masquerade_ports, esp } =
         node_addresses.clone();
     let (host, firewall) = (host.borrow().clone(), Arc::clone(&firewall.borrow()));
     // The default is harmless: veths do not use the port, and the data path waits for the real one.
     let port = port.unwrap_or(DATA_PATH_PORT);
     let esp = EspConfig { secrets: esp_secrets(keys), ..esp };
-    NodeFacts { node, vtep, host, firewall, port, reserved_ports, masquerade_ports, salt, esp }
+    NodeFacts { node, vtep, host, firewall, port, reserved_ports, masquerade_ports, salt, esp, stages }
 }
 
 /// The secrets of encrypted networks, oldest first.
@@ -467,7 +478,8 @@ fn veth_specs(config: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -
     let (snapshot, node_addresses, salt) =
         (config.snapshot.clone(), config.node_addresses.clone(), config.announcement.borrow().salt);
     Box::new(move |assigned, addresses| {
-        let facts = facts(&node_addresses, salt, &[]);
+        let stages = encryption::stages(&snapshot.read().assignments, node_addresses.node, &encryption::Stages::new());
+        let facts = facts(&node_addresses, salt, &[], stages);
         let mut all = desired::veth_specs(assigned, &snapshot.read().assignments, &facts)?;
         if let Some(number) = assigned.task.bridge_link().filter(|_| !addresses.is_empty()) {
             let task = assigned.task.id;

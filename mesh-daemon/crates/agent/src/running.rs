@@ -93,6 +93,11 @@ impl Running {
         (running, saver)
     }
 
+    /// Whether it has had the members of the swarm from a leader, now or before a restart.
+    pub(super) fn knows_members(&self) -> bool {
+        self.fresh || !self.assignments.members.is_empty()
+    }
+
     /// The assignments that the data path follows. Other nodes drop traffic from a removed node or a duplicate, so only its
     /// own tasks can serve.
     pub(super) fn in_force(&self, standing: Standing) -> Cow<'_, Assignments> {

@@ -20,6 +20,7 @@ use tokio::time::{Duration, Instant};
 
 use super::address_status::AddressStatus;
 use super::desired::{self, Omitted};
+use super::encryption::Stages;
 use super::reach::Unreachable;
 use super::tunnels::Tunnels;
 
@@ -78,6 +79,8 @@ pub(super) struct AgentStatus {
     /// Whether all tasks behind published ports are on dead nodes.
     is_stranded: bool,
     pub(super) tunnels: Tunnels,
+    /// The nodes with which this one should encrypt, and how far it does.
+    pub(super) stages: Stages,
     /// The tasks of services that have ended and still have a runner.
     ended: BTreeSet<TaskId>,
     map_usage: Vec<MapUsage>,
@@ -460,8 +463,9 @@ impl AgentSnapshot {
         });
     }
 
-    /// Stores the omissions and logs new ones.
-    pub(super) fn put_omitted(&self, now: Omitted) {
+    /// Stores the stages of encryption and the omissions, and logs new ones of those.
+    pub(super) fn put_desired(&self, now: Omitted, stages: Stages) {
+        self.set(|status| &mut status.stages, stages);
         let before = self.read().omitted.clone();
         for (why, count) in now.iter().filter(|(why, _)| !before.contains_key(*why)) {
             tracing::error!(count, why, "omitted from the data path");

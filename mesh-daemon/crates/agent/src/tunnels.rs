@@ -4,17 +4,22 @@
 //! by gossip, upon which all others ask it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::mem::take;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mesh_base::atomic_file;
-use mesh_datapath::sightings::Prober;
+use mesh_base::report::chain;
+use mesh_datapath::desired::PairEncryption;
+use mesh_datapath::sightings::{EspProber, Prober};
 use mesh_datapath::{Desired, Pins};
+use mesh_model::assignment::Assignments;
 use mesh_model::id::NodeId;
 use tokio::sync::watch;
 
 use super::desired::INGRESS_VNI;
+use super::encryption::{self, Stages};
 use super::node_report::TunnelState;
 use super::snapshot::AgentSnapshot;
 
@@ -104,51 +109,103 @@ fn save(file: &Path, tunnels: &Tunnels) -> std::io::Result<()> {
     }
 }
 
-/// Probes for ever.
-pub(super) async fn probe(
-    pins: Pins,
-    file: PathBuf,
-    snapshot: AgentSnapshot,
-    desired: watch::Receiver<Option<Desired>>,
-    targets: watch::Receiver<Targets>,
-    found: watch::Sender<Tunnels>,
-) {
-    let (mut rounds, mut asked) = (Rounds::default(), Vec::<(NodeId, SocketAddr)>::new());
-    rounds
-        .records
-        .extend(found.borrow().broken.iter().map(|node| (*node, Record { misses: u8::MAX, ..Record::default() })));
-    loop {
-        tokio::time::sleep(PROBE_INTERVAL).await;
-        let (before, targets) = (std::mem::take(&mut asked), targets.borrow().clone());
-        let own = desired.borrow().as_ref().map(|it| SocketAddr::new(it.node.vtep, it.node.vxlan_port));
-        let Some(own) = own.filter(|_| snapshot.has_datapath()) else { continue };
-        let Some(mut prober) = Prober::open(&pins, own.ip()) else { continue };
-        let results = Vec::from_iter(before.into_iter().map(|(node, to)| (node, prober.take_echo(to.ip()))));
-        let tunnels = rounds.judge(&targets, &results);
-        snapshot.put_tunnels(tunnels.clone());
-        if *found.borrow() != tunnels {
-            found.send_replace(tunnels.clone());
-            let file = file.clone();
-            let _only_a_hint = tokio::task::spawn_blocking(move || save(&file, &tunnels)).await;
-        }
-        let vtep = |node| {
-            snapshot
-                .read()
-                .assignments
-                .members
-                .get(&node)?
-                .vteps
-                .iter()
-                .copied()
-                .find(|it| it.is_ipv4() == own.is_ipv4())
-        };
-        for (node, probes) in rounds.next(&targets) {
-            let to = vtep(node).map(|vtep| SocketAddr::new(vtep, own.port()));
-            asked.extend(
-                to.filter(|to| (0..probes).all(|_| prober.send(*to, INGRESS_VNI).is_ok())).map(|to| (node, to)),
-            );
+/// The component that sends the probes.
+pub(super) struct Probes {
+    pub(super) own: NodeId,
+    pub(super) pins: Pins,
+    /// Where `found` is kept, and where `steps` are.
+    pub(super) file: PathBuf,
+    pub(super) steps_file: PathBuf,
+    pub(super) snapshot: AgentSnapshot,
+    pub(super) desired: watch::Receiver<Option<Desired>>,
+    pub(super) targets: watch::Receiver<Targets>,
+    pub(super) found: watch::Sender<Tunnels>,
+    /// The steps towards [`encryption`] that echoes have led to.
+    pub(super) steps: watch::Sender<Stages>,
+}
+
+impl Probes {
+    /// Probes for ever.
+    pub(super) async fn run(self) {
+        let (mut rounds, mut esp) = (Rounds::default(), EspProber::default());
+        let broken = self.found.borrow().broken.clone();
+        rounds.records.extend(broken.into_iter().map(|node| (node, Record { misses: u8::MAX, ..Record::default() })));
+        // The nodes that the last round has asked about their tunnels, and all to which it has sent anything.
+        let (mut asked, mut probed) = (Vec::new(), BTreeMap::<NodeId, IpAddr>::new());
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            let (before, sent, targets) = (take(&mut asked), take(&mut probed), self.targets.borrow().clone());
+            let own = self.desired.borrow().as_ref().map(|it| SocketAddr::new(it.node.vtep, it.node.vxlan_port));
+            let Some(own) = own.filter(|_| self.snapshot.has_datapath()) else { continue };
+            let Some(mut prober) = Prober::open(&self.pins, own.ip()) else { continue };
+            let echoes = BTreeMap::from_iter(sent.into_iter().map(|(node, vtep)| (node, prober.take_echo(vtep))));
+            let has_echo = |node| echoes.get(&node).is_some_and(|bits| *bits != 0);
+            self.publish(rounds.judge(&targets, &Vec::from_iter(before.into_iter().map(|it| (it, has_echo(it))))))
+                .await;
+            let stages = self.snapshot.read().stages.clone();
+            self.take_steps(&stages, &echoes).await;
+            let mut send = |node, is_encrypted| {
+                let vteps = self.snapshot.read().assignments.members.get(&node)?.vteps.clone();
+                let to = SocketAddr::new(vteps.into_iter().find(|it| it.is_ipv4() == own.is_ipv4())?, own.port());
+                probed.insert(node, to.ip());
+                if is_encrypted { esp.send(own.ip(), to, INGRESS_VNI) } else { prober.send(to, INGRESS_VNI) }.ok()
+            };
+            for (node, probes) in rounds.next(&targets) {
+                let is_encrypted = stages.get(&node) >= Some(&PairEncryption::Sending);
+                asked.extend((0..probes).all(|_| send(node, is_encrypted).is_some()).then_some(node));
+            }
+            let is_switching = |stage| matches!(stage, PairEncryption::Probing | PairEncryption::Sending);
+            let switching = Vec::from_iter(stages.iter().filter(|(_, stage)| is_switching(**stage)));
+            // In turn, so that those which never answer keep no other waiting.
+            let first = (rounds.round as usize * ROUND_SIZE.1).checked_rem(switching.len()).unwrap_or(0);
+            for (node, _) in switching.iter().cycle().skip(first).take(switching.len().min(ROUND_SIZE.1)) {
+                send(**node, true);
+            }
         }
     }
+
+    async fn publish(&self, tunnels: Tunnels) {
+        self.snapshot.put_tunnels(tunnels.clone());
+        if *self.found.borrow() != tunnels {
+            self.found.send_replace(tunnels.clone());
+            let file = self.file.clone();
+            let _only_a_hint = tokio::task::spawn_blocking(move || save(&file, &tunnels)).await;
+        }
+    }
+
+    /// Stores the steps that the echoes allow, and then takes them. It forgets those with members that are no longer to encrypt.
+    async fn take_steps(&self, stages: &Stages, echoes: &BTreeMap<NodeId, u32>) {
+        let mut steps = self.steps.borrow().clone();
+        {
+            let assignments = &self.snapshot.read().assignments;
+            // `stages` may be older than the assignments.
+            let wanted = encryption::stages(assignments, self.own, &Stages::new());
+            let is_known = |node: &NodeId| assignments.members.contains_key(node);
+            steps.retain(|node, _| wanted.contains_key(node) || !is_known(node) || !is_known(&self.own));
+        }
+        for (node, stage) in stages {
+            let next = encryption::advance(*stage, echoes.get(node).copied().unwrap_or(0));
+            steps.extend((next != *stage).then_some((*node, next)));
+        }
+        if steps == *self.steps.borrow() {
+            return;
+        }
+        let (file, stored) = (self.steps_file.clone(), steps.clone());
+        match tokio::task::spawn_blocking(move || encryption::save(&file, &stored)).await {
+            Ok(Ok(())) => drop(self.steps.send_replace(steps)),
+            Ok(Err(error)) => tracing::warn!(error = chain(&error), "failed to store a step towards encryption"),
+            Err(_stopping) => {}
+        }
+    }
+}
+
+/// The names of these nodes for a message. None if there is none.
+pub(super) fn names<'a>(assignments: &Assignments, nodes: impl Iterator<Item = &'a NodeId>) -> Option<String> {
+    const MAX_NAMED: usize = 5;
+    let names = BTreeSet::from_iter(nodes.filter_map(|it| Some(&*assignments.members.get(it)?.hostname)));
+    let named = Vec::from_iter(names.iter().copied().take(MAX_NAMED)).join(", ");
+    let more = if names.len() > MAX_NAMED { " and others" } else { "" };
+    (!names.is_empty()).then(|| format!("{named}{more}"))
 }
 
 impl AgentSnapshot {
@@ -162,14 +219,8 @@ impl AgentSnapshot {
     /// Names the nodes whose tunnels with this one carry nothing, if there are any.
     #[must_use]
     pub fn tunnel_problem(&self) -> Option<String> {
-        const MAX_NAMED: usize = 5;
         let status = self.read();
-        let names = BTreeSet::from_iter(
-            status.tunnels.broken.iter().filter_map(|it| Some(&*status.assignments.members.get(it)?.hostname)),
-        );
-        let named = Vec::from_iter(names.iter().copied().take(MAX_NAMED)).join(", ");
-        let more = if names.len() > MAX_NAMED { " and others" } else { "" };
-        (!names.is_empty()).then(|| format!("no VXLAN passes between it and {named}{more}"))
+        Some(format!("no VXLAN passes between it and {}", names(&status.assignments, status.tunnels.broken.iter())?))
     }
 }
 

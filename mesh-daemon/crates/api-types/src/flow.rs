@@ -31,6 +31,7 @@ wire! {
         drops "Drops": BTreeMap<String, u64>,
         last_seen "LastSeen"?: u64,
         calls "Calls"?: Vec<Call>,
+        closed_at "ClosedAt"?: Vec<String>,
     }
     /// An address that a flow had in the last minute, if no task or service of the source's networks has it, or if it has a `FormerName`: one
     /// for which the source got it, and which no longer leads there.
@@ -75,6 +76,7 @@ impl Flow {
             flow.drops.into_iter().for_each(|(reason, count)| add(sum.drops.entry(reason).or_default(), count));
             sum.last_seen = sum.last_seen.max(flow.last_seen);
             sum.calls.extend(flow.calls);
+            sum.closed_at.extend(flow.closed_at);
         }
         for sum in sums.values_mut() {
             sum.calls.sort_by_cached_key(|call| (call.address.clone(), call.former_name.is_empty(), call.seconds_ago));

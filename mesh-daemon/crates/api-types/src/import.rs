@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{MountPoint, ServiceSpec, wire};
 
 /// The label of the services that an import runs in Docker's swarm for its own ends.
-pub const IMPORT_HELPER_LABEL: &str = "mesh.import";
+pub const IMPORT_HELPER_LABEL: &str = mesh_model::cluster::IMPORT_LABEL;
 
 wire! {
     /// A request has `Hosts` and `Groups` only if it brings groups. They replace those that Docker runs.
@@ -49,10 +49,12 @@ wire! {
         directories "Directories": BTreeSet<String>,
         volumes "Volumes": BTreeSet<String>,
     }
-    /// `Restricted` has a rule for each port that a firewall may restrict, `Filled` the directories with files, and `Stuck` a reason
+    /// `Restricted` has a rule for each port that a firewall may restrict only under Docker, `Closed` one for each that it would close
+    /// under mesh, `Filled` the directories with files, and `Stuck` a reason
     /// for each volume that cannot be taken. `Data` is a secret in base64.
     HostAnswer {
         restricted "Restricted"?: BTreeMap<String, String>,
+        closed "Closed"?: BTreeMap<String, String>,
         filled "Filled"?: BTreeSet<String>,
         stuck "Stuck"?: BTreeMap<String, String>,
         data "Data"?: String,

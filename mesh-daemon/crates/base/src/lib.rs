@@ -7,6 +7,7 @@ pub mod cidr;
 pub mod finding;
 pub mod kinship;
 pub mod malloc;
+pub mod passwords;
 pub mod report;
 pub mod size;
 pub mod supervisor;

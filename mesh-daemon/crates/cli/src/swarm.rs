@@ -222,6 +222,12 @@ pub(super) struct Settings {
     /// Addresses to publish ports on, unless a label binds them: all node addresses, or the data path interface.
     #[arg(long, value_name = "WHERE", value_parser = ["all", "data-path"])]
     published_at: Option<String>,
+    /// Pairs of nodes that encrypt all their traffic: those with a public data path address (auto), all, or none.
+    #[arg(long, value_name = "WHEN", value_parser = ["auto", "always", "never"])]
+    encrypt: Option<String>,
+    /// Keep a restored copy from egress, the host's network, network file systems and its schedules.
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    rehearsal: Option<bool>,
     /// UDP port to carry encrypted traffic in, usually 4500 (0 for plain ESP, IP protocol 50).
     #[arg(long, value_name = "PORT")]
     esp_udp_port: Option<u16>,
@@ -238,6 +244,9 @@ impl Settings {
         set(&mut spec.encryption_config.auto_lock_managers, self.autolock);
         set(&mut spec.ca_config.node_cert_expiry, self.cert_expiry);
         spec.labels.extend(self.published_at.clone().map(|at| ("mesh.published-at".to_owned(), at)));
+        spec.labels.extend(self.encrypt.clone().map(|when| (mesh_model::encryption::ENCRYPT_LABEL.to_owned(), when)));
+        spec.labels
+            .extend(self.rehearsal.map(|is_on| (mesh_model::cluster::REHEARSAL_LABEL.to_owned(), is_on.to_string())));
         spec.labels.extend(self.esp_udp_port.map(|port| ("mesh.esp-udp-port".to_owned(), port.to_string())));
         spec.labels.extend(self.tunnel_tso.map(|is_on| ("mesh.tunnel-tso".to_owned(), is_on.to_string())));
         set(&mut spec.dispatcher.heartbeat_period, self.dispatcher_heartbeat);
@@ -515,7 +524,8 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
         let why = if restore.rehearsal { "" } else { ", which still runs" };
         super::columns::warn(&format!(
             "WARNING: this is a copy of the swarm at {original}{why}: it has no floating addresses, and will not stop that. \
-             It runs all services and scheduled jobs, with their real secrets. \
+             Its tasks have no egress, host network or network file systems, and its schedules rest, \
+             until `meshctl swarm update --rehearsal=false`. \
              After a rehearsal, run `docker swarm leave --force` and `docker volume rm`"
         ));
     }

@@ -27,8 +27,9 @@ pub(super) async fn remove(handle: &Handle, facts: &Facts, wanted: &BTreeSet<u32
         if !filters.iter().any(is_ours) {
             continue;
         }
-        for priority in [PRIORITY, SECOND_PRIORITY] {
-            if let Ok(link) = SchedClassifierLink::attached(name, TcAttachType::Ingress, priority, HANDLE, None) {
+        let (ingress, egress) = (TcAttachType::Ingress, TcAttachType::Egress);
+        for (side, priority) in [(ingress, PRIORITY), (ingress, SECOND_PRIORITY), (egress, PRIORITY)] {
+            if let Ok(link) = SchedClassifierLink::attached(name, side, priority, HANDLE, None) {
                 drop(link); // dropping it detaches the filter
             }
         }

@@ -32,6 +32,7 @@ pub mod floating;
 mod flow_cache;
 #[cfg(test)]
 mod fuzz;
+pub mod gate;
 mod gro_device;
 mod growth;
 mod legacy;

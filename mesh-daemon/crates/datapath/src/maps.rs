@@ -46,6 +46,12 @@ pub const PAIRS: &str = "PAIRS";
 pub const CALLS: &str = "CALLS";
 /// UDP and ICMP flows between tasks.
 pub const DATAGRAMS: &str = "DATAGRAMS";
+/// From when the host's firewall is asked.
+pub const GATE: &str = "GATE";
+/// Its verdicts.
+pub const VERDICTS: &str = "VERDICTS";
+/// The probe that it is judging on each CPU.
+pub const PROBE: &str = "PROBE";
 /// The nodes whose tunnel probes have come back.
 pub const ECHOES: &str = "ECHOES";
 /// When each task was last dialled at its own address.
@@ -77,7 +83,8 @@ pub const CACHE_VERSIONS_SECTION: &str = ".data.versions";
 /// The rate of new flows per CPU. Not pinned.
 pub const NEW_FLOW_RATE: &str = "NEW_FLOW_RATE";
 /// Pinned maps that cannot be dumped.
-const NOT_DUMPED: [&str; 9] = [GENERATION, WATCH, EVENTS, CAPTURED, CALLS, DATAGRAMS, ECHOES, DIALLED, TSO_BLOCKED];
+const NOT_DUMPED: [&str; 12] =
+    [GENERATION, WATCH, EVENTS, CAPTURED, CALLS, DATAGRAMS, GATE, VERDICTS, PROBE, ECHOES, DIALLED, TSO_BLOCKED];
 
 /// A map that could not be used.
 #[derive(Debug, thiserror::Error)]

@@ -11,6 +11,9 @@ use mesh_common::ABI_VERSION;
 /// Default directory. Several nodes on one host each get their own.
 pub const DEFAULT_DIR: &str = "/sys/fs/bpf/mesh";
 
+/// The ABI version of 0.4.
+pub(super) const FORMER_ABI: u32 = 17;
+
 /// The maps that version 0.4 pins under another name, as (its name, ours).
 const RENAMED_MAPS: [(&str, &str); 6] = [
     ("GUESTS", "ACL"),
@@ -139,10 +142,10 @@ impl Pins {
         fs::create_dir_all(self.links())
     }
 
-    /// Takes over the maps that the running programs of version 0.4 use under other names, with their counts of connections.
+    /// Gives the maps of the running programs of version 0.4 our names, under which they are migrated.
     pub(super) fn rename_former_maps(&self) {
         for (former, name) in RENAMED_MAPS {
-            if let Err(error) = fs::rename(self.map(former), self.map(name))
+            if let Err(error) = fs::rename(self.map_of(FORMER_ABI, former), self.map_of(FORMER_ABI, name))
                 && error.kind() != io::ErrorKind::NotFound
             {
                 tracing::warn!(map = name, error = chain(&error), "failed to take over a map; it starts empty");
@@ -187,10 +190,10 @@ fn entries(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
 fn a_map_that_the_last_version_pinned_under_another_name_is_taken_over() {
     let root = tempfile::tempdir().unwrap();
     let pins = Pins::new(root.path());
-    pins.create().unwrap();
-    fs::write(pins.map("LIVE"), "counts").unwrap();
+    fs::create_dir_all(pins.map_of(FORMER_ABI, "")).unwrap();
+    fs::write(pins.map_of(FORMER_ABI, "LIVE"), "counts").unwrap();
     pins.rename_former_maps();
-    assert_eq!(fs::read_to_string(pins.map(super::maps::CONNECTIONS)).unwrap(), "counts");
-    assert_eq!(entries(&pins.maps()).unwrap().len(), 1);
+    assert_eq!(fs::read_to_string(pins.map_of(FORMER_ABI, super::maps::CONNECTIONS)).unwrap(), "counts");
+    assert_eq!(entries(&pins.map_of(FORMER_ABI, "")).unwrap().len(), 1);
     assert!(RENAMED_MAPS.iter().all(|(_, name)| super::maps::NAMES.contains(name)));
 }

@@ -9,14 +9,21 @@ use std::time::Duration;
 use aya::maps::{HashMap, MapData};
 use etherparse::{IpNumber, PacketBuilder};
 use mesh_common::addr::{Addr, Mac};
-use mesh_common::header::proto;
+use mesh_common::header::{VxlanHeader, ether_type, proto};
 use mesh_common::tso::Backoff;
 use nix::time::{ClockId, clock_gettime};
+use socket2::Socket;
 
 use super::Pins;
 use super::maps::{self, DIALLED, ECHOES, TSO_BLOCKED};
 use super::observability::dissect::ip;
+use super::sockets::packet_socket;
 use super::subnet::addr;
+
+pub use mesh_common::node::echo;
+
+/// That of the outer header of an encrypted probe.
+const TTL: u8 = 64;
 
 /// How long ago a task of another service last dialled one of these links by its own address.
 pub fn dialled_ago(pins: &Pins, links: impl Iterator<Item = Mac>) -> Option<Duration> {
@@ -48,9 +55,11 @@ impl Prober {
         Some(Self { socket, own, echoes: maps::open(pins, ECHOES).ok()?.try_into().ok()? })
     }
 
-    /// Whether a probe has come back from a node since the last call.
-    pub fn take_echo(&mut self, vtep: IpAddr) -> bool {
-        self.echoes.remove(&addr(vtep)).is_ok()
+    /// The bits of [`mesh_common::node::echo`] that say how probes have come back from a node since the last call.
+    pub fn take_echo(&mut self, vtep: IpAddr) -> u32 {
+        let bits = self.echoes.get(&addr(vtep), 0).unwrap_or(0);
+        let _absent = self.echoes.remove(&addr(vtep));
+        bits
     }
 
     /// Sends a probe to a node's VXLAN port.
@@ -58,14 +67,48 @@ impl Prober {
     /// # Errors
     /// The host's firewall refuses it, or the socket is full. Neither says anything of the tunnel.
     pub fn send(&self, to: SocketAddr, ingress_vni: u32) -> io::Result<()> {
-        let frame = PacketBuilder::ethernet2(Mac::ZERO.bytes, Mac::ROUTER.bytes);
-        let frame = match (self.own, to.ip()) {
-            (IpAddr::V4(own), IpAddr::V4(to)) => frame.ipv4(own.octets(), to.octets(), 1),
-            (own, to) => frame.ipv6(addr(own).bytes(), addr(to).bytes(), 1),
-        };
-        // RFC 7348 section 5.
-        let mut packet = [[0x08, 0, 0, 0], (ingress_vni << 8).to_be_bytes()].concat();
-        frame.write(&mut packet, IpNumber(proto::PROBE), &[0; 26]).map_err(io::Error::other)?;
-        self.socket.send_to(&packet, to).map(drop)
+        self.socket.send_to(&probe(self.own, to.ip(), ingress_vni)?, to).map(drop)
     }
+}
+
+/// Sends probes through the XFRM interface. It outlasts the rounds, because closing a packet socket blocks.
+#[derive(Default)]
+pub struct EspProber(Option<(u32, Socket)>);
+
+impl EspProber {
+    /// Sends an encrypted probe to a node's VXLAN port. Without a key for the node, the kernel drops it.
+    ///
+    /// # Errors
+    /// There is no XFRM interface, or the socket is full.
+    pub fn send(&mut self, own: IpAddr, to: SocketAddr, ingress_vni: u32) -> io::Result<()> {
+        let ifindex = nix::net::if_::if_nametoindex(super::esp::NAME)?;
+        let socket = match &mut self.0 {
+            Some((bound, socket)) if *bound == ifindex => socket,
+            stale => {
+                let socket = packet_socket(ifindex, if own.is_ipv4() { ether_type::IPV4 } else { ether_type::IPV6 })?;
+                socket.set_nonblocking(true)?;
+                &mut stale.insert((ifindex, socket)).1
+            }
+        };
+        let outer = match (own, to.ip()) {
+            (IpAddr::V4(own), IpAddr::V4(to)) => PacketBuilder::ipv4(own.octets(), to.octets(), TTL),
+            (own, to) => PacketBuilder::ipv6(addr(own).bytes(), addr(to).bytes(), TTL),
+        };
+        let mut packet = Vec::new();
+        let payload = probe(own, to.ip(), ingress_vni)?;
+        outer.udp(to.port(), to.port()).write(&mut packet, &payload).map_err(io::Error::other)?;
+        socket.send(&packet).map(drop)
+    }
+}
+
+/// A probe from its VXLAN header on (RFC 7348 section 5).
+fn probe(own: IpAddr, to: IpAddr, ingress_vni: u32) -> io::Result<Vec<u8>> {
+    let frame = PacketBuilder::ethernet2(Mac::ZERO.bytes, Mac::ROUTER.bytes);
+    let frame = match (own, to) {
+        (IpAddr::V4(own), IpAddr::V4(to)) => frame.ipv4(own.octets(), to.octets(), 1),
+        (own, to) => frame.ipv6(addr(own).bytes(), addr(to).bytes(), 1),
+    };
+    let mut packet = [VxlanHeader::FIRST_WORD, (ingress_vni << 8).to_be_bytes()].concat();
+    frame.write(&mut packet, IpNumber(proto::PROBE), &[0; 26]).map_err(io::Error::other)?;
+    Ok(packet)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::AsRawFd as _;
+use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 
 use netlink_packet_core::NLM_F_DUMP;
@@ -92,10 +92,7 @@ pub(super) fn dump(family: u8, states: StateFlags) -> io::Result<Vec<InetRespons
 pub(super) fn packet_socket(ifindex: u32, ether_type: [u8; 2]) -> io::Result<Socket> {
     let protocol = Protocol::from(i32::from(u16::from_ne_bytes(ether_type)));
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
-    // The only safe way to a `sockaddr_ll`. Its protocol is 0, which keeps that of the socket.
-    let mut links = nix::ifaddrs::getifaddrs()?.filter_map(|it| it.address?.as_link_addr().copied());
-    let at = links.find(|at| at.ifindex() == ifindex as usize).ok_or(io::ErrorKind::NotFound)?;
-    nix::sys::socket::bind(socket.as_raw_fd(), &at)?;
+    super::sys::bind_to_link(socket.as_fd(), ifindex)?;
     Ok(socket)
 }
 

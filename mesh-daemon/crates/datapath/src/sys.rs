@@ -1,4 +1,4 @@
-//! Commands of bpf(2) that aya does not have.
+//! System calls that no library offers safely: commands of bpf(2), and the binding of a packet socket.
 #![expect(unsafe_code, reason = "bpf(2) takes pointers to buffers whose sizes the map knows")]
 
 use std::ffi::CString;
@@ -158,4 +158,20 @@ pub(super) unsafe fn bpf(command: u32, words: &mut [u64]) -> io::Result<RawFd> {
     // SAFETY: the caller's promise.
     let answer = unsafe { libc::syscall(libc::SYS_bpf, command, words.as_mut_ptr(), size_of_val(words)) };
     if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(answer as RawFd) }
+}
+
+/// Binds a packet socket to an interface, which need not have a link-layer address. The socket keeps its protocol.
+pub(super) fn bind_to_link(socket: BorrowedFd<'_>, ifindex: u32) -> io::Result<()> {
+    let at = libc::sockaddr_ll {
+        sll_family: libc::AF_PACKET as u16,
+        sll_protocol: 0,
+        sll_ifindex: ifindex.cast_signed(),
+        sll_hatype: 0,
+        sll_pkttype: 0,
+        sll_halen: 0,
+        sll_addr: [0; 8],
+    };
+    // SAFETY: the address has the length that is passed, and outlives the call.
+    let bound = unsafe { libc::bind(socket.as_raw_fd(), (&raw const at).cast(), size_of_val(&at) as u32) };
+    Ok(nix::errno::Errno::result(bound).map(drop)?)
 }

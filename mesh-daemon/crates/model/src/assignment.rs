@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::cluster::{PublishedAt, RecoveryProof};
+use super::encryption::{Encrypt, Onset};
 use super::endpoint::{Endpoint, EndpointMode, Port};
 use super::firewall::Rules;
 use super::id::{NetworkId, NodeId, ServiceId, TaskId};
@@ -70,9 +71,12 @@ pub struct PeerNode {
     /// The services that are [cut off](super::node::NodeDescription::cut_off) on it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cut_off: Vec<String>,
+    /// When it begins to encrypt all its traffic with a node.
+    #[serde(default)]
+    pub onset: Onset,
 }
 
-/// The swarm's settings of tunnels.
+/// The swarm's settings of tunnels and of tasks' traffic.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TunnelSettings {
@@ -81,6 +85,15 @@ pub struct TunnelSettings {
     /// The value of [`super::cluster::TUNNEL_TSO_LABEL`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tunnel_tso: bool,
+    /// The pairs of nodes that encrypt.
+    #[serde(skip_serializing_if = "Encrypt::is_auto")]
+    pub encrypt: Encrypt,
+    /// Whether the user has chosen how ESP travels. That then holds for those pairs too.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_esp_transport: bool,
+    /// Whether the swarm [is a rehearsal](super::cluster::Cluster::is_rehearsal).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_rehearsal: bool,
 }
 
 /// The parts of a service that load balancing and DNS need.
@@ -98,6 +111,9 @@ pub struct ServiceEndpoint {
     pub endpoint: Endpoint,
     /// Its networks and aliases.
     pub networks: Vec<NetworkAttachmentSpec>,
+    /// Whether it has come with an import that is not finished, so that Docker's rules still claim its ports.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_imported: bool,
 }
 
 /// The addresses of an assigned task.
@@ -458,6 +474,12 @@ impl Assignments {
         self.backends
             .values()
             .filter(move |it| service.is_some() && it.service == service && it.id != task.id && it.serves())
+    }
+
+    /// The swarm's settings.
+    #[must_use]
+    pub fn settings(&self) -> TunnelSettings {
+        self.encryption.unwrap_or_default()
     }
 
     /// The UDP port that carries ESP, if any.

@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
+use super::encryption::Encrypt;
 use super::firewall::Rules;
 use super::floating::FloatingAddress;
 use super::format_number::FORMAT;
@@ -39,6 +40,12 @@ pub const TUNNEL_TSO_LABEL: &str = "mesh.tunnel-tso";
 
 /// The label of a swarm that was recovered while its original ran. It has the address of a manager of that.
 pub const COPY_OF_LABEL: &str = "mesh.copy-of";
+
+/// Cluster label that keeps a copy from acting on its original's world while it is `true`.
+pub const REHEARSAL_LABEL: &str = "mesh.rehearsal";
+
+/// Marks the services of Docker's swarm that an import runs for a moment, and the swarm that an import creates or lets hosts join.
+pub const IMPORT_LABEL: &str = "mesh.import";
 
 /// Parses [`ESP_UDP_PORT_LABEL`].
 ///
@@ -440,6 +447,18 @@ impl Cluster {
             firewall: Rules::new(),
             egress_firewall: Rules::new(),
         }
+    }
+
+    /// Whether it has the [`REHEARSAL_LABEL`]. An invalid value lifts nothing.
+    #[must_use]
+    pub fn is_rehearsal(&self) -> bool {
+        self.spec.annotations.labels.get(REHEARSAL_LABEL).is_some_and(|value| value != "false")
+    }
+
+    /// The pairs of nodes that encrypt. The API has refused an invalid label.
+    #[must_use]
+    pub fn encrypt(&self) -> Encrypt {
+        Encrypt::of(&self.spec.annotations.labels).unwrap_or_default()
     }
 
     /// As [`Cluster::remember_removed`], for `docker node rm`.

@@ -15,6 +15,17 @@ pub const MAX_SERVICE_RULES: usize = 256;
 /// The service labels that list the destinations which its tasks are banned from, and the exceptions.
 pub const EGRESS_LABELS: [&str; 2] = ["mesh.egress.ban", "mesh.egress.admit"];
 
+/// Where clouds serve a machine's credentials and user data: the link-local range of most, and the other addresses of Azure, Alibaba, AWS,
+/// Google and Oracle.
+const METADATA: [&str; 6] =
+    ["169.254.0.0/16", "168.63.129.16", "100.100.100.200", "fd00:ec2::254", "fd20:ce::254", "fd00:c1::a9fe:a9fe"];
+
+/// The rules for egress with which a new swarm begins.
+#[must_use]
+pub fn metadata_bans() -> Rules {
+    METADATA.into_iter().filter_map(Cidr::or_host).map(|subnet| (subnet, Action::Ban)).collect()
+}
+
 /// The addresses and subnets in the value of a label. The API has refused any other item.
 pub fn subnets(list: &str) -> impl Iterator<Item = Cidr> {
     list.split(',').filter_map(|part| Cidr::or_host(part.trim()))

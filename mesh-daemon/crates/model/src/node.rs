@@ -296,6 +296,9 @@ pub struct Node {
     /// Its X25519 public key for IPsec key derivation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public_key: Option<super::payload::Payload>,
+    /// Whether it has never had clear traffic that it should encrypt: it has joined a swarm of this version, and not for an import.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypts_at_once: bool,
     /// The manager of the recovered swarm for which it was drained, until the user ends the drain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced_by: Option<SocketAddr>,
@@ -328,6 +331,7 @@ impl Node {
             listens: None,
             salt: None,
             public_key: None,
+            encrypts_at_once: false,
             replaced_by: None,
         }
     }

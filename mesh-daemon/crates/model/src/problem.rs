@@ -25,7 +25,7 @@ pub const DATAPATH: &str = "datapath";
 pub const TUNNEL: &str = "tunnel";
 /// Most of its tunnels carry nothing.
 pub const ISOLATED: &str = "isolated";
-/// The swarm has an encrypted network, and the node cannot encrypt.
+/// The node does not encrypt traffic that needs it.
 pub const NO_ENCRYPTION: &str = "no_encryption";
 /// Its Docker Engine does not answer.
 pub const ENGINE: &str = "engine";

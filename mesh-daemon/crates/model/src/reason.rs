@@ -60,6 +60,24 @@ pub enum Reason {
     Other(String),
 }
 
+impl Reason {
+    /// Its text from a runtime or a health check, which may quote the task's spec.
+    pub fn quotation(&mut self) -> Option<&mut String> {
+        match self {
+            Self::Unhealthy { output: text, .. } | Self::NoProgram(text) | Self::Other(text) => Some(text),
+            Self::NoNode(_)
+            | Self::WaitsForHome { .. }
+            | Self::WaitsAfterRestore(_)
+            | Self::WaitsForData(_)
+            | Self::WaitsForTask(_)
+            | Self::WaitsForPort { .. }
+            | Self::Exited(_)
+            | Self::OutOfMemory(_)
+            | Self::Lost => None,
+        }
+    }
+}
+
 /// What is wrong, and what the user can do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Advice {

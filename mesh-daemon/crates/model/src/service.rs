@@ -44,6 +44,14 @@ pub fn is_behind_traefik(labels: &Labels) -> bool {
 
 /// The start of the labels that mesh reads.
 pub const OWN_LABELS: &str = "mesh.";
+/// Lists the labels that `meshctl stack deploy` has kept although the stack's file does not set them.
+pub const KEPT_LABEL: &str = "mesh.kept-labels";
+
+/// The entries that a list of banned or denied addresses loses by a new value. Any other label has none.
+pub fn lost_entries<'a>(label: &str, old: &'a str, new: &'a str) -> impl Iterator<Item = &'a str> {
+    let is_list = label.ends_with(".ban") || label.ends_with(".deny");
+    old.split(',').map(str::trim).filter(move |entry| is_list && new.split(',').all(|it| it.trim() != *entry))
+}
 
 /// Service label that selects the load balancing algorithm.
 pub const BALANCING_LABEL: &str = "mesh.balancing";

@@ -250,6 +250,7 @@ fn what_a_node_cannot_read_costs_only_itself() {
         set: vec![Item::Member(PeerNode {
             floating: Vec::new(),
             is_drained: false,
+            onset: crate::encryption::Onset::default(),
             sends_reports: false,
             cut_off: Vec::new(),
             id: NodeId::from_u128(1),

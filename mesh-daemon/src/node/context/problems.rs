@@ -22,13 +22,10 @@ impl NodeContext {
         folders.dedup_by_key(|folder| folder.metadata().map(|of| of.dev()).ok());
         let full = folders.iter().map(|folder| doctor::disk(folder)).filter(|finding| finding.level == Level::Broken);
         let full = full.map(|finding| Problem::new(DISK_FULL, format!("{}: {}", finding.found, finding.fix)));
-        let unable = self.snapshot.cannot_encrypt().filter(|_| self.snapshot.has_encrypted_network());
-        let unable = unable.map(|why| {
-            Problem::new(
-                NO_ENCRYPTION,
-                format!("encrypted networks and their published ports do not work on this node: {why}"),
-            )
-        });
+        let unable = self.snapshot.cannot_encrypt().filter(|_| self.snapshot.needs_encryption());
+        let unable = unable.map(|why| format!("this node cannot encrypt the traffic that needs it: {why}"));
+        let unable =
+            unable.or_else(|| self.snapshot.clear_text_problem()).map(|text| Problem::new(NO_ENCRYPTION, text));
         let engine = self.runtime.failure();
         let engine = engine.map(|why| Problem::new(ENGINE, format!("the Docker Engine does not answer: {why}")));
         let tunnel = self.snapshot.tunnel_problem().map(|message| Problem::new(TUNNEL, message));

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use self::request::request_report;
-use self::swarm::{esp, held_by_writer, held_for_data, left_behind, ports, subnets, tunnels};
+use self::swarm::{held_by_writer, held_for_data, left_behind, ports, subnets, tunnels};
 use super::address::listen_addr;
 use super::address::remotes::Remotes;
 use super::address::settings::PublishedAt;
@@ -145,6 +145,8 @@ pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) ->
     let fix = "the daemon retries twice a second; until it succeeds, this node gets no new tasks that use a network";
     let failure = snapshot.datapath_failure().map(|why| Finding::broken("packet path", why, fix));
     let encryption = snapshot.cannot_encrypt().map(|why| encryption(&why, snapshot));
+    let fix = "upgrade both nodes, give their kernels ESP, and let 4789/udp pass between them; or accept clear text with `meshctl swarm update --encrypt never`";
+    let clear_text = snapshot.clear_text_problem().map(|found| Finding::broken("encryption", found, fix));
     let fix = "this node gets no tasks until that is mended: see \"Address conflicts\" in hosts.md, or \"Upgrade\" in install.md";
     let refusal =
         snapshot.refusal().map(|why| Finding::broken("session", format!("refused by the leader: {why}"), fix));
@@ -152,13 +154,14 @@ pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) ->
     let ended = snapshot.ended_unmanaged().into_iter();
     let ended =
         ended.map(|task| Finding::warning("task", format!("{task} has ended, and no manager can replace it"), fix));
-    broken.chain(ended).chain(refusal).chain(failure).chain(left_out).chain(encryption).collect()
+    broken.chain(ended).chain(refusal).chain(failure).chain(left_out).chain(encryption).chain(clear_text).collect()
 }
 
-/// Reports that this node cannot encrypt: a fault only if the swarm has an encrypted network.
+/// Reports that this node cannot encrypt: a fault only if it has to.
 fn encryption(why: &str, snapshot: &agent::AgentSnapshot) -> Finding {
-    if snapshot.has_encrypted_network() {
-        let fix = "encrypted networks and their published ports do not work here: install the modules or another kernel, and restart meshd";
+    if snapshot.needs_encryption() {
+        let fix =
+            "this node has traffic that must be encrypted: install the modules or another kernel, and restart meshd";
         Finding::broken("encryption", why, fix)
     } else {
         Finding::ok("encryption", format!("not in use, and unavailable: {why}"))
@@ -232,7 +235,7 @@ impl Doctor {
             }
         }
         let mut between = tunnels(&reports, &silent);
-        between.extend(esp(&reports, view.networks().iter().any(|network| network.spec.is_encrypted())));
+        between.extend(swarm::esp_of(view, &reports));
         let is_lost = silent.is_empty() && between.iter().any(|finding| finding.level == Level::Broken);
         findings.extend(between);
         findings.extend(subnets(view).into_iter().chain(swarm::full_networks(view)));
@@ -366,11 +369,7 @@ impl Doctor {
         let read = tokio::time::timeout(CALL_TIMEOUT, tokio::task::spawn_blocking(doctor::netfilter::Ruleset::read));
         let Ok(Ok(rules)) = read.await else { return Vec::new() };
         let bridge = tokio::time::timeout(CALL_TIMEOUT, bridged_card(uplink)).await.ok().flatten();
-        let bypassed = rules.bypassed().filter(|_| !self.snapshot.published().is_empty());
-        [bypassed, rules.masquerades(), bridge.and_then(|bridge| rules.reassembles(&bridge))]
-            .into_iter()
-            .flatten()
-            .collect()
+        [rules.masquerades(), bridge.and_then(|bridge| rules.reassembles(&bridge))].into_iter().flatten().collect()
     }
 
     /// Checks that the managers are reachable, are serving and accept this node's certificate.

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use super::{MAX_MEMBERS, Report};
 use crate::doctor::Finding;
 use crate::model::cidr::Cidr;
-use crate::model::cluster::COPY_OF_LABEL;
+use crate::model::cluster::{COPY_OF_LABEL, ESP_UDP_PORT_LABEL};
 use crate::model::id::NodeId;
 use crate::model::listener;
 use crate::model::reason::Reason;
@@ -28,8 +28,14 @@ pub(super) fn replaced(view: &Tables, own: NodeId) -> Option<Finding> {
 
 /// This swarm is a copy. That is no fault: its user may have adopted it.
 pub(super) fn copy(view: &Tables) -> Option<Finding> {
-    let original = view.cluster()?.spec.annotations.labels.get(COPY_OF_LABEL)?;
-    Some(Finding::ok("swarm", format!("a copy of the swarm at {original}, without its floating addresses")))
+    let cluster = view.cluster()?;
+    let original = cluster.spec.annotations.labels.get(COPY_OF_LABEL)?;
+    let found = format!("a copy of the swarm at {original}, without its floating addresses");
+    if !cluster.is_rehearsal() {
+        return Some(Finding::ok("swarm", found));
+    }
+    let found = format!("{found}, egress, host network, network file systems and schedules");
+    Some(Finding::warning("swarm", found, "to use it for real, run `meshctl swarm update --rehearsal=false`"))
 }
 
 /// The brake holds back the replacement of tasks.
@@ -206,6 +212,18 @@ pub(super) fn tunnels(reports: &[Report], silent: &[(String, IpAddr)]) -> Vec<Fi
         }
     }
     findings
+}
+
+/// As [`esp`], unless all ESP of the swarm travels to the VXLAN port, where the tunnel probes cover it.
+pub(super) fn esp_of(view: &Tables, reports: &[Report]) -> Vec<Finding> {
+    let Some(cluster) = view.cluster() else { return Vec::new() };
+    let plain = view.nodes().iter().filter(|node| !cluster.encrypt().applies(&node.vteps, &[])).count();
+    let has_pairs = plain < view.nodes().len();
+    let has_transport = cluster.spec.annotations.labels.contains_key(ESP_UDP_PORT_LABEL);
+    if has_pairs && !has_transport && plain <= 1 {
+        return Vec::new();
+    }
+    esp(reports, has_pairs && has_transport || view.networks().iter().any(|network| network.spec.is_encrypted()))
 }
 
 /// Evaluates the ESP probes. Loss is an error if an encrypted network exists, else a warning.

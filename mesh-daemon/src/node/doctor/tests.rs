@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 
-use super::{Report, clock, esp, subnets, tunnels};
+use super::swarm::esp;
+use super::{Report, clock, subnets, tunnels};
 use crate::doctor::Level;
 
 /// The report of a node that received these probes, as (sender, length).

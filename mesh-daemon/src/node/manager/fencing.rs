@@ -25,7 +25,8 @@ use crate::cluster::gossip::{Liveness, Members, NodeKey};
 use crate::cluster::raft::Raft;
 use crate::cluster::rpc::{self, Code, ManagerAddr, Peers, RpcError, async_trait};
 use crate::model::clock::Clock;
-use crate::model::cluster::{COPY_OF_LABEL, Cluster, Recovery};
+use crate::model::cluster::{COPY_OF_LABEL, Cluster, REHEARSAL_LABEL, Recovery};
+use crate::model::firewall::Action;
 use crate::model::id::NodeId;
 use crate::model::node::{Availability, Node, NodeState};
 use crate::node::address::remotes::Remotes;
@@ -99,12 +100,15 @@ impl Original {
         match self {
             Self::Running(manager) => {
                 labels.insert(COPY_OF_LABEL.to_owned(), manager.to_string());
+                labels.insert(REHEARSAL_LABEL.to_owned(), true.to_string());
                 cluster.floating_addresses.clear();
+                cluster.egress_firewall.retain(|_, action| *action == Action::Ban);
                 cluster.recovery =
                     earlier.map(|it| Recovery { former_managers: Vec::new(), newer_nodes: Vec::new(), ..it });
             }
             Self::Lost(managers) => {
                 labels.remove(COPY_OF_LABEL);
+                labels.remove(REHEARSAL_LABEL);
                 let next = earlier.as_ref().and_then(|it| it.at.checked_add(Duration::from_secs(1)).ok());
                 let recent = earlier.filter(|it| is_recent(it, now));
                 let (older, newer_nodes) = recent.map(|it| (it.former_managers, it.newer_nodes)).unwrap_or_default();

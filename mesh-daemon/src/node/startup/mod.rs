@@ -1,5 +1,6 @@
 //! What the daemon checks and opens on its host before it resumes its membership.
 
+mod closed_ports;
 pub(crate) mod config;
 pub(crate) mod covered_root;
 pub(crate) mod listeners;

@@ -25,7 +25,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 ///
 /// If the root is not a directory or has a newer format, or the OCI runtime, the address hook, the source NAT ports or a TLS file
-/// is unusable.
+/// is unusable, or the host's firewall would close ports that the running data path serves.
 pub fn validate(config: &Config) -> Result<(), NodeError> {
     if let Some(file) = [&config.root, &config.run].into_iter().find(|path| path.is_file()) {
         return Err(NodeError::Folder { path: file.clone(), source: std::io::ErrorKind::NotADirectory.into() });
@@ -41,7 +41,8 @@ pub fn validate(config: &Config) -> Result<(), NodeError> {
         return Err(NodeError::Hook(hook.clone()));
     }
     check_ports(config)?;
-    config.listeners.check()
+    config.listeners.check()?;
+    super::closed_ports::check(config)
 }
 
 /// Refuses source NAT ports that would starve the host.

@@ -68,6 +68,10 @@ impl Node {
             cluster.default_address_pools.clone_from(&init.default_address_pools);
         }
         (cluster.spec, cluster.unlock_key) = (init.spec, init.unlock_key);
+        // The tasks of an imported swarm may depend on their machine's credentials.
+        if cluster.spec.annotations.labels.remove(crate::model::cluster::IMPORT_LABEL).is_none() {
+            cluster.egress_firewall = crate::model::firewall::metadata_bans();
+        }
         let mut own = recovery::only_manager(node_id, FIRST_RAFT_ID, advertise, key_store.to_record());
         own.spec.availability = init.availability;
         // The ingress network is allocated before the node's first announcement.

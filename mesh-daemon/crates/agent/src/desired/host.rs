@@ -28,7 +28,7 @@ pub(super) fn local_node(facts: &NodeFacts, assignments: &Assignments) -> LocalN
         uplinks: vec![facts.host.uplink.clone()],
         vtep: facts.vtep,
         vxlan_port: facts.port,
-        tunnel_tso: assignments.encryption.is_some_and(|it| it.tunnel_tso),
+        tunnel_tso: assignments.settings().tunnel_tso,
         ingress_vni: Some(INGRESS_VNI),
         addresses,
         floating: floating.map(|cidr| cidr.address).collect(),
@@ -38,7 +38,11 @@ pub(super) fn local_node(facts: &NodeFacts, assignments: &Assignments) -> LocalN
         egress: vec![EgressRules { links: None, ban: ban_egress, admit: admit_egress }],
         salt: facts.salt,
         secrets: Vec::new(),
-        esp: EspConfig { udp_port: assignments.esp_udp_port(), ..facts.esp.clone() },
+        esp: EspConfig {
+            udp_port: assignments.esp_udp_port(),
+            has_one_transport: assignments.settings().has_esp_transport,
+            ..facts.esp.clone()
+        },
     }
 }
 

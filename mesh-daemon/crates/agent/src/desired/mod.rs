@@ -29,6 +29,7 @@ use serde::de::value::StrDeserializer;
 
 use super::veth::{VethSpec, host_name};
 use super::{bridge_network, ipv6};
+use crate::encryption::Stages;
 use crate::task_network::{Readiness, TaskNetwork};
 
 pub(super) use self::access::flow_name;
@@ -70,6 +71,8 @@ pub(super) struct NodeFacts {
     pub(super) salt: Option<NonZeroU32>,
     /// The inputs for keys of pairs. The UDP port comes with the assignments.
     pub(super) esp: EspConfig,
+    /// The nodes with which this one should encrypt, and how far it does.
+    pub(super) stages: Stages,
 }
 
 /// The number of tasks or services omitted from the data path, by reason.
@@ -354,6 +357,7 @@ fn members(assignments: &Assignments, facts: &NodeFacts) -> Vec<Member> {
             addresses: member.addresses.clone(),
             salt: member.salt,
             public_key,
+            encryption: facts.stages.get(&member.id).copied().unwrap_or_default(),
         })
     });
     reached.collect()
@@ -379,8 +383,10 @@ fn mtu(network: &network::Network, assignments: &Assignments, facts: &NodeFacts)
     let set = network.spec.underlay_mtu().filter(|mtu| *mtu != 0);
     let (underlay, is_v4) = (set.unwrap_or(facts.host.mtu), facts.vtep.is_ipv4());
     let overhead = if is_v4 { OVERHEAD[0] } else { OVERHEAD[1] };
-    let for_esp = underlay.saturating_sub(assignments.esp_udp_port().map_or(0, |_| esp::UDP_LEN));
-    let path = if network.spec.is_encrypted() { esp::max_inner_len(for_esp, is_v4) } else { underlay };
+    let has_pairs = !facts.stages.is_empty();
+    let is_in_udp = assignments.esp_udp_port().is_some() || has_pairs && !assignments.settings().has_esp_transport;
+    let for_esp = underlay.saturating_sub(if is_in_udp { esp::UDP_LEN } else { 0 });
+    let path = if network.spec.is_encrypted() || has_pairs { esp::max_inner_len(for_esp, is_v4) } else { underlay };
     path.saturating_sub(overhead)
 }
 
@@ -406,11 +412,13 @@ fn service_name(service: ServiceId, network: NetworkId) -> String {
 fn balanced(service: &ServiceEndpoint, network: NetworkId, has_ports: bool, tasks: usize) -> Service {
     let vips = service.endpoint.vips.iter().filter(|vip| vip.network_id == network).map(|vip| vip.address.address);
     let ports = service.endpoint.ports.iter().filter(|port| has_ports && port.publish_mode == PublishMode::Ingress);
+    // Docker's rules would translate the probes of the gate, and so deny every client.
+    let ungated = |port| Port { is_ungated: service.is_imported, ..port };
     Service {
         name: service_name(service.id, network),
         network: network.to_string(),
         vips: vips.collect(),
-        ports: ports.filter_map(|published| port(published, Some(&service.labels))).collect(),
+        ports: ports.filter_map(|published| port(published, Some(&service.labels))).map(ungated).collect(),
         return_path: named(service.labels.get(RETURN_LABEL)),
         balancing: named(service.labels.get(BALANCING_LABEL)),
         affinity_seconds: service.labels.get(AFFINITY_LABEL).and_then(|text| text.parse().ok()),

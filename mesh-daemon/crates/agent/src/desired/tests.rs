@@ -7,6 +7,7 @@ use super::*;
 
 fn facts(vtep: &str, salt: u32) -> NodeFacts {
     NodeFacts {
+        stages: crate::encryption::Stages::new(),
         node: NodeId::from_u128(1),
         vtep: vtep.parse().unwrap(),
         host: Host {
@@ -46,6 +47,7 @@ const SERVICE: ServiceId = ServiceId::from_u128(6);
 
 fn member(number: u128, vteps: &[&str]) -> Reached {
     Reached {
+        onset: mesh_model::encryption::Onset::default(),
         id: NodeId::from_u128(number),
         hostname: format!("n{number}"),
         vteps: vteps.iter().map(|vtep| vtep.parse().unwrap()).collect(),
@@ -86,6 +88,7 @@ fn service_endpoint() -> ServiceEndpoint {
         addresses: Vec::new(),
     };
     ServiceEndpoint {
+        is_imported: false,
         id: SERVICE,
         name: "web".to_owned(),
         labels: Labels::default(),
@@ -294,7 +297,7 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
         assert_eq!(veth_specs.iter().map(|veth_spec| veth_spec.mtu).collect::<Vec<_>>(), sizes);
         assert!(veth_specs.iter().all(|veth_spec| veth_spec.link_mtu == 1500), "as clients at this node send");
     }
-    let encryption = Some(TunnelSettings { udp_port: std::num::NonZeroU16::new(4500), tunnel_tso: false });
+    let encryption = Some(TunnelSettings { udp_port: std::num::NonZeroU16::new(4500), ..TunnelSettings::default() });
     let in_udp = veth_specs(&assigned, &Assignments { encryption, ..assignments.clone() }, &facts("192.0.2.1", 1));
     assert_eq!(in_udp.unwrap().iter().map(|veth_spec| veth_spec.mtu).collect::<Vec<_>>(), [1450, 1388]);
     for (option, sizes) in [("1400", [1350, 1296]), ("0", [1450, 1396])] {

@@ -146,6 +146,15 @@ impl Ledger {
         all
     }
 
+    /// Whether the mount is, or lies on, a file system that other hosts see.
+    pub(super) async fn is_share(&self, mount: &Mount) -> bool {
+        match self.locate(mount).await {
+            Location::Path { path, .. } => self.is_on_network(&path).await,
+            Location::Hidden(contents) => contents == Contents::Shared,
+            Location::Missing | Location::Unknown(_) => false,
+        }
+    }
+
     async fn is_on_network(&self, path: &Path) -> bool {
         let Directory::Present { path, .. } = self.inspector.look(path).await else { return false };
         let table = tokio::task::spawn_blocking(|| mount_table::read(mount_table::OWN)).await;

@@ -8,6 +8,7 @@ mod foreign_writers;
 mod leaving;
 mod network;
 mod orphan;
+mod rehearsal;
 mod running;
 mod slot;
 mod standalone;
@@ -235,6 +236,7 @@ impl TaskRunner {
                 return Err(TaskOutcome::error(TaskState::Failed, why.to_owned()));
             }
             self.report(TaskState::Accepted, "accepted");
+            self.check_rehearsal(&assigned.task).await?;
             self.until_data(TaskState::Preparing).await?;
             let permit = permit.insert(self.acquire_permit(&assigned).await?);
             self.report(TaskState::Preparing, "preparing");
@@ -485,7 +487,12 @@ impl TaskRunner {
         self.shared.reporter.put(self.id, self.status(state, message, reason, exit_code));
     }
 
-    fn status(&self, state: TaskState, message: &str, reason: Option<Reason>, exit_code: i32) -> TaskStatus {
+    fn status(&self, state: TaskState, message: &str, mut reason: Option<Reason>, exit_code: i32) -> TaskStatus {
+        if let Some(text) = reason.as_mut().and_then(Reason::quotation)
+            && let Ok(assigned) = self.assigned()
+        {
+            *text = assigned.task.spec.container.hide_passwords(text);
+        }
         let container = self.container.as_ref().map(|id| ContainerStatus {
             container_id: id.to_string(),
             pid: if state < TaskState::Complete { self.pid } else { 0 },

@@ -18,6 +18,7 @@ use serde_json::Value;
 use super::container::{healthcheck, mount, ulimit};
 use crate::http::error::Error;
 use crate::http::unsupported::OPTION_HINT;
+use crate::swarm::services::labels;
 use crate::types;
 
 /// Fields that are safe to ignore: they concern only the client, or request the default behaviour.
@@ -51,6 +52,9 @@ pub(crate) fn standalone(
         return Err(Error::bad(message));
     }
     mesh_model::signal::check_optional(&request.stop_signal).map_err(|error| Error::bad(error.to_string()))?;
+    if let Some(label) = request.labels.keys().find(|label| labels::is_own(label)) {
+        return Err(Error::bad(format!("label {label:?} has no effect on a standalone container: make it a service")));
+    }
     let mounts = mounts(&host, request.volumes.keys())?;
     request.healthcheck.iter().try_for_each(|check| types::rules::health_test(&check.test)).map_err(Error::bad)?;
     let container = ContainerSpec {

@@ -1,6 +1,6 @@
-//! Finds the published ports that the host's firewall may restrict. mesh's ports bypass it, so the import would open them.
+//! Reads the host's firewall for ports that change hands: an import takes them from Docker, and an upgrade from a version that bypassed it.
 //!
-//! A rule that is not understood counts as a restriction.
+//! Docker's clients pass the chains for forwarded packets, and mesh's those for the host's own. A rule that is not understood may drop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -11,8 +11,18 @@ const MAX_DEPTH: usize = 16;
 /// The tables of nftables that `iptables-save` shows, and Docker's own.
 const KNOWN_TABLES: [&str; 6] = ["filter", "nat", "mangle", "raw", "security", "docker-bridges"];
 
+/// The chains that a packet passes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Way {
+    /// Docker forwards it, and it may be from any client.
+    Forwarded,
+    /// It is for the host, and from a client that no rule names.
+    Local,
+}
+
 /// A new connection from outside. Its port is the published one or, after Docker's DNAT, a target.
 pub(super) struct Packet<'a> {
+    pub(super) way: Way,
     pub(super) protocol: &'a str,
     pub(super) published: u32,
     pub(super) targets: &'a BTreeSet<u32>,
@@ -31,8 +41,9 @@ enum End<'a> {
     Restricted(&'a str),
 }
 
-/// A rule for each of the ports that may be restricted. Blocks.
-pub(super) fn restricted(ports: &BTreeMap<String, BTreeSet<u32>>) -> BTreeMap<String, String> {
+/// For each of the ports, a rule that may restrict Docker's clients and would not apply to mesh's, and one that would close the port to
+/// mesh's. Blocks.
+pub(super) fn judge(ports: &BTreeMap<String, BTreeSet<u32>>) -> [BTreeMap<String, String>; 2] {
     let run = |line: &str| {
         let mut words = line.split(' ');
         match Command::new(words.next().unwrap_or_default())
@@ -49,9 +60,10 @@ pub(super) fn restricted(ports: &BTreeMap<String, BTreeSet<u32>>) -> BTreeMap<St
     // They fail on a kernel without IPv6 or nftables. With the legacy backend, the other may have rules too.
     let others = [v6, run("iptables-legacy-save"), run("ip6tables-legacy-save")].map(Result::unwrap_or_default);
     let nft = nft.unwrap_or_default();
-    let rule = |(port, targets): (&String, &BTreeSet<u32>)| {
+    let rule = |way, (port, targets): (&String, &BTreeSet<u32>)| {
         let (number, protocol) = port.split_once('/')?;
-        let packet = Packet { protocol, published: number.parse().ok()?, targets };
+        let targets = if way == Way::Local { &BTreeSet::new() } else { targets };
+        let packet = Packet { way, protocol, published: number.parse().ok()?, targets };
         let found = match &v4 {
             Ok(v4) => {
                 others.iter().chain([v4]).find_map(|it| of_iptables(it, &packet)).or_else(|| of_nftables(&nft, &packet))
@@ -60,24 +72,23 @@ pub(super) fn restricted(ports: &BTreeMap<String, BTreeSet<u32>>) -> BTreeMap<St
         };
         Some((port.clone(), found?.trim().to_owned()))
     };
-    ports.iter().filter_map(rule).collect()
+    [Way::Forwarded, Way::Local].map(|way| ports.iter().filter_map(|port| rule(way, port)).collect())
 }
 
-/// INPUT counts although Docker's DNAT avoids it: it has closed the port over IPv6, and its author believes the port to be closed.
 pub(super) fn of_iptables<'a>(saved: &'a str, packet: &Packet<'_>) -> Option<&'a str> {
-    let starts = [
-        ("raw", "PREROUTING"),
-        ("mangle", "PREROUTING"),
-        ("mangle", "FORWARD"),
-        // Docker removes the jump to it for a moment whenever it creates a network.
-        ("filter", "DOCKER-USER"),
-        ("filter", "FORWARD"),
-        ("filter", "INPUT"),
-    ];
-    starts.into_iter().find_map(|(name, chain)| {
+    // With one rule of nft in a table, `iptables-save` prints only this comment for it, and succeeds.
+    if let Some(hidden) = saved.lines().find(|line| line.starts_with("# Table") && line.contains("is incompatible")) {
+        return Some(hidden);
+    }
+    let starts: &[_] = match packet.way {
+        // Docker removes the jump to DOCKER-USER for a moment whenever it creates a network.
+        Way::Forwarded => &[("mangle", "FORWARD"), ("filter", "DOCKER-USER"), ("filter", "FORWARD")],
+        Way::Local => &[("raw", "PREROUTING"), ("mangle", "PREROUTING"), ("mangle", "INPUT"), ("filter", "INPUT")],
+    };
+    starts.iter().find_map(|(name, chain)| {
         let table = saved.split("\n*").find(|it| it.lines().next() == Some(name))?;
         // Docker sets the policy of FORWARD, and accepts its ports before that.
-        let policy = table.lines().find(|it| chain != "FORWARD" && it.starts_with(&format!(":{chain} DROP")));
+        let policy = table.lines().find(|it| *chain != "FORWARD" && it.starts_with(&format!(":{chain} DROP")));
         match walk(table, chain, packet, 0) {
             End::Restricted(rule) => Some(rule),
             End::Returned => policy,
@@ -115,7 +126,6 @@ fn matches(conditions: &str, packet: &Packet<'_>) -> Match {
     // A comment may have any words.
     let plain = Vec::from_iter(conditions.split('"').step_by(2)).join("_");
     let (mut words, mut all, mut is_negated) = (plain.split_whitespace().peekable(), Match::Always, false);
-    let is_docker = |name: &str| name.starts_with("docker") || name.starts_with("br-");
     while let Some(word) = words.next() {
         if word == "!" {
             is_negated = true;
@@ -129,6 +139,7 @@ fn matches(conditions: &str, packet: &Packet<'_>) -> Match {
             "-p" => sure(value == packet.protocol),
             "--ctstate" | "--state" => sure(value.contains("NEW") || value.contains("DNAT")),
             "--dst-type" => sure(value.contains("LOCAL")),
+            "-s" | "--match-set" if packet.way == Way::Local && !value.ends_with("/0") => sure(false),
             "--ctorigdstport" => sure(has(&packet.published)),
             "--dport" | "--dports" if packet.targets.iter().all(|it| has(it) == has(&packet.published)) => {
                 sure(has(&packet.published))
@@ -143,6 +154,12 @@ fn matches(conditions: &str, packet: &Packet<'_>) -> Match {
     all
 }
 
+/// Whether an interface is a bridge of Docker. That of a network is named after twelve digits of its ID, unlike an uplink such as `br-ex`.
+fn is_docker(name: &str) -> bool {
+    let is_id = |id: &str| id.len() == 12 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    name.starts_with("docker") || name.strip_prefix("br-").is_some_and(is_id)
+}
+
 fn has_port(list: &str, port: u32, dash: char) -> bool {
     list.split(',').any(|item| {
         let (first, last) = item.split_once(dash).unwrap_or((item, item));
@@ -150,60 +167,109 @@ fn has_port(list: &str, port: u32, dash: char) -> bool {
     })
 }
 
-/// Any rule or policy that drops, unless it names only other ports.
+/// Any rule or policy that drops, unless it names only other ports. A chain without a hook counts for both ways.
 pub(super) fn of_nftables<'a>(ruleset: &'a str, packet: &Packet<'_>) -> Option<&'a str> {
-    let mut is_own = false;
-    ruleset.lines().find(|line| {
+    let (mut is_own, mut way, mut rules) = (false, None, Vec::new());
+    for line in ruleset.lines() {
         if let Some(table) = line.strip_prefix("table ") {
             let (family, name) = table.trim_end_matches(" {").split_once(' ').unwrap_or_default();
             // `iptables-save` shows only the chains that iptables has made, and names those in capitals.
             is_own = !family.starts_with("ip") || !KNOWN_TABLES.contains(&name);
         }
-        let ports = line.split_once(" dport ").map(|(_, it)| match it.strip_prefix('{') {
-            Some(set) => set.split('}').next().unwrap_or_default(),
-            None => it.split(' ').next().unwrap_or_default(),
-        });
-        let is_about = |list| packet.targets.iter().chain([&packet.published]).any(|it| has_port(list, *it, '-'));
-        let drops = line.split([' ', '\t', ';']).any(|it| it == "drop" || it == "reject");
-        let is_native = line.trim().strip_prefix("chain ").is_some_and(|it| it.starts_with(['i', 'f', 'p']));
-        is_own |= is_native && !line.contains("filter-") && !line.contains("f2b");
-        is_own && drops && ports.is_none_or(is_about)
-    })
+        if let Some(chain) = line.trim().strip_prefix("chain ") {
+            is_own |= chain.starts_with(['i', 'f', 'p']) && !line.contains("filter-") && !line.contains("f2b");
+            way = None;
+        }
+        if let Some((_, hook)) = line.split_once(" hook ") {
+            way = Some(if hook.starts_with("forward") { Way::Forwarded } else { Way::Local });
+        }
+        let is_output = line.contains(" hook output") || line.contains(" hook postrouting");
+        rules.extend((is_own && !is_output && way.is_none_or(|way| way == packet.way)).then_some(line));
+    }
+    let has_word = |line: &str, words: &[&str]| line.split([' ', '\t', ';']).any(|it| words.contains(&it));
+    let is_about = |line: &str| {
+        let (before, list) = line.split_once(" dport ")?;
+        let list = list.strip_prefix('{').map_or_else(|| list.split(' ').next(), |set| set.split('}').next())?;
+        let has_it = packet.targets.iter().chain([&packet.published]).any(|it| has_port(list, *it, '-'));
+        Some(has_it && !before.ends_with(if packet.protocol == "tcp" { "udp" } else { "tcp" }))
+    };
+    let is_for_some = |line: &str| has_word(line, &["saddr", "iif", "iifname"]) || line.contains('@');
+    let is_allowed = packet.way == Way::Local
+        && rules.iter().any(|it| is_about(it) == Some(true) && has_word(it, &["accept"]) && !is_for_some(it));
+    let spares_strangers = |line: &str| {
+        packet.way == Way::Local
+            && (has_word(line, &["invalid"]) || has_word(line, &["saddr"]) && !has_word(line, &["!="]))
+    };
+    let drops = |line: &&str| has_word(line, &["drop", "reject"]) && !spares_strangers(line);
+    rules.into_iter().filter(drops).find(|line| is_about(line).unwrap_or(!is_allowed))
 }
 
-#[test]
-fn a_port_is_restricted_if_any_rule_may_drop_its_clients() {
-    let packet = Packet { protocol: "tcp", published: 8080, targets: &[80].into() };
-    let docker = "-A FORWARD -j DOCKER-USER;-A FORWARD -j DOCKER-INGRESS;-A FORWARD -j DROP;-A DOCKER-USER -j RETURN";
-    for (table, rules, expected) in [
-        ("filter", ":FORWARD DROP [0:0]", false),
-        ("filter", "-A DOCKER-USER ! -s 10.0.0.0/8 -i eth0 -j DROP", true),
-        ("filter", "-A DOCKER-USER -p tcp -m tcp --dport 80 -j REJECT --reject-with tcp-reset", true),
-        ("filter", "-A DOCKER-USER -p tcp -m conntrack --ctorigdstport 8080 -j DROP", true),
-        ("filter", "-A DOCKER-USER -p tcp -m multiport --dports 22,5000:6000 -j DROP", false),
-        ("filter", "-A DOCKER-USER -p udp -j DROP", false),
-        ("filter", "-A DOCKER-USER -p tcp ! --dport 443 -j DROP", true),
-        ("filter", "-A DOCKER-USER -m conntrack --ctstate INVALID -j DROP", false),
-        ("filter", "-A DOCKER-USER -s 10.0.0.1/32 -j RETURN;-A DOCKER-USER -j own;-A own -j DROP", true),
-        ("filter", "-A DOCKER-USER -m comment --comment \"-p udp\" -j DROP", true),
-        ("filter", "-A DOCKER-USER -m conntrack --ctorigdstport 8080 -j ACCEPT;-A DOCKER-USER -j DROP", false),
-        ("filter", ":INPUT DROP [0:0];-A INPUT -i lo -j ACCEPT", true),
-        ("filter", ":INPUT DROP [0:0];-A INPUT -p tcp -m multiport --dports 80,8080 -j ACCEPT", false),
-        ("raw", "-A PREROUTING -d 172.18.0.2/32 ! -i docker_gwbridge -j DROP", false),
-        ("raw", "-A PREROUTING -m set --match-set banned src -j DROP", true),
-    ] {
-        let saved = format!("# saved\n*{table};{rules};{docker}").replace(';', "\n");
-        assert_eq!(of_iptables(&saved, &packet).is_some(), expected, "{rules}");
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the rules restrict Docker's port 8080, and whether they close mesh's.
+    fn ways(judge: impl Fn(&Packet<'_>) -> bool) -> (bool, bool) {
+        let packet = |way, targets| Packet { way, protocol: "tcp", published: 8080, targets };
+        (judge(&packet(Way::Forwarded, &[80].into())), judge(&packet(Way::Local, &BTreeSet::new())))
     }
-    assert!(of_iptables("\n*filter\n-A FORWARD -j DOCKER\n-A DOCKER-USER -j DROP", &packet).is_some());
-    for (table, rule, expected) in [
-        ("inet own", "type filter hook forward priority filter; policy drop;", true),
-        ("inet filter", "tcp dport { 22, 8000-9000 } drop", true),
-        ("inet own", "tcp dport 22 reject", false),
-        ("inet own", "tcp dport @closed drop", true),
-        ("ip filter", "chain FORWARD {\npolicy drop;", false),
-        ("ip filter", "chain forward {\npolicy drop;", true),
-    ] {
-        assert_eq!(of_nftables(&format!("table {table} {{\n{rule}\n}}"), &packet).is_some(), expected, "{rule}");
+
+    const OPEN: (bool, bool) = (false, false);
+    const RESTRICTED: (bool, bool) = (true, false);
+    const CLOSED: (bool, bool) = (false, true);
+
+    #[test]
+    fn a_port_is_restricted_or_closed_if_a_rule_of_iptables_may_drop_its_clients() {
+        let docker =
+            "-A FORWARD -j DOCKER-USER;-A FORWARD -j DOCKER-INGRESS;-A FORWARD -j DROP;-A DOCKER-USER -j RETURN";
+        for (table, rules, expected) in [
+            ("filter", ":FORWARD DROP [0:0]", OPEN),
+            ("filter", "-A DOCKER-USER ! -s 10.0.0.0/8 -i eth0 -j DROP", RESTRICTED),
+            ("filter", "-A DOCKER-USER -i br-ex -j DROP", RESTRICTED),
+            ("filter", "-A DOCKER-USER -i br-0123456789ab -j DROP", OPEN),
+            ("filter", "-A DOCKER-USER -p tcp -m tcp --dport 80 -j REJECT --reject-with tcp-reset", RESTRICTED),
+            ("filter", "-A DOCKER-USER -p tcp -m conntrack --ctorigdstport 8080 -j DROP", RESTRICTED),
+            ("filter", "-A DOCKER-USER -p tcp -m multiport --dports 22,5000:6000 -j DROP", OPEN),
+            ("filter", "-A DOCKER-USER -p udp -j DROP", OPEN),
+            ("filter", "-A DOCKER-USER -p tcp ! --dport 443 -j DROP", RESTRICTED),
+            ("filter", "-A DOCKER-USER -m conntrack --ctstate INVALID -j DROP", OPEN),
+            ("filter", "-A DOCKER-USER -s 10.0.0.1/32 -j RETURN;-A DOCKER-USER -j own;-A own -j DROP", RESTRICTED),
+            ("filter", "-A DOCKER-USER -m comment --comment \"-p udp\" -j DROP", RESTRICTED),
+            ("filter", "-A DOCKER-USER -m conntrack --ctorigdstport 8080 -j ACCEPT;-A DOCKER-USER -j DROP", OPEN),
+            ("filter", "# Table `filter' is incompatible, use 'nft' tool.", (true, true)),
+            ("filter", ":INPUT DROP [0:0];-A INPUT -i lo -j ACCEPT", CLOSED),
+            ("filter", ":INPUT DROP [0:0];-A INPUT -s 10.0.0.0/8 -j ACCEPT", CLOSED),
+            ("filter", ":INPUT DROP [0:0];-A INPUT -p tcp -m multiport --dports 80,8080 -j ACCEPT", OPEN),
+            ("filter", "-A INPUT ! -s 10.0.0.0/8 -j DROP", CLOSED),
+            ("raw", "-A PREROUTING -d 172.18.0.2/32 ! -i docker_gwbridge -j DROP", OPEN),
+            ("raw", "-A PREROUTING -m set --match-set banned src -j DROP", OPEN),
+            ("raw", "-A PREROUTING -p tcp -j DROP", CLOSED),
+        ] {
+            let saved = format!("# saved\n*{table};{rules};{docker}").replace(';', "\n");
+            assert_eq!(ways(|packet| of_iptables(&saved, packet).is_some()), expected, "{rules}");
+        }
+        let unlinked = "\n*filter\n-A FORWARD -j DOCKER\n-A DOCKER-USER -j DROP";
+        assert_eq!(ways(|packet| of_iptables(unlinked, packet).is_some()), RESTRICTED);
+    }
+
+    #[test]
+    fn the_same_holds_for_nftables() {
+        let input = "type filter hook input priority filter; policy drop;";
+        for (table, rule, expected) in [
+            ("inet own", "type filter hook forward priority filter; policy drop;", RESTRICTED),
+            ("inet own", "type filter hook output priority filter; policy drop;", OPEN),
+            ("inet own", input, CLOSED),
+            ("inet own", &format!("{input}\nct state invalid drop\ntcp dport {{ 22, 8080 }} accept"), OPEN),
+            ("inet own", &format!("{input}\nudp dport 8080 accept"), CLOSED),
+            ("inet own", &format!("{input}\nip saddr 10.0.0.0/8 tcp dport 8080 accept"), CLOSED),
+            ("inet filter", "tcp dport { 22, 8000-9000 } drop", (true, true)),
+            ("inet own", "tcp dport 22 reject", OPEN),
+            ("inet own", "tcp dport @closed drop", (true, true)),
+            ("ip filter", "chain FORWARD {\npolicy drop;", OPEN),
+            ("ip filter", "chain forward {\ntype filter hook forward priority filter; policy drop;", RESTRICTED),
+        ] {
+            let ruleset = format!("table {table} {{\n{rule}\n}}");
+            assert_eq!(ways(|packet| of_nftables(&ruleset, packet).is_some()), expected, "{rule}");
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use mesh_fuzz::Target;
 
-use super::firewall::{Packet, of_iptables, of_nftables};
+use super::firewall::{Packet, Way, of_iptables, of_nftables};
 
 /// A restriction is one of the lines, and no rule behind a plain drop can hide that.
 #[test]
@@ -14,7 +14,7 @@ fn firewall_rules() {
         "table inet own {\n\tchain input {\n\t\ttcp dport { 22, 8000-9000 } reject\n\t\tpolicy drop;\n}",
     ];
     Target::new(seeds).run_text(|rules| {
-        let packet = Packet { protocol: "tcp", published: 8080, targets: &[80].into() };
+        let packet = Packet { way: Way::Forwarded, protocol: "tcp", published: 8080, targets: &[80].into() };
         let saved = format!("#\n*filter\n{rules}");
         for found in [of_iptables(&saved, &packet), of_nftables(rules, &packet)].into_iter().flatten() {
             assert!(!found.is_empty() && !found.contains('\n'), "{found}");

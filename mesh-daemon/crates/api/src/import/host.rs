@@ -103,7 +103,8 @@ pub(super) async fn decode<T: DeserializeOwned>(answer: Response<Body>) -> Resul
 #[must_use]
 pub fn ask_host(question: &HostQuestion) -> HostAnswer {
     let filled = question.directories.iter().filter(|it| volume_marks::has_files(FilePath::new(it))).cloned().collect();
-    HostAnswer { restricted: firewall::restricted(&question.ports), filled, ..HostAnswer::default() }
+    let [restricted, closed] = firewall::judge(&question.ports);
+    HostAnswer { restricted, closed, filled, ..HostAnswer::default() }
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {

@@ -8,7 +8,7 @@ use mesh_store::Key;
 use super::cut_off::Parties;
 use super::earlier_calls::EarlierCalls;
 use super::explain::bans::of_tasks;
-use super::flow_findings::{LATELY, bans, denials, rate_limits};
+use super::flow_findings::{LATELY, bans, closed_ports, denials, rate_limits};
 use super::service_findings::{CHECK, Examined, MAX_LISTED, capped, inspect, nodes_of};
 use super::{flows, wrong_addresses};
 use crate::ApiContext;
@@ -40,7 +40,9 @@ pub(super) async fn findings(api: &ApiContext) -> Vec<Finding> {
     let misled = BTreeSet::from_iter(mistakes.iter().map(|mistake| mistake.flow.key()));
     let mut findings = wrong_addresses::findings(mistakes.iter());
     flows.retain(|flow| !is_removed(&flow.destination) && !misled.contains(&flow.key()));
-    findings.extend([denials(&view, &flows, LATELY), bans(&flows, LATELY), rate_limits(&flows)].concat());
+    findings.extend(
+        [denials(&view, &flows, LATELY), bans(&flows, LATELY), rate_limits(&flows), closed_ports(&flows)].concat(),
+    );
     let kept_out = of_tasks(&view, &flows).map(|(_, it)| Finding { level: Level::Warning, ..it });
     findings.extend(capped(kept_out, MAX_LISTED, "see `meshctl flows --drops`"));
     let mut inward = BTreeMap::<_, Vec<_>>::new();

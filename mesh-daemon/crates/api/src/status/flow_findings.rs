@@ -89,6 +89,18 @@ pub(super) fn rate_advice(flow: &types::Flow) -> Option<String> {
         .then(|| format!("if they should get in, raise the service's label {NEW_FLOWS_LABEL}"))
 }
 
+/// The published ports whose clients the firewall of a host has kept out.
+pub(super) fn closed_ports(flows: &[types::Flow]) -> Vec<Finding> {
+    capped(flows.iter().filter_map(closed_port), MAX_LISTED, SEE_DROPS)
+}
+
+pub(super) fn closed_port(flow: &types::Flow) -> Option<Finding> {
+    let (nodes, port) = (listed(flow.closed_at.iter().cloned()), flow.port_text());
+    let found = format!("the firewall of {nodes} has kept clients from port {port} of {} {LATELY}", flow.destination);
+    let fix = format!("if they should get in, allow the port there, as with `ufw allow {port}`");
+    (!flow.closed_at.is_empty()).then(|| Finding::warning("firewall", found, fix))
+}
+
 /// The tasks that a rule for egress has stopped.
 pub(super) fn bans(flows: &[types::Flow], when: &str) -> Vec<Finding> {
     let finding = |flow: &types::Flow| {
@@ -100,8 +112,10 @@ pub(super) fn bans(flows: &[types::Flow], when: &str) -> Vec<Finding> {
             _ => format!("at least one of {addresses}"),
         };
         let found = format!("a ban has kept {} from {to} at {} {when}", flow.source, flow.port_text());
-        let fix =
-            format!("if it should get there, see its label {} and `meshctl firewall ls --egress`", EGRESS_LABELS[0]);
+        let fix = format!(
+            "if it should get there, name the address in its label {}, or see `meshctl firewall ls --egress`",
+            EGRESS_LABELS[1]
+        );
         Finding::warning("egress", found, fix)
     };
     capped(flows.iter().filter(|flow| flow.drops.contains_key("EgressBanned")).map(finding), MAX_LISTED, SEE_DROPS)

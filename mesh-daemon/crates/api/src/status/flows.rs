@@ -15,6 +15,9 @@ use crate::{ApiContext, ApiFuture, types};
 /// `doctor` and `explain` report the drops of so many seconds.
 pub(super) const RECENT_SECONDS: u64 = 60;
 
+/// The reason for which a flow names the nodes that have dropped it. Its port is then the published one.
+pub(super) const HOST_FIREWALL: &str = "HostFirewall";
+
 /// Maximum number of concurrent requests to nodes.
 const MAX_IN_FLIGHT: usize = 64;
 /// How far back the nodes know when they have counted something.
@@ -35,7 +38,11 @@ pub(super) async fn collect(api: &ApiContext, nodes: Vec<Arc<Node>>, seconds: Op
     for (node, answer) in ask_each(nodes, |node| api.peers.flows(node, seconds)).await {
         match answer {
             Ok(own) => {
-                all.extend(own.flows);
+                for mut flow in own.flows {
+                    flow.closed_at
+                        .extend(flow.drops.contains_key(HOST_FIREWALL).then(|| crate::swarm::problems::name(&node)));
+                    all.push(flow);
+                }
                 flows.failed_lookups.extend(own.failed_lookups);
             }
             Err(why) => drop(flows.silent_nodes.insert(crate::swarm::problems::name(&node), why)),

@@ -6,10 +6,9 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use mesh_base::access_rule::{self, ALLOW_LABEL, AccessRule, CONTAINER_PREFIX, MODE_LABEL};
-use mesh_model::firewall::EGRESS_LABELS;
 use mesh_model::meta::Labels;
 use mesh_model::network::{HOST_ID, Network, NetworkSpec};
-use mesh_model::service::{PORT_LABEL, Service};
+use mesh_model::service::Service;
 use mesh_store::Tables;
 
 use crate::http::error::Error;
@@ -34,20 +33,6 @@ pub(crate) fn has_same_rule(one: &Labels, other: &Labels) -> bool {
     one.eq(other)
 }
 
-/// Names the lost labels that restrict traffic, and bans that lose an entry. A Compose file may lack what was added by hand, or by
-/// `meshctl firewall`.
-pub(crate) fn lost_rule(before: &Service, after: &Service) -> Option<String> {
-    let is_rule = |key: &str| key == ALLOW_LABEL || EGRESS_LABELS.contains(&key) || key.starts_with(PORT_LABEL);
-    let (before, after) = (&before.spec.annotations, &after.spec.annotations);
-    let is_kept = |key: &str, old: &str| {
-        let has_all = |new: &str| old.split(',').all(|entry| new.split(',').any(|it| it.trim() == entry.trim()));
-        after.labels.get(key).is_some_and(|new| !key.ends_with(".ban") || has_all(new))
-    };
-    let lost = before.labels.iter().filter(|(key, old)| is_rule(key) && !is_kept(key, old));
-    let lost = Vec::from_iter(lost.take(MAX_WARNINGS).map(|(key, rule)| format!("{key}={rule}")));
-    (!lost.is_empty()).then(|| format!("WARNING: service {} loses its label {}", before.name, lost.join(" and ")))
-}
-
 /// As [`check`], for a network.
 pub(crate) fn check_network(spec: &NetworkSpec, before: Option<&Labels>) -> Result<(), Error> {
     if spec.ingress && spec.annotations.labels.contains_key(ALLOW_LABEL) {
@@ -55,7 +40,18 @@ pub(crate) fn check_network(spec: &NetworkSpec, before: Option<&Labels>) -> Resu
             "label {ALLOW_LABEL} has no effect on the ingress network: give it to a service"
         )));
     }
+    let is_new = |label: &&String| before.is_none_or(|before| !before.contains_key(*label));
+    if let Some(label) = spec.annotations.labels.keys().filter(is_new).find(|label| is_foreign(label)) {
+        return Err(Error::invalid(format!(
+            "label {label:?} is unknown: a network has only {ALLOW_LABEL} and {MODE_LABEL}"
+        )));
+    }
     check(&spec.annotations.labels, before)
+}
+
+/// Whether a label is meant for mesh, and is none of a network.
+fn is_foreign(label: &str) -> bool {
+    super::services::labels::is_own(label) && !access_rule::is_label(label)
 }
 
 /// Where the rule of a service may not do what its author expects. The services in `coming` count as existing.
@@ -85,7 +81,7 @@ pub(crate) fn doubts(view: &Tables, service: &Service, coming: &[String]) -> Vec
 /// The same for a network, where a misspelt label leaves all its services open.
 pub(crate) fn network_doubts(view: &Tables, spec: &NetworkSpec, coming: &[String]) -> Vec<String> {
     let (name, labels) = (&spec.annotations.name, &spec.annotations.labels);
-    let unknown = labels.keys().filter(|it| it.to_ascii_lowercase().starts_with("mesh.") && !access_rule::is_label(it));
+    let unknown = labels.keys().filter(|it| is_foreign(it));
     let unknown = unknown.take(MAX_WARNINGS).map(|label| format!("the label {label:?} has no effect"));
     unknown.chain(unknown_sources(view, labels, coming)).map(|doubt| format!("network {name}: {doubt}")).collect()
 }

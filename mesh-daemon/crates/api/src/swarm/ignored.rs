@@ -5,12 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use mesh_model::container::HOST_GATEWAY;
-use mesh_model::firewall::EGRESS_LABELS;
-use mesh_model::home::VOLUMES_LABEL;
 use mesh_model::network::{ENCRYPTED_OPTION, MTU_OPTION, NetworkSpec, VNI_OPTION};
-use mesh_model::service::{
-    AFFINITY_LABEL, BALANCING_LABEL, DISCOVERY_LABEL, NEW_FLOWS_LABEL, PORT_LABEL, REBALANCE_LABEL, RETURN_LABEL,
-};
 use serde_json::Value;
 
 use crate::types::{ContainerSpec, Mount, Rest, ServiceSpec, TaskSpec};
@@ -25,7 +20,7 @@ const MAX_QUOTED_LEN: usize = 100;
 pub(crate) fn warnings(spec: &ServiceSpec, is_embedded: bool) -> Vec<String> {
     let task = &spec.task_template;
     let mut found = unknown("", &spec.rest, &[]);
-    let labels = spec.labels.keys().filter(|name| is_unknown_label(name));
+    let labels = spec.labels.keys().filter(|name| super::services::labels::is_unknown(name));
     found.extend(labels.map(|name| format!("the unknown label {} has no effect", quoted(name))));
     found.extend(of_task(task));
     let is_job = spec.mode.replicated_job.is_some() || spec.mode.global_job.is_some();
@@ -57,24 +52,6 @@ pub(crate) fn of_network(spec: &NetworkSpec) -> Vec<String> {
         .chain(spec.ipam_options.keys().map(|name| format!("the IPAM option {}", quoted(name))));
     let name = &spec.annotations.name;
     found.take(MAX_WARNINGS).map(|what| format!("WARNING: network {name}: {what} has no effect")).collect()
-}
-
-fn is_unknown_label(name: &str) -> bool {
-    let known = [
-        VOLUMES_LABEL,
-        REBALANCE_LABEL,
-        BALANCING_LABEL,
-        AFFINITY_LABEL,
-        NEW_FLOWS_LABEL,
-        RETURN_LABEL,
-        DISCOVERY_LABEL,
-        mesh_model::service::KEYS_LABEL,
-    ];
-    let has_prefix = [PORT_LABEL, mesh_model::autoscale::PREFIX, mesh_model::schedule::SCHEDULE_LABEL]
-        .iter()
-        .any(|prefix| name.starts_with(prefix));
-    let is_known = known.contains(&name) || EGRESS_LABELS.contains(&name) || has_prefix;
-    !is_known && !mesh_base::access_rule::is_label(name) && name.to_ascii_lowercase().starts_with("mesh.")
 }
 
 fn of_task(task: &TaskSpec) -> Vec<String> {

@@ -297,11 +297,28 @@ pub(crate) async fn update(State(api): Api, params: Params, body: Body) -> Resul
         } else if rotate_key || cluster.unlock_key.0.is_empty() {
             cluster.unlock_key = new_key([random[2], random[3]]);
         }
+        let before = cluster.encrypt();
         cluster.spec = spec;
+        if cluster.encrypt() != before {
+            check_encryption(tx, &cluster).map_err(Error::bad)?;
+        }
         Ok(tx.update(cluster)?)
     })
     .await?;
     Ok(StatusCode::OK)
+}
+
+/// Refuses a value of `--encrypt` that the nodes cannot follow. Those of version 0.4 never encrypt anyway.
+fn check_encryption(view: &Tables, cluster: &mesh_model::cluster::Cluster) -> Result<(), String> {
+    let nodes = || view.nodes().iter().map(AsRef::as_ref);
+    if cluster.encrypt() == mesh_model::encryption::Encrypt::Always {
+        cluster
+            .may_write(mesh_model::encryption::PAIRS_FORMAT, nodes())
+            .map_err(|why| format!("--encrypt always: {why}"))?;
+    }
+    // A node with a public address is paired with every other.
+    let vteps = Vec::from_iter(nodes().flat_map(|node| node.vteps.iter().copied()));
+    if view.nodes().len() > 1 { cluster.encrypt().check(nodes(), &vteps) } else { Ok(()) }
 }
 
 /// Converts the error of a root CA rotation.

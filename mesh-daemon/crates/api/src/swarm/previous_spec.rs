@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use mesh_base::access_rule::{ALLOW_LABEL, MODE_LABEL};
 use mesh_deployment::planner::Purpose;
 use mesh_model::service::{
-    KEYS_LABEL, OWN_LABELS, Service, ServiceMode, ServiceSpec, UpdateOrder, UpdateState, UpdateStatus,
+    KEPT_LABEL, KEYS_LABEL, OWN_LABELS, Service, ServiceMode, ServiceSpec, UpdateOrder, UpdateState, UpdateStatus,
 };
 use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec};
@@ -188,11 +188,11 @@ pub(crate) fn has_started(task: &Task) -> bool {
     task.status.state >= TaskState::Running && task.status.state != TaskState::Rejected
 }
 
-/// A spec without its credentials, the client's spelling of it, and the label that only meshctl sets.
+/// A spec without its credentials, the client's spelling of it, and the labels that only meshctl sets.
 fn settings(spec: &ServiceSpec) -> ServiceSpec {
     let task = TaskSpec { registry_auth: None, docker: None, ..spec.task.clone() };
     let mut settings = ServiceSpec { task, docker: None, ..spec.clone() };
-    settings.annotations.labels.remove(KEYS_LABEL);
+    settings.annotations.labels.retain(|label, _| ![KEYS_LABEL, KEPT_LABEL].contains(&label.as_str()));
     settings
 }
 

@@ -11,7 +11,9 @@ use super::{one_off, watch};
 use crate::client::Client;
 use crate::columns::line;
 use crate::digests::image_of;
-use crate::types::{self, ENGINE_LABEL, FORMER_ID_LABEL, ImportHost, InitRequest, Node, SystemInfo};
+use crate::types::{
+    self, ENGINE_LABEL, FORMER_ID_LABEL, IMPORT_HELPER_LABEL, ImportHost, InitRequest, Node, SystemInfo,
+};
 
 /// Docker has 2377.
 pub(super) const MANAGEMENT_PORT: u16 = 2378;
@@ -50,7 +52,9 @@ pub(super) fn join(mesh: &Client, docker: &Engine<'_>, swarm: &Swarm) -> Result<
     if mesh.get::<SystemInfo>("/info")?.swarm.local_node_state == "inactive" {
         line(format!("Creating mesh's swarm at {}", own.node_addr))?;
         let cluster = own.cluster.clone().unwrap_or_default();
-        let spec = types::SwarmSpec { orchestration: cluster.spec.orchestration, ..types::SwarmSpec::default() };
+        let labels = [(IMPORT_HELPER_LABEL.to_owned(), String::new())].into();
+        let spec =
+            types::SwarmSpec { orchestration: cluster.spec.orchestration, labels, ..types::SwarmSpec::default() };
         let request = InitRequest {
             listen_addr: listen_addr(&own.node_addr),
             advertise_addr: own.node_addr.clone(),
@@ -68,10 +72,11 @@ pub(super) fn join(mesh: &Client, docker: &Engine<'_>, swarm: &Swarm) -> Result<
     if missing.is_empty() {
         return Ok(());
     }
+    // The label lets in hosts that cannot encrypt yet.
+    update_swarm(mesh, "", |labels| drop(labels.insert(IMPORT_HELPER_LABEL.to_owned(), String::new())))?;
     let joined = invite(mesh, docker, swarm, &missing);
     // Docker has stored the token.
-    let stored = watch::patiently(|| mesh.get::<types::Swarm>("/swarm"))?;
-    mesh.post_empty(&format!("/swarm/update?version={}&rotateWorkerToken=true", stored.version.index), &stored.spec)?;
+    update_swarm(mesh, "&rotateWorkerToken=true", |labels| drop(labels.remove(IMPORT_HELPER_LABEL)))?;
     one_off::remove_all(docker).and(joined)?;
     until("not all nodes are ready, or their meshd has a wrong --docker-host,", || {
         map_nodes(mesh).map(|known| missing.iter().all(|it| known.contains_key(&it.id)))
@@ -182,4 +187,10 @@ pub(super) fn copy_specs(mesh: &Client, swarm: &Swarm, hosts: &[ImportHost]) -> 
         };
         Ok(hosts.iter().all(is_ready))
     })
+}
+
+fn update_swarm(mesh: &Client, query: &str, change: impl FnOnce(&mut types::Labels)) -> Result<()> {
+    let mut stored = watch::patiently(|| mesh.get::<types::Swarm>("/swarm"))?;
+    change(&mut stored.spec.labels);
+    mesh.post_empty(&format!("/swarm/update?version={}{query}", stored.version.index), &stored.spec)
 }

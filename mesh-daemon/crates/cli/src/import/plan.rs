@@ -106,6 +106,9 @@ impl Plan {
             self.notes
                 .insert(format!("volumes leave {root}/volumes: change backups that read them there on the hosts"));
         }
+        self.notes.insert(
+            "an import bans no egress: see `meshctl firewall ban --egress` for a cloud's metadata addresses".to_owned(),
+        );
         let registries = &swarm.info.registry_config;
         if !registries.mirrors.is_empty() || registries.index_configs.values().any(|it| it["Secure"] == false) {
             self.notes.insert(
@@ -312,9 +315,13 @@ impl Plan {
             if let Some(rule) = host.answer.restricted.get(&port).filter(|_| !has(&port, "allow")) {
                 let (accept, remedy) = way_out(&port, "allow=SUBNETS");
                 let found = format!(
-                    "mesh bypasses the firewall of node {node}, which may restrict port {port} of service {name}: {rule}"
+                    "a rule for Docker on node {node} may restrict port {port} of service {name}, and mesh would open it: {rule}"
                 );
                 self.doubt(&accept, found, &remedy);
+            }
+            if let Some(rule) = host.answer.closed.get(&port) {
+                let found = format!("the firewall of node {node} would close port {port} of service {name}: {rule}");
+                self.doubt(&way_out(&port, "").0, found, &format!("allow it there, as with `ufw allow {port}`"));
             }
         }
     }

@@ -19,7 +19,7 @@ use super::history::History;
 use super::images::{self, RegistryOpts};
 use super::namespace::Namespace;
 use super::references::References;
-use super::{Files, port_conflicts, preflight, rollback, versions, volumes};
+use super::{Files, kept_labels, port_conflicts, preflight, rollback, versions, volumes};
 use crate::types::{Dependency, Release, Service};
 
 #[derive(clap::Args)]
@@ -69,6 +69,8 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let kept: BTreeSet<_> = desired.services.keys().chain(&stack.inactive).map(|key| name.of(key)).collect();
     let live = world.services.iter().map(|(name, it)| (name.clone(), Service::clone(&it.service)));
     let (pruned, existing): (BTreeMap<_, _>, _) = live.partition(|(name, _)| args.prune && !kept.contains(name));
+    let history = History::new(client, &name);
+    kept_labels::carry(&history, &world, desired.services.values_mut().map(|it| &mut it.spec))?;
     let mut references = check(client, &stack, &name, &mut desired, &existing)?;
     let images = images::resolve(client, &args.registry, &mut desired, &existing, &stack, lookups)?;
     let mut services = BTreeMap::from_iter(desired.services.values().map(|it| (it.spec.name.clone(), it.spec.clone())));
@@ -80,7 +82,6 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     stack.diagnostics.check().map_err(batch::bare)?;
     images.digests.warn();
 
-    let history = History::new(client, &name);
     if options.dry_run {
         references.print_missing(&desired)?;
     } else {

@@ -11,6 +11,7 @@ mod difference;
 mod field_reader;
 mod history;
 mod images;
+mod kept_labels;
 mod local_driver;
 mod mounts;
 mod namespace;

@@ -3,19 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use mesh_base::passwords::{self, is_telling};
 use mesh_deployment::difference::fields;
 
 use crate::types::ServiceSpec;
 
-pub(super) const HIDDEN: &str = "(hidden)";
+pub(super) use mesh_base::passwords::HIDDEN;
 
-/// A name, an option or a text with one of these in it holds a password.
-const SENSITIVE: [&str; 13] =
-    ["PASS", "PW", "AUTH", "SECRET", "TOKEN", "KEY", "CREDENTIAL", "DSN", "JWT", "SALT", "HOOK", "BEARER", "COOKIE"];
-/// The short options by which mysql, redis-cli, curl, sqlcmd and the LDAP tools take one.
-const SHORT_OPTIONS: [&str; 5] = ["-p", "-a", "-u", "-P", "-w"];
-/// How the hashes of htpasswd and crypt(3), and PEM files, begin.
-const MARKS: [&str; 8] = ["$2a$", "$2b$", "$2y$", "$apr1$", "$6$", "$argon2", "{SHA}", "-----BEGIN"];
 /// The starts of the paths that hold names of the swarm's objects, and settings.
 const PLAIN: [&str; 12] = [
     "ContainerSpec.Image",
@@ -31,8 +25,6 @@ const PLAIN: [&str; 12] = [
     "EndpointSpec",
     "UpdateConfig",
 ];
-/// A shorter value would be found in other texts by chance.
-const MIN_LEN: usize = 5;
 
 /// The values that are known to be passwords.
 #[derive(Default)]
@@ -44,7 +36,7 @@ impl Passwords {
         let variables =
             std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
         let mut known = BTreeSet::from_iter(variables.filter(|(name, _)| is_telling(name)).map(|(_, value)| value));
-        let mut plain = "false".to_owned();
+        let mut plain = String::new();
         for spec in specs {
             plain += &spec.name;
             for (path, value) in fields(spec) {
@@ -52,53 +44,24 @@ impl Passwords {
                     plain += &value;
                     continue;
                 }
-                let text = text_of(&value);
-                let words =
-                    Vec::from_iter(text.split([' ', '=', ',', ';', '&', '"', '\'']).filter(|it| !it.is_empty()));
-                known.extend(
-                    words.windows(2).filter(|it| is_telling(it[0]) && !it[0].contains('/')).map(|it| it[1].to_owned()),
-                );
-                known.extend(words.iter().filter_map(|it| Some(it.rsplit_once('@')?.0.rsplit_once(':')?.1.to_owned())));
-                known.extend(is_telling(&path).then_some(text));
+                known.extend(passwords::found_in(&path, &text_of(&value)));
             }
         }
-        known.retain(|it| it.len() >= MIN_LEN && !it.starts_with(['/', '-']) && !plain.contains(it));
+        known.retain(|it| passwords::is_distinct(it) && !plain.contains(it));
         Self(known)
     }
 
     /// Whether the JSON value of a field may hold one.
     pub(super) fn hides(&self, path: &str, value: &str) -> bool {
         let text = text_of(value);
-        let words = Vec::from_iter(text.split_whitespace().chain([""]));
         !is_plain(path, value)
-            && (is_telling(path)
-                || is_telling(&text.replace("/run/secrets", ""))
-                || text.contains(':') && text.contains('@')
-                || words.windows(2).any(|it| takes_password(it[0], it[1]))
-                || MARKS.into_iter().chain(self.0.iter().map(String::as_str)).any(|known| text.contains(known)))
+            && (is_telling(path) || passwords::may_hold(&text) || self.0.iter().any(|known| text.contains(known)))
     }
 
     /// A message without them.
     pub(super) fn hide_in(&self, text: &str) -> String {
-        self.0.iter().rev().fold(text.to_owned(), |text, known| text.replace(known, HIDDEN))
+        passwords::hide(&self.0, text)
     }
-}
-
-fn is_telling(text: &str) -> bool {
-    let text = text.to_uppercase();
-    SENSITIVE.iter().any(|word| text.contains(word))
-}
-
-/// Whether a word is a short option with a password, in it or in the `next` word.
-fn takes_password(word: &str, next: &str) -> bool {
-    // As in `mkdir -p /data`, `pg_isready -p 5432` and `curl -fsSu USER:PASSWORD`.
-    let is_harmless = word == "-p" && (next.starts_with('/') || next.trim_end_matches(';').parse::<u16>().is_ok());
-    let ends_with_user = word.starts_with('-')
-        && word.contains('u')
-        && (word.contains(':') || next.contains(':') && !next.contains("://"));
-    !is_harmless && SHORT_OPTIONS.iter().any(|option| word.starts_with(option))
-        || ends_with_user && !word.starts_with("--")
-        || word.starts_with("--") && word.contains("user") && format!("{word}{next}").contains(':')
 }
 
 fn is_plain(path: &str, value: &str) -> bool {

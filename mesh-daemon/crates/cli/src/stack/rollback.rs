@@ -37,7 +37,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         Some(number) => Some((number, history.services(number)?)),
         None => previous(&history, &live)?,
     };
-    let target = target.with_context(|| {
+    let mut target = target.with_context(|| {
         format!(
             "stack {0} has no earlier revision that worked and differs from what runs: see `meshctl stack history {0}`",
             args.stack
@@ -46,6 +46,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     if args.revision.is_none() {
         check_volumes(name.text(), &live.specs(), target.0, &target.1).map_err(anyhow::Error::msg)?;
     }
+    super::kept_labels::carry(&history, &live, target.1.iter_mut())?;
     let (number, mut deployment) = (target.0, Deployment::new(client, &name, &live, release(target), &args.options));
     let problems = problems(client, &live.specs(), &deployment.plan)?.join("\n");
     if !problems.is_empty() {
@@ -54,7 +55,10 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     if args.options.dry_run {
         return deployment.print_plan(Vec::new());
     }
-    history.keep_live(&live)?;
+    anyhow::ensure!(
+        history.keep_live(&live)? || args.revision.is_some(),
+        "later releases may have worked and have no revision: if you mean revision {number}, name it"
+    );
     deployment.request.revision = history.repeated(&live, &deployment.plan.revision)?;
     deployment.run()
 }

@@ -1,6 +1,8 @@
 //! Implements [`Registry`] for the store.
 
 use mesh_model::cluster::Cluster;
+use mesh_model::cluster::IMPORT_LABEL;
+use mesh_model::encryption::PAIRS_FORMAT;
 use mesh_model::id::NodeId;
 use mesh_model::node::{Certificate, Node};
 use mesh_store::{Error, Store, Tx};
@@ -40,6 +42,17 @@ impl Registry for Store {
             Node::check_tunnels(&[vtep], view.nodes().iter().map(AsRef::as_ref)).map_err(unfit)?;
         }
         let mut node = Node::new(joining.node, joining.role);
+        // The hosts of an import have had clear traffic under Docker, and must keep it if they cannot encrypt.
+        let strict = view
+            .cluster()
+            .filter(|it| it.format >= PAIRS_FORMAT && !it.spec.annotations.labels.contains_key(IMPORT_LABEL));
+        if let Some(cluster) = strict {
+            cluster
+                .encrypt()
+                .check(view.nodes().iter().map(AsRef::as_ref), joining.data_path.as_slice())
+                .map_err(unfit)?;
+            node.encrypts_at_once = true;
+        }
         node.spec.availability = joining.availability;
         node.certificate = joining.certificate;
         node.status.addr = joining.from.ip().to_canonical().to_string();

@@ -21,6 +21,7 @@ use serde::Serialize;
 use super::Pins;
 use super::facts::Facts;
 use super::features::Feature;
+use super::gate::HostFirewall;
 use super::sizes::MAX_CONNTRACK;
 use super::xdp_policy::XdpRule;
 
@@ -38,12 +39,14 @@ pub const EGRESS: &str = "outward";
 pub const HOST_SNAT: &str = "host_lend";
 /// The TC program that runs after [`HOST_SNAT`].
 pub const HOST: &str = "host";
+/// The TC program on the egress of uplinks.
+pub const HOST_EGRESS: &str = "host_egress";
 /// The TC program of tasks' own loopback interfaces.
 pub const DNS_REDIRECT: &str = "names";
 /// The loopback interface.
 pub const LOOPBACK: &str = "lo";
 /// The TC programs.
-const TC_PROGRAMS: [&str; 7] = [UNDERLAY_BULK, FRAME, CONTAINER, EGRESS, HOST_SNAT, HOST, DNS_REDIRECT];
+const TC_PROGRAMS: [&str; 8] = [UNDERLAY_BULK, FRAME, CONTAINER, EGRESS, HOST_SNAT, HOST, HOST_EGRESS, DNS_REDIRECT];
 
 /// The refusal of an interface that is taken.
 pub(super) const OTHER_PROGRAM: &str = "it runs another XDP program";
@@ -143,6 +146,9 @@ pub struct AttachOptions {
     /// interface (repeatable).
     #[arg(long, value_name = "MODE", value_delimiter = ',', default_value = "auto")]
     pub xdp: Vec<XdpRule>,
+    /// Let the host's firewall judge the clients of published ports, and tasks that call the host.
+    #[arg(long, value_enum, value_name = "MODE", default_value_t)]
+    pub host_firewall: HostFirewall,
     /// Minimum number of conntrack entries, in force from the next reboot (default: by the host's memory, 229376 to 1835008).
     #[arg(long, value_name = "ENTRIES", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_CONNTRACK)))]
     pub conntrack_max: Option<u32>,
@@ -270,11 +276,11 @@ pub fn native_xdp(ebpf: &mut Ebpf, pins: &Pins, target: Target<'_>) -> Result<Op
     Ok(None)
 }
 
-/// Attaches a TC program first on an interface's ingress, or replaces that of an earlier daemon.
+/// Attaches a TC program first on its side of an interface, or replaces that of an earlier daemon.
 ///
 /// # Errors
 /// The kernel refuses.
-pub fn ingress(
+pub fn classifier_first(
     ebpf: &mut Ebpf,
     pins: &Pins,
     mode: TcMode,
@@ -302,11 +308,15 @@ pub fn ingress(
     }
     // First, so that existing filters never see our packets.
     let order = TcAttachOptions::TcxOrder(LinkOrder::first());
-    let id = program.attach_with_options(target.name, TcAttachType::Ingress, order).map_err(attach)?;
+    let id = program.attach_with_options(target.name, side(name), order).map_err(attach)?;
     let link = program.take_link(id).map_err(attach)?;
     let link = FdLink::try_from(link).map_err(adopt)?;
     link.pin(&pin).map_err(|source| pin_error(name, target.name, source))?;
     Ok(())
+}
+
+fn side(program: &str) -> TcAttachType {
+    if program == HOST_EGRESS { TcAttachType::Egress } else { TcAttachType::Ingress }
 }
 
 fn clsact(program: &mut SchedClassifier, name: &'static str, target: Target<'_>) -> Result<(), AttachError> {
@@ -318,14 +328,14 @@ fn clsact(program: &mut SchedClassifier, name: &'static str, target: Target<'_>)
         Err(error) if netlink_errno(&error) == Some(nix::libc::EEXIST) => {}
         Err(error) => return Err(attach(error.into())),
     }
-    let ours = || SchedClassifierLink::attached(target.name, TcAttachType::Ingress, priority, HANDLE, None);
+    let ours = || SchedClassifierLink::attached(target.name, side(name), priority, HANDLE, None);
     let old = ours().map_err(|error| attach(error.into()))?;
     let id = match program.attach_to_link(old) {
         Ok(id) => id,
         // ENOENT: there is none to replace.
         Err(ProgramError::TcError(error)) if netlink_errno(&error) == Some(nix::libc::ENOENT) => {
             let options = TcAttachOptions::Netlink(NlOptions { priority, handle: HANDLE, ..NlOptions::default() });
-            program.attach_with_options(target.name, TcAttachType::Ingress, options).map_err(attach)?
+            program.attach_with_options(target.name, side(name), options).map_err(attach)?
         }
         Err(error) => return Err(attach(error)),
     };

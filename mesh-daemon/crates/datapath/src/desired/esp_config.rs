@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 
-use super::LocalNode;
+use super::{Desired, LocalNode, Member};
 
 /// Keys for each pair of nodes, and ESP in UDP.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -24,6 +24,38 @@ pub struct EspConfig {
     pub public_vtep: Option<IpAddr>,
     /// Sends ESP in UDP (RFC 3948) from and to this port; the same on all nodes.
     pub udp_port: Option<NonZeroU16>,
+    /// Whether ESP to a node with [`PairEncryption`] travels like any other. Otherwise it travels in UDP to the VXLAN port.
+    pub has_one_transport: bool,
+}
+
+/// The stages by which two nodes come to encrypt all their traffic. Encrypted networks do not depend on it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PairEncryption {
+    /// It is clear.
+    #[default]
+    Off,
+    /// It is clear, and they have keys for probes.
+    Probing,
+    /// This node encrypts, and still accepts clear frames.
+    Sending,
+    /// It drops them.
+    Required,
+}
+
+impl LocalNode {
+    /// The UDP port that carries ESP to a node.
+    pub(crate) fn esp_port(&self, member: &Member) -> Option<NonZeroU16> {
+        let is_shared = member.encryption != PairEncryption::Off && !self.esp.has_one_transport;
+        if is_shared { NonZeroU16::new(self.vxlan_port) } else { self.esp.udp_port }
+    }
+}
+
+impl Desired {
+    /// Whether all traffic with some node is encrypted, or is about to be.
+    pub(crate) fn has_encrypted_pairs(&self) -> bool {
+        self.nodes.iter().any(|member| member.encryption != PairEncryption::Off)
+    }
 }
 
 /// A private key; in a file, base64.

@@ -21,6 +21,7 @@ use super::maglev;
 
 pub use self::balancing::Balancing;
 pub use self::egress::EgressRules;
+pub use self::esp_config::PairEncryption;
 pub use self::port::{Bind, Port, Protocol};
 pub use self::port_range::PortRange;
 pub use super::subnet::Subnet;
@@ -128,6 +129,9 @@ pub struct Member {
     /// The counterpart of its [`EspConfig::private_key`].
     #[serde(default)]
     pub public_key: Option<PublicKey>,
+    /// How far all traffic with it is encrypted.
+    #[serde(default)]
+    pub encryption: PairEncryption,
 }
 
 /// An overlay network.

@@ -35,6 +35,9 @@ pub struct Port {
     /// none.
     #[serde(skip)]
     pub is_strong_host: bool,
+    /// The host's firewall is not asked about it.
+    #[serde(skip)]
+    pub is_ungated: bool,
     /// Target ports from before an update: of each local task that keeps one, and, for [`Mac::ZERO`], the latest of the service.
     #[serde(skip)]
     pub former_targets: Vec<(Mac, u16)>,

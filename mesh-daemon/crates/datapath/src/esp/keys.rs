@@ -113,7 +113,8 @@ fn desired_associations(
         for (index, (material, secret, mark)) in shared.chain(of_pair).enumerate() {
             wanted.extend(derive(&material, other, own).map(|(it, key)| (Association { secret, mark, ..it }, key)));
             if index == sends {
-                let outbound = |it| Association { interface: Some(salt), secret, udp_port: node.esp.udp_port, ..it };
+                let outbound =
+                    |it| Association { interface: Some(salt), secret, udp_port: node.esp_port(member), ..it };
                 wanted.extend(derive(&material, own, other).map(|(it, key)| (outbound(it), key)));
             }
         }

@@ -1,6 +1,6 @@
 //! The nodes that this node exchanges encrypted traffic with. Pure.
 //!
-//! Two nodes are peers if both have a task in an encrypted network, or one has a task of a service with encrypted ports.
+//! Two nodes are peers if they encrypt all their traffic, both have a task in an encrypted network, or one has a task of a service with encrypted ports.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use aws_lc_rs::digest::{SHA256, digest};
 use mesh_common::esp::{encrypted_ingress, is_encrypted};
 
-use crate::desired::{Desired, LocalNode, Member, Service};
+use crate::desired::{Desired, LocalNode, Member, PairEncryption, Service};
 
 /// The peers of a node.
 #[derive(Debug, Default)]
@@ -46,16 +46,18 @@ impl<'a> Peers<'a> {
             let shared = networks.get(&member.name).into_iter().flat_map(|its| its.intersection(&own)).copied();
             // Every node is an ingress node.
             let has_ports = hosts.contains(&desired.node.name) || hosts.contains(&member.name);
-            let ingress = desired.node.ingress_vni.filter(|_| has_ports).map(encrypted_ingress);
-            peers.add(member, &shared.chain(ingress).collect::<Vec<_>>());
+            // The echoes of its probes have that VNI too.
+            let is_pair = member.encryption != PairEncryption::Off;
+            let ingress = desired.node.ingress_vni.filter(|_| has_ports || is_pair).map(encrypted_ingress);
+            let vnis = Vec::from_iter(shared.chain(ingress));
+            if is_pair || !vnis.is_empty() {
+                peers.add(member, &vnis);
+            }
         }
         peers
     }
 
     fn add(&mut self, member: &'a Member, vnis: &[u32]) {
-        if vnis.is_empty() {
-            return;
-        }
         let Entry::Vacant(entry) = self.by_mark.entry(mark(&member.name)) else {
             return self.ambiguous.push(member.vtep);
         };
@@ -66,7 +68,8 @@ impl<'a> Peers<'a> {
 
 /// Whether anything is encrypted.
 pub(super) fn is_used(desired: &Desired) -> bool {
-    desired.networks.iter().any(|network| is_encrypted(network.vni))
+    desired.has_encrypted_pairs()
+        || desired.networks.iter().any(|network| is_encrypted(network.vni))
         || desired.services.iter().any(|service| has_encrypted_ports(service, &desired.node))
 }
 

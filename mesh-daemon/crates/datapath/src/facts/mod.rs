@@ -199,7 +199,7 @@ impl Facts {
 
     /// Whether neighbours may send to an unnumbered interface, because it shares their LAN with another (ARP flux). A veth is a
     /// card only if it leads where an uplink does; others lead to containers.
-    fn is_spare_card(&self, ifindex: u32, uplinks: &[String]) -> bool {
+    pub(super) fn is_spare_card(&self, ifindex: u32, uplinks: &[String]) -> bool {
         let peers = uplinks.iter().filter_map(|name| self.outward_veths.get(&self.interfaces.get(name)?.ifindex));
         self.arp_responders.contains(&ifindex)
             && self.outward_veths.get(&ifindex).is_none_or(|peer| peers.clone().any(|its| its == peer))

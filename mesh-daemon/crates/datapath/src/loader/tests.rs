@@ -51,6 +51,9 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     shapes
         .insert(maps::DATAGRAMS, Shape { key: size_of::<DatagramKey>() as u32, value: 4, capacity: limits::DATAGRAMS });
     shapes.insert(maps::CALLS, Shape { key: size_of::<CallKey>() as u32, value: 1, capacity: limits::CALLS });
+    shapes.insert(maps::GATE, Shape { key: 4, value: 4, capacity: 1 });
+    shapes.insert(maps::VERDICTS, Shape { key: 24, value: 32, capacity: limits::VERDICTS });
+    shapes.insert(maps::PROBE, Shape { key: 4, value: 32, capacity: 1 });
     shapes.insert(maps::ECHOES, Shape { key: 16, value: 4, capacity: limits::ECHOES });
     shapes.insert(maps::DIALLED, Shape { key: 6, value: 4, capacity: limits::DIALLED });
     shapes.insert(maps::TSO_BLOCKED, Shape { key: 16, value: 8, capacity: limits::TSO_BLOCKED });

@@ -7,6 +7,7 @@ use tracing::warn;
 
 use super::DatapathError;
 use crate::facts::Observer;
+use crate::gate::task_device;
 use crate::maps::Maps;
 use crate::pins::Pins;
 use crate::reserved::Reserved;
@@ -28,6 +29,7 @@ pub async fn remove(pins: &Pins) -> Result<(), DatapathError> {
     }
     clsact::remove(observer.handle(), &facts, &BTreeSet::new()).await?;
     gro_device::remove(observer.handle(), &facts).await?;
+    task_device::remove(observer.handle(), &facts).await?;
     esp::remove(observer.handle(), &facts).await?;
     floating::release_all();
     loopback::close(&pins.memory());

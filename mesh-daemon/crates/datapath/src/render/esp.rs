@@ -16,7 +16,10 @@ pub(super) fn render(desired: &Desired, tables: &mut Tables, waiting: &mut Vec<U
     let ports = desired.node.esp.udp_port.into_iter().flat_map(|port| {
         desired.nodes.iter().map(move |member| SenderKey::of_port(addr(member.vtep), port.get().to_be_bytes()))
     });
-    tables.esp_senders = networks.chain(ports).map(|key| (key, 1)).collect();
+    let of_pairs = desired.nodes.iter().filter_map(|member| {
+        Some(SenderKey::of_port(addr(member.vtep), desired.node.esp_port(member)?.get().to_be_bytes()))
+    });
+    tables.esp_senders = networks.chain(ports).chain(of_pairs).map(|key| (key, 1)).collect();
     let problem = || "its name has the same hash as another node's; rename it, or let it leave and rejoin".to_owned();
     waiting.extend(peers.ambiguous.iter().map(|vtep| Unresolved::Keys { vtep: *vtep, problem: problem() }));
 }

@@ -5,13 +5,14 @@ use std::net::IpAddr;
 
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
-use mesh_common::node::{Network, Node, NodeConfig, VtepKey, network_flag, node_flag};
+use mesh_common::node::{Network, Node, NodeConfig, VtepKey, network_flag, node_flag, peer_flag};
 use mesh_common::snat::FIRST_DYNAMIC_PORT;
 use mesh_common::{ABI_VERSION, limits};
 
 use super::desired;
-use super::desired::{Desired, PortRange, Scope};
+use super::desired::{Desired, PairEncryption, PortRange, Scope};
 use super::facts::Facts;
+use super::gate::task_device;
 use super::masquerade::{self, EPHEMERAL_PORTS};
 use super::subnet::addr;
 use super::tables::Tables;
@@ -26,6 +27,7 @@ mod port_addresses;
 mod routes;
 mod services;
 mod stats;
+mod tunnel_ways;
 
 /// The tables for a desired state that passed [`Desired::check`] or [`Desired::remove_invalid`], and what is missing in them.
 /// Entries with dangling references are omitted.
@@ -37,6 +39,7 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
     let mut waiting = Vec::new();
     let numbers = number_nodes(desired, before);
     render_nodes(desired, facts, &numbers, &mut tables, &mut waiting);
+    tunnel_ways::render(desired, facts, &mut tables);
     render_endpoints(desired, facts, &numbers, before, &mut tables, &mut waiting);
     esp::render(desired, &mut tables, &mut waiting);
     let mut acls = acl::AclIds::of(before);
@@ -55,7 +58,11 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
         (node_flag::SHARED_PORT, facts.vxlan_ports.contains(&desired.node.vxlan_port)),
         (node_flag::SOLE_UPLINK, desired.node.uplinks.len() == 1 && facts.members.contains_key(&uplink)),
         (node_flag::PEER_LINKS, tables.links.keys().all(|link| facts.outward_veths.contains_key(link))),
-        (node_flag::ESP_IN_UDP, desired.node.esp.udp_port.is_some()),
+        (node_flag::ESP_PAIRS, desired.has_encrypted_pairs()),
+        (
+            node_flag::ESP_IN_UDP,
+            desired.node.esp.udp_port.is_some() || desired.nodes.iter().any(|it| desired.node.esp_port(it).is_some()),
+        ),
         (node_flag::EGRESS_RULES, desired.node.egress.iter().any(|rules| rules.links.is_none() && !rules.is_empty())),
         (node_flag::TSO_RECEIVES, desired.node.tunnel_tso),
         (node_flag::TSO_SENDS, desired.node.tunnel_tso && facts.lacks_tunnel_tso),
@@ -79,6 +86,8 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
             esp: facts.esp.filter(|device| Some(device.salt) == desired.node.salt).map_or(0, |device| device.ifindex),
             uplink_mac,
             shared_ports,
+            task_device: facts.interfaces.get(task_device::NAME).map_or(0, |device| device.ifindex),
+            pad: 0,
         },
     );
     (tables, waiting)
@@ -135,6 +144,11 @@ fn render_nodes(
             source: addr(desired.node.vtep),
             source_port_first,
             source_ports,
+            flags: match member.encryption {
+                PairEncryption::Off | PairEncryption::Probing => 0,
+                PairEncryption::Sending => peer_flag::SENDS_ESP,
+                PairEncryption::Required => peer_flag::SENDS_ESP | peer_flag::REQUIRES_ESP,
+            },
             ..Node::ZERO
         };
         match facts.paths.get(&member.vtep) {

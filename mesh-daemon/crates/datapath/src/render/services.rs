@@ -117,6 +117,7 @@ pub(super) fn render(
                 // Only the ingress node knows the interface that a client came by.
                 let port = port.filter(|_| key.vni == 0);
                 let flags = flags | port.map_or(0, |port| strong_host(port, key.addr, facts, tables));
+                let flags = flags | if port.is_some_and(|port| port.is_ungated) { service_flag::UNGATED } else { 0 };
                 tables.services.insert(key, Service { target_port, acl, flags, ..value });
             }
         }

@@ -11,7 +11,7 @@ use mesh_base::access_rule::{ALLOW_LABEL, MODE_LABEL, is_label};
 use mesh_model::assignment::{
     AssignedTask, Backend, Item, ItemKey, PeerNode, PortGuard, ServiceEndpoint, TunnelSettings,
 };
-use mesh_model::cluster::{Cluster, esp_udp_port, tunnel_tso};
+use mesh_model::cluster::{Cluster, ESP_UDP_PORT_LABEL, esp_udp_port, tunnel_tso};
 use mesh_model::host_names::host_names;
 use mesh_model::id::{NetworkId, NodeId, TaskId};
 use mesh_model::meta::Labels;
@@ -186,9 +186,14 @@ impl AssignmentSet {
     }
 
     fn encryption(&mut self, cluster: &Cluster) {
-        let udp_port = esp_udp_port(&cluster.spec.annotations.labels).unwrap_or_default();
-        let settings =
-            TunnelSettings { udp_port, tunnel_tso: tunnel_tso(&cluster.spec.annotations.labels) == Ok(true) };
+        let labels = &cluster.spec.annotations.labels;
+        let settings = TunnelSettings {
+            udp_port: esp_udp_port(labels).unwrap_or_default(),
+            tunnel_tso: tunnel_tso(labels) == Ok(true),
+            encrypt: cluster.encrypt(),
+            has_esp_transport: labels.contains_key(ESP_UDP_PORT_LABEL),
+            is_rehearsal: cluster.is_rehearsal(),
+        };
         self.feed.put(ItemKey::Encryption, &[Topic::All], Some(Item::Encryption(settings)));
     }
 
@@ -210,6 +215,7 @@ impl AssignmentSet {
             floating: floating.filter(|it| it.admits(node)).map(|it| it.address).collect(),
             is_drained: node.spec.availability == Availability::Drain,
             sends_reports: true,
+            onset: node.onset(),
             cut_off: node.cut_off_services().cloned().collect(),
         };
         // A down node's data path may still forward clients, so peers keep accepting its traffic, unless its host has
@@ -234,6 +240,7 @@ impl AssignmentSet {
                 mode: service.spec.endpoint.mode,
                 endpoint: endpoint.clone(),
                 networks: service.spec.networks().to_vec(),
+                is_imported: service.imported.is_some(),
             }))
         });
         let (key, topics) = (ItemKey::Service(service.id), service_topics(service));

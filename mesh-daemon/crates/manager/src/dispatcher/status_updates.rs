@@ -45,6 +45,17 @@ impl super::Dispatcher {
     }
 }
 
+/// Refuses a new node whose kernel cannot encrypt, if it would have to.
+fn check_encryption(view: &mesh_store::Tables, node: &Node, announcement: &Announcement) -> Result<(), String> {
+    let encrypt = view.cluster().map(|cluster| cluster.encrypt()).unwrap_or_default();
+    let mut others = view.nodes().iter().filter(|other| other.id != node.id);
+    let is_needed = node.encrypts_at_once && others.any(|other| encrypt.applies(&announcement.vteps, &other.vteps));
+    if is_needed && announcement.salt.is_none() {
+        return Err(encrypt.refusal(&format!("on this node, {}", announcement.description.cannot_encrypt)));
+    }
+    Ok(())
+}
+
 impl Inner {
     /// Stores an announcement that arrives from `source`, or the reason why it is refused.
     pub(super) async fn announce(
@@ -56,7 +67,9 @@ impl Inner {
         let (now, there) = (self.clock.now(), self.registered(node)?);
         // Only new nodes are checked. Peers omit an existing node that they cannot reach.
         if there.vteps.is_empty() {
-            Node::check_tunnels(&announcement.vteps, self.store.view().nodes().iter().map(AsRef::as_ref))
+            let view = self.store.view();
+            Node::check_tunnels(&announcement.vteps, view.nodes().iter().map(AsRef::as_ref))
+                .and_then(|()| check_encryption(&view, &there, &announcement))
                 .map_err(|why| RpcError::new(Code::FailedPrecondition, why))?;
         }
         let verdict = self.judge(&Claim { node: &there, announcement: &announcement, source });

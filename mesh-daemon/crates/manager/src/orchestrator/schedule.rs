@@ -49,11 +49,12 @@ pub(super) fn plan<'a>(
     let due = schedule.after(status.since);
     let is_due = due.is_some_and(|time| time <= now);
     due.into_iter().filter(|_| !is_due).for_each(|time| plan.wake_at(time));
+    let rests = service.spec.is_paused_job() || context.view.cluster().is_some_and(|cluster| cluster.is_rehearsal());
     match course {
         Some(Course::Ended(result)) => status.end(result, now),
         Some(Course::Stuck) if is_due => status.end(RunResult::Failed, now),
         Some(Course::Working) if is_due => status.skipped_at = Some(now),
-        None if is_due && service.spec.is_paused_job() => status.skipped_at = Some(now),
+        None if is_due && rests => status.skipped_at = Some(now),
         Some(Course::Working | Course::Stuck) | None => {}
     }
     // However many times have passed, they make one run.
@@ -62,7 +63,7 @@ pub(super) fn plan<'a>(
         plan.actions.append(&mut work.actions);
         return staying;
     }
-    let begins = is_due && status.running_since.is_none() && !service.spec.is_paused_job();
+    let begins = is_due && status.running_since.is_none() && !rests;
     plan.actions.push(Action::Schedule { before: Arc::clone(service), status, begins });
     Vec::new()
 }

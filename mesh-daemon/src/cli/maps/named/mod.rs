@@ -222,13 +222,14 @@ macro_rules! flag_names {
 pub(super) fn flag_names(map: &str) -> Option<&'static [(u32, &'static str)]> {
     Some(match map {
         "SERVICES" => {
-            flag_names!(service::service_flag: DSR, CLIENT_AFFINITY, ROUND_ROBIN, LEAST_CONNECTIONS, STRONG_HOST, FORMER_TARGET, ENCRYPTED)
+            flag_names!(service::service_flag: DSR, CLIENT_AFFINITY, ROUND_ROBIN, LEAST_CONNECTIONS, STRONG_HOST, FORMER_TARGET, UNGATED, ENCRYPTED)
         }
         "BACKENDS" => flag_names!(service::backend_flag: DRAINING),
         "NETWORKS" => flag_names!(node::network_flag: INTERNAL, LOCAL, ISOLATED),
         "NODE" => {
-            flag_names!(node::node_flag: SHARED_PORT, SOLE_UPLINK, FIREWALL, PEER_LINKS, EGRESS_RULES, TSO_RECEIVES, TSO_SENDS, ESP_IN_UDP)
+            flag_names!(node::node_flag: SHARED_PORT, SOLE_UPLINK, FIREWALL, PEER_LINKS, EGRESS_RULES, TSO_RECEIVES, TSO_SENDS, ESP_PAIRS, ESP_IN_UDP)
         }
+        "NODES" => flag_names!(node::peer_flag: SENDS_ESP, REQUIRES_ESP),
         "ROUTES" | "SCOPED_ROUTES" => flag_names!(route::route_flag: OVERLAY),
         _ => return None,
     })

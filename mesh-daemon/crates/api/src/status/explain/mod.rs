@@ -259,7 +259,10 @@ fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
         let is_port = way.port.is_none_or(|(protocol, port)| (protocol.as_str(), port) == (&flow.protocol, flow.port));
         flow.source == name && (flow.destination == way.destination.name() && is_port || is_at_port(flow))
     };
-    let dropped = flows.flows.iter().filter(is_asked).filter(|flow| !flow.drops.is_empty()).take(3).map(|flow| {
+    // A task comes to a published port as a client from outside.
+    let closed = flows.flows.iter().filter(|flow| is_at_port(flow)).filter_map(flow_findings::closed_port);
+    let has_other_drops = |flow: &&types::Flow| flow.drops.keys().any(|reason| reason != flows::HOST_FIREWALL);
+    let dropped = flows.flows.iter().filter(is_asked).filter(has_other_drops).take(3).map(|flow| {
         let found = format!("packets to {} were dropped in the last minute: {}", flow.port_text(), flow.drops_text());
         Finding::warning(
             "flows",
@@ -276,5 +279,5 @@ fn drops(way: &Way, flows: &types::Flows) -> Vec<Finding> {
         let found = format!("its tasks refused connections to {} in the last minute", flow.port_text());
         Finding::warning("flows", found, "see `meshctl flows --drops`")
     });
-    dropped.chain(refused).chain(silent).collect()
+    closed.chain(dropped).chain(refused).chain(silent).collect()
 }

@@ -2,7 +2,6 @@
 
 mod usage;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,6 @@ use mesh_model::cluster::Cluster;
 use mesh_model::id::NetworkId;
 use mesh_model::local_network::LocalNetworks;
 use mesh_model::network::{HOST, HOST_ID, Network, NetworkSpec};
-use mesh_model::node::NodeState;
 use mesh_model::service::Service;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -259,17 +257,8 @@ fn choose_driver(request: &mut types::NetworkCreateRequest) -> Result<(), Error>
 
 /// Rejects an encrypted network unless every node supports ESP, so that its traffic is never sent in plaintext.
 fn check_encrypted(tables: &Tables) -> Result<(), Error> {
-    let mut unable: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for node in tables.nodes().iter().filter(|node| node.salt.is_none() && node.status.state != NodeState::Down) {
-        let Some(description) = &node.description else { continue };
-        unable.entry(&description.cannot_encrypt).or_default().insert(node.name());
-    }
-    if unable.is_empty() {
-        return Ok(());
-    }
-    let causes: Vec<_> =
-        unable.into_iter().map(|(why, nodes)| format!("on {}, {why}", Vec::from_iter(nodes).join(", "))).collect();
-    Err(Error::bad(format!("the network cannot be encrypted: {}", causes.join("; "))))
+    let causes = mesh_model::encryption::unable(tables.nodes().iter().map(AsRef::as_ref));
+    causes.map_or(Ok(()), |causes| Err(Error::bad(format!("the network cannot be encrypted: {causes}"))))
 }
 
 /// Waits for the allocator and returns its error. None on success or timeout.

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use mesh_model::cluster::{DATA_PATH_PORT, MANAGEMENT_PORT, MEMBERSHIP_PORT};
 use mesh_model::id::ServiceId;
-use mesh_model::service::{Endpoint, Port, Protocol, PublishMode, Service, ServiceSpec};
+use mesh_model::listener;
+use mesh_model::network::HOST_ID;
+use mesh_model::service::{Endpoint, Port, Protocol, PublishMode, Service, ServiceSpec, port_label};
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_store::{MAX_BYTES, Tables};
@@ -18,6 +20,9 @@ const MAX_PORTS: usize = 20_480;
 
 /// Maximum JSON size of a service. It leaves room in a transaction for the fields that managers add later.
 const MAX_SERVICE_BYTES: usize = MAX_BYTES - 64 * 1024;
+
+/// The programs by which Docker holds the ports of its services.
+const DOCKER_PROGRAMS: [&str; 2] = ["dockerd", "docker-proxy"];
 
 /// Checks a spec against the other objects; `id` is the service it is for, if that exists already.
 pub(super) fn check(tables: &Tables, id: Option<ServiceId>, spec: &ServiceSpec) -> Result<(), Error> {
@@ -91,6 +96,28 @@ pub(super) fn check_reserved_ports(published: &BTreeMap<(Protocol, u16), &Port>,
             protocol.as_str()
         ))),
     }
+}
+
+/// Rejects a newly published port that would take the clients of a host's program, such as sshd. Nodes check those in host mode.
+pub(super) fn check_listeners(tables: &Tables, spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
+    // The listeners of a service that leaves the host's network are its own.
+    if current.is_some_and(|it| it.spec.networks().iter().any(|network| network.network_id == HOST_ID)) {
+        return Ok(());
+    }
+    let had = BTreeSet::from_iter(current.iter().flat_map(|it| listener::on_all_addresses(&it.spec)));
+    let is_importing = tables.cluster().is_some_and(|cluster| cluster.import.is_some());
+    let mut listeners = listener::by_port(tables.nodes().iter().map(AsRef::as_ref));
+    listeners.retain(|_, first| !(is_importing && DOCKER_PROGRAMS.contains(&first.program)));
+    let mut new = listener::on_all_addresses(spec).filter(|port| !had.contains(port));
+    let Some(((protocol, number), first)) = new.find_map(|port| Some((port, listeners.get(&port)?))) else {
+        return Ok(());
+    };
+    Err(Error::invalid(format!(
+        "port '{number}/{}' is already in use by {first}, whose clients it would take: publish another port, stop that program, or give \
+         the service other addresses with the label {}",
+        protocol.as_str(),
+        port_label(number, "bind")
+    )))
 }
 
 /// Rejects ingress ports that would shadow the host ports of a standalone container, or those that a node has allocated to a

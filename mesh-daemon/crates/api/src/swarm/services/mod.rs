@@ -7,6 +7,7 @@ mod data;
 mod defaults;
 mod extensions;
 pub(crate) mod image;
+pub(crate) mod labels;
 pub(crate) mod plan;
 pub(crate) mod put;
 mod rejection;
@@ -150,11 +151,7 @@ fn warnings(api: &ApiContext, name: &str) -> Vec<String> {
 
 /// `coming` has the names of services that a deployment creates later.
 fn warnings_in(view: &Tables, service: &Arc<Service>, coming: &[String]) -> Vec<String> {
-    let (ports, labels) = (&service.spec.endpoint.ports, service.spec.annotations.labels.keys());
-    let number = |label: &str| label.strip_prefix(PORT_LABEL)?.split('.').next()?.parse::<u16>().ok();
-    // Port 0 is allocated later, and may then match the label.
-    let is_idle = |number| ports.iter().all(|port| ![0, number].contains(&port.published_port));
-    let idle = labels.filter(|label| number(label).is_some_and(is_idle));
+    let (ports, idle) = (&service.spec.endpoint.ports, labels::of_no_port(&service.spec));
     let idle = idle.map(|label| format!("WARNING: label {label} has no effect: it must name a published port"));
     let misplaced = service.spec.task.container.labels.keys().filter(|label| label.starts_with(PORT_LABEL));
     let misplaced = misplaced.map(|label| {
@@ -226,6 +223,7 @@ pub fn check_alone(spec: &types::ServiceSpec) -> Result<Vec<String>, Error> {
     let spec = convert::service_spec(&without_payloads(spec))?;
     validate::health_test(&spec, None)?;
     data::check(&spec, None)?;
+    labels::check(&spec, None)?;
     rejection::check_embedded(&spec).map(|()| warnings)
 }
 
@@ -327,6 +325,9 @@ pub(crate) async fn update(
             } else {
                 replace(tx, before.clone(), &spec, origin, &auth, now)?
             };
+            if origin == previous_spec::Origin::File && !is_rollback {
+                labels::check_redeployed(&before.spec, &service.spec)?;
+            }
             // This is how `service update --force` arrives.
             if !is_rollback
                 && spec.task_template.force_update > convert::service(&before).spec.task_template.force_update
@@ -369,7 +370,8 @@ fn store_update(
     now: jiff::Timestamp,
 ) -> Result<Vec<String>, Error> {
     autoscale::carry_count(before, &mut service, now);
-    let (scaled, opened) = (autoscale::notice(before, &service, sent), access_rules::lost_rule(before, &service));
+    let (scaled, opened) =
+        (autoscale::notice(before, &service, sent), labels::loss_warning(&before.spec, &service.spec));
     tx.update(service)?;
     let notices = [data::admit(tx, Some(before), before.id, found, now)?, scaled, opened];
     Ok(notices.into_iter().flatten().collect())

@@ -13,7 +13,7 @@ use mesh_model::service::Service;
 use mesh_model::task::Task;
 use mesh_store::{Key, Tables, Tx};
 
-use super::{Api, data, resolve, take_out, warnings_in, without_payloads};
+use super::{Api, data, labels, resolve, take_out, warnings_in, without_payloads};
 use crate::http::body;
 use crate::http::error::Error;
 use crate::status::cut_off;
@@ -46,7 +46,8 @@ pub(crate) async fn dry_run(State(api): Api, body: Body) -> Result<Json<types::U
         data::check_succession(&before, removed, &new)?;
     }
     let mut warnings = Vec::from_iter(services.clone().flat_map(|service| warnings_in(&draft, service, &[])));
-    warnings.extend(services.clone().filter_map(|it| access_rules::lost_rule(before.services().get(it.id)?, it)));
+    warnings
+        .extend(services.clone().filter_map(|it| labels::loss_warning(&before.services().get(it.id)?.spec, &it.spec)));
     for service in services.filter(|service| service.spec.home_policy().is_some()) {
         let former = before.services().get(service.id).map(AsRef::as_ref);
         let admitted = mesh_volume::Registry::new(&draft).admit(former, service, &found, api.node.now());

@@ -19,6 +19,8 @@ const MAX_REASON_LEN: usize = 300;
 /// Checks the spec that replaces `current`. A fault that the service already has is no reason, so that it can still be scaled.
 pub(super) fn check(view: &Tables, spec: &ServiceSpec, current: Option<&Service>) -> Result<(), Error> {
     crate::swarm::access_rules::check(&spec.annotations.labels, current.map(|it| &it.spec.annotations.labels))?;
+    super::labels::check(spec, current)?;
+    super::conflicts::check_listeners(view, spec, current)?;
     super::autoscale::check(spec, current)?;
     super::data::check(spec, current)?;
     super::extensions::check(spec)?;
