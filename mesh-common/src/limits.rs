@@ -60,7 +60,7 @@ pub const PAIRS: u32 = 8_192;
 pub const CALLS: u32 = 2_048;
 /// UDP and ICMP flows between tasks. The least recently used one is evicted, and a rule may then deny its replies.
 pub const DATAGRAMS: u32 = 32_768;
-/// Verdicts of the host's firewall, on flows and on clients. The least recently used one is evicted, and its flow is judged again.
+/// Verdicts of the host's firewall, on flows and on clients; a small host has fewer. The least recently used one is evicted, and its flow is judged again.
 pub const VERDICTS: u32 = 16_384;
 /// Nodes whose tunnel probes have come back within a second. An evicted echo counts as a lost one.
 pub const ECHOES: u32 = 8_192;

@@ -71,7 +71,7 @@ fn a_dry_run_warns_of_what_the_deployment_would_lose() {
     let file = nodes.bed.folder("stack").unwrap().join("stack.yml");
     let deploy = |flag: &str, volume: &str, deploy: &str| {
         let db = format!(
-            "image: 'shell:1', entrypoint: [sh, -c, 'echo >/data/file; sleep 999'], volumes: ['{volume}:/data'], deploy: {deploy}"
+            "image: 'shell:1', entrypoint: [sh, -c, 'echo >/data/file; sleep 999'], ports: ['80:80'], volumes: ['{volume}:/data'], deploy: {deploy}"
         );
         std::fs::write(&file, format!("services: {{db: {{{db}}}}}\nvolumes: {{{volume}: {{}}}}")).unwrap();
         let arguments = ["stack", "deploy", "--resolve-image=never", flag, "-c", file.to_str().unwrap(), "s"];
@@ -81,7 +81,7 @@ fn a_dry_run_warns_of_what_the_deployment_would_lose() {
         "{labels: {mesh.volumes: wait, mesh.allow-from: '', mesh.egress.ban: 192.0.2.9, mesh.port.80.bind: eth0}}";
     let lost = "loses its label mesh.allow-from= and mesh.egress.ban=192.0.2.9 and mesh.port.80.bind=eth0";
     assert!(deploy("--detach=false", "old", labels).status.success());
-    let plan = deploy("--dry-run", "new", "{labels: {mesh.volume: wait}, update_config: {order: start-first}}");
+    let plan = deploy("--dry-run", "new", "{update_config: {order: start-first}}");
     for part in ["no longer mounts s_old", "corrupts a database", lost] {
         assert!(plan.status.success() && plan.stderr.contains(part), "{part}: {plan}");
     }

@@ -135,10 +135,10 @@ fn a_file_of_ten_thousand_services_with_one_mistake_says_which_line() {
 }
 
 #[test]
-fn a_port_label_on_the_container_is_said_to_have_no_effect() {
+fn a_port_label_on_the_container_is_refused() {
     let line = "service create -d --no-resolve-image -p 80:80 --container-label mesh.port.80.allow=10.0.0.0/8 web";
     let created = Swarm::new().run("docker", line);
-    assert!(created.err.contains("container label mesh.port.80.allow has no effect"), "{}", created.err);
+    assert!(created.code == 1 && created.err.contains("has no effect on a container"), "{}", created.err);
 }
 
 #[test]

@@ -30,7 +30,7 @@ fn objects(meshd: &Meshd) -> BTreeSet<(&'static str, u64)> {
         if is_in("hooks") {
             continue;
         }
-        let kind = if is_in("links") {
+        let kind = if is_in("links") || pin.ends_with("probe_lookup") {
             "link"
         } else if is_in("maps") {
             "map"
@@ -99,12 +99,12 @@ fn check_remove(arguments: &[&str], links: usize) {
 
 #[test]
 fn a_removed_packet_path_leaves_nothing() {
-    check_remove(&[], 7);
+    check_remove(&[], 12);
 }
 
 #[test]
 fn a_removed_packet_path_on_clsact_leaves_no_qdisc() {
-    check_remove(&["--tc", "clsact"], 1);
+    check_remove(&["--tc", "clsact"], 2);
 }
 
 /// A filter of somebody else on the same clsact qdisc is not ours to remove.

@@ -109,7 +109,7 @@ fn check_restart(arguments: &[&str], pinned_links: usize) {
 
 #[test]
 fn no_packet_is_lost_while_the_daemon_dies_returns_and_ends() {
-    check_restart(&[], 7);
+    check_restart(&[], 11);
 }
 
 #[test]
@@ -194,6 +194,8 @@ fn connections_that_open_while_another_version_takes_over_stay_up() {
     let serve = |name: &str| servers::whoami(&cluster.task(name).unwrap().ns, name, 7000).unwrap();
     let _servers = [serve("one"), serve("two")];
     let (client, entry) = (cluster.bed.clients[0].ns.clone(), cluster.bed.nodes[0].ip4.into());
+    // With a firewall, both versions send probes.
+    cluster.bed.nodes[0].ns.run("nft add table inet firewall".split(' ')).unwrap();
     std::thread::scope(|scope| {
         let upgrade = scope.spawn(|| {
             for meshd in &mut cluster.meshd {
@@ -309,7 +311,7 @@ fn a_link_that_is_missing_is_waited_for() {
     cluster.meshd[0].wait_line("interface v-late of a task in network net does not exist").unwrap();
     let task = put_task(&cluster.bed.nodes[0], &late, 1450).unwrap();
     let knows = |meshd: &Meshd| {
-        Ok(meshd.dump("LINKS")?.len() == 2 && harness::meshd::files_below(&meshd.pins.join("links")).len() == 9)
+        Ok(meshd.dump("LINKS")?.len() == 2 && harness::meshd::files_below(&meshd.pins.join("links")).len() == 13)
     };
     cluster.meshd[0].wait_until("take up the late link", knows).unwrap();
     for address in cluster.state.tasks[1].addresses() {

@@ -252,14 +252,18 @@ fn a_restriction_that_was_added_by_hand_outlasts_deployments() {
     };
     let labels = || docker(&nodes, "service inspect -f {{.Spec.Labels}} s_web");
     write("mesh.balancing=maglev");
-    meshctl(&nodes, 0, &format!("{deploy} -d"));
+    meshctl(&nodes, 0, &deploy);
     docker(&nodes, "service update -d --label-add mesh.port.8080.allow=192.0.2.7 s_web");
     write("");
     let refused = nodes.nodes[0].refused(&Vec::from_iter(deploy.split(' '))).unwrap();
     assert!(refused.contains("would lose its label mesh.port.8080.allow=192.0.2.7"), "{refused}");
-    for _deployment in 0..2 {
-        meshctl(&nodes, 0, &format!("{deploy} -d"));
-        assert!(labels().contains("mesh.port.8080.allow") && !labels().contains("mesh.balancing"), "{}", labels());
+    for (line, has_policy) in [(&*deploy, false), ("stack rollback s", true), (&deploy, false), (&deploy, false)] {
+        meshctl(&nodes, 0, line);
+        let labels = labels();
+        assert!(
+            labels.contains("mesh.port.8080.allow:") && labels.contains("mesh.balancing") == has_policy,
+            "{labels}"
+        );
     }
     for (label, why) in [("mesh.port.7000.allow=192.0.2.7", "names no published port"), ("mesh.alow-from=a", "unknown")]
     {

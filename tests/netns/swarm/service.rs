@@ -185,8 +185,8 @@ fn left(nodes: &Nodes) -> anyhow::Result<Vec<String>> {
         for map in ["SERVICES", "BACKENDS", "ENDPOINTS"] {
             left.extend(node.dump(map)?.iter().map(|row| format!("{map} of {}: {row}", node.host.name)));
         }
-        // The data path's own, which stays as long as the node is in the swarm.
-        left.extend(node.links()?.into_iter().filter(|link| link != "mesh-gro"));
+        // The data path's own stay as long as the node is in the swarm.
+        left.extend(node.links()?.into_iter().filter(|link| !link.starts_with("mesh-")));
         left.extend(node.spaces()?.iter().map(|space| space.display().to_string()));
         left.extend(node.docker(&["ps", "-aq"])?.lines().map(|id| format!("container {id}")));
         left.extend(node.processes()?.iter().map(|pid| format!("process {pid}")));

@@ -285,10 +285,10 @@ mod tests {
 
     #[test]
     fn every_smoke_test_exists() {
-        for (target, names) in [SMOKE_TESTS, LONG] {
-            for name in names.iter().filter(|name| ![ENCRYPTED, MODULES].contains(name)) {
-                let folder = format!("tests/{target}");
-                command::read(command::program("grep").args(["-r", &format!("fn {name}"), &folder])).unwrap();
+        for (target, names) in [SMOKE_TESTS, ESP_SMOKE_TEST, LONG] {
+            for name in names {
+                let item = name.rsplit_once("::").map_or(format!("fn {name}"), |(_, module)| format!("mod {module};"));
+                command::read(command::program("grep").args(["-r", &item, &format!("tests/{target}")])).unwrap();
             }
         }
     }

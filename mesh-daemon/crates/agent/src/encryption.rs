@@ -14,8 +14,6 @@ use mesh_model::assignment::Assignments;
 use mesh_model::encryption::Onset;
 use mesh_model::id::NodeId;
 
-use super::snapshot::AgentSnapshot;
-
 /// Has the steps that probes have led to.
 pub(super) const FILE: &str = "encrypted-peers.json";
 
@@ -55,23 +53,6 @@ pub(super) fn load(file: &Path) -> Stages {
 
 pub(super) fn save(file: &Path, taken: &Stages) -> std::io::Result<()> {
     atomic_file::write(file, &serde_json::to_vec(taken)?, 0o600)
-}
-
-impl AgentSnapshot {
-    /// Whether the node has traffic that should be encrypted.
-    #[must_use]
-    pub fn needs_encryption(&self) -> bool {
-        self.has_encrypted_network() || !self.read().stages.is_empty()
-    }
-
-    /// Names the nodes to which this one still sends clear text although it should not, if there are any.
-    #[must_use]
-    pub fn clear_text_problem(&self) -> Option<String> {
-        let status = self.read();
-        let clear = status.stages.iter().filter(|(_, stage)| **stage < PairEncryption::Sending);
-        let names = super::tunnels::names(&status.assignments, clear.map(|(node, _)| node))?;
-        Some(format!("its traffic with {names} is still in clear text, because no encrypted probe has come back"))
-    }
 }
 
 #[cfg(test)]

@@ -200,7 +200,7 @@ impl Probes {
 }
 
 /// The names of these nodes for a message. None if there is none.
-pub(super) fn names<'a>(assignments: &Assignments, nodes: impl Iterator<Item = &'a NodeId>) -> Option<String> {
+fn names<'a>(assignments: &Assignments, nodes: impl Iterator<Item = &'a NodeId>) -> Option<String> {
     const MAX_NAMED: usize = 5;
     let names = BTreeSet::from_iter(nodes.filter_map(|it| Some(&*assignments.members.get(it)?.hostname)));
     let named = Vec::from_iter(names.iter().copied().take(MAX_NAMED)).join(", ");
@@ -209,6 +209,21 @@ pub(super) fn names<'a>(assignments: &Assignments, nodes: impl Iterator<Item = &
 }
 
 impl AgentSnapshot {
+    /// Whether the node has traffic that should be encrypted.
+    #[must_use]
+    pub fn needs_encryption(&self) -> bool {
+        self.has_encrypted_network() || !self.read().stages.is_empty()
+    }
+
+    /// Names the nodes to which this one still sends clear text although it should not, if there are any.
+    #[must_use]
+    pub fn clear_text_problem(&self) -> Option<String> {
+        let status = self.read();
+        let clear = status.stages.iter().filter(|(_, stage)| **stage < PairEncryption::Sending);
+        let names = names(&status.assignments, clear.map(|(node, _)| node))?;
+        Some(format!("its traffic with {names} is still in clear text, because no encrypted probe has come back"))
+    }
+
     /// Whether most of this node's tunnels carry nothing. Of two hosts, neither can tell whose fault that is.
     #[must_use]
     pub fn is_isolated(&self) -> bool {

@@ -69,6 +69,7 @@ pub mod tables;
 pub mod toml_file;
 pub mod traffic_stats;
 mod unresolved;
+mod verifier;
 pub mod xdp;
 mod xdp_policy;
 

@@ -16,10 +16,10 @@ use mesh_common::header::proto;
 use mesh_common::service::ServiceKey;
 use socket2::{Domain, Socket, Type};
 
-use super::attach::retry;
 use super::maps::{LOST_PORTS, SINK};
 use super::subnet::addr;
 use super::tables::Tables;
+use super::verifier::retry;
 
 const SOCKET_LOOKUP: &str = "socket_lookup";
 const SINK_FILTER: &str = "sink";

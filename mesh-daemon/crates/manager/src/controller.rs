@@ -271,6 +271,11 @@ impl Controllers {
             let live = view.tasks().by_key(Key::Service(id)).filter(|task| !task.status.state.is_terminal());
             live.flat_map(|task| &task.networks).any(|attachment| attachment.network_id == network)
         };
+        let (wanted, has) = (&service.spec.endpoint, service.endpoint.as_ref().map(|endpoint| &endpoint.spec));
+        if has != Some(wanted) && wanted.ports.iter().any(|port| port.published_port == 0) {
+            let listeners = mesh_model::listener::by_port(view.nodes().iter().map(AsRef::as_ref));
+            allocator.avoid_ports(listeners.into_keys().collect());
+        }
         match allocator.allocate_service(service, has_tasks) {
             Ok(allocated) => {
                 let allocated = grown(view, service, allocated);

@@ -12,7 +12,7 @@ use mesh_model::volume::Use;
 use mesh_store::{Key, Tables};
 
 use super::doubt::{Cause, MAX_NAMED};
-use super::record::is_live;
+use super::slot::is_live;
 use super::slot::{Kind, count, slots};
 use super::{Doubt, Registry, Slot, Survey, place};
 

@@ -11,8 +11,8 @@ use mesh_store::Key;
 
 use super::copy::{Report, VolumeCopy, heads};
 use super::doubt::{Cause, Notice};
-use super::record::is_live;
 use super::recovery::name_or_id;
+use super::slot::is_live;
 use super::slot::{Kind, Source};
 use super::{Doubt, Registry, Slot, Survey, absent_hosts};
 

@@ -7,7 +7,7 @@ use mesh_model::id::{NodeId, TaskId};
 use mesh_model::node::{Availability, Node, NodeState};
 use mesh_model::volume::{Claim, ClaimState, Contents, FoundCopy, Rank, Use, Volume};
 
-use super::record::is_live;
+use super::slot::is_live;
 use super::slot::{Kind, Source};
 use super::{Registry, Slot, Survey};
 

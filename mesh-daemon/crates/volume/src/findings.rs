@@ -10,7 +10,7 @@ use mesh_model::task::{Task, TaskSpec};
 use mesh_model::volume::{Claim, ClaimState, Contents, Rank, Volume};
 use mesh_store::{Key, Tables};
 
-use super::record::is_live;
+use super::slot::is_live;
 use super::slot::{Kind, slots};
 use super::{Registry, Slot, Survey};
 

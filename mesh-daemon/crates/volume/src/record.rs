@@ -11,7 +11,7 @@ use mesh_model::volume::{Claim, ClaimState, Contents, Volume};
 use mesh_store::Key;
 
 use super::doubt::Notice;
-use super::slot::Kind;
+use super::slot::{Kind, is_live};
 use super::{Registry, Slot};
 
 impl Registry {
@@ -178,10 +178,6 @@ impl Registry {
             }
         }
     }
-}
-
-pub(crate) fn is_live(task: &Task) -> bool {
-    task.desired_state <= TaskState::Complete
 }
 
 fn serves(task: &Task) -> bool {

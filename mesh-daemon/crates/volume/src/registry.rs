@@ -14,8 +14,8 @@ use sha2::{Digest as _, Sha256};
 
 use super::Slot;
 use super::group::Links;
-use super::record::is_live;
 use super::slot::Kind;
+use super::slot::is_live;
 
 /// The swarm forgets the oldest volumes that no service has above this. Their nodes still know who has used them.
 const MAX_RELEASED: usize = 1024;

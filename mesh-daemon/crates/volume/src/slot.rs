@@ -8,6 +8,7 @@ use mesh_model::home::{MAX_HOMES, Policy};
 use mesh_model::id::{NodeId, ServiceId};
 use mesh_model::node::Node;
 use mesh_model::service::{Service, ServiceMode};
+use mesh_model::state::TaskState;
 use mesh_model::task::Task;
 use mesh_model::volume::{Claim, Contents, Rank, Stamp, Use};
 use mesh_store::{Tables, node_matches};
@@ -251,4 +252,8 @@ pub(crate) fn count(service: &Service) -> u64 {
 /// The slots that a service has now.
 pub(crate) fn slots(service: &Service) -> impl Iterator<Item = Slot> {
     (1..=count(service)).map_while(|number| Slot::of_service(service, number))
+}
+
+pub(crate) fn is_live(task: &Task) -> bool {
+    task.desired_state <= TaskState::Complete
 }

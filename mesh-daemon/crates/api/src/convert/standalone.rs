@@ -52,9 +52,7 @@ pub(crate) fn standalone(
         return Err(Error::bad(message));
     }
     mesh_model::signal::check_optional(&request.stop_signal).map_err(|error| Error::bad(error.to_string()))?;
-    if let Some(label) = request.labels.keys().find(|label| labels::is_own(label)) {
-        return Err(Error::bad(format!("label {label:?} has no effect on a standalone container: make it a service")));
-    }
+    check_labels(request.labels.keys())?;
     let mounts = mounts(&host, request.volumes.keys())?;
     request.healthcheck.iter().try_for_each(|check| types::rules::health_test(&check.test)).map_err(Error::bad)?;
     let container = ContainerSpec {
@@ -113,6 +111,16 @@ pub(crate) fn standalone(
         ports: mergeable(ports.collect::<Result<_, _>>()?)?,
         auto_remove: host.auto_remove,
     })
+}
+
+/// The manager refuses the label of a rule, with the advice to give it to a network.
+fn check_labels<'a>(mut keys: impl Iterator<Item = &'a String>) -> Result<(), Error> {
+    match keys.find(|label| labels::is_own(label) && !mesh_base::access_rule::is_label(label)) {
+        Some(label) => {
+            Err(Error::bad(format!("label {label:?} has no effect on a standalone container: make it a service")))
+        }
+        None => Ok(()),
+    }
 }
 
 /// A warning for each option of a create request that is accepted and has no effect.

@@ -70,7 +70,12 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let live = world.services.iter().map(|(name, it)| (name.clone(), Service::clone(&it.service)));
     let (pruned, existing): (BTreeMap<_, _>, _) = live.partition(|(name, _)| args.prune && !kept.contains(name));
     let history = History::new(client, &name);
-    kept_labels::carry(&history, &world, desired.services.values_mut().map(|it| &mut it.spec))?;
+    kept_labels::carry(
+        &history,
+        &world,
+        desired.services.values_mut().map(|it| &mut it.spec),
+        kept_labels::Origin::File,
+    )?;
     let mut references = check(client, &stack, &name, &mut desired, &existing)?;
     let images = images::resolve(client, &args.registry, &mut desired, &existing, &stack, lookups)?;
     let mut services = BTreeMap::from_iter(desired.services.values().map(|it| (it.spec.name.clone(), it.spec.clone())));

@@ -5,38 +5,61 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
+use mesh_base::access_rule::ALLOW_LABEL;
 use mesh_deployment::planner::World;
 use mesh_model::service::{KEPT_LABEL, KEYS_LABEL, OWN_LABELS, lost_entries};
 
 use super::super::columns::warn;
-use super::history::{History, last_deployed};
+use super::history::{History, is_good, last_deployed};
 use crate::types::{Labels, ServiceSpec};
+
+/// Where the specs come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    File,
+    /// One that was recorded as found has the labels that were added by hand, and does not list them.
+    Revision,
+}
 
 /// Adds those labels to the specs that are to be deployed.
 pub(super) fn carry<'a>(
     history: &History<'_>,
     live: &World,
     specs: impl Iterator<Item = &'a mut ServiceSpec>,
+    origin: Origin,
 ) -> Result<()> {
     let revisions = history.list()?;
+    // Otherwise a service may still have the value of an earlier file.
+    let was_applied = last_deployed(&revisions).is_some_and(is_good);
     let last = last_deployed(&revisions).map(|it| history.services(it.number)).transpose()?.unwrap_or_default();
     let last = BTreeMap::from_iter(last.iter().map(|spec| (&spec.name, &spec.labels)));
     for spec in specs {
         let name = &spec.name;
-        let Some(live) = live.services.get(name) else { continue };
+        let Some(live) = live.services.get(name).map(|it| &it.service.spec.labels) else { continue };
         let before = last.get(name).map(|labels| of_file(labels)).unwrap_or_default();
-        if let Err(lost) = merge(&mut spec.labels, &live.service.spec.labels, &before) {
-            bail!(
-                "service {name} would lose {lost}, which was added by hand: add it to the file, or take it out with `meshctl service update` first"
-            );
+        if origin == Origin::Revision {
+            spec.labels
+                .retain(|label, value| !is_own(label) || before.contains_key(label) || live.get(label) != Some(value));
         }
-        if let Some(kept) = spec.labels.get(KEPT_LABEL) {
+        let merged = merge(&mut spec.labels, live, &before);
+        let narrowed = if was_applied { keep_narrowed(&mut spec.labels, live, &before) } else { Ok(()) };
+        match merged.and(narrowed) {
+            Err(lost) if origin == Origin::File => bail!(
+                "service {name} would lose {lost}, which was set by hand: add it to the file, or undo it with `meshctl service update` first"
+            ),
+            Ok(()) | Err(_) => {}
+        }
+        if let Some(kept) = spec.labels.get(KEPT_LABEL).filter(|_| origin == Origin::File) {
             warn(&format!(
                 "Service {name} keeps {kept}, which its file does not set: `meshctl service update --label-rm` removes a label"
             ));
         }
     }
     Ok(())
+}
+
+fn is_own(label: &str) -> bool {
+    label.starts_with(OWN_LABELS) && ![KEPT_LABEL, KEYS_LABEL].contains(&label)
 }
 
 /// The labels of a deployed spec that its file has set.
@@ -47,31 +70,71 @@ fn of_file(labels: &Labels) -> Labels {
     labels
 }
 
-/// `before` has what the file has last set. Fails with an entry that was added to one of those lists, and that `wanted` lacks.
+/// `before` has what the file has last set. An entry that was added to one of its lists, and that `wanted` lacks, is added, and is the
+/// error.
 fn merge(wanted: &mut Labels, live: &Labels, before: &Labels) -> Result<(), String> {
     *wanted = of_file(wanted);
-    let mut kept = Vec::new();
-    let is_own = |label: &str| label.starts_with(OWN_LABELS) && ![KEPT_LABEL, KEYS_LABEL].contains(&label);
+    let (mut kept, mut result) = (Vec::new(), Ok(()));
     for (label, value) in live.iter().filter(|(label, _)| is_own(label)) {
         if !before.contains_key(label) && !wanted.contains_key(label) {
             wanted.insert(label.clone(), value.clone());
             kept.push(label.as_str());
         }
         let in_files = [&*wanted, before].map(|labels| labels.get(label).map_or("", String::as_str)).join(",");
-        if let Some(entry) = lost_entries(label, value, &in_files).next() {
-            return Err(format!("{entry} in its label {label}"));
+        for entry in lost_entries(label, value, &in_files) {
+            wanted
+                .entry(label.clone())
+                .and_modify(|list| *list = format!("{list},{entry}"))
+                .or_insert(entry.to_owned());
+            result = Err(format!("{entry} in its label {label}"));
         }
     }
     wanted.extend((!kept.is_empty()).then(|| (KEPT_LABEL.to_owned(), kept.join(", "))));
-    Ok(())
+    result
+}
+
+/// Keeps each list of allowed clients that was shortened by hand, while the file has not changed it. Such a list is the error.
+fn keep_narrowed(wanted: &mut Labels, live: &Labels, before: &Labels) -> Result<(), String> {
+    let mut result = Ok(());
+    let is_allow_list = |label: &str| label == ALLOW_LABEL || is_own(label) && label.ends_with(".allow");
+    for (label, list) in
+        wanted.iter_mut().filter(|(label, list)| is_allow_list(label) && before.get(*label) == Some(list))
+    {
+        let Some(by_hand) = live.get(label) else { continue };
+        if list
+            .split(',')
+            .any(|entry| by_hand.split(',').all(|it| it.trim() != entry.trim()) && !entry.trim().is_empty())
+        {
+            list.clone_from(by_hand);
+            result = Err(format!("its label {label}={by_hand}"));
+        }
+    }
+    result
+}
+
+#[cfg(test)]
+fn labels(text: &str) -> Labels {
+    let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
+    Labels::from_iter(pairs.map(|(label, value)| (label.replace('@', OWN_LABELS), value.replace('@', OWN_LABELS))))
+}
+
+#[test]
+fn an_unchanged_file_admits_nobody_who_was_taken_out_by_hand() {
+    for (deployed, live, file, is_refused) in [
+        ("@port.80.allow=a,b", "@port.80.allow=a", "@port.80.allow=a,b", true),
+        ("@allow-from=a", "@allow-from=", "@allow-from=a", true),
+        ("@allow-from=a", "@allow-from=a,b", "@allow-from=a", false),
+        ("@allow-from=", "@allow-from=a", "@allow-from=", false),
+        ("@allow-from=a,b", "@allow-from=a", "@allow-from=a,c", false),
+    ] {
+        let mut wanted = labels(file);
+        assert_eq!(keep_narrowed(&mut wanted, &labels(live), &labels(deployed)).is_err(), is_refused, "{live}");
+        assert_eq!(wanted, labels(if is_refused { live } else { file }));
+    }
 }
 
 #[test]
 fn a_deployment_removes_only_what_the_file_has_set() {
-    let labels = |text: &str| {
-        let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
-        Labels::from_iter(pairs.map(|(label, value)| (label.replace('@', OWN_LABELS), value.replace('@', OWN_LABELS))))
-    };
     for (deployed, live, file, expected) in [
         ("", "@a=1 other=1", "", Ok("@a=1 @kept-labels=@a")),
         ("@a=1 @kept-labels=@a", "@a=2 @kept-labels=@a", "", Ok("@a=2 @kept-labels=@a")),

@@ -12,6 +12,7 @@ use super::super::client::Client;
 use super::super::{batch, digests};
 use super::deployment::{Deployment, DeploymentOpts};
 use super::history::{self, History, is_good};
+use super::kept_labels::{self, Origin};
 use super::namespace::Namespace;
 use super::port_conflicts;
 use crate::types::{DeploymentRequest, Labels, Mount, Network, NodeVolumes, Payload, Release, Revision, ServiceSpec};
@@ -46,7 +47,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     if args.revision.is_none() {
         check_volumes(name.text(), &live.specs(), target.0, &target.1).map_err(anyhow::Error::msg)?;
     }
-    super::kept_labels::carry(&history, &live, target.1.iter_mut())?;
+    kept_labels::carry(&history, &live, target.1.iter_mut(), Origin::Revision)?;
     let (number, mut deployment) = (target.0, Deployment::new(client, &name, &live, release(target), &args.options));
     let problems = problems(client, &live.specs(), &deployment.plan)?.join("\n");
     if !problems.is_empty() {
@@ -138,11 +139,12 @@ pub(super) fn add_fallback(
         why.clone_into(&mut request.no_fallback);
         return Ok(());
     };
-    let target = if Some(target.number) == start {
+    let mut target = if Some(target.number) == start {
         (target.number, history.services(target.number)?)
     } else {
         without_pauses(&history, &target, &live.specs())?
     };
+    kept_labels::carry(&history, live, target.1.iter_mut(), Origin::Revision)?;
     let back = DeploymentRequest { release: release(target), ..DeploymentRequest::default() };
     request.no_fallback = problems(client, &live.specs(), &Plan::new(name.text(), &back, live))?.join("; ");
     request.fallback = request.no_fallback.is_empty().then_some(back.release);

@@ -23,6 +23,7 @@ use super::facts::Facts;
 use super::features::Feature;
 use super::gate::HostFirewall;
 use super::sizes::MAX_CONNTRACK;
+use super::verifier::retry;
 use super::xdp_policy::XdpRule;
 
 /// The XDP program of the uplinks.
@@ -188,23 +189,6 @@ pub(super) fn load_one(ebpf: &mut Ebpf, name: &'static str) -> Result<(), Attach
         retry(|| program.load())
     };
     loaded.map_err(|source| AttachError::Load { program: name, source: Box::new(source) })
-}
-
-/// The verifier stops with EAGAIN when a signal comes in, and each child that ends sends one. libbpf tries five times:
-/// too few beside tasks that come and go.
-pub(super) fn retry(mut load: impl FnMut() -> Result<(), ProgramError>) -> Result<(), ProgramError> {
-    const MAX_ATTEMPTS: u32 = 20;
-    let interrupted = |error: &ProgramError| match error {
-        ProgramError::LoadError { io_error, .. } => io_error.raw_os_error() == Some(nix::libc::EAGAIN),
-        _ => false,
-    };
-    for _ in 1..MAX_ATTEMPTS {
-        match load() {
-            Err(error) if interrupted(&error) => {}
-            other => return other,
-        }
-    }
-    load()
 }
 
 fn xdp(ebpf: &mut Ebpf) -> Result<&mut Xdp, AttachError> {

@@ -21,10 +21,10 @@ use nix::time::{ClockId, clock_gettime};
 
 use self::firewall::Tables;
 use super::Pins;
-use super::attach::retry;
 use super::maps::{self, GATE, MapsError};
 use super::observability::dissect::protocol;
 use super::pins::FORMER_ABI;
+use super::verifier::retry;
 
 /// The program that sees a probe pass.
 const PROBE_LOOKUP: &str = "probe_lookup";

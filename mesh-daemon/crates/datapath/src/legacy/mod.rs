@@ -4,7 +4,8 @@
 //! are zero. A member whose meaning changes must get a new name.
 //!
 //! Conntrack is shared instead. The programs of both versions run together for a moment, and a copy would lack the connections that the
-//! old ones open after it.
+//! old ones open after it. So are the maps of the gate, because one version's program may see the probe of the other's. A new layout of
+//! one of those needs a new name.
 
 mod btf;
 mod elements;
@@ -20,13 +21,13 @@ use tracing::{info, warn};
 use self::btf::Shape;
 use self::elements::Pinned;
 use super::loader::{self, LoadError};
-use super::maps::{self, CAPTURED, EVENTS, FLOWS, GENERATION, WATCH};
+use super::maps::{self, CAPTURED, EVENTS, FLOWS, GATE, GENERATION, PROBE, VERDICTS, WATCH};
 use super::sizes::{self, Sizes};
 use super::tables::Extents;
 use super::{Pins, sys};
 
-/// Maps that are not copied: transient state, and conntrack.
-const NOT_COPIED: [&str; 5] = [GENERATION, WATCH, EVENTS, CAPTURED, FLOWS];
+/// Maps that are not copied: transient state, and those that are shared.
+const NOT_COPIED: [&str; 8] = [GENERATION, WATCH, EVENTS, CAPTURED, FLOWS, GATE, VERDICTS, PROBE];
 
 /// A map could not be copied.
 #[derive(Debug, thiserror::Error)]
@@ -58,6 +59,23 @@ pub(super) fn share_flows(pins: &Pins) {
     };
     if let Err(error) = share() {
         warn!(error = chain(&*error), "failed to adopt the flows of another ABI version");
+    }
+}
+
+/// Likewise for the maps of the gate, if that version has them.
+pub(super) fn share_gate(pins: &Pins) {
+    let Some(version) = pins.other_versions().pop() else { return };
+    let share = |name: &str| -> Result<(), Box<dyn std::error::Error>> {
+        pins.create()?;
+        Ok(MapData::from_pin(pins.map_of(version, name))?.pin(pins.map(name))?)
+    };
+    for name in [GATE, VERDICTS, PROBE] {
+        if pins.map_of(version, name).exists()
+            && !pins.map(name).exists()
+            && let Err(error) = share(name)
+        {
+            warn!(map = name, error = chain(&*error), "failed to adopt a map of another ABI version");
+        }
     }
 }
 

@@ -423,6 +423,7 @@ fn prepare(pins: &Pins, conntrack_max: Option<u32>, desired: &Desired, facts: &F
     }
     pins.rename_former_maps();
     legacy::share_flows(pins);
+    legacy::share_gate(pins);
     legacy::migrate(pins, &wanted)?;
     let sizes = wanted.clone().adopted(pins);
     if sizes.flow_sets != wanted.flow_sets {

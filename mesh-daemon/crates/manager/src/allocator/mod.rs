@@ -17,7 +17,7 @@ use mesh_base::cidr::Cidr;
 use mesh_model::cluster::Cluster;
 use mesh_model::id::{NetworkId, ServiceId, TaskId};
 use mesh_model::network::{IpamConfig, Network, Subnet, VNI_OPTION, Vni};
-use mesh_model::service::{Endpoint, EndpointMode, Service, ServiceMode, Vip};
+use mesh_model::service::{Endpoint, EndpointMode, Protocol, Service, ServiceMode, Vip};
 use mesh_model::standalone::Bridge;
 use mesh_model::state::TaskState;
 use mesh_model::task::{NetworkAttachment, NetworkAttachmentSpec, Task};
@@ -236,6 +236,11 @@ impl Allocator {
 
     fn is_free(&self, vni: Vni) -> bool {
         vni != Vni::ENCRYPTED_INGRESS && !self.vnis.contains(&vni) && !self.retired.contains(&vni)
+    }
+
+    /// Names the ports on which programs of the hosts listen. A dynamic port would take their clients.
+    pub fn avoid_ports(&mut self, ports: BTreeSet<(Protocol, u16)>) {
+        self.ports.avoided = ports;
     }
 
     /// Allocates ports and VIPs. Returns the endpoint, or None if nothing changes. A service keeps its VIP in a network

@@ -1,6 +1,6 @@
 //! Allocates ingress ports, which are unique across the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_model::id::ServiceId;
 use mesh_model::service::{Port, Protocol, PublishMode};
@@ -31,12 +31,14 @@ pub enum PortError {
 #[derive(Debug, Clone)]
 pub(super) struct Ports {
     given: BTreeMap<(Protocol, u16), ServiceId>,
+    /// Those of the hosts' own programs, which are never chosen.
+    pub(super) avoided: BTreeSet<(Protocol, u16)>,
     cursor: u16,
 }
 
 impl Ports {
     pub(super) fn new() -> Self {
-        Self { given: BTreeMap::new(), cursor: *DYNAMIC.start() }
+        Self { given: BTreeMap::new(), avoided: BTreeSet::new(), cursor: *DYNAMIC.start() }
     }
 
     /// Allocates all requested ports or none. Ports that the service already has keep their numbers.
@@ -100,7 +102,8 @@ impl Ports {
     }
 
     fn choose(&mut self, protocol: Protocol) -> Option<u16> {
-        let free = |port: &u16| !self.given.contains_key(&(protocol, *port));
+        let free =
+            |port: &u16| !self.given.contains_key(&(protocol, *port)) && !self.avoided.contains(&(protocol, *port));
         let port = (self.cursor..=*DYNAMIC.end()).chain(*DYNAMIC.start()..self.cursor).find(free)?;
         self.cursor = if port == *DYNAMIC.end() { *DYNAMIC.start() } else { port + 1 };
         Some(port)

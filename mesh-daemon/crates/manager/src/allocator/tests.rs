@@ -229,6 +229,14 @@ fn a_host_port_is_the_nodes_affair() {
 }
 
 #[test]
+fn a_dynamic_port_avoids_the_programs_of_hosts() {
+    let mut allocator = allocator();
+    allocator.avoid_ports([(Protocol::Tcp, 30_000), (Protocol::Udp, 30_001)].into());
+    let endpoint = allocator.allocate_service(&service(1, &[], vec![port(0, 80)]), |_| false).unwrap().unwrap();
+    assert_eq!(endpoint.ports[0].published_port, 30_001);
+}
+
+#[test]
 fn dynamic_ports_end() {
     let mut allocator = allocator();
     let all = DYNAMIC.map(|target| port(0, target)).collect();

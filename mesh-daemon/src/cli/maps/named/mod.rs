@@ -246,8 +246,8 @@ fn flow_state(bits: u32) -> String {
 #[test]
 fn flags_have_their_names_and_unknown_bits_stay() {
     assert_eq!(
-        [0, 20, 0x84].map(|bits| flags(bits, flag_names("SERVICES").unwrap())),
-        ["-", "round-robin,strong-host", "round-robin,0x80"]
+        [0, 20, 0x8004].map(|bits| flags(bits, flag_names("SERVICES").unwrap())),
+        ["-", "round-robin,strong-host", "round-robin,0x8000"]
     );
     assert_eq!(flow_state(0x71), "egress,published,seen-reply");
 }

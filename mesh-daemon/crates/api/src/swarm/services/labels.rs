@@ -38,11 +38,15 @@ pub(crate) fn is_own(label: &str) -> bool {
 
 /// Whether a label is meant for mesh, and is none of a service.
 pub(crate) fn is_unknown(label: &str) -> bool {
-    let is_known = PLAIN.contains(&label)
+    let mistyped = ["mesh-", "mesh_"].into_iter().find_map(|start| label.strip_prefix(start));
+    is_own(label) && !is_known(label) || mistyped.is_some_and(|rest| is_known(&format!("{OWN_LABELS}{rest}")))
+}
+
+fn is_known(label: &str) -> bool {
+    PLAIN.contains(&label)
         || EGRESS_LABELS.contains(&label)
         || access_rule::is_label(label)
-        || FAMILIES.iter().any(|start| label.starts_with(start));
-    is_own(label) && !is_known
+        || FAMILIES.iter().any(|start| label.starts_with(start))
 }
 
 /// The labels for ports that the spec does not publish. Port 0 is allocated later, and may then match any.
@@ -155,7 +159,10 @@ mod tests {
         for (before, after, expected) in [
             ("", "80 mesh.port.80.allow mesh.volumes /mesh.container.pid meshy.a", ""),
             ("", "mesh.alow-from", "is unknown"),
-            ("", "Mesh.allow-from", "is unknown"),
+            ("", "Mesh.volumes", "is unknown"),
+            ("", "mesh-allow-from", "is unknown"),
+            ("", "80 mesh_port.80.allow", "is unknown"),
+            ("", "mesh-role", ""),
             ("", "mesh.container.pid", "belongs to the container"),
             ("", "80 /mesh.port.80.allow", "has no effect on a container"),
             ("", "mesh.allow-from /mesh.allow-from", ""),

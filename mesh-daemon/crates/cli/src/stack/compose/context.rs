@@ -1,13 +1,16 @@
 //! What the steps that load one compose file share.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::ambiguity::Doubts;
 use super::budget::Budget;
 use super::diagnostics::Diagnostics;
 use super::error::Span;
-use super::interpolation::Environment;
+
+/// The user's environment.
+pub(in crate::stack) type Environment = BTreeMap<String, String>;
 
 /// The project directory, the user's environment, and where errors go.
 #[derive(Clone, Copy)]

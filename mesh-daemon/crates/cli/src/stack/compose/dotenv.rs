@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use super::super::super::input;
 use super::budget::NODE_BYTES;
-use super::interpolation::{Environment, substitute};
+use super::context::Environment;
+use super::interpolation::substitute;
 
 /// A longer value is not expanded: each line could double it.
 const MAX_VALUE_BYTES: usize = 4096;

@@ -1,16 +1,13 @@
 //! Compose variable interpolation: `$NAME`, `${NAME:-default}`, `${NAME:+replacement}`, `${NAME:?error}`, `$$`.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::context::LoadContext;
 use super::spanned::{Node, Value};
 
 /// Maximum nesting of variables in defaults; deeper nesting is a format error.
 const MAX_DEPTH: usize = 16;
-
-/// The user's environment.
-pub(in crate::stack) type Environment = BTreeMap<String, String>;
 
 /// Gives the value of a variable.
 pub(super) type Lookup<'a> = &'a dyn Fn(&str) -> Option<&'a str>;
@@ -179,6 +176,7 @@ fn braced(inside: &str, lookup: Lookup<'_>, missing: &mut BTreeSet<String>) -> R
 
 #[cfg(test)]
 mod tests {
+    use super::super::Environment;
     use super::*;
 
     fn check(text: &str, expected: Result<&str, InterpolationError>) {

@@ -40,7 +40,7 @@ pub(super) use self::error::ComposeError;
 pub(super) use self::error::Span;
 pub(super) use self::spanned::{Map, Node, Value};
 use crate::types::Dependencies;
-pub(super) use interpolation::Environment;
+pub(super) use context::Environment;
 
 /// An unparsed Compose file.
 pub(super) struct Source {
