@@ -25,7 +25,7 @@ numbered_enum! {
         FlowNew = 9,
         /// Flows evicted from conntrack before they were closed.
         FlowEvicted = 10,
-        /// Packets of flows unknown to the current backend, redirected to the previous one.
+        /// Packets of flows unknown to the current backend, redirected to the previous or the second one.
         HandedOn = 11,
         /// Packets to a service that went to a backend on another node.
         Forwarded = 12,
@@ -57,5 +57,9 @@ numbered_enum! {
         TsoReceived = 44,
         /// First packets of flows to published ports that the host's firewall has judged.
         FirewallAsked = 45,
+        /// New connections that went to their second backend, because the first was behind with its answers.
+        Avoided = 46,
+        /// New connections of proxies to the stale address of a task, which went to another task.
+        Substituted = 47,
     }
 }

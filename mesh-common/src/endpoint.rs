@@ -29,6 +29,10 @@ shared! {
         pub identity: u64,
         /// The rule in `RULES` that names who may reach it; 0 allows all.
         pub rule: u64,
+        /// 1 if its service is a proxy: see [`crate::service::ServiceKey::stale`].
+        pub is_proxy: u32,
+        /// Zero.
+        pub pad: [u8; 4],
     }
 
     /// Key of `NEIGHBOURS`: an address in a network.
@@ -65,6 +69,8 @@ shared! {
         pub egress_acl: u16,
         /// Largest IP packet that its link takes, bytes.
         pub mtu: u16,
+        /// The identity of its service if that is a proxy; else 0.
+        pub proxy: u64,
     }
 }
 

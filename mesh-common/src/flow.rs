@@ -81,7 +81,7 @@ shared! {
         pub flows: [Flow; WAYS],
     }
 
-    /// The element of the per-CPU array `NEW_FLOW_RATE`, which is not pinned.
+    /// An element of the per-CPU array `NEW_FLOW_RATE`, which is not pinned.
     pub struct NewFlowRate {
         /// New flows in this second.
         pub flows: u64,

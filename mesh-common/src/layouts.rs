@@ -3,7 +3,9 @@
 //! The types of [`crate::header`] are not listed: RFCs define them.
 
 use crate::abi::Layout;
-use crate::{access, addr, endpoint, esp, event, flow, gate, limits, node, route, service, sleep, stats, tso};
+use crate::{
+    access, addr, endpoint, esp, event, flow, gate, limits, node, response, route, service, sleep, stats, tso,
+};
 
 /// Every shared type.
 pub const LAYOUTS: &[Layout] = &[
@@ -30,6 +32,10 @@ pub const LAYOUTS: &[Layout] = &[
     service::Slot::LAYOUT,
     service::Backend::LAYOUT,
     service::SchedulerState::LAYOUT,
+    response::TaskPort::LAYOUT,
+    response::Responses::LAYOUT,
+    response::Waits::LAYOUT,
+    response::Unanswered::LAYOUT,
     access::RuleKey::LAYOUT,
     access::PortKey::LAYOUT,
     access::PortOwner::LAYOUT,
@@ -98,6 +104,8 @@ pub const LIMITS: &[Limit] = limits![
     CALLS,
     DATAGRAMS,
     VERDICTS,
+    RESPONSES,
+    UNANSWERED,
     ECHOES,
     DIALLED,
     TSO_SENDERS,

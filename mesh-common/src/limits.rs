@@ -62,6 +62,10 @@ pub const CALLS: u32 = 2_048;
 pub const DATAGRAMS: u32 = 32_768;
 /// Verdicts of the host's firewall, on flows and on clients; a small host has fewer. The least recently used one is evicted, and its flow is judged again.
 pub const VERDICTS: u32 = 16_384;
+/// Ports of tasks whose answers a node follows; a small host has fewer. The least recently used one is evicted, and is then not avoided.
+pub const RESPONSES: u32 = 16_384;
+/// Connections that wait for their first byte. Two may want one element, and the answer on the earlier one is then not seen.
+pub const UNANSWERED: u32 = 8_192;
 /// Nodes whose tunnel probes have come back within a second. An evicted echo counts as a lost one.
 pub const ECHOES: u32 = 8_192;
 /// Links of tasks that were dialled at their own address. The task of an evicted one does not wait for proxies when it stops.

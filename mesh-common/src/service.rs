@@ -6,10 +6,10 @@ use crate::route::Prefix;
 shared! {
     /// Key of `SERVICES`: a frontend.
     ///
-    /// Three kinds of entry share the map. A VIP: its network's VNI, the address, port and protocol zero (a VIP answers
+    /// Four kinds of entry share the map. A VIP: its network's VNI, the address, port and protocol zero (a VIP answers
     /// on all ports). A port published on this node: VNI 0, an address of the node, port and protocol. The same port as
     /// other nodes forward it: the ingress VNI, the unspecified address of the family, port and protocol; so that it
-    /// does not depend on the ingress node.
+    /// does not depend on the ingress node. The stale address of a task: its network's VNI, the address, a port and TCP.
     pub struct ServiceKey {
         /// The frontend address.
         pub addr: Addr,
@@ -142,6 +142,10 @@ pub mod service_flag {
     pub const UNGATED: u16 = 128;
     /// A published port whose packets cross between nodes only in ESP.
     pub const ENCRYPTED: u16 = 0x100;
+    /// A new connection goes to a second backend if that of its slot is behind: see [`crate::response`].
+    pub const ADAPTIVE: u16 = 0x200;
+    /// Never in the map: the frontend is gone, and only conntrack knows its connections.
+    pub const ENDED: u16 = 0x400;
     /// The algorithms for which the ingress node stores its selection.
     pub const STATEFUL: u16 = CLIENT_AFFINITY | ROUND_ROBIN | LEAST_CONNECTIONS;
 }
@@ -150,6 +154,8 @@ pub mod service_flag {
 pub mod backend_flag {
     /// It takes no new flows.
     pub const DRAINING: u16 = 1;
+    /// It takes the connections of proxies to the addresses of its service's former tasks: see [`super::ServiceKey::stale`].
+    pub const SUBSTITUTES: u16 = 2;
 }
 
 /// A range of slots in `SLOTS`.
@@ -228,6 +234,17 @@ impl ServiceKey {
     #[inline(always)]
     pub const fn vip(vni: u32, addr: Addr) -> Self {
         Self { addr, vni, port: [0; 2], proto: 0, pad: 0 }
+    }
+
+    /// A port of a task that takes no new connections. Another task of its service takes those of proxies.
+    #[inline(always)]
+    pub const fn stale(vni: u32, addr: Addr, port: [u8; 2]) -> Self {
+        Self { addr, vni, port, proto: crate::header::proto::TCP, pad: 0 }
+    }
+
+    /// Whether it is a published port, on this node or as others forward it.
+    pub fn is_published(&self) -> bool {
+        self.proto != 0 && (self.vni == 0 || self.addr == Addr::ZERO || self.addr == Addr::v4([0; 4]))
     }
 
     /// The key as words. Storing it this way avoids a store forwarding stall: see [`Addr::halves`].

@@ -115,13 +115,17 @@ extern "C" fn check_access() -> u32 {
     ALLOWED
 }
 
-/// Records a connection or UDP flow to the own address of a local task.
+/// Records a connection or UDP flow to the own address of a local task. That of a proxy is recorded with its port.
 #[inline(always)]
-fn note_dial(ctx: &PacketContext) {
+fn note_dial(ctx: &mut PacketContext) {
     let is_local = ctx.traffic == Traffic::ToTask && ctx.decision.action.output == output::TO_TASK;
     if ctx.headers.has_ports() && (is_local || ctx.traffic == Traffic::FromNode && ctx.headers.ip.dst == ctx.task.addr)
     {
-        sightings::dialled(&destination_mac(ctx));
+        let sender = ctx.lookups.endpoint(ctx.headers.vni, ctx.headers.eth.src);
+        ctx.is_proxied = ctx.headers.is_tcp() && sender.is_some_and(|sender| sender.is_proxy != 0);
+        if !ctx.is_proxied {
+            sightings::dialled(&destination_mac(ctx));
+        }
     }
 }
 

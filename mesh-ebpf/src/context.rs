@@ -10,6 +10,7 @@
 //! | `task` | `lb`, `hooks::overlay` | `local_delivery` |
 //! | `flow` | `hooks`, `masquerade` | the same |
 //! | `traffic` | `hooks` | `access` |
+//! | `is_proxied` | `access` | `lb` |
 //! | `call`, `rule`, `datagram` | `access` | the same |
 //! | `verdict_key`, `verdict` | `gate` | the same |
 //! | `decision` | `hooks`, `gate`, `lb`, `local_delivery`, `masquerade` | `apply`, `reject`, `cache` |
@@ -24,7 +25,7 @@ use mesh_common::endpoint::Link;
 use mesh_common::flow::state;
 use mesh_common::flow_view::ReplyRoute;
 use mesh_common::gate::{FirewallVerdict, VerdictKey};
-use mesh_common::service::{Service, service_flag};
+use mesh_common::service::{Service, ServiceKey, service_flag};
 
 use crate::cache::Miss;
 use crate::conntrack::flow_set::FlowEntry;
@@ -50,6 +51,8 @@ pub(crate) struct PacketContext {
     pub(crate) flow: FlowEntry,
     pub(crate) next: Next,
     pub(crate) traffic: Traffic,
+    /// Whether it opens the connection of a proxy to a local task's own address.
+    pub(crate) is_proxied: bool,
     pub(crate) call: CallKey,
     /// The rule of the pair's destination.
     pub(crate) rule: u64,
@@ -97,7 +100,7 @@ impl PacketContext {
     #[inline(always)]
     pub(crate) fn get() -> Option<&'static mut Self> {
         let ctx = maps::scratch(&PACKET_CTX, 0)?;
-        (ctx.headers.vni, ctx.next, ctx.traffic) = (0, Next::Apply, Traffic::Other);
+        (ctx.headers.vni, ctx.next, ctx.traffic, ctx.is_proxied) = (0, Next::Apply, Traffic::Other, false);
         ctx.decision.reset();
         ctx.lookups.refresh();
         Some(ctx)
@@ -159,9 +162,20 @@ pub(crate) struct Frontend {
     /// [`state::PUBLISHED`], [`state::LOCAL_INGRESS`] and [`state::DSR`] of the flow.
     pub(crate) ingress: u8,
     pub(crate) reply_route: ReplyRoute,
+    /// The node through which a segment is handed on. Only `lb` uses it.
+    pub(crate) relay: u32,
 }
 
 impl Frontend {
+    /// Takes the service of a key, if there is one.
+    #[inline(always)]
+    pub(crate) fn look_up(&mut self, lookups: &mut LookupCache, key: &ServiceKey) -> bool {
+        self.dependency = Dependency::service(key);
+        let Some(service) = lookups.service(key) else { return false };
+        self.service = *service;
+        true
+    }
+
     #[inline(always)]
     pub(crate) fn is_published(&self) -> bool {
         self.ingress & state::PUBLISHED != 0

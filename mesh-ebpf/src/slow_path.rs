@@ -61,6 +61,9 @@ pub(crate) fn run<H: Hook<P>, P: Finish>(packet: P, miss: Miss) -> u32 {
         return reject_or_drop::<H, P>(packet, ctx, reason);
     }
     access::count(&ctx.decision);
+    if H::BALANCES {
+        lb::responses::observe(packet, ctx, H::ID == hook::CONTAINER);
+    }
     if ctx.miss != Miss::NONE {
         cache(packet, ctx);
     }
@@ -100,11 +103,17 @@ fn decide<H: Hook<P>, P: Packet>(packet: P, ctx: &mut PacketContext) -> Result<(
         Err(DropReason::PortTaken | DropReason::UnknownFlow) => core::hint::cold_path(),
         tracked => return tracked,
     }
-    match lb::track_translated(ctx) {
-        Err(DropReason::UnknownFlow) => lb::try_previous_backend(&packet, ctx)?,
-        tracked => return tracked,
+    // A segment has at most two further backends.
+    for _ in 0..2 {
+        match lb::track_translated(ctx) {
+            Err(DropReason::UnknownFlow) => lb::try_next_backend(&packet, ctx)?,
+            tracked => return tracked,
+        }
+        if ctx.next != Next::Track || lb::track(ctx).is_ok() {
+            return Ok(());
+        }
     }
-    if ctx.next == Next::Track { lb::track(ctx) } else { Ok(()) }
+    lb::track_translated(ctx)
 }
 
 /// Runs a step that most packets take. XDP has the stack to inline these, which saves a fifth of their time.

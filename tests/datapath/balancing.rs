@@ -201,8 +201,7 @@ fn the_less_busy_of_two_gets_the_next_connection() {
     }
     let next: Vec<_> = (42000..42040).map(|port| task(node, &request(7, port).syn()).unwrap()).collect();
     let of_a = next.iter().filter(|task| **task == A).count();
-    // Both of the two that are looked at are the busy one in a quarter of all cases.
-    assert!(of_a >= 24, "{of_a} of 40 went to the idle one");
+    assert_eq!(of_a, 40, "the two that are looked at differ");
 }
 
 #[test]
@@ -272,7 +271,8 @@ fn what_was_dealt_to_a_task_that_drains_stays_and_is_reset_when_it_goes() {
 /// An operator changes the label of a service that has open connections.
 #[test]
 fn connections_outlive_every_change_of_the_policy() {
-    const POLICIES: [Balancing; 5] = [
+    const POLICIES: [Balancing; 6] = [
+        Balancing::Adaptive,
         Balancing::Maglev,
         Balancing::RoundRobin,
         Balancing::LeastConnections,

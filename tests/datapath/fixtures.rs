@@ -210,6 +210,8 @@ impl Topology {
             vips: BOTH.iter().map(|family| ip(&family.host(VIP))).collect(),
             ports: vec![Port::new(Protocol::Tcp, 8080, 80), Port::new(Protocol::Udp, 5353, 53)],
             return_path: ReturnPath::Tunnel,
+            // The default depends on the time between two runs of a program.
+            balancing: mesh_daemon::datapath::balancing::Balancing::Maglev,
             ..Service::default()
         });
         self
@@ -274,9 +276,17 @@ impl Topology {
         let tasks = self.tasks.iter().map(|task| {
             let name = task.service.map_or_else(|| format!("host{}", task.host), str::to_owned);
             let tasks = vec![Mac { bytes: mac(task.host) }];
-            Workload { rule: rule(&name), name, network: task.network.to_owned(), service: None, tasks }
+            Workload {
+                is_proxy: false,
+                rule: rule(&name),
+                name,
+                network: task.network.to_owned(),
+                service: None,
+                tasks,
+            }
         });
         let services = self.services.iter().map(|Service { name, network, .. }| Workload {
+            is_proxy: false,
             name: name.clone(),
             network: network.clone(),
             service: Some(name.clone()),

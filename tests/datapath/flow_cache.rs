@@ -120,7 +120,8 @@ fn known_flows_are_cached_at_every_hook_while_other_tasks_come_and_go() {
                     (0..8).for_each(|_| drop(send(&site.nodes[0], streams[1].hook, &reply)));
                 }
                 for stream in streams {
-                    let frame = stream.frame(&site.topology, |packet| if is_tcp { packet.ack(1) } else { packet });
+                    // A task's bare acknowledgements are cached only once it has answered.
+                    let frame = stream.frame(&site.topology, |it| if is_tcp { it.ack(1).payload("data") } else { it });
                     assert!(
                         is_cached(&mut site, stream.hook, &frame, churn),
                         "{:?}: {}",

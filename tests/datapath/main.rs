@@ -4,6 +4,7 @@
 
 mod access;
 mod acl;
+mod avoidance;
 mod balancing;
 mod check;
 mod container;

@@ -195,6 +195,7 @@ impl Cluster {
             Kind::Machine | Kind::Flap | Kind::Cut | Kind::OneWay => self.fail(step),
             Kind::Blink | Kind::Pause | Kind::Switch => crate::weather::blink(self, step),
             Kind::Loss | Kind::Delay => crate::weather::degrade(self, step),
+            Kind::Sick => crate::weather::sicken(self, step),
             Kind::OldDisk => crate::weather::revert_log(self, step),
             Kind::Tasks | Kind::OutOfMemory => self.kill_tasks(step),
             Kind::Upgrade => self.upgrade(node),

@@ -48,6 +48,8 @@ pub(crate) enum Kind {
     Loss,
     /// A link is slow.
     Delay,
+    /// A replica is slow, stuck, deaf or closed for a while.
+    Sick,
     /// A manager returns with an older Raft log.
     OldDisk,
     /// A clock jumps, and back.
@@ -84,7 +86,7 @@ pub(crate) enum Kind {
     Loop,
 }
 
-const KINDS: [Kind; 34] = [
+const KINDS: [Kind; 35] = [
     Kind::Tasks,
     Kind::OutOfMemory,
     Kind::Upgrade,
@@ -102,6 +104,7 @@ const KINDS: [Kind; 34] = [
     Kind::Switch,
     Kind::Loss,
     Kind::Delay,
+    Kind::Sick,
     Kind::OldDisk,
     Kind::Clock,
     Kind::Disk,
@@ -179,6 +182,7 @@ impl Step {
             | Kind::Switch
             | Kind::Loss
             | Kind::Delay
+            | Kind::Sick
             | Kind::OldDisk
             | Kind::Clock
             | Kind::Disk

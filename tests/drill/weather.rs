@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
+use harness::nodes::Nodes;
+use harness::replicas;
 use harness::weather::Fault;
 
 use crate::cluster::{Cluster, NODE_FAILURE_GRACE, NODES};
@@ -32,6 +34,28 @@ pub(crate) fn degrade(cluster: &mut Cluster, step: &Step) -> Result<()> {
     cluster.requests.allow_failures(LASTS);
     let (wire, host) = (cluster.nodes.bed.wire.clone(), cluster.nodes.bed.nodes[step.node].clone());
     fault.during(&wire, &[host], || cluster.write_during(cluster.at(step.node), LASTS))
+}
+
+/// A replica of `web` falls sick. Once it is ejected no request may fail, and it must return by itself.
+pub(crate) fn sicken(cluster: &mut Cluster, step: &Step) -> Result<()> {
+    let (at, ailment) = (cluster.at(NODES), ["slow", "closed", "deaf", "stuck"][step.much as usize % 4]);
+    let all = replicas::of(&cluster.nodes, at, "web")?;
+    let replica = all.get(step.node % all.len().max(1)).context("web has no task")?;
+    let is_ejected =
+        |nodes: &Nodes| Ok(nodes.nodes[at].meshctl(&["top", "--interval-ms", "100", "web"])?.contains("ejected"));
+    if ailment != "slow" {
+        (0..=NODES).for_each(|entry| cluster.requests.allow_failures_at(entry));
+    }
+    replica.ail(ailment)?;
+    // The clients here speak no HTTP, so nothing tells a stuck replica from one that is given long work.
+    if ["closed", "deaf"].contains(&ailment) {
+        cluster.nodes.until("the replica is ejected", is_ejected)?;
+        std::thread::sleep(Duration::from_secs(1));
+        cluster.requests.end_outages();
+    }
+    cluster.write_during(at, Duration::from_secs(5))?;
+    replica.ail("sound")?;
+    cluster.nodes.until("the replica has returned", |nodes| Ok(!is_ejected(nodes)?)).map(drop)
 }
 
 /// A manager returns with the Raft log that it had some writes ago. The others have all, so it must only catch up.

@@ -29,6 +29,8 @@ pub mod postgres;
 pub mod process;
 pub mod prog_test_run;
 mod registry;
+pub mod replicas;
+pub mod requests;
 pub mod servers;
 pub mod swarm;
 mod timeout;

@@ -7,6 +7,7 @@ use aya::maps::{Array, HashMap, Map, MapData, PerCpuArray, PerCpuHashMap, PerCpu
 use aya::{Ebpf, Pod};
 use mesh_common::access::{DatagramKey, PairKey};
 use mesh_common::flow::{FlowSet, NewFlowRate};
+use mesh_common::response::{Responses, TaskPort};
 use mesh_common::service::{MIN_SLOT_RANGE, SchedulerState};
 use mesh_common::stats::TrafficStats;
 use mesh_common::tso;
@@ -94,6 +95,8 @@ impl Loaded {
         let mut datagrams: HashMap<MapData, DatagramKey, u32> = opened(pins, maps::DATAGRAMS)?.try_into()?;
         datagrams.keys().collect::<Result<Vec<_>, _>>()?.iter().try_for_each(|flow| datagrams.remove(flow))?;
         maps::TSO_CONTEXTS.iter().try_for_each(|name| clear::<tso::Context>(pins, name, u32::MAX))?;
+        let mut responses: HashMap<MapData, TaskPort, Responses> = opened(pins, maps::RESPONSES)?.try_into()?;
+        responses.keys().collect::<Result<Vec<_>, _>>()?.iter().try_for_each(|port| responses.remove(port))?;
         clear::<u64>(pins, maps::CONNECTIONS, backends)?;
         clear::<SchedulerState>(pins, maps::LB_STATE, paces)?;
         set_per_cpu(pins, "ERRORS", 0_u64)?;

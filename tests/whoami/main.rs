@@ -4,6 +4,7 @@
 //! HTTP request gets HTTP/1.1. It needs only std, so that it links statically into an image with nothing else in it. It
 //! never trusts its clients: connections, lines and idle time have limits.
 
+mod ailment;
 mod answer;
 mod http;
 mod shutdown;
@@ -15,9 +16,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use ailment::{Ailment, Health};
 use answer::Answers;
 
-const USAGE: &str = "whoami [--name NAME] [--port PORT] [--max-connections N] [--idle-ms MS]";
+const USAGE: &str = "whoami [--name NAME] [--port PORT] [--max-connections N] [--idle-ms MS] [--work-ms MS]";
 /// Longest line and longest header line.
 const LINE_MAX: u64 = 4096;
 /// How long an end waits for clients.
@@ -30,9 +32,11 @@ struct Config {
     port: u16,
     max_connections: usize,
     idle: Duration,
+    work: Duration,
 }
 
 struct Server {
+    health: Arc<Health>,
     answers: Answers,
     max_connections: usize,
     idle: Duration,
@@ -55,6 +59,7 @@ fn run(config: Config) -> io::Result<()> {
     let shutdown = shutdown::listen()?;
     let (tcp, udp) = bind(config.port)?;
     let server = Arc::new(Server {
+        health: Arc::new(Health::new(config.work)),
         answers: Answers::new(config.name),
         max_connections: config.max_connections,
         idle: config.idle,
@@ -64,7 +69,7 @@ fn run(config: Config) -> io::Result<()> {
     let port = tcp.local_addr()?.port();
     let (datagrams, streams) = (Arc::clone(&server), Arc::clone(&server));
     std::thread::Builder::new().name("udp".into()).spawn(move || datagrams.serve_udp(&udp))?;
-    std::thread::Builder::new().name("tcp".into()).spawn(move || streams.serve_tcp(&tcp))?;
+    std::thread::Builder::new().name("tcp".into()).spawn(move || streams.listen(tcp))?;
     writeln!(io::stdout(), "whoami listens on port {port}")?;
     shutdown.wait()?;
     server.finish();
@@ -83,7 +88,13 @@ fn bind(port: u16) -> io::Result<(TcpListener, UdpSocket)> {
 
 impl Config {
     fn from_arguments(mut arguments: impl Iterator<Item = String>) -> io::Result<Self> {
-        let mut config = Self { name: hostname(), port: 7000, max_connections: 256, idle: Duration::from_secs(10) };
+        let mut config = Self {
+            name: hostname(),
+            port: 7000,
+            max_connections: 256,
+            idle: Duration::from_secs(10),
+            work: Duration::ZERO,
+        };
         while let Some(flag) = arguments.next() {
             let wrong = |what: &str| io::Error::new(io::ErrorKind::InvalidInput, format!("{what}\nusage: {USAGE}"));
             let value = arguments.next().ok_or_else(|| wrong(&format!("{flag} needs a value, or is unknown")))?;
@@ -95,6 +106,7 @@ impl Config {
                     config.max_connections = usize::try_from(number()?).map_err(|_| wrong("too many"))?
                 }
                 "--idle-ms" => config.idle = Duration::from_millis(number()?.max(1)),
+                "--work-ms" => config.work = Duration::from_millis(number()?),
                 _ => return Err(wrong(&format!("unknown flag {flag}"))),
             }
         }
@@ -124,13 +136,30 @@ impl Server {
             // An error belongs to an earlier reply (port unreachable): the next datagram may be fine.
             let Ok((length, peer)) = socket.recv_from(&mut datagram) else { continue };
             let said = String::from_utf8_lossy(&datagram[..length]).into_owned();
+            if let Some(ailment) = said.trim_end().strip_prefix("ail ").and_then(Ailment::named) {
+                self.health.set(ailment);
+                // The listener's thread looks at its health after each connection.
+                let own = socket.local_addr().ok().filter(|_| [Ailment::Closed, Ailment::Deaf].contains(&ailment));
+                drop(own.map(|own| TcpStream::connect((Ipv4Addr::LOCALHOST, own.port()))));
+            }
             let reply = self.answers.reply("udp", peer, None, said.trim_end());
             let _ = socket.send_to(reply.as_bytes(), peer);
         }
     }
 
-    fn serve_tcp(self: &Arc<Self>, listener: &TcpListener) {
+    fn listen(self: &Arc<Self>, mut listener: TcpListener) -> io::Result<()> {
+        let address = listener.local_addr()?;
         loop {
+            self.serve_tcp(&listener);
+            drop(listener);
+            self.health.outlast(Ailment::Closed);
+            listener = TcpListener::bind(address)?;
+        }
+    }
+
+    fn serve_tcp(self: &Arc<Self>, listener: &TcpListener) {
+        while self.health.ailment() != Ailment::Closed {
+            self.health.outlast(Ailment::Deaf);
             let Ok((mut stream, peer)) = listener.accept() else {
                 // Out of file descriptors, most likely: existing connections will give some back.
                 std::thread::sleep(Duration::from_millis(10));
@@ -160,6 +189,7 @@ impl Server {
         let local = stream.local_addr().ok();
         let mut reader = BufReader::new(stream);
         while let Some(line) = read_line(&mut reader)? {
+            self.health.work();
             if http::is_request(&line) {
                 let ask = |path: &str| self.answers.reply("http", peer, local, path);
                 let closing = || self.closing.load(Ordering::SeqCst);

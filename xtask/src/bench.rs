@@ -49,6 +49,8 @@ enum Part {
     Outages,
     /// Requests failed in rolling updates, beside Swarm; `MESH_TRAEFIK` names a static traefik, or micromamba installs one.
     Updates,
+    /// Requests failed and slowed by one sick replica, beside round robin and HAProxy.
+    Sick,
 }
 
 impl Part {
@@ -67,6 +69,7 @@ impl Part {
             Self::Fleet => "fleet",
             Self::Outages => "outages",
             Self::Updates => "updates",
+            Self::Sick => "sick",
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::conntrack::{self, Direction, l4_ports, masquerade};
 use crate::context::{Next, PacketContext, Traffic};
 use crate::decision::{RejectVia, op, output};
 use crate::kernel::maps;
-use crate::lb::{self, local_delivery};
+use crate::lb::{self, local_delivery, substitution};
 use crate::output::{routing, vxlan};
 use crate::packet::{HEADERS_LEN, MARK, Packet as _, TcPacket};
 use crate::report::verdict::FROM_TASK;
@@ -58,7 +58,11 @@ impl Hook<TcPacket> for Container {
             ctx.decision.send(output::REDIRECT, packet.ifindex());
             return neighbour::reply(packet, &ctx.link);
         }
-        match classify(packet, ctx)? {
+        let mut destination = classify(packet, ctx)?;
+        if matches!(destination, Destination::Endpoint | Destination::Outside) && substitution::applies(ctx) {
+            destination = to_service(ctx);
+        }
+        match destination {
             Destination::Service | Destination::Endpoint if is_isolated(ctx) => Err(DropReason::NotPublished),
             Destination::Service => {
                 (ctx.next, ctx.traffic) = (Next::Balance, Traffic::ToService);

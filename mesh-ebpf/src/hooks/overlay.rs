@@ -22,7 +22,7 @@ use crate::context::{PacketContext, Task, Traffic};
 use crate::decision::{RejectVia, output};
 use crate::kernel::bpf::opaque;
 use crate::kernel::maps;
-use crate::lb::{self, local_delivery};
+use crate::lb::{self, local_delivery, substitution};
 use crate::output::{ecn, routing, vxlan};
 use crate::packet::headers::Headers;
 use crate::packet::{MARK, Packet};
@@ -117,7 +117,7 @@ pub(crate) fn decide<P: Packet>(
     if is_reply {
         return if ctx.headers.ip.proto == proto::PROBE { probe(packet, ctx) } else { to_client(packet, config, ctx) };
     }
-    // A frame for a task that is not here is never forwarded: two nodes with different views would loop it.
+    // A frame for a task that is not here is never balanced anew: two nodes with different views would loop it.
     if lookup_task::<P>(ctx).is_err() {
         (ctx.task.addr, ctx.task.backend) = (Addr::ZERO, 0);
     } else if !is_ingress && (ctx.headers.ip.dst == ctx.task.addr || ctx.headers.ip.dst == ctx.task.mac.link_local()) {
@@ -240,7 +240,9 @@ fn to_service<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCo
             } else {
                 ServiceKey::vip(*vni, ip.dst)
             };
-            if lb::lookup_service(ctx, &key) { Ok(()) } else { Err(DropReason::UnknownService) }
+            let is_known =
+                lb::lookup_service(ctx, &key) || !P::IS_XDP && !is_published && substitution::is_accepted(ctx);
+            if is_known { Ok(()) } else { Err(DropReason::UnknownService) }
         },
     );
     if let Err(reason) = found {
@@ -260,6 +262,12 @@ fn to_service<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCo
             return Err(DropReason::NotPublished);
         }
         lb::check_acl(ctx)?;
+        if !P::IS_XDP
+            && ctx.task.addr == Addr::ZERO
+            && let Some(relayed) = lb::relay(packet, ctx)
+        {
+            return relayed;
+        }
         let is_dsr = ctx.frontend.has(service_flag::DSR) && !is_from_node(ctx);
         ingress = state::PUBLISHED | if is_dsr { state::DSR } else { 0 };
         // A packet for the previous backend comes from a third node. Its destination names the ingress node.

@@ -324,16 +324,22 @@ pub(crate) fn report_path_mtu(vtep: &Addr, mtu: u32) -> bool {
 /// Open connections from this ingress node to a backend.
 #[inline(always)]
 pub(crate) fn connections(number: u32) -> i64 {
-    CONNECTIONS.get(number).map_or(0, |count| count.cast_signed())
+    CONNECTIONS.get(number).map_or(0, |count| count.cast_signed().max(0))
 }
 
-/// Adjusts [`connections`].
+/// Adjusts [`connections`]. The daemon's recount may have left out a connection that ends now.
 #[inline(always)]
 pub(crate) fn add_connections(number: u32, more: i64) {
-    if let Some(count) = CONNECTIONS.get_ptr_mut(number) {
-        // SAFETY: as in `is_rate_limited`.
-        unsafe { atomic_xadd::<u64, u64, { SeqCst }>(count, more.cast_unsigned()) };
+    if let Some(count) = CONNECTIONS.get_ptr_mut(number).filter(|_| connections(number) + more >= 0) {
+        add(count, more.cast_unsigned());
     }
+}
+
+/// Adds to a word of a map element that all CPUs write.
+#[inline(always)]
+pub(crate) fn add(word: *mut u64, more: u64) {
+    // SAFETY: as in `compare_exchange`.
+    unsafe { atomic_xadd::<u64, u64, { SeqCst }>(word, more) };
 }
 
 /// The conntrack set of a hash.

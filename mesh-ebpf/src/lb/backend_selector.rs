@@ -10,10 +10,9 @@ use mesh_common::counter::Counter;
 use mesh_common::flow::{Flow, FlowKey, state};
 use mesh_common::flow_view::LastUse;
 use mesh_common::header::tcp_flag;
-use mesh_common::maglev;
 use mesh_common::service::{backend_flag, service_flag};
 
-use super::flood;
+use super::{avoidance, flood};
 use crate::conntrack::flow_set::FlowEntry;
 use crate::context::Frontend;
 use crate::kernel::{bpf, maps};
@@ -86,7 +85,8 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32, scope: S
             if bits & !flow.state & state::RESET != 0 {
                 release(&flow);
             }
-            if scope == Scope::Client && flow.last_seen != bpf::tick() {
+            // A closed entry has a sequence number there.
+            if !flow.is(state::CLIENT_FIN) && flow.last_seen != bpf::tick() {
                 set.set_detail(way, LastUse { second: bpf::second() }.into());
             }
             conntrack::refresh_service_entry(&set, way, &flow, bits, headers.tcp_sequence);
@@ -107,7 +107,7 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32, scope: S
         return by_slot;
     }
     invalidate_cached(headers, frontend);
-    let backend = schedule(headers, frontend, slot);
+    let backend = schedule(frontend, slot);
     let is_counted = headers.is_tcp() && frontend.has(service_flag::ROUND_ROBIN | service_flag::LEAST_CONNECTIONS);
     if is_counted {
         maps::add_connections(backend, 1);
@@ -171,16 +171,16 @@ pub(crate) fn state_bits(headers: &Headers) -> u8 {
 }
 
 #[inline(always)]
-fn schedule(headers: &Headers, frontend: &Frontend, slot: u32) -> u32 {
-    let slots = frontend.service.ingress_slots();
-    // The length is a power of two.
-    let at = |index: u32| maps::slot(slots.at + (index & slots.len.wrapping_sub(1))).map_or(slot, |slot| slot.current);
+fn schedule(frontend: &Frontend, slot: u32) -> u32 {
     if frontend.has(service_flag::ROUND_ROBIN) {
-        return at(maps::next_round_robin(slots.at) as u32);
+        let slots = frontend.service.ingress_slots();
+        // The length is a power of two.
+        let turn = maps::next_round_robin(slots.at) as u32 & slots.len.wrapping_sub(1);
+        return maps::slot(slots.at + turn).map_or(slot, |slot| slot.current);
     }
     if frontend.has(service_flag::LEAST_CONNECTIONS) {
-        let other = at(maglev::slot(maglev::finish(headers.tuple().hash().into()), slots.len));
-        return if maps::connections(other) < maps::connections(slot) { other } else { slot };
+        let other = avoidance::other_backend(slot, 0);
+        return if other != 0 && maps::connections(other) < maps::connections(slot) { other } else { slot };
     }
     slot
 }

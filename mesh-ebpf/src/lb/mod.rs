@@ -4,11 +4,14 @@
 //! backend's node translates it.
 #![expect(unsafe_code, reason = "global functions, which the verifier checks once and not at each call")]
 
+mod avoidance;
 pub(crate) mod backend_selector;
 pub(crate) mod flood;
 pub(crate) mod local_delivery;
 pub(crate) mod persistence;
+pub(crate) mod responses;
 pub(crate) mod sleep;
+pub(crate) mod substitution;
 
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::cache::Dependency;
@@ -31,10 +34,7 @@ use crate::packet::headers::Headers;
 /// Looks up a service into `ctx.frontend`.
 #[inline(always)]
 pub(crate) fn lookup_service(ctx: &mut PacketContext, key: &ServiceKey) -> bool {
-    ctx.frontend.dependency = Dependency::service(key);
-    let Some(service) = ctx.lookups.service(key) else { return false };
-    ctx.frontend.service = *service;
-    true
+    ctx.frontend.look_up(&mut ctx.lookups, key)
 }
 
 /// Looks up the packet's destination port among those published on `addr`.
@@ -72,7 +72,8 @@ pub(crate) fn balance<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<
     if !P::IS_XDP && ctx.frontend.has(service_flag::HOLDS) && ctx.headers.has_ports() && !ctx.headers.is_midstream() {
         return Err(DropReason::Asleep);
     }
-    let Some((index, slot)) = slot(ctx, ctx.frontend.service.ingress_slots()) else {
+    let no_slot = (!P::IS_XDP && ctx.frontend.has(service_flag::ENDED)).then_some((0, Slot::ZERO));
+    let Some((index, slot)) = slot(ctx, ctx.frontend.service.ingress_slots()).or(no_slot) else {
         return if is_host_connection(packet, ctx) { Ok(()) } else { Err(DropReason::NoBackend) };
     };
     // Lets the address escape, as in `PacketContext::call`.
@@ -92,7 +93,7 @@ pub(crate) fn balance<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<
         ctx.decision.flags |= flag::EVERY_TICK;
     }
     let is_current = selection.backend() == slot.current;
-    match send_to(packet, ctx, selection) {
+    match send_to(packet, ctx, selection, Endpoint::LOCAL) {
         // The service has other backends, but that of this connection is gone.
         Err(DropReason::NoBackend) if !is_current => Err(DropReason::UnknownFlow),
         other => other,
@@ -172,7 +173,8 @@ fn slot(ctx: &PacketContext, slots: SlotRange) -> Option<(u32, Slot)> {
 #[unsafe(no_mangle)]
 extern "C" fn select_backend(slot: u32) -> u32 {
     let Some(ctx) = PacketContext::current() else { return 0 };
-    select(&ctx.headers, &ctx.frontend, slot).0
+    let may_avoid = ctx.frontend.has(service_flag::ADAPTIVE) && ctx.headers.is_syn();
+    select(&ctx.headers, &ctx.frontend, if may_avoid { avoidance::avoid_backend(slot) } else { slot }).0
 }
 
 /// The backend that the connection got under the policy of its time, or else one by the current policy.
@@ -214,28 +216,87 @@ extern "C" fn backend_by_former_target() -> u32 {
     persistence::recorded_backend(headers, frontend, frontend.former_target(headers, &Mac::ZERO).to_ne_bytes())
 }
 
-/// A connection that the slot's current backend does not know may belong to the previous one.
+/// Hands a segment that `ctx.task` does not know to the next backend that may have its connection.
 #[inline(never)]
-pub(crate) fn try_previous_backend<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<(), DropReason> {
-    let Frontend { service, ingress, .. } = &ctx.frontend;
-    let slots = if ingress & state::LOCAL_INGRESS != 0 { service.ingress_slots() } else { service.cluster_slots() };
-    let (_, slot) = slot(ctx, slots).ok_or(DropReason::NoBackend)?;
-    // Only the current backend passes a packet on, so there is no loop.
-    if slot.current != ctx.task.backend || slot.previous == 0 {
-        return Err(DropReason::UnknownFlow);
-    }
-    // The ingress node has looked for the connection itself, and its rejection could not return through this node.
-    let previous_node = maps::backend(slot.previous).map_or(Endpoint::LOCAL, |backend| backend.node);
-    if previous_node != Endpoint::LOCAL && ctx.lookups.vtep(ctx.headers.ip.dst) == Some(previous_node) {
-        return Err(DropReason::UnknownFlow);
-    }
-    maps::count(Counter::HandedOn);
-    ctx.decision.set_transient();
-    send_to(packet, ctx, Selection::new(slot.previous, Basis::Slot))
+pub(crate) fn try_next_backend<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<(), DropReason> {
+    ctx.call(find_next_backend)?;
+    let relay = if P::IS_XDP { Endpoint::LOCAL } else { ctx.frontend.relay };
+    send_to(packet, ctx, Selection::new(ctx.task.backend, Basis::Slot), relay)
 }
 
+/// Writes it to `ctx.task.backend`. The order is the slot's current backend, its previous one, and the flow's second one.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn find_next_backend() -> u32 {
+    PacketContext::run(
+        #[inline(always)]
+        |ctx| {
+            let ingress_node = find_ingress_node(ctx);
+            let Frontend { service, ingress, .. } = &ctx.frontend;
+            let slots =
+                if ingress & state::LOCAL_INGRESS != 0 { service.ingress_slots() } else { service.cluster_slots() };
+            let (_, Slot { current, previous }) = slot(ctx, slots).ok_or(DropReason::NoBackend)?;
+            // The ingress node has looked for the connection itself, and its rejection could not return through this node.
+            let may_have_it =
+                |number| maps::backend(number).is_some_and(|it| it.node == Endpoint::LOCAL || it.node != ingress_node);
+            let asked = ctx.task.backend;
+            let mut next = if asked == current && may_have_it(previous) { previous } else { 0 };
+            if next == 0 && (asked == current || asked == previous) && ctx.frontend.has(service_flag::ADAPTIVE) {
+                next = Some(avoidance::other_backend(current, 0))
+                    .filter(|it| *it != previous && may_have_it(*it))
+                    .unwrap_or(0);
+                // Nodes whose slots differ could hand it round for ever.
+                ctx.decision.action.ops |= op::HOP;
+            }
+            if next == 0 {
+                ctx.decision.action.ops &= !op::HOP;
+                return Err(DropReason::UnknownFlow);
+            }
+            maps::count(Counter::HandedOn);
+            ctx.decision.set_transient();
+            ctx.task.backend = next;
+            Ok(())
+        },
+    )
+}
+
+/// The node at which the packet has entered the cluster. Notes how a rejection, and the packet itself, must travel for that.
 #[inline(always)]
-fn send_to<P: Packet>(packet: &P, ctx: &mut PacketContext, selection: Selection) -> Result<(), DropReason> {
+fn find_ingress_node(ctx: &mut PacketContext) -> u32 {
+    let PacketContext { headers, frontend, decision, lookups, .. } = ctx;
+    frontend.relay = Endpoint::LOCAL;
+    if frontend.ingress & state::LOCAL_INGRESS != 0 {
+        return Endpoint::LOCAL;
+    }
+    if frontend.is_published() {
+        // A floating address does not tell a third node where its replies must go.
+        if lookups.vtep(headers.ip.dst).is_none() {
+            frontend.relay = frontend.reply_route.node();
+        }
+        return frontend.reply_route.node();
+    }
+    let client = lookups.endpoint(headers.vni, headers.eth.src).map_or(Endpoint::LOCAL, |client| client.node);
+    if client != Endpoint::LOCAL {
+        decision.reject_node = client;
+    }
+    client
+}
+
+/// Forwards a segment of a client of this node, which [`try_next_backend`] has sent back for a task of a third node. None for any other.
+#[inline(never)]
+pub(crate) fn relay<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Option<Result<(), DropReason>> {
+    let PacketContext { headers, frontend, decision, lookups, .. } = ctx;
+    let node = lookups.endpoint(headers.vni, headers.eth.dst)?.node;
+    if node == Endpoint::LOCAL || !headers.is_midstream() || !maps::is_local(headers.ip.dst) {
+        return None;
+    }
+    decision.count_departure(Counter::Forwarded);
+    Some(vxlan::decide(packet, headers.ip.frame_len(), decision, frontend.tunnel_to(node), headers.vni))
+}
+
+/// A packet for a remote backend goes by way of the node `relay`, unless that is this one.
+#[inline(always)]
+fn send_to<P: Packet>(packet: &P, ctx: &mut PacketContext, selection: Selection, relay: u32) -> Result<(), DropReason> {
     ctx.next = Next::Apply;
     let backend = maps::backend(selection.backend()).ok_or(DropReason::NoBackend)?;
     if backend.node == Endpoint::LOCAL {
@@ -256,7 +317,8 @@ fn send_to<P: Packet>(packet: &P, ctx: &mut PacketContext, selection: Selection)
     if frontend.is_published() {
         decision.action.ops |= op::FROM_ROUTER;
     }
-    vxlan::decide(packet, headers.ip.frame_len(), decision, frontend.tunnel_to(backend.node), headers.vni)?;
+    let node = if relay == Endpoint::LOCAL { backend.node } else { relay };
+    vxlan::decide(packet, headers.ip.frame_len(), decision, frontend.tunnel_to(node), headers.vni)?;
     decision.count_departure(Counter::Forwarded);
     Ok(())
 }

@@ -91,8 +91,8 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selec
     Selection::new(slot, Basis::New)
 }
 
-/// Removes what an earlier connection from the same port has left, for a SYN that round robin or least connections sent to `backend`.
-/// After a change of policy, [`select`] would find it.
+/// Removes what an earlier connection from the same port has left, for a SYN that goes to `backend` without [`select`]. Its later
+/// segments would find that.
 #[inline(never)]
 pub(crate) fn remove_earlier(headers: &Headers, frontend: &Frontend, backend: u32) {
     if let Some((set, way)) = locate(headers, frontend)

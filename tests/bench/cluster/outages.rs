@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use harness::image;
+use harness::requests::{Requests, Server};
 use harness::weather::Fault;
 
 use super::client::{list, write};
-use super::requests::Requests;
 use super::side::{Side, until};
 use crate::Effort;
 
@@ -69,8 +69,7 @@ fn measure(side: &mut Side, case: Case) -> Result<Vec<usize>> {
     let leader = (0..MANAGERS).find(leads).context("nobody leads")?;
     let (victim, follower) = (if let Case::Leader(..) = case { leader } else { WORKER }, leader % 2 + 1);
     deploy(side, victim, follower)?;
-    let [db, web] =
-        ["db", "web"].map(|name| Requests { from: client, name, port: 7000, per_second: 10, duration: Duration::ZERO });
+    let [db, web] = ["db", "web"].map(|name| Requests::new(client, Server::Named(name, 7000), 10));
     until("both services answer", || Ok(db.are_answered()? && web.are_answered()?))?;
     let fail = || {
         let bed = side.bed();

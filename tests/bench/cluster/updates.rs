@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use harness::requests::{Requests, Server};
 use harness::{Netns, image};
 
-use super::requests::Requests;
 use super::side::{Side, until};
 use crate::Effort;
 
@@ -14,7 +14,7 @@ const REQUESTS: u32 = 10_000;
 const PER_SECOND: u32 = 150;
 /// Longer than a proxy keeps an outdated list.
 const AFTERMATH: Duration = Duration::from_secs(16);
-const BUSYBOX: &str = "--mount type=bind,src=/bin/busybox,dst=/bin/sh";
+const BUSYBOX: &str = "--mount type=bind,src=/bin/busybox,dst=/bin/sh,ro";
 /// nginx finishes its requests at SIGQUIT, and drops them at SIGTERM.
 const GRACEFUL: &str = "--stop-signal QUIT";
 const HEALTH_CHECK: &str = "--health-cmd 'nc 127.0.0.1 80 </dev/null' --health-interval 2s";
@@ -25,13 +25,17 @@ enum Case {
     Nginx,
     Abrupt,
     Slow,
+    PoolToGunicorn,
+    PoolToAbrupt,
 }
 
-const CASES: [(&str, Case); 4] = [
+const CASES: [(&str, Case); 6] = [
     ("behind Traefik with its defaults", Case::Traefik),
     ("behind nginx, which resolves `tasks.web` every 10 s", Case::Nginx),
     ("a server that needs 3 s, and exits at SIGTERM", Case::Abrupt),
     ("a server that starts in 20 s, without a health check", Case::Slow),
+    ("kept connections to gunicorn", Case::PoolToGunicorn),
+    ("kept connections to a server that exits at SIGTERM", Case::PoolToAbrupt),
 ];
 
 /// The table, in Markdown.
@@ -55,8 +59,9 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
 
 fn measure(side: &Side, client: &Netns, case: Case, order: &str) -> Result<String> {
     let name = deploy(side, case, order)?;
-    let duration = Duration::from_secs(if let Case::Abrupt = case { 4 } else { 0 });
-    let requests = Requests { from: client, name, port: 80, per_second: PER_SECOND, duration };
+    let mut requests = Requests::new(client, Server::Named(name, 80), PER_SECOND);
+    requests.timeout += Duration::from_secs(if let Case::Abrupt = case { 4 } else { 0 });
+    requests.has_pool = matches!(case, Case::PoolToGunicorn | Case::PoolToAbrupt);
     until("the service answers", || requests.are_answered())?;
     let update = || {
         let enough = Instant::now() + Duration::from_secs((REQUESTS / PER_SECOND + 1).into());
@@ -79,8 +84,10 @@ fn measure(side: &Side, client: &Netns, case: Case, order: &str) -> Result<Strin
 /// Creates `web` with two replicas, and returns the name that clients ask.
 fn deploy(side: &Side, case: Case, order: &str) -> Result<&'static str> {
     let web = |rest: &str| side.create("web", 2, &format!("--update-order {order} {BUSYBOX} {rest}"));
-    let proxy =
-        |rest: &str| side.create("proxy", 1, &format!("--constraint node.role==manager {rest}")).map(|()| "proxy");
+    let proxy = |rest: &str| {
+        side.create("proxy", 1, &format!("--constraint node.role==manager -p mode=host,published=80,target=80 {rest}"))
+            .map(|()| "proxy")
+    };
     match case {
         Case::Traefik => {
             let program = std::env::var("MESH_TRAEFIK").context("MESH_TRAEFIK names no static traefik")?;
@@ -95,6 +102,13 @@ fn deploy(side: &Side, case: Case, order: &str) -> Result<&'static str> {
         Case::Nginx => {
             web(&format!("{GRACEFUL} {HEALTH_CHECK} {IMAGE}"))?;
             proxy(&nginx(side, "resolver 127.0.0.11 valid=10s; set $web tasks.web; proxy_pass http://$web;")?)
+        }
+        Case::PoolToGunicorn => web(&gunicorn(side)?).map(|()| "web"),
+        // The answer takes 40 ms.
+        Case::PoolToAbrupt => {
+            let whoami = format!("--mount type=bind,src={},dst=/whoami,ro", image::static_whoami()?.display());
+            let server = "/whoami --port 80 --work-ms 40";
+            web(&format!("{whoami} --entrypoint /bin/sh {IMAGE} -c 'trap exit TERM; {server} & wait'")).map(|()| "web")
         }
         // The answer has about 140 bytes.
         Case::Abrupt => web(&format!("{HEALTH_CHECK} {}", nginx(side, "limit_rate 40; return 200;")?)).map(|()| "web"),
@@ -112,5 +126,22 @@ fn nginx(side: &Side, directives: &str) -> Result<String> {
         http {{ access_log off; server {{ listen 80; location / {{ {directives} }} }} }}"
     );
     std::fs::write(&file, config)?;
-    Ok(format!("--mount type=bind,src={},dst=/etc/nginx/nginx.conf {IMAGE}", file.display()))
+    Ok(format!("--mount type=bind,src={},dst=/etc/nginx/nginx.conf,ro {IMAGE}", file.display()))
+}
+
+/// The same for this machine's gunicorn, with an answer that takes 40 ms. Its default workers keep no connection, so it has threads.
+fn gunicorn(side: &Side) -> Result<String> {
+    const APP: &str = "import time
+def app(_, start):
+    time.sleep(0.04)
+    start('200 OK', [('Content-Length', '2')])
+    return [b'up']
+";
+    let folder = side.bed().folder(&format!("gunicorn{}", rand::random::<u32>()))?;
+    std::fs::write(folder.join("app.py"), APP)?;
+    let mounts = [("/usr", "/usr"), ("/usr/lib", "/lib"), (&folder.display().to_string(), "/app")]
+        .map(|(from, to)| format!("--mount type=bind,src={from},dst={to},ro"))
+        .join(" ");
+    let options = "--chdir /app --worker-tmp-dir /dev/shm --bind :80 --threads 16 app:app";
+    Ok(format!("{mounts} --entrypoint /usr/bin/gunicorn {IMAGE} {options}"))
 }

@@ -222,7 +222,7 @@ fn access(endpoints: &[Endpoint], rules: u32) -> Access {
     let workload = |(name, tasks): (String, _)| {
         let sources = ["a", "b", "far*", &name].map(str::to_owned).into();
         let rule = (rules != 0).then_some(AccessRule { sources, is_audit: false });
-        Workload { service: Some(name.clone()), name, network: "net".to_owned(), tasks, rule }
+        Workload { is_proxy: false, service: Some(name.clone()), name, network: "net".to_owned(), tasks, rule }
     };
     Access { workloads: tasks.into_iter().chain(more).map(workload).collect(), ..Access::default() }
 }

@@ -235,6 +235,8 @@ fn run_task(tx: &Tx, service: &Service, slot: u64, node: Option<NodeId>) -> Task
         container: node.map(|_| ContainerStatus {
             listeners: Vec::new(),
             awaits_ports: false,
+            http_ports: Vec::new(),
+            ejection: None,
             is_stateless: false,
             has_inheritable_volumes: false,
             anonymous_data: Vec::new(),

@@ -61,6 +61,7 @@ mod schedules;
 mod secrets_configs;
 mod service;
 mod shared_disk;
+mod sick_replicas;
 mod slots;
 mod standalone;
 mod standalone_lifecycle;

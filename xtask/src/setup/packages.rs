@@ -111,6 +111,7 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
                 "docker-registry",
             ),
             package("jq", "/usr/bin/jq", "the hooks for clouds read JSON"),
+            with_service(package("haproxy", "/usr/sbin/haproxy", "a benchmark compares with it"), "haproxy"),
             with_service(package("nginx-light", "/usr/sbin/nginx", "benchmarks and tests need a real server"), "nginx"),
             package(
                 "qemu-system-x86",

@@ -41,6 +41,7 @@ mod lost_tasks;
 mod managers;
 mod mtu;
 mod node_report;
+mod outliers;
 mod payloads;
 mod peers;
 mod planned_stop;
@@ -226,13 +227,12 @@ impl Agent {
         let session = session(&config, reporter.clone(), applied, messages, leader);
         let ((wanted, wants), ending) = (watch::channel(None), CancellationToken::new());
         let mut components = supervise(&config, session, driver, wants.clone(), &ending);
-        components.spawn(mtu::follow(host.clone(), links.subscribe(), wants.clone()));
         let (mut peers, eligibility, mut steps) =
             start_gossip(&config, wants, links.subscribe(), &mut components, &ending);
         let ending = ending.drop_guard();
         let (mut running, saver) =
             Running::begin(&config.state, config.node_addresses.port, config.snapshot.clone(), payloads);
-        let mut adoption = Adoption::new(worker.running_before());
+        let (mut adoption, mut upstreams) = (Adoption::new(worker.running_before()), desired::Upstreams::default());
         worker.follow(&running.assignments.tasks, false);
         let (mut links, mut names, mut inbox) = (links.subscribe(), TaskDns::new(&config), Vec::new());
         loop {
@@ -252,7 +252,8 @@ impl Agent {
             if let (true, Some(port)) = (is_adopted && peers.is_settled(), running.port) {
                 let (salt, own) = (announcement.borrow_and_update().salt, &config.node_addresses);
                 let stages = encryption::stages(&assignments, own.node, &steps.borrow_and_update());
-                let facts = NodeFacts { port, ..facts(own, salt, &running.keys, stages) };
+                let stale = upstreams.follow(&assignments, &gossip_state, tokio::time::Instant::now());
+                let facts = NodeFacts { port, stale, ..facts(own, salt, &running.keys, stages) };
                 let (now, omitted) = desired(&assignments, &facts, &linked, &gossip_state, running.version);
                 config.snapshot.put_desired(omitted, facts.stages);
                 config.snapshot.put_reach(&gossip_state, &assignments);
@@ -295,7 +296,7 @@ async fn shut_down(mut components: JoinSet<()>, mut saver: JoinSet<()>) {
     }
 }
 
-/// Starts the session, the data path driver, the load sampler and image garbage collection under the supervisor.
+/// Starts the session, the data path driver, the load sampler, the outlier detector and image garbage collection under the supervisor.
 fn supervise(
     config: &AgentConfig,
     session: Session,
@@ -319,6 +320,16 @@ fn supervise(
             .supervise("the load sampler", &stop, || done(load::sample(Arc::clone(&runtime), snapshot.clone())))
             .await;
     });
+    let (supervisor, stop, pins) = (config.supervisor.clone(), ending.clone(), config.datapath.pins.clone());
+    let snapshot = config.snapshot.clone();
+    running.spawn(async move {
+        let survey = || {
+            let assignments = &snapshot.read().assignments;
+            outliers::replicas(assignments, |service| !desired::is_rigid(assignments, service))
+        };
+        let follow = || done(outliers::follow(pins.clone(), survey, snapshot.doubts.clone()));
+        supervisor.supervise("the outlier detector", &stop, follow).await;
+    });
     let (supervisor, stop, runtime) = (config.supervisor.clone(), ending.clone(), Arc::clone(&config.runtime));
     running.spawn(async move {
         supervisor.supervise("the image garbage collector", &stop, || done(collect_images(Arc::clone(&runtime)))).await;
@@ -326,7 +337,7 @@ fn supervise(
     running
 }
 
-/// Starts the tunnel probes and the component for floating addresses, and returns the view of the peers, the input of that
+/// Starts the tunnel probes, the follower of MTUs and the component for floating addresses, and returns the view of the peers, the input of that
 /// component, and the steps towards encryption that the probes have led to.
 fn start_gossip(
     config: &AgentConfig,
@@ -353,7 +364,15 @@ fn start_gossip(
     let file = config.state.with_file_name(tunnels::FILE);
     let (found, pins) = (watch::Sender::new(tunnels::load(&file)), config.datapath.pins.clone());
     config.snapshot.put_tunnels(found.borrow().clone());
-    let peers = Peers::new(own, config.gossip.clone(), config.draining.clone(), broadcaster, found.subscribe());
+    let peers = Peers::new(
+        own,
+        config.gossip.clone(),
+        config.draining.clone(),
+        broadcaster,
+        found.subscribe(),
+        config.snapshot.clone(),
+    );
+    components.spawn(mtu::follow(config.node_addresses.host.clone(), links.clone(), wants.clone()));
     components.spawn(lost_tasks::follow(pins.clone(), peers.endangered.subscribe(), links));
     let steps_file = config.state.with_file_name(encryption::FILE);
     let (steps, taken) = watch::channel(encryption::load(&steps_file));
@@ -460,7 +479,19 @@ fn facts(
     // The default is harmless: veths do not use the port, and the data path waits for the real one.
     let port = port.unwrap_or(DATA_PATH_PORT);
     let esp = EspConfig { secrets: esp_secrets(keys), ..esp };
-    NodeFacts { node, vtep, host, firewall, port, reserved_ports, masquerade_ports, salt, esp, stages }
+    NodeFacts {
+        node,
+        vtep,
+        host,
+        firewall,
+        port,
+        reserved_ports,
+        masquerade_ports,
+        salt,
+        esp,
+        stages,
+        stale: desired::StaleAddresses::new(),
+    }
 }
 
 /// The secrets of encrypted networks, oldest first.

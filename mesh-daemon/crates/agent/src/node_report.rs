@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 /// Stopped tasks that fit into a report. A node with more reports that it is draining.
-const MAX_STOPPED: usize = 36;
+const MAX_STOPPED: usize = 35;
 /// Services with ports in host mode that fit into it. Those with higher ports move no address.
 const MAX_HOST_PORTS: usize = 6;
 /// How long a stopped task stays in the report after this node's assignments have dropped it. When a manager returns, its
@@ -45,6 +45,12 @@ pub(super) struct NodeReport {
     pub(super) tunnels: TunnelState,
     /// The lowest port in host mode of each service that serves on it, if it has offers.
     host_ports: Vec<[u8; 2]>,
+    /// Its tasks that are [doubted](super::outliers), as far as `stopped` leaves room.
+    doubted: Vec<[u8; 4]>,
+    /// How many at the start of `doubted` are sick.
+    sick: u8,
+    /// Always set, except by version 0.4.
+    pub(super) substitutes: bool,
 }
 
 /// What a node says of its [tunnels](super::tunnels).
@@ -98,8 +104,13 @@ impl NodeReport {
         self.host_ports.iter().copied().map(u16::from_be_bytes).collect()
     }
 
-    pub(super) fn has_stopped_tasks(&self) -> bool {
-        !self.stopped.is_empty()
+    pub(super) fn names_tasks(&self) -> bool {
+        !self.stopped.is_empty() || !self.doubted.is_empty()
+    }
+
+    /// Whether a doubted task is sick; None for any other.
+    pub(super) fn is_sick(&self, task: TaskId) -> Option<bool> {
+        self.doubted.iter().position(|key| *key == key_of(task)).map(|at| at < self.sick.into())
     }
 
     pub(super) fn is_stopped(&self, task: TaskId) -> bool {
@@ -125,6 +136,8 @@ pub(super) struct LocalBackends {
     pub(super) stopped: BTreeSet<TaskId>,
     /// Those of `stopped` that are unhealthy, and have yet to exit.
     pub(super) unhealthy: BTreeSet<TaskId>,
+    /// Those of `serving` that are sick, and those that are suspect.
+    pub(super) doubted: [BTreeSet<TaskId>; 2],
 }
 
 #[derive(Default)]
@@ -138,7 +151,7 @@ struct Parts {
 }
 
 impl Parts {
-    fn put_tasks(&mut self, LocalBackends { serving, stopped, unhealthy }: &LocalBackends, now: Instant) {
+    fn put_tasks(&mut self, LocalBackends { serving, stopped, unhealthy, doubted }: &LocalBackends, now: Instant) {
         self.reported.retain(|task, at| !serving.contains(task) && now - *at < ENDED_MEMORY);
         self.reported.extend(stopped.iter().map(|task| (*task, now)));
         let ended = self.reported.keys().filter(|task| !stopped.contains(task));
@@ -146,6 +159,11 @@ impl Parts {
         listed.sort_unstable_by_key(|task| (!unhealthy.contains(task), *task));
         self.next.unhealthy = listed.iter().map(|task| u8::from(unhealthy.contains(task))).sum();
         self.next.stopped = listed.into_iter().map(key_of).collect();
+        // Without its suspects, the list could eject the tasks of an overloaded service.
+        let ([sick, suspects], room) = (doubted, MAX_STOPPED - self.next.stopped.len());
+        let sick = Vec::from_iter(sick.iter().take(if sick.len() + suspects.len() <= room { room } else { 0 }));
+        self.next.sick = sick.len() as u8;
+        self.next.doubted = sick.into_iter().chain(suspects).take(room).copied().map(key_of).collect();
     }
 }
 
@@ -156,7 +174,7 @@ impl Broadcaster {
 
     pub(super) fn put_tasks(&self, backends: &LocalBackends, is_draining: bool, tunnels: TunnelState) {
         self.change(|parts| {
-            parts.next.tunnels = tunnels;
+            (parts.next.tunnels, parts.next.substitutes) = (tunnels, true);
             parts.put_tasks(backends, Instant::now());
             (parts.next.is_draining, parts.has_tasks) = (is_draining || backends.stopped.len() > MAX_STOPPED, true);
         });
@@ -203,8 +221,8 @@ fn the_longest_report_fits_into_the_metadata() {
 fn a_report_of_an_older_or_newer_version_is_read() {
     let report =
         NodeReport { generation: 7, grace: 60, is_draining: true, is_unmanaged: true, ..NodeReport::default() };
-    assert_eq!(postcard::to_allocvec(&report).unwrap(), [7, 60, 0, 1, 0, 1, 0, 0, 0]);
-    assert_eq!(NodeReport::decode(&[7, 60, 0, 1, 0, 1, 0, 0, 0, 9, 9]), Some(report.clone()));
+    assert_eq!(postcard::to_allocvec(&report).unwrap(), [7, 60, 0, 1, 0, 1, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(NodeReport::decode(&[7, 60, 0, 1, 0, 1, 0, 0, 0, 0, 0, 0, 9, 9]), Some(report.clone()));
     assert_eq!(NodeReport::decode(&[7, 60, 0, 1]), Some(NodeReport { is_unmanaged: false, ..report }));
     assert_eq!(NodeReport::decode(&[]), None);
 }
@@ -217,7 +235,7 @@ fn a_stopped_task_stays_in_the_report_for_peers_with_older_assignments() {
     parts.put_tasks(&LocalBackends { serving: [restarted].into(), ..LocalBackends::default() }, now + ENDED_MEMORY / 2);
     assert_eq!([lost, restarted].map(|task| parts.next.is_stopped(task)), [true, false]);
     parts.put_tasks(&LocalBackends::default(), now + ENDED_MEMORY);
-    assert!(!parts.next.has_stopped_tasks());
+    assert!(!parts.next.names_tasks());
 }
 
 #[test]

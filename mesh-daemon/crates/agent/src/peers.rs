@@ -14,8 +14,10 @@ use tokio::time::{Instant, sleep_until};
 use super::desired::GossipState;
 use super::lost_tasks::{self, Endangered};
 use super::node_report::{Broadcaster, LocalBackends, NodeReport, TunnelState};
+use super::outliers::{Doubt, Doubts};
 use super::set_if_changed;
 use super::silent_hosts::SilentHosts;
+use super::snapshot::AgentSnapshot;
 use super::task_network::{Readiness, TaskNetwork};
 use super::tunnels::{Targets, Tunnels};
 
@@ -48,6 +50,8 @@ pub(super) struct Peers {
     pub(super) endangered: watch::Sender<Endangered>,
     pub(super) targets: watch::Sender<Targets>,
     tunnels: watch::Receiver<Tunnels>,
+    doubts: watch::Receiver<Doubts>,
+    snapshot: AgentSnapshot,
     /// The time of the last pass.
     followed_at: Instant,
 }
@@ -59,6 +63,7 @@ impl Peers {
         draining: watch::Receiver<bool>,
         broadcaster: Broadcaster,
         tunnels: watch::Receiver<Tunnels>,
+        snapshot: AgentSnapshot,
     ) -> Self {
         let (members, started_at) = (gossip.members(), Instant::now());
         Self {
@@ -77,6 +82,8 @@ impl Peers {
             endangered: watch::Sender::default(),
             targets: watch::Sender::default(),
             tunnels,
+            doubts: snapshot.doubts.subscribe(),
+            snapshot,
             followed_at: started_at,
         }
     }
@@ -138,7 +145,7 @@ impl Peers {
 
     /// Broadcasts the local tasks that are assigned as backends and do not serve. Adds those to `state` that the local data path must not use.
     pub(super) fn report(
-        &self,
+        &mut self,
         assignments: &Assignments,
         links: &BTreeMap<TaskId, TaskNetwork>,
         state: &mut GossipState,
@@ -159,7 +166,10 @@ impl Peers {
         let backends = assignments.backends.values().filter(serves).map(|backend| backend.id);
         let (stopped, serving): (BTreeSet<_>, _) = backends.partition(|task| is_below(task, Readiness::Linked));
         let unhealthy = stopped.iter().copied().filter(is_unhealthy).collect();
-        let local = LocalBackends { serving, stopped, unhealthy };
+        let doubts = self.doubts.borrow_and_update().clone();
+        let doubted = doubts.keys().filter(|task| serving.contains(*task));
+        let (suspects, sick) = doubted.partition(|task| doubts.get(*task) == Some(&Doubt::Suspect));
+        let local = LocalBackends { serving, stopped, unhealthy, doubted: [sick, suspects] };
         self.broadcaster.put_tasks(
             &local,
             *self.draining.borrow(),
@@ -167,6 +177,13 @@ impl Peers {
         );
         state.stopped.extend(local.stopped.iter().filter(|task| is_below(task, Readiness::Listening)));
         state.unhealthy.extend(local.unhealthy);
+        let [sick, suspects] = local.doubted;
+        state.sick.extend(sick);
+        state.suspects.extend(suspects);
+        let ailment =
+            |task| if let Some(Doubt::Sick(ailment)) = doubts.get(&task) { Some((task, *ailment)) } else { None };
+        set_if_changed(&self.snapshot.ejected, state.ejected(assignments).into_iter().filter_map(ailment).collect());
+        self.snapshot.put_lacks_substitution(state.lacks_substitution);
     }
 
     /// Waits until [`Self::follow`] may give another result.
@@ -178,6 +195,7 @@ impl Peers {
             Ok(()) = self.members.changed() => {}
             Ok(()) = self.draining.changed() => {}
             Ok(()) = self.tunnels.changed() => {}
+            Ok(()) = self.doubts.changed() => {}
             () = sleep_until(due.unwrap_or(self.followed_at)), if due.is_some() => {}
             () = self.silent_hosts.changed() => {}
         }
@@ -213,12 +231,15 @@ fn gossip_state(members: &Members, assignments: &Assignments) -> GossipState {
         state.dead.extend((member.liveness == Liveness::Down).then_some(node));
         state.draining.extend(report.is_draining.then_some(node));
         state.indirect.extend(member.is_indirect.then_some(node));
-        reports.extend(report.has_stopped_tasks().then_some((node, report)));
+        state.lacks_substitution |= has_reported(member) && !report.substitutes;
+        reports.extend(report.names_tasks().then_some((node, report)));
     }
     for Backend { id, node, .. } in assignments.backends.values() {
         let Some(report) = reports.get(node) else { continue };
         state.stopped.extend(report.is_stopped(*id).then_some(id));
         state.unhealthy.extend(report.is_unhealthy(*id).then_some(id));
+        state.sick.extend((report.is_sick(*id) == Some(true)).then_some(id));
+        state.suspects.extend((report.is_sick(*id) == Some(false)).then_some(id));
     }
     state
 }

@@ -37,8 +37,10 @@ pub(super) enum Cover {
 /// A stopping task at one moment.
 pub(super) struct Usage {
     pub(super) cover: Cover,
-    /// The time since a task of another service last dialled its own address.
+    /// The time since a task of another service last dialled its own address, and would not reach another task there.
     pub(super) dialled_ago: Option<Duration>,
+    /// Whether it has been dialled only by proxies, which now reach other tasks at its address.
+    pub(super) is_substituted: bool,
     pub(super) connections: Vec<Accepted>,
 }
 
@@ -67,6 +69,8 @@ pub(super) struct PlannedStop {
     discovery: [Duration; 2],
     /// Whether its labels say that a proxy lists it. The first visitor in a while often comes right after a deployment.
     is_listed: bool,
+    /// Whether its owner has asked for the time of discovery.
+    always_waits: bool,
     grace: Duration,
     /// Whether no process handles the signal. Any other program knows better when a connection may end.
     pub(super) is_abrupt: bool,
@@ -78,8 +82,15 @@ impl PlannedStop {
     pub(super) fn new(labels: &Labels, grace: Duration) -> Self {
         let is = |key: &str, word: &str| labels.get(key).is_some_and(|value| value.eq_ignore_ascii_case(word));
         let uses_vip = is("traefik.swarm.lbswarm", "true") || is("traefik.docker.lbswarm", "true");
-        let is_listed = labels.contains_key(DISCOVERY_LABEL) || is_behind_traefik(labels) && !uses_vip;
-        Self { discovery: discovery_time(labels), is_listed, grace, is_abrupt: false, finishes_since: Duration::ZERO }
+        let (is_listed, always_waits) = (is_behind_traefik(labels) && !uses_vip, labels.contains_key(DISCOVERY_LABEL));
+        Self {
+            discovery: discovery_time(labels),
+            is_listed,
+            always_waits,
+            grace,
+            is_abrupt: false,
+            finishes_since: Duration::ZERO,
+        }
     }
 
     /// `now` counts from when the task left the lists. None: the signal is due.
@@ -88,9 +99,8 @@ impl PlannedStop {
         let is_dialled = |ago: Duration| {
             now < least && (ago < DIAL_MEMORY || !usage.connections.is_empty()) || now < longest && ago < QUIET_TIMEOUT
         };
-        if usage.cover == Cover::OtherTasks
-            && (self.is_listed && now < least || usage.dialled_ago.is_some_and(is_dialled))
-        {
+        let is_listed = self.always_waits || self.is_listed && !usage.is_substituted;
+        if usage.cover == Cover::OtherTasks && (is_listed && now < least || usage.dialled_ago.is_some_and(is_dialled)) {
             self.finishes_since = now;
             return Some(Wait::Discovery(longest));
         }
@@ -151,6 +161,7 @@ mod tests {
         let usage = |at| Usage {
             cover,
             dialled_ago: dials(at).map(Duration::from_secs),
+            is_substituted: false,
             connections: Vec::from_iter(connection(at).map(accepted)),
         };
         (0..).find(|at| stop.wait(&usage(*at), Duration::from_secs(*at)).is_none()).unwrap()
@@ -158,13 +169,14 @@ mod tests {
 
     #[test]
     fn a_task_that_a_proxy_lists_waits_even_if_nobody_has_dialled_it() {
-        let idle = Usage { cover: Cover::OtherTasks, dialled_ago: None, connections: Vec::new() };
-        for (key, value, expected) in [
-            ("traefik.enable", "true", 20),
-            ("traefik.enable", "false", 0),
-            ("traefik.swarm.lbswarm", "true", 0),
-            (DISCOVERY_LABEL, "50", 50),
+        for (key, value, is_substituted, expected) in [
+            ("traefik.enable", "true", false, 20),
+            ("traefik.enable", "true", true, 0),
+            ("traefik.enable", "false", false, 0),
+            ("traefik.swarm.lbswarm", "true", false, 0),
+            (DISCOVERY_LABEL, "50", true, 50),
         ] {
+            let idle = Usage { cover: Cover::OtherTasks, dialled_ago: None, is_substituted, connections: Vec::new() };
             let mut stop = PlannedStop::new(&[(key.to_owned(), value.to_owned())].into(), Duration::ZERO);
             assert_eq!((0..).find(|at| stop.wait(&idle, Duration::from_secs(*at)).is_none()), Some(expected), "{key}");
         }

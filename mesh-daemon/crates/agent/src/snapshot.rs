@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 
 use mesh_datapath::pair_history::PairHistory;
 use mesh_dns::{Counters, Resolver, View};
+use mesh_model::ailment::Ailment;
 use mesh_model::assignment::{Assignments, PeerNode};
 use mesh_model::autoscale::LoadReport;
 use mesh_model::firewall::RuleSets;
@@ -21,6 +22,7 @@ use tokio::time::{Duration, Instant};
 use super::address_status::AddressStatus;
 use super::desired::{self, Omitted};
 use super::encryption::Stages;
+use super::outliers::Doubts;
 use super::reach::Unreachable;
 use super::tunnels::Tunnels;
 
@@ -48,6 +50,10 @@ pub struct AgentSnapshot {
     pub signal_by: watch::Sender<Option<Instant>>,
     /// The next load report. Only the session waits for it.
     pub(super) load: watch::Sender<LoadReport>,
+    /// The local tasks that are suspect or sick.
+    pub(super) doubts: watch::Sender<Doubts>,
+    /// Those of them that get no new clients.
+    pub(super) ejected: watch::Sender<BTreeMap<TaskId, Ailment>>,
 }
 
 #[derive(Default)]
@@ -79,6 +85,8 @@ pub(super) struct AgentStatus {
     /// Whether all tasks behind published ports are on dead nodes.
     is_stranded: bool,
     pub(super) tunnels: Tunnels,
+    /// See [`desired::GossipState::lacks_substitution`].
+    pub(super) lacks_substitution: bool,
     /// The nodes with which this one should encrypt, and how far it does.
     pub(super) stages: Stages,
     /// The tasks of services that have ended and still have a runner.
@@ -287,6 +295,10 @@ impl AgentSnapshot {
         self.set(|status| &mut status.addresses, addresses);
     }
 
+    pub(super) fn put_lacks_substitution(&self, lacks: bool) {
+        self.set(|status| &mut status.lacks_substitution, lacks);
+    }
+
     pub(super) fn put_tunnels(&self, tunnels: Tunnels) {
         self.set(|status| &mut status.tunnels, tunnels);
     }
@@ -364,6 +376,20 @@ impl AgentSnapshot {
     #[must_use]
     pub fn local_task(&self, task: TaskId) -> Option<Task> {
         self.read().assignments.tasks.get(&task).map(|assigned| assigned.task.clone())
+    }
+
+    /// The running tasks of services on this node, each with the name of its service and the reason for which it is ejected.
+    #[must_use]
+    pub fn replicas(&self) -> Vec<(Task, String, Option<Ailment>)> {
+        let ejected = self.ejected.borrow().clone();
+        let assignments = &self.read().assignments;
+        let running =
+            assignments.tasks.values().map(|it| &it.task).filter(|task| task.status.state == TaskState::Running);
+        let replica = |task: &Task| {
+            let service = assignments.services.get(&task.service_id?)?;
+            Some((task.clone(), service.name.clone(), ejected.get(&task.id).copied()))
+        };
+        running.filter_map(replica).collect()
     }
 
     /// The name of a network.
@@ -455,6 +481,8 @@ impl AgentSnapshot {
         *self.unreachable.lock() = Unreachable::default();
         self.views.lock().clear();
         self.load.send_replace(LoadReport::default());
+        self.doubts.send_replace(Doubts::new());
+        self.ejected.send_replace(BTreeMap::new());
         self.write(|status| {
             let AgentStatus { mut assignments, publishing, linked, map_usage, path_mtu, .. } = std::mem::take(status);
             // The next agent may belong to another swarm.

@@ -345,6 +345,7 @@ fn a_drain_waits_while_the_only_other_task_of_a_service_is_starting() {
         host_names: Vec::new(),
         guard: None,
         listeners: Vec::new(),
+        http_ports: Vec::new(),
         awaits_ports: false,
     };
     for (others_starting, waits) in [(&[][..], false), (&[true], true), (&[false], false), (&[true, false], false)] {

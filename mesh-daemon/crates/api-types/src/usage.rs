@@ -13,6 +13,16 @@ wire! {
     Load {
         cpu_ns "CPUNanoseconds": u64,
         memory_bytes "MemoryBytes": u64,
+        clients "Clients"?: Option<Clients>,
+        ejection "Ejection"?: String,
+    }
+    /// The TCP connections that a task has had. One is answered by its first byte, or its end, and in flight until then.
+    Clients {
+        connections "Connections": u64,
+        in_flight "InFlight": u64,
+        refusals "Refusals": u64,
+        answers "Answers": u64,
+        waited_us "WaitedMicroseconds": u64,
     }
     /// The counters of one service.
     ServiceUsage {

@@ -232,6 +232,24 @@ pub trait Diagnostics: Send + Sync + 'static {
 
     /// This node's data path counters; empty if no data path is loaded.
     fn counts(&self) -> ApiFuture<'_, crate::metrics::Counts>;
+
+    /// The running tasks of services on this node, as the agent and the data path know them.
+    fn replicas(&self) -> ApiFuture<'_, Vec<Replica>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+}
+
+/// A running task of a service on this node.
+#[derive(Clone, Debug)]
+pub struct Replica {
+    /// Its id.
+    pub id: mesh_model::id::TaskId,
+    /// The name of its service.
+    pub service: String,
+    /// Its own name.
+    pub name: String,
+    /// Its clients, and why it is ejected.
+    pub load: types::Load,
 }
 
 /// This node's swarm membership.

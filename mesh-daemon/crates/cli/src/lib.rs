@@ -36,6 +36,7 @@ mod payload;
 mod ports;
 mod push;
 mod registry;
+mod replica_load;
 mod service;
 mod shlex;
 mod stack;
@@ -45,6 +46,7 @@ pub mod table;
 mod task;
 mod terminal;
 mod top;
+mod top_replicas;
 mod units;
 mod volume;
 mod volume_move;
@@ -144,7 +146,7 @@ enum Command<D: Subcommand> {
     Logs(service::logs::Args),
     /// Execute a command in a running container.
     Exec(exec::Args),
-    /// Display a live stream of services, their tasks and traffic rates.
+    /// Display a live stream of services and their traffic rates, or of the replicas of one.
     Top(top::Args),
     /// Show who talks to whom: connections, refusals and drops.
     Flows(flows::Args),

@@ -11,10 +11,13 @@ use super::client::{Client, filters};
 use super::columns::{Listing, json as print};
 use super::service;
 use super::table::{Output, to_stdout};
+use super::top_replicas::Replicas;
 use crate::types;
 
 #[derive(clap::Args)]
 pub(super) struct Args {
+    /// Show the replicas of this service: their connections, the time to the first byte of an answer, CPU and memory.
+    service: Option<String>,
     /// Sampling interval for rates, in milliseconds.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(100..=60_000))]
     interval_ms: u64,
@@ -30,20 +33,32 @@ pub(super) struct Args {
 const CLEAR: &str = "\x1b[H\x1b[J";
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
-    let live = !args.once && args.output == Output::Table && std::io::stdout().is_terminal();
+    if let Some(name) = &args.service {
+        let mut replicas = Replicas::of(client, name)?;
+        return repeat(args, || replicas.next());
+    }
     let mut before = Sample::take(client)?;
-    loop {
-        std::thread::sleep(Duration::from_millis(args.interval_ms));
+    repeat(args, || {
         let now = Sample::take(client)?;
         let rows = rows(client, &now.since(&before))?;
         before = now;
+        Ok((table(&rows), rows.iter().map(Row::json).collect()))
+    })
+}
+
+/// Prints what `next` measures after each interval, as a table or as JSON.
+fn repeat(args: &Args, mut next: impl FnMut() -> Result<(Listing, serde_json::Value)>) -> Result<()> {
+    let live = !args.once && args.output == Output::Table && std::io::stdout().is_terminal();
+    loop {
+        std::thread::sleep(Duration::from_millis(args.interval_ms));
+        let (table, json) = next()?;
         match args.output {
-            Output::Json => print(&rows.iter().map(Row::json).collect::<Vec<_>>())?,
+            Output::Json => print(&json)?,
             Output::Table => {
                 if live {
                     to_stdout(|out| Ok(write!(out, "{CLEAR}")?))?;
                 }
-                table(&rows).print()?;
+                table.print()?;
             }
         }
         if !live {

@@ -57,6 +57,7 @@ pub mod reconcile;
 pub mod render;
 mod reserved;
 pub mod reset_guard;
+pub mod responses;
 pub mod routes;
 pub mod sightings;
 pub mod sizes;

@@ -56,6 +56,10 @@ pub const PROBE: &str = "PROBE";
 pub const ECHOES: &str = "ECHOES";
 /// When each task was last dialled at its own address.
 pub const DIALLED: &str = "DIALLED";
+/// How tasks answer their clients.
+pub const RESPONSES: &str = "RESPONSES";
+/// The connections that wait for an answer.
+pub const UNANSWERED: &str = "UNANSWERED";
 /// The contexts of tunnel TSO, by direction.
 pub const TSO_CONTEXTS: [&str; 2] = ["TSO_SENDERS", "TSO_RECEIVERS"];
 /// The nodes that have missed a trial of tunnel TSO.
@@ -83,8 +87,22 @@ pub const CACHE_VERSIONS_SECTION: &str = ".data.versions";
 /// The rate of new flows per CPU. Not pinned.
 pub const NEW_FLOW_RATE: &str = "NEW_FLOW_RATE";
 /// Pinned maps that cannot be dumped.
-const NOT_DUMPED: [&str; 12] =
-    [GENERATION, WATCH, EVENTS, CAPTURED, CALLS, DATAGRAMS, GATE, VERDICTS, PROBE, ECHOES, DIALLED, TSO_BLOCKED];
+const NOT_DUMPED: [&str; 14] = [
+    GENERATION,
+    WATCH,
+    EVENTS,
+    CAPTURED,
+    CALLS,
+    DATAGRAMS,
+    GATE,
+    VERDICTS,
+    PROBE,
+    ECHOES,
+    DIALLED,
+    RESPONSES,
+    UNANSWERED,
+    TSO_BLOCKED,
+];
 
 /// A map that could not be used.
 #[derive(Debug, thiserror::Error)]

@@ -62,7 +62,7 @@ impl Reserved {
 }
 
 fn desired_ports(tables: &Tables) -> BTreeSet<u16> {
-    let published = tables.services.keys().map(|key| u16::from_be_bytes(key.port)).filter(|port| *port != 0);
+    let published = tables.services.keys().filter(|key| key.is_published()).map(|key| u16::from_be_bytes(key.port));
     let snat = tables.config.get(&0).map(|config| PortRange {
         first: config.snat_port_first,
         last: config.snat_port_first.saturating_add(config.ports.saturating_sub(1)),

@@ -11,12 +11,12 @@ use etherparse::{IpNumber, PacketBuilder};
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::header::{VxlanHeader, ether_type, proto};
 use mesh_common::tso::Backoff;
-use nix::time::{ClockId, clock_gettime};
 use socket2::Socket;
 
 use super::Pins;
 use super::maps::{self, DIALLED, ECHOES, TSO_BLOCKED};
 use super::observability::dissect::ip;
+use super::responses::uptime;
 use super::sockets::packet_socket;
 use super::subnet::addr;
 
@@ -25,17 +25,17 @@ pub use mesh_common::node::echo;
 /// That of the outer header of an encrypted probe.
 const TTL: u8 = 64;
 
-/// How long ago a task of another service last dialled one of these links by its own address.
+/// How long ago a task of another service last dialled one of these links by its own address, apart from the connections of proxies.
 pub fn dialled_ago(pins: &Pins, links: impl Iterator<Item = Mac>) -> Option<Duration> {
     let map: HashMap<MapData, [u8; 6], u32> = maps::open(pins, DIALLED).ok()?.try_into().ok()?;
     let last = links.filter_map(|link| map.get(&link.bytes, 0).ok()).max()?;
-    Some(Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC).ok()?).saturating_sub(Duration::from_secs(last.into())))
+    Some(uptime().saturating_sub(Duration::from_secs(last.into())))
 }
 
 /// The nodes that have missed three trials of tunnel TSO in a row, the last within this time.
 pub fn blocked_within(pins: &Pins, time: Duration) -> Option<Vec<IpAddr>> {
     let map: HashMap<MapData, Addr, Backoff> = maps::open(pins, TSO_BLOCKED).ok()?.try_into().ok()?;
-    let since = Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC).ok()?).saturating_sub(time).as_secs();
+    let since = uptime().saturating_sub(time).as_secs();
     let recent = map.iter().map_while(Result::ok).filter(|(_, it)| u64::from(it.since) >= since && it.seconds >= 4);
     Some(recent.map(|(vtep, _)| ip(vtep)).collect())
 }

@@ -9,7 +9,7 @@ use mesh_common::flow::{FlowSet, WAYS};
 use mesh_common::{cache, limits};
 
 use super::Pins;
-use super::maps::{FLOWS, LOST_PORTS, PATH_MTUS, VERDICTS};
+use super::maps::{FLOWS, LOST_PORTS, PATH_MTUS, RESPONSES, VERDICTS};
 use super::tables::{Extents, GROWING};
 
 /// A map starts at this fraction of its limit.
@@ -108,6 +108,7 @@ impl Sizes {
             ("FLOW_CACHE4", self.cache_sets),
             ("FLOW_CACHE6", cache(limits::FLOW_CACHE6 / cache::WAYS)),
             ("FLOW_ACTIONS", cache(limits::FLOW_ACTIONS)),
+            (RESPONSES, cache(limits::RESPONSES)),
             (VERDICTS, cache(limits::VERDICTS)),
         ])
     }

@@ -146,6 +146,9 @@ pub struct Backend {
     /// Its [listeners](super::task::ContainerStatus::listeners).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub listeners: Vec<u16>,
+    /// Its [HTTP ports](super::task::ContainerStatus::http_ports).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub http_ports: Vec<u16>,
     /// Whether it is non-serving only because it [has ports to open](super::task::ContainerStatus::awaits_ports). It has its names.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_ports: bool,
@@ -167,6 +170,7 @@ impl Backend {
             host_names: Vec::new(),
             guard: None,
             listeners: Vec::new(),
+            http_ports: Vec::new(),
             awaits_ports: false,
         }
     }

@@ -50,6 +50,7 @@
 //!   demoted.
 //! - A worker that leaves stays listed as down. `node rm` needs `--force` for a node that is not down.
 
+pub mod ailment;
 pub mod assignment;
 pub mod autoscale;
 pub mod base36;

@@ -57,7 +57,8 @@ pub fn lost_entries<'a>(label: &str, old: &'a str, new: &'a str) -> impl Iterato
 pub const BALANCING_LABEL: &str = "mesh.balancing";
 
 /// The values of [`BALANCING_LABEL`].
-pub const BALANCINGS: &[&str] = &["maglev", "round-robin", "least-connections", "client", "client-ip", "prefer-local"];
+pub const BALANCINGS: &[&str] =
+    &["adaptive", "maglev", "round-robin", "least-connections", "client", "client-ip", "prefer-local"];
 
 /// Service label for the session affinity timeout, in seconds.
 pub const AFFINITY_LABEL: &str = "mesh.affinity-seconds";

@@ -419,6 +419,7 @@ impl TaskStatus {
         self.notice.iter_mut().for_each(|notice| cut(notice, MAX_WORD));
         self.container.iter_mut().for_each(|container| cut(&mut container.container_id, MAX_WORD));
         self.container.iter_mut().for_each(|container| container.listeners.truncate(MAX_LISTENERS));
+        self.container.iter_mut().for_each(|container| container.http_ports.truncate(MAX_LISTENERS));
         self.container.iter_mut().for_each(|container| cut_contents(&mut container.contents));
         self.ports.iter_mut().for_each(|port| cut(&mut port.name, MAX_WORD));
     }
@@ -461,6 +462,12 @@ pub struct ContainerStatus {
     /// Whether it has started, and only has to open such ports.
     #[serde(skip_serializing_if = "is_default")]
     pub awaits_ports: bool,
+    /// The ports at which another task may answer a proxy in its place: it speaks HTTP there, and has no data of its own.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub http_ports: Vec<u16>,
+    /// Why it is ejected from load balancing, while it is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ejection: Option<super::ailment::Ailment>,
 }
 
 /// An allocated network attachment.

@@ -441,6 +441,14 @@ impl api::Diagnostics for ApiBackend {
         problems.chain(self.context.snapshot.disconnected_warning()).chain(self.context.snapshot.omitted()).collect()
     }
 
+    fn replicas(&self) -> ApiFuture<'_, Vec<api::Replica>> {
+        let (pins, snapshot) = (self.context.datapath.pins.clone(), self.context.snapshot.clone());
+        Box::pin(async move {
+            let read = tokio::task::spawn_blocking(move || usage::replicas(&pins, &snapshot)).await;
+            read.map_err(|error| Error::internal(format!("read the answers of tasks: {error}")))
+        })
+    }
+
     fn counts(&self) -> ApiFuture<'_, Counts> {
         let (pins, snapshot, now) = (self.context.datapath.pins.clone(), self.context.snapshot.clone(), self.now());
         Box::pin(async move {

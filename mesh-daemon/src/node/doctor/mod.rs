@@ -485,7 +485,7 @@ async fn bridged_card(uplink: &str) -> Option<String> {
 async fn unbound(pins: Pins) -> Option<Finding> {
     let tables = tokio::task::spawn_blocking(move || Maps::open(&pins)?.tables());
     let tables = tokio::time::timeout(CALL_TIMEOUT, tables).await.ok()?.ok()?.ok()?;
-    let ports = || tables.services.keys().filter(|key| key.proto != 0);
+    let ports = || tables.services.keys().filter(|key| key.is_published());
     let dialled: BTreeSet<_> = ports().filter(|key| key.vni == 0).map(|key| key.port).collect();
     let port = u16::from_be_bytes(ports().find(|key| !dialled.contains(&key.port))?.port);
     let fix =

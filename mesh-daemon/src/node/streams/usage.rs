@@ -11,11 +11,14 @@ use serde::{Deserialize, Serialize};
 use super::relay::{NodeStreams, StreamRequest};
 use crate::agent::AgentSnapshot;
 use crate::api::metrics::{Counts, ServiceCounts};
-use crate::api::types;
+use crate::api::{Replica, types};
 use crate::cluster::rpc::{Code, RpcError, Stream};
 use crate::datapath::Pins;
 use crate::datapath::maps::{Maps, MapsError};
-use crate::model::id::NodeId;
+use crate::datapath::responses::{self, ResponseMap};
+use crate::model::ailment::Ailment;
+use crate::model::id::{NodeId, TaskId};
+use crate::model::task::Task;
 
 /// Timeout per node; a slower node is left out of the result.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,6 +83,34 @@ pub(crate) fn all(pins: &Pins, snapshot: &AgentSnapshot, now: jiff::Timestamp) -
         map_usage: snapshot.map_usage().into_iter().chain([flows]).collect(),
         dns_queries: snapshot.dns_queries().by_outcome().into(),
     })
+}
+
+/// The clients of the local tasks of services.
+pub(crate) fn replicas(pins: &Pins, snapshot: &AgentSnapshot) -> Vec<Replica> {
+    let mut clients = BTreeMap::<_, types::Clients>::new();
+    // The addresses of a task's links differ only in their first byte.
+    let task_of = |link: Mac| *TaskId::with_mac(link.bytes).start();
+    for (link, seen) in ResponseMap::open(pins).map(|map| map.all()).unwrap_or_default() {
+        let sum = clients.entry(task_of(link)).or_default();
+        sum.connections += seen.opened;
+        sum.refusals += seen.refused;
+        sum.answers += seen.answered;
+        sum.waited_us += seen.waited;
+    }
+    for link in responses::unanswered(pins).unwrap_or_default() {
+        clients.entry(task_of(link)).or_default().in_flight += 1;
+    }
+    let replica = |(task, service, ejection): (Task, String, Option<Ailment>)| {
+        let clients = Some(clients.remove(task.id.with_same_mac().start()).unwrap_or_default());
+        let ejection = ejection.map(|ailment| ailment.to_string()).unwrap_or_default();
+        Replica {
+            id: task.id,
+            service,
+            name: task.name(),
+            load: types::Load { clients, ejection, ..types::Load::default() },
+        }
+    };
+    snapshot.replicas().into_iter().map(replica).collect()
 }
 
 /// Asks nodes; those that do not answer in time are left out.

@@ -13,6 +13,7 @@ use mesh_model::meta::Labels;
 use mesh_model::service::{Port, PublishMode};
 use mesh_model::task::Task;
 
+use super::stale_addresses::is_proxy;
 use super::{carried, service_name};
 
 static NO_LABELS: Labels = Labels::new();
@@ -32,7 +33,7 @@ pub(super) fn access(assignments: &Assignments, services: &[(ServiceId, NetworkI
         services.iter().filter_map(|(id, network)| Some((assignments.services.get(id)?, *network)))
     {
         let own = workload(&service.name, &service.labels, &network.to_string());
-        let own = Workload { service: Some(service_name(service.id, network)), ..own };
+        let own = Workload { service: Some(service_name(service.id, network)), is_proxy: is_proxy(service), ..own };
         workloads.insert((service.name.clone(), own.network.clone()), own);
     }
     for endpoint in endpoints {

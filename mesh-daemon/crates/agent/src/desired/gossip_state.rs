@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_model::assignment::{Assignments, Backend};
 use mesh_model::id::{NodeId, ServiceId, TaskId};
 
-use crate::floating;
+use crate::{floating, outliers};
 
 /// Failures that gossip reports ahead of the managers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,12 +26,40 @@ pub(crate) struct GossipState {
     pub(crate) stopped: BTreeSet<TaskId>,
     /// Those of them that are unhealthy and have yet to exit. They drain, so that they can finish their requests.
     pub(crate) unhealthy: BTreeSet<TaskId>,
+    /// Tasks that their nodes have found sick.
+    pub(crate) sick: BTreeSet<TaskId>,
+    /// Tasks that their nodes are examining.
+    pub(crate) suspects: BTreeSet<TaskId>,
+    /// Whether a node runs version 0.4, which answers for no stale address.
+    pub(crate) lacks_substitution: bool,
 }
 
 impl GossipState {
-    /// Returns whether a backend should get no new connections. Each service uses the best of its nodes: healthy ones, else
-    /// draining ones, else those on which it is cut off, else those that are reached only indirectly.
+    /// Returns whether a backend should get no new connections.
     pub(super) fn drains(&self, assignments: &Assignments) -> impl Fn(&Backend) -> bool {
+        let (is_unfit, ejected) = (self.unfit(assignments), self.ejected(assignments));
+        move |backend| is_unfit(backend) || ejected.contains(&backend.id)
+    }
+
+    /// The sick tasks that their services can do without.
+    pub(crate) fn ejected(&self, assignments: &Assignments) -> BTreeSet<TaskId> {
+        if self.sick.is_empty() {
+            return BTreeSet::new();
+        }
+        let (is_unfit, mut services) = (self.unfit(assignments), BTreeMap::<_, (BTreeSet<_>, usize, usize)>::new());
+        for task in
+            assignments.backends.values().filter(|it| it.serves() && !self.stopped.contains(&it.id) && !is_unfit(it))
+        {
+            let (sick, suspects, serve) = services.entry(task.service).or_default();
+            sick.extend(self.sick.get(&task.id));
+            (*suspects, *serve) = (*suspects + usize::from(self.suspects.contains(&task.id)), *serve + 1);
+        }
+        services.into_values().flat_map(|(sick, suspects, serve)| outliers::ejected(sick, suspects, serve)).collect()
+    }
+
+    /// Returns whether a backend is stopping, or its node should get no clients. Each service uses the best of its nodes: healthy ones, else
+    /// draining ones, else those on which it is cut off, else those that are reached only indirectly.
+    fn unfit(&self, assignments: &Assignments) -> impl Fn(&Backend) -> bool {
         let is_lost = |backend: &Backend| self.dead.contains(&backend.node) || self.unconfirmed.contains(&backend.node);
         let cut_off = self.cut_off(assignments);
         let has_ranks = !self.draining.is_empty() || !self.indirect.is_empty() || !cut_off.is_empty();
@@ -131,6 +159,9 @@ fn a_draining_node_keeps_its_clients_unless_a_living_one_can_have_them() {
         (GossipState { dead: [node(2)].into(), ..draining.clone() }, [false, true]),
         (GossipState { unconfirmed: [node(2)].into(), ..draining.clone() }, [false, true]),
         (GossipState { stopped: second(), ..draining }, [false, false]),
+        (GossipState { sick: second(), ..GossipState::default() }, [false, true]),
+        (GossipState { sick: second(), suspects: [backend(1).id].into(), ..GossipState::default() }, [false, false]),
+        (GossipState { sick: second(), dead: [node(1)].into(), ..GossipState::default() }, [true, false]),
         (GossipState { stopped: second(), unhealthy: second(), ..GossipState::default() }, [false, true]),
     ] {
         assert_eq!([1, 2].map(|number| state.drains(&assignments)(&backend(number))), expected, "{state:?}");

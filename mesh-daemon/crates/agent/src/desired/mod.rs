@@ -2,20 +2,22 @@
 //!
 //! Pure: the same assignments and facts give the same state, and the shared parts are identical on all nodes.
 
-use mesh_datapath::subnet::ToPrefix;
 mod access;
 mod firewall;
 mod former_targets;
 mod gossip_state;
 mod host;
+mod stale_addresses;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
+use mesh_datapath::desired::balancing::Balancing;
 use mesh_datapath::desired::{Bind, Endpoint, Member, Network, Port, Protocol, Scope, Service, Subnet};
 use mesh_datapath::esp::{self, EspConfig, PublicKey};
+use mesh_datapath::subnet::ToPrefix;
 use mesh_datapath::{Desired, MAX_SERVICES, Mac, maglev};
 use mesh_model::assignment::{AssignedTask, Assignments, Backend, PeerNode as Reached, ServiceEndpoint};
 use mesh_model::firewall::RuleSets;
@@ -35,6 +37,7 @@ use crate::task_network::{Readiness, TaskNetwork};
 pub(super) use self::access::flow_name;
 pub(super) use self::firewall::{FirewallSubnets, firewall};
 pub(super) use self::gossip_state::GossipState;
+pub(super) use self::stale_addresses::{StaleAddresses, Upstreams};
 pub use super::host::Host;
 pub use super::host::Publishing;
 
@@ -73,6 +76,7 @@ pub(super) struct NodeFacts {
     pub(super) esp: EspConfig,
     /// The nodes with which this one should encrypt, and how far it does.
     pub(super) stages: Stages,
+    pub(super) stale: StaleAddresses,
 }
 
 /// The number of tasks or services omitted from the data path, by reason.
@@ -97,13 +101,13 @@ pub(super) fn desired(
     };
     let networks: BTreeSet<NetworkId> =
         assignments.networks.values().filter(|network| network.vni.is_some()).map(|network| network.id).collect();
-    let made = services(assignments, &networks, &mut desired.services);
+    let made = services(assignments, &networks, &facts.stale, &mut desired.services);
     let (unreachable, mut omitted) =
         (unreachable_members(assignments, facts), exclude_reserved_ports(&mut desired, facts));
     let drains = gossip_state.drains(assignments);
     for backend in assignments.backends.values() {
         let local = backend.node == facts.node;
-        let reached = local || assignments.members.contains_key(&backend.node);
+        let reached = local || assignments.members.get(&backend.node).is_some_and(|node| !node.vteps.is_empty());
         if !reached || gossip_state.gone.contains(&backend.id) {
             continue;
         }
@@ -172,6 +176,7 @@ fn own_backend(task: &mesh_model::task::Task, node: NodeId, serves: bool) -> Bac
 fn services(
     assignments: &Assignments,
     networks: &BTreeSet<NetworkId>,
+    stale: &StaleAddresses,
     into: &mut Vec<Service>,
 ) -> BTreeMap<(ServiceId, NetworkId), bool> {
     let mut made = BTreeMap::new();
@@ -185,6 +190,8 @@ fn services(
             *attached.entry(attachment.network_id).or_default() += usize::from(!backend.draining);
         }
     }
+    let with_http = assignments.backends.values().filter(|backend| !backend.http_ports.is_empty());
+    let with_http = BTreeSet::from_iter(with_http.filter_map(|backend| backend.service));
     let ingress = assignments.networks.values().find(|network| network.spec.ingress);
     for service in assignments.services.values() {
         let (tasks, attached) = tasks.remove(&service.id).unwrap_or_default();
@@ -206,6 +213,8 @@ fn services(
             balanced.ports_of =
                 ports_in.filter(|_| balanced.published).map(|network| service_name(service.id, network));
             balanced.encrypted = is_encrypted;
+            balanced.substitutes = with_http.contains(&service.id);
+            balanced.stale = stale.get(&(service.id, network)).cloned().unwrap_or_default();
             former_targets::add(&mut balanced.ports, service, assignments);
             into.push(balanced);
         }
@@ -250,7 +259,7 @@ fn exclude_reserved_ports(desired: &mut Desired, facts: &NodeFacts) -> Omitted {
 /// Truncates port lists that overflow the SERVICES map on a node with many addresses. The longest list loses its last ports.
 fn fit_ports(desired: &mut Desired, omitted: &mut Omitted) {
     let addresses = desired.node.addresses.len() + desired.node.floating.len();
-    let vips: usize = desired.services.iter().map(|service| service.vips.len()).sum();
+    let vips: usize = desired.services.iter().map(|service| service.vips.len() + service.stale.len()).sum();
     // One entry per address, plus one per family for packets that other nodes forward.
     let mut room = (MAX_SERVICES as usize).saturating_sub(vips) / (addresses + 2);
     let of_services = desired.services.iter_mut().map(|service| &mut service.ports);
@@ -431,6 +440,12 @@ fn balanced(service: &ServiceEndpoint, network: NetworkId, has_ports: bool, task
             .map(NonZeroU32::get),
         ..Service::default()
     }
+}
+
+/// Whether each task of a service keeps its clients, however it serves them.
+pub(super) fn is_rigid(assignments: &Assignments, service: ServiceId) -> bool {
+    let policy = |service: &ServiceEndpoint| named::<Balancing>(service.labels.get(BALANCING_LABEL));
+    assignments.services.get(&service).is_none_or(|service| policy(service).is_rigid())
 }
 
 /// Parses a label value as an enum of the desired state. The API rejects unknown values.

@@ -8,6 +8,7 @@ use super::*;
 fn facts(vtep: &str, salt: u32) -> NodeFacts {
     NodeFacts {
         stages: crate::encryption::Stages::new(),
+        stale: StaleAddresses::new(),
         node: NodeId::from_u128(1),
         vtep: vtep.parse().unwrap(),
         host: Host {
@@ -337,11 +338,11 @@ fn ports_are_encrypted_with_a_network_of_their_service_or_the_ingress_network() 
 
 #[test]
 fn every_accepted_label_value_selects_its_mode() {
-    use Balancing::{Client, LeastConnections, Maglev, PreferLocal, RoundRobin};
+    use Balancing::{Adaptive, Client, LeastConnections, Maglev, PreferLocal, RoundRobin};
     let words = |list: &[&str]| list.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
     let balancings: Vec<Balancing> = words(BALANCINGS).iter().map(|word| named(Some(word))).collect();
-    assert_eq!(balancings, [Maglev, RoundRobin, LeastConnections, Client, Client, PreferLocal]);
-    assert_eq!(named::<Balancing>(None), Maglev);
+    assert_eq!(balancings, [Adaptive, Maglev, RoundRobin, LeastConnections, Client, Client, PreferLocal]);
+    assert_eq!(named::<Balancing>(None), Adaptive);
     let paths: Vec<ReturnPath> = words(RETURN_PATHS).iter().map(|word| named(Some(word))).collect();
     assert_eq!(paths, [ReturnPath::Tunnel, ReturnPath::Direct, ReturnPath::Direct]);
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use mesh_datapath::connections::{self, Accepted};
-use mesh_datapath::{Mac, sightings};
+use mesh_datapath::{sightings, sockets};
 use mesh_model::reason::Reason;
 use mesh_model::state::TaskState;
 use mesh_model::task::Task;
@@ -18,7 +18,9 @@ use tokio::time::Instant;
 use super::{NOTICE_DELAY, TaskCommand, TaskRunner};
 use crate::floating::host_ports;
 use crate::load;
+use crate::outliers::links_of;
 use crate::planned_stop::{Cover, PlannedStop, Usage, Wait};
+use crate::readiness::Listeners;
 
 /// Maximum wait for the managers to report a stopping task as drained. Longer than their own wait for slow nodes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
@@ -81,8 +83,9 @@ impl TaskRunner {
         // Whoever names another signal has a handler for it.
         let signal = task.spec.container.stop_signal.to_ascii_uppercase();
         let (pid, mut has_looked) = (self.pid, !["", "SIGTERM", "TERM", "15"].contains(&&*signal));
+        let ports = Listeners::of(pid, sockets::listening_tcp).await.tcp;
         loop {
-            let (usage, now) = (self.usage(task).await, begun.elapsed());
+            let (usage, now) = (self.usage(task, &ports).await, begun.elapsed());
             let Some(wait) = stop.wait(&usage, now).filter(|_| has_time()) else { break };
             if now >= NOTICE_DELAY && shown.replace(wait) != Some(wait) {
                 self.put(TaskState::Running, "started", Some(Reason::Other(wait.to_string())), 0);
@@ -108,14 +111,16 @@ impl TaskRunner {
         }
     }
 
-    async fn usage(&self, task: &Task) -> Usage {
+    async fn usage(&self, task: &Task, ports: &BTreeSet<u16>) -> Usage {
         let (cover, siblings) = self.siblings(task);
         let mut connections =
             if cover == Cover::None { Vec::new() } else { load::connections(self.pid).await.unwrap_or_default() };
         // The members of a cluster talk for as long as they live.
         connections.retain(|connection| !siblings.contains(&connection.client));
-        let links = (0..task.networks.len()).map(|link| Mac { bytes: task.id.mac(link) });
-        Usage { cover, dialled_ago: sightings::dialled_ago(&self.shared.pins, links), connections }
+        let proxies = self.proxy_dials(task, ports);
+        let others = sightings::dialled_ago(&self.shared.pins, links_of(task.id, task.networks.len()).into_iter());
+        let dialled_ago = others.into_iter().chain(proxies.other_ago).min();
+        Usage { cover, dialled_ago, is_substituted: proxies.are_substituted && dialled_ago.is_none(), connections }
     }
 
     /// Also returns the addresses of the service's tasks.

@@ -8,6 +8,7 @@ mod foreign_writers;
 mod leaving;
 mod network;
 mod orphan;
+mod proxies;
 mod rehearsal;
 mod running;
 mod slot;
@@ -132,6 +133,8 @@ pub(super) struct TaskRunner {
     contents: watch::Sender<BTreeMap<String, Contents>>,
     /// See [`ContainerStatus::listeners`].
     listeners: Vec<u16>,
+    /// See [`ContainerStatus::http_ports`].
+    http_ports: Vec<u16>,
 }
 
 /// How a task ended.
@@ -170,6 +173,7 @@ impl TaskRunner {
             anonymous_data: Vec::new(),
             contents: watch::Sender::default(),
             listeners: Vec::new(),
+            http_ports: Vec::new(),
         }
     }
 
@@ -503,6 +507,15 @@ impl TaskRunner {
             contents: self.contents.borrow().clone(),
             listeners: if state == TaskState::Running { self.listeners.clone() } else { Vec::new() },
             awaits_ports: false,
+            http_ports: if state == TaskState::Running { self.http_ports.clone() } else { Vec::new() },
+            ejection: self
+                .shared
+                .snapshot
+                .ejected
+                .borrow()
+                .get(&self.id)
+                .copied()
+                .filter(|_| state == TaskState::Running),
         });
         TaskStatus {
             timestamp: self.shared.clock.now(),

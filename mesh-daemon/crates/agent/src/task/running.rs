@@ -43,6 +43,7 @@ impl TaskRunner {
             self.until_linked(assigned).await?;
         }
         self.read_listeners(Duration::ZERO).await;
+        self.read_http_ports();
         let contents = self.contents.subscribe();
         self.report(TaskState::Running, "started");
         // Without a manager, the agent learns of it when it next looks at the links. So do the peers, of a restarted task.
@@ -183,10 +184,22 @@ impl TaskRunner {
         let failed = |error: mesh_runtime::RuntimeError| TaskOutcome::error(TaskState::Failed, chain(&error));
         let mut health = shared.runtime.health(&container).await.map_err(failed)?;
         let (begun, mut exit) = (Instant::now(), shared.runtime.wait(&container));
+        let (id, mut ejected, mut ejection) = (self.id, shared.snapshot.ejected.subscribe(), None);
         loop {
+            let reported = ejection;
+            let next_ejection = ejected.wait_for(|all| all.get(&id) != reported.as_ref());
             tokio::select! {
+                Ok(now) = next_ejection.map(|all| all.map(|all| all.get(&id).copied())) => {
+                    ejection = now;
+                    match ejection {
+                        Some(ailment) => tracing::warn!(task = %id, %ailment, "task is ejected from load balancing"),
+                        None => tracing::info!(task = %id, "task has returned to load balancing"),
+                    }
+                    self.report(TaskState::Running, "started");
+                }
                 () = tokio::time::sleep((begun.elapsed() / 8).clamp(LISTENERS_INTERVAL.0, LISTENERS_INTERVAL.1)) => {
-                    if self.read_listeners(begun.elapsed()).await | self.read_anonymous_data().await {
+                    // A port that has just closed may have spoken HTTP until then.
+                    if self.read_http_ports() | self.read_listeners(begun.elapsed()).await | self.read_anonymous_data().await {
                         self.report(TaskState::Running, "started");
                     }
                 }

@@ -3,6 +3,8 @@
 use jiff::Timestamp;
 use mesh_model::node::Node;
 use mesh_model::service::Service;
+use mesh_model::state::TaskState;
+use mesh_model::task::Task;
 use mesh_model::volume::Claim;
 use mesh_runtime::{ContainerAction, Health, ImageAction, RuntimeEvent, Status};
 use mesh_store::{AnyObject, Event};
@@ -10,7 +12,7 @@ use mesh_store::{AnyObject, Event};
 use crate::convert;
 use crate::types::{self, Labels};
 
-/// Returns None for tasks and the cluster object, for which Docker has no events.
+/// Returns None for the cluster object and for most changes of tasks, for which Docker has no events.
 pub(crate) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
     let object = event.object();
     let (action, at) = match event {
@@ -18,6 +20,9 @@ pub(crate) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
         Event::Changed { .. } => ("update", object.meta().updated_at),
         Event::Removed(_) => ("remove", now),
     };
+    if let Event::Changed { before: AnyObject::Task(before), after: AnyObject::Task(after) } = event {
+        return ejection(before, after, at);
+    }
     let noticed = left_behind(event);
     let of_claim =
         |(claim, _): &(&Claim, _)| Some(("service", claim.service_id?.to_string(), claim.user.service.clone()));
@@ -41,7 +46,11 @@ pub(crate) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
         }
         Event::Created(_) | Event::Changed { .. } | Event::Removed(_) => {}
     }
-    Some(types::Event {
+    Some(of_swarm(kind, action, id, attributes, at))
+}
+
+fn of_swarm(kind: &str, action: &str, id: String, attributes: Labels, at: Timestamp) -> types::Event {
+    types::Event {
         kind: kind.to_owned(),
         action: action.to_owned(),
         actor: types::Actor { id, attributes, ..types::Actor::default() },
@@ -49,7 +58,21 @@ pub(crate) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
         time: at.as_second(),
         time_nano: i64::try_from(at.as_nanosecond()).unwrap_or(i64::MAX),
         ..types::Event::default()
-    })
+    }
+}
+
+/// A task that is ejected from load balancing, or returns, counts as an update of its service.
+fn ejection(before: &Task, after: &Task, at: Timestamp) -> Option<types::Event> {
+    let [old, new] =
+        [before, after].map(|task| task.status.container.as_ref().and_then(|container| container.ejection));
+    if old == new || after.status.state != TaskState::Running {
+        return None;
+    }
+    let task = after.name();
+    let service = task.split('.').next()?.to_owned();
+    let what = new.map_or_else(|| ("returned", task.clone()), |ailment| ("ejected", format!("{task} {ailment}")));
+    let attributes = Labels::from([("name".to_owned(), service), (what.0.to_owned(), what.1)]);
+    Some(of_swarm("service", "update", after.service_id?.to_string(), attributes, at))
 }
 
 /// The notices of a service's slots that have just started on a volume without their data. They count as an update of that service.

@@ -49,6 +49,20 @@ impl Examined<'_> {
         all.into_iter().flatten().next().map(|finding| Finding { level: finding.level.min(level), ..finding })
     }
 
+    /// The tasks that are ejected from load balancing.
+    pub(super) fn ejections(&self) -> Option<Finding> {
+        let ejected = self.serving().filter_map(|task| {
+            let ailment = task.status.container.as_ref()?.ejection?;
+            Some(format!("{} gets no new clients, because it {ailment}", self.label(task)))
+        });
+        let found = Vec::from_iter(ejected.take(MAX_LISTED)).join("; ");
+        let fix = format!(
+            "see `meshctl service logs {}`; it returns by itself, and with a health check it is replaced",
+            self.name()
+        );
+        (!found.is_empty()).then(|| Finding::warning(CHECK, found, fix))
+    }
+
     /// A task that does not take its connections, at one port or at any.
     pub(super) fn backlog(&self, entrance: Option<&Entrance>) -> Option<Finding> {
         self.inspected().find_map(|(task, _)| {

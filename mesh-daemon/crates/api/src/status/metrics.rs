@@ -17,11 +17,12 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 
+use crate::backend::Replica;
 use crate::http::error::{Error, runtime_error};
 use crate::http::stale::is_stale;
 use crate::local::containers::summary;
 use crate::swarm::problems;
-use crate::types::word;
+use crate::types::{Clients, Load, word};
 use crate::{ApiContext, convert};
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -63,6 +64,8 @@ pub struct ServiceCounts {
 #[derive(Debug, Default)]
 struct MetricsSnapshot {
     packets: Counts,
+    /// With their processor time and memory.
+    replicas: Vec<Replica>,
     /// Local containers by state.
     containers: BTreeMap<&'static str, u64>,
     /// Kills of the OOM killer by service.
@@ -133,6 +136,8 @@ const fn gauge(
     Metric { name, help, kind: MetricType::Gauge, labels, read }
 }
 
+const TASK: &[&str] = &["service", "task"];
+
 const METRICS: &[Metric] = &[
     gauge("mesh_build_info", &["version"], "Always 1; the label is the version of meshd", build_info),
     counter("mesh_dropped_packets", &["reason"], "Packets dropped by the data path (drop-reasons.md)", |values| {
@@ -155,6 +160,33 @@ const METRICS: &[Metric] = &[
     }),
     counter("mesh_service_flows", &["service"], "TCP connections and UDP flows to this node's tasks", |values| {
         of_services(values, |counts| counts.flows)
+    }),
+    counter("mesh_task_connections", TASK, "TCP connections to a task of this node", |values| {
+        of_clients(values, |clients| clients.connections)
+    }),
+    gauge(
+        "mesh_task_connections_in_flight",
+        TASK,
+        "Those of the last 16 s that wait for the first byte of an answer",
+        |values| of_clients(values, |clients| clients.in_flight),
+    ),
+    counter("mesh_task_refusals", TASK, "Those for which nothing listened", |values| {
+        of_clients(values, |clients| clients.refusals)
+    }),
+    counter("mesh_task_answers", TASK, "Those on which the task has sent data, or which it has closed", |values| {
+        of_clients(values, |clients| clients.answers)
+    }),
+    counter("mesh_task_answer_microseconds", TASK, "The sum of the times from the SYN to such an answer", |values| {
+        of_clients(values, |clients| clients.waited_us)
+    }),
+    gauge("mesh_task_ejected", TASK, "1 while a task is ejected from load balancing", |values| {
+        of_replicas(values, |load| (!load.ejection.is_empty()).into())
+    }),
+    counter("mesh_task_cpu_microseconds", TASK, "Processor time of a task", |values| {
+        of_replicas(values, |load| load.cpu_ns / 1000)
+    }),
+    gauge("mesh_task_memory_bytes", TASK, "Memory of a task, as `docker stats` counts it", |values| {
+        of_replicas(values, |load| load.memory_bytes)
     }),
     counter(
         "mesh_flows",
@@ -319,6 +351,14 @@ fn of_services(values: &MetricsSnapshot, count: fn(&ServiceCounts) -> u64) -> Ve
     values.packets.services.iter().map(|(name, counts)| (vec![name.as_str()], count(counts))).collect()
 }
 
+fn of_replicas(values: &MetricsSnapshot, count: impl Fn(&Load) -> u64) -> Vec<Series<'_>> {
+    values.replicas.iter().map(|it| (vec![it.service.as_str(), &it.name], count(&it.load))).collect()
+}
+
+fn of_clients(values: &MetricsSnapshot, count: fn(&Clients) -> u64) -> Vec<Series<'_>> {
+    of_replicas(values, |load| load.clients.as_ref().map_or(0, count))
+}
+
 fn of_swarm(values: &MetricsSnapshot, count: fn((u64, u64)) -> u64) -> Vec<Series<'_>> {
     let services = values.swarm.iter().flat_map(|swarm| &swarm.services);
     services.map(|(name, tasks)| (vec![name.as_str()], count(*tasks))).collect()
@@ -365,8 +405,12 @@ async fn collect(api: &ApiContext) -> Result<MetricsSnapshot, Error> {
     let end = api.node.local().certificate_end;
     let certificate_end = end.and_then(|end| u64::try_from(end.as_second()).ok());
     let audit_lost = api.audit.as_ref().map(crate::AuditLog::lost).unwrap_or_default();
+    let mut replicas = api.diagnostics.replicas().await?;
+    let mut loads = super::usage::of_tasks(api, all.clone(), &replicas).await;
+    replicas.retain_mut(|replica| loads.remove(&replica.id.to_string()).map(|load| replica.load = load).is_some());
     Ok(MetricsSnapshot {
         packets: api.diagnostics.counts().await?,
+        replicas,
         containers,
         oom_kills: api.events.oom.by_service(&all),
         logs: api.runtime().log_usage(),

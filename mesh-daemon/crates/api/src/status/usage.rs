@@ -1,15 +1,19 @@
-//! `/mesh/usage`: service traffic by node, for `meshctl top`. With `load=true` also processor time and memory, for the dashboard.
+//! `/mesh/usage`: service traffic by node, for `meshctl top`. With `load=true` also the processor time, memory and clients of each task. `service=ID` asks
+//! only the nodes of that service for those.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
 use futures_util::{StreamExt as _, stream};
+use mesh_runtime::Status;
+use mesh_store::Key;
 use tokio::time::{sleep, timeout};
 
 use crate::ApiContext;
+use crate::backend::Replica;
 use crate::http::error::{Error, runtime_error};
 use crate::http::query::Params;
 use crate::swarm::node_volumes::ask;
@@ -29,7 +33,12 @@ const TICK_NS: u64 = 10_000_000;
 pub(crate) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<NodeUsage>>, Error> {
     // Return the usual error if this node is not a manager.
     api.store()?;
-    let (nodes, api) = (api.peers.usage().await?, &api);
+    let (mut nodes, api) = (api.peers.usage().await?, &api);
+    if let Some(service) = params.get("service") {
+        let (view, service) = (api.view().await?, service.parse().map_err(|_| Error::bad("service must be an id"))?);
+        let hosts = BTreeSet::from_iter(view.tasks().by_key(Key::Service(service)).filter_map(|task| task.node_id));
+        nodes.retain(|node| node.node_id.parse().is_ok_and(|id| hosts.contains(&id)));
+    }
     if !params.flag("load") {
         return Ok(Json(nodes));
     }
@@ -42,17 +51,33 @@ pub(crate) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<Nod
 }
 
 pub(crate) async fn own_load(State(api): Api) -> Result<Json<BTreeMap<String, Load>>, Error> {
+    let containers = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
+    let mut loads = of_tasks(&api, containers, &api.diagnostics.replicas().await?).await;
+    loads.extend(of_host().await.map(|load| (String::new(), load)));
+    Ok(Json(loads))
+}
+
+/// The loads of the running tasks by their ids. Those of `replicas` are completed.
+pub(super) async fn of_tasks(
+    api: &ApiContext,
+    containers: Vec<Status>,
+    replicas: &[Replica],
+) -> BTreeMap<String, Load> {
     let runtime = &api.runtime();
-    let of_tasks = stream::iter(runtime.list().await.map_err(|error| runtime_error(&error))?).map(|it| async move {
+    let measured = stream::iter(containers).map(|it| async move {
         let task = it.task.filter(|_| matches!(it.state, mesh_runtime::State::Running { .. }))?;
         let stats = runtime.stats(&it.id).await.ok()?;
         // As `docker stats` counts.
         let cache = ["total_inactive_file", "inactive_file"].into_iter().find_map(|name| stats.memory_stat.get(name));
-        let memory_bytes = stats.memory_bytes.saturating_sub(cache.copied().unwrap_or(0));
-        Some((task.to_string(), Load { cpu_ns: stats.cpu_ns, memory_bytes, ..Load::default() }))
+        Some((task, stats.cpu_ns, stats.memory_bytes.saturating_sub(cache.copied().unwrap_or(0))))
     });
-    let all: Vec<_> = of_tasks.buffer_unordered(MAX_IN_FLIGHT).take_until(sleep(STATS_TIMEOUT)).collect().await;
-    Ok(Json(all.into_iter().flatten().chain(of_host().await.map(|load| (String::new(), load))).collect()))
+    let measured: Vec<_> = measured.buffer_unordered(MAX_IN_FLIGHT).take_until(sleep(STATS_TIMEOUT)).collect().await;
+    let mut loads = BTreeMap::from_iter(replicas.iter().map(|it| (it.id.to_string(), it.load.clone())));
+    for (task, cpu_ns, memory_bytes) in measured.into_iter().flatten() {
+        let load = loads.entry(task.to_string()).or_default();
+        (load.cpu_ns, load.memory_bytes) = (cpu_ns, memory_bytes);
+    }
+    loads
 }
 
 async fn of_host() -> Option<Load> {

@@ -11,6 +11,7 @@ use mesh_base::finding::{Finding, Level};
 use serde_json::{Value, json};
 
 use super::super::client::Client;
+use crate::replica_load::Activity;
 use crate::types::{Load, NodeUsage, NodeVolumes, Volume};
 
 /// The time from one answer to the next question.
@@ -92,8 +93,8 @@ impl Surveys {
         })
     }
 
-    /// The cores and bytes in use, by the ID of the task or node.
-    pub(super) fn loads(&self) -> BTreeMap<&String, Value> {
+    /// What each task and node does, by its ID.
+    pub(super) fn loads(&self) -> BTreeMap<&String, Activity> {
         let [before, last] = [&self.load.before, &self.load.last].map(|answer| {
             let mut loads = BTreeMap::<_, (&Load, Instant)>::new();
             if let Some((Ok(nodes), at)) = answer {
@@ -107,12 +108,8 @@ impl Surveys {
             }
             loads
         });
-        let cores = |id, now: &Load, at: Instant| {
-            let (earlier, then) = before.get(id)?;
-            Some(Duration::from_nanos(now.cpu_ns.checked_sub(earlier.cpu_ns)?).div_duration_f64(at - *then))
-        };
-        last.iter()
-            .map(|(id, (load, at))| (*id, json!({"cpu": cores(id, load, *at), "memory": load.memory_bytes})))
-            .collect()
+        let activity =
+            |id, now, at: Instant| Activity::of(now, before.get(id).map(|(earlier, then)| (*earlier, at - *then)));
+        last.iter().map(|(id, (load, at))| (*id, activity(id, load, *at))).collect()
     }
 }

@@ -33,6 +33,8 @@ pub struct Workload {
     pub service: Option<String>,
     /// Its endpoints.
     pub tasks: Vec<Mac>,
+    /// Whether it reaches other tasks at the [stale](super::Service::stale) addresses of a service.
+    pub is_proxy: bool,
     /// Who may reach it; all if there is none.
     pub rule: Option<AccessRule>,
 }

@@ -10,8 +10,10 @@ use crate::maglev;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Balancing {
-    /// Consistent hashing: every node selects the same task without keeping state.
+    /// As `Maglev`, but a TCP connection avoids a task that is behind with its answers.
     #[default]
+    Adaptive,
+    /// Consistent hashing: every node selects the same task without keeping state.
     Maglev,
     /// One task after the other, in the order of a node's new flows.
     RoundRobin,
@@ -38,9 +40,16 @@ pub(crate) fn default_weight() -> u32 {
 }
 
 impl Balancing {
+    /// Whether each task keeps its clients, however it serves them.
+    #[must_use]
+    pub fn is_rigid(self) -> bool {
+        matches!(self, Self::Maglev | Self::RoundRobin)
+    }
+
     /// The algorithm as bits of [`service_flag`].
     pub(crate) fn flags(self) -> u16 {
         match self {
+            Self::Adaptive => service_flag::ADAPTIVE,
             Self::Maglev | Self::PreferLocal => 0,
             Self::RoundRobin => service_flag::ROUND_ROBIN,
             Self::LeastConnections => service_flag::LEAST_CONNECTIONS,

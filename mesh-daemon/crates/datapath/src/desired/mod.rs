@@ -209,6 +209,12 @@ pub struct Service {
     pub slots: Option<u32>,
     /// Rate limit for new flows, on each node with a task; unlimited if omitted.
     pub new_flows_per_second: Option<u32>,
+    /// Whether its tasks take the connections of proxies that other nodes lead away from a stale address.
+    #[serde(skip)]
+    pub substitutes: bool,
+    /// The TCP ports of its tasks that take no new connections. The others take those of this node's proxies.
+    #[serde(skip)]
+    pub stale: Vec<std::net::SocketAddr>,
 }
 
 impl Service {

@@ -86,6 +86,8 @@ fn policy(service: &Service) -> &'static str {
         "flow hash, unless the ingress node selects by round robin"
     } else if has(service_flag::LEAST_CONNECTIONS) {
         "flow hash, unless the ingress node selects by least connections"
+    } else if has(service_flag::ADAPTIVE) {
+        "flow hash, unless that task is behind with its answers"
     } else if has(service_flag::CLIENT_AFFINITY) {
         "source address hash"
     } else {

@@ -10,6 +10,7 @@ use aya::Ebpf;
 use mesh_base::malloc;
 use mesh_base::report::chain;
 use mesh_common::flow::{Flow, SERVICE_ENTRY, WAYS, state};
+use mesh_common::flow_view::LastUse;
 use tokio::sync::watch;
 use tokio::task::JoinError;
 use tracing::{info, warn};
@@ -41,7 +42,7 @@ use super::status::{self, Drains, Status};
 use super::tables::{Extents, Tables, extents, plan};
 use super::unresolved::Unresolved;
 use super::xdp::Hooks;
-use super::{loopback, names};
+use super::{loopback, names, responses};
 
 /// Reconciliation failed.
 #[derive(Debug, thiserror::Error)]
@@ -138,6 +139,16 @@ pub struct Datapath {
 
 /// Passes between recounts. The programs' own connection counts miss some closes.
 const RECOUNT_PASSES: u32 = 10;
+
+/// Whether a service entry counts towards `least-connections`. The ingress node may never see a connection end, so silence ends it too.
+fn is_counted(flow: &Flow, second: u32) -> bool {
+    const HANDSHAKE_SECONDS: u32 = 2;
+    const IDLE_SECONDS: u32 = 900;
+    let silence = second.saturating_sub(LastUse::from(flow.detail).second);
+    flow.ifindex & SERVICE_ENTRY != 0
+        && flow.state & state::COUNTED != 0
+        && silence < if flow.state & state::SEEN_REPLY == 0 { HANDSHAKE_SECONDS } else { IDLE_SECONDS }
+}
 
 /// Returns the Unix time in seconds.
 pub type Clock = fn() -> u64;
@@ -350,8 +361,8 @@ impl Datapath {
     /// Recounts the connections from this node to each backend, among the open ones of the flow table.
     fn recount(&mut self, flows: &[Flow]) -> Result<(), DatapathError> {
         let mut sent: BTreeMap<u32, u64> = self.tables.backends.keys().map(|number| (*number, 0)).collect();
-        let is_counted = |flow: &&Flow| flow.ifindex & SERVICE_ENTRY != 0 && flow.state & state::COUNTED != 0;
-        for flow in flows.iter().filter(is_counted) {
+        let second = responses::uptime().as_secs() as u32;
+        for flow in flows.iter().filter(|flow| is_counted(flow, second)) {
             *sent.entry(flow.backend).or_default() += 1;
         }
         for (backend, sent) in sent {

@@ -33,8 +33,11 @@ pub(super) fn render<'a>(
         let own = owner(&workload.name, workload.rule.as_ref());
         services.extend(workload.service.as_deref().map(|service| (service, own)));
         for mac in &workload.tasks {
-            let endpoint = tables.endpoints.entry(EndpointKey::new(*vni, *mac));
-            endpoint.and_modify(|endpoint| (endpoint.identity, endpoint.rule) = (own.identity, own.rule));
+            let Some(endpoint) = tables.endpoints.get_mut(&EndpointKey::new(*vni, *mac)) else { continue };
+            (endpoint.identity, endpoint.rule, endpoint.is_proxy) = (own.identity, own.rule, workload.is_proxy.into());
+            if let Some(link) = tables.links.get_mut(&endpoint.ifindex).filter(|_| workload.is_proxy) {
+                link.proxy = own.identity;
+            }
         }
     }
     for publisher in &desired.access.publishers {

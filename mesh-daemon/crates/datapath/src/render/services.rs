@@ -9,7 +9,7 @@ use mesh_common::access::PortOwner;
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::endpoint::{Endpoint, EndpointKey, Neighbour, NeighbourKey};
 use mesh_common::limits;
-use mesh_common::service::{Backend, Service, ServiceKey, Slot, SlotRange, TargetKey, service_flag};
+use mesh_common::service::{Backend, Service, ServiceKey, Slot, SlotRange, TargetKey, backend_flag, service_flag};
 
 use super::super::esp::has_encrypted_ports;
 use super::super::facts::Facts;
@@ -83,12 +83,7 @@ pub(super) fn render(
         let mut members = members(tasks.get(service.name.as_str()).map_or(&[], Vec::as_slice), vni, tables);
         let stats_id = stats_ids.number(&service.name, vni, Mac::ZERO, tables);
         counted.insert(service.name.as_str(), stats_id);
-        for member in members.iter_mut().filter(|member| member.backend.ifindex != 0) {
-            member.backend.stats_id = stats_ids.number(&service.name, vni, member.backend.mac, tables);
-            if let Some(link) = tables.links.get_mut(&member.backend.ifindex) {
-                link.stats_id = member.backend.stats_id;
-            }
-        }
+        mark_local(&mut members, service, vni, &mut stats_ids, tables);
         insert_backends(&members, vni, desired.node.ingress_vni.filter(|_| service.is_published()), tables);
         for v4 in [true, false] {
             let keys = keys(desired, facts, service, vni, v4);
@@ -108,17 +103,24 @@ pub(super) fn render(
             (value.stats_id, value.identity, value.rule) = (stats_id, owner.identity, owner.rule);
             value.new_flow_limit = service.new_flows_per_second.unwrap_or(0);
             value.affinity = service.affinity();
-            for (key, port) in keys {
-                let target_port = port.map_or([0; 2], |port| port.target.to_be_bytes());
-                let flags = if port.is_some() { port_flags(service, desired) } else { flags(service) };
-                let flags = flags | port.map_or(0, |port| former_targets(port, tables));
-                let flags = flags | if holding.contains(&owner.identity) { service_flag::HOLDS } else { 0 };
-                let acl = port.map_or(0, |port| acls.number(port, tables));
-                // Only the ingress node knows the interface that a client came by.
-                let port = port.filter(|_| key.vni == 0);
-                let flags = flags | port.map_or(0, |port| strong_host(port, key.addr, facts, tables));
-                let flags = flags | if port.is_some_and(|port| port.is_ungated) { service_flag::UNGATED } else { 0 };
-                tables.services.insert(key, Service { target_port, acl, flags, ..value });
+            value.flags = if holding.contains(&owner.identity) { service_flag::HOLDS } else { 0 };
+            for (key, frontend) in keys {
+                let value = match frontend {
+                    Frontend::Vip => Service { flags: value.flags | flags(service), ..value },
+                    // The other policies keep entries that the programs would not find once the address is no longer stale.
+                    Frontend::Stale => Service { flags: flags(service) & service_flag::ADAPTIVE, ..value },
+                    Frontend::Port(port) => {
+                        let flags = value.flags | port_flags(service, desired) | former_targets(port, tables);
+                        let flags = flags | if key.vni == 0 { ingress_flags(port, key.addr, facts, tables) } else { 0 };
+                        Service {
+                            target_port: port.target.to_be_bytes(),
+                            acl: acls.number(port, tables),
+                            flags,
+                            ..value
+                        }
+                    }
+                };
+                tables.services.insert(key, value);
             }
         }
         for vip in &service.vips {
@@ -135,6 +137,23 @@ pub(super) fn render(
         if ports.render(before, &mut allocator, acls, tables).is_none() {
             let service = format!("of the task at {}", desired::mac::format(endpoint.mac));
             waiting.push(Unresolved::Slots { service });
+        }
+    }
+}
+
+/// Gives the local tasks of a service their statistics and flags.
+fn mark_local(
+    members: &mut [ServiceTask],
+    service: &desired::Service,
+    vni: u32,
+    stats_ids: &mut StatsIds,
+    tables: &mut Tables,
+) {
+    for ServiceTask { backend, .. } in members.iter_mut().filter(|member| member.backend.ifindex != 0) {
+        backend.flags |= if service.substitutes { backend_flag::SUBSTITUTES } else { 0 };
+        backend.stats_id = stats_ids.number(&service.name, vni, backend.mac, tables);
+        if let Some(link) = tables.links.get_mut(&backend.ifindex) {
+            link.stats_id = backend.stats_id;
         }
     }
 }
@@ -192,6 +211,11 @@ fn former_targets(port: &Port, tables: &mut Tables) -> u16 {
     if port.former_targets.is_empty() { 0 } else { service_flag::FORMER_TARGET }
 }
 
+/// Only the ingress node knows the interface that a client came by.
+fn ingress_flags(port: &Port, at: Addr, facts: &Facts, tables: &mut Tables) -> u16 {
+    strong_host(port, at, facts, tables) | if port.is_ungated { service_flag::UNGATED } else { 0 }
+}
+
 /// A direct reply would cross the underlay in clear, so encryption rules it out.
 fn port_flags(service: &desired::Service, desired: &Desired) -> u16 {
     let plain = flags(service);
@@ -235,25 +259,33 @@ fn members(tasks: &[&desired::Endpoint], vni: u32, tables: &Tables) -> Vec<Servi
     tasks.iter().filter_map(member).collect()
 }
 
-/// The service's frontends in one family; a VIP has no port.
+enum Frontend<'a> {
+    Vip,
+    Stale,
+    Port(&'a Port),
+}
+
+/// The service's frontends in one family.
 fn keys<'a>(
     desired: &Desired,
     facts: &Facts,
     service: &'a desired::Service,
     vni: u32,
     v4: bool,
-) -> Vec<(ServiceKey, Option<&'a Port>)> {
+) -> Vec<(ServiceKey, Frontend<'a>)> {
     let of_family = |ip: &&std::net::IpAddr| ip.is_ipv4() == v4;
     let mut keys: Vec<_> =
-        service.vips.iter().filter(of_family).map(|vip| (ServiceKey::vip(vni, addr(*vip)), None)).collect();
+        service.vips.iter().filter(of_family).map(|vip| (ServiceKey::vip(vni, addr(*vip)), Frontend::Vip)).collect();
+    let stale = service.stale.iter().filter(|at| at.is_ipv4() == v4);
+    keys.extend(stale.map(|at| (ServiceKey::stale(vni, addr(at.ip()), at.port().to_be_bytes()), Frontend::Stale)));
     let like = if v4 { Addr::v4([0; 4]) } else { Addr::ZERO };
     for port in &service.ports {
         let (proto, published) = (port.protocol.number(), port.published.to_be_bytes());
         for ip in port.addresses(&desired.node, facts).filter(|ip| ip.is_ipv4() == v4) {
-            keys.push((ServiceKey::published(addr(ip), proto, published), Some(port)));
+            keys.push((ServiceKey::published(addr(ip), proto, published), Frontend::Port(port)));
         }
         if let Some(ingress) = desired.node.ingress_vni {
-            keys.push((ServiceKey::forwarded(ingress, &like, proto, published), Some(port)));
+            keys.push((ServiceKey::forwarded(ingress, &like, proto, published), Frontend::Port(port)));
         }
     }
     keys
@@ -317,9 +349,11 @@ impl Table<'_> {
             // Backend 0 rejects new flows. Without slots, the recorded connections would be reset too.
             _ if candidates.is_empty() && !fit.is_empty() => vec![0; self.size as usize],
             Balancing::RoundRobin => maglev::round_robin_table(&candidates, self.size),
-            Balancing::Maglev | Balancing::LeastConnections | Balancing::Client | Balancing::PreferLocal => {
-                maglev::table(&candidates, self.size)
-            }
+            Balancing::Adaptive
+            | Balancing::Maglev
+            | Balancing::LeastConnections
+            | Balancing::Client
+            | Balancing::PreferLocal => maglev::table(&candidates, self.size),
         };
         if table.is_empty() {
             return Some(SlotRange { at: 0, len: 0 });

@@ -1,20 +1,25 @@
 //! Allocates addresses within one subnet.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use mesh_base::cidr::Cidr;
 use mesh_model::network::Subnet;
 
+/// The released addresses of a subnet that are held back.
+const MAX_HELD_BACK: usize = 4096;
+
 /// The allocated addresses of a subnet.
 ///
-/// Allocation continues after the last address, so that a released one is reused as late as possible: peers may have cached it.
+/// A released one is reused only when no other is free, and the oldest first: proxies may still dial it.
 #[derive(Debug, Clone)]
 pub(super) struct Addresses {
     subnet: Cidr,
     first: u128,
     last: u128,
+    /// With those that are held back.
     used: BTreeSet<u128>,
+    held_back: VecDeque<u128>,
     cursor: u128,
     /// Saves each waiting task a search of all addresses.
     is_full: bool,
@@ -23,8 +28,15 @@ pub(super) struct Addresses {
 impl Addresses {
     pub(super) fn new(subnet: &Subnet) -> Self {
         let (first, last) = usable(subnet.subnet, subnet.range.unwrap_or(subnet.subnet));
-        let mut addresses =
-            Self { subnet: subnet.subnet, first, last, used: BTreeSet::new(), cursor: first, is_full: false };
+        let mut addresses = Self {
+            subnet: subnet.subnet,
+            first,
+            last,
+            used: BTreeSet::new(),
+            held_back: VecDeque::new(),
+            cursor: first,
+            is_full: false,
+        };
         addresses.mark(subnet.gateway);
         subnet.reserved.values().for_each(|address| addresses.mark(*address));
         addresses
@@ -35,7 +47,7 @@ impl Addresses {
         let ranges = [(self.cursor, self.last), (self.first, self.cursor)];
         let free = ranges.into_iter().filter(|_| !self.is_full).find_map(|(from, to)| self.free_from(from, to));
         self.is_full = free.is_none();
-        let free = free?;
+        let free = free.or_else(|| self.held_back.pop_front())?;
         self.used.insert(free);
         self.cursor = if free >= self.last { self.first } else { free + 1 };
         Some(Cidr { address: address(free, self.subnet.address.is_ipv4()), prefix: self.subnet.prefix })
@@ -43,18 +55,27 @@ impl Addresses {
 
     /// Allocates a specific address; false if it is in use or outside the subnet.
     pub(super) fn allocate_exact(&mut self, wanted: IpAddr) -> bool {
-        self.contains(wanted) && self.used.insert(number(wanted))
+        let wanted_number = number(wanted);
+        let is_held_back =
+            |held: &mut VecDeque<_>| held.iter().position(|it| *it == wanted_number).and_then(|at| held.remove(at));
+        self.contains(wanted) && (self.used.insert(wanted_number) || is_held_back(&mut self.held_back).is_some())
     }
 
     /// Marks an address as used. Ignores addresses outside the subnet.
     pub(super) fn mark(&mut self, address: IpAddr) {
-        if self.contains(address) {
-            self.used.insert(number(address));
-        }
+        self.allocate_exact(address);
     }
 
     pub(super) fn release(&mut self, address: IpAddr) {
-        self.is_full &= !self.used.remove(&number(address));
+        let released = number(address);
+        if !(self.first..=self.last).contains(&released) {
+            self.used.remove(&released);
+        } else if self.used.contains(&released) && !self.held_back.contains(&released) {
+            self.held_back.push_back(released);
+        }
+        if self.held_back.len() > MAX_HELD_BACK {
+            self.is_full &= !self.held_back.pop_front().is_some_and(|oldest| self.used.remove(&oldest));
+        }
     }
 
     pub(super) fn contains(&self, address: IpAddr) -> bool {
@@ -127,4 +148,18 @@ pub(super) fn address(number: u128, is_v4: bool) -> IpAddr {
 /// The first assignable address, which is the default gateway.
 pub(super) fn first_usable(subnet: Cidr) -> IpAddr {
     address(usable(subnet, subnet).0, subnet.address.is_ipv4())
+}
+
+#[test]
+fn a_released_address_is_the_last_to_be_given_again() {
+    let subnet: Subnet = serde_json::from_str(r#"{"subnet": "10.0.0.0/29", "gateway": "10.0.0.1"}"#).unwrap();
+    let mut addresses = Addresses::new(&subnet);
+    let at = |last| IpAddr::from([10, 0, 0, last]);
+    for last in [3, 2, 4] {
+        addresses.mark(at(last));
+        addresses.release(at(last));
+    }
+    assert!(addresses.allocate_exact(at(4)) && !addresses.allocate_exact(at(4)));
+    let given = Vec::from_iter(std::iter::from_fn(|| Some(addresses.allocate()?.address)));
+    assert_eq!(given, [5, 6, 3, 2].map(at));
 }

@@ -126,13 +126,20 @@ impl Allocator {
             addresses: BTreeMap::new(),
         };
         networks.into_iter().filter(|network| !needs_network(network)).for_each(|network| allocator.mark(network));
+        let (live, mut ended): (Vec<_>, Vec<_>) = tasks.into_iter().partition(|task| holds_addresses(task));
+        ended.sort_by_key(|task| task.meta.version);
+        // Their addresses are held back, unless somebody has them by now.
+        for task in ended {
+            allocator.hold(AddressOwner::Task(task.id), addresses(&task.networks));
+            allocator.release(AddressOwner::Task(task.id), &[]);
+        }
         for service in services {
             let Some(endpoint) = &service.endpoint else { continue };
             allocator.ports.mark(service.id, &endpoint.ports);
             allocator
                 .hold(AddressOwner::Service(service.id), endpoint.vips.iter().map(|vip| (vip.network_id, vip.address)));
         }
-        for task in tasks.into_iter().filter(|task| holds_addresses(task)) {
+        for task in live {
             allocator.hold(AddressOwner::Task(task.id), addresses(&task.networks));
         }
         allocator

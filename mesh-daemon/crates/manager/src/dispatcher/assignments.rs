@@ -287,6 +287,7 @@ impl AssignmentSet {
                 },
                 guard,
                 listeners: container.map(|it| it.listeners.clone()).unwrap_or_default(),
+                http_ports: container.map(|it| it.http_ports.clone()).unwrap_or_default(),
                 awaits_ports,
             })
         });

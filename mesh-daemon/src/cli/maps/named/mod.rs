@@ -222,9 +222,9 @@ macro_rules! flag_names {
 pub(super) fn flag_names(map: &str) -> Option<&'static [(u32, &'static str)]> {
     Some(match map {
         "SERVICES" => {
-            flag_names!(service::service_flag: DSR, CLIENT_AFFINITY, ROUND_ROBIN, LEAST_CONNECTIONS, STRONG_HOST, FORMER_TARGET, UNGATED, ENCRYPTED)
+            flag_names!(service::service_flag: DSR, CLIENT_AFFINITY, ROUND_ROBIN, LEAST_CONNECTIONS, STRONG_HOST, FORMER_TARGET, UNGATED, ENCRYPTED, ADAPTIVE)
         }
-        "BACKENDS" => flag_names!(service::backend_flag: DRAINING),
+        "BACKENDS" => flag_names!(service::backend_flag: DRAINING, SUBSTITUTES),
         "NETWORKS" => flag_names!(node::network_flag: INTERNAL, LOCAL, ISOLATED),
         "NODE" => {
             flag_names!(node::node_flag: SHARED_PORT, SOLE_UPLINK, FIREWALL, PEER_LINKS, EGRESS_RULES, TSO_RECEIVES, TSO_SENDS, ESP_PAIRS, ESP_IN_UDP)

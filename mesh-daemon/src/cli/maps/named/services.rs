@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Result;
-use mesh_common::service::{Service, ServiceKey, Slot, backend_flag};
+use mesh_common::service::{Service, ServiceKey, Slot, backend_flag, service_flag};
 use tabwriter::TabWriter;
 
 use super::{Named, flag_names, flags, rule};
@@ -16,7 +16,7 @@ pub(super) fn write_frontends(named: &Named, out: &mut Vec<u8>) -> Result<usize>
     let mut groups = BTreeMap::<_, (Vec<_>, _)>::new();
     for (key, service) in &named.tables.services {
         let name = named.counted_as(service.stats_id.into()).unwrap_or_else(|| "-".to_owned());
-        let place = if key.proto == 0 { named.network(key.vni) } else { String::new() };
+        let place = if key.is_published() { String::new() } else { named.network(key.vni) };
         let group = (name, place, u16::from_be_bytes(key.port), key.proto, !key.addr.is_v4());
         groups.entry(group).or_insert_with(|| (Vec::new(), (key, service))).0.push((key, service));
     }
@@ -41,11 +41,13 @@ fn frontend(named: &Named, key: &ServiceKey, service: &Service) -> String {
     let (at, kind) = match (key.proto, key.vni) {
         (0, vni) => (ip(key.addr).to_string(), Some(format!("in {}", named.network(vni)))),
         (_, 0) => (at, None),
-        (_, _) => (at, Some("from other nodes".to_owned())),
+        (_, _) if key.is_published() => (at, Some("from other nodes".to_owned())),
+        (_, vni) => (at, Some(format!("stale address in {}", named.network(vni)))),
     };
+    let unusual = service.flags & !service_flag::ADAPTIVE;
     let notes = [
         kind,
-        (service.flags != 0).then(|| flags(service.flags.into(), flag_names("SERVICES").unwrap_or_default())),
+        (unusual != 0).then(|| flags(unusual.into(), flag_names("SERVICES").unwrap_or_default())),
         (service.acl != 0).then(|| format!("ACL {}", service.acl)),
         (service.rule != 0 && key.proto == 0).then(|| format!("rule {}", rule(service.rule))),
         (service.new_flow_limit != 0).then(|| format!("{} flows/s", service.new_flow_limit)),

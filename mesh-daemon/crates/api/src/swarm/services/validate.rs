@@ -432,7 +432,7 @@ mod tests {
             (
                 "mesh.balancing",
                 "roundrobin",
-                "label mesh.balancing must be one of maglev, round-robin, least-connections, client, client-ip, prefer-local, not \"roundrobin\"",
+                "label mesh.balancing must be one of adaptive, maglev, round-robin, least-connections, client, client-ip, prefer-local, not \"roundrobin\"",
             ),
             ("mesh.return-path", "", "label mesh.return-path must be one of tunnel, direct, dsr, not \"\""),
             ("mesh.new-flows-per-second", "0", "label mesh.new-flows-per-second must be from 1 to 100000000"),

@@ -211,7 +211,18 @@ function showStacks({ stacks }) {
   show('stacks', cards.length > 0 && [h('h2', {}, 'Revisions'), h('div', {}, cards)]);
 }
 
-function showDetails({ serviceOf, flows }) {
+// What the replicas of a service have done between the last two readings.
+function replicaTable(tasks, loads) {
+  const figure = (value, digits = 0, unit = '') => (typeof value === 'number' ? `${value.toFixed(digits)}${unit}` : '-');
+  const rows = tasks.filter((task) => loads[task.id]).map((task) => {
+    const load = loads[task.id];
+    return [task.name, figure(load.connections_per_s), figure(load.in_flight), figure(load.refusals_per_s), figure(load.first_byte_ms, 1, ' ms'),
+      figure(load.cpu === null ? null : 100 * load.cpu, 0, '%'), size(load.memory)];
+  });
+  return rows.length > 0 && [h('h3', {}, 'Load'), table(['', 'Conn/s', 'In flight', 'Refused/s', 'First byte', 'CPU', 'Memory'], rows)];
+}
+
+function showDetails({ serviceOf, flows, loads }) {
   const service = serviceOf.get(view.service);
   $('panel').hidden = !service;
   if (!service) return;
@@ -225,7 +236,9 @@ function showDetails({ serviceOf, flows }) {
     h('h3', {}, 'Tasks'),
     table([], service.tasks.map((task) => [
       link(task.id, service, task.name, { 'data-task': task.id, 'aria-pressed': task.id === view.task }), task.host,
-      [badge(taskKind(task), task.state), task.image !== service.image && h('small', {}, task.image), task.error && h('small', {}, task.error)]])),
+      [loads[task.id]?.ejection ? [badge('bad', 'ejected'), h('small', {}, loads[task.id].ejection)] : badge(taskKind(task), task.state),
+        task.image !== service.image && h('small', {}, task.image), task.error && h('small', {}, task.error)]])),
+    replicaTable(service.tasks, loads),
     own.length > 0 && [h('h3', {}, 'Flows of the last minute'), table(['', 'Port', 'New', ''], own.map((it) => [it.to === service.name ? `from ${it.from}` : `to ${it.to}`, it.port, it.connections, outcome(it)]))],
     Object.keys(service.labels).length > 0 && [h('h3', {}, 'Labels'), pairs(Object.entries(service.labels))]);
 }
