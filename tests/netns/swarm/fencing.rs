@@ -179,6 +179,18 @@ fn a_rehearsal_in_isolation_may_be_connected() {
 }
 
 #[test]
+fn a_rehearsal_on_a_former_worker_sends_no_client_to_production() {
+    let _turn = turn();
+    let (nodes, backup) = backed_up(3, 1);
+    meshctl(&nodes, 2, "swarm leave");
+    meshctl(&nodes, 2, &format!("swarm restore --advertise-addr {} --rehearsal {backup}", nodes.nodes[2].host.ip4));
+    let answers = || ask(&nodes.bed.clients[0].ns, Transport::Tcp, nodes.nodes[2].host.ip4, PORT);
+    nodes.until("the copy answers", |_| answers().map(|_| true)).unwrap();
+    (0..40).for_each(|_| assert_eq!(answers().unwrap().name, "node3"));
+    assert_eq!(nodes.nodes[2].dump("VTEPS").unwrap(), [] as [serde_json::Value; 0]);
+}
+
+#[test]
 fn a_rehearsal_cannot_touch_production_until_it_is_ended() {
     let _turn = turn();
     let nodes =

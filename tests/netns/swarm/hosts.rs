@@ -101,7 +101,11 @@ fn programs_of_nodes_keep_their_ports_or_are_named_and_tasks_have_tunnels_of_the
         said.contains("port '22/tcp' is already in use by whoami (process ") && said.contains("node node2"),
         "{said}"
     );
-    nodes.docker(0, &words(&create.replace(" -p ", " -l mesh.port.22.bind=eth1 -p "))).unwrap();
+    let bound_to = |place: &str| create.replace(" -p ", &format!(" -l mesh.port.22.bind={place} -p "));
+    for place in ["eth1".to_owned(), nodes.nodes[1].host.ip4.to_string()] {
+        assert!(nodes.nodes[0].refused(&words(&bound_to(&place))).unwrap().contains("already in use"), "{place}");
+    }
+    nodes.docker(0, &words(&bound_to(&nodes.nodes[0].host.ip4.to_string()))).unwrap();
 
     let spaces = [0, 1].map(|at| nodes.nodes[at].spaces().unwrap().remove(0));
     let tasks = spaces.each_ref().map(|space| Netns::at(space));

@@ -82,11 +82,10 @@ fn a_public_node_joins_only_if_both_can_encrypt_and_then_sends_no_clear_text() {
 }
 
 #[test]
-#[ignore = "needs a kernel with ESP: `cargo xtask test kernels --long`"]
-fn with_esp_a_pair_works_under_ufw_and_behind_a_nat_and_through_restarts() {
+fn a_public_pair_works_under_ufw_and_behind_a_nat_and_through_restarts() {
     let _turn = turn();
     let mut nodes = nodes(2);
-    assert!(can_encrypt(nodes.nodes[0].ns()), "this kernel has no ESP");
+    let has_esp = can_encrypt(nodes.nodes[0].ns());
     // The router translates between the second node's private address and a public one.
     let (public, private) = (Ipv4Addr::new(198, 19, 0, 2), Ipv4Addr::new(172, 30, 0, 2));
     let (host, router) = (nodes.nodes[1].host.clone(), &nodes.bed.outside);
@@ -108,6 +107,9 @@ fn with_esp_a_pair_works_under_ufw_and_behind_a_nat_and_through_restarts() {
     }
     let mut wire = capture(&nodes);
     init(&nodes);
+    if !has_esp {
+        nodes.nodes[0].meshctl(&["swarm", "update", "--encrypt", "never"]).unwrap();
+    }
     create_service(&nodes);
     join(&nodes, public.into()).unwrap();
     let (task, vip) = until_both_met(&nodes);
@@ -118,5 +120,6 @@ fn with_esp_a_pair_works_under_ufw_and_behind_a_nat_and_through_restarts() {
         until_both_met(&nodes);
     }
     open.iter_mut().for_each(|connection| drop(connection.ask().unwrap()));
-    assert_eq!(clear_text(&mut wire), [""; 0]);
+    let clear = clear_text(&mut wire);
+    assert_eq!(clear.is_empty(), has_esp, "{clear:#?}");
 }

@@ -77,7 +77,7 @@ const CARDS: [&str; 4] = ["virtio-net-pci", "virtio-net-pci,ctrl_guest_offloads=
 const ENCRYPTED: &str = "path::encrypted";
 
 /// The long test of nodes that encrypt all their traffic.
-const PAIRS: &str = "with_esp_a_pair_works";
+const PAIRS: &str = "a_public_pair_works";
 
 /// The tests of devices that this machine's kernel may lack.
 const MODULES: &str = "path::hosts::modules";
@@ -180,7 +180,7 @@ impl Layer {
         if long && self != Self::Unit {
             for command in &mut commands {
                 command.args(["--include-ignored", "--skip", ENCRYPTED, "--skip", MODULES, "--skip", UPGRADE]);
-                command.args(["--skip", APPARMOR, "--skip", DRIVERS, "--skip", PAIRS]);
+                command.args(["--skip", APPARMOR, "--skip", DRIVERS]);
             }
         }
         commands

@@ -273,8 +273,8 @@ impl Controllers {
         };
         let (wanted, has) = (&service.spec.endpoint, service.endpoint.as_ref().map(|endpoint| &endpoint.spec));
         if has != Some(wanted) && wanted.ports.iter().any(|port| port.published_port == 0) {
-            let listeners = mesh_model::listener::by_port(view.nodes().iter().map(AsRef::as_ref));
-            allocator.avoid_ports(listeners.into_keys().collect());
+            let listeners = mesh_model::listener::Listeners::of(view.nodes().iter().map(AsRef::as_ref));
+            allocator.avoid_ports(listeners.ports().collect());
         }
         match allocator.allocate_service(service, has_tasks) {
             Ok(allocated) => {

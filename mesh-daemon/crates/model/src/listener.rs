@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
+
+use mesh_base::cidr::Cidr;
 
 use super::endpoint::PublishMode;
 pub use super::node::Listener;
@@ -27,22 +30,48 @@ impl fmt::Display for FirstListener<'_> {
 }
 
 /// The listeners of the nodes that are not down.
-pub fn by_port<'a>(nodes: impl Iterator<Item = &'a Node>) -> BTreeMap<(Protocol, u16), FirstListener<'a>> {
-    let mut taken = BTreeMap::<_, FirstListener<'_>>::new();
-    for node in nodes.filter(|node| node.status.state != NodeState::Down) {
-        for Listener { protocol, port, program } in node.description.iter().flat_map(|it| &it.listeners) {
-            let first = FirstListener { program, node: node.name(), more: 0 };
-            taken.entry((*protocol, *port)).and_modify(|first| first.more += 1).or_insert(first);
+pub struct Listeners<'a>(BTreeMap<(Protocol, u16), Vec<(&'a Node, &'a Listener)>>);
+
+impl<'a> Listeners<'a> {
+    /// Those of these nodes.
+    pub fn of(nodes: impl Iterator<Item = &'a Node>) -> Self {
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for node in nodes.filter(|node| node.status.state != NodeState::Down) {
+            for listener in node.description.iter().flat_map(|it| &it.listeners) {
+                all.entry((listener.protocol, listener.port)).or_default().push((node, listener));
+            }
         }
+        Self(all)
     }
-    taken
+
+    /// Their ports.
+    pub fn ports(&self) -> impl Iterator<Item = (Protocol, u16)> {
+        self.0.keys().copied()
+    }
+
+    /// The ingress ports of a service that take the clients of a program, each with the first of those.
+    pub fn shadowed_by(&self, service: &ServiceSpec) -> impl Iterator<Item = ((Protocol, u16), FirstListener<'a>)> {
+        let ports = service.endpoint.ports.iter().filter(|port| port.publish_mode == PublishMode::Ingress);
+        ports.map(|port| (port.protocol, port.published_port)).filter_map(|port @ (_, number)| {
+            let listeners = self.0.get(&port)?.iter();
+            let bind = service.annotations.labels.get(&port_label(number, "bind"));
+            let mut shadowed =
+                listeners.filter(|(node, it)| bind.is_none_or(|bind| overlaps(bind, it, &node.addresses)));
+            let (node, first) = shadowed.next()?;
+            Some((port, FirstListener { program: &first.program, node: node.name(), more: shadowed.count() }))
+        })
+    }
 }
 
-/// The ports that a service has on every node, unless a `bind` label says where.
-pub fn on_all_addresses(service: &ServiceSpec) -> impl Iterator<Item = (Protocol, u16)> {
-    let is_bound = |number| service.annotations.labels.contains_key(&port_label(number, "bind"));
-    let ports = service.endpoint.ports.iter().filter(|port| port.publish_mode == PublishMode::Ingress);
-    ports.map(|port| (port.protocol, port.published_port)).filter(move |(_, number)| !is_bound(*number))
+/// Whether a `bind` label names a place at which a program listens. A floating address is none of the node's `own`.
+fn overlaps(bind: &str, listener: &Listener, own: &[IpAddr]) -> bool {
+    let is_everywhere = listener.addresses.is_empty();
+    let addresses = if is_everywhere { own } else { &listener.addresses };
+    bind.split(',').map(str::trim).any(|place| match (place.parse::<IpAddr>(), Cidr::or_host(place)) {
+        (Ok(any), _) if any.is_unspecified() => addresses.iter().any(|it| it.is_ipv4() == any.is_ipv4()),
+        (_, Some(subnet)) => addresses.iter().any(|it| subnet.contains(*it)),
+        (_, None) => is_everywhere || listener.interfaces.iter().any(|it| it == place),
+    })
 }
 
 /// One warning per published port that shadows a host process.
@@ -50,10 +79,28 @@ pub fn shadowed<'a>(
     services: impl Iterator<Item = &'a ServiceSpec>,
     nodes: impl Iterator<Item = &'a Node>,
 ) -> Vec<String> {
-    let taken = by_port(nodes);
-    let ports = services.flat_map(|service| on_all_addresses(service).map(|port| (&service.annotations.name, port)));
-    let lines = ports.filter_map(|(name, port @ (protocol, number))| {
-        Some(format!("port {number}/{} of service {name} shadows {}", protocol.as_str(), taken.get(&port)?))
+    let listeners = Listeners::of(nodes);
+    let lines = services.flat_map(|service| {
+        listeners.shadowed_by(service).map(|((protocol, number), first)| {
+            format!("port {number}/{} of service {} shadows {first}", protocol.as_str(), service.annotations.name)
+        })
     });
     lines.take(MAX_WARNINGS).collect()
+}
+
+#[test]
+fn a_bound_port_takes_clients_only_where_the_program_listens() {
+    let own = [IpAddr::from([192, 0, 2, 2]), IpAddr::from([10, 0, 0, 2])];
+    let on_eth0 = Listener { addresses: own[..1].to_vec(), interfaces: vec!["eth0".to_owned()], ..Listener::default() };
+    for (bind, expected) in [
+        ("eth0", [true, true]),
+        ("wg0", [true, false]),
+        ("wg0, 192.0.2.0/24", [true, true]),
+        ("0.0.0.0", [true, true]),
+        ("10.0.0.2", [true, false]),
+        ("192.0.2.99", [false, false]),
+        ("::", [false, false]),
+    ] {
+        assert_eq!([&Listener::default(), &on_eth0].map(|it| overlaps(bind, it, &own)), expected, "{bind}");
+    }
 }

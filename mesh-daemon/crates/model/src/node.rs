@@ -405,6 +405,12 @@ pub struct Listener {
     pub port: u16,
     /// The owning process, for display.
     pub program: String,
+    /// Its addresses; none if it listens on all.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
+    /// The interfaces that have those.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub interfaces: Vec<String>,
 }
 
 /// A problem of a node.

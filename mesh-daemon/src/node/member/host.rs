@@ -112,6 +112,18 @@ pub(crate) async fn follow(
     }
 }
 
+/// A listener with more addresses counts as one on all.
+const MAX_LISTENER_ADDRESSES: usize = 8;
+
+fn interface_addresses() -> Vec<(String, IpAddr)> {
+    let with_address = |it: nix::ifaddrs::InterfaceAddress| {
+        let address = it.address?;
+        let ipv4 = address.as_sockaddr_in().map(|it| IpAddr::from(it.ip()));
+        Some((it.interface_name, ipv4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))?))
+    };
+    nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(with_address).collect()
+}
+
 /// The sockets of the last scan by inode, with cached process names.
 #[derive(Default)]
 pub(crate) struct Scanner(BTreeMap<u64, Option<String>>);
@@ -133,15 +145,22 @@ impl Scanner {
             if !reserved.contains(&(protocol, socket.port))
                 && (socket.port < EPHEMERAL || self.0.contains_key(&socket.inode))
             {
-                ports.insert((socket.port, protocol), socket.inode);
+                let (_, addresses) = ports.entry((socket.port, protocol)).or_insert((socket.inode, BTreeSet::new()));
+                addresses.insert(socket.address);
             }
         }
-        let mut found = Vec::new();
-        for ((port, protocol), inode) in ports.into_iter().take(MAX_LISTENERS) {
+        let is_specific = ports.values().any(|(_, addresses)| !addresses.iter().any(IpAddr::is_unspecified));
+        let (mut found, owners) = (Vec::new(), if is_specific { interface_addresses() } else { Vec::new() });
+        for ((port, protocol), (inode, mut addresses)) in ports.into_iter().take(MAX_LISTENERS) {
             let program = self.0.remove(&inode).flatten().or_else(|| sockets::process_of(inode));
             let program = program.unwrap_or_else(|| "the kernel".to_owned());
             next.0.insert(inode, Some(program.clone()));
-            found.push(Listener { protocol, port, program });
+            if addresses.len() > MAX_LISTENER_ADDRESSES || addresses.iter().any(IpAddr::is_unspecified) {
+                addresses.clear();
+            }
+            let interfaces = owners.iter().filter(|(_, address)| addresses.contains(address));
+            let interfaces = Vec::from_iter(BTreeSet::from_iter(interfaces.map(|(name, _)| name.clone())));
+            found.push(Listener { protocol, port, program, addresses: addresses.into_iter().collect(), interfaces });
         }
         (next, found)
     }

@@ -246,6 +246,14 @@ fn keep_only_self(
         others.iter().for_each(|node| cluster.remember_removed(node, now));
     })?;
     others.iter().try_for_each(|node| tx.remove::<Object>(node.id))?;
+    // Tunnels are not authenticated, so the original's workers would serve the clients of its copy.
+    if let Some(Original::Running(_)) = original {
+        for worker in Vec::from_iter(tx.nodes().iter().map(|node| node.id).filter(|id| *id != own.id)) {
+            tx.modify::<Object>(worker, |it| {
+                (it.vteps, it.addresses, it.gossip_addr) = (Vec::new(), Vec::new(), None)
+            })?;
+        }
+    }
     // A manager that just joined may not have replicated its own node yet.
     if tx.nodes().get(own.id).is_none() {
         return tx.create(own.clone());

@@ -5,8 +5,10 @@ use std::time::Duration;
 use jiff::Timestamp;
 use mesh_base::access_rule::{ALLOW_LABEL, MODE_LABEL};
 use mesh_deployment::planner::Purpose;
+use mesh_model::firewall::EGRESS_LABELS;
 use mesh_model::service::{
-    KEPT_LABEL, KEYS_LABEL, OWN_LABELS, Service, ServiceMode, ServiceSpec, UpdateOrder, UpdateState, UpdateStatus,
+    KEPT_LABEL, KEYS_LABEL, OWN_LABELS, PORT_LABEL, Service, ServiceMode, ServiceSpec, UpdateOrder, UpdateState,
+    UpdateStatus,
 };
 use mesh_model::state::TaskState;
 use mesh_model::task::{Task, TaskSpec};
@@ -50,7 +52,7 @@ impl Origin {
 /// A service that is at rest and gets its own spec back has that as its previous one too, as in Swarm. Shepherd compares the two to learn
 /// whether a tag has moved.
 ///
-/// A new access rule leaves an unfinished update as it is: a paused one would replace the tasks that still serve, and a failing one roll
+/// A new rule for callers, clients or egress leaves an unfinished update as it is: a paused one would replace the tasks that still serve, and a failing one roll
 /// back to itself. The rule holds after that rollback too.
 pub(crate) fn set_spec(view: &Tables, service: &mut Service, spec: ServiceSpec, origin: Origin, now: Timestamp) {
     let state = service.update_status.as_ref().map(|status| status.state);
@@ -145,10 +147,11 @@ fn differs_in_rule_only(one: &ServiceSpec, other: &ServiceSpec) -> bool {
 
 fn copy_rule(from: &ServiceSpec, to: &mut ServiceSpec) {
     let labels = &mut to.annotations.labels;
-    for key in [ALLOW_LABEL, MODE_LABEL] {
-        labels.remove(key);
-        labels.extend(from.annotations.labels.get(key).map(|value| (key.to_owned(), value.clone())));
-    }
+    let is_rule = |key: &String| {
+        [ALLOW_LABEL, MODE_LABEL].contains(&&**key) || EGRESS_LABELS.contains(&&**key) || key.starts_with(PORT_LABEL)
+    };
+    labels.retain(|key, _| !is_rule(key));
+    labels.extend(from.annotations.labels.clone().into_iter().filter(|(key, _)| is_rule(key)));
     if let Some(original) = to.docker.as_mut().and_then(serde_json::Value::as_object_mut) {
         original.insert("Labels".to_owned(), serde_json::json!(labels));
     }

@@ -104,17 +104,18 @@ pub(super) fn check_listeners(tables: &Tables, spec: &ServiceSpec, current: Opti
     if current.is_some_and(|it| it.spec.networks().iter().any(|network| network.network_id == HOST_ID)) {
         return Ok(());
     }
-    let had = BTreeSet::from_iter(current.iter().flat_map(|it| listener::on_all_addresses(&it.spec)));
+    let listeners = listener::Listeners::of(tables.nodes().iter().map(AsRef::as_ref));
+    let had = BTreeSet::from_iter(current.iter().flat_map(|it| listeners.shadowed_by(&it.spec)).map(|(port, _)| port));
     let is_importing = tables.cluster().is_some_and(|cluster| cluster.import.is_some());
-    let mut listeners = listener::by_port(tables.nodes().iter().map(AsRef::as_ref));
-    listeners.retain(|_, first| !(is_importing && DOCKER_PROGRAMS.contains(&first.program)));
-    let mut new = listener::on_all_addresses(spec).filter(|port| !had.contains(port));
-    let Some(((protocol, number), first)) = new.find_map(|port| Some((port, listeners.get(&port)?))) else {
+    let mut new = listeners.shadowed_by(spec).filter(|(port, _)| !had.contains(port));
+    let Some(((protocol, number), first)) =
+        new.find(|(_, it)| !(is_importing && DOCKER_PROGRAMS.contains(&it.program)))
+    else {
         return Ok(());
     };
     Err(Error::invalid(format!(
-        "port '{number}/{}' is already in use by {first}, whose clients it would take: publish another port, stop that program, or give \
-         the service other addresses with the label {}",
+        "port '{number}/{}' is already in use by {first}, whose clients it would take: publish another port, stop that program, or \
+         name addresses at which it does not listen in the label {}",
         protocol.as_str(),
         port_label(number, "bind")
     )))

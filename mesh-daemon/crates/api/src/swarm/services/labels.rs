@@ -33,7 +33,7 @@ const MAX_QUOTED_LEN: usize = 100;
 
 /// Whether a label is meant for mesh, in whatever case.
 pub(crate) fn is_own(label: &str) -> bool {
-    label.get(..OWN_LABELS.len()).is_some_and(|start| start.eq_ignore_ascii_case(OWN_LABELS))
+    label.trim_start().get(..OWN_LABELS.len()).is_some_and(|start| start.eq_ignore_ascii_case(OWN_LABELS))
 }
 
 /// Whether a label is meant for mesh, and is none of a service.
@@ -117,13 +117,45 @@ pub(super) fn loss_warning(before: &ServiceSpec, after: &ServiceSpec) -> Option<
 }
 
 /// Refuses a spec that the docker CLI has made of a stack's file, if it drops a restriction. Nothing says whether the file ever had it.
-pub(super) fn check_redeployed(before: &ServiceSpec, after: &ServiceSpec) -> Result<(), Error> {
-    let is_of_stack = before.annotations.labels.contains_key(STACK_LABEL);
-    let Some(lost) = lost_restrictions(before, after).into_iter().next().filter(|_| is_of_stack) else { return Ok(()) };
+pub(super) fn check_redeployed(service: &Service, after: &ServiceSpec) -> Result<(), Error> {
+    let (before, name) = (&service.spec, &service.spec.annotations.name);
+    if !before.annotations.labels.contains_key(STACK_LABEL) {
+        return Ok(());
+    }
+    let opened = &numbers(after) - &numbers(before);
+    if let Some(port) =
+        before.task.container.extensions.loopback_ports.iter().find(|it| opened.contains(&it.published_port))
+    {
+        return Err(Error::invalid(format!(
+            "service {name} has port {} on loopback, and would open it to everybody, because the docker CLI drops that address: use `meshctl stack deploy`",
+            port.published_port
+        )));
+    }
+    let Some(lost) = lost_restrictions(before, after).into_iter().next().or_else(|| widened(service, after)) else {
+        return Ok(());
+    };
     Err(Error::invalid(format!(
-        "service {} would lose its label {lost}: add that to deploy.labels in its file, or change it first with `docker service update`",
-        before.annotations.name
+        "service {name} would lose its label {lost}: add that to deploy.labels in its file, or change it first with `docker service update`"
     )))
+}
+
+/// A list of allowed clients that would admit everybody, or again those that the last update has taken out.
+fn widened(service: &Service, after: &ServiceSpec) -> Option<String> {
+    const EVERYBODY: [&str; 3] = ["0.0.0.0/0", "::/0", "*"];
+    let has = |list: &str, entry: &str| list.split(',').any(|it| it.trim() == entry);
+    let mut lists = service
+        .spec
+        .annotations
+        .labels
+        .iter()
+        .filter(|(label, _)| *label == ALLOW_LABEL || port_of(label).is_some() && label.ends_with(".allow"));
+    let (label, list) = lists.find(|(label, list)| {
+        let earlier = service.previous_spec.as_ref().and_then(|it| it.annotations.labels.get(*label));
+        let entries = after.annotations.labels.get(*label).into_iter().flat_map(|new| new.split(',')).map(str::trim);
+        let mut added = entries.filter(|entry| !entry.is_empty() && !has(list, entry));
+        added.any(|entry| EVERYBODY.contains(&entry) || earlier.is_some_and(|earlier| has(earlier, entry)))
+    })?;
+    Some(format!("{label}={list}"))
 }
 
 #[cfg(test)]
@@ -185,10 +217,18 @@ mod tests {
             ("80 mesh.port.80.allow", "", ""),
             ("80 mesh.port.80.allow=a,b", "80 mesh.port.80.allow=a", ""),
             ("mesh.allow-from", "", "mesh.allow-from"),
+            ("mesh.allow-from=a", "mesh.allow-from=a,new", ""),
+            ("mesh.allow-from=a", "mesh.allow-from=a,earlier", "mesh.allow-from=a"),
+            ("80 mesh.port.80.allow", "80 mesh.port.80.allow=0.0.0.0/0", "mesh.port.80.allow=a"),
             ("mesh.egress.ban=a,b", "mesh.egress.ban=b", "mesh.egress.ban=a,b"),
             ("mesh.egress.ban=a mesh.egress.admit mesh.balancing", "mesh.egress.ban=b,a", ""),
         ] {
-            assert_refusal(check_redeployed(&spec(before), &spec(after)), expected, before);
+            let mut service = Service::new(ServiceId::from_u128(1), spec(before));
+            service.previous_spec = Some(Box::new(spec("mesh.allow-from=a,earlier")));
+            assert_refusal(check_redeployed(&service, &spec(after)), expected, before);
         }
+        let mut service = Service::new(ServiceId::from_u128(1), spec(""));
+        service.spec.task.container.extensions.loopback_ports = spec("80").endpoint.ports;
+        assert_refusal(check_redeployed(&service, &spec("80")), "port 80 on loopback", "loopback");
     }
 }

@@ -326,7 +326,7 @@ pub(crate) async fn update(
                 replace(tx, before.clone(), &spec, origin, &auth, now)?
             };
             if origin == previous_spec::Origin::File && !is_rollback {
-                labels::check_redeployed(&before.spec, &service.spec)?;
+                labels::check_redeployed(&before, &service.spec)?;
             }
             // This is how `service update --force` arrives.
             if !is_rollback

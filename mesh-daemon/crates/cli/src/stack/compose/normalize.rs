@@ -157,6 +157,7 @@ fn service(service: &mut Map, path: &str, context: &LoadContext<'_>) {
         pairs(service, key);
     }
     if let Some(deploy) = service.get_mut("deploy").and_then(Node::map_mut) {
+        diagnostics.recover(deploy.get("labels").map_or(Ok(()), has_no_repeated_label));
         pairs(deploy, "labels");
     }
     for key in ["dns", "dns_search", "env_file", "label_file", "tmpfs"] {
@@ -228,6 +229,24 @@ fn pairs(map: &mut Map, key: &str) {
         node.value = Value::Map(items.iter().map(pair).collect());
     }
     texts(map, key);
+}
+
+/// Only the last value of a label counts, so a restriction would lose its first one.
+fn has_no_repeated_label(labels: &Node) -> Result<(), ComposeError> {
+    let Value::List(items) = &labels.value else { return Ok(()) };
+    let mut seen = std::collections::BTreeMap::new();
+    for item in items {
+        let Some((name, value)) = item.text().and_then(|text| text.split_once('=')) else { continue };
+        if name.starts_with(mesh_model::service::OWN_LABELS)
+            && seen.insert(name, value).is_some_and(|first| first != value)
+        {
+            return Err(ComposeError::at(
+                &item.at,
+                format!("label {name} is given twice: join the entries of a list with commas"),
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Converts the values of a mapping to strings.
