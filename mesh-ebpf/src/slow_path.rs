@@ -86,6 +86,9 @@ fn decide<H: Hook<P>, P: Packet>(packet: P, ctx: &mut PacketContext) -> Result<(
     if !H::BALANCES {
         return Ok(());
     }
+    if H::ID == hook::CONTAINER {
+        lb::substitution::end_earlier(ctx);
+    }
     access::check(ctx)?;
     if H::IS_GATED && ctx.next == Next::Gate {
         gate::check(&packet, ctx)?;

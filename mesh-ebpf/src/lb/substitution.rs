@@ -8,7 +8,7 @@ use mesh_common::flow::state;
 use mesh_common::service::{Service, ServiceKey, backend_flag, service_flag};
 
 use super::{backend_selector, persistence};
-use crate::context::PacketContext;
+use crate::context::{PacketContext, Traffic};
 use crate::kernel::{bpf, maps};
 
 /// Whether a task's packet to no VIP is balanced. `ctx.frontend` then has its service.
@@ -32,14 +32,22 @@ extern "C" fn is_substituted() -> u32 {
     if !headers.is_syn() {
         return (persistence::recorded_backend(headers, frontend, headers.transport.ports.dst) != 0).into();
     }
-    // An earlier connection from this port may have gone the other way.
     if is_stale {
+        // An earlier connection from this port may have gone to the address's own task.
         backend_selector::invalidate_cached(headers, frontend);
         maps::count(Counter::Substituted);
-    } else {
-        persistence::remove_earlier(headers, frontend, 0);
     }
     is_stale.into()
+}
+
+/// For a proxy's SYN to a task's own address: ends an earlier connection from its port that was substituted. This is a step of its own,
+/// for which [`applies`] has no room on the stack.
+#[inline(always)]
+pub(crate) fn end_earlier(ctx: &PacketContext) {
+    let ctx = bpf::reload(ctx);
+    if ctx.link.proxy != 0 && ctx.traffic == Traffic::ToTask && ctx.headers.is_tcp() && ctx.headers.is_syn() {
+        persistence::remove_earlier(&ctx.headers, &ctx.frontend, 0);
+    }
 }
 
 /// Whether `ctx.task` takes a segment that another node has balanced, although its destination is no VIP. Only that node knows the address.
