@@ -94,6 +94,10 @@ fn a_public_pair_works_under_ufw_and_behind_a_nat_and_through_restarts() {
     host.ns.ip(&["route add default via 172.30.0.1".to_owned()]).unwrap();
     router.ip(&["addr add 172.30.0.1/24 dev lan".to_owned()]).unwrap();
     router.sysctl("net/ipv4/ip_forward", "1").unwrap();
+    // Both nodes are on its link, so a redirect would lead the kernel's ESP past the NAT.
+    ["all", "lan"]
+        .into_iter()
+        .for_each(|on| router.sysctl(&format!("net/ipv4/conf/{on}/send_redirects"), "0").unwrap());
     let chain = |hook, rule| format!("chain {hook} {{ type filter hook {hook} priority raw; {rule}; }}");
     let inward = chain("prerouting", format!("ip daddr {public} ip daddr set {private}"));
     let outward = chain("postrouting", format!("ip protocol 50 drop; ip saddr {private} ip saddr set {public}"));

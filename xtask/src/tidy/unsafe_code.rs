@@ -20,6 +20,10 @@ const ALLOWED: &[(&str, &str)] = &[
     ("mesh-ebpf/src/access.rs", "lookups give raw pointers into its own maps"),
     ("mesh-ebpf/src/report/sightings.rs", "lookups give raw pointers into its own maps"),
     ("mesh-ebpf/src/lb/sleep.rs", "an element of a ring buffer is a raw pointer"),
+    (
+        "mesh-ebpf/src/lb/responses.rs",
+        "lookups give raw pointers into its own maps, and a helper copies from the packet",
+    ),
     ("mesh-ebpf/src/kernel/maps.rs", "lookups give raw pointers into maps"),
     ("mesh-ebpf/src/packet/mod.rs", "packet memory is raw pointers; helpers of the kernel are foreign functions"),
     ("mesh-ebpf/src/cache/action_table.rs", "an action is a raw pointer that other processors write through too"),

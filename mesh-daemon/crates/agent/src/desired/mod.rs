@@ -107,7 +107,9 @@ pub(super) fn desired(
     let drains = gossip_state.drains(assignments);
     for backend in assignments.backends.values() {
         let local = backend.node == facts.node;
-        let reached = local || assignments.members.get(&backend.node).is_some_and(|node| !node.vteps.is_empty());
+        // A rehearsal has no addresses of the original's nodes, and that is no fault.
+        let is_member = |node: &Reached| !(node.vteps.is_empty() && assignments.settings().is_rehearsal);
+        let reached = local || assignments.members.get(&backend.node).is_some_and(is_member);
         if !reached || gossip_state.gone.contains(&backend.id) {
             continue;
         }

@@ -365,3 +365,31 @@ fn ports_that_do_not_fit_a_node_of_many_addresses_cost_the_largest_service_alone
         [("ports from 18191 on, at 14 addresses, do not fit into the SERVICES map".to_owned(), 1809)].into()
     );
 }
+
+#[test]
+fn a_gone_task_is_answered_for_until_its_time_is_over_or_another_has_its_address() {
+    let web = |number| Backend { service: Some(SERVICE), listeners: vec![80], http_ports: vec![80], ..backend(number) };
+    let proxy = Backend { service: Some(ServiceId::from_u128(7)), ..backend(1) };
+    let mut published = ServiceEndpoint { id: ServiceId::from_u128(7), ..service_endpoint() };
+    published.endpoint.ports.push(service::Port { published_port: 443, ..service::Port::default() });
+    let mut assignments = assignments(&[]);
+    assignments.services = [(SERVICE, service_endpoint()), (published.id, published)].into();
+    let task = Task::new(proxy.id, proxy.service, TaskSpec::default());
+    assignments.tasks.insert(proxy.id, AssignedTask { task, drained: false });
+    let (mut upstreams, start) = (Upstreams::default(), tokio::time::Instant::now());
+    let heir = Backend { networks: vec![attachment(3)], ..backend(9) };
+    for (minute, tasks, expected) in [
+        (0, vec![web(2), web(3), web(4)], ""),
+        (0, vec![Backend { draining: true, ..web(2) }, web(3), web(4)], "10.0.1.2:80"),
+        (1, vec![web(3), web(4)], "10.0.1.2:80"),
+        (3, vec![web(4)], "10.0.1.3:80 10.0.1.2:80"),
+        (3, vec![Backend { listeners: vec![8080], ..web(4) }], ""),
+        (4, vec![heir, web(4)], "10.0.1.2:80"),
+        (9, vec![web(4)], ""),
+    ] {
+        assignments.backends = tasks.into_iter().chain([proxy.clone()]).map(|it| (it.id, it)).collect();
+        let stale =
+            upstreams.follow(&assignments, &GossipState::default(), start + std::time::Duration::from_mins(minute));
+        assert_eq!(Vec::from_iter(stale.values().flatten().map(ToString::to_string)).join(" "), expected, "{minute}");
+    }
+}

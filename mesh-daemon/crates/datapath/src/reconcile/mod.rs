@@ -341,7 +341,9 @@ impl Datapath {
         let recount = counts && self.recount_in == 0;
         self.recount_in = if recount { RECOUNT_PASSES } else { self.recount_in.saturating_sub(1) };
         let mut flows = Vec::new();
-        if recount || Drains::any(desired) {
+        // An ejected task may drain for days, and the agent follows no drain. A follower subscribes after the first count.
+        let is_followed = !self.status.is_closed() || self.status.borrow().draining.is_empty();
+        if recount || is_followed && Drains::any(desired) {
             self.maps.each_flow(|_, flow| flows.extend(maps::is_live(flow).then_some(*flow)))?;
         }
         if recount {
@@ -466,4 +468,14 @@ fn check_uplinks(desired: &Desired, facts: &Facts) -> Result<(), DatapathError> 
             Err(DatapathError::NoUplink { name: name.clone(), present: facts.interfaces.keys().cloned().collect() })
         }
     }
+}
+
+#[test]
+fn a_connection_that_was_refused_or_has_fallen_silent_is_not_counted() {
+    let counts = |state, age: u32| {
+        let detail = LastUse { second: 1000 - age }.into();
+        is_counted(&Flow { ifindex: SERVICE_ENTRY, state: state::COUNTED | state, detail, ..Flow::ZERO }, 1000)
+    };
+    let cases = [(0, 0), (0, 3), (state::SEEN_REPLY, 600), (state::SEEN_REPLY, 950)];
+    assert_eq!(cases.map(|(state, age)| counts(state, age)), [true, false, true, false]);
 }

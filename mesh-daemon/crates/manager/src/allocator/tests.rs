@@ -317,7 +317,8 @@ fn a_new_leader_gives_nothing_twice() {
     ended.status.state = TaskState::Failed;
 
     let mut new = Allocator::load(&cluster(), [&net], [&web], [&running, &ended]);
-    assert_eq!(addresses(&mut new, &task(3, &web), &web), Ok(vec!["10.255.192.4/18".into()]));
+    // A proxy may still dial the address of the task that has ended.
+    assert_eq!(addresses(&mut new, &task(3, &web), &web), Ok(vec!["10.255.192.5/18".into()]));
     assert_eq!(new.allocate_network(&network(2, |_| ())).unwrap().unwrap().vni, Some(Vni(4097)));
     let other = service(2, &[], vec![port(0, 80)]);
     assert_eq!(new.allocate_service(&other, |_| false).unwrap().unwrap().ports[0].published_port, 30_001);
