@@ -236,7 +236,7 @@ fn run_task(tx: &Tx, service: &Service, slot: u64, node: Option<NodeId>) -> Task
             listeners: Vec::new(),
             awaits_ports: false,
             http_ports: Vec::new(),
-            ejection: None,
+            sickness: None,
             is_stateless: false,
             has_inheritable_volumes: false,
             anonymous_data: Vec::new(),

@@ -272,5 +272,5 @@ fn a_restriction_that_was_added_by_hand_outlasts_deployments() {
         assert!(said.contains(why) && !labels().contains(&label.replace('=', ":")), "{said}");
     }
     let refused = nodes.nodes[0].refused(&["run", "-d", "-l", "mesh.allow-from=a", IMAGE]).unwrap();
-    assert!(refused.contains("has no effect on a standalone container"), "{refused}");
+    assert!(refused.contains("would have no effect on a standalone container"), "{refused}");
 }

@@ -125,6 +125,7 @@ fn no_client_ejects_a_replica_and_what_ails_most_ejects_none() {
     web[..2].iter().for_each(|replica| replica.ail("stuck").unwrap());
     let direct = [0, 1].map(|at| (web[at].address, TARGET).into());
     Requests::new(&visitor, Server::At(&direct), 10).lasting(Duration::from_secs(5)).unwrap();
+    assert!(!until_line(&nodes, "doctor", &["web.1", "web.2", "answers no request", "keeps its clients"]));
     assert!(!meshctl(&nodes, "top --interval-ms 100 web").0.contains("ejected"));
     web[1].ail("sound").unwrap();
     until_line(&nodes, "top --interval-ms 100 web", &["web.1", "ejected"]);

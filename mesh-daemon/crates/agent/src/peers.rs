@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_cluster::gossip::{self, Liveness, Members, NodeKey, Peer};
+use mesh_model::ailment::Sickness;
 use mesh_model::assignment::{Assignments, Backend};
 use mesh_model::id::{NodeId, TaskId};
 use mesh_model::network::HOST_ID;
@@ -180,9 +181,12 @@ impl Peers {
         let [sick, suspects] = local.doubted;
         state.sick.extend(sick);
         state.suspects.extend(suspects);
-        let ailment =
-            |task| if let Some(Doubt::Sick(ailment)) = doubts.get(&task) { Some((task, *ailment)) } else { None };
-        set_if_changed(&self.snapshot.ejected, state.ejected(assignments).into_iter().filter_map(ailment).collect());
+        let ejected = state.ejected(assignments);
+        let sickness = |(task, doubt)| match doubt {
+            Doubt::Sick(ailment) => Some((task, Sickness { ailment, is_ejected: ejected.contains(&task) })),
+            Doubt::Suspect => None,
+        };
+        set_if_changed(&self.snapshot.sick, doubts.into_iter().filter_map(sickness).collect());
         self.snapshot.put_lacks_substitution(state.lacks_substitution);
     }
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use mesh_datapath::pair_history::PairHistory;
 use mesh_dns::{Counters, Resolver, View};
-use mesh_model::ailment::Ailment;
+use mesh_model::ailment::Sickness;
 use mesh_model::assignment::{Assignments, PeerNode};
 use mesh_model::autoscale::LoadReport;
 use mesh_model::firewall::RuleSets;
@@ -52,8 +52,8 @@ pub struct AgentSnapshot {
     pub(super) load: watch::Sender<LoadReport>,
     /// The local tasks that are suspect or sick.
     pub(super) doubts: watch::Sender<Doubts>,
-    /// Those of them that get no new clients.
-    pub(super) ejected: watch::Sender<BTreeMap<TaskId, Ailment>>,
+    /// The sick ones, once the rule of ejection has been applied.
+    pub(super) sick: watch::Sender<BTreeMap<TaskId, Sickness>>,
 }
 
 #[derive(Default)]
@@ -378,16 +378,16 @@ impl AgentSnapshot {
         self.read().assignments.tasks.get(&task).map(|assigned| assigned.task.clone())
     }
 
-    /// The running tasks of services on this node, each with the name of its service and the reason for which it is ejected.
+    /// The running tasks of services on this node, each with the name of its service and its sickness.
     #[must_use]
-    pub fn replicas(&self) -> Vec<(Task, String, Option<Ailment>)> {
-        let ejected = self.ejected.borrow().clone();
+    pub fn replicas(&self) -> Vec<(Task, String, Option<Sickness>)> {
+        let sick = self.sick.borrow().clone();
         let assignments = &self.read().assignments;
         let running =
             assignments.tasks.values().map(|it| &it.task).filter(|task| task.status.state == TaskState::Running);
         let replica = |task: &Task| {
             let service = assignments.services.get(&task.service_id?)?;
-            Some((task.clone(), service.name.clone(), ejected.get(&task.id).copied()))
+            Some((task.clone(), service.name.clone(), sick.get(&task.id).copied()))
         };
         running.filter_map(replica).collect()
     }
@@ -482,7 +482,7 @@ impl AgentSnapshot {
         self.views.lock().clear();
         self.load.send_replace(LoadReport::default());
         self.doubts.send_replace(Doubts::new());
-        self.ejected.send_replace(BTreeMap::new());
+        self.sick.send_replace(BTreeMap::new());
         self.write(|status| {
             let AgentStatus { mut assignments, publishing, linked, map_usage, path_mtu, .. } = std::mem::take(status);
             // The next agent may belong to another swarm.

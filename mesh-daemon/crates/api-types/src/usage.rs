@@ -14,7 +14,8 @@ wire! {
         cpu_ns "CPUNanoseconds": u64,
         memory_bytes "MemoryBytes": u64,
         clients "Clients"?: Option<Clients>,
-        ejection "Ejection"?: String,
+        ailment "Ailment"?: String,
+        is_ejected "Ejected"?: bool,
     }
     /// The TCP connections that a task has had. One is answered by its first byte, or its end, and in flight until then.
     Clients {

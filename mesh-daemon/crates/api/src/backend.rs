@@ -248,7 +248,7 @@ pub struct Replica {
     pub service: String,
     /// Its own name.
     pub name: String,
-    /// Its clients, and why it is ejected.
+    /// Its clients, and what ails it.
     pub load: types::Load,
 }
 

@@ -18,8 +18,9 @@ pub(super) struct Activity {
     pub(super) refusals_per_s: Option<f64>,
     /// The mean time from a SYN to the first byte of the answer. None without an answer.
     pub(super) first_byte_ms: Option<f64>,
-    /// Why it gets no new clients.
-    pub(super) ejection: Option<String>,
+    /// What its node has found wrong with it.
+    pub(super) ailment: Option<String>,
+    pub(super) is_ejected: bool,
 }
 
 impl Activity {
@@ -38,7 +39,8 @@ impl Activity {
             in_flight: now.clients.as_ref().map(|it| it.in_flight),
             refusals_per_s: per_second(gain(|it| it.refusals)),
             first_byte_ms: gain(|it| it.waited_us).zip(answers).map(|(waited, answers)| waited / answers / 1000.0),
-            ejection: Some(now.ejection.clone()).filter(|it| !it.is_empty()),
+            ailment: Some(now.ailment.clone()).filter(|it| !it.is_empty()),
+            is_ejected: now.is_ejected,
         }
     }
 }

@@ -63,11 +63,12 @@ fn loads(client: &Client, service: &str) -> Result<BTreeMap<String, Load>> {
 
 fn cells(name: &str, node: &str, task: &Task, activity: Option<&Activity>) -> [String; 9] {
     let cell = |text: fn(&Activity) -> Option<String>| activity.and_then(text).unwrap_or_else(|| "-".to_owned());
-    let state = match activity.map(|it| &it.ejection) {
+    let state = match activity.map(|it| (&it.ailment, it.is_ejected)) {
         None => "its node has not answered".to_owned(),
-        Some(Some(reason)) => format!("ejected: {reason}"),
-        Some(None) if task.desired_state == "running" => "serving".to_owned(),
-        Some(None) => "draining".to_owned(),
+        Some((Some(ailment), true)) => format!("ejected: {ailment}"),
+        Some((Some(ailment), false)) => format!("sick: {ailment}"),
+        Some((None, _)) if task.desired_state == "running" => "serving".to_owned(),
+        Some((None, _)) => "draining".to_owned(),
     };
     [
         name.to_owned(),

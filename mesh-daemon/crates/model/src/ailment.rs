@@ -1,8 +1,17 @@
-//! What the node of a task has found wrong with it, and for which the task gets no new clients.
+//! What the node of a task has found wrong with it.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+
+/// The state of a sick task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sickness {
+    /// What is wrong.
+    pub ailment: Ailment,
+    /// Whether it gets no new clients. It keeps them if most of its service is in trouble.
+    pub is_ejected: bool,
+}
 
 /// A fault at one TCP port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

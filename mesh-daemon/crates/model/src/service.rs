@@ -4,13 +4,14 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use mesh_base::cidr::Cidr;
 use serde::{Deserialize, Serialize};
 
 use super::autoscale::{Policy, Step};
 pub use super::endpoint::FormerTarget;
 pub use super::endpoint::{Endpoint, EndpointMode, EndpointSpec, Port, Protocol, PublishMode, Vip};
 use super::history::{Move, Rollout};
-use super::id::ServiceId;
+use super::id::{NetworkId, ServiceId};
 use super::meta::{Annotations, Labels, Meta, Version};
 use super::schedule::ScheduleStatus;
 use super::task::{NetworkAttachmentSpec, RestartCondition, TaskSpec};
@@ -392,6 +393,10 @@ pub struct Service {
     /// The last move, if it is rebalanced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_move: Option<Move>,
+    /// The last addresses of removed tasks that had answered HTTP, oldest first. Proxies may still dial them, so a new
+    /// leader must hold them back too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_addresses: Vec<(NetworkId, Cidr)>,
     /// The last change of its count, if it is autoscaled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_step: Option<Step>,
@@ -439,6 +444,7 @@ impl Service {
             allocation_error: String::new(),
             rollout: None,
             last_move: None,
+            former_addresses: Vec::new(),
             last_step: None,
             imported: None,
             confirmed: None,

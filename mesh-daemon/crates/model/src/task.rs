@@ -465,9 +465,9 @@ pub struct ContainerStatus {
     /// The ports at which another task may answer a proxy in its place: it speaks HTTP there, and has no data of its own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub http_ports: Vec<u16>,
-    /// Why it is ejected from load balancing, while it is.
+    /// What its node has found wrong with it, while that lasts.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub ejection: Option<super::ailment::Ailment>,
+    pub sickness: Option<super::ailment::Sickness>,
 }
 
 /// An allocated network attachment.

@@ -16,7 +16,7 @@ use crate::cluster::rpc::{Code, RpcError, Stream};
 use crate::datapath::Pins;
 use crate::datapath::maps::{Maps, MapsError};
 use crate::datapath::responses::{self, ResponseMap};
-use crate::model::ailment::Ailment;
+use crate::model::ailment::Sickness;
 use crate::model::id::{NodeId, TaskId};
 use crate::model::task::Task;
 
@@ -100,14 +100,14 @@ pub(crate) fn replicas(pins: &Pins, snapshot: &AgentSnapshot) -> Vec<Replica> {
     for link in responses::unanswered(pins).unwrap_or_default() {
         clients.entry(task_of(link)).or_default().in_flight += 1;
     }
-    let replica = |(task, service, ejection): (Task, String, Option<Ailment>)| {
+    let replica = |(task, service, sickness): (Task, String, Option<Sickness>)| {
         let clients = Some(clients.remove(task.id.with_same_mac().start()).unwrap_or_default());
-        let ejection = ejection.map(|ailment| ailment.to_string()).unwrap_or_default();
+        let (ailment, is_ejected) = sickness.map(|it| (it.ailment.to_string(), it.is_ejected)).unwrap_or_default();
         Replica {
             id: task.id,
             service,
             name: task.name(),
-            load: types::Load { clients, ejection, ..types::Load::default() },
+            load: types::Load { clients, ailment, is_ejected, ..types::Load::default() },
         }
     };
     snapshot.replicas().into_iter().map(replica).collect()

@@ -192,8 +192,6 @@ fn services(
             *attached.entry(attachment.network_id).or_default() += usize::from(!backend.draining);
         }
     }
-    let with_http = assignments.backends.values().filter(|backend| !backend.http_ports.is_empty());
-    let with_http = BTreeSet::from_iter(with_http.filter_map(|backend| backend.service));
     let ingress = assignments.networks.values().find(|network| network.spec.ingress);
     for service in assignments.services.values() {
         let (tasks, attached) = tasks.remove(&service.id).unwrap_or_default();
@@ -215,7 +213,8 @@ fn services(
             balanced.ports_of =
                 ports_in.filter(|_| balanced.published).map(|network| service_name(service.id, network));
             balanced.encrypted = is_encrypted;
-            balanced.substitutes = with_http.contains(&service.id);
+            // Other nodes remember the tasks that are gone, so those of today say nothing.
+            balanced.substitutes = !balanced.balancing.is_rigid();
             balanced.stale = stale.get(&(service.id, network)).cloned().unwrap_or_default();
             former_targets::add(&mut balanced.ports, service, assignments);
             into.push(balanced);

@@ -508,14 +508,7 @@ impl TaskRunner {
             listeners: if state == TaskState::Running { self.listeners.clone() } else { Vec::new() },
             awaits_ports: false,
             http_ports: if state == TaskState::Running { self.http_ports.clone() } else { Vec::new() },
-            ejection: self
-                .shared
-                .snapshot
-                .ejected
-                .borrow()
-                .get(&self.id)
-                .copied()
-                .filter(|_| state == TaskState::Running),
+            sickness: self.shared.snapshot.sick.borrow().get(&self.id).copied().filter(|_| state == TaskState::Running),
         });
         TaskStatus {
             timestamp: self.shared.clock.now(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use mesh_base::report::chain;
 use mesh_datapath::sockets;
+use mesh_model::ailment::Sickness;
 use mesh_model::assignment::AssignedTask;
 use mesh_model::reason::Reason;
 use mesh_model::state::TaskState;
@@ -184,16 +185,16 @@ impl TaskRunner {
         let failed = |error: mesh_runtime::RuntimeError| TaskOutcome::error(TaskState::Failed, chain(&error));
         let mut health = shared.runtime.health(&container).await.map_err(failed)?;
         let (begun, mut exit) = (Instant::now(), shared.runtime.wait(&container));
-        let (id, mut ejected, mut ejection) = (self.id, shared.snapshot.ejected.subscribe(), None);
+        let (id, mut sick, mut sickness) = (self.id, shared.snapshot.sick.subscribe(), None);
         loop {
-            let reported = ejection;
-            let next_ejection = ejected.wait_for(|all| all.get(&id) != reported.as_ref());
+            let reported = sickness;
+            let next_sickness = sick.wait_for(|all| all.get(&id) != reported.as_ref());
             tokio::select! {
-                Ok(now) = next_ejection.map(|all| all.map(|all| all.get(&id).copied())) => {
-                    ejection = now;
-                    match ejection {
-                        Some(ailment) => tracing::warn!(task = %id, %ailment, "task is ejected from load balancing"),
-                        None => tracing::info!(task = %id, "task has returned to load balancing"),
+                Ok(now) = next_sickness.map(|all| all.map(|all| all.get(&id).copied())) => {
+                    sickness = now;
+                    match sickness {
+                        Some(Sickness { ailment, is_ejected }) => tracing::warn!(task = %id, %ailment, is_ejected, "task is sick"),
+                        None => tracing::info!(task = %id, "task is no longer found sick"),
                     }
                     self.report(TaskState::Running, "started");
                 }

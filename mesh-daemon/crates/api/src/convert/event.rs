@@ -64,14 +64,20 @@ fn of_swarm(kind: &str, action: &str, id: String, attributes: Labels, at: Timest
 /// A task that is ejected from load balancing, or returns, counts as an update of its service.
 fn ejection(before: &Task, after: &Task, at: Timestamp) -> Option<types::Event> {
     let [old, new] =
-        [before, after].map(|task| task.status.container.as_ref().and_then(|container| container.ejection));
-    if old == new || after.status.state != TaskState::Running {
+        [before, after].map(|task| task.status.container.as_ref().and_then(|container| container.sickness));
+    let [was_ejected, is_ejected] = [old, new].map(|it| it.is_some_and(|it| it.is_ejected));
+    if was_ejected == is_ejected || after.status.state != TaskState::Running {
         return None;
     }
     let task = after.name();
     let service = task.split('.').next()?.to_owned();
-    let what = new.map_or_else(|| ("returned", task.clone()), |ailment| ("ejected", format!("{task} {ailment}")));
-    let attributes = Labels::from([("name".to_owned(), service), (what.0.to_owned(), what.1)]);
+    let what = match new {
+        Some(sickness) if is_ejected => format!("{task} {}", sickness.ailment),
+        Some(sickness) => format!("{task} still {}, but most of its service is in trouble", sickness.ailment),
+        None => task,
+    };
+    let key = if is_ejected { "ejected" } else { "returned" };
+    let attributes = Labels::from([("name".to_owned(), service), (key.to_owned(), what)]);
     Some(of_swarm("service", "update", after.service_id?.to_string(), attributes, at))
 }
 
@@ -105,7 +111,8 @@ fn run(before: &Service, after: &Service) -> Option<String> {
 /// Whether the leader only recorded an empty endpoint, the start of a job, or what it must remember. SwarmKit writes
 /// none of these.
 fn is_bookkeeping(before: &Service, after: &Service) -> bool {
-    let remembers = (before.rollout, before.last_move) != (after.rollout, after.last_move);
+    let remembers = (before.rollout, before.last_move, &before.former_addresses)
+        != (after.rollout, after.last_move, &after.former_addresses);
     let is_noted = remembers && (&before.update_status, &before.endpoint) == (&after.update_status, &after.endpoint);
     let is_empty = after.endpoint.as_ref().is_some_and(|it| it.ports.is_empty() && it.vips.is_empty());
     (before.spec_version, before.previous_spec_version) == (after.spec_version, after.previous_spec_version)

@@ -65,7 +65,7 @@ pub(super) async fn findings(api: &ApiContext) -> Vec<Finding> {
             examined.target_ports(),
             examined.calls_to_none(inward, LATELY),
             examined.calls_without_route(),
-            examined.ejections().or_else(|| examined.backlog(None)),
+            examined.sick_tasks().or_else(|| examined.backlog(None)),
             examined.spread(),
             examined.killed_processes().or_else(|| examined.killed_run()),
         ];

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use mesh_base::access_rule::CONTAINER_PREFIX;
 use mesh_base::finding::{Finding, Level};
+use mesh_model::ailment::Sickness;
 use mesh_model::id::NetworkId;
 use mesh_model::service::{Port, Protocol, PublishMode};
 use mesh_model::task::Task;
@@ -49,18 +50,24 @@ impl Examined<'_> {
         all.into_iter().flatten().next().map(|finding| Finding { level: finding.level.min(level), ..finding })
     }
 
-    /// The tasks that are ejected from load balancing.
-    pub(super) fn ejections(&self) -> Option<Finding> {
-        let ejected = self.serving().filter_map(|task| {
-            let ailment = task.status.container.as_ref()?.ejection?;
-            Some(format!("{} gets no new clients, because it {ailment}", self.label(task)))
+    /// The tasks that their nodes have found sick. The service is broken if one of them still gets clients.
+    pub(super) fn sick_tasks(&self) -> Option<Finding> {
+        let sick =
+            Vec::from_iter(self.serving().filter_map(|task| Some((task, task.status.container.as_ref()?.sickness?))));
+        let level = if sick.iter().all(|(_, it)| it.is_ejected) { Level::Warning } else { Level::Broken };
+        let lines = sick.iter().map(|(task, Sickness { ailment, is_ejected })| match is_ejected {
+            true => format!("{} gets no new clients, because it {ailment}", self.label(task)),
+            false => format!(
+                "{} {ailment}, and keeps its clients, because most of the service is in trouble",
+                self.label(task)
+            ),
         });
-        let found = Vec::from_iter(ejected.take(MAX_LISTED)).join("; ");
+        let found = Vec::from_iter(lines.take(MAX_LISTED)).join("; ");
         let fix = format!(
-            "see `meshctl service logs {}`; it returns by itself, and with a health check it is replaced",
+            "see `meshctl service logs {}`; it gets its clients back once it works, and with a health check it is replaced",
             self.name()
         );
-        (!found.is_empty()).then(|| Finding::warning(CHECK, found, fix))
+        (!found.is_empty()).then(|| Finding { level, ..Finding::warning(CHECK, found, fix) })
     }
 
     /// A task that does not take its connections, at one port or at any.

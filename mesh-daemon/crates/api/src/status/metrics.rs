@@ -180,7 +180,7 @@ const METRICS: &[Metric] = &[
         of_clients(values, |clients| clients.waited_us)
     }),
     gauge("mesh_task_ejected", TASK, "1 while a task is ejected from load balancing", |values| {
-        of_replicas(values, |load| (!load.ejection.is_empty()).into())
+        of_replicas(values, |load| load.is_ejected.into())
     }),
     counter("mesh_task_cpu_microseconds", TASK, "Processor time of a task", |values| {
         of_replicas(values, |load| load.cpu_ns / 1000)

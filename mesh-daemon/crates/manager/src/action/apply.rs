@@ -18,6 +18,9 @@ use mesh_volume::{Change, Grant};
 
 use super::Action;
 
+/// How many addresses of its removed tasks a service remembers.
+const MAX_FORMER_ADDRESSES: usize = 256;
+
 impl Action {
     /// Applies the action, unless it is stale.
     ///
@@ -231,13 +234,24 @@ fn refuse_service(tx: &mut Tx, service: ServiceId, reason: &str) -> Result<(), E
 
 fn set_desired_state(tx: &mut Tx, task: TaskId, state: TaskState) -> Result<(), Error> {
     let fits = |task: &Task| Actor::Orchestrator.may_set_desired(task.desired_state, state);
-    if tx.tasks().get(task).is_some_and(|task| fits(task)) {
-        return tx.modify::<Task>(task, |task| {
-            task.history.has_written = task.has_written();
-            task.desired_state = state;
-        });
+    let Some(task) = tx.tasks().get(task).filter(|task| fits(task)).cloned() else { return Ok(()) };
+    if state == TaskState::Remove {
+        remember_addresses(tx, &task)?;
     }
-    Ok(())
+    tx.modify::<Task>(task.id, |task| {
+        task.history.has_written = task.has_written();
+        task.desired_state = state;
+    })
+}
+
+fn remember_addresses(tx: &mut Tx, task: &Task) -> Result<(), Error> {
+    let has_http = task.status.container.as_ref().is_some_and(|container| !container.http_ports.is_empty());
+    let Some(service) = task.service_id.filter(|_| has_http) else { return Ok(()) };
+    on_service(tx, service, |service| {
+        let former = &mut service.former_addresses;
+        former.extend(crate::allocator::addresses(&task.networks));
+        former.drain(..former.len().saturating_sub(MAX_FORMER_ADDRESSES));
+    })
 }
 
 fn reattach(

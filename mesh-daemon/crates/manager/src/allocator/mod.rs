@@ -128,7 +128,12 @@ impl Allocator {
         networks.into_iter().filter(|network| !needs_network(network)).for_each(|network| allocator.mark(network));
         let (live, mut ended): (Vec<_>, Vec<_>) = tasks.into_iter().partition(|task| holds_addresses(task));
         ended.sort_by_key(|task| task.meta.version);
-        // Their addresses are held back, unless somebody has them by now.
+        // The addresses of removed and ended tasks are held back, unless somebody has them by now.
+        let services = Vec::from_iter(services);
+        for service in &services {
+            allocator.hold(AddressOwner::Service(service.id), service.former_addresses.iter().copied());
+            allocator.release(AddressOwner::Service(service.id), &[]);
+        }
         for task in ended {
             allocator.hold(AddressOwner::Task(task.id), addresses(&task.networks));
             allocator.release(AddressOwner::Task(task.id), &[]);

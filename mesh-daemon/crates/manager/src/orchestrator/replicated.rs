@@ -30,7 +30,7 @@ pub(super) fn plan<'a>(
         let keeps_first = service.spec.waits() || service.spec.keeps_data() && filled.iter().any(|slot| has_data(slot));
         if !keeps_first {
             // One with data counts as running between two of its tasks too.
-            let (running, idle) = filled.into_iter().partition(|slot| slot.runs() || has_data(slot));
+            let (running, idle) = filled.into_iter().partition(|slot| slot.runs() && !slot.is_sick() || has_data(slot));
             let preferences = &service.spec.task.placement.preferences;
             let step = service
                 .last_step

@@ -48,6 +48,11 @@ impl Slot {
         self.live().any(|task| task.status.state == TaskState::Running)
     }
 
+    /// Whether its node has found its task sick. It is the first to be replaced or removed.
+    pub(super) fn is_sick(&self) -> bool {
+        self.live().any(|task| task.status.container.as_ref().is_some_and(|container| container.sickness.is_some()))
+    }
+
     /// The task's predecessors, which may still hold resources that it needs.
     pub(super) fn before<'a>(&'a self, task: &'a Task) -> impl Iterator<Item = &'a Arc<Task>> {
         self.tasks.iter().filter(|other| order(other) < order(task))

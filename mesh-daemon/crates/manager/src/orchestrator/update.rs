@@ -150,7 +150,7 @@ fn begin(
         pending.iter().filter(|slot| !is_unplaced(slot) && !slot.live().any(has_failed) && !has_handed_over(slot));
     let room = width.saturating_sub(busy.count());
     // An old task that waits would take the room which the update makes.
-    dirty.sort_by_key(|slot| !is_unplaced(slot));
+    dirty.sort_by_key(|slot| (!is_unplaced(slot), !slot.is_sick()));
     for slot in dirty.iter().take(room) {
         if context.refilled.contains(&slot.slot_id) {
             continue;

@@ -2,6 +2,7 @@
 
 mod adoption;
 mod disks;
+mod ejection;
 mod history;
 mod homes;
 mod imported;

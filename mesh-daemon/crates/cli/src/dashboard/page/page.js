@@ -236,7 +236,7 @@ function showDetails({ serviceOf, flows, loads }) {
     h('h3', {}, 'Tasks'),
     table([], service.tasks.map((task) => [
       link(task.id, service, task.name, { 'data-task': task.id, 'aria-pressed': task.id === view.task }), task.host,
-      [loads[task.id]?.ejection ? [badge('bad', 'ejected'), h('small', {}, loads[task.id].ejection)] : badge(taskKind(task), task.state),
+      [loads[task.id]?.ailment ? [badge('bad', loads[task.id].is_ejected ? 'ejected' : 'sick'), h('small', {}, loads[task.id].ailment)] : badge(taskKind(task), task.state),
         task.image !== service.image && h('small', {}, task.image), task.error && h('small', {}, task.error)]])),
     replicaTable(service.tasks, loads),
     own.length > 0 && [h('h3', {}, 'Flows of the last minute'), table(['', 'Port', 'New', ''], own.map((it) => [it.to === service.name ? `from ${it.from}` : `to ${it.to}`, it.port, it.connections, outcome(it)]))],
