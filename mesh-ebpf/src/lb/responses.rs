@@ -99,6 +99,7 @@ extern "C" fn record_opening() -> u32 {
 
 #[inline(always)]
 fn create(key: &TaskPort) -> Option<&'static mut Responses> {
+    #[expect(clippy::needless_borrows_for_generic_args, reason = "a copy would not fit on the stack")]
     let _exists = RESPONSES.insert(key, &NO_RESPONSES, BPF_NOEXIST.into());
     of(key)
 }

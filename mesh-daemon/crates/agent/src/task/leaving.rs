@@ -72,21 +72,27 @@ impl TaskRunner {
         }
     }
 
-    async fn until_unused(&self, task: &Task) {
+    async fn until_unused(&mut self, task: &Task) {
         let labels = task
             .service_id
             .and_then(|id| Some(self.shared.snapshot.read().assignments.services.get(&id)?.labels.clone()));
         let mut stop = PlannedStop::new(&labels.unwrap_or_default(), task.spec.container.stop_grace());
         let (begun, mut shown) = (Instant::now(), None);
-        let has_time =
-            || self.assigned().is_ok() && self.shared.snapshot.signal_by.borrow().is_none_or(|by| Instant::now() < by);
+        let has_time = |task: &Self| {
+            task.assigned().is_ok() && task.shared.snapshot.signal_by.borrow().is_none_or(|by| Instant::now() < by)
+        };
         // Whoever names another signal has a handler for it.
         let signal = task.spec.container.stop_signal.to_ascii_uppercase();
         let (pid, mut has_looked) = (self.pid, !["", "SIGTERM", "TERM", "15"].contains(&&*signal));
         let ports = Listeners::of(pid, sockets::listening_tcp).await.tcp;
         loop {
             let (usage, now) = (self.usage(task, &ports).await, begun.elapsed());
-            let Some(wait) = stop.wait(&usage, now).filter(|_| has_time()) else { break };
+            let Some(wait) = stop.wait(&usage, now).filter(|_| has_time(self)) else { break };
+            // A port whose first clients have come only lately may spare it that wait.
+            if matches!(wait, Wait::Discovery(_)) && self.read_http_ports() {
+                self.report(TaskState::Running, "started");
+                shown = None;
+            }
             if now >= NOTICE_DELAY && shown.replace(wait) != Some(wait) {
                 self.put(TaskState::Running, "started", Some(Reason::Other(wait.to_string())), 0);
             }
