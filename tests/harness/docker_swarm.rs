@@ -17,6 +17,8 @@ use crate::{Netns, Plan, Testbed, image};
 
 /// Time for a command, also in an emulator.
 const TIMEOUT: Duration = Duration::from_mins(20);
+/// Lets both daemons pull from a registry of the testbed.
+const PLAIN_REGISTRIES: &str = "--insecure-registry=0.0.0.0/0";
 /// The secret `key`. It is no text, and ends with a line feed.
 pub const KEY: &[u8] = b"sesame-7f3a\x00\xff\n";
 
@@ -67,12 +69,15 @@ impl DockerSwarm {
                 own.display(),
                 first.display()
             );
-            let engine = Dockerd::start_after(host, &script, "--label disk=ssd")?;
+            let engine = Dockerd::start_after(host, &script, &format!("--label disk=ssd {PLAIN_REGISTRIES}"))?;
             engine.load(&folder.join("image.tar"))?;
             engines.push(engine);
         }
         let options = |at: usize| NodeOptions {
-            arguments: vec![format!("--docker-host=unix://{}", engines[at].socket().display())],
+            arguments: vec![
+                format!("--docker-host=unix://{}", engines[at].socket().display()),
+                PLAIN_REGISTRIES.to_owned(),
+            ],
             ..NodeOptions::default()
         };
         let nodes = Nodes::start_on(bed, &image::shell("unused:1")?, options)?;

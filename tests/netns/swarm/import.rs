@@ -238,6 +238,7 @@ fn an_import_refuses_before_it_stops_anything_and_gives_a_failing_group_back() {
     import(&swarm, "--undo --yes");
     swarm.until("it has all five starts and this one", || Ok(log() == "start\n".repeat(6))).unwrap();
     assert_eq!(fs::read_to_string(swarm.witness.join("once")).unwrap(), "run\n");
+    assert_eq!(swarm.docker(0, "service inspect -f {{.PreviousSpec.Mode.Replicated.Replicas}} web").unwrap(), "1");
 }
 
 #[test]

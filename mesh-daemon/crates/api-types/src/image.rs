@@ -31,6 +31,7 @@ wire! {
         graph_driver "GraphDriver": serde_json::Value,
         root_fs "RootFS": ImageRootFs,
         metadata "Metadata": ImageMetadata,
+        identity "Identity"?: Option<serde_json::Value>,
     }
     ImageRootFs {
         kind "Type": String,

@@ -48,16 +48,24 @@ wire! {
         ports "Ports": BTreeMap<String, BTreeSet<u32>>,
         directories "Directories": BTreeSet<String>,
         volumes "Volumes": BTreeSet<String>,
+        docker_root "DockerRoot"?: String,
+    }
+    /// Where a registry has an image. `Auth` is as in `X-Registry-Auth`.
+    ImageSource {
+        repository "Repository": String,
+        digest "Digest": String,
+        auth "Auth"?: Option<String>,
     }
     /// `Restricted` has a rule for each port that a firewall may restrict only under Docker, `Closed` one for each that it would close
     /// under mesh, `Filled` the directories with files, and `Stuck` a reason
-    /// for each volume that cannot be taken. `Data` is a secret in base64.
+    /// for each volume that cannot be taken. `Data` is a secret in base64, or the ID of an image.
     HostAnswer {
         restricted "Restricted"?: BTreeMap<String, String>,
         closed "Closed"?: BTreeMap<String, String>,
         filled "Filled"?: BTreeSet<String>,
         stuck "Stuck"?: BTreeMap<String, String>,
         data "Data"?: String,
+        enforces_selinux "EnforcesSELinux"?: bool,
     }
 }
 
@@ -68,8 +76,8 @@ pub enum HostStep {
     Ask(HostQuestion),
     /// Reads the file of a secret in one of Docker's containers.
     Secret { container: String, file: String },
-    /// Copies an image from Docker's engine, and gives it this name.
-    Image { id: String, name: String },
+    /// Copies an image from Docker's engine, and gives it this name. Answers with its ID in mesh.
+    Image { id: String, name: String, source: Option<ImageSource> },
     /// Gives Docker's engine the images that it lacks. Each has its name there, and its name in mesh.
     ImagesBack(BTreeMap<String, String>),
     /// Moves volumes to mesh, and leaves Docker markers.

@@ -11,6 +11,9 @@ use crate::types;
 /// The header that carries registry credentials.
 const AUTH: &str = "X-Registry-Auth";
 
+/// The variable by which pipelines log in. It has the `auths` of a `config.json`.
+const AUTH_VARIABLE: &str = "DOCKER_AUTH_CONFIG";
+
 /// The key of Docker Hub in the credential store.
 const HUB: &str = "https://index.docker.io/v1/";
 
@@ -29,17 +32,26 @@ fn registry(image: &str) -> &str {
 ///
 /// The credential store cannot be read. Ignoring that would hide why a login is not used.
 pub(super) fn auth(image: &str) -> Result<Option<String>> {
+    let of_pipeline = std::env::var(AUTH_VARIABLE).ok().filter(|text| !text.trim().is_empty());
+    let of_pipeline = of_pipeline.map(|text| serde_json::from_str(&text)).transpose();
+    let of_pipeline = of_pipeline.with_context(|| format!("parse {AUTH_VARIABLE}"))?.unwrap_or_default();
     let registry = registry(image);
-    let settings = crate::docker_config::read()?;
-    let helper = settings["credHelpers"][registry].as_str().or_else(|| settings["credsStore"].as_str());
-    let found = match helper {
-        Some(helper) => run_credential_helper(helper, registry)?,
-        None => stored_auth(entry(&settings["auths"], registry)),
-    };
+    let found = find_login(registry, &of_pipeline, &crate::docker_config::read()?)?;
     Ok(found.map(|mut found| {
         found["serveraddress"] = registry.into();
         types::base64::encode(found.to_string().as_bytes())
     }))
+}
+
+/// The docker CLI's order: the variable, the registry's own credential helper, the general one, and the file. An empty name is no helper.
+fn find_login(registry: &str, of_pipeline: &Value, settings: &Value) -> Result<Option<Value>> {
+    if let Some(found) = stored_auth(entry(&of_pipeline["auths"], registry)) {
+        return Ok(Some(found));
+    }
+    match settings["credHelpers"][registry].as_str().or_else(|| settings["credsStore"].as_str()) {
+        None | Some("") => Ok(stored_auth(entry(&settings["auths"], registry))),
+        Some(helper) => run_credential_helper(helper, registry),
+    }
 }
 
 /// The request headers that carry `auth`, if any.
@@ -97,6 +109,14 @@ fn run_credential_helper(helper: &str, registry: &str) -> Result<Option<Value>> 
     }))
 }
 
+/// A reference without its tag and digest, and in the short form that Docker shows for Docker Hub.
+pub(super) fn repository(image: &str) -> &str {
+    let name = image.split('@').next().unwrap_or_default();
+    let name = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name);
+    let name = ["index.docker.io/", "docker.io/"].iter().find_map(|hub| name.strip_prefix(hub)).unwrap_or(name);
+    name.strip_prefix("library/").unwrap_or(name)
+}
+
 /// Appends `:latest` to a reference without tag or digest.
 pub(super) fn tagged(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or_default();
@@ -151,6 +171,19 @@ mod tests {
         }
         assert!(entry(&json!({ "r.test:5000": 1 }), "r.test").is_null());
         assert!(entry(&Value::Null, "r.test").is_null());
+    }
+
+    #[test]
+    fn the_variable_goes_first_and_an_empty_helper_is_none() {
+        let logins = |auth| json!({"r.test": {"auth": types::base64::encode(auth)}});
+        let (of_pipeline, file) = (json!({"auths": logins(b"pipeline:p")}), logins(b"of-file:pw"));
+        for (of_pipeline, settings, user) in [
+            (&of_pipeline, json!({"auths": file, "credsStore": "absent"}), "pipeline"),
+            (&json!({"auths": {}}), json!({"auths": file, "credsStore": ""}), "of-file"),
+            (&Value::Null, json!({"auths": file, "credsStore": "absent", "credHelpers": {"r.test": ""}}), "of-file"),
+        ] {
+            assert_eq!(find_login("r.test", of_pipeline, &settings).unwrap().unwrap()["username"], user);
+        }
     }
 
     #[test]

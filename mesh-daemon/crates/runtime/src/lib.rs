@@ -304,8 +304,14 @@ pub trait Runtime: Send + Sync {
     /// Tags a local image. `name` is fully qualified and includes the tag.
     fn tag<'a>(&'a self, reference: &'a str, name: &'a str) -> RuntimeFuture<'a, ()>;
 
-    /// Unpacks a local image, and gives it the name by which another engine knows it. That may have a digest.
-    fn adopt_image<'a>(&'a self, _reference: &'a str, _name: &'a str) -> RuntimeFuture<'a, ()> {
+    /// Unpacks a local image, and gives it the name by which another engine knows it. That may have a digest. `pulled` is the
+    /// image's digest in the registry of that name, if it came from there.
+    fn adopt_image<'a>(
+        &'a self,
+        _reference: &'a str,
+        _name: &'a str,
+        _pulled: Option<images::Digest>,
+    ) -> RuntimeFuture<'a, ()> {
         unsupported(self, "adopting images")
     }
 

@@ -83,7 +83,7 @@ impl<'a> Docker<'a> {
     /// The service keeps its registry credentials.
     pub(super) async fn update(&self, service: &types::Service, spec: &types::ServiceSpec) -> Result<(), Error> {
         let path = format!("/services/{}/update?version={}", service.id, service.version.index);
-        if service.spec == *spec { Ok(()) } else { self.post(&path, spec).await }
+        self.post(&path, spec).await
     }
 
     async fn post(&self, path: &str, sent: &(impl Serialize + Sync)) -> Result<(), Error> {

@@ -142,8 +142,9 @@ impl<'a> Work<'a> {
         let wanted = &wanted;
         let updates = Vec::from_iter(self.plan.services.iter().map(|planned| async move {
             let Some(service) = docker.service(&planned.spec.name).await? else { return Ok::<_, Error>(None) };
-            if !planned.imported.has_completed && !is_job(&service.spec) {
-                docker.update(&service, &wanted(planned, &service)).await?;
+            let spec = wanted(planned, &service);
+            if !planned.imported.has_completed && !is_job(&service.spec) && spec != service.spec {
+                docker.update(&service, &spec).await?;
             }
             Ok(Some(service.id))
         }));
@@ -283,6 +284,18 @@ impl<'a> Work<'a> {
         Ok(tasks.iter().any(may_run) || docker.containers().await?.iter().any(is_own))
     }
 
+    /// Writes each restored spec once more. Otherwise `docker service rollback` would return to the [parked] one, which has no tasks.
+    async fn forget_parking(&self, docker: &Docker<'_>) -> Result<(), Error> {
+        for planned in self.plan.services.iter().filter(|it| !it.imported.has_completed && !is_job(&it.spec)) {
+            let was_parked =
+                |it: &types::Service| it.previous_spec.as_ref().is_some_and(|it| *it == parked(it.clone()));
+            if let Some(service) = docker.service(&planned.spec.name).await?.filter(was_parked) {
+                docker.update(&service, &service.spec).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Docker gets the directories only once its containers hold them, because until then a prune would delete them.
     async fn give_back(&mut self, docker: &Docker<'_>) -> Result<Next, Error> {
         let volumes = self.plan.volumes.clone();
@@ -298,6 +311,7 @@ impl<'a> Work<'a> {
                 false => undo::at_homes(now.spec.clone(), planned, &docker.hosts),
             };
             self.update(docker, restored).await?;
+            self.forget_parking(docker).await.inspect_err(|_| self.updated = None)?;
             if self.plan.is_last {
                 docker.set_availability(|it| &it.availability).await.inspect_err(|_| self.updated = None)?;
             }

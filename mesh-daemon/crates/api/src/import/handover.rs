@@ -154,6 +154,25 @@ impl Sites {
     }
 }
 
+/// Fails if the file system of Docker's root cannot exchange two directories, as OpenZFS before 2.2. Whoever may not write there
+/// learns nothing.
+pub(super) fn check_root(docker_root: &Path) -> io::Result<()> {
+    if !docker_root.is_absolute() {
+        return Ok(());
+    }
+    let folders = ["one", "other"].map(|name| docker_root.join(format!("mesh-{}-{name}", std::process::id())));
+    folders.iter().for_each(|folder| drop(fs::create_dir(folder)));
+    let exchanged = renameat_with(CWD, &folders[0], CWD, &folders[1], RenameFlags::EXCHANGE);
+    folders.iter().for_each(|folder| drop(fs::remove_dir(folder)));
+    match exchanged {
+        Err(rustix::io::Errno::INVAL) => Err(io::Error::other(format!(
+            "the file system of {} cannot exchange two directories, as ZFS before 2.2: upgrade it, or move by hand",
+            docker_root.display()
+        ))),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
 /// Removes an empty directory or a link. It cannot delete data.
 fn clear(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {

@@ -10,17 +10,18 @@ use axum::http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
 use mesh_base::atomic_file;
 use mesh_model::node::Node;
+use mesh_runtime::images::{Credentials, Digest};
 use mesh_runtime::{VolumeSpec, volume_marks};
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 
-use super::handover::Sites;
+use super::handover::{self, Sites};
 use super::{Api, firewall};
 use crate::http::error::Error;
 use crate::http::find_object::find;
 use crate::http::{body, proxy, uri};
 use crate::local::{images, remote_containers};
-use crate::types::{self, HostAnswer, HostQuestion, HostStep};
+use crate::types::{self, HostAnswer, HostQuestion, HostStep, ImageSource};
 use crate::{ApiContext, runtime_error};
 
 /// Where a node serves its own host.
@@ -99,12 +100,15 @@ pub(super) async fn decode<T: DeserializeOwned>(answer: Response<Body>) -> Resul
     Err(Error::Refused { status, message })
 }
 
-/// Answers what needs no daemon: all but the question about volumes. Blocks.
+/// Answers what needs no daemon: all but whether mesh has the volumes already. Blocks.
 #[must_use]
 pub fn ask_host(question: &HostQuestion) -> HostAnswer {
     let filled = question.directories.iter().filter(|it| volume_marks::has_files(FilePath::new(it))).cloned().collect();
     let [restricted, closed] = firewall::judge(&question.ports);
-    HostAnswer { restricted, closed, filled, ..HostAnswer::default() }
+    let why = handover::check_root(FilePath::new(&question.docker_root)).err().map(|error| error.to_string());
+    let stuck = question.volumes.iter().filter_map(|name| Some((name.clone(), why.clone()?))).collect();
+    let enforces_selinux = std::fs::read("/sys/fs/selinux/enforce").is_ok_and(|mode| mode.starts_with(b"1"));
+    HostAnswer { restricted, closed, filled, stuck, enforces_selinux, ..HostAnswer::default() }
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
@@ -134,7 +138,7 @@ async fn take_step(api: &ApiContext, step: HostStep) -> Result<HostAnswer, Error
                 read.map_err(|error| Error::internal(format!("failed to read a secret of Docker's: {error}")))?;
             answer.data = types::base64::encode(&bytes);
         }
-        HostStep::Image { id, name } => copy_image(api, &id, &name).await?,
+        HostStep::Image { id, name, source } => answer.data = copy_image(api, &id, &name, source.as_ref()).await?,
         HostStep::ImagesBack(all) => {
             // The leader repeats a step that takes long.
             let _alone = RETURNING_IMAGES.lock().await;
@@ -161,19 +165,42 @@ async fn take_step(api: &ApiContext, step: HostStep) -> Result<HostAnswer, Error
     Ok(answer)
 }
 
-async fn copy_image(api: &ApiContext, id: &str, name: &str) -> Result<(), Error> {
-    let loaded = match images::known(api, id).await {
-        Ok(known) => known,
-        Err(_) => {
-            let archive = send(api, Method::GET, &format!("/images/{id}/get"), String::new()).await?;
-            if !archive.status().is_success() {
-                return decode(archive).await;
-            }
-            let names = images::load::from_body(api, archive.into_body()).await?;
-            images::known(api, names.first().ok_or_else(|| Error::internal("Docker has saved no image"))?).await?
-        }
+/// Returns the image's ID, which differs from that of an engine with the containerd image store.
+async fn copy_image(api: &ApiContext, id: &str, name: &str, source: Option<&ImageSource>) -> Result<String, Error> {
+    let local = match (export_image(api, id).await, source) {
+        // That store runs images whose layers it has never fetched, and exports them without.
+        (Err(exporting), Some(source)) => pull_image(api, source).await.map_err(|pulling| {
+            Error::internal(format!("Docker does not export it ({exporting}), and a pull has failed: {pulling}"))
+        })?,
+        (exported, _) => exported?,
     };
-    api.runtime().adopt_image(&loaded, name).await.map_err(|error| runtime_error(&error))
+    let pulled =
+        source.map(|it| it.digest.parse::<Digest>()).transpose().map_err(|error| Error::bad(error.to_string()))?;
+    let own_id = images::find(api, &local).await?.id.to_string();
+    api.runtime().adopt_image(&local, name, pulled).await.map_err(|error| runtime_error(&error))?;
+    Ok(own_id)
+}
+
+/// Returns a name of the copy.
+async fn export_image(api: &ApiContext, id: &str) -> Result<String, Error> {
+    if let Ok(known) = images::known(api, id).await {
+        return Ok(known);
+    }
+    let archive = send(api, Method::GET, &format!("/images/{id}/get"), String::new()).await?;
+    if !archive.status().is_success() {
+        return decode(archive).await;
+    }
+    let names = images::load::from_body(api, archive.into_body()).await?;
+    images::known(api, names.first().ok_or_else(|| Error::internal("Docker has saved no image"))?).await
+}
+
+/// Pulls by the digest, because the tag may have moved. Returns that name.
+async fn pull_image(api: &ApiContext, source: &ImageSource) -> Result<String, Error> {
+    let login = source.auth.as_deref().and_then(types::base64::decode).map(|json| Credentials::of_docker(&json));
+    let credentials = login.unwrap_or(Ok(Credentials::Anonymous)).map_err(|error| Error::bad(error.to_string()))?;
+    let name = format!("{}@{}", source.repository, source.digest);
+    api.runtime().pull(&name, &credentials).await.map_err(|error| runtime_error(&error))?;
+    Ok(name)
 }
 
 /// A prune of Docker's deletes the images of services without tasks, and no registry may have them.
@@ -185,7 +212,9 @@ async fn return_image(api: &ApiContext, own: &str, name: &str) -> Result<(), Err
         found => return found.map(drop),
     }
     let Ok(own) = images::known(api, own).await else { return Ok(()) };
-    api.runtime().adopt_image(&own, name).await.map_err(|error| runtime_error(&error))?;
+    if own != name {
+        api.runtime().adopt_image(&own, name, None).await.map_err(|error| runtime_error(&error))?;
+    }
     let archive = images::save::archive(api, &[name]).await?.into_body();
     let request = Request::post("/images/load?quiet=1").header(header::CONTENT_TYPE, "application/x-tar").body(archive);
     let answer = to_engine(api, request.map_err(|error| Error::bad(error.to_string()))?).await?;

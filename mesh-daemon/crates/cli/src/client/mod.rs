@@ -32,7 +32,7 @@ pub(super) use self::endpoint::{DEFAULT_HOST, of_docker, select};
 const VERSION: &str = "1.47";
 
 /// An error response, displayed as the docker CLI does.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct ApiError {
     pub(super) status: StatusCode,
     pub(super) message: String,

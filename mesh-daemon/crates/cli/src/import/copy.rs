@@ -6,26 +6,20 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
 use super::docker::{Engine, Swarm, step};
-use super::one_off;
+use super::{networks, one_off};
 use crate::client::Client;
 use crate::columns::line;
-use crate::types::{self, Created, HostStep, Network, NetworkCreateRequest, Payload, PayloadSpec, ServiceSpec};
-
-const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
-/// Both systems share the VXLAN port and count VNIs from 4096, and mesh takes all packets with one of its own.
-const VNI_OFFSET: u32 = 1 << 20;
-/// mesh's encrypted networks have VNIs from here on.
-const ENCRYPTED_VNI_OFFSET: u32 = 1 << 23;
+use crate::types::{self, Created, HostStep, Network, Payload, PayloadSpec, ServiceSpec};
 
 /// What stands in mesh for each of Docker's ids.
 pub(super) type Ids = BTreeMap<String, String>;
 
 pub(super) fn all(mesh: &Client, docker: &Engine<'_>, swarm: &Swarm) -> Result<Ids> {
     let mut ids = Ids::new();
-    let mut networks = Vec::from_iter(swarm.networks.iter().filter(|it| it.driver == "overlay"));
+    let mut networks = Vec::from_iter(swarm.overlays());
     networks.sort_by_key(|it| !it.ingress);
     for it in networks {
-        network(mesh, it, swarm).with_context(|| format!("create network {}", it.name))?;
+        networks::create(mesh, it, swarm).with_context(|| format!("create network {}", it.name))?;
         ids.insert(it.id.clone(), it.name.clone());
     }
     // A service in the host's network names an object that Docker does not list.
@@ -41,42 +35,6 @@ pub(super) fn all(mesh: &Client, docker: &Engine<'_>, swarm: &Swarm) -> Result<I
     }
     let copied = secrets(mesh, docker, swarm, &mut ids);
     one_off::remove_all(docker).and(copied).map(|()| ids)
-}
-
-fn network(mesh: &Client, network: &Network, swarm: &Swarm) -> Result<()> {
-    let mut options = network.options.clone().unwrap_or_default();
-    let vni = options.remove(VNI_OPTION).and_then(|it| it.split(',').next()?.parse::<u32>().ok());
-    let offset = VNI_OFFSET + if options.contains_key("encrypted") { ENCRYPTED_VNI_OFFSET } else { 0 };
-    options.extend(vni.map(|it| (VNI_OPTION.to_owned(), (it % VNI_OFFSET + offset).to_string())));
-    let traits = |it: &Network| {
-        let subnets = Vec::from_iter(it.ipam.config.iter().flatten().map(|it| it.subnet.clone()));
-        (subnets, it.internal, it.options.iter().any(|it| it.contains_key("encrypted")))
-    };
-    let all = mesh.get::<Vec<Network>>("/networks")?;
-    match all.iter().find(|it| if network.ingress { it.ingress } else { it.name == network.name }) {
-        Some(own) if network.ingress && swarm.own_services.is_empty() && own.options.as_ref() != Some(&options) => {
-            mesh.delete(&format!("/networks/{}", own.id))?;
-        }
-        Some(own) => {
-            let is_same = network.ingress || traits(own) == traits(network);
-            ensure!(is_same, "mesh has another network of that name: run `meshctl network rm {}`", own.name);
-            return Ok(());
-        }
-        None => line(format!("Creating network {}", network.name))?,
-    }
-    let request = NetworkCreateRequest {
-        name: network.name.clone(),
-        driver: network.driver.clone(),
-        enable_ipv6: Some(network.enable_ipv6),
-        ipam: Some(types::Ipam { config: network.ipam.config.clone(), ..types::Ipam::default() }),
-        internal: network.internal,
-        attachable: network.attachable,
-        ingress: network.ingress,
-        options: Some(options),
-        labels: network.labels.clone(),
-        ..NetworkCreateRequest::default()
-    };
-    mesh.post_empty("/networks/create", &request)
 }
 
 /// Returns its id in mesh.
@@ -107,14 +65,15 @@ fn secrets(mesh: &Client, docker: &Engine<'_>, swarm: &Swarm, ids: &mut Ids) -> 
     if plain.is_empty() {
         return Ok(());
     }
-    let active = swarm.nodes.iter().filter(|it| it.spec.availability == "active");
-    let reader = active
-        .max_by_key(|it| it.id == swarm.info.swarm.node_id)
-        .context("reading the secrets needs an active node")?;
+    let is_own = |it: &&types::Node| it.id == swarm.info.swarm.node_id;
+    let platform = swarm.nodes.iter().find(is_own).map(|it| &it.description.platform);
+    let able =
+        swarm.nodes.iter().filter(|it| it.spec.availability == "active" && Some(&it.description.platform) == platform);
+    let reader =
+        able.max_by_key(is_own).context("reading the secrets needs an active node with this host's architecture")?;
     let node = swarm.hosts.get(&reader.id).and_then(|it| it.node).context("a node has left mesh")?.to_string();
-    // Two blocks of zeros are an empty archive.
-    let created = mesh.upload(&Engine::of_node(mesh, &node).path("/images/create?fromSrc=-"), &[0_u8; 1024][..])?;
-    let image = serde_json::from_slice::<types::Progress>(&created).context("create an empty image in Docker")?.status;
+    let engine = Engine::of_node(mesh, &node);
+    let image = one_off::create_image(&engine).context("create an image in Docker")?;
     let file = |it: &&Payload| json!({"SecretID": it.id, "SecretName": it.spec.name, "File": {"Name": it.id, "UID": "0", "GID": "0", "Mode": 0o400}});
     // The program waits for its input for ever.
     let container = json!({"Image": image, "Args": ["secret", "create", "none", "-"], "OpenStdin": true, "Secrets": Vec::from_iter(plain.iter().map(file))});
@@ -124,6 +83,10 @@ fn secrets(mesh: &Client, docker: &Engine<'_>, swarm: &Swarm, ids: &mut Ids) -> 
     for it in plain {
         let data = step(mesh, &node, &HostStep::Secret { container: container.clone(), file: it.id.clone() })?.data;
         ids.insert(it.id.clone(), payload(mesh, "secret", &PayloadSpec { data, ..it.spec.clone() })?);
+    }
+    // The image has no name, so a prune takes it if this fails.
+    for path in [format!("/containers/{container}?force=1"), format!("/images/{image}")] {
+        let _left = mesh.delete(&engine.path(&path));
     }
     Ok(())
 }

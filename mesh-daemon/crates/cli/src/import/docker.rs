@@ -67,6 +67,7 @@ pub(super) struct Swarm {
     /// The names of mesh's secrets.
     pub(super) own_secrets: BTreeSet<String>,
     pub(super) own_services: Vec<Service>,
+    pub(super) own_networks: Vec<Network>,
 }
 
 #[derive(Default)]
@@ -77,8 +78,8 @@ pub(super) struct Host {
     pub(super) containers: Vec<ContainerSummary>,
     pub(super) volumes: Vec<Volume>,
     pub(super) answer: HostAnswer,
-    /// What its engine imposes on every container, as `docker info` spells it.
-    pub(super) security_options: Vec<String>,
+    /// That of its engine.
+    pub(super) info: SystemInfo,
 }
 
 impl Host {
@@ -130,7 +131,7 @@ impl Swarm {
     pub(super) fn look_at_hosts(&mut self, docker: &Engine<'_>, mesh: Option<&Client>, local: Local) -> Result<()> {
         if let Some(mesh) = mesh {
             self.own_secrets = mesh.get::<Vec<Payload>>("/secrets")?.into_iter().map(|it| it.spec.name).collect();
-            self.own_services = mesh.get("/services")?;
+            (self.own_services, self.own_networks) = (mesh.get("/services")?, mesh.get("/networks")?);
             for (id, node) in map_nodes(mesh)?.into_iter().filter(|(id, _)| self.nodes.iter().any(|it| it.id == *id)) {
                 let ask = |question| step(mesh, &node.to_string(), &HostStep::Ask(question));
                 let host = self.look(&Engine::of_node(mesh, &node.to_string()), ask);
@@ -149,9 +150,9 @@ impl Swarm {
         let containers: Vec<ContainerSummary> = engine.get("/containers/json")?;
         let volumes: Option<Vec<Volume>> =
             serde_json::from_value(engine.get::<serde_json::Value>("/volumes")?["Volumes"].take())?;
-        let security_options = engine.get::<SystemInfo>("/info")?.security_options;
-        let mut host = Host { containers, volumes: volumes.unwrap_or_default(), security_options, ..Host::default() };
-        let mut question = HostQuestion::default();
+        let mut host =
+            Host { containers, volumes: volumes.unwrap_or_default(), info: engine.get("/info")?, ..Host::default() };
+        let mut question = HostQuestion { docker_root: host.info.docker_root_dir.clone(), ..HostQuestion::default() };
         for service in &self.services {
             for (name, port) in specs::ports(service) {
                 question.ports.entry(name).or_default().insert(port.target_port);

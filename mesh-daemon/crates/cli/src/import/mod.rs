@@ -2,8 +2,11 @@
 
 mod copy;
 mod docker;
+mod engines;
 mod groups;
+mod image_origin;
 mod images;
+mod networks;
 mod nodes;
 mod one_off;
 mod plan;
@@ -137,7 +140,7 @@ fn prepare(
     plan.print_news(first)?;
     plan.check()?;
     let ids = copy::all(mesh, docker, &swarm)?;
-    let unlogged = images::copy(mesh, &swarm, &mut plan.groups)?;
+    let unlogged = images::copy(mesh, &swarm, &mut plan.groups, &args.accept)?;
     plan.groups.iter_mut().flat_map(|it| &mut it.services).try_for_each(|it| copy::adapt(mesh, &mut it.spec, &ids))?;
     lines(unlogged)?;
     Ok(Import { hosts, groups: plan.groups, ..Import::default() })

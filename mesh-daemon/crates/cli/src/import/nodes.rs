@@ -99,10 +99,12 @@ fn invite(mesh: &Client, docker: &Engine<'_>, swarm: &Swarm, missing: &[&Node]) 
             .iter()
             .max_by_key(|it| (it.node_id == node.id && it.status.container_status.is_some(), is_running(it)));
         let arguments = format!("-H unix:///.mesh/socket swarm join {} --token {token} {manager}", options(node));
+        let mut mounts = one_off::binds()?;
+        mounts.push(json!({"Type": "bind", "Source": socket, "Target": "/.mesh/socket"}));
         let container = json!({
             "Image": image_of(&task.context("Docker has no image to run meshctl in")?.spec),
             "Args": Vec::from_iter(arguments.split(' ')),
-            "Mounts": [{"Type": "bind", "Source": socket, "Target": "/.mesh/socket"}],
+            "Mounts": mounts,
         });
         one_off::start(docker, &node.id, container)
     };

@@ -17,12 +17,6 @@ use crate::client::Client;
 use crate::columns::lines;
 use crate::types::{ImportGroup, MountPoint, Service};
 
-/// What an engine can impose on all its containers, and how to do without.
-const CONFINEMENTS: [(&str, &str); 2] = [
-    ("no-new-privileges", "give the services that `security_opt` after the move"),
-    ("userns", "stay on Docker if the files of volumes belong to remapped users"),
-];
-
 #[derive(Default)]
 pub(super) struct Plan {
     pub(super) groups: Vec<ImportGroup>,
@@ -36,6 +30,12 @@ impl Plan {
     pub(super) fn new(swarm: &Swarm, local: Local, accepted: &[String]) -> Self {
         let mut plan = Self { groups: swarm.groups(), accepted: accepted.to_vec(), ..Self::default() };
         plan.of_swarm(swarm);
+        for (network, (own, what)) in swarm.overlays().filter_map(|it| Some((&it.name, swarm.clash(it)?))) {
+            plan.refuse(
+                format!("network {network} cannot be created: mesh's network {own} has {what}"),
+                format!("remove its services from mesh, and run `meshctl network rm {own}`"),
+            );
+        }
         for service in &swarm.services {
             plan.of_spec(swarm, service, local);
             plan.of_tasks(swarm, service);
@@ -43,6 +43,7 @@ impl Plan {
         }
         for (id, host) in &swarm.hosts {
             plan.of_host(swarm, swarm.node_name(id), host);
+            plan.of_engine(swarm, swarm.node_name(id), host);
             for service in &swarm.services {
                 plan.of_ports(service, swarm.node_name(id), host);
                 plan.of_volumes(swarm, service, swarm.node_name(id), host);
@@ -56,7 +57,7 @@ impl Plan {
     }
 
     /// An obstacle that the operator may accept by its name.
-    fn doubt(&mut self, name: &str, found: String, remedy: &str) {
+    pub(super) fn doubt(&mut self, name: &str, found: String, remedy: &str) {
         if self.accepted.iter().any(|it| it == name) {
             self.notes.insert(format!("{found} (accepted)"));
         } else {
@@ -256,15 +257,6 @@ impl Plan {
                 format!("volume {} on node {node} has the driver {}", volume.name, volume.driver),
                 "use the driver local",
             );
-        }
-        for (option, remedy) in CONFINEMENTS {
-            if host.security_options.iter().any(|it| it.strip_prefix("name=") == Some(option)) {
-                self.doubt(
-                    option,
-                    format!("mesh does not follow the setting {option} of Docker on node {node}"),
-                    remedy,
-                );
-            }
         }
         for (volume, why) in &host.answer.stuck {
             self.refuse(format!("volume {volume} cannot be moved on node {node}"), why);

@@ -112,7 +112,7 @@ fn each_obstacle_is_named_and_only_its_own_name_accepts_it() {
     let cases: [(Change, &str, &str); 26] = [
         (|it| it.nodes[0].spec.availability = "pause".into(), "", "node a is paused"),
         (|it| container(it, json!({"Mounts": [{"Source": "/d/volumes/data/_data/sub"}]})), "", "uses volume data"),
-        (|it| host(it).security_options.push("name=no-new-privileges".into()), "", "no-new-privileges"),
+        (|it| host(it).info.security_options.push("name=no-new-privileges".into()), "", "no-new-privileges"),
         (|it| publish(it, "::", 80), "", ""),
         (|it| publish(it, "127.0.0.1", 80), "", "port 80/tcp of service db only at 127.0.0.1"),
         (|it| publish(it, "0.0.0.0", 32768), "80/tcp", "may restrict port 32768/tcp"),
@@ -147,4 +147,52 @@ fn each_obstacle_is_named_and_only_its_own_name_accepts_it() {
             "{expected}: {found:?}"
         );
     }
+}
+
+#[test]
+fn what_an_engine_adds_and_what_mesh_has_in_the_way_are_obstacles() {
+    fn network(name: &str, subnet: &str, vni: u32) -> crate::types::Network {
+        let options = json!({"com.docker.network.driver.overlay.vxlanid_list": vni.to_string()});
+        let ipam = json!({"Config": [{"Subnet": subnet}]});
+        from_value(
+            json!({"Name": name, "Driver": "overlay", "Ingress": name == "ingress", "Options": options, "IPAM": ipam}),
+        )
+        .unwrap()
+    }
+    let engine = |info: Value| (info, false, Vec::new());
+    let own = |name, subnet, vni| (json!({}), false, vec![network(name, subnet, vni)]);
+    for ((info, enforces_selinux, own_networks), expected) in [
+        (engine(json!({"DefaultRuntime": "runc", "SecurityOptions": ["name=seccomp,profile=builtin"]})), ""),
+        (engine(json!({"DefaultRuntime": "runsc"})), "runs its tasks with runsc"),
+        (engine(json!({"SecurityOptions": ["name=seccomp,profile=/etc/strict.json"]})), "profile /etc/strict.json"),
+        ((json!({}), true, Vec::new()), "closes the bind mounts of db"),
+        ((json!({"SecurityOptions": ["name=selinux"]}), true, Vec::new()), ""),
+        (own("x", "10.0.1.0/24", 4097), ""),
+        (own("x", "10.0.2.0/24", 4097), "network x has its name"),
+        (own("other", "10.0.0.0/16", 4097), "network other has the subnet 10.0.0.0/16"),
+        (own("other", "10.0.2.0/24", (1 << 20) + 4097), "network other has the VXLAN ID 1052673"),
+        (own("other", "10.0.2.0/24", 4097), ""),
+        (own("ingress", "10.0.1.0/24", 4096), ""),
+    ] {
+        let mut swarm = swarm("db /srv");
+        swarm.networks = vec![network("x", "10.0.1.0/24", 4097), network("ingress", "10.9.0.0/24", 4096)];
+        swarm.own_networks = own_networks;
+        let host = swarm.hosts.get_mut("a").unwrap();
+        (host.info, host.answer.enforces_selinux) = (from_value(info).unwrap(), enforces_selinux);
+        let found = Vec::from_iter(Plan::new(&swarm, LOCAL, &[]).obstacles.into_iter().map(|it| it.0));
+        assert!(
+            found.len() == usize::from(!expected.is_empty()) && found.concat().contains(expected),
+            "{expected}: {found:?}"
+        );
+    }
+}
+
+#[test]
+fn a_proxy_and_the_snap_are_noted() {
+    let mut swarm = swarm("db");
+    swarm.nodes.push(swarm.nodes[0].clone());
+    let info = json!({"HttpsProxy": "http://proxy.test", "DockerRootDir": "/var/snap/docker/common/var-lib-docker"});
+    swarm.hosts.get_mut("a").unwrap().info = from_value(info).unwrap();
+    let notes = Vec::from_iter(Plan::new(&swarm, LOCAL, &[]).notes).concat();
+    assert!(notes.contains("pulls through a proxy") && notes.contains("join mesh by hand"), "{notes}");
 }

@@ -170,7 +170,7 @@ impl Archive {
         items(&self.json("manifest.json")?.0).iter().map(image).collect()
     }
 
-    /// Skips attestations, and the platforms of an index that the archive leaves out.
+    /// Skips signatures, attestations, and the platforms of an index that the archive leaves out.
     fn of_layout(&self) -> Result<Vec<SavedImage>> {
         let blob = |descriptor: &Value| {
             format!("blobs/{}", descriptor["digest"].as_str().unwrap_or_default().replace(':', "/"))
@@ -188,7 +188,9 @@ impl Archive {
                 // The standard annotation may be a tag alone.
                 let standard = annotation("org.opencontainers.image.ref.name").filter(|name| name.contains([':', '/']));
                 let own = annotation("io.containerd.image.name").or(standard).map(str::to_owned);
-                if entry["platform"]["os"] != "unknown" && self.find(&blob(entry)).is_ok() {
+                let is_image =
+                    entry["platform"]["os"] != "unknown" && annotation("io.containerd.manifest.subject").is_none();
+                if is_image && self.find(&blob(entry)).is_ok() {
                     left.push((blob(entry), own.or_else(|| name.clone())));
                 }
             }
@@ -225,7 +227,8 @@ fn both_formats_and_any_compression_give_the_same_image() {
     let manifest = json!({"config": {"digest": "sha256:c"}, "layers": [{"digest": "sha256:l"}]}).to_string();
     let attestation = json!({"digest": "sha256:c", "platform": {"os": "unknown"}});
     let named = json!({"digest": "sha256:m", "annotations": {"io.containerd.image.name": "web:1"}});
-    let index = json!({"manifests": [named, attestation, {"digest": "sha256:absent"}]}).to_string();
+    let signature = json!({"digest": "sha256:m", "annotations": {"io.containerd.manifest.subject": "sha256:m"}});
+    let index = json!({"manifests": [named, signature, attestation, {"digest": "sha256:absent"}]}).to_string();
     let list = json!([{"Config": "blobs/sha256/c", "RepoTags": ["web:1"], "Layers": ["./blobs/sha256/l"]}]).to_string();
     let packed = zstd::encode_all(&b"layer"[..], 1).unwrap();
     let digests =

@@ -524,8 +524,13 @@ impl Runtime for RuntimeWithEvents {
         })
     }
 
-    fn adopt_image<'a>(&'a self, reference: &'a str, name: &'a str) -> RuntimeFuture<'a, ()> {
-        self.inner.adopt_image(reference, name)
+    fn adopt_image<'a>(
+        &'a self,
+        reference: &'a str,
+        name: &'a str,
+        pulled: Option<crate::images::Digest>,
+    ) -> RuntimeFuture<'a, ()> {
+        self.inner.adopt_image(reference, name, pulled)
     }
 
     fn remove_image<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ()> {

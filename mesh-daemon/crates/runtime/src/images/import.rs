@@ -22,6 +22,8 @@ pub(super) const DOCKER_MANIFEST: &str = "manifest.json";
 pub(super) const NAME_ANNOTATION: &str = "io.containerd.image.name";
 /// The annotation with an image's tag or full reference.
 pub(super) const TAG_ANNOTATION: &str = "org.opencontainers.image.ref.name";
+/// The annotation of a signature or an attestation, which names the image that it is about.
+const SUBJECT_ANNOTATION: &str = "io.containerd.manifest.subject";
 /// An archive with more files and links is refused, because their names stay in memory.
 const MAX_FILES: u64 = 65_536;
 /// Files with longer paths are ignored. No archive format has them.
@@ -48,12 +50,16 @@ struct Saved {
 /// Ingests the blobs of an archive or directory, and returns its images.
 pub(super) fn import(content: &Content, path: &Path) -> Result<Vec<ImportedImage>, ImageError> {
     let archive = if path.is_dir() { directory(content, path)? } else { tar_file(content, path)? };
-    if let Some(index) = archive.documents.get(INDEX) {
-        return layout(content, index);
-    }
-    let Some(list) = archive.documents.get(DOCKER_MANIFEST) else {
-        let why = format!("there is neither {INDEX} nor {DOCKER_MANIFEST} in it");
-        return Err(ImageError::NotAnImage { path: path.to_owned(), why });
+    let of_index = archive.documents.get(INDEX).map(|index| layout(content, index));
+    let list = match (of_index, archive.documents.get(DOCKER_MANIFEST)) {
+        (Some(Ok(images)), _) if !images.is_empty() => return Ok(images),
+        // Docker writes both, and some versions an index that is empty or names what the archive lacks.
+        (_, Some(list)) => list,
+        (Some(of_index), None) => return of_index,
+        (None, None) => {
+            let why = format!("there is neither {INDEX} nor {DOCKER_MANIFEST} in it");
+            return Err(ImageError::NotAnImage { path: path.to_owned(), why });
+        }
     };
     let saved: Vec<Saved> = serde_json::from_slice(list).map_err(|source| malformed(DOCKER_MANIFEST, source))?;
     saved.iter().try_fold(Vec::new(), |mut all, image| {
@@ -171,7 +177,8 @@ fn document(reader: impl Read, path: &Path) -> Result<Vec<u8>, ImageError> {
 /// The images in an OCI layout's index, for this platform.
 fn layout(content: &Content, index: &[u8]) -> Result<Vec<ImportedImage>, ImageError> {
     let index: ImageIndex = serde_json::from_slice(index).map_err(|source| malformed(INDEX, source))?;
-    let named = index.manifests().iter().map(|entry| {
+    let is_image = |entry: &&Descriptor| entry.annotations().iter().all(|all| !all.contains_key(SUBJECT_ANNOTATION));
+    let named = index.manifests().iter().filter(is_image).map(|entry| {
         let top = manifest::digest(entry)?;
         let (mut search, mut manifest) = (manifest::Search::default(), top.clone());
         while let Document::Index(inner) =

@@ -25,7 +25,7 @@ const PLACEHOLDER: &str = "none.invalid/none";
 pub(super) struct Named {
     /// The manifest for this platform.
     pub(super) manifest: Digest,
-    /// The multi-platform index, if any. Services pin this digest.
+    /// The multi-platform index, if any. Services pin this digest. Of an imported image, only the digest may be known.
     pub(super) index: Option<Digest>,
     /// When the image was added or last used for a container.
     pub(super) used: Timestamp,

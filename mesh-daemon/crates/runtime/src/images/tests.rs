@@ -216,6 +216,33 @@ async fn what_docker_save_writes_is_imported_with_its_tags() {
     let list = json!([{ "Config": config, "RepoTags": ["r.example:5000/a:1", "b:2"], "Layers": [layer] }]);
     files.insert("manifest.json".to_owned(), list.to_string().into_bytes());
     assert_eq!(bed.import(&files).await.unwrap(), ["r.example:5000/a:1", "docker.io/library/b:2"]);
+    // Docker 25.0.0 adds such an index.
+    files.insert("index.json".to_owned(), json!({"schemaVersion": 2, "manifests": null}).to_string().into_bytes());
+    assert_eq!(bed.import(&files).await.unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn a_signature_in_an_archive_is_no_image() {
+    let (bed, mut files) = (Fixture::new(u64::MAX), layout("web:1", "a"));
+    let mut index: serde_json::Value = serde_json::from_slice(&files["index.json"]).unwrap();
+    let mut signature = index["manifests"][0].clone();
+    signature["annotations"] = json!({"io.containerd.manifest.subject": signature["digest"]});
+    signature["digest"] = Digest::of(b"signature").to_string().into();
+    index["manifests"].as_array_mut().unwrap().push(signature);
+    files.insert("index.json".to_owned(), index.to_string().into_bytes());
+    assert_eq!(bed.import(&files).await.unwrap(), ["docker.io/library/web:1"]);
+}
+
+#[tokio::test]
+async fn an_adopted_image_of_a_registry_has_its_digest_and_can_be_exported() {
+    use futures_util::TryStreamExt as _;
+    let (bed, digest) = (Fixture::new(u64::MAX), Digest::of(b"the registry's index"));
+    bed.import(&layout("copy:1", "a")).await.unwrap();
+    bed.store.adopt("copy:1", "acme/web:1", Some(digest.clone())).await.unwrap();
+    bed.store.remove("copy:1").await.unwrap();
+    assert!(bed.store.find(&bed.store.lease().await, &format!("acme/web@{digest}")).unwrap().is_some());
+    let archive = bed.store.export([Export::Named("acme/web:1".into())].into()).await.unwrap();
+    archive.try_collect::<Vec<_>>().await.unwrap();
 }
 
 #[tokio::test]

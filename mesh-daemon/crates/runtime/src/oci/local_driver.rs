@@ -14,6 +14,10 @@ use crate::images::Digest;
 
 /// The options of CIFS and Ceph whose values are secret.
 const SECRET_OPTIONS: &[&str] = &["pass", "pass2", "password", "password2", "secret"];
+/// The file systems whose clients in the kernel need nothing but the server's address.
+const SHARES: [&str; 4] = ["nfs", "nfs4", "cifs", "smb3"];
+/// Where mount(8) looks for helpers.
+const HELPER_DIRECTORIES: [&str; 2] = ["/sbin", "/usr/sbin"];
 
 /// Why a device or share could not be mounted.
 #[derive(Debug, thiserror::Error)]
@@ -69,9 +73,14 @@ pub(super) fn former_mount_point(directory: &StateDir, target: &str) -> PathBuf 
 pub(super) fn mount(at: &Path, options: &BTreeMap<String, String>) -> Result<(), RuntimeError> {
     let wrong = |why: String| RuntimeError::spec("Mounts.VolumeOptions.DriverConfig.Options", why);
     let [kind, device, list] = ["type", "device", "o"].map(|name| options.get(name).map_or("", String::as_str));
-    // Every local user can read the arguments of a process.
-    let mount = if value_of(list, SECRET_OPTIONS).is_some() { by_system_call } else { by_program };
+    let has_helper = HELPER_DIRECTORIES.iter().any(|folder| Path::new(folder).join(format!("mount.{kind}")).exists());
+    let mount = if needs_system_call(kind, list, has_helper) { by_system_call } else { by_program };
     mount(kind, device, list, at).map_err(|why| wrong(format!("{device}: {}", mesh_base::report::chain(&why))))
+}
+
+/// mount(8) cannot name a server to the kernel without a helper, and every local user can read the arguments of a process.
+fn needs_system_call(kind: &str, options: &str, has_helper: bool) -> bool {
+    value_of(options, SECRET_OPTIONS).is_some() || !has_helper && SHARES.contains(&kind)
 }
 
 /// Runs mount(8), which knows the helpers of all file systems.
@@ -92,18 +101,23 @@ fn by_system_call(kind: &str, device: &str, options: &str, at: &Path) -> Result<
         let first = (host, 0).to_socket_addrs().map_err(|error| MountError::Resolve(host.to_owned(), error))?.next();
         first.map(|address| address.ip()).ok_or_else(|| MountError::NoAddress(host.to_owned()))
     };
-    let (flags, data) = for_kernel(device, options, resolve)?;
+    let (flags, data) = for_kernel(kind, device, options, resolve)?;
     nix::mount::mount(Some(device), at, Some(kind), flags, Some(data.as_str())).map_err(MountError::Kernel)
 }
 
 /// Splits options into the flags and the data of mount(2). The kernel resolves no names, so the data gets the server's address.
 fn for_kernel(
+    kind: &str,
     device: &str,
     options: &str,
     resolve: impl Fn(&str) -> Result<IpAddr, MountError>,
 ) -> Result<(MsFlags, String), MountError> {
     const ADDRESS: &[&str] = &["addr", "ip"];
-    let host = value_of(options, ADDRESS).or_else(|| device.strip_prefix("//")?.split('/').next());
+    let of_device = match kind {
+        "nfs" | "nfs4" => device.split_once(":/").map(|(host, _)| host.trim_matches(['[', ']'])),
+        _ => device.strip_prefix("//").and_then(|share| share.split('/').next()),
+    };
+    let host = value_of(options, ADDRESS).or(of_device);
     let mut data: Vec<_> =
         host.map(resolve).transpose()?.map(|address| format!("addr={address}")).into_iter().collect();
     let mut flags = MsFlags::empty();
@@ -162,11 +176,19 @@ fn the_kernel_gets_flags_and_the_servers_address() {
     let resolve = |host: &str| {
         if host == "files" { Ok([10, 0, 0, 9].into()) } else { Err(MountError::NoAddress(host.to_owned())) }
     };
-    for (device, options, flags, data) in [
-        ("//files/a", "username=b,password=c,,d", MsFlags::empty(), "addr=10.0.0.9,username=b,password=c,,d"),
-        ("//other/a", "ro,pass=c,addr=files,_netdev", MsFlags::MS_RDONLY, "addr=10.0.0.9,pass=c"),
-        ("10.0.0.1:/", "name=b,noatime,secret=c==", MsFlags::MS_NOATIME, "name=b,secret=c=="),
+    for (kind, device, options, flags, data) in [
+        ("nfs", ":/data", "addr=files,rw,nfsvers=4", MsFlags::empty(), "addr=10.0.0.9,nfsvers=4"),
+        ("nfs4", "files:/data", "soft", MsFlags::empty(), "addr=10.0.0.9,soft"),
+        ("cifs", "//files/a", "username=b,password=c,,d", MsFlags::empty(), "addr=10.0.0.9,username=b,password=c,,d"),
+        ("cifs", "//other/a", "ro,pass=c,addr=files,_netdev", MsFlags::MS_RDONLY, "addr=10.0.0.9,pass=c"),
+        ("ceph", "10.0.0.1:/", "name=b,noatime,secret=c==", MsFlags::MS_NOATIME, "name=b,secret=c=="),
     ] {
-        assert_eq!(for_kernel(device, options, resolve).unwrap(), (flags, data.to_owned()));
+        assert_eq!(for_kernel(kind, device, options, resolve).unwrap(), (flags, data.to_owned()));
     }
+}
+
+#[test]
+fn a_share_needs_no_helper() {
+    assert!(needs_system_call("nfs", "addr=files", false) && needs_system_call("cifs", "password=p", true));
+    assert!(!needs_system_call("nfs", "addr=files", true) && !needs_system_call("ext4", "", false));
 }

@@ -500,8 +500,13 @@ impl Runtime for OciRuntime {
         Box::pin(async move { Ok(self.0.images.tag(reference, name).await?) })
     }
 
-    fn adopt_image<'a>(&'a self, reference: &'a str, name: &'a str) -> RuntimeFuture<'a, ()> {
-        Box::pin(async move { Ok(self.0.images.adopt(reference, name).await?) })
+    fn adopt_image<'a>(
+        &'a self,
+        reference: &'a str,
+        name: &'a str,
+        pulled: Option<crate::images::Digest>,
+    ) -> RuntimeFuture<'a, ()> {
+        Box::pin(async move { Ok(self.0.images.adopt(reference, name, pulled).await?) })
     }
 
     fn remove_image<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ()> {

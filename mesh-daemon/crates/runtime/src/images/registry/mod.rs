@@ -105,7 +105,7 @@ impl RegistryClient {
 
     /// Checks credentials. Returns the identity token to store in place of the password, if there is one.
     pub(super) async fn login(&self, registry: &str, credentials: &Credentials) -> Result<Option<String>, ImageError> {
-        let (endpoint, credentials) = (self.options.origin(registry)?, credentials.clone());
+        let (endpoint, credentials) = (self.options.origin(registry).await?, credentials.clone());
         let files = read_certs(endpoint.clone()).await?;
         let key = SessionKey { endpoint, repository: None, credentials, timeout: ConnectTimeout::Long };
         let session = Session::open(key, files).await?;
@@ -132,7 +132,7 @@ impl RegistryClient {
             credentials,
             timeout,
         };
-        for endpoint in self.options.mirrors_of(reference.registry()) {
+        for endpoint in self.options.mirrors_of(reference.registry()).await {
             // The credentials are for the registry alone.
             let key = key(endpoint, Credentials::Anonymous, timeout.max(ConnectTimeout::Mirror));
             match self.attempt(&key, &operation).await {
@@ -143,7 +143,7 @@ impl RegistryClient {
                 }
             }
         }
-        let key = key(self.options.origin(reference.registry())?, credentials.clone(), timeout);
+        let key = key(self.options.origin(reference.registry()).await?, credentials.clone(), timeout);
         self.attempt(&key, &operation).await.map_err(|error| name_image(reference, credentials, error))
     }
 

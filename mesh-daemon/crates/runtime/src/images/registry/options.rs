@@ -11,8 +11,10 @@ use crate::images::ImageError;
 
 /// Docker Hub's name in references.
 pub const DOCKER_HUB: &str = "docker.io";
-/// The host of Docker Hub's API.
-const DOCKER_HUB_HOST: &str = "index.docker.io";
+/// The host from which Docker pulls. Proxies that admit Docker Hub know it by this name.
+const DOCKER_HUB_HOST: &str = "registry-1.docker.io";
+/// Docker Hub's name in logins.
+const DOCKER_HUB_INDEX: &str = "index.docker.io";
 
 /// How a node reaches registries.
 #[derive(Clone, Debug, Default)]
@@ -64,35 +66,47 @@ pub(super) struct Endpoint {
 
 impl RegistryOptions {
     /// The endpoint of a registry (`HOST` or `HOST:PORT`) itself.
-    pub(super) fn origin(&self, registry: &str) -> Result<Endpoint, ImageError> {
+    pub(super) async fn origin(&self, registry: &str) -> Result<Endpoint, ImageError> {
         let name = canonical(registry);
         let host = if name == DOCKER_HUB { DOCKER_HUB_HOST } else { name };
-        let endpoint = self.endpoint(name, address(&format!("https://{host}/v2/"))?);
+        let endpoint = self.endpoint(name, address(&format!("https://{host}/v2/"))?).await;
         let fallback = endpoint.is_insecure.then(|| address(&format!("http://{host}/v2/"))).transpose()?;
         Ok(Endpoint { fallback, ..endpoint })
     }
 
     /// The endpoints of a registry's mirrors.
-    pub(super) fn mirrors_of(&self, registry: &str) -> Vec<Endpoint> {
-        let mirrors = self.mirrors.iter().filter(|mirror| mirror.registry == canonical(registry));
-        mirrors.filter_map(|mirror| Some(self.endpoint(mirror.url.authority(), mirror.url.join("v2/").ok()?))).collect()
+    pub(super) async fn mirrors_of(&self, registry: &str) -> Vec<Endpoint> {
+        let mut endpoints = Vec::new();
+        for mirror in self.mirrors.iter().filter(|mirror| mirror.registry == canonical(registry)) {
+            if let Ok(root) = mirror.url.join("v2/") {
+                endpoints.push(self.endpoint(mirror.url.authority(), root).await);
+            }
+        }
+        endpoints
     }
 
-    fn endpoint(&self, name: &str, url: Url) -> Endpoint {
-        let host = url.host_str().unwrap_or_default();
-        let ip = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+    async fn endpoint(&self, name: &str, url: Url) -> Endpoint {
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+        // As for Docker, a range covers the names that lead into it.
+        let has_range = self.insecure.iter().any(|listed| listed.parse::<Cidr>().is_ok());
+        let addresses = if has_range { resolve(host).await } else { Vec::new() };
         let covers = |listed: &String| match listed.parse::<Cidr>() {
-            Ok(range) => ip.is_some_and(|ip| range.contains(ip)),
+            Ok(range) => addresses.iter().any(|ip| range.contains(*ip)),
             Err(_) => canonical(listed.trim_start_matches("http://").trim_start_matches("https://")) == name,
         };
-        let is_loopback = host == "localhost" || ip.is_some_and(|ip| ip.is_loopback());
         let is_insecure = is_loopback || self.insecure.iter().any(covers);
         Endpoint { url, fallback: None, is_insecure, certs_dir: self.certs_dir.as_ref().map(|all| all.join(name)) }
     }
 }
 
+/// Nothing if the lookup fails: the registry then needs a valid certificate.
+async fn resolve(host: &str) -> Vec<IpAddr> {
+    tokio::net::lookup_host((host, 0)).await.into_iter().flatten().map(|found| found.ip()).collect()
+}
+
 fn canonical(registry: &str) -> &str {
-    if registry == DOCKER_HUB_HOST { DOCKER_HUB } else { registry }
+    if [DOCKER_HUB_HOST, DOCKER_HUB_INDEX].contains(&registry) { DOCKER_HUB } else { registry }
 }
 
 /// Parses an HTTP or HTTPS URL.

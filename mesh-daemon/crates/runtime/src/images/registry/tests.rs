@@ -197,19 +197,29 @@ async fn a_pull_follows_a_redirect_a_short_pause_and_nested_indexes_and_fetches_
     }
 }
 
-#[test]
-fn only_loopback_and_listed_registries_are_insecure() {
-    let insecure = ["a.test:5000", "http://b.test", "192.0.2.0/24"].map(str::to_owned).to_vec();
+#[tokio::test]
+async fn only_loopback_and_listed_registries_are_insecure() {
+    let insecure = ["a.test:5000", "http://b.test"].map(str::to_owned).to_vec();
     let options =
         RegistryOptions { insecure, mirrors: vec!["https://m.test".parse().unwrap()], certs_dir: Some("/c".into()) };
-    let insecure = ["localhost:5000", "[::1]", "127.0.0.2", "a.test:5000", "b.test", "192.0.2.7:5000"];
-    for registry in insecure.into_iter().chain(["a.test", "localhost.test", "198.51.100.1", DOCKER_HUB]) {
-        let (endpoint, expected) = (options.origin(registry).unwrap(), insecure.contains(&registry));
-        assert_eq!((endpoint.is_insecure, endpoint.fallback.is_some()), (expected, expected), "{registry}");
-        assert_eq!((endpoint.url.scheme(), endpoint.certs_dir), ("https", Some(format!("/c/{registry}").into())));
+    let ranges = RegistryOptions { insecure: vec!["192.0.2.0/24".to_owned()], ..options.clone() };
+    for (options, registries, expected) in [
+        (&options, &["localhost:5000", "[::1]", "127.0.0.2", "a.test:5000", "b.test"][..], true),
+        (&options, &["a.test", "localhost.test", "192.0.2.7:5000", DOCKER_HUB], false),
+        (&ranges, &["192.0.2.7:5000"], true),
+        (&ranges, &["198.51.100.1"], false),
+    ] {
+        for registry in registries {
+            let endpoint = options.origin(registry).await.unwrap();
+            assert_eq!((endpoint.is_insecure, endpoint.fallback.is_some()), (expected, expected), "{registry}");
+            assert_eq!((endpoint.url.scheme(), endpoint.certs_dir), ("https", Some(format!("/c/{registry}").into())));
+        }
     }
-    assert_eq!(options.mirrors_of(DOCKER_HUB)[0].url.as_str(), "https://m.test/v2/");
-    assert_eq!(options.mirrors_of("a.test"), []);
+    for hub in [DOCKER_HUB, "index.docker.io"] {
+        assert_eq!(options.origin(hub).await.unwrap().url.as_str(), "https://registry-1.docker.io/v2/");
+        assert_eq!(options.mirrors_of(hub).await[0].url.as_str(), "https://m.test/v2/");
+    }
+    assert_eq!(options.mirrors_of("a.test").await, []);
     for wrong in ["", "m.test:5000", "ftp://m.test", "https://u:p@m.test", "https://m.test/?a=b"] {
         assert!(wrong.parse::<Mirror>().is_err(), "{wrong}");
     }
@@ -264,7 +274,7 @@ async fn certificate_files_take_effect_without_a_restart() {
         let path = |name: &str| files.path().join(&registry).join(name);
         let client =
             RegistryClient::new(RegistryOptions { certs_dir: Some(files.path().into()), ..RegistryOptions::default() });
-        let loopback = client.options.origin(&registry).unwrap();
+        let loopback = client.options.origin(&registry).await.unwrap();
         let verified = Endpoint { is_insecure: false, fallback: None, ..loopback.clone() };
         let check = async |endpoint: &Endpoint, expected: &str| {
             let (endpoint, credentials) = (endpoint.clone(), Credentials::Anonymous);

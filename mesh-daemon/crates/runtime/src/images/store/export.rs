@@ -79,8 +79,7 @@ impl ImageStore {
         let layers = || image.layers.iter().map(|layer| &layer.blob);
         // Of nested indexes the store keeps only the outermost, which alone leads nowhere.
         let lists_it = |top: Vec<u8>| String::from_utf8_lossy(&top).contains(image.manifest.hex());
-        let root =
-            if content.document(named.digest()).map_or(true, lists_it) { named.digest() } else { &image.manifest };
+        let root = if content.document(named.digest()).is_ok_and(lists_it) { named.digest() } else { &image.manifest };
         for blob in [root, &image.manifest, &image.id].into_iter().chain(layers()) {
             if !content.has(blob) {
                 return Err(ImageError::Incomplete { reference: reference.clone(), blob: blob.clone() });

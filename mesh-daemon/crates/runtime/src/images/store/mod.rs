@@ -261,10 +261,11 @@ impl ImageStore {
     }
 
     /// Unpacks an image, and adds a name that may have any digest: an archive lacks the one that a service has pinned.
+    /// With `pulled`, the digest by which a registry knows the image, the name follows that registry as after a pull.
     ///
     /// # Errors
     /// There is no such image, or it cannot be unpacked.
-    pub async fn adopt(&self, reference: &str, name: &str) -> Result<(), ImageError> {
+    pub async fn adopt(&self, reference: &str, name: &str, pulled: Option<Digest>) -> Result<(), ImageError> {
         let (lease, unknown) = (self.lease().await, || ImageError::Unknown { reference: reference.to_owned() });
         let from = references::parse(reference)?;
         let named = self.references().find(&from).ok_or_else(unknown)?.1.clone();
@@ -273,7 +274,9 @@ impl ImageStore {
         if name.starts_with("sha256:") {
             return Ok(());
         }
-        let named = Named::new(named.manifest, named.index, Origin::Local, (self.0.clock)());
+        let origin = if pulled.is_some() { Origin::Registry } else { Origin::Local };
+        let index = pulled.or(named.index).filter(|index| *index != named.manifest);
+        let named = Named::new(named.manifest, index, origin, (self.0.clock)());
         self.references().put(references::parse(name)?.whole(), named)
     }
 

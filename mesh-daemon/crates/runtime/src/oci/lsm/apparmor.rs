@@ -101,6 +101,7 @@ fn text() -> String {
     // From ABI 4.0 on, `network` does not cover Unix sockets. Older parsers know no `abi`.
     let abi = if Path::new("/etc/apparmor.d/abi/3.0").exists() { "abi <abi/3.0>," } else { "" };
     let (sysctls, sysfs) = (all_but("kernel/shm"), all_but("fs/cgroup"));
+    // With `no-new-privileges`, crun stacks its own profile on this one, so a task's processes have a label with `//&`.
     // `network alg` closes the way around seccomp that socketcall(2) gives 32-bit programs.
     format!(
         "{abi}
@@ -111,8 +112,10 @@ profile {PROFILE} flags=(attach_disconnected,mediate_deleted) {{
   umount,
   signal (receive),
   signal (send) peer={PROFILE},
+  signal (send) peer=\"{PROFILE}//&*\",
   ptrace (readby,tracedby),
   ptrace (read,trace) peer={PROFILE},
+  ptrace (read,trace) peer=\"{PROFILE}//&*\",
 
   deny mount,
   deny network alg,
